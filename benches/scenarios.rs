@@ -14,12 +14,12 @@ use ringfort::net::wire::{self, Kind};
 use ringfort::proto::kv::bucket::Kind as BucketKind;
 use ringfort::proto::kv::causal::{Actor, token};
 use ringfort::proto::kv::key::{IndexKey, Key};
-use ringfort::proto::kv::map::KeyedAdds;
+use ringfort::proto::kv::map::AddNotePolicy;
 use ringfort::proto::kv::object::apply::{ApplyOutcome, apply};
 use ringfort::proto::kv::object::{
     Action, Basis, Condition, DedupClock, NewVersion, Object, Update, merge,
 };
-use ringfort::proto::kv::wire::{Sealed, WireKey};
+use ringfort::proto::kv::wire::{SealedObject, WireKey};
 use ringfort::proto::message::{Request, RequestFrame};
 
 /// One piece of work, done so many times.
@@ -61,9 +61,9 @@ fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
         action,
         basis: Basis::Current,
         condition,
-        op,
+        op_id: op,
         has_idempotency_key: false,
-        op_until_ms,
+        dedup_until_ms: op_until_ms,
     };
     let actor = Actor {
         node: NodeId(node),
@@ -79,7 +79,7 @@ fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
         now_ms: counter,
         stamp_ms: counter,
         fixed_stamp: None,
-        keyed_adds: KeyedAdds::Noted,
+        add_notes: AddNotePolicy::Noted,
         clock_lag_ms: 0,
         highest_purged: None,
         dedup_clock: memory,
@@ -100,7 +100,7 @@ fn request(times: u64) {
     let mut came = BytesMut::with_capacity(8192);
     for _ in 0..times {
         came.extend_from_slice(&bytes);
-        assert!(black_box(simple::take(&mut came)).is_some());
+        assert!(black_box(simple::take_request(&mut came)).is_some());
     }
 }
 
@@ -133,7 +133,7 @@ fn message(times: u64) {
     for id in 0..times {
         let request = Request::Merge {
             key: WireKey::from(&place),
-            object: Sealed::of(&place, &object),
+            object: SealedObject::of(&place, &object),
             round: 0,
         };
         let question = RequestFrame {

@@ -2,7 +2,7 @@
 
 fn main() {
     println!("cargo::rerun-if-changed=src/build.rs");
-    // Rust links other targets with GNU ld, which refuses the option.
+    // Only lld has the option `--icf`. Rust links other targets with GNU ld, which refuses it.
     let links_with_lld =
         std::env::var("TARGET").is_ok_and(|target| target == "x86_64-unknown-linux-gnu");
     if links_with_lld && std::env::var("PROFILE").is_ok_and(|profile| profile == "release") {

@@ -1,5 +1,9 @@
-//! The entry point of the program, which runs a command or a node. For a node it opens the data,
-//! binds the ports, starts the background tasks and serves. Shutdown reverses these steps.
+//! The entry point of the program, which runs either a CLI command or a node.
+//!
+//! A node is several processes of this binary. The launcher chooses the release to run. The
+//! supervisor starts the worker process, and restarts it after a crash. The worker process opens
+//! the data, binds the ports, starts the background tasks and serves requests. Its shutdown
+//! reverses these steps.
 
 use std::ffi::OsString;
 use std::io;
@@ -23,10 +27,10 @@ use ringfort_cli::install::replace;
 use ringfort_cli::output::Failure;
 use ringfort_cli::place::RunArguments;
 use ringfort_cli::{Arguments, Command, dispatch, output};
-use ringfort_cluster::announce::Declaration;
+use ringfort_cluster::announce::NodeDeclaration;
 use ringfort_cluster::last_words;
 use ringfort_cluster::peers::GossipTransport;
-use ringfort_config::{Config, JOIN_FILE};
+use ringfort_config::{Config, JOIN_TOKEN_FILE};
 use ringfort_console as console;
 use ringfort_diagnostics::crashes::{crash_sender, panic_hook, refused_start, stacks};
 use ringfort_diagnostics::logs::Logs;
@@ -55,23 +59,27 @@ mod rescue;
 use launch::takeover::LauncherState;
 use reload::{Reloader, SetLogFilter};
 
-/// How long shutdown waits for each of its last writes (the timeline's stop event and the repeat
-/// counts of crash reports), so that a hung disk cannot block it.
+/// How long shutdown waits for each of its last writes (the stop event in the node's event
+/// timeline, and how often each reported crash has repeated), so that a hung disk cannot block it.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a stopping worker process waits for its blocking threads. The store is closed by then.
-/// A remaining thread is waiting for a mail relay or a vendor's server, which may take an hour.
+/// How long a stopping worker process waits for its blocking threads. The store is closed by then,
+/// so a thread that still runs is only waiting for a mail relay or a vendor's server, which may
+/// take an hour.
 const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command line and returns the exit status.
 pub fn main() -> u8 {
-    if std::env::args_os().skip(1).eq([ringfort_engine::COMMAND]) {
+    if std::env::args_os()
+        .skip(1)
+        .eq([ringfort_engine::SUBCOMMAND_NAME])
+    {
         return ringfort_engine::run()
             .map_or(Exit::Io, |()| Exit::Ok)
             .code();
     }
 
-    ringfort_runtime::drill::age::begin();
+    ringfort_runtime::drill::age::apply_at_startup();
     memory::ignore_sigxfsz();
 
     let raw_arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -79,15 +87,15 @@ pub fn main() -> u8 {
         return exit_code(resume_launcher(raw_arguments, state));
     }
     if let [command, archive_path, keys_path] = raw_arguments.as_slice()
-        && command == replace::COMMAND
+        && command == replace::SUBCOMMAND_NAME
     {
         return exit_code(
             replace::run(Path::new(archive_path), Path::new(keys_path)).map(|()| Exit::Ok.code()),
         );
     }
-    launch::takeover::delegate(&raw_arguments);
+    launch::takeover::exec_newer_release(&raw_arguments);
 
-    let arguments = match Arguments::read() {
+    let arguments = match Arguments::from_command_line() {
         Ok(arguments) => arguments,
         Err(parse_error) => {
             // clap also returns `--help` and `--version` as errors, but they exit with success.
@@ -117,7 +125,7 @@ fn exit_code(result: Result<u8, Failure>) -> u8 {
 }
 
 fn run(arguments: &Arguments) -> Result<u8, Failure> {
-    arguments.global.check()?;
+    arguments.global.refuse_inline_secrets()?;
     if let Command::Run(run_args) = &arguments.command {
         return run_node(run_args);
     }
@@ -136,7 +144,7 @@ fn record_failure(failure: &Failure) {
     if !failure.message.is_empty() {
         let timestamp = WallTime::now().rfc3339();
         let message = failure.message.replace('\n', " ");
-        flight::note_line(format!("{timestamp} ERROR ringfort: {message}").as_bytes());
+        flight::note_log_line(format!("{timestamp} ERROR ringfort: {message}").as_bytes());
     }
 }
 
@@ -148,7 +156,8 @@ fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
         flight::attach_inherited_buffer();
     }
 
-    let is_top_level = supervisor_pid.is_none() && std::env::var_os(node_rescue::RESCUE).is_none();
+    let is_top_level =
+        supervisor_pid.is_none() && std::env::var_os(node_rescue::RESCUE_ENV_VAR).is_none();
     run_process(run_args, supervisor_pid).map_err(|failure| {
         record_failure(&failure);
         if is_top_level {
@@ -159,7 +168,7 @@ fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
     })
 }
 
-/// Prints why the start is refused, then reports it to other nodes. Printing comes first because
+/// Prints why the node cannot start, then reports it to other nodes. Printing comes first because
 /// somebody may be waiting at the terminal.
 fn report_refused_start(run_args: &RunArguments, failure: Failure) -> Failure {
     let Failure { exit, message, .. } = failure;
@@ -181,30 +190,32 @@ fn current_thread_runtime() -> io::Result<runtime::Runtime> {
         .build()
 }
 
-/// The pid of the parent, from the environment `variable`.
+/// Reads the pid of the parent process from an environment variable.
 fn parent_pid_from_env(variable: &str) -> Option<u32> {
     std::env::var(variable)
         .ok()
         .and_then(|pid| pid.parse().ok())
 }
 
-/// Runs this process in the role that its environment selects: preflight check, crash sender,
-/// rescue console, worker, supervisor or launcher.
+/// Runs this process in the role that its environment selects: launcher, supervisor or worker, or
+/// one of three helper roles. The preflight check tests whether a new release can read the node's
+/// files. The crash sender sends a crash report to other nodes. The rescue console replaces a
+/// worker that fails at every start.
 fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u8, Failure> {
-    let config = run_args.load_to_write()?;
+    let config = run_args.load_config_for_writing()?;
     let logs = Logs::new();
-    logs.install_subscriber(config.log());
+    logs.install_subscriber(config.log_filter());
 
     // Check for the preflight role first, because a preflight process inherits a node's
     // environment.
-    if std::env::var_os(machine::PREFLIGHT).is_some() {
+    if std::env::var_os(machine::PREFLIGHT_VAR).is_some() {
         return preflight::run(&config);
     }
 
     let launcher_pid = parent_pid_from_env(launch::LAUNCHER_PID_ENV);
     if let Some(parent_pid) = supervisor_pid
         .or(launcher_pid)
-        .or_else(|| parent_pid_from_env(supervisor::DIE_WITH))
+        .or_else(|| parent_pid_from_env(supervisor::DIE_WITH_ENV_VAR))
     {
         let is_parent_alive = supervisor::die_with(parent_pid)
             .map_err(|error| Failure::io("tying this process to its parent", &error))?;
@@ -213,10 +224,10 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
         }
     }
 
-    if std::env::var_os(crash_sender::CRASH_SENDER).is_some() {
+    if std::env::var_os(crash_sender::CRASH_SENDER_ENV).is_some() {
         return run_crash_sender(config.data_dir().as_path());
     }
-    if let Ok(handover_text) = std::env::var(node_rescue::RESCUE) {
+    if let Ok(handover_text) = std::env::var(node_rescue::RESCUE_ENV_VAR) {
         return rescue::run(&config, &logs, &handover_text);
     }
     if let Some(reason) = file_size::explain_refused_start(file_size::limit()) {
@@ -226,7 +237,7 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
         return run_worker(run_args, &config, logs);
     }
 
-    launch::check_owner(&config.data_dir())?;
+    launch::check_data_dir_owner(&config.data_dir())?;
     config
         .warnings
         .iter()
@@ -250,6 +261,8 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
     })
 }
 
+/// Continues as the launcher, after the launcher of an earlier release has replaced itself with
+/// this program (`exec`).
 fn resume_launcher(arguments: Vec<OsString>, state: LauncherState) -> Result<u8, Failure> {
     let logs = Logs::new();
     logs.install_subscriber(&state.log);
@@ -268,27 +281,29 @@ fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8
 
     let runtime = runtime::Builder::new_multi_thread()
         .enable_all()
-        .thread_name(stacks::RUNTIME_THREAD)
+        .thread_name(stacks::RUNTIME_THREAD_NAME)
         .on_thread_park(allocator::flush_thread_cache_if_requested)
         .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
-    blocking::begin(runtime.handle().clone())
+    blocking::start_pool(runtime.handle().clone())
         .map_err(|error| Failure::io("starting a thread", &error))?;
 
     let result = runtime.block_on(serve(run_args, config, &logs, panics));
     let shutdown_started_at = ringfort_base::time::mono();
     runtime.shutdown_timeout(THREAD_SHUTDOWN_TIMEOUT);
-    request_queue::end();
-    blocking::finish(THREAD_SHUTDOWN_TIMEOUT.saturating_sub(shutdown_started_at.elapsed()));
+    request_queue::drop_queued_tasks();
+    blocking::wait_until_idle(
+        THREAD_SHUTDOWN_TIMEOUT.saturating_sub(shutdown_started_at.elapsed()),
+    );
     // Close the log last, so that it includes what is logged while the runtime shuts down.
     logs.close();
     result.map(Exit::code)
 }
 
 /// Runs the crash sender: a short-lived process that sends a crash report to other nodes.
-fn run_crash_sender(data: &Path) -> Result<u8, Failure> {
+fn run_crash_sender(data_dir: &Path) -> Result<u8, Failure> {
     let runtime = current_thread_runtime().map_err(|error| Failure::io("starting", &error))?;
-    Ok(runtime.block_on(crash_sender::run(data)).code())
+    Ok(runtime.block_on(crash_sender::run(data_dir)).code())
 }
 
 /// Advice to append to an error whose cause a restart cannot fix. Empty for other errors.
@@ -342,7 +357,7 @@ pub fn route_sets() -> Vec<RouteSet> {
 /// directory. A missing file is no error once the node has joined, because the supervisor restarts
 /// the worker process with the same arguments.
 fn join_token(run_args: &RunArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
-    let token_file = config.data_dir().join(JOIN_FILE);
+    let token_file = config.data_dir().join(JOIN_TOKEN_FILE);
     let run_args = match &run_args.join {
         None if token_file.exists() => &RunArguments {
             join: Some(format!("@{}", token_file.display())),
@@ -365,21 +380,21 @@ fn join_token(run_args: &RunArguments, config: &Config) -> Result<Option<JoinTok
 /// join has no timeout, and the next start resumes it.
 async fn open_node(
     options: NodeOptions,
-    stop: &mut StopSignals,
+    stop_signals: &mut StopSignals,
 ) -> Result<Option<OpenNode>, Failure> {
     let is_torn_copy = data_dir::is_torn_copy(&options.data_dir);
     let is_joining = match identity::read(&options.data_dir.join("identity")) {
-        Ok(Some(stored)) => stored.joined && !stored.is_initialized,
+        Ok(Some(stored_identity)) => stored_identity.has_joined && !stored_identity.is_initialized,
         // A read error is ignored here, because `open::open` reports it.
         Ok(None) | Err(_) => options.join_token.is_some(),
     };
 
     tokio::select! {
         biased;
-        opened = open::open(options, exit_on_journal_failure) => {
-            opened.map(Some).map_err(|error| open_failure(&error, is_torn_copy))
+        open_result = open::open(options, exit_on_journal_failure) => {
+            open_result.map(Some).map_err(|error| open_failure(&error, is_torn_copy))
         }
-        () = stop.wait(), if is_joining => Ok(None),
+        () = stop_signals.wait(), if is_joining => Ok(None),
     }
 }
 
@@ -404,7 +419,7 @@ fn node_options(run_args: &RunArguments, config: &Config) -> Result<NodeOptions,
         name: config.name(),
         disk_reserve_bytes: config.disk_reserve(),
         peer_listen: config.peer_listen(),
-        advertise: config.advertise(),
+        advertised_addresses: config.advertised_addresses(),
         zone: config.zone(),
         weight: config.weight(),
         is_layout_commit_manual: config.is_layout_commit_manual(),
@@ -413,16 +428,16 @@ fn node_options(run_args: &RunArguments, config: &Config) -> Result<NodeOptions,
     })
 }
 
-/// Serves until a stop signal arrives, or until another release takes over. Returns the exit
-/// status.
+/// Runs the node until a stop signal arrives, or until an update switches to another release.
+/// Returns the exit status.
 async fn serve(
     run_args: &RunArguments,
     config: &Config,
     logs: &Logs,
     panics: mpsc::Receiver<PanicRecord>,
 ) -> Result<Exit, Failure> {
-    request_queue::begin();
-    pulse::begin()
+    request_queue::start();
+    pulse::start_heartbeat_thread()
         .and_then(|()| heartbeat::start())
         .map_err(|error| Failure::io("starting a thread", &error))?;
     // Install the signal handlers before anything is opened. A signal during a long journal replay
@@ -432,7 +447,7 @@ async fn serve(
     let options = node_options(run_args, config)?;
     let Some(OpenNode {
         node,
-        dir,
+        data_dir_lock,
         transport,
         declaration,
     }) = open_node(options, &mut signals.stop).await?
@@ -440,42 +455,42 @@ async fn serve(
         return Ok(Exit::Ok);
     };
     // The node is a member now, so the join token is no longer needed.
-    let _may_be_missing = std::fs::remove_file(config.data_dir().join(JOIN_FILE));
+    let _may_be_missing = std::fs::remove_file(config.data_dir().join(JOIN_TOKEN_FILE));
     node.black_box.start_persisting_log(logs);
 
     let peers = transport.peers.clone();
     let ((reloader, listeners), membership_task) = if migrate::is_pending(&node.control.state()) {
-        // The format level must be raised first. The client ports stay closed until then, so
-        // clients try another machine.
-        let membership_task = join_cluster(&node, transport, declaration);
+        // The cluster's format level (the version of its data formats) must be raised before this
+        // node can serve. The client ports stay closed until then, so clients try another machine.
+        let membership_task = start_membership_tasks(&node, transport, declaration);
         let early_exit = tokio::select! {
-            raise_result = ringfort_node::migrate::raise_level(&node) => {
+            raise_result = ringfort_node::migrate::raise_format_level(&node) => {
                 raise_result.err().map(|error| Err(Failure::new(Exit::Unavailable, error)))
             }
             () = signals.stop.wait() => Some(Ok(Exit::Ok)),
         };
         if let Some(early_exit) = early_exit {
             node.stopping.begin();
-            return close(node, membership_task, None, peers)
+            return close_node(node, membership_task, None, peers)
                 .await
                 .and(early_exit);
         }
         (
-            listen(run_args, config, logs, &node).await?,
+            bind_client_ports(run_args, config, logs, &node).await?,
             membership_task,
         )
     } else {
         (
-            listen(run_args, config, logs, &node).await?,
-            join_cluster(&node, transport, declaration),
+            bind_client_ports(run_args, config, logs, &node).await?,
+            start_membership_tasks(&node, transport, declaration),
         )
     };
 
     supervisor::service::notify_ready();
     // Tell the operator how to create the first user, except under `ringfort dev`, which creates
     // that user itself.
-    if std::env::var_os(supervisor::DIE_WITH).is_none() {
-        node.access.announce_claim();
+    if std::env::var_os(supervisor::DIE_WITH_ENV_VAR).is_none() {
+        node.access.log_claim_code();
     }
     last_words::register_exit_sender(&node.peer_exits);
     if let Some(reason) = listeners.control_socket_error() {
@@ -487,12 +502,12 @@ async fn serve(
     worker::spawn_vital("crashes", node.crash_reports.clone().run(panics));
     let reload_task = worker::spawn_vital(
         "reload",
-        reloader.watch(signals.hangup, node.configuration.reload_requests()),
+        reloader.run(signals.hangup, node.configuration.reload_requests()),
     );
 
-    let mut listener_copies = listeners.duplicate_sockets();
+    let mut duplicated_sockets = listeners.duplicate_sockets();
     let (stop_sender, stop_receiver) = watch::channel(false);
-    let router = served::assemble(node.clone(), route_sets());
+    let router = served::assemble_routes(node.clone(), route_sets());
     node.app
         .set_api(ringfort_http::nested::api_callback(router.clone()));
     let server_task = worker::spawn_vital(
@@ -502,14 +517,14 @@ async fn serve(
 
     let exit = tokio::select! {
         () = signals.stop.wait() => Exit::Ok,
-        () = node.updates.wait_for_switch() => Exit::Switched,
+        () = node.updates.wait_for_restart_request() => Exit::Switched,
     };
 
     node.tasks.finish_calls().await;
     if exit == Exit::Switched {
-        listener_copies.hand_over();
+        duplicated_sockets.hand_over();
     }
-    drop(listener_copies);
+    drop(duplicated_sockets);
     reload_task.abort();
 
     tracing::info!("stopping: requests in flight are finished");
@@ -523,16 +538,17 @@ async fn serve(
         tokio::time::timeout(LAST_WRITE_TIMEOUT, node.crash_reports.save_last_repeats()).await;
     node.restarts.wait_for_peers_to_catch_up().await;
 
-    close(node, membership_task, Some(timeline_task), peers).await?;
-    drop(dir);
+    close_node(node, membership_task, Some(timeline_task), peers).await?;
+    drop(data_dir_lock);
     Ok(exit)
 }
 
-/// Starts gossip and the other tasks that this node needs to take part in the control group.
-fn join_cluster(
+/// Starts gossip and the other tasks that this node needs to take part in the Raft group that
+/// replicates the cluster's metadata.
+fn start_membership_tasks(
     node: &Node,
     transport: GossipTransport,
-    declaration: Declaration,
+    declaration: NodeDeclaration,
 ) -> JoinHandle<()> {
     background::start_membership_workers(node);
     let membership_task = worker::spawn_vital("members", node.membership.clone().run(transport));
@@ -541,7 +557,7 @@ fn join_cluster(
 }
 
 /// Binds the ports for clients.
-async fn listen(
+async fn bind_client_ports(
     run_args: &RunArguments,
     config: &Config,
     logs: &Logs,
@@ -551,7 +567,7 @@ async fn listen(
     let reloader = reloader
         .map_err(|reason| Failure::new(Exit::Config, format!("{reason}; nothing was started")))?;
     let listeners = server::bind(
-        &config.listen(),
+        &config.listen_addresses(),
         reloader.tls(),
         Some(&config.control_socket()),
     )
@@ -567,15 +583,15 @@ async fn listen(
         .collect();
     tracing::info!(
         ?addresses,
-        authority = node.authority.now().fingerprint,
+        authority = node.authority.get().fingerprint,
         "serving"
     );
-    node.addresses.set_listening(addresses);
+    node.addresses.set_listener_urls(addresses);
     Ok((reloader, listeners))
 }
 
 /// Stops gossip, disconnects from the peers, and closes the store.
-async fn close(
+async fn close_node(
     node: Node,
     membership_task: JoinHandle<()>,
     timeline_task: Option<JoinHandle<()>>,

@@ -1,6 +1,6 @@
 //! The fuzz targets: every parser of bytes from the network or from disk, as a function of bytes
-//! alone. The fuzzers in `tests/fuzz` call them, and `tests/it/system/corpus.rs` replays their
-//! seeds. Each target panics if an invariant is violated.
+//! alone. The fuzzers in `tests/fuzz` call them, and `tests/it/system/corpus.rs` runs them on the
+//! seed corpus. Each target panics if an invariant is violated.
 
 pub mod apps;
 
@@ -31,14 +31,14 @@ use ringfort_control::log::record;
 use ringfort_control::log::record::RaftRecord;
 use ringfort_control::message::{Request, RequestFrame, ResponseFrame};
 use ringfort_control::{message, snapshot};
-use ringfort_http::framing::Framing;
+use ringfort_http::framing::FramingChecker;
 use ringfort_http::query::Query;
 use ringfort_net::wire;
 use ringfort_net::wire::decode::Decoder;
 use ringfort_net::wire::hello::{Hello, Refusal};
 use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::invite::JoinToken;
-use ringfort_proto::cluster::member::{Membership, Setup};
+use ringfort_proto::cluster::member::{Membership, MembershipConfig};
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::causal::token;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -51,7 +51,7 @@ use ringfort_transfer::import::rows::Format;
 /// A fuzz target, which takes arbitrary input bytes.
 pub type Target = fn(&[u8]);
 
-/// All targets, by the name of their fuzzer and of its directory of seeds.
+/// All targets, each with its name. The fuzzer and its directory of seed inputs have the same name.
 pub const TARGETS: [(&str, Target); 21] = [
     ("answers", apps::answers),
     ("search", apps::search),
@@ -76,10 +76,10 @@ pub const TARGETS: [(&str, Target); 21] = [
     ("simple_request", simple_request),
 ];
 
-/// Decodes the bytes as records, objects, causal contexts and join tokens. A decoded object or
-/// token must survive a round trip.
+/// Decodes the bytes as stored records, key-value objects, causal contexts and join tokens. A
+/// decoded object or token must survive a round trip.
 pub fn codecs(bytes: &[u8]) {
-    let _row = ringfort_proto::files::FileMetadata::decode(bytes);
+    let _file_metadata = ringfort_proto::files::FileMetadata::decode(bytes);
     let _decoded = object_record::decode(bytes);
     let _parsed = IndexKey::parse(bytes);
 
@@ -87,7 +87,7 @@ pub fn codecs(bytes: &[u8]) {
         return;
     };
     let index_key = IndexKey::new(BucketId(1), &key);
-    let _unsealed = Object::decode(&index_key, bytes);
+    let _decoded_object = Object::decode(&index_key, bytes);
 
     // Append the valid checksum, so that the decoder reaches the content.
     let crc = checksum::crc32c(&[index_key.as_bytes(), bytes]).to_le_bytes();
@@ -96,7 +96,7 @@ pub fn codecs(bytes: &[u8]) {
             Object::decode(&index_key, &object.encode(&index_key)),
             Ok(object.clone())
         );
-        let _etag_and_live_count = (object.etag(0), object.live(u64::MAX).count());
+        let _etag_and_live_count = (object.etag(0), object.live_siblings(u64::MAX).count());
     }
 
     let secret = Redacted::new(HmacKey::new(&[7; 32]));
@@ -119,18 +119,21 @@ pub fn config(bytes: &[u8]) {
     }
 }
 
-/// Applies length-prefixed control commands to the state of a new cluster. A refused command must
-/// change nothing, and the final state must survive a round trip through a snapshot.
+/// Applies length-prefixed Raft commands to the metadata state of a new cluster. A refused command
+/// must change nothing, and the final state must survive a round trip through a snapshot.
 pub fn control_command(bytes: &[u8]) {
-    const CONTEXT: &[u8] = b"fuzz";
+    const CHECKSUM_CONTEXT: &[u8] = b"fuzz";
     let identity = ClusterIdentity {
         cluster: ClusterId(1),
-        node: NodeId(1),
-        at_ms: 1,
+        first_node: NodeId(1),
+        created_ms: 1,
         context_secret: [1; 32],
     };
     let mut state = State::default();
-    assert_eq!(state.apply(Command::Begin(identity)), Ok(Applied::Made));
+    assert_eq!(
+        state.apply(Command::Bootstrap(identity)),
+        Ok(Applied::Created)
+    );
 
     for piece in length_prefixed_pieces(bytes) {
         let Ok(command) = Command::from_bytes(piece) else {
@@ -141,17 +144,20 @@ pub fn control_command(bytes: &[u8]) {
             Ok(command.clone())
         );
         assert!(!command.describe().is_empty() || command.inner().is_some());
-        let before = state.clone();
+        let state_before = state.clone();
         match state.apply(command) {
-            Ok(Applied::Unchanged | Applied::AdmittedBefore(_)) | Err(_) => {
-                assert!(state == before)
+            Ok(Applied::Unchanged | Applied::AlreadyAdmitted(_)) | Err(_) => {
+                assert!(state == state_before)
             }
             Ok(_) => {}
         }
     }
 
-    let stored = codec::seal(1, CONTEXT, &state);
-    assert!(codec::unseal::<State>(1, CONTEXT, &stored).is_ok_and(|decoded| decoded == state));
+    let snapshot_bytes = codec::seal(1, CHECKSUM_CONTEXT, &state);
+    assert!(
+        codec::unseal::<State>(1, CHECKSUM_CONTEXT, &snapshot_bytes)
+            .is_ok_and(|decoded| decoded == state)
+    );
 }
 
 /// Splits the bytes into pieces, each prefixed by its length in two bytes.
@@ -169,7 +175,7 @@ fn length_prefixed_pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// message selects the sender and the delay; the rest is sent both with and without a valid header.
 /// The number of outgoing messages must stay bounded, and the next timeout must lie in the future.
 pub fn member_message(bytes: &[u8]) {
-    let setup = Setup {
+    let setup = MembershipConfig {
         cluster: ClusterId(0),
         node: NodeId(1),
         incarnation: 7,
@@ -196,15 +202,17 @@ pub fn member_message(bytes: &[u8]) {
         let effect_count = std::iter::from_fn(|| membership.poll_effect()).count();
         assert!(
             effect_count <= MEMBER_MESSAGES_WAITING_MAX
-                && membership.poll_timeout().is_some_and(|due| due > now_ms)
+                && membership
+                    .poll_timeout()
+                    .is_some_and(|timeout_ms| timeout_ms > now_ms)
         );
         assert_eq!(membership.view().count(), 3);
     }
 }
 
-/// Decodes the bytes as Raft messages of the control group, as a record of its log, and as a
-/// snapshot. Decoded messages and records must survive a round trip, and converting a request to
-/// the Raft library's types must not panic.
+/// Decodes the bytes as Raft messages, as a record of the Raft log, and as a snapshot. Decoded
+/// messages and records must survive a round trip, and converting a request to the Raft library's
+/// types must not panic.
 pub fn control(bytes: &[u8]) {
     assert!(
         RequestFrame::unseal(bytes).is_none() || ResponseFrame::unseal(bytes).is_none(),
@@ -218,21 +226,21 @@ pub fn control(bytes: &[u8]) {
     if let Some(frame) = RequestFrame::unseal(&with_checksum(message::REQUEST_CONTEXT)) {
         assert_eq!(RequestFrame::unseal(&frame.seal()), Some(frame.clone()));
         match frame.request {
-            Request::Append { entries: lines, .. } => lines
+            Request::Append { entries, .. } => entries
                 .into_iter()
-                .for_each(|line| drop(line.into_raft_entry())),
+                .for_each(|entry| drop(entry.into_raft_entry())),
             Request::SnapshotChunk { membership, .. } => drop(membership.to_stored_membership()),
             Request::Vote { .. }
             | Request::Propose(_)
             | Request::PreVoteCheck { .. }
             | Request::ReadIndex
-            | Request::Contact
+            | Request::LeaderContact
             | Request::HasLostVote
             | Request::Status
             | Request::Fragment { .. }
-            | Request::Assembled { .. }
+            | Request::FinishTransfer { .. }
             | Request::Introduce { .. }
-            | Request::Compare(_)
+            | Request::CompareHistory(_)
             | Request::SlowDiskHeartbeat(_) => {}
         }
     }
@@ -257,27 +265,30 @@ pub fn documents(bytes: &[u8]) {
     }
 }
 
-/// Applies each line as a write to one record, and as a JSON pointer into it. The record must
-/// remain JSON that a `PUT` would store unchanged.
+/// Applies each line as a write to one record (the JSON object under a key of a `map` bucket), and
+/// as a JSON pointer into that record. The record must remain JSON that a `PUT` would store
+/// unchanged.
 pub fn records(bytes: &[u8]) {
     let mut record: Option<String> = None;
     for line in bytes.split(|byte| *byte == b'\n') {
-        let patches = [Patch::of_operations(line), Patch::of_merge_patch(line)];
-        let patched = patches
-            .iter()
-            .flatten()
-            .find_map(|patch| map::patch_plain(record.as_deref().map(str::as_bytes), patch).ok());
+        let patches = [
+            Patch::parse_operations(line),
+            Patch::parse_merge_patch(line),
+        ];
+        let patched = patches.iter().flatten().find_map(|patch| {
+            map::patch_plain_json(record.as_deref().map(str::as_bytes), patch).ok()
+        });
         record = patched.unwrap_or_else(|| map::normalize(line).ok().or(record.take()));
         if let Some(json) = &record {
             assert_eq!(map::normalize(json.as_bytes()).as_ref(), Ok(json));
         }
-        let _ignored = pointer::of_field(&String::from_utf8_lossy(line))
+        let _ignored = pointer::parse_field_path(&String::from_utf8_lossy(line))
             .map(|path| pointer::find(record.as_deref().unwrap_or_default().as_bytes(), &path));
     }
 }
 
-/// Parses the bytes as public keys and as a key pattern that limits a fleet's devices. Both must
-/// survive a round trip.
+/// Parses the bytes as public keys, and as a pattern that limits which data keys the devices of a
+/// fleet (a group of devices) may access. Both must survive a round trip.
 pub fn fleets(bytes: &[u8]) {
     for key in keys::parse_public_keys(bytes).unwrap_or_default() {
         assert!(
@@ -291,8 +302,8 @@ pub fn fleets(bytes: &[u8]) {
     }
 }
 
-/// Parses the bytes as the ids, times and schedules that clients send, and as the short records of
-/// sinks, sites and presence.
+/// Parses the bytes as the ids, times and schedules that clients send, and as change log entries,
+/// presence records and messages between clusters.
 pub fn names(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Ok(session) = ProgramSession::parse("life", &text) {
@@ -306,7 +317,11 @@ pub fn names(bytes: &[u8]) {
     }
     if let Ok(schedule) = Schedule::cron(&text, "Europe/Stockholm") {
         const NOW_MS: u64 = 1_800_000_000_000;
-        assert!(schedule.next(NOW_MS).is_none_or(|tick_ms| tick_ms > NOW_MS));
+        assert!(
+            schedule
+                .next_tick_after(NOW_MS)
+                .is_none_or(|tick_ms| tick_ms > NOW_MS)
+        );
     }
     let _times = (
         entry::parse_hour(&text),
@@ -316,18 +331,18 @@ pub fn names(bytes: &[u8]) {
     {
         assert!(period.first_ms <= period.last_ms);
     }
-    let _amounts = (
+    let _numbers_with_separators = (
         index::Type::NumberWithComma.encode_value(&text),
         index::numbers::parse_number(&text),
     );
     let _sizes = ringfort_base::size::parse_limit(&text);
-    let _address = ringfort_base::redact::removed_parameters(
+    let _removed_parameter_count = ringfort_base::redact::removed_parameters(
         &ringfort_base::redact::without_secret_parameters(&text),
     )
     .len();
     let _ids = (
         EventId::parse(&text),
-        invite::Code::parse(&text),
+        invite::SiteInviteCode::parse(&text),
         invite::split_link_command(&text),
     );
     let _index_values = (
@@ -352,15 +367,15 @@ pub fn routes(bytes: &[u8]) {
         return;
     };
     assert_eq!(
-        Table::parse(table.text().as_bytes())
+        Table::parse(table.to_stored_json().as_bytes())
             .ok()
-            .map(|decoded| decoded.text()),
-        Some(table.text())
+            .map(|decoded| decoded.to_stored_json()),
+        Some(table.to_stored_json())
     );
 
     let request_path = String::from_utf8_lossy(path);
     let _target = table
-        .find(&ringfort_proto::documents::routes::percent_decode(
+        .find_rule(&ringfort_proto::documents::routes::percent_decode(
             &request_path,
         ))
         .map(|(_, rule)| rule.target(&request_path));
@@ -370,7 +385,7 @@ pub fn routes(bytes: &[u8]) {
 /// accepts from the front, and leave all other bytes for hyper.
 pub fn simple_request(bytes: &[u8]) {
     let mut buffer = bytes.into();
-    let is_taken = simple::take(&mut buffer).is_some();
+    let is_taken = simple::take_request(&mut buffer).is_some();
     assert!(bytes.ends_with(&buffer) && is_taken == (buffer.len() < bytes.len()));
 }
 
@@ -378,12 +393,12 @@ pub fn simple_request(bytes: &[u8]) {
 /// same whether the bytes arrive at once or one by one, each frame must encode to its original
 /// bytes, and memory must be bounded by the bytes received.
 pub fn frame(bytes: &[u8]) {
-    for trusted in [false, true] {
+    for is_trusted in [false, true] {
         let decode_in_chunks = |chunk_bytes: usize| {
             let mut decoder = Decoder::default();
             let mut frames = Vec::new();
             let mut received_bytes = 0;
-            if trusted {
+            if is_trusted {
                 decoder.allow_large_frames();
             }
             for mut piece in bytes.chunks(chunk_bytes) {
@@ -396,7 +411,8 @@ pub fn frame(bytes: &[u8]) {
                     }
                 }
                 assert!(
-                    decoder.allocated_bytes() <= limits::FRAME_STEP_BYTES.max(2 * received_bytes),
+                    decoder.allocated_bytes()
+                        <= limits::FRAME_ALLOCATION_STEP_BYTES.max(2 * received_bytes),
                     "memory by what came"
                 );
             }
@@ -417,13 +433,14 @@ pub fn frame(bytes: &[u8]) {
     let _handshakes = (Hello::decode(bytes), Refusal::decode(bytes));
 }
 
-/// Inspects the bytes as an HTTP/1 stream. The framing check may overwrite at most one byte, and
-/// must reach the same result whether the bytes arrive at once or one by one.
+/// Inspects the bytes as an HTTP/1 stream. The check against request smuggling rejects a request by
+/// overwriting a byte. It may overwrite at most one byte, and must reach the same result whether
+/// the bytes arrive at once or one by one.
 pub fn framing(bytes: &[u8]) {
     let mut inspected_at_once = bytes.to_vec();
     let mut inspected_bytewise = bytes.to_vec();
-    Framing::default().inspect(&mut inspected_at_once);
-    let mut framing = Framing::default();
+    FramingChecker::default().inspect(&mut inspected_at_once);
+    let mut framing = FramingChecker::default();
     inspected_bytewise
         .chunks_mut(1)
         .for_each(|byte| framing.inspect(byte));
@@ -439,14 +456,15 @@ pub fn framing(bytes: &[u8]) {
         count_changed_bytes(&inspected_at_once) <= 1
             && count_changed_bytes(&inspected_bytewise) <= 1
     );
-    // Overwriting a byte that is already NUL shows no change.
+    // The check overwrites with NUL, which is invisible if the byte was NUL already. So the counts
+    // are comparable only for input without NULs.
     assert!(
         bytes.contains(&0)
             || count_changed_bytes(&inspected_at_once) == count_changed_bytes(&inspected_bytewise)
     );
 }
 
-/// Imports the bytes as a CSV file and as a workbook.
+/// Imports the bytes as a CSV file and as a spreadsheet workbook.
 pub fn import_csv(bytes: &[u8]) {
     import::fuzz_rows(bytes, Format::Csv, None);
     import::fuzz_rows(bytes, Format::Csv, Some("id,:row"));
@@ -464,8 +482,8 @@ pub fn import_ndjson(bytes: &[u8]) {
 /// positions that the first input bytes give. Each group must then decode to its original records
 /// or not at all.
 pub fn journal(bytes: &[u8]) {
-    const TAG: u64 = 0x7269_6e67;
-    let _decoded = format::decode_group(TAG, bytes);
+    const JOURNAL_TAG: u64 = 0x7269_6e67;
+    let _decoded = format::decode_group(JOURNAL_TAG, bytes);
     let Some((corruption_plan, content)) = bytes.split_at_checked(
         bytes
             .first()
@@ -474,7 +492,7 @@ pub fn journal(bytes: &[u8]) {
         return;
     };
 
-    let mut written = Vec::new();
+    let mut intact_journal = Vec::new();
     let mut group_offsets = Vec::new();
     let mut position = Position {
         segment: 1,
@@ -486,25 +504,32 @@ pub fn journal(bytes: &[u8]) {
         let records: Vec<&[u8]> = part
             .chunks(usize::from(part.first().copied().unwrap_or(1)).max(1))
             .collect();
-        group_offsets.push(written.len());
-        let (group, next_position) = format::encode_group(TAG, position, 0, records);
-        written.extend(group);
+        group_offsets.push(intact_journal.len());
+        let (group, next_position) = format::encode_group(JOURNAL_TAG, position, 0, records);
+        intact_journal.extend(group);
         position = next_position;
     }
 
-    let mut damaged = written.clone();
-    for &[high, low, xor_mask] in corruption_plan.get(1..).unwrap_or_default().as_chunks().0 {
-        if let Some(byte) = damaged.get_mut(usize::from(high) << 8 | usize::from(low)) {
+    let mut damaged_journal = intact_journal.clone();
+    for &[offset_high, offset_low, xor_mask] in
+        corruption_plan.get(1..).unwrap_or_default().as_chunks().0
+    {
+        if let Some(byte) =
+            damaged_journal.get_mut(usize::from(offset_high) << 8 | usize::from(offset_low))
+        {
             *byte ^= xor_mask;
         }
     }
 
     for start in group_offsets {
-        let (Some(before), Some(after)) = (written.get(start..), damaged.get(start..)) else {
+        let (Some(intact_group), Some(damaged_group)) =
+            (intact_journal.get(start..), damaged_journal.get(start..))
+        else {
             return;
         };
-        if let Some(group) = format::decode_group(TAG, after) {
-            let original = format::decode_group(TAG, before).map(|group| group.records);
+        if let Some(group) = format::decode_group(JOURNAL_TAG, damaged_group) {
+            let original =
+                format::decode_group(JOURNAL_TAG, intact_group).map(|group| group.records);
             assert_eq!(Some(group.records), original, "damage is noticed");
         }
     }
@@ -531,10 +556,13 @@ pub fn request(bytes: &[u8]) {
         }
     }
 
-    if let Ok((_, key)) = path::bucket_and_key(uri.path()) {
+    if let Ok((_, key)) = path::kv_bucket_and_key(uri.path()) {
         assert!(!key.as_bytes().is_empty() && key.as_bytes().len() <= limits::KEY_BYTES_MAX);
     }
-    let _names = (path::bucket(uri.path()), path::RESOURCE.extract(&uri));
+    let _names = (
+        path::kv_bucket(uri.path()),
+        path::RESOURCE_PARAM.extract(&uri),
+    );
     if let Ok(query) = Query::parse(&uri, &["prefix", "after", "after_b64", "limit", "ttl", "w"]) {
         let _numbers = (query.number::<usize>("limit"), query.number::<u8>("w"));
         let ttl = query.ttl_ms("ttl");

@@ -1,6 +1,7 @@
 //! Access control identifies callers and manages tokens and users. An API token has 256 random bits
-//! and is stored as its SHA-256. Passwords are stored as argon2id hashes. `proto::access::scope`
-//! alone decides what a scope allows. [`crate::access::session`] signs people in.
+//! and is stored as its SHA-256. Passwords are stored as argon2id hashes. A scope is a named set of
+//! permissions, and only `proto::access::scope` defines what each scope allows.
+//! [`crate::access::session`] signs people in.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,10 +10,10 @@ use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::access::hasher::Hasher;
-use crate::access::session::claim::Claim;
-use crate::access::session::guard::Guard;
-use crate::access::session::link::Links;
+use crate::access::hasher::PasswordHashPool;
+use crate::access::session::claim::ClaimCode;
+use crate::access::session::guard::SignInGuard;
+use crate::access::session::link::UnusedLinks;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec, schema};
@@ -30,7 +31,7 @@ use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::share_owner::Owner;
+use ringfort_runtime::share_owner::ShareOwner;
 
 pub mod audit;
 pub mod certificate;
@@ -43,17 +44,17 @@ pub mod session;
 pub mod trust;
 pub mod users;
 
-/// Lets people and scanners recognise a leaked token.
+/// The prefix of every API token. It lets people and secret scanners recognise a leaked token.
 pub const TOKEN_PREFIX: &str = "rf_";
 
 /// Why a bearer token or a session is refused. Only the log shows the reason, not the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BadToken {
+pub enum CredentialError {
     Unknown,
     Expired,
 }
 
-/// A token in a list, without its secret.
+/// An API token as the token list shows it, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenView {
     pub id: u64,
@@ -76,10 +77,12 @@ pub struct Access {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     permits: Arc<Permits>,
-    pub(crate) hasher: Hasher,
-    guard: Mutex<Guard>,
-    claim: Mutex<Option<Claim>>,
-    links: Mutex<Links>,
+    pub(crate) hasher: PasswordHashPool,
+    /// Throttles failed sign-ins.
+    sign_in_guard: Mutex<SignInGuard>,
+    /// The secret code that allows creating the cluster's first user.
+    claim: Mutex<Option<ClaimCode>>,
+    sign_in_links: Mutex<UnusedLinks>,
 }
 
 impl Access {
@@ -89,43 +92,51 @@ impl Access {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             permits: runtime.permits.clone(),
-            hasher: Hasher::default(),
-            guard: Mutex::new(Guard::new(&random_secret()?)),
+            hasher: PasswordHashPool::default(),
+            sign_in_guard: Mutex::new(SignInGuard::new(&random_secret()?)),
             claim: Mutex::default(),
-            links: Mutex::default(),
+            sign_in_links: Mutex::default(),
         })
     }
 
     /// Identifies the caller that presents the API token `bearer`.
-    pub fn caller_of(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, BadToken> {
+    pub fn caller_of_token(
+        &self,
+        bearer: &str,
+        client_ip: Option<IpAddr>,
+    ) -> Result<Caller, CredentialError> {
         let hash = checksum::sha256(&[bearer.as_bytes()]);
         let state = self.control.state();
         // No constant-time comparison is needed: timing can reveal only the hash of 256 random
         // bits, not the secret.
-        let (id, token) = state.token_with_hash(&hash).ok_or(BadToken::Unknown)?;
+        let (id, token) = state
+            .token_with_hash(&hash)
+            .ok_or(CredentialError::Unknown)?;
 
         match token.expires_ms {
-            Some(expires) if WallTime::now().as_millis() >= expires => Err(BadToken::Expired),
+            Some(expires_ms) if WallTime::now().as_millis() >= expires_ms => {
+                Err(CredentialError::Expired)
+            }
             Some(_) | None => Ok(Caller {
                 name: token.name.as_str().into(),
                 scopes: token.rights.scopes.as_slice().into(),
-                // An empty slice needs no allocation.
+                // `Arc::default` avoids an allocation for the empty slice.
                 allowed_areas: if token.rights.only.is_empty() {
                     Arc::default()
                 } else {
                     token.rights.only.as_slice().into()
                 },
                 via: Via::Token,
-                client_ip: from,
+                client_ip,
                 session: None,
-                token: Some(*id),
+                token_id: Some(*id),
                 device: None,
                 outer_token: None,
-                base: None,
+                base_state: None,
                 share: token
                     .rights
                     .is_for_devices()
-                    .then(|| self.permits.shares.get_or_create(Owner::Token(*id))),
+                    .then(|| self.permits.shares.get_or_create(ShareOwner::Token(*id))),
             }),
         }
     }
@@ -139,21 +150,21 @@ impl Access {
         rights: Rights,
         ttl_ms: Option<u64>,
     ) -> Result<(u64, Redacted<String>), NodeError> {
-        // The control state machine cannot check this, because it replays old journals that may
-        // hold such names.
+        // The check is here and not in the Raft state machine, because the state machine must still
+        // accept such names when it replays old log entries.
         if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
             let rule = "a token's name is more than a number, as each token has a number too";
             return Err(NodeError::Control(Refused::BadName(rule.to_owned())));
         }
 
         let secret = format!("{TOKEN_PREFIX}{}", codec::base64url(&random_secret()?));
-        let made_ms = WallTime::now().as_millis();
+        let created_ms = WallTime::now().as_millis();
         let token = Token {
             name: name.to_owned(),
             hash: checksum::sha256(&[secret.as_bytes()]),
             rights,
-            made_ms,
-            expires_ms: ttl_ms.map(|ttl| made_ms.saturating_add(ttl)),
+            made_ms: created_ms,
+            expires_ms: ttl_ms.map(|ttl| created_ms.saturating_add(ttl)),
         };
 
         let applied = self
@@ -171,17 +182,17 @@ impl Access {
     /// Removes a token by its id or name.
     pub async fn remove_token(&self, caller: &Caller, id_or_name: &str) -> Result<(), NodeError> {
         let state = self.control.state();
-        let by_name = || {
+        let find_by_name = || {
             state
                 .tokens
                 .iter()
                 .find(|(_, token)| token.name == id_or_name)
         };
-        let by_id = id_or_name
+        let entry_by_id = id_or_name
             .parse()
             .ok()
             .and_then(|id| state.tokens.get_key_value(&id));
-        let token_entry = by_id.or_else(by_name);
+        let token_entry = entry_by_id.or_else(find_by_name);
         let (id, token) = token_entry.ok_or_else(|| NodeError::not_found("token", id_or_name))?;
 
         let audit_text = format!("removes token {id}, `{}`", token.name);
@@ -189,7 +200,7 @@ impl Access {
             .submit_with_text(caller, audit_text, Command::RemoveToken { id: *id })
             .await?;
 
-        Invites::new(&self.control.group)
+        Invites::new(&self.control.raft)
             .remove_revoked(caller)
             .await;
         Ok(())
@@ -197,7 +208,7 @@ impl Access {
 
     /// Lists the tokens, oldest first.
     pub fn tokens(&self) -> Vec<TokenView> {
-        let view = |(id, token): (&u64, &Token)| TokenView {
+        let to_view = |(id, token): (&u64, &Token)| TokenView {
             id: *id,
             name: token.name.clone(),
             scopes: token.rights.scopes.clone(),
@@ -205,6 +216,6 @@ impl Access {
             made: time::rfc3339(token.made_ms),
             expires: token.expires_ms.map(time::rfc3339),
         };
-        self.control.state().tokens.iter().map(view).collect()
+        self.control.state().tokens.iter().map(to_view).collect()
     }
 }

@@ -67,17 +67,17 @@ pub(crate) fn routes() -> Routes {
                 describe::create_or_update::<PutUserRequest, PutUserResponse>(
                     json!({ "password": "correct horse battery", "scopes": ["admin"] }),
                 )
-                .conditional()
+                .with_preconditions()
             }),
             Route::delete("/v1/users/{name}", Need::Admin, "Remove a user", remove_user)
-                .described(|| describe::removal().conditional()),
+                .described(|| describe::removal().with_preconditions()),
             Route::post(
                 "/v1/users/me/password",
                 Need::SignedIn,
                 "Change your password and end your other sessions",
                 change_own_password,
             )
-            .described(describe_own_password),
+            .described(describe_change_own_password),
             Route::post("/v1/sign-in-links", Need::Admin, "Create a one-time sign-in link", create_sign_in_link)
                 .described(|| {
                     describe::create_or_update::<SignInLinkRequest, CreatedSignInLink>(
@@ -85,7 +85,7 @@ pub(crate) fn routes() -> Routes {
                     )
                     .without_statuses(&[200])
                 }),
-            Route::get("/v1/claim-code", Need::Owner, "Get the claim code for creating the first user", claim_code)
+            Route::get("/v1/claim-code", Need::NodeOwner, "Get the claim code for creating the first user", claim_code)
                 .described(|| describe::ok::<ClaimCodeResponse>("The claim code, or null once a user exists")),
         ],
         path_parameters: vec![
@@ -130,8 +130,10 @@ pub struct PutUserResponse {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "LinkMade")]
 pub struct CreatedSignInLink {
+    /// The full URL of the link.
     #[serde(default)]
     pub url: String,
+    /// The link without its origin, to append to another address of the same machine.
     pub path: String,
     #[schemars(transform = schema::time)]
     pub expires: String,
@@ -140,7 +142,9 @@ pub struct CreatedSignInLink {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Claim")]
 pub struct ClaimCodeResponse {
+    /// The secret code that allows creating the first user. Null once a user exists.
     pub code: Option<String>,
+    /// The page on which to enter the code.
     #[serde(default)]
     pub url: String,
 }
@@ -162,20 +166,21 @@ pub struct CreateTokenRequest {
 }
 
 impl CreateTokenRequest {
-    /// Validates the requested scopes and data areas, and combines them into the token's rights.
+    /// Validates the requested `scopes` and the limits in `only`, and combines them into the
+    /// token's rights.
     fn rights(&self) -> Result<Rights, Problem> {
         let field = if self.only.is_empty() {
             "scopes"
         } else {
             "only"
         };
-        let invalid = |reason| out_of_range(format!("{field}: {reason}; nothing was changed"));
+        let to_problem = |reason| out_of_range(format!("{field}: {reason}; nothing was changed"));
 
         Rights::new(
             normalize_scopes(self.scopes.clone())?,
             self.only.iter().map(String::as_str),
         )
-        .map_err(invalid)
+        .map_err(to_problem)
     }
 }
 
@@ -192,7 +197,7 @@ pub struct PutUserRequest {
     #[schemars(with = "Vec<Scope>")]
     #[schemars(length(min = 1))]
     pub scopes: Option<Vec<Scope>>,
-    /// Replaces the user's groups, which the app sees.
+    /// Replaces the user's groups, which the deployed app can read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<Vec<String>>,
 }
@@ -239,7 +244,7 @@ fn normalize_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
 /// Parses and validates token and user requests without a node, for the fuzzer.
 pub fn fuzz_request_bodies(bytes: &[u8]) -> Result<(), Problem> {
     let user_scopes = body::from_json::<PutUserRequest>(bytes)
-        .and_then(|document| document.scopes.map(normalize_scopes).transpose());
+        .and_then(|user_request| user_request.scopes.map(normalize_scopes).transpose());
     let _password: Result<ChangePasswordRequest, _> = body::from_json(bytes);
 
     let token: CreateTokenRequest = body::from_json(bytes)?;
@@ -258,10 +263,10 @@ pub async fn list_tokens(State(node): State<Node>) -> Json<Tokens> {
 pub async fn add_token(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    JsonBody(document): JsonBody<CreateTokenRequest>,
+    JsonBody(token_request): JsonBody<CreateTokenRequest>,
 ) -> Result<(StatusCode, Json<CreatedToken>), Problem> {
-    let ttl_ms = json_body::ttl_ms("ttl", document.ttl.as_deref())?;
-    let rights = document.rights()?;
+    let ttl_ms = json_body::ttl_ms("ttl", token_request.ttl.as_deref())?;
+    let rights = token_request.rights()?;
     let scopes = rights.scopes.clone();
     let only = rights
         .only
@@ -271,13 +276,13 @@ pub async fn add_token(
 
     let (id, secret) = node
         .access
-        .add_token(&caller, &document.name, rights.clone(), ttl_ms)
+        .add_token(&caller, &token_request.name, rights.clone(), ttl_ms)
         .await?;
 
     let warnings = node.control.state().warnings_of_token(&rights);
     let response = CreatedToken {
         id,
-        name: document.name,
+        name: token_request.name,
         scopes,
         only,
         token: secret.reveal().clone(),
@@ -313,21 +318,23 @@ pub async fn put_user(
 ) -> Result<(StatusCode, Json<PutUserResponse>), Problem> {
     let (parts, body) = request.into_parts();
     let (node, name) = (&node, &USER_PARAM.extract(&parts.uri)?);
-    let document: PutUserRequest = body::document(node, &parts.headers, body).await?;
+    let user_request: PutUserRequest = body::read_json(node, &parts.headers, body).await?;
 
-    let scopes = document.scopes.map(normalize_scopes).transpose()?;
-    let groups = document.groups.map(std::collections::BTreeSet::from_iter);
+    let scopes = user_request.scopes.map(normalize_scopes).transpose()?;
+    let groups = user_request
+        .groups
+        .map(std::collections::BTreeSet::from_iter);
     if let Some(groups) = &groups {
         check_groups(groups).map_err(NodeError::from)?;
     }
 
-    let password = document.password.map(Redacted::new);
+    let password = user_request.password.map(Redacted::new);
     if password.is_none() && scopes.is_none() && groups.is_none() {
         let detail = "name a password, scopes or groups; nothing was changed";
         return Err(out_of_range(detail.to_owned()));
     }
 
-    let change = |author| {
+    let apply_change = |author| {
         let (password, scopes) = (password.clone(), scopes.clone());
         async move {
             let access = &node.access;
@@ -345,7 +352,7 @@ pub async fn put_user(
         }
     };
     let is_new = NamedDefinition::new(node, Editable::User, name)
-        .write(&caller, &parts.headers, change)
+        .write_if_conditions_hold(&caller, &parts.headers, apply_change)
         .await?;
     if let Some(groups) = groups {
         node.access.set_groups(&caller, name, groups).await?;
@@ -370,7 +377,7 @@ pub async fn remove_user(
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &USER_PARAM.extract(&uri)?);
     NamedDefinition::new(node, Editable::User, name)
-        .write(&caller, &headers, |author| async move {
+        .write_if_conditions_hold(&caller, &headers, |author| async move {
             node.access.remove_user(&author, name).await
         })
         .await?;
@@ -386,18 +393,19 @@ pub async fn change_own_password(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let document: ChangePasswordRequest = body::document(&node, &parts.headers, body).await?;
-    let current = Redacted::new(document.current);
-    let new = Redacted::new(document.new);
+    let password_request: ChangePasswordRequest =
+        body::read_json(&node, &parts.headers, body).await?;
+    let current_password = Redacted::new(password_request.current);
+    let new_password = Redacted::new(password_request.new);
 
     let session = node
         .access
-        .change_own_password(&caller, current, new)
+        .change_own_password(&caller, current_password, new_password)
         .await?;
 
-    let cookie = cookie::set(
+    let cookie = cookie::set_session(
         &session,
-        ringfort_http::peer::is_secure(Some(peer), &parts.headers),
+        ringfort_http::peer::uses_https(Some(peer), &parts.headers),
         node.cluster.identity.cluster,
     );
     Ok((StatusCode::NO_CONTENT, [(header::SET_COOKIE, cookie)]).into_response())
@@ -409,8 +417,8 @@ pub async fn create_sign_in_link(
     request: Request,
 ) -> Result<(StatusCode, Json<CreatedSignInLink>), Problem> {
     let (parts, body) = request.into_parts();
-    let document: SignInLinkRequest = body::document(&node, &parts.headers, body).await?;
-    let ttl_ms = json_body::ttl_ms("ttl", document.ttl.as_deref())?;
+    let link_request: SignInLinkRequest = body::read_json(&node, &parts.headers, body).await?;
+    let ttl_ms = json_body::ttl_ms("ttl", link_request.ttl.as_deref())?;
     let ttl = ttl_ms.map_or(SIGN_IN_LINK_TTL, Duration::from_millis);
     if ttl > SIGN_IN_LINK_TTL_MAX {
         let hours = SIGN_IN_LINK_TTL_MAX.as_secs() / 3600;
@@ -419,9 +427,12 @@ pub async fn create_sign_in_link(
         return Err(out_of_range(detail));
     }
 
-    let link = node.access.make_link(&caller, &document.user, ttl).await?;
+    let link = node
+        .access
+        .create_sign_in_link(&caller, &link_request.user, ttl)
+        .await?;
     let path = format!("/sign-in/link/{}", link.code.reveal());
-    let url = sign_in_origin(&node, host::origin(&node, &parts)) + &path;
+    let url = sign_in_origin(&node, host::request_origin(&node, &parts)) + &path;
     let response = CreatedSignInLink {
         url,
         path,
@@ -436,8 +447,8 @@ fn sign_in_origin(node: &Node, request_origin: String) -> String {
         return console_url;
     }
 
-    // A link requested over loopback is meant for somebody on another machine, so prefer a
-    // non-loopback address.
+    // The admin may have made this request over loopback, but the link is meant for somebody on
+    // another machine. So prefer a non-loopback address.
     match node.addresses.display_url() {
         Some(url) if listen::is_loopback(&request_origin) && !listen::is_loopback(&url) => url,
         _ => request_origin,
@@ -453,7 +464,7 @@ pub async fn claim_code(State(node): State<Node>) -> Result<Json<ClaimCodeRespon
     }))
 }
 
-fn describe_own_password() -> OperationSpec {
+fn describe_change_own_password() -> OperationSpec {
     let example = json!({ "current": "correct horse battery", "new": "tall ships at dawn" });
     describe::resource_mutation()
         .json_body::<ChangePasswordRequest>(example)

@@ -1,4 +1,6 @@
-//! `/v1/app` deploys the cluster's app, and shows its status and log.
+//! `/v1/app` deploys the cluster's app, and shows its status and log. The app is JavaScript code
+//! that runs inside the cluster, and is delivered as a signed archive called a package. An "app
+//! server" is an external HTTP server that the app may call.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -42,8 +44,8 @@ pub(crate) fn routes() -> Routes {
                 status,
             )
             .described(|| describe::ok::<AppStatus>("The app on every machine")),
-            Route::put("/v1/app", Need::Admin, "Apply a package", apply).described(|| {
-                describe_package("What was done. The same package again changes nothing")
+            Route::put("/v1/app", Need::Admin, "Apply a package", apply_package).described(|| {
+                describe_package_upload("What was done. The same package again changes nothing")
                     .with_parameters(APPLY_PARAMETERS)
             }),
             Route::delete(
@@ -57,9 +59,9 @@ pub(crate) fn routes() -> Routes {
                 "/v1/app/plan",
                 Need::Admin,
                 "What applying a package would do",
-                plan,
+                plan_deployment,
             )
-            .described(|| describe_package("The plan; nothing was changed")),
+            .described(|| describe_package_upload("The plan; nothing was changed")),
             Route::post(
                 "/v1/app/rollback",
                 Need::Admin,
@@ -116,7 +118,7 @@ pub(crate) fn routes() -> Routes {
                 SERVER_PATH,
                 Need::Admin,
                 "Set the address of an app server",
-                set_server,
+                set_server_address,
             )
             .described(|| {
                 describe::resource_mutation()
@@ -147,7 +149,7 @@ pub(crate) fn routes() -> Routes {
                 SERVER_PATH,
                 Need::Admin,
                 "Remove a server's address",
-                remove_server,
+                remove_server_address,
             )
             .described(describe::removal),
         ],
@@ -163,7 +165,7 @@ pub(crate) fn routes() -> Routes {
 const REVISION_PARAMETER: Parameter = parameter::query(
     "revision",
     "Only if the app still has this revision",
-    ParameterType::AtLeast(0),
+    ParameterType::IntegerAtLeast(0),
     "3",
 );
 const AFTER_PARAMETER: Parameter = parameter::query(
@@ -183,7 +185,7 @@ const APPLY_PARAMETERS: &[Parameter] = &[
 ];
 
 /// Describes a route that takes an app package as its body and responds with a [`Plan`].
-fn describe_package(success_description: &'static str) -> OperationSpec {
+fn describe_package_upload(success_description: &'static str) -> OperationSpec {
     describe::mutation()
         .body("application/gzip", describe::BYTES_SCHEMA, json!(""))
         .with_responses(&[
@@ -202,7 +204,7 @@ async fn status(State(node): State<Node>) -> Json<AppStatus> {
     Json(node.app.status().await)
 }
 
-async fn plan(
+async fn plan_deployment(
     State(node): State<Node>,
     headers: HeaderMap,
     body: Body,
@@ -211,7 +213,7 @@ async fn plan(
     Ok(Json(node.deployments.plan(package.bytes.clone()).await?))
 }
 
-async fn apply(
+async fn apply_package(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -283,7 +285,7 @@ async fn logs(State(node): State<Node>, uri: Uri) -> Result<Json<LogView>, Probl
     Ok(Json(node.app.log(cursor).await))
 }
 
-async fn set_server(
+async fn set_server_address(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -305,7 +307,7 @@ async fn test_server(
     Ok(Json(TestResult { status }))
 }
 
-async fn remove_server(
+async fn remove_server_address(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,

@@ -12,7 +12,7 @@ use ringfort_admin::access::audit::AuditPage;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
-use ringfort_proto::access::audit::Chain;
+use ringfort_proto::access::audit::AuditChain;
 use ringfort_proto::access::scope::Need;
 
 /// The most audit entries on one page.
@@ -36,14 +36,14 @@ pub(crate) fn routes() -> Routes {
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
     let chain = match query.text("chain")? {
-        Some(name) => Chain::parse(name)
+        Some(name) => AuditChain::parse(name)
             .ok_or_else(|| Problem::bad_parameter("chain is all, access or sessions"))?,
-        None => Chain::All,
+        None => AuditChain::All,
     };
     let after = query.number("after")?.unwrap_or(0);
     let limit = parameter::page_limit(&query, AUDIT_PAGE_MAX)?;
 
-    Ok(Json(node.access.audit(chain, after, limit)))
+    Ok(Json(node.access.audit_page(chain, after, limit)))
 }
 
 const LIST_PARAMETERS: &[Parameter] = &[
@@ -56,13 +56,13 @@ const LIST_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "after",
         "Only entries after this number",
-        ParameterType::AtLeast(0),
+        ParameterType::IntegerAtLeast(0),
         "0",
     ),
     parameter::query(
         "limit",
         "Maximum entries per page",
-        ParameterType::UpTo(AUDIT_PAGE_MAX),
+        ParameterType::IntegerUpTo(AUDIT_PAGE_MAX),
         "100",
     ),
 ];

@@ -1,5 +1,6 @@
-//! `/v1/backup`, `/v1/backups`, `/v1/restore` and `/v1/promote` back up and restore the whole
-//! cluster.
+//! `/v1/backup`, `/v1/backups` and `/v1/restore` back up and restore the whole cluster. A restored
+//! cluster is at first an isolated copy that contacts no outside server. `/v1/promote` ends that
+//! isolation, so that the copy can replace the original cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::backup;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::Unanswered;
-use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::ImportProgress;
 
@@ -66,8 +67,8 @@ pub(crate) fn routes() -> Routes {
             ),
             Route::post("/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", restore)
                 .described(describe_restore),
-            Route::post("/v1/backups/{name}/restore", Need::Admin, "Restore a listed backup of any machine", restore_listed)
-                .described(describe_listed_restore),
+            Route::post("/v1/backups/{name}/restore", Need::Admin, "Restore a listed backup of any machine", restore_stored)
+                .described(describe_stored_restore),
             Route::post("/v1/promote", Need::Admin, "Let a restored copy replace the site", promote).described(|| {
                 describe::mutation()
                     .with_responses(&[response::json::<Promotion>(200, "The cluster is no copy any more")])
@@ -87,7 +88,8 @@ pub struct Backups {
     /// The machines that did not respond.
     #[serde(default)]
     pub unanswered: Vec<Unanswered>,
-    /// Whether the cluster has a recent automatic backup. Null before release 0.6.0.
+    /// Whether the cluster has a recent automatic backup. Null if the responding machine runs a
+    /// release before 0.6.0.
     #[serde(default)]
     pub coverage: Option<CoverageView>,
 }
@@ -98,18 +100,19 @@ pub struct Backups {
 pub struct RestoreRequest {
     /// Restore only this bucket.
     pub bucket: Option<String>,
-    /// Restore the bucket under this name.
+    /// Restore `bucket` under this new name.
     #[serde(rename = "as")]
     pub called: Option<String>,
     /// If the bucket exists, replace its content.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
-    /// Make the restored cluster replace the original at once, instead of becoming a copy of it.
+    /// Make the restored cluster replace the original at once, instead of starting as an isolated
+    /// copy that contacts no outside server.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub promote: bool,
     /// The buckets to restore empty, without their values.
     pub without: BTreeSet<String>,
-    /// Keep the app stopped until an admin starts it.
+    /// Keep the restored app stopped until an admin starts it.
     pub hold_app: bool,
     /// Do not restore the app.
     pub without_app: bool,
@@ -122,25 +125,25 @@ impl From<RestoreRequest> for RestoreOptions {
     fn from(request: RestoreRequest) -> Self {
         let RestoreRequest {
             bucket,
-            called,
+            called: new_name,
             replace,
             promote,
-            without,
+            without: excluded_buckets,
             hold_app,
             without_app,
-            key,
+            key: key_file_text,
         } = request;
-        let key = key.map(Redacted::new);
+        let key_file_text = key_file_text.map(Redacted::new);
         Self {
             bucket,
-            new_name: called,
+            new_name,
             replace,
             promote,
             without_app,
-            excluded_buckets: without,
+            excluded_buckets,
             hold_app,
-            key,
-            encrypted_to: Vec::new(),
+            key_file_text,
+            public_keys: Vec::new(),
         }
     }
 }
@@ -151,13 +154,13 @@ pub struct Promotion {
     pub was_copy: bool,
 }
 
-fn download_response(name: &str, chunks: Pieces) -> Response {
+fn download_response(name: &str, chunks: BodyChunks) -> Response {
     let media_type = if name.ends_with(backup::ENCRYPTED_SUFFIX) {
         "application/octet-stream"
     } else {
         "application/gzip"
     };
-    attachment::stream(name, media_type, chunks)
+    attachment::stream_as_download(name, media_type, chunks)
 }
 
 pub async fn create_and_download(
@@ -165,7 +168,7 @@ pub async fn create_and_download(
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, Problem> {
     let backup = node.backups.start_backup(&caller).await?;
-    Ok(download_response(&backup.name, backup.pieces))
+    Ok(download_response(&backup.name, backup.chunks))
 }
 
 pub async fn list(State(node): State<Node>) -> Result<Json<Backups>, Problem> {
@@ -207,8 +210,8 @@ pub async fn restore(
             query.text("without")?.unwrap_or_default(),
         ),
         hold_app: query.flag("hold_app")?,
-        key: None,
-        encrypted_to: query
+        key_file_text: None,
+        public_keys: query
             .text("encrypted_to")?
             .into_iter()
             .flat_map(|keys| keys.split(','))
@@ -218,10 +221,14 @@ pub async fn restore(
 
     let restore = node
         .backups
-        .begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT))
+        .begin_restore(
+            &caller,
+            options,
+            body::forward_to_channel(body, IMPORT_STALL_TIMEOUT),
+        )
         .await?;
 
-    if lines::are_requested(&parts.headers) {
+    if lines::is_progress_requested(&parts.headers) {
         return Ok(lines::stream_progress(move |progress| {
             restore.run(progress)
         }));
@@ -229,8 +236,8 @@ pub async fn restore(
     Ok(Json(without_progress(|progress| restore.run(progress)).await?).into_response())
 }
 
-/// Restores a backup that one of the machines has stored.
-async fn restore_listed(
+/// Restores a backup that `GET /v1/backups` lists, from whichever machine stores it.
+async fn restore_stored(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
@@ -239,7 +246,7 @@ async fn restore_listed(
     let backups = Arc::clone(&node.backups);
     run_restore(&node, request, move |options, progress| async move {
         backups
-            .restore_listed(&caller, &name, options, progress)
+            .restore_from_backup_dir(&caller, &name, options, progress)
             .await
     })
     .await
@@ -256,10 +263,10 @@ where
     F: Future<Output = Result<RestoreReport, NodeError>> + Send,
 {
     let (parts, body) = request.into_parts();
-    let request: RestoreRequest = body::document(node, &parts.headers, body).await?;
+    let request: RestoreRequest = body::read_json(node, &parts.headers, body).await?;
 
     let restore = move |progress| restore(request.into(), progress);
-    if lines::are_requested(&parts.headers) {
+    if lines::is_progress_requested(&parts.headers) {
         return Ok(lines::stream_progress(restore));
     }
     Ok(Json(without_progress(restore).await?).into_response())
@@ -333,7 +340,7 @@ fn describe_restore() -> OperationSpec {
         .body("application/gzip", describe::BYTES_SCHEMA, json!(""))
 }
 
-pub(crate) fn describe_listed_restore() -> OperationSpec {
+pub(crate) fn describe_stored_restore() -> OperationSpec {
     describe::resource_mutation()
         .with_responses(&[
             response::json::<RestoreReport>(200, "The restore report"),

@@ -21,14 +21,14 @@ use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::scoped_idempotency_key;
 use crate::json_body;
-use crate::value::no_such_key;
+use crate::value::no_such_key_error;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::{codec, schema};
 use ringfort_features::fleets;
 use ringfort_features::queues::nested::JobRun;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_kv::requests::{ReadOptions, Receipt, WriteOptions};
 use ringfort_node::Node;
@@ -63,7 +63,7 @@ pub(crate) fn routes() -> Routes {
                 batch,
             )
             .counted_as(Operation::Batch)
-            .touching(Touches::CheckedByHandler)
+            .accessing(AccessedData::CheckedByHandler)
             .described(describe_batch),
         ],
         path_parameters: Vec::new(),
@@ -151,6 +151,7 @@ struct Op<'a> {
     value_b64: Option<String>,
     content_type: Option<String>,
     content_encoding: Option<String>,
+    /// The causal context of the read that this write is based on.
     context: Option<String>,
     #[schemars(transform = schema::duration)]
     ttl: Option<String>,
@@ -184,6 +185,7 @@ enum OpResult {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         unavailable_fields: Vec<String>,
     },
+    // The key has several concurrent values.
     Several {
         status: u16,
         siblings: Vec<EncodedValue>,
@@ -215,9 +217,11 @@ pub struct EncodedValue {
     pub content_type: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_encoding: Option<String>,
+    /// The value as text, in a key listing, if it is UTF-8 but not JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
-    /// The causal context. Present only if a read in a batch found exactly one value.
+    /// The causal context: send it with a write to replace this value. Present only if a read in a
+    /// batch found exactly one value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -225,21 +229,22 @@ pub struct EncodedValue {
 }
 
 impl EncodedValue {
-    /// Encodes a sibling as embedded JSON if possible, else in base64. `is_json` selects the
-    /// content types that may be embedded. Returns `None` if the sibling is deleted or expired.
+    /// Encodes a sibling (one of a key's concurrent values) as embedded JSON if possible, else in
+    /// base64. `is_json` selects the content types that may be embedded. Returns `None` if the
+    /// sibling is deleted or expired.
     fn from_sibling(
         sibling: &Sibling,
         now_ms: u64,
         is_json: impl Fn(&str) -> bool,
     ) -> Option<Self> {
-        let (content_type, body) = sibling.live(now_ms)?;
+        let (content_type, body) = sibling.live_value(now_ms)?;
         let json = if is_json(content_type) && sibling.coding().is_empty() {
             Some(&*body.0)
         } else {
             None
         };
         let value = json
-            .and_then(|json| embed::Json::of(json).portable())
+            .and_then(|json| embed::Json::classify(json).portable())
             .map(RawValue::to_owned);
 
         Some(Self {
@@ -253,7 +258,7 @@ impl EncodedValue {
         })
     }
 
-    /// Encodes a value for a key listing in the same way as the change stream: as `value` if it is
+    /// Encodes a value for a key listing in the same way as `/v1/changes` does: as `value` if it is
     /// JSON, else as `text` if it is UTF-8, else as `value_b64`.
     pub(crate) fn for_listing(sibling: &Sibling, now_ms: u64) -> Option<Self> {
         let encoded = Self::from_sibling(sibling, now_ms, coding::may_be_json)?;
@@ -261,7 +266,7 @@ impl EncodedValue {
             return Some(encoded);
         }
 
-        let (_, body) = sibling.live(now_ms)?;
+        let (_, body) = sibling.live_value(now_ms)?;
         let text = std::str::from_utf8(&body.0).ok();
         let value_b64 = if text.is_some() {
             None
@@ -282,14 +287,15 @@ pub async fn batch(
     request: Request,
 ) -> Result<Json<BatchResponse>, Problem> {
     let (parts, body) = request.into_parts();
-    let document = body::read_all(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
-    let batch: Batch = body::from_json(&document.bytes)?;
+    let request_body = body::read_all(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
+    let batch: Batch = body::from_json(&request_body.bytes)?;
     let ops = batch.ops.check_count()?;
     let request_idempotency_key = scoped_idempotency_key(&parts.headers, Some(&caller))?;
     fleets::admit_batch(&caller, ops.len())
         .map_err(|reason| gate::device_refusal(&node, reason))?;
 
-    // If a queue job sent this batch, add the batch's writes to the job's count of written bytes.
+    // If the app sent this batch while running a queue job, add the batch's writes to the job's
+    // count of written bytes.
     if let Some(job) = parts.extensions.get::<Arc<JobRun>>() {
         let bytes: usize = ops
             .iter()
@@ -299,19 +305,19 @@ pub async fn batch(
         job.add_written_bytes(bytes as u64);
     }
 
-    let share_usage = caller
+    let share_permit = caller
         .share
         .as_ref()
         .map(|share| share.overdraw(Pool::Responses, 0));
-    let limit = if caller.is_app() {
+    let limit_bytes = if caller.is_app() {
         ringfort_apps::host::REPLY_BYTES_MAX
     } else {
         RESPONSE_BYTES_MAX
     };
     let budget = Mutex::new(ResponseBudget {
-        limit,
-        remaining: limit,
-        share_usage,
+        limit_bytes,
+        remaining_bytes: limit_bytes,
+        share_permit,
     });
 
     let read_permits = Semaphore::new(if caller.share.is_some() {
@@ -327,7 +333,7 @@ pub async fn batch(
             .as_ref()
             .map(|key| [key.as_slice(), format!("\0{index}").as_bytes()].concat())
     };
-    let run = |(index, op)| {
+    let run_indexed = |(index, op)| {
         run_operation(
             &node,
             &caller,
@@ -337,7 +343,7 @@ pub async fn batch(
             &budget,
         )
     };
-    let results = join_all(ops.iter().enumerate().map(run)).await;
+    let results = join_all(ops.iter().enumerate().map(run_indexed)).await;
     Ok(Json(BatchResponse { results }))
 }
 
@@ -355,7 +361,7 @@ async fn run_operation(
     node: &Node,
     caller: &Caller,
     op: &Op<'_>,
-    idempotency: Option<Vec<u8>>,
+    idempotency_key: Option<Vec<u8>>,
     read_permits: &Semaphore,
     budget: &Mutex<ResponseBudget>,
 ) -> OpResult {
@@ -364,7 +370,9 @@ async fn run_operation(
             let _permit = read_permits.acquire().await;
             read(node, caller, op, budget).await
         }
-        OpKind::Put | OpKind::Delete | OpKind::Patch => write(node, caller, op, idempotency).await,
+        OpKind::Put | OpKind::Delete | OpKind::Patch => {
+            write(node, caller, op, idempotency_key).await
+        }
     };
 
     let activity = match op.op {
@@ -409,7 +417,7 @@ async fn run_operation(
 fn authorized_key(node: &Node, caller: &Caller, need: Need, op: &Op<'_>) -> Result<Key, Problem> {
     caller.check(need)?;
     let key = parse_key(op)?;
-    if !caller.may_at_key(need, &op.bucket, &key) {
+    if !caller.is_allowed_on_key(need, &op.bucket, &key) {
         return Err(caller.outside_areas_error("this key is outside").into());
     }
 
@@ -445,72 +453,73 @@ async fn read(
 ) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::ReadValues, op)?;
 
-    let stored = node
+    let stored_value = node
         .kv
         .get(&op.bucket, &key, ReadOptions::default())
         .await?
-        .ok_or_else(no_such_key)?;
+        .ok_or_else(no_such_key_error)?;
 
-    let bytes: usize = stored
+    let bytes: usize = stored_value
         .object
-        .live(stored.now_ms)
-        .filter_map(|sibling| sibling.live(stored.now_ms))
+        .live_siblings(stored_value.now_ms)
+        .filter_map(|sibling| sibling.live_value(stored_value.now_ms))
         .map(|(_, body)| body.0.len())
         .sum();
     budget.lock().charge(bytes)?;
 
     let encode = |sibling| {
-        EncodedValue::from_sibling(sibling, stored.now_ms, |content_type| {
+        EncodedValue::from_sibling(sibling, stored_value.now_ms, |content_type| {
             content_type == "application/json"
         })
     };
-    let values: Vec<EncodedValue> = stored
+    let values: Vec<EncodedValue> = stored_value
         .object
-        .live(stored.now_ms)
+        .live_siblings(stored_value.now_ms)
         .filter_map(encode)
         .collect();
 
     match <[EncodedValue; 1]>::try_from(values) {
         Ok([value]) => {
             let value = EncodedValue {
-                context: Some(stored.context),
-                etag: Some(stored.object.etag(stored.now_ms)),
+                context: Some(stored_value.context),
+                etag: Some(stored_value.object.etag(stored_value.now_ms)),
                 ..value
             };
             Ok(OpResult::Read {
                 status: 200,
                 value,
-                unavailable_fields: stored.unavailable,
+                unavailable_fields: stored_value.unavailable_fields,
             })
         }
-        Err(values) if values.is_empty() => Err(no_such_key()),
+        Err(values) if values.is_empty() => Err(no_such_key_error()),
         Err(siblings) => Ok(OpResult::Several {
             status: 300,
             siblings,
-            context: stored.context,
+            context: stored_value.context,
         }),
     }
 }
 
-/// The most concurrent reads in one batch from a device. Each read buffers its value from several
-/// replicas before it is charged to the response's budget.
+/// The most concurrent reads in one batch from a device. The response's size budget cannot bound
+/// their memory, because each read buffers its value from several replicas before the value is
+/// counted against the budget.
 const DEVICE_CONCURRENT_READS_MAX: usize = 8;
 
 /// Limits the bytes of values in one response. If the caller has a share (a per-caller quota of the
 /// node's resources), the bytes also count against that share.
 struct ResponseBudget {
-    limit: usize,
-    remaining: usize,
-    share_usage: Option<SharePermit>,
+    limit_bytes: usize,
+    remaining_bytes: usize,
+    share_permit: Option<SharePermit>,
 }
 
 impl ResponseBudget {
-    /// Deducts `bytes`, or fails if they exceed the budget or the share.
+    /// Deducts `bytes`, or fails if they exceed the budget or the caller's share.
     fn charge(&mut self, bytes: usize) -> Result<(), Problem> {
-        let Some(remaining) = self.remaining.checked_sub(bytes) else {
+        let Some(remaining_bytes) = self.remaining_bytes.checked_sub(bytes) else {
             let detail = format!(
                 "the values of one response have {} bytes at most; read this one separately",
-                self.limit
+                self.limit_bytes
             );
             return Err(Problem::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
@@ -519,10 +528,10 @@ impl ResponseBudget {
             ));
         };
 
-        if let Some(usage) = &mut self.share_usage {
-            usage.grow(bytes)?;
+        if let Some(share_permit) = &mut self.share_permit {
+            share_permit.grow(bytes)?;
         }
-        self.remaining = remaining;
+        self.remaining_bytes = remaining_bytes;
         Ok(())
     }
 }
@@ -547,7 +556,7 @@ async fn write(
     node: &Node,
     caller: &Caller,
     op: &Op<'_>,
-    idempotency: Option<Vec<u8>>,
+    idempotency_key: Option<Vec<u8>>,
 ) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::WriteValues, op)?;
     let action = parse_action(op)?;
@@ -560,7 +569,7 @@ async fn write(
     let options = WriteOptions {
         context: op.context.clone(),
         ttl_ms,
-        idempotency,
+        idempotency_key,
         ..WriteOptions::default()
     };
 
@@ -706,9 +715,9 @@ mod tests {
     #[test]
     fn an_oversized_response_names_the_limit_of_its_caller() {
         let mut budget = super::ResponseBudget {
-            limit: 4711,
-            remaining: 4711,
-            share_usage: None,
+            limit_bytes: 4711,
+            remaining_bytes: 4711,
+            share_permit: None,
         };
 
         assert!(format!("{:?}", budget.charge(4712).unwrap_err()).contains("4711"));

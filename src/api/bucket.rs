@@ -1,4 +1,5 @@
-//! `/v1/buckets` lists, shows, creates, updates and removes buckets.
+//! `/v1/buckets` lists, shows, creates, updates and removes buckets. A bucket is a named set of
+//! keys with its own replication settings.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use ringfort_base::limits::REPLICAS_MAX;
 use ringfort_base::schema;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, query};
 use ringfort_node::Node;
@@ -36,7 +37,7 @@ pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::get("/v1/buckets", Need::ReadData, "List buckets", list)
-                .touching(Touches::CheckedByHandler)
+                .accessing(AccessedData::CheckedByHandler)
                 .described(|| {
                     describe::ok::<Buckets>(
                         "Buckets sorted by name; a limited token sees only those it may access",
@@ -48,7 +49,7 @@ pub(crate) fn routes() -> Routes {
                 "Get a bucket's definition",
                 show,
             )
-            .touching(Touches::Definition)
+            .accessing(AccessedData::BucketDefinition)
             .described(|| {
                 describe::from_responses(&[
                     response::json::<BucketView>(200, "The bucket's definition"),
@@ -67,7 +68,7 @@ pub(crate) fn routes() -> Routes {
                     json!({ "kind": "lww", "n": 3, "ttl": "30d" }),
                 )
                 .optional_body()
-                .conditional()
+                .with_preconditions()
             }),
             Route::delete(
                 "/v1/buckets/{name}",
@@ -75,7 +76,7 @@ pub(crate) fn routes() -> Routes {
                 "Remove a bucket with all its data",
                 remove,
             )
-            .described(|| describe::removal().conditional()),
+            .described(|| describe::removal().with_preconditions()),
         ],
         path_parameters: vec![parameter::BUCKET_NAME_IN_PATH],
     }
@@ -99,6 +100,7 @@ pub struct BucketView {
     pub weak: bool,
     /// The order of the columns in a CSV export.
     pub columns: Vec<String>,
+    /// The strongly consistent fields of a `map` bucket's records. All other fields are merged.
     #[serde(default)]
     pub fields: BTreeMap<String, Consistency>,
     #[serde(default)]
@@ -110,6 +112,8 @@ pub struct Buckets<Row = BucketView> {
     pub buckets: Vec<Row>,
 }
 
+/// How a field of a record handles concurrent writes: `strong` orders them by consensus, and
+/// `merged` merges them.
 #[derive(PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
@@ -141,6 +145,7 @@ pub struct PutBucketRequest {
     #[schemars(transform = schema::duration)]
     pub ttl: Option<Option<String>>,
     pub class: Option<Class>,
+    /// The consistency of individual fields of a `map` bucket's records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fields: Option<BTreeMap<String, Consistency>>,
     /// With `prefix`, all keys that have the same text before the first `/` are stored in one
@@ -167,12 +172,12 @@ fn bucket_view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
         w: definition.w,
         ttl: definition.ttl_ms.map(|ms| format!("{ms}ms")),
         class: definition.class,
-        weak: definition.is_weak(),
-        columns: bucket.columns.clone(),
+        weak: definition.has_weak_quorums(),
+        columns: bucket.csv_columns.clone(),
         partition_by: PartitionBy::of(bucket.id),
         fields: state
             .schema(bucket.id)
-            .strong
+            .strong_fields
             .iter()
             .map(|name| (name.clone(), Consistency::Strong))
             .collect(),
@@ -182,10 +187,10 @@ fn bucket_view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
 /// `GET /v1/buckets` lists the buckets that the caller may access.
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Buckets> {
     let buckets = node.control.buckets();
-    let accessible = buckets
+    let accessible_buckets = buckets
         .iter()
         .filter(|(name, _)| caller.may_access_any_of(name));
-    let views: Vec<_> = accessible
+    let views: Vec<_> = accessible_buckets
         .map(|(name, bucket)| bucket_view(&node, name, bucket))
         .collect();
     Json(Buckets { buckets: views })
@@ -193,12 +198,12 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
 
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let name = BUCKET_PARAM.extract(&uri)?;
-    let view = || async {
+    let build_view = || async {
         let bucket = node.control.find_bucket(&name).await?;
         Ok(bucket_view(&node, &name, &bucket))
     };
     NamedDefinition::new(&node, Editable::Bucket, &name)
-        .read(view)
+        .respond_with_etag(build_view)
         .await
 }
 
@@ -209,10 +214,10 @@ pub async fn create_or_update(
 ) -> Result<(StatusCode, Json<BucketView>), Problem> {
     let (parts, body) = request.into_parts();
     let (node, name) = (&node, &BUCKET_PARAM.extract(&parts.uri)?);
-    let options = &parse_options(body::document(node, &parts.headers, body).await?)?;
+    let options = &parse_options(body::read_json(node, &parts.headers, body).await?)?;
 
     let is_new = NamedDefinition::new(node, Editable::Bucket, name)
-        .write(&caller, &parts.headers, |author| async move {
+        .write_if_conditions_hold(&caller, &parts.headers, |author| async move {
             node.control
                 .put_bucket(&author, name, options.clone())
                 .await
@@ -228,15 +233,15 @@ pub fn fuzz_request_body(bytes: &[u8]) -> Result<(), Problem> {
     parse_options(body::from_json(bytes)?).map(|_options| ())
 }
 
-fn parse_options(document: PutBucketRequest) -> Result<BucketOptions, Problem> {
-    let kind = document.kind.as_deref().map(parse_kind).transpose()?;
-    let ttl_ms = match document.ttl {
+fn parse_options(request: PutBucketRequest) -> Result<BucketOptions, Problem> {
+    let kind = request.kind.as_deref().map(parse_kind).transpose()?;
+    let ttl_ms = match request.ttl {
         None => None,
         Some(None) => Some(None),
         Some(Some(ttl)) => Some(Some(query::ttl_ms("ttl", &ttl)?)),
     };
 
-    let strong_fields = document.fields.map(|fields| {
+    let strong_fields = request.fields.map(|fields| {
         fields
             .into_iter()
             .filter(|(_, consistency)| *consistency == Consistency::Strong)
@@ -247,12 +252,12 @@ fn parse_options(document: PutBucketRequest) -> Result<BucketOptions, Problem> {
     Ok(BucketOptions {
         kind,
         strong_fields,
-        n: document.n,
-        r: document.r,
-        w: document.w,
+        n: request.n,
+        r: request.r,
+        w: request.w,
         ttl_ms,
-        class: document.class,
-        partition_by: document.partition_by,
+        class: request.class,
+        partition_by: request.partition_by,
     })
 }
 
@@ -269,8 +274,8 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
             let detail = format!(
                 "a {kind} is a field of a record, so create a bucket of kind `map`; nothing was changed"
             );
-            // Keep this problem code, although its name is outdated: clients know it from the
-            // releases that had no maps.
+            // The error code dates from releases in which these kinds were only planned. It stays,
+            // because clients may depend on it.
             Err(Problem::unprocessable("kind_comes_later", detail))
         }
         unknown_kind => {
@@ -293,7 +298,7 @@ pub async fn remove(
     let app_buckets = &node.deployments.declared_buckets().await?;
 
     NamedDefinition::new(node, Editable::Bucket, name)
-        .write(&caller, &headers, |author| async move {
+        .write_if_conditions_hold(&caller, &headers, |author| async move {
             node.kv.remove_bucket(&author, name, app_buckets).await
         })
         .await?;

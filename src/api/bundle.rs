@@ -1,5 +1,5 @@
-//! `/v1/debug/bundle` collects the cluster's diagnostics in one file, for support staff who cannot
-//! reach the cluster.
+//! `/v1/debug/bundle` creates a support bundle: one file with the cluster's diagnostics, for
+//! support staff who cannot reach the cluster.
 
 use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
@@ -33,7 +33,7 @@ const BUNDLE_PARAM: Param = Param::from_pattern("/v1/debug/bundles/{id}");
 const REPORT_CSP: &str = "sandbox allow-scripts; default-src 'none'; style-src 'unsafe-inline'; \
      script-src 'unsafe-inline'; form-action 'none'; frame-ancestors 'none'; base-uri 'none'";
 
-const FETCH_PARAMETERS: &[Parameter] = &[parameter::query(
+const DOWNLOAD_PARAMETERS: &[Parameter] = &[parameter::query(
     "file",
     "Return only this file of the bundle, as text",
     ParameterType::TextUpTo(256),
@@ -43,7 +43,7 @@ const FETCH_PARAMETERS: &[Parameter] = &[parameter::query(
 const SEND_PARAMETERS: &[Parameter] = &[parameter::query(
     "part",
     "Resend only this mail part",
-    ParameterType::UpTo(999),
+    ParameterType::IntegerUpTo(999),
     "1",
 )];
 
@@ -84,14 +84,17 @@ pub(crate) fn routes() -> Routes {
                 "/v1/debug/bundles/{id}",
                 Need::Observe,
                 "Download a support bundle or one of its files",
-                fetch,
+                download,
             )
             .described(|| {
                 let responses = [
-                    response::stored(200, "The ZIP archive, or the text file that `file` selects"),
+                    response::stored_value(
+                        200,
+                        "The ZIP archive, or the text file that `file` selects",
+                    ),
                     response::problem(404, "The bundle is no longer available"),
                 ];
-                describe::from_responses(&responses).with_parameters(FETCH_PARAMETERS)
+                describe::from_responses(&responses).with_parameters(DOWNLOAD_PARAMETERS)
             }),
             Route::post(
                 "/v1/debug/bundles/{id}/send",
@@ -140,12 +143,12 @@ pub struct Bundles {
     pub bundles: Vec<BundleView>,
     /// Who created, downloaded or sent bundles.
     pub history: Vec<BundleStep>,
-    /// Where bundles are sent. Null if this site cannot send any.
+    /// Where bundles are sent. Null if this cluster cannot send any.
     pub sends_to: Option<Destination>,
 }
 
-/// Parses the bundle options for the rescue console, which cannot use [`body::document`] because it
-/// runs without a `Node`.
+/// Parses the bundle options for the rescue console, which is served when the node cannot start.
+/// The rescue console has no `Node`, so it cannot use [`body::read_json`].
 pub(super) fn parse_options(body: &[u8]) -> Result<BundleOptions, Problem> {
     body::from_json(if body.is_empty() { b"{}" } else { body })
 }
@@ -155,7 +158,7 @@ pub async fn create(
     Extension(caller): Extension<Caller>,
     JsonBody(options): JsonBody<BundleOptions>,
 ) -> Result<(StatusCode, Json<BundleView>), Problem> {
-    let bundle = node.bundles.make(&caller, options).await?;
+    let bundle = node.bundles.create(&caller, options).await?;
     Ok((StatusCode::CREATED, Json(bundle.view_for(&caller))))
 }
 
@@ -165,15 +168,15 @@ pub async fn send(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    let part = parameter::parse(&uri, SEND_PARAMETERS)?.number("part")?;
+    let mail_part = parameter::parse(&uri, SEND_PARAMETERS)?.number("part")?;
     node.mailer
-        .send_bundle(&caller, &BUNDLE_PARAM.extract(&uri)?, part)
+        .send_bundle(&caller, &BUNDLE_PARAM.extract(&uri)?, mail_part)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub async fn test_mail(State(node): State<Node>) -> Result<StatusCode, Problem> {
-    node.mailer.test().await?;
+    node.mailer.send_test_mail().await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -191,9 +194,9 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
     })
 }
 
-/// `GET /v1/debug/bundles/{id}?file=` returns the bundle or one of its files, and audits the
-/// download.
-pub async fn fetch(
+/// `GET /v1/debug/bundles/{id}?file=` returns the bundle or one of its files, and records the
+/// download in the audit log.
+pub async fn download(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -201,13 +204,14 @@ pub async fn fetch(
     let id = BUNDLE_PARAM.extract(&uri)?;
     let bundle = node.bundles.get(&id)?;
 
-    // Build the response first, so that the audit records only names of files that exist.
+    // Build the response first, so that a request for a missing file fails before its name reaches
+    // the audit log.
     let response = download_response(&bundle, &uri)?;
     node.bundles
-        .note_download(
+        .audit_download(
             &caller,
             &id,
-            parameter::parse(&uri, FETCH_PARAMETERS)?.text("file")?,
+            parameter::parse(&uri, DOWNLOAD_PARAMETERS)?.text("file")?,
         )
         .await;
     Ok(response)
@@ -215,9 +219,9 @@ pub async fn fetch(
 
 /// Serves the whole bundle, its report as HTML, or another of its files as text.
 pub(super) fn download_response(bundle: &Bundle, uri: &Uri) -> Result<Response, Problem> {
-    let query = parameter::parse(uri, FETCH_PARAMETERS)?;
+    let query = parameter::parse(uri, DOWNLOAD_PARAMETERS)?;
     let Some(name) = query.text("file")? else {
-        let disposition = format!("attachment; filename=\"{}\"", bundle.name());
+        let disposition = format!("attachment; filename=\"{}\"", bundle.file_name());
         let headers = [
             (header::CONTENT_TYPE, "application/zip".to_owned()),
             (header::CONTENT_DISPOSITION, disposition),
@@ -225,7 +229,7 @@ pub(super) fn download_response(bundle: &Bundle, uri: &Uri) -> Result<Response, 
         return Ok((headers, bundle.bytes.clone()).into_response());
     };
 
-    let Some(bytes) = bundle.file(name) else {
+    let Some(bytes) = bundle.extract_file(name) else {
         return Err(not_found("not_found", "the bundle has no such file"));
     };
 

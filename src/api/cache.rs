@@ -1,6 +1,6 @@
-//! `/v1/cache` stores computed results. A result is valid while its source keys, the keys it was
-//! computed from, are unchanged. On a miss, one caller gets a ticket to compute the result, and the
-//! other callers wait.
+//! `/v1/cache` stores computed results. A result stays valid until one of its source keys, the keys
+//! it was computed from, changes. On a cache miss, one caller gets a ticket, which is a
+//! time-limited right to compute and store the result. The other callers wait for that result.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_features::cache::{CachedResult, Lookup};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, etag, long_poll, path};
 use ringfort_kv::requests::Receipt;
@@ -35,10 +35,11 @@ use ringfort_runtime::error::NodeError;
 
 const TICKET_HEADER_NAME: HeaderName = HeaderName::from_static("ringfort-ticket");
 const RESULT_PATH: &str = "/v1/cache/{bucket}/{*id}";
-/// The longest time that a request from the app waits for another caller's result.
+/// The longest time that a request from the deployed JavaScript app waits for another caller's
+/// result.
 const APP_WAIT_MAX: Duration = Duration::from_secs(5);
-/// The default wait for another caller's result. It is longer than a ticket's lease, so a waiting
-/// caller can take over if the ticket's holder has died.
+/// The default wait for another caller's result. It is longer than a ticket's lifetime
+/// (`LEASE_MS`), so a waiting caller can take over if the ticket's holder has died.
 const WAIT_DEFAULT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 
 pub(crate) fn routes() -> Routes {
@@ -50,7 +51,7 @@ pub(crate) fn routes() -> Routes {
                 "Get a cached result, or a ticket to compute it",
                 read,
             )
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .described(describe_read),
             Route::put(
                 RESULT_PATH,
@@ -58,7 +59,7 @@ pub(crate) fn routes() -> Routes {
                 "Store a computed result, using its ticket",
                 write,
             )
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .described(describe_write),
             Route::delete(
                 RESULT_PATH,
@@ -66,7 +67,7 @@ pub(crate) fn routes() -> Routes {
                 "Release a ticket; without one, drop the result",
                 remove,
             )
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .described(|| {
                 describe_route(
                     &[TICKET_HEADER],
@@ -86,7 +87,7 @@ pub(crate) fn routes() -> Routes {
 /// Parses the query. GET, PUT and DELETE accept the same parameters, so that a client needs only
 /// one URL.
 fn parse_query(uri: &Uri) -> Result<Query, Problem> {
-    Query::parse_with_list(
+    Query::parse_with_repeatable(
         uri,
         READ_PARAMETERS
             .iter()
@@ -97,7 +98,8 @@ fn parse_query(uri: &Uri) -> Result<Query, Problem> {
     )
 }
 
-/// Splits one value of the `of` parameter into its bucket name and key.
+/// Splits one value of the query parameter `of`, which names a source key, into its bucket name and
+/// key.
 fn parse_source(source: &[u8]) -> Result<(String, Vec<u8>), Problem> {
     let mut parts = source.splitn(2, |byte| *byte == b'/');
     let bucket = parts
@@ -117,26 +119,31 @@ fn parse_source(source: &[u8]) -> Result<(String, Vec<u8>), Problem> {
 }
 
 fn lookup_response(lookup: &Lookup, request_headers: &HeaderMap) -> Response {
-    let miss = |detail| not_found("cache_miss", detail);
+    let miss_problem = |detail| not_found("cache_miss", detail);
     match lookup {
         Lookup::Hit(_, etag) if etag::matches_if_none_match(request_headers, etag.as_bytes()) => {
             (StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response()
         }
         Lookup::Hit(result, etag) => (
             [(header::ETAG, etag)],
-            value::non_executable_response(&result.content_type, &result.coding, &result.body),
+            value::non_executable_response(
+                &result.content_type,
+                &result.content_encoding,
+                &result.body,
+            ),
         )
             .into_response(),
         Lookup::Miss(None) => {
-            miss("there is no current result, and this token may not store one").into_response()
+            miss_problem("there is no current result, and this token may not store one")
+                .into_response()
         }
         Lookup::Miss(Some(ticket)) => {
-            let mut problem = miss(
+            let mut problem = miss_problem(
                 "there is no current result; read the sources now, compute it, and PUT it here with the header \
                  Ringfort-Ticket",
             );
             problem
-                .members
+                .extension_members
                 .get_or_insert_default()
                 .insert("ticket".to_owned(), ticket.as_str().into());
             ([(TICKET_HEADER_NAME, ticket)], problem).into_response()
@@ -162,20 +169,20 @@ async fn read(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let result_key = path::bucket_and_id(uri.path())?;
+    let result_key = path::any_bucket_and_key(uri.path())?;
     let query = parse_query(&uri)?;
     let wait = long_poll::requested_wait(&query, &headers)?;
     // An explicit `wait` of zero turns the default wait off.
     let wait = match wait {
         None if query.bytes("wait").is_none() => Some(WAIT_DEFAULT),
-        requested => requested,
+        requested_wait => requested_wait,
     };
 
     // Only the PUT uses `ttl`, but validate it now, so that the caller does not compute a result
     // that the PUT would reject.
     query.ttl_ms("ttl")?;
     let sources = query
-        .all("of")
+        .all_values("of")
         .map(parse_source)
         .collect::<Result<_, _>>()?;
 
@@ -189,12 +196,13 @@ async fn read(
         return Ok(immediate_response);
     };
 
-    // A request from the app waits here instead of long-polling, because it holds no admission slot
-    // to release. Its wait is capped, because it must end before the app's own call times out.
+    // A long poll exists to free the request's place among the node's concurrent requests. A
+    // request from the app holds no such place, so it simply waits here. The wait is capped, so
+    // that it ends before the app's handler times out.
     if caller.is_app() {
         let lookup = node
             .cache
-            .wait(&cache_query, computation, wait.min(APP_WAIT_MAX))
+            .wait_for_result(&cache_query, computation, wait.min(APP_WAIT_MAX))
             .await?;
         return Ok(lookup_response(&lookup, &headers));
     }
@@ -205,7 +213,7 @@ async fn read(
         immediate_response,
         async move {
             let lookup = tokio::select! {
-                lookup = node.cache.wait(&cache_query, computation, wait) => lookup?,
+                lookup = node.cache.wait_for_result(&cache_query, computation, wait) => lookup?,
                 dismissal = node.watches.wait_for_dismissal(&caller) => {
                     dismissal?;
                     Lookup::Computing(computation)
@@ -224,11 +232,11 @@ async fn write(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Receipt>, Problem> {
-    let result_key = path::bucket_and_id(uri.path())?;
+    let result_key = path::any_bucket_and_key(uri.path())?;
     let ttl_ms = parse_query(&uri)?.ttl_ms("ttl")?;
     headers::reject_content_range(&headers)?;
 
-    let Some(ticket) = headers::text(&headers, &TICKET_HEADER_NAME)? else {
+    let Some(ticket) = headers::text_value(&headers, &TICKET_HEADER_NAME)? else {
         let detail =
             "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
         return Err(Problem::new(
@@ -238,7 +246,7 @@ async fn write(
         ));
     };
 
-    let content_type = headers::text(&headers, &header::CONTENT_TYPE)?
+    let content_type = headers::text_value(&headers, &header::CONTENT_TYPE)?
         .unwrap_or_default()
         .to_owned();
     if content_type.len() > CONTENT_TYPE_BYTES_MAX {
@@ -248,7 +256,7 @@ async fn write(
         return Err(Problem::bad_request("bad_header", detail));
     }
     check_content_type(&content_type).map_err(NodeError::from)?;
-    let coding = headers::text(&headers, &header::CONTENT_ENCODING)?
+    let content_encoding = headers::text_value(&headers, &header::CONTENT_ENCODING)?
         .unwrap_or_default()
         .to_owned();
 
@@ -259,7 +267,7 @@ async fn write(
     let request_body = body::read_all(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let result = CachedResult {
         content_type,
-        coding,
+        content_encoding,
         body: Blob(request_body.bytes.clone()),
     };
 
@@ -280,10 +288,10 @@ async fn remove(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    let result_key = path::bucket_and_id(uri.path())?;
+    let result_key = path::any_bucket_and_key(uri.path())?;
     let _validated = parse_query(&uri)?;
 
-    match headers::text(&headers, &TICKET_HEADER_NAME)? {
+    match headers::text_value(&headers, &TICKET_HEADER_NAME)? {
         Some(ticket) => {
             let redeemed_ticket = node
                 .cache
@@ -311,7 +319,7 @@ const TTL_PARAMETER: Parameter = parameter::query(
 
 /// Describes a cache route, including the error responses that all cache routes share.
 fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
-    let refusals = [
+    let error_responses = [
         response::problem(400, "The id, a parameter or a header is invalid"),
         response::problem(404, "There is no such bucket"),
         response::problem(409, "A bucket holds files, or an update is not finished"),
@@ -321,7 +329,7 @@ fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]
             "A parameter is out of range, the bucket cannot keep results, or the ticket is not for this result",
         ),
     ];
-    describe::from_responses(&refusals)
+    describe::from_responses(&error_responses)
         .with_responses(responses)
         .with_parameters(parameters)
 }
@@ -352,7 +360,7 @@ const READ_PARAMETERS: &[Parameter] = &[
 
 fn describe_read() -> OperationSpec {
     let responses = [
-        response::stored(200, "The result; its sources are unchanged"),
+        response::stored_value(200, "The result; its sources are unchanged"),
         response::empty(304, "The result still matches `If-None-Match`"),
         response::problem(
             404,

@@ -1,4 +1,5 @@
-//! `/v1/changes` streams a bucket's changes. This module also implements the long poll of one key.
+//! `/v1/changes` streams a bucket's changes. This module also implements long polling, in which a
+//! read waits until one key changes.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_features::watch::subscription::EventId;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{change_stream, long_poll};
 use ringfort_kv::requests::Value;
@@ -33,16 +34,16 @@ pub(crate) fn routes() -> Routes {
                 "/v1/changes/{bucket}",
                 Need::ReadValues,
                 "Stream a bucket's changes",
-                changes,
+                stream_changes,
             )
-            .touching(Touches::Keys)
+            .accessing(AccessedData::KeysUnderPrefix)
             .described(describe_changes),
         ],
         path_parameters: Vec::new(),
     }
 }
 
-async fn changes(
+async fn stream_changes(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
@@ -66,7 +67,7 @@ async fn changes(
         .subscribe(&caller, &bucket, prefix, last_event_id)
         .await?;
 
-    let source = change_stream::Keys {
+    let source = change_stream::KeyChangeSource {
         subscription,
         with_values,
     };
@@ -79,19 +80,19 @@ fn value_response(
 ) -> Result<Response, Problem> {
     match current_value {
         Some(value) => value::read_response(value, request_headers),
-        None => Ok(value::no_such_key().into_response()),
+        None => Ok(value::no_such_key_error().into_response()),
     }
 }
 
-/// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. `is_required` is false if the wait
-/// came from the `Prefer` header. If the key cannot be watched, a required wait fails the request,
-/// and an optional wait is skipped.
+/// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. `is_wait_required` is false if the
+/// wait was requested with the `Prefer` header, which a server may ignore. If the key cannot be
+/// watched, a required wait fails the request, and an optional wait is skipped.
 pub(crate) async fn long_poll_key(
     node: Node,
     caller: Caller,
     (bucket, key): (String, Key),
     headers: HeaderMap,
-    (wait, is_required): (Duration, bool),
+    (wait, is_wait_required): (Duration, bool),
 ) -> Result<Response, Problem> {
     // An unknown bucket is an error even if the wait is optional.
     node.control
@@ -100,11 +101,11 @@ pub(crate) async fn long_poll_key(
         .value_bucket(&bucket)?;
 
     let waiter = match node.watches.create_waiter(&caller, &bucket, &key).await {
-        Err(error) if is_required => return Err(error.into()),
+        Err(error) if is_wait_required => return Err(error.into()),
         waiter => waiter.ok(),
     };
 
-    let current_value = node.kv.get_watched(&bucket, &key).await?;
+    let current_value = node.kv.get_for_watch(&bucket, &key).await?;
     let immediate_response = value_response(current_value.as_ref(), &headers)?;
 
     // Wait only if the client is up to date: its ETag matches, or it sent no ETag and the key has
@@ -124,15 +125,15 @@ pub(crate) async fn long_poll_key(
         &caller.clone(),
         immediate_response,
         async move {
-            let read = async || node.kv.get_watched(&bucket, &key).await;
+            let read_again = async || node.kv.get_for_watch(&bucket, &key).await;
             let current_value = tokio::select! {
-                result = tokio::time::timeout(wait, waiter.changed(current_value.as_ref())) => match result {
+                result = tokio::time::timeout(wait, waiter.wait_for_change(current_value.as_ref())) => match result {
                     Ok(result) => result?,
-                    Err(_elapsed) => read().await?,
+                    Err(_elapsed) => read_again().await?,
                 },
-                // The node is stopping or redirecting its clients, which ends all long polls at
-                // once. Return the value already read, to avoid thousands of reads; each client
-                // reads again at another node.
+                // The node is stopping or being drained, which ends all long polls at once. Return
+                // the value that was already read, to avoid thousands of simultaneous reads. Each
+                // client will read again at another node.
                 dismissal = node.watches.wait_for_dismissal(&caller) => dismissal.map(|()| current_value.clone())?,
             };
 
@@ -168,7 +169,7 @@ fn describe_changes() -> OperationSpec {
         `expires` and `siblings`. `reset` is sent first, and whenever a change may have been missed. `beat` is sent \
         every 5 s. `end` is the last event, and has a `reason`";
     let responses = [
-        (200, events, Content::Events),
+        (200, events, Content::ServerSentEvents),
         response::problem(404, "There is no such bucket"),
         response::problem(
             409,

@@ -1,5 +1,6 @@
-//! `/v1/members` and `/v1/invites` list the cluster's nodes, and add, drain, replace and remove
-//! them.
+//! `/v1/members` lists, drains, replaces and removes the cluster's nodes. Draining a node directs
+//! its clients to other nodes. `/v1/invites` manages invites, the secrets with which new machines
+//! join.
 
 use std::time::Duration;
 
@@ -38,9 +39,9 @@ const INVITE_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/members", Need::Observe, "List members with their state", members)
+            Route::get("/v1/members", Need::Observe, "List members with their state", list_members)
                 .described(|| describe::ok::<Members>("All nodes except removed ones")),
-            Route::post("/v1/members/find", Need::Owner, "Find members whose addresses have changed", find).described(
+            Route::post("/v1/members/find", Need::NodeOwner, "Find members whose addresses have changed", find_members).described(
                 || {
                     let example = json!({ "addresses": ["10.0.0.2", "10.0.0.3:7400"] });
                     let responses = [
@@ -162,6 +163,7 @@ pub struct CreateInviteRequest {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Search")]
 pub struct FindMembersRequest {
+    /// The addresses at which to search for members that have moved.
     pub addresses: Vec<String>,
 }
 
@@ -186,12 +188,12 @@ pub struct DrainRequest {
     pub lasts: Option<String>,
 }
 
-pub async fn members(State(node): State<Node>) -> Json<Members> {
+pub async fn list_members(State(node): State<Node>) -> Json<Members> {
     let members = node.membership.list();
     Json(Members { members })
 }
 
-pub async fn find(
+pub async fn find_members(
     State(node): State<Node>,
     JsonBody(FindMembersRequest { addresses }): JsonBody<FindMembersRequest>,
 ) -> Result<Json<FindMembersResponse>, Problem> {
@@ -204,9 +206,9 @@ pub async fn find(
 pub async fn create_invite(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    JsonBody(document): JsonBody<CreateInviteRequest>,
+    JsonBody(request): JsonBody<CreateInviteRequest>,
 ) -> Result<(StatusCode, Json<Invitation>), Problem> {
-    let ttl_ms = json_body::ttl_ms("ttl", document.ttl.as_deref())?;
+    let ttl_ms = json_body::ttl_ms("ttl", request.ttl.as_deref())?;
     let ttl = ttl_ms.map_or(INVITE_TTL_DEFAULT, Duration::from_millis);
 
     let invitation = node
@@ -214,8 +216,8 @@ pub async fn create_invite(
         .invite(
             &caller,
             ttl,
-            document.replaces.as_deref(),
-            document.gone_for_good,
+            request.replaces.as_deref(),
+            request.gone_for_good,
         )
         .await?;
     Ok((StatusCode::CREATED, Json(invitation)))
@@ -263,13 +265,16 @@ pub async fn replace(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    JsonBody(ReplaceMemberRequest { by, gone_for_good }): JsonBody<ReplaceMemberRequest>,
+    JsonBody(ReplaceMemberRequest {
+        by: new_node,
+        gone_for_good,
+    }): JsonBody<ReplaceMemberRequest>,
 ) -> Result<Json<MemberChange>, Problem> {
     let member = MEMBER_PARAM.extract(&uri)?;
 
     let change = node
         .ring
-        .replace(&caller, &member, by, gone_for_good)
+        .replace(&caller, &member, new_node, gone_for_good)
         .await?;
     Ok(Json(change))
 }
@@ -278,9 +283,12 @@ pub async fn drain(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    JsonBody(DrainRequest { reason, lasts }): JsonBody<DrainRequest>,
+    JsonBody(DrainRequest {
+        reason,
+        lasts: duration_text,
+    }): JsonBody<DrainRequest>,
 ) -> Result<Json<MemberChange>, Problem> {
-    let duration = json_body::ttl_ms("for", lasts.as_deref())?.map(Duration::from_millis);
+    let duration = json_body::ttl_ms("for", duration_text.as_deref())?.map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
     let member = MEMBER_PARAM.extract(&uri)?;
 
@@ -301,7 +309,7 @@ pub async fn undrain(
 }
 
 /// `GET /v1/members/{id}/inside` returns a node's internal state. Any node can report on any other.
-/// For a lost node, the response has what was recorded in the node's last minutes.
+/// For a node that is down, the response has what its peers recorded about its last minutes.
 pub async fn show_internals(
     State(node): State<Node>,
     uri: Uri,

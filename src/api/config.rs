@@ -1,5 +1,5 @@
 //! `/v1/config` shows and reloads the configuration. `/v1/ca` serves and replaces the cluster's
-//! certificate authority.
+//! certificate authority (CA).
 
 use axum::extract::State;
 use axum::http::header;
@@ -40,7 +40,7 @@ pub(crate) fn routes() -> Routes {
                     Content::Pem,
                 )])
             }),
-            Route::get("/v1/ca/status", Need::Observe, "Get the CA's pins and replacement status", status)
+            Route::get("/v1/ca/status", Need::Observe, "Get the CA's pins and replacement status", ca_status)
                 .described(|| describe::ok::<AuthorityStatus>("The status as this machine knows it")),
             Route::post("/v1/ca/prepare", Need::Admin, "Create a new CA and trust both CAs", |node, caller| {
                 run_ca_replacement_step(node, caller, TrustStep::Prepare)
@@ -81,6 +81,7 @@ pub struct Configuration {
     pub authority: AuthorityView,
 }
 
+/// The cluster's certificate authority.
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct AuthorityView {
     pub fingerprint: String,
@@ -92,7 +93,7 @@ pub async fn show(State(node): State<Node>) -> Json<Configuration> {
         config: settings.config.clone(),
         certificate: settings.certificate.clone(),
         authority: AuthorityView {
-            fingerprint: node.authority.now().fingerprint.clone(),
+            fingerprint: node.authority.get().fingerprint.clone(),
         },
     };
     Json(response)
@@ -107,19 +108,19 @@ pub async fn reload(
 
 /// `GET /v1/ca` returns the CA certificate, for clients to add to their trust stores.
 pub async fn ca_certificates(State(node): State<Node>) -> Response {
-    let authority = node.authority.now();
+    let authority = node.authority.get();
     let pem = authority.pem.clone() + authority.also_trusted_pem.as_deref().unwrap_or_default();
     ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
 }
 
-/// Returns the newest CA certificate alone, because some trust stores import only the first
-/// certificate of a file.
+/// Returns only the newest CA certificate, even while two CAs are trusted, because some trust
+/// stores import only the first certificate of a file.
 async fn newest_ca_certificate(State(node): State<Node>) -> Result<Response, Problem> {
     let pem = node.trust.newest_certificate().await?;
     Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response())
 }
 
-async fn status(State(node): State<Node>) -> Json<AuthorityStatus> {
+async fn ca_status(State(node): State<Node>) -> Json<AuthorityStatus> {
     node.control.catch_up_if_possible().await;
     Json(node.trust.status())
 }

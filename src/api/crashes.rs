@@ -53,14 +53,14 @@ pub(crate) fn routes() -> Routes {
 }
 
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<CrashesView>, Problem> {
-    let query = crashes::read(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
+    let query = crashes::parse_filter(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
     Ok(Json(node.crash_reports.collect_matching(&query).await))
 }
 
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Report>, Problem> {
     Ok(Json(
         node.crash_reports
-            .report(&REPORT_PARAM.extract(&uri)?)
+            .fetch_report(&REPORT_PARAM.extract(&uri)?)
             .await?,
     ))
 }

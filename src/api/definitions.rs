@@ -1,5 +1,6 @@
-//! Implements ETags and conditional requests for definitions, such as those of fleets and tasks.
-//! They let a client read, change and write a definition without undoing a concurrent change.
+//! A definition is the configuration of a named resource, such as a bucket, a user or a task. This
+//! module implements ETags and conditional requests for definitions, so that a client can read,
+//! change and write one without overwriting a concurrent change.
 
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -35,18 +36,21 @@ impl<'a> NamedDefinition<'a> {
         Self { node, kind, name }
     }
 
-    /// Responds with the JSON that `view` builds, and with the ETag of the definition that it was
-    /// built from.
-    pub(crate) async fn read<T: Serialize, F: Future<Output = Result<T, NodeError>>>(
+    /// Responds with the JSON that `build_view` returns, and with the ETag of the same version of
+    /// the definition.
+    pub(crate) async fn respond_with_etag<
+        T: Serialize,
+        F: Future<Output = Result<T, NodeError>>,
+    >(
         &self,
-        view: impl Fn() -> F,
+        build_view: impl Fn() -> F,
     ) -> Result<Response, Problem> {
         let current_etag = || self.node.control.state().etag(self.kind, self.name);
 
         // The loop repeats only if the definition has changed while the view was built.
         loop {
             let etag = current_etag();
-            let mut response = Json(view().await?).into_response();
+            let mut response = Json(build_view().await?).into_response();
             if etag != current_etag() {
                 continue;
             }
@@ -60,8 +64,9 @@ impl<'a> NamedDefinition<'a> {
     }
 
     /// Runs `change` if the request's conditions hold. `change` must submit its commands as the
-    /// `Caller` that is passed to it, and may run more than once.
-    pub(crate) async fn write<T, F: Future<Output = Result<T, NodeError>>>(
+    /// `Caller` that it receives, because that caller makes them conditional on the state that was
+    /// checked. After a concurrent change, the check and `change` run again.
+    pub(crate) async fn write_if_conditions_hold<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,
         request_headers: &HeaderMap,
@@ -88,15 +93,15 @@ impl<'a> NamedDefinition<'a> {
                 .is_some_and(|etag| tags.any(|tag| tag == "*" || tag == etag))
         };
 
-        let subject = format!("{} `{}`", self.kind.noun(), self.name.escape_debug());
+        let kind_and_name = format!("{} `{}`", self.kind.noun(), self.name.escape_debug());
         let reason = if is_listed(&conditions.if_none_match) {
-            format!("there is a {subject} already")
+            format!("there is a {kind_and_name} already")
         } else if conditions.if_match.is_empty() || is_listed(&conditions.if_match) {
             return Ok(());
         } else if etag.is_some() {
-            format!("{subject} has changed since it was read")
+            format!("{kind_and_name} has changed since it was read")
         } else {
-            format!("there is no {subject}")
+            format!("there is no {kind_and_name}")
         };
         Err(Reason::VersionChanged.because(reason).into())
     }
@@ -112,20 +117,21 @@ pub(crate) fn put_status(is_new: bool) -> StatusCode {
 }
 
 impl OperationSpec {
-    /// Describes a route that calls [`NamedDefinition::write`].
-    pub(crate) fn conditional(self) -> Self {
-        let tags = ParameterType::Text;
+    /// Adds the conditional headers and the 412 response to the OpenAPI description of a route that
+    /// calls [`NamedDefinition::write_if_conditions_hold`].
+    pub(crate) fn with_preconditions(self) -> Self {
+        let etag_type = ParameterType::Text;
         self.with_parameters(&[
             parameter::header(
                 "If-Match",
                 "The `ETag` of a GET, which the definition must still have; `*` if it must exist",
-                tags,
+                etag_type,
                 "*",
             ),
             parameter::header(
                 "If-None-Match",
                 "`*` if the definition must not exist",
-                tags,
+                etag_type,
                 "*",
             ),
         ])

@@ -20,19 +20,20 @@ pub(crate) const BYTES_SCHEMA: SchemaFn =
 #[derive(Clone, Copy)]
 pub enum Content {
     Empty,
+    /// The body is a JSON error document (problem details).
     Problem,
     /// The body is JSON with this schema.
     Json(SchemaFn),
     Text,
     Pem,
-    Events,
+    ServerSentEvents,
     /// The body is JSON, or server-sent events if the request has `follow=true`.
     JsonOrEvents(SchemaFn),
     /// The body is NDJSON or CSV.
     Rows,
     File,
     /// The body is a stored value, with the content type that it was written with.
-    Stored,
+    StoredValue,
 }
 
 pub(crate) const fn schema<T: JsonSchema>() -> SchemaFn {
@@ -43,7 +44,7 @@ pub(crate) const fn schema<T: JsonSchema>() -> SchemaFn {
 pub type ResponseSpec = (u16, &'static str, Content);
 
 /// An OpenAPI operation, except for the parts that [`crate::openapi`] derives from the route's path
-/// and required scope.
+/// and from the permission that the route requires.
 #[derive(Default)]
 pub(crate) struct OperationSpec {
     pub parameters: Vec<Parameter>,
@@ -84,17 +85,17 @@ impl OperationSpec {
     /// Declares a JSON request body, and adds the error responses for a body that cannot be read or
     /// parsed.
     pub(crate) fn json_body<T: JsonSchema>(mut self, example: Value) -> Self {
-        let refusals = [
+        let error_responses = [
             response::problem(400, "The body is not valid JSON"),
             response::BODY_TIMEOUT,
             response::problem(413, "The document is larger than 64 KiB"),
             response::problem(422, "A field is unknown or has the wrong type"),
         ];
-        self.responses.splice(..0, refusals);
+        self.responses.splice(..0, error_responses);
         self.body("application/json", schema::<T>(), example)
     }
 
-    /// Declares a request body that is stored as a value.
+    /// Declares a binary request body of up to the maximum size of a stored value.
     pub(crate) fn value_body(self) -> Self {
         let schema: SchemaFn = |_| json_schema!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
         self.body("application/octet-stream", schema, json!("hello"))

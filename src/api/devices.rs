@@ -1,4 +1,5 @@
-//! `/v1/devices` lists the devices of all fleets, with their last contact, state and alarms.
+//! `/v1/devices` lists the devices of all fleets (groups of devices with common access rules), with
+//! each device's last contact, state and alarms.
 
 use axum::Json;
 use axum::extract::State;
@@ -50,7 +51,7 @@ const PARAMETERS: &[Parameter] = &[
     parameter::query(
         "limit",
         "The size of a page; default 100",
-        ParameterType::UpTo(PAGE_SIZE_MAX),
+        ParameterType::IntegerUpTo(PAGE_SIZE_MAX),
         "100",
     ),
 ];

@@ -1,5 +1,5 @@
-//! Adapts the handlers of frequently used routes to
-//! [`Route::with_direct_handler`](ringfort_http::route::Route::with_direct_handler).
+//! Lets frequently used routes skip axum's router, which saves time per request. It adapts their
+//! handlers to [`Route::with_direct_handler`](ringfort_http::route::Route::with_direct_handler).
 
 use axum::Extension;
 use axum::extract::{Request, State};

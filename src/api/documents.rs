@@ -1,5 +1,6 @@
-//! `/v1/documents` serves versioned configuration, where each version takes effect at a given time.
-//! [`crate::routing`] reuses the handlers.
+//! `/v1/documents` serves documents: named pieces of configuration with versions that each take
+//! effect at a given time. [`crate::routing`] reuses these handlers for the routing table, which is
+//! stored as a document.
 //!
 //! A version is "staged" until it takes effect, and is then "in force". The "seal" is the time up
 //! to which the history of all documents can no longer change.
@@ -23,11 +24,11 @@ use crate::{describe, headers, value};
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::schema;
 use ringfort_features::documents::view::{DocumentView, VersionView, VersionsView};
-use ringfort_features::documents::{InForce, VersionOptions, content};
+use ringfort_features::documents::{EffectiveVersion, VersionOptions, content};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, etag, long_poll};
 use ringfort_node::Node;
@@ -39,15 +40,18 @@ use ringfort_runtime::error::NodeError;
 
 const DOCUMENT_PARAM: Param = Param::from_pattern(DOCUMENT_PATH);
 
+/// When the returned version takes effect.
 const FROM_HEADER: HeaderName = HeaderName::from_static("ringfort-from");
+/// The number and start time of the next staged version.
 const NEXT_HEADER: HeaderName = HeaderName::from_static("ringfort-next");
+/// Whether the response to a read at a given time can no longer change.
 const FINAL_HEADER: HeaderName = HeaderName::from_static("ringfort-final");
 
 const DOCUMENT_PATH: &str = "/v1/documents/{name}";
 const VERSION_PATH: &str = "/v1/documents/{name}/versions/{number}";
 
-/// When a routing table is stored, the response names at most this many of the missing buckets that
-/// the table refers to.
+/// A routing table may refer to buckets that do not exist. The response to storing the table warns
+/// about at most this many of them.
 const MISSING_BUCKET_NOTES_MAX: usize = 10;
 
 pub(crate) fn routes() -> Routes {
@@ -66,7 +70,7 @@ pub(crate) fn routes() -> Routes {
                 "Read a document as of now or a given time",
                 read,
             )
-            .touching(Touches::Document)
+            .accessing(AccessedData::Document)
             .described(describe_read),
             Route::put(
                 DOCUMENT_PATH,
@@ -74,7 +78,7 @@ pub(crate) fn routes() -> Routes {
                 "Add a document version that takes effect now or later",
                 write,
             )
-            .touching(Touches::Document)
+            .accessing(AccessedData::Document)
             .described(|| {
                 describe_write().body("*/*", describe::ANY_SCHEMA, json!({ "cents_per_kwh": 31 }))
             }),
@@ -84,15 +88,15 @@ pub(crate) fn routes() -> Routes {
                 "Remove a document, keeping its history",
                 remove,
             )
-            .touching(Touches::Document)
+            .accessing(AccessedData::Document)
             .described(describe_remove),
             Route::get(
                 "/v1/documents/{name}/versions",
                 Need::ReadData,
                 "List a document's versions",
-                versions,
+                list_versions,
             )
-            .touching(Touches::Document)
+            .accessing(AccessedData::Document)
             .described(describe_versions),
             Route::get(
                 VERSION_PATH,
@@ -100,15 +104,15 @@ pub(crate) fn routes() -> Routes {
                 "Read one version of a document",
                 read_version,
             )
-            .touching(Touches::Document)
+            .accessing(AccessedData::Document)
             .described(describe_version),
             Route::delete(
                 VERSION_PATH,
                 Need::Data,
                 "Cancel a staged version of a document",
-                cancel,
+                cancel_version,
             )
-            .touching(Touches::Document)
+            .accessing(AccessedData::Document)
             .described(describe_cancel),
             Route::get(
                 "/v1/documents/{name}/diff",
@@ -116,7 +120,7 @@ pub(crate) fn routes() -> Routes {
                 "Compare two versions of a document",
                 diff,
             )
-            .touching(Touches::Document)
+            .accessing(AccessedData::Document)
             .described(describe_diff),
             Route::post(
                 "/v1/seal/reset",
@@ -135,7 +139,12 @@ pub(crate) fn routes() -> Routes {
         ],
         path_parameters: vec![
             parameter::path("name", "The document", ParameterType::BUCKET_NAME, "tariff"),
-            parameter::path("number", "The version", ParameterType::AtLeast(1), "43"),
+            parameter::path(
+                "number",
+                "The version",
+                ParameterType::IntegerAtLeast(1),
+                "43",
+            ),
         ],
     }
 }
@@ -162,7 +171,7 @@ pub struct DocumentReceipt {
 /// that holds the routing table.
 fn document_name(uri: &Uri) -> Result<String, Problem> {
     if uri.path().starts_with("/v1/routes") {
-        Ok(routes::NAME.to_owned())
+        Ok(routes::DOCUMENT_NAME.to_owned())
     } else {
         DOCUMENT_PARAM.extract(uri)
     }
@@ -209,7 +218,10 @@ pub(crate) async fn read(
         return Err(Problem::bad_parameter("give `at` or `wait`, not both"));
     }
 
-    let in_force = node.documents.in_force(&caller, &name, at_ms).await?;
+    let in_force = node
+        .documents
+        .effective_version(&caller, &name, at_ms)
+        .await?;
     let current_number = in_force.version.as_ref().map(|version| version.number);
     let is_final = in_force.is_final;
     let mut response = in_force_response(&node, &name, in_force, &headers).await?;
@@ -239,7 +251,10 @@ pub(crate) async fn read(
                 .await;
             node.control.recheck_access(&caller)?;
 
-            let in_force = node.documents.in_force(&caller, &name, None).await?;
+            let in_force = node
+                .documents
+                .effective_version(&caller, &name, None)
+                .await?;
             in_force_response(&node, &name, in_force, &headers).await
         },
     ))
@@ -250,7 +265,7 @@ pub(crate) async fn read(
 async fn in_force_response(
     node: &Node,
     name: &str,
-    in_force: InForce,
+    in_force: EffectiveVersion,
     request_headers: &HeaderMap,
 ) -> Result<Response, Problem> {
     let mut response = match &in_force.version {
@@ -262,7 +277,7 @@ async fn in_force_response(
         .into_response(),
     };
 
-    if let Some((number, from_ms)) = in_force.next {
+    if let Some((number, from_ms)) = in_force.next_version {
         response.headers_mut().insert(
             NEXT_HEADER,
             header_value(&format!("{number} at {}", tick_text(from_ms))),
@@ -314,7 +329,7 @@ pub(crate) async fn read_version(
 }
 
 /// Parses when a change takes effect (`from`) and which version it must be based on (`If-Match`).
-/// `If-None-Match: *` is represented as version 0.
+/// `If-None-Match: *`, which requires that no version exists, is represented as version 0.
 fn parse_version_options(query: &Query, headers: &HeaderMap) -> Result<VersionOptions, Problem> {
     let bad_condition = || {
         Problem::bad_request(
@@ -323,9 +338,9 @@ fn parse_version_options(query: &Query, headers: &HeaderMap) -> Result<VersionOp
         )
     };
 
-    let based_on = match (
-        headers::text(headers, &header::IF_MATCH)?,
-        headers::text(headers, &header::IF_NONE_MATCH)?,
+    let base_version = match (
+        headers::text_value(headers, &header::IF_MATCH)?,
+        headers::text_value(headers, &header::IF_NONE_MATCH)?,
     ) {
         (None, None) => None,
         // Ignore the prefix `W/`, which a compressing proxy adds to mark the ETag as weak.
@@ -342,7 +357,7 @@ fn parse_version_options(query: &Query, headers: &HeaderMap) -> Result<VersionOp
 
     Ok(VersionOptions {
         from_ms: parse_time_parameter(query, "from")?,
-        based_on,
+        base_version,
     })
 }
 
@@ -358,7 +373,7 @@ pub(crate) async fn write(
     caller.check(ringfort_features::documents::permission_to_change(&name))?;
 
     headers::reject_content_range(&headers)?;
-    if headers::text(&headers, &header::CONTENT_ENCODING)?
+    if headers::text_value(&headers, &header::CONTENT_ENCODING)?
         .is_some_and(|coding| coding != "identity")
     {
         return Err(Problem::bad_request(
@@ -368,10 +383,10 @@ pub(crate) async fn write(
     }
 
     let options = parse_version_options(&query, &headers)?;
-    let content_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
+    let content_type = headers::text_value(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     let request_body =
         body::read_all(&node, &headers, body, content::request_bytes_max(&name)).await?;
-    let content = content::check(
+    let content = content::from_request_body(
         &name,
         content_type,
         &request_body.bytes,
@@ -379,7 +394,7 @@ pub(crate) async fn write(
     )?;
 
     let mut notes = Vec::new();
-    if name == routes::NAME {
+    if name == routes::DOCUMENT_NAME {
         let missing_buckets = node
             .documents
             .missing_buckets(&node.documents.parse_routing_table(&content).await?);
@@ -436,7 +451,7 @@ pub(crate) async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(crate) async fn versions(
+pub(crate) async fn list_versions(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -444,16 +459,16 @@ pub(crate) async fn versions(
     let query = parameter::parse(&uri, VERSIONS_PARAMETERS)?;
     let limit = parameter::page_limit_with_default(&query, 100, LIST_PAGE_MAX)?;
     let name = document_name(&uri)?;
-    let before = query.number("before")?;
+    let before_version = query.number("before")?;
 
     let page = node
         .documents
-        .versions(&caller, &name, before, limit)
+        .versions(&caller, &name, before_version, limit)
         .await?;
     Ok(Json(page))
 }
 
-pub(crate) async fn cancel(
+pub(crate) async fn cancel_version(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -471,10 +486,13 @@ pub(crate) async fn diff(
 ) -> Result<String, Problem> {
     let query = parameter::parse(&uri, DIFF_PARAMETERS)?;
     let name = document_name(&uri)?;
-    let old = query.number("old")?;
-    let new = query.number("new")?;
+    let old_version = query.number("old")?;
+    let new_version = query.number("new")?;
 
-    Ok(node.documents.diff(&caller, &name, old, new).await?)
+    Ok(node
+        .documents
+        .diff(&caller, &name, old_version, new_version)
+        .await?)
 }
 
 async fn reset_seal(
@@ -486,12 +504,12 @@ async fn reset_seal(
 }
 
 fn describe_get(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
-    let refusals = [
+    let error_responses = [
         response::problem(400, "A parameter is invalid"),
         response::problem(404, "There is no such document or version"),
         response::problem(422, "A time has no zone, or a parameter is out of range"),
     ];
-    describe::from_responses(&refusals)
+    describe::from_responses(&error_responses)
         .with_responses(responses)
         .with_parameters(parameters)
 }
@@ -518,34 +536,37 @@ const READ_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(crate) fn describe_read() -> OperationSpec {
-    let success = response::stored(
+    let success_response = response::stored_value(
         200,
         "The document. `ETag` is its version, `Ringfort-From` its start, `Ringfort-Next` the next staged version",
     );
     describe_get(
         READ_PARAMETERS,
         &[
-            success,
+            success_response,
             response::empty(304, "The client's version is still in force"),
         ],
     )
 }
 
 pub(crate) fn describe_version() -> OperationSpec {
-    describe_get(&[], &[response::stored(200, "The body of this version")])
+    describe_get(
+        &[],
+        &[response::stored_value(200, "The body of this version")],
+    )
 }
 
 const VERSIONS_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "before",
         "`next` from the previous page",
-        ParameterType::AtLeast(1),
+        ParameterType::IntegerAtLeast(1),
         "42",
     ),
     parameter::query(
         "limit",
         "Maximum versions per page",
-        ParameterType::UpTo(LIST_PAGE_MAX),
+        ParameterType::IntegerUpTo(LIST_PAGE_MAX),
         "100",
     ),
 ];
@@ -564,13 +585,13 @@ const DIFF_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "old",
         "The base version [default: the one that `new` replaces]",
-        ParameterType::AtLeast(1),
+        ParameterType::IntegerAtLeast(1),
         "42",
     ),
     parameter::query(
         "new",
         "The version to compare [default: the highest not cancelled]",
-        ParameterType::AtLeast(1),
+        ParameterType::IntegerAtLeast(1),
         "43",
     ),
 ];
@@ -599,7 +620,7 @@ const FROM_PARAMETER: Parameter = parameter::query(
     ParameterType::TIME,
     "2036-12-20T01:00:00Z",
 );
-const IF_MATCH: Parameter = parameter::header(
+const IF_MATCH_PARAMETER: Parameter = parameter::header(
     "If-Match",
     "The version in force, or the latest staged version. Required while a version is staged",
     ParameterType::TextUpTo(64),
@@ -614,7 +635,7 @@ const ALLOW_EMPTY_PARAMETER: Parameter = parameter::query(
 
 pub(crate) fn describe_remove() -> OperationSpec {
     describe::removal()
-        .with_parameters(&[FROM_PARAMETER, IF_MATCH])
+        .with_parameters(&[FROM_PARAMETER, IF_MATCH_PARAMETER])
         .with_responses(&[
             response::problem(
                 409,

@@ -1,4 +1,5 @@
-//! Each handler module declares its routes and their OpenAPI descriptions with these types.
+//! The types with which each module of HTTP handlers declares its routes and their OpenAPI
+//! descriptions.
 
 use crate::describe::OperationSpec;
 use crate::parameter::Parameter;
@@ -21,7 +22,7 @@ pub(crate) struct Endpoint {
 }
 
 pub(crate) trait Describe {
-    /// Adds the route's part of the OpenAPI document.
+    /// Pairs the route with the function that builds its OpenAPI description.
     fn described(self, describe: fn() -> OperationSpec) -> Endpoint;
 }
 
@@ -45,13 +46,14 @@ impl Endpoint {
     }
 
     /// Returns whether the OpenAPI description must declare a request body.
-    pub(crate) fn needs_body(&self) -> bool {
+    pub(crate) fn must_describe_body(&self) -> bool {
         self.takes_body && ["PUT", "POST"].contains(&self.route.method)
     }
 }
 
-/// Whether `path` is another route's path with an empty wildcard, such as `/v1/kv/{bucket}/` or
-/// `/app`. The router needs such paths, but the OpenAPI document omits them.
+/// Whether `path` is a wildcard route's path with nothing in place of the wildcard, such as
+/// `/v1/kv/{bucket}/` or `/app`. Such a path needs its own route, because a wildcard does not match
+/// the empty string. The OpenAPI document omits these routes.
 pub fn is_empty_key_path(path: &str) -> bool {
     path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP_PREFIX)
 }

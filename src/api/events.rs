@@ -1,6 +1,6 @@
-//! `/v1/events` streams cluster events as server-sent events. It replays the events after
-//! `Last-Event-ID`, then sends new ones. The stream ends when the node stops or the caller loses
-//! access.
+//! `/v1/events` streams cluster events, such as a node joining or an alarm, as server-sent events
+//! (SSE). It replays the events after `Last-Event-ID`, then sends new ones. The stream ends when
+//! the node stops or the caller loses access.
 
 use std::convert::Infallible;
 
@@ -32,7 +32,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/events",
                 Need::Observe,
                 "Stream cluster events as this node sees them",
-                events,
+                stream_events,
             )
             .described(describe_events),
         ],
@@ -53,20 +53,20 @@ struct EventStream {
     /// Wakes the stream periodically, so that it rechecks access and sends a keep-alive.
     heartbeat: watch::Receiver<u64>,
     /// Whether the stream keeps sending new events. If false, it ends after its first chunk.
-    follows: bool,
+    follows_new_events: bool,
     has_started: bool,
     has_ended: bool,
     _permit: Permit,
 }
 
-pub async fn events(
+pub async fn stream_events(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let query = parameter::parse(&uri, EVENTS_PARAMETERS)?;
-    let follows = match query.text("follow")? {
+    let follows_new_events = match query.text("follow")? {
         None | Some("true") => true,
         Some("false") => false,
         Some(_) => {
@@ -76,10 +76,11 @@ pub async fn events(
 
     let permit = node.permits.acquire_event_stream(&caller)?;
     let last_event_id = headers.get("last-event-id").map(|header| {
-        // Treat a malformed id like an unknown one, so that the client gets a `missed` event.
+        // Treat a malformed id like an unknown id, so that the client gets a `missed` event, which
+        // reports a gap in the stream.
         let unknown_id = EventId {
             node: node.cluster.identity.node,
-            start: 0,
+            incarnation: 0,
             seq: u64::MAX,
         };
         header
@@ -89,7 +90,7 @@ pub async fn events(
             .unwrap_or(unknown_id)
     });
 
-    let new_events = node.timeline.new_events();
+    let new_events = node.timeline.watch_new_events();
     let heartbeat = node.sampler.sample_counter();
     let stream = EventStream {
         node,
@@ -97,14 +98,14 @@ pub async fn events(
         last_event_id,
         new_events,
         heartbeat,
-        follows,
+        follows_new_events,
         has_started: false,
         has_ended: false,
         _permit: permit,
     };
 
     let chunks = stream::unfold(stream, |mut stream| async {
-        let chunk = stream.next().await?;
+        let chunk = stream.next_chunk().await?;
         Some((Ok::<Bytes, Infallible>(chunk.into()), stream))
     });
     Ok(sse::response(Body::from_stream(chunks)))
@@ -112,7 +113,7 @@ pub async fn events(
 
 impl EventStream {
     /// Waits for the next chunk to send. Returns `None` at the end of the stream.
-    async fn next(&mut self) -> Option<String> {
+    async fn next_chunk(&mut self) -> Option<String> {
         if self.has_ended {
             return None;
         }
@@ -125,7 +126,7 @@ impl EventStream {
             }
         }
 
-        self.has_ended = !self.follows;
+        self.has_ended = !self.follows_new_events;
         if !self
             .node
             .access
@@ -139,7 +140,7 @@ impl EventStream {
         self.has_started = true;
 
         let batch = self.node.timeline.events_after(self.last_event_id);
-        self.last_event_id = Some(batch.last);
+        self.last_event_id = Some(batch.last_id);
         append_events(&batch, &mut chunk);
         Some(chunk)
     }
@@ -155,9 +156,10 @@ pub(crate) fn begin_chunk(has_started: bool) -> String {
     }
 }
 
-/// Appends the batch in SSE format, after a `missed` event if earlier events are unavailable.
+/// Appends the batch's events in SSE format. If earlier events are no longer available, first
+/// appends an event of type `missed`.
 fn append_events(batch: &EventBatch, chunk: &mut String) {
-    if batch.missed {
+    if batch.has_missed_events {
         let text = "events before these are not known here: they are no longer retained, or came from another node or \
             from before a restart; read /v1/members, /v1/ring and /v1/status for the current state";
         chunk.push_str(&format!(
@@ -199,7 +201,7 @@ fn describe_events() -> OperationSpec {
         `missed` has no id, and means that earlier events are unavailable. A keep-alive comment is sent every few \
         seconds";
     let responses = [
-        (200, description, Content::Events),
+        (200, description, Content::ServerSentEvents),
         response::problem(503, "Too many streams are open, or the node is stopping"),
     ];
     describe::from_responses(&responses).with_parameters(EVENTS_PARAMETERS)

@@ -1,4 +1,4 @@
-//! `/v1/files` uploads, deletes and lists files. Downloads are in `download`.
+//! `/v1/files` uploads, deletes and lists files. The module `download` serves downloads.
 
 pub(crate) mod download;
 
@@ -22,7 +22,7 @@ use ringfort_features::files::{FileBucket, FileRef, UPLOAD_STALL_TIMEOUT, Upload
 use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
@@ -47,7 +47,7 @@ pub(crate) fn routes() -> Routes {
                 download::read,
             )
             .counted_as(Operation::Get)
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .described(download::describe),
             Route::put(
                 FILE_PATH,
@@ -56,11 +56,11 @@ pub(crate) fn routes() -> Routes {
                 upload,
             )
             .with_file_body()
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .described(describe_upload),
             Route::delete(FILE_PATH, Need::WriteValues, "Delete a file", remove)
                 .counted_as(Operation::Delete)
-                .touching(Touches::Key)
+                .accessing(AccessedData::Key)
                 .described(describe_remove),
             Route::get(
                 "/v1/files/{bucket}",
@@ -69,7 +69,7 @@ pub(crate) fn routes() -> Routes {
                 list,
             )
             .counted_as(Operation::List)
-            .touching(Touches::Keys)
+            .accessing(AccessedData::KeysUnderPrefix)
             .described(describe_list),
         ],
         path_parameters: vec![parameter::path(
@@ -122,7 +122,7 @@ impl FileView {
             sha256: codec::hex(&version.sha256),
             etag: version.etag(),
             content_type: version.content_type,
-            at: time::rfc3339(version.at_ms),
+            at: time::rfc3339(version.uploaded_ms),
         }
     }
 }
@@ -145,7 +145,7 @@ async fn resolve_bucket(node: &Node, name: &str) -> Result<Arc<FileBucket>, Prob
 }
 
 async fn resolve_file(node: &Node, uri: &Uri) -> Result<FileRef, Problem> {
-    let (bucket, key) = path::bucket_and_id(uri.path())?;
+    let (bucket, key) = path::any_bucket_and_key(uri.path())?;
     Ok(resolve_bucket(node, &bucket).await?.file(key))
 }
 
@@ -158,9 +158,9 @@ fn parse_if_match(headers: &HeaderMap) -> Precondition {
 }
 
 /// Parses the `If-Match` and `If-None-Match` headers of an upload or a deletion.
-pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
-    let none_match = comma_separated(headers, "if-none-match");
-    if none_match.iter().any(|etag| etag != "*") {
+pub(crate) fn parse_precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
+    let if_none_match = comma_separated(headers, "if-none-match");
+    if if_none_match.iter().any(|etag| etag != "*") {
         return Err(Problem::bad_request(
             "bad_condition",
             "a write takes `If-None-Match: *` only",
@@ -168,8 +168,8 @@ pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
     }
 
     Ok(Precondition {
-        if_absent: !none_match.is_empty(),
-        if_match: crate::headers::if_match(headers),
+        if_absent: !if_none_match.is_empty(),
+        if_match: crate::headers::if_match_etags(headers),
     })
 }
 
@@ -187,7 +187,7 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
         );
     }
 
-    // These two headers are defined by RFC 9530.
+    // `Content-Digest` and `Repr-Digest` are defined by RFC 9530.
     for name in ["content-digest", "repr-digest"] {
         if !headers.contains_key(name) {
             continue;
@@ -208,7 +208,7 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
 
     // The older headers are `Digest` (RFC 3230) and `Content-MD5` (RFC 1864).
     let legacy_digests = comma_separated(headers, "digest");
-    let values_of = |algorithm| {
+    let legacy_digests_of = |algorithm| {
         let pairs = legacy_digests
             .iter()
             .filter_map(|member| member.split_once('='));
@@ -218,7 +218,7 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
                 .map(|(_, value)| value.to_owned()),
         )
     };
-    let (legacy_sha256, legacy_md5) = (values_of("sha-256"), values_of("md5"));
+    let (legacy_sha256, legacy_md5) = (legacy_digests_of("sha-256"), legacy_digests_of("md5"));
 
     let malformed_digest = || {
         bad_digest(
@@ -240,8 +240,8 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     }
 
     Ok(UploadOptions {
-        sha256: sha256.pop(),
-        md5: md5.pop(),
+        expected_sha256: sha256.pop(),
+        expected_md5: md5.pop(),
         ..UploadOptions::default()
     })
 }
@@ -257,8 +257,8 @@ fn decode_digests<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
 fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     headers::reject_content_range(headers)?;
 
-    // Reject encoded uploads: a client would decode the download, so ranges and digests would not
-    // match its bytes.
+    // Reject an upload with a `Content-Encoding`. Clients would decompress the file when they
+    // download it, so byte ranges and digests would not match the bytes that they get.
     if comma_separated(headers, "content-encoding")
         .iter()
         .any(|coding| !coding.eq_ignore_ascii_case("identity"))
@@ -291,8 +291,8 @@ fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Probl
 
     Ok(UploadOptions {
         content_type,
-        size: body::content_length(headers),
-        precondition: precondition(headers)?,
+        expected_size: body::content_length(headers),
+        precondition: parse_precondition(headers)?,
         ..expected_digests(uri, headers)?
     })
 }
@@ -306,9 +306,9 @@ async fn upload(
 
     // Validate before reading the body, so that a client that waits for `100 Continue` does not
     // send it in vain.
-    let idempotency = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
+    let idempotency_key = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
     let options = UploadOptions {
-        idempotency_key: idempotency,
+        idempotency_key,
         ..upload_options(&parts.uri, &parts.headers)?
     };
     let file = resolve_file(&node, &parts.uri).await?;
@@ -319,23 +319,23 @@ async fn upload(
 
     let previous_version = node.file_changes.version_before(&caller, &file).await;
     let version = upload
-        .receive(body::stream(body, UPLOAD_STALL_TIMEOUT))
+        .receive(body::forward_to_channel(body, UPLOAD_STALL_TIMEOUT))
         .await?;
 
     node.file_changes
         .record(&caller, &file, previous_version, Some(&version))
         .await;
-    record_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
+    audit_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
 
     let headers = [(header::ETAG, version.etag())];
     Ok((headers, Json(FileView::from_version(&file, version))).into_response())
 }
 
-/// Records an operator's change, such as an upload of firmware, in the audit log. Changes by
-/// programs and devices are too frequent to record.
-async fn record_if_by_operator(node: &Node, caller: &Caller, change: ManualChange, uri: &Uri) {
+/// Records the change in the audit log if the caller is an operator, who might for example upload
+/// firmware. Changes by programs and devices are too frequent to record.
+async fn audit_if_by_operator(node: &Node, caller: &Caller, change: ManualChange, uri: &Uri) {
     if caller.may(Need::Operate)
-        && let Ok((bucket, key)) = path::bucket_and_id(uri.path())
+        && let Ok((bucket, key)) = path::any_bucket_and_key(uri.path())
     {
         node.control
             .audit_manual_change(caller, change, &bucket, &key)
@@ -354,15 +354,19 @@ async fn remove(
     let file = resolve_file(&node, &uri).await?;
 
     let previous_version = node.file_changes.version_before(&caller, &file).await;
-    let idempotency = headers::scoped_idempotency_key(&headers, Some(&caller))?;
+    let idempotency_key = headers::scoped_idempotency_key(&headers, Some(&caller))?;
     node.files
-        .delete(&file, precondition(&headers)?, idempotency.as_deref())
+        .delete(
+            &file,
+            parse_precondition(&headers)?,
+            idempotency_key.as_deref(),
+        )
         .await?;
 
     node.file_changes
         .record(&caller, &file, previous_version, None)
         .await;
-    record_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
+    audit_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -371,7 +375,10 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let bucket = resolve_bucket(&node, &BUCKET_PARAM.extract(&uri)?).await?;
     let page = node.files.list(&bucket, range, limit).await?;
 
-    let (next, next_b64) = page.next.map(lists::text_or_base64).unwrap_or_default();
+    let (next, next_b64) = page
+        .next_after
+        .map(lists::text_or_base64)
+        .unwrap_or_default();
     let outcome_override = OutcomeOverride::empty_if(page.files.is_empty());
     let files = page
         .files
@@ -388,8 +395,12 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     ))
 }
 
-const LIST_PARAMETERS: &[Parameter] =
-    &[kv::PREFIX, kv::AFTER_KEY, kv::AFTER_KEY_B64, kv::PAGE_LIMIT];
+const LIST_PARAMETERS: &[Parameter] = &[
+    kv::PREFIX_PARAMETER,
+    kv::AFTER_KEY_PARAMETER,
+    kv::AFTER_KEY_B64_PARAMETER,
+    kv::PAGE_LIMIT_PARAMETER,
+];
 const EXAMPLE_ETAG: &str = "\"2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824\"";
 const SHA256_PARAMETER: Parameter = parameter::query(
     "sha256",
@@ -397,14 +408,14 @@ const SHA256_PARAMETER: Parameter = parameter::query(
     ParameterType::Other(|| json!({ "type": "string", "pattern": "^[0-9a-fA-F]{64}$" })),
     "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824",
 );
-const IF_MATCH: Parameter = parameter::header(
+const IF_MATCH_PARAMETER: Parameter = parameter::header(
     "If-Match",
     "Only if the file has one of these ETags",
     ParameterType::TextUpTo(4096),
     EXAMPLE_ETAG,
 );
 
-fn describe_bucket() -> OperationSpec {
+fn describe_bucket_errors() -> OperationSpec {
     describe::from_responses(&[
         response::problem(400, "The key, a parameter or a header is invalid"),
         response::problem(404, "There is no such bucket"),
@@ -413,9 +424,9 @@ fn describe_bucket() -> OperationSpec {
     ])
 }
 
-fn describe_file() -> OperationSpec {
-    describe_bucket()
-        .with_parameters(&[IF_MATCH])
+fn describe_file_route() -> OperationSpec {
+    describe_bucket_errors()
+        .with_parameters(&[IF_MATCH_PARAMETER])
         .with_responses(&[
             response::problem(412, "The condition does not hold; nothing was changed"),
             response::problem(414, "The key is longer than 1 KiB"),
@@ -442,7 +453,7 @@ fn describe_upload() -> OperationSpec {
     ];
 
     let operation =
-        describe_file().with_parameters(&parameters).with_responses(&describe::mutation().responses).with_responses(&[
+        describe_file_route().with_parameters(&parameters).with_responses(&describe::mutation().responses).with_responses(&[
             response::json::<FileView>(200, "The file is on disk, and is the current version"),
             response::problem(400, "The key or a header is invalid, or the body is incomplete"),
             response::problem(409, "The file has too many unfinished uploads, or this one was dropped"),
@@ -463,7 +474,7 @@ fn describe_upload() -> OperationSpec {
 }
 
 fn describe_remove() -> OperationSpec {
-    describe_file()
+    describe_file_route()
         .with_parameters(&[kv::IDEMPOTENCY_KEY_HEADER])
         .with_responses(&describe::mutation().responses)
         .with_responses(&[response::empty(
@@ -473,7 +484,7 @@ fn describe_remove() -> OperationSpec {
 }
 
 fn describe_list() -> OperationSpec {
-    describe_bucket()
+    describe_bucket_errors()
         .with_parameters(LIST_PARAMETERS)
         .with_responses(&[response::json::<FileList>(200, "A page, in byte order")])
 }

@@ -39,7 +39,7 @@ const AFTER_PARAMETER: Parameter = parameter::query(
     ParameterType::TextUpTo(ID_BYTES_MAX),
     "meter-7",
 );
-const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
+const EXAMPLE_PUBLIC_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
     MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -47,9 +47,11 @@ const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
 pub struct DeviceDetails {
     #[serde(flatten)]
     pub device: DeviceView,
-    /// The device's row in `/v1/devices`, with its last contact. Null before release 0.5.0.
+    /// The device's row in `/v1/devices`, with its last contact. Null if the responding machine
+    /// runs a release before 0.5.0.
     pub contact: Option<DeviceRow>,
-    /// The machines that did not respond. `contact` lacks the device's requests to them.
+    /// The machines that did not respond. Requests that the device sent to these machines are
+    /// missing from `contact`.
     #[serde(default)]
     pub unanswered: Vec<Unanswered>,
 }
@@ -61,15 +63,15 @@ pub(crate) fn routes() -> Routes {
                 .described(|| describe::ok::<Fleets>("All fleets, sorted by name")),
             Route::get(FLEET_PATH, Need::Admin, "Get a fleet", show)
                 .described(|| describe_read::<FleetView>("The fleet's public keys and access patterns")),
-            Route::put(FLEET_PATH, Need::Admin, "Create or replace a fleet; blocked devices stay blocked", define)
+            Route::put(FLEET_PATH, Need::Admin, "Create or replace a fleet; blocked devices stay blocked", create_or_replace)
                 .described(|| {
                     describe::create_or_update::<Document, FleetView>(
-                        json!({ "keys": [EXAMPLE_KEY], "read": ["config/{id}/"], "write": ["readings/{id}/"] }),
+                        json!({ "keys": [EXAMPLE_PUBLIC_KEY], "read": ["config/{id}/"], "write": ["readings/{id}/"] }),
                     )
-                    .conditional()
+                    .with_preconditions()
                 }),
             Route::delete(FLEET_PATH, Need::Admin, "Remove a fleet, keeping its data", remove)
-                .described(|| describe::removal().conditional()),
+                .described(|| describe::removal().with_preconditions()),
             Route::post("/v1/fleets/{name}/block", Need::Admin, "Block devices", block_or_unblock)
                 .described(describe_block),
             Route::post("/v1/fleets/{name}/unblock", Need::Admin, "Unblock devices", block_or_unblock)
@@ -86,7 +88,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/fleets/{name}/devices/{id}",
                 Need::Admin,
                 "Remove a device from the list until its next request",
-                forget_device,
+                remove_device_from_list,
             )
             .described(describe::removal),
         ],
@@ -105,6 +107,7 @@ pub struct Fleets {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct BlockedDevices {
     pub ids: Vec<String>,
+    /// The value to pass as `after` to get the next page; null on the last page.
     pub next: Option<String>,
 }
 
@@ -128,11 +131,11 @@ async fn list(State(node): State<Node>) -> Json<Fleets> {
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let name = fleet_name(&uri)?;
     NamedDefinition::new(&node, Editable::Fleet, &name)
-        .read(|| node.fleets.view(&name))
+        .respond_with_etag(|| node.fleets.view(&name))
         .await
 }
 
-async fn define(
+async fn create_or_replace(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -140,10 +143,10 @@ async fn define(
     body: Body,
 ) -> Result<(StatusCode, Json<FleetView>), Problem> {
     let (node, name) = (&node, &fleet_name(&uri)?);
-    let document: &Document = &body::document(node, &headers, body).await?;
+    let definition: &Document = &body::read_json(node, &headers, body).await?;
     let is_new = NamedDefinition::new(node, Editable::Fleet, name)
-        .write(&caller, &headers, |author| async move {
-            node.fleets.put(&author, name, document).await
+        .write_if_conditions_hold(&caller, &headers, |author| async move {
+            node.fleets.put(&author, name, definition).await
         })
         .await?;
 
@@ -158,7 +161,7 @@ async fn remove(
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &fleet_name(&uri)?);
     NamedDefinition::new(node, Editable::Fleet, name)
-        .write(&caller, &headers, |author| async move {
+        .write_if_conditions_hold(&caller, &headers, |author| async move {
             node.fleets.remove(&author, name).await
         })
         .await?;
@@ -172,10 +175,10 @@ async fn block_or_unblock(
     JsonBody(DeviceIds { ids }): JsonBody<DeviceIds>,
 ) -> Result<Json<FleetView>, Problem> {
     let name = fleet_name(&uri)?;
-    let is_blocked = uri.path().ends_with("/block");
+    let should_block = uri.path().ends_with("/block");
 
     node.fleets
-        .set_blocked(&caller, &name, ids, is_blocked)
+        .set_blocked(&caller, &name, ids, should_block)
         .await?;
     Ok(Json(node.fleets.view(&name).await?))
 }
@@ -213,7 +216,7 @@ async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceDe
     }))
 }
 
-async fn forget_device(
+async fn remove_device_from_list(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,

@@ -15,10 +15,10 @@ pub fn parse_query_and_headers(uri: &Uri, headers: &HeaderMap) {
     let _options = parameter::parse(uri, WRITE_PARAMETERS)
         .and_then(|query| parse_write_options(&query, headers, Some(&Caller::anonymous(None))));
     let _etag_matches = etag::matches_if_none_match(headers, b"\"\"");
-    let _range = ringfort_http::range::requested(headers, b"\"\"", 1000);
-    let _condition = crate::files::precondition(headers);
+    let _range = ringfort_http::range::requested_range(headers, b"\"\"", 1000);
+    let _condition = crate::files::parse_precondition(headers);
     let _digest = crate::files::expected_digests(uri, headers);
     if let Ok(content_type) = content_type(headers) {
-        let _served = (is_executable(&content_type), header_value(&content_type));
+        let _response_headers = (is_executable(&content_type), header_value(&content_type));
     }
 }

@@ -9,13 +9,14 @@ use ringfort_runtime::error::NodeError;
 
 /// The maximum length of an `Idempotency-Key`: enough for two UUIDs and a prefix.
 pub(crate) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
-/// Carries the causal context that a read returns, and that a write based on that read sends back.
-pub const CONTEXT: HeaderName = HeaderName::from_static("ringfort-context");
+/// Carries the causal context, which identifies the versions that a read has seen. A client sends
+/// it back with a write, so that the write replaces those versions.
+pub const CAUSAL_CONTEXT: HeaderName = HeaderName::from_static("ringfort-context");
 /// Identifies an operation across retries.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// Returns the header's value, if the header is present. Fails unless it is visible ASCII.
-pub(crate) fn text<'h>(
+/// Returns the header's value, if the header is present. Fails unless the value is visible ASCII.
+pub(crate) fn text_value<'h>(
     headers: &'h HeaderMap,
     name: &HeaderName,
 ) -> Result<Option<&'h str>, Problem> {
@@ -29,10 +30,10 @@ pub(crate) fn text<'h>(
 
 /// Joins `Content-Type` and `Content-Encoding` into the form that is stored with a value.
 pub(crate) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
-    let content_type = text(headers, &header::CONTENT_TYPE)?.unwrap_or_default();
+    let content_type = text_value(headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     check_content_type(content_type).map_err(NodeError::from)?;
 
-    let coding = text(headers, &header::CONTENT_ENCODING)?.unwrap_or_default();
+    let coding = text_value(headers, &header::CONTENT_ENCODING)?.unwrap_or_default();
     coding::join(content_type, coding)
         .map_err(|error| Problem::bad_request("bad_header", error.to_string()))
 }
@@ -54,8 +55,8 @@ pub(crate) fn scoped_idempotency_key(
     headers: &HeaderMap,
     caller: Option<&Caller>,
 ) -> Result<Option<Vec<u8>>, Problem> {
-    // `caller` comes from the request's extensions, where the access middleware (`http::gate`) has
-    // inserted it.
+    // `caller` is optional only because it is read from the request's extensions, where the access
+    // middleware (`http::gate`) inserts it.
     let (Some(key), Some(caller)) = (headers.get(&IDEMPOTENCY_KEY), caller) else {
         return Ok(None);
     };
@@ -78,7 +79,7 @@ pub(crate) fn header_value(text: &str) -> HeaderValue {
 
 /// The ETags of a write's `If-Match`, if the header is present. Strips `W/`: a compressing proxy
 /// marks an ETag as weak, but the ETag still identifies the stored version.
-pub(crate) fn if_match(headers: &HeaderMap) -> Option<Vec<String>> {
+pub(crate) fn if_match_etags(headers: &HeaderMap) -> Option<Vec<String>> {
     let header_items = comma_separated(headers, "if-match");
     let etags = header_items
         .iter()

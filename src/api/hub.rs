@@ -1,6 +1,7 @@
-//! The hub is the vendor's own cluster, to which this cluster reports in periodic check-ins.
-//! `/v1/hub` shows the check-ins, accepts or declines the vendor's requests for support bundles,
-//! and installs the releases and app packages that the vendor offers.
+//! The hub is a cluster run by the vendor who supplies this installation. This cluster periodically
+//! sends the hub a status summary, which is called a check-in. `/v1/hub` shows the check-ins,
+//! accepts or declines the vendor's requests for support bundles, and installs the releases and app
+//! packages that the vendor offers.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
@@ -40,7 +41,8 @@ pub struct SendBundleRequest {
     pub bundle: String,
 }
 
-/// The version and SHA-256 that the caller expects. The offer is refused if it no longer has them.
+/// The version and SHA-256 that the caller expects the vendor's offer to have. If the offer has
+/// changed, the request fails.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct OfferCondition {
@@ -83,32 +85,32 @@ pub(crate) fn routes() -> Routes {
                 SEND_PATH,
                 Need::Operate,
                 "Send a bundle for the hub's request",
-                send,
+                send_bundle,
             )
             .described(|| {
-                describe_decision()
+                describe_send_or_decline()
                     .json_body::<SendBundleRequest>(json!({ "bundle": "n1-1780000000000" }))
             }),
             Route::post(
                 DECLINE_PATH,
                 Need::Operate,
                 "Decline the hub's request for a bundle",
-                decline,
+                decline_bundle_request,
             )
-            .described(describe_decision)
+            .described(describe_send_or_decline)
             .without_body(),
             Route::post(
                 CHECK_PATH,
                 Need::Admin,
                 "Download and verify an offer, without installing it",
-                check,
+                verify_offer,
             )
             .described(describe_offer),
             Route::post(
                 INSTALL_PATH,
                 Need::Admin,
                 "Download, verify and install an offer",
-                install,
+                install_offer,
             )
             .described(describe_offer),
         ],
@@ -129,7 +131,7 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-fn describe_decision() -> OperationSpec {
+fn describe_send_or_decline() -> OperationSpec {
     describe::from_responses(&[
         response::empty(204, "The request is decided"),
         response::problem(404, "There is no such request or bundle"),
@@ -166,7 +168,7 @@ async fn check_in(State(node): State<Node>) -> Result<Json<HubView>, Problem> {
     Ok(Json(node.vendor_hub.view().await))
 }
 
-async fn send(
+async fn send_bundle(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -178,7 +180,7 @@ async fn send(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn decline(
+async fn decline_bundle_request(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -189,7 +191,7 @@ async fn decline(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn check(
+async fn verify_offer(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
@@ -197,7 +199,7 @@ async fn check(
     check_or_install_offer(&node, &caller, request, OfferAction::Check).await
 }
 
-async fn install(
+async fn install_offer(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
@@ -220,7 +222,7 @@ async fn check_or_install_offer(
         ));
     };
 
-    let OfferCondition { version, sha256 } = body::document(node, &parts.headers, body).await?;
+    let OfferCondition { version, sha256 } = body::read_json(node, &parts.headers, body).await?;
     let expected = (version.as_deref(), sha256.as_deref());
     Ok(Json(
         Box::pin(

@@ -1,4 +1,4 @@
-//! `/v1/buckets/{name}/indexes` manages secondary indexes on the fields of values.
+//! `/v1/buckets/{name}/indexes` manages secondary indexes on the fields of JSON values.
 //! [`crate::lists`] queries them.
 
 use axum::body::Body;
@@ -8,7 +8,7 @@ use axum::{Extension, Json};
 use ringfort_features::indexes::{DefinedIndex, IndexView};
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -39,7 +39,7 @@ pub(crate) fn routes() -> Routes {
                 "List a bucket's indexes",
                 list,
             )
-            .touching(Touches::Definition)
+            .accessing(AccessedData::BucketDefinition)
             .described(describe_read::<Indexes>),
             Route::get(
                 INDEX_PATH,
@@ -47,13 +47,13 @@ pub(crate) fn routes() -> Routes {
                 "Get an index and its build progress",
                 show,
             )
-            .touching(Touches::Definition)
+            .accessing(AccessedData::BucketDefinition)
             .described(describe_read::<IndexView>),
             Route::put(
                 INDEX_PATH,
                 Need::Data,
                 "Create or replace an index; it is built in the background",
-                define,
+                create_or_replace,
             )
             .described(|| {
                 describe::create_or_update::<Definition, IndexView>(
@@ -95,7 +95,7 @@ async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<IndexView>, Pro
     Ok(Json(node.indexes.view(&bucket, &name).await?))
 }
 
-async fn define(
+async fn create_or_replace(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -103,7 +103,7 @@ async fn define(
     body: Body,
 ) -> Result<(StatusCode, Json<IndexView>), Problem> {
     let (bucket, name) = bucket_and_index_names(&uri)?;
-    let definition = body::document(&node, &headers, body).await?;
+    let definition = body::read_json(&node, &headers, body).await?;
 
     let DefinedIndex { is_new, warnings } = node
         .indexes

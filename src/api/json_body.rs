@@ -1,4 +1,4 @@
-//! Reads the JSON body of a request, and the fields that several bodies share.
+//! Reads the JSON body of a request, and parses the duration fields that several bodies have.
 
 use axum::extract::{FromRequest, Request};
 use serde::de::DeserializeOwned;
@@ -7,8 +7,9 @@ use ringfort_http::problem::Problem;
 use ringfort_http::{body, query};
 use ringfort_node::Node;
 
-/// An extractor that reads the body with [`body::document`] before the handler runs. A handler that
-/// must refuse a bad path or query before reading the body calls `body::document` itself.
+/// An extractor that reads the body with [`body::read_json`] before the handler runs. A handler that
+/// must refuse a bad path or query before reading the body cannot use this extractor, and calls
+/// `body::read_json` itself.
 pub struct JsonBody<T>(pub T);
 
 impl<T: DeserializeOwned + Send> FromRequest<Node> for JsonBody<T> {
@@ -16,7 +17,7 @@ impl<T: DeserializeOwned + Send> FromRequest<Node> for JsonBody<T> {
 
     async fn from_request(request: Request, node: &Node) -> Result<Self, Problem> {
         let (parts, body) = request.into_parts();
-        body::document(node, &parts.headers, body).await.map(Self)
+        body::read_json(node, &parts.headers, body).await.map(Self)
     }
 }
 

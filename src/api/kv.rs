@@ -11,18 +11,20 @@ use serde_json::json;
 use crate::describe::{OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::{
-    CONTEXT, IDEMPOTENCY_KEY_BYTES_MAX, content_type, header_value, reject_content_range,
-    scoped_idempotency_key, text,
+    CAUSAL_CONTEXT, IDEMPOTENCY_KEY_BYTES_MAX, content_type, header_value, reject_content_range,
+    scoped_idempotency_key, text_value,
 };
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::value::{AGE_MS, Siblings, no_such_key, read_response, sibling_response, siblings};
+use crate::value::{
+    AGE_MS_HEADER, Siblings, no_such_key_error, read_response, sibling_response, siblings_view,
+};
 use crate::{changes, describe, ranges};
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{LIST_PAGE_MAX, VALUE_BYTES_MAX};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, long_poll, path};
 use ringfort_kv::list::Range;
@@ -47,7 +49,7 @@ pub(crate) fn routes() -> Routes {
         endpoints: vec![
             Route::get(KEY_PATH, Need::ReadValues, "Read a value", read)
                 .counted_as(Operation::Get)
-                .touching(Touches::Key)
+                .accessing(AccessedData::Key)
                 .with_direct_handler(|node, request| {
                     Box::pin(read(State(node), request).map(IntoResponse::into_response))
                 })
@@ -59,7 +61,7 @@ pub(crate) fn routes() -> Routes {
                 write,
             )
             .counted_as(Operation::Put)
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .with_direct_handler(|node, request| {
                 Box::pin(write(State(node), request).map(IntoResponse::into_response))
             })
@@ -71,7 +73,7 @@ pub(crate) fn routes() -> Routes {
                 remove,
             )
             .counted_as(Operation::Delete)
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .with_direct_handler(|node, request| {
                 Box::pin(remove(State(node), request).map(IntoResponse::into_response))
             })
@@ -83,7 +85,7 @@ pub(crate) fn routes() -> Routes {
                 read,
             )
             .counted_as(Operation::Get)
-            .touching(Touches::Nothing)
+            .accessing(AccessedData::Nothing)
             .described(OperationSpec::default),
             Route::put(
                 EMPTY_KEY_PATH,
@@ -92,7 +94,7 @@ pub(crate) fn routes() -> Routes {
                 write,
             )
             .counted_as(Operation::Put)
-            .touching(Touches::Nothing)
+            .accessing(AccessedData::Nothing)
             .described(OperationSpec::default),
             Route::delete(
                 EMPTY_KEY_PATH,
@@ -101,7 +103,7 @@ pub(crate) fn routes() -> Routes {
                 remove,
             )
             .counted_as(Operation::Delete)
-            .touching(Touches::Nothing)
+            .accessing(AccessedData::Nothing)
             .described(OperationSpec::default),
         ],
         path_parameters: Vec::new(),
@@ -109,7 +111,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 pub async fn read(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
-    let (bucket, key) = path::bucket_and_key(request.uri().path())?;
+    let (bucket, key) = path::kv_bucket_and_key(request.uri().path())?;
     let query = parameter::parse(request.uri(), READ_PARAMETERS)?;
     let consistency = match query.text("consistency")? {
         None | Some("quorum") => Consistency::Quorum,
@@ -122,13 +124,13 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         }
     };
     let options = ReadOptions {
-        r: query.number("r")?,
+        required_responses: query.number("r")?,
         consistency,
     };
 
     if let Some(wait) = long_poll::requested_wait(&query, request.headers())? {
-        // Only a read with default options can be long-polled. A wait from the `Prefer` header is
-        // optional, so other reads ignore it.
+        // Only a read with default options can be long-polled. Any other read fails if it has the
+        // parameter `wait`, but ignores a wait from the `Prefer` header, which is optional.
         let has_default_options =
             options == ReadOptions::default() && query.bytes("sibling").is_none();
         let headers = request.headers().clone();
@@ -157,27 +159,28 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
 
     let stored_value = node.kv.get(&bucket, &key, options).await?;
     let Some(value) = stored_value else {
-        return Err(no_such_key());
+        return Err(no_such_key_error());
     };
 
     let mut response = match query.number::<usize>("sibling")? {
-        Some(number) => sibling_response(&value, number)?,
+        Some(sibling_index) => sibling_response(&value, sibling_index)?,
         None => read_response(&value, request.headers())?,
     };
 
     if consistency == Consistency::Local && node.kv.key_owners(&bucket, &key)?.owners.len() == 1 {
-        // A key's only replica is never stale, so its age is 0. With several replicas, staleness is
-        // not measured, so the header is omitted.
+        // `AGE_MS` reports how stale a local read may be. If the key has only one replica, the
+        // value cannot be stale, so the age is 0. With several replicas, staleness is not measured,
+        // so the header is omitted.
         response
             .headers_mut()
-            .insert(AGE_MS, HeaderValue::from_static("0"));
+            .insert(AGE_MS_HEADER, HeaderValue::from_static("0"));
     }
     Ok(response)
 }
 
 pub async fn write(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
+    let (bucket, key) = path::kv_bucket_and_key(parts.uri.path())?;
     let options = parse_write_options(
         &parameter::parse(&parts.uri, WRITE_PARAMETERS)?,
         &parts.headers,
@@ -212,8 +215,9 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     }
 }
 
-/// Serializes a write receipt like [`Json`], but into a preallocated buffer. The buffer of `Json`
-/// is too small, and would have to grow for every receipt.
+/// Serializes a receipt, the body of the response to a write, like [`Json`], but into a
+/// preallocated buffer. The initial buffer of `Json` is smaller than a receipt, so every write
+/// would reallocate it.
 fn receipt_response(receipt: &Receipt) -> Response {
     let mut json = Vec::with_capacity(256 + receipt.context.len());
     serde_json::to_writer(&mut json, receipt)
@@ -230,20 +234,20 @@ fn receipt_response(receipt: &Receipt) -> Response {
 /// Whether a writer may also read the key. The access middleware (`http::gate`) has checked only
 /// write access.
 fn may_read(caller: Option<&Caller>, bucket: &str, key: &Key) -> bool {
-    caller.is_some_and(|caller| caller.may_at_key(Need::ReadValues, bucket, key))
+    caller.is_some_and(|caller| caller.is_allowed_on_key(Need::ReadValues, bucket, key))
 }
 
 /// Attaches the key's siblings (concurrent values) to `problem`, so that the writer can merge them.
 /// If they cannot be read, returns `problem` unchanged.
 async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -> Problem {
     match node.kv.get(bucket, key, ReadOptions::default()).await {
-        Ok(Some(value)) => problem.with_members(json!(siblings(&value))),
+        Ok(Some(value)) => problem.with_members(json!(siblings_view(&value))),
         Ok(None) | Err(_) => problem,
     }
 }
 
 pub async fn remove(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
-    let (bucket, key) = path::bucket_and_key(request.uri().path())?;
+    let (bucket, key) = path::kv_bucket_and_key(request.uri().path())?;
     let options = parse_write_options(
         &parameter::parse(request.uri(), WRITE_PARAMETERS)?,
         request.headers(),
@@ -260,7 +264,7 @@ pub(crate) fn parse_write_options(
     headers: &HeaderMap,
     caller: Option<&Caller>,
 ) -> Result<WriteOptions, Problem> {
-    let if_none_match = text(headers, &header::IF_NONE_MATCH)?;
+    let if_none_match = text_value(headers, &header::IF_NONE_MATCH)?;
     if if_none_match.is_some_and(|value| value.trim() != "*") {
         return Err(Problem::bad_request(
             "bad_condition",
@@ -269,13 +273,13 @@ pub(crate) fn parse_write_options(
     }
 
     Ok(WriteOptions {
-        context: text(headers, &CONTEXT)?.map(str::to_owned),
+        context: text_value(headers, &CAUSAL_CONTEXT)?.map(str::to_owned),
         if_absent: if_none_match.is_some(),
-        if_match: crate::headers::if_match(headers),
+        if_match: crate::headers::if_match_etags(headers),
         if_older_than: None,
-        idempotency: scoped_idempotency_key(headers, caller)?,
+        idempotency_key: scoped_idempotency_key(headers, caller)?,
         ttl_ms: query.ttl_ms("ttl")?,
-        w: query.number("w")?,
+        required_acks: query.number("w")?,
     })
 }
 
@@ -302,7 +306,7 @@ const READ_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "r",
         "Read quorum; may only raise the bucket's `r`. A strong bucket ignores it",
-        ParameterType::REPLICAS,
+        ParameterType::REPLICA_COUNT,
         "2",
     ),
     parameter::query(
@@ -314,7 +318,7 @@ const READ_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "sibling",
         "Select one of several concurrent values, counted from 0",
-        ParameterType::AtLeast(0),
+        ParameterType::IntegerAtLeast(0),
         "0",
     ),
     parameter::query(
@@ -333,7 +337,7 @@ const READ_PARAMETERS: &[Parameter] = &[
 
 fn describe_read() -> OperationSpec {
     let responses = [
-        response::stored(
+        response::stored_value(
             200,
             "The value. `Ringfort-Expires-In-Ms` is its remaining TTL. `Ringfort-Unavailable-Fields` lists a record's \
              strong fields that could not be read",
@@ -350,7 +354,7 @@ fn describe_read() -> OperationSpec {
         response::problem(422, "A parameter is out of range"),
         response::problem(500, "The stored data for this key is corrupt"),
     ];
-    ranges::describe(describe::from_responses(&responses).with_parameters(READ_PARAMETERS))
+    ranges::add_to_spec(describe::from_responses(&responses).with_parameters(READ_PARAMETERS))
 }
 
 pub(crate) fn describe_write() -> OperationSpec {
@@ -365,13 +369,13 @@ fn describe_delete() -> OperationSpec {
         .without_statuses(&[408])
 }
 
-pub(crate) const WRITE_QUORUM: Parameter = parameter::query(
+pub(crate) const WRITE_QUORUM_PARAMETER: Parameter = parameter::query(
     "w",
     "Write quorum; may only raise the bucket's `w`, and not in a strong bucket",
-    ParameterType::REPLICAS,
+    ParameterType::REPLICA_COUNT,
     "2",
 );
-pub(crate) const TTL: Parameter = parameter::query(
+pub(crate) const TTL_PARAMETER: Parameter = parameter::query(
     "ttl",
     "Time to live, from 1ms to 3660d; not in a strong bucket",
     ParameterType::DURATION,
@@ -392,8 +396,8 @@ pub(crate) const IDEMPOTENCY_KEY_HEADER: Parameter = parameter::header(
     "order-1",
 );
 pub(crate) const WRITE_PARAMETERS: &[Parameter] = &[
-    WRITE_QUORUM,
-    TTL,
+    WRITE_QUORUM_PARAMETER,
+    TTL_PARAMETER,
     CONTEXT_HEADER,
     IDEMPOTENCY_KEY_HEADER,
     parameter::header(
@@ -447,27 +451,27 @@ pub(crate) fn describe_write_responses() -> OperationSpec {
     ])
 }
 
-pub(crate) const PREFIX: Parameter = parameter::query(
+pub(crate) const PREFIX_PARAMETER: Parameter = parameter::query(
     "prefix",
     "Only keys with this prefix",
     ParameterType::TextUpTo(1024),
     "ED",
 );
-pub(crate) const AFTER_KEY: Parameter = parameter::query(
+pub(crate) const AFTER_KEY_PARAMETER: Parameter = parameter::query(
     "after",
     "Only keys after this one, in byte order",
     ParameterType::TextUpTo(1024),
     "EDDF",
 );
-pub(crate) const AFTER_KEY_B64: Parameter = parameter::query(
+pub(crate) const AFTER_KEY_B64_PARAMETER: Parameter = parameter::query(
     "after_b64",
     "`after` in base64, for keys that are not UTF-8; cannot be combined with `after`",
     ParameterType::Other(|| json!({ "type": "string", "pattern": "^([A-Za-z0-9+/]{4}){0,340}$" })),
     "RURE",
 );
-pub(crate) const PAGE_LIMIT: Parameter = parameter::query(
+pub(crate) const PAGE_LIMIT_PARAMETER: Parameter = parameter::query(
     "limit",
     "Maximum keys per page",
-    ParameterType::UpTo(LIST_PAGE_MAX),
+    ParameterType::IntegerUpTo(LIST_PAGE_MAX),
     "100",
 );

@@ -1,4 +1,5 @@
-//! `GET /v1/kv/{bucket}` lists keys page by page, in byte order or in the order of an index.
+//! `GET /v1/kv/{bucket}` lists keys page by page, in byte order or in the order of a secondary
+//! index.
 
 use axum::Extension;
 use axum::extract::State;
@@ -11,7 +12,7 @@ use ringfort_features::indexes::query;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_kv::list::{Bounds, ListedKey, Range, ResultPage};
 use ringfort_node::Node;
@@ -44,7 +45,7 @@ pub(crate) fn routes() -> Routes {
                 list,
             )
             .counted_as(Operation::List)
-            .touching(Touches::Keys)
+            .accessing(AccessedData::KeysUnderPrefix)
             .described(describe_list),
         ],
         path_parameters: Vec::new(),
@@ -79,10 +80,11 @@ pub struct ListRow {
     /// The time until the first of the key's values expires. Present only with `values=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
-    // Serde cannot deserialize raw JSON through `flatten`. A client that needs the value parses the
-    // same row again as an `EncodedValue`.
+    // `value` is not deserialized, because serde cannot read raw JSON through `flatten`. A Rust
+    // client that needs the value parses the same row again as an `EncodedValue`.
     #[serde(flatten, skip_deserializing)]
     pub value: Option<EncodedValue>,
+    /// The key's values, if it has several concurrent ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub siblings: Vec<EncodedValue>,
 }
@@ -98,7 +100,11 @@ pub(crate) fn text_or_base64(bytes: Vec<u8>) -> (Option<String>, Option<String>)
 /// Builds the row of one key. A single value goes into `value`, and concurrent values go into
 /// `siblings`.
 fn build_row(
-    ListedKey { key, size, at_ms }: ListedKey,
+    ListedKey {
+        key,
+        size,
+        modified_ms,
+    }: ListedKey,
     object: Option<&Object>,
     now_ms: u64,
 ) -> ListRow {
@@ -107,7 +113,13 @@ fn build_row(
         .flat_map(|object| &object.siblings)
         .filter_map(|sibling| EncodedValue::for_listing(sibling, now_ms));
     let (value, siblings) = match (values.next(), values.next()) {
-        (Some(first), Some(second)) => (None, [first, second].into_iter().chain(values).collect()),
+        (Some(first_value), Some(second_value)) => (
+            None,
+            [first_value, second_value]
+                .into_iter()
+                .chain(values)
+                .collect(),
+        ),
         (sole_value, _) => (sole_value, Vec::new()),
     };
 
@@ -115,17 +127,17 @@ fn build_row(
     let etag = object.map(|object| object.etag(now_ms));
     let expires_ms = object.and_then(|object| {
         object
-            .live(now_ms)
+            .live_siblings(now_ms)
             .filter_map(|sibling| sibling.expires_ms)
             .min()
     });
-    let expires_in_ms = expires_ms.map(|at_ms| at_ms.saturating_sub(now_ms));
+    let expires_in_ms = expires_ms.map(|expiry_ms| expiry_ms.saturating_sub(now_ms));
 
     ListRow {
         key,
         key_b64,
         size,
-        at: time::rfc3339(at_ms),
+        at: time::rfc3339(modified_ms),
         etag,
         expires_in_ms,
         value,
@@ -134,11 +146,11 @@ fn build_row(
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
-    let bucket = path::bucket(uri.path())?;
+    let bucket = path::kv_bucket(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
 
-    // Take the time before the read, so that no value expires between being read and being
-    // rendered.
+    // Read the clock before the keys. With a later time, a value that was live when it was read
+    // could count as expired when it is rendered.
     let now_ms = WallTime::now().as_millis();
     let (rows, (next, next_b64)) = if let Some(index) = query.text("index")? {
         let mut listing = node
@@ -146,13 +158,17 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
             .query(&bucket, &parse_index_query(index, &query)?)
             .await?;
         let next = listing
-            .next
+            .resume_after
             .take()
             .map(|position| codec::base64url(&position));
         (listing.rows, (next, None))
     } else {
         let mut listing = list_by_key(&node, &bucket, &query).await?;
-        let next = listing.next.take().map(text_or_base64).unwrap_or_default();
+        let next = listing
+            .resume_after
+            .take()
+            .map(text_or_base64)
+            .unwrap_or_default();
         (listing.rows, next)
     };
 
@@ -161,17 +177,17 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let has_cursor = ["after", "after_b64"]
         .iter()
         .any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
-    let empty_result = if has_cursor { NOTHING_NEW } else { EMPTY };
+    let empty_page_outcome = if has_cursor { NOTHING_NEW } else { EMPTY };
     let index = query.text("index")?;
     let outcome = OutcomeOverride {
         activity: index.map(|_| "queries"),
-        result: rows.is_empty().then_some(empty_result),
+        result: rows.is_empty().then_some(empty_page_outcome),
         detail: index
             .map(|name| format!("(index `{name}`)"))
             .unwrap_or_default(),
     };
 
-    let json = page::write(rows, (next, next_b64), now_ms);
+    let json = page::to_json(rows, (next, next_b64), now_ms);
     Ok((
         Extension(outcome),
         [(
@@ -199,7 +215,7 @@ async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<ResultP
         };
         range = Range {
             after,
-            direction: ScanOrder::Back,
+            direction: ScanOrder::Backward,
             ..range
         };
     }
@@ -234,13 +250,13 @@ fn parse_index_query(index: &str, query: &Query) -> Result<query::Query, Problem
         return Err(bad_cursor());
     }
 
-    let text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
+    let owned_text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
     Ok(query::Query {
         index: index.to_owned(),
-        equals: text("equals")?,
-        starts_with: text("starts")?,
-        from: text("from")?,
-        before: text("before")?,
+        equals: owned_text("equals")?,
+        starts_with: owned_text("starts")?,
+        from: owned_text("from")?,
+        before: owned_text("before")?,
         prefix: query.bytes("prefix").unwrap_or_default().to_vec(),
         after,
         reverse: query.flag("reverse")?,
@@ -250,10 +266,10 @@ fn parse_index_query(index: &str, query: &Query) -> Result<query::Query, Problem
 }
 
 const PARAMETERS: &[Parameter] = &[
-    kv::PREFIX,
-    kv::AFTER_KEY,
-    kv::AFTER_KEY_B64,
-    kv::PAGE_LIMIT,
+    kv::PREFIX_PARAMETER,
+    kv::AFTER_KEY_PARAMETER,
+    kv::AFTER_KEY_B64_PARAMETER,
+    kv::PAGE_LIMIT_PARAMETER,
     parameter::query(
         "from",
         "Inclusive lower bound on keys, or on values with `index`",

@@ -101,17 +101,19 @@ pub struct SetLogLevelRequest {
     #[serde(rename = "for")]
     #[schemars(transform = schema::duration)]
     pub lasts: String,
+    /// The number or name of the node on which to change the level. Defaults to all nodes.
     #[schemars(extend("type" = ["integer", "string", "null"]))]
     pub node: Option<Value>,
 }
 
-/// The state of one client that follows the log.
+/// The state of one client that follows the log, as with `tail -f`.
 struct LogStream {
     node: Node,
     caller: Caller,
     follower: Follower,
     has_started: bool,
-    /// The nodes in the latest `silent` event. The event is sent again only if this list changes.
+    /// The nodes that the latest `silent` event listed as not responding. The event is sent again
+    /// only if this list changes.
     unresponsive_nodes: Vec<SilentView>,
     _permit: Permit,
 }
@@ -127,8 +129,8 @@ pub async fn show(
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let parameters = parameter::parse(&uri, SHOW_PARAMETERS)?;
-    let log_query = logs::read(&node, &parameters)?;
+    let parameters = parameter::parse(&uri, SHOW_LOGS_PARAMETERS)?;
+    let log_query = logs::parse_filter(&node, &parameters)?;
     if parameters.flag("follow")? {
         return follow(node, caller, &headers, log_query);
     }
@@ -153,13 +155,13 @@ fn follow(
     Filter::new(log_query.search.clone(), log_query.after, log_query.before)
         .map_err(search_error_to_problem)?;
 
-    let last_event_key = headers
+    let resume_cursor = headers
         .get("last-event-id")
         .and_then(|id| Key::parse(id.to_str().ok()?));
 
     let permit = node.permits.acquire_event_stream(&caller)?;
     let follower = Follower::new(LogQuery {
-        after: last_event_key.or(log_query.after),
+        after: resume_cursor.or(log_query.after),
         before: None,
         ..log_query
     });
@@ -250,12 +252,12 @@ pub async fn set_level(
         .log_search
         .set_level(&caller, target_node, &request.target, level, for_ms)
         .await;
-    let failures = result.map_err(|error| match error {
+    let node_failures = result.map_err(|error| match error {
         SetLevelError::Level(error) => out_of_range(error.to_string()),
         SetLevelError::Node(error) => error.into(),
     })?;
 
-    let refused = failures
+    let refused = node_failures
         .into_iter()
         .map(|(node, reason)| SilentNode { node, reason })
         .collect();
@@ -267,7 +269,7 @@ pub async fn set_level(
     }))
 }
 
-const SHOW_PARAMETERS: &[Parameter] = &[
+const SHOW_LOGS_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "node",
         "Only this node, by number or name [default: all]",
@@ -325,7 +327,7 @@ const SHOW_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "limit",
         "Maximum lines per page",
-        ParameterType::UpTo(LOG_PAGE_LINES_MAX),
+        ParameterType::IntegerUpTo(LOG_PAGE_LINES_MAX),
         "100",
     ),
     parameter::query(
@@ -353,5 +355,5 @@ fn describe_logs() -> OperationSpec {
         ),
         response::problem(503, "Too many streams are open, or the node is stopping"),
     ];
-    describe::from_responses(&responses).with_parameters(SHOW_PARAMETERS)
+    describe::from_responses(&responses).with_parameters(SHOW_LOGS_PARAMETERS)
 }

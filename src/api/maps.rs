@@ -1,4 +1,5 @@
-//! `PATCH /v1/kv/{bucket}/{key}` changes fields of a record in a `map` bucket.
+//! `PATCH /v1/kv/{bucket}/{key}` changes fields of a record in a `map` bucket. Such a bucket stores
+//! JSON records whose fields can be updated individually.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use axum::response::IntoResponse;
 use futures_util::FutureExt;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_kv::requests::Receipt;
@@ -29,9 +30,9 @@ use crate::headers;
 use crate::kv::{self, EMPTY_KEY_PATH, KEY_PATH};
 use crate::parameter::{self, Parameter};
 
-const PARAMETERS: &[Parameter] = &[
-    kv::WRITE_QUORUM,
-    kv::TTL,
+const PATCH_PARAMETERS: &[Parameter] = &[
+    kv::WRITE_QUORUM_PARAMETER,
+    kv::TTL_PARAMETER,
     kv::CONTEXT_HEADER,
     kv::IDEMPOTENCY_KEY_HEADER,
 ];
@@ -47,7 +48,7 @@ pub(crate) fn routes() -> Routes {
                 patch,
             )
             .counted_as(Operation::Put)
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .with_direct_handler(|node, request| {
                 Box::pin(patch(State(node), request).map(IntoResponse::into_response))
             })
@@ -59,15 +60,16 @@ pub(crate) fn routes() -> Routes {
                 patch,
             )
             .counted_as(Operation::Put)
-            .touching(Touches::Nothing)
+            .accessing(AccessedData::Nothing)
             .described(OperationSpec::default),
         ],
         path_parameters: Vec::new(),
     }
 }
 
-/// Parses a patch according to its content type. A body of unknown type is parsed as Ringfort's
-/// field operations (`add`, `set` and so on), because `curl -d` labels any body as a form.
+/// Parses a patch according to its content type. A body of any type other than JSON Merge Patch or
+/// JSON Patch is parsed as Ringfort's field operations (`add`, `set` and so on). The type is not
+/// checked further, because `curl -d` labels any body as a form.
 pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
     let media_type = content_type
         .split(';')
@@ -76,14 +78,14 @@ pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Pro
         .trim()
         .to_ascii_lowercase();
     let patch = match media_type.as_str() {
-        MERGE_PATCH_MEDIA_TYPE => Patch::of_merge_patch(body),
+        MERGE_PATCH_MEDIA_TYPE => Patch::parse_merge_patch(body),
         "application/json-patch+json" => {
             let reason = format!(
                 "JSON Patch (RFC 6902) is not supported; send operations or {MERGE_PATCH_MEDIA_TYPE}"
             );
             return Err(NodeError::BadPatch(reason).into());
         }
-        _ => Patch::of_operations(body),
+        _ => Patch::parse_operations(body),
     };
     let patch = patch.map_err(|error| NodeError::BadPatch(error.to_string()))?;
     Ok(Action::Patch(patch))
@@ -91,15 +93,16 @@ pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Pro
 
 async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
     let (parts, body) = request.into_parts();
-    let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
+    let (bucket, key) = path::kv_bucket_and_key(parts.uri.path())?;
     let options = kv::parse_write_options(
-        &parameter::parse(&parts.uri, PARAMETERS)?,
+        &parameter::parse(&parts.uri, PATCH_PARAMETERS)?,
         &parts.headers,
         parts.extensions.get(),
     )?;
 
     let payload = body::read_all(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
-    let content_type = headers::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default();
+    let content_type =
+        headers::text_value(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     let action = parse_patch(content_type, &payload.bytes)?;
 
     if let Some(caller) = parts.extensions.get::<Caller>() {
@@ -112,7 +115,7 @@ fn describe_patch() -> OperationSpec {
     let operations =
         json!({ "visits": { "add": 1 }, "tags": { "put": ["vip"] }, "name": { "set": "Ann" } });
     let spec = kv::describe_write_responses()
-        .with_parameters(PARAMETERS)
+        .with_parameters(PATCH_PARAMETERS)
         .without_statuses(&[412, 428, 429])
         .with_responses(&[
             response::json::<Receipt>(200, "The change is stored on disk"),

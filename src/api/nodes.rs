@@ -1,4 +1,4 @@
-//! `/v1/nodes` lists the nodes that a device may connect to.
+//! `/v1/nodes` lists the cluster's nodes to which a device (a client) may send its requests.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use ringfort_base::{checksum, codec};
 use ringfort_cluster::redirect::DeviceNode;
 use ringfort_http::etag;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -37,7 +37,7 @@ pub(crate) fn routes() -> Routes {
                 "List the nodes that a device may use, best first",
                 list_nodes,
             )
-            .touching(Touches::Nothing)
+            .accessing(AccessedData::Nothing)
             .described(describe_nodes),
         ],
         path_parameters: Vec::new(),
@@ -61,7 +61,7 @@ pub async fn list_nodes(
     let body = json!(Nodes {
         nodes: node
             .membership
-            .nodes_for(caller.client_ip, query.text("zone")?)
+            .nodes_for_device(caller.client_ip, query.text("zone")?)
     })
     .to_string();
     let etag = format!(

@@ -14,7 +14,7 @@ use crate::endpoint::{Endpoint, Routes, is_empty_key_path};
 use crate::parameter::{COMMON_PATH_PARAMETERS, Parameter};
 use ringfort_base::release;
 use ringfort_http::problem::ProblemDocument;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_proto::access::scope;
 use ringfort_proto::access::scope::Need;
@@ -74,14 +74,14 @@ fn simplify_for_client_generators(schema: &mut Schema) {
         schema.remove("format");
     }
 
-    let variants_of = |alternative: &Value| match alternative.get("const") {
+    let enum_values_of = |one_of_item: &Value| match one_of_item.get("const") {
         Some(value) => Some(vec![value.clone()]),
-        None => alternative.get("enum")?.as_array().cloned(),
+        None => one_of_item.get("enum")?.as_array().cloned(),
     };
     if let Some(alternatives) = schema.get("oneOf").and_then(Value::as_array)
         && let Some(variants) = alternatives
             .iter()
-            .map(variants_of)
+            .map(enum_values_of)
             .collect::<Option<Vec<_>>>()
     {
         *schema = json_schema!({ "type": "string", "enum": variants.concat() });
@@ -91,8 +91,8 @@ fn simplify_for_client_generators(schema: &mut Schema) {
 pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
     let mut schemas = SchemaGenerators::new();
     let mut paths = BTreeMap::<_, Map<_, _>>::new();
-    for group in route_groups {
-        for endpoint in &group.endpoints {
+    for route_group in route_groups {
+        for endpoint in &route_group.endpoints {
             let Endpoint {
                 route, describe, ..
             } = endpoint;
@@ -106,7 +106,7 @@ pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
                 .split('/')
                 .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
             let path_parameters = parameter_names.filter_map(|name| {
-                group
+                route_group
                     .path_parameters
                     .iter()
                     .chain(COMMON_PATH_PARAMETERS)
@@ -115,7 +115,7 @@ pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
 
             let mut spec = describe();
             debug_assert!(
-                !endpoint.needs_body() || !spec.bodies.is_empty(),
+                !endpoint.must_describe_body() || !spec.bodies.is_empty(),
                 "{path} describes no body"
             );
             spec.parameters.splice(..0, path_parameters.copied());
@@ -171,7 +171,7 @@ fn operation_object(
     // The operation's own responses come last, so they override the generic ones.
     for (status, description, content) in bad_query_response
         .into_iter()
-        .chain(common_error_responses(route.need))
+        .chain(common_error_responses(route.required_rights))
         .chain(spec.responses)
     {
         responses.insert(
@@ -183,9 +183,9 @@ fn operation_object(
     let mut operation = json!({
         "operationId": operation_id(route.method, path),
         "summary": route.summary,
-        "description": format!("Needs: {}.{}", required_access_text(route.need), limited_token_text(route)),
+        "description": format!("Needs: {}.{}", required_access_text(route.required_rights), limited_token_explanation(route)),
         "parameters": spec.parameters.iter().map(Parameter::openapi_object).collect::<Value>(),
-        "security": security_requirements(route.need),
+        "security": security_requirements(route.required_rights),
         "responses": responses,
     });
 
@@ -227,7 +227,7 @@ fn response_object(schemas: &mut SchemaGenerator, description: &str, content: Co
         Content::Json(schema) => json!({ "application/json": { "schema": schema(schemas) } }),
         Content::Pem => json!({ "application/x-pem-file": { "schema": { "type": "string" } } }),
         Content::Text => json!({ "text/plain": { "schema": { "type": "string" } } }),
-        Content::Events => json!({ "text/event-stream": { "schema": event_schema() } }),
+        Content::ServerSentEvents => json!({ "text/event-stream": { "schema": event_schema() } }),
         Content::JsonOrEvents(schema) => json!({
             "application/json": { "schema": schema(schemas) },
             "text/event-stream": { "schema": event_schema() },
@@ -240,7 +240,7 @@ fn response_object(schemas: &mut SchemaGenerator, description: &str, content: Co
             let binary_content = json!({ "schema": { "type": "string", "format": "binary" } });
             json!({ "application/gzip": binary_content, "application/octet-stream": binary_content })
         }
-        Content::Stored => json!({ "*/*": { "schema": {} } }),
+        Content::StoredValue => json!({ "*/*": { "schema": {} } }),
     };
     json!({ "description": description, "content": content })
 }
@@ -302,25 +302,27 @@ fn security_requirements(need: Need) -> Value {
     }
 }
 
-/// Returns the sentence for the route's description that explains what a token needs if it may
-/// access only some of the data. Empty if there is nothing to explain.
-fn limited_token_text(route: &Route) -> &'static str {
-    match route.touches {
-        _ if route.need == Need::Nothing => "",
-        Touches::Everything => " Closed to tokens that are limited to a part of the data.",
-        Touches::Bucket => " A token that is limited to a part of the data needs the whole bucket.",
-        Touches::Keys => {
+/// A token can be limited to a part of the data. Returns the sentence that explains what such a
+/// token needs to use this route, or an empty string if there is nothing to explain.
+fn limited_token_explanation(route: &Route) -> &'static str {
+    match route.accessed_data {
+        _ if route.required_rights == Need::Nothing => "",
+        AccessedData::Everything => " Closed to tokens that are limited to a part of the data.",
+        AccessedData::Bucket => {
+            " A token that is limited to a part of the data needs the whole bucket."
+        }
+        AccessedData::KeysUnderPrefix => {
             " A token that is limited to a part of the data has to give a `prefix` within it."
         }
-        Touches::Document => {
+        AccessedData::Document => {
             " A token that is limited to a part of the data needs `document:NAME`."
         }
-        Touches::Sink => " A token that is limited to a part of the data needs `sink:NAME`.",
-        Touches::Nothing
-        | Touches::Key
-        | Touches::Id
-        | Touches::Definition
-        | Touches::CheckedByHandler => "",
+        AccessedData::Sink => " A token that is limited to a part of the data needs `sink:NAME`.",
+        AccessedData::Nothing
+        | AccessedData::Key
+        | AccessedData::RegisterId
+        | AccessedData::BucketDefinition
+        | AccessedData::CheckedByHandler => "",
     }
 }
 
@@ -329,8 +331,8 @@ fn required_access_text(need: Need) -> String {
     match need {
         Need::Nothing => "no token".to_owned(),
         Need::SignedIn => "a user who is signed in".to_owned(),
-        Need::Owner => "the control socket on the node's own machine".to_owned(),
-        Need::Site => "the secret of a second site's link or invite".to_owned(),
+        Need::NodeOwner => "the control socket on the node's own machine".to_owned(),
+        Need::SecondSite => "the secret of a second site's link or invite".to_owned(),
         Need::Metrics => format!("{scopes}; nothing on a loopback address"),
         Need::AnyValues => format!("{scopes}; in a batch, for each operation the one it needs"),
         Need::ReadValues

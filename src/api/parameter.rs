@@ -26,7 +26,7 @@ pub(crate) const COMMON_PATH_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-/// The path parameter `{name}`, a bucket's name, of the routes under `/v1/buckets`.
+/// The bucket's name in the routes under `/v1/buckets/{name}`.
 pub(crate) const BUCKET_NAME_IN_PATH: Parameter =
     path("name", "The bucket", ParameterType::BUCKET_NAME, "airports");
 
@@ -41,9 +41,9 @@ pub(crate) enum ParameterType {
     OneOf(&'static [&'static str]),
     Flag,
     /// An integer with this minimum.
-    AtLeast(usize),
+    IntegerAtLeast(usize),
     /// An integer from 1 to this maximum.
-    UpTo(usize),
+    IntegerUpTo(usize),
     /// Any other type, given as a function that returns its JSON Schema.
     Other(fn() -> Value),
 }
@@ -54,7 +54,7 @@ impl ParameterType {
     pub(crate) const KEY: Self =
         Self::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX }));
     pub(crate) const NAME: Self = Self::ConstrainedText(schema::name);
-    pub(crate) const REPLICAS: Self = Self::UpTo(REPLICAS_MAX as usize);
+    pub(crate) const REPLICA_COUNT: Self = Self::IntegerUpTo(REPLICAS_MAX as usize);
     pub(crate) const TIME: Self = Self::ConstrainedText(schema::time);
     /// A boolean that is declared as the strings `true` and `false`, so that generated clients send
     /// it as text.
@@ -71,8 +71,8 @@ impl ParameterType {
             }
             Self::OneOf(values) => json!({ "enum": values }),
             Self::Flag => json!({ "type": "boolean" }),
-            Self::AtLeast(min) => json!({ "type": "integer", "minimum": min }),
-            Self::UpTo(max) => json!({ "type": "integer", "minimum": 1, "maximum": max }),
+            Self::IntegerAtLeast(min) => json!({ "type": "integer", "minimum": min }),
+            Self::IntegerUpTo(max) => json!({ "type": "integer", "minimum": 1, "maximum": max }),
             Self::Other(schema) => schema(),
         }
     }
@@ -181,7 +181,7 @@ pub(crate) fn parse(uri: &Uri, declared: &[Parameter]) -> Result<Query, Problem>
         .iter()
         .filter(|parameter| parameter.is_in_query())
         .map(|parameter| parameter.name);
-    Query::parse_with_list(uri, names, "")
+    Query::parse_with_repeatable(uri, names, "")
 }
 
 /// Parses the page size `limit`, which must be 1 to `max` and defaults to `max`.

@@ -22,7 +22,7 @@ use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
@@ -44,7 +44,7 @@ pub(crate) fn routes() -> Routes {
                 renew,
             )
             .without_write_quota()
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .described(describe_renew),
             Route::delete(
                 ID_PATH,
@@ -53,9 +53,9 @@ pub(crate) fn routes() -> Routes {
                 mark_absent,
             )
             .without_write_quota()
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .described(|| {
-                describe_route(
+                describe_presence_route(
                     &[],
                     &[
                         response::empty(204, "The id is no longer present"),
@@ -69,9 +69,9 @@ pub(crate) fn routes() -> Routes {
                 "Check whether an id is present, and on which machine",
                 show,
             )
-            .touching(Touches::Key)
+            .accessing(AccessedData::Key)
             .described(|| {
-                describe_route(
+                describe_presence_route(
                     &[],
                     &[
                         response::json::<Present>(200, "The id is present"),
@@ -85,7 +85,7 @@ pub(crate) fn routes() -> Routes {
                 "Count and list the present ids",
                 list,
             )
-            .touching(Touches::Keys)
+            .accessing(AccessedData::KeysUnderPrefix)
             .described(describe_list),
         ],
         path_parameters: vec![parameter::path(
@@ -109,7 +109,7 @@ pub struct PresenceReceipt {
 }
 
 fn parse_bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
-    let (bucket, key) = path::bucket_and_id(uri.path())?;
+    let (bucket, key) = path::any_bucket_and_key(uri.path())?;
     let invalid_id_error = || {
         Problem::bad_request(
             "bad_name",
@@ -190,7 +190,10 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
 }
 
 /// Describes a presence route, adding the error responses that all presence routes have.
-fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
+fn describe_presence_route(
+    parameters: &[Parameter],
+    responses: &[describe::ResponseSpec],
+) -> OperationSpec {
     let errors = [
         response::problem(400, "The id or a parameter is invalid"),
         response::problem(404, "There is no such bucket"),
@@ -225,7 +228,7 @@ fn describe_renew() -> OperationSpec {
         response::OUTCOME_UNKNOWN,
         response::problem(507, "The disk is full"),
     ];
-    describe_route(RENEW_PARAMETERS, &responses)
+    describe_presence_route(RENEW_PARAMETERS, &responses)
         .body(
             "application/json",
             describe::ANY_SCHEMA,
@@ -250,7 +253,7 @@ const LIST_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "limit",
         "Maximum ids per page",
-        ParameterType::UpTo(LIST_PAGE_MAX),
+        ParameterType::IntegerUpTo(LIST_PAGE_MAX),
         "100",
     ),
     parameter::query(
@@ -262,7 +265,7 @@ const LIST_PARAMETERS: &[Parameter] = &[
 ];
 
 fn describe_list() -> OperationSpec {
-    describe_route(
+    describe_presence_route(
         LIST_PARAMETERS,
         &[response::json::<Listing>(
             200,

@@ -1,9 +1,10 @@
-//! `/v1/queue` serves producers and workers. The routes for operators are in [`orders`].
+//! `/v1/queue` serves job queues to the producers that enqueue ("put") jobs and the workers that
+//! run them. The routes for operators are in the child module [`orders`].
 //!
 //! A group is a sequence of jobs that run in order. A worker "takes" (leases) a job and gets a
-//! receipt, with which it reports the result. A token can be limited to some groups. The access
-//! middleware cannot check that limit, because the group is in the query or the receipt and not in
-//! the path, so each handler checks it.
+//! receipt, with which it reports the result. An access token can be limited to some groups. The
+//! access middleware cannot check that limit, because the group is in the query or the receipt and
+//! not in the path, so each handler checks it.
 
 pub mod orders;
 
@@ -37,7 +38,7 @@ use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::duration_ms;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, long_poll};
 use ringfort_node::Node;
@@ -55,11 +56,12 @@ const QUEUE_PARAM: Param = Param::from_pattern("/v1/queue/{queue}");
 
 /// The duration of a worker's lease on a job if the request has no `lease`.
 const DEFAULT_LEASE_MS: u64 = 60_000;
-/// The advice in the error message when a request to take jobs times out.
+/// The advice that ends the error message if a request to lease jobs times out.
 const TAKE_TIMEOUT_ADVICE: &str = "take again";
 
-/// Builds a POST route for workers. The access middleware does not charge the route to the caller's
-/// write quota, and the handler must check which groups the caller may access.
+/// Builds a POST route for workers. The access middleware neither charges its requests to the
+/// caller's write quota nor checks which job groups the caller may access. The handler must do that
+/// check.
 fn worker_route<T>(
     path: &'static str,
     summary: &'static str,
@@ -67,7 +69,7 @@ fn worker_route<T>(
 ) -> Route {
     Route::post(path, Need::WriteValues, summary, handler)
         .without_write_quota()
-        .touching(Touches::CheckedByHandler)
+        .accessing(AccessedData::CheckedByHandler)
 }
 
 pub(crate) fn routes() -> Routes {
@@ -76,7 +78,7 @@ pub(crate) fn routes() -> Routes {
             Route::post("/v1/queue/{queue}", Need::WriteValues, "Put a job", put_job)
                 .counted_as(Operation::Put)
                 .with_direct_handler(|node, request| call_without_router(put_job, node, request))
-                .touching(Touches::CheckedByHandler)
+                .accessing(AccessedData::CheckedByHandler)
                 .described(describe_put),
             worker_route(
                 "/v1/queue/{queue}/take",
@@ -147,7 +149,7 @@ const PUT_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "tries",
         "The maximum number of tries; default 5",
-        ParameterType::UpTo(JOB_ATTEMPTS_MAX as usize),
+        ParameterType::IntegerUpTo(JOB_ATTEMPTS_MAX as usize),
         "5",
     ),
     parameter::query(
@@ -175,7 +177,7 @@ const TAKE_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "limit",
         "The maximum number of jobs; default 1",
-        ParameterType::UpTo(JOBS_PER_TAKE_MAX),
+        ParameterType::IntegerUpTo(JOBS_PER_TAKE_MAX),
         "1",
     ),
 ];
@@ -352,7 +354,7 @@ fn describe_report_with_next<R: JobReport>() -> OperationSpec {
     )])
 }
 
-fn queue_name(uri: &Uri) -> Result<String, Problem> {
+fn queue_name_in_path(uri: &Uri) -> Result<String, Problem> {
     QUEUE_PARAM.extract(uri)
 }
 
@@ -362,9 +364,9 @@ async fn put_job(
     request: Request,
 ) -> Result<Json<PutJobResponse>, Problem> {
     let (parts, body) = request.into_parts();
-    let name = queue_name(&parts.uri)?;
+    let queue_name = queue_name_in_path(&parts.uri)?;
     let query = parameter::parse(&parts.uri, PUT_PARAMETERS)?;
-    let duration_parameter = |name| duration_ms(name, query.text(name)?);
+    let duration_parameter = |parameter| duration_ms(parameter, query.text(parameter)?);
     let options = JobOptions {
         group: query.text("group")?.map(str::to_owned),
         delay: duration_parameter("delay")?,
@@ -376,10 +378,15 @@ async fn put_job(
             .share
             .as_ref()
             .filter(|share| share.is_single_client())
-            .map(|share| Tag(share.number().get())),
+            .map(|share| Tag(share.owner_id().get())),
     };
 
-    check_access(&caller, Need::WriteValues, &name, options.group.as_deref())?;
+    check_access(
+        &caller,
+        Need::WriteValues,
+        &queue_name,
+        options.group.as_deref(),
+    )?;
 
     let content_type = headers::content_type(&parts.headers)?;
     if !coding::split(&content_type).1.is_empty() {
@@ -395,16 +402,17 @@ async fn put_job(
     if let Some(group) = &options.group {
         options::check_group(group).map_err(NodeError::from)?;
         node.queues
-            .charge_row_rewrite(&caller, &name, group, None)
+            .charge_row_rewrite(&caller, &queue_name, group, None)
             .await?;
     }
 
-    // The request has this extension if the app sent it while running another job.
+    // The request has this extension if the app (the JavaScript code that runs inside the cluster)
+    // sent the request while running another job.
     let job_run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
     let response = node
         .queues
         .put(
-            &name,
+            &queue_name,
             &options,
             (content_type, &payload.bytes),
             idempotency_key.as_deref(),
@@ -414,16 +422,16 @@ async fn put_job(
     Ok(Json(response))
 }
 
-/// Returns the queue, after checking that the caller may both read and write `group`.
+/// Returns the queue, after checking that the caller may both read and write the job group `group`.
 async fn authorize_worker(
     node: &Node,
     caller: &Caller,
-    name: &str,
+    queue_name: &str,
     group: Option<&str>,
 ) -> Result<Arc<Queue>, Problem> {
-    check_access(caller, Need::WriteValues, name, group)?;
-    let queue = node.queues.by_name(name).await?;
-    check_access(caller, Need::ReadValues, name, group)?;
+    check_access(caller, Need::WriteValues, queue_name, group)?;
+    let queue = node.queues.by_name(queue_name).await?;
+    check_access(caller, Need::ReadValues, queue_name, group)?;
     Ok(queue)
 }
 
@@ -433,7 +441,7 @@ async fn take_jobs(
     request: Request,
 ) -> Result<Response, Problem> {
     let (Parts { uri, headers, .. }, body) = request.into_parts();
-    let name = queue_name(&uri)?;
+    let queue_name = queue_name_in_path(&uri)?;
     let query = parameter::parse(&uri, TAKE_PARAMETERS)?;
     let wait = long_poll::requested_wait(&query, &headers)?;
     let wait = if caller.is_app() { None } else { wait };
@@ -442,15 +450,15 @@ async fn take_jobs(
         group: query.text("group")?.map(str::to_owned),
         lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(DEFAULT_LEASE_MS),
         limit: parameter::page_limit_with_default(&query, 1, JOBS_PER_TAKE_MAX)?,
-        wait: wait.unwrap_or_default(),
+        wait_max: wait.unwrap_or_default(),
         requested_at: time::mono(),
         is_for_app: false,
     };
 
-    let queue = authorize_worker(&node, &caller, &name, options.group.as_deref()).await?;
+    let queue = authorize_worker(&node, &caller, &queue_name, options.group.as_deref()).await?;
 
-    // Reject a body. If a client put `group` in the body and it were ignored, the client would get
-    // jobs of other groups.
+    // Reject a body instead of ignoring it. A client that sent `group` in the body would otherwise
+    // get jobs of other groups.
     if !body::read_small(body, 16)
         .await
         .is_ok_and(|bytes| matches!(bytes.trim_ascii(), b"" | b"{}"))
@@ -498,8 +506,8 @@ async fn take_jobs(
 }
 
 /// Converts an error into a `Problem`. For a timeout, replaces the message with one that ends in
-/// `advice`, because the default message recommends an `Idempotency-Key`, which only enqueuing
-/// supports.
+/// `advice`. The default message recommends an `Idempotency-Key`, but only requests that enqueue a
+/// job support that header.
 fn with_timeout_advice(error: impl Into<Problem>, advice: &str) -> Problem {
     let mut problem = error.into();
     if problem.status == StatusCode::GATEWAY_TIMEOUT {
@@ -518,29 +526,29 @@ async fn report_on_job<R: JobReport>(
 ) -> Result<Response, Problem> {
     let started_at = time::mono();
     let (parts, body) = request.into_parts();
-    let name = queue_name(&parts.uri)?;
+    let queue_name = queue_name_in_path(&parts.uri)?;
     parameter::parse(&parts.uri, &[])?;
 
-    // `body::document` is not used here, because it would reject an error message that contains a
-    // NUL.
+    // The usual JSON parser, `body::read_json`, rejects NUL characters. It is not used here, because
+    // a worker's error message may contain them.
     let mut job_report = body::from_json::<R>(
         &body::read_all(&node, &parts.headers, body, JOB_BYTES_MAX)
             .await?
             .bytes,
     )?;
-    let next = job_report.take_next();
+    let next_job_request = job_report.take_next();
     let (receipt, report) = job_report.into_report()?;
     let invalid_receipt_error =
         || out_of_range("receipt: give the `receipt` of a take; nothing was changed");
     let receipt = Receipt::parse(&receipt).ok_or_else(invalid_receipt_error)?;
 
-    let queue = authorize_worker(&node, &caller, &name, receipt.id.group()).await?;
-    let completed_lease = (report == Report::Done).then_some(receipt.take);
+    let queue = authorize_worker(&node, &caller, &queue_name, receipt.id.group()).await?;
+    let completed_lease = (report == Report::Done).then_some(receipt.take_id);
     node.queues
-        .charge_row_rewrite(&caller, &name, &receipt.id.key, completed_lease)
+        .charge_row_rewrite(&caller, &queue_name, &receipt.id.key, completed_lease)
         .await?;
 
-    let Some(NextJob { group, lease }) = next else {
+    let Some(NextJob { group, lease }) = next_job_request else {
         node.queues
             .report(&queue, &receipt, report)
             .await
@@ -549,14 +557,14 @@ async fn report_on_job<R: JobReport>(
     };
 
     for need in [Need::WriteValues, Need::ReadValues] {
-        check_access(&caller, need, &name, group.as_deref())?;
+        check_access(&caller, need, &queue_name, group.as_deref())?;
     }
     let lease_ms = duration_ms("lease", lease.as_deref())?.unwrap_or(DEFAULT_LEASE_MS);
     let options = TakeOptions {
         group,
         lease_ms,
         limit: 1,
-        wait: Duration::ZERO,
+        wait_max: Duration::ZERO,
         requested_at: started_at,
         is_for_app: false,
     };

@@ -21,7 +21,7 @@ pub(crate) fn apply_to_response(
     request_headers: &HeaderMap,
     etag: &HeaderValue,
 ) -> Response {
-    let Some((_, body)) = value.live(now_ms) else {
+    let Some((_, body)) = value.live_value(now_ms) else {
         return response;
     };
     let size = body.0.len() as u64;
@@ -29,9 +29,9 @@ pub(crate) fn apply_to_response(
         range::add_accept_ranges(&mut response);
     }
 
-    match range::requested(request_headers, etag.as_bytes(), size) {
+    match range::requested_range(request_headers, etag.as_bytes(), size) {
         RequestedRange::Whole => response,
-        RequestedRange::Unsatisfiable => range::unsatisfiable(size),
+        RequestedRange::Unsatisfiable => range::unsatisfiable_response(size),
         RequestedRange::Part(byte_range) => {
             let to_index = |offset| usize::try_from(offset).unwrap_or(body.0.len());
             *response.body_mut() = Body::from(
@@ -46,7 +46,7 @@ pub(crate) fn apply_to_response(
 
 /// Returns whether the request has no `If-Match` header, or one that matches `etag`.
 pub(crate) fn satisfies_if_match(request_headers: &HeaderMap, etag: &HeaderValue) -> bool {
-    let tags = crate::headers::comma_separated(request_headers, "if-match");
+    let if_match_etags = crate::headers::comma_separated(request_headers, "if-match");
 
     // A proxy that compresses responses turns the ETag into a weak one (`W/`). Accept such a tag,
     // except in a range request.
@@ -56,13 +56,13 @@ pub(crate) fn satisfies_if_match(request_headers: &HeaderMap, etag: &HeaderValue
                 .strip_prefix("W/")
                 .is_some_and(|strong_tag| etag == strong_tag)
     };
-    tags.is_empty()
-        || tags
+    if_match_etags.is_empty()
+        || if_match_etags
             .iter()
             .any(|tag| tag == "*" || etag == tag || matches_weakly(tag))
 }
 
-const PARAMETERS: &[Parameter] = &[
+const RANGE_HEADER_PARAMETERS: &[Parameter] = &[
     parameter::header(
         "Range",
         "One byte range; with several, the whole value is sent",
@@ -84,13 +84,15 @@ const PARAMETERS: &[Parameter] = &[
 ];
 
 /// Adds the range headers and their responses to the description of a read.
-pub(crate) fn describe(read_spec: OperationSpec) -> OperationSpec {
-    read_spec.with_parameters(PARAMETERS).with_responses(&[
-        response::stored(206, "The bytes that `Content-Range` names"),
-        response::problem(412, "`If-Match` names another version"),
-        response::problem(
-            416,
-            "The range starts past the end of the value; `Content-Range` has the size",
-        ),
-    ])
+pub(crate) fn add_to_spec(read_spec: OperationSpec) -> OperationSpec {
+    read_spec
+        .with_parameters(RANGE_HEADER_PARAMETERS)
+        .with_responses(&[
+            response::stored_value(206, "The bytes that `Content-Range` names"),
+            response::problem(412, "`If-Match` names another version"),
+            response::problem(
+                416,
+                "The range starts past the end of the value; `Content-Range` has the size",
+            ),
+        ])
 }

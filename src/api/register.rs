@@ -1,7 +1,8 @@
-//! `/v1/register` gives each id to one holder at a time. A program "takes" (acquires) an id and
-//! gets a "fence" (fencing token), which it must send when it saves the id's state. A save with a
-//! stale fencing token is rejected, but the rejected body is stored as a "refused state" for an
-//! operator to inspect.
+//! `/v1/register` serves registers. A register is a bucket in which each id, such as a device's,
+//! has a saved state and at most one holder at a time. A program (an external process) "takes"
+//! (acquires) an id and gets a "fence" (fencing token), which it must send when it saves the id's
+//! state. A save with a stale fencing token is rejected, but the rejected body is stored as a
+//! "refused state" for an operator to inspect.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -26,7 +27,7 @@ use ringfort_features::register::{
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
@@ -45,7 +46,7 @@ mod described;
 const FENCE_HEADER: HeaderName = HeaderName::from_static("ringfort-fence");
 const HOLDER_HEADER: HeaderName = HeaderName::from_static("ringfort-holder");
 /// The maximum and default number of refused states on a page.
-const REFUSED_PAGE_MAX: usize = 100;
+const REFUSED_STATES_PER_PAGE_MAX: usize = 100;
 
 const ID_PATH: &str = "/v1/register/{bucket}/{id}";
 const REFUSED_STATE_PATH: &str = "/v1/register/{bucket}/{id}/refused/{kept}";
@@ -61,7 +62,7 @@ pub(crate) fn routes() -> Routes {
                 lookup,
             )
             .counted_as(Operation::Get)
-            .touching(Touches::Id)
+            .accessing(AccessedData::RegisterId)
             .with_direct_handler(|node, request| {
                 Box::pin(lookup(State(node), request).map(IntoResponse::into_response))
             })
@@ -73,23 +74,23 @@ pub(crate) fn routes() -> Routes {
                 take_id,
             )
             .counted_as(Operation::Put)
-            .touching(Touches::Id)
+            .accessing(AccessedData::RegisterId)
             .described(described::take_id)
             .without_body(),
             Route::put(
                 ID_PATH,
                 Need::WriteValues,
                 "Save the state of an id under its fence",
-                save,
+                save_state,
             )
             .counted_as(Operation::Put)
-            .touching(Touches::Id)
-            .described(described::save),
-            Route::delete(ID_PATH, Need::WriteValues, "Release an id", release)
+            .accessing(AccessedData::RegisterId)
+            .described(described::save_state),
+            Route::delete(ID_PATH, Need::WriteValues, "Release an id", release_id)
                 .without_write_quota()
                 .counted_as(Operation::Delete)
-                .touching(Touches::Id)
-                .described(described::release),
+                .accessing(AccessedData::RegisterId)
+                .described(described::release_id),
             Route::get(
                 "/v1/register/{bucket}/{id}/state",
                 Need::ReadValues,
@@ -97,24 +98,24 @@ pub(crate) fn routes() -> Routes {
                 read_state,
             )
             .counted_as(Operation::Get)
-            .touching(Touches::Id)
+            .accessing(AccessedData::RegisterId)
             .described(described::read_state),
             Route::get(
                 "/v1/register/{bucket}",
                 Need::ReadValues,
                 "List ids with their holders",
-                list,
+                list_ids,
             )
             .counted_as(Operation::List)
-            .touching(Touches::Keys)
-            .described(described::list),
+            .accessing(AccessedData::KeysUnderPrefix)
+            .described(described::list_ids),
             Route::get(
                 "/v1/register/{bucket}/{id}/refused",
                 Need::ReadValues,
                 "List an id's refused states",
                 list_refused_states,
             )
-            .touching(Touches::Id)
+            .accessing(AccessedData::RegisterId)
             .described(described::list_refused_states),
             Route::get(
                 "/v1/buckets/{name}/refused",
@@ -122,7 +123,7 @@ pub(crate) fn routes() -> Routes {
                 "List a register's refused states",
                 list_refused_states,
             )
-            .touching(Touches::Bucket)
+            .accessing(AccessedData::Bucket)
             .described(described::list_refused_states),
             Route::get(
                 REFUSED_STATE_PATH,
@@ -130,7 +131,7 @@ pub(crate) fn routes() -> Routes {
                 "Read a refused state",
                 read_refused_state,
             )
-            .touching(Touches::Id)
+            .accessing(AccessedData::RegisterId)
             .described(described::read_refused_state),
             Route::delete(
                 REFUSED_STATE_PATH,
@@ -138,15 +139,15 @@ pub(crate) fn routes() -> Routes {
                 "Discard a refused state",
                 discard_refused_state,
             )
-            .touching(Touches::Id)
-            .described(described::empty_write_operation),
+            .accessing(AccessedData::RegisterId)
+            .described(described::bodiless_write),
             Route::post(
                 "/v1/register/{bucket}/{id}/restore",
                 Need::Operate,
                 "Restore a refused state and free the id",
-                restore,
+                restore_refused_state,
             )
-            .described(described::restore)
+            .described(described::restore_refused_state)
             .without_body(),
             Route::post(
                 "/v1/register/{bucket}/{id}/free",
@@ -154,7 +155,7 @@ pub(crate) fn routes() -> Routes {
                 "Take an id away from its holder",
                 force_release,
             )
-            .described(described::empty_write_operation)
+            .described(described::bodiless_write)
             .without_body(),
         ],
         path_parameters: vec![
@@ -197,6 +198,7 @@ pub struct RegisterReceipt {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct RefusedStates {
+    /// The states whose save was rejected because of a stale fencing token.
     pub refused: Vec<RefusedView>,
     pub next: Option<String>,
 }
@@ -207,8 +209,8 @@ fn parse_register_and_id(uri: &Uri) -> Result<(String, Key), Problem> {
     path::register_and_id(uri.path())
 }
 
-fn parse_fence(headers: &HeaderMap) -> Result<u64, Problem> {
-    let Some(text) = headers::text(headers, &FENCE_HEADER)? else {
+fn parse_fencing_token(headers: &HeaderMap) -> Result<u64, Problem> {
+    let Some(text) = headers::text_value(headers, &FENCE_HEADER)? else {
         let detail = "send the header Ringfort-Fence that the take returned; nothing was changed";
         return Err(Problem::new(
             StatusCode::PRECONDITION_REQUIRED,
@@ -254,9 +256,9 @@ fn already_held_response(view: IdView) -> Response {
         .holder
         .as_ref()
         .map(|holder| headers::header_value(holder.url.as_ref().unwrap_or(&holder.name)));
-    let silent_ms = view.holder.as_ref().and_then(|holder| holder.silent_ms);
+    let holder_silent_ms = view.holder.as_ref().and_then(|holder| holder.silent_ms);
     let extra_fields =
-        json!({ "holder": view.holder, "since": view.since, "silent_ms": silent_ms });
+        json!({ "holder": view.holder, "since": view.since, "silent_ms": holder_silent_ms });
 
     let mut response = Problem::new(StatusCode::CONFLICT, "held", detail)
         .with_members(extra_fields)
@@ -278,7 +280,7 @@ async fn take_id(
 
     // The response contains the id's state, so taking an id also requires read access.
     caller.check(Need::ReadValues)?;
-    if !caller.may_at_key(Need::ReadValues, &register, &id) {
+    if !caller.is_allowed_on_key(Need::ReadValues, &register, &id) {
         return Err(caller
             .outside_areas_error("to take an id is to read its state too")
             .into());
@@ -292,11 +294,11 @@ async fn take_id(
         TakeOutcome::Taken { fence, etag, state } => {
             Ok(state_response(state.as_ref(), fence, Some(&etag)))
         }
-        TakeOutcome::Held(view) => Ok(already_held_response(*view)),
+        TakeOutcome::HeldByOther(view) => Ok(already_held_response(*view)),
     }
 }
 
-async fn save(
+async fn save_state(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -304,8 +306,8 @@ async fn save(
     body: Body,
 ) -> Result<Response, Problem> {
     let (register, id) = parse_register_and_id(&uri)?;
-    let fence = parse_fence(&headers)?;
-    let Some(etags) = headers::if_match(&headers) else {
+    let fence = parse_fencing_token(&headers)?;
+    let Some(if_match_etags) = headers::if_match_etags(&headers) else {
         let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; \
             nothing was changed";
         return Err(Problem::new(
@@ -323,11 +325,11 @@ async fn save(
         body: Blob(payload.bytes.clone()),
     };
 
-    let result = node
+    let save_outcome = node
         .registers
-        .save(&caller, &register, &id, fence, &etags, state)
+        .save(&caller, &register, &id, fence, &if_match_etags, state)
         .await?;
-    let (etag, mut response) = match result {
+    let (etag, mut response) = match save_outcome {
         SaveOutcome::Saved { etag } => (
             headers::header_value(&etag),
             Json(RegisterReceipt {
@@ -337,7 +339,7 @@ async fn save(
             })
             .into_response(),
         ),
-        SaveOutcome::Changed { etag } => {
+        SaveOutcome::EtagMismatch { etag } => {
             let detail = "another save under this fence came first; nothing was changed";
             let problem = Problem::new(StatusCode::PRECONDITION_FAILED, "condition_failed", detail);
             (
@@ -361,7 +363,7 @@ async fn save(
     Ok(response)
 }
 
-async fn release(
+async fn release_id(
     State(node): State<Node>,
     uri: Uri,
     headers: HeaderMap,
@@ -377,13 +379,13 @@ async fn release(
         }
     };
 
-    let fence = parse_fence(&headers)?;
+    let fence = parse_fencing_token(&headers)?;
     match node
         .registers
         .release(&register, &id, fence, drops_state)
         .await?
     {
-        ReleaseOutcome::Done => Ok(StatusCode::NO_CONTENT),
+        ReleaseOutcome::Released => Ok(StatusCode::NO_CONTENT),
         ReleaseOutcome::Fenced { fence } => {
             let detail = "this fence no longer holds the id; nothing was changed";
             Err(Problem::new(StatusCode::CONFLICT, "fenced", detail)
@@ -409,7 +411,7 @@ async fn read_state(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     ))
 }
 
-async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, Problem> {
+async fn list_ids(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, Problem> {
     let query = parameter::parse(&uri, described::LIST_PARAMETERS)?;
     let (range, limit) = kv::parse_range_and_limit(&query)?;
     let filter = IdFilter {
@@ -421,7 +423,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, P
 
     let (ids, next) = node
         .registers
-        .list(&BUCKET_PARAM.extract(&uri)?, filter)
+        .list_ids(&BUCKET_PARAM.extract(&uri)?, filter)
         .await?;
     let (next, next_b64) = next.map(lists::text_or_base64).unwrap_or_default();
     Ok(Json(RegisterIds {
@@ -437,7 +439,7 @@ async fn list_refused_states(
     uri: Uri,
 ) -> Result<Json<RefusedStates>, Problem> {
     let register = BUCKET_PARAM.extract(&uri)?;
-    let query = parameter::parse(&uri, described::REFUSED_PARAMETERS)?;
+    let query = parameter::parse(&uri, described::LIST_REFUSED_STATES_PARAMETERS)?;
     let id = if uri.path().starts_with(path::REGISTER_PREFIX) {
         let (_, id) = path::register_and_id(uri.path())?;
         Some(id)
@@ -445,7 +447,7 @@ async fn list_refused_states(
         None
     };
     let after = query.text("after")?.unwrap_or_default();
-    let limit = parameter::page_limit(&query, REFUSED_PAGE_MAX)?;
+    let limit = parameter::page_limit(&query, REFUSED_STATES_PER_PAGE_MAX)?;
 
     let (states, next) = node
         .registers
@@ -473,12 +475,12 @@ async fn discard_refused_state(
 ) -> Result<StatusCode, Problem> {
     let (register, id) = parse_register_and_id(&uri)?;
     node.registers
-        .discard(&caller, &register, &id, &REFUSED_STATE_PARAM.extract(&uri)?)
+        .discard_refused_state(&caller, &register, &id, &REFUSED_STATE_PARAM.extract(&uri)?)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn restore(
+async fn restore_refused_state(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -488,13 +490,13 @@ async fn restore(
     let query = parameter::parse(&uri, described::RESTORE_PARAMETERS)?;
     let missing_name_error =
         || Problem::bad_parameter("`kept` names the refused state; nothing was changed");
-    let if_match = headers::text(&headers, &header::IF_MATCH)?
+    let if_match = headers::text_value(&headers, &header::IF_MATCH)?
         .filter(|etag| *etag != "*")
         .map(|etag| etag.trim_start_matches("W/"));
-    let state_name = query.text("kept")?.ok_or_else(missing_name_error)?;
+    let refused_state_name = query.text("kept")?.ok_or_else(missing_name_error)?;
 
     node.registers
-        .restore(&caller, &register, &id, state_name, if_match)
+        .restore_refused_state(&caller, &register, &id, refused_state_name, if_match)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -505,6 +507,8 @@ async fn force_release(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let (register, id) = parse_register_and_id(&uri)?;
-    node.registers.free(&caller, &register, &id).await?;
+    node.registers
+        .force_release(&caller, &register, &id)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }

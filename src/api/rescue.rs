@@ -105,7 +105,7 @@ fn rescue_routes() -> Vec<Route<Rescue>> {
             "/v1/rescue/back",
             Need::Admin,
             "Go back to the previous release",
-            roll_back,
+            roll_back_release,
         ),
         Route::get(
             "/v1/crashes",
@@ -138,9 +138,9 @@ fn rescue_routes() -> Vec<Route<Rescue>> {
 pub fn route_set() -> RouteSet {
     static ROUTE_TABLE: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
     RouteSet {
-        rows: ROUTE_TABLE.get_or_init(rescue_routes),
-        layers: |_, router| router,
-        refuse: rescue::refuse_as_document,
+        routes: ROUTE_TABLE.get_or_init(rescue_routes),
+        add_layers: |_, router| router,
+        render_refusal: rescue::refuse_as_document,
     }
 }
 
@@ -151,7 +151,7 @@ async fn healthz() -> &'static str {
 }
 
 async fn readyz() -> Response {
-    rescue::in_rescue().into_response()
+    rescue::rescue_mode_error().into_response()
 }
 
 async fn show_diagnosis(State(rescue): State<Rescue>) -> Result<Json<Overview>, Problem> {
@@ -163,7 +163,7 @@ async fn restart_worker(State(rescue): State<Rescue>) -> Result<StatusCode, Prob
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn roll_back(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> {
+async fn roll_back_release(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> {
     rescue.roll_back_release().await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -172,7 +172,7 @@ async fn list_crashes(
     State(rescue): State<Rescue>,
     uri: Uri,
 ) -> Result<Json<CrashesView>, Problem> {
-    let filter = crashes::read(&Query::parse(&uri, &crashes::PARAMETERS)?)?;
+    let filter = crashes::parse_filter(&Query::parse(&uri, &crashes::PARAMETERS)?)?;
     Ok(Json(rescue.crashes(filter).await?))
 }
 

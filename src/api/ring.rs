@@ -1,5 +1,6 @@
-//! `/v1/ring`, `/v1/plan`, `/v1/convergence` and `/v1/where` show and change partition ownership,
-//! and locate a key's replicas.
+//! `/v1/ring`, `/v1/plan`, `/v1/convergence` and `/v1/where` show and change which nodes own which
+//! partitions, check whether replicas agree, and locate a key's replicas. A change of ownership is
+//! first staged as a plan, and then committed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,13 +29,14 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// The default duration of a pause of handoff (moving partitions to their new owners). It is long
-/// enough to cover an hour of peak load.
+/// How long handoff (moving partitions to their new owners) stays paused if the request has no
+/// duration. An hour is enough to cover a period of peak load.
 const HANDOFF_PAUSE_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// The axum pattern of the route that locates a key's replicas.
 const LOCATE_KEY_PATH: &str = "/v1/where/{bucket}/{*key}";
-/// The path of an empty key, which [`LOCATE_KEY_PATH`] does not match.
+/// The same route with an empty key. It needs a pattern of its own, because the wildcard in
+/// [`LOCATE_KEY_PATH`] does not match an empty string.
 const LOCATE_EMPTY_KEY_PATH: &str = "/v1/where/{bucket}/";
 
 #[expect(clippy::too_many_lines, reason = "a table")]
@@ -177,9 +179,10 @@ pub struct PauseRequest {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Commit")]
 pub struct CommitPlanRequest {
+    /// The version of the staged plan to commit.
     pub version: u64,
-    /// Nodes that have been removed. The plan is committed even if data that only these nodes had
-    /// is lost.
+    /// The removed nodes whose data may be lost. The plan is then committed even if some data
+    /// existed only on these nodes.
     #[serde(default)]
     pub accept_loss: BTreeSet<NodeId>,
 }

@@ -18,8 +18,8 @@ use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
 use ringfort_proto::access::scope::Need;
 
-/// All API routes. The key-value routes come first, because the access middleware (`http::gate`)
-/// searches the table in this order.
+/// All API routes. The access middleware (`http::gate`) searches the routes in this order, so the
+/// frequently used key-value routes come first.
 fn all_routes() -> Vec<Routes> {
     vec![
         kv::routes(),
@@ -93,7 +93,7 @@ fn openapi_routes() -> Routes {
 /// The API that a node serves to devices and programs.
 pub fn route_set() -> RouteSet {
     static ROUTE_TABLE: OnceLock<Vec<Route>> = OnceLock::new();
-    let rows = ROUTE_TABLE.get_or_init(|| {
+    let route_table = ROUTE_TABLE.get_or_init(|| {
         all_routes()
             .into_iter()
             .flat_map(|group| group.endpoints)
@@ -101,9 +101,9 @@ pub fn route_set() -> RouteSet {
             .collect()
     });
     RouteSet {
-        routes: rows,
-        layers: |_, router| router,
-        refuse: route::refuse_as_json,
+        routes: route_table,
+        add_layers: |_, router| router,
+        render_refusal: route::refuse_as_json,
         path_prefix: "/v1/",
     }
 }

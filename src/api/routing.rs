@@ -1,5 +1,5 @@
 //! `/v1/routes` manages the routing table, whose rules map a path to a redirect or to a key in a
-//! bucket. Devices send requests under `/d/`, which that table resolves.
+//! bucket. The table applies to the paths under `/d/`, to which devices send their requests.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
@@ -21,7 +21,7 @@ use ringfort_base::{checksum, codec};
 use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_kv::requests::ReadOptions;
 use ringfort_node::Node;
@@ -49,7 +49,7 @@ pub(crate) fn routes() -> Routes {
                 route_device_request,
             )
             .counted_as(Operation::Get)
-            .touching(Touches::CheckedByHandler)
+            .accessing(AccessedData::CheckedByHandler)
             .described(describe_routed_read),
             Route::post(
                 DEVICE_PATH,
@@ -58,7 +58,7 @@ pub(crate) fn routes() -> Routes {
                 route_device_request,
             )
             .without_write_quota()
-            .touching(Touches::CheckedByHandler)
+            .accessing(AccessedData::CheckedByHandler)
             .described(describe_redirect)
             .without_body(),
             Route::put(
@@ -68,7 +68,7 @@ pub(crate) fn routes() -> Routes {
                 route_device_request,
             )
             .without_write_quota()
-            .touching(Touches::CheckedByHandler)
+            .accessing(AccessedData::CheckedByHandler)
             .described(describe_redirect)
             .without_body(),
             Route::get(
@@ -89,14 +89,14 @@ pub(crate) fn routes() -> Routes {
                 "/v1/routes/try",
                 Need::ReadRoutes,
                 "Test which routing rule matches a path",
-                test_path,
+                test_rule_match,
             )
-            .described(describe_test_path),
+            .described(describe_rule_test),
             Route::get(
                 "/v1/routes/versions",
                 Need::ReadRoutes,
                 "List routing table versions",
-                documents::versions,
+                documents::list_versions,
             )
             .described(documents::describe_versions),
             Route::get(
@@ -110,7 +110,7 @@ pub(crate) fn routes() -> Routes {
                 VERSION_PATH,
                 Need::Routes,
                 "Cancel a staged routing table",
-                documents::cancel,
+                documents::cancel_version,
             )
             .described(documents::describe_cancel),
             Route::get(
@@ -122,7 +122,12 @@ pub(crate) fn routes() -> Routes {
             .described(documents::describe_diff),
         ],
         path_parameters: vec![
-            parameter::path("number", "The version", ParameterType::AtLeast(1), "43"),
+            parameter::path(
+                "number",
+                "The version",
+                ParameterType::IntegerAtLeast(1),
+                "43",
+            ),
             parameter::path(
                 "path",
                 "The path to match against the routing rules",
@@ -165,11 +170,11 @@ async fn route_device_request(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let raw_path = uri.path().strip_prefix("/d").unwrap_or_default();
-    let path = path::decode(raw_path)?;
+    let path = path::percent_decode(raw_path)?;
     let no_table_error = || not_found("no_route", "this cluster has no routing table in force");
     let (version, table) = node
         .documents
-        .current_table()
+        .current_routing_table()
         .await?
         .ok_or_else(no_table_error)?;
 
@@ -181,7 +186,11 @@ async fn route_device_request(
                 "this path leads to a bucket, which a route only reads; write to it below /v1/kv or /v1/files",
             )),
             Target::Value { bucket, key }
-                if !caller.may_access(Need::ReadValues, &bucket, fleet::Target::Key(&key)) =>
+                if !caller.may_access(
+                    Need::ReadValues,
+                    &bucket,
+                    fleet::AccessTarget::Key(&key),
+                ) =>
             {
                 Err(caller.outside_areas_error("this path leads outside").into())
             }
@@ -195,8 +204,8 @@ async fn route_device_request(
     // Label the request with its rule's target, so that the request statistics count each target
     // separately.
     let target_label = table
-        .find(&path)
-        .map(|(_, rule)| format!("(target {})", rule.public_target()))
+        .find_rule(&path)
+        .map(|(_, rule)| format!("(target {})", rule.redacted_target()))
         .unwrap_or_default();
     let outcome = OutcomeOverride {
         detail: target_label,
@@ -259,10 +268,11 @@ async fn read_from_bucket(
         .kv
         .get(bucket, &key, ReadOptions::default())
         .await?
-        .ok_or_else(value::no_such_key)?;
+        .ok_or_else(value::no_such_key_error)?;
 
-    // Hash the bucket and key into the ETag. Two keys can have the same ETag, so a client would
-    // otherwise miss the change when a new routing table points this path at another key.
+    // Hash the bucket and key into the ETag. The values of two keys can have the same ETag. A
+    // client could otherwise keep its cached copy after a new routing table has pointed this path
+    // at a different key.
     let value_etag = value.object.etag(value.now_ms);
     let hash = checksum::sha256_16(&[
         value_etag.as_bytes(),
@@ -275,7 +285,7 @@ async fn read_from_bucket(
 
 fn resolve_target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, Problem> {
     let (_, rule) = table
-        .find(path)
+        .find_rule(path)
         .ok_or_else(|| not_found("no_route", "no rule of the routing table fits this path"))?;
     rule.target(raw_path).ok_or_else(|| {
         Problem::bad_request(
@@ -286,12 +296,12 @@ fn resolve_target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, 
 }
 
 /// Reports which rule matches a path, and the rule's target, without reading that target.
-async fn test_path(
+async fn test_rule_match(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<RouteTestResult>, Problem> {
-    let query = parameter::parse(&uri, TEST_PATH_PARAMETERS)?;
+    let query = parameter::parse(&uri, RULE_TEST_PARAMETERS)?;
     let path = query.text("path")?.unwrap_or("/");
     if !path.starts_with('/') {
         return Err(Problem::bad_parameter(
@@ -301,9 +311,9 @@ async fn test_path(
 
     let version = node
         .documents
-        .in_force(
+        .effective_version(
             &caller,
-            routes::NAME,
+            routes::DOCUMENT_NAME,
             documents::parse_time_parameter(&query, "at")?,
         )
         .await?
@@ -317,7 +327,7 @@ async fn test_path(
     };
 
     let decoded_path = routes::percent_decode(path);
-    let rule = table.find(&decoded_path);
+    let rule = table.find_rule(&decoded_path);
     let target = if rule.is_some() {
         Some(resolve_target(&table, &decoded_path, path)?)
     } else {
@@ -355,8 +365,8 @@ fn describe_write() -> OperationSpec {
 }
 
 fn describe_routed_read() -> OperationSpec {
-    ranges::describe(OperationSpec::default()).with_responses(&[
-        response::stored(
+    ranges::add_to_spec(OperationSpec::default()).with_responses(&[
+        response::stored_value(
             200,
             "The value or file from the rule's bucket. `Ringfort-Routes` names the table's version",
         ),
@@ -387,7 +397,7 @@ fn describe_redirect() -> OperationSpec {
     ])
 }
 
-const TEST_PATH_PARAMETERS: &[Parameter] = &[
+const RULE_TEST_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "path",
         "The decoded path after /d",
@@ -402,7 +412,7 @@ const TEST_PATH_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-fn describe_test_path() -> OperationSpec {
+fn describe_rule_test() -> OperationSpec {
     let responses = [
         response::json::<RouteTestResult>(
             200,
@@ -410,5 +420,5 @@ fn describe_test_path() -> OperationSpec {
         ),
         response::problem(422, "The time has no zone"),
     ];
-    describe::from_responses(&responses).with_parameters(TEST_PATH_PARAMETERS)
+    describe::from_responses(&responses).with_parameters(RULE_TEST_PARAMETERS)
 }

@@ -8,7 +8,7 @@ use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::{describe_listed_restore, run_restore};
+use crate::backup::{describe_stored_restore, run_restore};
 use crate::describe::{self, ResponseSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
@@ -46,7 +46,7 @@ pub(crate) fn routes() -> Routes {
                 "Restore a backup from S3",
                 restore,
             )
-            .described(|| describe_listed_restore().with_responses(&[S3_ERROR_RESPONSE])),
+            .described(|| describe_stored_restore().with_responses(&[S3_ERROR_RESPONSE])),
         ],
         path_parameters: vec![parameter::path(
             "name",

@@ -50,12 +50,12 @@ pub(crate) fn routes() -> Routes {
                 describe::ok::<SettingsView>("All settings, and the machines that override them")
             }),
             Route::get(SETTING_PATH, Need::Observe, "Get a setting", show)
-                .described(|| describe_response::<SettingView>("The setting")),
+                .described(|| describe_setting_route::<SettingView>("The setting")),
             Route::put(
                 SETTING_PATH,
                 Need::Admin,
                 "Change a setting on all machines at once",
-                set,
+                set_setting,
             )
             .described(|| {
                 describe_change().json_body::<PutSettingRequest>(json!({ "value": "7" }))
@@ -73,7 +73,9 @@ pub(crate) fn routes() -> Routes {
                 "Test a group of settings on every machine",
                 test_settings,
             )
-            .described(|| describe_response::<SettingsTestResult>("The result of each machine"))
+            .described(|| {
+                describe_setting_route::<SettingsTestResult>("The result of each machine")
+            })
             .without_body(),
         ],
         path_parameters: vec![parameter::path(
@@ -88,8 +90,8 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct SettingChanged {
     pub setting: SettingView,
-    /// Whether the change also removed a server's stored password, because that server's address or
-    /// certificate authority changed. The password must then be set again.
+    /// Whether the change also removed the stored password for an external server, because that
+    /// server's address or certificate authority changed. The password must then be set again.
     pub dropped_password: bool,
 }
 
@@ -98,6 +100,7 @@ pub struct SettingChanged {
 pub struct SettingsTestResult {
     /// Whether the test passed on every machine.
     pub ok: bool,
+    /// The result of the test on each machine.
     pub machines: Vec<Trial>,
 }
 
@@ -109,7 +112,7 @@ pub struct PutSettingRequest {
 }
 
 async fn list_outgoing_addresses(State(node): State<Node>) -> Json<ContactList> {
-    Json(node.contacted_addresses.of_all().await)
+    Json(node.contacted_addresses.collect_from_all_nodes().await)
 }
 
 async fn list(State(node): State<Node>) -> Json<SettingsView> {
@@ -121,11 +124,11 @@ async fn show(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
 
     let key = SETTING_PARAM.extract(&uri)?;
     NamedDefinition::new(&node, Editable::Setting, &key)
-        .read(|| node.configuration.view_of(&key))
+        .respond_with_etag(|| node.configuration.view_of(&key))
         .await
 }
 
-async fn set(
+async fn set_setting(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -171,15 +174,15 @@ async fn apply_setting(
     value: &str,
 ) -> Result<Json<SettingChanged>, Problem> {
     let key = &SETTING_PARAM.extract(uri)?;
-    let change = NamedDefinition::new(node, Editable::Setting, key)
-        .write(caller, headers, |author| async move {
+    let change_outcome = NamedDefinition::new(node, Editable::Setting, key)
+        .write_if_conditions_hold(caller, headers, |author| async move {
             node.configuration.set(&author, &[(key, value)]).await
         })
         .await?;
 
     Ok(Json(SettingChanged {
         setting: node.configuration.view_of(key).await?,
-        dropped_password: change.dropped_password,
+        dropped_password: change_outcome.dropped_password,
     }))
 }
 
@@ -199,7 +202,7 @@ async fn test_settings(
     }))
 }
 
-fn describe_response<T: JsonSchema>(description: &'static str) -> OperationSpec {
+fn describe_setting_route<T: JsonSchema>(description: &'static str) -> OperationSpec {
     describe::from_responses(&[
         response::json::<T>(200, description),
         response::problem(400, "The name is invalid"),
@@ -208,10 +211,10 @@ fn describe_response<T: JsonSchema>(description: &'static str) -> OperationSpec 
 }
 
 fn describe_change() -> OperationSpec {
-    let spec = describe_response::<SettingChanged>(
+    let spec = describe_setting_route::<SettingChanged>(
         "The setting now applies on all machines that do not override it",
     );
     describe::resource_mutation()
         .with_responses(&spec.responses)
-        .conditional()
+        .with_preconditions()
 }

@@ -1,5 +1,6 @@
 //! `/v1/sinks` manages sinks. A sink delivers every change in its buckets to another system, as an
-//! event. A parked event is a dead letter: it is not delivered until an operator retries it.
+//! event. The consumer of a pull sink fetches the events itself, in batches. A parked event is a
+//! dead letter: it is not delivered until an operator retries it.
 
 use std::time::Duration;
 
@@ -27,9 +28,9 @@ use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
-use ringfort_http::sinks::{check_data_scope, span};
+use ringfort_http::sinks::{check_data_scope, parse_time_span};
 use ringfort_http::{body, long_poll};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -47,10 +48,10 @@ mod described;
 const LEASE_MS_DEFAULT: u64 = 60_000;
 const LEASE_MS_MIN: u64 = 1000;
 const LEASE_MS_MAX: u64 = 3_600_000;
-const IDS_PAGE_DEFAULT: usize = 10_000;
-const IDS_PAGE_MAX: usize = 100_000;
+const IDS_PER_PAGE_DEFAULT: usize = 10_000;
+const IDS_PER_PAGE_MAX: usize = 100_000;
 /// The maximum and default size of a page of parked or waiting events.
-const EVENTS_PAGE_MAX: usize = 100;
+const EVENTS_PER_PAGE_MAX: usize = 100;
 /// The size limit of a request body that lists event ids. It is enough for 10,000 ids.
 const ID_LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
@@ -66,7 +67,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| describe::ok::<Sinks>("All sinks, sorted by name")),
             Route::get("/v1/sinks/{name}", Need::Observe, "Get a sink", show)
-                .touching(Touches::Sink)
+                .accessing(AccessedData::Sink)
                 .described(described::show),
             Route::put(
                 "/v1/sinks/{name}",
@@ -74,14 +75,14 @@ pub(crate) fn routes() -> Routes {
                 "Create or replace a sink; needs `data` too",
                 create_or_replace,
             )
-            .described(|| described::create_or_replace().conditional()),
+            .described(|| described::create_or_replace().with_preconditions()),
             Route::delete(
                 "/v1/sinks/{name}",
                 Need::Operate,
                 "Remove a sink; needs `data` too",
                 remove,
             )
-            .described(|| described::remove().conditional()),
+            .described(|| described::remove().with_preconditions()),
             action_endpoint(
                 "/v1/sinks/{name}/pause",
                 "Pause a sink; its changes queue up",
@@ -97,7 +98,7 @@ pub(crate) fn routes() -> Routes {
                 "Fetch the next batch from a pull sink",
                 next_batch,
             )
-            .touching(Touches::Sink)
+            .accessing(AccessedData::Sink)
             .described(described::next_batch)
             .without_body(),
             Route::post(
@@ -106,7 +107,7 @@ pub(crate) fn routes() -> Routes {
                 "Acknowledge a batch from a pull sink",
                 acknowledge_batch,
             )
-            .touching(Touches::Sink)
+            .accessing(AccessedData::Sink)
             .described(described::acknowledge_batch),
             Route::get(
                 "/v1/sinks/{name}/balance",
@@ -114,7 +115,7 @@ pub(crate) fn routes() -> Routes {
                 "Get a sink's hourly counts and checksums",
                 hourly_counts,
             )
-            .touching(Touches::Sink)
+            .accessing(AccessedData::Sink)
             .described(described::hourly_counts),
             Route::get(
                 "/v1/sinks/{name}/ids",
@@ -122,15 +123,15 @@ pub(crate) fn routes() -> Routes {
                 "List the event ids delivered for one hour",
                 list_delivered_ids,
             )
-            .touching(Touches::Sink)
+            .accessing(AccessedData::Sink)
             .described(described::list_delivered_ids),
             Route::post(
                 "/v1/sinks/{name}/resend",
                 Need::Operate,
                 "Resend delivered events; needs `data` too",
-                resend,
+                resend_events,
             )
-            .described(described::resend),
+            .described(described::resend_events),
             Route::get(
                 "/v1/sinks/{name}/parked",
                 Need::Data,
@@ -149,9 +150,9 @@ pub(crate) fn routes() -> Routes {
                 "/v1/sinks/{name}/park",
                 Need::Operate,
                 "Park waiting events",
-                park,
+                park_events,
             )
-            .described(described::park),
+            .described(described::park_events),
             Route::post(
                 "/v1/sinks/{name}/parked/retry",
                 Need::Operate,
@@ -197,6 +198,7 @@ pub struct SinkBalance {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SinkConfirmation {
+    /// The id of the batch, from the response that delivered it.
     pub batch: String,
     /// The events of the batch that the consumer rejects. They are parked.
     pub refused: Option<Vec<Refusal>>,
@@ -248,7 +250,7 @@ pub struct ParkRequest {
 }
 
 fn sink_name(uri: &Uri) -> Result<String, Problem> {
-    ringfort_http::sinks::name(uri, SINK_PARAM)
+    ringfort_http::sinks::sink_name_from_path(uri, SINK_PARAM)
 }
 
 fn parse_limit(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
@@ -269,8 +271,8 @@ async fn read_large_json<T: DeserializeOwned>(
     body::from_json(&payload.bytes)
 }
 
-/// The error for a request body that does not have exactly one of the alternatives that `choices`
-/// describes.
+/// Builds the error for a request body that must select events in exactly one way, but does not.
+/// `choices` lists the possible ways, for the message.
 fn invalid_selection_error(choices: &str) -> Problem {
     Problem::unprocessable(
         "bad_document",
@@ -291,7 +293,7 @@ async fn show(
 ) -> Result<Response, Problem> {
     let name = sink_name(&uri)?;
     NamedDefinition::new(&node, Editable::Sink, &name)
-        .read(|| node.sinks.view(&name, may_define(&caller)))
+        .respond_with_etag(|| node.sinks.view(&name, may_define(&caller)))
         .await
 }
 
@@ -303,10 +305,10 @@ async fn create_or_replace(
     body: Body,
 ) -> Result<(StatusCode, Json<SinkView>), Problem> {
     let (node, name) = (&node, &sink_name(&uri)?);
-    let document: &Document = &body::document(node, &headers, body).await?;
+    let definition: &Document = &body::read_json(node, &headers, body).await?;
     let put_outcome = NamedDefinition::new(node, Editable::Sink, name)
-        .write(&caller, &headers, |author| async move {
-            node.sinks.put(&author, name, document.clone()).await
+        .write_if_conditions_hold(&caller, &headers, |author| async move {
+            node.sinks.put(&author, name, definition.clone()).await
         })
         .await?;
 
@@ -328,7 +330,7 @@ async fn remove(
     check_data_scope(node, &caller, name).await?;
 
     NamedDefinition::new(node, Editable::Sink, name)
-        .write(&caller, &headers, |author| async move {
+        .write_if_conditions_hold(&caller, &headers, |author| async move {
             let action = SinkAction::Remove { accept_loss };
             node.sinks.apply_action(&author, name, action).await
         })
@@ -336,8 +338,8 @@ async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Pauses a sink, resumes it, or sends it all values again. The last path segment selects the
-/// action.
+/// Pauses a sink, resumes it, or makes it deliver all values of its buckets again. The last path
+/// segment selects the action.
 async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -367,18 +369,18 @@ async fn next_batch(
 ) -> Result<Response, Problem> {
     let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::NEXT_BATCH_PARAMETERS)?;
-    let wait = long_poll::requested_wait(&query, &headers)?;
+    let wait_max = long_poll::requested_wait(&query, &headers)?;
     let limit = parse_limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
     let lease_ms = query.ttl_ms("lease")?.unwrap_or(LEASE_MS_DEFAULT);
     if !(LEASE_MS_MIN..=LEASE_MS_MAX).contains(&lease_ms) {
         return Err(out_of_range("lease: from 1s to 1h"));
     }
-    let lease = Duration::from_millis(lease_ms);
+    let lease_duration = Duration::from_millis(lease_ms);
 
     let no_wait_options = PullOptions {
         limit,
-        wait: Duration::ZERO,
-        lease,
+        wait_max: Duration::ZERO,
+        lease_duration,
     };
     let batch_view = node
         .sinks
@@ -387,8 +389,8 @@ async fn next_batch(
     let is_empty = batch_view.batch.is_none();
     let immediate_response =
         (OutcomeOverride::nothing_new_if(is_empty), Json(batch_view)).into_response();
-    let wait = match wait {
-        Some(wait) if is_empty => wait,
+    let wait_max = match wait_max {
+        Some(wait_max) if is_empty => wait_max,
         _ => return Ok(immediate_response),
     };
 
@@ -399,7 +401,15 @@ async fn next_batch(
         async move {
             let batch_view = node
                 .sinks
-                .next_batch(&caller, &name, PullOptions { limit, wait, lease })
+                .next_batch(
+                    &caller,
+                    &name,
+                    PullOptions {
+                        limit,
+                        wait_max,
+                        lease_duration,
+                    },
+                )
                 .await?;
             Ok((
                 OutcomeOverride::nothing_new_if(batch_view.batch.is_none()),
@@ -429,33 +439,33 @@ async fn acknowledge_batch(
 async fn hourly_counts(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>, Problem> {
     let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::HOURLY_COUNTS_PARAMETERS)?;
-    let (from_ms, to_ms) = span(
+    let (from_ms, to_ms) = parse_time_span(
         query.text("from")?,
         query.text("to")?,
         WallTime::now().as_millis(),
     )?;
 
     Ok(Json(SinkBalance {
-        hours: node.sinks.balance(&name, from_ms, to_ms).await?,
+        hours: node.sinks.hourly_balance(&name, from_ms, to_ms).await?,
     }))
 }
 
 async fn list_delivered_ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
     let name = sink_name(&uri)?;
-    let query = parameter::parse(&uri, described::IDS_PARAMETERS)?;
+    let query = parameter::parse(&uri, described::DELIVERED_IDS_PARAMETERS)?;
     let missing_hour_error =
         || Problem::bad_parameter("`hour` is missing; write it as 2026-12-01T14");
     let hour = query.text("hour")?.ok_or_else(missing_hour_error)?;
-    let limit = parse_limit(&query, IDS_PAGE_DEFAULT, IDS_PAGE_MAX)?;
+    let limit = parse_limit(&query, IDS_PER_PAGE_DEFAULT, IDS_PER_PAGE_MAX)?;
 
     Ok(Json(
         node.sinks
-            .ids(&name, hour, query.text("after")?, limit)
+            .delivered_ids(&name, hour, query.text("after")?, limit)
             .await?,
     ))
 }
 
-async fn resend(
+async fn resend_events(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -476,7 +486,8 @@ async fn resend(
             to,
             ids: None,
         } => {
-            let (from_ms, to_ms) = span(Some(&from), to.as_deref(), WallTime::now().as_millis())?;
+            let (from_ms, to_ms) =
+                parse_time_span(Some(&from), to.as_deref(), WallTime::now().as_millis())?;
             EventSelection::Between { from_ms, to_ms }
         }
         ResendRequest { .. } => {
@@ -495,13 +506,13 @@ async fn resend(
 async fn read_event_page(
     node: &Node,
     uri: &Uri,
-    listing: EventListKind,
+    list_kind: EventListKind,
 ) -> Result<(Vec<ParkedView>, Option<String>), Problem> {
-    let query = parameter::parse(uri, described::PAGE_PARAMETERS)?;
-    let limit = parse_limit(&query, EVENTS_PAGE_MAX, EVENTS_PAGE_MAX)?;
+    let query = parameter::parse(uri, described::EVENT_PAGE_PARAMETERS)?;
+    let limit = parse_limit(&query, EVENTS_PER_PAGE_MAX, EVENTS_PER_PAGE_MAX)?;
     let events = node
         .sinks
-        .list(&sink_name(uri)?, listing, query.text("after")?, limit)
+        .list_events(&sink_name(uri)?, list_kind, query.text("after")?, limit)
         .await?;
 
     let next = if events.len() == limit {
@@ -528,7 +539,7 @@ async fn list_waiting(
     Ok(Json(WaitingEventsPage { waiting, next }))
 }
 
-async fn park(
+async fn park_events(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,

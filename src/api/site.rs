@@ -1,5 +1,6 @@
-//! `/v1/site` manages replication with a second site, which is a separate Ringfort cluster. The
-//! module also has the internal route that receives the other site's messages.
+//! `/v1/site` manages replication with a second site, which is a separate Ringfort cluster. One
+//! site creates an invite, and the other accepts it to set up the replication link. The module also
+//! has the internal route that receives the other site's messages.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -71,7 +72,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/site/copy",
                 Need::Operate,
                 "Resend all linked keys to the other site",
-                resend_all,
+                resend_all_keys,
             )
             .described(|| {
                 describe::removal()
@@ -83,13 +84,13 @@ pub(crate) fn routes() -> Routes {
                 "/v1/site/compare",
                 Need::ReadData,
                 "Compare the values at both sites",
-                compare,
+                compare_sites,
             )
             .described(describe_compare)
             .without_body(),
             Route::post(
-                exchange::PATH,
-                Need::Site,
+                exchange::EXCHANGE_PATH,
+                Need::SecondSite,
                 "Exchange messages with the other site (internal)",
                 handle_site_message,
             )
@@ -109,7 +110,7 @@ async fn remove_link(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let accept_loss = parameter::parse(&uri, REMOVE_PARAMETERS)?.flag("accept_loss")?;
-    node.second_site.remove(&caller, accept_loss).await?;
+    node.second_site.remove_link(&caller, accept_loss).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -120,7 +121,7 @@ async fn create_invite(
 ) -> Result<(StatusCode, Json<Invited>), Problem> {
     let created_invite = node
         .second_site
-        .invite(&caller, request, &node.authority.now())
+        .create_invite(&caller, request, &node.authority.get())
         .await?;
     Ok((StatusCode::CREATED, Json(created_invite)))
 }
@@ -130,19 +131,19 @@ async fn accept_invite(
     Extension(caller): Extension<Caller>,
     JsonBody(request): JsonBody<LinkRequest>,
 ) -> Result<(StatusCode, Json<SiteView>), Problem> {
-    node.second_site.link(&caller, request).await?;
+    node.second_site.create_link(&caller, request).await?;
     Ok((StatusCode::CREATED, Json(node.second_site.view().await)))
 }
 
-async fn resend_all(
+async fn resend_all_keys(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<SiteView>, Problem> {
-    node.second_site.copy(&caller).await?;
+    node.second_site.resend_all_keys(&caller).await?;
     Ok(Json(node.second_site.view().await))
 }
 
-async fn compare(
+async fn compare_sites(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Comparison>, Problem> {
@@ -161,7 +162,7 @@ async fn handle_site_message(
     let reply = node
         .second_site
         .handle_request(
-            peer::bearer(&headers).unwrap_or_default(),
+            peer::bearer_token(&headers).unwrap_or_default(),
             caller.client_ip,
             &message.bytes,
         )
@@ -192,7 +193,7 @@ fn describe_compare() -> OperationSpec {
 
 fn describe_site_message() -> OperationSpec {
     describe::from_responses(&[
-        response::stored(200, "The response, in an internal format"),
+        response::stored_value(200, "The response, in an internal format"),
         response::problem(409, "The request conflicts with this site's state"),
         response::problem(413, "The request is too large"),
         response::problem(422, "The request is malformed"),

@@ -61,7 +61,7 @@ pub(crate) fn routes() -> Routes {
                 "Remove a source, keeping its bucket",
                 remove,
             )
-            .described(|| describe::removal().conditional()),
+            .described(|| describe::removal().with_preconditions()),
             action_endpoint("/v1/sources/{name}/run", "Import from a source now"),
             action_endpoint(
                 "/v1/sources/{name}/pause",
@@ -119,7 +119,7 @@ async fn show(
 ) -> Result<Response, Problem> {
     let name = SOURCE_PARAM.extract(&uri)?;
     NamedDefinition::new(&node, Editable::Source, &name)
-        .read(|| node.sources.view(&name, may_define(&caller)))
+        .respond_with_etag(|| node.sources.view(&name, may_define(&caller)))
         .await
 }
 
@@ -131,10 +131,10 @@ async fn create_or_replace(
     body: Body,
 ) -> Result<(StatusCode, Json<SourceView>), Problem> {
     let (node, name) = (&node, &SOURCE_PARAM.extract(&uri)?);
-    let document: &Document = &body::document(node, &headers, body).await?;
+    let definition: &Document = &body::read_json(node, &headers, body).await?;
     let is_new = NamedDefinition::new(node, Editable::Source, name)
-        .write(&caller, &headers, |author| async move {
-            node.sources.put(&author, name, document.clone()).await
+        .write_if_conditions_hold(&caller, &headers, |author| async move {
+            node.sources.put(&author, name, definition.clone()).await
         })
         .await?;
 
@@ -150,7 +150,7 @@ async fn remove(
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &SOURCE_PARAM.extract(&uri)?);
     NamedDefinition::new(node, Editable::Source, name)
-        .write(&caller, &headers, |author| async move {
+        .write_if_conditions_hold(&caller, &headers, |author| async move {
             node.sources
                 .apply_action(&author, name, TaskAction::Remove)
                 .await
@@ -180,8 +180,8 @@ async fn approve_import(
     body: Body,
 ) -> Result<Json<SourceView>, Problem> {
     let name = SOURCE_PARAM.extract(&uri)?;
-    let SourceApproval { sha256 } = body::document(&node, &headers, body).await?;
-    node.sources.approve(&caller, &name, &sha256).await?;
+    let SourceApproval { sha256 } = body::read_json(&node, &headers, body).await?;
+    node.sources.approve_file(&caller, &name, &sha256).await?;
     Ok(Json(node.sources.view(&name, true).await?))
 }
 
@@ -196,7 +196,7 @@ fn describe_show() -> OperationSpec {
 fn describe_create_or_replace() -> OperationSpec {
     let example =
         json!({ "from": "stations.csv", "bucket": "stations", "key": "icao", "every": "10m" });
-    describe::create_or_update::<Document, SourceView>(example).conditional()
+    describe::create_or_update::<Document, SourceView>(example).with_preconditions()
 }
 
 fn describe_approve() -> OperationSpec {

@@ -77,12 +77,12 @@ pub async fn healthz() -> &'static str {
 
 /// `GET /readyz` succeeds if clients should send requests to this node.
 pub async fn readyz(State(node): State<Node>) -> Result<&'static str, Problem> {
-    readiness::check(&node).map(|()| readiness::READY_BODY)
+    readiness::check_ready(&node).map(|()| readiness::READY_BODY)
 }
 
 pub async fn metrics(State(node): State<Node>) -> Response {
-    let verdict_metrics = node.health_verdicts.render_prometheus().await;
-    let text = node.status.metrics() + &node.trends.prometheus() + &verdict_metrics;
+    let health_metrics = node.health_verdicts.render_prometheus().await;
+    let text = node.status.prometheus_metrics() + &node.trends.prometheus() + &health_metrics;
     (
         [(
             header::CONTENT_TYPE,

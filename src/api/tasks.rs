@@ -1,5 +1,6 @@
-//! `/v1/tasks` manages scheduled tasks, and leases their attempts to workers. `/v1/programs` tracks
-//! external processes, such as those workers, by their heartbeats.
+//! `/v1/tasks` manages scheduled tasks. Each run of a task has one or more attempts, and a worker
+//! must lease an attempt to execute it. `/v1/programs` uses heartbeats to track programs: external
+//! processes, such as those workers.
 //!
 //! In requests and responses, `fence` is the fencing token of one attempt, `life` is the session of
 //! one process, and `patience` is the heartbeat timeout of that session.
@@ -32,13 +33,13 @@ use ringfort_features::tasks::view::ProgramView;
 use ringfort_http::body;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::editable::Editable;
 use ringfort_proto::tasks::TaskError;
-use ringfort_proto::tasks::definition::{Document, duration_ms};
+use ringfort_proto::tasks::definition::{Document, parse_duration_in_range};
 use ringfort_proto::tasks::ledger::LedgerOutcome;
 use ringfort_proto::tasks::program::ProgramSession;
 use ringfort_proto::tasks::schedule::tick_text;
@@ -49,8 +50,8 @@ use ringfort_runtime::error::NodeError;
 const TASK_PARAM: Param = Param::from_pattern("/v1/tasks/{name}");
 const ACTION_PARAM: Param = Param::from_pattern("/v1/tasks/{name}/{action}");
 
-/// The longest time that a worker's poll may `wait` for an attempt. Proxies close idle requests
-/// after about this time.
+/// The upper limit of `wait`, the time for which a worker's long poll waits for an attempt. Proxies
+/// close idle requests after about this time.
 const TASK_WAIT_MS_MAX: u64 = 60_000;
 /// The maximum length of the URL that a program advertises. It ensures that the list of all
 /// programs fits into one message between nodes.
@@ -71,7 +72,7 @@ const RUNS_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "limit",
         "Maximum rows per page",
-        ParameterType::UpTo(LIST_PAGE_MAX),
+        ParameterType::IntegerUpTo(LIST_PAGE_MAX),
         "100",
     ),
 ];
@@ -98,10 +99,10 @@ pub(crate) fn routes() -> Routes {
                 describe::create_or_update::<Document, TaskView>(
                     json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm" }),
                 )
-                .conditional()
+                .with_preconditions()
             }),
             Route::delete("/v1/tasks/{name}", Need::Operate, "Remove a task", remove)
-                .described(|| describe::removal().conditional()),
+                .described(|| describe::removal().with_preconditions()),
             Route::get(
                 "/v1/tasks/{name}/runs",
                 Need::Observe,
@@ -189,9 +190,9 @@ pub(crate) fn program_routes() -> Routes {
                 "Send a program's heartbeat",
                 program_heartbeat,
             )
-            // Also admit tokens that are limited to some buckets, because a program needs a session
-            // even if it uses only one bucket of kind `register`.
-            .touching(Touches::CheckedByHandler)
+            // Also admit tokens that are limited to some buckets. A program needs a session to hold
+            // ids in a bucket of kind `register`, even if it may access only that bucket.
+            .accessing(AccessedData::CheckedByHandler)
             .described(describe_program_heartbeat),
         ],
         path_parameters: vec![parameter::path(
@@ -211,12 +212,12 @@ pub struct Tasks {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Lease")]
 pub struct LeaseView {
-    /// The time at which the run was due.
+    /// The time for which the run was scheduled.
     #[schemars(transform = schema::time)]
     pub tick: String,
     /// The attempt's fencing token. Send it with heartbeats and with the result.
     pub fence: u64,
-    /// Which attempt at this run the lease is for.
+    /// The number of this attempt within the run.
     #[serde(rename = "try")]
     pub try_number: u32,
     /// How long the lease is valid, counted from when the request was sent.
@@ -265,6 +266,7 @@ pub struct ProgramHeartbeat {
     /// The session's heartbeat timeout. It cannot change during a session.
     #[schemars(transform = schema::duration)]
     pub patience: Option<String>,
+    /// The URL at which the program can be reached.
     pub url: Option<String>,
 }
 
@@ -278,15 +280,15 @@ fn lease_response(
     Lease {
         tick_ms,
         fence,
-        attempt_number: try_number,
-        valid_for_ms: good_for_ms,
+        attempt_number,
+        valid_for_ms,
     }: Lease,
 ) -> Json<LeaseView> {
     Json(LeaseView {
         tick: tick_text(tick_ms),
         fence,
-        try_number,
-        good_for_ms,
+        try_number: attempt_number,
+        good_for_ms: valid_for_ms,
     })
 }
 
@@ -303,7 +305,7 @@ pub async fn show(
 ) -> Result<Response, Problem> {
     let name = name_in_path(&uri)?;
     NamedDefinition::new(&node, Editable::Task, &name)
-        .read(|| node.tasks.view(&name, caller.may(Need::Operate)))
+        .respond_with_etag(|| node.tasks.view(&name, caller.may(Need::Operate)))
         .await
 }
 
@@ -315,10 +317,10 @@ pub async fn create_or_replace(
     body: Body,
 ) -> Result<(StatusCode, Json<TaskView>), Problem> {
     let (node, name) = (&node, &name_in_path(&uri)?);
-    let document: &Document = &body::document(node, &headers, body).await?;
+    let definition: &Document = &body::read_json(node, &headers, body).await?;
     let is_new = NamedDefinition::new(node, Editable::Task, name)
-        .write(&caller, &headers, |author| async move {
-            node.tasks.put(&author, name, document).await
+        .write_if_conditions_hold(&caller, &headers, |author| async move {
+            node.tasks.put(&author, name, definition).await
         })
         .await?;
 
@@ -333,7 +335,7 @@ pub async fn remove(
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &name_in_path(&uri)?);
     NamedDefinition::new(node, Editable::Task, name)
-        .write(&caller, &headers, |author| async move {
+        .write_if_conditions_hold(&caller, &headers, |author| async move {
             node.tasks
                 .apply_action(&author, name, TaskAction::Remove)
                 .await
@@ -372,7 +374,7 @@ pub async fn list_runs(
 
     Ok(Json(
         node.tasks
-            .runs(
+            .run_history(
                 &name_in_path(&uri)?,
                 query.text("before")?,
                 limit,
@@ -382,8 +384,8 @@ pub async fn list_runs(
     ))
 }
 
-/// Leases the next attempt of a task to a worker. Responds with 204 if no attempt becomes due
-/// within the query's `wait`.
+/// Leases the next attempt of a task to a worker. Responds with 204 if no attempt is ready to start
+/// within the time that the parameter `wait` allows.
 pub async fn lease_attempt(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -392,7 +394,7 @@ pub async fn lease_attempt(
     let name = name_in_path(&uri)?;
     let query = parameter::parse(&uri, LEASE_PARAMETERS)?;
     let session = ProgramSession::parse("as", query.text("as")?.unwrap_or_default())?;
-    let wait_ms = duration_ms(
+    let wait_ms = parse_duration_in_range(
         "wait",
         query.text("wait")?.unwrap_or("0s"),
         0..=TASK_WAIT_MS_MAX,
@@ -411,7 +413,7 @@ pub async fn lease_attempt(
     let lease = tokio::select! {
         biased;
         error = node.control.wait_for_access_loss(&caller) => return Err(error.into()),
-        result = node.tasks.take(&name, session, Duration::from_millis(wait_ms)) => result?,
+        result = node.tasks.take_attempt(&name, session, Duration::from_millis(wait_ms)) => result?,
     };
     match lease {
         Some(lease) => Ok(lease_response(lease).into_response()),
@@ -468,13 +470,13 @@ pub async fn program_heartbeat(
 ) -> Result<Json<ProgramLease>, Problem> {
     let ProgramHeartbeat {
         life: session_text,
-        patience: timeout,
+        patience: timeout_text,
         url,
     } = request;
     let name = name_in_path(&uri)?;
     let is_new_session = session_text.is_none();
-    let timeout_ms = timeout
-        .map(|text| duration_ms("patience", &text, HEARTBEAT_TIMEOUT_MS_RANGE))
+    let timeout_ms = timeout_text
+        .map(|text| parse_duration_in_range("patience", &text, HEARTBEAT_TIMEOUT_MS_RANGE))
         .transpose()?;
 
     let session = match session_text {
@@ -510,7 +512,7 @@ pub async fn program_heartbeat(
     let session_text = session.to_string();
     let (good_for_ms, fences) = node
         .tasks
-        .renew_program(session, url, is_new_session)
+        .handle_program_heartbeat(session, url, is_new_session)
         .await?;
     Ok(Json(ProgramLease {
         life: session_text,

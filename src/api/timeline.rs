@@ -11,7 +11,7 @@ use crate::describe::OperationSpec;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{TIMELINE_PAGE, TIMELINE_PAGE_MAX};
+use ringfort_base::limits::{TIMELINE_PAGE_DEFAULT, TIMELINE_PAGE_MAX};
 use ringfort_diagnostics::alarms::AllAlarms;
 use ringfort_diagnostics::timeline::{Filter, TimelineView};
 use ringfort_http::problem::Problem;
@@ -55,7 +55,7 @@ pub async fn show_timeline(
     uri: Uri,
 ) -> Result<Json<TimelineView>, Problem> {
     let query = parameter::parse(&uri, TIMELINE_PARAMETERS)?;
-    let limit = query.number("limit")?.unwrap_or(TIMELINE_PAGE);
+    let limit = query.number("limit")?.unwrap_or(TIMELINE_PAGE_DEFAULT);
     if limit == 0 || limit > TIMELINE_PAGE_MAX {
         return Err(Problem::bad_parameter(format!(
             "`limit` is 1 to {TIMELINE_PAGE_MAX}"
@@ -86,6 +86,8 @@ pub async fn show_timeline(
     Ok(Json(node.timeline.view(&filter).await))
 }
 
+/// Parses the query parameter `name` as a point in time. The result is a period, because the text
+/// may be as coarse as a whole day.
 fn parse_period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
     match query.text(name)? {
         None | Some("") => Ok(None),
@@ -111,7 +113,7 @@ const TIMELINE_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "node",
         "Only entries about this node, or reported by it alone",
-        ParameterType::AtLeast(0),
+        ParameterType::IntegerAtLeast(0),
         "1",
     ),
     parameter::query(
@@ -125,7 +127,7 @@ const TIMELINE_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "limit",
         "Maximum entries; the newest are returned",
-        ParameterType::UpTo(TIMELINE_PAGE_MAX),
+        ParameterType::IntegerUpTo(TIMELINE_PAGE_MAX),
         "100",
     ),
 ];

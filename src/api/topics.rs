@@ -15,7 +15,7 @@ use crate::{headers, kv};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_kv::requests::Receipt;
@@ -40,7 +40,7 @@ pub(crate) fn routes() -> Routes {
                 append,
             )
             .counted_as(Operation::Put)
-            .touching(Touches::Keys)
+            .accessing(AccessedData::KeysUnderPrefix)
             .described(describe_append),
         ],
         path_parameters: Vec::new(),
@@ -57,7 +57,7 @@ pub struct AppendResponse {
 
 async fn append(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let bucket = path::bucket(parts.uri.path())?;
+    let bucket = path::kv_bucket(parts.uri.path())?;
     let query = parameter::parse(&parts.uri, APPEND_PARAMETERS)?;
     let prefix = query.text("prefix")?.unwrap_or_default();
     if prefix.len() > PREFIX_BYTES_MAX {
@@ -80,10 +80,10 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     let key_suffix = match parts
         .headers
         .get(headers::IDEMPOTENCY_KEY)
-        .zip(options.idempotency.as_ref())
+        .zip(options.idempotency_key.as_ref())
     {
-        Some((header, operation_id)) => {
-            topic::key_for_idempotent_append(header.as_bytes(), operation_id)
+        Some((idempotency_key, operation_id)) => {
+            topic::key_for_idempotent_append(idempotency_key.as_bytes(), operation_id)
         }
         None => node.topics.next_key().await?,
     };
@@ -107,8 +107,8 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
 }
 
 const APPEND_PARAMETERS: &[Parameter] = &[
-    kv::WRITE_QUORUM,
-    kv::TTL,
+    kv::WRITE_QUORUM_PARAMETER,
+    kv::TTL_PARAMETER,
     kv::IDEMPOTENCY_KEY_HEADER,
     parameter::query(
         "prefix",

@@ -1,4 +1,5 @@
-//! Streams many keys into a bucket (import) or out of it (export).
+//! The routes that import a file (CSV, XLSX or NDJSON) into a bucket, and that export a bucket as a
+//! file. Both stream their data.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -15,10 +16,10 @@ use ringfort_base::limits::{IMPORT_STALL_TIMEOUT, KEY_BYTES_MAX};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, lines};
-use ringfort_kv::row_write::ExistingRow;
+use ringfort_kv::row_write::ExistingValuePolicy;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::sources::definition::TableOptions;
@@ -41,7 +42,7 @@ pub(crate) fn routes() -> Routes {
                 "Import CSV, XLSX or NDJSON; safe to retry",
                 import,
             )
-            .touching(Touches::Bucket)
+            .accessing(AccessedData::Bucket)
             .described(describe_import),
             Route::get(
                 "/v1/buckets/{name}/export",
@@ -49,16 +50,16 @@ pub(crate) fn routes() -> Routes {
                 "Export as NDJSON or CSV, in key order",
                 export,
             )
-            .touching(Touches::Keys)
+            .accessing(AccessedData::KeysUnderPrefix)
             .described(describe_export),
         ],
         path_parameters: vec![parameter::BUCKET_NAME_IN_PATH],
     }
 }
 
-const NDJSON: &str = "application/x-ndjson";
-const CSV: &str = "text/csv";
-const XLSX: &str = "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet";
+const NDJSON_MEDIA_TYPE: &str = "application/x-ndjson";
+const CSV_MEDIA_TYPE: &str = "text/csv";
+const XLSX_MEDIA_TYPE: &str = "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet";
 
 pub async fn import(
     State(node): State<Node>,
@@ -69,8 +70,8 @@ pub async fn import(
     let bucket = BUCKET_PARAM.extract(&parts.uri)?;
     let query = parameter::parse(&parts.uri, IMPORT_PARAMETERS)?;
     let on_existing_row = match query.text("existing")? {
-        None | Some("replace") => ExistingRow::Replace,
-        Some("keep") => ExistingRow::Keep,
+        None | Some("replace") => ExistingValuePolicy::Replace,
+        Some("keep") => ExistingValuePolicy::Keep,
         Some(_) => {
             return Err(Problem::bad_parameter("existing is replace or keep"));
         }
@@ -105,7 +106,7 @@ pub async fn import(
         },
     };
 
-    let body = body::stream(body, IMPORT_STALL_TIMEOUT);
+    let body = body::forward_to_channel(body, IMPORT_STALL_TIMEOUT);
     let import = node
         .imports
         .begin(
@@ -113,12 +114,12 @@ pub async fn import(
             &bucket,
             ImportOptions {
                 parse_options,
-                existing: on_existing_row,
+                on_existing_key: on_existing_row,
             },
             body,
         )
         .await?;
-    if lines::are_requested(&parts.headers) {
+    if lines::is_progress_requested(&parts.headers) {
         return Ok(lines::stream_progress(move |progress| import.run(progress)));
     }
 
@@ -137,8 +138,8 @@ pub async fn import(
 fn import_format(query: &Query, content_type: &ContentType) -> Result<Format, Problem> {
     // XLSX maps to `Format::Csv`, because the importer detects a workbook by its content.
     match (query.text("format")?, content_type.media_type.as_str()) {
-        (Some("csv" | "xlsx"), _) | (None, CSV | XLSX) => Ok(Format::Csv),
-        (Some("ndjson"), _) | (None, NDJSON) => Ok(Format::Ndjson),
+        (Some("csv" | "xlsx"), _) | (None, CSV_MEDIA_TYPE | XLSX_MEDIA_TYPE) => Ok(Format::Csv),
+        (Some("ndjson"), _) | (None, NDJSON_MEDIA_TYPE) => Ok(Format::Ndjson),
         (Some(_), _) => Err(Problem::bad_parameter("format is csv, xlsx or ndjson")),
         (None, _) => {
             let detail = "say `?format=csv`, `?format=xlsx` or `?format=ndjson`, or send text/csv or application/x-ndjson";
@@ -248,8 +249,8 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     }));
 
     let content_type = match format {
-        export::ExportFormat::Csv(_) => CSV,
-        export::ExportFormat::Ndjson => NDJSON,
+        export::ExportFormat::Csv(_) => CSV_MEDIA_TYPE,
+        export::ExportFormat::Ndjson => NDJSON_MEDIA_TYPE,
     };
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(content_type)),
@@ -331,12 +332,16 @@ fn describe_import() -> OperationSpec {
         .with_responses(&responses)
         .with_parameters(IMPORT_PARAMETERS)
         .body(
-            NDJSON,
+            NDJSON_MEDIA_TYPE,
             describe::TEXT_SCHEMA,
             json!("{\"key\":\"EDDF\",\"value\":{\"iata\":\"FRA\"}}\n"),
         )
-        .body(CSV, describe::TEXT_SCHEMA, json!("icao,iata\nEDDF,FRA\n"))
-        .body(XLSX, describe::BYTES_SCHEMA, json!(""))
+        .body(
+            CSV_MEDIA_TYPE,
+            describe::TEXT_SCHEMA,
+            json!("icao,iata\nEDDF,FRA\n"),
+        )
+        .body(XLSX_MEDIA_TYPE, describe::BYTES_SCHEMA, json!(""))
         .optional_body()
 }
 

@@ -1,4 +1,4 @@
-//! `/v1/update` shows which release each machine runs, and controls rolling updates.
+//! `/v1/update` shows which Ringfort release each machine runs, and controls rolling updates.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
@@ -19,7 +19,7 @@ use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::vendor::Channel;
+use ringfort_runtime::vendor::ReleaseChannel;
 
 const ACTION_PARAM: Param = Param::from_pattern("/v1/update/{order}");
 
@@ -88,7 +88,7 @@ pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
 }
 
 /// Receives a signed release and starts a rolling update to that release. With the query flag
-/// `wait`, the update is only staged, and starts on `resume`.
+/// `wait`, the update is only prepared, and starts when an operator sends the action `resume`.
 pub async fn upload_release(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -100,7 +100,7 @@ pub async fn upload_release(
         .updates
         .offer_release(
             &caller,
-            body::stream(body, IMPORT_STALL_TIMEOUT),
+            body::forward_to_channel(body, IMPORT_STALL_TIMEOUT),
             stage_only,
         )
         .await?;
@@ -108,7 +108,7 @@ pub async fn upload_release(
 }
 
 /// Applies the action in the last path segment, such as `pause` or `rollback`, to the current
-/// update. The action `fetch` instead downloads a release from the vendor.
+/// update. The action `fetch` instead downloads a release from the software vendor's server.
 pub async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -119,9 +119,9 @@ pub async fn apply_action(
         let includes_pre_releases =
             parse_flag(parameter::parse(&uri, ACTION_PARAMETERS)?.text("pre_releases")?);
         let channel = if includes_pre_releases {
-            Channel::PreReleases
+            ReleaseChannel::PreReleases
         } else {
-            Channel::Stable
+            ReleaseChannel::Stable
         };
         let update_view = node.updates.fetch_release(&caller, channel, false).await?;
         return Ok(Json(update_view.unwrap_or_else(|| node.updates.view())));
@@ -137,8 +137,8 @@ pub async fn apply_action(
 
 /// Parses a query flag leniently. Any value, even an empty one, means true, except for the usual
 /// spellings of false.
-fn parse_flag(flag: Option<&str>) -> bool {
-    flag.is_some_and(|value| {
+fn parse_flag(parameter_value: Option<&str>) -> bool {
+    parameter_value.is_some_and(|value| {
         !["false", "0", "no", "off"]
             .iter()
             .any(|spelling| value.eq_ignore_ascii_case(spelling))

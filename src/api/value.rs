@@ -17,26 +17,30 @@ use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_runtime::error::NodeError;
 
-use crate::headers::{CONTEXT, header_value};
+use crate::headers::{CAUSAL_CONTEXT, header_value};
 use crate::ranges;
 use crate::refusal::not_found;
 
-/// The header with the original content type of a value that is served as a download.
-pub const ORIGINAL_CONTENT_TYPE: HeaderName = HeaderName::from_static("ringfort-content-type");
+/// The header with a value's stored content type. It is set if the value is served as a download,
+/// whose `Content-Type` is `application/octet-stream`.
+pub const ORIGINAL_CONTENT_TYPE_HEADER: HeaderName =
+    HeaderName::from_static("ringfort-content-type");
 /// The header with an upper bound on the staleness of the returned value.
-pub const AGE_MS: HeaderName = HeaderName::from_static("ringfort-age-ms");
-/// The header with a value's remaining TTL. Caches need it, because an expiry produces no change
-/// event. The TTL is a duration and not a time, because the reader's clock may differ.
-const EXPIRES_IN_MS: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
-/// The header that lists the strongly consistent fields of a record that could not be read. These
-/// fields are missing from the response.
-pub(crate) const UNAVAILABLE_FIELDS: HeaderName =
+pub const AGE_MS_HEADER: HeaderName = HeaderName::from_static("ringfort-age-ms");
+/// The header with a value's remaining TTL. Clients that cache the value need this header, because
+/// an expiry produces no change event. The TTL is a duration and not a point in time, because the
+/// client's clock may differ.
+const EXPIRES_IN_MS_HEADER: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
+/// The header that lists the fields of a record that are missing from the response. They are
+/// strongly consistent fields that could not be read.
+pub(crate) const UNAVAILABLE_FIELDS_HEADER: HeaderName =
     HeaderName::from_static("ringfort-unavailable-fields");
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Siblings {
     pub siblings: Vec<SiblingView>,
-    /// The causal context. A write that sends it replaces all these siblings.
+    /// The causal context: a token that identifies these siblings. A write that sends the token
+    /// replaces them all.
     pub context: String,
 }
 
@@ -55,21 +59,22 @@ pub struct SiblingView {
     pub content_encoding: Option<String>,
 }
 
-pub(crate) fn no_such_key() -> Problem {
+pub(crate) fn no_such_key_error() -> Problem {
     not_found("no_such_key", "this key has no value")
 }
 
-/// Serves one sibling. `number` counts from zero, and skips deleted and expired siblings.
-pub(crate) fn sibling_response(value: &Value, number: usize) -> Result<Response, Problem> {
+/// Serves the sibling at `position`. Positions count from zero, and deleted and expired siblings
+/// are not counted.
+pub(crate) fn sibling_response(value: &Value, position: usize) -> Result<Response, Problem> {
     let sibling = value
         .object
-        .live(value.now_ms)
-        .nth(number)
-        .ok_or_else(no_such_key)?;
+        .live_siblings(value.now_ms)
+        .nth(position)
+        .ok_or_else(no_such_key_error)?;
     let mut response = raw_response(sibling, value.now_ms);
     response
         .headers_mut()
-        .insert(CONTEXT, header_value(&value.context));
+        .insert(CAUSAL_CONTEXT, header_value(&value.context));
     Ok(response)
 }
 
@@ -87,16 +92,16 @@ pub(crate) fn read_response_with_etag(
     request_headers: &HeaderMap,
     etag: &str,
 ) -> Result<Response, Problem> {
-    let mut live_siblings = value.object.live(value.now_ms);
+    let mut live_siblings = value.object.live_siblings(value.now_ms);
     let first_sibling = live_siblings.next();
-    let has_siblings = live_siblings.next().is_some();
+    let has_several_siblings = live_siblings.next().is_some();
     let etag = header_value(etag);
 
     let mut response = match first_sibling {
         None => {
             // The value is deleted or has expired. The response still gets the causal context,
             // which lets the next write replace the tombstone.
-            no_such_key().into_response()
+            no_such_key_error().into_response()
         }
         Some(_) if !ranges::satisfies_if_match(request_headers, &etag) => {
             Problem::from(NodeError::from(Refusal::ConditionFailed)).into_response()
@@ -104,7 +109,7 @@ pub(crate) fn read_response_with_etag(
         Some(_) if etag::matches_if_none_match(request_headers, etag.as_bytes()) => {
             StatusCode::NOT_MODIFIED.into_response()
         }
-        Some(only_sibling) if !has_siblings => ranges::apply_to_response(
+        Some(only_sibling) if !has_several_siblings => ranges::apply_to_response(
             raw_response(only_sibling, value.now_ms),
             only_sibling,
             value.now_ms,
@@ -113,32 +118,32 @@ pub(crate) fn read_response_with_etag(
         ),
         Some(_) => {
             let mut response =
-                (StatusCode::MULTIPLE_CHOICES, Json(siblings(value))).into_response();
+                (StatusCode::MULTIPLE_CHOICES, Json(siblings_view(value))).into_response();
             forbid_execution(response.headers_mut());
             response
         }
     };
 
     let headers = response.headers_mut();
-    headers.insert(CONTEXT, header_value(&value.context));
+    headers.insert(CAUSAL_CONTEXT, header_value(&value.context));
     if first_sibling.is_some() {
         headers.insert(header::ETAG, etag);
     }
     if let Some(expires_ms) = value
         .object
-        .live(value.now_ms)
+        .live_siblings(value.now_ms)
         .filter_map(|sibling| sibling.expires_ms)
         .min()
     {
         headers.insert(
-            EXPIRES_IN_MS,
+            EXPIRES_IN_MS_HEADER,
             expires_ms.saturating_sub(value.now_ms).into(),
         );
     }
-    if !value.unavailable.is_empty() {
+    if !value.unavailable_fields.is_empty() {
         headers.insert(
-            UNAVAILABLE_FIELDS,
-            header_value(&value.unavailable.join(", ")),
+            UNAVAILABLE_FIELDS_HEADER,
+            header_value(&value.unavailable_fields.join(", ")),
         );
     }
     Ok(response)
@@ -146,16 +151,16 @@ pub(crate) fn read_response_with_etag(
 
 /// Returns the concurrent values, and the causal context that a write must send to replace them
 /// all.
-pub(crate) fn siblings(value: &Value) -> Siblings {
+pub(crate) fn siblings_view(value: &Value) -> Siblings {
     let to_view = |(number, sibling): (usize, &Sibling)| {
         let (content_type, body) = sibling
-            .live(value.now_ms)
+            .live_value(value.now_ms)
             .unwrap_or_else(|| unreachable!("only live ones are listed"));
         SiblingView {
             sibling: number,
             content_type: content_type.to_owned(),
             size: body.0.len(),
-            at: time::rfc3339(sibling.at_ms()),
+            at: time::rfc3339(sibling.written_ms()),
             value_b64: codec::base64(&body.0),
             content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
         }
@@ -163,7 +168,7 @@ pub(crate) fn siblings(value: &Value) -> Siblings {
 
     let siblings = value
         .object
-        .live(value.now_ms)
+        .live_siblings(value.now_ms)
         .enumerate()
         .map(to_view)
         .collect();
@@ -176,20 +181,24 @@ pub(crate) fn siblings(value: &Value) -> Siblings {
 /// Serves a value as it was stored, in a form that no browser executes.
 pub(crate) fn raw_response(sibling: &Sibling, now_ms: u64) -> Response {
     let (content_type, body) = sibling
-        .live(now_ms)
+        .live_value(now_ms)
         .unwrap_or_else(|| unreachable!("only live ones are served"));
     non_executable_response(content_type, sibling.coding(), body)
 }
 
 /// Serves user-supplied bytes with their content type, in a form that no browser executes.
-pub(crate) fn non_executable_response(content_type: &str, coding: &str, body: &Blob) -> Response {
+pub(crate) fn non_executable_response(
+    content_type: &str,
+    content_encoding: &str,
+    body: &Blob,
+) -> Response {
     let mut response = Response::new(Body::from(body.0.clone()));
     let headers = response.headers_mut();
     // Reserve space for the headers that the middleware and the server add later. Otherwise every
     // read would reallocate the header map.
     headers.reserve(12);
-    if !coding.is_empty() {
-        headers.insert(header::CONTENT_ENCODING, header_value(coding));
+    if !content_encoding.is_empty() {
+        headers.insert(header::CONTENT_ENCODING, header_value(content_encoding));
     }
 
     let serves_as_download = is_executable(content_type);
@@ -200,7 +209,7 @@ pub(crate) fn non_executable_response(content_type: &str, coding: &str, body: &B
     };
     headers.insert(header::CONTENT_TYPE, served_type);
     if serves_as_download {
-        headers.insert(ORIGINAL_CONTENT_TYPE, header_value(content_type));
+        headers.insert(ORIGINAL_CONTENT_TYPE_HEADER, header_value(content_type));
         headers.insert(
             header::CONTENT_DISPOSITION,
             HeaderValue::from_static("attachment"),

@@ -1,8 +1,9 @@
-//! Distinguishes the app's own failures from those that Ringfort or an external server caused.
+//! Distinguishes failures that the app (the JavaScript code that runs inside the cluster) has
+//! caused from those that Ringfort or an external server has caused.
 //!
 //! During a call, the app's code sends "nested requests" to Ringfort's API or to external servers.
 //! The responses to these requests show who caused a failure. The error that the app throws does
-//! not, because the app may catch one error and throw another.
+//! not show this, because the app may catch one error and throw another.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -11,25 +12,26 @@ use bytes::Bytes;
 use http::Response;
 use serde::Deserialize;
 
-use crate::messages::{FROM_SERVER_HEADER, ServerFailure};
+use crate::messages::{FROM_EXTERNAL_SERVER_HEADER, ServerFailure};
 use ringfort_base::message::without_outcome;
 use ringfort_features::queues::nested::JobRun;
 
-/// A failure of a nested request that is outside the app's control. If the call then fails, that
-/// failure is not counted against the app's version.
+/// A failure of a nested request that is outside the app's control. If the call then fails, the
+/// app's code is not blamed, so the failure does not count towards an automatic rollback.
 #[derive(Clone)]
 pub(crate) enum DependencyFailure {
-    /// Ringfort cannot serve the request now, or lacks a setting. A queued job that fails for this
-    /// reason does not use up an attempt.
-    Refusal { status: u16, detail: String },
+    /// Ringfort cannot serve the request now, or a setting that the request needs is missing. A
+    /// queued job that fails for this reason does not use up an attempt.
+    RefusedByRingfort { status: u16, detail: String },
     /// An external server has failed. If the server is down or overloaded, a queued job does not
     /// use up an attempt.
-    Server(ServerFailure),
+    ExternalServer(ServerFailure),
 }
 
-/// One run of a queued job. The code that manages the engine process records facts about the run
-/// here. From them, the queue worker decides whether a failure or a timeout is the job's own fault.
-pub(crate) struct Attempt {
+/// One run of a queued job. The code that manages the engine process, in which the app's code runs,
+/// records facts about the run here. From these facts, the queue worker decides whether a failure
+/// or a timeout is the job's own fault.
+pub(crate) struct JobAttempt {
     pub(crate) run: Arc<JobRun>,
     /// The error message of the first nested request that Ringfort refused or that failed because
     /// of a server's outage.
@@ -50,12 +52,12 @@ impl DependencyFailure {
         }
 
         if let Some(failure) = response.extensions().get::<ServerFailure>() {
-            return Some(Self::Server(failure.clone()));
+            return Some(Self::ExternalServer(failure.clone()));
         }
 
         let status = response.status().as_u16();
         if !matches!(status, 404 | 429 | 503 | 504 | 507)
-            || response.headers().contains_key(FROM_SERVER_HEADER)
+            || response.headers().contains_key(FROM_EXTERNAL_SERVER_HEADER)
         {
             return None;
         }
@@ -73,14 +75,14 @@ impl DependencyFailure {
         }
 
         let detail = problem.map(|problem| without_outcome(problem.detail));
-        Some(Self::Refusal {
+        Some(Self::RefusedByRingfort {
             status,
             detail: detail.unwrap_or_else(|_parse_error| response.status().to_string()),
         })
     }
 }
 
-impl Attempt {
+impl JobAttempt {
     pub(crate) fn new(run: Arc<JobRun>) -> Self {
         Self {
             run,

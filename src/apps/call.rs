@@ -12,7 +12,7 @@ use http::{Method, Response};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use crate::blame::Attempt;
+use crate::blame::JobAttempt;
 use crate::failure::EngineFailure;
 use ringfort_base::time;
 use ringfort_engine::wire::{Content, ToEngine};
@@ -23,7 +23,7 @@ use ringfort_proto::control::State;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::share::{Share, SharePermit};
-use ringfort_runtime::share_owner::is_number_of_visitor;
+use ringfort_runtime::share_owner::is_visitor_id;
 
 /// How long a call may wait in the queue for an engine process.
 pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,9 +33,10 @@ pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// the call at will.
 pub const DEVICE_BAN_DURATION: Duration = Duration::from_secs(10);
 
-/// The kind of work that an engine process runs. Each role has its own processes. If processes were
-/// shared, HTTP handlers that wait for object methods could fill all call slots, a CPU-heavy job
-/// would delay devices, and one bad sink event would abort all tasks.
+/// The kind of work that an engine process runs. Each role has its own processes, so that one kind
+/// of work cannot harm another. In shared processes, HTTP handlers that wait for object methods
+/// could leave no capacity to run those methods. Likewise, a CPU-heavy job would delay the requests
+/// of devices, and a crash on one sink event would abort all running tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     /// Calls of the app's HTTP handler, `fetch`.
@@ -43,21 +44,22 @@ pub(crate) enum Role {
     /// HTTP handler calls from visitors, who are not signed in. Anybody can send such calls, so
     /// they share no process with the calls of other callers.
     Visitors,
-    /// Methods and timers of stored objects.
+    /// Methods and timers of stored objects (instances of the app's classes, with persistent
+    /// state).
     Methods,
     /// Methods of stored objects that the HTTP handler calls on behalf of visitors.
     VisitorMethods,
     /// Runs of scheduled tasks.
     Tasks,
-    /// Deliveries of sink events to the app.
-    Consumers,
+    /// Deliveries of sink events (changes in buckets) to the app.
+    SinkConsumers,
     /// Jobs from queues.
-    Workers,
+    QueueWorkers,
 }
 
 impl Role {
     pub(crate) fn runs_jobs(self) -> bool {
-        matches!(self, Self::Tasks | Self::Consumers | Self::Workers)
+        matches!(self, Self::Tasks | Self::SinkConsumers | Self::QueueWorkers)
     }
 }
 
@@ -101,23 +103,24 @@ pub enum CallError {
     DeviceBanned,
     Refused(Box<NodeError>),
     /// The app's code threw an error or exceeded a limit. The text may contain device data.
-    Failed(String),
+    CodeFailed(String),
     /// A request that the app's code sent to Ringfort or to an external server failed with this
     /// status, and the app did not catch the error.
     NestedRequestFailed {
         status: u16,
     },
-    /// The call had no effect and can run again. There are two causes. Ringfort refused a task's
-    /// request before the task had changed anything. Or a method ran speculatively, on a row that
-    /// may be stale, and must run again after a consistent read.
+    /// The call had no effect and can run again. Either Ringfort refused a request from a task
+    /// before the task had changed anything, or an object's method ran speculatively on a possibly
+    /// stale copy of its state, and must run again after a consistent read.
     Deferred,
-    /// A method failed while it ran speculatively, on the local replica's row. That row may be
-    /// stale, so the caller must confirm the failure against the current row.
-    Unconfirmed(Box<UnconfirmedFailure>),
+    /// An object's method failed while it ran speculatively, on the local replica of the row that
+    /// stores the object. That replica may be stale, so the failure counts only after the caller
+    /// has checked that the replica was current.
+    SpeculativeFailure(Box<UnconfirmedFailure>),
     /// The engine process ended before the call had sent any write.
     Interrupted,
     /// The call may or may not have taken effect.
-    Unknown,
+    OutcomeUnknown,
 }
 
 impl From<NodeError> for CallError {
@@ -126,12 +129,13 @@ impl From<NodeError> for CallError {
     }
 }
 
-/// A method's failure that is not recorded yet, because a stale copy of the object's row may have
-/// caused it.
+/// A method's failure that is not yet logged or counted, because a stale copy of the object's row
+/// may have caused it.
 pub struct UnconfirmedFailure {
     pub(crate) call: Call,
     pub(crate) failure: EngineFailure,
-    /// Whether this was the first failure that broke the engine process.
+    /// Whether this failure made the engine process unusable, by exceeding a limit. False if the
+    /// process was already unusable.
     pub(crate) broke_process: bool,
     /// Whether Ringfort or an external server could not serve a request that the app's code sent
     /// during the call.
@@ -139,10 +143,11 @@ pub struct UnconfirmedFailure {
 }
 
 impl UnconfirmedFailure {
-    /// Passes this failure to the waiting caller, as [`CallError::Unconfirmed`].
-    pub(crate) fn send(mut self) {
+    /// Passes this failure to the waiting caller, as [`CallError::SpeculativeFailure`].
+    pub(crate) fn send_to_caller(mut self) {
         let reply = std::mem::replace(&mut self.call.reply, oneshot::channel().0);
-        let _ignored_if_caller_left = reply.send(Err(CallError::Unconfirmed(Box::new(self))));
+        let _ignored_if_caller_left =
+            reply.send(Err(CallError::SpeculativeFailure(Box::new(self))));
     }
 }
 
@@ -170,22 +175,22 @@ pub(crate) enum Work {
         headers: String,
         body: Bytes,
         device: Option<Arc<Device>>,
-        /// A device's token claims in Base64url, or a [`WebCaller`] as JSON. Empty for other
-        /// callers.
-        identity: String,
+        /// The claims of a device's token (JWT) in Base64url, or a [`WebCaller`] as JSON. Empty for
+        /// other callers.
+        caller_identity: String,
         role: Role,
-        /// The caller's quota of this node's resources, if the caller has one.
+        /// The caller's quota ("share") of this node's resources, if the caller has one.
         share: Option<Arc<Share>>,
-        /// A hash that identifies the caller's token, which keeps the idempotency keys of different
+        /// A hash that identifies the caller's token. It keeps the idempotency keys of different
         /// tokens apart.
-        token: Option<u64>,
+        token_hash: Option<u64>,
         _permits: (OwnedSemaphorePermit, Option<SharePermit>),
     },
     Method {
         export: String,
         input: String,
         /// Whether the object's state in `input` may be stale. If so, a failure ends the call with
-        /// [`CallError::Unconfirmed`].
+        /// [`CallError::SpeculativeFailure`].
         is_speculative: bool,
     },
     Job {
@@ -194,7 +199,7 @@ pub(crate) enum Work {
         input: String,
         lease: Option<LeaseWatch>,
         /// Set only for jobs from a queue, not for tasks and sink deliveries.
-        attempt: Option<Arc<Attempt>>,
+        attempt: Option<Arc<JobAttempt>>,
     },
 }
 
@@ -210,11 +215,11 @@ impl Work {
     /// [`Role::VisitorMethods`], if `queues` has that queue.
     pub(crate) fn select_queue<'q, Q>(
         &self,
-        sender: Option<u64>,
+        sender_id: Option<u64>,
         queues: &'q BTreeMap<Role, Q>,
     ) -> Option<&'q Q> {
         if self.role() == Role::Methods
-            && sender.is_some_and(is_number_of_visitor)
+            && sender_id.is_some_and(is_visitor_id)
             && let Some(queue) = queues.get(&Role::VisitorMethods)
         {
             return Some(queue);
@@ -233,7 +238,7 @@ impl Work {
     }
 
     pub(crate) fn is_timer(&self) -> bool {
-        matches!(self.export().split_once('.'), Some((_, "wake")))
+        matches!(self.export_name().split_once('.'), Some((_, "wake")))
     }
 
     /// The label under which the request statistics count this work.
@@ -243,12 +248,12 @@ impl Work {
             Role::Methods if self.is_timer() => "timers",
             Role::Methods | Role::VisitorMethods => METHOD_CALLS,
             Role::Tasks => "task runs",
-            Role::Consumers => "sink deliveries",
-            Role::Workers => "job runs",
+            Role::SinkConsumers => "sink deliveries",
+            Role::QueueWorkers => "job runs",
         }
     }
 
-    pub(crate) fn attempt(&self) -> Option<&Attempt> {
+    pub(crate) fn attempt(&self) -> Option<&JobAttempt> {
         if let Self::Job { attempt, .. } = self {
             attempt.as_deref()
         } else {
@@ -256,8 +261,9 @@ impl Work {
         }
     }
 
-    /// The name of the JavaScript export that runs: `fetch`, `Class.method`, or a job's function.
-    pub(crate) fn export(&self) -> &str {
+    /// The name of the JavaScript export that runs: `fetch`, `Class.method`, or the function of a
+    /// task, sink or queue.
+    pub(crate) fn export_name(&self) -> &str {
         match self {
             Self::Fetch { .. } => "fetch",
             Self::Method { export, .. } | Self::Job { export, .. } => export,
@@ -268,12 +274,12 @@ impl Work {
 impl Call {
     pub(crate) fn new(
         work: Work,
-        sender: Option<u64>,
+        sender_id: Option<u64>,
         reply: oneshot::Sender<CallOutcome>,
     ) -> Self {
         Self {
             work,
-            sender_id: sender,
+            sender_id,
             queued_at: time::mono(),
             reply,
         }
@@ -281,7 +287,7 @@ impl Call {
 
     /// Whether the caller has stopped waiting, or the call has been queued for longer than
     /// [`QUEUE_TIMEOUT`].
-    pub(crate) fn is_stale(&self, now: Instant) -> bool {
+    pub(crate) fn is_abandoned_or_expired(&self, now: Instant) -> bool {
         self.reply.is_closed() || now > self.queued_at + QUEUE_TIMEOUT
     }
 
@@ -298,7 +304,7 @@ impl Call {
                 headers,
                 body,
                 device,
-                identity,
+                caller_identity,
                 ..
             } => {
                 let device = device.as_ref().map(|device| (&*device.fleet, &*device.id));
@@ -308,7 +314,7 @@ impl Call {
                     method: method.as_str(),
                     url,
                     device,
-                    identity,
+                    identity: caller_identity,
                     content: Content { headers, body },
                 }
             }

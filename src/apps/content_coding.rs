@@ -17,8 +17,8 @@ pub enum CodingError {
     Damaged(#[from] io::Error),
 }
 
-/// Returns the decompressed body, and updates `headers` to match. A `Content-Encoding` that is not
-/// a compression is ignored, such as `identity`, or the `utf-8` that some devices send.
+/// Returns the decompressed body, and updates `headers` to match. A `Content-Encoding` that names
+/// no compression, such as `identity` or the `utf-8` that some devices send, is ignored.
 pub fn decode(
     headers: &mut HeaderMap,
     mut body: Bytes,
@@ -79,16 +79,16 @@ mod tests {
             HeaderMap::from_iter([(header::CONTENT_ENCODING, coding.parse().unwrap())]);
         let mut bytes = Vec::new();
         body.read_to_end(&mut bytes).unwrap();
-        let plain = decode(&mut headers, bytes.into(), 100)?;
+        let uncompressed = decode(&mut headers, bytes.into(), 100)?;
         Ok((
-            plain.to_vec(),
+            uncompressed.to_vec(),
             headers.contains_key(header::CONTENT_ENCODING),
         ))
     }
 
     #[test]
     fn decompresses_gzip_and_deflate_and_rejects_oversized_damaged_or_unsupported_bodies() {
-        let gzip = |plain: &'static [u8]| GzEncoder::new(plain, Compression::fast());
+        let gzip = |uncompressed: &'static [u8]| GzEncoder::new(uncompressed, Compression::fast());
         assert_eq!(
             run_decode("GZIP", gzip(b"1;2")).unwrap(),
             (b"1;2".to_vec(), false)

@@ -1,5 +1,6 @@
-//! Records which resources each export (exported function) of the app uses, and the app's recent
-//! errors. The diagnostics follow these dependencies to trace a failure to its cause.
+//! Records the app's recent errors, and which resources (such as buckets and external servers) each
+//! export of the app uses. An export is an exported JavaScript function or method. The diagnostics
+//! follow these dependencies to trace a failure to its cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -7,14 +8,15 @@ use std::time::{Duration, Instant};
 use crate::manifest::Manifest;
 use crate::messages::SERVER_PATH_PREFIX;
 use ringfort_base::time::{self, WallTime};
-use ringfort_observe::outcomes::HANDLER;
+use ringfort_observe::outcomes::HTTP_HANDLER_EXPORT;
 use ringfort_observe::outcomes::dependencies::RecentError;
-use ringfort_proto::app::export_of;
+use ringfort_proto::app::export_name_of;
 use ringfort_proto::resource::ResourceKind::{Bucket, Class, Document, Export, Server, Sink, Task};
 use ringfort_proto::resource::{Resource, ResourceKind};
 
-/// An error that has not recurred for this long is forgotten. The period exceeds the longest retry
-/// delay of a failing timer, so that such a timer's error stays listed.
+/// An error that has not recurred for this long is forgotten. A stored object's failing timer is
+/// retried with a growing delay. The period exceeds the longest such delay, so that the timer's
+/// error stays listed between retries.
 const ERROR_RETENTION: Duration = Duration::from_secs(15 * 60);
 const ERRORS_MAX: usize = 64;
 
@@ -28,7 +30,7 @@ struct ResourceUse {
     has_read: bool,
 }
 
-/// The occurrences of each error, by component and text.
+/// The occurrences of each error, keyed by the part of the app that failed and by the error's text.
 #[derive(Default)]
 pub(crate) struct RecentErrors(BTreeMap<(Resource, String), Occurrences>);
 
@@ -64,8 +66,8 @@ impl ResourceUses {
         self.add(export, (kind, name), method == "GET");
     }
 
-    /// Records that an object's method has written to `bucket` with `me.put`. Such a write is not a
-    /// request, so [`Self::record`] does not see it.
+    /// Records that a stored object's method has written to `bucket` with the JavaScript function
+    /// `me.put`. Such a write is not sent as a request, so [`Self::record`] does not see it.
     pub(crate) fn record_put(&mut self, manifest: &Manifest, export: &str, bucket: &str) {
         if manifest.buckets.contains_key(bucket) {
             self.add(export, (Bucket, bucket), false);
@@ -100,7 +102,7 @@ impl ResourceUses {
         pairs
     }
 
-    pub(crate) fn documents_of(&self, export: &str) -> impl Iterator<Item = Resource> {
+    pub(crate) fn documents_used_by(&self, export: &str) -> impl Iterator<Item = Resource> {
         self.0
             .get(export)
             .into_iter()
@@ -110,17 +112,18 @@ impl ResourceUses {
             .cloned()
     }
 
-    /// Returns all dependencies as pairs of (dependent, dependency): the recorded uses, and the
-    /// uses that follow from the manifest and from the names in `methods`.
+    /// Returns all dependencies as pairs of (dependent, dependency): the recorded uses, and those
+    /// implied by the manifest and by `methods`, which names the methods of stored objects as
+    /// `Class.method`.
     pub(crate) fn all_dependencies<'m>(
         &self,
         manifest: &Manifest,
         methods: impl Iterator<Item = &'m String>,
     ) -> BTreeSet<(Resource, Resource)> {
-        let mut uses = BTreeSet::from([(Resource::APP, Export.named(HANDLER))]);
+        let mut dependencies = BTreeSet::from([(Resource::APP, Export.named(HTTP_HANDLER_EXPORT))]);
         for (export, export_uses) in &self.0 {
             for usage in export_uses {
-                uses.insert((Export.named(export), usage.resource.clone()));
+                dependencies.insert((Export.named(export), usage.resource.clone()));
             }
         }
 
@@ -133,28 +136,28 @@ impl ResourceUses {
             } else {
                 Resource::OBJECTS
             };
-            uses.insert((dependent, Export.named(export)));
+            dependencies.insert((dependent, Export.named(export)));
             if let Some(object_class) = manifest.objects.get(class) {
-                uses.insert((Export.named(export), Bucket.named(&object_class.bucket)));
+                dependencies.insert((Export.named(export), Bucket.named(&object_class.bucket)));
             }
         }
 
         for (name, queue) in &manifest.queues {
             if let Some(settings) = queue.worker_settings() {
-                uses.insert((Bucket.named(name), Export.named(&settings.export)));
+                dependencies.insert((Bucket.named(name), Export.named(&settings.export)));
             }
         }
         for (name, task) in &manifest.tasks {
-            if let Some(export) = task.call.as_deref().and_then(export_of) {
-                uses.insert((Task.named(name), Export.named(export)));
+            if let Some(export) = task.call.as_deref().and_then(export_name_of) {
+                dependencies.insert((Task.named(name), Export.named(export)));
             }
         }
         for (name, sink) in &manifest.sinks {
-            if let Some(export) = export_of(&sink.to) {
-                uses.insert((Sink.named(name), Export.named(export)));
+            if let Some(export) = export_name_of(&sink.to) {
+                dependencies.insert((Sink.named(name), Export.named(export)));
             }
         }
-        uses
+        dependencies
     }
 }
 
@@ -176,11 +179,11 @@ impl RecentErrors {
         }
     }
 
-    /// Returns the handler or method with the most frequent error of the last five minutes, and the
-    /// time at which that error first occurred.
-    pub(crate) fn most_failing_call(&self) -> Option<(&Resource, WallTime)> {
+    /// Returns the HTTP handler or the object method that has the most frequent error of the last
+    /// five minutes, and the time at which that error first occurred.
+    pub(crate) fn export_with_most_frequent_error(&self) -> Option<(&Resource, WallTime)> {
         let recent_call_errors = self.0.iter().filter(|((export, _), occurrences)| {
-            (export.name == HANDLER || export.name.contains('.'))
+            (export.name == HTTP_HANDLER_EXPORT || export.name.contains('.'))
                 && occurrences.last_seen.elapsed() < ERROR_RETENTION / 3
         });
         recent_call_errors

@@ -1,6 +1,7 @@
-//! Deploys a package in four idempotent steps: compute a plan, copy the package to every node
-//! (staging), create the resources that its manifest declares, and activate the package with one
-//! command to the control group (Raft).
+//! Deploys a package, which holds the manifest and the JavaScript code of one version of the app. A
+//! deployment has four idempotent steps: compute a plan, copy the package to every node (staging),
+//! create the resources that its manifest declares, and activate the package with one command to
+//! the control group (Raft).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::host::{self, Host};
 use crate::manifest::web::{describe_reopened_path, paths_opened_to_devices};
 use crate::manifest::{Manifest, ManifestError, ObjectClass};
 use crate::package::{Package, TrustPolicy};
-use crate::setup::{self, Setup, SetupStep};
+use crate::setup::{self, SetupPlan, SetupStep};
 use crate::unsuitable_error;
 use crate::view::AppStatus;
 use ringfort_backup::app::AppPackages;
@@ -25,7 +26,7 @@ use ringfort_features::sinks::SinkService;
 use ringfort_features::sources::Sources;
 use ringfort_net::call::Endpoint;
 use ringfort_proto::app::{
-    AppCommand, AppRequest, DeclaredBuckets, PackageId, Rollback, export_of,
+    AppCommand, AppRequest, DeclaredBuckets, PackageId, Rollback, export_name_of,
 };
 use ringfort_proto::change_log::sink::SinkCommand;
 use ringfort_proto::control::{Command, State};
@@ -56,16 +57,17 @@ pub struct Plan {
     pub revision: u64,
     /// The changes to the cluster. Empty if the cluster already matches the package.
     pub changes: Vec<String>,
-    /// The permissions that this version has and the previous version lacks.
+    /// The permissions that this version has and the active version lacks.
     pub new_rights: Vec<String>,
     pub notes: Vec<String>,
-    /// Whether the package raises the format version of an object class. The previous version of
-    /// the app cannot read objects in the new format, so no rollback is possible.
+    /// Whether the package raises the version of the format in which a class of stored objects
+    /// keeps its state. The previous version of the app cannot read objects in the new format, so
+    /// no rollback is possible.
     pub raises_format: bool,
 }
 
-/// The plan for a package that the vendor has offered, with the facts that decide whether it may be
-/// installed automatically.
+/// The plan for a package that the app's vendor has offered as an update, with the facts that
+/// decide whether it may be installed automatically.
 pub struct OfferReview {
     pub plan: Plan,
     pub package: Bytes,
@@ -77,7 +79,7 @@ impl OfferReview {
     /// Returns the reason why an admin must approve this package, or `None` if it may be installed
     /// automatically. A rollback restores only the code, so an automatic installation must change
     /// nothing but the code.
-    pub fn reason_for_approval(&self) -> Option<&'static str> {
+    pub fn why_approval_is_needed(&self) -> Option<&'static str> {
         if !self.plan.new_rights.is_empty() {
             Some("it gives the app new rights")
         } else if self.changes_setup {
@@ -92,15 +94,16 @@ impl OfferReview {
 
 #[derive(Debug, Clone, Copy)]
 pub struct ApplyOptions {
-    /// If set, the deployment is refused when the app's revision has changed since the plan.
+    /// The app's revision number from the plan. If set, the deployment is refused if the revision
+    /// has changed since then.
     pub revision: Option<u64>,
     /// Whether the new version is rolled back automatically if it fails.
     pub rolls_back_on_failure: bool,
 }
 
-/// How long a peer may take to send a package for which it has made a plan. This suffices for the
-/// largest package at 5 Mbit/s. A node that has just stopped responding delays a deployment by this
-/// long.
+/// How long a peer may take to send its copy of a package for which it has made a plan. This
+/// suffices for the largest package at 5 Mbit/s. The drawback is that a peer that has just stopped
+/// responding delays a deployment by this long.
 const PACKAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Deployments {
@@ -145,8 +148,8 @@ impl Deployments {
     }
 
     /// Like [`Self::plan`], but for a package that the vendor has offered. No admin has chosen that
-    /// package, so it needs a signature even if the setting `app_unsigned` is on. Its version must
-    /// also match the `version` in the offer.
+    /// package, so it needs a signature even if the setting `app_unsigned` allows unsigned
+    /// packages. Its version must also match the `version` in the offer.
     pub async fn review_offer(
         &self,
         bytes: Bytes,
@@ -229,10 +232,11 @@ impl Deployments {
         options: ApplyOptions,
     ) -> Result<Plan, NodeError> {
         let _guard = self.deploy_lock.lock().await;
-        // Each step replaces a whole definition, and so could undo a change that somebody makes
-        // during the staging. Base the steps on the current state, so that such a step is refused.
-        self.control.group.catch_up().await?;
-        let author = caller.based_on(self.control.state());
+        // Each step replaces the whole definition of a resource, and so could undo a change that
+        // somebody else makes in the meantime. Tie the steps to the current state, so that a step
+        // is refused if its resource has changed since then.
+        self.control.raft.catch_up().await?;
+        let versioned_caller = caller.based_on(self.control.state());
         let (package, mut plan, steps) = Box::pin(self.prepare(bytes)).await?;
         if options
             .revision
@@ -244,8 +248,9 @@ impl Deployments {
                 .into());
         }
 
-        // Raise the cluster's format level (the version of its data formats) first. If that is
-        // refused, the deployment then fails before its first step and not halfway.
+        // A step may need a higher format level (the version of the cluster's data formats). Raise
+        // the level first, so that a refusal stops the deployment before its first step and not
+        // halfway.
         if let Some(level) = steps.iter().map(|step| step.command.level()).max() {
             self.control.require_level(caller, level).await?;
         }
@@ -254,7 +259,7 @@ impl Deployments {
         Box::pin(self.record_output_buckets(caller, &package)).await?;
         Box::pin(self.host.packages.declare_buckets(&package)).await?;
 
-        let version = package.deployment_record(self.cluster.time_ms());
+        let version = package.deployment_record(self.cluster.earliest_time_ms());
         let can_roll_back = self
             .host
             .package()
@@ -263,8 +268,8 @@ impl Deployments {
             revision: plan.revision,
             version,
             is_on_trial: options.rolls_back_on_failure && !plan.raises_format && can_roll_back,
-            fleet_keys: setup::fleet_keys(&package).map_err(unsuitable_error)?,
-            paused: BTreeSet::new(),
+            fleet_keys: setup::fleet_key_fingerprints(&package).map_err(unsuitable_error)?,
+            paused_jobs: BTreeSet::new(),
         });
 
         let activation = SetupStep {
@@ -272,7 +277,8 @@ impl Deployments {
             description: "the activation".to_owned(),
         };
         for (index, step) in steps.into_iter().chain([activation]).enumerate() {
-            let result = match Box::pin(self.execute_command(&author, step.command)).await {
+            let result = match Box::pin(self.execute_command(&versioned_caller, step.command)).await
+            {
                 Err(error) if error.is_concurrent_change() => {
                     let why = format!(
                         "somebody's change at the same time conflicts with this step: {}",
@@ -294,17 +300,18 @@ impl Deployments {
             .take_if(|(planned_sha256, _)| *planned_sha256 == plan.sha256);
         worker::spawn("app-prune", Arc::clone(&self.host.packages).prune());
 
-        let (machines, unanswered) = self.host.machine_statuses(&self.control.state()).await;
+        let (machine_statuses, unresponsive_machines) =
+            self.host.machine_statuses(&self.control.state()).await;
         let not_switched_note =
             |machine: &str, why: &str| format!("{machine} does not run this version yet: {why}");
-        for status in &machines {
+        for status in &machine_statuses {
             if status.sha256.as_ref() != Some(&plan.sha256) {
                 let problem = status.problem.as_deref();
                 let why = problem.unwrap_or("see `ringfort app status`");
                 plan.notes.push(not_switched_note(&status.machine, why));
             }
         }
-        for unresponsive in &unanswered {
+        for unresponsive in &unresponsive_machines {
             plan.notes
                 .push(not_switched_note(&unresponsive.machine, &unresponsive.why));
         }
@@ -318,17 +325,21 @@ impl Deployments {
         caller: &Caller,
         revision: Option<u64>,
     ) -> Result<AppStatus, NodeError> {
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         let state = self.control.state();
-        let previous = state.previous_app()?;
+        let previous_version = state.previous_app_version()?;
 
         // Verify the signature again, because the signing key may have been removed from this
         // machine's trusted keys.
-        let previous_package = self.host.packages.open_stored(previous.package).await?;
+        let previous_package = self
+            .host
+            .packages
+            .open_stored(previous_version.package)
+            .await?;
         // Use the cluster's active package, which this node may not be running yet.
         let active_package = self.active_package(&state).await?;
         if active_package.as_ref().is_some_and(|active| {
-            report_class_changes(
+            note_class_changes(
                 &previous_package.manifest,
                 &active.manifest,
                 &mut Vec::new(),
@@ -348,16 +359,16 @@ impl Deployments {
         let reopened_clause = reopened_path
             .map(|effect| format!(", which {effect}"))
             .unwrap_or_default();
-        let why = format!(
+        let reason = format!(
             "from {} to {} by hand{reopened_clause}",
-            state.current_app()?.version,
-            previous.version
+            state.current_app_version()?.version,
+            previous_version.version
         );
 
         let revision = revision.unwrap_or(state.sections.app.revision);
         let rollback = Rollback {
-            why,
-            at_ms: self.cluster.time_ms(),
+            reason,
+            at_ms: self.cluster.earliest_time_ms(),
             is_automatic: false,
         };
         self.control
@@ -372,7 +383,7 @@ impl Deployments {
     /// Returns the buckets that the active version declares. The result is empty if there is no
     /// app.
     pub async fn declared_buckets(&self) -> Result<DeclaredBuckets, NodeError> {
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         let state = self.control.state();
         if let Some(recorded_buckets) = state.app_buckets() {
             return Ok(recorded_buckets.clone());
@@ -384,17 +395,18 @@ impl Deployments {
             .unwrap_or_default())
     }
 
-    /// Starts an app that the restore of a backup has put on hold.
+    /// Starts an app that is on hold. Restoring a backup puts the app on hold until an admin starts
+    /// it.
     pub async fn start(
         &self,
         caller: &Caller,
         accepts_overwrite: bool,
     ) -> Result<AppStatus, NodeError> {
-        self.control.group.catch_up().await?;
-        self.control.state().current_app()?;
+        self.control.raft.catch_up().await?;
+        self.control.state().current_app_version()?;
 
-        if self.host.is_held() {
-            if let Some(bucket) = self.endangered_bucket()
+        if self.host.is_on_hold() {
+            if let Some(bucket) = self.bucket_at_risk_of_overwrite()
                 && !accepts_overwrite
             {
                 let why = format!(
@@ -405,28 +417,28 @@ impl Deployments {
                 return Err(Reason::Conflict.because(why).into());
             }
             self.control
-                .submit(caller, Command::App(AppCommand::Hold(false)))
+                .submit(caller, Command::App(AppCommand::SetSuspended(false)))
                 .await?;
         }
         Ok(self.host.status().await)
     }
 
-    /// Returns a bucket that is replicated to the second site, and in which restored objects could
-    /// overwrite that site's newer values.
-    pub fn endangered_bucket(&self) -> Option<String> {
+    /// Returns a bucket that is replicated to a second cluster, and whose newer values there could
+    /// be overwritten by the app's objects after they were restored from a backup.
+    pub fn bucket_at_risk_of_overwrite(&self) -> Option<String> {
         let state = self.control.state();
-        let terms = &state.site_link()?.terms;
-        terms
+        let link_terms = &state.site_link()?.terms;
+        link_terms
             .buckets
             .iter()
-            .find(|bucket| state.may_overwrite_other_site(terms, bucket))
+            .find(|bucket| state.may_overwrite_other_site(link_terms, bucket))
             .cloned()
     }
 
-    /// Before a switch of versions, records the buckets that stored objects may write to in only
-    /// one of the two versions. An object commits its writes first and delivers them later. With
-    /// this record, each version may deliver the writes that the other version has left
-    /// undelivered.
+    /// Before a switch of versions, records the buckets to which only one of the two versions lets
+    /// stored objects write. An object first commits its writes to other buckets in its own row,
+    /// and delivers them later, possibly under the other version. This record permits that
+    /// delivery.
     async fn record_output_buckets(
         &self,
         caller: &Caller,
@@ -442,11 +454,11 @@ impl Deployments {
         };
 
         let differing_outputs = &current_outputs ^ &next_package.manifest.output_buckets();
-        if !differing_outputs.is_subset(&state.sections.app_site.outputs) {
+        if !differing_outputs.is_subset(&state.sections.site_app_state.writable_buckets) {
             self.control
                 .submit(
                     caller,
-                    Command::App(AppCommand::AddOutputs(differing_outputs)),
+                    Command::App(AppCommand::AddWritableBuckets(differing_outputs)),
                 )
                 .await?;
         }
@@ -454,9 +466,9 @@ impl Deployments {
     }
 
     pub async fn remove(&self, caller: &Caller) -> Result<(), NodeError> {
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         let state = self.control.state();
-        state.current_app()?;
+        state.current_app_version()?;
         self.control
             .submit(
                 caller,
@@ -478,7 +490,7 @@ impl Deployments {
         let package = self.host.packages.open(bytes).await?;
         let manifest = &package.manifest;
 
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         let state = self.control.state();
         state.check_app_name(&manifest.name)?;
         if state.is_being_restored() {
@@ -487,22 +499,25 @@ impl Deployments {
                 .into());
         }
 
-        let previous_result = self.active_package(&state).await;
-        let previous_package = previous_result.as_ref().ok().and_then(Option::as_deref);
+        let active_package_result = self.active_package(&state).await;
+        let previous_package = active_package_result
+            .as_ref()
+            .ok()
+            .and_then(Option::as_deref);
         let rolled_back_package = match state.sections.rolled_back_package {
-            // The definitions of the rolled-back package are still in place. If that package is
-            // unreadable, they are treated as an admin's own changes, and the plan lists each of
-            // them.
+            // A rollback leaves the resource definitions of the rolled-back package in place, so
+            // compare the new package with that package. If it is unreadable, its definitions are
+            // treated as an admin's own changes, and the plan lists each of them.
             Some(id) => self.open_without_trust_check(id).await.ok(),
             None => None,
         };
-        let Setup {
+        let SetupPlan {
             steps, mut notes, ..
-        } = Setup::plan(
+        } = SetupPlan::plan(
             &package,
             rolled_back_package.as_deref().or(previous_package),
             &state,
-            self.cluster.time_ms(),
+            self.cluster.earliest_time_ms(),
         )
         .map_err(unsuitable_error)?;
 
@@ -528,7 +543,7 @@ impl Deployments {
                 "this version is not rolled back by itself, because a rollback {effect}"
             ));
         }
-        notes.extend(notes_on_older_runtimes(&state));
+        notes.extend(older_release_warnings(&state));
         if manifest.web.is_some() && self.configuration.current().web.port.is_none() {
             notes.push("its pages are off until `ringfort config set web_port 7443`".to_owned());
         }
@@ -541,7 +556,7 @@ impl Deployments {
                 "calls that read secret `{name}` fail until `ringfort app secrets set {name}`"
             ));
         }
-        if let Err(error) = &previous_result {
+        if let Err(error) = &active_package_result {
             notes.push(format!(
                 "the version in force is not compared: {}",
                 without_outcome(error)
@@ -554,7 +569,7 @@ impl Deployments {
         }
 
         let raises_format = previous_package
-            .is_some_and(|old| report_class_changes(&old.manifest, manifest, &mut notes));
+            .is_some_and(|old| note_class_changes(&old.manifest, manifest, &mut notes));
         let plan = Plan {
             raises_format,
             name: manifest.name.clone(),
@@ -572,10 +587,10 @@ impl Deployments {
         Ok((package, plan, steps))
     }
 
-    /// Returns the cluster's active package. Callers only compare it with another package, so its
-    /// signature is not required to be trusted.
+    /// Returns the cluster's active package. Callers only compare it with another package and never
+    /// run it, so it needs no trusted signature.
     async fn active_package(&self, state: &State) -> Result<Option<Arc<Package>>, NodeError> {
-        let Some(current) = state.sections.app.current() else {
+        let Some(current) = state.sections.app.active_version() else {
             return Ok(None);
         };
         if let Some(running_package) = self.host.package()
@@ -593,7 +608,7 @@ impl Deployments {
     async fn open_without_trust_check(&self, id: PackageId) -> Result<Arc<Package>, NodeError> {
         let bytes = self.host.packages.read(id).await?;
         let trust = TrustPolicy {
-            keys: Vec::new(),
+            trusted_keys: Vec::new(),
             allows_unsigned: true,
         };
         let open = move || Package::open(bytes, &trust).map_err(unsuitable_error);
@@ -610,8 +625,8 @@ impl Deployments {
         let check_url = |path: [&str; 3], url: &Option<String>| {
             let checked_endpoint = url
                 .as_ref()
-                .filter(|url| export_of(url).is_none())
-                .map(|url| Endpoint::new(url, &self.configuration.current().may_call))
+                .filter(|url| export_name_of(url).is_none())
+                .map(|url| Endpoint::new(url, &self.configuration.current().outbound_allowlist))
                 .transpose();
             checked_endpoint
                 .map(drop)
@@ -623,7 +638,7 @@ impl Deployments {
         ) = command
         {
             self.sources
-                .check(name, &put.definition)
+                .check_runnable(name, &put.definition)
                 .map_err(|why| manifest.error_at(&["sources", name], why))
         } else if let Command::Task(TaskCommand::Put {
             name, definition, ..
@@ -655,8 +670,8 @@ impl Deployments {
             .map_err(unsuitable_error)
     }
 
-    /// Executes one command of a deployment. Returns a note for the admin if the command generated
-    /// a sink secret.
+    /// Executes one command of a deployment. If the command generated the secret with which a sink
+    /// signs its deliveries, returns a note that shows this secret to the admin.
     async fn execute_command(
         &self,
         caller: &Caller,
@@ -672,7 +687,7 @@ impl Deployments {
         {
             let put_outcome = self
                 .sinks
-                .put(caller, name, definition.document(buckets.clone()))
+                .put(caller, name, definition.to_document(buckets.clone()))
                 .await?;
             return Ok(put_outcome.secret.map(|secret| {
                 format!("sink `{name}` signs with the secret {secret}, which is shown only now")
@@ -682,9 +697,9 @@ impl Deployments {
     }
 }
 
-/// Adds a note for each object class that is removed or changes its format version. Returns whether
-/// the format version of any class rises.
-fn report_class_changes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> bool {
+/// Adds a note for each class of stored objects that is removed or changes its format version.
+/// Returns whether the format version of any class rises.
+fn note_class_changes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> bool {
     let mut raises_format = false;
     for (name, ObjectClass { bucket, format }) in &old.objects {
         let new_format = new
@@ -707,13 +722,13 @@ fn report_class_changes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>)
 
 fn describe_activation(package: &Package, state: &State) -> Vec<String> {
     let version = &package.manifest.version;
-    let current = match state.sections.app.current() {
+    let current = match state.sections.app.active_version() {
         None => return vec![format!("starts version {version}")],
         Some(current) if current.package == package.id => return Vec::new(),
         Some(current) => current,
     };
 
-    let job_names = package.manifest.job_names();
+    let job_names = package.manifest.background_work_names();
     let pause_notes = current
         .jobs
         .difference(&job_names)
@@ -721,7 +736,7 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
     let resume_notes = state
         .sections
         .app
-        .paused
+        .paused_jobs
         .intersection(&job_names)
         .map(|name| format!("resumes `{name}`"));
     let new_version_text = if current.version == *version {
@@ -740,9 +755,9 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
 
 /// The permissions of `package` that the active version lacks.
 fn new_rights(active: Option<&Package>, package: &Package) -> Vec<String> {
-    let mut rights = rights_of(package);
+    let mut rights = permissions_of(package);
     if let Some(active) = active {
-        let existing_rights = rights_of(active);
+        let existing_rights = permissions_of(active);
         rights.retain(|right| !existing_rights.contains(right));
 
         let paths = paths_opened_to_devices(&active.manifest, &package.manifest);
@@ -756,7 +771,7 @@ fn new_rights(active: Option<&Package>, package: &Package) -> Vec<String> {
 }
 
 /// Describes each permission that the package's code gets, for display in a plan.
-fn rights_of(package: &Package) -> BTreeSet<String> {
+fn permissions_of(package: &Package) -> BTreeSet<String> {
     let manifest = &package.manifest;
     let mut rights = BTreeSet::new();
     if let Some(web) = &manifest.web {
@@ -796,14 +811,14 @@ fn rights_of(package: &Package) -> BTreeSet<String> {
     rights
 }
 
-/// Returns warnings about older Ringfort releases that run the app on some machine now, or that
-/// would run it after a rollback of Ringfort's update.
-fn notes_on_older_runtimes(state: &State) -> Vec<String> {
+/// Returns warnings if the app may have to run on an older Ringfort release: because some machine
+/// still runs that release, or because the last update of Ringfort can still be rolled back.
+fn older_release_warnings(state: &State) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some(old_release) = state
         .update
-        .open_releases()
-        .find(|name| release::is_newer(release::own(), name))
+        .possible_target_releases()
+        .find(|release_name| release::is_newer(release::own(), release_name))
     {
         notes.push(format!(
             "the cluster can still go back to release {old_release}; if this version needs a newer runtime, run `ringfort app \

@@ -1,5 +1,6 @@
 //! Lists devices. Each row combines a device's last request, its presence (whether it is online),
-//! and the alarms of the app's stored objects that have the device's id.
+//! and the alarms of those stored objects of the app whose id is the device's id. A fleet is a
+//! named group of devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -30,18 +31,21 @@ use ringfort_runtime::join::join_all;
 
 pub const PAGE_SIZE_MAX: usize = SEARCH_RESULTS_MAX;
 /// A search that has not filled its page within this time returns the devices found so far, and a
-/// cursor to continue from. The same limit applies separately to reading the alarms and presence of
-/// a page's devices.
+/// cursor to continue from. Reading the alarms and presence of these devices may then take as long
+/// again.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
-const CONCURRENT_READS: usize = 50;
+const CONCURRENT_READS_MAX: usize = 50;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Filter {
     #[default]
     All,
     Active,
+    /// Devices that have sent no request recently.
     Quiet,
+    /// Devices whose stored object has raised an alarm.
     Alarm,
+    /// Devices whose last request was refused.
     Refused,
     Blocked,
 }
@@ -53,8 +57,9 @@ pub struct DeviceQuery {
     pub text: String,
     pub filter: Filter,
     /// How many seconds a device counts as active after a request. `None` means the default,
-    /// [`ACTIVE_WINDOW_S`]. A value is never less than that default.
-    pub active_s: Option<u32>,
+    /// [`ACTIVE_WINDOW_S`]. A given window is never shorter than that default.
+    pub active_window_s: Option<u32>,
+    /// The paging cursor: only ids that sort after it are listed.
     pub after: String,
     pub limit: usize,
 }
@@ -66,8 +71,8 @@ pub struct DeviceList {
     /// The cursor to pass as `after` for the next page; null on the last page. A page may be short
     /// or empty even if it is not the last.
     pub next: Option<String>,
-    /// With the filter `alarm`: whether some alarm is raised on more than 1,000 objects, of which
-    /// only the first 1,000 were searched.
+    /// Whether the list may be incomplete. The filter `alarm` searches only the first 1,000 objects
+    /// that have raised each alarm.
     pub is_truncated: bool,
     /// The numbers of devices in the selected fleet, or in all fleets. The search text and the
     /// filter do not affect them.
@@ -80,8 +85,8 @@ pub struct DeviceList {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceRow {
     pub id: String,
-    /// The device's fleet. Null if the row stands for an object that has an alarm, and no device
-    /// with the object's id has been seen.
+    /// The device's fleet. Null if an object with this id has raised an alarm, but no device with
+    /// this id has been seen.
     pub fleet: Option<String>,
     pub state: DeviceState,
     #[schemars(transform = schema::time)]
@@ -156,7 +161,7 @@ impl Devices {
         let (list, counts) = tokio::join!(
             self.search(query),
             self.last_seen
-                .count(query.fleet.as_deref(), DIAGNOSIS_TIMEOUT)
+                .count_devices(query.fleet.as_deref(), DIAGNOSIS_TIMEOUT)
         );
         let mut list = DeviceList { counts, ..list? };
 
@@ -168,9 +173,10 @@ impl Devices {
     /// `error`.
     pub async fn add_alarms_and_presence(&self, rows: &mut [DeviceRow]) {
         let deadline = (time::mono() + PAGE_TIMEOUT).into();
-        for chunk in rows.chunks_mut(CONCURRENT_READS) {
+        for chunk in rows.chunks_mut(CONCURRENT_READS_MAX) {
             join_all(chunk.iter_mut().map(|row| async move {
-                let result = tokio::time::timeout_at(deadline, self.add_details(row)).await;
+                let result =
+                    tokio::time::timeout_at(deadline, self.fill_alarms_and_presence(row)).await;
                 row.error = match result {
                     Ok(Ok(())) => None,
                     Ok(Err(error)) => Some(error.to_string()),
@@ -184,7 +190,7 @@ impl Devices {
     /// Returns one device's row without its alarms and presence, together with the machines that
     /// did not respond.
     pub async fn get(&self, fleet: &str, id: &str) -> (DeviceRow, Vec<Unanswered>) {
-        let (contacts, unanswered) = self.last_seen.lookup(&[id.to_owned()]).await;
+        let (contacts, unanswered) = self.last_seen.last_contacts(&[id.to_owned()]).await;
         let contact = contacts
             .get(id)
             .and_then(|contacts_by_fleet| contacts_by_fleet.get(fleet))
@@ -206,9 +212,9 @@ impl Devices {
         self.control.catch_up_if_possible().await;
         self.control.state().fleet(fleet)?;
 
-        let (row, unanswered) = self.get(fleet, id).await;
+        let (row, unresponsive_machines) = self.get(fleet, id).await;
         // A machine that is down would list the device again when it returns.
-        require_all_responses(&unanswered)?;
+        require_all_responses(&unresponsive_machines)?;
         if row.last_contact.is_none() {
             return Err(NodeError::not_found("listed device", id));
         }
@@ -218,31 +224,32 @@ impl Devices {
             mark_private(id)
         );
         self.control.require_level(caller, Level::FOUR).await?;
-        let unanswered = self.last_seen.forget(fleet, id).await?;
+        let unresponsive_machines = self.last_seen.forget(fleet, id).await?;
 
-        // Write the audit record first, because the device may have been removed even if some
-        // machine did not confirm the removal.
+        // Write the audit record before checking the responses, because some machines may have
+        // removed the device even if others did not respond.
         self.control
             .record_audit(
                 caller,
-                AuditAction::DeleteData.on(ResourceKind::Fleet, fleet),
+                AuditAction::DeleteData.on_resource(ResourceKind::Fleet, fleet),
                 audit_text,
             )
             .await?;
-        require_all_responses(&unanswered)
+        require_all_responses(&unresponsive_machines)
     }
 
     async fn search(&self, query: &DeviceQuery) -> Result<DeviceList, NodeError> {
         let started_at = time::mono();
         let mut search = DeviceSearch {
             fleet: query.fleet.clone(),
-            text: query.text.clone(),
-            after: query.after.clone(),
-            // The nodes filter by activity only with the default period. If the query has a longer
-            // period, the filter here must still let through every device that could match.
+            id_substring: query.text.clone(),
+            after_id: query.after.clone(),
+            // The nodes know only the default activity window, and the query may have a longer one.
+            // So the nodes' filter must let through every device that could match, and
+            // `matching_rows` then applies the query's window.
             is_active: match query.filter {
                 Filter::Quiet => Some(false),
-                Filter::Active if query.active_s.is_none() => Some(true),
+                Filter::Active if query.active_window_s.is_none() => Some(true),
                 Filter::All
                 | Filter::Active
                 | Filter::Alarm
@@ -257,19 +264,19 @@ impl Devices {
             let ids = self
                 .next_candidate_ids(query.filter, &search, &mut list)
                 .await?;
-            let (mut contacts, unanswered) = self.last_seen.lookup(&ids).await;
+            let (mut contacts, unanswered) = self.last_seen.last_contacts(&ids).await;
             list.add_unanswered(unanswered);
 
             for id in &ids {
                 let rows = self.matching_rows(query, id, &contacts.remove(id).unwrap_or_default());
                 if !rows.is_empty() && list.devices.len() >= query.limit {
                     return Ok(DeviceList {
-                        next: Some(search.after),
+                        next: Some(search.after_id),
                         ..list
                     });
                 }
                 list.devices.extend(rows);
-                search.after.clone_from(id);
+                search.after_id.clone_from(id);
             }
 
             if ids.len() < SEARCH_RESULTS_MAX {
@@ -277,7 +284,7 @@ impl Devices {
             }
             if started_at.elapsed() >= PAGE_TIMEOUT {
                 return Ok(DeviceList {
-                    next: Some(search.after),
+                    next: Some(search.after_id),
                     ..list
                 });
             }
@@ -290,11 +297,11 @@ impl Devices {
         &self,
         filter: Filter,
         search: &DeviceSearch,
-        list: &mut DeviceList,
+        device_list: &mut DeviceList,
     ) -> Result<Vec<String>, NodeError> {
         let next_ids_in = |ids: &BTreeSet<String>| -> Vec<String> {
             let ids_after_cursor =
-                ids.range::<str, _>((Bound::Excluded(search.after.as_str()), Bound::Unbounded));
+                ids.range::<str, _>((Bound::Excluded(search.after_id.as_str()), Bound::Unbounded));
             ids_after_cursor
                 .filter(|id| last_seen::id_matches(search, id))
                 .take(SEARCH_RESULTS_MAX)
@@ -305,20 +312,20 @@ impl Devices {
         match filter {
             Filter::Alarm => {
                 let ids;
-                (ids, list.is_truncated) = self.objects.alarmed_ids().await?;
+                (ids, device_list.is_truncated) = self.objects.alarmed_ids().await?;
                 Ok(next_ids_in(&ids))
             }
             Filter::Blocked => {
                 let state = self.control.state();
                 let fleets = state.sections.fleets.values();
                 let blocked_ids = fleets
-                    .flat_map(|fleet| next_ids_in(&fleet.blocked))
+                    .flat_map(|fleet| next_ids_in(&fleet.blocked_ids))
                     .collect();
                 Ok(next_ids_in(&blocked_ids))
             }
             Filter::All | Filter::Active | Filter::Quiet | Filter::Refused => {
-                let (ids, unanswered) = self.last_seen.find(search).await?;
-                list.add_unanswered(unanswered);
+                let (ids, unanswered) = self.last_seen.find_device_ids(search).await?;
+                device_list.add_unanswered(unanswered);
                 Ok(ids)
             }
         }
@@ -330,9 +337,9 @@ impl Devices {
         id: &str,
         contacts_by_fleet: &BTreeMap<String, Contact>,
     ) -> Vec<DeviceRow> {
-        let active_s = query.active_s.unwrap_or(ACTIVE_WINDOW_S);
+        let active_window_s = query.active_window_s.unwrap_or(ACTIVE_WINDOW_S);
         if query.filter == Filter::Alarm && contacts_by_fleet.is_empty() && query.fleet.is_none() {
-            return vec![self.build_row(id, None, None, active_s)];
+            return vec![self.build_row(id, None, None, active_window_s)];
         }
 
         let now_s = self.last_seen.now_s();
@@ -340,17 +347,19 @@ impl Devices {
         for (name, fleet) in self.control.state().sections.fleets.iter() {
             let contact = contacts_by_fleet.get(name).copied();
             let matches = match (query.filter, contact) {
-                (Filter::Blocked, _) => fleet.blocked.contains(id),
+                (Filter::Blocked, _) => fleet.blocked_ids.contains(id),
                 (_, None) => false,
                 (Filter::All | Filter::Alarm, Some(_)) => true,
                 (Filter::Active, Some(contact)) => {
-                    table::is_within(active_s, contact.admitted_at_s(), now_s)
+                    table::is_within_period(active_window_s, contact.admitted_at_s(), now_s)
                 }
-                (Filter::Quiet, Some(contact)) => !table::is_within(active_s, contact.at_s, now_s),
+                (Filter::Quiet, Some(contact)) => {
+                    !table::is_within_period(active_window_s, contact.at_s, now_s)
+                }
                 (Filter::Refused, Some(contact)) => contact.refusal.is_some(),
             };
             if matches && query.fleet.as_ref().is_none_or(|selected| selected == name) {
-                rows.push(self.build_row(id, Some(name), contact, active_s));
+                rows.push(self.build_row(id, Some(name), contact, active_window_s));
             }
         }
         rows
@@ -361,13 +370,13 @@ impl Devices {
         id: &str,
         fleet: Option<&str>,
         contact: Option<Contact>,
-        active_s: u32,
+        active_window_s: u32,
     ) -> DeviceRow {
         let is_blocked = fleet.is_some_and(|name| {
             self.control
                 .state()
                 .fleet(name)
-                .is_ok_and(|fleet| fleet.blocked.contains(id))
+                .is_ok_and(|fleet| fleet.blocked_ids.contains(id))
         });
         let state = match contact {
             _ if is_blocked => DeviceState::Blocked,
@@ -377,7 +386,7 @@ impl Devices {
                 ..
             }) => DeviceState::TokenRefused,
             Some(Contact { at_s, .. })
-                if !table::is_within(active_s, at_s, self.last_seen.now_s()) =>
+                if !table::is_within_period(active_window_s, at_s, self.last_seen.now_s()) =>
             {
                 DeviceState::Quiet
             }
@@ -404,10 +413,10 @@ impl Devices {
         }
     }
 
-    async fn add_details(&self, row: &mut DeviceRow) -> Result<(), NodeError> {
-        // Object classes are not associated with fleets, so look for the device's id in every
-        // class.
-        for class in self.objects.classes() {
+    async fn fill_alarms_and_presence(&self, row: &mut DeviceRow) -> Result<(), NodeError> {
+        // The app's classes of stored objects are not associated with fleets, so look for the
+        // device's id in every class.
+        for class in self.objects.class_names() {
             row.alarms
                 .extend(self.objects.stored_row(&class, &row.id).await?.alarms);
         }
@@ -420,11 +429,11 @@ impl Devices {
         }
 
         let definition = self.control.state().fleet(fleet)?.definition.clone();
-        let presence_buckets = self.presence.bucket_names();
-        for pattern in &definition.write {
-            let writable_area = pattern.area(&row.id);
-            if pattern.has_id()
-                && pattern.is_one_key()
+        let presence_buckets = self.presence.enabled_bucket_names();
+        for write_pattern in &definition.write {
+            let writable_area = write_pattern.area(&row.id);
+            if write_pattern.has_id()
+                && write_pattern.is_one_key()
                 && presence_buckets.contains(&writable_area.bucket)
                 && self
                     .presence
@@ -439,8 +448,8 @@ impl Devices {
     }
 }
 
-fn require_all_responses(unanswered: &[Unanswered]) -> Result<(), NodeError> {
-    let Some(unresponsive) = unanswered.first() else {
+fn require_all_responses(unresponsive_machines: &[Unanswered]) -> Result<(), NodeError> {
+    let Some(unresponsive) = unresponsive_machines.first() else {
         return Ok(());
     };
     let machine = format!("machine `{}`", unresponsive.machine);

@@ -1,5 +1,5 @@
-//! Formats a failure of the app in two ways: in full for the app's log, and with device data
-//! redacted for a crash report.
+//! Formats a failure of the app, or of the engine process that runs its JavaScript, in two ways: in
+//! full for the app's log, and with device data redacted for a crash report.
 
 use bytes::Bytes;
 
@@ -17,10 +17,10 @@ const FRAMES_COMPARED: usize = 3;
 #[derive(Debug, Clone)]
 pub(crate) enum EngineFailure {
     Call(Cause, ThrownError),
-    /// The engine process failed. The text comes from the node and not from the app, so it contains
-    /// no device data.
+    /// The engine process failed. The description comes from the node and not from the app, so it
+    /// contains no device data.
     Process(String),
-    /// Like `Process`, but the process sent a copy of its native stack before it ended.
+    /// Like `Process`, but a signal ended the process, which first sent a copy of its native stack.
     Signal(String, NativeStack),
     /// The process was killed from outside, for example by the OOM killer. Exceeding one of the
     /// app's own limits never causes this variant.
@@ -35,12 +35,12 @@ pub struct NativeStack {
     pub memory: Bytes,
 }
 
-/// A description of a failure without device data, which may therefore be sent to the vendor.
+/// A description of a failure without device data, which may therefore be sent to the app's vendor.
 pub struct RedactedFailure {
     pub version: String,
     pub reason: String,
     pub backtrace: Vec<String>,
-    pub log: Vec<String>,
+    pub log_lines: Vec<String>,
     pub repeats: RepeatCounter,
 }
 
@@ -61,7 +61,7 @@ impl ReportedFailure {
 impl EngineFailure {
     /// Returns a key that is equal for failures of the same kind at the same source location. The
     /// key omits the error message, which varies with the data. If the thrown value has no stack
-    /// trace, the key uses its redacted text instead.
+    /// trace, the key uses the value's redacted text in place of a location.
     pub(crate) fn grouping_key(&self, package: &Package) -> String {
         let Self::Call(cause, thrown) = self else {
             return self.describe(|_| String::new());
@@ -218,9 +218,10 @@ impl EngineFailure {
         parts.collect::<Vec<_>>().join(", ")
     }
 
-    /// Redacts the failure and the log for a crash report. A string is kept only if it is a literal
-    /// in the app's code. Checking that searches the whole code, so call this on a blocking thread.
-    pub(crate) fn redact(&self, package: &Package, log: &[LogEntry]) -> RedactedFailure {
+    /// Redacts the failure and the log for a crash report. A string stays readable only if it is a
+    /// literal in the app's code, since it then holds no device data. That check searches all the
+    /// code, so call this function on a blocking thread.
+    pub(crate) fn redact(&self, package: &Package, log_lines: &[LogEntry]) -> RedactedFailure {
         let source = package.source.as_ref();
         let backtrace = source
             .map(|source| source.redacted_frames(self.stack()))
@@ -256,13 +257,16 @@ impl EngineFailure {
             }
         }
 
-        let log = log.iter().map(|entry| entry.redacted(source)).collect();
+        let log_lines = log_lines
+            .iter()
+            .map(|entry| entry.redacted(source))
+            .collect();
         let version = package.manifest.version.clone();
         RedactedFailure {
             version,
             reason,
             backtrace,
-            log,
+            log_lines,
             repeats: RepeatCounter::default(),
         }
     }

@@ -1,6 +1,6 @@
-//! Runs the app's active version on this node, and passes requests to it. During a deployment, the
-//! previous version serves requests until the new version has loaded. If the new version fails on
-//! this node, the host proposes a rollback.
+//! Runs the active version of the app (the JavaScript code that is deployed to the cluster) on this
+//! node, and passes requests to it. During a deployment, the previous version serves requests until
+//! the new version has loaded. If the new version fails on this node, the host proposes a rollback.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::messages;
 use crate::object_stats::ObjectStats;
 use crate::package::Package;
 use crate::pages::{EARLIER_VERSIONS_MAX, Pages, VersionFiles};
-use crate::servers::Servers;
+use crate::servers::ExternalServers;
 use crate::store::PackageStore;
 use crate::version::process::Process;
 use crate::version::shared::{HostServices, UnreportedFailure};
@@ -31,7 +31,7 @@ use ringfort_control::consensus::Consensus as _;
 use ringfort_engine::wire::CALL_TIMEOUT;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::app::tally::Tally;
+use ringfort_proto::app::tally::CallCounts;
 use ringfort_proto::app::{App, AppAlarmState, AppCommand, AppRequest, PackageId, Rollback};
 use ringfort_proto::control::Command;
 use ringfort_runtime::addresses::Addresses;
@@ -49,37 +49,37 @@ use ringfort_runtime::{Runtime, worker};
 pub use crate::version::shared::{Api, NestedCaller};
 pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIMEOUT as REPLY_TIME};
 
-/// A call takes one semaphore permit for each block of this size in its request. This limits the
-/// requests of all unfinished calls to 32 MiB.
+/// A call takes one semaphore permit for each block of this size in its request. The number of
+/// permits thus limits the total size of the requests of all unfinished calls to 32 MiB.
 const BYTES_PER_PERMIT: usize = 8 << 10;
-/// The interval between health checks. Each check proposes the app's changed alarms to the control
-/// group (Raft), so the interval also limits the rate of these proposals.
+/// The interval between health checks. Each check also proposes any changes in the app's alarms to
+/// the control group (the Raft group), so the interval limits the rate of these proposals too.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long the start of a version waits for the previous version's package. Open browser tabs may
-/// still request that version's scripts.
+/// How long a starting version waits to load the package of the previous version. That package is
+/// needed because open browser tabs may still request its scripts.
 const PREVIOUS_PACKAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// If all failures come from one device, an automatic rollback waits until this long after the
 /// deployment. In that time, calls from other devices may show that the version works.
 const SINGLE_DEVICE_ROLLBACK_DELAY_MS: u64 = 5_000;
-/// Calls are counted in periods of this length. The `AppFailing` alarm is based on the current and
-/// the previous period.
+/// Calls are counted in periods of this length. The `AppFailing` alarm is based on the counts of
+/// the current and the previous period.
 const ALARM_PERIOD: Duration = Duration::from_secs(150);
 
 /// The version of the app that this node runs, with its call queues and health.
 #[derive(Clone, Default)]
 pub(crate) struct RunningApp {
-    /// The revision of the app, from the control state, to which this node last switched or tried
-    /// to switch.
+    /// The app revision to which this node last switched or tried to switch. The revision is a
+    /// cluster-wide number that changes with each deployment or rollback.
     pub(crate) revision: u64,
     pub(crate) version: Option<Arc<Version>>,
     call_queues: Arc<CallSenders>,
     pub(crate) pages: Option<Arc<Pages>>,
     /// The call and failure counts of the previous version, as the baseline for an automatic
     /// rollback.
-    previous_tallies: Tallies,
+    previous_version_tallies: Tallies,
     /// The call and failure counts of the last complete [`ALARM_PERIOD`].
-    pub(crate) last_period_tally: Tally,
+    pub(crate) last_period_tally: CallCounts,
     /// Why the active version failed to start, and the time of that attempt.
     pub(crate) start_failure: Option<(String, Instant)>,
     /// Why the running package would be rejected at its next start, for example because its signing
@@ -98,7 +98,8 @@ pub struct Host {
     closing: Stopping,
     /// Limits the total size of unfinished calls; see [`BYTES_PER_PERMIT`].
     request_permits: Arc<Semaphore>,
-    /// A separate, smaller limit for the calls of visitors, who are not signed in.
+    /// Like `request_permits`, but a smaller limit for the calls of visitors, who are not signed
+    /// in.
     visitor_permits: Arc<Semaphore>,
     unreported_failures: tokio::sync::Mutex<mpsc::Receiver<UnreportedFailure>>,
 }
@@ -117,7 +118,11 @@ impl RunningApp {
         queue
             .try_send(Call::new(work, sender, reply))
             .map_err(|_full| CallError::Busy)?;
-        Ok(async { reply_receiver.await.unwrap_or(Err(CallError::Unknown)) })
+        Ok(async {
+            reply_receiver
+                .await
+                .unwrap_or(Err(CallError::OutcomeUnknown))
+        })
     }
 
     /// Checks that the caller may call the app, and returns the maximum body size in bytes.
@@ -137,12 +142,14 @@ impl RunningApp {
             .get(&Role::Handlers)
             .ok_or(CallError::NoApp)?;
 
-        // The web port has already authorized the request, but the app's version may have changed
-        // since, so check again.
+        // The listener for the app's web pages has already authorized the request. Check again,
+        // because another version of the app may have become active since.
         if let Some(web_caller) = web_caller {
             let is_user = matches!(web_caller, WebCaller::User { .. });
             return match &manifest.web {
-                Some(section) if is_user || section.is_public(path) => Ok(manifest.body_bytes_max),
+                Some(web_section) if is_user || web_section.is_public(path) => {
+                    Ok(manifest.body_bytes_max)
+                }
                 Some(_) | None => Err(NodeError::Forbidden(
                     "the app no longer serves this path".to_owned(),
                 )
@@ -165,7 +172,7 @@ impl RunningApp {
             && manifest
                 .web
                 .as_ref()
-                .is_some_and(|section| !section.admits_devices(path))
+                .is_some_and(|web_section| !web_section.admits_devices(path))
         {
             let why = "a device may call only the paths in `web.devices` of the app's app.toml";
             return Err(NodeError::Forbidden(why.to_owned()).into());
@@ -175,8 +182,12 @@ impl RunningApp {
 }
 
 impl Host {
-    pub fn new(runtime: &Runtime, packages: Arc<PackageStore>, servers: Arc<Servers>) -> Self {
-        let (failures, unreported_failures) = mpsc::channel(CRASH_REPORTS_MAX);
+    pub fn new(
+        runtime: &Runtime,
+        packages: Arc<PackageStore>,
+        servers: Arc<ExternalServers>,
+    ) -> Self {
+        let (failure_sender, unreported_failures) = mpsc::channel(CRASH_REPORTS_MAX);
         let cluster = runtime.cluster.clone();
         let control = runtime.control.clone();
         let control_for_secrets = runtime.control.clone();
@@ -186,14 +197,14 @@ impl Host {
             control: runtime.control.clone(),
             packages,
             services: Arc::new(HostServices {
-                time_ms: Box::new(move || cluster.time_ms()),
+                now_ms: Box::new(move || cluster.earliest_time_ms()),
                 has_closed_buckets: Box::new(move || control.state().has_closed_buckets()),
-                secrets: Box::new(move || {
+                current_secrets: Box::new(move || {
                     Arc::clone(control_for_secrets.state().sections.app_secrets.arc())
                 }),
                 servers: Some(servers),
                 outcomes: runtime.request_outcomes.clone(),
-                failures,
+                failure_sender,
                 ..HostServices::without_node()
             }),
             object_stats: ObjectStats::default(),
@@ -205,8 +216,8 @@ impl Host {
         }
     }
 
-    /// Sets the API that serves the requests which the app's code sends to Ringfort. That API is
-    /// built from the complete node, which contains this host, so the constructor cannot take it.
+    /// Sets the API that serves the app's own requests to Ringfort. The constructor cannot take
+    /// this API, because the API is built from the complete node, which contains this host.
     pub fn set_api(&self, api: Api) {
         *self.services.api.write() = Some(api);
     }
@@ -214,7 +225,7 @@ impl Host {
     /// Authorizes a caller before its request body is read, and returns the maximum body size in
     /// bytes.
     pub fn admit(&self, caller: &Caller, request_parts: &Parts) -> Result<usize, CallError> {
-        if self.is_held() {
+        if self.is_on_hold() {
             return Err(CallError::NotRunning);
         }
         self.running_app.borrow().admit(
@@ -224,16 +235,17 @@ impl Host {
         )
     }
 
-    /// Whether the restore of a backup has put the app on hold until an admin starts it. An app on
-    /// hold is still loaded, so that its status can list the remaining setup steps.
-    pub fn is_held(&self) -> bool {
-        self.control.state().sections.app_site.is_held
+    /// Whether the app is on hold: after a backup has been restored, it takes no calls until an
+    /// admin starts it. An app on hold is still loaded, so that its status can list the remaining
+    /// setup steps.
+    pub fn is_on_hold(&self) -> bool {
+        self.control.state().sections.site_app_state.is_suspended
     }
 
     /// Waits up to `QUEUE_TIMEOUT` for an app that is still loading, for example after the node
     /// has started.
     pub async fn wait_until_running(&self) -> Result<(), CallError> {
-        if self.control.state().sections.app.current().is_none() {
+        if self.control.state().sections.app.active_version().is_none() {
             self.control.catch_up_if_possible().await;
         }
 
@@ -241,7 +253,11 @@ impl Host {
         if state.is_app_held() {
             return Err(CallError::NotRunning);
         }
-        state.sections.app.current().ok_or(CallError::NoApp)?;
+        state
+            .sections
+            .app
+            .active_version()
+            .ok_or(CallError::NoApp)?;
         self.wait_for_revision(state.sections.app.revision, QUEUE_TIMEOUT)
             .await;
         Ok(())
@@ -254,7 +270,7 @@ impl Host {
             time_limit,
             self.running_app
                 .subscribe()
-                .wait_for(|current| current.revision >= revision),
+                .wait_for(|running_app| running_app.revision >= revision),
         )
         .await
         .is_err();
@@ -271,11 +287,11 @@ impl Host {
         claims: &str,
     ) -> Result<impl Future<Output = Result<Response<Bytes>, CallError>> + use<>, CallError> {
         let web_caller = request_parts.extensions.get::<WebCaller>();
-        let identity = match web_caller {
+        let caller_identity = match web_caller {
             Some(web_caller) => serde_json::json!(web_caller).to_string(),
             None => claims.to_owned(),
         };
-        let (role, pool) = match web_caller {
+        let (role, semaphore) = match web_caller {
             Some(WebCaller::Visitor { .. }) => (Role::Visitors, &self.visitor_permits),
             Some(WebCaller::User { .. }) | None => (Role::Handlers, &self.request_permits),
         };
@@ -286,18 +302,19 @@ impl Host {
             .as_ref()
             .map(|share| share.take(Pool::AppCalls, 1))
             .transpose()?;
-        let request_bytes = url.len() + headers.len() + identity.len() + body.len();
+        let request_bytes = url.len() + headers.len() + caller_identity.len() + body.len();
         let permit_count =
             u32::try_from(request_bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
-        let permits = Arc::clone(pool)
+        let permits = Arc::clone(semaphore)
             .try_acquire_many_owned(permit_count)
             .map_err(|_full| CallError::Busy)?;
 
-        // Omit the token's identity below format level 4. The cluster may then still have nodes of
-        // an older release, which do not separate idempotency keys by token, and a retry may reach
-        // such a node.
-        let token = match caller.token_identity() {
-            Some(token) if self.control.state().level() >= Level::FOUR => Some(token),
+        // Omit the token's identity while the cluster's format level (the version of its data
+        // formats) is below 4. The cluster may then still have nodes of an older release, which do
+        // not separate idempotency keys by token. A retry that reaches such a node must use the
+        // same key.
+        let token_hash = match caller.token_identity() {
+            Some(token_hash) if self.control.state().level() >= Level::FOUR => Some(token_hash),
             _ => None,
         };
         let work = Work::Fetch {
@@ -306,23 +323,23 @@ impl Host {
             headers,
             body,
             device: caller.device.clone(),
-            identity,
+            caller_identity,
             role,
             share: caller.share.clone(),
-            token,
+            token_hash,
             _permits: (permits, device_permit),
         };
 
-        let current = self.running_app.borrow();
-        current.admit(caller, web_caller, request_parts.uri.path())?;
-        let outcome = current.enqueue(
+        let running_app = self.running_app.borrow();
+        running_app.admit(caller, web_caller, request_parts.uri.path())?;
+        let outcome = running_app.enqueue(
             work,
-            caller.share.as_ref().map(|share| share.number().get()),
+            caller.share.as_ref().map(|share| share.owner_id().get()),
         )?;
         Ok(async {
             timeout(QUEUE_TIMEOUT + CALL_TIMEOUT, outcome)
                 .await
-                .unwrap_or(Err(CallError::Unknown))
+                .unwrap_or(Err(CallError::OutcomeUnknown))
         })
     }
 
@@ -354,21 +371,21 @@ impl Host {
     }
 
     fn publish_engine_health(&self) {
-        let current = self.running_app.borrow();
-        let has_failing_process_starts = current
+        let running_app = self.running_app.borrow();
+        let has_failing_process_starts = running_app
             .version
             .as_ref()
             .is_some_and(|version| !version.stats.lock().roles_failing_to_start.is_empty());
         self.cluster.set_impaired(
             Impairment::Engine,
-            current.start_failure.is_some() || has_failing_process_starts,
+            running_app.start_failure.is_some() || has_failing_process_starts,
         );
     }
 
     /// Verifies the running package's signature again after the settings have changed. Otherwise an
     /// admin who has removed the signing key would learn only at the next restart that the package
     /// is rejected.
-    async fn check_trust(&self) {
+    async fn recheck_signature(&self) {
         let Some(package) = self.package() else {
             return;
         };
@@ -379,16 +396,16 @@ impl Host {
             .err()
             .map(without_outcome);
 
-        // Notify subscribers only if the value has changed, because queue workers treat every
-        // notification as a new version of the app.
-        self.running_app.send_if_modified(|current| {
-            std::mem::replace(&mut current.trust_error, trust_error) != current.trust_error
+        // Notify subscribers only if the value has changed, because the app's queue workers treat
+        // every notification as a new version of the app.
+        self.running_app.send_if_modified(|running_app| {
+            std::mem::replace(&mut running_app.trust_error, trust_error) != running_app.trust_error
         });
     }
 
     async fn switch_to(&self, app: &App) {
         let revision = app.revision;
-        let Some(active) = app.current() else {
+        let Some(active_version) = app.active_version() else {
             self.services.alarms.lock().clear();
             self.running_app.send_replace(RunningApp {
                 revision,
@@ -398,47 +415,52 @@ impl Host {
         };
 
         let start_result = async {
-            let (version, call_queues) = self.start(active.package).await?;
+            let (version, call_queues) = self.start(active_version.package).await?;
             let pages = self.load_pages(&version.package, app).await?;
             Ok::<_, StartError>((version, call_queues, pages))
         }
         .await;
 
-        self.running_app.send_modify(|current| match start_result {
-            Ok((version, call_queues, pages)) => {
-                tracing::info!(app = active.name, version = active.version, "the app runs");
-                let previous_tallies = current
-                    .version
-                    .as_ref()
-                    .map(|old| old.stats.lock().total)
-                    .unwrap_or_default();
-                *current = RunningApp {
-                    revision,
-                    version: Some(version),
-                    call_queues,
-                    pages,
-                    previous_tallies,
-                    ..RunningApp::default()
-                };
-            }
-            Err(error) => {
-                let why = error.to_string();
-                if current
-                    .start_failure
-                    .as_ref()
-                    .is_none_or(|(previous_reason, _)| *previous_reason != why)
-                {
-                    tracing::warn!(
-                        app = active.name,
-                        version = active.version,
-                        why,
-                        "the app cannot be started"
+        self.running_app
+            .send_modify(|running_app| match start_result {
+                Ok((version, call_queues, pages)) => {
+                    tracing::info!(
+                        app = active_version.name,
+                        version = active_version.version,
+                        "the app runs"
                     );
+                    let previous_version_tallies = running_app
+                        .version
+                        .as_ref()
+                        .map(|old| old.stats.lock().rollback_tallies)
+                        .unwrap_or_default();
+                    *running_app = RunningApp {
+                        revision,
+                        version: Some(version),
+                        call_queues,
+                        pages,
+                        previous_version_tallies,
+                        ..RunningApp::default()
+                    };
                 }
-                current.revision = revision;
-                current.start_failure = Some((why, time::mono()));
-            }
-        });
+                Err(error) => {
+                    let why = error.to_string();
+                    if running_app
+                        .start_failure
+                        .as_ref()
+                        .is_none_or(|(previous_reason, _)| *previous_reason != why)
+                    {
+                        tracing::warn!(
+                            app = active_version.name,
+                            version = active_version.version,
+                            why,
+                            "the app cannot be started"
+                        );
+                    }
+                    running_app.revision = revision;
+                    running_app.start_failure = Some((why, time::mono()));
+                }
+            });
 
         self.packages.prune_cache().await;
     }
@@ -464,9 +486,9 @@ impl Host {
             return Ok(None);
         };
 
-        // Keep serving the files of the versions that are already loaded. After a rollback, the
-        // control state no longer lists the version that was rolled back, so its files are known
-        // only here.
+        // Keep serving the static files of the versions that are already loaded. After a rollback,
+        // the cluster's state no longer lists the version that was rolled back, so the loaded pages
+        // are the only record of its files.
         let running_pages = self.running_app.borrow().pages.clone();
         let loaded_files = running_pages
             .iter()
@@ -478,7 +500,7 @@ impl Host {
         );
         earlier_files.truncate(EARLIER_VERSIONS_MAX);
 
-        if let Some(previous) = app.previous()
+        if let Some(previous) = app.previous_version()
             && earlier_files
                 .iter()
                 .all(|files| files.package != previous.package)
@@ -508,11 +530,11 @@ impl Host {
     async fn roll_back_if_failing(&self) -> Result<(), NodeError> {
         let state = self.control.state();
         let app = &state.sections.app;
-        let at_ms = self.cluster.time_ms();
+        let at_ms = self.cluster.earliest_time_ms();
         let RunningApp {
             revision,
             version: Some(version),
-            previous_tallies,
+            previous_version_tallies,
             start_failure: None,
             ..
         } = self.running_app.borrow().clone()
@@ -520,11 +542,11 @@ impl Host {
             return Ok(());
         };
 
-        let mut tallies = version.stats.lock().total;
+        let mut tallies = version.stats.lock().rollback_tallies;
         let rollback_reason = |tallies: &Tallies| {
             tallies
                 .iter()
-                .zip(&previous_tallies)
+                .zip(&previous_version_tallies)
                 .find_map(|(tally, previous_tally)| tally.failure_reason(previous_tally))
         };
         if revision != app.revision
@@ -536,8 +558,10 @@ impl Host {
 
         // A single faulty device must not cause a rollback, so also take into account the devices
         // that have called the other nodes.
-        if tallies.iter().any(Tally::blames_one_device) {
-            if state.current_app()?.at_ms.abs_diff(at_ms) < SINGLE_DEVICE_ROLLBACK_DELAY_MS {
+        if tallies.iter().any(CallCounts::blames_one_device) {
+            if state.current_app_version()?.deployed_ms.abs_diff(at_ms)
+                < SINGLE_DEVICE_ROLLBACK_DELAY_MS
+            {
                 return Ok(());
             }
             let request = DiagnosisQuery::App(AppRequest::Tally { revision });
@@ -555,11 +579,11 @@ impl Host {
             return Ok(());
         };
 
-        // Opening the previous package fails if its signing key is no longer trusted, which
-        // prevents the rollback.
+        // Opening the previous package fails if its signing key is no longer trusted. In that case
+        // there must be no rollback.
         let previous_package = self
             .packages
-            .open_stored(state.previous_app()?.package)
+            .open_stored(state.previous_app_version()?.package)
             .await?;
         if !version.package.can_fall_back_to(&previous_package) {
             return Ok(());
@@ -582,8 +606,8 @@ impl Host {
                 )
             });
 
-        let failing_version = &state.current_app()?.version;
-        let previous_version = &state.previous_app()?.version;
+        let failing_version = &state.current_app_version()?.version;
+        let previous_version = &state.previous_app_version()?.version;
         let why = format!(
             "from {failing_version} to {previous_version}, because {reason}{}",
             main_cause.unwrap_or_default()
@@ -594,7 +618,7 @@ impl Host {
             ..Caller::local()
         };
         let rollback = Rollback {
-            why,
+            reason: why,
             at_ms,
             is_automatic: true,
         };
@@ -607,13 +631,13 @@ impl Host {
             .map(drop)
     }
 
-    /// Returns the alarms that the app has raised or cleared on this node, and whose change is not
-    /// yet in the replicated control state.
+    /// Returns the alarms that the app has raised or cleared on this node, but that do not have
+    /// this status in the cluster's replicated state yet.
     pub(crate) fn unpublished_alarms(&self, app: &App) -> BTreeMap<String, AppAlarmState> {
-        let now_ms = self.cluster.time_ms();
+        let now_ms = self.cluster.earliest_time_ms();
         let mut local_alarms = self.services.alarms.lock();
         local_alarms.retain(|name, _| {
-            app.current()
+            app.active_version()
                 .is_some_and(|current| current.alarms.contains(name))
         });
         local_alarms
@@ -627,7 +651,7 @@ impl Host {
         let unpublished = self.unpublished_alarms(&self.control.state().sections.app);
         if !unpublished.is_empty() {
             self.control
-                .group
+                .raft
                 .propose(Command::App(AppCommand::SetAlarms(unpublished)))
                 .await?;
         }
@@ -699,11 +723,12 @@ pub(crate) enum StartError {
     Load(#[from] LoadError),
 }
 
-/// The background worker that switches this node to each newly deployed version. Between rounds it
-/// keeps the settings against which the running package's signature was last checked.
+/// The background worker that switches this node to each newly deployed version. Its state, which
+/// lasts from one run of `work` to the next, is the settings against which the running package's
+/// signature was last checked.
 impl Worker<Option<Arc<Settings>>> for Host {
     const NAME: &str = "app";
-    const STOP: Stop = Stop::AtClose;
+    const STOP: Stop = Stop::CancelAfterLastRequest;
 
     async fn work(self: &Arc<Self>, checked_settings: &mut Option<Arc<Settings>>) -> Wake {
         let settings = self.packages.configuration.current();
@@ -711,17 +736,17 @@ impl Worker<Option<Arc<Settings>>> for Host {
             .replace(Arc::clone(&settings))
             .is_some_and(|old| !Arc::ptr_eq(&old, &settings))
         {
-            self.check_trust().await;
+            self.recheck_signature().await;
         }
 
         let state = self.control.state();
         let RunningApp {
             revision,
-            start_failure: problem,
+            start_failure,
             ..
         } = self.running_app.borrow().clone();
         let is_retry_due =
-            problem.is_some_and(|(_, failed_at)| failed_at.elapsed() >= LOAD_RETRY_DELAY);
+            start_failure.is_some_and(|(_, failed_at)| failed_at.elapsed() >= LOAD_RETRY_DELAY);
         if (revision != state.sections.app.revision || is_retry_due)
             && !state.awaits_first_buckets()
         {
@@ -729,13 +754,13 @@ impl Worker<Option<Arc<Settings>>> for Host {
             self.publish_engine_health();
         }
 
-        // If the version was deployed below format level 4, the control state has no record of its
-        // buckets, so add that record now.
+        // The cluster's state records a version's buckets only from data format level 4 on. If the
+        // active version was deployed at a lower level, add that record now.
         let is_active = |package: &Arc<Package>| {
             state
                 .sections
                 .app
-                .current()
+                .active_version()
                 .is_some_and(|active| active.package == package.id)
         };
         if let Some(package) = self.package().filter(is_active)
@@ -774,16 +799,16 @@ impl Worker<Option<Arc<Settings>>> for Host {
 
 /// The start of the current `ALARM_PERIOD`, in which the app's calls and failures are counted.
 #[derive(Default)]
-pub struct HealthPeriod(Option<Instant>);
+pub struct AlarmPeriodStart(Option<Instant>);
 
 /// The background worker that checks the app's health while a version with code is running, and
 /// rolls back a version that fails.
-impl Worker<HealthPeriod> for Host {
+impl Worker<AlarmPeriodStart> for Host {
     const NAME: &str = "app health";
-    const STOP: Stop = Stop::AtClose;
+    const STOP: Stop = Stop::CancelAfterLastRequest;
     const START: Wake = Wake::Signal;
 
-    async fn work(self: &Arc<Self>, period: &mut HealthPeriod) -> Wake {
+    async fn work(self: &Arc<Self>, period: &mut AlarmPeriodStart) -> Wake {
         self.publish_engine_health();
 
         if period.0.get_or_insert_with(time::mono).elapsed() >= ALARM_PERIOD {
@@ -792,7 +817,7 @@ impl Worker<HealthPeriod> for Host {
                 let period_tally = current
                     .version
                     .as_ref()
-                    .map(|version| std::mem::take(&mut version.stats.lock().recent));
+                    .map(|version| std::mem::take(&mut version.stats.lock().alarm_tally));
                 current.last_period_tally = period_tally.unwrap_or_default();
             });
         }
@@ -808,7 +833,7 @@ impl Worker<HealthPeriod> for Host {
         Wake::Signal
     }
 
-    async fn signal(&self, _: &mut HealthPeriod) {
+    async fn signal(&self, _: &mut AlarmPeriodStart) {
         let mut changes = self.running_app.subscribe();
         let _never_closed = changes
             .wait_for(|app| !app.call_queues.is_empty())

@@ -1,5 +1,6 @@
-//! Runs the app's exported functions for scheduled tasks and for sinks. The task and sink
-//! subsystems themselves manage run histories, fencing tokens and parked (dead-letter) events.
+//! Runs the app's exported JavaScript functions for scheduled tasks and for sinks, which deliver
+//! the changes in buckets as events. Here, a job is one such run. Run histories, fencing tokens and
+//! dead letters are not handled here, but by the task and sink subsystems.
 
 use std::sync::Arc;
 
@@ -11,28 +12,30 @@ use crate::host::Host;
 use crate::package::Package;
 use crate::source::WITHHELD;
 use ringfort_features::app_jobs::{AppJob, AppJobs, JobError};
-use ringfort_proto::app::export_of;
+use ringfort_proto::app::export_name_of;
 use ringfort_runtime::worker;
 
 impl From<CallError> for JobError {
     fn from(error: CallError) -> Self {
         match error {
-            CallError::NoApp | CallError::NotRunning => Self::NotBegun("the app does not run"),
+            CallError::NoApp | CallError::NotRunning => Self::NotStarted("the app does not run"),
             CallError::Busy | CallError::DeviceBanned | CallError::Refused(_) => {
-                Self::NotBegun("the app has too many calls")
+                Self::NotStarted("the app has too many calls")
             }
             CallError::Deferred => {
-                Self::NotBegun("the app waits for its data, or for the address of a server")
+                Self::NotStarted("the app waits for its data, or for the address of a server")
             }
-            CallError::Failed(_)
-            | CallError::Unconfirmed(_)
+            CallError::CodeFailed(_)
+            | CallError::SpeculativeFailure(_)
             | CallError::NestedRequestFailed { status: 500 } => {
                 Self::Failed("the app failed, and `ringfort app logs` says why")
             }
             CallError::NestedRequestFailed { .. } => Self::Failed(
                 "the app could not reach its data or a server; see `ringfort app logs`",
             ),
-            CallError::Interrupted | CallError::Unknown => Self::Unknown("the app's process ended"),
+            CallError::Interrupted | CallError::OutcomeUnknown => {
+                Self::OutcomeUnknown("the app's process ended")
+            }
         }
     }
 }
@@ -46,8 +49,8 @@ impl AppJobs for Host {
             let package = Arc::clone(&version.package);
 
             let is_task = job.lease.is_some();
-            let export = export_for(&package, &job)
-                .ok_or(JobError::NotBegun("app.toml names no such export"))?;
+            let export = export_for_job(&package, &job)
+                .ok_or(JobError::NotStarted("app.toml names no such export"))?;
             let input = format!(
                 r#"{{"export":"{export}","is_task":{is_task},"input":{}}}"#,
                 job.input
@@ -55,7 +58,7 @@ impl AppJobs for Host {
             let role = if is_task {
                 Role::Tasks
             } else {
-                Role::Consumers
+                Role::SinkConsumers
             };
 
             let outcome = running_app.enqueue(
@@ -80,12 +83,12 @@ impl AppJobs for Host {
     }
 }
 
-/// Returns the exported function to run for a job. The running version's manifest takes precedence
-/// over the export that the job names, because a rollback leaves the newer version's task and sink
-/// definitions in place.
-fn export_for(package: &Package, job: &AppJob<'_>) -> Option<String> {
+/// Returns the exported function to run for a job. After a rollback, the job may name a function of
+/// the newer version, whose task and sink definitions stay in place. So the function in the running
+/// version's manifest takes precedence.
+fn export_for_job(package: &Package, job: &AppJob<'_>) -> Option<String> {
     let manifest = &package.manifest;
-    let is_requested_export = |export: &&str| *export == job.export;
+    let is_requested_export = |export: &&str| *export == job.export_name;
     let (declared_target, requested_export) = match job.lease {
         Some(_) => (
             manifest
@@ -96,18 +99,18 @@ fn export_for(package: &Package, job: &AppJob<'_>) -> Option<String> {
         ),
         None => (
             manifest.sinks.get(job.name).map(|sink| &sink.to),
-            manifest.consumer_exports().find(is_requested_export),
+            manifest.sink_exports().find(is_requested_export),
         ),
     };
     declared_target
-        .and_then(|target| export_of(target))
+        .and_then(|target| export_name_of(target))
         .or(requested_export)
         .map(str::to_owned)
 }
 
-/// Turns a task's return value into a status message for its run history. Run histories go to the
-/// vendor in support bundles and must hold no device data, so a string is kept only if it is a
-/// literal in the app's code.
+/// Turns a task's return value into a status message for its run history. Support bundles send run
+/// histories to the app's vendor, so histories must hold no device data. A string is therefore
+/// shown only if it is a literal in the app's code.
 async fn redacted_task_result(package: Arc<Package>, json: &str) -> String {
     match serde_json::from_str(json) {
         Ok(Value::Number(number)) => number.to_string(),

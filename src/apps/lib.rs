@@ -1,6 +1,8 @@
-//! Runs the vendor's app inside the cluster (see ADR 38 in `docs/internals/adr`). A [`package`]
-//! holds the app's [`manifest`] and JavaScript code. [`deploy`] creates the resources that the app
-//! needs and activates the app. Each node's [`host`] runs the code in separate engine processes.
+//! Runs the app inside the cluster (see `docs/internals/adr/0038-apps.md`). The app is JavaScript
+//! code that a vendor writes on top of Ringfort and supplies to its customers. A [`package`] holds
+//! the app's [`manifest`] and code. [`deploy`] creates the resources that the app needs and
+//! activates the app. Each node's [`host`] runs the code in child processes, which are called
+//! engine processes.
 
 use ringfort_engine::wire::{Content, ThrownError};
 use ringfort_runtime::error::NodeError;
@@ -38,7 +40,7 @@ pub mod workers;
 
 /// Builds the error for a package or request that is rejected before anything has changed.
 fn unsuitable_error(why: impl std::fmt::Display) -> NodeError {
-    NodeError::Unsuitable(format!("{why}; nothing was changed"))
+    NodeError::Unprocessable(format!("{why}; nothing was changed"))
 }
 
 /// Fuzzing entry point: parses `text` as a stack trace, an error message and headers, all of which

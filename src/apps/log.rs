@@ -1,5 +1,5 @@
-//! The app's own log. It may contain device data, so each node keeps it only in memory, separate
-//! from the node's log.
+//! The log that the app's JavaScript code writes with `console.log`. It may contain device data, so
+//! each node keeps it only in memory, separate from the node's log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,23 +12,23 @@ use ringfort_base::time::WallTime;
 use ringfort_base::{schema, sort};
 use ringfort_runtime::cluster::queries::Unanswered;
 
-const LINES_MAX: usize = 1000;
+const LOG_LINES_MAX: usize = 1000;
 /// The size limit of the log. It ensures that the whole log fits into one message between nodes,
 /// even if JSON escapes every byte.
-const BYTES_MAX: usize = 256 << 10;
+const LOG_BYTES_MAX: usize = 256 << 10;
 /// The number of recent lines that a crash report or a support bundle includes.
 const REPORTED_LINES_MAX: usize = 30;
-/// The maximum number of arguments that are kept of one `console.log` call.
+/// The maximum number of arguments that are logged for one `console.log` call.
 const ARGUMENTS_MAX: usize = 16;
 
 #[derive(Debug, Clone)]
 pub(crate) struct LogEntry {
     sequence_number: u64,
-    at: WallTime,
+    logged_at: WallTime,
     app_version: String,
     level: &'static str,
     /// The arguments of the `console.log` call, as text.
-    parts: Vec<String>,
+    arguments: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -37,6 +37,7 @@ pub struct Line {
     #[schemars(transform = schema::time)]
     pub at: String,
     pub machine: String,
+    /// The version of the app that wrote the line.
     pub version: String,
     pub level: String,
     pub text: String,
@@ -49,6 +50,7 @@ pub struct LogView {
     pub lines: Vec<Line>,
     /// A cursor to pass as `after`, to get only newer lines.
     pub next: String,
+    /// The machines that did not respond, and whose lines are therefore missing.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -65,7 +67,8 @@ pub(crate) struct LogPage {
 pub type Cursor = BTreeMap<u64, u64>;
 
 pub fn parse_cursor(text: &str) -> Option<Cursor> {
-    let parse = |(node, number): (&str, &str)| node.parse().ok().zip(number.parse().ok());
+    let parse =
+        |(node, sequence_number): (&str, &str)| node.parse().ok().zip(sequence_number.parse().ok());
     text.split_terminator('_')
         .map(|pair| parse(pair.split_once('.')?))
         .collect()
@@ -77,40 +80,45 @@ pub(crate) struct Log(Mutex<LogBuffer>);
 #[derive(Default)]
 struct LogBuffer {
     entries: VecDeque<LogEntry>,
-    bytes: usize,
+    total_bytes: usize,
 }
 
 impl LogEntry {
-    fn bytes(&self) -> usize {
-        self.parts.iter().map(String::len).sum()
+    fn size_bytes(&self) -> usize {
+        self.arguments.iter().map(String::len).sum()
     }
 
     pub(crate) fn text(&self) -> String {
-        format!("{}: {}", self.level, self.parts.join(" "))
+        format!("{}: {}", self.level, self.arguments.join(" "))
     }
 
     pub(crate) fn redacted(&self, source: Option<&Source>) -> String {
-        let parts: Vec<_> = self
-            .parts
+        let arguments: Vec<_> = self
+            .arguments
             .iter()
-            .map(|part| {
+            .map(|argument| {
                 source
-                    .and_then(|source| source.find_literal(part))
+                    .and_then(|source| source.find_literal(argument))
                     .unwrap_or(WITHHELD)
             })
             .collect();
-        format!("{} {} {}", self.at.rfc3339(), self.level, parts.join(" "))
+        format!(
+            "{} {} {}",
+            self.logged_at.rfc3339(),
+            self.level,
+            arguments.join(" ")
+        )
     }
 }
 
 impl Log {
-    pub(crate) fn add(&self, version: &str, level: &str, parts: impl Iterator<Item = String>) {
+    pub(crate) fn add(&self, version: &str, level: &str, arguments: impl Iterator<Item = String>) {
         let level = ["debug", "warn", "error"]
             .into_iter()
             .find(|name| *name == level)
             .unwrap_or("info");
-        let parts = parts.take(ARGUMENTS_MAX).collect();
-        let at = WallTime::now();
+        let arguments = arguments.take(ARGUMENTS_MAX).collect();
+        let logged_at = WallTime::now();
 
         let mut buffer = self.0.lock();
         // The first sequence number comes from the clock, so that numbers keep rising across a
@@ -118,22 +126,24 @@ impl Log {
         let sequence_number = buffer
             .entries
             .back()
-            .map_or(at.as_millis() * 1000, |last| last.sequence_number + 1);
+            .map_or(logged_at.as_millis() * 1000, |last| {
+                last.sequence_number + 1
+            });
         let entry = LogEntry {
             sequence_number,
-            at,
+            logged_at,
             app_version: version.to_owned(),
             level,
-            parts,
+            arguments,
         };
-        buffer.bytes += entry.bytes();
+        buffer.total_bytes += entry.size_bytes();
         buffer.entries.push_back(entry);
 
-        while buffer.entries.len() > LINES_MAX || buffer.bytes > BYTES_MAX {
-            buffer.bytes -= buffer
+        while buffer.entries.len() > LOG_LINES_MAX || buffer.total_bytes > LOG_BYTES_MAX {
+            buffer.total_bytes -= buffer
                 .entries
                 .pop_front()
-                .map_or(0, |oldest| oldest.bytes());
+                .map_or(0, |oldest| oldest.size_bytes());
         }
     }
 
@@ -149,11 +159,11 @@ impl Log {
     pub(crate) fn page(&self, node: u64, machine: &str, after: &Cursor) -> LogPage {
         let entries = &self.0.lock().entries;
         let to_line = |entry: &LogEntry| Line {
-            at: entry.at.rfc3339(),
+            at: entry.logged_at.rfc3339(),
             machine: machine.to_owned(),
             version: entry.app_version.clone(),
             level: entry.level.to_owned(),
-            text: entry.parts.join(" "),
+            text: entry.arguments.join(" "),
         };
         let new_entries = entries
             .iter()
@@ -179,7 +189,7 @@ impl LogView {
 
         let cursor_parts: Vec<_> = cursor
             .iter()
-            .map(|(node, number)| format!("{node}.{number}"))
+            .map(|(node, sequence_number)| format!("{node}.{sequence_number}"))
             .collect();
         Self {
             lines,

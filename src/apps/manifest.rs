@@ -1,5 +1,6 @@
-//! Parses and validates `app.toml`, the app's manifest. An entry that declares a resource has the
-//! same fields as that resource in the HTTP API. Each error names its line in the file.
+//! Parses and validates `app.toml`, the manifest that declares the resources of the app (the
+//! JavaScript code that runs inside the cluster). An entry that declares a resource has the same
+//! fields as that resource in the HTTP API. Each error names its line in the file.
 
 mod error;
 pub mod web;
@@ -19,7 +20,7 @@ use ringfort_base::message::without_outcome;
 use ringfort_features::fleets::manage;
 use ringfort_proto::app::row::{ALARMS_INDEX, STUCK_ALARM};
 use ringfort_proto::app::{
-    ALARMS_MAX, DeclaredBuckets, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_of,
+    ALARMS_MAX, DeclaredBuckets, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_name_of,
     is_export_name,
 };
 use ringfort_proto::change_log::sink;
@@ -45,24 +46,26 @@ pub(crate) const NAME_RULE: &str =
 pub struct Manifest {
     pub name: String,
     pub version: String,
-    /// The entry point of the app's code, from which `ringfort app pack` starts.
+    /// The JavaScript file that is the app's entry point. `ringfort app pack` builds the package
+    /// from it.
     pub main: Option<String>,
     body_limit: Option<String>,
     pub(crate) buckets: BTreeMap<String, Bucket>,
     /// Index definitions by bucket name, then by index name.
     pub(crate) indexes: BTreeMap<String, BTreeMap<String, index::Definition>>,
-    /// A fleet's `keys` here are the names of key files in the package, whereas the HTTP API takes
-    /// the keys themselves.
+    /// The fleets (groups of devices) by name. A fleet's `keys` here are the names of key files in
+    /// the package, whereas the HTTP API takes the keys themselves.
     pub fleets: BTreeMap<String, manage::Document>,
     pub(crate) documents: BTreeMap<String, DeclaredDocument>,
     pub(crate) sources: BTreeMap<String, sources::definition::Document>,
     pub(crate) tasks: BTreeMap<String, tasks::definition::Document>,
     pub(crate) sinks: BTreeMap<String, sink::Document>,
     pub(crate) alarms: BTreeMap<String, Alarm>,
+    /// The classes of stored objects (JavaScript objects with persistent state), by class name.
     pub(crate) objects: BTreeMap<String, ObjectClass>,
     pub(crate) queues: BTreeMap<String, Queue>,
-    pub(crate) servers: BTreeMap<String, SiteValue>,
-    pub(crate) secrets: BTreeMap<String, SiteValue>,
+    pub(crate) servers: BTreeMap<String, AdminProvidedValue>,
+    pub(crate) secrets: BTreeMap<String, AdminProvidedValue>,
     pub web: Option<web::WebSection>,
     #[serde(skip)]
     pub(crate) body_bytes_max: usize,
@@ -130,7 +133,7 @@ pub(crate) struct Queue {
     timeout: Option<String>,
 }
 
-/// The settings with which the app consumes a queue.
+/// The settings with which the app runs the jobs of a queue.
 pub(crate) struct WorkerSettings {
     pub(crate) export: String,
     /// The maximum number of jobs that run concurrently on one machine.
@@ -145,17 +148,17 @@ impl Queue {
             .filter(|ms| (1000..=86_400_000).contains(ms))
     }
 
-    /// The settings for the export that handles dead jobs, if the queue names one.
+    /// The settings for the exported function that handles dead jobs, if the queue names one.
     pub(crate) fn dead_job_settings(&self) -> Option<WorkerSettings> {
         Some(WorkerSettings {
-            export: export_of(self.dead.as_ref()?)?.to_owned(),
+            export: export_name_of(self.dead.as_ref()?)?.to_owned(),
             concurrency: 4,
             timeout_ms: 30_000,
         })
     }
 
     pub(crate) fn worker_settings(&self) -> Option<WorkerSettings> {
-        let export = export_of(self.to.as_ref()?)?.to_owned();
+        let export = export_name_of(self.to.as_ref()?)?.to_owned();
         Some(WorkerSettings {
             export,
             concurrency: self.at_once.unwrap_or(4),
@@ -171,7 +174,7 @@ fn first_format() -> u32 {
 /// Declares a value that the admin of each installation must set: a server's address or a secret.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
-pub(crate) struct SiteValue {
+pub(crate) struct AdminProvidedValue {
     /// A description that explains to the admin what to set.
     pub(crate) about: String,
 }
@@ -245,7 +248,7 @@ impl Manifest {
         let all_buckets = self.buckets.keys().cloned().collect();
         DeclaredBuckets {
             all: all_buckets,
-            of_objects: self.object_buckets().map(str::to_owned).collect(),
+            object_buckets: self.object_buckets().map(str::to_owned).collect(),
         }
     }
 
@@ -260,7 +263,7 @@ impl Manifest {
 
     /// The files that the manifest refers to. Each comes with the TOML key path of the entry that
     /// names the file.
-    pub fn files(&self) -> impl Iterator<Item = (&str, [&str; 3])> {
+    pub fn referenced_files(&self) -> impl Iterator<Item = (&str, [&str; 3])> {
         let key_files = self.fleets.iter().flat_map(|(name, fleet)| {
             fleet
                 .keys
@@ -272,38 +275,39 @@ impl Manifest {
         }))
     }
 
-    /// The names of all background work that the manifest declares: tasks, sources, and the sinks
-    /// that the app consumes. Sink names get the prefix [`SINK_JOB_PREFIX`].
-    pub(crate) fn job_names(&self) -> BTreeSet<String> {
-        let consumers = self
+    /// The names of all background work that the manifest declares: scheduled tasks, sources
+    /// (scheduled imports), and the sinks that deliver their events to the app. Sink names get the
+    /// prefix [`SINK_JOB_PREFIX`].
+    pub(crate) fn background_work_names(&self) -> BTreeSet<String> {
+        let app_sinks = self
             .sinks
             .iter()
-            .filter(|(_, sink)| export_of(&sink.to).is_some());
-        let consumers = consumers.map(|(name, _)| format!("{SINK_JOB_PREFIX}{name}"));
+            .filter(|(_, sink)| export_name_of(&sink.to).is_some());
+        let app_sinks = app_sinks.map(|(name, _)| format!("{SINK_JOB_PREFIX}{name}"));
         self.tasks
             .keys()
             .chain(self.sources.keys())
             .cloned()
-            .chain(consumers)
+            .chain(app_sinks)
             .collect()
     }
 
     pub(crate) fn job_exports(&self) -> impl Iterator<Item = &str> {
         self.task_exports()
-            .chain(self.consumer_exports())
-            .chain(self.worker_exports())
+            .chain(self.sink_exports())
+            .chain(self.queue_exports())
     }
 
-    pub(crate) fn worker_exports(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn queue_exports(&self) -> impl Iterator<Item = &str> {
         self.queues
             .values()
             .flat_map(|queue| [&queue.to, &queue.dead])
-            .filter_map(|to| export_of(to.as_ref()?))
+            .filter_map(|target| export_name_of(target.as_ref()?))
     }
 
     /// The names of the alarms that a stored object can have: those that the manifest declares, and
-    /// the built-in [`STUCK_ALARM`].
-    pub(crate) fn object_alarms(&self) -> impl Iterator<Item = String> {
+    /// the built-in [`STUCK_ALARM`] of an object whose timer or deliveries keep failing.
+    pub(crate) fn object_alarm_names(&self) -> impl Iterator<Item = String> {
         self.alarms.keys().cloned().chain([STUCK_ALARM.to_owned()])
     }
 
@@ -319,8 +323,8 @@ impl Manifest {
         self.kind_of(bucket) == Some(Kind::File)
     }
 
-    /// Whether the app may stream this bucket's changes to a client with `ctx.live`. Buckets of
-    /// files, queued jobs or stored objects are excluded.
+    /// Whether the app may stream this bucket's changes to a client with the JavaScript function
+    /// `ctx.live`. Buckets of files, queued jobs or stored objects are excluded.
     pub(crate) fn allows_live_stream(&self, bucket: &str) -> bool {
         self.buckets
             .get(bucket)
@@ -331,16 +335,18 @@ impl Manifest {
     pub(crate) fn task_exports(&self) -> impl Iterator<Item = &str> {
         self.tasks
             .values()
-            .filter_map(|task| export_of(task.call.as_ref()?))
+            .filter_map(|task| export_name_of(task.call.as_ref()?))
     }
 
-    pub(crate) fn consumer_exports(&self) -> impl Iterator<Item = &str> {
-        self.sinks.values().filter_map(|sink| export_of(&sink.to))
+    pub(crate) fn sink_exports(&self) -> impl Iterator<Item = &str> {
+        self.sinks
+            .values()
+            .filter_map(|sink| export_name_of(&sink.to))
     }
 
-    /// Whether a stored object's method may write to this bucket with `me.put`. Buckets that can
-    /// reject a value permanently are excluded, because an undeliverable put would block the stored
-    /// object.
+    /// Whether a stored object's method may write to this bucket with the JavaScript function
+    /// `me.put`. Such a write is retried until it succeeds. Buckets that can reject a value
+    /// permanently are therefore excluded, because the write would block the stored object.
     pub(crate) fn accepts_puts(&self, bucket: &str) -> bool {
         let Some(declared) = self.buckets.get(bucket) else {
             return false;
@@ -406,7 +412,7 @@ impl Manifest {
                     has_index(due::FIELD) || has_index(ALARMS_INDEX),
                     Violation::ReservedIndex,
                 ),
-                (*format == 0, Violation::ZeroFormat),
+                (*format == 0, Violation::ZeroFormatVersion),
             ];
             if let Some((_, violation)) = violations.into_iter().find(|(applies, _)| *applies) {
                 return Err(self.error_at(&["objects", name], violation));
@@ -423,7 +429,7 @@ impl Manifest {
         for ObjectClass { bucket, .. } in self.objects.values() {
             self.buckets.entry(bucket.clone()).or_default().kind = Some(Kind::Strong);
             let indexes = [
-                (due::FIELD.to_owned(), due::index()),
+                (due::FIELD.to_owned(), due::due_index()),
                 (ALARMS_INDEX.to_owned(), alarms_index.clone()),
             ];
             self.indexes
@@ -448,8 +454,11 @@ impl Manifest {
                     .map_or(0, |settings| settings.concurrency),
             );
 
-            let is_invalid_export =
-                |to: &Option<String>| to.as_ref().is_some_and(|to| export_of(to).is_none());
+            let is_invalid_export = |target: &Option<String>| {
+                target
+                    .as_ref()
+                    .is_some_and(|target| export_name_of(target).is_none())
+            };
             let violations = [
                 (check_bucket_name(name).is_err(), Violation::InvalidName),
                 (kind != Kind::Queue, Violation::NotAQueue),
@@ -492,7 +501,7 @@ impl Manifest {
     /// Checks the rules that are specific to the manifest. The commands that create the declared
     /// resources check all other rules.
     fn check(&self) -> Result<(), ManifestError> {
-        self.require(!self.name.is_empty(), &["name"], Violation::NoName)?;
+        self.require(!self.name.is_empty(), &["name"], Violation::NoAppName)?;
         self.require_name(&self.name, &["name"])?;
 
         let is_valid_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
@@ -502,7 +511,7 @@ impl Manifest {
                 .all(|byte| byte.is_ascii_alphanumeric() || b".+-_".contains(&byte));
         self.require(is_valid_version, &["version"], Violation::InvalidVersion)?;
 
-        for (file, path) in self.files() {
+        for (file, path) in self.referenced_files() {
             let is_inside_app_directory =
                 file.split('/').all(|part| !["", ".", ".."].contains(&part));
             self.require(is_inside_app_directory, &path, Violation::FileOutsideApp)?;
@@ -538,8 +547,12 @@ impl Manifest {
             let is_valid = task
                 .call
                 .as_ref()
-                .is_none_or(|call| call.contains("://") || export_of(call).is_some());
-            self.require(is_valid, &["tasks", name, "call"], Violation::InvalidCall)?;
+                .is_none_or(|call| call.contains("://") || export_name_of(call).is_some());
+            self.require(
+                is_valid,
+                &["tasks", name, "call"],
+                Violation::InvalidTaskCall,
+            )?;
         }
         for (name, sink) in &self.sinks {
             for bucket in &sink.buckets {
@@ -571,7 +584,11 @@ impl Manifest {
         names: impl ExactSizeIterator<Item = &'n String>,
         max: usize,
     ) -> Result<(), ManifestError> {
-        self.require(names.len() <= max, &[table], Violation::TooMany { max })?;
+        self.require(
+            names.len() <= max,
+            &[table],
+            Violation::TooManyEntries { max },
+        )?;
         for name in names {
             self.require_name(name, &[table, name])?;
         }
@@ -582,7 +599,7 @@ impl Manifest {
         self.require(
             self.alarms.len() <= ALARMS_MAX,
             &["alarms"],
-            Violation::TooMany { max: ALARMS_MAX },
+            Violation::TooManyEntries { max: ALARMS_MAX },
         )?;
         for (name, Alarm { text, to_do }) in &self.alarms {
             self.require_name(name, &["alarms", name])?;
@@ -619,9 +636,9 @@ impl Manifest {
     }
 }
 
-/// Wraps `source` in an error with the line and the key path of the entry at `path`. A validation
-/// message of the API starts with the name of the invalid field. If the entry has that field, the
-/// error names the field's line.
+/// Wraps `source` in an error with the line and the key path of the entry at `path`. If the message
+/// of `source` starts with the name of one of the entry's fields, as the API's validation messages
+/// do, the error has that field's line instead.
 fn error_with_location(text: &str, path: &[&str], source: BoxError) -> ManifestError {
     let message = without_outcome(&source);
     let document = Document::parse(text).ok();
@@ -639,7 +656,7 @@ fn error_with_location(text: &str, path: &[&str], source: BoxError) -> ManifestE
         item = Some(child);
     }
 
-    ManifestError::Entry {
+    ManifestError::InvalidEntry {
         line: line_at(text, offset),
         path: path.join("."),
         source,

@@ -1,6 +1,7 @@
 //! Converts between HTTP messages and the messages of the engine process, which runs the app's
-//! code. The app shares the admin console's origin and the node's connections, so headers that
-//! could affect either are filtered out.
+//! code. The app's responses have the same web origin as the admin console, and travel over the
+//! node's own connections. Headers that could affect that origin or those connections are therefore
+//! filtered out.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
@@ -10,18 +11,19 @@ use ringfort_engine::wire::Content;
 
 /// The header that marks a response from an external server, to distinguish it from an error
 /// response that the node generated.
-pub(crate) const FROM_SERVER_HEADER: HeaderName = HeaderName::from_static("ringfort-server");
+pub(crate) const FROM_EXTERNAL_SERVER_HEADER: HeaderName =
+    HeaderName::from_static("ringfort-server");
 /// The path prefix of a request that the app sends to an external server. The whole path has the
 /// form `server:NAME PATH`.
 pub(crate) const SERVER_PATH_PREFIX: &str = "server:";
 
-/// A response extension that marks a failure which the external server caused, and not this
-/// cluster's configuration.
+/// A response extension that marks a failed request as the external server's fault, as opposed to a
+/// mistake in this cluster's configuration.
 #[derive(Clone)]
 pub(crate) struct ServerFailure {
     /// The error message if the server is down or overloaded, in which case the same request may
     /// succeed later.
-    pub(crate) outage: Option<String>,
+    pub(crate) outage_message: Option<String>,
 }
 
 /// The maximum number of headers in a message from the app. More headers would be slow to parse,
@@ -76,9 +78,9 @@ pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     text
 }
 
-/// Parses the headers that the app has set. Credential headers are kept only in requests to an
-/// external server, which may need a token that it has issued.
-pub(crate) fn headers_from_engine(text: &str, is_for_server: bool) -> Option<HeaderMap> {
+/// Parses the headers that the app has set. Credential headers are removed, except from a request
+/// to an external server, because that server may require its own token.
+pub(crate) fn headers_from_engine(text: &str, is_for_external_server: bool) -> Option<HeaderMap> {
     // Leave room for the headers that the node adds.
     let mut headers = HeaderMap::with_capacity(8);
     let mut lines = text.split_terminator('\n');
@@ -93,7 +95,8 @@ pub(crate) fn headers_from_engine(text: &str, is_for_server: bool) -> Option<Hea
             .chars()
             .map(|c| u8::try_from(c).ok())
             .collect::<Option<_>>()?;
-        if (is_for_server || !is_credential(name.as_str())) && !is_reserved_for_node(name.as_str())
+        if (is_for_external_server || !is_credential(name.as_str()))
+            && !is_reserved_for_node(name.as_str())
         {
             headers.append(name, HeaderValue::try_from(value).ok()?);
         }

@@ -1,5 +1,6 @@
-//! One node's in-memory statistics about the app's stored objects. A failed call does not write the
-//! object's row, so the call's error is kept here for operators.
+//! One node's in-memory statistics about the app's stored objects (JavaScript objects whose state
+//! is stored in a database row). A failed call writes nothing to that row, so the call's error is
+//! recorded here for operators.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,26 +13,26 @@ use ringfort_features::due::Finder;
 use ringfort_proto::app::call::ObjectCall;
 
 const FAILURES_MAX: usize = 1000;
-/// A timer that fires more than this long after its due time counts as late.
+/// A timer that fires more than this long after its scheduled time counts as late.
 const LATE_AFTER_MS: u64 = 2_000;
 
 #[derive(Default)]
 pub(crate) struct ObjectStats {
-    /// The scanners that find objects with due timers, by class name.
+    /// The scanners that find objects whose timers should fire, by class name.
     pub(crate) timer_scanners: Mutex<BTreeMap<String, Arc<Finder>>>,
-    timers: Mutex<AppTimerStats>,
+    timer_stats: Mutex<AppTimerStats>,
     /// The class, id and last failure of each recently failed object, newest first.
     failures: Mutex<VecDeque<(String, String, ObjectFailure)>>,
 }
 
 impl ObjectStats {
-    pub(crate) fn record_timer(&self, lag_ms: u64) {
-        let mut timers = self.timers.lock();
-        timers.fired += 1;
-        timers.late += u64::from(lag_ms > LATE_AFTER_MS);
+    pub(crate) fn record_fired_timer(&self, lag_ms: u64) {
+        let mut timer_stats = self.timer_stats.lock();
+        timer_stats.fired += 1;
+        timer_stats.late += u64::from(lag_ms > LATE_AFTER_MS);
     }
 
-    pub(crate) fn timers(&self) -> AppTimerStats {
+    pub(crate) fn timer_stats(&self) -> AppTimerStats {
         let lag_ms = self
             .timer_scanners
             .lock()
@@ -41,7 +42,7 @@ impl ObjectStats {
             .unwrap_or(0);
         AppTimerStats {
             lag_ms,
-            ..*self.timers.lock()
+            ..*self.timer_stats.lock()
         }
     }
 

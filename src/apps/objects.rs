@@ -4,9 +4,9 @@
 //! delivered afterwards.
 //!
 //! A call goes to the first reachable node among the replicas (owners) of the object's key. That
-//! node runs the object's calls one at a time (ADR 39). This routing only avoids write conflicts
-//! and is not needed for correctness, so a call that certainly had no effect can be retried on the
-//! next node.
+//! node runs the object's calls one at a time (see `docs/internals/adr/0039-objects.md`). This
+//! routing only avoids write conflicts and is not needed for correctness, so a call that certainly
+//! had no effect can be retried on the next node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,11 +26,11 @@ use ringfort_base::id::NodeId;
 use ringfort_base::message::without_outcome;
 use ringfort_base::{pulse, time};
 use ringfort_engine::wire::{CALL_TIMEOUT, truncate};
-use ringfort_features::due::DueRows;
+use ringfort_features::due::DueRowIndex;
 use ringfort_features::indexes::Indexes;
 use ringfort_features::queues::nested::JobRun;
 use ringfort_kv::Keys;
-use ringfort_proto::access::fleet::Target;
+use ringfort_proto::access::fleet::AccessTarget;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PackageId;
 use ringfort_proto::app::call::{CallOutput, ObjectCall, ObjectError, ObjectResponse};
@@ -46,7 +46,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::transport::{Lane, NoResponse};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::share_owner::is_number_of_visitor;
+use ringfort_runtime::share_owner::is_visitor_id;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
@@ -64,13 +64,14 @@ pub mod view;
 /// names.
 pub const CALL_BYTES_MAX: usize = 128 << 10;
 /// The size limit of a call's idempotency key, which the API calls `once`. The limit is large
-/// enough for any job id.
+/// enough for the id of any queued job, which workers use as such a key.
 const ONCE_KEY_BYTES_MAX: usize = 512;
 /// The maximum number of calls that may wait for one object.
 const WAITING_CALLS_MAX: usize = 256;
 /// Limits the calls that enter the cluster at this node. Each call takes one permit, plus one for
-/// every [`BYTES_PER_PERMIT`] of its argument. The limit leaves half of the request slots of a peer
-/// connection free for the Paxos messages on which the calls depend.
+/// every [`BYTES_PER_PERMIT`] of its argument. With this limit, calls use at most half of the
+/// requests that a connection to a peer can have in flight. The other half stays free for the Paxos
+/// messages that commit the calls.
 const CALL_PERMITS: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
 /// The maximum number of turns that run concurrently. Each turn holds its object's row in memory.
@@ -78,8 +79,8 @@ const TURNS_MAX: usize = 256;
 /// The limit on the total size of the states and arguments of all running methods. Parsed JSON
 /// takes up to fifty times its size in the engine's heap.
 const TOTAL_INPUT_BYTES_MAX: usize = 1536 << 10;
-/// How long a node that receives a forwarded call waits until it runs the same app revision as the
-/// sender.
+/// How long a node that receives a forwarded call waits to reach the sender's app revision (the
+/// number that changes with each deployment or rollback).
 const REVISION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call from a visitor (a caller who is not signed in) waits for a permit of
 /// `visitor_call_slots`.
@@ -93,7 +94,7 @@ pub struct Objects {
     indexes: Arc<Indexes>,
     job_queues: Arc<Queues>,
     host: Arc<Host>,
-    due_rows: DueRows,
+    timer_rows: DueRowIndex,
     stopping: Stopping,
     /// One queue for each object that has running or waiting calls.
     call_queues: Mutex<BTreeMap<IndexKey, Arc<queue::CallQueue>>>,
@@ -102,31 +103,31 @@ pub struct Objects {
     /// Limits how many calls of visitors may be waiting or running, so that most turn slots and
     /// most of each object's queue stay free for other callers.
     visitor_call_slots: Arc<Semaphore>,
-    /// The equivalent of [`CALL_PERMITS`] for the calls of visitors.
+    /// Like `call_permits` (see [`CALL_PERMITS`]), but for the calls of visitors.
     visitor_permits: Semaphore,
     input_byte_permits: Semaphore,
     alarm_counts: Mutex<alarms::AlarmCounts>,
     /// The timestamp (hybrid logical clock) that this node gave to its latest put.
-    last_put_stamp: Mutex<Stamp>,
+    last_put_timestamp: Mutex<Stamp>,
     /// Held while this node proposes the creation of the bucket that archives old idempotency keys.
     archive_proposal_lock: Arc<Semaphore>,
 }
 
-/// An object's key, bucket and format, resolved against one version of the app.
+/// Where an object is stored, and in which format version, according to one version of the app.
 struct ResolvedObject {
     running_app: RunningApp,
     package: Arc<Package>,
     key: IndexKey,
     bucket: String,
-    format: u32,
+    format_version: u32,
 }
 
-fn unavailable(error: impl std::fmt::Display) -> ObjectError {
+fn unavailable_error(error: impl std::fmt::Display) -> ObjectError {
     ObjectError::Unavailable(without_outcome(error))
 }
 
-fn busy() -> ObjectError {
-    unavailable("too many calls wait for objects")
+fn busy_error() -> ObjectError {
+    unavailable_error("too many calls wait for objects")
 }
 
 impl Objects {
@@ -140,7 +141,7 @@ impl Objects {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            due_rows: DueRows::new(runtime, kv.clone(), |id, value| {
+            timer_rows: DueRowIndex::new(runtime, kv.clone(), |id, value| {
                 str::from_utf8(id).is_ok() && ObjectRow::decode(value).is_some()
             }),
             kv,
@@ -155,7 +156,7 @@ impl Objects {
             visitor_permits: Semaphore::new(CALL_PERMITS / 2),
             input_byte_permits: Semaphore::new(TOTAL_INPUT_BYTES_MAX),
             alarm_counts: Mutex::default(),
-            last_put_stamp: Mutex::new(Stamp(0)),
+            last_put_timestamp: Mutex::new(Stamp(0)),
             archive_proposal_lock: Arc::new(Semaphore::new(1)),
         }
     }
@@ -171,9 +172,9 @@ impl Objects {
     ) -> Result<String, NodeError> {
         let output = self.execute(caller, class, id, trigger, None).await?;
         if let Some(share) = &caller.share
-            && output.put_bytes > 0
+            && output.written_bytes > 0
         {
-            share.overdraw_volume(output.put_bytes);
+            share.overdraw_volume(output.written_bytes);
         }
         Ok(output.result)
     }
@@ -186,10 +187,11 @@ impl Objects {
         trigger: Trigger,
         mut job: Option<RunningJob>,
     ) -> Result<CallOutput, NodeError> {
-        if self.host.is_held() {
-            return Err(
-                unavailable("the app is held until an admin runs `ringfort app start`").into(),
-            );
+        if self.host.is_on_hold() {
+            return Err(unavailable_error(
+                "the app is held until an admin runs `ringfort app start`",
+            )
+            .into());
         }
 
         let mut permit_count = 1;
@@ -214,15 +216,15 @@ impl Objects {
             permit_count += argument.as_ref().map_or(0, String::len) / BYTES_PER_PERMIT;
         }
 
-        let sender = caller.share.as_ref().map(|share| share.number().get());
-        let pool = if sender.is_some_and(is_number_of_visitor) {
+        let sender = caller.share.as_ref().map(|share| share.owner_id().get());
+        let semaphore = if sender.is_some_and(is_visitor_id) {
             &self.visitor_permits
         } else {
             &self.call_permits
         };
-        let _permits = pool
+        let _permits = semaphore
             .try_acquire_many(permit_count.try_into().unwrap_or(u32::MAX))
-            .map_err(|_full| busy())?;
+            .map_err(|_full| busy_error())?;
 
         let key = self.resolve_and_authorize(caller, &class, &id).await?.key;
         let once_scope = self.once_scope(caller, &trigger, job.as_ref());
@@ -233,24 +235,27 @@ impl Objects {
             sender,
             once_scope,
         });
-        let mut response = self.route(&key, &call).await;
+        let mut response = self.route_call(&key, &call).await;
 
-        // The object has refused the call because it has undelivered puts. Those puts may be
-        // waiting for space in the queue of the calling job, and the job frees that space only by
-        // finishing, so the refusal could cause a deadlock. Retry with the job attached. Do so on
-        // this node, because a forwarded call cannot carry the job.
-        if let (Err(ObjectError::Refused(Refusal::Undelivered(_))), Some(job)) = (&response, job)
+        // If the object has refused the call because it has undelivered puts, there may be a
+        // deadlock: the puts may be waiting for room in the queue of the calling job, and that job
+        // makes room only by finishing. In that case, retry with the job attached, which makes the
+        // object accept the call. The retry runs on this node, because a forwarded call cannot
+        // carry the job.
+        if let (Err(ObjectError::Refused(Refusal::PutsUndelivered(_))), Some(job)) =
+            (&response, job)
             && Box::pin(self.job_queues.may_block_puts(&job))
                 .await
-                .map_err(unavailable)?
+                .map_err(unavailable_error)?
         {
             response = self.run_locally(key, call, Some(job)).await;
         }
         Ok(response?)
     }
 
-    /// Returns the scope that binds the call's idempotency key (`once`) to its caller and argument.
-    /// `None` means that the call has no such key, or that the key matches any caller and argument.
+    /// Returns the hashes (the "scope") that bind the call's idempotency key (`once`) to its caller
+    /// and argument. `None` means that the call has no such key, or that the key matches any caller
+    /// and argument.
     fn once_scope(
         &self,
         caller: &Caller,
@@ -265,8 +270,8 @@ impl Objects {
         else {
             return None;
         };
-        // A key that identifies a job gets no scope, because a retry of the job may come from a
-        // different worker, and may have a different timestamp in its argument.
+        // A key that identifies a queued job gets no scope, because a retry of the job may come
+        // from a different worker, and may have a different timestamp in its argument.
         let identifies_job =
             job.is_some_and(|job| !caller.is_app() || once.contains(&job.id.to_string()));
         if identifies_job || self.control.state().level() < Level::FOUR {
@@ -294,10 +299,11 @@ impl Objects {
                 argument,
             } => {
                 let mut key = vec![class.clone(), id.clone(), method.clone(), once.clone()];
-                // The job saves each call's result under this key. The key includes the argument,
-                // unless the idempotency key `once` contains the job's id. A call that reuses
-                // `once` with a different argument thus gets no saved result, and reaches the
-                // object, which refuses it.
+                // The job saves each call's result under this key, to replay it if the call is
+                // repeated. A call that reuses the idempotency key `once` with a different argument
+                // must not get that result, but reach the object, which refuses the call. So the
+                // key includes the argument. The exception is a `once` that contains the job's id,
+                // which matches any argument.
                 if !once.contains(&run.job.id.to_string()) {
                     key.extend(argument.clone());
                 }
@@ -310,10 +316,10 @@ impl Objects {
             let output = self
                 .execute(caller, class, id, trigger, Some(run.job.clone()))
                 .await?;
-            run.add_written_bytes(output.put_bytes);
+            run.add_written_bytes(output.written_bytes);
             Ok(output.result)
         };
-        run.call(saved_result_key, argument.as_deref(), Box::pin(call))
+        run.call_object(saved_result_key, argument.as_deref(), Box::pin(call))
             .await
     }
 
@@ -327,14 +333,15 @@ impl Objects {
         let object = if let Ok(object) = self.resolve(class, id) {
             object
         } else {
-            // The class may have been deployed through another node a moment ago.
+            // The class may belong to a version that was deployed a moment ago, so wait until this
+            // node runs the active version.
             if let Err(CallError::NoApp) = Box::pin(self.host.wait_until_running()).await {
-                self.control.state().current_app()?;
+                self.control.state().current_app_version()?;
             }
             self.resolve(class, id)?
         };
 
-        if !caller.may_access(Need::Data, &object.bucket, Target::Key(id.as_bytes())) {
+        if !caller.may_access(Need::Data, &object.bucket, AccessTarget::Key(id.as_bytes())) {
             return Err(caller.outside_areas_error("this object is outside"));
         }
         Ok(object)
@@ -361,31 +368,35 @@ impl Objects {
 
         let view = self.control.view();
         view.check_not_restoring(&declared_class.bucket)
-            .map_err(unavailable)?;
+            .map_err(unavailable_error)?;
         let bucket = view
             .value_bucket(&declared_class.bucket)
             .ok()
             .filter(|bucket| bucket.definition.kind == Kind::Strong);
         let missing_bucket_error = || {
-            unavailable(format!(
+            unavailable_error(format!(
                 "the bucket `{}` is gone; restore it from a backup",
                 declared_class.bucket
             ))
         };
         let key = IndexKey::new(
             bucket.ok_or_else(missing_bucket_error)?.id,
-            &Key::new(id.into()).map_err(unavailable)?,
+            &Key::new(id.into()).map_err(unavailable_error)?,
         );
         Ok(ResolvedObject {
             key,
             bucket: declared_class.bucket.clone(),
-            format: declared_class.format,
+            format_version: declared_class.format,
             running_app,
             package,
         })
     }
 
-    async fn route(self: &Arc<Self>, key: &IndexKey, call: &Arc<ObjectCall>) -> ObjectResponse {
+    async fn route_call(
+        self: &Arc<Self>,
+        key: &IndexKey,
+        call: &Arc<ObjectCall>,
+    ) -> ObjectResponse {
         let own_node = self.cluster.identity.node;
         let mut nodes = self.kv.strong().responsive_owners(key);
         if !nodes.contains(&own_node) {
@@ -411,16 +422,17 @@ impl Objects {
         Err(final_error)
     }
 
-    /// Whether `package_id` may no longer be the active version. During a deployment, other nodes
-    /// can migrate objects to a new format before this node has switched versions.
+    /// Whether `package_id` may no longer be the package of the app's active version. During a
+    /// deployment, other nodes can migrate objects to a new format before this node has switched
+    /// versions.
     async fn may_be_outdated(&self, package_id: Option<PackageId>) -> bool {
-        self.control.group.catch_up().await.is_err()
+        self.control.raft.catch_up().await.is_err()
             || self
                 .control
                 .state()
                 .sections
                 .app
-                .current()
+                .active_version()
                 .map(|active| active.package)
                 != package_id
     }
@@ -429,7 +441,7 @@ impl Objects {
         let revision = self.host.running_app.borrow().revision;
         let request = match call.once_scope {
             Some(scope) => Request::ScopedCall(revision, Box::new(call.clone()), scope),
-            None => Request::Call(revision, Box::new(call.clone())),
+            None => Request::CallObject(revision, Box::new(call.clone())),
         };
         let body = self
             .cluster
@@ -444,12 +456,12 @@ impl Objects {
                 .await
                 .map(|frame| frame.map(|frame| frame.response))
             {
-                Ok(Ok(Response::Called(response))) => return *response,
+                Ok(Ok(Response::CallResult(response))) => return *response,
                 Ok(Ok(Response::Refused(_)) | Err(NoResponse::NotSent)) => {
                     return Err(ObjectError::NotRunning);
                 }
                 Err(_still_waiting) if self.kv.strong().is_reachable(owner) => {}
-                _ => return Err(ObjectError::Unknown),
+                _ => return Err(ObjectError::OutcomeUnknown),
             }
         }
     }
@@ -466,8 +478,8 @@ impl Objects {
             .wait_for_revision(revision, REVISION_WAIT_TIMEOUT)
             .await;
 
-        // If this process has just resumed from a stall, the sender has probably timed out already,
-        // so do not run the call.
+        // If this process has just resumed after being suspended or frozen, the sender has probably
+        // timed out already, so do not run the call.
         let is_ready = !self.stopping.has_begun() && !pulse::has_just_resumed();
         let object = self.resolve(&call.class, &call.id).ok();
         let key = object
@@ -477,7 +489,7 @@ impl Objects {
                     && object.running_app.start_failure.is_none()
             })
             .map(|object| object.key);
-        Response::Called(Box::new(match key {
+        Response::CallResult(Box::new(match key {
             Some(key) => self.run_locally(key, Arc::new(call), None).await,
             None => Err(ObjectError::NotRunning),
         }))
@@ -500,17 +512,17 @@ impl Objects {
         job: Option<RunningJob>,
     ) -> ObjectResponse {
         let mut visitor_permit = None;
-        if call.sender.is_some_and(is_number_of_visitor) {
+        if call.sender.is_some_and(is_visitor_id) {
             let acquire_result = timeout(
                 VISITOR_SLOT_TIMEOUT,
                 Arc::clone(&self.visitor_call_slots).acquire_owned(),
             )
             .await;
-            visitor_permit = Some(acquire_result.map_err(|_elapsed| busy())?);
+            visitor_permit = Some(acquire_result.map_err(|_elapsed| busy_error())?);
         }
 
         let queue = match self.call_queues.lock().entry(key.clone()).or_default() {
-            queue if Arc::strong_count(queue) > WAITING_CALLS_MAX => return Err(busy()),
+            queue if Arc::strong_count(queue) > WAITING_CALLS_MAX => return Err(busy_error()),
             queue => Arc::clone(queue),
         };
 
@@ -530,7 +542,7 @@ impl Objects {
                 Ok(_guards) if !reply.is_closed() => {
                     objects.run_turn(&call, job, started_at, reply).await
                 }
-                _ => drop(reply.send(Err(busy()))),
+                _ => drop(reply.send(Err(busy_error()))),
             }
 
             // Remove the object's queue if the map holds the last reference to it.
@@ -543,6 +555,8 @@ impl Objects {
                 queues.remove(&key);
             }
         });
-        reply_receiver.await.unwrap_or(Err(ObjectError::Unknown))
+        reply_receiver
+            .await
+            .unwrap_or(Err(ObjectError::OutcomeUnknown))
     }
 }

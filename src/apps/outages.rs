@@ -1,4 +1,5 @@
-//! Raises an alarm while the app's jobs wait for an external server.
+//! Tracks outages of the external servers that the app calls, and raises an alarm while the app's
+//! queued jobs wait for such a server.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,7 +25,8 @@ pub(crate) struct Outages(Mutex<BTreeMap<String, Outage>>);
 struct Outage {
     first_failure_at: Instant,
     last_failure_at: Instant,
-    why: String,
+    /// The server's name and its latest error.
+    description: String,
 }
 
 impl Outages {
@@ -35,7 +37,7 @@ impl Outages {
         let mut outages = self.0.lock();
         match outage {
             None => drop(outages.remove(server)),
-            Some(why) if is_from_job => {
+            Some(description) if is_from_job => {
                 let last_failure_at = time::mono();
                 let first_failure_at = outages
                     .get(server)
@@ -46,7 +48,7 @@ impl Outages {
                     Outage {
                         first_failure_at,
                         last_failure_at,
-                        why: why.to_owned(),
+                        description: description.to_owned(),
                     },
                 );
             }
@@ -61,10 +63,10 @@ impl Outages {
                 && outage.last_failure_at.elapsed() < ALARM_EXPIRY
         })?;
 
-        let cause = format!("The app's jobs wait for {}.", outage.why);
-        let to_do = "Check that server and its address. The jobs keep their order and their tries, and go on by themselves.";
+        let cause = format!("The app's jobs wait for {}.", outage.description);
+        let remedy = "Check that server and its address. The jobs keep their order and their tries, and go on by themselves.";
         Some(
-            Finding::new(Code::AppBehind, this_node, cause, to_do)
+            Finding::new(Code::AppBehind, this_node, cause, remedy)
                 .with_resources([ResourceKind::Server.named(server)]),
         )
     }

@@ -1,4 +1,5 @@
-//! A package is a gzipped tar archive with a zipsign signature at its end, like a release.
+//! Builds and opens app packages. A package is a gzipped tar archive with a zipsign signature at
+//! its end, the same container as for a Ringfort release.
 //!
 //! ```text
 //! app.toml     the manifest
@@ -22,14 +23,14 @@ use crate::manifest::{self, Manifest, ManifestError, Violation};
 use crate::source::Source;
 pub use crate::source::{CODE_FILE, SOURCE_MAP_FILE, SourceError};
 use ringfort_base::checksum;
-use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError, LAYERS_MAX};
+use ringfort_base::compressed::{self, GZIP_LAYERS_MAX, GZIP_MAGIC, GunzipError};
 use ringfort_proto::app::{DeployedVersion, PACKAGE_BYTES_MAX, PackageId};
 use ringfort_runtime::signature::{self, SignatureStatus};
 
 pub const WEB_DIRECTORY: &str = "web";
 pub const UNPACKED_BYTES_MAX: usize = 32 << 20;
-/// This context is signed together with the content, so that no other file that the vendor has
-/// signed is accepted as an app.
+/// This string is signed together with the content (domain separation), so that no other file that
+/// the app's vendor has signed is accepted as an app.
 const SIGNATURE_CONTEXT: &[u8] = b"ringfort-app";
 const NOT_A_PACKAGE_MESSAGE: &str = "this file is no package of `ringfort app pack`";
 pub const TOO_LARGE_MESSAGE: &str = "a package has at most 8 MiB, and 32 MiB when it is unpacked";
@@ -39,7 +40,7 @@ pub type Entries = BTreeMap<String, Vec<u8>>;
 
 /// The signature policy that decides which packages a machine accepts.
 pub struct TrustPolicy {
-    pub keys: Vec<[u8; 32]>,
+    pub trusted_keys: Vec<[u8; 32]>,
     pub allows_unsigned: bool,
 }
 
@@ -62,6 +63,7 @@ pub enum PackageError {
     /// The file is in a recognized format other than gzip. `advice` tells the user what to do.
     #[error("{NOT_A_PACKAGE_MESSAGE}: {advice}")]
     OtherFormat { advice: String },
+    /// The file is a plain tar archive.
     #[error(
         "this package was unpacked on its way, which removes its signature; use the vendor's .tar.gz file"
     )]
@@ -87,7 +89,7 @@ pub enum PackageError {
     Source(#[from] SourceError),
 }
 
-pub fn archive_path(file: &str) -> String {
+pub fn path_in_archive(file: &str) -> String {
     format!("files/{file}")
 }
 
@@ -128,7 +130,7 @@ impl Package {
     #[must_use]
     pub fn with_source_name(mut self, file: &str) -> Self {
         if let Some(source) = &mut self.source {
-            file.clone_into(&mut source.name);
+            file.clone_into(&mut source.file_name);
         }
         self
     }
@@ -139,19 +141,20 @@ impl Package {
         let (bytes, archive) = gunzip(bytes)?;
         let is_signed = check_signature(&bytes, trust)?;
 
-        let mut files = read_tar_entries(&archive).map_err(|_no_tar| PackageError::NotAPackage)?;
+        let mut files =
+            read_tar_entries(&archive).map_err(|_tar_error| PackageError::NotAPackage)?;
         let manifest = Manifest::parse(
             &files
                 .remove(manifest::FILE_NAME)
                 .ok_or(PackageError::NotAPackage)?,
         )?;
-        if let Some((file, path)) = manifest
-            .files()
-            .find(|(file, _)| !files.contains_key(&archive_path(file)))
+        if let Some((file, manifest_path)) = manifest
+            .referenced_files()
+            .find(|(file, _)| !files.contains_key(&path_in_archive(file)))
         {
             let file = file.to_owned();
             return Err(manifest
-                .error_at(&path, Violation::MissingFile { file })
+                .error_at(&manifest_path, Violation::MissingFile { file })
                 .into());
         }
 
@@ -192,17 +195,17 @@ impl Package {
     /// Returns the content of a file that the manifest names.
     pub(crate) fn file(&self, name: &str) -> &[u8] {
         self.files
-            .get(&archive_path(name))
+            .get(&path_in_archive(name))
             .map_or(&[], Vec::as_slice)
     }
 
-    pub(crate) fn deployment_record(&self, at_ms: u64) -> Box<DeployedVersion> {
+    pub(crate) fn deployment_record(&self, deployed_ms: u64) -> Box<DeployedVersion> {
         Box::new(DeployedVersion {
             name: self.manifest.name.clone(),
             version: self.manifest.version.clone(),
             package: self.id,
-            at_ms,
-            jobs: self.manifest.job_names(),
+            deployed_ms,
+            jobs: self.manifest.background_work_names(),
             alarms: self.manifest.alarms.keys().cloned().collect(),
         })
     }
@@ -215,13 +218,13 @@ fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), PackageError> {
         return Err(PackageError::Unpacked);
     }
     if !bytes.starts_with(GZIP_MAGIC) {
-        return Err(match compressed::advice(&bytes) {
+        return Err(match compressed::unpack_advice(&bytes) {
             Some(advice) => PackageError::OtherFormat { advice },
             None => PackageError::NotAPackage,
         });
     }
 
-    for _ in 0..LAYERS_MAX {
+    for _ in 0..GZIP_LAYERS_MAX {
         if bytes.len() > PACKAGE_BYTES_MAX {
             return Err(PackageError::TooLarge);
         }
@@ -241,7 +244,7 @@ fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), PackageError> {
 /// Returns whether a trusted key has signed the package. Fails if not, unless unsigned packages are
 /// allowed.
 fn check_signature(bytes: &[u8], trust: &TrustPolicy) -> Result<bool, PackageError> {
-    let signature = signature::verify(Cursor::new(bytes), &trust.keys, SIGNATURE_CONTEXT);
+    let signature = signature::verify(Cursor::new(bytes), &trust.trusted_keys, SIGNATURE_CONTEXT);
     match signature.map_err(PackageError::UnreadableSignature)? {
         SignatureStatus::Trusted => Ok(true),
         SignatureStatus::Untrusted | SignatureStatus::Missing if trust.allows_unsigned => Ok(false),

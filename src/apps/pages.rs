@@ -21,11 +21,11 @@ const INDEX_FILE: &str = "index.html";
 const SPA_SHELL_FILE: &str = "200.html";
 /// Smaller files are not compressed, because they fit into one packet anyway.
 const GZIP_BYTES_MIN: usize = 1024;
-/// The number of earlier versions whose files stay in memory, because open tabs still request their
-/// scripts.
+/// The number of earlier app versions whose files stay in memory, because browser tabs that are
+/// still open request the scripts of those versions.
 pub(crate) const EARLIER_VERSIONS_MAX: usize = 2;
 
-/// The pages of the running version.
+/// The static web files of the running app version and of some earlier versions.
 pub struct Pages {
     pub(crate) current: Arc<VersionFiles>,
     /// The files of earlier versions, with the most recently used version first.
@@ -35,19 +35,20 @@ pub struct Pages {
 pub(crate) struct VersionFiles {
     pub(crate) package: PackageId,
     /// The manifest's `[web]` section.
-    section: WebSection,
+    web_config: WebSection,
     /// The `Content-Security-Policy` header of the pages.
-    policy: HeaderValue,
+    content_security_policy: HeaderValue,
     assets: BTreeMap<String, Asset>,
 }
 
 pub struct Asset {
     pub content_type: HeaderValue,
-    pub plain: Representation,
+    pub uncompressed: Representation,
     pub gzip: Option<Representation>,
     is_public: bool,
 }
 
+/// A file's content in one encoding, with the ETag of those bytes.
 pub struct Representation {
     pub etag: HeaderValue,
     pub body: Bytes,
@@ -73,11 +74,11 @@ pub enum Target<'p> {
 
 impl Pages {
     pub fn is_public(&self, path: &str) -> bool {
-        self.current.section.is_public(path)
+        self.current.web_config.is_public(path)
     }
 
     pub fn content_security_policy(&self) -> &HeaderValue {
-        &self.current.policy
+        &self.current.content_security_policy
     }
 
     /// Finds the file for a normalized path. A navigation is a request for a whole page.
@@ -145,7 +146,7 @@ impl VersionFiles {
     /// Hashes and compresses the files, so call it on a blocking thread. `None` if the package has
     /// no pages.
     pub(crate) fn prepare(package: &Package) -> io::Result<Option<Self>> {
-        let Some(section) = package.manifest.web.clone() else {
+        let Some(web_config) = package.manifest.web.clone() else {
             return Ok(None);
         };
 
@@ -153,16 +154,16 @@ impl VersionFiles {
         for (path, body) in &package.web_files {
             let asset = Asset {
                 content_type: header_value(content_type(path, body))?,
-                plain: Representation::of(body.clone())?,
+                uncompressed: Representation::of(body.clone())?,
                 gzip: compress(body)?.map(Representation::of).transpose()?,
-                is_public: section.is_public(path),
+                is_public: web_config.is_public(path),
             };
             assets.insert(path.clone(), asset);
         }
         Ok(Some(Self {
             package: package.id,
-            policy: header_value(section.effective_csp())?,
-            section,
+            content_security_policy: header_value(web_config.effective_csp())?,
+            web_config,
             assets,
         }))
     }
@@ -172,7 +173,7 @@ impl Asset {
     /// Whether this is a script, style sheet, image or font that a tab with an older page may still
     /// load. Other files are no longer served once a new version has removed them.
     fn is_subresource(&self) -> bool {
-        let types = [
+        let type_prefixes = [
             "text/javascript",
             "application/javascript",
             "application/wasm",
@@ -181,7 +182,7 @@ impl Asset {
             "font/",
             "application/font",
         ];
-        types
+        type_prefixes
             .iter()
             .any(|prefix| self.content_type.as_bytes().starts_with(prefix.as_bytes()))
     }

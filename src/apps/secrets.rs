@@ -1,5 +1,5 @@
-//! The values of `ctx.secret`. An admin sets these secrets, and only the app's processes can read
-//! them.
+//! Sets and lists the app's secrets, which its code reads with `ctx.secret`, and masks them in the
+//! app's output. An admin sets the secrets, and only the app's processes can read them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,8 +44,8 @@ pub struct AppSecret {
     pub is_set: bool,
 }
 
-/// Sets or removes a secret. The manifest need not declare it yet, so that a site can prepare for
-/// the next version.
+/// Sets or removes a secret. The manifest need not declare the secret yet, so that an admin can
+/// prepare for the app's next version.
 pub async fn set(
     control: &Control,
     caller: &Caller,
@@ -62,7 +62,7 @@ pub async fn set(
 
     // Validate the command on a copy of the state first. Submitting it may raise the cluster's data
     // format level, which an invalid request must not do.
-    control.group.catch_up().await?;
+    control.raft.catch_up().await?;
     State::clone(&control.state()).apply_to_app(command.clone())?;
     control
         .submit(caller, Command::App(command))
@@ -94,10 +94,10 @@ pub(crate) fn list(state: &State, manifest: Option<&Manifest>) -> Vec<AppSecret>
     names.into_iter().map(to_view).collect()
 }
 
-/// Hides secrets in the texts that one process logs or throws. It remembers replaced values,
+/// Hides secrets in the log lines and errors of one app process. Replaced secrets are hidden too,
 /// because the process may still hold them, and they are often still valid.
 #[derive(Default)]
-pub(crate) struct Mask {
+pub(crate) struct SecretMask {
     /// The current and the replaced secrets, oldest first.
     values: Vec<Secret>,
     /// Each line of each value, both plain and JSON-escaped. The longest comes first, because one
@@ -105,7 +105,8 @@ pub(crate) struct Mask {
     patterns: Vec<String>,
 }
 
-impl Mask {
+impl SecretMask {
+    /// Adds the current secrets to the values to mask.
     pub(crate) fn add(&mut self, current: &SecretValues) {
         self.values
             .retain(|stored| !current.values().any(|it| it == stored));
@@ -146,15 +147,18 @@ impl Mask {
 
 fn mask_truncated_secret(text: &str, pattern: &str) -> String {
     let lengths = MASKED_PREFIX_BYTES_MIN..=pattern.len().min(text.len());
-    let rest = lengths
+    let text_before_secret = lengths
         .rev()
         .find_map(|length| text.strip_suffix(pattern.get(..length)?));
-    rest.map_or_else(|| text.to_owned(), |rest| format!("{rest}{MASK}"))
+    text_before_secret.map_or_else(
+        || text.to_owned(),
+        |text_before_secret| format!("{text_before_secret}{MASK}"),
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Arc, Mask, Secret, SecretValues};
+    use super::{Arc, Secret, SecretMask, SecretValues};
 
     fn secrets<const N: usize>(values: [(&str, &str); N]) -> SecretValues {
         Arc::new(
@@ -166,7 +170,7 @@ mod tests {
 
     #[test]
     fn nested_escaped_and_truncated_secrets_are_masked() {
-        let mut mask = Mask::default();
+        let mut mask = SecretMask::default();
         mask.add(&secrets([
             ("account", "acme"),
             ("key", "acme-12345\t67890"),
@@ -188,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_replaced_secret_stays_masked() {
-        let mut mask = Mask::default();
+        let mut mask = SecretMask::default();
         mask.add(&secrets([("key", "the old value")]));
         mask.add(&secrets([("key", "the new value")]));
 

@@ -1,5 +1,6 @@
-//! Responses whose body the node supplies after the handler's call has ended: those of `ctx.live`
-//! and `ctx.file`.
+//! Lets the app's HTTP handler delegate a response body to the node: a live stream of changes
+//! (`ctx.live`) or a stored file (`ctx.file`). The node sends the body after the handler has
+//! returned.
 
 use bytes::Bytes;
 use http::{HeaderName, Response, StatusCode};

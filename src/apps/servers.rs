@@ -18,13 +18,13 @@ use crate::call::Role;
 use crate::content_coding::{self, CodingError};
 use crate::dependencies::RecentErrors;
 use crate::manifest::Manifest;
-use crate::messages::{self, FROM_SERVER_HEADER, ServerFailure, problem_response};
+use crate::messages::{self, FROM_EXTERNAL_SERVER_HEADER, ServerFailure, problem_response};
 use crate::outages::Outages;
 use ringfort_base::time;
 use ringfort_engine::wire::{BODY_BYTES_MAX, Content};
 use ringfort_net::call::Endpoint;
 use ringfort_observe::outcomes::dependencies::RecentError;
-use ringfort_observe::outcomes::{NO_ADDRESS, OK, SERVER};
+use ringfort_observe::outcomes::{KIND_SERVER, NO_ADDRESS, OK};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::app::{AppCommand, Server};
 use ringfort_proto::control::Command;
@@ -39,9 +39,11 @@ use ringfort_runtime::outcomes::{Outcome, Outcomes};
 use ringfort_runtime::settings::Configuration;
 
 const ADDRESS_FIELD_BYTES_MAX: usize = 4096;
-/// Timeouts of outgoing requests. They are below the time limits of a handler and of a sink
-/// consumer, so that the app can still catch the error.
+/// The timeout of an outgoing request from the app's HTTP handler. It is below the handler's own
+/// time limit, so that the app can still catch the error.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(8);
+/// The timeout of an outgoing request from a background job. It is likewise below the time limit of
+/// a function that consumes a sink's events.
 const JOB_TIMEOUT: Duration = Duration::from_secs(25);
 /// The statuses with which a server, or its proxy, reports that it cannot take a request now.
 const OUTAGE_STATUSES: [u16; 4] = [429, 502, 503, 504];
@@ -66,7 +68,7 @@ pub struct TestResult {
     pub status: u16,
 }
 
-pub struct Servers {
+pub struct ExternalServers {
     outcomes: Arc<Outcomes>,
     control: Arc<Control>,
     configuration: Arc<Configuration>,
@@ -85,7 +87,7 @@ struct OutgoingRequest {
 /// The HTTP status, problem code and detail text of an error response.
 type FetchError = (u16, &'static str, String);
 
-impl Servers {
+impl ExternalServers {
     pub fn new(runtime: &Runtime) -> Self {
         Self {
             outcomes: runtime.request_outcomes.clone(),
@@ -105,17 +107,17 @@ impl Servers {
         address: Option<Address>,
     ) -> Result<(), NodeError> {
         check_bucket_name(name)
-            .map_err(|_other| crate::unsuitable_error(crate::manifest::NAME_RULE))?;
+            .map_err(|_invalid_name| crate::unsuitable_error(crate::manifest::NAME_RULE))?;
         let server = address
             .map(|address| self.validate_address(address))
             .transpose()?;
-        self.control.group.catch_up().await?;
-        self.control.state().current_app()?;
+        self.control.raft.catch_up().await?;
+        self.control.state().current_app_version()?;
 
-        let old = self.address_of(name);
+        let old_server = self.address_of(name);
         let audit_text = server
             .as_ref()
-            .map(|new| describe_change(name, old.as_ref(), new));
+            .map(|new| describe_change(name, old_server.as_ref(), new));
         let command = AppCommand::SetServer {
             name: name.to_owned(),
             server,
@@ -140,7 +142,7 @@ impl Servers {
         if url.len() > ADDRESS_FIELD_BYTES_MAX || url.contains(['?', '#']) {
             return Err(invalid_field("url", "it has at most 4 KiB, and no query"));
         }
-        Endpoint::new(&url, &self.configuration.current().may_call)
+        Endpoint::new(&url, &self.configuration.current().outbound_allowlist)
             .map_err(|why| invalid_field("url", &why.to_string()))?;
 
         if address.header.is_some() && address.secret.is_none() {
@@ -176,6 +178,8 @@ impl Servers {
         })
     }
 
+    /// Sends a request from the app's code to an external server. `target` is the server's name and
+    /// the request path, separated by a space. A failure is returned as an error response.
     pub(crate) fn fetch(
         self: &Arc<Self>,
         manifest: &Manifest,
@@ -185,11 +189,11 @@ impl Servers {
     ) -> BoxFuture<'static, Response<Bytes>> {
         let to_error_response =
             |(status, code, detail): FetchError| problem_response(status, code, &detail);
-        let outgoing = match self.prepare(manifest, method, target, content) {
+        let outgoing = match self.prepare_request(manifest, method, target, content) {
             Ok(outgoing) => outgoing,
             Err(refusal) => {
-                // The server's name becomes a label in the request statistics, so record the
-                // refusal only if the manifest declares that name.
+                // The server's name becomes a label in the request statistics. To keep arbitrary
+                // names out of them, record the refusal only if the manifest declares the name.
                 if let Some((server, _path)) = target.split_once(' ')
                     && manifest.servers.contains_key(server)
                 {
@@ -220,13 +224,13 @@ impl Servers {
         Box::pin(async move {
             let started_at = time::mono();
             let server = outgoing.server.clone();
-            let result = timeout(time_limit, servers.exchange(outgoing))
+            let result = timeout(time_limit, servers.send_request(outgoing))
                 .await
-                .unwrap_or_else(|_late| Err(timed_out(time_limit)));
+                .unwrap_or_else(|_elapsed| Err(timed_out(time_limit)));
 
             // A response that cannot be decoded is not an outage, because a retry would get the
             // same one.
-            let outage = match &result {
+            let outage_message = match &result {
                 Ok(response) if OUTAGE_STATUSES.contains(&response.status().as_u16()) => {
                     Some(format!(
                         "server `{server}`: it responded with the status {}",
@@ -236,13 +240,16 @@ impl Servers {
                 Ok(_) => None,
                 Err((.., why)) => Some(format!("server `{server}`: {why}")),
             };
-            servers
-                .outages
-                .record(&server, outage.as_deref(), role == Role::Workers);
+            servers.outages.record(
+                &server,
+                outage_message.as_deref(),
+                role == Role::QueueWorkers,
+            );
 
             let result = result.and_then(decode_response);
             servers.record_outcome(&server, &result, Some(started_at.elapsed()));
-            let failure = (result.is_err() || outage.is_some()).then_some(ServerFailure { outage });
+            let failure = (result.is_err() || outage_message.is_some())
+                .then_some(ServerFailure { outage_message });
             let mut response = result.unwrap_or_else(to_error_response);
             if let Some(failure) = failure {
                 response.extensions_mut().insert(failure);
@@ -258,16 +265,16 @@ impl Servers {
         manifest: &Manifest,
         name: &str,
     ) -> Result<u16, NodeError> {
-        let to_node_error = |(.., why): FetchError| NodeError::Unsuitable(why);
+        let to_node_error = |(.., why): FetchError| NodeError::Unprocessable(why);
         let content = Content {
             headers: "",
             body: &[],
         };
         let request = self
-            .prepare(manifest, "HEAD", &format!("{name} "), content)
+            .prepare_request(manifest, "HEAD", &format!("{name} "), content)
             .map_err(to_node_error)?;
 
-        let record = AuditAction::Inspect.on(ResourceKind::Server, &request.server);
+        let record = AuditAction::Inspect.on_resource(ResourceKind::Server, &request.server);
         self.control
             .record_audit(
                 caller,
@@ -276,9 +283,9 @@ impl Servers {
             )
             .await?;
 
-        let response = timeout(HANDLER_TIMEOUT, self.exchange(request)).await;
+        let response = timeout(HANDLER_TIMEOUT, self.send_request(request)).await;
         let response = response
-            .unwrap_or_else(|_late| Err(timed_out(HANDLER_TIMEOUT)))
+            .unwrap_or_else(|_elapsed| Err(timed_out(HANDLER_TIMEOUT)))
             .map_err(to_node_error)?;
         Ok(response.status().as_u16())
     }
@@ -287,13 +294,13 @@ impl Servers {
         self.errors.lock().list().collect()
     }
 
-    /// Records a request in the recent errors and the outcome statistics. `took` is `None` if the
-    /// request was refused before any attempt to send it.
+    /// Records a request in the recent errors and the outcome statistics. `duration` is `None` if
+    /// the request was refused before any attempt to send it.
     fn record_outcome(
         &self,
         server: &str,
         result: &Result<Response<Bytes>, FetchError>,
-        took: Option<Duration>,
+        duration: Option<Duration>,
     ) {
         let error = match result.as_ref().map(|response| response.status().as_u16()) {
             Err((.., why)) => Some(why.clone()),
@@ -311,23 +318,23 @@ impl Servers {
 
         let status = result.as_ref().map(Response::status);
         let (result, detail) = match &status {
-            Err((503, code, _)) if took.is_none() => (*code, NO_ADDRESS),
+            Err((503, code, _)) if duration.is_none() => (*code, NO_ADDRESS),
             Ok(status) if status.as_u16() >= 400 => ("status", status.as_str()),
             Ok(_) => (OK, ""),
             Err((_, code, _)) => (*code, ""),
         };
-        let took = took.unwrap_or_default();
+        let duration = duration.unwrap_or_default();
         self.outcomes.add(
             &Outcome {
                 detail,
-                took,
-                ..Outcome::new("outgoing calls", (SERVER, server), result)
+                duration,
+                ..Outcome::new("outgoing calls", (KIND_SERVER, server), result)
             },
             1,
         );
     }
 
-    fn prepare(
+    fn prepare_request(
         &self,
         manifest: &Manifest,
         method: &str,
@@ -356,7 +363,7 @@ impl Servers {
 
         self.configuration
             .current()
-            .calls
+            .outbound
             .check_allowed()
             .map_err(unavailable)?;
         let no_address = || {
@@ -370,14 +377,14 @@ impl Servers {
             secret,
         } = self.address_of(name).ok_or_else(no_address)?;
 
-        let base = if path.starts_with('/') {
+        let base_url = if path.starts_with('/') {
             url.trim_end_matches('/')
         } else {
             &url
         };
         let endpoint = Endpoint::new(
-            &format!("{base}{path}"),
-            &self.configuration.current().may_call,
+            &format!("{base_url}{path}"),
+            &self.configuration.current().outbound_allowlist,
         )
         .map_err(unavailable)?;
 
@@ -385,12 +392,12 @@ impl Servers {
             messages::headers_from_engine(content.headers, true).ok_or_else(invalid_request)?;
         headers.remove("host");
         headers.insert("accept-encoding", HeaderValue::from_static("identity"));
-        let as_text = |(name, value): (&HeaderName, &HeaderValue)| {
+        let header_to_text = |(name, value): (&HeaderName, &HeaderValue)| {
             Some((name.to_string(), value.to_str().ok()?.to_owned()))
         };
         let mut headers: Vec<_> = headers
             .iter()
-            .map(as_text)
+            .map(header_to_text)
             .collect::<Option<_>>()
             .ok_or_else(invalid_request)?;
         if let Some(secret) = secret.as_ref().map(Secret::reveal) {
@@ -418,12 +425,12 @@ impl Servers {
         })
     }
 
-    async fn exchange(&self, outgoing: OutgoingRequest) -> Result<Response<Bytes>, FetchError> {
+    async fn send_request(&self, outgoing: OutgoingRequest) -> Result<Response<Bytes>, FetchError> {
         let mut endpoint = outgoing.endpoint;
         let stream = self
             .configuration
             .current()
-            .calls
+            .outbound
             .connect(&mut endpoint)
             .await
             .map_err(unavailable)?;
@@ -453,7 +460,7 @@ impl Servers {
         let mut response = Response::from_parts(upstream.head.clone(), body.into());
         response
             .headers_mut()
-            .insert(FROM_SERVER_HEADER, HeaderValue::from_static("1"));
+            .insert(FROM_EXTERNAL_SERVER_HEADER, HeaderValue::from_static("1"));
         Ok(response)
     }
 }

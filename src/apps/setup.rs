@@ -1,10 +1,11 @@
-//! Plans the control commands that create the resources which a manifest declares. Each command is
-//! first applied to a copy of the control state, so a manifest that would fail halfway is refused
-//! before the first step. No step deletes anything.
+//! Plans the commands that create the resources (buckets, sinks, tasks and so on) which an app's
+//! manifest declares. The commands change the control state, which is the cluster's Raft-replicated
+//! configuration. Each is first applied to a copy of that state, so a manifest that would fail
+//! halfway is refused before the first step. No step deletes anything.
 
 use crate::manifest::{self, BoxError, Consistency, ManifestError};
 use crate::package::Package;
-use crate::site_values::SiteValues;
+use crate::site_values::SiteOverrides;
 use ringfort_base::units::{self, ParseDurationError};
 use ringfort_features::documents::content;
 use ringfort_features::fleets::{keys, manage};
@@ -23,7 +24,7 @@ use ringfort_proto::restore_marker;
 use ringfort_proto::sources::definition::Mode;
 use ringfort_proto::sources::state::{Put, SourceCommand};
 use ringfort_proto::tasks::state::TaskCommand;
-use ringfort_runtime::control::buckets::{BucketOptions, with_options};
+use ringfort_runtime::control::buckets::{BucketOptions, apply_options};
 
 /// One control command of a deployment, with its description for the plan.
 pub(crate) struct SetupStep {
@@ -31,12 +32,14 @@ pub(crate) struct SetupStep {
     pub(crate) description: String,
 }
 
-pub(crate) struct Setup<'p> {
+/// The plan for creating a package's resources.
+pub(crate) struct SetupPlan<'p> {
     package: &'p Package,
     /// A copy of the control state, with the steps planned so far applied.
     state: State,
     at_ms: u64,
     pub(crate) steps: Vec<SetupStep>,
+    /// Warnings and remarks for the admin who reviews the plan.
     pub(crate) notes: Vec<String>,
 }
 
@@ -59,10 +62,10 @@ enum StepError {
 /// Validates the parts of a manifest that do not depend on the cluster it is deployed to, by
 /// planning against an empty cluster.
 pub fn check(package: &Package) -> Result<(), ManifestError> {
-    Setup::plan(package, None, &State::default(), 1).map(drop)
+    SetupPlan::plan(package, None, &State::default(), 1).map(drop)
 }
 
-impl<'p> Setup<'p> {
+impl<'p> SetupPlan<'p> {
     /// Plans the steps that create the package's resources in `state`. `previous` is the package
     /// that was applied last.
     pub(crate) fn plan(
@@ -72,7 +75,7 @@ impl<'p> Setup<'p> {
         at_ms: u64,
     ) -> Result<Self, ManifestError> {
         let manifest = &package.manifest;
-        let mut site = SiteValues::new(state, previous.map(|it| &it.manifest));
+        let mut site_values = SiteOverrides::new(state, previous.map(|it| &it.manifest));
         let mut setup = Self {
             package,
             state: state.clone(),
@@ -80,12 +83,12 @@ impl<'p> Setup<'p> {
             steps: Vec::new(),
             notes: Vec::new(),
         };
-        // Plan as if the cluster used the newest data format level. A deployment raises the level
-        // as far as its steps need, and the empty state that `app pack` checks against has no
-        // level.
-        setup.state.sections.format = Level::NEWEST.format();
+        // Plan as if the cluster used the newest data format level, so that no step is refused for
+        // its level. A real deployment raises the level as far as its steps need, and the empty
+        // state that `app pack` checks against has no level at all.
+        setup.state.sections.format = Level::NEWEST.to_format();
 
-        setup.add_buckets(state, &mut site)?;
+        setup.add_buckets(state, &mut site_values)?;
         for (bucket, indexes) in &manifest.indexes {
             for (name, index) in indexes {
                 let put = SchemaCommand::PutIndex {
@@ -110,7 +113,7 @@ impl<'p> Setup<'p> {
 
         // Create sinks before fleets and sources, so that the sinks receive their first writes.
         for (name, sink) in &manifest.sinks {
-            let sink = site.merge_sink(name, sink);
+            let sink = site_values.merge_sink(name, sink);
             let buckets = sink.buckets.clone();
             let put = |definition| SinkCommand::Put {
                 name: name.clone(),
@@ -123,10 +126,10 @@ impl<'p> Setup<'p> {
         }
 
         for (name, fleet) in &manifest.fleets {
-            setup.add_fleet(name, &site.merge_fleet(name, fleet))?;
+            setup.add_fleet(name, &site_values.merge_fleet(name, fleet))?;
         }
 
-        setup.add_sources(state, &mut site)?;
+        setup.add_sources(state, &mut site_values)?;
 
         for (name, task) in &manifest.tasks {
             let put = |definition| TaskCommand::Put {
@@ -137,14 +140,15 @@ impl<'p> Setup<'p> {
             };
             setup.add_step(
                 &["tasks", name],
-                site.merge_task(name, task)
+                site_values
+                    .merge_task(name, task)
                     .parse()
                     .map(put)
                     .map(Command::Task),
             )?;
         }
 
-        setup.notes.append(&mut site.notes);
+        setup.notes.append(&mut site_values.notes);
         setup.warn_of_reused_buckets(state);
         let servers_without_address = manifest
             .servers
@@ -159,16 +163,16 @@ impl<'p> Setup<'p> {
     fn add_buckets(
         &mut self,
         original_state: &State,
-        site: &mut SiteValues<'_>,
+        site_values: &mut SiteOverrides<'_>,
     ) -> Result<(), ManifestError> {
         for (name, bucket) in &self.package.manifest.buckets {
             let ttl = match bucket.ttl.as_deref() {
-                Some(ttl) if !site.keeps_ttl(name, bucket) => Some(ttl),
+                Some(ttl) if !site_values.keeps_ttl(name, bucket) => Some(ttl),
                 _ => None,
             };
             self.add_step(
                 &["buckets", name],
-                self.bucket_command(name, bucket, site.merge_quorums(name, bucket), ttl),
+                self.bucket_command(name, bucket, site_values.merge_quorums(name, bucket), ttl),
             )?;
 
             if let Some(declared) = bucket.partition_by
@@ -186,10 +190,10 @@ impl<'p> Setup<'p> {
     fn add_sources(
         &mut self,
         original_state: &State,
-        site: &mut SiteValues<'_>,
+        site_values: &mut SiteOverrides<'_>,
     ) -> Result<(), ManifestError> {
         for (name, source) in &self.package.manifest.sources {
-            let source = site.merge_source(name, source);
+            let source = site_values.merge_source(name, source);
             let reuses_bucket = original_state.source(name).is_err()
                 && original_state.buckets.contains_key(&source.bucket);
             let put = source.parse().and_then(|definition| {
@@ -201,9 +205,9 @@ impl<'p> Setup<'p> {
                 }
                 Ok(Put {
                     definition,
-                    task: source.task(name)?,
+                    task: source.task_definition(name)?,
                     secret: None,
-                    paused: false,
+                    starts_paused: false,
                     at_ms: self.at_ms,
                 })
             });
@@ -246,7 +250,7 @@ impl<'p> Setup<'p> {
     /// Applies a command to the copy of the state, and adds it as a step if it changes anything.
     /// `path` is the manifest entry to name in an error.
     fn apply_and_record(&mut self, path: &[&str], command: Command) -> Result<(), ManifestError> {
-        let description = command.describe_at(&self.state);
+        let description = command.describe_with_old_values(&self.state);
         let applied = self
             .state
             .apply(command.clone())
@@ -272,7 +276,7 @@ impl<'p> Setup<'p> {
             || self
                 .state
                 .unfinished_restores()
-                .any(|restore| restore.closed.contains(name))
+                .any(|restore| restore.closed_buckets.contains(name))
         {
             return Err(StepError::Restoring);
         }
@@ -314,7 +318,7 @@ impl<'p> Setup<'p> {
             strong_fields: Some(strong_fields.collect()),
             partition_by,
         };
-        let definition = with_options(existing.cloned().unwrap_or_default(), &options);
+        let definition = apply_options(existing.cloned().unwrap_or_default(), &options);
 
         if existing.is_some_and(|existing| {
             definition.ttl_ms.unwrap_or(u64::MAX) < existing.ttl_ms.unwrap_or(u64::MAX)
@@ -324,7 +328,7 @@ impl<'p> Setup<'p> {
                 ttl: ttl.unwrap_or_default().to_owned(),
             });
         }
-        Ok(options.command(name, definition))
+        Ok(options.into_command(name, definition))
     }
 
     fn document_command(&self, name: &str, file: &str) -> Result<Command, StepError> {
@@ -333,20 +337,18 @@ impl<'p> Setup<'p> {
         } else {
             ""
         };
-        let content =
-            content::check(name, content_type, self.package.file(file), true).map_err(|error| {
-                StepError::InvalidFile {
-                    file: file.to_owned(),
-                    source: error.into(),
-                }
+        let content = content::from_request_body(name, content_type, self.package.file(file), true)
+            .map_err(|error| StepError::InvalidFile {
+                file: file.to_owned(),
+                source: error.into(),
             })?;
         let author = format!("app {}", self.package.manifest.name);
         let draft = Draft {
             content: Some(content),
             from_ms: None,
-            based_on: Some(0),
+            base_version: Some(0),
             author,
-            at_ms: self.at_ms,
+            submitted_ms: self.at_ms,
         };
         Ok(Command::Document(DocumentCommand::Put {
             name: name.to_owned(),
@@ -354,8 +356,9 @@ impl<'p> Setup<'p> {
         }))
     }
 
-    /// Plans a fleet. An admin's additions and removals of keys are kept, and keys that the vendor
-    /// has dropped from the manifest are removed.
+    /// Plans a fleet (a set of devices that authenticate with its public keys). Keys that an admin
+    /// has added or removed stay that way. Keys that the vendor has dropped from the manifest are
+    /// removed.
     fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), ManifestError> {
         let path = ["fleets", name];
         let existing = self
@@ -363,8 +366,8 @@ impl<'p> Setup<'p> {
             .fleet(name)
             .ok()
             .map(|existing| existing.definition.clone());
-        let declared = declared_fleet_keys(self.package, name)?;
-        let previously_declared = self
+        let declared_keys = declared_fleet_keys(self.package, name)?;
+        let previous_fingerprints = self
             .state
             .sections
             .app
@@ -378,7 +381,7 @@ impl<'p> Setup<'p> {
             .map(|existing| existing.keys.clone())
             .unwrap_or_default();
         for key in keys.extract_if(.., |key| {
-            !declared.contains(key) && previously_declared.contains(&key.fingerprint())
+            !declared_keys.contains(key) && previous_fingerprints.contains(&key.fingerprint())
         }) {
             self.notes.push(format!(
                 "applying it takes the key {} from fleet `{name}`, and no rollback brings it back",
@@ -387,7 +390,7 @@ impl<'p> Setup<'p> {
         }
         for key in keys
             .iter()
-            .filter(|key| !declared.is_empty() && !declared.contains(key))
+            .filter(|key| !declared_keys.is_empty() && !declared_keys.contains(key))
         {
             self.notes.push(format!(
                 "fleet `{name}` also has the key {}, which app.toml does not name",
@@ -395,12 +398,12 @@ impl<'p> Setup<'p> {
             ));
         }
 
-        for key in declared {
+        for key in declared_keys {
             if keys.contains(&key) {
                 continue;
             }
             let fingerprint = key.fingerprint();
-            if existing.is_some() && previously_declared.contains(&fingerprint) {
+            if existing.is_some() && previous_fingerprints.contains(&fingerprint) {
                 self.notes.push(format!(
                     "fleet `{name}` stays without the key {fingerprint}, which an admin removed"
                 ));
@@ -420,7 +423,7 @@ impl<'p> Setup<'p> {
             rate,
             ..fleet.clone()
         }
-        .parse()
+        .to_definition()
         .map(|mut definition| {
             definition.keys = keys;
             Command::Fleet(FleetCommand::Put {
@@ -443,7 +446,7 @@ impl<'p> Setup<'p> {
     }
 }
 
-pub(crate) fn fleet_keys(package: &Package) -> Result<FleetKeys, ManifestError> {
+pub(crate) fn fleet_key_fingerprints(package: &Package) -> Result<FleetKeys, ManifestError> {
     let fingerprints_of = |fleet: &String| {
         Ok((
             fleet.clone(),

@@ -2,11 +2,11 @@
 //! is applied.
 //!
 //! A setting counts as changed if it differs from the manifest that was applied last. The site's
-//! value is kept unless the new manifest changes that setting too. An address is kept even then,
-//! because the vendor cannot know the site's addresses.
+//! value is kept unless the new manifest changes that setting too. A changed address (such as a
+//! sink's URL) is kept even then, because the app's vendor cannot know the site's addresses.
 
 use ringfort_base::units;
-use ringfort_proto::app::export_of;
+use ringfort_proto::app::export_name_of;
 use ringfort_proto::change_log::sink;
 use ringfort_proto::control::State;
 use ringfort_proto::{sources, tasks};
@@ -16,10 +16,11 @@ use ringfort_features::fleets::manage;
 
 const ADDRESS_FIELD: &str = "address";
 
-pub(crate) struct SiteValues<'s> {
+/// Merges the admin's changes into the definitions of a new manifest.
+pub(crate) struct SiteOverrides<'s> {
     state: &'s State,
     /// The manifest that was applied last.
-    previous: Option<&'s Manifest>,
+    previous_manifest: Option<&'s Manifest>,
     /// Notes for the deployment plan, one for each setting that keeps the site's value.
     pub(crate) notes: Vec<String>,
 }
@@ -35,11 +36,11 @@ struct Schedule {
     always: bool,
 }
 
-impl<'s> SiteValues<'s> {
-    pub(crate) fn new(state: &'s State, previous: Option<&'s Manifest>) -> Self {
+impl<'s> SiteOverrides<'s> {
+    pub(crate) fn new(state: &'s State, previous_manifest: Option<&'s Manifest>) -> Self {
         Self {
             state,
-            previous,
+            previous_manifest,
             notes: Vec::new(),
         }
     }
@@ -67,7 +68,9 @@ impl<'s> SiteValues<'s> {
     /// Whether the site's address is kept. A target that names one of the app's exported functions
     /// does not count as an address, because the vendor chooses it.
     fn keeps_address(&mut self, resource: &str, addresses: ThreeWay<&str>) -> bool {
-        addresses.iter().all(|address| export_of(address).is_none())
+        addresses
+            .iter()
+            .all(|address| export_name_of(address).is_none())
             && self.keeps_site_value(resource, ADDRESS_FIELD, addresses)
     }
 
@@ -77,10 +80,10 @@ impl<'s> SiteValues<'s> {
         (resource, field): (&str, &str),
         three_way @ [site, ..]: ThreeWay<&D>,
         merged: &mut T,
-        value: impl Fn(&D) -> &T,
+        field_of: impl Fn(&D) -> &T,
     ) {
-        if self.keeps_site_value(resource, field, three_way.map(&value)) {
-            merged.clone_from(value(site));
+        if self.keeps_site_value(resource, field, three_way.map(&field_of)) {
+            merged.clone_from(field_of(site));
         }
     }
 
@@ -105,16 +108,16 @@ impl<'s> SiteValues<'s> {
     }
 
     /// Returns the merged schedule, or `None` if the new manifest's schedule applies unchanged. A
-    /// time zone only affects a cron expression, so the site's zone is kept only if both its
-    /// schedule and the new schedule use cron.
+    /// time zone affects only a cron expression, so the site's zone is kept only if the site's
+    /// schedule and the new schedule both use cron.
     fn merge_schedule(
         &mut self,
         resource: &str,
         schedules: ThreeWay<Schedule>,
     ) -> Option<Schedule> {
         let [site, old, new] = schedules;
-        let times = [&site, &old, &new].map(|it| (&it.every, &it.cron, it.always));
-        if self.keeps_site_value(resource, "schedule", times) {
+        let timings = [&site, &old, &new].map(|it| (&it.every, &it.cron, it.always));
+        if self.keeps_site_value(resource, "schedule", timings) {
             return Some(site);
         }
 
@@ -136,7 +139,7 @@ impl<'s> SiteValues<'s> {
             ttl => units::parse_duration_ms(ttl).ok().map(Some),
         };
         let old = self
-            .previous
+            .previous_manifest
             .and_then(|it| it.buckets.get(name))
             .and_then(ttl_of);
         let site = self
@@ -155,7 +158,7 @@ impl<'s> SiteValues<'s> {
     pub(crate) fn merge_quorums(&mut self, name: &str, declared: &Bucket) -> [Option<u8>; 3] {
         let new = [declared.n, declared.r, declared.w];
         let old = self
-            .previous
+            .previous_manifest
             .and_then(|it| it.buckets.get(name))
             .map(|it| [it.n, it.r, it.w]);
         let (Some(old), Some(existing)) = (old, self.state.buckets.get(name)) else {
@@ -187,7 +190,7 @@ impl<'s> SiteValues<'s> {
         declared: &manage::Document,
     ) -> manage::Document {
         let mut merged = declared.clone();
-        let old = self.previous.and_then(|it| it.fleets.get(name));
+        let old = self.previous_manifest.and_then(|it| it.fleets.get(name));
         let (Some(old), Ok(existing)) = (old, self.state.fleet(name)) else {
             return merged;
         };
@@ -197,7 +200,7 @@ impl<'s> SiteValues<'s> {
         merged
             .rate
             .take_if(|new| self.keeps_site_value(&resource, "rate", [site, old.rate, Some(*new)]));
-        let site = old.volume.and(Some(self.state.fleet_volume(name)));
+        let site = old.volume.and(Some(self.state.fleet_bytes_per_hour(name)));
         merged.volume.take_if(|new| {
             self.keeps_site_value(&resource, "volume", [site, old.volume, Some(*new)])
         });
@@ -231,20 +234,26 @@ impl<'s> SiteValues<'s> {
         name: &str,
         declared: &sources::definition::Document,
     ) -> sources::definition::Document {
-        // Parsing and formatting a definition writes its defaults and durations in the same form as
-        // the site's definition, so that the two can be compared.
+        // Normalize a manifest's definition by parsing and formatting it. Its defaults and
+        // durations then have the same form as in the site's definition, so the two can be
+        // compared.
         let normalize = |document: &sources::definition::Document| {
-            Some(document.parse().ok()?.document(&document.task(name).ok()?))
+            Some(
+                document
+                    .parse()
+                    .ok()?
+                    .to_document(&document.task_definition(name).ok()?),
+            )
         };
         let old = self
-            .previous
+            .previous_manifest
             .and_then(|it| it.sources.get(name))
             .and_then(normalize);
         let site = self
             .state
             .source(name)
             .ok()
-            .map(|(source, task)| source.definition.document(&task.definition));
+            .map(|(source, task)| source.definition.to_document(&task.definition));
         let (Some(site), Some(old), Some(new)) = (site, old, normalize(declared)) else {
             return declared.clone();
         };
@@ -259,8 +268,9 @@ impl<'s> SiteValues<'s> {
             merged.from.clone_from(&site.from);
         }
 
-        // The following settings describe the source's file. If the site keeps its own address, it
-        // also keeps its changes to these settings, whatever the new manifest declares.
+        // The following settings describe the file that the source imports. If the site keeps its
+        // own address, it also keeps its changes to these settings, whatever the new manifest
+        // declares.
         let file_settings = [&site, &old, if keeps_address { &old } else { &new }];
         self.merge_file_settings(&resource, file_settings, &mut merged);
 
@@ -352,17 +362,17 @@ impl<'s> SiteValues<'s> {
         name: &str,
         declared: &tasks::definition::Document,
     ) -> tasks::definition::Document {
-        let normalize = |it: &tasks::definition::Document| Some(it.parse().ok()?.document());
+        let normalize = |it: &tasks::definition::Document| Some(it.parse().ok()?.to_document());
         let old = self
-            .previous
+            .previous_manifest
             .and_then(|it| it.tasks.get(name))
             .and_then(normalize);
         let site = self
             .state
             .tasks
-            .all
+            .by_name
             .get(name)
-            .map(|task| task.definition.document());
+            .map(|task| task.definition.to_document());
         let (Some(site), Some(old), Some(new)) = (site, old, normalize(declared)) else {
             return declared.clone();
         };
@@ -416,13 +426,14 @@ impl<'s> SiteValues<'s> {
         merged
     }
 
-    /// Merges a sink's definition. The site's buckets and a longer retention period (`keep`) always
-    /// remain, because dropping them would delete logged changes.
+    /// Merges the definition of a sink, which delivers the changes of buckets to a consumer.
+    /// Buckets that the sink has at this site always remain, and so does a longer retention period
+    /// (`keep`), because dropping either would delete logged changes.
     pub(crate) fn merge_sink(&mut self, name: &str, declared: &sink::Document) -> sink::Document {
         let Ok(existing) = self.state.sink(name) else {
             return declared.clone();
         };
-        let site = existing.document();
+        let site = existing.to_document();
         let mut merged = declared.clone();
         merged.buckets.splice(
             ..0,
@@ -432,7 +443,7 @@ impl<'s> SiteValues<'s> {
                 .cloned(),
         );
 
-        // The caller reports a definition that is invalid.
+        // If the definition is invalid, the caller reports the error.
         let Ok(new) = declared.parse() else {
             return merged;
         };
@@ -440,7 +451,7 @@ impl<'s> SiteValues<'s> {
             merged.keep = site.keep;
         }
 
-        let Some(previous) = self.previous.and_then(|it| it.sinks.get(name)) else {
+        let Some(previous) = self.previous_manifest.and_then(|it| it.sinks.get(name)) else {
             return merged;
         };
         let Ok(old) = previous.parse() else {
@@ -459,9 +470,9 @@ impl<'s> SiteValues<'s> {
             (&resource, "`single`"),
             three_way,
             &mut merged.single,
-            |sink| &sink.single,
+            |sink| &sink.one_event_per_request,
         );
-        if self.keeps_site_value(&resource, "`behind`", three_way.map(|it| it.behind_ms)) {
+        if self.keeps_site_value(&resource, "`behind`", three_way.map(|it| it.lag_alarm_ms)) {
             merged.behind = site.behind;
         }
 

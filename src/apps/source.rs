@@ -1,6 +1,6 @@
-//! An app's source code. This module maps stack traces to the vendor's files. It also redacts
-//! reports, by distinguishing strings that appear in the code from text that may come from a
-//! device.
+//! An app's source code. This module maps stack traces to the original files of the app's developer
+//! (the vendor). It also redacts errors for crash reports: text that appears in the code is kept,
+//! and any other text is withheld, because it may be a device's data.
 //!
 //! The prelude is Ringfort's own JavaScript, which the engine loads with the app's code.
 
@@ -64,7 +64,7 @@ pub enum SourceError {
 pub(crate) struct Source {
     pub(crate) code: String,
     /// The file name that stack traces show if there is no source map.
-    pub(crate) name: String,
+    pub(crate) file_name: String,
     line_starts: Vec<usize>,
     map: Option<DecodedMap>,
 }
@@ -99,7 +99,7 @@ impl Source {
         code: Vec<u8>,
         map: Option<Vec<u8>>,
     ) -> Result<Self, SourceError> {
-        let code = String::from_utf8(code).map_err(|_binary| SourceError::NotText {
+        let code = String::from_utf8(code).map_err(|_utf8_error| SourceError::NotText {
             file: name.to_owned(),
         })?;
         let map = map.map(|map| sourcemap::decode_slice(&map)).transpose()?;
@@ -109,7 +109,7 @@ impl Source {
             .collect();
         Ok(Self {
             line_starts,
-            name: name.to_owned(),
+            file_name: name.to_owned(),
             code,
             map,
         })
@@ -119,7 +119,7 @@ impl Source {
     /// and source maps from 0.
     fn location(&self, Frame { line, column, .. }: &Frame<'_>) -> String {
         let Some(map) = &self.map else {
-            return format!("{}:{line}:{column}", self.name);
+            return format!("{}:{line}:{column}", self.file_name);
         };
         let line_index = line.saturating_sub(1);
         match map.lookup_token(
@@ -141,11 +141,14 @@ impl Source {
     /// Converts a column from bytes, which QuickJS counts, to UTF-16 units, which source maps
     /// count.
     fn utf16_column(&self, line: u32, byte_column: u32) -> u32 {
-        let rest = self
+        let code_from_line = self
             .line_starts
             .get(line as usize)
             .and_then(|start| self.code.get(*start..));
-        match ringfort_engine::wire::truncate(rest.unwrap_or_default(), byte_column as usize) {
+        match ringfort_engine::wire::truncate(
+            code_from_line.unwrap_or_default(),
+            byte_column as usize,
+        ) {
             line_prefix if line_prefix.is_ascii() => byte_column,
             line_prefix => line_prefix
                 .encode_utf16()
@@ -208,21 +211,21 @@ impl Source {
             .or_else(|| self.find_identifier(class));
 
         let safe_message = KNOWN_MESSAGES.iter().find_map(|(before, after)| {
-            let variable = message.strip_prefix(before)?.strip_suffix(after)?;
+            let variable_part = message.strip_prefix(before)?.strip_suffix(after)?;
             let find_in_code = || {
-                self.find_identifier(variable)
-                    .or_else(|| self.find_literal(variable))
+                self.find_identifier(variable_part)
+                    .or_else(|| self.find_literal(variable_part))
             };
-            let safe_variable = if variable.is_empty() {
+            let safe_part = if variable_part.is_empty() {
                 ""
             } else {
                 find_in_code().unwrap_or(WITHHELD)
             };
-            Some(format!("{before}{safe_variable}{after}"))
+            Some(format!("{before}{safe_part}{after}"))
         });
 
-        // The problem code of a `RingfortError` comes from the node and is safe to show. Its detail
-        // may quote a key.
+        // The message of a `RingfortError` is `CODE: DETAIL`. The code comes from the node and is
+        // safe to show, but the detail may quote a key.
         let is_problem_code = |problem_code: &&str| {
             class == Some("RingfortError")
                 && problem_code
@@ -275,8 +278,8 @@ impl Source {
     }
 
     /// Returns the constant parts of the string literal that built `message`, searching at the two
-    /// innermost stack frames. A crash's fingerprint ignores line numbers, so only these parts
-    /// distinguish the errors of one function.
+    /// innermost stack frames. Crash reports are grouped without regard to line numbers, so only
+    /// these parts distinguish the errors of one function.
     fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
         // Check two frames, because the first frame of an error subclass is its constructor.
         stack
@@ -285,12 +288,17 @@ impl Source {
             .take(2)
             .find_map(|frame| {
                 let line_start = self.line_starts.get(frame.line.checked_sub(1)? as usize)?;
-                template::find_near(&self.code, line_start + frame.column as usize, message)
+                template::find_template_near(
+                    &self.code,
+                    line_start + frame.column as usize,
+                    message,
+                )
             })
     }
 
-    /// Returns `text` if it is a complete string literal in the app's code or the prelude. A mere
-    /// substring could be a device's short id.
+    /// Returns `text` if it is a complete string literal in the app's code or the prelude. A
+    /// substring match is not enough, because a device's short id could occur in the code by
+    /// chance.
     pub(crate) fn find_literal<'t>(&self, text: &'t str) -> Option<&'t str> {
         let quoted = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
         let mut sources = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));

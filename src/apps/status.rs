@@ -1,5 +1,5 @@
-//! What operators see of the app: its status and log from all nodes, its metrics and alarms, and
-//! its section of a support bundle.
+//! Reports on the app to operators: its status and log from all nodes, its metrics and alarms, and
+//! its part of a support bundle (an archive of diagnostic data).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::host::{Host, RunningApp, StartError};
 use crate::log::{Cursor, LogView};
 use crate::package::Package;
 use crate::secrets;
-use crate::setup::Setup;
+use crate::setup::SetupPlan;
 use crate::view::{
     AppClass, AppFailure, AppMachineStatus, AppPages, AppServer, AppStatus, AppVersion,
     HandlerStats,
@@ -20,7 +20,7 @@ use ringfort_base::{checksum, codec, sort, time};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::app::tally::Tally;
+use ringfort_proto::app::tally::CallCounts;
 use ringfort_proto::app::{App, AppRequest, DeployedVersion, Server, TRIAL_MS};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
@@ -78,11 +78,13 @@ fn remaining_admin_steps(
     if manifest.web.is_some() && !has_web_port {
         steps.push("give its pages a port: `ringfort config set web_port 7443`".to_owned());
     }
-    for name in manifest
-        .sources
-        .keys()
-        .filter(|name| state.tasks.all.get(*name).is_some_and(|task| task.paused))
-    {
+    for name in manifest.sources.keys().filter(|name| {
+        state
+            .tasks
+            .by_name
+            .get(*name)
+            .is_some_and(|task| task.paused)
+    }) {
         steps.push(format!(
             "resume source `{name}`: `ringfort source resume {name}`"
         ));
@@ -96,7 +98,7 @@ fn remaining_admin_steps(
             "resume sink `{name}`: `ringfort sink resume {name}`"
         ));
     }
-    if state.sections.app_site.is_held {
+    if state.sections.site_app_state.is_suspended {
         steps.push("start the app, which a restore holds: `ringfort app start`".to_owned());
     }
     steps
@@ -128,7 +130,7 @@ impl Host {
         self.control.catch_up_if_possible().await;
         let state = self.control.state();
         let app = &state.sections.app;
-        let Some(current) = app.current() else {
+        let Some(current) = app.active_version() else {
             return AppStatus {
                 revision: app.revision,
                 secrets: secrets::list(&state, None),
@@ -141,7 +143,7 @@ impl Host {
         let to_view = |deployed: &DeployedVersion| AppVersion {
             version: deployed.version.clone(),
             sha256: codec::hex(&deployed.package),
-            at: time::rfc3339(deployed.at_ms),
+            at: time::rfc3339(deployed.deployed_ms),
         };
         let package = self.package();
         let classes = package.iter().flat_map(|package| &package.manifest.objects);
@@ -170,10 +172,10 @@ impl Host {
             revision: app.revision,
             versions: app.versions.iter().rev().map(to_view).collect(),
             on_trial_until: app
-                .is_on_trial_at(self.cluster.time_ms())
-                .then(|| time::rfc3339(current.at_ms + TRIAL_MS)),
-            rolled_back: app.rolled_back.as_ref().map(|it| it.why.clone()),
-            held: self.is_held(),
+                .is_on_trial_at(self.cluster.earliest_time_ms())
+                .then(|| time::rfc3339(current.deployed_ms + TRIAL_MS)),
+            rolled_back: app.last_rollback.as_ref().map(|it| it.reason.clone()),
+            held: self.is_on_hold(),
             to_do: package
                 .as_ref()
                 .map(|package| remaining_admin_steps(&state, package, has_web_port))
@@ -208,14 +210,16 @@ impl Host {
     }
 
     pub async fn handle_peer_request(&self, request: AppRequest) -> DiagnosisResponse {
-        let who = &self.cluster.identity;
+        let identity = &self.cluster.identity;
         match request {
             AppRequest::Status { revision } => {
                 json_response(&self.local_status_at_revision(revision).await)
             }
-            AppRequest::Log(after) => {
-                json_response(&self.services.log.page(who.node.0, &who.name, &after))
-            }
+            AppRequest::Log(after) => json_response(&self.services.log.page(
+                identity.node.0,
+                &identity.name,
+                &after,
+            )),
             AppRequest::Tally { revision } => {
                 let current = self.running_app.borrow().clone();
                 let version = if current.revision == revision && current.start_failure.is_none() {
@@ -225,7 +229,7 @@ impl Host {
                 };
                 json_response(
                     &version
-                        .map(|version| version.stats.lock().total)
+                        .map(|version| version.stats.lock().rollback_tallies)
                         .unwrap_or_default(),
                 )
             }
@@ -233,23 +237,23 @@ impl Host {
                 json_response(&self.object_stats.last_failure(&class, &id))
             }
             AppRequest::Stage(id) => {
-                let staged = async {
+                let load_check = async {
                     let package = self.packages.open_stored(id).await?;
                     crate::host::check_code_loads(&package)
                         .await
                         .map_err(StartError::Load)
                 };
                 json_response(
-                    &staged
+                    &load_check
                         .await
-                        .map_err(|why| format!("on {}: {why}", who.name)),
+                        .map_err(|why| format!("on {}: {why}", identity.name)),
                 )
             }
         }
     }
 
-    /// Collects the status of all nodes. Each node first waits briefly to reach the app revision in
-    /// `state`.
+    /// Collects the status of all nodes. Each node first waits briefly until it has loaded the
+    /// deployment that `state` records.
     pub(crate) async fn machine_statuses(
         &self,
         state: &State,
@@ -265,9 +269,10 @@ impl Host {
             .await
     }
 
-    /// Calls one of the app's servers from this node, and returns the status of its response.
+    /// Sends a test request from this node to one of the external servers that the app uses, and
+    /// returns the response's status.
     pub async fn test_server(&self, caller: &Caller, name: &str) -> Result<u16, NodeError> {
-        self.control.state().current_app()?;
+        self.control.state().current_app_version()?;
         let running = self.package().zip(self.services.servers.as_ref());
         let (package, servers) = running
             .ok_or_else(|| crate::unsuitable_error("the app does not run on this machine"))?;
@@ -291,11 +296,11 @@ impl Host {
     fn local_status(&self) -> AppMachineStatus {
         let RunningApp {
             version,
-            start_failure: problem,
+            start_failure,
             ..
         } = self.running_app.borrow().clone();
         let machine = self.cluster.identity.name.clone();
-        let problem = problem.map(|(why, _)| why);
+        let problem = start_failure.map(|(why, _)| why);
         let Some(version) = version else {
             return AppMachineStatus {
                 machine,
@@ -310,12 +315,12 @@ impl Host {
             total.add(export);
         }
 
-        let reported = stats
+        let reported_failures = stats
             .failures
             .values()
             .filter(|it| !it.reason.is_empty())
             .map(|it| it.count_and_reason());
-        let unreported = stats
+        let unreported_failures = stats
             .unreported_failures
             .iter()
             .map(|(reason, count)| (*count, reason.clone()));
@@ -337,9 +342,9 @@ impl Host {
                     ..*export
                 })
                 .collect(),
-            timers: self.object_stats.timers(),
-            causes: reported
-                .chain(unreported)
+            timers: self.object_stats.timer_stats(),
+            causes: reported_failures
+                .chain(unreported_failures)
                 .map(|(count, reason)| AppFailure { count, reason })
                 .collect(),
         }
@@ -355,18 +360,23 @@ impl Host {
             ];
         };
 
-        let paused = current
-            .jobs
-            .iter()
-            .filter(|name| state.tasks.all.get(*name).is_some_and(|task| task.paused));
-        let paused = paused.chain(
+        let paused_names = current.jobs.iter().filter(|name| {
+            state
+                .tasks
+                .by_name
+                .get(*name)
+                .is_some_and(|task| task.paused)
+        });
+        let paused_names = paused_names.chain(
             package
                 .manifest
                 .sinks
                 .keys()
                 .filter(|name| state.sink(name).is_ok_and(|sink| sink.paused)),
         );
-        let mut differences: Vec<_> = paused.map(|name| format!("`{name}` is paused")).collect();
+        let mut differences: Vec<_> = paused_names
+            .map(|name| format!("`{name}` is paused"))
+            .collect();
 
         let missing_buckets = package
             .manifest
@@ -377,8 +387,13 @@ impl Host {
             format!("bucket `{name}` is missing; restore it from a backup: `ringfort restore FILE --bucket {name}`")
         }));
 
-        match Setup::plan(&package, Some(&package), state, self.cluster.time_ms()) {
-            Ok(Setup { steps, notes, .. }) => {
+        match SetupPlan::plan(
+            &package,
+            Some(&package),
+            state,
+            self.cluster.earliest_time_ms(),
+        ) {
+            Ok(SetupPlan { steps, notes, .. }) => {
                 differences.extend(
                     steps
                         .iter()
@@ -391,14 +406,14 @@ impl Host {
         differences
     }
 
-    /// The names of the raised alarms, including local changes that are not yet in the control
-    /// state.
+    /// The names of the raised alarms, including changes on this node that are not yet in the
+    /// replicated control state.
     pub(crate) fn raised_alarms(&self, app: &App) -> Vec<String> {
         let mut alarms = app.alarms.clone();
         alarms.extend(self.unpublished_alarms(app));
         alarms
             .into_iter()
-            .filter(|(_, alarm)| alarm.is_on)
+            .filter(|(_, alarm)| alarm.is_raised)
             .map(|(name, _)| name)
             .collect()
     }
@@ -447,12 +462,12 @@ impl Subsystem for Host {
     fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
         let RunningApp {
             version,
-            start_failure: problem,
-            last_period_tally: last_period,
-            trust_error: refusal,
+            start_failure,
+            last_period_tally,
+            trust_error,
             ..
         } = self.running_app.borrow().clone();
-        if let Some((why, _)) = problem {
+        if let Some((why, _)) = start_failure {
             let cause = format!("It cannot start the app's version in force: {why}.");
             let finding = Finding::new(
                 Code::AppFailing,
@@ -466,7 +481,7 @@ impl Subsystem for Host {
             }];
         }
 
-        if let Some(why) = refusal {
+        if let Some(why) = trust_error {
             let cause = format!("The app still runs, but would not start again: {why}.");
             return vec![Finding::new(
                 Code::AppFailing,
@@ -486,33 +501,37 @@ impl Subsystem for Host {
             .find(|it| !state.sections.app_secrets.contains_key(*it))
         {
             let cause = format!("The app needs the secret `{name}`, which this site has not set.");
-            let to_do = format!(
+            let remedy = format!(
                 "Set it on the console's page App, or with `ringfort app secrets set {name}`."
             );
-            return vec![Finding::new(Code::AppFailing, this_node, cause, to_do)];
+            return vec![Finding::new(Code::AppFailing, this_node, cause, remedy)];
         }
 
-        // Check the current and the previous alarm period together first, because the current
-        // period may be only seconds old.
-        let tallies = [stats.recent.plus(&last_period), stats.recent, last_period];
+        // Calls and failures are counted in periods. Check the current and the previous period
+        // together first, because the current period may be only seconds old.
+        let tallies = [
+            stats.alarm_tally.plus(&last_period_tally),
+            stats.alarm_tally,
+            last_period_tally,
+        ];
         if let Some(why) = tallies
             .iter()
-            .find_map(|tally| tally.failure_reason(&Tally::default()))
+            .find_map(|tally| tally.failure_reason(&CallCounts::default()))
         {
-            let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
+            let remedy = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
             let finding = Finding::new(
                 Code::AppFailing,
                 this_node,
                 format!("The app fails: in the last minutes {why}."),
-                to_do,
+                remedy,
             );
-            let Some((export, since)) = stats.errors.most_failing_call() else {
+            let Some((export, since)) = stats.errors.export_with_most_frequent_error() else {
                 return vec![finding];
             };
 
             let mut finding = finding
                 .with_resources([export.clone()])
-                .with_resources(stats.uses.documents_of(&export.name));
+                .with_resources(stats.resource_uses.documents_used_by(&export.name));
             finding.facts.onsets_ms.push(since.as_millis());
             return vec![finding];
         }
@@ -526,24 +545,26 @@ impl Subsystem for Host {
             return vec![outage];
         }
 
-        let failing = stats
-            .consecutive_failures
-            .iter()
-            .find(|(_, (count, last))| {
-                *count >= JOB_FAILURES_ALARM_MIN && last.elapsed() < JOB_FAILURE_ALARM_DURATION
-            });
-        let Some((export, _)) = failing else {
+        let failing_job_export =
+            stats
+                .consecutive_failures
+                .iter()
+                .find(|(_, (count, last_failure_at))| {
+                    *count >= JOB_FAILURES_ALARM_MIN
+                        && last_failure_at.elapsed() < JOB_FAILURE_ALARM_DURATION
+                });
+        let Some((export, _)) = failing_job_export else {
             return Vec::new();
         };
 
         let cause = format!(
             "The app fails: `{export}` has failed its last {JOB_FAILURES_ALARM_MIN} tries of jobs."
         );
-        let to_do = "`ringfort app status` names the causes. If a server fails, check that server. Otherwise send \
+        let remedy = "`ringfort app status` names the causes. If a server fails, check that server. Otherwise send \
                      a bundle to the vendor, or roll the app back.";
         let finding = Finding {
             raise_delay_ms: ALARM_GRACE_MS,
-            ..Finding::new(Code::AppFailing, this_node, cause, to_do)
+            ..Finding::new(Code::AppFailing, this_node, cause, remedy)
         };
         vec![finding.with_resources([ResourceKind::Export.named(export)])]
     }
@@ -568,29 +589,30 @@ impl Subsystem for Host {
         };
 
         let app = &self.control.state().sections.app;
-        let is_recent = |at_ms: u64| at_ms.abs_diff(self.cluster.time_ms()) < ROLLBACK_ALARM_MS;
-        let to_do = "Send a bundle to the vendor. This alarm ends when a package is applied, or after a day.";
-        let rolled_back = app
-            .rolled_back
+        let is_recent =
+            |at_ms: u64| at_ms.abs_diff(self.cluster.earliest_time_ms()) < ROLLBACK_ALARM_MS;
+        let remedy = "Send a bundle to the vendor. This alarm ends when a package is applied, or after a day.";
+        let rollback_findings = app
+            .last_rollback
             .iter()
             .filter(|it| it.is_automatic && is_recent(it.at_ms))
             .map(|rollback| {
-                let cause = format!("The app was rolled back {}.", rollback.why);
-                Finding::new(Code::AppFailing, Subject::App(0), cause, to_do)
+                let cause = format!("The app was rolled back {}.", rollback.reason);
+                Finding::new(Code::AppFailing, Subject::App(0), cause, remedy)
             });
 
-        let hold_finding = self.is_held().then(|| {
+        let hold_finding = self.is_on_hold().then(|| {
             let cause = "A restore holds the app: it answers no device, and runs no timer or job."
                 .to_owned();
-            let to_do =
+            let remedy =
                 "Take the steps that its page or `ringfort app status` lists, then start it.";
-            Finding::new(Code::AppBehind, Subject::App(0), cause, to_do)
+            Finding::new(Code::AppBehind, Subject::App(0), cause, remedy)
         });
 
         self.raised_alarms(app)
             .iter()
             .filter_map(to_finding)
-            .chain(rolled_back)
+            .chain(rollback_findings)
             .chain(hold_finding)
             .collect()
     }

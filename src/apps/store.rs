@@ -19,7 +19,7 @@ use ringfort_base::{checksum, codec};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_features::files::{FileBucket, FileRef, Files, UploadOptions};
 use ringfort_features::kv_requests::all_keys;
-use ringfort_proto::app::{AppCommand, BUCKET, PackageId};
+use ringfort_proto::app::{AppCommand, PACKAGES_BUCKET, PackageId};
 use ringfort_proto::control::Command;
 use ringfort_proto::files::Precondition;
 use ringfort_proto::kv::key::Key;
@@ -53,21 +53,22 @@ impl PackageStore {
         }
     }
 
-    /// Records a package's buckets in the control state, which then refuses their removal. Does
-    /// nothing if the cluster's data format level is below 4, and never raises that level.
+    /// Records a package's buckets in the replicated control state, so that the cluster refuses to
+    /// remove them. Does nothing if the cluster's data format level is below 4, and never raises
+    /// that level.
     pub(crate) async fn declare_buckets(&self, package: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
         if state.level() < Level::FOUR || state.sections.app_buckets.contains_key(&package.id) {
             return Ok(());
         }
 
-        let declare = AppCommand::Declare {
+        let declare = AppCommand::RecordDeclaredBuckets {
             package: package.id,
             buckets: package.manifest.declared_buckets(),
         };
         Ok(self
             .control
-            .group
+            .raft
             .propose(Command::App(declare))
             .await
             .map(drop)?)
@@ -78,7 +79,7 @@ impl PackageStore {
         let settings = self.configuration.current();
         worker::block("checking a package", move || {
             let trust = TrustPolicy {
-                keys: release_keys::trusted(&settings.update_keys),
+                trusted_keys: release_keys::trusted_keys(&settings.update_keys),
                 allows_unsigned: settings.allows_unsigned_apps,
             };
             Package::open(bytes, &trust)
@@ -95,13 +96,13 @@ impl PackageStore {
     pub(crate) async fn put(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         if self.bucket().is_err() {
             self.control
-                .submit(caller, Command::App(AppCommand::Prepare))
+                .submit(caller, Command::App(AppCommand::CreatePackagesBucket))
                 .await?;
         }
 
         let options = UploadOptions {
-            size: Some(package.bytes.len() as u64),
-            sha256: Some(package.id),
+            expected_size: Some(package.bytes.len() as u64),
+            expected_sha256: Some(package.id),
             ..UploadOptions::default()
         };
         let upload = self
@@ -109,7 +110,8 @@ impl PackageStore {
             .begin_upload(caller, self.file(package.id)?, options)
             .await?;
         let (sender, chunks) = mpsc::channel(1);
-        let _has_room = sender.try_send(Ok(package.bytes.clone()));
+        // The send cannot fail, because the new channel has room for one message.
+        let _send_result = sender.try_send(Ok(package.bytes.clone()));
         drop(sender);
         Box::pin(upload.receive(chunks)).await?;
 
@@ -122,9 +124,9 @@ impl PackageStore {
             .control
             .state()
             .buckets
-            .get(BUCKET)
+            .get(PACKAGES_BUCKET)
             .map(|bucket| bucket.id);
-        id.and_then(|id| self.files.bucket_by_id(BUCKET, id))
+        id.and_then(|id| self.files.bucket_by_id(PACKAGES_BUCKET, id))
             .ok_or_else(package_lost)
     }
 
@@ -172,7 +174,7 @@ impl PackageStore {
 
     /// Returns a predicate that decides from a package's file name and modification time whether it
     /// can be deleted.
-    fn unused_predicate(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
+    fn deletable_package_filter(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
         let sections = &self.control.state().sections;
         let used_names = sections
             .app
@@ -181,32 +183,32 @@ impl PackageStore {
             .map(|it| &it.package)
             .chain(&sections.rolled_back_package);
         let used_names: Vec<_> = used_names.map(|package| codec::hex(package)).collect();
-        move |name, at_ms| {
+        move |name, modified_ms| {
             used_names.iter().all(|used| used.as_bytes() != name)
-                && WallTime::now().as_millis().abs_diff(at_ms) > UNUSED_RETENTION_MS
+                && WallTime::now().as_millis().abs_diff(modified_ms) > UNUSED_RETENTION_MS
         }
     }
 
     pub(crate) async fn prune_cache(&self) {
         let dir = self.cache_dir.clone();
-        let is_unused = self.unused_predicate();
+        let is_deletable = self.deletable_package_filter();
         let prune = move || -> io::Result<()> {
             for entry in std::fs::read_dir(dir)? {
                 let entry = entry?;
-                let at_ms = entry
+                let modified_ms = entry
                     .metadata()?
                     .modified()?
                     .duration_since(std::time::UNIX_EPOCH)
                     .map_or(0, time::millis);
-                if is_unused(entry.file_name().as_encoded_bytes(), at_ms) {
+                if is_deletable(entry.file_name().as_encoded_bytes(), modified_ms) {
                     std::fs::remove_file(entry.path())?;
                 }
             }
             Ok(())
         };
 
-        let _next_deployment_tries_again =
-            worker::block("pruning packages", move || Ok(prune())).await;
+        // Ignore a failure, because the next deployment prunes again.
+        let _prune_result = worker::block("pruning packages", move || Ok(prune())).await;
     }
 
     /// Deletes the stored packages that are neither active nor needed for a rollback.
@@ -217,7 +219,7 @@ impl PackageStore {
             .await?
             .files
         {
-            if self.unused_predicate()(file.key().as_bytes(), version.at_ms) {
+            if self.deletable_package_filter()(file.key().as_bytes(), version.uploaded_ms) {
                 self.files
                     .delete(&file, Precondition::default(), None)
                     .await?;
@@ -269,12 +271,12 @@ impl AppPackages for PackageStore {
         &'a self,
         caller: &'a Caller,
         package: Bytes,
-        paused: BTreeSet<String>,
+        paused_job_names: BTreeSet<String>,
     ) -> BoxFuture<'a, Result<bool, NodeError>> {
         Box::pin(async move {
             let package = self.open(package).await?;
             let app = self.control.state().sections.app.clone();
-            if let Some(current) = app.current() {
+            if let Some(current) = app.active_version() {
                 return Ok(current.package == package.id);
             }
 
@@ -284,8 +286,9 @@ impl AppPackages for PackageStore {
                 revision: app.revision,
                 version: package.deployment_record(WallTime::now().as_millis()),
                 is_on_trial: false,
-                fleet_keys: crate::setup::fleet_keys(&package).map_err(unsuitable_error)?,
-                paused,
+                fleet_keys: crate::setup::fleet_key_fingerprints(&package)
+                    .map_err(unsuitable_error)?,
+                paused_jobs: paused_job_names,
             };
             self.control
                 .submit(caller, Command::App(activate))

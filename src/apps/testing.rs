@@ -33,35 +33,35 @@ pub async fn list_tests(test_package: &Arc<Package>) -> Result<BTreeSet<String>,
     };
     let version = Version::new(Arc::clone(test_package), Arc::new(services));
 
-    Process::start(&version, Role::Consumers)
+    Process::start(&version, Role::SinkConsumers)
         .await
         .map_err(|failure| LoadError::new(&failure, test_package))?
         .drain()
         .await;
-    Ok(version.methods.get().cloned().unwrap_or_default())
+    Ok(version.method_names.get().cloned().unwrap_or_default())
 }
 
 /// Runs one test. `api` serves the test's requests.
 pub async fn run(test_package: &Arc<Package>, name: &str, api: Api) -> TestResult {
-    let (failures, mut failure_rx) = mpsc::channel(1);
+    let (failure_sender, mut failure_rx) = mpsc::channel(1);
     let services = Arc::new(HostServices {
         runs_tests: true,
         api: Some(api).into(),
-        failures,
+        failure_sender,
         ..HostServices::without_node()
     });
     let version = Version::new(Arc::clone(test_package), Arc::clone(&services));
 
     let (reply, reply_rx) = oneshot::channel();
     let work = Work::Job {
-        role: Role::Consumers,
+        role: Role::SinkConsumers,
         export: "test".to_owned(),
         input: name.to_owned(),
         lease: None,
         attempt: None,
     };
     let run = async {
-        let process = Process::start(&version, Role::Consumers).await?;
+        let process = Process::start(&version, Role::SinkConsumers).await?;
         process.run_once(Call::new(work, None, reply)).await;
         Ok(())
     };
@@ -70,10 +70,10 @@ pub async fn run(test_package: &Arc<Package>, name: &str, api: Api) -> TestResul
         biased;
         Err(failure) = Box::pin(run) => Some(LoadError::new(&failure, test_package).to_string()),
         Some((_, failure, _)) = failure_rx.recv() => Some(failure.full_text(test_package)),
-        Ok(outcome) = reply_rx => match outcome {
+        Ok(call_outcome) = reply_rx => match call_outcome {
             Ok(response) if response.body().is_empty() => None,
             Ok(response) => Some(map_stack_traces(test_package, &String::from_utf8_lossy(response.body()))),
-            Err(CallError::Failed(why)) => Some(why),
+            Err(CallError::CodeFailed(why)) => Some(why),
             Err(_) => Some("its process has ended".to_owned()),
         },
         () = sleep(TEST_TIMEOUT) => Some(format!("it did not end within {} s", TEST_TIMEOUT.as_secs())),

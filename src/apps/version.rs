@@ -1,8 +1,11 @@
-//! One version of the app on this node. The engine processes of a role share one call queue, so
-//! calls simply wait while a process is replaced. When the queue's last sender is dropped, the
-//! processes finish their calls and exit.
+//! Runs one version of the app on this node. The app's JavaScript runs in child processes, called
+//! engine processes. Each has a [`Role`], which is the kind of work that it does, such as HTTP
+//! handlers or queued jobs.
 //!
-//! A role is a kind of work, such as request handlers or queue workers; see [`Role`].
+//! The processes of a role share one call queue, so calls simply wait while a process is replaced.
+//! When the queue's last sender is dropped, the processes finish their calls and exit. An "export"
+//! is a function that the app's code exports, and a "nested request" is a request that the code
+//! makes during a call.
 
 pub(crate) mod process;
 pub(crate) mod shared;
@@ -32,23 +35,25 @@ use crate::view::HandlerStats;
 use ringfort_base::time;
 use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
-use ringfort_observe::outcomes::{EXPORT, HANDLER, METHOD_CALLS, OK, VISITOR_REFUSED};
+use ringfort_observe::outcomes::{
+    HTTP_HANDLER_EXPORT, KIND_EXPORT, METHOD_CALLS, OK, VISITOR_REFUSED,
+};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::rights::{self, Area};
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::AppAlarmState;
-use ringfort_proto::app::tally::Tally;
+use ringfort_proto::app::tally::CallCounts;
 use ringfort_proto::resource::{Resource, ResourceKind};
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
 use ringfort_runtime::share::WRITE_OVERHEAD_BYTES;
-use ringfort_runtime::share_owner::{is_number_of_browser, is_number_of_visitor};
+use ringfort_runtime::share_owner::{is_browser_id, is_visitor_id};
 use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
-/// The maximum number of replaced processes per role that may still be finishing their jobs, and of
-/// processes that run one job in isolation. The limit is low because each process may hold a full
-/// heap.
+/// Limits two kinds of extra process: the replaced processes of one role that are still finishing
+/// their jobs, and the processes that run one job in isolation. The limit is low because each
+/// process may hold a full heap.
 const EXTRA_PROCESSES_MAX: usize = 3;
 /// The minimum time between the start of a process and the start of its replacement.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -70,10 +75,10 @@ pub(crate) type CallReceiver = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 /// The sender of each role's call queue. Empty for a package without code.
 pub(crate) type CallSenders = BTreeMap<Role, mpsc::Sender<Call>>;
 
-/// The failure counts for calls and for timers, in that order. A rollback requires failures from
-/// more than one sender. If both were counted together, a failing device and the timer of its own
-/// object would count as two senders.
-pub(crate) type Tallies = [Tally; 2];
+/// The failure counts for calls and for timers, in that order. An automatic rollback requires
+/// failed calls from more than one sender, such as a device. If calls and timers were counted
+/// together, a failing device and the timer of its own object would count as two senders.
+pub(crate) type Tallies = [CallCounts; 2];
 
 pub(crate) struct Version {
     pub(crate) package: Arc<Package>,
@@ -83,7 +88,7 @@ pub(crate) struct Version {
     services: Arc<HostServices>,
     queues: Mutex<BTreeMap<Role, mpsc::WeakSender<Call>>>,
     /// The `Class.method` names that the code reported when it loaded.
-    pub(crate) methods: OnceLock<BTreeSet<String>>,
+    pub(crate) method_names: OnceLock<BTreeSet<String>>,
     /// The devices that are banned because one of their calls exceeded a resource limit, each with
     /// the start of its ban.
     banned_devices: Mutex<BTreeMap<u64, Instant>>,
@@ -100,9 +105,10 @@ pub(crate) struct VersionStats {
     /// Whether callers who are not signed in (visitors) can call the app.
     has_visitors: bool,
     /// The counts since this version started, which decide on an automatic rollback.
-    pub(crate) total: Tallies,
-    /// The counts of the current alarm period. The host resets them when the period ends.
-    pub(crate) recent: Tally,
+    pub(crate) rollback_tallies: Tallies,
+    /// The counts of the current period, which decide on the alarm about a failing app. The host
+    /// resets them when the period ends.
+    pub(crate) alarm_tally: CallCounts,
     pub(crate) exports: BTreeMap<String, HandlerStats>,
     /// For each function that handles a queue's jobs, the number of consecutive failures and the
     /// time of the last failure.
@@ -117,7 +123,7 @@ pub(crate) struct VersionStats {
     /// key is the reason.
     pub(crate) unreported_failures: BTreeMap<String, u64>,
     /// The resources that each exported function has used.
-    pub(crate) uses: ResourceUses,
+    pub(crate) resource_uses: ResourceUses,
     /// The secrets that a call has read while they were not set.
     pub(crate) missing_secrets: BTreeSet<String>,
     /// The recent errors. The text of each is a key of `failures` or of `unreported_failures`.
@@ -127,15 +133,20 @@ pub(crate) struct VersionStats {
 impl VersionStats {
     /// Counts a job failure that gets no crash report. Support bundles include `reason`, so it must
     /// not contain user data.
-    pub(crate) fn count_unreported(&mut self, reason: String) {
+    pub(crate) fn count_unreported_failure(&mut self, reason: String) {
         *self.unreported_failures.entry(reason).or_default() += 1;
     }
 
-    /// The tallies that a call counts towards. Jobs count towards none, because they mostly fail
-    /// due to an external server or one bad event, which a rollback does not fix. Calls from
-    /// anonymous visitors count only towards the alarm; otherwise anybody could force a rollback.
-    fn tallies(&mut self, role: Role, call: Option<&Call>) -> impl Iterator<Item = &mut Tally> {
-        let [call_tally, timer_tally] = &mut self.total;
+    /// The failure counters that a call is added to: the counter for automatic rollbacks, the
+    /// counter for the alarm, or both. Jobs are added to neither, because they mostly fail due to
+    /// an external server or one bad event, which a rollback does not fix. Calls from anonymous
+    /// visitors count only towards the alarm; otherwise anybody could force a rollback.
+    fn tallies(
+        &mut self,
+        role: Role,
+        call: Option<&Call>,
+    ) -> impl Iterator<Item = &mut CallCounts> {
+        let [call_tally, timer_tally] = &mut self.rollback_tallies;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
 
         // A timer, or a method that a job calls, may also be processing a visitor's input.
@@ -145,16 +156,16 @@ impl VersionStats {
             call.and_then(|call| call.sender_id)
         };
         let may_be_from_visitor =
-            self.has_visitors && role != Role::Handlers && sender.is_none_or(is_number_of_visitor);
+            self.has_visitors && role != Role::Handlers && sender.is_none_or(is_visitor_id);
 
         let (for_rollback, for_alarm) = if role.runs_jobs() {
             (None, None)
         } else if may_be_from_visitor {
-            (None, Some(&mut self.recent))
+            (None, Some(&mut self.alarm_tally))
         } else if is_timer {
-            (Some(timer_tally), Some(&mut self.recent))
+            (Some(timer_tally), Some(&mut self.alarm_tally))
         } else {
-            (Some(call_tally), Some(&mut self.recent))
+            (Some(call_tally), Some(&mut self.alarm_tally))
         };
         for_rollback.into_iter().chain(for_alarm)
     }
@@ -167,9 +178,9 @@ impl Version {
         let documents = manifest
             .documents
             .keys()
-            .map(|name| format!("{}{name}", rights::DOCUMENT));
-        // An empty list of areas would grant access to all data, so always add one area that
-        // matches no bucket.
+            .map(|name| format!("{}{name}", rights::DOCUMENT_PREFIX));
+        // An area is a bucket or document that the caller may access. An empty list would grant
+        // access to all data, so always add one area that matches no bucket.
         let areas = manifest
             .buckets
             .keys()
@@ -201,7 +212,7 @@ impl Version {
             caller,
             services,
             queues: Mutex::default(),
-            methods: OnceLock::new(),
+            method_names: OnceLock::new(),
             banned_devices: Mutex::default(),
             speculation_failed_at: Mutex::default(),
             isolation_permits: Arc::new(Semaphore::new(EXTRA_PROCESSES_MAX)),
@@ -226,11 +237,15 @@ impl Version {
             (Role::VisitorMethods, 1, has_visitors && has_objects),
             (Role::Tasks, 1, manifest.task_exports().next().is_some()),
             (
-                Role::Consumers,
+                Role::SinkConsumers,
                 1,
-                manifest.consumer_exports().next().is_some(),
+                manifest.sink_exports().next().is_some(),
             ),
-            (Role::Workers, 1, manifest.worker_exports().next().is_some()),
+            (
+                Role::QueueWorkers,
+                1,
+                manifest.queue_exports().next().is_some(),
+            ),
         ];
 
         let mut queues = CallSenders::new();
@@ -241,9 +256,9 @@ impl Version {
                 .pids
                 .extend(first_process.as_ref().map(Process::pid));
 
-            let (calls, queue) = mpsc::channel(QUEUE_CALLS_MAX);
-            self.queues.lock().insert(role, calls.downgrade());
-            queues.insert(role, calls);
+            let (call_sender, queue) = mpsc::channel(QUEUE_CALLS_MAX);
+            self.queues.lock().insert(role, call_sender.downgrade());
+            queues.insert(role, call_sender);
             let queue = Arc::new(CallReceiver::new(queue));
             for _ in 0..process_count {
                 worker::spawn_for_request(
@@ -265,7 +280,7 @@ impl Version {
         queue: Arc<CallReceiver>,
         mut started_process: Option<Process>,
     ) {
-        let mut draining = Vec::<JoinHandle<()>>::new();
+        let mut drain_tasks = Vec::<JoinHandle<()>>::new();
         loop {
             let started_at = time::mono();
             let start_result = if let Some(started_process) = started_process.take() {
@@ -293,25 +308,28 @@ impl Version {
             // draining. They can afford to, because a job that blocks on such a lock times out and
             // is rerun in isolation. Tasks and consumers have no such fallback.
             let is_replaceable = || {
-                role != Role::Workers
-                    || draining.iter().filter(|drain| !drain.is_finished()).count()
+                role != Role::QueueWorkers
+                    || drain_tasks
+                        .iter()
+                        .filter(|drain| !drain.is_finished())
+                        .count()
                         < EXTRA_PROCESSES_MAX
             };
             let needs_successor = process.serve(&queue, is_replaceable).await;
             self.stats.lock().pids.remove(&pid);
 
-            draining.retain(|drain| !drain.is_finished());
-            draining.push(worker::spawn("app-drain", process.drain()));
+            drain_tasks.retain(|drain| !drain.is_finished());
+            drain_tasks.push(worker::spawn("app-drain", process.drain()));
             if !needs_successor {
                 return;
             }
-            if !role.runs_jobs() && draining.len() > 1 {
+            if !role.runs_jobs() && drain_tasks.len() > 1 {
                 // Wait for the older process to exit, because each process may hold a full heap.
-                let _panic_is_reported = draining.remove(0).await;
-            } else if draining.len() > EXTRA_PROCESSES_MAX {
+                let _join_result = drain_tasks.remove(0).await;
+            } else if drain_tasks.len() > EXTRA_PROCESSES_MAX {
                 // A job may run for a day, and new jobs must not wait for it. Abort the newest
                 // process, which has the least work to lose.
-                if let Some(newest) = draining.pop() {
+                if let Some(newest) = drain_tasks.pop() {
                     newest.abort();
                 }
             }
@@ -330,7 +348,7 @@ impl Version {
             Arc::clone(&self.isolation_permits).acquire_owned(),
         )
         .await
-        .map_err(|_late| CallError::Busy)?;
+        .map_err(|_elapsed| CallError::Busy)?;
         let process = Process::start(self, work.role())
             .await
             .map_err(|_start_failure| CallError::NotRunning)?;
@@ -351,7 +369,7 @@ impl Version {
             .iter()
             .map(|(name, class)| (name, class.format))
             .collect();
-        let about = json!({
+        let manifest_json = json!({
             "name": manifest.name,
             "version": manifest.version,
             "alarms": alarms,
@@ -368,12 +386,12 @@ impl Version {
         .to_string();
 
         let mut message = Vec::new();
-        wire::write(
+        wire::write_frame(
             &mut message,
             &ToEngine::Load {
                 runs_jobs: role.runs_jobs(),
                 code: self.package.source.as_ref().map_or("", |it| &it.code),
-                manifest_json: &about,
+                manifest_json: &manifest_json,
             },
         );
         message
@@ -388,14 +406,14 @@ impl Version {
         path: &str,
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
-        let job_over_response = || {
+        let attempt_expired_response = || {
             messages::problem_response(504, "job_over", "this try has lost its turn or its time")
         };
         let Work::Job { lease, .. } = &call.work else {
             return self.route_nested_request(&call.work, method, path, content);
         };
         if call.reply.is_closed() {
-            return Box::pin(future::ready(job_over_response()));
+            return Box::pin(future::ready(attempt_expired_response()));
         }
 
         let response = self.route_nested_request(&call.work, method, path, content);
@@ -406,7 +424,7 @@ impl Version {
             if lease.wait_until_valid().await.is_ok() {
                 response.await
             } else {
-                job_over_response()
+                attempt_expired_response()
             }
         })
     }
@@ -422,16 +440,17 @@ impl Version {
     ) -> BoxFuture<'static, Response<Bytes>> {
         let invalid_request = || Box::pin(future::ready(messages::invalid_request_response()));
         let server_target = path.strip_prefix(messages::SERVER_PATH_PREFIX);
-        // Methods may only read, because a run that loses a write conflict must have no side
-        // effects.
+        // Methods of stored objects may only read. A method's result is discarded if its write
+        // conflicts with another write, so the method must have no side effects.
         if work.role() == Role::Methods && (method != "GET" || server_target.is_some()) {
             return invalid_request();
         }
 
-        self.stats
-            .lock()
-            .uses
-            .record(&self.package.manifest, work.export(), (method, path));
+        self.stats.lock().resource_uses.record(
+            &self.package.manifest,
+            work.export_name(),
+            (method, path),
+        );
         if let Some((target, servers)) = server_target.zip(self.services.servers.as_ref()) {
             return servers.fetch(
                 &self.package.manifest,
@@ -447,8 +466,11 @@ impl Version {
             return invalid_request();
         };
 
-        let (share, outer_token) = if let Work::Fetch { share, token, .. } = work {
-            (share.clone(), *token)
+        let (share, outer_token) = if let Work::Fetch {
+            share, token_hash, ..
+        } = work
+        {
+            (share.clone(), *token_hash)
         } else {
             (None, None)
         };
@@ -458,8 +480,8 @@ impl Version {
             ..self.caller.clone()
         }));
         if let Some(attempt) = work.attempt() {
-            // A batch request may contain no writes at all, so the batch handler counts its written
-            // bytes.
+            // Count the bytes that the job writes. A batch request may contain no writes at all, so
+            // the batch handler does its own counting.
             if method != "GET" && request.uri().path() != "/v1/batch" {
                 attempt.run.add_written_bytes(
                     (WRITE_OVERHEAD_BYTES + path.len() + request.body().len()) as u64,
@@ -510,10 +532,15 @@ impl Version {
             .is_none_or(|since| now >= since + SPECULATION_PAUSE)
     }
 
-    /// Records a call's outcome, and sends it to the caller. `met_obstacle` means that Ringfort or
-    /// an external server could not serve one of the call's requests; a failure then does not count
-    /// towards a rollback.
-    pub(crate) fn finish_call(&self, call: Call, mut outcome: CallOutcome, met_obstacle: bool) {
+    /// Records a call's outcome, and sends it to the caller. `dependency_failed` means that
+    /// Ringfort or an external server could not serve one of the call's requests; a failure then
+    /// does not count towards a rollback.
+    pub(crate) fn finish_call(
+        &self,
+        call: Call,
+        mut outcome: CallOutcome,
+        dependency_failed: bool,
+    ) {
         if let (Ok(response), Ok(version)) = (
             &mut outcome,
             HeaderValue::from_bytes(self.package.manifest.version.as_bytes()),
@@ -523,13 +550,13 @@ impl Version {
 
         let has_failed = match &outcome {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
-            Err(error) => matches!(error, CallError::Failed(_)) || call.work.role().runs_jobs(),
+            Err(error) => matches!(error, CallError::CodeFailed(_)) || call.work.role().runs_jobs(),
         };
         // An uncaught error from a nested request does not count towards a rollback, but the
         // statistics must not show the call as a success.
-        let result = match outcome {
+        let result_label = match outcome {
             Err(CallError::NestedRequestFailed { status: 429 })
-                if call.sender_id.is_some_and(is_number_of_visitor) =>
+                if call.sender_id.is_some_and(is_visitor_id) =>
             {
                 VISITOR_REFUSED
             }
@@ -537,15 +564,15 @@ impl Version {
             Ok(_) | Err(_) => "failed",
         };
 
-        let took = call.queued_at.elapsed();
+        let duration = call.queued_at.elapsed();
         let labeled_outcome = outcomes::Outcome::new(
             call.work.activity_label(),
-            (EXPORT, call.work.export()),
-            result,
+            (KIND_EXPORT, call.work.export_name()),
+            result_label,
         );
         self.services.outcomes.add(
             &outcomes::Outcome {
-                took,
+                duration,
                 ..labeled_outcome
             },
             1,
@@ -553,36 +580,38 @@ impl Version {
 
         let mut stats = self.stats.lock();
         for tally in stats.tallies(call.work.role(), Some(&call)) {
-            tally.count_call(call.sender_id, has_failed && !met_obstacle);
+            tally.count_call(call.sender_id, has_failed && !dependency_failed);
         }
-        // The alarm ignores failures that all come from one device. Failures of a single user, or
-        // of a webhook from a single address, must still raise it.
-        if has_failed && !met_obstacle && call.sender_id.is_some_and(is_number_of_browser) {
-            stats.recent.mark_failure_unattributed();
+        // The alarm ignores failures that all come from one sender, which is normally a faulty
+        // device. A web caller (a user, or a visitor such as a webhook) must raise the alarm even
+        // alone, so do not attribute its failure to a sender.
+        if has_failed && !dependency_failed && call.sender_id.is_some_and(is_browser_id) {
+            stats.alarm_tally.mark_failure_unattributed();
         }
         stats
             .exports
-            .entry(call.work.export().to_owned())
+            .entry(call.work.export_name().to_owned())
             .or_default()
-            .record_call(has_failed, took);
+            .record_call(has_failed, duration);
 
-        // Skip status 500, which comes from a failed method whose own process reports the failure.
-        // Also skip abandoned jobs, because all their requests are refused.
+        // Count the failed request as a cause of failure. Skip status 500, which comes from a
+        // failed method whose own process reports the failure. Also skip jobs whose caller has
+        // stopped waiting, because all their requests are refused.
         if let Err(CallError::NestedRequestFailed { status }) = outcome
             && has_failed
             && status != 500
             && !call.reply.is_closed()
         {
-            let export = call.work.export();
-            stats.count_unreported(format!(
+            let export = call.work.export_name();
+            stats.count_unreported_failure(format!(
                 "{export} could not reach its data or a server ({status}); see `ringfort app logs`"
             ));
         }
 
         let awaits_restore = matches!(outcome, Err(CallError::NestedRequestFailed { status: 503 }))
             && (self.services.has_closed_buckets)();
-        if call.work.role() == Role::Workers && !awaits_restore {
-            let export = call.work.export();
+        if call.work.role() == Role::QueueWorkers && !awaits_restore {
+            let export = call.work.export_name();
             let previous_failures = stats
                 .consecutive_failures
                 .remove(export)
@@ -596,7 +625,8 @@ impl Version {
 
         drop(stats);
         drop(call.work);
-        let _client_left = call.reply.send(outcome);
+        // The send fails if the client has stopped waiting.
+        let _send_result = call.reply.send(outcome);
     }
 
     fn record_failed_start(self: &Arc<Self>, role: Role, failure: EngineFailure) {
@@ -615,7 +645,7 @@ impl Version {
         self.record_failure(failure);
         let mut stats = self.stats.lock();
         stats.restarts += 1;
-        stats.recent.count_death(None);
+        stats.alarm_tally.count_death(None);
     }
 
     pub(crate) fn record_process_death(
@@ -636,7 +666,8 @@ impl Version {
         }
     }
 
-    /// Logs a failure, and requests a crash report if it is the first with its grouping key.
+    /// Logs a failure, and requests a crash report unless an equivalent failure (one with the same
+    /// grouping key) already has a report.
     pub(crate) fn record_failure(self: &Arc<Self>, failure: EngineFailure) {
         let text = match failure {
             // The app has just logged the error itself.
@@ -658,7 +689,7 @@ impl Version {
         let mut stats = self.stats.lock();
         let component = match &failure {
             EngineFailure::Call(_, thrown) => {
-                ResourceKind::Export.named(thrown.export.as_deref().unwrap_or(HANDLER))
+                ResourceKind::Export.named(thrown.export.as_deref().unwrap_or(HTTP_HANDLER_EXPORT))
             }
             EngineFailure::Process(_) | EngineFailure::Signal(..) | EngineFailure::Killed(_) => {
                 Resource::APP
@@ -668,11 +699,11 @@ impl Version {
 
         let failures = &mut stats.failures;
         if let Some(reported) = failures.get(&grouping_key) {
-            reported.repeats.add((self.services.time_ms)());
+            reported.repeats.record_repeat((self.services.now_ms)());
         } else if failures.len() < CRASH_REPORTS_MAX
             && self
                 .services
-                .failures
+                .failure_sender
                 .try_send((
                     Arc::clone(self),
                     failure,
@@ -708,21 +739,21 @@ impl Version {
                 .flat_map(|servers| servers.recent_errors()),
         );
         let uses = stats
-            .uses
+            .resource_uses
             .all_dependencies(&self.package.manifest, stats.exports.keys());
         Dependencies {
             uses,
-            fills: stats.uses.write_only_uses(),
+            fills: stats.resource_uses.write_only_uses(),
             errors,
             obstacles: Vec::new(),
         }
     }
 
-    /// Counts a repeated call that was answered with the result stored under its idempotency key
-    /// (`once`).
+    /// Counts a duplicate call, which was answered with the result stored under its idempotency
+    /// key.
     pub(crate) fn record_repeated_call(&self, export: &str) {
         self.services.outcomes.add(
-            &outcomes::Outcome::new(METHOD_CALLS, (EXPORT, export), "duplicate"),
+            &outcomes::Outcome::new(METHOD_CALLS, (KIND_EXPORT, export), "duplicate"),
             1,
         );
     }
@@ -738,14 +769,15 @@ impl Version {
         stats
             .errors
             .record(ResourceKind::Export.named(export), reason.clone());
-        stats.count_unreported(reason.clone());
+        stats.count_unreported_failure(reason.clone());
         reason
     }
 
+    /// Records that `export` writes to `bucket`.
     pub(crate) fn record_put(&self, export: &str, bucket: &str) {
         self.stats
             .lock()
-            .uses
+            .resource_uses
             .record_put(&self.package.manifest, export, bucket);
     }
 
@@ -761,13 +793,13 @@ impl Version {
             .add(&self.package.manifest.version, level, parts);
     }
 
-    pub(crate) fn set_alarm(&self, name: &str, is_on: bool) {
+    pub(crate) fn set_alarm(&self, name: &str, is_raised: bool) {
         if self.package.manifest.alarms.contains_key(name) {
-            let at_ms = (self.services.time_ms)();
+            let at_ms = (self.services.now_ms)();
             self.services
                 .alarms
                 .lock()
-                .insert(name.to_owned(), AppAlarmState { is_on, at_ms });
+                .insert(name.to_owned(), AppAlarmState { is_raised, at_ms });
         }
     }
 }

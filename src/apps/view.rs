@@ -14,7 +14,7 @@ use ringfort_runtime::cluster::queries::Unanswered;
 pub struct AppStatus {
     /// Null if the cluster has no app.
     pub name: Option<String>,
-    /// Rises with each deployment, rollback and removal.
+    /// A counter that increases with each deployment, rollback and removal of the app.
     pub revision: u64,
     /// The active version, followed by the earlier versions that are kept for rollbacks.
     pub versions: Vec<AppVersion>,
@@ -23,7 +23,8 @@ pub struct AppStatus {
     pub on_trial_until: Option<String>,
     /// The reason for the latest rollback; null if there was none since the last deployment.
     pub rolled_back: Option<String>,
-    /// Whether a restore has put the app on hold. `POST /v1/app/start` starts it.
+    /// Whether a restore has put the app on hold, so that none of its code runs. `POST
+    /// /v1/app/start` starts it.
     #[serde(default)]
     pub held: bool,
     /// The steps that an admin must still take before the whole app can run.
@@ -59,6 +60,7 @@ pub struct AppPages {
 pub struct AppVersion {
     pub version: String,
     pub sha256: String,
+    /// When the version was deployed.
     #[schemars(transform = schema::time)]
     pub at: String,
 }
@@ -81,6 +83,7 @@ pub struct AppMachineStatus {
     pub time_us: u64,
     /// The reasons why calls have failed, each with its count.
     pub causes: Vec<AppFailure>,
+    /// The call statistics of each function that the app exports.
     pub exports: Vec<HandlerStats>,
     pub timers: AppTimerStats,
 }
@@ -88,7 +91,7 @@ pub struct AppMachineStatus {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "AppExport")]
 pub struct HandlerStats {
-    /// `fetch`, `Class.method`, or the function of a task or consumer.
+    /// The exported function: `fetch`, `Class.method`, or the function of a task or consumer.
     pub name: String,
     pub calls: u64,
     pub failures: u64,
@@ -111,7 +114,7 @@ pub struct AppTimerStats {
 pub struct AppClass {
     pub name: String,
     pub bucket: String,
-    /// The format number of the state that the class stores.
+    /// The schema version of the state that the class stores, as defined by the app.
     pub format: u32,
 }
 
@@ -164,7 +167,7 @@ impl HandlerStats {
 }
 
 impl AppStatus {
-    /// The statistics of each export, summed over all machines.
+    /// The statistics of each function that the app exports, summed over all machines.
     pub fn exports(&self) -> Vec<HandlerStats> {
         let mut totals = BTreeMap::<_, HandlerStats>::new();
         for export in self.machines.iter().flat_map(|machine| &machine.exports) {

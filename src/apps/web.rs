@@ -20,9 +20,9 @@ use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::share::{Pool, Share};
-use ringfort_runtime::share_owner::Owner;
+use ringfort_runtime::share_owner::ShareOwner;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 
@@ -33,9 +33,9 @@ const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The number of bytes that the app may write for one user in an hour. People upload more than
 /// devices do.
 const USER_BYTES_PER_HOUR: u64 = 1 << 30;
-/// The maximum number of callers whose rate limit state is cached between their requests. A full
-/// cache takes about 6 MiB.
-const SHARES_MAX: usize = 16_384;
+/// The maximum number of callers whose rate limit and quota state ([`Share`]) is cached between
+/// their requests. A full cache takes about 6 MiB.
+const CACHED_CALLERS_MAX: usize = 16_384;
 /// A stream ends after this time at the latest, so that the app's handler must authorize it again.
 const STREAM_LIFETIME_S: u64 = 3600;
 /// A stream's lifetime is shortened by a random time of up to this length, so that streams that
@@ -48,27 +48,27 @@ pub struct Web {
     permits: Arc<Permits>,
     host: Arc<Host>,
     /// The rate limit and quota state of recent callers.
-    shares: OnceLock<Cache<Owner, Arc<Share>>>,
+    shares: OnceLock<Cache<ShareOwner, Arc<Share>>>,
     files_served: AtomicU64,
     refusals: AtomicU64,
 }
 
 /// Permission from the app's handler for a caller to stream a bucket's changes.
-pub struct LiveGrant {
+pub struct LiveStreamGrant {
     caller: Option<WebCaller>,
     path: String,
     bucket: String,
-    expires: Instant,
+    expires_at: Instant,
 }
 
-impl LiveGrant {
+impl LiveStreamGrant {
     pub fn new(request: &Parts, bucket: String) -> Self {
         Self {
             caller: request.extensions.get().cloned(),
             path: request.uri.path().to_owned(),
             bucket,
-            expires: time::mono()
-                + Duration::from_secs(STREAM_LIFETIME_S - draw() % STREAM_JITTER_S),
+            expires_at: time::mono()
+                + Duration::from_secs(STREAM_LIFETIME_S - random_u64() % STREAM_JITTER_S),
         }
     }
 
@@ -93,7 +93,7 @@ impl Web {
     /// The pages of the version that runs on this node.
     pub fn pages(&self) -> Option<Arc<Pages>> {
         let pages = self.host.running_app.borrow().pages.clone()?;
-        if self.host.is_held() {
+        if self.host.is_on_hold() {
             return None;
         }
         Some(pages)
@@ -102,19 +102,19 @@ impl Web {
     /// Like [`Self::pages`], but first waits for a version that is loading. The browser may already
     /// have received a page of that version from another node.
     pub async fn latest_pages(&self) -> Result<Arc<Pages>, CallError> {
-        // Use the local control state. Unlike for a device's call, do not query the Raft leader,
-        // because anybody can send this request.
+        // Check the local copy of the control state for an app. A device's call would also query
+        // the Raft leader, but anybody can send this request, so it must not cause such a query.
         self.control
             .state()
             .sections
             .app
-            .current()
+            .active_version()
             .ok_or(CallError::NoApp)?;
         self.host.wait_until_running().await?;
 
-        let current = self.host.running_app.borrow();
-        current.version.as_ref().ok_or(CallError::NotRunning)?;
-        current.pages.clone().ok_or(CallError::NoApp)
+        let running_app = self.host.running_app.borrow();
+        running_app.version.as_ref().ok_or(CallError::NotRunning)?;
+        running_app.pages.clone().ok_or(CallError::NoApp)
     }
 
     /// Counts one call against the caller's rate limit, and returns the caller's quota state. A
@@ -122,11 +122,11 @@ impl Web {
     /// retry an image. The error is the number of seconds after which to retry.
     pub async fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
         let (owner, bytes_per_hour) = match caller {
-            WebCaller::User { id, .. } => (Owner::user(id), USER_BYTES_PER_HOUR),
-            WebCaller::Visitor { address } => (Owner::visitor(*address), VOLUME_DEFAULT),
+            WebCaller::User { id, .. } => (ShareOwner::user(id), USER_BYTES_PER_HOUR),
+            WebCaller::Visitor { address } => (ShareOwner::visitor(*address), VOLUME_DEFAULT),
         };
 
-        let share_cache = self.shares.get_or_init(|| Cache::new(SHARES_MAX));
+        let share_cache = self.shares.get_or_init(|| Cache::new(CACHED_CALLERS_MAX));
         let share = share_cache.get(&owner).unwrap_or_else(|| {
             let share = self.permits.shares.get_or_create(owner);
             share_cache.insert(owner, Arc::clone(&share));
@@ -150,9 +150,9 @@ impl Web {
         Ok(share)
     }
 
-    /// Whether the conditions under which the handler made the grant still hold. The stream checks
-    /// the caller's credential itself.
-    pub fn is_valid(&self, grant: &LiveGrant, caller: &Caller) -> bool {
+    /// Whether the conditions under which the app's handler issued the grant still hold. The
+    /// caller's credential is not checked here, because the stream does that itself.
+    pub fn is_grant_valid(&self, grant: &LiveStreamGrant, caller: &Caller) -> bool {
         if let Some(WebCaller::User { name, groups, .. }) = &grant.caller
             && self.control.state().groups_of(name) != groups
         {
@@ -163,7 +163,7 @@ impl Web {
         if self.control.check_membership().is_err() {
             return false;
         }
-        if time::mono() >= grant.expires
+        if time::mono() >= grant.expires_at
             || (grant.is_for_browser() && self.addresses.web.borrow().port.is_none())
         {
             return false;
@@ -178,7 +178,7 @@ impl Web {
                 .is_some_and(|version| version.package.manifest.allows_live_stream(&grant.bucket))
     }
 
-    pub fn count_file(&self) {
+    pub fn count_served_file(&self) {
         self.files_served.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -210,19 +210,20 @@ impl Subsystem for Web {
     }
 
     fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
-        let to_do = "Free that port, or set another `web_port`. The machine tries again by itself.";
+        let remedy =
+            "Free that port, or set another `web_port`. The machine tries again by itself.";
         let to_finding = |why| {
             Finding::new(
                 Code::WebPortFailing,
                 this_node,
                 format!("The app's pages are off: {why}."),
-                to_do,
+                remedy,
             )
         };
         self.addresses
             .web
             .borrow()
-            .problem
+            .bind_error
             .iter()
             .map(to_finding)
             .collect()

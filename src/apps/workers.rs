@@ -1,6 +1,7 @@
 //! Takes jobs from the app's queues, and passes each job to the exported function that the manifest
-//! names for its queue. Every node runs `at_once` workers for each such queue. A job uses up one of
-//! its attempts only when a worker reports that the job itself has failed.
+//! names for its queue. Every node runs as many workers for each such queue as the manifest's
+//! `at_once` sets. A job uses up one of its attempts only when a worker reports that the job itself
+//! has failed.
 
 mod attempt;
 mod dead;
@@ -60,14 +61,14 @@ type TakenJob = (JobView, std::time::Instant);
 
 /// Selects the settings of one of a queue's two exported functions: the one for its jobs, or the
 /// one for its dead jobs (those that the queue has given up on).
-type SettingsOf = fn(&manifest::Queue) -> Option<WorkerSettings>;
+type SettingsSelector = fn(&manifest::Queue) -> Option<WorkerSettings>;
 
 fn take_options() -> TakeOptions {
     TakeOptions {
         group: None,
         lease_ms: time::millis(LEASE_DURATION),
         limit: 1,
-        wait: LONG_POLL_TIMEOUT,
+        wait_max: LONG_POLL_TIMEOUT,
         requested_at: time::mono(),
         is_for_app: true,
     }
@@ -79,7 +80,7 @@ fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u
     let [min_ms, max_ms] = REFUSAL_DELAY_RANGE_MS;
     match outcome {
         Ok(()) => Report::Done,
-        Err(AttemptError::Failed(error)) => Report::Charge { error },
+        Err(AttemptError::Failed(error)) => Report::FailAndCountAttempt { error },
         Err(AttemptError::Interrupted(reason)) => Report::Defer {
             reason: reason.to_owned(),
             delay_ms: min_ms,
@@ -111,12 +112,17 @@ impl Workers {
 
     /// Waits briefly for running jobs to report their outcomes before this node stops.
     pub async fn finish_jobs(&self) {
-        let _leases_expire_on_timeout =
-            timeout(STOP_TIMEOUT + RETRY_DELAY, self.running_jobs.write()).await;
+        // After a timeout, the leases of the remaining jobs simply expire.
+        let _timeout_result = timeout(STOP_TIMEOUT + RETRY_DELAY, self.running_jobs.write()).await;
     }
 
-    /// Reads the settings of one of a queue's exports from the running version's manifest.
-    fn export_settings(&self, queue: &str, settings_of: SettingsOf) -> Option<WorkerSettings> {
+    /// Reads the settings of one of a queue's exported functions from the running version's
+    /// manifest.
+    fn export_settings(
+        &self,
+        queue: &str,
+        settings_of: SettingsSelector,
+    ) -> Option<WorkerSettings> {
         settings_of(self.host.package()?.manifest.queues.get(queue)?)
     }
 
@@ -152,15 +158,15 @@ impl Workers {
     /// Whether this node should take no jobs for now, for example because the app is on hold or has
     /// failed to load.
     fn is_on_standby(&self) -> bool {
-        let has_problem = self.host.running_app.borrow().start_failure.is_some();
-        has_problem
+        let has_failed_to_start = self.host.running_app.borrow().start_failure.is_some();
+        has_failed_to_start
             || self.control.state().is_app_held()
             || self.cluster.is_draining_or_stopping()
-            || self.cluster.yields_work()
+            || self.cluster.should_hand_over_work()
     }
 
-    /// Waits for a job and runs it. Reporting a job's outcome can lease the next job, so this
-    /// continues until a report returns none.
+    /// Waits for a job and runs it. The request that reports a job's outcome can also lease the
+    /// next job, so this continues until no further job is leased.
     async fn process_jobs(
         &self,
         queue_name: &str,
@@ -187,10 +193,11 @@ impl Workers {
         }
 
         let Some(job) = jobs.pop() else { return Ok(()) };
-        let _running = self.running_jobs.read().await;
-        let mut next = Some((job, options.requested_at));
-        while let Some(taken) = next {
-            next = Box::pin(self.process_job(queue_name, worker_index, &queue, taken)).await?;
+        let _running_job_guard = self.running_jobs.read().await;
+        let mut next_job = Some((job, options.requested_at));
+        while let Some(taken_job) = next_job {
+            next_job =
+                Box::pin(self.process_job(queue_name, worker_index, &queue, taken_job)).await?;
         }
         Ok(())
     }
@@ -209,17 +216,17 @@ impl Workers {
             .take()
             .and_then(|it| Receipt::parse(&it))
             .ok_or(NodeError::Unknown)?;
-        let latest_start =
+        let start_deadline =
             requested_at + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
 
-        if let Some(wait) = job
+        if let Some(quota_delay) = job
             .device
             .and_then(|device| self.queues.delay_for_debt(&receipt.id, device))
         {
             let reason = "its device has used up its volume".to_owned();
             let report = Report::Defer {
                 reason,
-                delay_ms: time::millis(wait),
+                delay_ms: time::millis(quota_delay),
             };
             return self
                 .report(queue, &receipt, report, Instant::now() + LEASE_DURATION)
@@ -227,19 +234,19 @@ impl Workers {
                 .map(|()| None);
         }
 
-        let run = attempt::new_job_run(queue_name, &job)?;
+        let job_run = attempt::new_job_run(queue_name, &job)?;
         let attempt_result = async {
             // Check again, because the node's state may have changed during the long poll.
             if self.is_on_standby() {
                 return Err(AttemptError::Interrupted("the machine left it to others"));
             }
             let settings_of = manifest::Queue::worker_settings;
-            self.run_attempt(queue_name, settings_of, &job, &run, latest_start)
+            self.run_attempt(queue_name, settings_of, &job, &job_run, start_deadline)
                 .await
         };
         let outcome = tokio::select! {
             outcome = attempt_result => outcome,
-            () = self.keep_lease(queue, &receipt) => {
+            () = self.renew_lease_until_lost(queue, &receipt) => {
                 Err(AttemptError::Interrupted("the machine could not extend the lease"))
             }
             () = async { self.stopping.wait_until_begun().await; sleep(STOP_TIMEOUT).await } => {
@@ -248,23 +255,23 @@ impl Workers {
         };
 
         if let Some(device) = job.device
-            && attempt::is_charged(&outcome)
+            && attempt::counts_against_quota(&outcome)
         {
-            self.queues.charge_run(queue, &run, device);
+            self.queues.charge_run(queue, &job_run, device);
         }
         if outcome.is_err()
-            && let Some(progress) = run.unsaved_progress()
+            && let Some(progress) = job_run.unsaved_progress()
         {
             self.report(
                 queue,
                 &receipt,
-                Report::Save(progress),
+                Report::SaveProgress(progress),
                 Instant::now() + LEASE_DURATION,
             )
             .await?;
         }
 
-        let report = outcome_to_report(outcome, &job, self.cluster.time_ms());
+        let report = outcome_to_report(outcome, &job, self.cluster.earliest_time_ms());
         let is_deferred = matches!(report, Report::Defer { .. });
         let is_queue_open = self.control.view().check_not_restoring(queue_name).is_ok();
         if !is_deferred
@@ -276,12 +283,12 @@ impl Workers {
             let options = take_options();
             // Even if this request fails, it may have leased a job. So the retries below only send
             // the report, and take no further job.
-            if let Ok(next) = self
+            if let Ok(next_job) = self
                 .queues
                 .report_and_take(queue, &receipt, report.clone(), &options)
                 .await
             {
-                return Ok(next.map(|job| (job, options.requested_at)));
+                return Ok(next_job.map(|job| (job, options.requested_at)));
             }
         }
 
@@ -322,7 +329,7 @@ impl Workers {
     }
 
     /// Keeps extending a job's lease. Returns when the lease is lost or about to expire.
-    async fn keep_lease(&self, queue: &Queue, receipt: &Receipt) {
+    async fn renew_lease_until_lost(&self, queue: &Queue, receipt: &Receipt) {
         let mut last_extended_at = Instant::now();
         loop {
             sleep(LEASE_DURATION / 4).await;
@@ -353,8 +360,8 @@ pub struct StartedTasks {
 impl Worker<StartedTasks> for Workers {
     const NAME: &str = "app workers";
 
-    async fn work(self: &Arc<Self>, started: &mut StartedTasks) -> Wake {
-        started.version_changes = Some(self.host.running_app.subscribe());
+    async fn work(self: &Arc<Self>, tasks: &mut StartedTasks) -> Wake {
+        tasks.version_changes = Some(self.host.running_app.subscribe());
         for (name, queue) in self
             .host
             .package()
@@ -364,7 +371,7 @@ impl Worker<StartedTasks> for Workers {
             if queue.dead_job_settings().is_some() {
                 let this = Arc::clone(self);
                 let name = name.clone();
-                let entry = started.dead_jobs.entry(name.clone());
+                let entry = tasks.dead_jobs.entry(name.clone());
                 entry.or_insert_with(|| {
                     worker::spawn_supervised("dead jobs", move || {
                         Arc::clone(&this).watch_dead_jobs(name.clone())
@@ -375,7 +382,7 @@ impl Worker<StartedTasks> for Workers {
             for index in 0..queue.worker_settings().map_or(0, |it| it.concurrency) {
                 let this = Arc::clone(self);
                 let name = name.clone();
-                let entry = started.workers.entry((name.clone(), index));
+                let entry = tasks.workers.entry((name.clone(), index));
                 entry.or_insert_with(|| {
                     worker::spawn_supervised("queue worker", move || {
                         Arc::clone(&this).run_worker(name.clone(), index)
@@ -387,9 +394,9 @@ impl Worker<StartedTasks> for Workers {
         Wake::Signal
     }
 
-    async fn signal(&self, started: &mut StartedTasks) {
-        if let Some(version_changes) = &mut started.version_changes {
-            let _never_closed = version_changes.changed().await;
+    async fn signal(&self, tasks: &mut StartedTasks) {
+        if let Some(version_changes) = &mut tasks.version_changes {
+            let _change_result = version_changes.changed().await;
         }
     }
 }

@@ -7,7 +7,7 @@ use std::io;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use super::format::{Part, Writer};
+use super::format::{Record, Writer};
 use super::refusal_error;
 use ringfort_base::codec;
 use ringfort_proto::app::{PACKAGE_BYTES_MAX, PackageId};
@@ -15,7 +15,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 /// The number of package bytes in each line of the backup, before base64 encoding.
-const LINE_BYTES: usize = 64 * 1024;
+const PACKAGE_BYTES_PER_LINE: usize = 64 * 1024;
 
 /// Access to app packages. This is a trait because the crate `apps`, which implements it, depends
 /// on this crate.
@@ -23,20 +23,21 @@ pub trait AppPackages: Send + Sync {
     fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>>;
     /// Fails unless this machine may run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
-    /// Deploys the package and returns true. If the cluster already has a different package, keeps
-    /// that one and returns false.
+    /// Deploys the package and returns true. If the cluster already has a different package,
+    /// changes nothing and returns false. `paused_job_names` lists the tasks, sources and sink
+    /// consumers that are paused because the package does not declare them.
     fn restore<'a>(
         &'a self,
         caller: &'a Caller,
         package: Bytes,
-        paused: BTreeSet<String>,
+        paused_job_names: BTreeSet<String>,
     ) -> BoxFuture<'a, Result<bool, NodeError>>;
 }
 
 pub(super) fn save(mut writer: Writer, package: &[u8]) -> io::Result<Writer> {
     package
-        .chunks(LINE_BYTES)
-        .try_for_each(|chunk| writer.write_part(&Part::App(codec::base64(chunk))))?;
+        .chunks(PACKAGE_BYTES_PER_LINE)
+        .try_for_each(|chunk| writer.write_record(&Record::App(codec::base64(chunk))))?;
     Ok(writer)
 }
 

@@ -1,5 +1,7 @@
-//! Locks the buckets that a restore attempt fills. Each is closed to clients at the start, and
-//! reopened once it is complete. The rules are in `proto::control::restore`.
+//! Locks the buckets that a restore attempt fills. Each bucket is closed to clients at the start,
+//! and reopened once it is complete. The restore is recorded in the control state (the cluster's
+//! Raft-replicated configuration) as a hidden, empty bucket, called the marker. The rules are in
+//! `proto::control::restore`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::replace::staging_bucket;
 use ringfort_proto::control::restore::{
-    Attempt, RestoreCommand, RestoreObstacle, Start, Unfinished, quoted,
+    Attempt, RestoreCommand, RestoreRefusal, Start, UnfinishedRestore, quoted_list,
 };
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Definition;
@@ -26,7 +28,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::buckets::BucketOptions;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 
 /// How long a new attempt waits for the previous attempt to end. Gossip reports an interruption or
 /// a dead node within this time.
@@ -38,11 +40,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The random ids of the restore attempts that run in this process.
 #[derive(Debug, Default)]
-pub(super) struct Attempts(Mutex<BTreeSet<u64>>);
+pub(super) struct RunningAttempts(Mutex<BTreeSet<u64>>);
 
 impl Backups {
     /// Whether no node is working on a restore any more, as far as this node knows.
-    pub(crate) fn is_interrupted(&self, restore: &Unfinished) -> bool {
+    pub(crate) fn is_interrupted(&self, restore: &UnfinishedRestore) -> bool {
         let Some(Attempt { node, number }) = restore.attempt else {
             return true;
         };
@@ -55,7 +57,7 @@ impl Backups {
             .get(&node)
             .filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
         restoring_peer.is_none_or(|peer| {
-            peer.news.as_ref().is_some_and(|news| {
+            peer.report.as_ref().is_some_and(|news| {
                 news.alarms
                     .iter()
                     .any(|code| code == Code::RestoreUnfinished)
@@ -64,26 +66,26 @@ impl Backups {
     }
 }
 
-/// The right to fill the target buckets of a restore. If the claim is dropped before
-/// [`Claim::finish`], the unfinished buckets stay closed and an alarm is raised.
-pub(super) struct Claim {
+/// The right to fill the target buckets of a restore. If this is dropped before [`Self::finish`],
+/// the unfinished buckets stay closed and an alarm is raised.
+pub(super) struct RestoreLock {
     backups: Arc<Backups>,
     caller: Caller,
     attempt: Attempt,
     /// The name of the marker bucket that records this restore in the control state. `None` if the
-    /// limit on the number of buckets leaves no room for a marker ([`Start::Unrecorded`]).
+    /// limit on the number of buckets leaves no room for a marker ([`Start::WithoutMarker`]).
     marker: Option<String>,
     /// Buckets that an earlier attempt may have filled in part.
-    partly_filled: BTreeSet<String>,
+    partial_buckets: BTreeSet<String>,
     /// The existing bucket that the restored one replaces at the end. It is closed during the
     /// restore too, but never written to.
-    pub(super) replaced: Option<String>,
+    pub(super) replaced_bucket: Option<String>,
     /// Whether an earlier attempt has restored the definitions, and all buckets except
-    /// `partly_filled`.
+    /// `partial_buckets`.
     pub(super) is_resumed: bool,
 }
 
-impl Drop for Claim {
+impl Drop for RestoreLock {
     fn drop(&mut self) {
         self.backups
             .restore_attempts
@@ -93,7 +95,7 @@ impl Drop for Claim {
     }
 }
 
-impl Claim {
+impl RestoreLock {
     /// Closes the buckets `targets` to clients. `backup_time` identifies the backup that will fill
     /// them.
     pub(super) async fn acquire(
@@ -102,15 +104,15 @@ impl Claim {
         backup_time: &str,
         marker: String,
         mut targets: BTreeSet<String>,
-        replaced: Option<String>,
+        replaced_bucket: Option<String>,
     ) -> Result<Self, NodeError> {
         let audit_text = format!("restores a backup of {backup_time}");
-        let start = plan(backups, &marker, backup_time, &targets).await?;
+        let start = plan_restore_start(backups, &marker, backup_time, &targets).await?;
         backups.control.recheck_access(caller)?;
 
         let attempt = Attempt {
             node: backups.cluster.identity.node,
-            number: draw(),
+            number: random_u64(),
         };
         backups.restore_attempts.0.lock().insert(attempt.number);
         let mut claim = Self {
@@ -118,40 +120,46 @@ impl Claim {
             caller: caller.clone(),
             attempt,
             marker: None,
-            partly_filled: BTreeSet::new(),
-            replaced,
+            partial_buckets: BTreeSet::new(),
+            replaced_bucket,
             is_resumed: false,
         };
 
-        let earlier = match start {
-            Start::Unrecorded if claim.replaced.is_some() => {
-                return Err(refusal_error(RestoreObstacle::TooManyBuckets));
+        let earlier_record = match start {
+            Start::WithoutMarker if claim.replaced_bucket.is_some() => {
+                return Err(refusal_error(RestoreRefusal::TooManyBuckets));
             }
-            Start::Unrecorded => {
+            Start::WithoutMarker => {
                 return backups
                     .control
                     .record_audit(caller, AuditAction::Restore, audit_text)
                     .await
                     .map(|_| claim);
             }
-            Start::Again(earlier) => earlier,
+            Start::Resume(earlier_record) => earlier_record,
             Start::New => create_marker(backups, caller, &marker).await?,
         };
-        claim.partly_filled.extend(
-            earlier
-                .closed
+        claim.partial_buckets.extend(
+            earlier_record
+                .closed_buckets
                 .iter()
-                .filter(|name| Some(*name) != earlier.replaced())
+                .filter(|name| Some(*name) != earlier_record.replaced_bucket())
                 .cloned(),
         );
-        claim.is_resumed = earlier.opened_from.is_some();
+        claim.is_resumed = earlier_record.opened_backup_time.is_some();
 
         targets.retain(|name| claim.must_fill(name));
-        targets.extend(claim.partly_filled.iter().chain(&claim.replaced).cloned());
-        let record = Unfinished {
+        targets.extend(
+            claim
+                .partial_buckets
+                .iter()
+                .chain(&claim.replaced_bucket)
+                .cloned(),
+        );
+        let record = UnfinishedRestore {
             attempt: Some(attempt),
-            closed: targets,
-            ..earlier.clone()
+            closed_buckets: targets,
+            ..earlier_record.clone()
         };
         backups
             .control
@@ -159,52 +167,54 @@ impl Claim {
                 caller,
                 AuditAction::Restore,
                 audit_text,
-                record.clone().replacing(&earlier),
+                record.clone().into_update_command(&earlier_record),
             )
             .await?;
 
         // Someone may have created a bucket with a target's name since the restore was planned.
         // That bucket may hold acknowledged writes, so reopen it and give up.
-        backups.control.group.catch_up().await?;
+        backups.control.raft.catch_up().await?;
         let state = backups.control.state();
-        let is_taken =
-            |name: &&String| state.buckets.contains_key(*name) && Some(*name) != record.replaced();
+        let is_taken = |name: &&String| {
+            state.buckets.contains_key(*name) && Some(*name) != record.replaced_bucket()
+        };
         if let Some(name) = record
-            .closed
-            .difference(&claim.partly_filled)
+            .closed_buckets
+            .difference(&claim.partial_buckets)
             .find(is_taken)
         {
-            let undo = record.retaining(|name| claim.partly_filled.contains(name));
+            let undo_command =
+                record.open_buckets_command(|name| claim.partial_buckets.contains(name));
             claim
-                .submit_step("gives up a restore".to_owned(), undo)
+                .submit_step("gives up a restore".to_owned(), undo_command)
                 .await?;
-            return Err(refusal_error(RestoreObstacle::Taken(name.clone())));
+            return Err(refusal_error(RestoreRefusal::Taken(name.clone())));
         }
         claim.marker = Some(marker);
         Ok(claim)
     }
 
-    /// Waits until enough nodes know that the replaced bucket is closed, so that the remaining
-    /// nodes cannot form a write quorum. A write that they acknowledged would be lost, even if it
-    /// came after the restore. Fails after [`CLOSE_TIMEOUT`].
-    pub(super) async fn check_closed_everywhere(&self) -> Result<(), NodeError> {
+    /// Waits until so many nodes know that the replaced bucket is closed that the remaining nodes
+    /// cannot form a write quorum. Otherwise those nodes could acknowledge a write to the old
+    /// bucket, even after the restore, and that write would be lost. Fails after [`CLOSE_TIMEOUT`].
+    pub(super) async fn wait_until_replaced_bucket_closed(&self) -> Result<(), NodeError> {
         let view = self.backups.control.view();
-        let Some(name) = &self.replaced else {
+        let Some(name) = &self.replaced_bucket else {
             return Ok(());
         };
-        let numbers = view
+        let replication = view
             .state
             .buckets
             .get(name)
             .ok_or_else(superseded_error)?
-            .numbers;
+            .replication;
 
         let deadline = time::mono() + CLOSE_TIMEOUT;
-        let mut unaware_nodes: Vec<_> = view.state.layout.nodes.keys().copied().collect();
+        let mut unaware_nodes: Vec<_> = view.state.layout.candidates.keys().copied().collect();
         unaware_nodes.retain(|node| {
             *node != self.backups.cluster.identity.node && view.state.member(*node).is_some()
         });
-        while view.can_write_alone(numbers, &unaware_nodes) {
+        while view.can_write_alone(replication, &unaware_nodes) {
             if time::mono() >= deadline {
                 let names = unaware_nodes
                     .iter()
@@ -212,14 +222,14 @@ impl Claim {
                 return Err(refusal_error(format!(
                     "{} cannot be reached, and could go on acknowledging writes to `{name}`, so start or remove each \
                      such machine, or restore under another name with `--as`",
-                    quoted(names)
+                    quoted_list(names)
                 )));
             }
 
             let view_indexes = join_all(
                 unaware_nodes
                     .iter()
-                    .map(|node| self.backups.cluster.view_index_of(*node)),
+                    .map(|node| self.backups.cluster.control_index_of(*node)),
             )
             .await;
             let is_behind =
@@ -240,7 +250,7 @@ impl Claim {
     /// Whether this attempt must fill the bucket. False if an earlier attempt has finished the
     /// bucket, or if the bucket was removed after that attempt.
     pub(super) fn must_fill(&self, bucket: &str) -> bool {
-        !self.is_resumed || self.partly_filled.contains(bucket)
+        !self.is_resumed || self.partial_buckets.contains(bucket)
     }
 
     /// Whether the target buckets are closed to clients, which requires a marker bucket.
@@ -255,7 +265,7 @@ impl Claim {
         headers: Vec<BucketHeader>,
     ) -> Result<Vec<Bucket>, NodeError> {
         let backups = &self.backups;
-        for name in &self.partly_filled {
+        for name in &self.partial_buckets {
             self.check_latest_attempt(Some(name)).await?;
             if backups.control.local_bucket(name).is_ok() {
                 self.submit(Command::RemoveBucket { name: name.clone() })
@@ -281,7 +291,7 @@ impl Claim {
                 partition_by: Some(partition_by),
                 ..BucketOptions::default()
             };
-            self.submit(options.command(&name, definition)).await?;
+            self.submit(options.into_command(&name, definition)).await?;
 
             for (index_name, index) in indexes {
                 let create = SchemaCommand::PutIndex {
@@ -292,9 +302,10 @@ impl Claim {
                 self.submit(Command::Schema(create)).await?;
             }
             if let Some(saved_floor) = fence_floor {
-                let floor = register::floor_after_restore(saved_floor, backups.cluster.time_ms());
+                let floor =
+                    register::floor_after_restore(saved_floor, backups.cluster.earliest_time_ms());
                 let register = name.clone();
-                self.submit(Command::RaiseFences { register, floor })
+                self.submit(Command::RaiseFencingTokens { register, floor })
                     .await?;
             }
             if !columns.is_empty() {
@@ -306,42 +317,47 @@ impl Claim {
         Ok(buckets)
     }
 
-    /// Opens the `filled` buckets to clients, and records which backup they came from.
+    /// Opens the `filled_buckets` buckets to clients, and records which backup they came from.
     pub(super) async fn open_buckets(
         &self,
         backup_time: &str,
-        filled: &BTreeMap<String, Bucket>,
+        filled_buckets: &BTreeMap<String, Bucket>,
     ) -> Result<(), NodeError> {
-        self.check_may_open(filled).await?;
+        self.check_may_open(filled_buckets).await?;
 
         let old_record = self.current_record()?;
-        let mut new_record = Unfinished {
-            opened_from: Some(backup_time.to_owned()),
+        let mut new_record = UnfinishedRestore {
+            opened_backup_time: Some(backup_time.to_owned()),
             ..old_record.clone()
         };
-        new_record.closed.retain(|name| !filled.contains_key(name));
+        new_record
+            .closed_buckets
+            .retain(|name| !filled_buckets.contains_key(name));
         // No closed bucket is left if an admin has removed the remaining ones.
-        if new_record.closed.is_empty() {
-            return self.finish(filled).await;
+        if new_record.closed_buckets.is_empty() {
+            return self.finish(filled_buckets).await;
         }
 
         let audit_text = format!(
             "opens {} of {} buckets of the restore",
-            filled.len(),
-            old_record.closed.len()
+            filled_buckets.len(),
+            old_record.closed_buckets.len()
         );
-        self.submit_step(audit_text, new_record.replacing(&old_record))
+        self.submit_step(audit_text, new_record.into_update_command(&old_record))
             .await
     }
 
     /// Opens the last buckets, and ends the restore.
-    pub(super) async fn finish(&self, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
-        self.check_may_open(filled).await?;
+    pub(super) async fn finish(
+        &self,
+        filled_buckets: &BTreeMap<String, Bucket>,
+    ) -> Result<(), NodeError> {
+        self.check_may_open(filled_buckets).await?;
         let Some(name) = self.marker.clone() else {
             return Ok(());
         };
 
-        if self.replaced.is_some() {
+        if self.replaced_bucket.is_some() {
             let replace = RestoreCommand::ReplaceBucket(Box::new(self.current_record()?));
             return self.submit(Command::Restore(replace)).await;
         }
@@ -354,18 +370,18 @@ impl Claim {
     /// Aborts a restore that was to replace an existing bucket, which reopens with its old content.
     /// Returns whether a bucket was reopened.
     pub(super) async fn reopen_replaced(&self) -> bool {
-        let Some(replaced) = &self.replaced else {
+        let Some(replaced) = &self.replaced_bucket else {
             return false;
         };
-        let give_up = async {
-            self.backups.control.group.catch_up().await?;
+        let abort_restore = async {
+            self.backups.control.raft.catch_up().await?;
             self.current_record()?;
             self.backups
                 .kv
                 .remove_bucket(&self.caller, &staging_bucket(replaced), &Default::default())
                 .await
         };
-        give_up.await.is_ok()
+        abort_restore.await.is_ok()
     }
 
     async fn submit(&self, command: Command) -> Result<(), NodeError> {
@@ -373,7 +389,7 @@ impl Claim {
         control.submit(&self.caller, command).await.map(drop)
     }
 
-    /// Commits a command that the audit lists as an internal step of the restore.
+    /// Commits a command that the audit log lists as an internal step of the restore.
     async fn submit_step(&self, audit_text: String, command: Command) -> Result<(), NodeError> {
         let control = &self.backups.control;
         control
@@ -382,16 +398,19 @@ impl Claim {
             .map(drop)
     }
 
-    async fn check_may_open(&self, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
+    async fn check_may_open(
+        &self,
+        filled_buckets: &BTreeMap<String, Bucket>,
+    ) -> Result<(), NodeError> {
         self.check_latest_attempt(None).await?;
-        filled
+        filled_buckets
             .values()
             .try_for_each(|bucket| self.check_writable(bucket))
     }
 
     /// The record of this restore in the control state. Fails unless this is still the latest
     /// attempt.
-    fn current_record(&self) -> Result<Unfinished, NodeError> {
+    fn current_record(&self) -> Result<UnfinishedRestore, NodeError> {
         let record = self
             .marker
             .as_ref()
@@ -407,7 +426,7 @@ impl Claim {
         self.backups
             .control
             .view()
-            .bucket(bucket.id)
+            .bucket_info(bucket.id)
             .map(drop)
             .ok_or_else(superseded_error)
     }
@@ -419,9 +438,9 @@ impl Claim {
             return Ok(());
         }
 
-        self.backups.control.group.catch_up().await?;
+        self.backups.control.raft.catch_up().await?;
         let record = self.current_record()?;
-        if bucket.is_some_and(|name| !record.closed.contains(name)) {
+        if bucket.is_some_and(|name| !record.closed_buckets.contains(name)) {
             return Err(superseded_error());
         }
         Ok(())
@@ -429,12 +448,14 @@ impl Claim {
 }
 
 fn superseded_error() -> NodeError {
-    NodeError::Unsuitable("one of its buckets was removed, or another restore took over".to_owned())
+    NodeError::Unprocessable(
+        "one of its buckets was removed, or another restore took over".to_owned(),
+    )
 }
 
 /// Plans the restore on up-to-date control state. Waits up to [`TAKEOVER_WAIT`] for an earlier
 /// attempt to end.
-async fn plan(
+async fn plan_restore_start(
     backups: &Backups,
     marker: &str,
     backup_time: &str,
@@ -442,13 +463,13 @@ async fn plan(
 ) -> Result<Start, NodeError> {
     let deadline = time::mono() + TAKEOVER_WAIT;
     loop {
-        backups.control.group.catch_up().await?;
+        backups.control.raft.catch_up().await?;
         let start = backups
             .control
             .state()
             .plan_restore(marker, backup_time, targets)
             .map_err(refusal_error)?;
-        let Start::Again(earlier) = &start else {
+        let Start::Resume(earlier) = &start else {
             return Ok(start);
         };
         if backups.is_interrupted(earlier) {
@@ -469,7 +490,7 @@ async fn create_marker(
     backups: &Backups,
     caller: &Caller,
     marker: &str,
-) -> Result<Unfinished, NodeError> {
+) -> Result<UnfinishedRestore, NodeError> {
     let create = Command::PutBucket {
         name: marker.to_owned(),
         definition: Definition::default(),
@@ -483,17 +504,17 @@ async fn create_marker(
             create,
         )
         .await?
-        != Applied::Made
+        != Applied::Created
     {
         return Err(refusal_error(
             "the same restore has just been started elsewhere",
         ));
     }
 
-    Ok(Unfinished {
+    Ok(UnfinishedRestore {
         marker: marker.to_owned(),
         attempt: None,
-        closed: BTreeSet::new(),
-        opened_from: None,
+        closed_buckets: BTreeSet::new(),
+        opened_backup_time: None,
     })
 }

@@ -1,6 +1,6 @@
-//! Decides whether the cluster has a recent automatic backup, on any machine or in S3. Each node
-//! decides on its own by surveying its peers, so the decision needs no shared state and works with
-//! any scheduler.
+//! Decides whether the cluster has a recent automatic backup, on any machine or in S3. The answer
+//! is called the coverage state. Each node decides on its own by asking its peers about their
+//! backups (a survey), so the decision needs no shared state and works with any scheduler.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::view::{CONFIGURED, MachineBackups, OFF};
+use super::view::{MODE_CONFIGURED, MODE_OFF, MachineBackups};
 use super::{Backups, plan};
 use ringfort_base::time::{self, WallTime, millis};
 use ringfort_base::units;
@@ -19,17 +19,18 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 use std::sync::Arc;
 
 /// How often a node re-evaluates the coverage from what it already knows, without asking its peers.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a node asks its peers while the cluster has a recent backup, and while it has none.
-const SURVEY_EVERY: Duration = Duration::from_secs(600);
-const SURVEY_EVERY_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
-/// The delay of the first default backup (one in the data directory), counted from the first write
-/// or the node's start. By then the cluster has more than its first key, and a newly installed
-/// release has passed its test.
-const FIRST_BACKUP_AFTER: Duration = Duration::from_secs(300);
+const SURVEY_INTERVAL: Duration = Duration::from_secs(600);
+const SURVEY_INTERVAL_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
+/// The delay of the first default backup, counted from the first write or the node's start. A
+/// default backup is stored in the data directory because no other destination is configured. After
+/// this delay the cluster has more than its first key, and a newly installed release has passed its
+/// probation.
+const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(300);
 /// How long a cluster may have data and no backup before the backup counts as missing. This is long
 /// enough for several nodes to attempt one.
-const MISSING_AFTER: Duration = Duration::from_secs(1800);
+const MISSING_GRACE_PERIOD: Duration = Duration::from_secs(1800);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -63,9 +64,9 @@ struct Survey {
     at_ms: u64,
     newest_ms: Option<u64>,
     is_running: bool,
-    /// Some machine makes automatic backups.
-    is_on: bool,
-    /// Some machine has a `backup_dir`, or uploads to S3.
+    /// Whether any machine makes automatic backups.
+    is_enabled: bool,
+    /// Whether any machine has a `backup_dir`, or uploads to S3.
     is_configured: bool,
 }
 
@@ -78,8 +79,8 @@ struct CoverageTracker {
     last_checked_ms: u64,
     has_data: bool,
     survey: Option<Survey>,
-    verdict: CoverageState,
-    /// Whether the scheduler was woken for the current lack of a backup.
+    state: CoverageState,
+    /// Whether the backup scheduler has been woken since a backup became necessary.
     has_woken_scheduler: bool,
 }
 
@@ -89,26 +90,26 @@ impl CoverageTracker {
         newest_ms.is_some_and(|at_ms| {
             !Schedule {
                 dir: (),
-                every: interval,
-                keep: 1,
+                interval,
+                keep_count: 1,
             }
-            .is_too_old(at_ms, now_ms)
+            .has_missed_backup(at_ms, now_ms)
         })
     }
 
-    fn evaluate(&self, is_on: bool, interval: Duration, now_ms: u64) -> CoverageState {
-        // A backup that starts after the alarm was raised may fail again, so only its completion
-        // clears the alarm.
-        let is_underway = self.verdict != CoverageState::Missing
+    fn evaluate(&self, is_enabled: bool, interval: Duration, now_ms: u64) -> CoverageState {
+        // In the state `Missing`, an alarm is raised. A backup that starts then may fail again, so
+        // only its completion clears the alarm.
+        let is_underway = self.state != CoverageState::Missing
             && self.survey.is_none_or(|survey| survey.is_running);
 
-        if !is_on {
+        if !is_enabled {
             CoverageState::Off
         } else if self.is_recent(interval, now_ms) {
             CoverageState::Recent
         } else if !self.has_data {
             CoverageState::Empty
-        } else if is_underway || now_ms < self.needed_since_ms + millis(MISSING_AFTER) {
+        } else if is_underway || now_ms < self.needed_since_ms + millis(MISSING_GRACE_PERIOD) {
             CoverageState::Pending
         } else {
             CoverageState::Missing
@@ -117,31 +118,30 @@ impl CoverageTracker {
 
     fn needs_survey(&self, interval: Duration, now_ms: u64) -> bool {
         let period = if self.is_recent(interval, now_ms) {
-            SURVEY_EVERY
+            SURVEY_INTERVAL
         } else {
-            SURVEY_EVERY_WITHOUT_BACKUP
+            SURVEY_INTERVAL_WITHOUT_BACKUP
         };
         self.survey
             .is_none_or(|survey| survey.at_ms.abs_diff(now_ms) >= millis(period))
     }
 
-    /// When this node should make a default backup, or `None` if it should make none. Nodes take
-    /// turns: this node has `turn_position` in the rotation, and its regular turn is at `turn_ms`.
-    /// If the cluster has no recent backup, the nodes start earlier, but still one after another.
-    fn default_backup_ms(&self, turn_position: u64, turn_ms: u64) -> Option<u64> {
+    /// When this node should make a default backup, or `None` if it should make none. The nodes
+    /// make these backups in rotation: this node has `rotation_position` in it, and its regular
+    /// backup is at `scheduled_ms`. If the cluster has no recent backup, the nodes start earlier,
+    /// but still one after another.
+    fn default_backup_ms(&self, rotation_position: u64, scheduled_ms: u64) -> Option<u64> {
         let survey = self
             .survey
             .filter(|survey| self.has_data && !survey.is_configured)?;
-        let after_delays = |count: u64| self.needed_since_ms + count * millis(FIRST_BACKUP_AFTER);
+        let after_delays = |count: u64| self.needed_since_ms + count * millis(FIRST_BACKUP_DELAY);
 
-        let is_urgent = matches!(
-            self.verdict,
-            CoverageState::Pending | CoverageState::Missing
-        ) && !survey.is_running;
+        let is_urgent = matches!(self.state, CoverageState::Pending | CoverageState::Missing)
+            && !survey.is_running;
         let at_ms = if is_urgent {
-            turn_ms.min(after_delays(turn_position + 1))
+            scheduled_ms.min(after_delays(rotation_position + 1))
         } else {
-            turn_ms
+            scheduled_ms
         };
         Some(at_ms.max(after_delays(1)))
     }
@@ -170,18 +170,18 @@ impl Coverage {
         }
     }
 
-    pub fn verdict(&self) -> CoverageState {
-        self.tracker.lock().verdict
+    pub fn state(&self) -> CoverageState {
+        self.tracker.lock().state
     }
 
     /// When the cluster's newest automatic backup began.
-    pub fn newest_ms(&self) -> Option<u64> {
+    pub fn newest_backup_ms(&self) -> Option<u64> {
         self.tracker.lock().survey?.newest_ms
     }
 
     /// Whether any machine has a `backup_dir` or uploads to S3. If so, no machine makes default
     /// backups.
-    pub fn is_configured(&self) -> bool {
+    pub fn has_configured_destination(&self) -> bool {
         self.tracker
             .lock()
             .survey
@@ -189,10 +189,10 @@ impl Coverage {
     }
 
     /// See [`CoverageTracker::default_backup_ms`].
-    pub fn default_backup_ms(&self, turn_position: u64, turn_ms: u64) -> Option<u64> {
+    pub fn default_backup_ms(&self, rotation_position: u64, scheduled_ms: u64) -> Option<u64> {
         self.tracker
             .lock()
-            .default_backup_ms(turn_position, turn_ms)
+            .default_backup_ms(rotation_position, scheduled_ms)
     }
 
     /// Makes the next check ask the peers, because a backup or a setting has changed.
@@ -216,11 +216,11 @@ impl Backups {
         settings.backups.is_some() || settings.s3_backups.is_some()
     }
 
-    fn update_verdict(&self) -> CoverageTracker {
+    fn update_state(&self) -> CoverageTracker {
         let now_ms = WallTime::now().as_millis();
-        let is_on = self.makes_automatic_backups();
-        let interval = self.configuration.current().backup_every;
-        let (turn_position, _) = self.schedule_slot();
+        let is_enabled = self.makes_automatic_backups();
+        let interval = self.configuration.current().backup_interval;
+        let (rotation_position, _) = self.schedule_slot();
         let has_data = plan::has_data(
             &self.control.state(),
             &self.store,
@@ -229,18 +229,18 @@ impl Backups {
 
         let mut tracker = self.coverage.tracker.lock();
         tracker.has_data = has_data;
-        // The key counts lag behind the writes, so they show only that there was no data at the
-        // previous check.
+        // `has_data` is based on key counts, which lag behind the writes. So a count of zero proves
+        // only that there was no data at the previous check.
         let previous_ms = std::mem::replace(&mut tracker.last_checked_ms, now_ms);
-        if !is_on || !has_data {
+        if !is_enabled || !has_data {
             tracker.needed_since_ms = previous_ms;
         }
         tracker.needed_since_ms = tracker.needed_since_ms.min(now_ms);
-        tracker.verdict = tracker.evaluate(is_on, interval, now_ms);
+        tracker.state = tracker.evaluate(is_enabled, interval, now_ms);
 
-        let is_needed = tracker.verdict == CoverageState::Missing
+        let is_needed = tracker.state == CoverageState::Missing
             || tracker
-                .default_backup_ms(turn_position, u64::MAX)
+                .default_backup_ms(rotation_position, u64::MAX)
                 .is_some_and(|at_ms| at_ms <= now_ms);
         if !std::mem::replace(&mut tracker.has_woken_scheduler, is_needed) && is_needed {
             self.coverage.backup_needed.notify_one();
@@ -256,33 +256,39 @@ impl Backups {
     ) -> Option<u64> {
         let schedule = Schedule {
             dir: (),
-            every: self.configuration.current().backup_every,
-            keep: 1,
+            interval: self.configuration.current().backup_interval,
+            keep_count: 1,
         };
-        schedule.newest(times.into_iter().filter(|at_ms| *at_ms > 0), now_ms)
+        schedule.newest_backup_ms(times.into_iter().filter(|at_ms| *at_ms > 0), now_ms)
     }
 
     /// Records the machines' reports. If some machines did not respond, the previous survey's
     /// newest backup and configured destination still count.
-    pub(super) fn record_survey(&self, machines: &[MachineBackups], is_complete: bool) {
+    pub(super) fn record_survey(&self, machines: &[MachineBackups], have_all_responded: bool) {
         let now_ms = WallTime::now().as_millis();
         let mut tracker = self.coverage.tracker.lock();
-        let earlier = if is_complete { None } else { tracker.survey };
-        let earlier = earlier.unwrap_or_default();
+        let previous_survey = if have_all_responded {
+            None
+        } else {
+            tracker.survey
+        };
+        let previous_survey = previous_survey.unwrap_or_default();
         let times = machines
             .iter()
             .filter_map(MachineBackups::newest_ms)
-            .chain(earlier.newest_ms);
+            .chain(previous_survey.newest_ms);
         tracker.survey = Some(Survey {
             at_ms: now_ms,
             newest_ms: self.newest_backup_ms(times, now_ms),
             is_running: machines.iter().any(|machine| !machine.running.is_empty()),
-            is_on: machines.iter().any(|machine| machine.mode() != OFF),
-            is_configured: earlier.is_configured
-                || machines.iter().any(|machine| machine.mode() == CONFIGURED),
+            is_enabled: machines.iter().any(|machine| machine.mode() != MODE_OFF),
+            is_configured: previous_survey.is_configured
+                || machines
+                    .iter()
+                    .any(|machine| machine.mode() == MODE_CONFIGURED),
         });
         drop(tracker);
-        self.update_verdict();
+        self.update_state();
     }
 
     /// The state as of the last [`Self::cluster_status`].
@@ -294,8 +300,12 @@ impl Backups {
             .newest_ms
             .map(|at_ms| units::two_unit_duration(now_ms.saturating_sub(at_ms)));
 
-        let is_on = self.makes_automatic_backups() || survey.is_on;
-        let state = tracker.evaluate(is_on, self.configuration.current().backup_every, now_ms);
+        let is_enabled = self.makes_automatic_backups() || survey.is_enabled;
+        let state = tracker.evaluate(
+            is_enabled,
+            self.configuration.current().backup_interval,
+            now_ms,
+        );
         let text = match (state, age) {
             (CoverageState::Off, _) if self.control.state().is_restored_copy() => {
                 "a restored copy writes no backup outside its data directory until it is promoted"
@@ -334,15 +344,15 @@ impl Worker for Backups {
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
-        let interval = self.configuration.current().backup_every;
-        let tracker = self.update_verdict();
+        let interval = self.configuration.current().backup_interval;
+        let tracker = self.update_state();
         if self.makes_automatic_backups()
             && tracker.has_data
             && tracker.needs_survey(interval, WallTime::now().as_millis())
         {
             Box::pin(self.cluster_status()).await;
         }
-        Wake::Tick(CHECK_EVERY)
+        Wake::Tick(CHECK_INTERVAL)
     }
 }
 
@@ -356,12 +366,12 @@ mod tests {
     const DAY: u64 = 1440 * MINUTE;
     const START: u64 = 100 * DAY;
 
-    fn tracker_with_data(survey: Survey, verdict: CoverageState) -> CoverageTracker {
+    fn tracker_with_data(survey: Survey, state: CoverageState) -> CoverageTracker {
         CoverageTracker {
             needed_since_ms: START,
             has_data: true,
             survey: Some(survey),
-            verdict,
+            state,
             ..CoverageTracker::default()
         }
     }
@@ -428,15 +438,15 @@ mod tests {
     }
 
     #[test]
-    fn a_node_skips_the_wait_for_its_turn_only_while_the_cluster_has_no_backup() {
-        let turn_ms = START + DAY;
+    fn a_node_backs_up_ahead_of_schedule_only_while_the_cluster_has_no_backup() {
+        let scheduled_ms = START + DAY;
         let without_backup = tracker_with_data(Survey::default(), CoverageState::Pending);
         assert_eq!(
             without_backup.default_backup_ms(0, 0),
             Some(START + 5 * MINUTE)
         );
         assert_eq!(
-            without_backup.default_backup_ms(2, turn_ms),
+            without_backup.default_backup_ms(2, scheduled_ms),
             Some(START + 15 * MINUTE)
         );
 
@@ -451,7 +461,10 @@ mod tests {
             running,
             tracker_with_data(Survey::default(), CoverageState::Recent),
         ] {
-            assert_eq!(covered.default_backup_ms(2, turn_ms), Some(turn_ms));
+            assert_eq!(
+                covered.default_backup_ms(2, scheduled_ms),
+                Some(scheduled_ms)
+            );
         }
 
         let configured = tracker_with_data(

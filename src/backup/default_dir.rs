@@ -3,8 +3,8 @@
 //!
 //! Three rules apply, in order of priority:
 //! 1. Writes come first. Backups are deleted before the node would refuse writes for lack of space.
-//! 2. The best backup, normally the newest one with values, is never deleted to make room for a
-//!    new backup, which may fail.
+//! 2. The preferred backup is never deleted to make room for a new backup, which may fail. It is
+//!    normally the newest backup that contains bucket data, and not only definitions.
 //! 3. The files, including the one that is being written, stay within `backup_space`.
 //!
 //! Only Ringfort writes here, so the rules cover all backups in the directory, including any that
@@ -19,12 +19,12 @@ use super::{Backups, files};
 use ringfort_base::time::WallTime;
 use ringfort_base::{sort, units};
 use ringfort_config::disk_share::DiskShare;
-use ringfort_config::shared::DEFAULT_BACKUPS;
+use ringfort_config::shared::DEFAULT_BACKUP_DIR;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::space;
 
-/// Even the best backup is deleted once the free space is within this margin of the level at which
-/// writes are refused. At full speed, the node writes about this much between two checks.
+/// Even the preferred backup is deleted once the free space is within this margin of the level at
+/// which writes are refused. At full speed, the node writes about this much between two checks.
 const CRITICAL_MARGIN_BYTES: u64 = 32 << 20;
 
 #[derive(Clone)]
@@ -32,9 +32,9 @@ pub(super) struct DefaultDir {
     pub path: PathBuf,
     disk: Arc<DataDisk>,
     /// The size limit for the backups, from the setting `backup_space`.
-    share: DiskShare,
+    size_limit: DiskShare,
     /// The free space that backups must leave on the disk.
-    reserved_bytes: u64,
+    backup_headroom: u64,
 }
 
 /// The space of the directory and its disk at one moment, in bytes.
@@ -60,8 +60,8 @@ impl Usage {
         )
     }
 
-    /// The space for a new file once `freed` bytes are deleted: first what `backup_space` allows,
-    /// then what the disk's free space allows.
+    /// Returns the room for a new file as (room under `backup_space`, room on the disk), assuming
+    /// that `freed` bytes are deleted.
     fn room_after(self, freed: u64) -> (u64, u64) {
         (
             self.limit.saturating_add(freed).saturating_sub(self.used),
@@ -70,22 +70,22 @@ impl Usage {
     }
 
     /// How many backups to delete, so that the rest stay within `backup_space` and leave room for
-    /// writes. `sizes` begins with the least valuable backup and ends with the best.
+    /// writes. `sizes` begins with the least valuable backup and ends with the preferred backup.
     fn count_to_reclaim(self, sizes: &[u64]) -> usize {
-        let Some((best, others)) = sizes.split_last() else {
+        let Some((preferred_size, other_sizes)) = sizes.split_last() else {
             return 0;
         };
-        let free_without_others = self.free + others.iter().sum::<u64>();
+        let free_without_others = self.free + other_sizes.iter().sum::<u64>();
 
         // If other data has filled the disk, writes would still be refused after deleting every
         // backup. Enforce only `backup_space` then.
-        if free_without_others + best <= self.write_reserve {
-            return count_to_free(others, self.used.saturating_sub(self.limit));
+        if free_without_others + preferred_size <= self.write_reserve {
+            return count_to_free(other_sizes, self.used.saturating_sub(self.limit));
         }
         if free_without_others < self.write_reserve.saturating_add(CRITICAL_MARGIN_BYTES) {
             return sizes.len();
         }
-        count_to_free(others, self.shortfall(0))
+        count_to_free(other_sizes, self.shortfall(0))
     }
 }
 
@@ -106,13 +106,13 @@ impl Backups {
         DefaultDir {
             path: self.default_path(),
             disk: Arc::clone(&self.disk),
-            share: self.configuration.current().backup_space,
-            reserved_bytes: SpaceBudget::reserved_bytes(&self.disk, &self.store),
+            size_limit: self.configuration.current().backup_space,
+            backup_headroom: SpaceBudget::backup_headroom(&self.disk, &self.store),
         }
     }
 
     pub(super) fn default_path(&self) -> PathBuf {
-        self.disk.dir().join(DEFAULT_BACKUPS)
+        self.disk.dir().join(DEFAULT_BACKUP_DIR)
     }
 
     pub(super) fn is_default_dir(&self, dir: &Path) -> bool {
@@ -130,27 +130,27 @@ impl DefaultDir {
         let space = space::measure(self.disk.dir())?;
         Ok(Usage {
             used,
-            limit: self.share.bytes(space.total),
-            free: space.free,
-            backup_headroom: self.reserved_bytes,
+            limit: self.size_limit.limit_bytes(space.total_bytes),
+            free: space.free_bytes,
+            backup_headroom: self.backup_headroom,
             write_reserve: self.disk.reserve_bytes(),
         })
     }
 
     /// Whether the last measurement of the disk calls for [`Self::reclaim`]. This call does not
     /// block.
-    pub fn is_disk_short(&self) -> bool {
+    pub fn is_disk_space_low(&self) -> bool {
         self.disk
             .space()
-            .is_some_and(|space| space.free < self.reserved_bytes)
+            .is_some_and(|space| space.free_bytes < self.backup_headroom)
     }
 
-    /// The number of bytes available to a new backup if all old backups except the best are
-    /// deleted.
+    /// The number of bytes available to a new backup if all old backups except the preferred backup
+    /// are deleted.
     pub fn obtainable_bytes(&self) -> io::Result<u64> {
         let (room_in_limit, room_on_disk) = self
             .usage()?
-            .room_after(self.all_but_best()?.1.iter().sum());
+            .room_after(self.all_but_preferred()?.1.iter().sum());
         Ok(room_in_limit.min(room_on_disk))
     }
 
@@ -162,7 +162,7 @@ impl DefaultDir {
             return Ok(true);
         }
 
-        let (paths, sizes) = self.all_but_best()?;
+        let (paths, sizes) = self.all_but_preferred()?;
         if sizes.iter().sum::<u64>() < shortfall {
             return Ok(false);
         }
@@ -200,9 +200,10 @@ impl DefaultDir {
     }
 
     /// The error for a backup of `needed` bytes, when there is room for only `available`.
-    pub fn out_of_space(&self, needed: u64, available: u64) -> io::Result<io::Error> {
+    pub fn out_of_space_error(&self, needed: u64, available: u64) -> io::Result<io::Error> {
         let usage = self.usage()?;
-        let (room_in_limit, room_on_disk) = usage.room_after(self.all_but_best()?.1.iter().sum());
+        let (room_in_limit, room_on_disk) =
+            usage.room_after(self.all_but_preferred()?.1.iter().sum());
         if room_on_disk < room_in_limit {
             let advice = "free some space, leave buckets out with `backup_without`, or set `backup_dir` or S3";
             return Ok(room::no_room_error(
@@ -226,16 +227,16 @@ impl DefaultDir {
         ))
     }
 
-    /// Like [`Self::ranked_backups`], without the best backup.
-    fn all_but_best(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
+    /// Like [`Self::ranked_backups`], without the preferred backup.
+    fn all_but_preferred(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
         let (mut paths, mut sizes) = self.ranked_backups()?;
         paths.pop();
         sizes.pop();
         Ok((paths, sizes))
     }
 
-    /// The paths and sizes of the backups, the least valuable first. The last one is the best: the
-    /// newest that has values and is not dated in the future.
+    /// The paths and sizes of the backups, the least valuable first. The last is the preferred
+    /// backup: the newest that contains bucket data and is not dated in the future.
     fn ranked_backups(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
         let now_ms = WallTime::now().as_millis();
         let mut backups = Vec::new();
@@ -263,7 +264,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn best_backup_is_deleted_to_allow_writes_but_not_to_meet_the_size_limit() {
+    fn preferred_backup_is_deleted_to_allow_writes_but_not_to_meet_the_size_limit() {
         let deleted_count = |free, limit| {
             let usage = Usage {
                 used: 30 * MIB,

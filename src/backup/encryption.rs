@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::Pieces;
+use super::BodyChunks;
 use ringfort_config::age_key::{self, AgeKey};
 use ringfort_runtime::worker;
 
@@ -28,7 +28,7 @@ impl Write for SharedBuffer {
 
 /// Encrypts a stream. After an error the final chunk is missing, so that no reader mistakes the
 /// file for a complete one.
-pub(super) fn encrypt_stream(keys: &[AgeKey], mut plaintext: Pieces) -> io::Result<Pieces> {
+pub(super) fn encrypt_stream(keys: &[AgeKey], mut plaintext: BodyChunks) -> io::Result<BodyChunks> {
     let ciphertext = SharedBuffer::default();
     let mut writer = age_key::encrypt(keys, ciphertext.clone())?;
     let (sender, chunks) = mpsc::channel(1);
@@ -69,8 +69,8 @@ pub enum DecryptError {
 /// A backup that is being decrypted.
 pub struct Decrypted<'r> {
     pub reader: Box<dyn Read + Send + 'r>,
-    /// The public keys that belong to the key file used for decryption. Empty if the backup is not
-    /// encrypted.
+    /// The public keys that match the private keys in the file that the user supplied for
+    /// decryption. Empty if the backup is not encrypted.
     pub public_keys: Vec<String>,
 }
 
@@ -80,16 +80,16 @@ pub fn decrypting_reader<'r>(
     mut file: impl Read + Send + 'r,
     key_file: Option<&[u8]>,
 ) -> Result<Decrypted<'r>, DecryptError> {
-    let mut head = Vec::new();
+    let mut magic_bytes = Vec::new();
     file.by_ref()
         .take(age_key::MAGIC.len() as u64)
-        .read_to_end(&mut head)?;
-    if head.starts_with(b"-----BEGIN AGE") {
+        .read_to_end(&mut magic_bytes)?;
+    if magic_bytes.starts_with(b"-----BEGIN AGE") {
         return Err(DecryptError::Armored);
     }
 
-    let is_encrypted = head == age_key::MAGIC;
-    let whole_file = Cursor::new(head).chain(file);
+    let is_encrypted = magic_bytes == age_key::MAGIC;
+    let whole_file = Cursor::new(magic_bytes).chain(file);
     match key_file {
         _ if !is_encrypted => Ok(Decrypted {
             reader: Box::new(whole_file),

@@ -1,6 +1,6 @@
-//! Saves and restores the files of a bucket. A backup lists the files and reads their chunks. If
-//! the backup has no snapshot and a file is replaced while it is read, the backup starts that file
-//! again. A restore uploads each file as a client would.
+//! Saves and restores buckets that hold files instead of values. A backup lists the files and reads
+//! their chunks. If the backup does not read from a snapshot and a file is replaced while it is
+//! read, the backup starts that file again. A restore uploads each file as a client would.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,13 +12,13 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::format::{Part, Writer};
-use super::{Output, backup_io_error, refusal_error};
+use super::format::{Record, Writer};
+use super::{BucketOutput, backup_io_error, refusal_error};
 use ringfort_base::checksum::IncrementalSha256;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::{codec, time};
-use ringfort_features::files::{FileBucket, FileRef, Files, Retries, UploadOptions};
+use ringfort_features::files::{FileBucket, FileRef, Files, RetryBackoff, UploadOptions};
 use ringfort_kv::list::Range;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::files::Version;
@@ -33,14 +33,15 @@ use ringfort_transfer::export::retries::PageRetries;
 /// share disk syncs.
 const CONCURRENT_UPLOADS_MAX: usize = 16;
 
-/// The metadata of a file. Its content follows in [`Part::Bytes`] lines.
+/// The metadata of a file. Its content follows in [`Record::Bytes`] lines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileHead {
+pub struct FileHeader {
     #[serde(flatten)]
     key: SavedKey,
     size: u64,
     sha256: String,
     content_type: String,
+    /// When the file was written, in RFC 3339 format.
     at: String,
 }
 
@@ -51,17 +52,17 @@ enum SavedKey {
     KeyB64(String),
 }
 
-impl FileHead {
+impl FileHeader {
     fn new(key: &Key, version: &Version) -> Self {
-        let encoded = || SavedKey::KeyB64(codec::base64(key.as_bytes()));
+        let to_base64_key = || SavedKey::KeyB64(codec::base64(key.as_bytes()));
         Self {
             key: key
                 .as_text()
-                .map_or_else(encoded, |text| SavedKey::Key(text.to_owned())),
+                .map_or_else(to_base64_key, |text| SavedKey::Key(text.to_owned())),
             size: version.size,
             sha256: codec::hex(&version.sha256),
             content_type: version.content_type.clone(),
-            at: time::rfc3339(version.at_ms),
+            at: time::rfc3339(version.uploaded_ms),
         }
     }
 
@@ -72,9 +73,9 @@ impl FileHead {
         };
         let options = UploadOptions {
             content_type: self.content_type,
-            size: Some(self.size),
-            sha256: Some(codec::from_hex(&self.sha256).ok_or_else(damaged_error)?),
-            at_ms: time::parse_rfc3339(&self.at),
+            expected_size: Some(self.size),
+            expected_sha256: Some(codec::from_hex(&self.sha256).ok_or_else(damaged_error)?),
+            original_upload_ms: time::parse_rfc3339(&self.at),
             ..UploadOptions::default()
         };
         Ok((Key::new(key)?, options))
@@ -91,21 +92,23 @@ fn decode(text: &str) -> Result<Vec<u8>, NodeError> {
 
 pub(super) async fn save(
     mut writer: Writer,
-    head: Part,
+    bucket_header: Record,
     files: &Arc<Files>,
     snapshot: Option<&Arc<Snapshot>>,
     (name, id): (&str, BucketId),
-    output: &Output<'_>,
+    output: &BucketOutput<'_>,
 ) -> Result<Writer, NodeError> {
     let bucket = &files
         .bucket_by_id(name, id)
         .ok_or_else(|| NodeError::NoSuchBucket {
             name: name.to_owned(),
         })?;
-    writer.write_part(&head).map_err(backup_io_error)?;
+    writer
+        .write_record(&bucket_header)
+        .map_err(backup_io_error)?;
 
-    let mut next = Some(Vec::new());
-    while let Some(after) = next {
+    let mut next_page_after = Some(Vec::new());
+    while let Some(after) = next_page_after {
         let range = Range {
             prefix: Vec::new(),
             after,
@@ -130,7 +133,7 @@ pub(super) async fn save(
         for (file, version) in page.files {
             writer = save_file(writer, files, snapshot, &file, version, output).await?;
         }
-        next = page.next;
+        next_page_after = page.next_after;
     }
     Ok(writer)
 }
@@ -141,13 +144,13 @@ async fn save_file(
     snapshot: Option<&Arc<Snapshot>>,
     file: &FileRef,
     listed_version: Version,
-    output: &Output<'_>,
+    output: &BucketOutput<'_>,
 ) -> Result<Writer, NodeError> {
     let mut version_to_save = Some(listed_version);
     let mut is_pinned = false;
     while let Some(version) = version_to_save.take() {
         writer
-            .write_part(&Part::File(FileHead::new(file.key(), &version)))
+            .write_record(&Record::File(FileHeader::new(file.key(), &version)))
             .map_err(backup_io_error)?;
         let mut download = files
             .download(file.clone(), version.clone(), 0..version.size)
@@ -159,7 +162,7 @@ async fn save_file(
             match download.next().await {
                 Ok(Some(bytes)) => {
                     let write = move |writer: &mut Writer| {
-                        writer.write_part(&Part::Bytes(codec::base64(&bytes)))
+                        writer.write_record(&Record::Bytes(codec::base64(&bytes)))
                     };
                     writer = output.write(writer, started_at, write).await?;
                     retries = PageRetries::default();
@@ -170,9 +173,9 @@ async fn save_file(
                 // in a loop would make every backup fail.
                 Err(NodeError::FileChanged) if !is_pinned => {
                     writer
-                        .write_part(&Part::Abandoned {})
+                        .write_record(&Record::Abandoned {})
                         .map_err(backup_io_error)?;
-                    version_to_save = files.pin(file).await?;
+                    version_to_save = files.pin_current_version(file).await?;
                     is_pinned = true;
                     break;
                 }
@@ -188,8 +191,8 @@ async fn save_file(
 pub(super) struct Verifier(Option<(UploadOptions, IncrementalSha256)>);
 
 impl Verifier {
-    pub(super) fn handle_part(&mut self, part: &Part) -> Result<(), NodeError> {
-        if let Part::Bytes(text) = part {
+    pub(super) fn handle_record(&mut self, record: &Record) -> Result<(), NodeError> {
+        if let Record::Bytes(text) = record {
             self.0
                 .as_mut()
                 .ok_or_else(damaged_error)?
@@ -198,12 +201,12 @@ impl Verifier {
             return Ok(());
         }
 
-        if matches!(part, Part::Abandoned {}) {
+        if matches!(record, Record::Abandoned {}) {
             self.0 = None;
         }
         self.end_file()?;
-        if let Part::File(head) = part {
-            self.0 = Some((head.clone().parse()?.1, IncrementalSha256::default()));
+        if let Record::File(header) = record {
+            self.0 = Some((header.clone().parse()?.1, IncrementalSha256::default()));
         }
         Ok(())
     }
@@ -212,7 +215,7 @@ impl Verifier {
         let is_intact = self
             .0
             .take()
-            .is_none_or(|(options, digest)| options.sha256 == Some(digest.sum()));
+            .is_none_or(|(options, digest)| options.expected_sha256 == Some(digest.sum()));
         if is_intact {
             Ok(())
         } else {
@@ -224,8 +227,8 @@ impl Verifier {
 /// Uploads the files of a backup. Its methods block.
 pub(super) struct Uploader {
     files: Arc<Files>,
-    /// Feeds the body of the current upload.
-    body: Option<mpsc::Sender<io::Result<Bytes>>>,
+    /// Sends the content of the current file to its upload.
+    body_sender: Option<mpsc::Sender<io::Result<Bytes>>>,
     uploads: VecDeque<JoinHandle<Result<Version, NodeError>>>,
     stored_count: u64,
 }
@@ -234,46 +237,46 @@ impl Uploader {
     pub(super) fn new(files: Arc<Files>) -> Self {
         Self {
             files,
-            body: None,
+            body_sender: None,
             uploads: VecDeque::new(),
             stored_count: 0,
         }
     }
 
-    pub(super) fn handle_part(
+    pub(super) fn handle_record(
         &mut self,
         bucket: &Arc<FileBucket>,
-        part: &Part,
+        record: &Record,
     ) -> Result<(), NodeError> {
-        if let Part::Bytes(text) = part {
-            let sent = self
-                .body
+        if let Record::Bytes(text) = record {
+            let send_result = self
+                .body_sender
                 .as_ref()
                 .ok_or_else(damaged_error)?
                 .blocking_send(Ok(decode(text)?.into()));
             // The send fails only if the upload has ended early. Wait for the upload to get its
             // error.
-            return sent.or_else(|_ended| self.drain_to(0));
+            return send_result.or_else(|_ended| self.wait_for_uploads(0));
         }
 
-        self.body = None;
-        if let Part::Abandoned {} = part {
+        self.body_sender = None;
+        if let Record::Abandoned {} = record {
             // Do not wait for the abandoned file's upload. It fails because its body is incomplete,
             // and deletes the chunks that it has stored.
             self.uploads.pop_back();
         }
 
-        if let Part::File(head) = part {
-            self.drain_to(CONCURRENT_UPLOADS_MAX - 1)?;
-            let (key, options) = head.clone().parse()?;
+        if let Record::File(header) = record {
+            self.wait_for_uploads(CONCURRENT_UPLOADS_MAX - 1)?;
+            let (key, options) = header.clone().parse()?;
             let (body, chunks) = mpsc::channel(2);
             let files = Arc::clone(&self.files);
             let file = bucket.file(key);
-            self.body = Some(body);
+            self.body_sender = Some(body);
 
             self.uploads
                 .push_back(worker::spawn("file-restore", async move {
-                    let mut retries = Retries::default();
+                    let mut retries = RetryBackoff::default();
                     loop {
                         match files
                             .begin_upload(&Caller::local(), file.clone(), options.clone())
@@ -290,12 +293,12 @@ impl Uploader {
 
     /// Waits for all uploads, and returns their number.
     pub(super) fn finish(mut self) -> Result<u64, NodeError> {
-        self.body = None;
-        self.drain_to(0).map(|()| self.stored_count)
+        self.body_sender = None;
+        self.wait_for_uploads(0).map(|()| self.stored_count)
     }
 
     /// Waits for the oldest uploads until at most `pending_max` remain.
-    fn drain_to(&mut self, pending_max: usize) -> Result<(), NodeError> {
+    fn wait_for_uploads(&mut self, pending_max: usize) -> Result<(), NodeError> {
         for upload in self
             .uploads
             .drain(..self.uploads.len().saturating_sub(pending_max))

@@ -1,5 +1,5 @@
-//! Lists and prunes the directory of scheduled backups. Other nodes and other clusters may use it
-//! too. All calls block.
+//! Lists and prunes the directory of scheduled backups. Other nodes and other clusters may use the
+//! same directory. All functions block.
 
 use std::fs::File;
 use std::io::Write;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::NewBackup;
 use crate::BackupFile;
-use crate::format::{Line, Part, Reader};
+use crate::format::{Line, Reader, Record};
 use ringfort_base::{sort, time};
 use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::{SavedBackup, Schedule};
@@ -68,7 +68,7 @@ fn file_sizes(dir: &Path, filter: impl Fn(&str) -> bool) -> io::Result<Vec<(Stri
 /// All backups in a directory with their times, the newest first.
 pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
     let to_dated_file = |(name, bytes): (String, u64)| {
-        let at_ms = backup::time_of(&name)?;
+        let at_ms = backup::start_ms_of_file(&name)?;
         Some((
             at_ms,
             BackupFile {
@@ -78,7 +78,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
             },
         ))
     };
-    let mut files: Vec<_> = file_sizes(dir, |name| backup::time_of(name).is_some())?
+    let mut files: Vec<_> = file_sizes(dir, |name| backup::start_ms_of_file(name).is_some())?
         .into_iter()
         .filter_map(to_dated_file)
         .collect();
@@ -113,15 +113,15 @@ pub(super) fn remove_partial_files(dir: &Path) -> io::Result<()> {
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     let remove_file = |path: &Path| match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
+        remove_result => remove_result,
     };
     remove_file(path)?;
     Sidecar::path(path).map_or(Ok(()), |sidecar| remove_file(&sidecar))
 }
 
 /// The times of the backups that this node made of this cluster.
-pub(super) fn own_backup_times(dir: &Path, who: &NodeIdentity) -> io::Result<Vec<u64>> {
-    Ok(own_files(dir, who)?
+pub(super) fn own_backup_times(dir: &Path, identity: &NodeIdentity) -> io::Result<Vec<u64>> {
+    Ok(own_files(dir, identity)?
         .into_iter()
         .map(|(at_ms, _)| at_ms)
         .collect())
@@ -129,13 +129,13 @@ pub(super) fn own_backup_times(dir: &Path, who: &NodeIdentity) -> io::Result<Vec
 
 /// The times and paths of this node's backups of this cluster, the newest first. Each file or its
 /// sidecar is read, because the name does not include the cluster.
-fn own_files(dir: &Path, who: &NodeIdentity) -> io::Result<Vec<(u64, PathBuf)>> {
-    let of_this_node = list(dir)?.into_iter().filter(|(at_ms, it)| {
-        backup::without_encrypted_suffix(&it.name) == backup::name_of(&who.name, *at_ms)
+fn own_files(dir: &Path, identity: &NodeIdentity) -> io::Result<Vec<(u64, PathBuf)>> {
+    let own_node_files = list(dir)?.into_iter().filter(|(at_ms, it)| {
+        backup::without_encrypted_suffix(&it.name) == backup::file_name(&identity.name, *at_ms)
     });
-    let paths = of_this_node.map(|(at_ms, file)| (at_ms, dir.join(file.name)));
+    let paths = own_node_files.map(|(at_ms, file)| (at_ms, dir.join(file.name)));
     Ok(paths
-        .filter(|(_, path)| cluster_of(path) == Some(who.cluster.to_string()))
+        .filter(|(_, path)| cluster_of(path) == Some(identity.cluster.to_string()))
         .collect())
 }
 
@@ -162,18 +162,18 @@ pub(super) fn create(path: &Path, is_in_data_dir: bool) -> io::Result<File> {
         .open(path)
 }
 
-/// Renames a complete backup to its final name, and removes those that the schedule no longer
-/// keeps.
+/// Renames a complete backup to its final name, and deletes the old backups that exceed the
+/// schedule's retention limit.
 pub(super) fn publish(
     schedule: &Schedule,
-    who: &NodeIdentity,
+    identity: &NodeIdentity,
     partial_path: &Path,
     new_backup: &NewBackup,
 ) -> io::Result<()> {
     let path = schedule.dir.join(&new_backup.name);
     if let Some(sidecar_path) = Sidecar::path(&path) {
         let sidecar = Sidecar {
-            cluster: who.cluster.to_string(),
+            cluster: identity.cluster.to_string(),
             has_values: new_backup.has_values.get().is_some(),
         };
         let mut file = create(&sidecar_path, false)?;
@@ -190,28 +190,32 @@ pub(super) fn publish(
                 error.kind(),
                 io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
             ) => {}
-        synced => synced?,
+        sync_result => sync_result?,
     }
 
-    let new = backup::time_of(&new_backup.name).and_then(|at_ms| read_summary(at_ms, &path));
-    let new = new
+    let new_summary =
+        backup::start_ms_of_file(&new_backup.name).and_then(|at_ms| read_summary(at_ms, &path));
+    let new_summary = new_summary
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the new file cannot be read"))?;
-    prune_superseded(schedule, who, new)
+    prune_superseded(schedule, identity, new_summary)
 }
 
-/// Applies a lowered `backup_keep` before the next backup, which may need the freed space.
-pub(super) fn prune(schedule: &Schedule, who: &NodeIdentity, now_ms: u64) -> io::Result<()> {
-    let own_backups = own_files(&schedule.dir, who)?;
+/// Deletes the backups that exceed `backup_keep`, in case that setting was lowered. This runs
+/// before the next backup, which may need the freed space.
+pub(super) fn prune(schedule: &Schedule, identity: &NodeIdentity, now_ms: u64) -> io::Result<()> {
+    let own_backups = own_files(&schedule.dir, identity)?;
     let newest = own_backups
         .iter()
         .filter(|(at_ms, _)| *at_ms <= now_ms)
         .find_map(|(at_ms, path)| read_summary(*at_ms, path));
-    newest.map_or(Ok(()), |newest| prune_superseded(schedule, who, newest))
+    newest.map_or(Ok(()), |newest| {
+        prune_superseded(schedule, identity, newest)
+    })
 }
 
 /// The size of this node's newest backup, or 0.
-pub(super) fn newest_bytes(dir: &Path, who: &NodeIdentity) -> io::Result<u64> {
-    own_files(dir, who)?
+pub(super) fn newest_backup_bytes(dir: &Path, identity: &NodeIdentity) -> io::Result<u64> {
+    own_files(dir, identity)?
         .first()
         .map_or(Ok(0), |(_, path)| Ok(path.metadata()?.len()))
 }
@@ -223,14 +227,15 @@ fn read_summary(at_ms: u64, path: &Path) -> Option<SavedBackup> {
     })
 }
 
-/// Deletes this node's backups that the schedule no longer keeps, now that `new` exists.
+/// Deletes this node's backups that exceed the schedule's retention limit, now that `new_backup`
+/// exists.
 fn prune_superseded(
     schedule: &Schedule,
-    who: &NodeIdentity,
+    identity: &NodeIdentity,
     new_backup: SavedBackup,
 ) -> io::Result<()> {
-    let own_backups = own_files(&schedule.dir, who)?;
-    let superseded_times = schedule.displaced_by(
+    let own_backups = own_files(&schedule.dir, identity)?;
+    let superseded_times = schedule.backups_to_delete(
         own_backups
             .iter()
             .filter_map(|(at_ms, path)| read_summary(*at_ms, path))
@@ -249,11 +254,11 @@ fn cluster_of(path: &Path) -> Option<String> {
     }
 
     let mut reader = Reader::open(File::open(path).ok()?).ok()?;
-    let Line::Part(first_part) = reader.next_line().ok()?? else {
+    let Line::Record(first_record) = reader.next_line().ok()?? else {
         return None;
     };
-    if let Part::Backup(head) = *first_part {
-        Some(head.cluster)
+    if let Record::Backup(header) = *first_record {
+        Some(header.cluster)
     } else {
         None
     }
@@ -268,8 +273,8 @@ pub(super) fn has_values(path: &Path) -> Option<bool> {
     let mut reader = Reader::open(File::open(path).ok()?).ok()?;
     while let Some(line) = reader.next_line().ok()? {
         match line {
-            Line::Part(part) if !matches!(*part, Part::Bytes(_)) => {}
-            Line::Part(_) | Line::Value(_) => return Some(true),
+            Line::Record(record) if !matches!(*record, Record::Bytes(_)) => {}
+            Line::Record(_) | Line::Value(_) => return Some(true),
         }
     }
     Some(false)

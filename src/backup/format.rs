@@ -29,9 +29,9 @@ use flate2::write::GzEncoder;
 use ringfort_proto::kv::index;
 use serde::{Deserialize, Serialize};
 
-use super::file_buckets::FileHead;
+use super::file_buckets::FileHeader;
 use ringfort_base::checksum::IncrementalSha256;
-use ringfort_base::limits::MERGED_BYTES_MAX;
+use ringfort_base::limits::MERGED_RECORD_BYTES_MAX;
 use ringfort_base::{codec, compressed};
 use ringfort_features::documents::backup::SavedVersion;
 use ringfort_features::fleets::manage::SavedFleet;
@@ -44,17 +44,17 @@ use ringfort_proto::control::{Token, User};
 use ringfort_proto::kv::bucket::{Definition, Kind, PartitionBy};
 use ringfort_proto::sources;
 
-/// The newest format. Format 2 adds fleets, documents, sinks and further kinds of bucket, and
-/// format 3 adds files and the app, and allows gaps in the numbers of a document's versions. Format
-/// 4 adds `versions`, `app_outputs`, and a bucket's `partition_by` and `left_out`. Format 5 adds
-/// `archives`.
+/// The newest version of the backup format. Format 2 adds fleets, documents, sinks and further
+/// kinds of bucket. Format 3 adds files and the app, and allows gaps in the numbers of a document's
+/// versions. Format 4 adds `versions`, `app_outputs`, and a bucket's `partition_by` and `left_out`.
+/// Format 5 adds `archives`.
 pub const FORMAT: u32 = 5;
-/// The format number of a backup that has no `archives` line. Even a cluster whose data format
-/// level is below 4 can restore such a backup.
+/// The format number of a backup that has no `archives` line, so that older clusters can restore
+/// it. Archives need a cluster whose data format level (a separate numbering) is at least 4.
 pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
 
 /// A line must hold the largest object that merging replicas can produce, in base64.
-const LINE_BYTES_MAX: u64 = 2 * MERGED_BYTES_MAX as u64;
+const LINE_BYTES_MAX: u64 = 2 * MERGED_RECORD_BYTES_MAX as u64;
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
@@ -68,6 +68,7 @@ pub struct BackupHeader {
     pub cluster: String,
     /// The name of the node that wrote the backup.
     pub node: String,
+    /// When the backup began, in RFC 3339 format.
     pub at: String,
 }
 
@@ -92,8 +93,8 @@ pub struct SavedConfiguration {
     /// Cluster settings, except passwords and addresses that contain a secret.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
-    /// The buckets that any version of the app could write to. The app's objects may still hold
-    /// pending writes for them.
+    /// Every bucket that some deployed version of the app was allowed to write to. The app's stored
+    /// objects may still have queued writes for these buckets.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub app_outputs: BTreeSet<String>,
 }
@@ -105,10 +106,11 @@ pub struct BucketHeader {
     pub definition: Definition,
     /// The order of the bucket's columns in a CSV export.
     pub columns: Vec<String>,
-    /// The lower bound of a register's fencing tokens; see `proto::register`. `None` for other
-    /// kinds.
+    /// The lower bound of the fencing tokens, if the bucket is of the kind register; see
+    /// `proto::register`. `None` for other kinds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence_floor: Option<u64>,
+    /// The strongly consistent fields of a map bucket.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub strong_fields: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "PartitionBy::is_key")]
@@ -116,7 +118,8 @@ pub struct BucketHeader {
     /// Only the index definitions are saved. A restore rebuilds the index rows.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub indexes: BTreeMap<String, index::Definition>,
-    /// The backup omits this bucket's values, because `backup_without` names it.
+    /// Whether the backup omits this bucket's values, because the setting `backup_without` names
+    /// the bucket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub left_out: bool,
 }
@@ -136,15 +139,15 @@ pub struct Trailer {
     pub sha256: String,
 }
 
-/// A line that is not a value.
+/// A line of the backup that is not a key and its value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Part {
+pub enum Record {
     /// The first line.
     Backup(BackupHeader),
     /// The second line, with the cluster-wide configuration.
     Access(SavedConfiguration),
-    /// A fleet and its blocked devices. Fleets follow the second line.
+    /// A fleet (a set of devices) and its blocked devices. Fleets follow the second line.
     Fleet(SavedFleet),
     /// One version of a document. These come before the first bucket.
     Version(SavedVersion),
@@ -161,15 +164,16 @@ pub enum Part {
     Refused {
         register: String,
     },
-    /// Ends the rows of an app's objects. The values that follow are the archives of their older
-    /// idempotency keys (`once`).
+    /// Ends the rows of an app's stored objects. The values that follow are their archives: the
+    /// older idempotency keys of their calls, which were moved out of those rows.
     Archives {},
-    File(FileHead),
+    File(FileHeader),
     /// The next bytes of the current file, in base64.
     Bytes(String),
     /// The current file is incomplete and must be ignored. Its new version follows, if it has one.
     Abandoned {},
-    /// A change that a sink has not delivered yet. These lines follow the last bucket.
+    /// A change to a bucket that a sink has not yet delivered to its consumer. These lines follow
+    /// the last bucket.
     Undelivered(SavedChange),
     End(Trailer),
 }
@@ -178,7 +182,7 @@ pub enum Part {
 pub struct Writer {
     gzip: GzEncoder<Vec<u8>>,
     lines: u64,
-    sum: IncrementalSha256,
+    checksum: IncrementalSha256,
 }
 
 impl Default for Writer {
@@ -187,14 +191,14 @@ impl Default for Writer {
         Self {
             gzip: GzEncoder::new(Vec::new(), Compression::fast()),
             lines: 0,
-            sum: IncrementalSha256::default(),
+            checksum: IncrementalSha256::default(),
         }
     }
 }
 
 impl Writer {
-    pub fn write_part(&mut self, part: &Part) -> io::Result<()> {
-        let mut line = serde_json::to_vec(part)?;
+    pub fn write_record(&mut self, record: &Record) -> io::Result<()> {
+        let mut line = serde_json::to_vec(record)?;
         line.push(b'\n');
         self.write_lines(&line)
     }
@@ -202,7 +206,7 @@ impl Writer {
     /// Writes complete lines of an export.
     pub fn write_lines(&mut self, lines: &[u8]) -> io::Result<()> {
         self.lines += lines.iter().filter(|byte| **byte == b'\n').count() as u64;
-        self.sum.add(lines);
+        self.checksum.add(lines);
         self.gzip.write_all(lines)
     }
 
@@ -217,18 +221,18 @@ impl Writer {
 
     /// Writes the last line and returns the remaining bytes.
     pub fn finish(mut self) -> io::Result<Vec<u8>> {
-        let end = Trailer {
+        let trailer = Trailer {
             lines: self.lines,
-            sha256: codec::hex(&self.sum.sum()),
+            sha256: codec::hex(&self.checksum.sum()),
         };
-        self.write_part(&Part::End(end))?;
+        self.write_record(&Record::End(trailer))?;
         self.gzip.finish()
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Line<'l> {
-    Part(Box<Part>),
+    Record(Box<Record>),
     /// A line in the export format.
     Value(&'l [u8]),
 }
@@ -238,8 +242,8 @@ pub enum Line<'l> {
 pub(super) struct Position {
     pub bytes: u64,
     pub lines: u64,
-    /// A fast hash of all earlier lines. A later pass compares it to verify a part of the file
-    /// without reading the rest.
+    /// A fast hash of all earlier lines. A later pass over the file compares this hash to verify a
+    /// range of lines without reading the rest.
     digest: u64,
 }
 
@@ -282,7 +286,7 @@ pub struct Reader<'r> {
     line: Vec<u8>,
     position: Position,
     /// The checksum of the lines so far. `None` once lines were skipped.
-    sum: Option<IncrementalSha256>,
+    checksum: Option<IncrementalSha256>,
 }
 
 impl<'r> Reader<'r> {
@@ -300,7 +304,7 @@ impl<'r> Reader<'r> {
             input,
             line: Vec::new(),
             position: Position::default(),
-            sum: Some(IncrementalSha256::default()),
+            checksum: Some(IncrementalSha256::default()),
         })
     }
 
@@ -316,10 +320,10 @@ impl<'r> Reader<'r> {
     /// Skips ahead to a position from an earlier pass. Reading the last line then fails, because
     /// the checksum cannot be verified.
     pub(super) fn skip_to(&mut self, position: Position) -> Result<(), ReadError> {
-        let skipped = position.bytes.saturating_sub(self.position.bytes);
-        io::copy(&mut (&mut self.input).take(skipped), &mut io::sink())?;
+        let bytes_to_skip = position.bytes.saturating_sub(self.position.bytes);
+        io::copy(&mut (&mut self.input).take(bytes_to_skip), &mut io::sink())?;
         self.position = position;
-        self.sum = None;
+        self.checksum = None;
         Ok(())
     }
 
@@ -360,29 +364,29 @@ impl<'r> Reader<'r> {
         }
 
         if self.line.starts_with(b"{\"key") {
-            if let Some(sum) = &mut self.sum {
-                sum.add(&self.line);
+            if let Some(checksum) = &mut self.checksum {
+                checksum.add(&self.line);
             }
             return Ok(Some(Line::Value(self.line.trim_ascii_end())));
         }
 
-        let part: Part =
+        let record: Record =
             serde_json::from_slice(&self.line).map_err(|source| ReadError::MalformedLine {
                 number: lines + 1,
                 source,
             })?;
-        let Part::End(end) = &part else {
-            if let Some(sum) = &mut self.sum {
-                sum.add(&self.line);
+        let Record::End(trailer) = &record else {
+            if let Some(checksum) = &mut self.checksum {
+                checksum.add(&self.line);
             }
-            return Ok(Some(Line::Part(Box::new(part))));
+            return Ok(Some(Line::Record(Box::new(record))));
         };
 
-        if end.lines != lines
+        if trailer.lines != lines
             || self
-                .sum
+                .checksum
                 .as_ref()
-                .is_none_or(|sum| codec::hex(&sum.sum()) != end.sha256)
+                .is_none_or(|checksum| codec::hex(&checksum.sum()) != trailer.sha256)
         {
             return Err(ReadError::ChecksumMismatch);
         }

@@ -23,7 +23,7 @@ impl Subsystem for Backups {
             Gauge {
                 name: "ringfort_backup_timestamp_seconds",
                 help: "When the cluster's newest automatic backup began; 0 if this machine knows of none.",
-                value: self.coverage.newest_ms().unwrap_or(0) / 1000,
+                value: self.coverage.newest_backup_ms().unwrap_or(0) / 1000,
             },
             Gauge {
                 name: "ringfort_default_backup_bytes",
@@ -52,11 +52,11 @@ impl Subsystem for Backups {
 
 impl Backups {
     fn missing_backup_finding(&self) -> Option<Finding> {
-        if self.coverage.verdict() != CoverageState::Missing {
+        if self.coverage.state() != CoverageState::Missing {
             return None;
         }
 
-        let cause = match self.coverage.newest_ms() {
+        let cause = match self.coverage.newest_backup_ms() {
             Some(at_ms) => format!(
                 "The cluster's newest automatic backup is from {}.",
                 time::rfc3339(at_ms)

@@ -15,9 +15,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use crate::claim::Attempts;
+use crate::claim::RunningAttempts;
 use crate::coverage::Coverage;
-use crate::format::{BackupHeader, BucketHeader, Part, SavedConfiguration, Writer};
+use crate::format::{BackupHeader, BucketHeader, Record, SavedConfiguration, Writer};
 use crate::pace::Throttle;
 use crate::plan::PlannedBucket;
 use crate::progress::{Job, JobStep, Jobs};
@@ -36,18 +36,18 @@ use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::documents::Documents;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Stamp;
-use ringfort_proto::register::refused_bucket;
+use ringfort_proto::register::refused_states_bucket;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
-use ringfort_runtime::disk::{DataDisk, Pieces};
+use ringfort_runtime::disk::{BodyChunks, DataDisk};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, shared};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use ringfort_transfer::export;
-use ringfort_transfer::export::Lines;
+use ringfort_transfer::export::BackupLines;
 use ringfort_transfer::export::retries::PageRetries;
 
 pub mod app;
@@ -80,13 +80,13 @@ pub struct NewBackup {
     /// The file name for the backup.
     pub name: String,
     /// The content of the backup file, as a stream of chunks.
-    pub pieces: Pieces,
-    /// Set once a value is saved.
+    pub chunks: BodyChunks,
+    /// Set once the backup contains any value or file, and not only definitions.
     has_values: Arc<OnceLock<()>>,
     /// Keeps the backup listed as running until it is stored.
     _job: Arc<Job>,
     /// The estimated size of the values before compression.
-    raw_bytes: u64,
+    uncompressed_bytes: u64,
 }
 
 /// Makes backups, on request and on a schedule, and restores them.
@@ -111,7 +111,7 @@ pub struct Backups {
     last_up_to_date_ms: AtomicU64,
     /// Tracks whether the cluster has a recent automatic backup.
     coverage: Coverage,
-    restore_attempts: Attempts,
+    restore_attempts: RunningAttempts,
     background_restore: Mutex<Option<restore::listed::DetachedRestore>>,
     /// The progress of the backups and restores that run on this node.
     jobs: Jobs,
@@ -121,6 +121,7 @@ pub struct Backups {
 pub struct BackupFile {
     pub name: String,
     pub bytes: u64,
+    /// When the backup began.
     pub at: String,
 }
 
@@ -132,13 +133,13 @@ fn backup_io_error(source: io::Error) -> NodeError {
 }
 
 fn refusal_error(reason: impl std::fmt::Display) -> NodeError {
-    NodeError::Unsuitable(format!("{reason}; nothing was changed"))
+    NodeError::Unprocessable(format!("{reason}; nothing was changed"))
 }
 
 impl Backups {
     pub fn new(
         runtime: &Runtime,
-        keys: Keys,
+        kv: Keys,
         tasks: Arc<TaskService>,
         documents: Arc<DocumentService>,
         sinks: Arc<SinkService>,
@@ -148,7 +149,7 @@ impl Backups {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            kv: keys,
+            kv,
             tasks,
             documents,
             sinks,
@@ -162,17 +163,17 @@ impl Backups {
             last_failure: Mutex::default(),
             last_up_to_date_ms: AtomicU64::new(SteadyTime::now().as_millis()),
             coverage: Coverage::new(),
-            restore_attempts: Attempts::default(),
+            restore_attempts: RunningAttempts::default(),
             background_restore: Mutex::default(),
             jobs: Jobs::default(),
         }
     }
 
     /// Writes the start of a backup: the header, users and settings, fleets and the app's package.
-    async fn begin_file(&self, state: &State, at_ms: u64) -> Result<Writer, NodeError> {
+    async fn write_preamble(&self, state: &State, at_ms: u64) -> Result<Writer, NodeError> {
         let has_archives = state
             .visible_buckets()
-            .any(|(_, bucket)| state.archives_of(bucket.id).is_some());
+            .any(|(_, bucket)| state.archives_bucket_of(bucket.id).is_some());
         let header = BackupHeader {
             format: if has_archives {
                 format::FORMAT
@@ -186,14 +187,14 @@ impl Backups {
         };
         let mut writer = Writer::default();
         writer
-            .write_part(&Part::Backup(header))
-            .and_then(|()| writer.write_part(&Part::Access(configuration_to_save(state))))
+            .write_record(&Record::Backup(header))
+            .and_then(|()| writer.write_record(&Record::Access(configuration_to_save(state))))
             .map_err(backup_io_error)?;
         manage::backup_lines(state)
-            .try_for_each(|fleet| writer.write_part(&Part::Fleet(fleet)))
+            .try_for_each(|fleet| writer.write_record(&Record::Fleet(fleet)))
             .map_err(backup_io_error)?;
 
-        let Some(current) = state.sections.app.current() else {
+        let Some(current) = state.sections.app.active_version() else {
             return Ok(writer);
         };
         let package = self.packages.read(current.package).await?;
@@ -216,8 +217,9 @@ impl Backups {
         let state = self.control.state();
         let mut names = self.configuration.current().backup_excluded_buckets.clone();
 
-        // Never omit a bucket that holds the app's objects. Restored without their state, the
-        // objects would restart their counters, and overwrite the values that they wrote earlier.
+        // Never omit a bucket that holds the state of the app's stored objects. An object may
+        // derive the keys that it writes from a counter. Restored without its state, it would
+        // restart that counter, and overwrite the values that it wrote earlier.
         let may_be_omitted = |bucket: &Bucket| {
             !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
                 || bucket.definition.kind != Kind::Strong
@@ -228,7 +230,7 @@ impl Backups {
 
     /// The estimated size of an automatic backup before compression.
     fn estimated_backup_bytes(&self) -> u64 {
-        let buckets = plan::buckets(
+        let buckets = plan::select_buckets(
             &self.control.view(),
             &self.store,
             self.cluster.identity.node,
@@ -246,13 +248,13 @@ impl Backups {
     ) -> Result<NewBackup, NodeError> {
         let mut backup = Box::pin(self.spawn_backup_task(caller, excluded_buckets)).await?;
 
-        // Refresh the settings, because an encryption key may have been set on another machine a
-        // moment ago.
-        self.configuration.change_machine(|_| {});
+        // The empty change reloads the settings, because an encryption key may have been set on
+        // another machine a moment ago.
+        self.configuration.change_machine_config(|_| {});
         let keys = &self.configuration.current().backup_keys;
         if !keys.is_empty() {
-            backup.pieces =
-                encryption::encrypt_stream(keys, backup.pieces).map_err(backup_io_error)?;
+            backup.chunks =
+                encryption::encrypt_stream(keys, backup.chunks).map_err(backup_io_error)?;
             backup.name += ringfort_proto::kv::backup::ENCRYPTED_SUFFIX;
         }
         Ok(backup)
@@ -261,20 +263,20 @@ impl Backups {
     /// Whether the cluster has no buckets and no tasks, and so may be waiting for a restore.
     fn is_cluster_empty(&self) -> bool {
         let state = self.control.state();
-        state.visible_buckets().next().is_none() && state.tasks.all.is_empty()
+        state.visible_buckets().next().is_none() && state.tasks.by_name.is_empty()
     }
 
     /// Takes a snapshot if the cluster has an app or a queue. Other clusters need none.
-    async fn snapshot(&self) -> Result<Option<Arc<Snapshot>>, NodeError> {
+    async fn take_snapshot_if_needed(&self) -> Result<Option<Arc<Snapshot>>, NodeError> {
         let state = self.control.state();
         let has_queue = state
             .visible_buckets()
             .any(|(_, bucket)| bucket.definition.kind == Kind::Queue);
-        if !has_queue && state.sections.app.current().is_none() {
+        if !has_queue && state.sections.app.active_version().is_none() {
             return Ok(None);
         }
 
-        self.kv.snapshot().await.map(Some)
+        self.kv.take_snapshot().await.map(Some)
     }
 
     /// Spawns the task that writes the backup, and returns its unencrypted output.
@@ -283,34 +285,35 @@ impl Backups {
         caller: &Caller,
         excluded_buckets: BTreeSet<String>,
     ) -> Result<NewBackup, NodeError> {
-        let name = ringfort_proto::kv::backup::name_of(
+        let name = ringfort_proto::kv::backup::file_name(
             &self.cluster.identity.name,
             WallTime::now().as_millis(),
         );
         let permit = Arc::new(self.permits.acquire_long_job()?);
 
-        // Fetch the latest control state, so that the backup has the newest buckets and users, and
-        // write the audit entry. If no majority is reachable, skip both and run the backup anyway.
-        if self.control.group.catch_up().await.is_ok() {
+        // Fetch the latest control state (the Raft-replicated configuration), so that the backup
+        // has the newest buckets and users, and write the audit entry. If no majority is reachable,
+        // skip both and run the backup anyway.
+        if self.control.raft.catch_up().await.is_ok() {
             self.audit_backup(caller, &excluded_buckets).await?;
         }
 
-        let at_ms = self.cluster.time_ms();
-        let snapshot = Box::pin(self.snapshot()).await?;
+        let at_ms = self.cluster.earliest_time_ms();
+        let snapshot = Box::pin(self.take_snapshot_if_needed()).await?;
         let view = snapshot.as_ref().map_or_else(
             || self.control.view(),
             |snapshot| Arc::clone(&snapshot.view),
         );
         let state = Arc::clone(&view.state);
         if state.is_being_restored() {
-            let mut closed = state
+            let mut closed_buckets = state
                 .unfinished_restores()
-                .flat_map(|restore| restore.closed);
-            closed.try_for_each(|name| view.check_not_restoring(&name))?;
+                .flat_map(|restore| restore.closed_buckets);
+            closed_buckets.try_for_each(|name| view.check_not_restoring(&name))?;
         }
-        let writer = self.begin_file(&state, at_ms).await?;
+        let writer = self.write_preamble(&state, at_ms).await?;
 
-        let buckets = plan::buckets(
+        let buckets = plan::select_buckets(
             &view,
             &self.store,
             self.cluster.identity.node,
@@ -322,30 +325,30 @@ impl Backups {
             buckets.iter().map(PlannedBucket::weight).sum(),
         );
         let has_values = Arc::new(OnceLock::new());
-        let raw_bytes = buckets.iter().map(|planned| planned.size.bytes).sum();
-        let (chunk_tx, pieces) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+        let uncompressed_bytes = buckets.iter().map(|planned| planned.size.bytes).sum();
+        let (chunk_tx, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
         let backup = NewBackup {
             name,
-            pieces,
+            chunks,
             has_values: has_values.clone(),
             _job: job.clone(),
-            raw_bytes,
+            uncompressed_bytes,
         };
 
-        let keys = self.kv.clone();
+        let kv = self.kv.clone();
         let documents = Arc::clone(&self.documents);
         let sinks = Arc::clone(&self.sinks);
         let throttle = Throttle::new(Arc::clone(&self.permits), Arc::clone(&self.store));
         let files = Arc::clone(&self.files);
         worker::spawn_producer("backup", chunk_tx.clone(), async move {
             let rows_of = |bucket: &Bucket| {
-                export::backup_lines(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&permit))
+                export::backup_lines(&kv, snapshot.as_ref(), bucket, at_ms, Arc::clone(&permit))
             };
             let mut write_result =
                 save_documents(writer, &documents, &state.sections.documents, &chunk_tx).await;
             for planned in &buckets {
                 let Ok(writer) = write_result else { break };
-                let output = Output {
+                let output = BucketOutput {
                     chunk_tx: &chunk_tx,
                     throttle: &throttle,
                     has_values: &has_values,
@@ -403,15 +406,16 @@ impl Backups {
 }
 
 /// The output channel, throttle and progress tracker for saving one bucket.
-struct Output<'o> {
+struct BucketOutput<'o> {
     chunk_tx: &'o mpsc::Sender<io::Result<bytes::Bytes>>,
     throttle: &'o Throttle,
     job: &'o Job,
+    /// The amount by which each saved row advances the job's progress.
     row_weight: u64,
     has_values: &'o OnceLock<()>,
 }
 
-impl Output<'_> {
+impl BucketOutput<'_> {
     /// Runs `write_chunk` on a blocking thread, sends the compressed output, and pauses if the node
     /// is busy.
     async fn write(
@@ -439,38 +443,39 @@ async fn send_compressed(
     writer: &mut Writer,
     chunk_tx: &mpsc::Sender<io::Result<bytes::Bytes>>,
 ) -> Result<(), NodeError> {
-    let ready = writer.take_compressed();
-    if !ready.is_empty() && chunk_tx.send(Ok(ready.into())).await.is_err() {
+    let compressed = writer.take_compressed();
+    if !compressed.is_empty() && chunk_tx.send(Ok(compressed.into())).await.is_err() {
         return Err(NodeError::Unknown);
     }
     Ok(())
 }
 
-/// Writes a bucket, followed by its internal companion buckets, if any: a register's refused
-/// states, or the archived idempotency keys of the app's objects. For an excluded bucket, writes
-/// only the header.
+/// Writes a bucket, followed by the internal buckets that belong to it, if any. For a register,
+/// such a bucket holds the writes that were refused for an outdated fencing token. For the app's
+/// stored objects, it holds their archived idempotency keys. For an excluded bucket, writes only
+/// the header.
 async fn save_planned_bucket(
     mut writer: Writer,
     planned: &PlannedBucket,
     state: &State,
     files: &Arc<Files>,
     snapshot: Option<&Arc<Snapshot>>,
-    rows_of: impl Fn(&Bucket) -> Lines,
-    output: &Output<'_>,
+    rows_of: impl Fn(&Bucket) -> BackupLines,
+    output: &BucketOutput<'_>,
 ) -> Result<Writer, NodeError> {
     let bucket = &planned.bucket;
-    let BucketHeader { name, left_out, .. } = &planned.head;
-    let head = Part::Bucket(planned.head.clone());
+    let BucketHeader { name, left_out, .. } = &planned.header;
+    let header = Record::Bucket(planned.header.clone());
     if *left_out {
-        writer.write_part(&head).map_err(backup_io_error)?;
+        writer.write_record(&header).map_err(backup_io_error)?;
         return Ok(writer);
     }
 
-    let stamp_floor = Some(state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
+    let min_timestamp = Some(state.timestamp_floor(bucket.id).unwrap_or(Stamp(0)));
     writer = if bucket.definition.kind == Kind::File {
         Box::pin(file_buckets::save(
             writer,
-            head,
+            header,
             files,
             snapshot,
             (name, bucket.id),
@@ -478,53 +483,55 @@ async fn save_planned_bucket(
         ))
         .await?
     } else {
-        save_bucket(writer, head, rows_of(bucket), stamp_floor, output).await?
+        save_bucket(writer, header, rows_of(bucket), min_timestamp, output).await?
     };
 
-    if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
-        let head = Part::Refused {
+    if let Some(refused_writes) = state.buckets.get(&refused_states_bucket(bucket.id)) {
+        let header = Record::Refused {
             register: name.clone(),
         };
-        writer = save_bucket(writer, head, rows_of(refused), None, output).await?;
+        writer = save_bucket(writer, header, rows_of(refused_writes), None, output).await?;
     }
-    if let Some(archives) = state.archives_of(bucket.id) {
-        writer = save_bucket(writer, Part::Archives {}, rows_of(archives), None, output).await?;
+    if let Some(archives) = state.archives_bucket_of(bucket.id) {
+        writer = save_bucket(writer, Record::Archives {}, rows_of(archives), None, output).await?;
     }
     Ok(writer)
 }
 
-/// Writes a bucket's header and values. If `stamp_floor` is given, also records the highest version
-/// timestamp of the values, or `stamp_floor` if that is higher. `stamp_floor` is the lower bound
-/// for the timestamps of the bucket's new versions.
+/// Writes a bucket's header and values. `min_timestamp` is the lower bound for the timestamps of
+/// the bucket's new versions. If it is given, this also records the highest version timestamp of
+/// the values, or `min_timestamp` if that is higher.
 async fn save_bucket(
     mut writer: Writer,
-    head: Part,
-    mut lines: Lines,
-    stamp_floor: Option<Stamp>,
-    output: &Output<'_>,
+    header: Record,
+    mut lines: BackupLines,
+    min_timestamp: Option<Stamp>,
+    output: &BucketOutput<'_>,
 ) -> Result<Writer, NodeError> {
-    writer.write_part(&head).map_err(backup_io_error)?;
+    writer.write_record(&header).map_err(backup_io_error)?;
     loop {
         let started_at = time::mono();
-        let (chunk, rest) = lines.next().await?;
+        let (chunk, remaining_lines) = lines.next_chunk().await?;
         let Some(chunk) = chunk else {
-            if let Some(Stamp(highest)) = stamp_floor.and(stamp_floor.max(rest.highest_stamp())) {
+            if let Some(Stamp(highest)) =
+                min_timestamp.and(min_timestamp.max(remaining_lines.highest_timestamp()))
+            {
                 writer
-                    .write_part(&Part::Versions {
+                    .write_record(&Record::Versions {
                         highest_ms: highest >> 16,
                     })
                     .map_err(backup_io_error)?;
             }
             return Ok(writer);
         };
-        lines = rest;
+        lines = remaining_lines;
         writer = output
             .write(writer, started_at, move |writer| writer.write_lines(&chunk))
             .await?;
     }
 }
 
-/// Writes the changes that sinks have not delivered yet.
+/// Writes the bucket changes that sinks have not yet delivered to their consumers.
 async fn save_undelivered(
     mut writer: Writer,
     sinks: &SinkService,
@@ -536,7 +543,7 @@ async fn save_undelivered(
             let write = move || {
                 changes
                     .into_iter()
-                    .try_for_each(|change| writer.write_part(&Part::Undelivered(change)))
+                    .try_for_each(|change| writer.write_record(&Record::Undelivered(change)))
                     .map(|()| writer)
             };
             writer = worker::block_io(ACTIVITY, write).await?;
@@ -569,9 +576,9 @@ async fn save_documents(
     for (name, document) in &documents.all {
         for version in &document.versions {
             writer
-                .write_part(&Part::Version(
+                .write_record(&Record::Version(
                     service
-                        .to_backup_line(name, version, documents.sealed_ms)
+                        .to_backup_line(name, version, documents.sealed_until_ms)
                         .await?,
                 ))
                 .map_err(backup_io_error)?;
@@ -585,7 +592,7 @@ async fn save_documents(
 fn configuration_to_save(state: &State) -> SavedConfiguration {
     let tasks = state
         .tasks
-        .all
+        .by_name
         .iter()
         .filter(|(name, _)| !state.sections.sources.contains_key(*name));
     SavedConfiguration {
@@ -593,21 +600,21 @@ fn configuration_to_save(state: &State) -> SavedConfiguration {
         user_groups: (*state.sections.user_groups).clone(),
         tokens: state.tokens.values().cloned().collect(),
         layout_commit: state.layout_commit,
-        app_outputs: state.sections.app_site.outputs.clone(),
-        sinks: saved::documents(state),
-        settings: shared::for_backup(state),
+        app_outputs: state.sections.site_app_state.writable_buckets.clone(),
+        sinks: saved::redacted_definitions(state),
+        settings: shared::settings_for_backup(state),
         tasks: tasks
             .map(|(name, task)| {
                 (
                     name.clone(),
-                    SavedTask::of(task, state.sections.app.paused.contains(name)),
+                    SavedTask::from_task(task, state.sections.app.paused_jobs.contains(name)),
                 )
             })
             .collect(),
         sources: state
             .sources()
             .map(|(name, source, task)| {
-                let mut document = source.definition.document(&task.definition);
+                let mut document = source.definition.to_document(&task.definition);
                 document.from = ringfort_base::redact::without_secret_parameters(&document.from);
                 (name.clone(), document)
             })

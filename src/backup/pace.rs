@@ -10,8 +10,8 @@ use ringfort_base::time;
 use ringfort_runtime::admission::Permits;
 use ringfort_store::partition::open::DiskStore;
 
-/// How long a node counts as busy after a request or a write. Most requests are too short to be
-/// seen in progress.
+/// How long a node counts as busy after a request or a write. Checking only for requests in
+/// progress would miss most of them, because they are so short.
 const BUSY_WINDOW: Duration = Duration::from_secs(1);
 /// The maximum pause after a chunk. A chunk that took longer than this was waiting for another
 /// node, and did not put load on this node.
@@ -20,7 +20,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Throttle {
     permits: Arc<Permits>,
     store: Arc<DiskStore>,
-    /// The journal's durable position at the last check, and when the node was last seen busy.
+    /// The durable position of the store's journal (write-ahead log) at the last check, and when
+    /// the node was last seen busy.
     last_activity: Mutex<(u64, Option<Instant>)>,
 }
 
@@ -43,9 +44,11 @@ impl Throttle {
     fn is_busy(&self) -> bool {
         let durable_position = self.store.journal().durable_sequence();
         let mut last_activity = self.last_activity.lock();
-        if last_activity.0 != durable_position || self.permits.requests_now() > 0 {
+        if last_activity.0 != durable_position || self.permits.active_requests() > 0 {
             *last_activity = (durable_position, Some(time::mono()));
         }
-        last_activity.1.is_some_and(|at| at.elapsed() < BUSY_WINDOW)
+        last_activity
+            .1
+            .is_some_and(|busy_at| busy_at.elapsed() < BUSY_WINDOW)
     }
 }

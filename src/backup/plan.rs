@@ -1,5 +1,5 @@
-//! Chooses the buckets of a backup and their order, and estimates their sizes from this node's
-//! Merkle tree summaries.
+//! Chooses the buckets of a backup and their order. Their sizes are estimated from the key and byte
+//! counts that this node keeps with the Merkle tree of each partition.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ pub(super) const ROW_WEIGHT: u64 = 500;
 const SMALL_BUCKET_WEIGHT_MAX: u64 = 50_000_000;
 
 pub(super) struct PlannedBucket {
-    pub head: BucketHeader,
+    pub header: BucketHeader,
     pub bucket: Bucket,
     pub size: BucketSize,
 }
@@ -37,10 +37,10 @@ impl PlannedBucket {
     }
 }
 
-/// The buckets to save. Queues, app objects and small buckets come first, because a restore needs
-/// them first. File buckets precede other large buckets, because a file that is deleted before it
-/// is saved is much slower to read from the snapshot.
-pub(super) fn buckets(
+/// The buckets to save, in order. Queues, the app's stored objects and small buckets come first,
+/// because a restore needs them first. File buckets precede other large buckets, because a file
+/// that is deleted before it is saved is much slower to read from the snapshot.
+pub(super) fn select_buckets(
     view: &View,
     store: &DiskStore,
     this_node: NodeId,
@@ -57,15 +57,15 @@ pub(super) fn buckets(
         .visible_buckets()
         .filter(|&(name, _)| is_complete(name))
     {
-        let head = bucket_header(&view.state, name, bucket, excluded_buckets.contains(name));
-        let data_bucket = view.state.chunks_of(bucket.id).unwrap_or(bucket);
-        let size = if head.left_out {
+        let header = bucket_header(&view.state, name, bucket, excluded_buckets.contains(name));
+        let data_bucket = view.state.chunks_bucket_of(bucket.id).unwrap_or(bucket);
+        let size = if header.left_out {
             BucketSize::default()
         } else {
             estimate_size(&view.state, store, this_node, data_bucket)
         };
         planned_buckets.push(PlannedBucket {
-            head,
+            header,
             bucket: bucket.clone(),
             size,
         });
@@ -73,10 +73,10 @@ pub(super) fn buckets(
 
     sort::by_key(&mut planned_buckets, |planned| {
         let is_large =
-            planned.weight() > SMALL_BUCKET_WEIGHT_MAX && !planned.head.holds_jobs_or_objects();
+            planned.weight() > SMALL_BUCKET_WEIGHT_MAX && !planned.header.holds_jobs_or_objects();
         (
             is_large,
-            planned.head.definition.kind != Kind::File,
+            planned.header.definition.kind != Kind::File,
             if is_large { planned.weight() } else { 0 },
         )
     });
@@ -91,27 +91,29 @@ pub(super) fn has_data(state: &State, store: &DiskStore, this_node: NodeId) -> b
             .any(|(_, bucket)| estimate_size(state, store, this_node, bucket).keys > 0)
 }
 
-/// Estimates the bucket's cluster-wide size from those of this node's partitions that have a size
-/// summary.
+/// Estimates the bucket's cluster-wide size by extrapolating from those of this node's partitions
+/// whose key and byte counts are known.
 fn estimate_size(
     state: &State,
     store: &DiskStore,
     this_node: NodeId,
     bucket: &Bucket,
 ) -> BucketSize {
-    let owned = state
-        .layout
-        .assignments()
-        .filter(|(_, it)| it.read_quorum(bucket.numbers).owners.contains(&this_node));
+    let owned_partitions = state.layout.assignments().filter(|(_, it)| {
+        it.read_quorum(bucket.replication)
+            .owners
+            .contains(&this_node)
+    });
     let mut size = BucketSize::default();
     let mut partition_count = 0;
-    for totals in owned.filter_map(|(partition, _)| store.summaries().bucket(partition, bucket.id))
+    for totals in owned_partitions
+        .filter_map(|(partition, _)| store.summaries().bucket_totals(partition, bucket.id))
     {
-        size.add(totals.size);
+        size.add(totals.live_size);
         partition_count += 1;
     }
 
-    let extrapolate = |part: u64| part * PARTITIONS as u64 / partition_count.max(1);
+    let extrapolate = |local_total: u64| local_total * PARTITIONS as u64 / partition_count.max(1);
     BucketSize {
         keys: extrapolate(size.keys),
         bytes: extrapolate(size.bytes),
@@ -119,13 +121,16 @@ fn estimate_size(
 }
 
 fn bucket_header(state: &State, name: &str, bucket: &Bucket, left_out: bool) -> BucketHeader {
-    let Schema { strong, indexes } = state.schema(bucket.id).clone();
+    let Schema {
+        strong_fields,
+        indexes,
+    } = state.schema(bucket.id).clone();
     BucketHeader {
         name: name.to_owned(),
         definition: bucket.definition.clone(),
-        columns: bucket.columns.clone(),
-        fence_floor: state.sections.fences.floors.get(&bucket.id).copied(),
-        strong_fields: strong,
+        columns: bucket.csv_columns.clone(),
+        fence_floor: state.sections.fence_floors.floors.get(&bucket.id).copied(),
+        strong_fields,
         partition_by: PartitionBy::of(bucket.id),
         // Creating a queue also creates its indexes, so they are not saved.
         indexes: if bucket.definition.kind == Kind::Queue {

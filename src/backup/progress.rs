@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::{time, units};
 
 /// How long a step must run before its rate is reliable enough to estimate the remaining time.
-const ESTIMATE_AFTER: Duration = Duration::from_secs(1);
+const TIME_ESTIMATE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -63,52 +63,58 @@ impl BackupProgress {
 pub(super) struct Job {
     name: String,
     step_progress: Mutex<StepProgress>,
-    open: Mutex<Vec<String>>,
+    opened_buckets: Mutex<Vec<String>>,
 }
 
 #[derive(Clone, Copy)]
 struct StepProgress {
     step: JobStep,
     started_at: Instant,
-    done: u64,
-    /// The estimated work of the whole step, in the unit of `done`; 0 if unknown.
-    total: u64,
+    work_done: u64,
+    /// The estimated work of the whole step, in the unit of `work_done`; 0 if unknown.
+    work_total: u64,
 }
 
 impl StepProgress {
-    fn start_of(step: JobStep, total: u64) -> Self {
+    fn start_of(step: JobStep, work_total: u64) -> Self {
         Self {
             step,
             started_at: time::mono(),
-            done: 0,
-            total,
+            work_done: 0,
+            work_total,
         }
     }
 }
 
 impl Job {
-    pub fn begin_step(&self, step: JobStep, total: u64) {
-        *self.step_progress.lock() = StepProgress::start_of(step, total);
+    pub fn begin_step(&self, step: JobStep, work_total: u64) {
+        *self.step_progress.lock() = StepProgress::start_of(step, work_total);
     }
 
+    /// Adds `amount` to the completed work of the current step.
     pub fn advance(&self, amount: u64) {
-        self.step_progress.lock().done += amount;
+        self.step_progress.lock().work_done += amount;
     }
 
     /// Records that these buckets are restored and available to clients.
     pub fn record_opened(&self, buckets: impl IntoIterator<Item = String>) {
-        self.open.lock().extend(buckets);
+        self.opened_buckets.lock().extend(buckets);
     }
 
     /// Scales `so_far`, such as the elapsed time, to the whole step. `None` before any progress, or
     /// once the estimated total is exceeded.
     fn extrapolate(&self, so_far: u64) -> Option<u64> {
-        let StepProgress { done, total, .. } = *self.step_progress.lock();
-        if done > total {
+        let StepProgress {
+            work_done,
+            work_total,
+            ..
+        } = *self.step_progress.lock();
+        if work_done > work_total {
             return None;
         }
 
-        let extrapolated = (u128::from(so_far) * u128::from(total)).checked_div(done.into())?;
+        let extrapolated =
+            (u128::from(so_far) * u128::from(work_total)).checked_div(work_done.into())?;
         extrapolated.try_into().ok()
     }
 
@@ -116,11 +122,11 @@ impl Job {
         let StepProgress {
             step,
             started_at,
-            done,
-            total,
+            work_done,
+            work_total,
         } = *self.step_progress.lock();
         let elapsed_ms = time::millis(started_at.elapsed());
-        let total_ms = if started_at.elapsed() >= ESTIMATE_AFTER {
+        let total_ms = if started_at.elapsed() >= TIME_ESTIMATE_DELAY {
             self.extrapolate(elapsed_ms)
         } else {
             None
@@ -128,13 +134,13 @@ impl Job {
         BackupProgress {
             name: self.name.clone(),
             step,
-            percent: done
+            percent: work_done
                 .saturating_mul(100)
-                .checked_div(total)
+                .checked_div(work_total)
                 .map(|percent| percent.min(99)),
             seconds_left: total_ms
                 .map(|total_ms| total_ms.saturating_sub(elapsed_ms).div_ceil(1000)),
-            open: self.open.lock().clone(),
+            open: self.opened_buckets.lock().clone(),
         }
     }
 }
@@ -143,11 +149,11 @@ impl Job {
 pub(super) struct Jobs(Mutex<Vec<Weak<Job>>>);
 
 impl Jobs {
-    pub fn start(&self, name: String, step: JobStep, total: u64) -> Arc<Job> {
+    pub fn start(&self, name: String, step: JobStep, work_total: u64) -> Arc<Job> {
         let job = Arc::new(Job {
             name,
-            step_progress: StepProgress::start_of(step, total).into(),
-            open: Mutex::default(),
+            step_progress: StepProgress::start_of(step, work_total).into(),
+            opened_buckets: Mutex::default(),
         });
         let mut jobs = self.0.lock();
         jobs.retain(|job| job.strong_count() > 0);

@@ -1,7 +1,7 @@
-//! Restores a backup into a new cluster, or one of its buckets into a running one. The whole file
-//! is checked before anything changes, and existing data is replaced only on request. Clients get
-//! 503 for each bucket until its values are back. Such a bucket is called closed, and the restore
-//! opens it once it is complete.
+//! Restores a backup into a new cluster, or one of its buckets into a running cluster. The whole
+//! file is checked before anything changes, and existing data is replaced only on request. Clients
+//! get 503 for each bucket until its values are back. Such a bucket is called closed, and the
+//! restore opens it once it is complete.
 
 mod contents;
 mod copy;
@@ -20,7 +20,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use crate::claim::Claim;
+use crate::claim::RestoreLock;
 use crate::format::{FORMAT_WITHOUT_ARCHIVES, SavedConfiguration};
 use crate::progress::{Job, JobStep};
 use crate::{Backups, refusal_error};
@@ -29,7 +29,7 @@ use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
 use ringfort_features::fleets::manage;
-use ringfort_kv::row_write::ExistingRow;
+use ringfort_kv::row_write::ExistingValuePolicy;
 use ringfort_proto::control::replace::staging_bucket;
 use ringfort_proto::control::{Command, State, restore};
 use ringfort_proto::kv::key::check_bucket_name;
@@ -38,12 +38,12 @@ use ringfort_proto::refusal::Refused;
 use ringfort_proto::restore_marker;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_transfer::import::storing::{ImportWriter, ProgressReporter};
 use ringfort_transfer::import::{ImportProgress, ImportReport, RowError};
-use stages::{Cursor, Target};
+use stages::{BackupCursor, TargetBucket};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
@@ -61,10 +61,10 @@ pub struct RestoreOptions {
     pub excluded_buckets: BTreeSet<String>,
     /// Whether the app stays stopped until an admin starts it.
     pub hold_app: bool,
-    /// The text of a key file, for an encrypted backup.
-    pub key: Option<Redacted<String>>,
-    /// The public keys that belong to the key file, if the client has already decrypted the backup.
-    pub encrypted_to: Vec<String>,
+    /// The content of the file with the private key, for an encrypted backup.
+    pub key_file_text: Option<Redacted<String>>,
+    /// The public keys that match the private key, if the client has already decrypted the backup.
+    pub public_keys: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -72,9 +72,9 @@ pub struct RestoreReport {
     /// When the backup began.
     pub made: String,
     pub buckets: Vec<String>,
-    /// Values and files stored durably.
+    /// The number of values and files that were stored durably.
     pub stored: u64,
-    /// Values skipped because they had expired.
+    /// The number of values that were skipped because they had expired.
     pub expired: u64,
     pub users: u64,
     pub tokens: u64,
@@ -106,19 +106,20 @@ impl RestoreReport {
 pub struct Restore {
     backups: Arc<Backups>,
     caller: Caller,
-    file: Arc<Upload>,
+    upload: Arc<Upload>,
     options: RestoreOptions,
     contents: Contents,
     _permit: Permit,
-    claim: Claim,
+    lock: RestoreLock,
     job: Arc<Job>,
 }
 
 struct SavedApp {
     package: Vec<u8>,
-    /// The app's jobs that were paused because the deployed version no longer defined them.
-    paused: BTreeSet<String>,
-    outputs: BTreeSet<String>,
+    /// The app's tasks that were paused because the deployed version no longer defined them.
+    paused_tasks: BTreeSet<String>,
+    /// Every bucket that some deployed version of the app was allowed to write to.
+    writable_buckets: BTreeSet<String>,
 }
 
 impl RestoreOptions {
@@ -132,7 +133,7 @@ impl RestoreOptions {
     }
 
     /// The bucket that is restored; `None` for a whole backup.
-    pub(super) fn target(&self) -> Option<&str> {
+    pub(super) fn target_bucket(&self) -> Option<&str> {
         self.new_name.as_deref().or(self.bucket.as_deref())
     }
 
@@ -153,7 +154,7 @@ impl RestoreOptions {
                 "only one bucket (`--bucket`) can be replaced",
             ));
         }
-        self.check_encrypted_to()?;
+        self.check_public_keys()?;
 
         let Some(new_name) = &self.new_name else {
             return Ok(());
@@ -170,21 +171,24 @@ impl RestoreOptions {
             .map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))
     }
 
-    /// Refuses to restore the app's objects while the app runs. An object may derive the keys that
-    /// it writes from a counter, so with an older counter it would overwrite newer values.
-    fn check_objects_are_held(&self, state: &State) -> Result<(), NodeError> {
-        let is_held = self.hold_app || state.sections.app_site.is_held;
-        let objects = self
-            .target()
+    /// Refuses to restore the bucket of the app's stored objects while the app runs. An object may
+    /// derive the keys that it writes from a counter, so with an older counter it would overwrite
+    /// newer values.
+    fn check_app_is_stopped(&self, state: &State) -> Result<(), NodeError> {
+        let is_held = self.hold_app || state.sections.site_app_state.is_suspended;
+        let objects_bucket = self
+            .target_bucket()
             .filter(|name| !is_held && state.holds_objects(name));
-        let Some((objects, output)) = objects.zip(state.bucket_open_to_puts()) else {
+        let Some((objects_bucket, output_bucket)) =
+            objects_bucket.zip(state.any_bucket_writable_by_objects())
+        else {
             return Ok(());
         };
 
         Err(refusal_error(format!(
-            "the objects in `{objects}` would count on from the backup, so their puts could overwrite newer values, as \
-             in bucket `{output}`; add `--hold-app`, advance their counters if they number their puts, and then run \
-             `ringfort app start`"
+            "the objects in `{objects_bucket}` would count on from the backup, so their puts could overwrite newer \
+             values, as in bucket `{output_bucket}`; add `--hold-app`, advance their counters if they number their \
+             puts, and then run `ringfort app start`"
         )))
     }
 
@@ -209,16 +213,17 @@ impl Backups {
         self: &Arc<Self>,
         caller: &Caller,
         options: RestoreOptions,
-        body: Pieces,
+        body: BodyChunks,
     ) -> Result<Restore, NodeError> {
-        let job = self.start_receiving(&options, 0);
+        let job = self.start_restore_job(&options, 0);
         self.begin_restore_with_job(job, caller, options, body)
             .await
     }
 
-    /// Lists a restore as running. `bytes` is the size of its file, or 0 if that is unknown.
-    pub(super) fn start_receiving(&self, options: &RestoreOptions, bytes: u64) -> Arc<Job> {
-        let name = options.target().unwrap_or_default().to_owned();
+    /// Registers a restore for progress reports. `bytes` is the size of its file, or 0 if that is
+    /// unknown.
+    pub(super) fn start_restore_job(&self, options: &RestoreOptions, bytes: u64) -> Arc<Job> {
+        let name = options.target_bucket().unwrap_or_default().to_owned();
         self.jobs.start(name, JobStep::Receiving, bytes)
     }
 
@@ -227,7 +232,7 @@ impl Backups {
         job: Arc<Job>,
         caller: &Caller,
         options: RestoreOptions,
-        body: Pieces,
+        body: BodyChunks,
     ) -> Result<Restore, NodeError> {
         options.check()?;
         self.check_clock().await?;
@@ -236,7 +241,7 @@ impl Backups {
         drop(self.permits.acquire_long_job()?);
         let file = self.disk.spool_to_file(body).await;
         self.control.recheck_access(caller)?;
-        self.check_and_claim(job, caller, options, file?).await
+        self.verify_and_lock(job, caller, options, file?).await
     }
 
     /// Runs the checks that do not need the file, so that a restore can be refused before its
@@ -244,60 +249,72 @@ impl Backups {
     pub(super) async fn check_restorable(&self, options: &RestoreOptions) -> Result<(), NodeError> {
         options.check()?;
         self.check_clock().await?;
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
 
         let state = self.control.state();
         let (options, _) = options.clone().redirect_to_staging(&state);
-        let targets = options.target().map(str::to_owned).into_iter().collect();
-        match state.plan_restore(&restore::marker_of(options.target()), "", &targets) {
-            // Whether this is the backup of an unfinished restore is known only once the file is
-            // read.
-            Ok(_) | Err(restore::RestoreObstacle::OtherBackup(_)) => Ok(()),
+        let targets = options
+            .target_bucket()
+            .map(str::to_owned)
+            .into_iter()
+            .collect();
+        match state.plan_restore(
+            &restore::marker_bucket_name(options.target_bucket()),
+            "",
+            &targets,
+        ) {
+            // An unfinished restore can be resumed only from the same backup. Whether this is the
+            // same backup is known only once the file is read, so do not refuse yet.
+            Ok(_) | Err(restore::RestoreRefusal::OtherBackup(_)) => Ok(()),
             Err(obstacle) => Err(refusal_error(obstacle)),
         }
     }
 
-    async fn check_and_claim(
+    async fn verify_and_lock(
         self: &Arc<Self>,
         job: Arc<Job>,
         caller: &Caller,
         options: RestoreOptions,
         file: File,
     ) -> Result<Restore, NodeError> {
-        let file = Upload {
+        let upload = Upload {
             file,
-            key: options.key.clone(),
+            key_file_text: options.key_file_text.clone(),
         };
         let permit = self.permits.acquire_long_job()?;
         let read_options = options.clone();
         let read = move || {
-            Contents::read_and_verify(&file, &read_options, &job)
-                .map(|contents| (file, contents, job))
+            Contents::read_and_verify(&upload, &read_options, &job)
+                .map(|contents| (upload, contents, job))
         };
-        let (file, mut contents, job) = worker::block("reading a backup", read).await?;
+        let (upload, mut contents, job) = worker::block("reading a backup", read).await?;
 
-        self.control.group.catch_up().await?;
-        options.check_objects_are_held(&self.control.state())?;
+        self.control.raft.catch_up().await?;
+        options.check_app_is_stopped(&self.control.state())?;
         let (options, replaced) = options.redirect_to_staging(&self.control.state());
         if let Some(name) = &replaced {
-            for section in contents
+            for saved in contents
                 .buckets
                 .iter_mut()
-                .filter(|it| options.includes_bucket(&it.head.name))
+                .filter(|it| options.includes_bucket(&it.header.name))
             {
-                in_place::adopt_definition(&self.control.state(), name, &mut section.head)?;
+                in_place::adopt_existing_definition(
+                    &self.control.state(),
+                    name,
+                    &mut saved.header,
+                )?;
             }
         }
 
         let selected_headers: Vec<_> = contents
             .selected_buckets(&options)
             .into_iter()
-            .map(|section| section.head)
+            .map(|saved| saved.header)
             .collect();
         let unknown_exclusion = options
             .excluded_buckets
             .iter()
-            .find(|name| selected_headers.iter().all(|head| head.name != **name));
+            .find(|name| selected_headers.iter().all(|header| header.name != **name));
         let unmatched_bucket = if selected_headers.is_empty() {
             options.bucket.as_ref()
         } else {
@@ -305,7 +322,7 @@ impl Backups {
         };
         if let Some(bucket) = unmatched_bucket.or(unknown_exclusion) {
             let saved_names =
-                restore::quoted(contents.buckets.iter().map(|section| &section.head.name));
+                restore::quoted_list(contents.buckets.iter().map(|saved| &saved.header.name));
             let flag = if selected_headers.is_empty() && options.bucket.is_some() {
                 "--bucket"
             } else {
@@ -316,7 +333,7 @@ impl Backups {
             )));
         }
         if let Some(bucket) = &options.bucket
-            && selected_headers.iter().any(|head| head.left_out)
+            && selected_headers.iter().any(|header| header.left_out)
         {
             return Err(refusal_error(format!(
                 "the values of bucket `{bucket}` were left out of this backup by `backup_without`"
@@ -335,18 +352,21 @@ impl Backups {
         if options.bucket.is_none() && !are_definitions_restored {
             let fleet_check = manage::check_restore(&self.control.state(), &contents.fleets);
             fleet_check.map_err(|why| {
-                NodeError::Unsuitable(format!(
+                NodeError::Unprocessable(format!(
                     "a fleet of this backup does not fit in here: {why}"
                 ))
             })?;
         }
 
-        let names = selected_headers.into_iter().map(|head| head.name).collect();
-        let marker = restore::marker_of(options.target());
+        let names = selected_headers
+            .into_iter()
+            .map(|header| header.name)
+            .collect();
+        let marker = restore::marker_bucket_name(options.target_bucket());
         let has_archives = contents
-            .head
+            .header
             .as_ref()
-            .is_some_and(|head| head.format > FORMAT_WITHOUT_ARCHIVES);
+            .is_some_and(|header| header.format > FORMAT_WITHOUT_ARCHIVES);
         if replaced.is_some() || has_archives || (options.makes_copy() && !are_definitions_restored)
         {
             // The cluster's data format level cannot be lowered, so a restore that is refused
@@ -356,15 +376,15 @@ impl Backups {
         }
 
         let created_at = contents.created_at();
-        let claim = Claim::acquire(self, caller, &created_at, marker, names, replaced).await?;
+        let lock = RestoreLock::acquire(self, caller, &created_at, marker, names, replaced).await?;
         Ok(Restore {
             backups: Arc::clone(self),
             caller: caller.clone(),
-            file: Arc::new(file),
+            upload: Arc::new(upload),
             options,
             contents,
             _permit: permit,
-            claim,
+            lock,
             job,
         })
     }
@@ -384,8 +404,8 @@ impl Backups {
 
 impl Restore {
     /// Restores everything and waits until it is durable. Stops if the receiver of `progress_tx` is
-    /// dropped. After `RestoreStopped` some buckets stay closed. After `RestoreIncomplete` they are
-    /// open but lack rows.
+    /// dropped. After the error `RestoreStopped`, some buckets stay closed. After the error
+    /// `RestoreIncomplete`, all buckets are open but some rows are missing.
     pub async fn run(
         mut self,
         progress_tx: mpsc::Sender<ImportProgress>,
@@ -396,24 +416,24 @@ impl Restore {
         };
         let targets = match Box::pin(self.prepare(&mut report)).await {
             Ok(targets) => targets,
-            Err(error) => return Err(self.stop(error).await),
+            Err(error) => return Err(self.abort(error).await),
         };
 
-        // The thread owns `self`, so the restore keeps its claim on the buckets even if the request
+        // The thread owns `self`, so the restore keeps its lock on the buckets even if the request
         // is dropped.
         worker::block("restoring a backup", move || {
             let store_result = self.store_and_open(targets, progress_tx, &mut report);
-            let rows = store_result
-                .map_err(|error| tokio::runtime::Handle::current().block_on(self.stop(error)))?;
-            if rows.rejected > 0 {
+            let import_report = store_result
+                .map_err(|error| tokio::runtime::Handle::current().block_on(self.abort(error)))?;
+            if import_report.rejected > 0 {
                 return Err(NodeError::RestoreIncomplete {
-                    count: rows.rejected,
-                    named: rejected_rows(&rows),
+                    count: import_report.rejected,
+                    named: describe_rejected_rows(&import_report),
                 });
             }
 
-            report.stored += rows.stored + rows.unchanged;
-            report.expired = rows.expired;
+            report.stored += import_report.stored + import_report.unchanged;
+            report.expired = import_report.expired;
             self.complete_report(&mut report);
             Ok(report)
         })
@@ -421,14 +441,15 @@ impl Restore {
     }
 
     /// Ends a failed attempt, and returns the error for its caller.
-    async fn stop(&self, error: NodeError) -> NodeError {
-        // A line number would not help the user of a restore.
+    async fn abort(&self, error: NodeError) -> NodeError {
+        // Unwrap an import error to drop its line number, which would not help the user of a
+        // restore.
         let error = if let NodeError::Interrupted { source, .. } = error {
             source
         } else {
             Box::new(error)
         };
-        if self.claim.reopen_replaced().await {
+        if self.lock.reopen_replaced().await {
             NodeError::ReplaceStopped(error)
         } else {
             NodeError::RestoreStopped(error)
@@ -437,28 +458,31 @@ impl Restore {
 
     /// Restores everything that must exist before the values are stored, and creates the empty
     /// buckets.
-    async fn prepare(&mut self, report: &mut RestoreReport) -> Result<Vec<Target>, NodeError> {
-        let now_ms = self.backups.cluster.time_ms();
+    async fn prepare(
+        &mut self,
+        report: &mut RestoreReport,
+    ) -> Result<Vec<TargetBucket>, NodeError> {
+        let now_ms = self.backups.cluster.earliest_time_ms();
         self.contents
-            .advance_fences(now_ms, self.options.bucket.is_none());
+            .advance_fencing_tokens(now_ms, self.options.bucket.is_none());
         let Self {
             backups,
             caller,
             options,
             contents,
-            claim,
-            file,
+            lock,
+            upload,
             ..
         } = &*self;
 
-        claim.check_closed_everywhere().await?;
+        lock.wait_until_replaced_bucket_closed().await?;
 
         // Decide whether the cluster is a copy, and set up backup encryption, before any setting,
         // task or value is restored.
         if options.promote {
             backups.promote(caller).await?;
         } else if self.restores_definitions() {
-            backups.mark_copy(caller, contents).await?;
+            backups.mark_as_copy(caller, contents).await?;
         }
         backups
             .inherit_backup_key(caller, contents, options, report)
@@ -467,25 +491,32 @@ impl Restore {
         if self.restores_definitions() {
             backups
                 .control
-                .submit(caller, Command::RaiseFloors { at_ms: now_ms })
+                .submit(caller, Command::RecordFullRestore { at_ms: now_ms })
                 .await?;
 
             // Restore tokens early, because devices retry after a 503 but give up after a 401. If
             // the buckets are not closed, tokens come after the values instead, so that devices
             // cannot read half-filled buckets.
-            if claim.is_exclusive() {
+            if lock.is_exclusive() {
                 backups.restore_access(caller, contents, report).await?;
             }
             backups
-                .restore_documents(caller, Arc::clone(file), report)
+                .restore_documents(caller, Arc::clone(upload), report)
                 .await?;
-        } else if backups.control.state().sections.app.current().is_some() {
-            if options.hold_app && claim.replaced.is_none() {
+        } else if backups
+            .control
+            .state()
+            .sections
+            .app
+            .active_version()
+            .is_some()
+        {
+            if options.hold_app && lock.replaced_bucket.is_none() {
                 backups.hold_app(caller, report).await?;
             }
             report
                 .kept
-                .extend(claim.is_resumed.then(|| "the app".to_owned()));
+                .extend(lock.is_resumed.then(|| "the app".to_owned()));
         }
         self.create_buckets().await
     }
@@ -493,59 +524,59 @@ impl Restore {
     /// Whether this attempt restores users, tasks and other definitions. A resumed attempt does
     /// not: the cluster is already in service, and an admin may have removed some of them since.
     fn restores_definitions(&self) -> bool {
-        self.options.bucket.is_none() && !self.claim.is_resumed
+        self.options.bucket.is_none() && !self.lock.is_resumed
     }
 
-    async fn create_buckets(&self) -> Result<Vec<Target>, NodeError> {
+    async fn create_buckets(&self) -> Result<Vec<TargetBucket>, NodeError> {
         let Self {
             backups,
             caller,
             options,
             contents,
-            claim,
+            lock,
             ..
         } = self;
-        let mut sections = contents.selected_buckets(options);
-        sections.retain(|section| claim.must_fill(&section.head.name));
-        let buckets = claim
+        let mut saved_buckets = contents.selected_buckets(options);
+        saved_buckets.retain(|saved| lock.must_fill(&saved.header.name));
+        let buckets = lock
             .create_buckets(
-                sections
+                saved_buckets
                     .iter()
-                    .map(|section| section.head.clone())
+                    .map(|saved| saved.header.clone())
                     .collect(),
             )
             .await?;
 
-        let inherited_floor = claim.replaced.as_ref().and_then(|name| {
+        let inherited_floor = lock.replaced_bucket.as_ref().and_then(|name| {
             Some((
                 staging_bucket(name),
-                in_place::inherited_stamp_floor_ms(&backups.control.state(), name)?,
+                in_place::inherited_min_timestamp_ms(&backups.control.state(), name)?,
             ))
         });
         for (bucket, floor_ms) in contents
-            .stamp_floors(options, backups.cluster.time_ms())
+            .min_version_timestamps(options, backups.cluster.earliest_time_ms())
             .into_iter()
             .chain(inherited_floor)
         {
-            if claim.must_fill(&bucket) {
+            if lock.must_fill(&bucket) {
                 backups
                     .control
-                    .submit(caller, Command::RaiseStamps { bucket, floor_ms })
+                    .submit(caller, Command::RaiseTimestampFloor { bucket, floor_ms })
                     .await?;
             }
         }
-        Ok(sections
+        Ok(saved_buckets
             .into_iter()
             .zip(buckets)
-            .map(|(section, bucket)| Target { section, bucket })
+            .map(|(saved, bucket)| TargetBucket { saved, bucket })
             .collect())
     }
 
-    /// Stores the buckets stage by stage, and opens each stage to clients when it is complete.
-    /// Blocks.
+    /// Stores the buckets in stages (groups of buckets), and opens the buckets of each stage to
+    /// clients when that stage is complete. Blocks.
     fn store_and_open(
         &self,
-        targets: Vec<Target>,
+        targets: Vec<TargetBucket>,
         progress_tx: mpsc::Sender<ImportProgress>,
         report: &mut RestoreReport,
     ) -> Result<ImportReport, NodeError> {
@@ -553,22 +584,25 @@ impl Restore {
             backups,
             caller,
             contents,
-            claim,
+            lock,
             job,
             ..
         } = self;
         let runtime = tokio::runtime::Handle::current();
-        let mut cursor = Cursor::new(&self.file);
-        job.begin_step(JobStep::Restoring, targets.iter().map(Target::weight).sum());
+        let mut cursor = BackupCursor::new(&self.upload);
+        job.begin_step(
+            JobStep::Restoring,
+            targets.iter().map(TargetBucket::weight).sum(),
+        );
 
-        let rows = targets
+        let row_count = targets
             .iter()
-            .map(|it| it.section.lines.end.lines - it.section.lines.start.lines)
+            .map(|it| it.saved.lines.end.lines - it.saved.lines.start.lines)
             .sum();
-        let existing_row_policy = if claim.is_exclusive() {
-            ExistingRow::Replace
+        let existing_row_policy = if lock.is_exclusive() {
+            ExistingValuePolicy::Replace
         } else {
-            ExistingRow::Keep
+            ExistingValuePolicy::Keep
         };
         let client_tx = progress_tx.clone();
         let mut import_writer = targets.first().map(|first| {
@@ -577,12 +611,12 @@ impl Restore {
                 first.bucket.clone(),
                 existing_row_policy,
                 ImportReport::default(),
-                ProgressReporter::new(progress_tx, rows),
+                ProgressReporter::new(progress_tx, row_count),
             )
         });
 
         let is_full_restore = self.options.bucket.is_none();
-        let opens_early = is_full_restore && claim.is_exclusive();
+        let opens_early = is_full_restore && lock.is_exclusive();
         let stages = if opens_early {
             stages::group_into_stages(targets)
         } else {
@@ -594,7 +628,7 @@ impl Restore {
             for target in stage {
                 report.stored += cursor.store_bucket(
                     backups,
-                    claim,
+                    lock,
                     job,
                     import_writer.as_mut().ok_or(NodeError::Unknown)?,
                     target,
@@ -602,20 +636,24 @@ impl Restore {
             }
             let filled = stage
                 .iter()
-                .map(|it| (it.section.head.name.clone(), it.bucket.clone()))
+                .map(|it| (it.saved.header.name.clone(), it.bucket.clone()))
                 .collect();
 
-            // Attach the sinks after the values are stored, or each value would be logged as a
-            // change.
+            // Attach the sinks only after the values are stored. Otherwise each restored value
+            // would be delivered as a change.
             if is_full_restore {
-                let feeds = runtime.block_on(backups.restore_sinks(
+                let sink_buckets = runtime.block_on(backups.restore_sinks(
                     caller,
                     &contents.configuration.sinks,
                     &filled,
                     report,
                 ))?;
-                if !feeds.is_disjoint(&contents.undelivered_feeds) {
-                    cursor.store_undelivered(backups, &contents.undelivered_lines, &feeds)?;
+                if !sink_buckets.is_disjoint(&contents.undelivered_sink_buckets) {
+                    cursor.store_undelivered(
+                        backups,
+                        &contents.undelivered_lines,
+                        &sink_buckets,
+                    )?;
                 }
             }
             if stage_index == 0 && self.restores_definitions() {
@@ -623,7 +661,7 @@ impl Restore {
             }
 
             if stage_index + 1 < stages.len() {
-                runtime.block_on(claim.open_buckets(&report.made, &filled))?;
+                runtime.block_on(lock.open_buckets(&report.made, &filled))?;
                 job.record_opened(filled.into_keys());
             } else {
                 last_filled = filled;
@@ -633,24 +671,31 @@ impl Restore {
         let mut rows =
             import_writer.map_or_else(|| Ok(ImportReport::default()), ImportWriter::finish)?;
         rows.stored = rows.stored.saturating_sub(cursor.archive_rows);
-        match (&claim.replaced, rejected_rows(&rows).first()) {
-            (None, _) => runtime.block_on(claim.finish(&last_filled))?,
+        match (&lock.replaced_bucket, describe_rejected_rows(&rows).first()) {
+            (None, _) => runtime.block_on(lock.finish(&last_filled))?,
             (Some(_), None) if client_tx.is_closed() => return Err(NodeError::Unknown),
             (Some(name), None) => {
                 // Stop the app only now. It could keep running while the replacement bucket was
                 // filled.
-                if self.options.hold_app && backups.control.state().sections.app.current().is_some()
+                if self.options.hold_app
+                    && backups
+                        .control
+                        .state()
+                        .sections
+                        .app
+                        .active_version()
+                        .is_some()
                 {
                     runtime.block_on(backups.hold_app(caller, report))?;
                 }
                 runtime.block_on(Box::pin(self.switch_to_staging(name, &last_filled, report)))?;
             }
-            (Some(_), Some(first)) => {
+            (Some(_), Some(first_rejected)) => {
                 let why = format!(
-                    "{} keys cannot be stored, the first in {first}",
+                    "{} keys cannot be stored, the first in {first_rejected}",
                     rows.rejected
                 );
-                return Err(NodeError::Unsuitable(why));
+                return Err(NodeError::Unprocessable(why));
             }
         }
         Ok(rows)
@@ -673,12 +718,12 @@ impl Restore {
             app_outputs,
             ..
         } = &contents.configuration;
-        if !self.claim.is_exclusive() {
+        if !self.lock.is_exclusive() {
             backups.restore_access(caller, contents, report).await?;
         }
 
         for (name, task) in tasks {
-            if backups.control.state().tasks.all.contains_key(name) {
+            if backups.control.state().tasks.by_name.contains_key(name) {
                 report.kept.push(format!("task {name}"));
             }
             backups.control.recheck_access(caller)?;
@@ -703,21 +748,21 @@ impl Restore {
             return Ok(());
         }
 
-        let paused = tasks
+        let paused_tasks = tasks
             .iter()
             .filter(|(_, task)| task.paused_by_app)
             .map(|(name, _)| name.clone())
             .collect();
         let app = SavedApp {
             package: contents.app_package.clone(),
-            paused,
-            outputs: app_outputs.clone(),
+            paused_tasks,
+            writable_buckets: app_outputs.clone(),
         };
         backups.restore_app(caller, app, options, report).await
     }
 }
 
-fn rejected_rows(rows: &ImportReport) -> Vec<String> {
+fn describe_rejected_rows(rows: &ImportReport) -> Vec<String> {
     rows.errors
         .iter()
         .map(|RowError { line, reason, .. }| format!("line {line}, {reason}"))

@@ -12,17 +12,19 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::space;
 
-/// Space for two journal segments. A backup leaves this free, in addition to the disk's reserve.
+/// Space for two segments of the store's journal (write-ahead log). A backup leaves this space
+/// free, in addition to the reserve below which the node refuses writes.
 const JOURNAL_HEADROOM_BYTES: u64 = 64 << 20;
 /// The upper limit on the space that a backup leaves free for one compaction of the storage index.
 const COMPACTION_BYTES_MAX: u64 = 512 << 20;
 
+/// Measures how much a backup may write into a directory.
 #[derive(Clone)]
 pub(super) struct SpaceBudget {
     dir: PathBuf,
     data_dir: PathBuf,
     /// The free space that a backup must leave on the data disk.
-    reserved_bytes: u64,
+    backup_headroom: u64,
 }
 
 impl SpaceBudget {
@@ -30,20 +32,20 @@ impl SpaceBudget {
         Self {
             dir: dir.to_owned(),
             data_dir: disk.dir().to_owned(),
-            reserved_bytes: Self::reserved_bytes(disk, store),
+            backup_headroom: Self::backup_headroom(disk, store),
         }
     }
 
-    pub fn reserved_bytes(disk: &DataDisk, store: &DiskStore) -> u64 {
+    pub fn backup_headroom(disk: &DataDisk, store: &DiskStore) -> u64 {
         disk.reserve_bytes()
             .saturating_add(JOURNAL_HEADROOM_BYTES + store.index_bytes().min(COMPACTION_BYTES_MAX))
     }
 
     /// The number of bytes that a backup may still write. Does blocking I/O.
-    pub fn available(&self) -> io::Result<u64> {
+    pub fn available_bytes(&self) -> io::Result<u64> {
         let backup_space = space::measure(&self.dir)?;
         // Some network file systems report no sizes.
-        if backup_space.total == 0 {
+        if backup_space.total_bytes == 0 {
             return Ok(u64::MAX);
         }
 
@@ -52,38 +54,40 @@ impl SpaceBudget {
         // Also treat nearly equal free space as a sign of a shared disk. Btrfs subvolumes and ZFS
         // datasets have separate device ids, but report the free space of their common pool.
         let is_on_data_disk = self.dir.metadata()?.dev() == self.data_dir.metadata()?.dev()
-            || backup_space.free.abs_diff(data_space.free) < JOURNAL_HEADROOM_BYTES;
+            || backup_space.free_bytes.abs_diff(data_space.free_bytes) < JOURNAL_HEADROOM_BYTES;
         Ok(if is_on_data_disk {
-            backup_space.free.saturating_sub(self.reserved_bytes)
+            backup_space.free_bytes.saturating_sub(self.backup_headroom)
         } else {
-            backup_space.free
+            backup_space.free_bytes
         })
     }
 }
 
 /// The space for a new backup in a schedule's directory. All calls block.
 #[derive(Clone)]
-pub(super) enum Room {
+pub(super) enum DestinationSpace {
     /// An admin has chosen the directory and `backup_keep`, so no backup is deleted to make room.
     Configured(SpaceBudget),
+    /// The directory inside the data directory that is used if no other destination is configured.
+    /// Old backups there are deleted to make room.
     Default(DefaultDir),
 }
 
 impl Backups {
-    pub(super) fn room(&self, dir: &Path) -> Room {
+    pub(super) fn destination_space(&self, dir: &Path) -> DestinationSpace {
         if self.is_default_dir(dir) {
-            Room::Default(self.default_dir())
+            DestinationSpace::Default(self.default_dir())
         } else {
-            Room::Configured(SpaceBudget::new(dir, &self.disk, &self.store))
+            DestinationSpace::Configured(SpaceBudget::new(dir, &self.disk, &self.store))
         }
     }
 }
 
-impl Room {
+impl DestinationSpace {
     /// The size of the largest backup that fits.
     pub fn obtainable_bytes(&self) -> io::Result<u64> {
         match self {
-            Self::Configured(budget) => budget.available(),
+            Self::Configured(budget) => budget.available_bytes(),
             Self::Default(dir) => dir.obtainable_bytes(),
         }
     }
@@ -91,35 +95,40 @@ impl Room {
     /// Whether `bytes` more may be written now. This may delete old default backups.
     pub fn make_room(&self, bytes: u64) -> io::Result<bool> {
         match self {
-            Self::Configured(budget) => Ok(budget.available()? >= bytes),
+            Self::Configured(budget) => Ok(budget.available_bytes()? >= bytes),
             Self::Default(dir) => dir.make_room(bytes),
         }
     }
 
     /// The error for a backup of `needed` bytes, when there is room for only `available`.
-    pub fn out_of_space(&self, needed: u64, available: u64) -> io::Error {
+    pub fn out_of_space_error(&self, needed: u64, available: u64) -> io::Error {
         match self {
             Self::Configured(_) => {
                 let advice = "lower `backup_keep`, leave buckets out with `backup_without`, or use another disk or S3";
                 no_room_error(needed, available, "the disk can spare", advice)
             }
             Self::Default(dir) => dir
-                .out_of_space(needed, available)
-                .unwrap_or_else(|unreadable| unreadable),
+                .out_of_space_error(needed, available)
+                .unwrap_or_else(|io_error| io_error),
         }
     }
 }
 
-/// Builds the error for a backup that does not fit. `limit` is a phrase such as "the disk can
+/// Builds the error for a backup that does not fit. `limit_phrase` is a text such as "the disk can
 /// spare", which the message completes with the `available` size.
-pub(super) fn no_room_error(needed: u64, available: u64, limit: &str, advice: &str) -> io::Error {
-    let needs = if needed > available {
+pub(super) fn no_room_error(
+    needed: u64,
+    available: u64,
+    limit_phrase: &str,
+    advice: &str,
+) -> io::Error {
+    let needed_phrase = if needed > available {
         format!("it needs about {} or more, and ", units::size(needed))
     } else {
         String::new()
     };
     let text = format!(
-        "there is no room: {needs}{limit} {}; {advice}",
+        "there is no room: {needed_phrase}{limit_phrase} {}; {advice}",
         units::size(available)
     );
     io::Error::new(io::ErrorKind::StorageFull, text)

@@ -1,7 +1,7 @@
 //! Names, lists and restores backups in S3-compatible storage.
 //!
-//! ```text FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age] ``` The name carries everything
-//! that pruning needs, since a node cannot read an encrypted backup.
+//! A backup is named `FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age]`. The name carries
+//! everything that is needed to prune old backups, since a node cannot read an encrypted backup.
 
 mod client;
 mod error;
@@ -50,11 +50,11 @@ const TRANSFER_RETRY_PERIOD: Duration = Duration::from_secs(120);
 const SHORT_RETRY_PERIOD: Duration = Duration::from_secs(2);
 /// Listing must end soon, because a console page waits for it.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
-/// How much of a backup is downloaded to check its key. This covers the header of an encrypted
-/// file.
+/// How much of a backup is downloaded to check that the given key decrypts it. This covers the
+/// header of an encrypted file.
 const HEADER_BYTES: usize = 64 * 1024;
 const BUFFERED_CHUNKS_MAX: usize = 16;
-/// Marks the name of a backup that has no values.
+/// Marks the name of a backup that has only definitions, and no bucket data.
 const EMPTY_SUFFIX: &str = ".empty";
 
 pub struct S3Backups {
@@ -68,6 +68,7 @@ pub struct S3Backups {
 
 /// The state of the scheduled uploads since the settings last changed.
 struct Status {
+    /// What this node tells its peers about its uploads.
     announcement: Announcement,
     failure: Option<String>,
     /// The last time at which the cluster had no upload overdue.
@@ -95,6 +96,7 @@ impl Status {
 pub struct S3Backup {
     pub name: String,
     pub bytes: u64,
+    /// When the backup began.
     pub at: String,
     /// The id of the cluster that made the backup.
     pub cluster: String,
@@ -121,12 +123,14 @@ struct BackupName {
 
 impl BackupName {
     fn parse(name: &str) -> Option<Self> {
-        let at_ms = backup::time_of(name)?;
-        let (origin, _) = name.split_once('-')?.1.rsplit_once('-')?;
-        let cluster = origin.strip_suffix(EMPTY_SUFFIX).unwrap_or(origin);
+        let at_ms = backup::start_ms_of_file(name)?;
+        let (cluster_with_suffix, _) = name.split_once('-')?.1.rsplit_once('-')?;
+        let cluster = cluster_with_suffix
+            .strip_suffix(EMPTY_SUFFIX)
+            .unwrap_or(cluster_with_suffix);
         let saved = SavedBackup {
             at_ms,
-            has_values: cluster == origin,
+            has_values: cluster == cluster_with_suffix,
         };
         Some(Self {
             cluster: cluster.to_owned(),
@@ -138,7 +142,7 @@ impl BackupName {
 
 impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let origin = format!(
+        let cluster_with_suffix = format!(
             "{}{}",
             self.cluster,
             if self.saved.has_values {
@@ -150,7 +154,7 @@ impl fmt::Display for BackupName {
         write!(
             f,
             "{}{}",
-            backup::name_of(&origin, self.saved.at_ms),
+            backup::file_name(&cluster_with_suffix, self.saved.at_ms),
             if self.is_encrypted {
                 ENCRYPTED_SUFFIX
             } else {
@@ -171,7 +175,7 @@ impl S3Backups {
         }
     }
 
-    fn client(&self, folder: S3Folder, retry_for: Duration) -> Client {
+    fn client(&self, folder: S3Folder, retry_period: Duration) -> Client {
         let Backups {
             cluster,
             configuration,
@@ -181,7 +185,7 @@ impl S3Backups {
             folder,
             cluster: Arc::clone(cluster),
             configuration: Arc::clone(configuration),
-            retry_for,
+            retry_period,
         }
     }
 
@@ -202,7 +206,7 @@ impl S3Backups {
         let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
         let mut listing = with_timeout(LIST_TIMEOUT, client.list()).await?;
         sort::by_key(&mut listing.objects, |object| {
-            Reverse(backup::time_of(&object.name))
+            Reverse(backup::start_ms_of_file(&object.name))
         });
         let notes = Box::pin(self.listing_warnings(&client, &schedule, &mut listing)).await;
 
@@ -234,8 +238,8 @@ impl S3Backups {
         }))
     }
 
-    /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of `progress_tx` is
-    /// dropped.
+    /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of
+    /// `progress_tx` is dropped.
     pub async fn restore(
         &self,
         caller: &Caller,
@@ -243,7 +247,7 @@ impl S3Backups {
         options: RestoreOptions,
         progress_tx: mpsc::Sender<ImportProgress>,
     ) -> Result<RestoreReport, NodeError> {
-        let begin = async {
+        let prepare_restore = async {
             let folder = self
                 .folder()
                 .ok_or_else(|| refusal_error("`backup_s3_url` is not set"))?;
@@ -254,11 +258,11 @@ impl S3Backups {
                     &options,
                 )
                 .await?;
-            let job = self.backups.start_receiving(&options, object.bytes);
+            let job = self.backups.start_restore_job(&options, object.bytes);
 
             let mut download = self.client(folder, TRANSFER_RETRY_PERIOD).download(object);
             let (chunk_tx, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
-            let feed = async {
+            let download_chunks = async {
                 while let Some(chunk) = download.next().await? {
                     job.advance(chunk.len() as u64);
                     if chunk_tx.send(Ok(chunk)).await.is_err() {
@@ -274,13 +278,13 @@ impl S3Backups {
                 options,
                 body,
             ));
-            tokio::try_join!(biased; feed, receive).map(|((), restore)| restore)
+            tokio::try_join!(biased; download_chunks, receive).map(|((), restore)| restore)
         };
-        fetch_and_run(begin, progress_tx).await
+        fetch_and_run(prepare_restore, progress_tx).await
     }
 
-    /// Finds the backup's object, and checks the options, the key and the disk space before the
-    /// download starts.
+    /// Finds the backup's S3 object, and checks the options, the decryption key and the disk space
+    /// before the download starts.
     async fn check_restore(
         &self,
         client: &Client,
@@ -297,7 +301,7 @@ impl S3Backups {
         })?;
 
         let header = read_first_bytes(client, object.clone()).await?;
-        let key = options.key.clone();
+        let key = options.key_file_text.clone();
         let budget = SpaceBudget::new(disk.dir(), disk, store);
         let available = worker::block("checking a backup", move || {
             encryption::decrypting_reader(
@@ -305,7 +309,7 @@ impl S3Backups {
                 key.as_ref().map(|key| key.reveal().as_bytes()),
             )
             .map_err(refusal_error)?;
-            budget.available().map_err(refusal_error)
+            budget.available_bytes().map_err(refusal_error)
         })
         .await?;
 
@@ -333,7 +337,7 @@ impl S3Backups {
         };
         status.failure.clone().or_else(|| {
             schedule
-                .is_too_old(status.last_up_to_date_at.as_millis(), now.as_millis())
+                .has_missed_backup(status.last_up_to_date_at.as_millis(), now.as_millis())
                 .then(overdue_text)
         })
     }
@@ -352,18 +356,18 @@ async fn read_first_bytes(client: &Client, object: Object) -> Result<Vec<u8>, S3
 
 impl Subsystem for S3Backups {
     fn gauges(&self) -> Vec<Gauge> {
-        let total = |name, help, count: &AtomicU64| Gauge {
+        let counter = |name, help, count: &AtomicU64| Gauge {
             name,
             help,
             value: count.load(Ordering::Relaxed),
         };
         vec![
-            total(
+            counter(
                 "ringfort_s3_backups_total",
                 "Backups that this machine has uploaded.",
                 &self.uploads,
             ),
-            total(
+            counter(
                 "ringfort_s3_backup_failures_total",
                 "Failed backup uploads of this machine.",
                 &self.failures,

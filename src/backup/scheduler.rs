@@ -1,5 +1,7 @@
-//! Writes scheduled backups into this node's backup directory. The nodes' backups are staggered, so
-//! that only one node is busy at a time and each node's disk holds a copy of the whole cluster.
+//! Writes scheduled backups into this node's backup directory. Each backup is a copy of the whole
+//! cluster. The nodes' backups are staggered, so that only one node is busy at a time. A "default
+//! backup" is a backup that a node writes into its data directory because no other destination is
+//! configured.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -10,18 +12,18 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use ringfort_base::time::{self, SteadyTime, WallTime};
-use ringfort_config::shared::BACKUPS_INSIDE;
+use ringfort_config::shared::BACKUPS_IN_DATA_DIR;
 use tokio::sync::mpsc;
 
 use super::NewBackup;
 use super::coverage::CoverageState;
-use super::room::Room;
+use super::room::DestinationSpace;
 use crate::{BackupFile, Backups, files};
 use ringfort_config::disk_share::DiskShare;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::kv::backup::Schedule;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::worker;
@@ -44,10 +46,11 @@ pub struct AttemptHistory {
     settings: Arc<Settings>,
     failures: u32,
     next_attempt_at: Instant,
-    /// The expected size of the next backup. `None` means the size of the newest backup file.
+    /// The expected size of the next backup. `None` means: assume the size of the newest backup
+    /// file.
     expected_bytes: Option<u64>,
-    /// When the size was estimated. An estimate that exceeds the free space blocks attempts for one
-    /// backup interval, or until the data has shrunk to nine tenths of `data_bytes`.
+    /// When `expected_bytes` was estimated. An estimate that exceeds the free space blocks attempts
+    /// for one backup interval, or until the data has shrunk to nine tenths of `data_bytes`.
     estimated_at: Instant,
     /// The size of the data at `estimated_at`.
     data_bytes: u64,
@@ -63,11 +66,13 @@ impl AttemptHistory {
 }
 
 fn is_disk_error(error: &NodeError) -> bool {
-    // An error that aborted the backup's stream has the kind `Other`.
+    // An I/O error of the kind `Other` comes from the stream that produces the backup, not from the
+    // disk.
     matches!(error, NodeError::Io { source, .. } if source.kind() != io::ErrorKind::Other)
 }
 
-/// Zero after the first two failures. Each later failure adds one [`DUE_CHECK_INTERVAL`].
+/// The delay before the next attempt. It is zero after the first two failures, and each later
+/// failure adds one [`DUE_CHECK_INTERVAL`].
 fn retry_delay(failures: u32) -> Duration {
     DUE_CHECK_INTERVAL
         .saturating_mul(failures.saturating_sub(2))
@@ -75,7 +80,8 @@ fn retry_delay(failures: u32) -> Duration {
 }
 
 impl Backups {
-    /// The backups in this node's directory, newest first. `None` if it has no schedule.
+    /// The backups in this node's directory, newest first. `None` if the node has no backup
+    /// schedule.
     pub async fn list(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
         let Some(schedule) = self.schedule() else {
             return Ok(None);
@@ -86,14 +92,14 @@ impl Backups {
     }
 
     /// Streams one of the listed backups.
-    pub async fn read(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
+    pub async fn read(&self, caller: &Caller, name: &str) -> Result<BodyChunks, NodeError> {
         let not_found =
-            || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
-        let mut file = self.open_listed(name).await?.ok_or_else(not_found)?;
+            || NodeError::Unprocessable(format!("there is no backup `{name}` on this node"));
+        let mut file = self.open_local_backup(name).await?.ok_or_else(not_found)?;
 
-        // Without a majority the audit log cannot be written. Allow the download anyway, because
-        // that is when a backup is needed most.
-        if self.control.group.catch_up().await.is_ok() {
+        // The audit log cannot be written while a majority of the nodes is unreachable. Allow the
+        // download anyway, because that is when a backup is needed most.
+        if self.control.raft.catch_up().await.is_ok() {
             self.control
                 .record_audit(
                     caller,
@@ -121,7 +127,7 @@ impl Backups {
                     Ok((_, chunk)) if chunk.is_empty() => return,
                     Ok(read) => read,
                     Err(error) => {
-                        let _receiver_dropped = sender.send(Err(io::Error::other(error))).await;
+                        let _send_result = sender.send(Err(io::Error::other(error))).await;
                         return;
                     }
                 };
@@ -148,8 +154,8 @@ impl Backups {
         }
     }
 
-    /// The schedule as configured. A cluster that is a restored copy can list and read its backup
-    /// directory even if it writes no backups.
+    /// The backup schedule from the settings, even if it is disabled because this cluster is a
+    /// restored copy of another. Such a copy can still list and read its backup directory.
     pub(super) fn schedule(&self) -> Option<Schedule> {
         self.configuration.current().configured().backups.clone()
     }
@@ -190,13 +196,15 @@ impl Backups {
         } else {
             now_ms.saturating_sub(waited_ms)
         };
-        let newest_ms = schedule.newest(own_backup_times.into_iter(), now_ms);
+        let newest_ms = schedule.newest_backup_ms(own_backup_times.into_iter(), now_ms);
         let slot_ms = schedule.next_ms(newest_ms.unwrap_or(fallback_newest_ms), now_ms, slot);
 
         if !self.is_default_dir(&schedule.dir) {
             return Some(slot_ms);
         }
-        // The last survey of the cluster's backups may not include this node's newest backup yet.
+        // This node already has a backup for the current slot, so wait for the next slot.
+        // `default_backup_ms` might return an earlier time, because it relies on the last survey of
+        // all nodes' backups, which may not include that backup yet.
         if newest_ms.is_some() && slot_ms > now_ms {
             return self
                 .coverage
@@ -220,14 +228,15 @@ impl Backups {
             0
         };
 
-        // Retry a disk error without delay, because it is cheap to detect. An attempt that failed
-        // otherwise may have read most of the data, and adds an entry to the audit log.
+        // Do not delay the retry after a disk error, because such an attempt fails early and costs
+        // little. Other failed attempts are costly: each may have read most of the data, and adds
+        // an entry to the audit log.
         if failure.as_ref().is_some_and(|error| !is_disk_error(error)) {
             history.next_attempt_at = time::mono() + retry_delay(history.failures);
         }
 
-        // Ignore a first failure, because nodes that start together cannot reach each other yet. A
-        // disk error counts at once.
+        // Do not report a first failure, because nodes that start together cannot reach each other
+        // yet. A disk error is reported at once.
         let failure = failure
             .filter(|error| history.failures > 1 || is_disk_error(error))
             .map(|error| error.to_string());
@@ -241,13 +250,13 @@ impl Backups {
     /// The directory and the reason, if this node's backup has failed or is overdue.
     pub(crate) fn scheduled_backup_failure(&self) -> Option<(PathBuf, String)> {
         let Backups {
-            last_failure: failed,
-            last_up_to_date_ms: good_ms,
+            last_failure,
+            last_up_to_date_ms,
             ..
         } = self;
         let schedule = self.configuration.current().backups.clone()?;
-        let failed = failed.lock().clone();
-        let up_to_date_at = SteadyTime::from_millis(good_ms.load(Ordering::Relaxed));
+        let failure = last_failure.lock().clone();
+        let up_to_date_at = SteadyTime::from_millis(last_up_to_date_ms.load(Ordering::Relaxed));
         let now = SteadyTime::now();
 
         let overdue_message = || {
@@ -256,9 +265,9 @@ impl Backups {
                 now.since(up_to_date_at).as_secs() / 60
             )
         };
-        let why = failed.or_else(|| {
+        let why = failure.or_else(|| {
             schedule
-                .is_too_old(up_to_date_at.as_millis(), now.as_millis())
+                .has_missed_backup(up_to_date_at.as_millis(), now.as_millis())
                 .then(overdue_message)
         })?;
         Some((schedule.dir.clone(), why))
@@ -277,13 +286,13 @@ impl Backups {
         }
 
         let state = self.control.state();
-        let who = self.cluster.identity.clone();
+        let identity = self.cluster.identity.clone();
         let dir = schedule.dir.clone();
-        let owner = who.clone();
+        let identity_for_listing = identity.clone();
         let list_files = move || {
             Ok((
                 files::list(&dir)?.len(),
-                files::own_backup_times(&dir, &owner)?,
+                files::own_backup_times(&dir, &identity_for_listing)?,
             ))
         };
         let (file_count, own_backup_times) =
@@ -296,8 +305,8 @@ impl Backups {
         if state.is_being_restored() {
             return Ok(());
         }
-        // An empty cluster may be waiting for a restore. Make no empty backup, which would then be
-        // the newest file in the directory.
+        // An empty cluster may be waiting to be restored from the other clusters' backups in this
+        // directory. Make no empty backup, which would then be the newest file there.
         if self.is_cluster_empty() && file_count > own_backup_times.len() {
             self.last_up_to_date_ms
                 .store(started_at.as_millis(), Ordering::Relaxed);
@@ -313,15 +322,15 @@ impl Backups {
         // The partial file has a fixed name, so that failed attempts do not fill the disk.
         let partial_path = schedule.dir.join(format!(
             "ringfort-{}-{}.{}",
-            who.name,
-            who.cluster,
+            identity.name,
+            identity.cluster,
             files::PARTIAL_EXTENSION
         ));
         let (file, new_backup) = match self.write_backup(schedule, &partial_path, history).await {
             Ok(written) => written,
             Err(error) => {
                 // Free the space. If that fails too, the next attempt overwrites the file.
-                let _best_effort = worker::block(ACTIVITY, move || {
+                let _remove_result = worker::block(ACTIVITY, move || {
                     fs::remove_file(partial_path).map_err(to_node_error)
                 })
                 .await;
@@ -333,7 +342,7 @@ impl Backups {
         let name = new_backup.name.clone();
         worker::block(ACTIVITY, move || {
             file.sync_all()
-                .and_then(|()| files::publish(&schedule, &who, &partial_path, &new_backup))
+                .and_then(|()| files::publish(&schedule, &identity, &partial_path, &new_backup))
                 .map_err(to_node_error)
         })
         .await?;
@@ -348,7 +357,7 @@ impl Backups {
     }
 
     pub(super) fn is_in_data_dir(&self, dir: &Path) -> bool {
-        dir == self.disk.dir().join(BACKUPS_INSIDE) || self.is_default_dir(dir)
+        dir == self.disk.dir().join(BACKUPS_IN_DATA_DIR) || self.is_default_dir(dir)
     }
 
     /// Writes a backup to `partial_path`. Creates the file first, so that a backup starts only if
@@ -367,17 +376,17 @@ impl Backups {
         })
         .await?;
 
-        let room = self.room(&schedule.dir);
+        let disk_space = self.destination_space(&schedule.dir);
         let data_bytes = self.estimated_backup_bytes();
         let is_estimate_outdated = data_bytes < history.data_bytes / 10 * 9
-            || (history.failures > 0 && history.estimated_at.elapsed() >= schedule.every);
+            || (history.failures > 0 && history.estimated_at.elapsed() >= schedule.interval);
         if history.failures == 0 || is_estimate_outdated {
             history.data_bytes = data_bytes;
             history.estimated_at = time::mono();
         }
         self.check_space(
             schedule,
-            room.clone(),
+            disk_space.clone(),
             if is_estimate_outdated {
                 Some(0)
             } else {
@@ -388,18 +397,19 @@ impl Backups {
 
         let mut new_backup = self.start_automatic_backup().await?;
         let mut written_bytes = 0;
-        while let Some(chunk) = new_backup.pieces.recv().await {
+        while let Some(chunk) = new_backup.chunks.recv().await {
             let chunk = chunk.map_err(to_node_error)?;
             let bytes = chunk.len() as u64;
-            // Do not extrapolate the full size: buckets compress differently, and an overestimate
-            // would block a backup that fits.
+            // Estimate the space needed from the bytes written so far, plus a tenth. Extrapolating
+            // to the whole backup would be unreliable, because buckets compress differently, and an
+            // overestimate would block a backup that fits.
             let needed_bytes = written_bytes + written_bytes / 10 + bytes;
-            let room = room.clone();
+            let disk_space = disk_space.clone();
             let write = move || {
-                if !room.make_room(bytes)? {
-                    return Ok(Err(room.out_of_space(
+                if !disk_space.make_room(bytes)? {
+                    return Ok(Err(disk_space.out_of_space_error(
                         needed_bytes,
-                        room.obtainable_bytes()?.saturating_add(written_bytes),
+                        disk_space.obtainable_bytes()?.saturating_add(written_bytes),
                     )));
                 }
                 file.write_all(&chunk).map(|()| Ok(file))
@@ -423,23 +433,23 @@ impl Backups {
     async fn check_space(
         &self,
         schedule: &Schedule,
-        room: Room,
+        disk_space: DestinationSpace,
         expected_bytes: Option<u64>,
     ) -> Result<(), NodeError> {
         let schedule = schedule.clone();
-        let who = self.cluster.identity.clone();
+        let identity = self.cluster.identity.clone();
         let check = move || {
-            let needed_bytes =
-                expected_bytes.map_or_else(|| files::newest_bytes(&schedule.dir, &who), Ok)?;
-            if room.obtainable_bytes()? <= needed_bytes {
-                files::prune(&schedule, &who, WallTime::now().as_millis())?;
+            let needed_bytes = expected_bytes
+                .map_or_else(|| files::newest_backup_bytes(&schedule.dir, &identity), Ok)?;
+            if disk_space.obtainable_bytes()? <= needed_bytes {
+                files::prune(&schedule, &identity, WallTime::now().as_millis())?;
             }
 
-            let available = room.obtainable_bytes()?;
-            if available > needed_bytes {
+            let available_bytes = disk_space.obtainable_bytes()?;
+            if available_bytes > needed_bytes {
                 Ok(())
             } else {
-                Err(room.out_of_space(needed_bytes, available))
+                Err(disk_space.out_of_space_error(needed_bytes, available_bytes))
             }
         };
         worker::block_io(ACTIVITY, check).await
@@ -463,8 +473,8 @@ impl Worker<Option<AttemptHistory>> for Backups {
         if history.as_ref().is_none_or(|it| it.is_outdated(&settings)) {
             self.coverage.expire_survey();
             *self.last_failure.lock() = None;
-            for ms in [&self.last_up_to_date_ms, &self.schedule_started_ms] {
-                ms.store(SteadyTime::now().as_millis(), Ordering::Relaxed);
+            for timestamp_ms in [&self.last_up_to_date_ms, &self.schedule_started_ms] {
+                timestamp_ms.store(SteadyTime::now().as_millis(), Ordering::Relaxed);
             }
 
             let exclusions_changed = history.as_ref().is_some_and(|it| {
@@ -517,25 +527,26 @@ impl Worker<LastCleanup> for Backups {
 
         let settings = self.configuration.current();
         let dir = self.default_dir();
-        let inputs = (settings.backup_space, self.coverage.newest_ms());
+        let inputs = (settings.backup_space, self.coverage.newest_backup_ms());
         let is_recent = |(at, last_inputs): (Instant, _)| {
             at.elapsed() < DUE_CHECK_INTERVAL && last_inputs == inputs
         };
-        if !dir.is_disk_short() && last_cleanup.0.is_some_and(is_recent) {
+        if !dir.is_disk_space_low() && last_cleanup.0.is_some_and(is_recent) {
             return Wake::Tick(SPACE_CHECK_INTERVAL);
         }
         last_cleanup.0 = Some((time::mono(), inputs));
 
-        let is_replaced =
-            self.coverage.is_configured() && self.coverage.verdict() == CoverageState::Recent;
-        let keep = settings
+        let is_superseded = self.coverage.has_configured_destination()
+            && self.coverage.state() == CoverageState::Recent;
+        let keep_count = settings
             .backups
             .as_ref()
-            .map(|it| it.keep)
-            .or(settings.s3_backups.as_ref().map(|it| it.keep));
-        let expiry_ms = match (self.coverage.newest_ms(), keep) {
-            (Some(newest_ms), Some(keep)) if is_replaced => {
-                let retention_ms = time::millis(settings.backup_every).saturating_mul(keep as u64);
+            .map(|it| it.keep_count)
+            .or(settings.s3_backups.as_ref().map(|it| it.keep_count));
+        let expiry_ms = match (self.coverage.newest_backup_ms(), keep_count) {
+            (Some(newest_ms), Some(keep_count)) if is_superseded => {
+                let retention_ms =
+                    time::millis(settings.backup_interval).saturating_mul(keep_count as u64);
                 Some(newest_ms.saturating_sub(retention_ms))
             }
             _ => None,

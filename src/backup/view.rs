@@ -13,7 +13,7 @@ use super::progress::BackupProgress;
 use super::{BackupFile, Backups, files};
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{sort, units};
-use ringfort_proto::control::restore::quoted;
+use ringfort_proto::control::restore::quoted_list;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::backup::{self, Schedule};
 use ringfort_runtime::cluster::NodeIdentity;
@@ -25,9 +25,9 @@ use ringfort_runtime::worker;
 const LISTED_BACKUPS_MAX: usize = 100;
 
 // The values of `MachineBackups::mode`.
-pub(super) const DEFAULT: &str = "default";
-pub(super) const CONFIGURED: &str = "configured";
-pub(super) const OFF: &str = "off";
+pub(super) const MODE_DEFAULT: &str = "default";
+pub(super) const MODE_CONFIGURED: &str = "configured";
+pub(super) const MODE_OFF: &str = "off";
 
 /// Why the test of a backup directory fails.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum DirectoryTestError {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineBackups {
     pub machine: String,
-    /// The URL of its console.
+    /// The URL of the machine's console.
     pub url: Option<String>,
     /// The backup directory; null if the machine makes no scheduled backups.
     pub dir: Option<String>,
@@ -56,17 +56,18 @@ pub struct MachineBackups {
     /// The backups and restores in progress on the machine.
     #[serde(default)]
     pub running: Vec<BackupProgress>,
-    /// The buckets whose values its automatic backups leave out.
+    /// The buckets whose values the machine's automatic backups leave out.
     #[serde(default)]
     pub without: BTreeSet<String>,
-    /// `default` (into the data directory), `configured` (to `backup_dir` or S3) or `off`. Null
-    /// before release 0.6.0.
+    /// Where the machine's automatic backups go: `default` (into the data directory), `configured`
+    /// (to `backup_dir` or S3) or `off`. Null before release 0.6.0.
     #[serde(default)]
     pub mode: Option<String>,
     /// When the cluster's newest backup on this machine or in S3 began.
     #[serde(default)]
     pub newest: Option<String>,
-    /// The disk space that the machine's default backups use; null if it neither makes nor has any.
+    /// The disk space used by the machine's default backups (those in its data directory); null if
+    /// it neither makes nor has any.
     #[serde(default)]
     pub default_space: Option<BackupSpace>,
 }
@@ -74,7 +75,7 @@ pub struct MachineBackups {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupSpace {
     pub bytes: u64,
-    /// The limit that `backup_space` sets.
+    /// The limit from the setting `backup_space`.
     pub bytes_max: u64,
 }
 
@@ -90,9 +91,11 @@ impl BackupSpace {
 
 impl MachineBackups {
     pub(super) fn mode(&self) -> &str {
-        self.mode
-            .as_deref()
-            .unwrap_or(if self.dir.is_some() { CONFIGURED } else { OFF })
+        self.mode.as_deref().unwrap_or(if self.dir.is_some() {
+            MODE_CONFIGURED
+        } else {
+            MODE_OFF
+        })
     }
 
     pub(super) fn newest_ms(&self) -> Option<u64> {
@@ -112,7 +115,8 @@ struct LocalFiles {
     backups: Vec<(u64, BackupFile)>,
     /// The times of this cluster's backups in the schedule's directory.
     schedule_dir_times: Vec<u64>,
-    /// The times of this cluster's backups in the default directory.
+    /// The times of this cluster's backups in the default backup directory, which is inside the
+    /// data directory.
     default_dir_times: Vec<u64>,
     default_space: Option<BackupSpace>,
 }
@@ -122,16 +126,16 @@ impl LocalFiles {
     fn read(
         schedule: Option<&Schedule>,
         default_dir: &DefaultDir,
-        who: &NodeIdentity,
+        identity: &NodeIdentity,
     ) -> io::Result<Self> {
         let mut local = Self {
             backups: files::list(&default_dir.path)?,
-            default_dir_times: files::own_backup_times(&default_dir.path, who)?,
+            default_dir_times: files::own_backup_times(&default_dir.path, identity)?,
             ..Self::default()
         };
 
-        let is_default = schedule.is_some_and(|schedule| schedule.dir == default_dir.path);
-        if is_default || !local.backups.is_empty() {
+        let uses_default_dir = schedule.is_some_and(|schedule| schedule.dir == default_dir.path);
+        if uses_default_dir || !local.backups.is_empty() {
             let usage = default_dir.usage()?;
             local.default_space = Some(BackupSpace {
                 bytes: usage.used,
@@ -140,19 +144,19 @@ impl LocalFiles {
         }
 
         match schedule {
-            Some(_) if is_default => local
+            Some(_) if uses_default_dir => local
                 .schedule_dir_times
                 .clone_from(&local.default_dir_times),
             Some(Schedule { dir, .. }) => {
                 // Several machines may share this directory.
                 let is_own = |(at_ms, file): &(u64, BackupFile)| {
                     backup::without_encrypted_suffix(&file.name)
-                        == backup::name_of(&who.name, *at_ms)
+                        == backup::file_name(&identity.name, *at_ms)
                 };
                 local
                     .backups
                     .extend(files::list(dir)?.into_iter().filter(is_own));
-                local.schedule_dir_times = files::own_backup_times(dir, who)?;
+                local.schedule_dir_times = files::own_backup_times(dir, identity)?;
             }
             None => {}
         }
@@ -177,20 +181,20 @@ impl Backups {
     }
 
     pub async fn local_status(&self) -> MachineBackups {
-        let who = self.cluster.identity.clone();
+        let identity = self.cluster.identity.clone();
         let url = self
             .control
             .state()
-            .member(who.node)
+            .member(identity.node)
             .and_then(|member| member.url.clone());
         let schedule = self.schedule();
         let mode = match &schedule {
-            Some(schedule) if self.is_default_dir(&schedule.dir) => DEFAULT,
-            _ if self.makes_automatic_backups() => CONFIGURED,
-            _ => OFF,
+            Some(schedule) if self.is_default_dir(&schedule.dir) => MODE_DEFAULT,
+            _ if self.makes_automatic_backups() => MODE_CONFIGURED,
+            _ => MODE_OFF,
         };
-        let mut view = MachineBackups {
-            machine: who.name.clone(),
+        let mut status = MachineBackups {
+            machine: identity.name.clone(),
             url,
             dir: schedule
                 .as_ref()
@@ -207,7 +211,7 @@ impl Backups {
             Ok(LocalFiles::read(
                 listed_schedule.as_ref(),
                 &default_dir,
-                &who,
+                &identity,
             ))
         };
         let local = worker::block("listing backups", read)
@@ -216,7 +220,7 @@ impl Backups {
         let local = local.and_then(|local| local.map_err(|error| error.to_string()));
 
         let now_ms = WallTime::now().as_millis();
-        let mut times = vec![self.coverage.newest_upload_ms.load(Ordering::Relaxed)];
+        let mut backup_times_ms = vec![self.coverage.newest_upload_ms.load(Ordering::Relaxed)];
         match local {
             Ok(LocalFiles {
                 backups,
@@ -224,21 +228,23 @@ impl Backups {
                 default_dir_times,
                 default_space,
             }) => {
-                times.extend(schedule_dir_times.iter().chain(&default_dir_times));
-                view.backups = backups
+                backup_times_ms.extend(schedule_dir_times.iter().chain(&default_dir_times));
+                status.backups = backups
                     .into_iter()
                     .map(|(_, file)| file)
                     .take(LISTED_BACKUPS_MAX)
                     .collect();
-                view.default_space = default_space;
-                view.next = schedule
+                status.default_space = default_space;
+                status.next = schedule
                     .and_then(|it| self.next_backup_at_ms(&it, schedule_dir_times, now_ms))
                     .map(time::rfc3339);
             }
-            Err(why) => view.failure = Some(why),
+            Err(why) => status.failure = Some(why),
         }
-        view.newest = self.newest_backup_ms(times, now_ms).map(time::rfc3339);
-        view
+        status.newest = self
+            .newest_backup_ms(backup_times_ms, now_ms)
+            .map(time::rfc3339);
+        status
     }
 
     /// Tests a backup directory by creating and removing a file, and describes the result.
@@ -249,7 +255,7 @@ impl Backups {
         let is_in_data_dir = self.is_in_data_dir(&dir);
         let path = dir.join(format!("ringfort-{}.test", self.cluster.identity.name));
         let dir_text = dir.display().to_string();
-        let room = self.room(&dir);
+        let room = self.destination_space(&dir);
         let write = move || {
             let synced = files::create(&path, is_in_data_dir).and_then(|file| file.sync_all());
             let space = synced
@@ -257,7 +263,7 @@ impl Backups {
                 .and_then(|()| room.obtainable_bytes());
             Ok(space.map(|bytes| {
                 if bytes >> 20 == 0 {
-                    Err(room.out_of_space(0, bytes))
+                    Err(room.out_of_space_error(0, bytes))
                 } else {
                     Ok(bytes >> 20)
                 }
@@ -287,12 +293,15 @@ impl Backups {
 
         let mut text = format!("backups are {negation}encrypted");
         if !excluded_buckets.is_empty() {
-            text += &format!(", and lack the values of {}", quoted(&excluded_buckets));
+            text += &format!(
+                ", and lack the values of {}",
+                quoted_list(&excluded_buckets)
+            );
         }
         if excluded_buckets != settings.backup_excluded_buckets {
             text += &format!(
                 "; `backup_without` has no effect on {}",
-                quoted(
+                quoted_list(
                     settings
                         .backup_excluded_buckets
                         .difference(&excluded_buckets)

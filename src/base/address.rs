@@ -1,8 +1,9 @@
-//! Extracts the server and the origin from URLs.
+//! Extracts the server (scheme, host and port) and the origin from URLs.
 
 use url::{Host, Url};
 
-/// The server that a URL names. It omits the credentials, path and query, which may hold secrets.
+/// The scheme, host and port of a URL. The credentials, path and query are left out, because they
+/// may hold secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
     /// In lower case.
@@ -14,7 +15,7 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn of(url: &str) -> Option<Self> {
+    pub fn from_url(url: &str) -> Option<Self> {
         let url = Url::parse(url).ok()?;
         let host = match url.host()? {
             Host::Ipv6(address) => address.to_string(),
@@ -36,8 +37,8 @@ pub fn is_http(text: &str) -> bool {
 }
 
 /// Splits a URL into its origin (scheme and authority) and the rest. Unlike a URL parser, this
-/// normalizes neither part. So a signed query stays valid, and every release gets the same result
-/// for a URL in the replicated control state.
+/// normalizes neither part. So a signed query stays valid, and nodes of different releases get the
+/// same result for a URL in the replicated cluster metadata.
 pub fn split_origin(url: &str) -> Option<(&str, &str)> {
     let (_, rest) = url.split_once("://")?;
     let path_len = rest.find(['/', '?', '#']).map_or(0, |at| rest.len() - at);
@@ -55,10 +56,10 @@ mod tests {
             ("http://[::1]:8080?a=b", "::1", Some(8080)),
             ("smtp+plain://Relay", "relay", None),
         ] {
-            let server = Server::of(url).unwrap();
+            let server = Server::from_url(url).unwrap();
             assert_eq!((server.host.as_str(), server.port), (host, port));
         }
-        assert_eq!(Server::of("mailto:a@b"), None);
+        assert_eq!(Server::from_url("mailto:a@b"), None);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The program's allocator, and how to return its free memory to the operating system (ADR 9).
+//! The program's allocator, and how to return its free memory to the operating system
+//! (architecture decision record 9).
 #![expect(
     unsafe_code,
     reason = "calls into the allocator that the whole program is linked with"
@@ -13,8 +14,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The name and value of the environment variable that tunes the allocator of the worker process.
-pub fn settings() -> (&'static str, String) {
-    // Each arena keeps free space of its own, and jemalloc would make four for each core.
+pub fn tuning_env_var() -> (&'static str, String) {
+    // Use few arenas, because each arena holds on to free memory of its own. By default jemalloc
+    // would make four for each core.
     let arenas = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
     (
         "_RJEM_MALLOC_CONF",
@@ -23,11 +25,11 @@ pub fn settings() -> (&'static str, String) {
 }
 
 /// Frees the unused pages of all arenas. The index 4096 is `MALLCTL_ARENAS_ALL`.
-const PURGE: &CStr = c"arena.4096.purge";
+const PURGE_ARENAS: &CStr = c"arena.4096.purge";
 /// Returns the calling thread's cached blocks to their arenas.
-const FLUSH: &CStr = c"thread.tcache.flush";
+const FLUSH_THREAD_CACHE: &CStr = c"thread.tcache.flush";
 
-/// How often [`release_free_memory`] was called.
+/// How many times [`release_free_memory`] has been called.
 static RELEASE_ROUND: AtomicU64 = AtomicU64::new(0);
 
 /// Returns free memory to the operating system. It takes a few milliseconds, so call it when idle.
@@ -49,12 +51,12 @@ pub fn flush_thread_cache_if_requested() {
         return;
     }
 
-    // After a failure the memory stays until the allocator frees it by itself.
-    let _statuses = [FLUSH, PURGE].map(run_control);
+    // Failures are ignored, because the allocator later frees the memory by itself.
+    let _statuses = [FLUSH_THREAD_CACHE, PURGE_ARENAS].map(run_mallctl);
 }
 
 /// Runs a jemalloc control that takes no value. Returns 0, or an error number.
-fn run_control(control: &CStr) -> i32 {
+fn run_mallctl(control: &CStr) -> i32 {
     // SAFETY: the name ends with a NUL, `mallctl` is thread-safe, and with null pointers it reads
     // and writes no value.
     unsafe { tikv_jemalloc_sys::mallctl(control.as_ptr(), null_mut(), null_mut(), null_mut(), 0) }
@@ -64,6 +66,9 @@ fn run_control(control: &CStr) -> i32 {
 mod tests {
     #[test]
     fn jemalloc_accepts_the_flush_and_purge_controls() {
-        assert_eq!([super::FLUSH, super::PURGE].map(super::run_control), [0, 0]);
+        assert_eq!(
+            [super::FLUSH_THREAD_CACHE, super::PURGE_ARENAS].map(super::run_mallctl),
+            [0, 0]
+        );
     }
 }

@@ -14,12 +14,12 @@ macro_rules! api_enum {
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum $name {
             $($(#[$variant_attribute])* $variant,)+
-            /// A value of a newer release.
+            /// A value that only a newer release knows, as its API string.
             Newer(String),
         }
 
         impl $name {
-            /// The name in the API.
+            /// The string that stands for this variant in the API.
             pub fn name(&self) -> &str {
                 match self {
                     $(Self::$variant => $text,)+

@@ -2,42 +2,42 @@
 
 use std::time::Duration;
 
-/// Returns `first_ms` doubled `doublings` times, up to `max_ms`. For callers that count their own
+/// Returns `initial_ms` doubled `doublings` times, up to `max_ms`. For callers that count their own
 /// failures.
-pub fn doubled_ms(first_ms: u64, doublings: u32, max_ms: u64) -> u64 {
+pub fn doubled_ms(initial_ms: u64, doublings: u32, max_ms: u64) -> u64 {
     let factor = 2_u64.saturating_pow(doublings);
-    first_ms.saturating_mul(factor).min(max_ms)
+    initial_ms.saturating_mul(factor).min(max_ms)
 }
 
 /// Computes the delays between the attempts of one operation that is retried forever.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
-    first: Duration,
-    max: Duration,
-    next: Duration,
+    initial_delay: Duration,
+    max_delay: Duration,
+    upcoming_delay: Duration,
 }
 
 impl Backoff {
-    /// Starts at `first` and doubles up to `max`.
-    pub fn new(first: Duration, max: Duration) -> Self {
+    /// Starts at `initial_delay` and doubles up to `max_delay`.
+    pub fn new(initial_delay: Duration, max_delay: Duration) -> Self {
         Self {
-            first,
-            max,
-            next: first,
+            initial_delay,
+            max_delay,
+            upcoming_delay: initial_delay,
         }
     }
 
     /// Returns the next delay, and does not sleep. Jitter shortens the delay by up to half.
     pub fn next_delay(&mut self, random: u64) -> Duration {
-        let delay = self.next;
-        self.next = (delay * 2).min(self.max);
+        let delay = self.upcoming_delay;
+        self.upcoming_delay = (delay * 2).min(self.max_delay);
 
         let half_us = u64::try_from(delay.as_micros() / 2).unwrap_or(u64::MAX);
         delay - Duration::from_micros(random % (half_us + 1))
     }
 
     pub fn reset(&mut self) {
-        self.next = self.first;
+        self.upcoming_delay = self.initial_delay;
     }
 }
 
@@ -53,8 +53,8 @@ mod tests {
     #[test]
     fn delays_double_up_to_the_maximum_and_restart_after_a_reset() {
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(300));
-        let waits: Vec<u128> = (0..5).map(|_| backoff.next_delay(0).as_millis()).collect();
-        assert_eq!(waits, [50, 100, 200, 300, 300]);
+        let delays_ms: Vec<u128> = (0..5).map(|_| backoff.next_delay(0).as_millis()).collect();
+        assert_eq!(delays_ms, [50, 100, 200, 300, 300]);
         backoff.reset();
         assert_eq!(
             backoff.next_delay(25_000),

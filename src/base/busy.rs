@@ -5,7 +5,7 @@ use std::fs;
 /// The first line of this file sums the ticks of all processors.
 const PROC_STAT: &str = "/proc/stat";
 
-/// Ticks of all processors since the machine's start.
+/// The time of all processors since boot, in the kernel's clock ticks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CpuTicks {
     idle: u64,
@@ -23,7 +23,7 @@ impl CpuLoad {
         let now = fs::read_to_string(PROC_STAT)
             .ok()
             .as_deref()
-            .and_then(parse);
+            .and_then(parse_proc_stat);
         let before = std::mem::replace(&mut self.0, now);
         match (before, now) {
             (Some(before), Some(now)) => load_percent(before, now),
@@ -35,17 +35,17 @@ impl CpuLoad {
 fn load_percent(before: CpuTicks, now: CpuTicks) -> u8 {
     let total = now.total.saturating_sub(before.total);
     let idle = now.idle.saturating_sub(before.idle);
-    let used = total
+    let used_percent = total
         .saturating_sub(idle)
         .saturating_mul(100)
         .checked_div(total)
         .unwrap_or(0);
-    u8::try_from(used).unwrap_or(100)
+    u8::try_from(used_percent).unwrap_or(100)
 }
 
 /// Parses `cpu user nice system idle iowait irq softirq steal …`. I/O wait counts as idle, and
 /// guest time is part of user.
-fn parse(text: &str) -> Option<CpuTicks> {
+fn parse_proc_stat(text: &str) -> Option<CpuTicks> {
     let numbers = text
         .lines()
         .next()?
@@ -67,12 +67,13 @@ fn parse(text: &str) -> Option<CpuTicks> {
 
 #[cfg(test)]
 mod tests {
-    use super::{CpuLoad, load_percent, parse};
+    use super::{CpuLoad, load_percent, parse_proc_stat};
 
     #[test]
     fn load_is_the_share_of_non_idle_ticks_since_the_last_sample() {
-        let before = parse("cpu  100 0 100 700 100 0 0 0 5 5\ncpu0 1 1 1 1 1 1 1 1").unwrap();
-        let now = parse("cpu  150 0 125 710 115 0 0 0 9 9\n").unwrap();
+        let before =
+            parse_proc_stat("cpu  100 0 100 700 100 0 0 0 5 5\ncpu0 1 1 1 1 1 1 1 1").unwrap();
+        let now = parse_proc_stat("cpu  150 0 125 710 115 0 0 0 9 9\n").unwrap();
         assert_eq!(load_percent(before, now), 75);
         assert_eq!((load_percent(now, now), load_percent(now, before)), (0, 0));
         for malformed in [
@@ -82,14 +83,14 @@ mod tests {
             "cpu  a b c d e",
             "intr 1 2 3 4 5 6 7 8",
         ] {
-            assert_eq!(parse(malformed), None, "{malformed}");
+            assert_eq!(parse_proc_stat(malformed), None, "{malformed}");
         }
     }
 
     #[test]
     fn the_first_sample_has_no_load() {
-        let mut busy = CpuLoad::default();
-        assert_eq!(busy.sample(), 0);
-        assert!(busy.sample() <= 100);
+        let mut cpu_load = CpuLoad::default();
+        assert_eq!(cpu_load.sample(), 0);
+        assert!(cpu_load.sample() <= 100);
     }
 }

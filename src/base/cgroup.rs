@@ -9,15 +9,15 @@ use std::sync::OnceLock;
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// Reads a text file in `/proc` or `/sys`. Returns an empty string if the file is unreadable.
-pub fn read(path: impl AsRef<Path>) -> String {
+pub fn read_kernel_file(path: impl AsRef<Path>) -> String {
     let mut text = Vec::new();
     let file = fs::File::open(path);
-    let _unreadable = file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut text));
+    let _read_result = file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut text));
     String::from_utf8_lossy(&text).into_owned()
 }
 
 /// Returns the number from the first line of the form `name number`.
-pub fn number(text: &str, name: &str) -> Option<u64> {
+pub fn find_number(text: &str, name: &str) -> Option<u64> {
     let line = text
         .lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix([' ', '\t', ':']));
@@ -31,11 +31,11 @@ pub fn number(text: &str, name: &str) -> Option<u64> {
 
 /// The memory cgroup of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Group(PathBuf);
+pub struct MemoryCgroup(PathBuf);
 
-impl Group {
+impl MemoryCgroup {
     pub fn own() -> Option<Self> {
-        groups_for("memory").into_iter().next().map(Self)
+        own_cgroups("memory").into_iter().next().map(Self)
     }
 
     /// How many processes in this cgroup the kernel's OOM killer has killed.
@@ -43,16 +43,16 @@ impl Group {
         let file_names = ["memory.events.local", "memory.events", "memory.oom_control"];
         file_names
             .iter()
-            .find_map(|name| number(&read(self.0.join(name)), "oom_kill"))
+            .find_map(|name| find_number(&read_kernel_file(self.0.join(name)), "oom_kill"))
             .unwrap_or(0)
     }
 
     /// The memory limit in bytes, if there is one.
-    pub fn limit(&self) -> Option<u64> {
+    pub fn limit_bytes(&self) -> Option<u64> {
         let file_names = ["memory.max", "memory.limit_in_bytes"];
         let limit: u64 = file_names
             .iter()
-            .find_map(|name| read(self.0.join(name)).trim().parse().ok())?;
+            .find_map(|name| read_kernel_file(self.0.join(name)).trim().parse().ok())?;
         // cgroup v1 reports "no limit" as a huge number.
         (limit < 1 << 60).then_some(limit)
     }
@@ -63,12 +63,12 @@ impl Group {
 }
 
 /// Returns this process's cgroup for a controller, followed by its ancestors.
-fn groups_for(controller: &str) -> Vec<PathBuf> {
+fn own_cgroups(controller: &str) -> Vec<PathBuf> {
     // Cache the mounts, because the kernel is slow to list them. A process can move to another
     // cgroup, but the hierarchies stay mounted.
     static MOUNTS: OnceLock<String> = OnceLock::new();
-    groups_in(
-        &read("/proc/self/cgroup"),
+    parse_cgroups(
+        &read_kernel_file("/proc/self/cgroup"),
         cached_mounts(&MOUNTS, Path::new("/proc/self/mountinfo")),
         controller,
     )
@@ -80,7 +80,7 @@ fn cached_mounts<'c>(cache: &'c OnceLock<String>, file: &Path) -> &'c str {
         return mounts;
     }
 
-    let mountinfo = read(file);
+    let mountinfo = read_kernel_file(file);
     if mountinfo.is_empty() {
         return "";
     }
@@ -93,9 +93,9 @@ fn cached_mounts<'c>(cache: &'c OnceLock<String>, file: &Path) -> &'c str {
     })
 }
 
-/// Like [`groups_for`], from the text of `/proc/self/cgroup` and `mountinfo`. In cgroup v1 each
+/// Like [`own_cgroups`], from the text of `/proc/self/cgroup` and `mountinfo`. In cgroup v1 each
 /// controller has its own hierarchy, and in v2 all controllers share one.
-fn groups_in(groups: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
+fn parse_cgroups(groups: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
     let v1_path = groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         controllers
@@ -126,8 +126,8 @@ fn groups_in(groups: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
             _ => false,
         };
 
-        // In a container the path may be the host's, while only the container's own group is
-        // mounted.
+        // In a container, `path` may be the cgroup's path on the host, while only the container's
+        // own cgroup is mounted.
         let relative = Path::new(path).strip_prefix(root).unwrap_or(Path::new(""));
         is_match.then(|| (mount_point, mount_point.join(relative)))
     });
@@ -147,6 +147,7 @@ fn groups_in(groups: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
 /// The processor quota of a service or container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessorLimit {
+    /// The quota as a percentage of one processor.
     pub percent: u64,
     /// The total time for which the cgroup was throttled, counted in whole quota periods.
     pub throttled_ms: u64,
@@ -154,17 +155,18 @@ pub struct ProcessorLimit {
 
 /// The quota of this process's cgroup, or of the nearest ancestor that has one.
 pub fn processor_limit() -> Option<ProcessorLimit> {
-    groups_for("cpu").iter().find_map(|group| {
-        let v1_quota = read(group.join("cpu.cfs_quota_us"));
-        let v2_limit = read(group.join("cpu.max"));
+    own_cgroups("cpu").iter().find_map(|group| {
+        let v1_quota = read_kernel_file(group.join("cpu.cfs_quota_us"));
+        let v2_limit = read_kernel_file(group.join("cpu.max"));
         let text = if v2_limit.is_empty() {
-            v1_quota + " " + &read(group.join("cpu.cfs_period_us"))
+            v1_quota + " " + &read_kernel_file(group.join("cpu.cfs_period_us"))
         } else {
             v2_limit
         };
         let (quota_us, period_us) = parse_quota(&text)?;
 
-        let throttled_periods = number(&read(group.join("cpu.stat")), "nr_throttled").unwrap_or(0);
+        let throttled_periods =
+            find_number(&read_kernel_file(group.join("cpu.stat")), "nr_throttled").unwrap_or(0);
         let percent = quota_us.checked_mul(100)?.checked_div(period_us)?;
         Some(ProcessorLimit {
             percent,
@@ -173,8 +175,8 @@ pub fn processor_limit() -> Option<ProcessorLimit> {
     })
 }
 
-/// Parses `quota period`, in microseconds. `None` means no limit, which is written as a word or a
-/// negative number.
+/// Parses `quota period`, in microseconds. Returns `None` if there is no limit, which the kernel
+/// writes as `max` or `-1`.
 fn parse_quota(text: &str) -> Option<(u64, u64)> {
     let mut fields = text.split_whitespace();
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
@@ -185,13 +187,19 @@ fn parse_quota(text: &str) -> Option<(u64, u64)> {
 pub struct ThreadLimit {
     pub limit: u64,
     /// How often the kernel has refused to create a thread or process.
-    pub refused: u64,
+    pub refusal_count: u64,
 }
 
-/// The limit with the least room left, among this process's cgroup and its ancestors.
+/// The thread limit that is closest to being reached, among this process's cgroup and its
+/// ancestors.
 pub fn thread_limit() -> Option<ThreadLimit> {
-    let groups = groups_for("pids");
-    let read_number = |group: &Path, name: &str| read(group.join(name)).trim().parse::<u64>().ok();
+    let groups = own_cgroups("pids");
+    let read_number = |group: &Path, name: &str| {
+        read_kernel_file(group.join(name))
+            .trim()
+            .parse::<u64>()
+            .ok()
+    };
     let limits = groups.iter().filter_map(|group| {
         Some((
             read_number(group, "pids.max")?,
@@ -202,30 +210,39 @@ pub fn thread_limit() -> Option<ThreadLimit> {
 
     // Older kernels count a refusal in the cgroup of the refused process, and newer kernels in the
     // cgroup that sets the limit. An ancestor's count may include refusals of other processes.
-    let read_refusals = |group: &Path, name: &str| number(&read(group.join(name)), "max");
+    let read_refusals =
+        |group: &Path, name: &str| find_number(&read_kernel_file(group.join(name)), "max");
     let refused_in_ancestors: u64 = groups
         .iter()
         .skip(1)
         .filter_map(|group| read_refusals(group, "pids.events.local"))
         .sum();
-    let refused = read_refusals(groups.first()?, "pids.events")
+    let refusal_count = read_refusals(groups.first()?, "pids.events")
         .unwrap_or(0)
         .saturating_add(refused_in_ancestors);
-    Some(ThreadLimit { limit, refused })
+    Some(ThreadLimit {
+        limit,
+        refusal_count,
+    })
 }
 
 /// Bytes that this process may use: the machine's memory, or the limit of its cgroup.
 pub fn memory_total() -> Option<u64> {
-    let machine = number(&read("/proc/meminfo"), "MemTotal").map(|kib| kib.saturating_mul(1024));
-    machine
+    let machine_bytes = find_number(&read_kernel_file("/proc/meminfo"), "MemTotal")
+        .map(|kib| kib.saturating_mul(1024));
+    machine_bytes
         .into_iter()
-        .chain(Group::own().as_ref().and_then(Group::limit))
+        .chain(
+            MemoryCgroup::own()
+                .as_ref()
+                .and_then(MemoryCgroup::limit_bytes),
+        )
         .min()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Group, OnceLock, cached_mounts, groups_in, number, parse_quota};
+    use super::{MemoryCgroup, OnceLock, cached_mounts, find_number, parse_cgroups, parse_quota};
 
     #[test]
     fn a_failed_read_of_the_mounts_is_not_cached() {
@@ -242,13 +259,13 @@ mod tests {
         let text = "low 0\noom 3\noom_kill 7\nVmRSS:\t  12 kB\n";
         assert_eq!(
             (
-                number(text, "oom_kill"),
-                number(text, "oom"),
-                number(text, "VmRSS")
+                find_number(text, "oom_kill"),
+                find_number(text, "oom"),
+                find_number(text, "VmRSS")
             ),
             (Some(7), Some(3), Some(12))
         );
-        assert_eq!(number(text, "oom_kil"), None);
+        assert_eq!(find_number(text, "oom_kil"), None);
     }
 
     #[test]
@@ -322,15 +339,15 @@ mod tests {
         ] {
             let group = mount_root.join(group);
             std::fs::create_dir_all(&group).unwrap();
-            let found_groups = groups_in(groups, &mounts, controller);
+            let found_groups = parse_cgroups(groups, &mounts, controller);
             assert_eq!(
                 (found_groups.first(), found_groups.len()),
                 (Some(&group), 1 + ancestor_count),
                 "{case}: {found_groups:?}"
             );
         }
-        let v1_group = Group(mount_root.join("memory"));
-        let v2_group = Group(mount_root.join("unified"));
+        let v1_group = MemoryCgroup(mount_root.join("memory"));
+        let v2_group = MemoryCgroup(mount_root.join("unified"));
         std::fs::write(v1_group.path().join("memory.limit_in_bytes"), "268435456\n").unwrap();
         std::fs::write(
             v1_group.path().join("memory.oom_control"),
@@ -344,9 +361,12 @@ mod tests {
         )
         .unwrap();
         assert_eq!(
-            (v1_group.limit(), v1_group.oom_kills()),
+            (v1_group.limit_bytes(), v1_group.oom_kills()),
             (Some(256 << 20), 3)
         );
-        assert_eq!((v2_group.limit(), v2_group.oom_kills()), (Some(1 << 20), 1));
+        assert_eq!(
+            (v2_group.limit_bytes(), v2_group.oom_kills()),
+            (Some(1 << 20), 1)
+        );
     }
 }

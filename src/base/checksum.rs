@@ -1,5 +1,5 @@
-//! Checksums. CRC32C detects accidental damage. SHA-256 identifies content and links the journal's
-//! commit groups into a hash chain.
+//! Checksums. CRC32C detects accidental damage. SHA-256 identifies content, and links the batches
+//! of the journal (the write-ahead log) into a hash chain.
 
 use sha2::{Digest, Sha256};
 
@@ -20,8 +20,8 @@ pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     hasher.finalize().into()
 }
 
-/// Incremental SHA-256, for long inputs. On a processor without SHA instructions, ring's assembly
-/// is faster than sha2.
+/// Incremental SHA-256, for long inputs. It uses the `ring` crate, whose assembly code is faster
+/// than the `sha2` crate on a processor without SHA instructions.
 #[derive(Clone)]
 pub struct IncrementalSha256(ring::digest::Context);
 
@@ -36,7 +36,7 @@ impl IncrementalSha256 {
         self.0.update(bytes);
     }
 
-    /// The hash of all pieces so far.
+    /// The hash of all bytes added so far.
     pub fn sum(&self) -> [u8; 32] {
         let mut sum = [0; 32];
         sum.copy_from_slice(self.0.clone().finish().as_ref());
@@ -46,20 +46,20 @@ impl IncrementalSha256 {
 
 /// The first 16 bytes of [`sha256`].
 pub fn sha256_16(parts: &[&[u8]]) -> [u8; 16] {
-    let mut short = [0; 16];
-    for (to, from) in short.iter_mut().zip(sha256(parts)) {
+    let mut truncated = [0; 16];
+    for (to, from) in truncated.iter_mut().zip(sha256(parts)) {
         *to = from;
     }
-    short
+    truncated
 }
 
 /// The first 8 bytes of [`sha256`] as a little-endian number.
 pub fn sha256_u64(parts: &[&[u8]]) -> u64 {
-    let mut short = [0; 8];
-    for (to, from) in short.iter_mut().zip(sha256(parts)) {
+    let mut truncated = [0; 8];
+    for (to, from) in truncated.iter_mut().zip(sha256(parts)) {
         *to = from;
     }
-    u64::from_le_bytes(short)
+    u64::from_le_bytes(truncated)
 }
 
 /// A key for HMAC-SHA-256 (RFC 2104). It is prepared once, because hashing the key is half of the
@@ -72,17 +72,17 @@ pub struct HmacKey {
 
 impl HmacKey {
     pub fn new(key: &[u8; 32]) -> Self {
-        const BLOCK: usize = 64;
-        let padded = |pad: u8| {
-            let mut block = [pad; BLOCK];
+        const BLOCK_BYTES: usize = 64;
+        let hash_padded_key = |pad: u8| {
+            let mut block = [pad; BLOCK_BYTES];
             for (byte, key) in block.iter_mut().zip(key) {
                 *byte ^= key;
             }
             Sha256::new_with_prefix(block)
         };
         Self {
-            inner: padded(0x36),
-            outer: padded(0x5c),
+            inner: hash_padded_key(0x36),
+            outer: hash_padded_key(0x5c),
         }
     }
 
@@ -96,11 +96,11 @@ impl HmacKey {
         let mut outer = self.outer.clone();
         outer.update(inner.finalize());
 
-        let mut short = [0; 16];
-        for (to, from) in short.iter_mut().zip(outer.finalize()) {
+        let mut truncated = [0; 16];
+        for (to, from) in truncated.iter_mut().zip(outer.finalize()) {
             *to = from;
         }
-        short
+        truncated
     }
 }
 
@@ -114,9 +114,9 @@ mod tests {
         assert_eq!(sha256(&[b"a", b"bc"])[..4], [0xba, 0x78, 0x16, 0xbf]);
         // HMAC-SHA-256 with the key 00 01 … 1f over "Ringfort", from Python's `hmac`.
         let key: [u8; 32] = std::array::from_fn(|i| u8::try_from(i).unwrap());
-        let golden = [
+        let expected_mac = [
             52, 69, 151, 143, 60, 25, 178, 115, 120, 89, 210, 95, 200, 179, 185, 13,
         ];
-        assert_eq!(HmacKey::new(&key).mac_16(&[b"Ring", b"fort"]), golden);
+        assert_eq!(HmacKey::new(&key).mac_16(&[b"Ring", b"fort"]), expected_mac);
     }
 }

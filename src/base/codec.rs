@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::checksum;
 
-/// Why bytes could not be decoded. Nothing is applied when this is returned.
+/// Why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes are too short, or the checksum does not match.
@@ -24,9 +24,9 @@ pub enum DecodeError {
     Content,
 }
 
-/// Encodes a value as `[version][postcard body][crc32c of context, version and body]`. The context,
-/// such as the key, is not stored, so bytes that were read from the wrong place fail their
-/// checksum.
+/// Encodes a value as `[version][postcard body][crc32c of context, version and body]`. `context`
+/// identifies where the value belongs, such as the key it is stored under. It is checksummed but
+/// not stored, so bytes that were read from the wrong place fail their checksum.
 pub fn seal<T: Serialize>(version: u8, context: &[u8], value: &T) -> Vec<u8> {
     seal_with_capacity(version, context, value, 64)
 }
@@ -59,7 +59,7 @@ pub fn seal_onto<T: Serialize>(
 
 /// Appends `value` as postcard, without a version or checksum.
 pub fn append<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) {
-    postcard::serialize_with_flavor(value, Append(bytes)).unwrap_or_else(|error| {
+    postcard::serialize_with_flavor(value, AppendToVec(bytes)).unwrap_or_else(|error| {
         // Only a type that postcard cannot represent fails here. That is a bug, and the type's
         // first test finds it.
         unreachable!("an encoded type must be representable: {error}")
@@ -68,9 +68,9 @@ pub fn append<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) {
 
 /// A postcard flavor that appends to a `Vec`. It exists because postcard's `to_extend` copies a
 /// value byte by byte, and its own flavor for `Vec` calls `memcpy` for each small number.
-struct Append<'b>(&'b mut Vec<u8>);
+struct AppendToVec<'b>(&'b mut Vec<u8>);
 
-impl postcard::ser_flavors::Flavor for Append<'_> {
+impl postcard::ser_flavors::Flavor for AppendToVec<'_> {
     type Output = ();
     type PushError = Infallible;
     type FinalizeError = Infallible;
@@ -140,28 +140,29 @@ pub fn parse_verified<'b, T: Deserialize<'b>>(
     expected_version: u8,
     bytes: &'b [u8],
 ) -> Result<T, DecodeError> {
-    match parse_start(expected_version, bytes)? {
+    match parse_first_field(expected_version, bytes)? {
         (value, []) => Ok(value),
         _ => Err(DecodeError::Content),
     }
 }
 
-/// Like [`parse_verified`], for the first field only. Also returns the rest.
-pub fn parse_start<'b, T: Deserialize<'b>>(
+/// Like [`parse_verified`], but parses only the first field of the body. Also returns the unparsed
+/// rest.
+pub fn parse_first_field<'b, T: Deserialize<'b>>(
     expected_version: u8,
     bytes: &'b [u8],
 ) -> Result<(T, &'b [u8]), DecodeError> {
-    let [found, body @ .., _, _, _, _] = bytes else {
+    let [found_version, body @ .., _, _, _, _] = bytes else {
         return Err(DecodeError::Checksum);
     };
-    if *found != expected_version {
+    if *found_version != expected_version {
         return Err(DecodeError::Version {
-            found: *found,
+            found: *found_version,
             known: expected_version,
         });
     }
 
-    postcard::take_from_bytes(body).map_err(|_any| DecodeError::Content)
+    postcard::take_from_bytes(body).map_err(|_postcard_error| DecodeError::Content)
 }
 
 /// A byte string that serde sees as bytes, not as a list of numbers.

@@ -13,21 +13,22 @@ use flate2::read::MultiGzDecoder;
 pub const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 /// How many layers of gzip are removed. There must be a limit, because a gzip file can contain
 /// itself.
-pub const LAYERS_MAX: usize = 4;
+pub const GZIP_LAYERS_MAX: usize = 4;
 /// The offset of a tar archive's magic number.
-const TAR_MAGIC_AT: usize = 257;
+const TAR_MAGIC_OFFSET: usize = 257;
 /// Enough bytes to recognise every format.
 const HEAD_BYTES: u64 = 512;
-/// One layer of gzip expands at most 1,032 times. Layers multiply that, so a tiny upload could keep
-/// a node busy for days.
+/// The maximum expansion factor of any file. One layer of gzip expands at most 1,032 times, but
+/// nested layers multiply that, so without a limit a tiny upload could keep a node busy for days.
 const EXPANSION_MAX: u64 = 1100;
-/// The maximum expansion factor of an imported file. It is lower, because importing rows costs far
-/// more per byte than restoring a backup.
+/// The maximum expansion factor of an imported file. It is lower than [`EXPANSION_MAX`], because
+/// importing rows costs far more per byte than restoring a backup.
 const IMPORT_EXPANSION_MAX: u64 = 250;
 /// Up to this decompressed size, a file may expand by any factor.
 const EXPANSION_CHECK_THRESHOLD_BYTES: u64 = 64 << 20;
 
-/// Magic number, file extension, name, and the command that unpacks it.
+/// The known compression formats. Each has a magic number, a file extension, a name, and the
+/// command that unpacks it.
 const FORMATS: [(&[u8], &str, &str, &str); 7] = [
     (GZIP_MAGIC, "gz", "gzip", "gunzip"),
     (b"PK\x03\x04", "zip", "zip", "unzip"),
@@ -38,17 +39,17 @@ const FORMATS: [(&[u8], &str, &str, &str); 7] = [
     (b"7z\xbc\xaf\x27\x1c", "7z", "7z", "7z x"),
 ];
 
-/// The plain content of a file that may be gzip. Fails like [`gunzipped`], and with `InvalidData`
-/// and [`advice`] for other compressors and for archives.
+/// Returns the decompressed content of a file that may be gzip. Fails like [`gunzipped`]. Other
+/// compression formats and archives fail with `InvalidData` and the message from [`unpack_advice`].
 pub fn unpacked<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let (head, content) = peek(gunzipped(reader)?)?;
-    match advice(&head) {
+    match unpack_advice(&head) {
         Some(advice) => Err(io::Error::new(io::ErrorKind::InvalidData, advice)),
         None => Ok(content),
     }
 }
 
-/// Removes up to [`LAYERS_MAX`] layers of gzip and passes any other content through. This call and
+/// Removes up to [`GZIP_LAYERS_MAX`] layers of gzip and passes any other content through. This call and
 /// later reads fail if the gzip data is cut off (`UnexpectedEof`) or damaged.
 pub fn gunzipped<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     strip_gzip_layers(reader, None)
@@ -86,11 +87,11 @@ pub fn gunzip_prefix(packed: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
 pub struct ImportLimit(u64);
 
 impl ImportLimit {
-    pub fn of_file(bytes: u64) -> Self {
+    pub fn for_file_size(bytes: u64) -> Self {
         Self(EXPANSION_CHECK_THRESHOLD_BYTES.max(bytes.saturating_mul(IMPORT_EXPANSION_MAX)))
     }
 
-    /// Fails with `InvalidData` and `advice` if `bytes` exceeds the limit.
+    /// Fails with `InvalidData` if `bytes` exceeds the limit. The error message ends with `advice`.
     pub fn check(self, bytes: u64, advice: &str) -> io::Result<()> {
         if bytes <= self.0 {
             return Ok(());
@@ -106,7 +107,7 @@ impl ImportLimit {
         ))
     }
 
-    /// [`gunzipped`] within this limit.
+    /// Like [`gunzipped`], but reading fails once the content exceeds this limit.
     pub fn gunzipped<'a>(self, reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
         strip_gzip_layers(reader, Some(self))
     }
@@ -122,7 +123,7 @@ fn strip_gzip_layers<'a>(
         bytes: Rc::clone(&file_bytes),
     })?;
 
-    for _ in 0..LAYERS_MAX {
+    for _ in 0..GZIP_LAYERS_MAX {
         if head.starts_with(GZIP_MAGIC) {
             let decoder = MultiGzDecoder::new(content);
             (head, content) = peek(GzipLayer {
@@ -137,7 +138,7 @@ fn strip_gzip_layers<'a>(
 }
 
 /// Returns advice for the user if these are the first bytes of a compressed file or an archive.
-pub fn advice(head: &[u8]) -> Option<String> {
+pub fn unpack_advice(head: &[u8]) -> Option<String> {
     if is_tar(head) {
         return Some("this file is a tar archive; unpack it first (`tar -xf`)".to_owned());
     }
@@ -149,7 +150,7 @@ pub fn advice(head: &[u8]) -> Option<String> {
 
 /// Whether these are the first bytes of a POSIX or GNU tar archive.
 pub fn is_tar(head: &[u8]) -> bool {
-    head.get(TAR_MAGIC_AT..)
+    head.get(TAR_MAGIC_OFFSET..)
         .is_some_and(|magic| magic.starts_with(b"ustar\0") || magic.starts_with(b"ustar  \0"))
 }
 
@@ -171,7 +172,7 @@ pub fn inner_extension(mut path: &Path) -> Option<String> {
 }
 
 /// Reads enough bytes to recognise a format.
-pub fn head(reader: impl Read) -> io::Result<Vec<u8>> {
+pub fn read_head(reader: impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     reader.take(HEAD_BYTES).read_to_end(&mut head)?;
     Ok(head)
@@ -179,7 +180,7 @@ pub fn head(reader: impl Read) -> io::Result<Vec<u8>> {
 
 /// The first bytes, and a reader that still includes them.
 fn peek<'a>(mut reader: impl Read + 'a) -> io::Result<(Vec<u8>, Box<dyn Read + 'a>)> {
-    let head = head(&mut reader)?;
+    let head = read_head(&mut reader)?;
     Ok((head.clone(), Box::new(Cursor::new(head).chain(reader))))
 }
 

@@ -6,9 +6,11 @@
 #[repr(u8)]
 pub enum Exit {
     Ok = 0,
+    /// A check, such as one of `ringfort doctor`, failed.
     CheckFailed = 3,
+    /// A check gave a warning.
     CheckWarned = 4,
-    /// Another release takes over.
+    /// The process ends so that another release can start, during an update or a rollback.
     Switched = 5,
     /// The command line is wrong.
     Usage = 64,
@@ -76,9 +78,9 @@ impl Exit {
     }
 }
 
-/// Ends the process at once, without unwinding or flushing. After a failed fsync, nothing in memory
-/// can be trusted to reach the disk. If a subsystem cannot recover by restarting itself, the
-/// supervisor restarts the whole worker.
+/// Ends the process at once, without unwinding or flushing. It is for failures that a subsystem
+/// cannot recover from by restarting itself, such as a failed fsync, after which nothing in memory
+/// can be trusted to reach the disk. The supervisor process then starts a new worker process.
 pub fn die(exit: Exit) -> ! {
     #[expect(
         clippy::disallowed_methods,
@@ -88,9 +90,9 @@ pub fn die(exit: Exit) -> ! {
     std::process::exit(i32::from(exit.code()))
 }
 
-/// Ends the process at once with a status that is not in [`Exit`], as a library might.
-/// Fault-injection drills use this.
-pub fn die_for_drill() -> ! {
+/// Ends the process at once with a status that is not in [`Exit`], as a library might. Only fault
+/// injection uses this.
+pub fn die_for_injected_fault() -> ! {
     #[expect(
         clippy::disallowed_methods,
         clippy::exit,

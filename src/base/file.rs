@@ -13,8 +13,8 @@ use rustix::fs::OFlags;
 /// Who may see a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Privacy {
-    /// Everyone may read the file. Only its owner, root, and the private group of either may change
-    /// it.
+    /// Everyone may read the file. Only its owner and root may change it, and its group if that is
+    /// the owner's or root's personal group.
     Public,
     /// Only the file's owner, root, and its group may read it.
     Secret,
@@ -57,14 +57,16 @@ pub enum FileError {
     NoCredential { name: String },
 }
 
-/// The prefix for a credential that the service manager provides.
+/// The prefix that names a credential from the service manager (systemd's `LoadCredential`) instead
+/// of a path.
 const CREDENTIAL_PREFIX: &str = "credential:";
 
-/// Magic numbers of `/proc` and `/sys` (`linux/magic.h`). Reading their files queries the kernel.
+/// The file system types of `/proc` and `/sys` (`linux/magic.h`). Their files appear to be regular
+/// files, but reading one queries the kernel.
 const KERNEL_FILE_SYSTEMS: [i64; 2] = [0x9fa0, 0x6265_6572];
 
 /// Resolves a path, or `credential:NAME` for a file in `$CREDENTIALS_DIRECTORY`.
-pub fn locate(text: &str) -> Result<PathBuf, FileError> {
+pub fn resolve_path(text: &str) -> Result<PathBuf, FileError> {
     let Some(name) = text.strip_prefix(CREDENTIAL_PREFIX) else {
         return Ok(text.into());
     };
@@ -78,7 +80,7 @@ pub fn locate(text: &str) -> Result<PathBuf, FileError> {
     }
 }
 
-/// Reads a whole file of at most `max` bytes.
+/// Reads a whole file of at most `bytes_max` bytes.
 pub fn read(path: &Path, bytes_max: usize, privacy: Privacy) -> Result<Vec<u8>, FileError> {
     let io_error = |source| FileError::Io {
         path: path.to_owned(),
@@ -159,14 +161,16 @@ impl FileAccess {
     /// accepted. Whoever can change a configuration or a certificate decides whom the node trusts,
     /// so a shared group counts as other users.
     fn excess_access(&self, privacy: Privacy) -> Option<(&'static str, &'static str)> {
-        let world_writes = self.mode & 0o002 != 0;
-        let group_writes = self.mode & 0o020 != 0;
+        let is_world_writable = self.mode & 0o002 != 0;
+        let is_group_writable = self.mode & 0o020 != 0;
         match privacy {
-            Privacy::Public if world_writes || (group_writes && !self.group_is_private()) => {
+            Privacy::Public
+                if is_world_writable || (is_group_writable && !self.group_is_private()) =>
+            {
                 Some(("changed", "644"))
             }
             Privacy::Secret if self.mode & 0o004 != 0 => Some(("read", "600")),
-            Privacy::Secret if world_writes || group_writes => Some(("changed", "600")),
+            Privacy::Secret if is_world_writable || is_group_writable => Some(("changed", "600")),
             Privacy::Public | Privacy::Secret => None,
         }
     }
@@ -209,7 +213,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::path::Path;
 
-    use super::{FileAccess, Privacy, locate, read};
+    use super::{FileAccess, Privacy, read, resolve_path};
 
     #[test]
     fn only_a_regular_file_within_its_bound_is_read() {
@@ -309,15 +313,15 @@ mod tests {
 
     #[test]
     fn a_credential_needs_the_service_manager() {
-        assert_eq!(locate("/a/b").unwrap(), Path::new("/a/b"));
+        assert_eq!(resolve_path("/a/b").unwrap(), Path::new("/a/b"));
         // No unit test sets CREDENTIALS_DIRECTORY. The integration tests set it in a separate
         // process.
         assert!(
-            locate("credential:tls.key")
+            resolve_path("credential:tls.key")
                 .unwrap_err()
                 .to_string()
                 .contains("LoadCredential=tls.key")
         );
-        assert!(locate("credential:../x").is_err());
+        assert!(resolve_path("credential:../x").is_err());
     }
 }

@@ -5,8 +5,9 @@ use std::io;
 
 use rustix::process::{Resource, getrlimit};
 
-/// The largest file that a node may need. Index tables and the index's journal are 64 MiB, and
-/// journal segments 32 MiB. A file can grow somewhat larger before it is split.
+/// The largest file that a node may need. The storage engine's tables and its own journal are 64
+/// MiB, and segments of Ringfort's journal are 32 MiB. A file can grow somewhat larger before it is
+/// split.
 const FILE_BYTES_NEEDED: u64 = 128 * 1024 * 1024;
 
 const ADVICE: &str =
@@ -21,9 +22,9 @@ pub fn limit() -> Option<u64> {
 /// high enough.
 pub fn explain_refused_start(limit: Option<u64>) -> Option<String> {
     let limit = limit.filter(|limit| *limit < FILE_BYTES_NEEDED)?;
-    let needed = FILE_BYTES_NEEDED / (1024 * 1024);
+    let needed_mib = FILE_BYTES_NEEDED / (1024 * 1024);
     Some(format!(
-        "{}, and a node needs some of {needed} MiB; nothing was changed; {ADVICE}",
+        "{}, and a node needs some of {needed_mib} MiB; nothing was changed; {ADVICE}",
         describe_limit(limit)
     ))
 }

@@ -1,11 +1,15 @@
-//! The crash buffer is memory that the supervisor process shares with its worker process. The
-//! worker records its state there without disk I/O, and the supervisor reads that state after a
-//! crash. In a process without a crash buffer, the recording functions do nothing.
+//! The crash buffer (a flight recorder) is memory that the supervisor process shares with its
+//! worker process. The worker records its state there without disk I/O, and the supervisor reads
+//! that state after a crash. In a process without a crash buffer, the recording functions do
+//! nothing.
 //!
-//! ```text
-//! 0     shared words: magic, stage, two heartbeats, ends of the rings, lengths of the slots, counts by kind of work
-//! …     ring of log lines, ring of events, checksummed slots, the supervisor's log
-//! ```
+//! The buffer contains, in this order:
+//!
+//! 1. A page of atomic 64-bit words, such as heartbeat counters. The module `word` lists them.
+//! 2. A ring buffer of log lines, and a ring buffer of events.
+//! 3. Three slots, each with one checksummed value: the worker's identity, its view of the
+//!    cluster's members, and its last panic.
+//! 4. The supervisor's own log lines.
 
 use std::fs::File;
 use std::io;
@@ -34,16 +38,16 @@ const CRASH_BUFFER_EVENT_BYTES: u64 = 16 * 1024;
 /// The environment variable that passes the crash buffer's file descriptor to the worker.
 pub const CRASH_BUFFER_FD_VAR: &str = "RINGFORT_DECK";
 
-/// How many kinds of work are counted separately.
+/// How many kinds of operation, such as get and put, are counted separately.
 pub const WORK_KINDS: usize = 8;
 /// The number of 64-bit words in the shared page.
-const WORDS: usize = 512;
+const WORD_COUNT: usize = 512;
 /// Identifies the layout of the buffer as version 1.
 const MAGIC: u64 = 0x0172_696e_6766_7274;
 /// The format version of the slots.
-const VERSION: u8 = 1;
-/// The context of the slots' checksums. See [`codec::seal`].
-const CONTEXT: &[u8] = b"flight deck";
+const SLOT_VERSION: u8 = 1;
+/// A constant that is mixed into the slots' checksums. See [`codec::seal`].
+const CHECKSUM_CONTEXT: &[u8] = b"flight deck";
 
 /// The indexes of the shared words.
 mod word {
@@ -55,21 +59,21 @@ mod word {
     pub const EVENT_END: usize = 5;
     pub const PANICS_REPORTED: usize = 6;
     pub const WORKER_READS_LOG: usize = 7;
-    pub const SLOTS: usize = 8;
-    pub const RUNNING: usize = 16;
-    pub const DONE: usize = 24;
+    pub const SLOT_LENGTHS: usize = 8;
+    pub const RUNNING_COUNTS: usize = 16;
+    pub const DONE_COUNTS: usize = 24;
 }
 
-const LOG_AT: u64 = (WORDS * size_of::<u64>()) as u64;
-const EVENTS_AT: u64 = LOG_AT + CRASH_BUFFER_LOG_BYTES;
-const SLOTS_AT: u64 = EVENTS_AT + CRASH_BUFFER_EVENT_BYTES;
+const LOG_OFFSET: u64 = (WORD_COUNT * size_of::<u64>()) as u64;
+const EVENTS_OFFSET: u64 = LOG_OFFSET + CRASH_BUFFER_LOG_BYTES;
+const SLOTS_OFFSET: u64 = EVENTS_OFFSET + CRASH_BUFFER_EVENT_BYTES;
 const IDENTITY_BYTES: u64 = 4096;
 const MEMBERS_BYTES: u64 = 32 * 1024;
 /// Room for a panic's backtrace and its other fields.
 const PANIC_BYTES: u64 = CRASH_BACKTRACE_BYTES as u64 + 16 * 1024;
-const SUPERVISOR_LOG_AT: u64 = SLOTS_AT + IDENTITY_BYTES + MEMBERS_BYTES + PANIC_BYTES;
-const CRASH_BUFFER_BYTES: u64 = SUPERVISOR_LOG_AT + SUPERVISOR_LOG_BYTES;
-const MESSAGE_BYTES: usize = 8192;
+const SUPERVISOR_LOG_OFFSET: u64 = SLOTS_OFFSET + IDENTITY_BYTES + MEMBERS_BYTES + PANIC_BYTES;
+const CRASH_BUFFER_BYTES: u64 = SUPERVISOR_LOG_OFFSET + SUPERVISOR_LOG_BYTES;
+const PANIC_MESSAGE_BYTES_MAX: usize = 8192;
 
 /// The worker's lifecycle stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,11 +107,15 @@ impl Slot {
     /// The index of the word that holds the slot's length, the slot's offset, and its capacity.
     fn layout(self) -> (usize, u64, u64) {
         match self {
-            Self::Identity => (word::SLOTS, SLOTS_AT, IDENTITY_BYTES),
-            Self::Members => (word::SLOTS + 1, SLOTS_AT + IDENTITY_BYTES, MEMBERS_BYTES),
+            Self::Identity => (word::SLOT_LENGTHS, SLOTS_OFFSET, IDENTITY_BYTES),
+            Self::Members => (
+                word::SLOT_LENGTHS + 1,
+                SLOTS_OFFSET + IDENTITY_BYTES,
+                MEMBERS_BYTES,
+            ),
             Self::Panic => (
-                word::SLOTS + 2,
-                SLOTS_AT + IDENTITY_BYTES + MEMBERS_BYTES,
+                word::SLOT_LENGTHS + 2,
+                SLOTS_OFFSET + IDENTITY_BYTES + MEMBERS_BYTES,
                 PANIC_BYTES,
             ),
         }
@@ -118,8 +126,8 @@ impl Slot {
 pub struct WorkerIdentity {
     pub node: u64,
     pub name: String,
-    /// Kinds of work, in the order in which they are counted.
-    pub work: Vec<String>,
+    /// The names of the kinds of operation that are counted, in the order of their counters.
+    pub operation_names: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -142,9 +150,9 @@ pub struct CrashBuffer {
     file: File,
 }
 
-/// The two heartbeat counters.
+/// The heartbeat counters of the worker process and of its async runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Beats {
+pub struct Heartbeats {
     pub process: u64,
     /// This counter is 0 until the runtime has started.
     pub runtime: u64,
@@ -214,9 +222,9 @@ impl CrashBuffer {
         start: impl FnOnce(String) -> io::Result<T>,
     ) -> io::Result<T> {
         rustix::io::fcntl_setfd(&self.file, FdFlags::empty())?;
-        let started = start(self.file.as_raw_fd().to_string());
+        let spawn_result = start(self.file.as_raw_fd().to_string());
         rustix::io::fcntl_setfd(&self.file, FdFlags::CLOEXEC)?;
-        started
+        spawn_result
     }
 
     fn word(&self, index: usize) -> u64 {
@@ -225,8 +233,8 @@ impl CrashBuffer {
         read.map_or(0, |()| u64::from_ne_bytes(bytes))
     }
 
-    pub fn beats(&self) -> Beats {
-        Beats {
+    pub fn heartbeats(&self) -> Heartbeats {
+        Heartbeats {
             process: self.word(word::PROCESS_BEAT),
             runtime: self.word(word::RUNTIME_BEAT),
         }
@@ -242,25 +250,29 @@ impl CrashBuffer {
 
     /// Reads the whole buffer, and leaves out slots that are torn or in another format.
     pub fn crash_context(&self) -> CrashContext {
-        let who: Option<WorkerIdentity> = self.read_slot(Slot::Identity);
-        let names = who.as_ref().map(|who| who.work.clone()).unwrap_or_default();
-        let doing = names
-            .into_iter()
-            .take(WORK_KINDS)
-            .enumerate()
-            .map(|(kind, what)| WorkInProgress {
-                what,
-                running: self.word(word::RUNNING + kind),
-                done: self.word(word::DONE + kind),
-            });
+        let identity: Option<WorkerIdentity> = self.read_slot(Slot::Identity);
+        let names = identity
+            .as_ref()
+            .map(|identity| identity.operation_names.clone())
+            .unwrap_or_default();
+        let work_in_progress =
+            names
+                .into_iter()
+                .take(WORK_KINDS)
+                .enumerate()
+                .map(|(kind, what)| WorkInProgress {
+                    what,
+                    running: self.word(word::RUNNING_COUNTS + kind),
+                    done: self.word(word::DONE_COUNTS + kind),
+                });
         CrashContext {
-            work_in_progress: doing.collect(),
+            work_in_progress: work_in_progress.collect(),
             members: self.read_slot(Slot::Members).unwrap_or_default(),
-            log: self.read_ring(word::LOG_END, LOG_AT, CRASH_BUFFER_LOG_BYTES),
-            events: self.read_ring(word::EVENT_END, EVENTS_AT, CRASH_BUFFER_EVENT_BYTES),
+            log: self.read_ring(word::LOG_END, LOG_OFFSET, CRASH_BUFFER_LOG_BYTES),
+            events: self.read_ring(word::EVENT_END, EVENTS_OFFSET, CRASH_BUFFER_EVENT_BYTES),
             panic: self.read_slot(Slot::Panic),
             last_reported_panic: self.word(word::PANICS_REPORTED),
-            identity: who,
+            identity,
         }
     }
 
@@ -269,7 +281,7 @@ impl CrashBuffer {
         let length = self.word(length_word).min(capacity);
         let mut bytes = vec![0; usize::try_from(length).ok()?];
         self.file.read_exact_at(&mut bytes, slot_offset).ok()?;
-        codec::unseal(VERSION, CONTEXT, &bytes).ok()
+        codec::unseal(SLOT_VERSION, CHECKSUM_CONTEXT, &bytes).ok()
     }
 
     fn read_ring(&self, end_word: usize, ring_offset: u64, size: u64) -> Vec<String> {
@@ -313,13 +325,13 @@ pub fn attach_inherited_buffer() {
         return;
     };
 
-    // The worker's own children must not inherit it.
-    let _refused = rustix::io::fcntl_setfd(&file, FdFlags::CLOEXEC);
+    // The worker's own children must not inherit the buffer.
+    let _cloexec_result = rustix::io::fcntl_setfd(&file, FdFlags::CLOEXEC);
 
     let has_expected_size = file
         .metadata()
         .is_ok_and(|metadata| metadata.len() == CRASH_BUFFER_BYTES);
-    let Some(words) = memory::shared_words(&file, WORDS) else {
+    let Some(words) = memory::map_shared_words(&file, WORD_COUNT) else {
         return;
     };
 
@@ -361,15 +373,15 @@ impl WorkerBuffer {
         let (head, rest) = bytes.split_at(head_len);
 
         // The file is in memory, so this fails only when memory runs out.
-        let _no_memory = self.file.write_all_at(head, ring_offset + offset);
+        let _write_result = self.file.write_all_at(head, ring_offset + offset);
         if !rest.is_empty() {
-            let _no_memory = self.file.write_all_at(rest, ring_offset);
+            let _write_result = self.file.write_all_at(rest, ring_offset);
         }
     }
 
     fn write_slot<T: Serialize>(&self, slot: Slot, value: &T) {
         let (word, slot_offset, capacity) = slot.layout();
-        let bytes = codec::seal(VERSION, CONTEXT, value);
+        let bytes = codec::seal(SLOT_VERSION, CHECKSUM_CONTEXT, value);
         let length = bytes.len() as u64;
 
         if let Some(word) = self.word(word)
@@ -403,10 +415,10 @@ pub fn beat_runtime() {
     add_to_word(word::RUNTIME_BEAT, 1);
 }
 
-/// Records that the runtime has polled a task. A poll counts as a heartbeat only after the runtime
-/// has sent a real heartbeat. Otherwise the watchdog would kill a process that has no heartbeat
-/// task as soon as that process is idle.
-pub(crate) fn note_polls() {
+/// Counts a task poll as a heartbeat of the async runtime, but only after [`beat_runtime`] has been
+/// called once. Otherwise a process without a heartbeat task would stop beating whenever it is
+/// idle, and the supervisor would kill it as hung.
+pub(crate) fn note_task_polled() {
     if WORKER_BUFFER
         .get()
         .and_then(|buffer| buffer.word(word::RUNTIME_BEAT))
@@ -423,39 +435,45 @@ fn add_to_word(index: usize, count: u64) {
 }
 
 /// Records a log line. Never waits for a disk.
-pub fn note_line(line: &[u8]) {
+pub fn note_log_line(line: &[u8]) {
     if let Some(buffer) = WORKER_BUFFER.get() {
-        buffer.append_line(word::LOG_END, LOG_AT, CRASH_BUFFER_LOG_BYTES, line);
+        buffer.append_line(word::LOG_END, LOG_OFFSET, CRASH_BUFFER_LOG_BYTES, line);
     }
 }
 
 pub fn note_event(line: &[u8]) {
     if let Some(buffer) = WORKER_BUFFER.get() {
-        buffer.append_line(word::EVENT_END, EVENTS_AT, CRASH_BUFFER_EVENT_BYTES, line);
+        buffer.append_line(
+            word::EVENT_END,
+            EVENTS_OFFSET,
+            CRASH_BUFFER_EVENT_BYTES,
+            line,
+        );
     }
 }
 
-pub fn note_identity(who: &WorkerIdentity) {
+pub fn note_identity(identity: &WorkerIdentity) {
     if let Some(buffer) = WORKER_BUFFER.get() {
-        buffer.write_slot(Slot::Identity, who);
+        buffer.write_slot(Slot::Identity, identity);
     }
 }
 
-/// Records the worker's view of the members. Drops trailing lines that do not fit.
+/// Records the worker's view of the cluster's members, as lines of text. Drops trailing lines that
+/// do not fit.
 pub fn note_members(members: &[String]) {
     let Some(buffer) = WORKER_BUFFER.get() else {
         return;
     };
-    let mut room = usize::try_from(MEMBERS_BYTES)
+    let mut bytes_left = usize::try_from(MEMBERS_BYTES)
         .unwrap_or(0)
         .saturating_sub(64);
-    let fits = members.iter().take_while(|line| {
+    let fitting_lines = members.iter().take_while(|line| {
         let needed = line.len() + 4;
-        let fits = needed <= room;
-        room = room.saturating_sub(needed);
+        let fits = needed <= bytes_left;
+        bytes_left = bytes_left.saturating_sub(needed);
         fits
     });
-    buffer.write_slot(Slot::Members, &fits.collect::<Vec<_>>());
+    buffer.write_slot(Slot::Members, &fitting_lines.collect::<Vec<_>>());
 }
 
 pub fn note_panic(record: &PanicRecord) {
@@ -491,16 +509,16 @@ pub struct WorkGuard(usize);
 #[must_use]
 pub fn begin_work(kind: usize) -> WorkGuard {
     let kind = kind.min(WORK_KINDS - 1);
-    add_to_word(word::RUNNING + kind, 1);
+    add_to_word(word::RUNNING_COUNTS + kind, 1);
     WorkGuard(kind)
 }
 
 impl Drop for WorkGuard {
     fn drop(&mut self) {
-        add_to_word(word::DONE + self.0, 1);
+        add_to_word(word::DONE_COUNTS + self.0, 1);
         if let Some(word) = WORKER_BUFFER
             .get()
-            .and_then(|buffer| buffer.word(word::RUNNING + self.0))
+            .and_then(|buffer| buffer.word(word::RUNNING_COUNTS + self.0))
         {
             word.fetch_sub(1, Ordering::Relaxed);
         }
@@ -510,9 +528,9 @@ impl Drop for WorkGuard {
 impl PanicRecord {
     /// Truncates the fields to fit the crash buffer.
     #[must_use]
-    pub fn bounded(self) -> Self {
+    pub fn truncated(self) -> Self {
         Self {
-            message: truncate_text(self.message, MESSAGE_BYTES),
+            message: truncate_text(self.message, PANIC_MESSAGE_BYTES_MAX),
             thread: truncate_text(self.thread, 256),
             task: self.task.map(|task| truncate_text(task, 256)),
             backtrace: truncate_text(self.backtrace, CRASH_BACKTRACE_BYTES),
@@ -530,8 +548,8 @@ pub fn truncate_text(mut text: String, max: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::{
-        Beats, CONTEXT, CRASH_BUFFER_LOG_BYTES, CrashBuffer, PanicRecord, Slot, Stage, VERSION,
-        WorkerBuffer, WorkerIdentity, create_buffer, word,
+        CHECKSUM_CONTEXT, CRASH_BUFFER_LOG_BYTES, CrashBuffer, Heartbeats, PanicRecord,
+        SLOT_VERSION, Slot, Stage, WorkerBuffer, WorkerIdentity, create_buffer, word,
     };
     use crate::limits::CRASH_BACKTRACE_BYTES;
     use crate::{codec, memory};
@@ -539,12 +557,17 @@ mod tests {
     pub(super) fn buffer_handles() -> (CrashBuffer, WorkerBuffer) {
         let supervisor_buffer = create_buffer().unwrap();
         let file = supervisor_buffer.file.try_clone().unwrap();
-        let words = memory::shared_words(&file, super::WORDS).unwrap();
+        let words = memory::map_shared_words(&file, super::WORD_COUNT).unwrap();
         (supervisor_buffer, WorkerBuffer { file, words })
     }
 
     fn append_log(buffer: &WorkerBuffer, line: &[u8]) {
-        buffer.append_line(word::LOG_END, super::LOG_AT, CRASH_BUFFER_LOG_BYTES, line);
+        buffer.append_line(
+            word::LOG_END,
+            super::LOG_OFFSET,
+            CRASH_BUFFER_LOG_BYTES,
+            line,
+        );
     }
 
     #[test]
@@ -554,11 +577,11 @@ mod tests {
         assert!(super::WORKER_BUFFER.set(buffer).is_ok());
         let mut polls = 0;
         let mut beats_after = |name, kind| {
-            tasks::enter(tasks::group_named(name, kind))
+            tasks::track_running(tasks::group_named(name, kind))
                 .start_poll()
                 .finish();
             crate::pulse::beat(&mut polls);
-            supervisor_buffer.beats().runtime
+            supervisor_buffer.heartbeats().runtime
         };
         assert_eq!(
             beats_after("request", Kind::Once),
@@ -574,28 +597,31 @@ mod tests {
     fn the_supervisor_reads_what_the_worker_records() {
         let (supervisor_buffer, buffer) = buffer_handles();
         assert_eq!(
-            (supervisor_buffer.beats(), supervisor_buffer.stage()),
-            (Beats::default(), Stage::Starting)
+            (supervisor_buffer.heartbeats(), supervisor_buffer.stage()),
+            (Heartbeats::default(), Stage::Starting)
         );
         buffer.words[word::PROCESS_BEAT].store(7, super::Ordering::Relaxed);
         buffer.words[word::STAGE].store(Stage::HoldsDataDir.number(), super::Ordering::Relaxed);
-        let who = WorkerIdentity {
+        let identity = WorkerIdentity {
             node: 3,
             name: "n3".to_owned(),
-            work: vec!["get".to_owned(), "put".to_owned()],
+            operation_names: vec!["get".to_owned(), "put".to_owned()],
         };
-        buffer.write_slot(Slot::Identity, &who);
-        buffer.words[word::RUNNING + 1].store(2, super::Ordering::Relaxed);
+        buffer.write_slot(Slot::Identity, &identity);
+        buffer.words[word::RUNNING_COUNTS + 1].store(2, super::Ordering::Relaxed);
         append_log(&buffer, b"one");
         append_log(&buffer, b"two\n");
         let crash_context = supervisor_buffer.crash_context();
         assert_eq!(
-            (supervisor_buffer.beats().process, supervisor_buffer.stage()),
+            (
+                supervisor_buffer.heartbeats().process,
+                supervisor_buffer.stage()
+            ),
             (7, Stage::HoldsDataDir)
         );
         assert_eq!(
             (crash_context.identity, crash_context.log),
-            (Some(who), vec!["one".to_owned(), "two".to_owned()])
+            (Some(identity), vec!["one".to_owned(), "two".to_owned()])
         );
         assert_eq!(
             (
@@ -630,13 +656,13 @@ mod tests {
             task: Some(long_text.clone()),
             backtrace: long_text,
         };
-        let record = record.bounded();
+        let record = record.truncated();
         buffer.write_slot(Slot::Panic, &record);
         assert_eq!(
             supervisor_buffer.crash_context().panic,
             Some(record.clone())
         );
-        let sealed = codec::seal(VERSION, CONTEXT, &record);
+        let sealed = codec::seal(SLOT_VERSION, CHECKSUM_CONTEXT, &record);
         std::os::unix::fs::FileExt::write_all_at(
             &buffer.file,
             b"torn",

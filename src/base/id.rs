@@ -17,8 +17,9 @@ pub struct ClusterId(pub u128);
 #[schemars(inline)]
 pub struct NodeId(pub u64);
 
-/// Identifies one run of a node's store. It is chosen at random whenever the store is opened, so
-/// that a dot (the unique ID of a write) that was lost in a crash is never issued again.
+/// Identifies one run of a node's store. It is chosen at random whenever the store is opened, and
+/// is part of the unique ID of each write. So the ID of a write that was lost in a crash is never
+/// issued again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
@@ -41,7 +42,8 @@ impl PartitionId {
     }
 }
 
-/// Identifies one operation of a client. It stays the same across forwards and retries.
+/// Identifies one operation of a client. It stays the same when the operation is retried, or
+/// forwarded to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId(pub u128);
 

@@ -1,5 +1,5 @@
-//! The lowest layer provides ids, limits, clocks, codecs, randomness and redaction. It depends on
-//! no other part of the product.
+//! Ringfort's lowest-level crate: ids, limits, clocks, codecs, randomness and redaction. It depends
+//! on no other Ringfort crate.
 
 pub mod address;
 pub mod allocator;

@@ -82,8 +82,8 @@ pub fn is_loopback(url: &str) -> bool {
     Listen::parse(url).is_ok_and(|listen| listen.address.ip().is_loopback())
 }
 
-/// Converts one node's listen `urls` into addresses that suit any other machine: each port once, on
-/// the wildcard address. Loopback URLs are left out.
+/// Converts one node's listen `urls` into addresses that any other machine could listen on: one
+/// wildcard address for each port. Loopback URLs are left out.
 pub fn wildcard_listeners(urls: &[String]) -> Vec<Listen> {
     let mut listeners: Vec<Listen> = Vec::new();
     let parsed = urls.iter().filter_map(|url| Listen::parse(url).ok());
@@ -120,11 +120,11 @@ pub fn connectable_url(url: &str, own_addresses: &[IpAddr]) -> String {
         return url.to_owned();
     }
 
-    let same_family = own_addresses
+    let same_family_ip = own_addresses
         .iter()
         .find(|ip| ip.is_ipv4() == address.is_ipv4());
     // A socket for all IPv6 addresses takes IPv4 as well.
-    let own_ip = same_family.or_else(|| {
+    let own_ip = same_family_ip.or_else(|| {
         own_addresses
             .iter()
             .find(|ip| address.is_ipv6() && ip.is_ipv4())

@@ -1,5 +1,5 @@
-//! Provides memory and descriptors that processes share. In this crate, only this file and
-//! `allocator.rs` contain `unsafe`.
+//! Maps memory that processes share, and takes over file descriptors inherited from the parent
+//! process. In this crate, only this file and `allocator.rs` contain `unsafe`.
 #![expect(
     unsafe_code,
     reason = "calls into the C library that the whole program is linked with"
@@ -23,12 +23,12 @@ pub fn ignore_sigxfsz() {
     }
     // SAFETY: `SIG_IGN` is not a function, so none of our code runs in a signal handler. The kernel
     // refuses an invalid number.
-    let _before = unsafe { signal(Signal::XFSZ.as_raw(), IGNORE) };
+    let _previous_handler = unsafe { signal(Signal::XFSZ.as_raw(), IGNORE) };
 }
 
 /// Maps the beginning of a file as atomics shared between processes, until this process ends.
 /// `None` if the kernel refuses. The file must be long enough, and sealed against shrinking.
-pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [AtomicU64]> {
+pub fn map_shared_words(file: &std::fs::File, count: usize) -> Option<&'static [AtomicU64]> {
     /// `PROT_READ | PROT_WRITE` and `MAP_SHARED` of `sys/mman.h`.
     const READ_WRITE: c_int = 3;
     const SHARED: c_int = 1;
@@ -48,8 +48,8 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
         return None;
     }
 
-    // SAFETY: a new mapping anywhere (no address is asked for) overlaps nothing; the descriptor is
-    // open, and the kernel checks the rest.
+    // SAFETY: the kernel chooses the address, so the new mapping overlaps nothing. The descriptor
+    // is open, and the kernel checks the other arguments.
     let address = unsafe {
         mmap(
             std::ptr::null_mut(),
@@ -64,10 +64,10 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
         return None;
     }
 
-    // SAFETY: the mapping is page-aligned, that long, readable and writable, and is never unmapped.
-    // All bit patterns are numbers, and whoever else writes there, in this process or another, does
-    // so by atomics or by the kernel's copies, which atomics allow. The file is sealed against
-    // shrinking (see `flight`), so that no access faults.
+    // SAFETY: the mapping is page-aligned, `bytes` long, readable and writable, and is never
+    // unmapped. Every bit pattern is a valid `AtomicU64`. Other writers, in this process or
+    // another, use atomics or write through the kernel, and atomics allow both. The file is sealed
+    // against shrinking (see `flight`), so no access faults.
     Some(unsafe { std::slice::from_raw_parts(address.cast::<AtomicU64>(), count) })
 }
 
@@ -75,19 +75,19 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
 /// such a file. Call this once per descriptor, before the process opens anything that could get the
 /// same number.
 pub fn inherited_memory_file(number: c_int) -> Option<std::fs::File> {
-    // This program seals no other file.
+    // The seals identify the file, because this program seals no other file.
     let seals = |fd: BorrowedFd<'_>| rustix::fs::fcntl_get_seals(fd).ok();
-    let is_ours = |fd: BorrowedFd<'_>| {
+    let check_kind = |fd: BorrowedFd<'_>| {
         seals(fd)?
             .contains(SealFlags::SHRINK | SealFlags::GROW)
             .then_some(())
     };
-    inherited_if(number, is_ours).map(std::fs::File::from)
+    take_inherited_fd(number, check_kind).map(std::fs::File::from)
 }
 
 /// Like [`inherited_memory_file`], for a Unix datagram socket.
 pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
-    inherited_if(number, |fd| {
+    take_inherited_fd(number, |fd| {
         let kind = (
             sockopt::socket_domain(fd).ok()?,
             sockopt::socket_type(fd).ok()?,
@@ -98,13 +98,16 @@ pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
 
 /// Like [`inherited_socket`], for a pipe.
 pub fn inherited_pipe(number: c_int) -> Option<OwnedFd> {
-    inherited_if(number, |fd| {
+    take_inherited_fd(number, |fd| {
         let kind = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(fd).ok()?.st_mode);
         kind.is_fifo().then_some(())
     })
 }
 
-fn inherited_if(number: c_int, is_ours: impl Fn(BorrowedFd<'_>) -> Option<()>) -> Option<OwnedFd> {
+fn take_inherited_fd(
+    number: c_int,
+    check_kind: impl Fn(BorrowedFd<'_>) -> Option<()>,
+) -> Option<OwnedFd> {
     // Never take the standard streams.
     if number <= 2 {
         return None;
@@ -112,35 +115,35 @@ fn inherited_if(number: c_int, is_ours: impl Fn(BorrowedFd<'_>) -> Option<()>) -
 
     // SAFETY: the descriptor is only inspected here, not closed. The kernel refuses one that is not
     // open.
-    is_ours(unsafe { BorrowedFd::borrow_raw(number) })?;
+    check_kind(unsafe { BorrowedFd::borrow_raw(number) })?;
     // SAFETY: the descriptor is open, and of a kind that only the parent creates, for this process
     // alone. Callers take each descriptor only once.
     Some(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Causes a segmentation fault, as a bug would. Fault-injection drills use this.
+/// Causes a segmentation fault, as a bug would. Only fault injection uses this.
 pub fn segfault() {
     // The address is in the first page, which no process maps.
     let unmapped = std::hint::black_box(8_usize) as *const u64;
     // SAFETY: none. This access must fail. It touches no mapped memory and ends the process.
-    let _never = std::hint::black_box(unsafe { std::ptr::read_volatile(unmapped) });
+    let _value = std::hint::black_box(unsafe { std::ptr::read_volatile(unmapped) });
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::Ordering;
 
-    use super::{inherited_memory_file, shared_words};
+    use super::{inherited_memory_file, map_shared_words};
 
     #[test]
     fn words_are_shared_with_the_file_and_a_short_file_is_refused() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4096).unwrap();
-        let first_mapping = shared_words(&file, 512).unwrap();
-        let second_mapping = shared_words(&file, 512).unwrap();
+        let first_mapping = map_shared_words(&file, 512).unwrap();
+        let second_mapping = map_shared_words(&file, 512).unwrap();
         first_mapping[7].store(42, Ordering::SeqCst);
         assert_eq!(second_mapping[7].load(Ordering::SeqCst), 42);
-        assert!(shared_words(&file, 513).is_none());
+        assert!(map_shared_words(&file, 513).is_none());
     }
 
     #[test]

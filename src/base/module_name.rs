@@ -11,7 +11,7 @@ fn is_identifier_char(c: char) -> bool {
 
 /// Rewrites a log target or a frame of a backtrace, so that each of our crates has the name that
 /// users see.
-pub fn for_users(text: &str) -> String {
+pub fn to_public_names(text: &str) -> String {
     let mut rewritten = String::with_capacity(text.len() + 8);
     let mut rest = text;
     while let Some((before, after)) = rest.split_once(CRATE_PREFIX) {
@@ -30,13 +30,14 @@ pub fn for_users(text: &str) -> String {
 /// Extends a log filter so that it also matches the compiler's names. The original directives stay,
 /// because the root crate and explicit targets such as `ringfort::audit` use the `ringfort::` form
 /// in the code too.
-pub fn filter_for_code(filter: &str) -> String {
+pub fn filter_with_compiler_names(filter: &str) -> String {
     let mut directives = filter.to_owned();
     for directive in filter.split(',').map(str::trim_start) {
-        // A comma between the fields of a span has cut this directive in two.
+        // If a bracket is left open, the split above was at a comma between a span's fields, and
+        // this is only the first part of a directive.
         let is_incomplete = directive.contains('[') && !directive.contains(']');
-        if !is_incomplete && let Some(in_crate) = directive.strip_prefix(PUBLIC_PREFIX) {
-            directives = format!("{directives},{CRATE_PREFIX}{in_crate}");
+        if !is_incomplete && let Some(without_prefix) = directive.strip_prefix(PUBLIC_PREFIX) {
+            directives = format!("{directives},{CRATE_PREFIX}{without_prefix}");
         }
     }
     directives
@@ -44,16 +45,16 @@ pub fn filter_for_code(filter: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{filter_for_code, for_users};
+    use super::{filter_with_compiler_names, to_public_names};
 
     #[test]
     fn our_crates_get_their_public_names_and_nothing_else_changes() {
         assert_eq!(
-            for_users(module_path!()),
+            to_public_names(module_path!()),
             "ringfort::base::module_name::tests"
         );
         assert_eq!(
-            for_users("3: <ringfort_store::A as ringfort_base::B>::c"),
+            to_public_names("3: <ringfort_store::A as ringfort_base::B>::c"),
             "3: <ringfort::store::A as ringfort::base::B>::c"
         );
         for unchanged in [
@@ -62,18 +63,18 @@ mod tests {
             "other::ringfort_x",
             "my_ringfort_x::y",
         ] {
-            assert_eq!(for_users(unchanged), unchanged);
+            assert_eq!(to_public_names(unchanged), unchanged);
         }
     }
 
     #[test]
     fn a_filter_matches_both_names() {
         assert_eq!(
-            filter_for_code("warn,ringfort::store=debug"),
+            filter_with_compiler_names("warn,ringfort::store=debug"),
             "warn,ringfort::store=debug,ringfort_store=debug"
         );
         assert_eq!(
-            filter_for_code("ringfort=debug,h2=off"),
+            filter_with_compiler_names("ringfort=debug,h2=off"),
             "ringfort=debug,h2=off"
         );
     }

@@ -8,8 +8,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::time::SteadyTime;
 
-/// Raises the soft limit to the hard limit, and returns it. The soft limit of 1,024 exists for
-/// programs that still use `select`. After an error the limit is unchanged.
+/// Raises the soft limit to the hard limit, and returns the new limit. The usual soft limit of
+/// 1,024 exists only for programs that still use `select`. After an error the limit is unchanged.
 pub fn raise_limit() -> io::Result<usize> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum {

@@ -1,4 +1,5 @@
-//! Finds this program's file in order to start it again, and detects that it was replaced.
+//! Finds this program's executable in order to start it again, and detects whether the executable
+//! was replaced.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,12 +12,12 @@ const DELETED_SUFFIX: &str = " (deleted)";
 pub const INSTALLED_PATH: &str = "/usr/local/bin/ringfort";
 /// The file that lists every file and directory that `ringfort install` has made, one path per
 /// line.
-pub const INSTALLED_LIST: &str = "/etc/ringfort/installed";
+pub const INSTALL_MANIFEST_PATH: &str = "/etc/ringfort/installed";
 /// Where the Debian package puts the program.
 pub const PACKAGED_PATH: &str = "/usr/bin/ringfort";
 
 /// Whether the Debian package is installed on this machine, even if this program is not from it.
-pub fn is_packaged() -> bool {
+pub fn is_package_installed() -> bool {
     [PACKAGED_PATH, "/usr/lib/systemd/system/ringfort.service"]
         .iter()
         .all(|path| Path::new(path).exists())

@@ -44,13 +44,14 @@ impl FromStr for Proxy {
         let (host, port) =
             host_and_port(address.trim_end_matches('/')).ok_or(ParseProxyError::Malformed)?;
 
-        // Other characters would keep `redact` from finding the whole password.
-        let is_plain = |login: &str| {
+        // Allow only these characters in the login. With other characters, the module `redact`
+        // might not find the whole password, and part of it would be printed.
+        let has_only_safe_chars = |login: &str| {
             login
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-._~%:!$*+".contains(&byte))
         };
-        if login.is_some_and(|login| !is_plain(login) || !login.contains(':')) {
+        if login.is_some_and(|login| !has_only_safe_chars(login) || !login.contains(':')) {
             return Err(ParseProxyError::InvalidLogin);
         }
 
@@ -122,7 +123,7 @@ mod tests {
             "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ=="
         );
         assert_eq!(proxy.to_string(), "[::1]:3128");
-        assert!(!crate::redact::addresses(text).contains("sesame"));
+        assert!(!crate::redact::without_credentials(text).contains("sesame"));
         for invalid_url in [
             "p:3128",
             "https://p:3128",

@@ -32,7 +32,7 @@ impl<T> fmt::Display for Redacted<T> {
 /// Removes the credentials from the addresses in a text, so that only the host of
 /// `user:password@host` remains. Also removes queries, because signed URLs carry their signature
 /// there.
-pub fn addresses(text: &str) -> String {
+pub fn without_credentials(text: &str) -> String {
     let text = &redact_urls(text);
     let is_delimiter =
         |c: char| c.is_whitespace() || matches!(c, '`' | '"' | '\'' | '/' | ',' | '(' | '=' | '“');
@@ -45,13 +45,13 @@ pub fn addresses(text: &str) -> String {
             break;
         }
 
-        let begin = part.rfind(is_delimiter).map_or(0, |at| {
+        let user_start = part.rfind(is_delimiter).map_or(0, |at| {
             at + part
                 .get(at..)
                 .and_then(|c| c.chars().next())
                 .map_or(1, char::len_utf8)
         });
-        let (before, user) = part.split_at(begin);
+        let (before, user) = part.split_at(user_start);
         redacted.push_str(before);
         let is_login = user.strip_prefix("mailto:").unwrap_or(user).contains(':');
         redacted.push_str(if is_login { "…" } else { user });
@@ -61,7 +61,7 @@ pub fn addresses(text: &str) -> String {
 }
 
 /// The placeholder for the value of a secret query parameter in a stored URL.
-const REMOVED: &str = "REMOVED";
+const REMOVED_PLACEHOLDER: &str = "REMOVED";
 /// A parameter counts as a secret if its name, without dashes and underscores, ends with one of
 /// these.
 const SECRET_SUFFIXES: [&str; 10] = [
@@ -76,7 +76,8 @@ const SECRET_SUFFIXES: [&str; 10] = [
     "secretkey",
     "subscriptionkey",
 ];
-/// These count only as the whole name, because `zipcode` and `sortkey` are not secrets.
+/// A parameter also counts as a secret if its whole name is one of these. As suffixes they would
+/// wrongly match `zipcode` and `sortkey`.
 const SECRET_NAMES: [&str; 5] = ["key", "code", "pwd", "pass", "auth"];
 
 /// A shorter value of a parameter in [`SECRET_NAMES`], as in `code=SE`, is not a secret.
@@ -101,7 +102,9 @@ pub fn without_secret_parameters(address: &str) -> String {
     let parameters = query
         .split('&')
         .map(|parameter| match parameter.split_once('=') {
-            Some((name, value)) if is_secret(name, value) => format!("{name}={REMOVED}"),
+            Some((name, value)) if is_secret(name, value) => {
+                format!("{name}={REMOVED_PLACEHOLDER}")
+            }
             _ => parameter.to_owned(),
         });
     format!("{base_url}?{}", parameters.collect::<Vec<_>>().join("&"))
@@ -114,7 +117,7 @@ pub fn removed_parameters(address: &str) -> Vec<&str> {
         .skip(1)
         .filter_map(|parameter| parameter.split_once('='));
     parameters
-        .filter(|(_, value)| *value == REMOVED)
+        .filter(|(_, value)| *value == REMOVED_PLACEHOLDER)
         .map(|(name, _)| name)
         .collect()
 }
@@ -168,7 +171,7 @@ fn login_end(text: &str) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use super::addresses;
+    use super::without_credentials;
 
     #[test]
     fn credentials_and_queries_are_redacted_but_hosts_remain() {
@@ -195,7 +198,7 @@ mod tests {
             ("no address, 10:20", "no address, 10:20"),
             ("", ""),
         ] {
-            assert_eq!(addresses(input), expected);
+            assert_eq!(without_credentials(input), expected);
         }
     }
 }

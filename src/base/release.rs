@@ -5,8 +5,9 @@ use std::sync::OnceLock;
 
 use semver::Version;
 
-/// The oldest release that can run in the same cluster as this release, and whose launcher can test
-/// this release.
+/// The oldest release that can run in the same cluster as this release. It is also the oldest
+/// release whose launcher (the first process of `ringfort run`) can health-check this release after
+/// an update.
 pub const OLDEST_PEER: &str = "0.5.0";
 
 /// The environment variable that makes a debug build report a different release number, because
@@ -15,9 +16,9 @@ pub const RELEASE_OVERRIDE_VAR: &str = "RINGFORT_TEST_RELEASE";
 
 /// Returns the release number of this program.
 pub fn own() -> &'static str {
-    static OWN: OnceLock<String> = OnceLock::new();
-    OWN.get_or_init(|| match std::env::var(RELEASE_OVERRIDE_VAR) {
-        Ok(pretended) if cfg!(debug_assertions) => pretended,
+    static OWN_RELEASE: OnceLock<String> = OnceLock::new();
+    OWN_RELEASE.get_or_init(|| match std::env::var(RELEASE_OVERRIDE_VAR) {
+        Ok(overridden) if cfg!(debug_assertions) => overridden,
         Ok(_) | Err(_) => env!("CARGO_PKG_VERSION").to_owned(),
     })
 }

@@ -2,7 +2,8 @@
 
 use std::io;
 
-/// Fills `bytes` from the kernel. Fails if it has no entropy yet, early in a boot.
+/// Fills `bytes` with random bytes from the kernel. Fails early in a boot, if the kernel has no
+/// entropy yet.
 pub fn fill(bytes: &mut [u8]) -> io::Result<()> {
     getrandom::fill(bytes).map_err(io::Error::other)
 }

@@ -6,28 +6,28 @@ use schemars::Schema;
 use crate::limits::{BUCKET_NAME_BYTES_MAX, NAME_BYTES_MAX};
 
 pub fn time(schema: &mut Schema) {
-    set(schema, "format", "date-time");
+    set_keyword(schema, "format", "date-time");
 }
 
 pub fn duration(schema: &mut Schema) {
-    set(schema, "pattern", "^[0-9]{1,19}(ms|s|m|h|d)$");
+    set_keyword(schema, "pattern", "^[0-9]{1,19}(ms|s|m|h|d)$");
 }
 
 pub fn base64(schema: &mut Schema) {
-    set(schema, "contentEncoding", "base64");
+    set_keyword(schema, "contentEncoding", "base64");
 }
 
 pub fn bucket_name(schema: &mut Schema) {
-    set(
+    set_keyword(
         schema,
         "pattern",
         &format!("^[a-z0-9][a-z0-9._-]{{0,{}}}$", BUCKET_NAME_BYTES_MAX - 1),
     );
 }
 
-/// The name of a user, a token or a program.
+/// Constrains a field to the valid names of users, tokens and programs.
 pub fn name(schema: &mut Schema) {
-    set(
+    set_keyword(
         schema,
         "pattern",
         "^[A-Za-z0-9._@-]([A-Za-z0-9._@ -]*[A-Za-z0-9._@-])?$",
@@ -39,7 +39,7 @@ pub fn name(schema: &mut Schema) {
 /// CLI command can show a value that only a newer node knows.
 pub fn one_of(values: &[&str]) -> impl Fn(&mut Schema) {
     move |schema| {
-        if let Some(items) = items(schema) {
+        if let Some(items) = item_schema(schema) {
             return one_of(values)(items);
         }
 
@@ -56,13 +56,13 @@ pub fn one_of(values: &[&str]) -> impl Fn(&mut Schema) {
     }
 }
 
-fn set(schema: &mut Schema, keyword: &str, value: &str) {
-    match items(schema) {
-        Some(items) => set(items, keyword, value),
+fn set_keyword(schema: &mut Schema, keyword: &str, value: &str) {
+    match item_schema(schema) {
+        Some(items) => set_keyword(items, keyword, value),
         None => drop(schema.insert(keyword.to_owned(), value.into())),
     }
 }
 
-fn items(schema: &mut Schema) -> Option<&mut Schema> {
+fn item_schema(schema: &mut Schema) -> Option<&mut Schema> {
     schema.get_mut("items")?.try_into().ok()
 }

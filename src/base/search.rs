@@ -17,7 +17,7 @@ impl Phrase {
         }
     }
 
-    /// An empty phrase is in every text.
+    /// Whether the phrase is empty, in which case it matches every text.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -20,8 +20,8 @@ pub fn parse(text: &str) -> Result<u64, ParseSizeError> {
     let invalid_size = || ParseSizeError {
         text: text.to_owned(),
     };
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
+    let digit_count = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let (number, unit) = text.split_at(digit_count);
 
     let (_, factor) = UNITS
         .into_iter()

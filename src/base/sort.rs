@@ -30,7 +30,7 @@ fn permute(mut order: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
     for start in 0..order.len() {
         let mut index = start;
         while let Some(entry) = order.get_mut(index) {
-            // An entry that points to itself is done, so no cycle is walked twice.
+            // Mark the entry as done by pointing it at itself, so that no cycle is walked twice.
             let source = mem::replace(entry, index);
             if source == start {
                 break;

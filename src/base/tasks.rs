@@ -1,7 +1,7 @@
-//! Counts the running tasks, their busy time and their failures, by task name. There is one global
-//! table, because the process has one runtime. The table lives in `base` because `net` and
-//! `control` have tasks too. Each layer has one function that spawns tasks, and that function uses
-//! this module.
+//! Counts the running async tasks, their busy time and their failures, by task name. All tasks of
+//! one name form a group. There is one global table of groups, because the process has one runtime.
+//! The table lives in this lowest crate because the crates `net` and `control` have tasks too. Each
+//! layer has one function that spawns tasks, and that function uses this module.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,7 +17,8 @@ pub mod request_queue;
 
 pub use meter::{CatchPanic, Metered};
 
-/// This many samples cover the last minute.
+/// How many samples of the busy times are retained. At one every five seconds, they cover the last
+/// minute.
 const SAMPLES_MAX: usize = 13;
 
 crate::api_enum! {
@@ -52,7 +53,7 @@ pub struct TaskGroup {
     restarts: AtomicU64,
     busy_ns: AtomicU64,
     polls: AtomicU64,
-    longest_ns: AtomicU64,
+    longest_poll_ns: AtomicU64,
     latest_events: Mutex<LatestEvents>,
 }
 
@@ -77,16 +78,16 @@ pub struct TaskStats {
     pub kind: Kind,
     pub running: usize,
     pub starts: u64,
-    pub failed: u64,
+    pub failure_count: u64,
     /// How often a task was restarted after a failure.
     pub restarts: u64,
     /// When a long-lived task ([`Kind::Kept`] or [`Kind::Vital`]) of this name last started.
     pub started_at: WallTime,
     /// The last panic.
-    pub failure: Option<TaskFailure>,
+    pub last_panic: Option<TaskFailure>,
     /// The last error that the task has handled.
-    pub error: Option<TaskFailure>,
-    /// `None` unless the task is a worker.
+    pub last_error: Option<TaskFailure>,
+    /// `None` unless the task is a background worker, which alternates between working and waiting.
     pub state: Option<WorkerState>,
     /// Total busy time since the process started.
     pub busy: Duration,
@@ -97,11 +98,11 @@ pub struct TaskStats {
 }
 
 static GROUPS: OnceLock<RwLock<BTreeMap<&'static str, Arc<TaskGroup>>>> = OnceLock::new();
-static SAMPLES: Mutex<VecDeque<Sample>> = Mutex::new(VecDeque::new());
+static SAMPLES: Mutex<VecDeque<BusyTimeSample>> = Mutex::new(VecDeque::new());
 
 /// The total busy time of each name at one moment.
 #[derive(Debug, Clone)]
-pub struct Sample {
+pub struct BusyTimeSample {
     pub at: Instant,
     pub busy: BTreeMap<&'static str, Duration>,
 }
@@ -129,7 +130,7 @@ pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
             restarts: AtomicU64::new(0),
             busy_ns: AtomicU64::new(0),
             polls: AtomicU64::new(0),
-            longest_ns: AtomicU64::new(0),
+            longest_poll_ns: AtomicU64::new(0),
             latest_events: Mutex::default(),
         })
     };
@@ -195,7 +196,7 @@ pub fn record_error(name: &str, why: String) {
 pub struct RunningTaskGuard(Arc<TaskGroup>);
 
 #[must_use]
-pub fn enter(group: Arc<TaskGroup>) -> RunningTaskGuard {
+pub fn track_running(group: Arc<TaskGroup>) -> RunningTaskGuard {
     group.running.fetch_add(1, Ordering::Relaxed);
     group.starts.fetch_add(1, Ordering::Relaxed);
     group.record_start();
@@ -243,8 +244,8 @@ impl Drop for PollTimer<'_> {
         self.group.polls.fetch_add(1, Ordering::Relaxed);
 
         // A new maximum is rare, and a load is cheaper than an update.
-        if ns > self.group.longest_ns.load(Ordering::Relaxed) {
-            self.group.longest_ns.fetch_max(ns, Ordering::Relaxed);
+        if ns > self.group.longest_poll_ns.load(Ordering::Relaxed) {
+            self.group.longest_poll_ns.fetch_max(ns, Ordering::Relaxed);
         }
 
         // Long-lived tasks record their own failures, with the panic's message.
@@ -256,7 +257,7 @@ impl Drop for PollTimer<'_> {
 }
 
 /// Returns how many tasks are running.
-pub fn running() -> usize {
+pub fn running_count() -> usize {
     let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
     groups
         .values()
@@ -266,7 +267,7 @@ pub fn running() -> usize {
 
 /// How often the runtime has polled a task so far. Blocking threads do not count, because they
 /// continue while the runtime hangs.
-pub fn polls() -> u64 {
+pub fn poll_count() -> u64 {
     let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
     groups
         .values()
@@ -289,29 +290,29 @@ pub fn snapshot() -> Vec<TaskStats> {
             kind: group.kind.clone(),
             running: group.running.load(Ordering::Relaxed),
             starts: read(&group.starts),
-            failed: read(&group.failed),
+            failure_count: read(&group.failed),
             restarts: read(&group.restarts),
             started_at: latest_events.started_at,
-            failure: latest_events.failure.clone(),
-            error: latest_events.error.clone(),
+            last_panic: latest_events.failure.clone(),
+            last_error: latest_events.error.clone(),
             state: latest_events.state.clone(),
             busy: Duration::from_nanos(read(&group.busy_ns)),
             polls: read(&group.polls),
-            longest_poll: Duration::from_nanos(read(&group.longest_ns)),
+            longest_poll: Duration::from_nanos(read(&group.longest_poll_ns)),
         }
     };
     groups.iter().map(stats_of).collect()
 }
 
 /// Records the current busy times for [`oldest_sample`].
-pub fn sample() {
+pub fn record_sample() {
     let busy = snapshot()
         .into_iter()
         .map(|stats| (stats.name, stats.busy))
         .collect();
 
     let mut samples = SAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
-    samples.push_back(Sample {
+    samples.push_back(BusyTimeSample {
         at: time::mono(),
         busy,
     });
@@ -320,8 +321,8 @@ pub fn sample() {
     }
 }
 
-/// The oldest retained sample. `None` until [`sample`] has been called.
-pub fn oldest_sample() -> Option<Sample> {
+/// The oldest retained sample. `None` until [`record_sample`] has been called.
+pub fn oldest_sample() -> Option<BusyTimeSample> {
     SAMPLES
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
@@ -330,20 +331,23 @@ pub fn oldest_sample() -> Option<Sample> {
 }
 
 /// Wraps a task that ends by itself, so that it is counted and measured under this name.
-pub fn once<T>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> Metered<T> {
-    Metered::new(enter(group_named(name, Kind::Once)), task)
+pub fn track_short_lived<T>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'static,
+) -> Metered<T> {
+    Metered::new(track_running(group_named(name, Kind::Once)), task)
 }
 
 /// Wraps a task that the node cannot run without and that cannot be restarted. After a panic,
 /// `end_process` gets the task's name and the panic's message, and must end the process.
-pub fn vital<T: 'static>(
+pub fn track_vital<T: 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
     end_process: fn(&'static str, &str) -> T,
 ) -> Metered<T> {
-    let caught = CatchPanic::new(task);
-    Metered::new(enter(group_named(name, Kind::Vital)), async move {
-        caught
+    let guarded_task = CatchPanic::new(task);
+    Metered::new(track_running(group_named(name, Kind::Vital)), async move {
+        guarded_task
             .await
             .unwrap_or_else(|panic| end_process(name, &panic_message(panic.as_ref())))
     })

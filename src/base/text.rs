@@ -20,10 +20,10 @@ pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
     UTF_8.decode(bytes).0
 }
 
-/// Returns the trimmed lines of a file of keys or certificates. Keys and certificates are ASCII, so
-/// all other bytes are dropped. [`decode`] would lose a key if files of different encodings were
-/// concatenated.
-pub fn decode_keys(bytes: &[u8]) -> String {
+/// Returns the trimmed lines of a file of cryptographic keys or certificates. These are ASCII, so
+/// all other bytes are dropped. This also works for files of different encodings that were
+/// concatenated, where [`decode`] would lose a key.
+pub fn decode_key_file(bytes: &[u8]) -> String {
     let ascii = bytes.iter().filter(|byte| (1..0x80).contains(*byte));
     let text: String = ascii.map(|byte| char::from(*byte)).collect();
     text.lines().flat_map(|line| [line.trim(), "\n"]).collect()
@@ -36,7 +36,7 @@ pub fn trim(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::{NotText, decode, decode_keys};
+    use super::{NotText, decode, decode_key_file};
 
     #[test]
     fn each_encoding_with_a_byte_order_mark_gives_the_same_text() {
@@ -58,6 +58,6 @@ mod tests {
     fn concatenated_key_files_of_different_encodings_decode_to_clean_lines() {
         let joined = b"\xef\xbb\xbfone\r\n\xff\xfet\0w\0o\0\r\0\n\0\xa0 three ";
 
-        assert_eq!(decode_keys(joined), "one\ntwo\nthree\n");
+        assert_eq!(decode_key_file(joined), "one\ntwo\nthree\n");
     }
 }

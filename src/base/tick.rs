@@ -9,15 +9,15 @@ use tokio::time::{Instant, Sleep};
 
 /// Sleeps until the next tick, which is at most `period` away.
 pub fn next(period: Duration) -> Sleep {
-    tokio::time::sleep_until(next_at(period))
+    tokio::time::sleep_until(next_tick_instant(period))
 }
 
-/// Like [`next`], for a thread. It may return early.
+/// Like [`next`], but blocks the calling thread. It may return early.
 pub fn park(period: Duration) {
-    std::thread::park_timeout(next_at(period).saturating_duration_since(Instant::now()));
+    std::thread::park_timeout(next_tick_instant(period).saturating_duration_since(Instant::now()));
 }
 
-fn next_at(period: Duration) -> Instant {
+fn next_tick_instant(period: Duration) -> Instant {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
 
     let now = Instant::now();
@@ -29,25 +29,25 @@ fn time_to_next_tick(period: Duration, elapsed: Duration) -> Duration {
     period - Duration::from_nanos_u128(elapsed.as_nanos() % period.as_nanos())
 }
 
-/// Like [`next`], for a loop that other events interrupt. The first tick comes at once, and missed
-/// ticks are merged into one.
+/// A periodic timer with the same ticks as [`next`], for a loop whose wait other events can
+/// interrupt. The first tick comes at once, and missed ticks are merged into one.
 pub struct Ticks {
     period: Duration,
-    due: Instant,
+    next_tick_at: Instant,
 }
 
 impl Ticks {
     pub fn every(period: Duration) -> Self {
         Self {
             period,
-            due: Instant::now(),
+            next_tick_at: Instant::now(),
         }
     }
 
     /// Waits for the next tick, and returns how late it is.
     pub async fn tick(&mut self) -> Duration {
-        tokio::time::sleep_until(self.due).await;
-        std::mem::replace(&mut self.due, next_at(self.period)).elapsed()
+        tokio::time::sleep_until(self.next_tick_at).await;
+        std::mem::replace(&mut self.next_tick_at, next_tick_instant(self.period)).elapsed()
     }
 }
 

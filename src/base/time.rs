@@ -16,12 +16,12 @@ pub use clocks::{BootTime, Clock, SteadyTime, Timestamp, Uptime, WallTime};
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
-/// The offset that a fault-injection drill has added to this process's wall clock.
+/// The offset that fault injection has added to this process's wall clock.
 static WALL_OFFSET_MS: AtomicI64 = AtomicI64::new(0);
 
-/// Shifts the wall clock of this process for a drill. 0 resets it.
-pub fn set_wall_offset(by_ms: i64) {
-    WALL_OFFSET_MS.store(by_ms, Ordering::Relaxed);
+/// Shifts the wall clock of this process, for fault injection. 0 resets it.
+pub fn set_wall_offset(offset_ms: i64) {
+    WALL_OFFSET_MS.store(offset_ms, Ordering::Relaxed);
 }
 
 /// Returns the shift that [`set_wall_offset`] has set.
@@ -34,11 +34,11 @@ pub fn wall_offset_ms() -> i64 {
     clippy::disallowed_methods,
     reason = "the one reader of the wall clock"
 )]
-pub fn system_ms() -> u64 {
-    let since = SystemTime::now()
+pub fn system_clock_ms() -> u64 {
+    let since_epoch = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or(Duration::ZERO);
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The monotonic clock. It stops while the machine sleeps.
@@ -63,7 +63,7 @@ pub fn rfc3339(wall_ms: u64) -> String {
     PRINTER.datetime_to_string(&EPOCH.saturating_add(Duration::from_millis(wall_ms))) + "Z"
 }
 
-/// Parses a timestamp in the form that [`rfc3339`] writes into milliseconds since 1970. `None` for
+/// Parses a timestamp in the format of [`rfc3339`], and returns milliseconds since 1970. `None` for
 /// any other text.
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let utc = text

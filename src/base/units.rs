@@ -28,8 +28,8 @@ pub fn size(bytes: impl Borrow<u64>) -> String {
 pub fn count(number: impl Borrow<u64>) -> String {
     let digits = number.borrow().to_string();
     let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at) % 3 == 0 {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index) % 3 == 0 {
             grouped.push(',');
         }
         grouped.push(digit);
@@ -104,8 +104,8 @@ pub enum ParseDurationError {
 /// Parses `500ms`, `30s`, `10m`, `2h`, `7d` into milliseconds. A number without a unit is refused,
 /// because it is ambiguous.
 pub fn parse_duration_ms(text: &str) -> Result<u64, ParseDurationError> {
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
+    let digit_count = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let (number, unit) = text.split_at(digit_count);
     let factor: u64 = match unit {
         "ms" => 1,
         "s" => 1000,

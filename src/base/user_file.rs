@@ -20,8 +20,8 @@ use crate::file::Privacy;
 const NAME_BYTES_MAX: usize = 255;
 const LINKS_MAX: usize = 40;
 
-/// The inherited descriptor that a path names.
-fn descriptor(path: &Path) -> Option<usize> {
+/// The number of the inherited file descriptor that a path names, such as 1 for `/dev/stdout`.
+fn descriptor_number(path: &Path) -> Option<usize> {
     let standard_stream = ["/dev/stdin", "/dev/stdout", "/dev/stderr"]
         .iter()
         .position(|name| path == Path::new(name));
@@ -48,15 +48,15 @@ fn directory_error() -> io::Error {
 
 /// Whether an output path means standard output. A command then prints nothing else there.
 pub fn is_stdout(path: &Path) -> bool {
-    path == Path::new("-") || descriptor(path) == Some(1)
+    path == Path::new("-") || descriptor_number(path) == Some(1)
 }
 
-/// Whether a path names a descriptor, a pipe or a device. No companion file should be created next
-/// to such a path.
+/// Whether a path names a descriptor, a pipe or a device. A command should not create related
+/// files, such as a `.part` file, next to such a path.
 pub fn is_stream(path: &Path) -> bool {
     let is_special =
         fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
-    path == Path::new("-") || descriptor(path).is_some() || is_special
+    path == Path::new("-") || descriptor_number(path).is_some() || is_special
 }
 
 /// Appends a suffix to a file's name. A name that would become too long is shortened and stays
@@ -74,7 +74,7 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Opens a file for reading. `-` is standard input, and a directory is an error.
 pub fn open(path: &Path) -> io::Result<File> {
-    let is_stdin = path == Path::new("-") || descriptor(path) == Some(0);
+    let is_stdin = path == Path::new("-") || descriptor_number(path) == Some(0);
     let file = if is_stdin {
         duplicate(io::stdin())
     } else {
@@ -113,8 +113,9 @@ pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write(path, bytes, Privacy::Secret)
 }
 
-/// A file that a command writes. A regular file is replaced only at [`Output::finish`], if its
-/// directory allows a temporary file.
+/// A file that a command writes. A regular file is written as a temporary `.part` file, which
+/// replaces the old file at [`Output::finish`]. If the directory allows no temporary file, the file
+/// is overwritten in place.
 pub struct Output {
     file: File,
     kind: OutputKind,
@@ -177,7 +178,7 @@ impl Output {
             kind: OutputKind::Stream,
         };
 
-        match descriptor(&target) {
+        match descriptor_number(&target) {
             _ if is_stdout(&target) => return duplicate(io::stdout()).map(stream),
             Some(2) => return duplicate(io::stderr()).map(stream),
             _ if is_kernel_link(&target) => {
@@ -244,15 +245,21 @@ impl Output {
         } else {
             0o666
         };
-        let resumed = if is_resumable { open_own(&part) } else { None };
+        let resumed = if is_resumable {
+            open_if_own_file(&part)
+        } else {
+            None
+        };
         let file = match resumed {
             Some(leftover) => leftover,
             None => {
-                let _may_not_exist = fs::remove_file(&part);
+                // The file may not exist.
+                let _remove_result = fs::remove_file(&part);
                 open_no_follow(&part, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)?
             }
         };
-        let _unsupported = file.try_lock();
+        // Some file systems do not support locks.
+        let _lock_result = file.try_lock();
 
         let output = Self {
             file,
@@ -300,20 +307,23 @@ impl Output {
             return Ok(());
         };
         match fs::rename(part, target) {
-            // The target is a mount point, such as a single file in a container.
+            // The target is a mount point, such as a single file mounted into a container. It
+            // cannot be replaced, so copy the content into it.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                let mut mounted = open_no_follow(target, OFlags::WRONLY | OFlags::TRUNC, 0)?;
-                let _not_the_owner = mounted.set_permissions(self.file.metadata()?.permissions());
+                let mut mounted_file = open_no_follow(target, OFlags::WRONLY | OFlags::TRUNC, 0)?;
+                // This fails if another user owns the file.
+                let _chmod_result =
+                    mounted_file.set_permissions(self.file.metadata()?.permissions());
                 self.file.rewind()?;
-                io::copy(&mut self.file, &mut mounted)?;
-                return mounted.sync_all().and_then(|()| fs::remove_file(part));
+                io::copy(&mut self.file, &mut mounted_file)?;
+                return mounted_file.sync_all().and_then(|()| fs::remove_file(part));
             }
             renamed => renamed?,
         }
 
-        // A directory may be writable and not readable, and some network file systems cannot sync
-        // one.
-        let _best_effort =
+        // Ignore a failure to sync the directory: it may be writable but not readable, and some
+        // network file systems cannot sync directories.
+        let _sync_result =
             File::open(directory_of(target)).and_then(|directory| directory.sync_all());
         self.kind = OutputKind::Stream;
         Ok(())
@@ -322,7 +332,7 @@ impl Output {
 
 /// Opens `path` only if it is a regular file of this user with a single link. Any other file could
 /// have been placed there by another user, who could change it later.
-fn open_own(path: &Path) -> Option<File> {
+fn open_if_own_file(path: &Path) -> Option<File> {
     let file = open_no_follow(path, OFlags::RDWR | OFlags::NONBLOCK, 0).ok()?;
     let metadata = file.metadata().ok()?;
     (metadata.is_file()
@@ -353,19 +363,20 @@ impl Drop for Output {
                     .metadata()
                     .is_ok_and(|metadata| metadata.len() > 0))
         {
-            let _already_removed = fs::remove_file(part);
+            let _remove_result = fs::remove_file(part);
         }
     }
 }
 
 /// Writes a file, and creates the directories above it.
 pub fn write_with_directories(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    check_directories(path)?;
+    check_ancestor_links(path)?;
     fs::create_dir_all(directory_of(path))?;
     write(path, bytes, Privacy::Public)
 }
 
-/// Keeps a secret out of a file that everybody can read.
+/// If a secret is about to be written to a file that everybody can read, makes the file private, or
+/// fails.
 fn restrict_mode(file: &File, privacy: Privacy) -> io::Result<()> {
     let is_exposed = privacy == Privacy::Secret && file.metadata()?.mode() & 0o004 != 0;
     if is_exposed && file.set_permissions(Permissions::from_mode(0o600)).is_err() {
@@ -391,12 +402,14 @@ fn directory_of(path: &Path) -> &Path {
 /// Whether a path is a link such as `/proc/1/fd/1`. Only the kernel can follow it, because it may
 /// lead to a pipe.
 fn is_kernel_link(path: &Path) -> bool {
-    descriptor(path).is_some() || (path.starts_with("/proc") && directory_of(path).ends_with("fd"))
+    descriptor_number(path).is_some()
+        || (path.starts_with("/proc") && directory_of(path).ends_with("fd"))
 }
 
 /// For root, applies the rule of [`check_link_owners`] to the directories above a file too.
-fn check_directories(path: &Path) -> io::Result<()> {
-    // The recursion ends, because `is_dir` succeeds only for a link without a loop.
+fn check_ancestor_links(path: &Path) -> io::Result<()> {
+    // The mutual recursion with `follow_links` ends, because `is_dir` succeeds only for a link
+    // without a loop.
     match path
         .ancestors()
         .skip(1)
@@ -413,7 +426,7 @@ fn follow_links(path: &Path) -> io::Result<PathBuf> {
     let mut foreign_owners = Vec::new();
 
     for _ in 0..LINKS_MAX {
-        check_directories(&path)?;
+        check_ancestor_links(&path)?;
         let link = match fs::symlink_metadata(&path) {
             Ok(link) if link.is_symlink() && !is_stdout(&path) && !is_kernel_link(&path) => link,
             Ok(_) | Err(_) => {
@@ -440,7 +453,7 @@ fn follow_links(path: &Path) -> io::Result<PathBuf> {
 /// new. Otherwise the service's user could plant a link and have root overwrite any file.
 fn check_link_owners(target: &Path, link_owners: &[u32]) -> io::Result<()> {
     let target_owner = fs::metadata(target)
-        .or_else(|_new| fs::metadata(directory_of(target)))
+        .or_else(|_not_found| fs::metadata(directory_of(target)))
         .map(|metadata| metadata.uid())
         .ok();
 

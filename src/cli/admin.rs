@@ -1,4 +1,5 @@
-//! `ringfort token`, `ringfort user` and `ringfort claim-code`.
+//! The commands `ringfort token`, `ringfort user` and `ringfort claim-code`. The claim code is the
+//! secret with which a new cluster's first user is created.
 
 use std::path::PathBuf;
 
@@ -7,8 +8,8 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::client::{Client, IF_ABSENT, escape, parse_flag_value};
-use crate::output::{Done, Failure, read};
-use crate::table::{format_cell, print_fields};
+use crate::output::{CommandResult, Failure, parse_response};
+use crate::table::{format_cell, print_tuple_table};
 use crate::{output, prompt, secret};
 use ringfort_admin::access::users::UserView;
 use ringfort_api::admin::{
@@ -123,7 +124,7 @@ pub enum UserCommand {
     },
 }
 
-pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Done {
+pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> CommandResult {
     match command {
         TokenCommand::Create {
             name,
@@ -144,9 +145,13 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
                 output::line(created.token);
                 output::note("this token is shown once and kept nowhere; store it now");
             })?;
-            output::warnings(&read::<CreatedToken>(&created)?.warnings);
+            output::warnings(&parse_response::<CreatedToken>(&created)?.warnings);
         }
-        TokenCommand::Ls => client.show("/v1/tokens", as_json, print_tokens).await?,
+        TokenCommand::Ls => {
+            client
+                .get_and_print("/v1/tokens", as_json, print_tokens)
+                .await?
+        }
         TokenCommand::Show { token } => {
             let Tokens { tokens } = client.get("/v1/tokens").await?;
             let matching_token = tokens
@@ -172,8 +177,8 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
 }
 
 fn print_tokens(Tokens { tokens }: Tokens) {
-    let head = ["ID", "NAME", "SCOPES", "ONLY", "MADE", "EXPIRES"];
-    print_fields(tokens, &head, |token| {
+    let column_titles = ["ID", "NAME", "SCOPES", "ONLY", "MADE", "EXPIRES"];
+    print_tuple_table(tokens, &column_titles, |token| {
         (
             token.id,
             token.name,
@@ -185,7 +190,7 @@ fn print_tokens(Tokens { tokens }: Tokens) {
     });
 }
 
-pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done {
+pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> CommandResult {
     match command {
         UserCommand::Create {
             name,
@@ -226,7 +231,11 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
             client.put(&user_path(name), &request).await?;
             output::note(format_args!("user {name} has a new password"));
         }
-        UserCommand::Ls => client.show("/v1/users", as_json, print_users).await?,
+        UserCommand::Ls => {
+            client
+                .get_and_print("/v1/users", as_json, print_users)
+                .await?
+        }
         UserCommand::Show { name } => {
             let user = find_user(client, name)
                 .await?
@@ -282,7 +291,7 @@ async fn find_user(client: &Client, name: &str) -> Result<Option<UserView>, Fail
 }
 
 fn print_users(Users { users }: Users) {
-    print_fields(
+    print_tuple_table(
         users,
         &["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS", "GROUPS"],
         |user| {
@@ -303,13 +312,18 @@ fn print_users(Users { users }: Users) {
     );
 }
 
-async fn print_sign_in_link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {
+async fn print_sign_in_link(
+    client: &Client,
+    name: &str,
+    ttl: &str,
+    as_json: bool,
+) -> CommandResult {
     let request = SignInLinkRequest {
         user: name.to_owned(),
         ttl: Some(ttl.to_owned()),
     };
     let response = client.post("/v1/sign-in-links", &request).await?;
-    let CreatedSignInLink { url, expires, .. } = read(&response)?;
+    let CreatedSignInLink { url, expires, .. } = parse_response(&response)?;
 
     if as_json {
         output::json(&json!({ "url": url, "expires": expires }));
@@ -326,7 +340,7 @@ async fn print_sign_in_link(client: &Client, name: &str, ttl: &str, as_json: boo
 ///
 /// # Errors
 /// Fails if the request fails, and with [`Exit::NoInput`] if the cluster already has a user.
-pub async fn claim_code(client: &Client, as_json: bool) -> Done {
+pub async fn claim_code(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/claim-code").await?;
     if as_json {
         output::json(&response);
@@ -336,7 +350,7 @@ pub async fn claim_code(client: &Client, as_json: bool) -> Done {
     let ClaimCodeResponse {
         code: Some(code),
         url,
-    } = read(&response)?
+    } = parse_response(&response)?
     else {
         let message = "this cluster has a user already, so there is no code; `ringfort user link NAME` signs one in";
         return Err(Failure::new(Exit::NoInput, message));
@@ -358,8 +372,8 @@ fn user_path(name: &str) -> String {
 /// argument, because every process on the machine can read command lines.
 fn read_password(file: Option<&PathBuf>) -> Result<String, Failure> {
     let line = match file {
-        Some(path) => secret::read(path)?.reveal().clone(),
-        None => prompt::new_password()?,
+        Some(path) => secret::read_first_line(path)?.reveal().clone(),
+        None => prompt::ask_new_password()?,
     };
     Ok(line.trim_end_matches(['\n', '\r']).to_owned())
 }

@@ -4,9 +4,9 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
 
-use crate::Global;
+use crate::GlobalOptions;
 use crate::client::Client;
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use crate::table::{print_pairs, print_table, text_or_empty};
 use ringfort_api::cluster::Members;
 use ringfort_base::exit::Exit;
@@ -27,20 +27,25 @@ pub enum AlarmsCommand {
     },
 }
 
-pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Global) -> Done {
+pub async fn run(
+    client: &Client,
+    command: Option<&AlarmsCommand>,
+    global: &GlobalOptions,
+) -> CommandResult {
     let response = client.request(Method::GET, "/v1/alarms").await?;
     let (response, show_details) = match command {
         None | Some(AlarmsCommand::Ls) => (response, global.verbose),
-        Some(AlarmsCommand::Show { code }) => {
-            (json!(select_by_code(output::read(&response)?, code)?), true)
-        }
+        Some(AlarmsCommand::Show { code }) => (
+            json!(select_by_code(output::parse_response(&response)?, code)?),
+            true,
+        ),
     };
     if global.json {
         output::json(&response);
         return Ok(());
     }
 
-    let AllAlarms { alarms, unanswered } = output::read(&response)?;
+    let AllAlarms { alarms, unanswered } = output::parse_response(&response)?;
     let Members { members } = client.get("/v1/members").await?;
     let mut alarms: Vec<_> = alarms.into_iter().map(|reported| reported.alarm).collect();
     alarms.sort_by_key(|alarm| (alarm.severity, alarm.follows_from.is_some()));
@@ -50,7 +55,7 @@ pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Glob
     } else {
         let rows = alarms
             .into_iter()
-            .map(|alarm| row(&members, alarm))
+            .map(|alarm| table_row(&members, alarm))
             .collect();
         let empty_message = if unanswered.is_empty() {
             "no alarm is active"
@@ -91,7 +96,7 @@ fn select_by_code(mut all_alarms: AllAlarms, code: &str) -> Result<AllAlarms, Fa
     }
 }
 
-fn row(members: &[MemberView], alarm: AlarmDocument) -> [String; 5] {
+fn table_row(members: &[MemberView], alarm: AlarmDocument) -> [String; 5] {
     let machines = affected_machines(members, &alarm);
     [
         alarm.severity.name().to_owned(),

@@ -1,6 +1,7 @@
 //! `ringfort alone NAME -- COMMAND`: several machines run this command line, and only one at a time
-//! runs COMMAND. `alone` waits for the task's lease, renews the lease while the command runs, and
-//! stops the command before the lease ends. The `guard` process enforces that deadline.
+//! runs COMMAND. `alone` waits for the lease of the cluster task called NAME, renews the lease
+//! while the command runs, and stops the command before the lease ends. A helper process, the
+//! [`guard`], enforces that deadline.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -19,16 +20,16 @@ use tokio::time::{sleep, timeout};
 
 use crate::alone::guard::Guard;
 use crate::client::Connection;
-use crate::output::{Failure, read};
+use crate::output::{Failure, parse_response};
 use crate::place::RunArguments;
-use crate::{Global, connect, output};
+use crate::{GlobalOptions, connect, output};
 use ringfort_api::tasks::{LeaseView, TaskHeartbeat, TaskReport};
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::{HEARTBEAT_TIMEOUT_MS_RANGE, TASK_POLL};
+use ringfort_base::limits::{HEARTBEAT_TIMEOUT_MS_RANGE, TASK_POLL_INTERVAL};
 use ringfort_base::rng;
 use ringfort_base::time::BootTime;
 use ringfort_net::client::full_body;
-use ringfort_proto::tasks::definition::duration_ms;
+use ringfort_proto::tasks::definition::parse_duration_in_range;
 use ringfort_proto::tasks::ledger::LedgerOutcome;
 use ringfort_proto::tasks::program::ProgramSession;
 use ringfort_proto::tasks::state;
@@ -37,8 +38,8 @@ mod descendants;
 mod guard;
 pub(crate) mod tail;
 
-/// How long the node may hold one request for the lease. It is short, because a pending request
-/// could still win the lease after this process was killed.
+/// How long the node may hold one request for the lease open (long polling). It is short, because a
+/// pending request could still win the lease after this process was killed.
 const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// A node responds within this time even during an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -64,9 +65,9 @@ pub struct AloneArguments {
 #[derive(Debug, Clone, Copy)]
 struct Lease {
     /// The fencing token, which rises with every new lease.
-    fence: u64,
+    fencing_token: u64,
     /// The end of the lease.
-    until: BootTime,
+    expires_at: BootTime,
 }
 
 /// Why the command ended.
@@ -80,7 +81,7 @@ struct StopCauses {
 ///
 /// # Errors
 /// Fails if the node refuses for a permanent reason, or if no process can be started.
-pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Failure> {
+pub async fn alone(arguments: &AloneArguments, global: &GlobalOptions) -> Result<u8, Failure> {
     let to_failure = |error| Failure::io("running the command", &error);
     if let Some(status) = guard::process::run_role(arguments)
         .await
@@ -91,7 +92,7 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
 
     let name = &arguments.name;
     state::check_name(name).map_err(Failure::usage)?;
-    let timeout_ms = duration_ms(
+    let timeout_ms = parse_duration_in_range(
         "--patience",
         &arguments.patience,
         HEARTBEAT_TIMEOUT_MS_RANGE,
@@ -115,12 +116,15 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
     };
 
     loop {
-        let (mut guard, mut tail) = Guard::spawn(name).await.map_err(to_failure)?;
+        let (mut guard, mut output_tail) = Guard::spawn(name).await.map_err(to_failure)?;
         let Some(lease) = task.await_lease(&mut signals).await? else {
             return Ok(Exit::Ok.code());
         };
 
-        task.print_message(&format!("starting the command with fence {}", lease.fence));
+        task.print_message(&format!(
+            "starting the command with fence {}",
+            lease.fencing_token
+        ));
         let result = run_command(arguments, &mut task, &mut guard, &mut signals, lease).await;
         // Processes that the command left behind must end before another machine starts.
         guard.kill().await;
@@ -128,24 +132,28 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
         let (status, causes) = result.map_err(to_failure)?;
         let (outcome, note) = describe_end(status, causes);
 
-        // A slow reader of the output must not delay the next machine's lease.
-        let _still_copying = timeout(Duration::from_secs(1), tail.drain()).await;
-        let (outcome, note) = match tail.lost_output() {
-            Some(loss) if outcome == LedgerOutcome::Ok => (LedgerOutcome::Failed, loss),
+        // Wait only briefly for the output, because a slow reader must not delay the next machine's
+        // lease.
+        let _drain_result = timeout(Duration::from_secs(1), output_tail.drain()).await;
+        let (outcome, note) = match output_tail.lost_output() {
+            Some(output_loss) if outcome == LedgerOutcome::Ok => {
+                (LedgerOutcome::Failed, output_loss)
+            }
             Some(_) | None => (outcome, note),
         };
-        task.report(lease, outcome, &tail.append_to(&note)).await;
+        task.report(lease, outcome, &output_tail.append_to(&note))
+            .await;
 
         if causes.was_signalled || !causes.lost_lease {
-            let loss = tokio::select! {
+            let output_loss = tokio::select! {
                 biased;
-                () = tail.drain() => tail.lost_output(),
+                () = output_tail.drain() => output_tail.lost_output(),
                 _ = signals.next() => Some("a signal came before all output of the command was read".to_owned()),
             };
-            if let Some(loss) = loss
+            if let Some(output_loss) = output_loss
                 && status.success()
             {
-                return Err(Failure::new(Exit::Io, loss));
+                return Err(Failure::new(Exit::Io, output_loss));
             }
 
             // A shell reports death by a signal as 128 plus the signal's number.
@@ -159,7 +167,8 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
     }
 }
 
-/// Returns the outcome and the note that the task's ledger records for an ended command.
+/// Returns the outcome and the note that the task's ledger (its run history) records for an ended
+/// command.
 fn describe_end(status: ExitStatus, causes: StopCauses) -> (LedgerOutcome, String) {
     if causes.was_signalled {
         (LedgerOutcome::Ok, format!("stopped on request ({status})"))
@@ -185,13 +194,17 @@ async fn run_command(
     lease: Lease,
 ) -> std::io::Result<(ExitStatus, StopCauses)> {
     guard
-        .start(arguments.command.clone(), lease.fence, lease.until)
+        .start(
+            arguments.command.clone(),
+            lease.fencing_token,
+            lease.expires_at,
+        )
         .await?;
 
     let grace_period = task.grace_period();
-    let lease_end = Cell::new(lease.until);
+    let lease_end = Cell::new(lease.expires_at);
     let is_renewal_refused = Cell::new(false);
-    let mut renewal = Box::pin(task.renew(lease.fence, &lease_end));
+    let mut renewal = Box::pin(task.renew(lease.fencing_token, &lease_end));
     let mut causes = StopCauses::default();
 
     loop {
@@ -213,7 +226,7 @@ async fn run_command(
             },
             () = &mut renewal, if !is_renewal_refused.get() => is_renewal_refused.set(true),
             // Timers pause while the machine sleeps, but the lease does not, so poll.
-            () = sleep(TASK_POLL / 2) => {}
+            () = sleep(TASK_POLL_INTERVAL / 2) => {}
         }
 
         let now = BootTime::now();
@@ -233,7 +246,7 @@ async fn run_command(
 
 /// Sends the requests for one task to the node.
 struct TaskClient<'a> {
-    global: &'a Global,
+    global: &'a GlobalOptions,
     name: &'a str,
     session: ProgramSession,
     connection: Option<Connection>,
@@ -262,23 +275,23 @@ impl TaskClient<'_> {
     async fn post(
         &mut self,
         action: &str,
-        document: Option<Value>,
+        json_body: Option<Value>,
     ) -> Result<Option<Lease>, Failure> {
         let sent_at = BootTime::now();
         let request = async {
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
-                // The node is looked up for each new connection, because at boot this service may
-                // start before Ringfort.
+                // Find the node's address anew for each connection, because at boot this service
+                // may start before Ringfort.
                 None => {
-                    connect::connect(self.global, &RunArguments::default().load()?)?
+                    connect::connect(self.global, &RunArguments::default().load_config()?)?
                         .open()
                         .await?
                 }
             };
 
             let path = format!("/v1/tasks/{}/{action}", self.name);
-            let body = document.map(|it| it.to_string()).unwrap_or_default();
+            let body = json_body.map(|it| it.to_string()).unwrap_or_default();
             let response = connection
                 .send(Method::POST, &path, &[], full_body(body))
                 .await?
@@ -286,15 +299,15 @@ impl TaskClient<'_> {
                 .await?;
             self.connection = Some(connection);
 
-            let lease: Option<LeaseView> = read(&response)?;
+            let lease: Option<LeaseView> = parse_response(&response)?;
             Ok(lease.map(|view| Lease {
-                fence: view.fence,
-                until: sent_at + Duration::from_millis(view.good_for_ms),
+                fencing_token: view.fence,
+                expires_at: sent_at + Duration::from_millis(view.good_for_ms),
             }))
         };
 
         let result = timeout(REQUEST_TIMEOUT, Box::pin(request)).await;
-        result.unwrap_or_else(|_late| {
+        result.unwrap_or_else(|_elapsed| {
             Err(Failure::new(Exit::Unavailable, "Ringfort does not answer"))
         })
     }
@@ -323,7 +336,7 @@ impl TaskClient<'_> {
             }
 
             match response {
-                Ok(Some(lease)) if BootTime::now() + 2 * self.grace_period() < lease.until => {
+                Ok(Some(lease)) if BootTime::now() + 2 * self.grace_period() < lease.expires_at => {
                     return Ok(Some(lease));
                 }
                 Ok(Some(lease)) => {
@@ -352,21 +365,26 @@ impl TaskClient<'_> {
     }
 
     /// Sends heartbeats that extend `lease_end`. Returns when the node refuses a heartbeat.
-    async fn renew(&mut self, fence: u64, lease_end: &Cell<BootTime>) {
+    async fn renew(&mut self, fencing_token: u64, lease_end: &Cell<BootTime>) {
         // Renew at least once a second, so that pausing the task takes effect soon.
         let interval = Duration::from_millis((self.session.timeout_ms / 10).min(1000));
         loop {
             match self
-                .post("beat", Some(json!(TaskHeartbeat { fence })))
+                .post(
+                    "beat",
+                    Some(json!(TaskHeartbeat {
+                        fence: fencing_token
+                    })),
+                )
                 .await
             {
                 Ok(lease) => {
                     if let Some(lease) = lease {
-                        lease_end.set(lease_end.get().max(lease.until));
+                        lease_end.set(lease_end.get().max(lease.expires_at));
                     }
                     sleep(interval).await;
                 }
-                Err(failure) if is_temporary(&failure) => sleep(TASK_POLL).await,
+                Err(failure) if is_temporary(&failure) => sleep(TASK_POLL_INTERVAL).await,
                 Err(failure) => {
                     return self.print_once(failure.deduplication_key(), &failure.message);
                 }
@@ -378,14 +396,14 @@ impl TaskClient<'_> {
     /// the lease after the heartbeat timeout.
     async fn report(&mut self, lease: Lease, outcome: LedgerOutcome, note: &str) {
         let report = json!(TaskReport {
-            fence: lease.fence,
+            fence: lease.fencing_token,
             outcome: outcome.name().into(),
             note: Some(note.into())
         });
 
         // Use a new connection, because the node may have closed the cached one.
         self.connection = None;
-        let _unreported = self.post("done", Some(report)).await;
+        let _report_result = self.post("done", Some(report)).await;
     }
 }
 

@@ -1,4 +1,5 @@
-//! `ringfort app`: creates, tests, packs, deploys and inspects the cluster's app.
+//! `ringfort app`: creates, tests, packs, deploys and inspects the app, which is a vendor's
+//! JavaScript program that runs inside the cluster.
 
 mod objects;
 mod scaffold;
@@ -15,9 +16,9 @@ use hyper::Method;
 use crate::app_log::print_logs;
 use crate::client::Client;
 use crate::deploy::send_package;
-use crate::output::{self, Done, Failure, read};
-use crate::table::print_fields;
-use crate::transfer::source::Source;
+use crate::output::{self, CommandResult, Failure, parse_response};
+use crate::table::print_tuple_table;
+use crate::transfer::source::UploadSource;
 use crate::{pack, prompt};
 use ringfort_apps::deploy::Plan;
 use ringfort_apps::package;
@@ -100,7 +101,7 @@ pub enum AppCommand {
     },
     /// Call a method of an object, and print its result
     Call(objects::CallArguments),
-    /// Run an object's `wake` now, as if its timer were due
+    /// Run an app object's `wake` method now, as if its timer had fired
     Wake(objects::ObjectArguments),
     /// Show an object's state, timer and last failure; without arguments, the app's status
     #[command(mut_arg("class", |class| class.required(false).requires("id")), mut_arg("id", |id| id.required(false)))]
@@ -127,18 +128,18 @@ pub enum AppCommand {
 
 pub async fn run(
     command: &AppCommand,
-    client: impl Fn() -> Result<Client, Failure>,
+    connect: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     match command {
-        AppCommand::New { dir, from } => scaffold::write(dir, *from),
+        AppCommand::New { dir, from } => scaffold::write_starter_app(dir, *from),
         AppCommand::Test { dir, filter } => {
             testing::run(dir, filter.as_deref().unwrap_or_default(), as_json).await
         }
         AppCommand::Keygen { private, public } => pack::keygen(private, public),
         AppCommand::Pack {
             dir, key, output, ..
-        } => pack::write(dir, key.as_deref(), output.as_deref(), as_json).await,
+        } => pack::build_and_write(dir, key.as_deref(), output.as_deref(), as_json).await,
         AppCommand::Apply {
             file,
             plan,
@@ -150,10 +151,12 @@ pub async fn run(
                 yes: *yes,
                 no_rollback: *no_rollback,
             };
-            apply(&client()?, file, flags, as_json).await
+            apply(&connect()?, file, flags, as_json).await
         }
         AppCommand::Status | AppCommand::Show { object: None } => {
-            client()?.show("/v1/app", as_json, print_status).await
+            connect()?
+                .get_and_print("/v1/app", as_json, print_status)
+                .await
         }
         AppCommand::Start { accept_overwrite } => {
             let path = if *accept_overwrite {
@@ -162,35 +165,35 @@ pub async fn run(
                 "/v1/app/start"
             };
             output::print_response(
-                &client()?.request(Method::POST, path).await?,
+                &connect()?.request(Method::POST, path).await?,
                 as_json,
                 print_status,
             )
         }
         AppCommand::Rollback => output::print_response(
-            &client()?.request(Method::POST, "/v1/app/rollback").await?,
+            &connect()?.request(Method::POST, "/v1/app/rollback").await?,
             as_json,
             print_status,
         ),
-        AppCommand::Logs { follow } => print_logs(&client()?, *follow, as_json).await,
-        AppCommand::Call(call) => objects::call(&client()?, call.clone(), as_json).await,
-        AppCommand::Wake(object) => objects::wake(&client()?, object.clone(), as_json).await,
+        AppCommand::Logs { follow } => print_logs(&connect()?, *follow, as_json).await,
+        AppCommand::Call(call) => objects::call(&connect()?, call.clone(), as_json).await,
+        AppCommand::Wake(object) => objects::wake(&connect()?, object.clone(), as_json).await,
         AppCommand::Show {
             object: Some(object),
-        } => objects::show(&client()?, object, as_json).await,
-        AppCommand::Server(arguments) => servers::set(&client()?, arguments).await,
+        } => objects::show(&connect()?, object, as_json).await,
+        AppCommand::Server(arguments) => servers::set(&connect()?, arguments).await,
         AppCommand::Servers { command } => {
-            servers::run(&client()?, command.as_ref(), as_json).await
+            servers::run(&connect()?, command.as_ref(), as_json).await
         }
         AppCommand::Secrets { command } => {
-            secrets::run(&client()?, command.as_ref(), as_json).await
+            secrets::run(&connect()?, command.as_ref(), as_json).await
         }
         AppCommand::Rm => {
             prompt::confirm(
                 "The app stops answering devices, and its earlier versions are forgotten.",
                 "remove",
             )?;
-            client()?.delete("/v1/app").await?;
+            connect()?.delete("/v1/app").await?;
             output::note(
                 "the app is removed, and its tasks, sources and consumers are paused; its data stays",
             );
@@ -207,7 +210,7 @@ struct ApplyFlags {
 }
 
 /// Shows the plan for the package in `file`, asks for confirmation, and applies the package.
-async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -> Done {
+async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -> CommandResult {
     let ApplyFlags {
         plan: plan_only,
         yes,
@@ -227,7 +230,7 @@ async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -
         changes,
         notes: planned_notes,
         ..
-    } = read(&plan_response)?;
+    } = parse_response(&plan_response)?;
     if !yes && !changes.is_empty() {
         prompt::confirm("Apply this package?", "yes")?;
     }
@@ -267,7 +270,7 @@ fn read_package(file: &Path) -> Result<Vec<u8>, Failure> {
     }
 
     let mut bytes = Vec::new();
-    let read_result = Source::open(file)?
+    let read_result = UploadSource::open(file)?
         .reader
         .take(PACKAGE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes);
@@ -337,7 +340,7 @@ fn print_status(status: AppStatus) {
         "RESTARTS",
         "MEAN TIME",
     ];
-    print_fields(status.machines.iter().collect(), &column_names, |machine| {
+    print_tuple_table(status.machines.iter().collect(), &column_names, |machine| {
         (
             &machine.machine,
             &machine.version,
@@ -389,7 +392,7 @@ fn print_handlers_timers_and_servers(status: &AppStatus) {
     let exports = status.exports();
     if exports.iter().any(|export| export.name != "fetch") {
         let column_names = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"];
-        print_fields(exports.iter().collect(), &column_names, |handler| {
+        print_tuple_table(exports.iter().collect(), &column_names, |handler| {
             (
                 &handler.name,
                 units::count(handler.calls),

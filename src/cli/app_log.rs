@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::client::Client;
-use crate::output::{self, Done};
+use crate::output::{self, CommandResult};
 use ringfort_apps::log::{Line, LogView};
 
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,16 +27,16 @@ pub(crate) fn format_log_line(
     )
 }
 
-pub(crate) async fn print_logs(client: &Client, follow: bool, as_json: bool) -> Done {
-    let mut previous = LogView::default();
+pub(crate) async fn print_logs(client: &Client, follow: bool, as_json: bool) -> CommandResult {
+    let mut previous_page = LogView::default();
     loop {
         let page: LogView = client
-            .get(&format!("/v1/app/logs?after={}", previous.next))
+            .get(&format!("/v1/app/logs?after={}", previous_page.next))
             .await?;
         for unanswered in page
             .unanswered
             .iter()
-            .filter(|it| !previous.unanswered.contains(it))
+            .filter(|it| !previous_page.unanswered.contains(it))
         {
             output::note(format_args!(
                 "{} is left out: {}",
@@ -54,7 +54,7 @@ pub(crate) async fn print_logs(client: &Client, follow: bool, as_json: bool) -> 
         if !follow {
             return Ok(());
         }
-        previous = page;
+        previous_page = page;
         tokio::time::sleep(LOG_POLL_INTERVAL).await;
     }
 }

@@ -1,5 +1,6 @@
-//! `ringfort audit`: lists who changed what. The command verifies every hash itself, so it need not
-//! trust the node that keeps the entries.
+//! `ringfort audit`: lists who changed what. The audit log is a hash chain: each entry contains the
+//! hash of the one before. The command verifies every hash itself, so it need not trust the node
+//! that stores the entries.
 
 use std::time::Duration;
 
@@ -8,10 +9,10 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use ringfort_admin::access::audit::{AuditPage, AuditPosition};
 use ringfort_base::exit::Exit;
-use ringfort_proto::access::audit::{AuditEntryView, Chain};
+use ringfort_proto::access::audit::{AuditChain, AuditEntryView};
 
 /// The pause between two requests for new entries.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,9 +37,9 @@ pub struct AuditArguments {
 
 /// Reads an audit chain page by page, and verifies its hashes.
 struct ChainVerifier {
-    chain: Chain,
+    chain: AuditChain,
     /// The sequence number after which the next page starts.
-    after: u64,
+    after_seq: u64,
     /// The last verified position, or `None` if none is known yet.
     last_verified: Option<AuditPosition>,
 }
@@ -47,34 +48,34 @@ struct ChainVerifier {
 ///
 /// # Errors
 /// Fails if a request fails, and with [`Exit::CheckFailed`] if the chain is broken.
-pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -> Done {
+pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -> CommandResult {
     let chain = if arguments.access {
-        Chain::Access
+        AuditChain::Access
     } else if arguments.sessions {
-        Chain::Sessions
+        AuditChain::Sessions
     } else {
-        Chain::All
+        AuditChain::All
     };
 
     let mut verifier = ChainVerifier {
         chain,
-        after: arguments.after,
+        after_seq: arguments.after,
         last_verified: None,
     };
     let entries = verifier.read_to_head(client).await?;
 
     if arguments.follow {
-        print(&entries, as_json);
+        print_entries(&entries, as_json);
         loop {
             tokio::time::sleep(FOLLOW_INTERVAL).await;
-            print(&verifier.read_to_head(client).await?, as_json);
+            print_entries(&verifier.read_to_head(client).await?, as_json);
         }
     }
 
     if as_json {
         output::json(&json!({ "verified": true, "entries": entries }));
     } else {
-        print(&entries, false);
+        print_entries(&entries, false);
         output::note(format_args!(
             "{} entries; the chain of their hashes holds",
             entries.len()
@@ -88,9 +89,9 @@ impl ChainVerifier {
     async fn read_to_head(&mut self, client: &Client) -> Result<Vec<AuditEntryView>, Failure> {
         let mut entries = Vec::new();
         loop {
-            let page: AuditPage = client.get(&self.path()).await?;
+            let page: AuditPage = client.get(&self.next_page_path()).await?;
             let predecessor = self.predecessor(&page)?;
-            self.check(predecessor, &page)?;
+            self.verify_page(predecessor, &page)?;
 
             entries.extend(page.entries);
             if page.next.is_none() {
@@ -99,8 +100,12 @@ impl ChainVerifier {
         }
     }
 
-    fn path(&self) -> String {
-        format!("/v1/audit?chain={}&after={}", self.chain.name(), self.after)
+    fn next_page_path(&self) -> String {
+        format!(
+            "/v1/audit?chain={}&after={}",
+            self.chain.name(),
+            self.after_seq
+        )
     }
 
     /// Returns the position that the first entry of a page must follow, if it is known.
@@ -115,13 +120,13 @@ impl ChainVerifier {
                 ),
             )),
             Some(last_verified) => Ok(Some(last_verified)),
-            None if self.after <= page.anchor.seq => {
+            None if self.after_seq <= page.anchor.seq => {
                 if page.anchor.seq > 0 {
                     let hint = match self.chain {
-                        Chain::All => {
+                        AuditChain::All => {
                             "; those of users, tokens and scopes are kept longer: `ringfort audit --access`"
                         }
-                        Chain::Access | Chain::Sessions => "",
+                        AuditChain::Access | AuditChain::Sessions => "",
                     };
                     output::note(format_args!(
                         "entries up to {} are not kept any more{hint}",
@@ -137,7 +142,11 @@ impl ChainVerifier {
         }
     }
 
-    fn check(&mut self, predecessor: Option<AuditPosition>, page: &AuditPage) -> Done {
+    fn verify_page(
+        &mut self,
+        predecessor: Option<AuditPosition>,
+        page: &AuditPage,
+    ) -> CommandResult {
         let broken_chain = |seq: u64| {
             Failure::new(
                 Exit::CheckFailed,
@@ -153,10 +162,10 @@ impl ChainVerifier {
             // `prev` is trusted.
             let (seq, hash) = last_verified
                 .as_ref()
-                .map_or((self.after, &entry.prev), |last_verified| {
+                .map_or((self.after_seq, &entry.prev), |last_verified| {
                     (last_verified.seq, &last_verified.hash)
                 });
-            if !entry.follows(seq, hash) {
+            if !entry.is_valid_successor_of(seq, hash) {
                 return Err(broken_chain(entry.seq));
             }
             last_verified = Some(AuditPosition {
@@ -165,16 +174,16 @@ impl ChainVerifier {
             });
         }
 
-        let at_end = page.next.is_none();
+        let is_last_page = page.next.is_none();
         match &last_verified {
             Some(last_verified)
-                if at_end
+                if is_last_page
                     && (last_verified.seq, &last_verified.hash)
                         != (page.head.seq, &page.head.hash) =>
             {
                 return Err(broken_chain(page.head.seq));
             }
-            Some(last_verified) => self.after = last_verified.seq,
+            Some(last_verified) => self.after_seq = last_verified.seq,
             None => {}
         }
         self.last_verified = last_verified;
@@ -182,7 +191,7 @@ impl ChainVerifier {
     }
 }
 
-fn print(entries: &[AuditEntryView], as_json: bool) {
+fn print_entries(entries: &[AuditEntryView], as_json: bool) {
     for entry in entries {
         if as_json {
             output::line(serde_json::to_string(entry).unwrap_or_default());

@@ -7,9 +7,9 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 
 use crate::client::{Client, escape, with_query};
-use crate::output::{Done, Failure, read};
-use crate::table::print_fields;
-use crate::transfer::source::Source;
+use crate::output::{CommandResult, Failure, parse_response};
+use crate::table::print_tuple_table;
+use crate::transfer::source::UploadSource;
 use crate::transfer::{FileDownload, FileUpload};
 use crate::{output, prompt, secret, transfer};
 use ringfort_api::backup::{Backups, Promotion, RestoreRequest};
@@ -33,7 +33,8 @@ pub struct BackupArguments {
     pub to: PathBuf,
 }
 
-// These subcommands belong to `backups`, because `backup` takes its first argument as a file name.
+// These are subcommands of `ringfort backups` (plural), because `ringfort backup` takes its first
+// argument as a file name.
 #[derive(Subcommand, Debug)]
 pub enum BackupsCommand {
     /// List the automatic backups on all machines and in S3 (the default subcommand)
@@ -83,14 +84,18 @@ pub struct RestoreArguments {
     pub key: Option<PathBuf>,
 }
 
-pub async fn run(client: &Client, command: Option<&BackupsCommand>, as_json: bool) -> Done {
+pub async fn run(
+    client: &Client,
+    command: Option<&BackupsCommand>,
+    as_json: bool,
+) -> CommandResult {
     match command {
         None | Some(BackupsCommand::Ls) => list(client, as_json).await,
         Some(BackupsCommand::Create(arguments)) => create(client, arguments).await,
     }
 }
 
-pub async fn create(client: &Client, arguments: &BackupArguments) -> Done {
+pub async fn create(client: &Client, arguments: &BackupArguments) -> CommandResult {
     if let Some(verb @ ("ls" | "list" | "create")) = arguments.to.to_str() {
         output::warnings(&[format!(
             "writing a backup to the file `{verb}`; did you mean `ringfort backups {verb}`?"
@@ -109,7 +114,7 @@ pub async fn create(client: &Client, arguments: &BackupArguments) -> Done {
 
     let file = match arguments.to.as_path() {
         to if to.is_dir() && !user_file::is_stdout(to) => {
-            let name = backup::name_of(
+            let name = backup::file_name(
                 &client.get::<Status>("/v1/status").await?.name,
                 WallTime::now().as_millis(),
             );
@@ -122,34 +127,34 @@ pub async fn create(client: &Client, arguments: &BackupArguments) -> Done {
         to => to.to_owned(),
     };
 
-    let receiving = FileDownload {
+    let download = FileDownload {
         path: "/v1/backup",
         file: &file,
         label: "backing up",
         privacy: Privacy::Secret,
         gzip: false,
     };
-    transfer::receive(client, receiving).await
+    transfer::download_file(client, download).await
 }
 
 /// Returns the decrypted backup. If the backup was encrypted, also returns the public keys that
-/// belong to the key file.
+/// match the private keys in the `--key` file.
 fn open_decrypted(
     RestoreArguments { file, key, .. }: &RestoreArguments,
-) -> Result<(Source, Vec<String>), Failure> {
+) -> Result<(UploadSource, Vec<String>), Failure> {
     let key = key
         .as_deref()
-        .map(|key| secret::read_whole(key, PEM_BYTES_MAX))
+        .map(|key| secret::read_bytes(key, PEM_BYTES_MAX))
         .transpose()?;
     let bad_data = |reason: String| {
         Failure::bad_data(format!("{}: {reason}; nothing was sent", file.display()))
     };
-    let decrypt = |source: Source| {
+    let decrypt = |source: UploadSource| {
         encryption::decrypting_reader(source.reader, key.as_deref())
             .map_err(|error| bad_data(error.to_string()))
     };
 
-    let source = Source::open(file).map_err(|mut failure| {
+    let source = UploadSource::open(file).map_err(|mut failure| {
         if file.parent() == Some(Path::new("")) && !file.exists() {
             failure.message +=
                 "; to restore a backup that `ringfort backups` lists, add `--listed` or `--s3`";
@@ -160,18 +165,21 @@ fn open_decrypted(
     let mut len = source.len;
     if key.is_some() && len.is_some() {
         // A first pass measures the decrypted length, and finds damage before anything is sent.
-        let copied = io::copy(&mut decrypt(Source::open(file)?)?.reader, &mut io::sink());
-        len = Some(copied.map_err(|error| bad_data(error.to_string()))?);
+        let decrypted_len = io::copy(
+            &mut decrypt(UploadSource::open(file)?)?.reader,
+            &mut io::sink(),
+        );
+        len = Some(decrypted_len.map_err(|error| bad_data(error.to_string()))?);
     }
 
     let encryption::Decrypted {
         reader,
         public_keys,
     } = decrypt(source)?;
-    Ok((Source { reader, len }, public_keys))
+    Ok((UploadSource { reader, len }, public_keys))
 }
 
-async fn list(client: &Client, as_json: bool) -> Done {
+async fn list(client: &Client, as_json: bool) -> CommandResult {
     let Backups {
         machines,
         unanswered,
@@ -213,7 +221,7 @@ async fn list(client: &Client, as_json: bool) -> Done {
     });
     let rows: Vec<_> = s3_rows.chain(machine_rows).collect();
     if !rows.is_empty() {
-        print_fields(
+        print_tuple_table(
             rows,
             &["WHERE", "MADE", "SIZE", "NAME"],
             |(location, at, bytes, name)| (location, at, units::size(bytes), name),
@@ -248,15 +256,20 @@ async fn list(client: &Client, as_json: bool) -> Done {
             output::note(format_args!("{} is {}", machine.machine, job.summary()));
         }
     }
-    for missing in &unanswered {
-        output::note(format_args!("{}: {}", missing.machine, missing.why));
+    for silent_machine in &unanswered {
+        output::note(format_args!(
+            "{}: {}",
+            silent_machine.machine, silent_machine.why
+        ));
     }
 
     s3.map(drop)
 }
 
 /// Returns the path and the body of a request to restore a backup that `ringfort backups` lists.
-fn request_for_listed_backup(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
+fn request_for_listed_backup(
+    arguments: &RestoreArguments,
+) -> Result<(String, UploadSource), Failure> {
     let request = RestoreRequest {
         replace: arguments.replace,
         promote: arguments.promote,
@@ -284,15 +297,15 @@ fn request_for_listed_backup(arguments: &RestoreArguments) -> Result<(String, So
     );
     Ok((
         path,
-        Source {
+        UploadSource {
             len: Some(json.len() as u64),
             reader: Box::new(io::Cursor::new(json)),
         },
     ))
 }
 
-fn request_for_file(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
-    let without = arguments.without.join(",");
+fn request_for_file(arguments: &RestoreArguments) -> Result<(String, UploadSource), Failure> {
+    let excluded_buckets = arguments.without.join(",");
     let (source, public_keys) = open_decrypted(arguments)?;
     let encrypted_to = public_keys.join(",");
 
@@ -303,7 +316,10 @@ fn request_for_file(arguments: &RestoreArguments) -> Result<(String, Source), Fa
             "encrypted_to",
             (!encrypted_to.is_empty()).then_some(encrypted_to.as_str()),
         ),
-        ("without", (!without.is_empty()).then_some(without.as_str())),
+        (
+            "without",
+            (!excluded_buckets.is_empty()).then_some(excluded_buckets.as_str()),
+        ),
         ("hold_app", arguments.hold_app.then_some("true")),
         ("bucket", arguments.bucket.as_deref()),
         ("as", arguments.called.as_deref()),
@@ -312,7 +328,11 @@ fn request_for_file(arguments: &RestoreArguments) -> Result<(String, Source), Fa
     Ok((with_query("/v1/restore", &query), source))
 }
 
-pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
+pub async fn restore(
+    client: &Client,
+    arguments: &RestoreArguments,
+    as_json: bool,
+) -> CommandResult {
     let (path, source) = if arguments.s3 || arguments.listed {
         request_for_listed_backup(arguments)?
     } else {
@@ -329,16 +349,16 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
         )?;
     }
 
-    let job = Some(target_bucket.cloned().unwrap_or_default());
-    let sending = FileUpload {
+    let restore_name = Some(target_bucket.cloned().unwrap_or_default());
+    let upload = FileUpload {
         path,
         source,
         label: "the backup",
-        plain: false,
+        hide_bar: false,
         rejected_file: None,
-        restore_name: job,
+        restore_name,
     };
-    let report = transfer::send(client, sending)
+    let report = transfer::upload_file(client, upload)
         .await
         .map_err(|mut failure| {
             if failure.exit == Exit::Io {
@@ -362,7 +382,7 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
         kept,
         notes,
         ..
-    } = read(&report)?;
+    } = parse_response(&report)?;
     output::note(format_args!(
         "restored the backup of {made}: {stored} values in {}",
         buckets.join(", ")
@@ -390,7 +410,7 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
 }
 
 /// Runs `ringfort promote`.
-pub async fn promote(client: &Client, as_json: bool) -> Done {
+pub async fn promote(client: &Client, as_json: bool) -> CommandResult {
     if prompt::is_interactive() && client.get::<Status>("/v1/status").await?.restored_copy {
         let warning = "This cluster will run the site's tasks, call its servers and upload backups. The site that made the \
             backup must no longer run.";

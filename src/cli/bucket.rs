@@ -1,4 +1,4 @@
-//! `ringfort bucket`.
+//! `ringfort bucket`: creates, lists, changes and removes buckets.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::client::{Client, escape, parse_flag_value};
-use crate::output::{Done, Failure};
-use crate::table::print_fields;
+use crate::output::{CommandResult, Failure};
+use crate::table::print_tuple_table;
 use crate::{output, prompt};
 use ringfort_api::bucket::{BucketView, Buckets, PutBucketRequest};
 use ringfort_base::units;
@@ -107,7 +107,7 @@ pub(crate) fn path(name: &str) -> String {
     format!("/v1/buckets/{}", escape(name.as_bytes()))
 }
 
-pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> Done {
+pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> CommandResult {
     let buckets = match command {
         BucketCommand::Create(arguments) => {
             let warning = format!(
@@ -183,7 +183,7 @@ async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
 }
 
 fn print_buckets(buckets: Vec<BucketView>) {
-    print_fields(
+    print_tuple_table(
         buckets.iter().collect(),
         &["NAME", "KIND", "N", "R", "W", "TTL"],
         |bucket| {

@@ -16,8 +16,8 @@ use zip::ZipArchive;
 
 use crate::client::{Client, escape};
 use crate::output;
-use crate::output::{Done, Failure};
-use crate::table::{format_field, print_fields};
+use crate::output::{CommandResult, Failure};
+use crate::table::{format_field, print_tuple_table};
 use ringfort_api::bundle::Bundles;
 use ringfort_base::exit::Exit;
 use ringfort_base::{checksum, codec, compressed, user_file};
@@ -83,7 +83,7 @@ pub enum MailCommand {
     Test,
 }
 
-pub async fn mail(client: &Client, MailCommand::Test: &MailCommand) -> Done {
+pub async fn mail(client: &Client, MailCommand::Test: &MailCommand) -> CommandResult {
     client.request(Method::POST, "/v1/mail/test").await?;
     output::line("The relay took the mail.");
     Ok(())
@@ -117,7 +117,7 @@ pub struct BundleSelection {
 }
 
 /// Runs the subcommands of `ringfort bundle` that need a node.
-pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> Done {
+pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> CommandResult {
     match command {
         BundleCommand::Create(arguments) => create(client, arguments, as_json).await,
         BundleCommand::Send {
@@ -133,7 +133,7 @@ pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> 
             .request(Method::GET, "/v1/hub/summary")
             .await
             .map(|it| output::json(&it)),
-        // `open` needs no node, so `dispatch` runs it.
+        // `open` needs no node, so the CLI runs it without calling this function.
         BundleCommand::Open { .. } => Ok(()),
     }
 }
@@ -149,7 +149,7 @@ pub(crate) async fn find_or_create(
             small: selection.small,
             hide_names: selection.hide_names,
         };
-        return output::read(&client.post("/v1/debug/bundle", &options).await?);
+        return output::parse_response(&client.post("/v1/debug/bundle", &options).await?);
     };
 
     let stored: Bundles = client.get("/v1/debug/bundles").await?;
@@ -171,7 +171,7 @@ async fn send(
     selection: &BundleSelection,
     part: Option<usize>,
     copy_path: Option<&Path>,
-) -> Done {
+) -> CommandResult {
     let bundle = find_or_create(client, selection).await?;
     let id = &bundle.id;
     if let Some(copy_path) = copy_path {
@@ -210,19 +210,19 @@ async fn send(
     Ok(())
 }
 
-async fn history(client: &Client, as_json: bool) -> Done {
+async fn history(client: &Client, as_json: bool) -> CommandResult {
     let Bundles { history, .. } = client.get("/v1/debug/bundles").await?;
     if as_json {
         output::json(&json!({ "history": history }));
     } else {
-        print_fields(history, &["WHEN", "WHO", "FROM", "WHAT"], |entry| {
+        print_tuple_table(history, &["WHEN", "WHO", "FROM", "WHAT"], |entry| {
             (entry.at, entry.by, entry.from, entry.what)
         });
     }
     Ok(())
 }
 
-async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> Done {
+async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> CommandResult {
     let bundle = find_or_create(client, &arguments.choice).await?;
     let id = &bundle.id;
     let path = arguments.output.clone().unwrap_or_else(|| {
@@ -248,16 +248,17 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
     Ok(())
 }
 
-async fn download(client: &Client, id: &str, destination: &Path) -> Done {
+async fn download(client: &Client, id: &str, destination: &Path) -> CommandResult {
     let response = client
         .send_get(&format!("/v1/debug/bundles/{}", escape(id.as_bytes())))
         .await?;
-    write_new(destination, &response.bytes().await?)
+    write_new_file(destination, &response.bytes().await?)
 }
 
-/// Saves the bundle's table of pseudonyms, if any, next to `bundle_path`. Without the table, the
-/// site cannot understand the vendor's reply.
-pub(crate) fn save_pseudonyms(bundle: &BundleView, bundle_path: Option<&Path>) -> Done {
+/// With `--hide-names`, a bundle has pseudonyms instead of real names. Saves the table of those
+/// pseudonyms, if any, next to `bundle_path`. Without the table, the site cannot understand the
+/// vendor's reply.
+pub(crate) fn save_pseudonyms(bundle: &BundleView, bundle_path: Option<&Path>) -> CommandResult {
     if bundle.names.is_empty() {
         return Ok(());
     }
@@ -270,7 +271,7 @@ pub(crate) fn save_pseudonyms(bundle: &BundleView, bundle_path: Option<&Path>) -
 
     let table = json!(bundle.names).to_string();
     if !fs::read_to_string(&names_path).is_ok_and(|stored| stored == table) {
-        write_new(&names_path, table.as_bytes())?;
+        write_new_file(&names_path, table.as_bytes())?;
     }
 
     output::note(format_args!(
@@ -280,7 +281,7 @@ pub(crate) fn save_pseudonyms(bundle: &BundleView, bundle_path: Option<&Path>) -
     Ok(())
 }
 
-fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
+fn write_new_file(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     user_file::write_new_secret(path, bytes).map_err(|error| Failure::io(path.display(), &error))
 }
 
@@ -289,7 +290,7 @@ async fn preview(
     selection: &BundleSelection,
     file: Option<&str>,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     let bundle = find_or_create(client, selection).await?;
     output::note(format_args!(
         "with `--id {}`, preview, create and send take this same bundle",
@@ -309,7 +310,7 @@ async fn preview(
     if as_json {
         output::json(&json!(bundle));
     } else {
-        print_fields(bundle.files, &["FILE", "BYTES", "MISSING"], |entry| {
+        print_tuple_table(bundle.files, &["FILE", "BYTES", "MISSING"], |entry| {
             (entry.path, entry.bytes, entry.missing)
         });
     }
@@ -318,7 +319,7 @@ async fn preview(
 
 /// Runs `ringfort bundle open`. Unpacks only the files that the bundle's manifest lists, after
 /// verifying their checksums.
-pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Done {
+pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> CommandResult {
     let paths = sort_parts(paths)
         .map_err(|reason| Failure::bad_data(format!("{reason}; nothing was unpacked")))?;
     let Some(path) = paths.first() else {
@@ -337,9 +338,9 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
     } else {
         Some(open_archive(&paths, key, bad_data)?)
     };
-    let mut read = |name: &str| {
+    let mut read_entry = |name: &str| {
         let mut bytes = Vec::new();
-        let read = match &mut zip {
+        let read_result = match &mut zip {
             Some(zip) => zip
                 .by_name(name)
                 .map_err(io::Error::from)
@@ -348,11 +349,12 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
                 fs::File::open(path.join(name)).and_then(|mut file| file.read_to_end(&mut bytes))
             }
         };
-        read.map(|_| bytes)
+        read_result
+            .map(|_| bytes)
             .map_err(|error| bad_data(format!("{name}: {error}")))
     };
 
-    let manifest_bytes = read("manifest.json")?;
+    let manifest_bytes = read_entry("manifest.json")?;
     let manifest: Value =
         serde_json::from_slice(&manifest_bytes).map_err(|error| bad_data(error.to_string()))?;
 
@@ -374,14 +376,14 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
             return Err(mismatch());
         }
 
-        let bytes = read(&name)?;
+        let bytes = read_entry(&name)?;
         if codec::hex(&checksum::sha256(&[&bytes])) != expected_sha256 {
             return Err(mismatch());
         }
         files.push((name, bytes));
     }
 
-    let output_dir = output.map_or_else(|| directory_for(path), Path::to_owned);
+    let output_dir = output.map_or_else(|| default_unpack_dir(path), Path::to_owned);
     let is_already_unpacked = zip.is_none() && output_dir == *path;
     if !is_already_unpacked {
         for (name, bytes) in files {
@@ -400,14 +402,14 @@ fn open_archive(
     key: Option<&Path>,
     bad_data: impl Fn(String) -> Failure,
 ) -> Result<ZipArchive<Cursor<Vec<u8>>>, Failure> {
-    let bytes = read_plain(parts, key, &bad_data)?;
+    let bytes = join_and_decode(parts, key, &bad_data)?;
     ZipArchive::new(Cursor::new(bytes))
         .map_err(|error| bad_data(format!("this is no whole bundle ({error})")))
 }
 
-/// Joins the parts of a file, and removes gzip and encryption. `key` is ignored if the file is not
-/// encrypted.
-fn read_plain(
+/// Joins the parts into which a file was split for mailing, and removes gzip and encryption. `key`
+/// is ignored if the file is not encrypted.
+fn join_and_decode(
     parts: &[PathBuf],
     key: Option<&Path>,
     bad_data: impl Fn(String) -> Failure,
@@ -426,7 +428,7 @@ fn read_plain(
         }
     }
 
-    if let Some(advice) = compressed::advice(&bytes)
+    if let Some(advice) = compressed::unpack_advice(&bytes)
         && !bytes.starts_with(b"PK")
     {
         return Err(bad_data(advice));
@@ -434,7 +436,7 @@ fn read_plain(
 
     let is_plain = bytes.starts_with(b"PK") || bytes.starts_with(b"{");
     if !is_plain && let Some(key) = key {
-        bytes = sealed::decrypt(&crate::secret::read_whole(key, PEM_BYTES_MAX)?, &bytes)
+        bytes = sealed::decrypt(&crate::secret::read_bytes(key, PEM_BYTES_MAX)?, &bytes)
             .map_err(|error| bad_data(error.to_string()))?;
     }
     if bytes.starts_with(b"age-encryption.org") {
@@ -444,7 +446,7 @@ fn read_plain(
 }
 
 /// Returns the directory into which a bundle is unpacked by default.
-fn directory_for(bundle: &Path) -> PathBuf {
+fn default_unpack_dir(bundle: &Path) -> PathBuf {
     match bundle.with_extension("") {
         _ if user_file::is_stream(bundle) => PathBuf::from("ringfort-bundle"),
         _ if bundle.is_dir() => bundle.to_owned(),
@@ -457,13 +459,14 @@ fn directory_for(bundle: &Path) -> PathBuf {
 fn show_report(report: &Path) {
     output::line(report.display());
 
-    if output::is_terminal()
+    if output::stderr_is_terminal()
         && ["DISPLAY", "WAYLAND_DISPLAY"]
             .iter()
             .any(|name| std::env::var_os(name).is_some())
     {
         let mut browser = Command::new("xdg-open");
-        let _the_path_is_printed = browser
+        // A failure does no harm, because the path has been printed.
+        let _spawn_result = browser
             .arg(report)
             .stdin(Stdio::null())
             .stdout(Stdio::null())

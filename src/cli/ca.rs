@@ -10,9 +10,9 @@ use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
 use crate::client::{Client, Target};
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::trust::Trust;
-use crate::{Global, connect, output, trust};
+use crate::{GlobalOptions, connect, output, trust};
 use ringfort_admin::access::trust::AuthorityStatus;
 use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
@@ -78,7 +78,7 @@ pub struct FetchArguments {
 ///
 /// # Errors
 /// Fails if neither a node nor a data directory is found, or if a fingerprint does not match.
-pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Done {
+pub async fn ca(arguments: &CaArguments, global: &GlobalOptions, config: &Config) -> CommandResult {
     let client = || connect::connect(global, config);
     match &arguments.command {
         None => show(&arguments.show, global, config).await,
@@ -86,7 +86,7 @@ pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Do
         Some(CaCommand::Fetch(arguments)) => fetch(arguments, global).await,
         Some(CaCommand::Status) => {
             client()?
-                .show("/v1/ca/status", global.json, print_status)
+                .get_and_print("/v1/ca/status", global.json, print_status)
                 .await
         }
         Some(CaCommand::Prepare) => {
@@ -104,7 +104,7 @@ pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Do
     }
 }
 
-async fn run_replacement_step(client: &Client, step: TrustStep, as_json: bool) -> Done {
+async fn run_replacement_step(client: &Client, step: TrustStep, as_json: bool) -> CommandResult {
     let status = client
         .request(Method::POST, &format!("/v1/ca/{}", step.name()))
         .await?;
@@ -112,7 +112,7 @@ async fn run_replacement_step(client: &Client, step: TrustStep, as_json: bool) -
 
     let message =
         "the step has begun, and each machine does it when it is up; the same command waits again";
-    let status: AuthorityStatus = output::read(&status)?;
+    let status: AuthorityStatus = output::parse_response(&status)?;
     if status.waiting_for.is_empty() {
         Ok(())
     } else {
@@ -158,7 +158,7 @@ fn print_status(status: AuthorityStatus) {
     status.advice.iter().for_each(output::note);
 }
 
-async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Done {
+async fn show(arguments: &ShowArguments, global: &GlobalOptions, config: &Config) -> CommandResult {
     let path = if arguments.new {
         "/v1/ca/new"
     } else {
@@ -171,23 +171,24 @@ async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Do
                 && !connect::has_explicit_url(global)
                 && !arguments.new =>
         {
-            let current_pem = std::fs::read_to_string(connect::authority_path(&config.data_dir()))
-                .map_err(|_unreadable| failure)?;
-            let other_pem = replacement::second_authority(&config.data_dir().join("identity"));
+            let current_pem =
+                std::fs::read_to_string(connect::ca_certificate_path(&config.data_dir()))
+                    .map_err(|_io_error| failure)?;
+            let second_ca_pem = replacement::second_authority(&config.data_dir().join("identity"));
             current_pem
-                + &other_pem
+                + &second_ca_pem
                     .map_err(|error| Failure::new(Exit::Io, error))?
                     .unwrap_or_default()
         }
         result => result?,
     };
 
-    print(&pem, arguments.fingerprint, global.json)
+    print_certificate(&pem, arguments.fingerprint, global.json)
 }
 
 async fn download_pem(client: &Client, path: &str) -> Result<String, Failure> {
     let bytes = client.get_bytes(path).await?;
-    String::from_utf8(bytes).map_err(|_binary| not_a_certificate())
+    String::from_utf8(bytes).map_err(|_utf8_error| not_a_certificate())
 }
 
 fn not_a_certificate() -> Failure {
@@ -196,11 +197,11 @@ fn not_a_certificate() -> Failure {
 
 fn fingerprint_of(pem: &str) -> Result<String, Failure> {
     let der =
-        CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_invalid| not_a_certificate())?;
+        CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_pem_error| not_a_certificate())?;
     Ok(certificate::fingerprint(&der))
 }
 
-fn print(pem: &str, only_fingerprint: bool, as_json: bool) -> Done {
+fn print_certificate(pem: &str, only_fingerprint: bool, as_json: bool) -> CommandResult {
     let fingerprint = fingerprint_of(pem)?;
     if as_json {
         output::json(&json!({ "fingerprint": fingerprint, "pem": pem }));
@@ -212,8 +213,8 @@ fn print(pem: &str, only_fingerprint: bool, as_json: bool) -> Done {
     Ok(())
 }
 
-async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
-    let trust = Trust::fingerprint(arguments.fingerprint.first().map_or("", String::as_str))?;
+async fn fetch(arguments: &FetchArguments, global: &GlobalOptions) -> CommandResult {
+    let trust = Trust::from_fingerprint(arguments.fingerprint.first().map_or("", String::as_str))?;
     let url = connect::explicit_url(global)?.ok_or_else(|| {
         Failure::usage("name the node: `--url https://HOST:7480`; nothing was sent")
     })?;
@@ -233,8 +234,8 @@ async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
         .as_deref()
         .filter(|path| !user_file::is_stdout(path))
     {
-        None => print(&pem, false, global.json),
-        Some(path) => write(path, &pem),
+        None => print_certificate(&pem, false, global.json),
+        Some(path) => write_pem_file(path, &pem),
     }
 }
 
@@ -247,11 +248,11 @@ fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<
         .collect();
 
     let find = |fingerprint: &String| {
-        let matching_pem = trust::parse(fingerprint).and_then(|fingerprint| {
+        let matching_pem = trust::parse_fingerprint(fingerprint).and_then(|fingerprint| {
             certificates
                 .iter()
                 .copied()
-                .find(|it| replacement::sha256(it) == Some(fingerprint))
+                .find(|it| replacement::certificate_sha256(it) == Some(fingerprint))
         });
         matching_pem.ok_or_else(|| {
             Failure::new(
@@ -269,7 +270,7 @@ fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<
     fingerprints.iter().map(find).collect()
 }
 
-fn write(path: &Path, pem: &str) -> Done {
+fn write_pem_file(path: &Path, pem: &str) -> CommandResult {
     user_file::write(path, pem.as_bytes(), Privacy::Public)
         .map_err(|error| Failure::io(path.display(), &error))?;
     output::note(format_args!(

@@ -8,11 +8,12 @@ use hyper::{Method, StatusCode};
 
 use crate::client::{Client, with_query, with_segments};
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_net::client::full_body;
 
-/// On a miss, the node returns a ticket in this header. The client stores the result with it.
+/// On a cache miss, the node returns a ticket in this header. The client must send the ticket back
+/// when it stores the computed result.
 const TICKET_HEADER: &str = "ringfort-ticket";
 /// Limits how often a result is recomputed while the keys that it depends on keep changing.
 const ATTEMPTS_MAX: usize = 5;
@@ -84,7 +85,7 @@ pub async fn cache(
         ttl,
         command,
     }: &CacheArguments,
-) -> Done {
+) -> CommandResult {
     let mut parameters = vec![("wait", Some("5m")), ("ttl", ttl.as_deref())];
     parameters.extend(of.iter().map(|source| ("of", Some(source.as_str()))));
     let path = with_query(&with_segments("/v1/cache", &[bucket, id]), &parameters);
@@ -99,7 +100,8 @@ pub async fn cache(
             Ok(Some(result)) => return output::print_raw(&result),
             Ok(None) => {}
             Err(failure) => {
-                let _otherwise_the_ticket_expires = client
+                // Give the ticket back. If this request fails, the ticket expires by itself.
+                let _release_result = client
                     .send(
                         Method::DELETE,
                         &path,

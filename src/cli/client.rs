@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::output::{self, Done, Failure, read};
+use crate::output::{self, CommandResult, Failure, parse_response};
 use crate::trust;
 use crate::trust::Trust;
 use ringfort_base::backoff::Backoff;
@@ -33,12 +33,12 @@ const DEFAULT_PORT: u16 = 7480;
 /// Limits a response that is read into memory, such as a list page, a value or a report.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// How long [`Client::update`] retries when concurrent changes to the same definition conflict.
+/// How long [`Client::update`] retries when concurrent changes to the same resource conflict.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
-const UPDATE_RETRY_FIRST: Duration = Duration::from_millis(20);
-const UPDATE_RETRY_MAX: Duration = Duration::from_secs(1);
+const UPDATE_RETRY_DELAY_FIRST: Duration = Duration::from_millis(20);
+const UPDATE_RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
-const JSON_BODY: (&str, &str) = ("content-type", "application/json");
+const JSON_CONTENT_TYPE: (&str, &str) = ("content-type", "application/json");
 const CONDITION_FAILED: &str = "condition_failed";
 /// The header that keeps a `PUT` from overwriting a resource that somebody has just created.
 pub(crate) const IF_ABSENT: (&str, &str) = ("if-none-match", "*");
@@ -92,7 +92,7 @@ impl Target {
 
         let invalid_url =
             |reason| Failure::usage(format!("`{url}` is not a node's address: {reason}"));
-        let uri: hyper::Uri = url.parse().map_err(|_invalid| invalid_url(URL_ADVICE))?;
+        let uri: hyper::Uri = url.parse().map_err(|_uri_error| invalid_url(URL_ADVICE))?;
         if !matches!(
             uri.path_and_query()
                 .map(hyper::http::uri::PathAndQuery::as_str),
@@ -197,7 +197,7 @@ impl Client {
         }
     }
 
-    /// Returns a client that behaves like one of many devices: it resumes no TLS session, so each
+    /// Returns a client that simulates one device among many. It resumes no TLS session, so each
     /// connection has a full handshake.
     pub fn for_simulated_device(&self, keeps_token: bool) -> Self {
         let without_resumption = |trust: &Trust| {
@@ -240,11 +240,12 @@ impl Client {
             Target::Tcp(host, port) => Box::new(self.connect_tcp(host, *port).await?),
             Target::Tls(host, port) => self.connect_tls(host, *port).await?,
             Target::Socket(path) => {
-                let address = SocketPath::new(path).map_err(|error| self.unreachable(&error))?;
+                let address =
+                    SocketPath::new(path).map_err(|error| self.unreachable_failure(&error))?;
                 Box::new(
                     UnixStream::connect(&address)
                         .await
-                        .map_err(|error| self.unreachable(&error))?,
+                        .map_err(|error| self.unreachable_failure(&error))?,
                 )
             }
         };
@@ -273,7 +274,7 @@ impl Client {
 
         client::connect(&addresses)
             .await
-            .map_err(|error| self.unreachable(&error))
+            .map_err(|error| self.unreachable_failure(&error))
     }
 
     async fn connect_tls(&self, host: &str, port: u16) -> Result<Box<dyn Stream>, Failure> {
@@ -300,24 +301,24 @@ impl Client {
             .await
             .map_err(|error| {
                 if error.kind() == io::ErrorKind::TimedOut {
-                    return self.unreachable(&error);
+                    return self.unreachable_failure(&error);
                 }
                 tls_failure(
                     Exit::Denied,
-                    trust::explain(&error, host, &trust.authority_description),
+                    trust::explain_handshake_error(&error, host, &trust.authority_description),
                 )
             })
     }
 
     /// Returns the value of the `Host` header.
-    fn host(&self) -> String {
+    fn host_header(&self) -> String {
         match &self.target {
             Target::Tcp(host, port) | Target::Tls(host, port) => format!("{host}:{port}"),
             Target::Socket(_) => "ringfort".to_owned(),
         }
     }
 
-    fn unreachable(&self, error: &io::Error) -> Failure {
+    fn unreachable_failure(&self, error: &io::Error) -> Failure {
         Failure::new(
             Exit::Unavailable,
             format!(
@@ -344,7 +345,7 @@ impl Client {
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        read(&self.request(Method::GET, path).await?)
+        parse_response(&self.request(Method::GET, path).await?)
     }
 
     /// Sends a `GET`, and reads the head of the response.
@@ -358,12 +359,12 @@ impl Client {
     }
 
     /// Sends a `GET`, and prints the response as [`output::print_response`] does.
-    pub(crate) async fn show<T: DeserializeOwned>(
+    pub(crate) async fn get_and_print<T: DeserializeOwned>(
         &self,
         path: &str,
         as_json: bool,
         print: impl FnOnce(T),
-    ) -> Done {
+    ) -> CommandResult {
         output::print_response(&self.request(Method::GET, path).await?, as_json, print)
     }
 
@@ -396,15 +397,15 @@ impl Client {
         response.json().await
     }
 
-    /// Reads a definition, and replaces it with the result of `change`. If somebody else modifies
-    /// the definition in between, both steps are repeated. Returns the old definition and the
-    /// response.
+    /// Reads the definition of a resource, such as a task, and replaces it with the result of
+    /// `change`. If somebody else modifies the definition in between, both steps are repeated.
+    /// Returns the old definition and the response.
     pub(crate) async fn update<T: DeserializeOwned, D: Serialize>(
         &self,
         path: &str,
         change: impl Fn(T) -> Result<D, Failure>,
     ) -> Result<(T, Value), Failure> {
-        let mut backoff = Backoff::new(UPDATE_RETRY_FIRST, UPDATE_RETRY_MAX);
+        let mut backoff = Backoff::new(UPDATE_RETRY_DELAY_FIRST, UPDATE_RETRY_DELAY_MAX);
         let deadline = time::mono() + UPDATE_TIMEOUT;
 
         loop {
@@ -415,7 +416,7 @@ impl Client {
             // Only nodes before release 0.6.0 send no ETag, and they ignore the condition.
             let condition = ("if-match", etag.as_deref().unwrap_or("*"));
             match self
-                .put_if(path, condition, &change(read(&current)?)?)
+                .put_if(path, condition, &change(parse_response(&current)?)?)
                 .await
             {
                 Err(failure) if failure.has_code(CONDITION_FAILED) && time::mono() < deadline => {
@@ -423,7 +424,7 @@ impl Client {
                         rng::nonzero_u64().map_err(|error| Failure::io("randomness", &error))?;
                     tokio::time::sleep(backoff.next_delay(random)).await;
                 }
-                result => return Ok((read(&current)?, result?)),
+                result => return Ok((parse_response(&current)?, result?)),
             }
         }
     }
@@ -453,7 +454,7 @@ impl Client {
     ) -> Result<Value, Failure> {
         let body = full_body(json!(document).to_string());
         let response = self
-            .send(Method::PUT, path, &[JSON_BODY, condition], body)
+            .send(Method::PUT, path, &[JSON_CONTENT_TYPE, condition], body)
             .await?;
         response.json().await
     }
@@ -465,7 +466,7 @@ impl Client {
         document: &impl Serialize,
     ) -> Result<NodeResponse, Failure> {
         let body = full_body(json!(document).to_string());
-        self.send(method, path, &[JSON_BODY], body).await
+        self.send(method, path, &[JSON_CONTENT_TYPE], body).await
     }
 }
 
@@ -488,7 +489,7 @@ impl Connection {
         let mut request = Request::builder()
             .method(method)
             .uri(path)
-            .header(header::HOST, self.client.host());
+            .header(header::HOST, self.client.host_header());
         for (name, value) in headers {
             request = request.header(*name, value.as_bytes());
         }
@@ -551,9 +552,10 @@ impl NodeResponse {
     }
 }
 
-/// Converts a problem document that is embedded in a response into a failure.
+/// Converts a problem document (a JSON error description) that is embedded in a response into a
+/// failure.
 pub fn failure_from_problem(problem: &Value) -> Failure {
-    let status = read(problem)
+    let status = parse_response(problem)
         .ok()
         .and_then(|it: ProblemDocument| StatusCode::from_u16(it.status).ok());
     failure_from_response(
@@ -582,10 +584,10 @@ fn failure_from_response(status: StatusCode, body: &[u8]) -> Failure {
             "{} ({}, request {})",
             problem.detail, problem.code, problem.request_id
         ),
-        Err(_from_proxy) if status == 413 => {
+        Err(_parse_error) if status == 413 => {
             format!("a proxy answered {status}; raise its limit, in nginx `client_max_body_size`")
         }
-        Err(_from_proxy) => format!("the node answered {status}"),
+        Err(_parse_error) => format!("the node answered {status}"),
     };
     Failure {
         exit,

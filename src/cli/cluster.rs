@@ -1,13 +1,14 @@
-//! The commands for the cluster's membership: `members`, `ring`, `where`, `leave`, `remove`,
-//! `replace`, `drain` and `undrain`.
+//! The commands that show and change the cluster's membership: `members`, `leave`, `remove`,
+//! `replace`, `drain` and `undrain`. Also `ring`, which shows the machines that own each partition,
+//! and `where`, which shows the machines that store one key.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
 use crate::client::{Client, escape, with_segments};
-use crate::output::{Done, Failure, read};
-use crate::table::{print_fields, print_pairs};
+use crate::output::{CommandResult, Failure, parse_response};
+use crate::table::{print_pairs, print_tuple_table};
 use crate::{output, prompt};
 use ringfort_api::cluster::{
     CreateInviteRequest, DrainRequest, FindMembersRequest, FindMembersResponse, Members,
@@ -115,8 +116,8 @@ pub struct ReplaceArguments {
     /// The machine to replace, by number or name
     old: String,
     /// The new machine, which must have joined and store no data yet [default: the machine that
-    /// this command connects to, if it stores no data; otherwise print the command with which a new
-    /// machine joins]
+    /// this command connects to; if that machine stores data, a join command for a new machine is
+    /// printed instead]
     new: Option<String>,
     /// How long the printed join command is valid, such as 24h; at most 7d
     #[arg(long, default_value = "24h")]
@@ -147,9 +148,17 @@ pub struct UndrainArguments {
     node: String,
 }
 
-pub async fn members(client: &Client, arguments: &MembersArguments, as_json: bool) -> Done {
+pub async fn members(
+    client: &Client,
+    arguments: &MembersArguments,
+    as_json: bool,
+) -> CommandResult {
     match &arguments.order {
-        None | Some(MembersCommand::Ls) => client.show("/v1/members", as_json, print_members).await,
+        None | Some(MembersCommand::Ls) => {
+            client
+                .get_and_print("/v1/members", as_json, print_members)
+                .await
+        }
         Some(MembersCommand::Show { node }) => {
             let member = find_member(client, node)
                 .await?
@@ -179,7 +188,7 @@ fn print_members(Members { members }: Members) {
     let identity_columns = [
         "ID", "NAME", "ZONE", "WEIGHT", "STATE", "PART", "SERVING", "VOTER",
     ];
-    let columns = [
+    let all_columns = [
         &identity_columns[..],
         &[
             "LOAD %",
@@ -192,7 +201,7 @@ fn print_members(Members { members }: Members) {
         ],
     ]
     .concat();
-    print_fields(members, &columns, |member| {
+    print_tuple_table(members, &all_columns, |member| {
         let serving = if is_loopback_only(&member) {
             "local".to_owned()
         } else {
@@ -248,23 +257,23 @@ fn print_members(Members { members }: Members) {
     }
 }
 
-async fn announce_addresses(client: &Client, addresses: &[String], as_json: bool) -> Done {
+async fn announce_addresses(client: &Client, addresses: &[String], as_json: bool) -> CommandResult {
     let request = FindMembersRequest {
         addresses: addresses.to_vec(),
     };
     let response = client.post("/v1/members/find", &request).await?;
     output::print_response(&response, as_json, |FindMembersResponse { addresses }| {
-        print_fields(
+        print_tuple_table(
             addresses,
             &["ADDRESS", "NODE", "NAME", "REASON"],
             |result| (result.address, result.node, result.name, result.reason),
         );
     })?;
 
-    let not_found_count = read::<FindMembersResponse>(&response)?
+    let not_found_count = parse_response::<FindMembersResponse>(&response)?
         .addresses
         .iter()
-        .filter(|it| it.node.is_none())
+        .filter(|result| result.node.is_none())
         .count();
     if not_found_count > 0 {
         let reason = format!(
@@ -282,13 +291,13 @@ async fn announce_addresses(client: &Client, addresses: &[String], as_json: bool
     Ok(())
 }
 
-pub async fn ring(client: &Client, arguments: &RingArguments, as_json: bool) -> Done {
+pub async fn ring(client: &Client, arguments: &RingArguments, as_json: bool) -> CommandResult {
     if let Some(command) = &arguments.order {
         return run_ring_command(client, command).await;
     }
 
     let print = |ring| print_ring(ring, arguments.partitions);
-    client.show("/v1/ring", as_json, print).await
+    client.get_and_print("/v1/ring", as_json, print).await
 }
 
 fn print_ring(ring: RingView, with_partitions: bool) {
@@ -335,7 +344,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             "SECONDS LEFT",
         ];
         let is_paused = ring.pause.is_some();
-        print_fields(ring.transfers.clone(), &columns, |transfer| {
+        print_tuple_table(ring.transfers.clone(), &columns, |transfer| {
             let (bytes_per_s, eta_s) = if is_paused {
                 (None, None)
             } else {
@@ -353,7 +362,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
     }
 
     let columns = ["ID", "NAME", "ZONE", "OWNS", "COMES", "ADOPTED"];
-    print_fields(ring.nodes, &columns, |node| {
+    print_tuple_table(ring.nodes, &columns, |node| {
         (
             node.id,
             node.name,
@@ -375,7 +384,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             "NEXT",
             "NEXT SYNCED",
         ];
-        print_fields(ring.partitions, &columns, |partition| {
+        print_tuple_table(ring.partitions, &columns, |partition| {
             let (next, next_synced) = partition
                 .next
                 .map(|next| (next.owners, next.synced))
@@ -394,7 +403,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
     }
 }
 
-async fn run_ring_command(client: &Client, command: &RingCommand) -> Done {
+async fn run_ring_command(client: &Client, command: &RingCommand) -> CommandResult {
     match command {
         RingCommand::Pause { reason, lasts } => {
             let request = PauseRequest {
@@ -423,16 +432,23 @@ fn describe_health(counts: Option<HealthCounts>) -> String {
     )
 }
 
+/// Describes the progress of handoff: the copying of partitions to a node that now owns them.
 fn describe_handoff(ring: &RingView) -> String {
     let node = ring.handoff.node;
     match ring.arriving_at(node) {
         0 if ring.handoff.partitions == 0 => format!("machine {node} has all its data"),
         0 => format!("machine {node} compares its data with the others"),
-        remaining => format!("machine {node} waits for {remaining} partitions"),
+        remaining_partitions => {
+            format!("machine {node} waits for {remaining_partitions} partitions")
+        }
     }
 }
 
-pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: bool) -> Done {
+pub async fn key_location(
+    client: &Client,
+    arguments: &WhereArguments,
+    as_json: bool,
+) -> CommandResult {
     let WhereArguments { bucket, key } = arguments;
     let path = with_segments("/v1/where", &[bucket, key]);
     let response = client.request(Method::GET, &path).await?;
@@ -462,7 +478,7 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
                 "HINT WAITS",
                 "NO ANSWER",
             ];
-            print_fields(owners, &columns, |owner| {
+            print_tuple_table(owners, &columns, |owner| {
                 let (values, size) = owner
                     .holds
                     .as_ref()
@@ -528,13 +544,13 @@ fn print_member_change(
         ..
     }: MemberChange,
 ) {
-    let state = match part {
+    let state_text = match part {
         MemberState::Removed => "is removed",
         MemberState::Leaving => "leaves",
         MemberState::Joining => "joins",
         MemberState::Member => "takes part",
     };
-    output::note(format_args!("{name} {state}: {reason}"));
+    output::note(format_args!("{name} {state_text}: {reason}"));
 
     if part == MemberState::Leaving {
         output::note(
@@ -562,7 +578,7 @@ pub(crate) async fn find_member(
 
 /// If there is a terminal, shows `consequence` and asks the user to confirm by typing the node's
 /// name.
-async fn confirm(client: &Client, node: &str, consequence: &str) -> Done {
+async fn confirm_by_node_name(client: &Client, node: &str, consequence: &str) -> CommandResult {
     if !prompt::is_interactive() {
         return Ok(());
     }
@@ -573,13 +589,13 @@ async fn confirm(client: &Client, node: &str, consequence: &str) -> Done {
     prompt::confirm(&format!("{name} {consequence}."), &name)
 }
 
-pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -> Done {
+pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -> CommandResult {
     let node = match &arguments.node {
         Some(node) => node.clone(),
         None => client.get::<Status>("/v1/status").await?.node.to_string(),
     };
 
-    confirm(client, &node, "leaves for good when its data is copied").await?;
+    confirm_by_node_name(client, &node, "leaves for good when its data is copied").await?;
     output::print_response(
         &client
             .request(Method::POST, &member_action_path(&node, "leave"))
@@ -589,13 +605,13 @@ pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -
     )
 }
 
-pub async fn remove(client: &Client, arguments: &RemoveArguments, as_json: bool) -> Done {
+pub async fn remove(client: &Client, arguments: &RemoveArguments, as_json: bool) -> CommandResult {
     let RemoveArguments {
         node,
         gone_for_good,
         accept_loss,
     } = arguments;
-    confirm(
+    confirm_by_node_name(
         client,
         node,
         "is removed for ever: if it comes back, the cluster refuses it",
@@ -625,7 +641,11 @@ async fn connected_node_if_empty(client: &Client) -> Result<Option<String>, Fail
 ///
 /// # Errors
 /// Fails if a request fails, and with [`Exit::NoInput`] if there is no such node.
-pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: bool) -> Done {
+pub async fn replace(
+    client: &Client,
+    arguments: &ReplaceArguments,
+    as_json: bool,
+) -> CommandResult {
     let ReplaceArguments {
         old,
         new,
@@ -643,7 +663,10 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
             replaces: Some(old.clone()),
             gone_for_good: *gone_for_good,
         };
-        print_invite(read(&client.post("/v1/invites", &request).await?)?, as_json);
+        print_invite(
+            parse_response(&client.post("/v1/invites", &request).await?)?,
+            as_json,
+        );
         if !as_json {
             output::note(format_args!(
                 "it takes the place of `{old}`, which leaves when its data is copied"
@@ -658,7 +681,7 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
             format!("there is no machine `{new}`; nothing was changed"),
         ));
     };
-    confirm(
+    confirm_by_node_name(
         client,
         old,
         &format!("goes for good when {new} has all that it had"),
@@ -678,7 +701,8 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
     )
 }
 
-pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -> Done {
+/// Runs `ringfort drain`, which makes a node ask its clients to use other nodes.
+pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -> CommandResult {
     let DrainArguments {
         node,
         reason,
@@ -705,7 +729,11 @@ pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -
     )
 }
 
-pub async fn undrain(client: &Client, arguments: &UndrainArguments, as_json: bool) -> Done {
+pub async fn undrain(
+    client: &Client,
+    arguments: &UndrainArguments,
+    as_json: bool,
+) -> CommandResult {
     let response = client
         .request(
             Method::POST,

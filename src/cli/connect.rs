@@ -1,7 +1,7 @@
-//! Chooses the node that a command connects to, and its token. The sources are, by priority:
-//! `--url` and `--token-file`, `RINGFORT_URL` and `RINGFORT_TOKEN`, `./ringfort-dev/dev.json`, and
-//! the local control socket. For HTTPS, the CA certificate comes from `--ca`, from `RINGFORT_CA`,
-//! or from a node on this machine.
+//! Chooses the node that a command connects to, and the token that the command sends. The first
+//! available source is used: the options `--url` and `--token-file`; the variables `RINGFORT_URL`
+//! and `RINGFORT_TOKEN`; the file `./ringfort-dev/dev.json`; the local control socket. For HTTPS,
+//! the CA certificate comes from `--ca`, from `RINGFORT_CA`, or from a node on this machine.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use serde::Deserialize;
 use crate::client::{Client, Target};
 use crate::output::Failure;
 use crate::trust::Trust;
-use crate::{Global, output, secret};
+use crate::{GlobalOptions, output, secret};
 use ringfort_base::exit::Exit;
 use ringfort_base::file;
 use ringfort_base::file::Privacy;
@@ -20,7 +20,7 @@ use ringfort_base::redact::Redacted;
 use ringfort_config::Config;
 
 /// The file in which `ringfort dev` records its endpoints and tokens.
-const DEV_FILE: &str = "ringfort-dev/dev.json";
+const DEV_JSON_PATH: &str = "ringfort-dev/dev.json";
 
 /// The part of `dev.json` that a client needs.
 #[derive(Deserialize)]
@@ -30,16 +30,19 @@ struct DevFile {
 }
 
 /// Returns a client for the chosen node. No connection is opened until the first request.
-pub fn connect(global: &Global, config: &Config) -> Result<Client, Failure> {
-    let (client, origin) = find_node(global, config)?;
+pub fn connect(global: &GlobalOptions, config: &Config) -> Result<Client, Failure> {
+    let (client, address_source) = find_node(global, config)?;
     if global.verbose {
-        output::note(format_args!("asking {} ({origin})", client.target()));
+        output::note(format_args!(
+            "asking {} ({address_source})",
+            client.target()
+        ));
     }
     Ok(client)
 }
 
 /// Returns the URL that the user gave by flag or environment variable.
-pub fn explicit_url(global: &Global) -> Result<Option<String>, Failure> {
+pub fn explicit_url(global: &GlobalOptions) -> Result<Option<String>, Failure> {
     match &global.url {
         Some(url) => Ok(Some(url.clone())),
         None => read_variable("RINGFORT_URL"),
@@ -47,17 +50,17 @@ pub fn explicit_url(global: &Global) -> Result<Option<String>, Failure> {
 }
 
 /// Whether the user gave a URL, even an invalid one.
-pub fn has_explicit_url(global: &Global) -> bool {
+pub fn has_explicit_url(global: &GlobalOptions) -> bool {
     !matches!(explicit_url(global), Ok(None))
 }
 
 /// Returns the path of the cluster's CA certificate in a node's data directory.
-pub fn authority_path(data_dir: &Path) -> PathBuf {
+pub fn ca_certificate_path(data_dir: &Path) -> PathBuf {
     data_dir.join("identity/ca.pem")
 }
 
-/// Reads an environment variable. A value that is not UTF-8 is an error, because ignoring it would
-/// send the request to another node.
+/// Reads an environment variable. A value that is not UTF-8 is an error, because falling back to
+/// the next source could send the request to the wrong node.
 fn read_variable(name: &str) -> Result<Option<String>, Failure> {
     match std::env::var(name) {
         Ok(value) => Ok(Some(value)),
@@ -69,10 +72,10 @@ fn read_variable(name: &str) -> Result<Option<String>, Failure> {
 }
 
 /// Returns the client, and a description of where its address came from.
-fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
+fn find_node(global: &GlobalOptions, config: &Config) -> Result<(Client, String), Failure> {
     let token_from_file = global.token_file.as_deref().map(read_token).transpose()?;
     if let Some(url) = explicit_url(global)? {
-        let origin = if global.url.is_some() {
+        let address_source = if global.url.is_some() {
             "--url"
         } else {
             "RINGFORT_URL"
@@ -80,27 +83,36 @@ fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failu
         let token = token_from_file.or(read_variable("RINGFORT_TOKEN")?.map(Redacted::new));
         return Ok((
             client_for_url(&url, token, global, config)?,
-            origin.to_owned(),
+            address_source.to_owned(),
         ));
     }
 
-    // If the configuration names a node of the dev cluster, prefer its control socket to
-    // `dev.json`, because some settings, such as `may_call`, can be changed only through the
-    // socket.
-    let dev_dir = Path::new(DEV_FILE).with_file_name("").canonicalize().ok();
+    // If the configured data directory belongs to a node of `ringfort dev`, prefer that node's
+    // control socket to `dev.json`, because some settings, such as `may_call` (the allowlist for
+    // outbound calls), can be changed only through the socket.
+    let dev_dir = Path::new(DEV_JSON_PATH)
+        .with_file_name("")
+        .canonicalize()
+        .ok();
     let is_dev_node_configured = config
         .control_socket()
         .canonicalize()
         .ok()
         .zip(dev_dir)
         .is_some_and(|(socket, dir)| socket.starts_with(dir));
-    if Path::new(DEV_FILE).exists() && !is_dev_node_configured {
-        // The file must be private. Otherwise another user could use it to send our requests and
-        // our token to their own node.
-        let text = file::read(Path::new(DEV_FILE), SECRET_FILE_BYTES_MAX, Privacy::Secret)
-            .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was sent")))?;
+    if Path::new(DEV_JSON_PATH).exists() && !is_dev_node_configured {
+        // The file must be private to this user. Otherwise another user could edit it to redirect
+        // our requests, including our token, to their own node.
+        let text = file::read(
+            Path::new(DEV_JSON_PATH),
+            SECRET_FILE_BYTES_MAX,
+            Privacy::Secret,
+        )
+        .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was sent")))?;
         let dev_file: DevFile = serde_json::from_slice(&text).map_err(|error| {
-            Failure::bad_data(format!("{DEV_FILE}: {error}; start `ringfort dev` again"))
+            Failure::bad_data(format!(
+                "{DEV_JSON_PATH}: {error}; start `ringfort dev` again"
+            ))
         })?;
 
         let is_listening = |url: &&String| {
@@ -120,17 +132,17 @@ fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failu
         {
             if std::env::var_os("RINGFORT_DATA").is_some() {
                 let message = format!(
-                    "RINGFORT_DATA and ./{DEV_FILE} name different clusters; nothing was sent; unset the variable, or \
+                    "RINGFORT_DATA and ./{DEV_JSON_PATH} name different clusters; nothing was sent; unset the variable, or \
                      change the directory"
                 );
                 return Err(Failure::usage(message));
             }
 
-            // `RINGFORT_TOKEN` is ignored, because it belongs to the node of `RINGFORT_URL`.
+            // `RINGFORT_TOKEN` is ignored, because it is meant for the node at `RINGFORT_URL`.
             let token = token_from_file.unwrap_or_else(|| Redacted::new(dev_file.admin_token));
             return Ok((
                 client_for_url(url, Some(token), global, config)?,
-                format!("./{DEV_FILE}"),
+                format!("./{DEV_JSON_PATH}"),
             ));
         }
     }
@@ -158,35 +170,35 @@ fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failu
 fn read_token(path: &Path) -> Result<Redacted<String>, Failure> {
     secret::warn_if_world_readable(path);
     Ok(Redacted::new(
-        secret::read(path)?.reveal().trim().to_owned(),
+        secret::read_first_line(path)?.reveal().trim().to_owned(),
     ))
 }
 
 fn client_for_url(
     url: &str,
     token: Option<Redacted<String>>,
-    global: &Global,
+    global: &GlobalOptions,
     config: &Config,
 ) -> Result<Client, Failure> {
     let target = Target::parse(url)?;
     let client = Client::new(target, token);
     match client.target() {
-        Target::Tls(..) => Ok(client.with_trust(load_trust(global, config)?)),
+        Target::Tls(..) => Ok(client.with_trust(load_trusted_ca(global, config)?)),
         Target::Tcp(..) | Target::Socket(_) => Ok(client),
     }
 }
 
-fn load_trust(global: &Global, config: &Config) -> Result<Trust, Failure> {
+fn load_trusted_ca(global: &GlobalOptions, config: &Config) -> Result<Trust, Failure> {
     if let Some(path) = &global.ca {
-        return Trust::file(path);
+        return Trust::from_ca_file(path);
     }
     if let Some(path) = std::env::var_os("RINGFORT_CA") {
-        return Trust::file(Path::new(&path));
+        return Trust::from_ca_file(Path::new(&path));
     }
 
-    let local_ca_path = authority_path(&config.data_dir());
+    let local_ca_path = ca_certificate_path(&config.data_dir());
     if std::fs::File::open(&local_ca_path).is_ok() {
-        return Trust::file(&local_ca_path);
+        return Trust::from_ca_file(&local_ca_path);
     }
 
     Err(Failure::usage(

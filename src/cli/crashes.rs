@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use crate::client::{Client, with_query};
 use crate::output;
-use crate::output::{Done, Failure};
-use crate::table::{format_field, print_fields};
+use crate::output::{CommandResult, Failure};
+use crate::table::{format_field, print_tuple_table};
 use ringfort_diagnostics::crashes::view::{CrashView, CrashesView, SilentNode};
 use ringfort_observe::crash::Report;
 
@@ -54,7 +54,11 @@ pub struct ListArguments {
     text: Option<String>,
 }
 
-pub async fn crashes(client: &Client, command: Option<&CrashesCommand>, as_json: bool) -> Done {
+pub async fn crashes(
+    client: &Client,
+    command: Option<&CrashesCommand>,
+    as_json: bool,
+) -> CommandResult {
     match command {
         None => list(client, &ListArguments::default(), as_json).await,
         Some(CrashesCommand::Ls(arguments)) => list(client, arguments, as_json).await,
@@ -68,7 +72,7 @@ pub async fn crashes(client: &Client, command: Option<&CrashesCommand>, as_json:
     }
 }
 
-async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done {
+async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> CommandResult {
     let filters = [
         ("kind", &arguments.kind),
         ("node", &arguments.node),
@@ -88,10 +92,10 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
         as_json,
         |CrashesView {
              crashes,
-             unheard,
-             damaged,
+             unheard: unresponsive_nodes,
+             damaged: damaged_files,
          }| {
-            print_fields(
+            print_tuple_table(
                 crashes,
                 &["WHEN", "NODE", "KIND", "CAUSE", "ID", "REASON"],
                 |CrashView { crash, .. }| {
@@ -106,12 +110,12 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
                 },
             );
 
-            for SilentNode { node, reason } in unheard {
+            for SilentNode { node, reason } in unresponsive_nodes {
                 output::note(format_args!(
                     "machine {node} sent an incomplete list ({reason}); what only it keeps is missing"
                 ));
             }
-            for file in damaged {
+            for file in damaged_files {
                 output::note(format_args!(
                     "{file:?} on the node that was asked is damaged and not shown"
                 ));
@@ -173,7 +177,7 @@ fn print_report(report: Report) {
         ("Last lines of its log", report.log),
         ("Cut", report.cut),
     ];
-    for (name, lines) in sections {
-        output::section(name, lines);
+    for (heading, lines) in sections {
+        output::section(heading, lines);
     }
 }

@@ -1,4 +1,5 @@
-//! Helpers for the `create` and `set` commands of fleets, sinks, sources and tasks.
+//! Helpers for the `create` and `set` subcommands of `ringfort fleet`, `sink`, `source` and `task`.
+//! Each of those objects is configured by a JSON document, called its definition.
 //!
 //! The API can only replace a whole definition. So `create` applies its options to an empty
 //! definition, and `set` reads the current definition and applies its options to it.
@@ -38,8 +39,8 @@ impl Schedule {
     }
 }
 
-/// Returns the values of a repeatable option, which replace the whole list. If the option was not
-/// used, returns `current`.
+/// Returns the new value of a list in a definition: the values of its repeatable option, or
+/// `current` if that option was not used.
 pub(crate) fn option_values_or(option_values: &[String], current: Vec<String>) -> Vec<String> {
     if option_values.is_empty() {
         current
@@ -61,8 +62,8 @@ pub(crate) fn hide_default(option: Arg) -> Arg {
     }
 }
 
-pub(crate) fn replaced_warning(noun: &str, name: &str) -> String {
+pub(crate) fn replaced_warning(object_kind: &str, name: &str) -> String {
     format!(
-        "{noun} `{name}` already existed, and its definition was replaced; `ringfort {noun} set` changes single options"
+        "{object_kind} `{name}` already existed, and its definition was replaced; `ringfort {object_kind} set` changes single options"
     )
 }

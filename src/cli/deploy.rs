@@ -1,4 +1,5 @@
-//! Sends a package to a node, which plans or applies its deployment.
+//! Uploads an app package (a `.tar.gz` archive) to a node. Depending on the API path, the node
+//! deploys the app or only reports what a deployment would change.
 
 use hyper::Method;
 use serde_json::Value;

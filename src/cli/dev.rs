@@ -1,7 +1,7 @@
 //! `ringfort dev` runs a local cluster for development, with all its files under one directory. The
-//! nodes are ordinary Ringfort processes, each in its own process group. The command only starts
-//! them, imports files, writes `dev.json` and stops them again. Each node's output goes to a log
-//! file.
+//! nodes are ordinary Ringfort processes, each in its own process group. The command starts the
+//! nodes, imports files, writes the nodes' URLs and access tokens to `dev.json`, and stops the
+//! nodes when it exits. Each node's output goes to a log file.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -22,10 +22,10 @@ use tokio::signal::unix::SignalKind;
 
 use crate::client::{Client, Target, escape};
 use crate::dev::node::{DevNode, exit_from_status, stop, wait_until_serving, wait_until_settled};
-use crate::output::{Done, Failure, read};
+use crate::output::{CommandResult, Failure, parse_response};
 use crate::transfer::ImportArguments;
 use crate::transfer::source::ImportFile;
-use crate::{Global, output, transfer};
+use crate::{GlobalOptions, output, transfer};
 use ringfort_api::admin::{
     CreateTokenRequest, CreatedSignInLink, CreatedToken, PutUserRequest, SignInLinkRequest,
 };
@@ -53,10 +53,10 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 const DEV_FILE: &str = "dev.json";
 /// Holds the previous run's `dev.json` until the new one is written.
 const PREVIOUS_DEV_FILE: &str = "dev.json.before";
-/// The user that the printed console link signs in as.
+/// The name of the user whom the printed link signs in to the web console.
 const DEV_USER: &str = "dev";
 /// The default of `--data`.
-const DEV_DIR: &str = "./ringfort-dev";
+const DEFAULT_DEV_DIR: &str = "./ringfort-dev";
 
 /// `ringfort dev`.
 #[derive(Args, Debug)]
@@ -65,7 +65,7 @@ pub struct DevArguments {
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     nodes: Option<u8>,
     /// Directory for the data and logs of all nodes; created if missing
-    #[arg(long, value_name = "DIR", default_value = DEV_DIR)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DEV_DIR)]
     data: PathBuf,
     /// Client port of the first node; the other client ports, the peer ports and the app's web
     /// ports follow it
@@ -79,7 +79,7 @@ pub struct DevArguments {
     app: Option<PathBuf>,
 }
 
-/// The error for an `--import` value without an equals sign.
+/// The error for an `--import` value that has no `=`.
 #[derive(Debug, thiserror::Error)]
 #[error("write it as BUCKET=FILE or BUCKET=FILE:KEYFIELD")]
 struct ParseImportError;
@@ -131,7 +131,7 @@ const NODES_MAX: u8 = 9;
 ///
 /// # Errors
 /// Fails if a node does not start, or if no row of a file can be imported.
-pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
+pub async fn dev(arguments: &DevArguments, global: &GlobalOptions) -> CommandResult {
     let dir = &arguments.data;
     let io_failure = |error: io::Error| Failure::io(dir.display(), &error);
     let mut nodes: Vec<DevNode> = (1..=node_count(arguments))
@@ -162,7 +162,7 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
     let add_not_started_note = |Failure { exit, message, .. }| {
         Failure::new(exit, format!("{message}; nothing was started"))
     };
-    let files = arguments
+    let import_files = arguments
         .import
         .iter()
         .map(open_import)
@@ -179,14 +179,14 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
         unix::signal(SignalKind::terminate()).map_err(io_failure)?,
     ];
     let result = tokio::select! {
-        result = run(arguments, files, &mut nodes, previous_tokens, global) => result,
+        result = run(arguments, import_files, &mut nodes, previous_tokens, global) => result,
         () = wait_for_signal(&mut signals) => Ok(()),
     };
 
     // Stop the nodes in reverse order, so that the first node stops last.
     let mut stopped_cleanly = true;
     for node in nodes.iter_mut().rev() {
-        if let Some(child) = &mut node.child {
+        if let Some(child) = &mut node.process {
             stopped_cleanly &= stop(child).await;
         }
         if let Some(log) = &mut node.log {
@@ -202,21 +202,21 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
 
 /// Returns the value of `--nodes`, or else the number of nodes in the directory, at least one.
 fn node_count(arguments: &DevArguments) -> u8 {
-    let exists = |number: &u8| !DevNode::new(arguments, *number).is_new();
+    let node_exists = |number: &u8| !DevNode::new(arguments, *number).is_new();
     arguments
         .nodes
-        .unwrap_or_else(|| (1..=NODES_MAX).take_while(exists).last().unwrap_or(1))
+        .unwrap_or_else(|| (1..=NODES_MAX).take_while(node_exists).last().unwrap_or(1))
 }
 
-/// Refuses new ports for an existing cluster, because nodes that all change their addresses at once
-/// do not find each other again.
-fn check_ports_unchanged(nodes: &[DevNode]) -> Done {
+/// Fails if `--port` differs from that of an existing multi-node cluster. If all nodes changed
+/// their addresses at once, they could not find each other again.
+fn check_ports_unchanged(nodes: &[DevNode]) -> CommandResult {
     let [first, second, ..] = nodes else {
         return Ok(());
     };
-    match first.last_url() {
+    match first.saved_url() {
         Some(previous_url)
-            if previous_url != first.url && !second.is_new() && second.last_url().is_some() =>
+            if previous_url != first.url && !second.is_new() && second.saved_url().is_some() =>
         {
             Err(Failure::usage(format!(
                 "this cluster was made at {previous_url}; give that --port, or another --data"
@@ -226,9 +226,9 @@ fn check_ports_unchanged(nodes: &[DevNode]) -> Done {
     }
 }
 
-/// Fails if a client port is in use, so that no node is started. Peer ports are not checked,
-/// because they may be free again in a moment, and a node retries binding them.
-fn check_ports_free(nodes: &[DevNode]) -> Done {
+/// Fails if a client port is in use, before any node is started. Peer ports are not checked: a node
+/// keeps trying to bind its peer port, which may be free again in a moment.
+fn check_ports_free(nodes: &[DevNode]) -> CommandResult {
     for port in nodes.iter().map(|node| node.http_port) {
         if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             let advice = "give another --port, or stop what has it, perhaps another `ringfort dev`";
@@ -245,11 +245,11 @@ fn check_ports_free(nodes: &[DevNode]) -> Done {
 /// example when the only node exits.
 async fn run(
     arguments: &DevArguments,
-    files: Vec<ImportFile>,
+    import_files: Vec<ImportFile>,
     nodes: &mut [DevNode],
     previous_tokens: Option<PreviousTokens>,
-    global: &Global,
-) -> Done {
+    global: &GlobalOptions,
+) -> CommandResult {
     let dir = &arguments.data;
     let (new_nodes, existing_nodes): (Vec<&DevNode>, Vec<&DevNode>) =
         nodes.iter().partition(|node| node.is_new());
@@ -261,7 +261,14 @@ async fn run(
     ));
 
     start_all(arguments, nodes, global.verbose).await?;
-    let mut dev_json = prepare(arguments, files, nodes, previous_tokens, global.verbose).await?;
+    let mut dev_json = prepare_cluster(
+        arguments,
+        import_files,
+        nodes,
+        previous_tokens,
+        global.verbose,
+    )
+    .await?;
 
     let mut app = None;
     if let Some(app_dir) = &arguments.app {
@@ -271,7 +278,7 @@ async fn run(
 
     write_dev_file(dir, &dev_json)?;
     // A leftover file is harmless, because the next start replaces it.
-    let _ignored = std::fs::remove_file(dir.join(PREVIOUS_DEV_FILE));
+    let _remove_result = std::fs::remove_file(dir.join(PREVIOUS_DEV_FILE));
 
     if global.json {
         output::json(&dev_json);
@@ -288,23 +295,23 @@ async fn run(
     }
 }
 
-fn write_dev_file(dir: &Path, dev_json: &Value) -> Done {
+fn write_dev_file(dir: &Path, dev_json: &Value) -> CommandResult {
     data_dir::write_atomically(&dir.join(DEV_FILE), format!("{dev_json:#}\n").as_bytes())
         .map_err(|error| Failure::io(dir.display(), &error))
 }
 
 /// Prints a message for each node that exits. Returns only when the node of a single-node cluster
 /// exits.
-async fn watch_nodes(nodes: &mut [DevNode]) -> Done {
-    if let [only] = nodes {
-        let status = only.wait_for_exit().await;
+async fn watch_nodes(nodes: &mut [DevNode]) -> CommandResult {
+    if let [only_node] = nodes {
+        let status = only_node.wait_for_exit().await;
         return Err(Failure::new(
             exit_from_status(status),
-            only.describe_exit("the node", status),
+            only_node.describe_exit("the node", status),
         ));
     }
-    // A user may kill one node to try out a failure, so that node is not restarted and the others
-    // keep running.
+    // A node that exits is not restarted and the others keep running, because the user may have
+    // killed the node to simulate a failure.
     let exit_messages = nodes.iter_mut().map(async |node| {
         let status = node.wait_for_exit().await;
         node.describe_exit(&node.name(), status)
@@ -318,7 +325,11 @@ async fn watch_nodes(nodes: &mut [DevNode]) -> Done {
 
 /// Starts the existing nodes, and joins the new ones. Returns when all nodes serve and see each
 /// other, and no data is moving.
-async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: bool) -> Done {
+async fn start_all(
+    arguments: &DevArguments,
+    nodes: &mut [DevNode],
+    verbose: bool,
+) -> CommandResult {
     let io_failure = |error: io::Error| Failure::io(arguments.data.display(), &error);
     for node in nodes
         .iter_mut()
@@ -327,7 +338,7 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
         node.start(None, verbose).map_err(io_failure)?;
     }
 
-    for node in nodes.iter_mut().filter(|node| node.child.is_some()) {
+    for node in nodes.iter_mut().filter(|node| node.process.is_some()) {
         wait_until_serving(node).await?;
         node.save_addresses().map_err(io_failure)?;
     }
@@ -336,7 +347,10 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
         let Some((first_node, rest)) = nodes.split_first_mut() else {
             return Ok(());
         };
-        let Some(node) = rest.get_mut(index - 1).filter(|node| node.child.is_none()) else {
+        let Some(node) = rest
+            .get_mut(index - 1)
+            .filter(|node| node.process.is_none())
+        else {
             continue;
         };
 
@@ -348,7 +362,7 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
         };
         let client = first_node.control_client();
         let invite: Invitation =
-            read(&with_retries(|| client.post("/v1/invites", &request)).await?)?;
+            parse_response(&with_retries(|| client.post("/v1/invites", &request)).await?)?;
         data_dir::write_atomically(&token_path, invite.token.as_bytes()).map_err(io_failure)?;
 
         node.start(Some(&token_path), verbose).map_err(io_failure)?;
@@ -391,9 +405,9 @@ async fn wait_for_signal(signals: &mut [unix::Signal; 2]) {
 }
 
 /// Creates any missing tokens, imports the files, and returns the content of `dev.json`.
-async fn prepare(
+async fn prepare_cluster(
     arguments: &DevArguments,
-    files: Vec<ImportFile>,
+    import_files: Vec<ImportFile>,
     nodes: &[DevNode],
     previous_tokens: Option<PreviousTokens>,
     verbose: bool,
@@ -425,8 +439,8 @@ async fn prepare(
         ),
     };
 
-    for (import, file) in arguments.import.iter().zip(files) {
-        let report = transfer::upload(
+    for (import, file) in arguments.import.iter().zip(import_files) {
+        let report = transfer::upload_for_import(
             &control_client,
             &ImportArguments {
                 plain: verbose,
@@ -438,14 +452,15 @@ async fn prepare(
         let with_file_name = |Failure { exit, message, .. }| {
             Failure::new(exit, format!("{}: {message}", import.file.display()))
         };
-        let summary = text::import_summary(import, &read(&report.map_err(with_file_name)?)?);
+        let summary =
+            text::import_summary(import, &parse_response(&report.map_err(with_file_name)?)?);
         output::note(summary?);
     }
 
-    let sign_in_link_path = sign_in_path(&control_client).await?;
-    let mut node_documents = Vec::new();
+    let sign_in_link_path = create_sign_in_link(&control_client).await?;
+    let mut node_descriptions = Vec::new();
     for node in nodes {
-        node_documents.push(describe_node(node).await?);
+        node_descriptions.push(describe_node(node).await?);
     }
     let endpoints: Vec<&String> = nodes.iter().map(|node| &node.url).collect();
 
@@ -454,7 +469,7 @@ async fn prepare(
         "admin_token": admin_token,
         "device_token": device_token,
         "console": format!("{url}{sign_in_link_path}"),
-        "nodes": node_documents,
+        "nodes": node_descriptions,
     }))
 }
 
@@ -481,8 +496,8 @@ async fn is_token_valid(url: &str, token: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Runs a request, and retries it up to ten times while it fails with [`Exit::TryAgain`]. On a
-/// busy machine the nodes may not respond to their leader in time.
+/// Runs a request, and retries it up to ten times while it fails with [`Exit::TryAgain`]. That
+/// happens on a busy machine, where the nodes may not respond to their Raft leader in time.
 async fn with_retries<T, F: Future<Output = Result<T, Failure>>>(
     request: impl Fn() -> F,
 ) -> Result<T, Failure> {
@@ -497,8 +512,8 @@ async fn with_retries<T, F: Future<Output = Result<T, Failure>>>(
     request().await
 }
 
-/// Creates a token and returns its secret. An existing token of this name is replaced, because its
-/// secret cannot be read back.
+/// Creates a token and returns its secret. A token that already has this name is deleted and
+/// created again, because its secret cannot be read back.
 async fn create_token(
     control_client: &Client,
     name: &str,
@@ -513,17 +528,17 @@ async fn create_token(
     let create = || control_client.post("/v1/tokens", &request);
     let response = match with_retries(create).await {
         Ok(response) => response,
-        Err(_name_in_use) => {
+        Err(_name_conflict_error) => {
             control_client.delete(&format!("/v1/tokens/{name}")).await?;
             with_retries(create).await?
         }
     };
-    Ok(read::<CreatedToken>(&response)?.token)
+    Ok(parse_response::<CreatedToken>(&response)?.token)
 }
 
 /// Creates the user [`DEV_USER`], and returns the path of a single-use sign-in link. The user has
 /// no password, so there is none to guess.
-async fn sign_in_path(control_client: &Client) -> Result<String, Failure> {
+async fn create_sign_in_link(control_client: &Client) -> Result<String, Failure> {
     let user = PutUserRequest {
         password: None,
         scopes: Some(vec![Scope::Admin]),
@@ -537,7 +552,7 @@ async fn sign_in_path(control_client: &Client) -> Result<String, Failure> {
         ttl: Some("24h".to_owned()),
     };
     let response = with_retries(|| control_client.post("/v1/sign-in-links", &link)).await?;
-    Ok(read::<CreatedSignInLink>(&response)?.path)
+    Ok(parse_response::<CreatedSignInLink>(&response)?.path)
 }
 
 /// Prints the console's link, the paths of the logs, and an example command to paste.
@@ -552,8 +567,8 @@ async fn print_instructions(arguments: &DevArguments, nodes: &[DevNode], dev_jso
         return;
     };
 
-    let is_default_dir = matches!((std::path::absolute(&arguments.data), std::path::absolute(DEV_DIR)), (Ok(a), Ok(b)) if a == b);
-    let data_prefix = if is_default_dir {
+    let is_default_dir = matches!((std::path::absolute(&arguments.data), std::path::absolute(DEFAULT_DEV_DIR)), (Ok(a), Ok(b)) if a == b);
+    let env_assignment = if is_default_dir {
         String::new()
     } else {
         format!("RINGFORT_DATA={} ", first_node.data_dir.display())
@@ -573,7 +588,7 @@ async fn print_instructions(arguments: &DevArguments, nodes: &[DevNode], dev_jso
 
     output::line(format_args!("\nConsole:  {}", string_at("/console")));
     output::line(format_args!(
-        "          opens once, signed in; `{data_prefix}ringfort user link {DEV_USER}` prints another link"
+        "          opens once, signed in; `{env_assignment}ringfort user link {DEV_USER}` prints another link"
     ));
     if arguments.app.is_none() {
         output::line(format_args!("Try it:   {example}"));
@@ -582,7 +597,8 @@ async fn print_instructions(arguments: &DevArguments, nodes: &[DevNode], dev_jso
     output::line("Stop:     Ctrl-C; the same command goes on with what is stored");
 }
 
-/// Returns a bucket and a key for the example command, preferably from an import.
+/// Returns a bucket and a key for the example `curl` command. Buckets named in `--import` are
+/// preferred.
 async fn find_example_key(
     control_client: &Client,
     imports: &[ImportArguments],

@@ -1,4 +1,5 @@
-//! `ringfort device` lists, shows and removes the devices of all fleets.
+//! `ringfort device` lists, shows and removes the devices of all fleets. A fleet is a group of
+//! devices that share access rules and token-signing keys.
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
@@ -6,7 +7,7 @@ use hyper::Method;
 
 use crate::client::{Client, escape, with_query};
 use crate::fleets::{self, FleetCommand};
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use crate::table::{print_table, text_or_empty};
 use ringfort_apps::devices::{DeviceList, DeviceRow, Filter};
 
@@ -40,7 +41,7 @@ pub struct ListArguments {
     /// Only devices whose id contains this text
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
-    /// Only the devices in this state
+    /// Only devices in this state
     #[arg(long, value_parser = PossibleValuesParser::new(Filter::ALL.map(Filter::name)))]
     only: Option<String>,
     /// How long after its last request a device counts as active [default: 15m]
@@ -58,7 +59,7 @@ pub async fn run(
     command: &DeviceCommand,
     connect: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     match command {
         DeviceCommand::Ls(arguments) => list(&connect()?, arguments, as_json).await,
         DeviceCommand::Show { fleet, id } => {
@@ -83,7 +84,7 @@ pub async fn run(
     }
 }
 
-async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done {
+async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> CommandResult {
     let limit = arguments.limit.to_string();
     let query = [
         ("limit", Some(limit.as_str())),
@@ -117,8 +118,8 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
             "no device matches",
         );
 
-        if let Some(next) = list.next {
-            output::note(format_args!("more may follow: --after {next:?}"));
+        if let Some(next_cursor) = list.next {
+            output::note(format_args!("more may follow: --after {next_cursor:?}"));
         }
 
         let mut warnings =

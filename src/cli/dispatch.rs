@@ -1,4 +1,5 @@
-//! Dispatches every command except `ringfort run`, which starts a node.
+//! Calls the function that implements the parsed command. The exception is `ringfort run`, which
+//! starts a node and is handled by the caller.
 
 use crate::client::Client;
 use crate::{
@@ -9,7 +10,7 @@ use ringfort_base::exit::Exit;
 use tokio::runtime;
 
 use crate::bundle::BundleCommand;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::place::{ConfigCommand, RunArguments};
 use crate::{
     Arguments, Command, admin, alarms, alone, app, audit, backup, bucket, bundle, ca, cluster,
@@ -19,8 +20,9 @@ use crate::{
 use ringfort_manual::legal;
 use ringfort_runtime::program::TARGET;
 
-/// Runs the command and returns its exit status. This function is not `async`, because the code of
-/// a future is compiled in the crate that awaits it, which would be the caller's crate.
+/// Runs the command and returns its exit status. This function creates its own runtime instead of
+/// being `async`. A future is compiled in the crate that awaits it, so otherwise all commands would
+/// be compiled in the caller's crate.
 pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
@@ -34,9 +36,9 @@ pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
         .map(|()| Exit::Ok.code())
 }
 
-async fn run_command(arguments: &Arguments, command: &Command) -> Done {
+async fn run_command(arguments: &Arguments, command: &Command) -> CommandResult {
     let as_json = arguments.global.json;
-    let connect = || connect::connect(&arguments.global, &RunArguments::default().load()?);
+    let connect = || connect::connect(&arguments.global, &RunArguments::default().load_config()?);
     match command {
         Command::Run(_) | Command::Alone(_) => Ok(()),
         Command::Install(options) => install::install(options, &arguments.global).await,
@@ -101,7 +103,12 @@ async fn run_command(arguments: &Arguments, command: &Command) -> Done {
         Command::Fleet(command) => fleets::run(command, connect, as_json).await,
         Command::User(command) => admin::user(&connect()?, command, as_json).await,
         Command::Ca(options) => {
-            ca::ca(options, &arguments.global, &RunArguments::default().load()?).await
+            ca::ca(
+                options,
+                &arguments.global,
+                &RunArguments::default().load_config()?,
+            )
+            .await
         }
         Command::Monitoring(command) => monitoring::run(&connect()?, command, as_json).await,
         Command::Restart { machine } => machine::restart(&connect()?, machine).await,
@@ -110,17 +117,18 @@ async fn run_command(arguments: &Arguments, command: &Command) -> Done {
         Command::Doctor(options) => doctor::doctor(options, as_json).await,
         Command::Version { sbom, notices } => print_version(*sbom, *notices, as_json).await,
         Command::Paths(options) => place::paths(options, as_json),
-        Command::Manual => output::print_raw(&install::manual()?),
-        Command::Completions { shell } => output::print_raw(&install::completions(*shell)),
+        Command::Manual => output::print_raw(&install::render_man_page()?),
+        Command::Completions { shell } => output::print_raw(&install::completion_script(*shell)),
     }
 }
 
-/// Runs `ringfort bundle`. The subcommands that read a file need no running node.
+/// Runs `ringfort bundle`, which handles support bundles (archives of diagnostics). The subcommands
+/// that read a bundle file need no running node.
 async fn run_bundle_command(
     command: &BundleCommand,
     connect: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     if let BundleCommand::Open {
         bundle,
         key,
@@ -144,7 +152,7 @@ async fn run_config_command(
     command: &ConfigCommand,
     connect: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     match command {
         ConfigCommand::Shared(command) => settings::run(&connect()?, command, as_json).await,
         ConfigCommand::Reload => place::reload(&connect()?, as_json).await,
@@ -152,12 +160,12 @@ async fn run_config_command(
     }
 }
 
-async fn print_version(sbom: bool, notices: bool, as_json: bool) -> Done {
+async fn print_version(sbom: bool, notices: bool, as_json: bool) -> CommandResult {
     if sbom || notices {
         let file = if sbom {
             legal::bill_of_materials(TARGET)
         } else {
-            legal::notices(TARGET)
+            legal::licence_notices(TARGET)
         };
         let file = file.ok_or_else(|| Failure::new(Exit::NoInput, legal::MISSING_MESSAGE))?;
         return output::print_raw(&file);

@@ -1,5 +1,5 @@
-//! `ringfort doctor`: asks a running node to check itself, or checks the directory of a stopped
-//! one.
+//! `ringfort doctor` checks a node's files and stored data for damage. A running node is asked to
+//! check itself; if the node is stopped, this command reads its data directory.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::client::Client;
-use crate::output::{Done, Failure, read};
+use crate::output::{CommandResult, Failure, parse_response};
 use crate::place::RunArguments;
 use crate::table::format_field;
 use crate::{output, prompt};
@@ -34,8 +34,8 @@ pub struct DoctorArguments {
 /// # Errors
 /// Fails with [`Exit::CheckFailed`] if a check failed, with [`Exit::CheckWarned`] if a check gave a
 /// warning, and with another status if the checks could not run.
-pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> Done {
-    let config = arguments.place.load_to_write()?;
+pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> CommandResult {
+    let config = arguments.place.load_config_for_writing()?;
     let data_dir = config.data_dir();
     if arguments.accept_loss {
         return confirm_and_repair(&data_dir, as_json).await;
@@ -51,7 +51,7 @@ pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> Done {
     }
 }
 
-fn report_checks(examination_json: &Value, as_json: bool) -> Done {
+fn report_checks(examination_json: &Value, as_json: bool) -> CommandResult {
     output::print_response(
         examination_json,
         as_json,
@@ -73,14 +73,14 @@ fn report_checks(examination_json: &Value, as_json: bool) -> Done {
         },
     )?;
 
-    match read::<Examination>(examination_json)?.verdict() {
+    match parse_response::<Examination>(examination_json)?.verdict() {
         CheckVerdict::Ok => Ok(()),
         CheckVerdict::Warn => Err(Failure::new(Exit::CheckWarned, "")),
         CheckVerdict::Fail => Err(Failure::new(Exit::CheckFailed, "")),
     }
 }
 
-async fn confirm_and_repair(data_dir: &Path, as_json: bool) -> Done {
+async fn confirm_and_repair(data_dir: &Path, as_json: bool) -> CommandResult {
     let to_failure = |error: OfflineError| match error {
         OfflineError::InUse => Failure::new(
             Exit::TryAgain,
@@ -91,7 +91,7 @@ async fn confirm_and_repair(data_dir: &Path, as_json: bool) -> Done {
     let examination: Examination = offline::examine(data_dir).map_err(to_failure)?;
     if examination.verdict() == CheckVerdict::Ok {
         let notes = vec!["nothing was changed".to_owned()];
-        return print_losses(
+        return print_repair_report(
             &RepairReport {
                 lost: Vec::new(),
                 notes,
@@ -127,13 +127,13 @@ async fn confirm_and_repair(data_dir: &Path, as_json: bool) -> Done {
     );
     output::note(format_args!(
         "\nTo go on without what cannot be read, type: {}",
-        offline::CONFIRMATION
+        offline::CONFIRMATION_PHRASE
     ));
 
-    prompt::require_typed(offline::CONFIRMATION, "standard input")?;
+    prompt::require_confirmation(offline::CONFIRMATION_PHRASE, "standard input")?;
 
     repair::accept_loss(data_dir, &examination, |report| {
-        print_losses(report, as_json)
+        print_repair_report(report, as_json)
     })
     .await
     .map_err(to_failure)??;
@@ -141,7 +141,7 @@ async fn confirm_and_repair(data_dir: &Path, as_json: bool) -> Done {
     Ok(())
 }
 
-fn print_losses(report: &RepairReport, as_json: bool) -> Done {
+fn print_repair_report(report: &RepairReport, as_json: bool) -> CommandResult {
     output::print_response(&json!(report), as_json, |RepairReport { lost, notes }| {
         if lost.is_empty() {
             output::line("nothing is lost");

@@ -1,4 +1,6 @@
-//! `ringfort document` and `ringfort route`.
+//! `ringfort document` manages documents: versioned configuration that devices read, where each
+//! version takes effect at a set time. `ringfort route` manages the routing table, a document whose
+//! rules map request paths to keys or redirects.
 
 use std::path::PathBuf;
 
@@ -7,7 +9,7 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::client::{Client, escape, with_query};
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::table::{print_table, text_or_empty};
 use crate::{output, secret};
 use ringfort_api::documents::{DocumentReceipt, Documents};
@@ -69,7 +71,8 @@ pub enum DocumentCommand {
         #[command(flatten)]
         terms: ChangeArguments,
     },
-    /// Make the history after the present time changeable again, after the clocks had been ahead
+    /// Allow changes to future versions again, after clocks that ran ahead have sealed them as
+    /// history
     ResetSeal,
 }
 
@@ -152,13 +155,19 @@ fn document_path(name: &str) -> String {
     format!("/v1/documents/{}", escape(name.as_bytes()))
 }
 
-pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool) -> Done {
+pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool) -> CommandResult {
     match command {
-        DocumentCommand::Ls => client.show("/v1/documents", as_json, print_documents).await,
+        DocumentCommand::Ls => {
+            client
+                .get_and_print("/v1/documents", as_json, print_documents)
+                .await
+        }
         DocumentCommand::Put { name, upload } => {
             put(client, &document_path(name), upload, as_json).await
         }
-        DocumentCommand::Get { name, which } => get(client, &document_path(name), which).await,
+        DocumentCommand::Get { name, which } => {
+            print_document_version(client, &document_path(name), which).await
+        }
         DocumentCommand::Versions { name, page } => {
             list_versions(client, &document_path(name), page, as_json).await
         }
@@ -189,9 +198,9 @@ pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool)
     }
 }
 
-pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Done {
+pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> CommandResult {
     match command {
-        RouteCommand::Show(selector) => get(client, ROUTES_PATH, selector).await,
+        RouteCommand::Show(selector) => print_document_version(client, ROUTES_PATH, selector).await,
         RouteCommand::Put(upload) => put(client, ROUTES_PATH, upload, as_json).await,
         RouteCommand::Versions(arguments) => {
             list_versions(client, ROUTES_PATH, arguments, as_json).await
@@ -203,7 +212,7 @@ pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Do
                 "/v1/routes/try",
                 &[("path", Some(path)), ("at", at.as_deref())],
             );
-            client.show(&path, as_json, print_route_test).await
+            client.get_and_print(&path, as_json, print_route_test).await
         }
     }
 }
@@ -212,10 +221,10 @@ async fn send_change(
     client: &Client,
     method: Method,
     path: &str,
-    change_options: &ChangeArguments,
+    change_arguments: &ChangeArguments,
     (content_type, body): (&str, Vec<u8>),
 ) -> Result<Value, Failure> {
-    let etag = change_options
+    let etag = change_arguments
         .if_match
         .map(|number| format!("\"{number}\""));
     let mut headers = vec![("content-type", content_type)];
@@ -228,8 +237,13 @@ async fn send_change(
         .await
 }
 
-async fn put(client: &Client, path: &str, upload: &UploadArguments, as_json: bool) -> Done {
-    let body = secret::read_whole(&upload.file, routes::SENT_BYTES_MAX)?;
+async fn put(
+    client: &Client,
+    path: &str,
+    upload: &UploadArguments,
+    as_json: bool,
+) -> CommandResult {
+    let body = secret::read_bytes(&upload.file, routes::SENT_BYTES_MAX)?;
     let default_content_type =
         if compressed::inner_extension(&upload.file).is_some_and(|extension| extension == "json") {
             "application/json"
@@ -274,7 +288,11 @@ async fn put(client: &Client, path: &str, upload: &UploadArguments, as_json: boo
     )
 }
 
-async fn get(client: &Client, path: &str, selector: &VersionSelector) -> Done {
+async fn print_document_version(
+    client: &Client,
+    path: &str,
+    selector: &VersionSelector,
+) -> CommandResult {
     let path = selector.number.map_or_else(
         || with_query(path, &[("at", selector.at.as_deref())]),
         |number| format!("{path}/versions/{number}"),
@@ -304,7 +322,7 @@ async fn list_versions(
     path: &str,
     arguments: &VersionsArguments,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     let path = with_query(
         &format!("{path}/versions"),
         &[("before", arguments.before.as_deref())],
@@ -339,7 +357,7 @@ async fn list_versions(
     })
 }
 
-async fn diff(client: &Client, path: &str, arguments: &DiffArguments) -> Done {
+async fn diff(client: &Client, path: &str, arguments: &DiffArguments) -> CommandResult {
     let path = with_query(
         &format!("{path}/diff"),
         &[
@@ -350,7 +368,7 @@ async fn diff(client: &Client, path: &str, arguments: &DiffArguments) -> Done {
     output::print_raw(&client.get_bytes(&path).await?)
 }
 
-async fn cancel(client: &Client, path: &str, number: u64) -> Done {
+async fn cancel(client: &Client, path: &str, number: u64) -> CommandResult {
     client.delete(&format!("{path}/versions/{number}")).await?;
     output::note(format_args!("version {number} is cancelled"));
     Ok(())
@@ -365,16 +383,16 @@ fn print_documents(Documents { documents }: Documents) {
                 version.version.to_string()
             }
         });
-        let staged: Vec<String> = document
+        let scheduled_versions: Vec<String> = document
             .staged
             .iter()
-            .map(|staged| format!("{} at {}", staged.version, staged.from))
+            .map(|scheduled| format!("{} at {}", scheduled.version, scheduled.from))
             .collect();
         [
             document.name,
             text_or_empty(current),
             text_or_empty(document.current.map(|current| current.from)),
-            staged.join(", "),
+            scheduled_versions.join(", "),
         ]
     };
     print_table(

@@ -22,24 +22,28 @@ pub struct Event {
 
 pub struct EventStream {
     response: NodeResponse,
-    unread: Bytes,
+    unread_bytes: Bytes,
     /// The part of the current line that has been read so far.
     line: Vec<u8>,
     event_name: String,
     /// The id of the event that is being read.
-    id: String,
+    pending_event_id: String,
     /// The id of the last complete event. A reopened stream continues after it.
-    pub last_id: String,
+    pub last_event_id: String,
 }
 
 impl EventStream {
-    pub async fn open(client: &Client, path: &str, last_id: &str) -> Result<Self, Failure> {
-        let header = [("last-event-id", last_id)];
+    pub async fn open(client: &Client, path: &str, last_event_id: &str) -> Result<Self, Failure> {
+        let header = [("last-event-id", last_event_id)];
         let response = client
             .send(
                 Method::GET,
                 path,
-                if last_id.is_empty() { &[] } else { &header },
+                if last_event_id.is_empty() {
+                    &[]
+                } else {
+                    &header
+                },
                 full_body(""),
             )
             .await?;
@@ -52,15 +56,15 @@ impl EventStream {
                 .and(Err(Failure::new(Exit::Internal, message)));
         }
 
-        let id = last_id.to_owned();
-        let last_id = last_id.to_owned();
+        let pending_event_id = last_event_id.to_owned();
+        let last_event_id = last_event_id.to_owned();
         Ok(Self {
             response,
-            unread: Bytes::new(),
+            unread_bytes: Bytes::new(),
             line: Vec::new(),
             event_name: String::new(),
-            id,
-            last_id,
+            pending_event_id,
+            last_event_id,
         })
     }
 
@@ -71,7 +75,7 @@ impl EventStream {
     pub async fn next(&mut self) -> Result<Option<Event>, Failure> {
         while let Some(line) = self.read_line().await? {
             if let Some(id) = line.strip_prefix("id: ") {
-                id.clone_into(&mut self.id);
+                id.clone_into(&mut self.pending_event_id);
             } else if let Some(name) = line.strip_prefix("event: ") {
                 name.clone_into(&mut self.event_name);
             } else if let Some(data) = line.strip_prefix("data: ") {
@@ -79,13 +83,13 @@ impl EventStream {
                     Failure::bad_data(format!("the node sent an event that is no JSON: {error}"))
                 };
                 let data = serde_json::from_str(data).map_err(to_failure)?;
-                self.last_id.clone_from(&self.id);
+                self.last_event_id.clone_from(&self.pending_event_id);
                 return Ok(Some(Event {
                     name: std::mem::take(&mut self.event_name),
                     data,
                 }));
             } else if line.is_empty() {
-                self.last_id.clone_from(&self.id);
+                self.last_event_id.clone_from(&self.pending_event_id);
             }
         }
         Ok(None)
@@ -93,11 +97,11 @@ impl EventStream {
 
     async fn read_line(&mut self) -> Result<Option<String>, Failure> {
         loop {
-            let end = self.unread.iter().position(|byte| *byte == b'\n');
+            let newline_index = self.unread_bytes.iter().position(|byte| *byte == b'\n');
             self.line.extend_from_slice(
                 &self
-                    .unread
-                    .split_to(end.map_or(self.unread.len(), |end| end + 1)),
+                    .unread_bytes
+                    .split_to(newline_index.map_or(self.unread_bytes.len(), |index| index + 1)),
             );
 
             if self.line.pop_if(|byte| *byte == b'\n').is_some() {
@@ -114,7 +118,7 @@ impl EventStream {
             let Some(chunk) = self.response.read_chunk().await? else {
                 return Ok(None);
             };
-            self.unread = chunk;
+            self.unread_bytes = chunk;
         }
     }
 
@@ -126,7 +130,7 @@ impl EventStream {
     pub async fn reopen(&mut self, client: &Client, path: &str) -> Result<(), Failure> {
         loop {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-            match Self::open(client, path, &self.last_id).await {
+            match Self::open(client, path, &self.last_event_id).await {
                 Err(failure)
                     if matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io) => {}
                 result => return result.map(|stream| *self = stream),

@@ -5,7 +5,7 @@ use clap::Args;
 use crate::client::Client;
 use crate::event_stream::EventStream;
 use crate::output;
-use crate::output::{Done, read};
+use crate::output::{CommandResult, parse_response};
 use crate::table::format_field;
 use ringfort_diagnostics::timeline::events::EventView;
 
@@ -21,7 +21,7 @@ pub struct EventsArguments {
 ///
 /// # Errors
 /// Fails if a request fails. With `--follow`, a broken connection is reopened instead.
-pub async fn events(client: &Client, arguments: &EventsArguments, as_json: bool) -> Done {
+pub async fn events(client: &Client, arguments: &EventsArguments, as_json: bool) -> CommandResult {
     let path = if arguments.follow {
         "/v1/events"
     } else {
@@ -36,7 +36,7 @@ pub async fn events(client: &Client, arguments: &EventsArguments, as_json: bool)
                 output::note(format_field(event.data.get("text")))
             }
             Ok(Some(event)) => {
-                let EventView { at, kind, text, .. } = read(&event.data)?;
+                let EventView { at, kind, text, .. } = parse_response(&event.data)?;
                 output::line(format_args!("{at}  {kind:<16}  {text}"));
             }
             result if !arguments.follow => return result.map(drop),

@@ -1,4 +1,4 @@
-//! `ringfort file`: uploads, downloads, lists and deletes files.
+//! `ringfort file` uploads, downloads, lists and deletes the files in a bucket of kind `file`.
 
 mod checked;
 mod download;
@@ -13,11 +13,11 @@ use hyper::{Method, StatusCode};
 use serde_json::json;
 
 use crate::client::{Client, escape, with_query, with_segments};
-use crate::files::checked::CheckedReader;
+use crate::files::checked::ChangeDetectingReader;
 use crate::kv::parse_etag;
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use crate::table::print_pairs;
-use crate::transfer::source::Source;
+use crate::transfer::source::UploadSource;
 use crate::transfer::{self, TransferProgress};
 use ringfort_api::files::{FileList, FileView};
 use ringfort_base::exit::Exit;
@@ -27,7 +27,7 @@ use ringfort_net::client::full_body;
 /// `ringfort file`.
 #[derive(Subcommand, Debug)]
 pub enum FileCommand {
-    /// Upload a file; returns when it is on disk
+    /// Upload a file, and wait until the cluster has stored it on disk
     Put(PutArguments),
     /// Download a file and check its SHA-256; resumes after an interruption
     Get {
@@ -98,7 +98,7 @@ fn file_api_path(bucket: &str, key: &str) -> Result<String, Failure> {
     Ok(with_segments("/v1/files", &[bucket, key]))
 }
 
-pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done {
+pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> CommandResult {
     match command {
         FileCommand::Put(arguments) => put(client, arguments, as_json).await,
         FileCommand::Get { bucket, key, to } => {
@@ -159,7 +159,7 @@ fn output_path(key: &str, destination: Option<&Path>) -> Result<PathBuf, Failure
     Ok(destination.join(Path::new(key).file_name().ok_or_else(no_file_name)?))
 }
 
-async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
+async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> CommandResult {
     let PutArguments {
         bucket,
         key,
@@ -174,7 +174,7 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
         &[("sha256", sha256.as_deref())],
     );
     let has_changed = Arc::new(AtomicBool::new(false));
-    let Source { reader, len } =
+    let UploadSource { reader, len } =
         open_for_upload(file, &has_changed).map_err(|error| Failure::io(file.display(), &error))?;
 
     let content_length = len.map(|len| len.to_string());
@@ -215,26 +215,31 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
     })
 }
 
-fn open_for_upload(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Source> {
+fn open_for_upload(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<UploadSource> {
     let file = user_file::open(path)?;
     let len = file.metadata()?.len();
 
-    // The files of `/proc` report a length of 0, so they are read like streams.
+    // The files of `/proc` report a length of 0, so a file of length 0 is read as a stream of
+    // unknown length.
     if len == 0 || user_file::is_stream(path) {
-        return Ok(Source {
+        return Ok(UploadSource {
             reader: Box::new(file),
             len: None,
         });
     }
-    Ok(Source {
-        reader: Box::new(CheckedReader::new(file, len, Arc::clone(has_changed))?),
+    Ok(UploadSource {
+        reader: Box::new(ChangeDetectingReader::new(
+            file,
+            len,
+            Arc::clone(has_changed),
+        )?),
         len: Some(len),
     })
 }
 
-async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> Done {
-    // A key sorts before all other keys that have it as a prefix, so the first listed file is the
-    // match, if there is one.
+async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> CommandResult {
+    // List one file, with `key` as the prefix. If `key` exists, it is that file, because a key
+    // sorts before all longer keys that begin with it.
     let path = format!(
         "/v1/files/{}?prefix={}&limit=1",
         escape(bucket.as_bytes()),
@@ -255,7 +260,7 @@ async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> Done {
     })
 }
 
-async fn list(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Done {
+async fn list(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> CommandResult {
     let path = format!(
         "/v1/files/{}?prefix={}",
         escape(bucket.as_bytes()),

@@ -1,6 +1,6 @@
 //! `ringfort fleet` manages fleets: groups of devices whose tokens are signed with the fleet's
-//! keys. The subcommands `keygen` and `token` need no cluster, so a device factory can run them
-//! offline.
+//! keys. The subcommands `keygen` and `token` need no cluster, so a device manufacturer can run
+//! them offline.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
 use crate::definition::{option_values_or, replaced_warning};
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::table::{format_cell, print_pairs, print_table};
 use crate::{output, prompt, secret};
 use ringfort_api::fleets::{BlockedDevices, DeviceDetails, DeviceIds, Fleets};
@@ -24,14 +24,14 @@ use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
 use ringfort_proto::access::fleet::{InvalidSiteName, check_id, check_site_name};
 
-/// This many device ids fit into one request, even if each has the maximum length and every byte is
-/// escaped.
+/// The number of device ids in one block or unblock request. This many fit into a request body,
+/// even if each has the maximum length and every byte is escaped.
 const IDS_PER_REQUEST: usize = 240;
 
 #[derive(Subcommand, Debug)]
 pub enum FleetCommand {
-    /// Generate a key pair: the factory signs device tokens with the private key, and the cluster
-    /// verifies them with the public key
+    /// Generate a key pair: you sign device tokens with the private key, and the cluster verifies
+    /// them with the public key
     Keygen {
         /// The new file for the private key
         #[arg(long, value_name = "FILE", default_value = "private.pem")]
@@ -76,7 +76,7 @@ pub enum FleetCommand {
         /// Add a claim to the token, which the app reads from `ctx.device.claims`; may be repeated
         #[arg(long = "claim", value_name = "NAME=TEXT", value_parser = parse_claim)]
         claims: Vec<(String, String)>,
-        /// Make the token valid only at the site whose setting `site_name` is NAME
+        /// Make the token valid only in the cluster whose setting `site_name` is NAME
         #[arg(long, value_name = "NAME", value_parser = parse_site)]
         site: Option<String>,
     },
@@ -88,7 +88,7 @@ pub enum FleetCommand {
         /// The fleet
         name: String,
     },
-    /// Change the given options of a fleet, and keep the others
+    /// Change only the given options of a fleet
     Set(SetArguments),
     /// Show a device's state, last contact, alarms, keys and presence
     Device {
@@ -154,7 +154,7 @@ pub struct DeviceArguments {
     ids: Option<PathBuf>,
 }
 
-fn bad_data(subject: impl std::fmt::Display, reason: impl std::fmt::Display) -> Failure {
+fn bad_input(subject: impl std::fmt::Display, reason: impl std::fmt::Display) -> Failure {
     Failure::bad_data(format!("{subject}: {reason}; nothing was changed"))
 }
 
@@ -169,14 +169,14 @@ impl DeviceArguments {
                 .map(|id| {
                     check_id(id)
                         .map(|()| id.clone())
-                        .map_err(|error| bad_data(id.escape_debug(), error))
+                        .map_err(|error| bad_input(id.escape_debug(), error))
                 })
                 .collect();
         };
 
         let bytes = user_file::read(file).map_err(|error| Failure::io(file.display(), &error))?;
-        let text =
-            ringfort_base::text::decode(&bytes).map_err(|error| bad_data(file.display(), error))?;
+        let text = ringfort_base::text::decode(&bytes)
+            .map_err(|error| bad_input(file.display(), error))?;
         let text = text.replace("\r\n", "\n");
         let lines = (1..)
             .zip(text.split(['\n', '\r']).map(str::trim))
@@ -188,9 +188,9 @@ impl DeviceArguments {
             // blocking the device.
             if id.contains([',', ';', '"', '\t']) {
                 let reason = "this looks like a table; save only the ids, one on each line";
-                return Err(bad_data(location(), reason));
+                return Err(bad_input(location(), reason));
             }
-            check_id(id).map_err(|error| bad_data(location(), error))?;
+            check_id(id).map_err(|error| bad_input(location(), error))?;
             Ok(id.to_owned())
         };
         lines.map(check_line).collect()
@@ -205,7 +205,7 @@ pub async fn run(
     command: &FleetCommand,
     connect: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     let fleet = match command {
         FleetCommand::Keygen { private, public } => return keygen(private, public),
         FleetCommand::Token {
@@ -226,7 +226,7 @@ pub async fn run(
             volume,
         } => {
             let definition = Document {
-                keys: public_keys(key)?,
+                keys: read_public_keys(key)?,
                 read: read.clone(),
                 write: write.clone(),
                 rate: *rate,
@@ -239,13 +239,17 @@ pub async fn run(
                     replaced_warning("fleet", name),
                 )
                 .await?;
-            output::warnings(&output::read::<FleetView>(&response)?.warnings);
+            output::warnings(&output::parse_response::<FleetView>(&response)?.warnings);
             response
         }
-        FleetCommand::Ls => return connect()?.show("/v1/fleets", as_json, print_fleets).await,
+        FleetCommand::Ls => {
+            return connect()?
+                .get_and_print("/v1/fleets", as_json, print_fleets)
+                .await;
+        }
         FleetCommand::Show { name } => {
             return connect()?
-                .show(&fleet_path(name), as_json, print_fleet)
+                .get_and_print(&fleet_path(name), as_json, print_fleet)
                 .await;
         }
         FleetCommand::Set(arguments) => {
@@ -257,7 +261,7 @@ pub async fn run(
         }
         FleetCommand::Device { name, id } => {
             let path = format!("{}/devices/{}", fleet_path(name), escape(id.as_bytes()));
-            return connect()?.show(&path, as_json, print_device).await;
+            return connect()?.get_and_print(&path, as_json, print_device).await;
         }
         FleetCommand::Block(devices) => block_or_unblock(&connect()?, devices, "block").await?,
         FleetCommand::Unblock(devices) => block_or_unblock(&connect()?, devices, "unblock").await?,
@@ -293,7 +297,7 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         rate,
         volume,
     } = arguments;
-    let keys = public_keys(key)?;
+    let keys = read_public_keys(key)?;
 
     let apply_options = |current: FleetView| {
         Ok(Document {
@@ -317,38 +321,42 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
     Ok(response)
 }
 
-/// Reads and parses public keys locally, so that a private key is not sent by mistake.
-fn public_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
+/// Returns the public keys in `files` as PEM. They are parsed here, so that a private key given by
+/// mistake is never sent to the node.
+fn read_public_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
     let read_keys = |file: &PathBuf| {
-        keys::parse_public_keys(&secret::read_whole(file, PEM_BYTES_MAX)?)
-            .map_err(|error| bad_data(file.display(), error))
+        keys::parse_public_keys(&secret::read_bytes(file, PEM_BYTES_MAX)?)
+            .map_err(|error| bad_input(file.display(), error))
     };
     let keys = files.iter().map(read_keys).collect::<Result<Vec<_>, _>>()?;
     Ok(keys.iter().flatten().map(keys::public_key_to_pem).collect())
 }
 
-fn keygen(private: &Path, public: &Path) -> Done {
-    if let Some(existing) = [private, public].into_iter().find(|file| file.is_file()) {
-        return Err(bad_data(existing.display(), "this file exists"));
+fn keygen(private_key_file: &Path, public_key_file: &Path) -> CommandResult {
+    if let Some(existing) = [private_key_file, public_key_file]
+        .into_iter()
+        .find(|file| file.is_file())
+    {
+        return Err(bad_input(existing.display(), "this file exists"));
     }
 
-    let key = keys::generate().map_err(|error| Failure::io("randomness", &error))?;
-    let factory = TokenIssuer::new(key.reveal().as_bytes())
-        .map_err(|error| bad_data("the new key", error))?;
+    let key = keys::generate_private_key().map_err(|error| Failure::io("randomness", &error))?;
+    let token_issuer = TokenIssuer::new(key.reveal().as_bytes())
+        .map_err(|error| bad_input("the new key", error))?;
 
-    user_file::write_new_secret(private, key.reveal().as_bytes())
-        .map_err(|error| Failure::io(private.display(), &error))?;
+    user_file::write_new_secret(private_key_file, key.reveal().as_bytes())
+        .map_err(|error| Failure::io(private_key_file.display(), &error))?;
     user_file::write(
-        public,
-        keys::public_key_to_pem(&factory.public_key).as_bytes(),
+        public_key_file,
+        keys::public_key_to_pem(&token_issuer.public_key).as_bytes(),
         Privacy::Public,
     )
-    .map_err(|error| Failure::io(public.display(), &error))?;
+    .map_err(|error| Failure::io(public_key_file.display(), &error))?;
 
     output::note(format_args!(
         "{} makes tokens, so keep it in the factory; {} is for `fleet create --key`",
-        private.display(),
-        public.display()
+        private_key_file.display(),
+        public_key_file.display()
     ));
     Ok(())
 }
@@ -367,26 +375,26 @@ fn parse_claim(text: &str) -> Result<(String, String), &'static str> {
 
 fn print_tokens(
     devices: &DeviceArguments,
-    key: &Path,
+    private_key_file: &Path,
     ttl_ms: Option<u64>,
     claims: &[(String, String)],
     site: Option<String>,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     let claims = claims
         .iter()
         .map(|(name, value)| (name.clone(), json!(value)))
         .collect();
-    let mut factory = TokenIssuer::new(&secret::read_whole(key, PEM_BYTES_MAX)?)
-        .map_err(|error| bad_data(key.display(), error))?;
-    factory.site = site;
+    let mut token_issuer = TokenIssuer::new(&secret::read_bytes(private_key_file, PEM_BYTES_MAX)?)
+        .map_err(|error| bad_input(private_key_file.display(), error))?;
+    token_issuer.site = site;
 
     let expires_ms = ttl_ms.map(|ms| WallTime::now().as_millis().saturating_add(ms));
     let is_single_device = devices.id.len() == 1;
     for id in devices.read_ids()? {
-        let token = factory
+        let token = token_issuer
             .issue_token_with_claims(&devices.name, &id, expires_ms, &claims)
-            .map_err(|error| bad_data(&id, error))?;
+            .map_err(|error| bad_input(&id, error))?;
         let line = match (as_json, is_single_device) {
             (true, _) => format!("{}\n", json!({ "id": id, "token": token })),
             (false, true) => format!("{token}\n"),
@@ -424,7 +432,7 @@ async fn block_or_unblock(
     client.request(Method::GET, &path).await
 }
 
-async fn print_blocked(client: &Client, name: &str, as_json: bool) -> Done {
+async fn print_blocked(client: &Client, name: &str, as_json: bool) -> CommandResult {
     let mut next_cursor = Some(String::new());
     while let Some(cursor) = next_cursor {
         let page: BlockedDevices = client
@@ -520,14 +528,14 @@ fn print_device(
         format!("{} is left out: {}", missing_node.machine, missing_node.why)
     })));
 
-    for part in device.parts {
+    for key_range in device.parts {
         output::line(format_cell(&format!(
             "{}/{} ({})",
-            part.bucket,
-            part.prefix,
-            part.rights()
+            key_range.bucket,
+            key_range.prefix,
+            key_range.rights()
         )));
-        let presence_lines = part.present.iter().map(|presence| {
+        let presence_lines = key_range.present.iter().map(|presence| {
             format!(
                 "{} is {} since {}, at {}",
                 presence.id,
@@ -536,7 +544,7 @@ fn print_device(
                 presence.machines.join(", ")
             )
         });
-        let key_lines = part.keys.iter().map(|key| {
+        let key_lines = key_range.keys.iter().map(|key| {
             format!(
                 "{}, {}, written {}",
                 key.key,
@@ -547,8 +555,8 @@ fn print_device(
 
         presence_lines
             .chain(key_lines)
-            .chain(part.more.then(|| "and more".to_owned()))
-            .chain(part.error.clone())
+            .chain(key_range.more.then(|| "and more".to_owned()))
+            .chain(key_range.error.clone())
             .for_each(|line| output::line(format_args!("  {}", format_cell(&line))));
     }
 }

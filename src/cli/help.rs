@@ -1,10 +1,11 @@
-//! Adds the general options and the examples to every help page.
+//! Extends every `--help` page with the options that all commands accept, and with example command
+//! lines from `examples.txt`.
 
 use clap::{Arg, ArgAction, Command};
 
 const EXAMPLES: &str = include_str!("examples.txt");
-/// The maximum number of examples on one help page. A command group shows only its first examples,
-/// and the pages of its subcommands show the rest.
+/// The maximum number of examples on one help page. A command with subcommands shows only the first
+/// few of their examples; each subcommand's page shows its own.
 const EXAMPLES_PER_PAGE: usize = 4;
 
 pub(crate) fn add_general_options_and_examples(root: Command) -> Command {
@@ -35,14 +36,14 @@ pub(crate) fn examples() -> impl Iterator<Item = &'static str> {
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// Adds examples to the help pages of `command` and its subcommands. An example belongs to
-/// `command` if it begins with `prefix`, which names the parent commands, followed by the command's
-/// name.
+/// Adds examples to the help pages of `command` and its subcommands. `prefix` names the parent
+/// commands, such as `ringfort kv `. An example belongs to `command` if it begins with `prefix` and
+/// the command's name.
 fn add_examples(command: Command, prefix: &str, parent_examples: &[&str]) -> Command {
-    let path = format!("{prefix}{}", command.get_name());
-    let prefix = format!("{path} ");
+    let full_name = format!("{prefix}{}", command.get_name());
+    let prefix = format!("{full_name} ");
 
-    let is_for_command = |line: &&str| *line == path || line.starts_with(&prefix);
+    let is_for_command = |line: &&str| *line == full_name || line.starts_with(&prefix);
     let command_examples: Vec<&str> = parent_examples
         .iter()
         .copied()

@@ -1,12 +1,14 @@
-//! `ringfort hub` talks to the hub, a server of this site's vendor. The site checks in there
-//! regularly. The vendor can request a support bundle, and can offer new releases and app versions.
+//! `ringfort hub` talks to the hub: a server run by the vendor who supports this cluster (the
+//! site). The cluster contacts the hub regularly, which is called a check-in. In reply, the vendor
+//! can request a support bundle (an archive of diagnostics), and can offer new releases and app
+//! versions.
 
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
 use serde_json::Value;
 
 use crate::client::{Client, escape};
-use crate::output::{self, Done, Failure, read};
+use crate::output::{self, CommandResult, Failure, parse_response};
 use crate::{app, bundle, prompt, update};
 use ringfort_api::hub::{OfferCondition, SendBundleRequest};
 use ringfort_base::exit::Exit;
@@ -28,7 +30,7 @@ pub enum HubCommand {
     Decline,
     /// Download, verify and install a release or app version that the vendor offers
     Install {
-        kind: Offered,
+        kind: OfferedSoftware,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
@@ -36,20 +38,22 @@ pub enum HubCommand {
 }
 
 #[derive(ValueEnum, Debug, Clone, Copy)]
-pub enum Offered {
+pub enum OfferedSoftware {
     /// The offered release of Ringfort
     Release,
     /// The offered version of the app
     App,
 }
 
-pub async fn run(client: &Client, command: Option<&HubCommand>, as_json: bool) -> Done {
+pub async fn run(client: &Client, command: Option<&HubCommand>, as_json: bool) -> CommandResult {
     match command {
-        None | Some(HubCommand::Show) => client.show("/v1/hub", as_json, print_status).await,
+        None | Some(HubCommand::Show) => {
+            client.get_and_print("/v1/hub", as_json, print_status).await
+        }
         Some(HubCommand::CheckIn) => {
             output::print_response(&check_in(client).await?, as_json, print_status)
         }
-        Some(HubCommand::Send(selection)) => send(client, selection).await,
+        Some(HubCommand::Send(selection)) => send_bundle(client, selection).await,
         Some(HubCommand::Decline) => {
             let request = fetch_open_request(client).await?;
             client
@@ -59,11 +63,11 @@ pub async fn run(client: &Client, command: Option<&HubCommand>, as_json: bool) -
             Ok(())
         }
         Some(HubCommand::Install {
-            kind: Offered::Release,
+            kind: OfferedSoftware::Release,
             yes,
         }) => install_release(client, *yes, as_json).await,
         Some(HubCommand::Install {
-            kind: Offered::App,
+            kind: OfferedSoftware::App,
             yes,
         }) => install_app(client, *yes, as_json).await,
     }
@@ -91,7 +95,7 @@ fn request_path(request: &RequestView, action: &str) -> String {
     )
 }
 
-async fn send(client: &Client, selection: &bundle::BundleSelection) -> Done {
+async fn send_bundle(client: &Client, selection: &bundle::BundleSelection) -> CommandResult {
     let request = fetch_open_request(client).await?;
     let created_bundle = bundle::find_or_create(client, selection).await?;
     bundle::save_pseudonyms(&created_bundle, None)?;
@@ -109,9 +113,13 @@ async fn send(client: &Client, selection: &bundle::BundleSelection) -> Done {
 
 /// Checks in, and prints the vendor's current offer. Returns a precondition with the offer's
 /// version and SHA-256, so that only the printed offer can be installed.
-async fn current_offer(client: &Client, kind: OfferKind) -> Result<OfferCondition, Failure> {
-    // A failed check-in is reported only if there is no offer, because a check-in also fails if
-    // just its mail could not be sent. The node contacts the vendor again before it installs.
+async fn fetch_and_print_offer(
+    client: &Client,
+    kind: OfferKind,
+) -> Result<OfferCondition, Failure> {
+    // A check-in counts as failed even if only its email could not be sent, so its failure is
+    // reported only if there is no offer. A stale offer does no harm, because the node contacts the
+    // vendor again before it installs.
     let check_in_result = check_in(client).await;
     let view: HubView = client.get("/v1/hub").await?;
     let Some(offer) = view.offer(kind) else {
@@ -129,8 +137,8 @@ async fn current_offer(client: &Client, kind: OfferKind) -> Result<OfferConditio
     })
 }
 
-async fn install_release(client: &Client, skip_confirmation: bool, as_json: bool) -> Done {
-    let offer = current_offer(client, OfferKind::Release).await?;
+async fn install_release(client: &Client, skip_confirmation: bool, as_json: bool) -> CommandResult {
+    let offer = fetch_and_print_offer(client, OfferKind::Release).await?;
     if !skip_confirmation {
         prompt::confirm("Update all machines, one after the other?", "yes")?;
     }
@@ -146,11 +154,11 @@ async fn install_release(client: &Client, skip_confirmation: bool, as_json: bool
     .await
 }
 
-async fn install_app(client: &Client, skip_confirmation: bool, as_json: bool) -> Done {
-    let offer = current_offer(client, OfferKind::App).await?;
+async fn install_app(client: &Client, skip_confirmation: bool, as_json: bool) -> CommandResult {
+    let offer = fetch_and_print_offer(client, OfferKind::App).await?;
     if !skip_confirmation {
         let checked_offer: TakenOffer =
-            read(&client.post("/v1/hub/offers/app/check", &offer).await?)?;
+            parse_response(&client.post("/v1/hub/offers/app/check", &offer).await?)?;
         if !as_json && let Some(plan) = checked_offer.plan {
             app::print_plan(plan);
         }
@@ -167,13 +175,16 @@ async fn install_app(client: &Client, skip_confirmation: bool, as_json: bool) ->
 }
 
 fn describe_offer(offer: &OfferView) -> Vec<String> {
-    let running = offer
+    let running_version_text = offer
         .running
         .as_ref()
         .map(|version| format!("; this site runs {version}"))
         .unwrap_or_default();
 
-    let mut lines = vec![format!("The vendor offers {}{running}", offer.id)];
+    let mut lines = vec![format!(
+        "The vendor offers {}{running_version_text}",
+        offer.id
+    )];
     if !offer.notes.is_empty() {
         lines.push(format!("  Notes: {}", offer.notes));
     }
@@ -204,14 +215,14 @@ fn print_status(view: HubView) {
 
     match &view.last_check_in {
         None => output::line("No check-in since the start"),
-        Some(last) => {
-            let result = last.failure.as_ref().map_or_else(
+        Some(last_check_in) => {
+            let result = last_check_in.failure.as_ref().map_or_else(
                 || "succeeded".to_owned(),
                 |reason| format!("failed: {reason}"),
             );
             output::line(format_args!(
                 "The last check-in, by {} at {}, {result}",
-                last.machine, last.at
+                last_check_in.machine, last_check_in.at
             ));
         }
     }

@@ -6,14 +6,14 @@ use clap::Subcommand;
 use hyper::{Method, StatusCode};
 use ringfort_base::exit::Exit;
 use ringfort_features::indexes::IndexState;
-use ringfort_observe::logline::text::one_line;
+use ringfort_observe::logline::text::escape_single_line;
 use ringfort_proto::control::schemas;
 use ringfort_proto::kv::index::{Definition, Type};
 use serde_json::json;
 
 use crate::client::{Client, escape};
-use crate::output::{self, Done, Failure, read};
-use crate::table::print_fields;
+use crate::output::{self, CommandResult, Failure, parse_response};
+use crate::table::print_tuple_table;
 use ringfort_api::indexes::Indexes;
 use ringfort_features::indexes::{IndexView, MachineView};
 
@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Subcommand, Debug)]
 pub enum IndexCommand {
-    /// Index a field of a bucket's JSON values, and wait until all machines have built it
+    /// Index a field of a bucket's JSON values, and wait until all machines have built the index
     Create {
         /// The bucket
         bucket: String,
@@ -79,12 +79,12 @@ fn first_build_error(index: &IndexView) -> Option<String> {
         Some(format!(
             "{}: {}",
             machine.name,
-            one_line(machine.error.as_ref()?)
+            escape_single_line(machine.error.as_ref()?)
         ))
     })
 }
 
-pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done {
+pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> CommandResult {
     match command {
         IndexCommand::Create {
             bucket,
@@ -108,8 +108,8 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
                 of_type,
             };
 
-            // An index is changed by repeating `create`, so an existing index gets a note instead
-            // of a warning.
+            // Running `create` again is the normal way to change an index, so print a note instead
+            // of a warning if the index already exists.
             let response = client.send_json(Method::PUT, &path, &definition).await?;
             if response.head.status == StatusCode::OK {
                 output::note(format_args!(
@@ -117,10 +117,10 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
                 ));
             }
 
-            let mut index: IndexView = read(&response.json().await?)?;
+            let mut index: IndexView = parse_response(&response.json().await?)?;
             output::warnings(&index.warnings);
 
-            let mut reported_tenths = 0;
+            let mut reported_tenths_done = 0;
             while !no_wait && index.state != IndexState::Ready {
                 if let Some(error) = first_build_error(&index) {
                     return Err(Failure::new(
@@ -129,11 +129,11 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
                     ));
                 }
 
-                let tenths = index.percent / 10;
-                if tenths > reported_tenths {
-                    output::note(format_args!("building: {tenths}0 %"));
+                let tenths_done = index.percent / 10;
+                if tenths_done > reported_tenths_done {
+                    output::note(format_args!("building: {tenths_done}0 %"));
                 }
-                reported_tenths = tenths;
+                reported_tenths_done = tenths_done;
 
                 tokio::time::sleep(POLL_INTERVAL).await;
                 index = client.get(&path).await?;
@@ -176,7 +176,7 @@ fn print_indexes(indexes: &[IndexView]) {
         Some(percent) => format!("{name} {percent} %"),
         None => format!("{name} does not answer"),
     };
-    print_fields(
+    print_tuple_table(
         indexes.iter().collect(),
         &["NAME", "FIELD", "TYPE", "STATE", "MACHINES"],
         |index| {
@@ -188,7 +188,7 @@ fn print_indexes(indexes: &[IndexView]) {
                 .join(", ");
             (
                 &index.name,
-                one_line(&index.definition.field).to_string(),
+                escape_single_line(&index.definition.field).to_string(),
                 index.definition.of_type,
                 &index.state,
                 progress,

@@ -1,7 +1,7 @@
 //! `ringfort install` sets this program up as a systemd service, and `ringfort uninstall` removes
-//! it. Every path that the installation creates is recorded in the file [`INSTALLED_LIST`], so that
-//! no other file is ever removed. The module `package` handles machines that have the Debian
-//! package.
+//! it. Every path that the installation creates is recorded in the file [`INSTALL_MANIFEST_PATH`], so that
+//! uninstalling removes only those paths. The module `package` handles machines that have the
+//! Debian package.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -12,15 +12,15 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::client::Client;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::place::RunArguments;
 use crate::settings;
-use crate::{Arguments, Global, connect, output};
+use crate::{Arguments, GlobalOptions, connect, output};
 use ringfort_api::admin::ClaimCodeResponse;
 use ringfort_api::config::Configuration;
 use ringfort_base::exit::Exit;
 use ringfort_base::listen::WILDCARD_URL;
-use ringfort_base::program::{self, INSTALLED_LIST};
+use ringfort_base::program::{self, INSTALL_MANIFEST_PATH};
 use ringfort_config as config;
 use ringfort_config::Config;
 use ringfort_diagnostics::status::Status;
@@ -33,8 +33,8 @@ mod uninstall;
 pub use uninstall::{UninstallArguments, uninstall};
 
 const UNIT_PATH: &str = "/etc/systemd/system/ringfort.service";
-/// The systemd units that replace the installed program during an update, as root. Each entry is a
-/// path and the file's content.
+/// The systemd units that run as root during an update to replace the installed program. Each entry
+/// is a path and the file's content.
 const UPDATE_UNITS: [(&str, &str); 2] = [
     (
         "/etc/systemd/system/ringfort-update.path",
@@ -46,7 +46,7 @@ const UPDATE_UNITS: [(&str, &str); 2] = [
     ),
 ];
 /// The user who runs the service and owns its data.
-const USER: &str = "ringfort";
+const SERVICE_USER: &str = "ringfort";
 /// Each supported shell, with the path of its completion script.
 const COMPLETION_PATHS: [(clap_complete::Shell, &str); 3] = [
     (
@@ -81,7 +81,7 @@ pub struct InstallArguments {
     zone: Option<String>,
     /// Allow the cluster to make outbound calls to this server, by adding it to the setting
     /// `may_call`; may be repeated
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = settings::parse_server)]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = settings::parse_host_and_port)]
     may_call: Vec<String>,
     /// List what would be written and run, and change nothing
     #[arg(long)]
@@ -97,7 +97,7 @@ struct InstallFile {
 
 impl InstallFile {
     /// A world-readable file that is not executable.
-    fn public(path: &'static str, bytes: Vec<u8>) -> Self {
+    fn world_readable(path: &'static str, bytes: Vec<u8>) -> Self {
         Self {
             path,
             mode: 0o644,
@@ -119,19 +119,19 @@ impl InstallArguments {
     }
 }
 
-pub async fn install(options: &InstallArguments, global: &Global) -> Done {
+pub async fn install(options: &InstallArguments, global: &GlobalOptions) -> CommandResult {
     let run_arguments = RunArguments {
         join: options.join.clone(),
         ..RunArguments::default()
     };
     let join_token = run_arguments.join_token()?;
 
-    let is_packaged = program::is_packaged();
+    let is_packaged = program::is_package_installed();
     if is_packaged {
         package::warn_of_conflicts();
     }
     let files = if is_packaged {
-        package::install_files(options)
+        package::config_files_to_write(options)
     } else {
         install_files(options)
     }?;
@@ -140,7 +140,7 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
         let unpackaged_steps: &[&str] = if is_packaged {
             &[]
         } else {
-            &[INSTALLED_LIST, "useradd --system ringfort"]
+            &[INSTALL_MANIFEST_PATH, "useradd --system ringfort"]
         };
         let steps = [
             config::INSTALLED_DATA_DIR,
@@ -160,23 +160,23 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
     }
 
     require_root_and_systemd()?;
-    add_user()?;
+    add_service_user()?;
 
-    let previous_config = fs::read(config::DEFAULT_FILE).ok();
+    let previous_config = fs::read(config::DEFAULT_CONFIG_FILE).ok();
     let has_changed = if is_packaged {
-        write_each(&files, &mut Vec::new())
+        write_changed_files(&files, &mut Vec::new())
     } else {
         write_and_record(&files)
     }?;
 
-    let data = Path::new(config::INSTALLED_DATA_DIR);
-    let joined_at_before = data::in_cluster_since(data);
+    let data_dir = Path::new(config::INSTALLED_DATA_DIR);
+    let previous_join_time = data::cluster_join_time(data_dir);
     data::prepare(
-        data,
+        data_dir,
         join_token.map(|token| token.reveal()).as_deref(),
         service_user_ids(),
     )
-    .map_err(|error| Failure::io(data.display(), &error))?;
+    .map_err(|error| Failure::io(data_dir.display(), &error))?;
 
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--quiet", "ringfort"])?;
@@ -185,11 +185,12 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
         output::note("starting Ringfort ...");
         if let Err(failure) = systemctl(&["restart", "ringfort"]) {
             let details = service_log_tail();
-            // A node that already belongs to a cluster deletes the join token if the join fails. If
-            // the node is also still in its old cluster, restore the old configuration.
+            // Detect a failed join by a node that already belonged to a cluster: such a node
+            // deletes the join token and stays in its old cluster. Its old configuration is then
+            // restored.
             let join_token_was_deleted =
-                options.join.is_some() && !data.join(config::JOIN_FILE).exists();
-            if join_token_was_deleted && data::in_cluster_since(data) == joined_at_before {
+                options.join.is_some() && !data_dir.join(config::JOIN_TOKEN_FILE).exists();
+            if join_token_was_deleted && data::cluster_join_time(data_dir) == previous_join_time {
                 return Err(restart_with_previous_config(previous_config, &details));
             }
             return Err(Failure::new(
@@ -203,8 +204,8 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
         output::line("This machine joined the cluster that invited it.");
     }
 
-    let client = connect::connect(global, &RunArguments::default().load()?)?;
-    settings::allow_calls(&client, &options.may_call)
+    let client = connect::connect(global, &RunArguments::default().load_config()?)?;
+    settings::add_to_may_call(&client, &options.may_call)
         .await
         .map_err(|failure| {
             let advice = "run `sudo ringfort install --may-call …` again";
@@ -224,17 +225,18 @@ fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure
     let executable_bytes = program::own_path()
         .and_then(fs::read)
         .map_err(|error| Failure::io("this program's file", &error))?;
-    let config_file = Path::new(config::DEFAULT_FILE);
+    let config_file = Path::new(config::DEFAULT_CONFIG_FILE);
     let is_configured = config_file.exists()
         || Path::new(config::INSTALLED_DATA_DIR)
             .join(config::CONFIG_FILE_NAME)
             .exists();
-    // Use the configured addresses, so that a reinstallation without options keeps the capability
-    // to bind a port below 1024.
+    // The listen addresses decide whether the unit may bind a port below 1024. Prefer the
+    // configured addresses, so that reinstalling without `--listen` does not remove that
+    // capability.
     let listen = if is_configured {
         RunArguments::default()
-            .load()?
-            .listen()
+            .load_config()?
+            .listen_addresses()
             .iter()
             .map(ToString::to_string)
             .collect()
@@ -248,19 +250,19 @@ fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure
             mode: 0o755,
             bytes: executable_bytes,
         },
-        InstallFile::public(UNIT_PATH, service_unit(&listen).into_bytes()),
-        InstallFile::public(MAN_PAGE_PATH, manual()?),
+        InstallFile::world_readable(UNIT_PATH, service_unit(&listen).into_bytes()),
+        InstallFile::world_readable(MAN_PAGE_PATH, render_man_page()?),
     ];
     for (path, unit) in UPDATE_UNITS {
-        files.push(InstallFile::public(path, unit.into()));
+        files.push(InstallFile::world_readable(path, unit.into()));
     }
     for (shell, path) in COMPLETION_PATHS {
-        files.push(InstallFile::public(path, completions(shell)));
+        files.push(InstallFile::world_readable(path, completion_script(shell)));
     }
 
     if !is_configured {
-        files.push(InstallFile::public(
-            config::DEFAULT_FILE,
+        files.push(InstallFile::world_readable(
+            config::DEFAULT_CONFIG_FILE,
             config_file_text(options)?.into_bytes(),
         ));
     } else if !options.config_entries().is_empty() {
@@ -311,7 +313,7 @@ fn config_file_text(options: &InstallArguments) -> Result<String, Failure> {
     Ok(include_str!("../../installer/ringfort.toml").to_owned() + &lines.collect::<String>())
 }
 
-pub(crate) fn completions(shell: clap_complete::Shell) -> Vec<u8> {
+pub(crate) fn completion_script(shell: clap_complete::Shell) -> Vec<u8> {
     let mut script = Vec::new();
     clap_complete::generate(
         shell,
@@ -323,7 +325,7 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> Vec<u8> {
 }
 
 /// Renders one manual page that lists all commands.
-pub(crate) fn manual() -> Result<Vec<u8>, Failure> {
+pub(crate) fn render_man_page() -> Result<Vec<u8>, Failure> {
     let mut page = Vec::new();
     let footer = "Each machine serves the whole manual at /manual/. `ringfort COMMAND --help` describes a command.";
     let rendered =
@@ -351,7 +353,7 @@ fn require_root_and_systemd() -> Result<(), Failure> {
     Ok(())
 }
 
-fn add_user() -> Result<(), Failure> {
+fn add_service_user() -> Result<(), Failure> {
     if service_user_ids().is_some() {
         return Ok(());
     }
@@ -365,7 +367,12 @@ fn add_user() -> Result<(), Failure> {
     ];
     run_program(
         "useradd",
-        &[&["--system", "--user-group"], &account_options[..], &[USER]].concat(),
+        &[
+            &["--system", "--user-group"],
+            &account_options[..],
+            &[SERVICE_USER],
+        ]
+        .concat(),
     )
 }
 
@@ -381,39 +388,42 @@ fn service_user_ids() -> Option<(u32, u32)> {
 }
 
 /// Writes the files whose content differs from that on disk, and records each newly created path in
-/// [`INSTALLED_LIST`]. Returns whether any of `files` changed.
+/// [`INSTALL_MANIFEST_PATH`]. Returns whether any of `files` changed.
 fn write_and_record(files: &[InstallFile]) -> Result<bool, Failure> {
-    let recorded_paths = fs::read_to_string(INSTALLED_LIST).unwrap_or_default();
-    let mut created: Vec<PathBuf> = recorded_paths.lines().map(PathBuf::from).collect();
-    let has_changed = write_each(files, &mut created)?;
+    let recorded_paths = fs::read_to_string(INSTALL_MANIFEST_PATH).unwrap_or_default();
+    let mut created_paths: Vec<PathBuf> = recorded_paths.lines().map(PathBuf::from).collect();
+    let has_changed = write_changed_files(files, &mut created_paths)?;
 
-    record_created(Path::new(INSTALLED_LIST), &mut created);
-    let lines: String = created
+    record_created(Path::new(INSTALL_MANIFEST_PATH), &mut created_paths);
+    let lines: String = created_paths
         .iter()
         .map(|path| format!("{}\n", path.display()))
         .collect();
 
-    let list = InstallFile::public(INSTALLED_LIST, lines.into_bytes());
-    write_if_changed(Path::new(INSTALLED_LIST), &list, &mut created)
-        .map_err(|error| Failure::io(INSTALLED_LIST, &error))?;
+    let list = InstallFile::world_readable(INSTALL_MANIFEST_PATH, lines.into_bytes());
+    write_if_changed(Path::new(INSTALL_MANIFEST_PATH), &list, &mut created_paths)
+        .map_err(|error| Failure::io(INSTALL_MANIFEST_PATH, &error))?;
     Ok(has_changed)
 }
 
-fn write_each(files: &[InstallFile], created: &mut Vec<PathBuf>) -> Result<bool, Failure> {
+fn write_changed_files(
+    files: &[InstallFile],
+    created_paths: &mut Vec<PathBuf>,
+) -> Result<bool, Failure> {
     let mut has_changed = false;
     for file in files {
-        has_changed |= write_if_changed(Path::new(file.path), file, created)
+        has_changed |= write_if_changed(Path::new(file.path), file, created_paths)
             .map_err(|error| Failure::io(file.path, &error))?;
     }
     Ok(has_changed)
 }
 
 /// Writes `file` to `path` unless `path` already has that content, and returns whether it wrote.
-/// Adds each path that it creates to `created`.
+/// Adds each path that it creates to `created_paths`.
 fn write_if_changed(
     path: &Path,
     file: &InstallFile,
-    created: &mut Vec<PathBuf>,
+    created_paths: &mut Vec<PathBuf>,
 ) -> io::Result<bool> {
     if fs::read(path).is_ok_and(|existing| existing == file.bytes) {
         return Ok(false);
@@ -426,13 +436,13 @@ fn write_if_changed(
         .collect();
     while let Some(directory) = missing_dirs.pop() {
         fs::create_dir(directory)?;
-        record_created(directory, created);
+        record_created(directory, created_paths);
     }
 
     // Removing the Debian package masks the unit with a symlink to /dev/null. Treat such a link as
     // absent, so that the new file is recorded as created.
     if !path.is_file() {
-        record_created(path, created);
+        record_created(path, created_paths);
     }
 
     // A running program cannot be overwritten, so write a new file and rename it.
@@ -444,9 +454,9 @@ fn write_if_changed(
     Ok(true)
 }
 
-fn record_created(path: &Path, created: &mut Vec<PathBuf>) {
-    if !created.iter().any(|recorded| recorded == path) {
-        created.push(path.to_owned());
+fn record_created(path: &Path, created_paths: &mut Vec<PathBuf>) {
+    if !created_paths.iter().any(|recorded| recorded == path) {
+        created_paths.push(path.to_owned());
     }
 }
 
@@ -490,8 +500,8 @@ fn service_log_tail() -> String {
         .unwrap_or_default();
 
     let details = String::from_utf8_lossy(&lines);
-    // A node that refuses to start logs the reason in one line with this prefix. The lines around
-    // it belong to the crash report.
+    // A node that refuses to start logs the reason in one line that begins with `ringfort: `.
+    // Return only that line, because the lines around it belong to the crash report.
     let reason = details
         .lines()
         .rev()
@@ -502,9 +512,10 @@ fn service_log_tail() -> String {
 /// Restores the previous configuration and restarts the service, because a machine that served
 /// before a failed join must keep serving.
 fn restart_with_previous_config(previous_config: Option<Vec<u8>>, details: &str) -> Failure {
-    let config_file = previous_config.map(|bytes| InstallFile::public(config::DEFAULT_FILE, bytes));
+    let config_file = previous_config
+        .map(|bytes| InstallFile::world_readable(config::DEFAULT_CONFIG_FILE, bytes));
 
-    let restart_result = write_each(config_file.as_slice(), &mut Vec::new())
+    let restart_result = write_changed_files(config_file.as_slice(), &mut Vec::new())
         .and_then(|_| systemctl(&["restart", "ringfort"]));
     let restart_message = match restart_result {
         Ok(()) => "Ringfort runs as it did before.".to_owned(),
@@ -518,7 +529,7 @@ fn restart_with_previous_config(previous_config: Option<Vec<u8>>, details: &str)
 
 /// Prints how to create the first user of a new cluster in a browser. If the cluster already has a
 /// user, prints the addresses for clients.
-async fn print_next_steps(client: &Client) -> Done {
+async fn print_next_steps(client: &Client) -> CommandResult {
     let status: Status = client.get("/v1/status").await?;
     output::line("Ringfort runs on this machine, and starts with it.");
 
@@ -553,7 +564,7 @@ mod tests {
 
     use super::{InstallArguments, InstallFile, config_file_text, service_unit, write_if_changed};
 
-    fn options(listen: &[&str], name: Option<&str>) -> InstallArguments {
+    fn install_arguments(listen: &[&str], name: Option<&str>) -> InstallArguments {
         let listen = listen.iter().map(|url| (*url).to_owned()).collect();
         InstallArguments {
             listen,
@@ -564,12 +575,13 @@ mod tests {
 
     #[test]
     fn config_file_contains_the_options_and_invalid_options_are_refused() {
-        let text = config_file_text(&options(&[], Some("store-1"))).unwrap();
+        let text = config_file_text(&install_arguments(&[], Some("store-1"))).unwrap();
         assert!(
             text.ends_with("listen = \"https://0.0.0.0:7480\"\nname = \"store-1\"\n"),
             "{text}"
         );
-        let failure = config_file_text(&options(&["http://0.0.0.0:80"], None)).unwrap_err();
+        let failure =
+            config_file_text(&install_arguments(&["http://0.0.0.0:80"], None)).unwrap_err();
         assert!(
             failure.message.ends_with("nothing was installed"),
             "{failure:?}"
@@ -595,18 +607,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("share/man/ringfort.1");
         fs::create_dir(dir.path().join("share")).unwrap();
-        let file = InstallFile::public("", b"1".to_vec());
-        let mut created = Vec::new();
-        assert!(write_if_changed(&path, &file, &mut created).unwrap());
-        assert_eq!(created, [dir.path().join("share/man"), path.clone()]);
+        let file = InstallFile::world_readable("", b"1".to_vec());
+        let mut created_paths = Vec::new();
+        assert!(write_if_changed(&path, &file, &mut created_paths).unwrap());
+        assert_eq!(created_paths, [dir.path().join("share/man"), path.clone()]);
         assert!(
-            !write_if_changed(&path, &file, &mut created).unwrap(),
+            !write_if_changed(&path, &file, &mut created_paths).unwrap(),
             "it is the same"
         );
-        let changed = InstallFile::public("", b"2".to_vec());
-        assert!(write_if_changed(&path, &changed, &mut created).unwrap());
+        let changed = InstallFile::world_readable("", b"2".to_vec());
+        assert!(write_if_changed(&path, &changed, &mut created_paths).unwrap());
         assert_eq!(
-            (created.len(), fs::read(&path).unwrap()),
+            (created_paths.len(), fs::read(&path).unwrap()),
             (2, b"2".to_vec())
         );
         assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);

@@ -1,4 +1,5 @@
-//! `ringfort invite`: creates, lists and removes the invites with which machines join.
+//! `ringfort invite`: creates, lists and removes invites. An invite is a single-use token with
+//! which a new machine joins the cluster.
 
 use std::path::PathBuf;
 
@@ -6,8 +7,8 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::client::Client;
-use crate::output::{Done, Failure, read};
-use crate::table::print_fields;
+use crate::output::{CommandResult, Failure, parse_response};
+use crate::table::print_tuple_table;
 use crate::{cluster, output};
 use ringfort_api::cluster::{CreateInviteRequest, Invites};
 use ringfort_base::user_file;
@@ -49,19 +50,23 @@ struct CreateArguments {
     /// Write the token to this new file, for `--join @FILE`, instead of printing the join command
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
-    /// With --save: do nothing if the file has a token already
+    /// Do nothing if the file of --save already contains a token
     #[arg(long, requires = "save")]
     if_missing: bool,
 }
 
-pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) -> Done {
+pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) -> CommandResult {
     match &arguments.command {
         None => create(client, &arguments.options, as_json).await,
         Some(InviteCommand::Create(_)) if arguments.options != CreateArguments::default() => Err(
             Failure::usage("write the options after `create`; nothing was changed"),
         ),
         Some(InviteCommand::Create(options)) => create(client, options, as_json).await,
-        Some(InviteCommand::Ls) => client.show("/v1/invites", as_json, print_invites).await,
+        Some(InviteCommand::Ls) => {
+            client
+                .get_and_print("/v1/invites", as_json, print_invites)
+                .await
+        }
         Some(InviteCommand::Show { id }) => {
             let Invites { invites } = client.get("/v1/invites").await?;
             let invite = invites
@@ -82,9 +87,9 @@ pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) ->
     }
 }
 
-async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> Done {
-    let is_saved = |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.len() > 0);
-    if arguments.if_missing && arguments.save.as_ref().is_some_and(is_saved) {
+async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> CommandResult {
+    let has_saved_token = |path: &PathBuf| path.metadata().is_ok_and(|metadata| metadata.len() > 0);
+    if arguments.if_missing && arguments.save.as_ref().is_some_and(has_saved_token) {
         return Ok(());
     }
 
@@ -94,7 +99,7 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
         replaces: None,
         gone_for_good: false,
     };
-    let invitation: Invitation = read(&client.post("/v1/invites", &request).await?)?;
+    let invitation: Invitation = parse_response(&client.post("/v1/invites", &request).await?)?;
 
     let Some(path) = &arguments.save else {
         cluster::print_invite(invitation, as_json);
@@ -106,7 +111,7 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
 
 fn print_invites(Invites { invites }: Invites) {
     let columns = ["ID", "BY", "VIA", "MADE", "EXPIRES", "REPLACES"];
-    print_fields(invites, &columns, |invite| {
+    print_tuple_table(invites, &columns, |invite| {
         (
             invite.id,
             invite.by,

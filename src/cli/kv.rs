@@ -11,7 +11,7 @@ use crate::client::{Client, escape, with_query, with_segments};
 use crate::kv::fields::FieldCommand;
 use crate::lists::{self, FindArguments, ListArguments};
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use ringfort_api::topics::AppendResponse;
 use ringfort_base::exit::Exit;
 use ringfort_kv::requests::Receipt;
@@ -33,7 +33,7 @@ pub enum KvCommand {
         #[arg(long)]
         etag: bool,
     },
-    /// Store a value; returns when it is on disk
+    /// Store a value, and wait until it is on disk
     Put {
         /// The bucket
         bucket: String,
@@ -67,7 +67,7 @@ pub enum KvCommand {
         bucket: String,
         /// The value; if it is missing or `-`, it is read from standard input
         value: Option<String>,
-        /// The prefix of the new key, which serves as the topic
+        /// The prefix of the new key; keys with the same prefix form one topic
         #[arg(long, default_value = "")]
         prefix: String,
         /// The value's content type [default: application/json if the value is JSON, else
@@ -112,7 +112,7 @@ pub(crate) fn parse_etag(etag: &str) -> Result<String, &'static str> {
 /// Returns `explicit_type` if it is set, and otherwise detects whether the value is JSON. The
 /// content type matters because clients use it to decode the value.
 fn content_type_of<'t>(value: &[u8], explicit_type: Option<&'t str>) -> &'t str {
-    let is_json = || embed::Json::of(value).portable().is_some();
+    let is_json = || embed::Json::classify(value).portable().is_some();
     explicit_type.unwrap_or_else(|| {
         if is_json() {
             "application/json"
@@ -122,11 +122,11 @@ fn content_type_of<'t>(value: &[u8], explicit_type: Option<&'t str>) -> &'t str 
     })
 }
 
-pub(crate) fn path(bucket: &str, key: &str) -> String {
+pub(crate) fn key_api_path(bucket: &str, key: &str) -> String {
     with_segments("/v1/kv", &[bucket, key])
 }
 
-pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
+pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> CommandResult {
     match command {
         KvCommand::Get { bucket, key, etag } => get(client, bucket, key, *etag).await,
         KvCommand::Append {
@@ -176,7 +176,7 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
             headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
             headers.extend(if_absent.then_some(("if-none-match", "*")));
 
-            let path = format!("{}{ttl_query}", path(bucket, key));
+            let path = format!("{}{ttl_query}", key_api_path(bucket, key));
             let receipt = client
                 .send(Method::PUT, &path, &headers, full_body(value))
                 .await?
@@ -191,7 +191,12 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
         } => {
             let headers = Vec::from_iter(if_match.as_deref().map(|etag| ("if-match", etag)));
             let receipt = client
-                .send(Method::DELETE, &path(bucket, key), &headers, full_body(""))
+                .send(
+                    Method::DELETE,
+                    &key_api_path(bucket, key),
+                    &headers,
+                    full_body(""),
+                )
                 .await?
                 .json()
                 .await?;
@@ -219,8 +224,8 @@ pub(crate) fn argument_or_stdin(value: Option<&str>) -> Result<Vec<u8>, Failure>
     }
 }
 
-async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done {
-    let response = client.send_get(&path(bucket, key)).await?;
+async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> CommandResult {
+    let response = client.send_get(&key_api_path(bucket, key)).await?;
 
     let has_siblings = response.head.status == StatusCode::MULTIPLE_CHOICES;
     let etag = if with_etag {
@@ -256,7 +261,7 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
 }
 
 /// Prints the node's response to a write. `past_tense_verb` describes the write, such as `stored`.
-fn print_receipt(receipt: &Value, past_tense_verb: &str, as_json: bool) -> Done {
+fn print_receipt(receipt: &Value, past_tense_verb: &str, as_json: bool) -> CommandResult {
     output::print_response(
         receipt,
         as_json,
@@ -266,7 +271,7 @@ fn print_receipt(receipt: &Value, past_tense_verb: &str, as_json: bool) -> Done 
              siblings,
              ..
          }| {
-            let owners = acked_by
+            let acked_nodes = acked_by
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
@@ -276,7 +281,7 @@ fn print_receipt(receipt: &Value, past_tense_verb: &str, as_json: bool) -> Done 
                 .unwrap_or_default();
 
             output::note(format_args!(
-                "{past_tense_verb}; on the disk of machine {owners}{etag}"
+                "{past_tense_verb}; on the disk of machine {acked_nodes}{etag}"
             ));
             if let Some(count) = siblings {
                 output::note(format_args!(

@@ -88,12 +88,12 @@ pub struct Arguments {
     pub command: Command,
     /// The options that every command accepts
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalOptions,
 }
 
 /// Options of every command.
 #[derive(Parser, Debug, Clone, Default)]
-pub struct Global {
+pub struct GlobalOptions {
     /// Print machine-readable JSON
     #[arg(long, global = true)]
     pub json: bool,
@@ -110,20 +110,21 @@ pub struct Global {
     /// A file with the cluster's CA certificate, as `ringfort ca` prints it
     #[arg(long, global = true, value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    // These two options exist only so that `check` can explain why they are refused.
+    // These two options exist only so that `refuse_inline_secrets` can explain why they are
+    // refused.
     #[arg(long = "token", global = true, hide = true)]
     refused_token: Option<String>,
     #[arg(long = "password", global = true, hide = true)]
     refused_password: Option<String>,
 }
 
-impl Global {
+impl GlobalOptions {
     /// Refuses `--token` and `--password`, because every process on the machine can read a command
     /// line.
     ///
     /// # Errors
     /// Returns a usage failure that does not contain the secret.
-    pub fn check(&self) -> Result<(), Failure> {
+    pub fn refuse_inline_secrets(&self) -> Result<(), Failure> {
         let refuse = |flag: &str, alternative: &str| {
             let reason = "a secret on a command line can be read by every process of this machine";
             Err(Failure::usage(format!(
@@ -227,13 +228,13 @@ const GROUPS: [(&str, &[&str]); 9] = [
 
 impl Arguments {
     /// Reads the command line.
-    pub fn read() -> Result<Self, clap::Error> {
+    pub fn from_command_line() -> Result<Self, clap::Error> {
         Self::from_argv(std::env::args_os().collect())
     }
 
     fn from_argv(argv: Vec<OsString>) -> Result<Self, clap::Error> {
         let command = Self::grouped_command();
-        let argv = plural::expand(&command, argv);
+        let argv = plural::rewrite_arguments(&command, argv);
         Self::from_arg_matches(&command.try_get_matches_from(argv)?)
     }
 
@@ -322,7 +323,7 @@ pub enum Command {
     Logs(logs::LogsArguments),
     /// Change the log level for a limited time
     LogLevel(logs::LogLevelArguments),
-    /// List the state that machines share, and what depends on each part
+    /// List each kind of state that the machines share, and what depends on it
     Shared,
     /// Show which machines store a key, and the state of each copy
     Where(cluster::WhereArguments),

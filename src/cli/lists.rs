@@ -1,12 +1,13 @@
-//! `ringfort kv ls` and `ringfort kv find`.
+//! `ringfort kv ls` lists the keys of a bucket, and `ringfort kv find` searches them through a
+//! secondary index. Both fetch the results page by page.
 
 use clap::Args;
 use ringfort_base::limits::LIST_PAGE_MAX;
-use ringfort_observe::logline::text::one_line;
+use ringfort_observe::logline::text::escape_single_line;
 use serde_json::value::RawValue;
 
 use crate::client::{Client, escape, with_query, with_segments};
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use ringfort_api::batch::EncodedValue;
 use ringfort_api::lists::{ListPage, ListRow};
 
@@ -67,10 +68,12 @@ fn print_row(row: &RawValue, with_value: bool, as_json: bool) {
         });
 
     match (key, value) {
-        (Some(key), _) if !with_value => output::line(one_line(&key)),
-        (Some(key), Some(value)) => {
-            output::line(format_args!("{}\t{}", one_line(&key), one_line(&value)))
-        }
+        (Some(key), _) if !with_value => output::line(escape_single_line(&key)),
+        (Some(key), Some(value)) => output::line(format_args!(
+            "{}\t{}",
+            escape_single_line(&key),
+            escape_single_line(&value)
+        )),
         _ => output::line(on_one_line(row)),
     }
 }
@@ -80,7 +83,7 @@ async fn list(
     arguments: &ListArguments,
     extra_parameters: &[(&str, Option<&str>)],
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     let ListArguments {
         bucket,
         prefix,
@@ -91,23 +94,23 @@ async fn list(
         limit,
     } = arguments;
 
-    let flag = |is_on: &bool| is_on.then_some("true");
+    let flag_value = |is_on: &bool| is_on.then_some("true");
     let query = [
         ("prefix", Some(prefix.as_str())),
         ("from", from.as_deref()),
         ("before", before.as_deref()),
-        ("reverse", flag(reverse)),
-        ("values", flag(values)),
+        ("reverse", flag_value(reverse)),
+        ("values", flag_value(values)),
     ];
     let query = [query.as_slice(), extra_parameters].concat();
     let path = with_query(&with_segments("/v1/kv", &[bucket]), &query);
 
     let mut cursor_query = String::new();
-    let mut remaining = limit.unwrap_or(usize::MAX);
-    while remaining > 0 {
+    let mut remaining_keys = limit.unwrap_or(usize::MAX);
+    while remaining_keys > 0 {
         let path = format!(
             "{path}&limit={}{cursor_query}",
-            remaining.min(LIST_PAGE_MAX)
+            remaining_keys.min(LIST_PAGE_MAX)
         );
         let bytes = client.get_bytes(&path).await?;
         let page: ListPage<&RawValue> = serde_json::from_slice(&bytes)
@@ -117,7 +120,7 @@ async fn list(
             print_row(row, *values, as_json);
         }
 
-        remaining = remaining.saturating_sub(page.keys.len());
+        remaining_keys = remaining_keys.saturating_sub(page.keys.len());
         cursor_query = match (page.next, page.next_b64) {
             (Some(next), _) => format!("&after={}", escape(next.as_bytes())),
             (None, Some(next)) => format!("&after_b64={}", escape(next.as_bytes())),
@@ -127,11 +130,11 @@ async fn list(
     Ok(())
 }
 
-pub async fn ls(client: &Client, arguments: &ListArguments, as_json: bool) -> Done {
+pub async fn ls(client: &Client, arguments: &ListArguments, as_json: bool) -> CommandResult {
     list(client, arguments, &[], as_json).await
 }
 
-pub async fn find(client: &Client, arguments: &FindArguments, as_json: bool) -> Done {
+pub async fn find(client: &Client, arguments: &FindArguments, as_json: bool) -> CommandResult {
     let equals = arguments.equals.as_deref().or(arguments.value.as_deref());
     let extra_parameters = [
         ("index", Some(arguments.index.as_str())),

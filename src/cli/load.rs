@@ -1,6 +1,7 @@
-//! `ringfort load` measures a node under a given rate of requests. The module `plan` schedules the
-//! requests, `lanes` sends them, and `tally` counts the results. The user documentation is
-//! docs/operation/load-testing.md.
+//! `ringfort load` is a load generator: it simulates devices that send requests to a node at a
+//! given rate, and measures throughput and latency. The module `plan` schedules the requests,
+//! `lanes` sends them over parallel connections, and `tally` counts the results. The user
+//! documentation is docs/operation/load-testing.md.
 
 use std::time::Duration;
 
@@ -16,10 +17,10 @@ use crate::load::lanes::{LoadRun, Workload};
 use crate::load::plan::{Plan, PlanOptions};
 use crate::load::tally::{LoadVerdict, Tally, format_milliseconds};
 use crate::output;
-use crate::output::{Done, Failure, read};
+use crate::output::{CommandResult, Failure, parse_response};
 use ringfort_api::bucket::{BucketView, PutBucketRequest};
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::{OWNER_CONNECTIONS_MAX, VALUE_BYTES_MAX};
+use ringfort_base::limits::{CONTROL_SOCKET_CONNECTIONS_MAX, VALUE_BYTES_MAX};
 use ringfort_http::problem::ProblemDocument;
 
 mod fill;
@@ -38,12 +39,13 @@ const LOAD_SECONDS_MAX: u64 = 24 * 3600;
 /// The limit for `--connections` and for `--waiting`, because one IP address has only about this
 /// many ports.
 const LOAD_CONNECTIONS_MAX: usize = 60_000;
-/// The limit for `--devices`. An id of twelve digits still fits easily into a key.
+/// The limit for `--devices`. A device's number is part of its key, where twelve digits still fit
+/// easily.
 const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
 
-/// Values are slices of one random pool. The pool exceeds one value by this many bytes, so that
-/// values start at many offsets and differ.
-const POOL_BYTES: usize = 64 * 1024;
+/// Every written value is a slice of one buffer of random text, the pool. The pool is this many
+/// bytes longer than a value, so that values can start at many offsets and thus differ.
+const POOL_EXTRA_BYTES: usize = 64 * 1024;
 /// How often the progress bar is updated.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Without a terminal, a progress line is printed once in this many updates.
@@ -72,14 +74,14 @@ pub struct LoadArguments {
     /// Size of each written value, in bytes
     #[arg(long, default_value_t = 100)]
     size: usize,
-    /// The bucket; if it is missing, it is created with the kind lww
+    /// The bucket; if it is missing, it is created with the kind lww (last write wins)
     #[arg(long, default_value = "load")]
     bucket: String,
     /// Write a value for every device before the run
     #[arg(long)]
     fill: bool,
-    /// Give each device its own token, from a temporary fleet; needs --url and a token with the
-    /// admin scope
+    /// Give each device its own token, by creating a temporary fleet (a group of devices); needs
+    /// --url and a token with the admin scope
     #[arg(long)]
     fleet: bool,
     /// Open a new connection for each request; over HTTPS, each has a full TLS handshake
@@ -91,7 +93,7 @@ pub struct LoadArguments {
     /// Let each device write its key once and read it back; the run ends when all devices are done
     #[arg(long, conflicts_with = "mix")]
     once: bool,
-    /// The random seed; use that of an earlier run to repeat its schedule [default: a new seed,
+    /// The random seed; reuse an earlier run's seed to repeat its requests [default: a new seed,
     /// which is printed]
     #[arg(long)]
     seed: Option<u64>,
@@ -99,7 +101,7 @@ pub struct LoadArguments {
 
 impl LoadArguments {
     /// Checks the limits of the options before anything is sent.
-    fn check(&self, target: &Target) -> Done {
+    fn check(&self, target: &Target) -> CommandResult {
         let out_of_range = |option: &str, max: usize| {
             Failure::usage(format!("{option} may be 1 to {max}; nothing was sent"))
         };
@@ -115,13 +117,13 @@ impl LoadArguments {
         }
 
         if matches!(target, Target::Socket(_))
-            && self.connections + self.waiting > OWNER_CONNECTIONS_MAX
+            && self.connections + self.waiting > CONTROL_SOCKET_CONNECTIONS_MAX
         {
-            let why = format!(
-                "the control socket takes {OWNER_CONNECTIONS_MAX} connections, with those of --waiting; use --url for more; \
+            let reason = format!(
+                "the control socket takes {CONTROL_SOCKET_CONNECTIONS_MAX} connections, with those of --waiting; use --url for more; \
                  nothing was sent"
             );
-            return Err(Failure::usage(why));
+            return Err(Failure::usage(reason));
         }
         Ok(())
     }
@@ -132,29 +134,29 @@ impl LoadArguments {
             None => rng::nonzero_u64().map_err(|error| Failure::io("randomness", &error))?,
         };
 
-        let length = Duration::from_secs(self.seconds);
+        let duration = Duration::from_secs(self.seconds);
         Ok(PlanOptions {
-            rate: self.rate,
-            length,
+            requests_per_s: self.rate,
+            duration,
             read_percent: self.mix,
-            devices: self.devices,
+            device_count: self.devices,
             seed,
             is_sequential: self.once,
         })
     }
 
     fn workload(&self) -> Result<Workload, Failure> {
-        let mut random = vec![0; (POOL_BYTES + self.size).div_ceil(4) * 3];
-        rng::fill(&mut random).map_err(|error| Failure::io("randomness", &error))?;
-        let pool = Bytes::from(codec::base64(&random));
+        let mut random_bytes = vec![0; (POOL_EXTRA_BYTES + self.size).div_ceil(4) * 3];
+        rng::fill(&mut random_bytes).map_err(|error| Failure::io("randomness", &error))?;
+        let value_pool = Bytes::from(codec::base64(&random_bytes));
 
         Ok(Workload {
             path_prefix: format!("/v1/kv/{}/device-", escape(self.bucket.as_bytes())),
-            pool,
+            value_pool,
             value_bytes: self.size,
             fleet: None,
-            reconnects: self.new_connections,
-            reads_back: self.once,
+            reconnects_per_request: self.new_connections,
+            reads_after_write: self.once,
         })
     }
 
@@ -193,8 +195,9 @@ impl LoadArguments {
 ///
 /// # Errors
 /// Fails if the node cannot be reached before the run. The exit status is 3 if more than one
-/// request in a thousand failed or was missed, and 4 if fewer did.
-pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> Done {
+/// request in a thousand failed or was missed (scheduled but never sent), and 4 if any smaller
+/// share did.
+pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> CommandResult {
     arguments.check(client.target())?;
     let plan_options = arguments.plan_options()?;
     let mut workload = arguments.workload()?;
@@ -202,27 +205,28 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
 
     let is_bucket_new = ensure_bucket(client, &arguments.bucket).await?;
     if arguments.fill {
-        fill::fill(client, &arguments.bucket, arguments.devices, arguments.size).await?;
+        fill::write_initial_values(client, &arguments.bucket, arguments.devices, arguments.size)
+            .await?;
     }
 
     output::note(arguments.headline(client, plan_options));
     if arguments.fleet {
-        workload.fleet = Some(fleet::Fleet::create(client, &arguments.bucket).await?);
+        workload.fleet = Some(fleet::TemporaryFleet::create(client, &arguments.bucket).await?);
     }
 
     let device_client = client.for_simulated_device(!arguments.fleet);
-    let waiters = waiters::Waiters::new(&device_client, &workload);
+    let waiters = waiters::LongPollingDevices::new(&device_client, &workload);
     let measurement = async {
         let plan = Plan::new(plan_options);
         let run = LoadRun::open(
             &device_client,
             &workload,
             plan,
-            plan_options.length,
+            plan_options.duration,
             arguments.connections,
         )
         .await?;
-        measure(run, &waiters, arguments.waiting, plan_options.length).await
+        measure(run, &waiters, arguments.waiting, plan_options.duration).await
     }
     .await;
 
@@ -245,7 +249,7 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
         }
         output::json(&document);
     } else {
-        output::table(&tally.rows());
+        output::table(&tally.table_rows());
         tally.summary_lines().iter().for_each(output::line);
         if arguments.waiting > 0 {
             output::line(waiter_stats);
@@ -259,8 +263,8 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
     check_result(&tally).and_then(|()| waiter_stats.check_all_served())
 }
 
-/// Creates the bucket if it is missing, and returns whether it was created. If the bucket exists, a
-/// device token is sufficient for this check.
+/// Creates the bucket if it is missing, and returns whether it was created. If the bucket already
+/// exists, this works even with a device's token, which cannot manage buckets.
 async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
     let response = client.send_get(&bucket_path).await?;
@@ -296,7 +300,7 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
             Ok(false)
         }
         _other_status => {
-            if read::<BucketView>(&response.json().await?)?.kind != "lww" {
+            if parse_response::<BucketView>(&response.json().await?)?.kind != "lww" {
                 let message = format!(
                     "a load run needs a bucket of kind lww, which {bucket} is not; nothing was changed. Name another with \
                      --bucket; a missing one is created"
@@ -314,7 +318,7 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
 /// Runs the load until the end or until Ctrl-C, and shows the progress on standard error.
 async fn measure(
     run: LoadRun<'_>,
-    waiters: &waiters::Waiters<'_>,
+    waiters: &waiters::LongPollingDevices<'_>,
     waiter_count: usize,
     length: Duration,
 ) -> Result<Tally, Failure> {
@@ -337,7 +341,7 @@ async fn show_progress(run: &LoadRun<'_>, length: Duration) -> std::convert::Inf
     }
     let _clear_guard = ClearOnDrop(bar.clone());
 
-    let prints_progress_lines = !output::is_terminal();
+    let prints_progress_lines = !output::stderr_is_terminal();
     let mut interval = tokio::time::interval(PROGRESS_INTERVAL);
     for tick_count in 0..=u64::MAX {
         interval.tick().await;
@@ -346,20 +350,23 @@ async fn show_progress(run: &LoadRun<'_>, length: Duration) -> std::convert::Inf
         }
 
         bar.set_position(time::millis(run.elapsed()));
-        let figures = run.with_tally(|tally| {
-            let answers = tally.successes();
+        let progress_text = run.with_tally(|tally| {
+            let success_count = tally.success_count();
             let p99 = format_milliseconds(tally.latency_us(99.0));
             format!(
-                "{answers} answered, {:.0}/s, p99 {p99}, {} failed",
-                tally.rate(),
-                tally.failures()
+                "{success_count} answered, {:.0}/s, p99 {p99}, {} failed",
+                tally.successes_per_s(),
+                tally.failure_count()
             )
         });
 
         if prints_progress_lines && tick_count.is_multiple_of(UPDATES_PER_PROGRESS_LINE) {
-            output::note(format_args!("{} s: {figures}", run.elapsed().as_secs()));
+            output::note(format_args!(
+                "{} s: {progress_text}",
+                run.elapsed().as_secs()
+            ));
         }
-        bar.set_message(figures);
+        bar.set_message(progress_text);
     }
     std::future::pending().await
 }
@@ -373,20 +380,20 @@ impl Drop for ClearOnDrop {
     }
 }
 
-fn check_result(tally: &Tally) -> Done {
-    let unsuccessful = tally.failures() + tally.missed;
+fn check_result(tally: &Tally) -> CommandResult {
+    let unsuccessful_count = tally.failure_count() + tally.missed;
     match tally.verdict() {
         LoadVerdict::Good => Ok(()),
         LoadVerdict::Degraded => Err(Failure::new(
             Exit::CheckWarned,
             format!(
-                "{unsuccessful} requests failed or were missed: no more than one in a thousand"
+                "{unsuccessful_count} requests failed or were missed: no more than one in a thousand"
             ),
         )),
         LoadVerdict::Failed => Err(Failure::new(
             Exit::CheckFailed,
             format!(
-                "{unsuccessful} requests failed or were missed: more than one in a thousand; ask for fewer with --rate"
+                "{unsuccessful_count} requests failed or were missed: more than one in a thousand; ask for fewer with --rate"
             ),
         )),
     }

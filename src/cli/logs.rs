@@ -1,4 +1,4 @@
-//! `ringfort logs` reads the log of all nodes through any one of them, and `ringfort log-level`
+//! `ringfort logs` connects to one node and prints the logs of all nodes, and `ringfort log-level`
 //! changes the log level for a limited time.
 
 use clap::Args;
@@ -7,11 +7,11 @@ use serde_json::json;
 use crate::client::{Client, with_query};
 use crate::event_stream::EventStream;
 use crate::output;
-use crate::output::{Done, Failure, read};
+use crate::output::{CommandResult, Failure, parse_response};
 use crate::table::format_field;
 use ringfort_api::logs::{SetLogLevelRequest, SetLogLevelResponse, UnresponsiveNodesEvent};
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::LOG_PAGE_LINES;
+use ringfort_base::limits::LOG_PAGE_LINES_DEFAULT;
 use ringfort_diagnostics::log_search::{LineView, LogPage, SilentView};
 use ringfort_observe::logline::text;
 
@@ -39,8 +39,8 @@ pub struct LogsArguments {
     /// Only lines that contain this text
     #[arg(long)]
     text: Option<String>,
-    /// Maximum number of lines; the last are printed, or with --since the first
-    #[arg(long, default_value_t = LOG_PAGE_LINES)]
+    /// Maximum number of lines; the newest lines are printed, or with --since the oldest
+    #[arg(long, default_value_t = LOG_PAGE_LINES_DEFAULT)]
     lines: usize,
     /// Keep printing new lines as they are logged
     #[arg(long)]
@@ -65,7 +65,7 @@ pub struct LogLevelArguments {
 ///
 /// # Errors
 /// Fails if a request fails. With `--follow`, a connection that breaks later is reopened.
-pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> Done {
+pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> CommandResult {
     let limit = arguments.lines.to_string();
     let query = [
         ("limit", Some(limit.as_str())),
@@ -95,18 +95,18 @@ pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> 
     }
 }
 
-async fn follow(client: &Client, path: &str, last_event_id: &str, as_json: bool) -> Done {
+async fn follow(client: &Client, path: &str, last_event_id: &str, as_json: bool) -> CommandResult {
     let path = format!("{path}&follow=true");
     let mut stream = EventStream::open(client, &path, last_event_id).await?;
     loop {
         match stream.next().await {
             Ok(Some(event)) if event.name == "silent" => {
-                read::<UnresponsiveNodesEvent>(&event.data)?
+                parse_response::<UnresponsiveNodesEvent>(&event.data)?
                     .silent
                     .iter()
                     .for_each(warn_of_unresponsive_node)
             }
-            Ok(Some(event)) => print_line(&read(&event.data)?, as_json),
+            Ok(Some(event)) => print_line(&parse_response(&event.data)?, as_json),
             Ok(None) | Err(_) => stream.reopen(client, &path).await?,
         }
     }
@@ -122,14 +122,15 @@ fn print_line(line: &LineView, as_json: bool) {
 }
 
 fn warn_of_unresponsive_node(unresponsive: &SilentView) {
-    let name = text::one_line(&unresponsive.name);
-    let reason = text::one_line(&unresponsive.reason);
+    let name = text::escape_single_line(&unresponsive.name);
+    let reason = text::escape_single_line(&unresponsive.reason);
+    // Another node may have a copy of the unresponsive node's last log lines (its black box).
     let fallback_text = match &unresponsive.from_box_on_name {
-        Some(holder) => {
+        Some(holder_name) => {
             let until = format_field(&unresponsive.box_until);
             format!(
                 "its last lines, until {until}, come from the black box on {}",
-                text::one_line(holder)
+                text::escape_single_line(holder_name)
             )
         }
         None => "no other node has lines of it".to_owned(),
@@ -139,7 +140,11 @@ fn warn_of_unresponsive_node(unresponsive: &SilentView) {
     ));
 }
 
-pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: bool) -> Done {
+pub async fn log_level(
+    client: &Client,
+    arguments: &LogLevelArguments,
+    as_json: bool,
+) -> CommandResult {
     let Some((target, level)) = arguments.change.split_once('=') else {
         let message =
             "write it as TARGET=LEVEL, such as ringfort::store=debug; nothing was changed";
@@ -164,7 +169,7 @@ pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: 
         ));
     }
 
-    let SetLogLevelResponse { refused, .. } = read(&response)?;
+    let SetLogLevelResponse { refused, .. } = parse_response(&response)?;
     let refusals: Vec<String> = refused
         .iter()
         .map(|refusal| format!("machine {}: {}", refusal.node, refusal.reason))

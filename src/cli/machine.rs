@@ -1,4 +1,5 @@
-//! `ringfort restart` and `ringfort certificate`.
+//! `ringfort restart` restarts one machine of the cluster. `ringfort certificate` sets or removes a
+//! machine's custom HTTPS certificate.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,7 +8,7 @@ use clap::Subcommand;
 use hyper::Method;
 
 use crate::client::{Client, escape};
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::{output, secret};
 use ringfort_api::cluster::Members;
 use ringfort_api::machine::UploadCertificateRequest;
@@ -19,7 +20,8 @@ use ringfort_diagnostics::inside::Inside;
 use ringfort_proto::control::operations::RESTART_GAP_MS;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A restart can take long, because a stop waits for open requests and a start replays the journal.
+/// A restart can take long, because stopping waits for requests in progress, and starting replays
+/// the journal.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Subcommand, Debug)]
@@ -37,7 +39,11 @@ pub enum CertificateCommand {
     Rm,
 }
 
-pub async fn certificate(client: &Client, command: &CertificateCommand, as_json: bool) -> Done {
+pub async fn certificate(
+    client: &Client,
+    command: &CertificateCommand,
+    as_json: bool,
+) -> CommandResult {
     let CertificateCommand::Set { certificate, key } = command else {
         client.delete("/v1/certificate").await?;
         output::note("new connections are shown the certificate that the cluster issues");
@@ -45,7 +51,7 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
     };
 
     let read_pem = |path: &Path| {
-        secret::read_whole(path, PEM_BYTES_MAX)
+        secret::read_bytes(path, PEM_BYTES_MAX)
             .map(|bytes| String::from_utf8_lossy(&bytes).replace('\0', ""))
     };
     let certificate = read_pem(certificate)?;
@@ -72,17 +78,17 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
 ///
 /// # Errors
 /// Fails if the restart is refused, or if the machine does not come back in time.
-pub async fn restart(client: &Client, machine: &str) -> Done {
-    let path = format!("/v1/members/{}", escape(machine.as_bytes()));
+pub async fn restart(client: &Client, machine: &str) -> CommandResult {
+    let member_path = format!("/v1/members/{}", escape(machine.as_bytes()));
     let requested_at = time::mono();
     client
-        .request(Method::POST, &format!("{path}/restart"))
+        .request(Method::POST, &format!("{member_path}/restart"))
         .await?;
     output::note(format_args!("{machine} restarts ..."));
 
     tokio::time::sleep(Duration::from_millis(RESTART_GAP_MS)).await;
     while requested_at.elapsed() < RESTART_TIMEOUT {
-        if has_restarted(client, &path, requested_at.elapsed()).await == Some(true) {
+        if has_restarted(client, &member_path, requested_at.elapsed()).await == Some(true) {
             output::note(format_args!("{machine} serves again"));
             return Ok(());
         }
@@ -95,16 +101,21 @@ pub async fn restart(client: &Client, machine: &str) -> Done {
     ))
 }
 
-/// Whether the machine runs a new process that is up, and is serving or drained. Returns `None` if
-/// its state cannot be read.
-async fn has_restarted(client: &Client, path: &str, since_request: Duration) -> Option<bool> {
-    let internals: Inside = client.get(&format!("{path}/inside")).await.ok()?;
+/// Whether the machine's process started after the restart request, is up, and either serves
+/// clients or has been taken out of service by `ringfort drain`. Returns `None` if its state cannot
+/// be read.
+async fn has_restarted(
+    client: &Client,
+    member_path: &str,
+    time_since_request: Duration,
+) -> Option<bool> {
+    let internals: Inside = client.get(&format!("{member_path}/inside")).await.ok()?;
     let Members { members } = client.get("/v1/members").await.ok()?;
     let member = members
         .iter()
         .find(|member| member.id.0 == internals.node)?;
 
-    let is_new_process = internals.process.uptime_s <= since_request.as_secs();
+    let is_new_process = internals.process.uptime_s <= time_since_request.as_secs();
     Some(
         is_new_process
             && member.state == Liveness::Up

@@ -1,11 +1,12 @@
-//! `ringfort outcomes`, `requests`, `refused` and `availability`.
+//! The commands that report how the cluster has been serving its clients: `ringfort outcomes`,
+//! `requests`, `refused` and `availability`.
 
 use clap::Subcommand;
 use hyper::Method;
 
 use crate::client::Client;
 use crate::output;
-use crate::output::Done;
+use crate::output::CommandResult;
 use crate::table::{format_cell, print_table, text_or_empty};
 use ringfort_admin::access::refusals::table::{RefusalView, RefusalsView};
 use ringfort_base::units::{latency, two_unit_duration};
@@ -19,7 +20,7 @@ use ringfort_runtime::outcomes::extremes::SlowRequest;
 pub enum MonitoringCommand {
     /// List refused requests, by error code, token and bucket
     Refused,
-    /// Count the results of client requests, and show which have risen, fallen or stopped
+    /// Count client requests by result, and show which counts have risen, fallen or stopped
     Outcomes,
     /// Show the slowest requests, the busiest keys, and the use of each limit
     Requests,
@@ -27,16 +28,16 @@ pub enum MonitoringCommand {
     Availability,
 }
 
-pub async fn run(client: &Client, command: &MonitoringCommand, as_json: bool) -> Done {
+pub async fn run(client: &Client, command: &MonitoringCommand, as_json: bool) -> CommandResult {
     match command {
-        MonitoringCommand::Refused => refused(client, as_json).await,
-        MonitoringCommand::Outcomes => outcomes(client, as_json).await,
-        MonitoringCommand::Requests => requests(client, as_json).await,
-        MonitoringCommand::Availability => availability(client, as_json).await,
+        MonitoringCommand::Refused => show_refused_requests(client, as_json).await,
+        MonitoringCommand::Outcomes => show_outcomes(client, as_json).await,
+        MonitoringCommand::Requests => show_requests(client, as_json).await,
+        MonitoringCommand::Availability => show_availability(client, as_json).await,
     }
 }
 
-async fn outcomes(client: &Client, as_json: bool) -> Done {
+async fn show_outcomes(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/outcomes").await?;
     output::print_response(&response, as_json, |view: OutcomesView| {
         for change in &view.changes {
@@ -77,11 +78,11 @@ async fn outcomes(client: &Client, as_json: bool) -> Done {
             row,
             "nothing is counted yet",
         );
-        note_unanswered(&view.unanswered);
+        note_missing_machines(&view.unanswered);
     })
 }
 
-async fn requests(client: &Client, as_json: bool) -> Done {
+async fn show_requests(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/requests").await?;
     output::print_response(&response, as_json, |view: LoadView| {
         let slow_request_row = |request: SlowRequest| {
@@ -144,11 +145,11 @@ async fn requests(client: &Client, as_json: bool) -> Done {
             pool_row,
             "no machine has answered",
         );
-        note_unanswered(&view.unanswered);
+        note_missing_machines(&view.unanswered);
     })
 }
 
-async fn refused(client: &Client, as_json: bool) -> Done {
+async fn show_refused_requests(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/refused").await?;
     output::print_response(&response, as_json, |view: RefusalsView| {
         let row = |refusal: RefusalView| {
@@ -189,11 +190,11 @@ async fn refused(client: &Client, as_json: bool) -> Done {
             row,
             "no request was refused since the machines started",
         );
-        note_unanswered(&view.unanswered);
+        note_missing_machines(&view.unanswered);
     })
 }
 
-async fn availability(client: &Client, as_json: bool) -> Done {
+async fn show_availability(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/availability").await?;
     output::print_response(&response, as_json, |view: AvailabilityView| {
         let AvailabilityView { percent, since, .. } = view;
@@ -214,12 +215,12 @@ async fn availability(client: &Client, as_json: bool) -> Done {
             row,
             "there was no outage",
         );
-        note_unanswered(&view.unanswered);
+        note_missing_machines(&view.unanswered);
     })
 }
 
-/// Prints each machine that is missing from a result, with the reason.
-pub(crate) fn note_unanswered(machines: &[Unanswered]) {
+/// Prints each machine that did not contribute to a cluster-wide result, with the reason.
+pub(crate) fn note_missing_machines(machines: &[Unanswered]) {
     for unanswered in machines {
         output::note(format_args!(
             "{} is left out: {}",

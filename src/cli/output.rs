@@ -18,7 +18,7 @@ pub struct Failure {
     /// What happened, whether anything changed, and what to do. It is empty if the command has
     /// already printed the details.
     pub message: String,
-    /// The error code from the node's problem document, if a node has refused a request.
+    /// If a node refused a request, the error code from the body of its response.
     pub code: Option<String>,
 }
 
@@ -31,12 +31,12 @@ impl Failure {
         }
     }
 
-    /// A mistake in the command line.
+    /// Creates the failure for a mistake in the command line.
     pub(crate) fn usage(message: impl std::fmt::Display) -> Self {
         Self::new(Exit::Usage, message)
     }
 
-    /// An input or a response that cannot be used.
+    /// Creates the failure for invalid input or an invalid response.
     pub(crate) fn bad_data(message: impl std::fmt::Display) -> Self {
         Self::new(Exit::BadData, message)
     }
@@ -45,7 +45,7 @@ impl Failure {
         self.code.as_deref() == Some(code)
     }
 
-    /// Returns a key that is equal for repeats of the same failure. The error code is preferred,
+    /// Returns a string for recognizing repeats of the same failure. The error code is preferred,
     /// because the message of a refused request contains a new request id each time.
     pub fn deduplication_key(&self) -> &str {
         self.code.as_deref().unwrap_or(&self.message)
@@ -57,22 +57,26 @@ impl Failure {
 
     /// Describes an error in reading or writing `subject`, such as a file's path.
     pub fn io(subject: impl std::fmt::Display, error: &std::io::Error) -> Self {
-        let is_no_file = [
+        let is_missing_file = [
             std::io::ErrorKind::NotFound,
             std::io::ErrorKind::IsADirectory,
         ]
         .contains(&error.kind());
-        let exit = if is_no_file { Exit::NoInput } else { Exit::Io };
+        let exit = if is_missing_file {
+            Exit::NoInput
+        } else {
+            Exit::Io
+        };
         Self::new(exit, format!("{subject}: {error}"))
     }
 }
 
 /// What a command returns.
-pub type Done = Result<(), Failure>;
+pub type CommandResult = Result<(), Failure>;
 
 /// Prints a line of the result. A closed standard output is ignored.
 pub fn line(text: impl std::fmt::Display) {
-    let _may_be_closed = writeln!(std::io::stdout(), "{}", escape::lines(text));
+    let _write_result = writeln!(std::io::stdout(), "{}", escape::multiline_text(text));
 }
 
 /// Prints a result as indented JSON.
@@ -81,7 +85,7 @@ pub fn json(document: &Value) {
 }
 
 /// Deserializes a response into the type from which the node serialized it.
-pub fn read<T: DeserializeOwned>(response: &Value) -> Result<T, Failure> {
+pub fn parse_response<T: DeserializeOwned>(response: &Value) -> Result<T, Failure> {
     T::deserialize(response).map_err(|error| {
         Failure::bad_data(format!(
             "the answer is not understood: {error}; use the command of the node's release"
@@ -91,22 +95,22 @@ pub fn read<T: DeserializeOwned>(response: &Value) -> Result<T, Failure> {
 
 /// Deserializes a response body without going through a [`Value`], which could reorder, round or
 /// reject some of its content.
-pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+pub(crate) fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(body)
         .map_err(|error| Failure::bad_data(format!("the answer is not understood: {error}")))
 }
 
 /// Deserializes a response and passes it to `print`. With `--json`, prints the response unchanged
-/// instead, including fields that only a newer node has.
+/// instead, including any fields from a newer release that `T` lacks.
 pub fn print_response<T: DeserializeOwned>(
     response: &Value,
     as_json: bool,
     print: impl FnOnce(T),
-) -> Done {
+) -> CommandResult {
     if as_json {
         json(response)
     } else {
-        print(read(response)?)
+        print(parse_response(response)?)
     }
     Ok(())
 }
@@ -116,7 +120,7 @@ pub fn print_response<T: DeserializeOwned>(
 ///
 /// # Errors
 /// Fails if standard output is closed or full.
-pub fn raw(bytes: &[u8]) -> std::io::Result<()> {
+pub fn write_raw(bytes: &[u8]) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
     if out.is_terminal() {
         out.write_all(escape::bytes(bytes).as_bytes())?;
@@ -126,9 +130,9 @@ pub fn raw(bytes: &[u8]) -> std::io::Result<()> {
     out.flush()
 }
 
-/// Like [`raw`], but converts a write error into a [`Failure`].
-pub(crate) fn print_raw(bytes: &[u8]) -> Done {
-    raw(bytes).map_err(|error| Failure::io("standard output", &error))
+/// Like [`write_raw`], but converts a write error into a [`Failure`].
+pub(crate) fn print_raw(bytes: &[u8]) -> CommandResult {
+    write_raw(bytes).map_err(|error| Failure::io("standard output", &error))
 }
 
 /// Prints a heading and its indented lines. Prints nothing if there are no lines.
@@ -141,18 +145,22 @@ pub(crate) fn section(heading: &str, lines: impl IntoIterator<Item = String>) {
 
 /// Prints a line of progress or advice to standard error.
 pub fn note(text: impl std::fmt::Display) {
-    let _best_effort = writeln!(std::io::stderr(), "{}", escape::lines(text));
+    let _best_effort = writeln!(std::io::stderr(), "{}", escape::multiline_text(text));
 }
 
 /// Prints a prompt to standard error, without a line end.
 pub fn print_prompt(text: impl std::fmt::Display) {
-    let _best_effort = write!(std::io::stderr(), "{}", escape::lines(text));
+    let _best_effort = write!(std::io::stderr(), "{}", escape::multiline_text(text));
 }
 
 /// Prints an error message to standard error. If that write fails, the exit status still shows that
 /// the command failed.
 pub fn error(text: impl std::fmt::Display) {
-    let _best_effort = writeln!(std::io::stderr(), "ringfort: {}", escape::lines(text));
+    let _best_effort = writeln!(
+        std::io::stderr(),
+        "ringfort: {}",
+        escape::multiline_text(text)
+    );
 }
 
 /// Prints the warnings from a node's response to standard error.
@@ -163,21 +171,21 @@ pub fn warnings(messages: &[String]) {
 }
 
 /// Whether standard error is a terminal.
-pub fn is_terminal() -> bool {
+pub fn stderr_is_terminal() -> bool {
     std::io::stderr().is_terminal()
 }
 
 /// Prints rows with aligned columns.
 pub fn table(rows: &[Vec<String>]) {
     let rows = escape::cells(rows);
-    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let column_count = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         rows.iter()
             .filter_map(|row| row.get(column))
             .map(|cell| cell.chars().count())
             .max()
     };
-    let widths: Vec<usize> = (0..columns)
+    let widths: Vec<usize> = (0..column_count)
         .map(|column| width(column).unwrap_or(0))
         .collect();
 

@@ -1,5 +1,5 @@
-//! Turns an app's directory into a package. The code is bundled with esbuild if the project has it
-//! installed.
+//! Turns an app's directory into a package: the `.tar.gz` archive that is deployed to a cluster.
+//! The code is bundled with esbuild if the project has it installed.
 
 mod pages;
 
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use zipsign_api::SigningKey;
 use zipsign_api::keys::{encode_signing_key, encode_verifying_key, parse_signing_key};
 
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use ringfort_apps::manifest::{self, Manifest};
 use ringfort_apps::package::{self, CODE_FILE, Entries, Package, SOURCE_MAP_FILE, TrustPolicy};
 use ringfort_apps::setup;
@@ -21,8 +21,8 @@ use ringfort_base::file::Privacy;
 use ringfort_base::{codec, rng, user_file};
 use ringfort_proto::hub;
 
-/// The source map omits the app's source code. Non-ASCII characters stay unescaped, so that the
-/// redaction of reports can find the app's string literals in the bundled code.
+/// The source map omits the app's source code. Non-ASCII characters stay unescaped, because the
+/// code that redacts diagnostic reports searches the bundle for the app's string literals.
 const ESBUILD_OPTIONS: [&str; 10] = [
     "--bundle",
     "--format=esm",
@@ -41,10 +41,10 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     user_file::read(path).map_err(|error| Failure::io(path.display(), &error))
 }
 
-pub(crate) fn keygen(private: &Path, public: &Path) -> Done {
-    if let Some(existing) = [private, public]
+pub(crate) fn keygen(private_key_file: &Path, public_key_file: &Path) -> CommandResult {
+    if let Some(existing) = [private_key_file, public_key_file]
         .into_iter()
-        .find(|file| file.is_file() || private == public)
+        .find(|file| file.is_file() || private_key_file == public_key_file)
     {
         return Err(Failure::bad_data(format!(
             "{}: name two files that do not exist yet",
@@ -54,24 +54,24 @@ pub(crate) fn keygen(private: &Path, public: &Path) -> Done {
 
     let key =
         SigningKey::from_bytes(&rng::array().map_err(|error| Failure::io("randomness", &error))?);
-    user_file::write_new_secret(private, encode_signing_key(&key).as_bytes())
-        .map_err(|error| Failure::io(private.display(), &error))?;
+    user_file::write_new_secret(private_key_file, encode_signing_key(&key).as_bytes())
+        .map_err(|error| Failure::io(private_key_file.display(), &error))?;
     user_file::write(
-        public,
+        public_key_file,
         encode_verifying_key(&key.verifying_key()).as_bytes(),
         Privacy::Public,
     )
-    .map_err(|error| Failure::io(public.display(), &error))?;
+    .map_err(|error| Failure::io(public_key_file.display(), &error))?;
 
-    let private = private.display();
-    let public = public.display();
+    let private_key_file = private_key_file.display();
+    let public_key_file = public_key_file.display();
     output::note(format_args!(
-        "keep {private} secret; a site trusts it after `ringfort config add update_keys {public}`"
+        "keep {private_key_file} secret; a site trusts it after `ringfort config add update_keys {public_key_file}`"
     ));
     Ok(())
 }
 
-fn read_key(file: &Path) -> Result<SigningKey, Failure> {
+fn read_signing_key(file: &Path) -> Result<SigningKey, Failure> {
     let bytes = read(file)?;
     let parse_as_text =
         || parse_signing_key(manifest::decode_text("", &bytes).ok()?.trim().as_bytes()).ok();
@@ -85,13 +85,13 @@ fn read_key(file: &Path) -> Result<SigningKey, Failure> {
 }
 
 /// Builds the package of the app in `dir`, signs it if there is a `key`, and writes it to a file.
-pub(crate) async fn write(
+pub(crate) async fn build_and_write(
     dir: &Path,
     key: Option<&Path>,
     destination: Option<&Path>,
     as_json: bool,
-) -> Done {
-    let package = Arc::new(build(dir, key.map(read_key).transpose()?)?);
+) -> CommandResult {
+    let package = Arc::new(build(dir, key.map(read_signing_key).transpose()?)?);
     if package.manifest.exposes_user_paths_to_devices() {
         let reason = "this app has pages and fleets, so name the paths that devices may call, such as \
                    `devices = [\"/app/readings\"]`; all others are then for staff";
@@ -104,7 +104,7 @@ pub(crate) async fn write(
         .map_err(Failure::bad_data)?;
 
     let Manifest { name, version, .. } = &package.manifest;
-    if !hub::version::has_order(version) {
+    if !hub::version::is_comparable(version) {
         output::note(format_args!(
             "the version `{version}` has no order, so no hub offers it, and a site that runs it is offered no other; \
              use one such as 1.2.0, v1.2.0 or 1.2.0-rc.1"
@@ -158,39 +158,39 @@ pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Fail
 
     if let Some(web_dir) = manifest.web.as_ref().and_then(|web| web.dir.as_ref()) {
         entries.extend(
-            pages::read(dir, web_dir)
+            pages::collect_entries(dir, web_dir)
                 .map_err(|reason| Failure::bad_data(manifest.error_at(&["web", "dir"], reason)))?,
         );
     }
     if let Some(web) = &manifest.web {
-        for warning in pages::warnings(web, &entries) {
+        for warning in pages::find_mistakes(web, &entries) {
             output::note(warning);
         }
     }
 
-    assemble(dir, &manifest, entries, key)
+    assemble_package(dir, &manifest, entries, key)
 }
 
 /// Builds the app's package with a test file as its code.
-pub(crate) fn build_test(dir: &Path, file: &str) -> Result<Package, Failure> {
+pub(crate) fn build_test_package(dir: &Path, file: &str) -> Result<Package, Failure> {
     let manifest =
         Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(Failure::bad_data)?;
     let code = build_code_entries(dir, file, |reason| {
         Failure::bad_data(format!("{file}: {reason}"))
     })?;
-    Ok(assemble(dir, &manifest, code, None)?.with_source_name(file))
+    Ok(assemble_package(dir, &manifest, code, None)?.with_source_name(file))
 }
 
-fn assemble(
+fn assemble_package(
     dir: &Path,
     manifest: &Manifest,
     mut entries: Entries,
     key: Option<SigningKey>,
 ) -> Result<Package, Failure> {
     entries.insert(manifest::FILE_NAME.to_owned(), manifest.text().into());
-    for (file, path) in manifest.files() {
+    for (file, path) in manifest.referenced_files() {
         entries.insert(
-            package::archive_path(file),
+            package::path_in_archive(file),
             read(&dir.join(file))
                 .map_err(|reason| Failure::bad_data(manifest.error_at(&path, reason.message)))?,
         );
@@ -200,7 +200,7 @@ fn assemble(
     let package = Package::open(
         bytes.into(),
         &TrustPolicy {
-            keys: Vec::new(),
+            trusted_keys: Vec::new(),
             allows_unsigned: true,
         },
     )
@@ -209,8 +209,9 @@ fn assemble(
     Ok(package)
 }
 
-/// Finds esbuild in the app's directory or its npm or pnpm workspace. Anybody can write to a parent
-/// directory such as /tmp, so a parent is searched only if it is a workspace with the same owner.
+/// Finds esbuild in the app's directory or its npm or pnpm workspace. Anybody could plant a fake
+/// esbuild in a parent directory such as /tmp, so a parent is searched only if it is a workspace,
+/// has the same owner as `dir`, and is not world-writable.
 fn find_esbuild(dir: &Path) -> Option<PathBuf> {
     let owner = dir.metadata().ok()?.uid();
     let is_trusted = |parent: &&Path| {
@@ -240,21 +241,22 @@ fn is_workspace(dir: &Path) -> bool {
         || read_package_json().is_some_and(|json| json.get("workspaces").is_some())
 }
 
-/// Returns the package entries for the entry point `main`: its code, bundled if esbuild is
+/// Returns the package entries for the source file `entry_point`: its code, bundled if esbuild is
 /// installed, and any source map.
 fn build_code_entries(
     dir: &Path,
-    main: &str,
+    entry_point: &str,
     to_failure: impl Fn(&str) -> Failure,
 ) -> Result<Entries, Failure> {
-    let main_bytes = read(&dir.join(main)).map_err(|reason| to_failure(&reason.message))?;
+    let entry_point_bytes =
+        read(&dir.join(entry_point)).map_err(|reason| to_failure(&reason.message))?;
     let absolute_dir = dir
         .canonicalize()
         .map_err(|error| Failure::io(dir.display(), &error))?;
     let code = match find_esbuild(&absolute_dir) {
-        Some(esbuild) => bundle(&esbuild, dir, main)?,
-        None if main.ends_with(".js") || main.ends_with(".mjs") => {
-            manifest::decode_text(main, &main_bytes).map_err(Failure::bad_data)?
+        Some(esbuild) => bundle(&esbuild, dir, entry_point)?,
+        None if entry_point.ends_with(".js") || entry_point.ends_with(".mjs") => {
+            manifest::decode_text(entry_point, &entry_point_bytes).map_err(Failure::bad_data)?
         }
         None => {
             return Err(to_failure(
@@ -264,15 +266,15 @@ fn build_code_entries(
         }
     };
 
-    let map_file = dir.join(format!("{main}.map"));
-    let (code, map) = match code.rsplit_once(INLINE_SOURCE_MAP_PREFIX) {
-        Some((code, map)) => {
-            let map = map
+    let map_file = dir.join(format!("{entry_point}.map"));
+    let (code, source_map) = match code.rsplit_once(INLINE_SOURCE_MAP_PREFIX) {
+        Some((code, source_map)) => {
+            let source_map = source_map
                 .split_once(";base64,")
-                .and_then(|(_charset, map)| codec::from_base64(map.trim()));
+                .and_then(|(_charset, source_map)| codec::from_base64(source_map.trim()));
             (
                 code,
-                Some(map.ok_or_else(|| to_failure("its source map is damaged"))?),
+                Some(source_map.ok_or_else(|| to_failure("its source map is damaged"))?),
             )
         }
         None => (
@@ -282,7 +284,7 @@ fn build_code_entries(
     };
     Ok([(CODE_FILE.to_owned(), code.into())]
         .into_iter()
-        .chain(map.map(|map| (SOURCE_MAP_FILE.to_owned(), map)))
+        .chain(source_map.map(|source_map| (SOURCE_MAP_FILE.to_owned(), source_map)))
         .collect())
 }
 

@@ -1,4 +1,5 @@
-//! The options that locate and configure a node, and the commands `config` and `paths`.
+//! The command-line options that locate a node's files and override its configuration. Also
+//! implements `ringfort paths`, and `ringfort config show`, `check` and `reload`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,20 +10,20 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::output;
-use crate::output::{Done, Failure};
-use crate::table::print_fields;
+use crate::output::{CommandResult, Failure};
+use crate::table::print_tuple_table;
 use ringfort_admin::access::certificate;
-use ringfort_admin::access::certificate::Files;
+use ringfort_admin::access::certificate::CertificateFiles;
 use ringfort_base::exit::Exit;
 use ringfort_base::file;
 use ringfort_base::file::Privacy;
 use ringfort_base::limits::JOIN_TOKEN_CHARS_MAX;
 use ringfort_base::time::WallTime;
-use ringfort_config::{Config, ConfigError, ConfigRow, DEFAULT_FILE, lenient};
+use ringfort_config::{Config, ConfigError, ConfigRow, DEFAULT_CONFIG_FILE, lenient};
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_runtime::settings::Reloaded;
 
-/// Options that say where a node is and how it runs.
+/// The options that locate a node's files and override its configuration.
 #[derive(Args, Debug, Clone, Default)]
 pub struct RunArguments {
     /// Data directory
@@ -84,23 +85,24 @@ impl RunArguments {
     }
 
     /// Loads the configuration, and overrides it with these flags.
-    pub fn load(&self) -> Result<Config, Failure> {
-        self.read()
+    pub fn load_config(&self) -> Result<Config, Failure> {
+        self.read_config()
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was started")))
     }
 
     /// Loads the configuration for a command that writes to the data directory. When run as root,
-    /// refuses a configuration file that was not named with `--config` but found in another user's
-    /// data directory, because that user could point `data` or `backup_dir` anywhere.
+    /// it refuses a configuration file from another user's data directory, unless `--config` names
+    /// that file. Otherwise that user could make root write anywhere, by setting `data` or
+    /// `backup_dir`.
     ///
     /// # Errors
     /// Fails with [`Exit::Config`] if the configuration is invalid, and with [`Exit::Denied`] if
     /// root refuses the file.
-    pub fn load_to_write(&self) -> Result<Config, Failure> {
-        let config = self.load()?;
+    pub fn load_config_for_writing(&self) -> Result<Config, Failure> {
+        let config = self.load_config()?;
         let discovered_file = config
             .file()
-            .filter(|file| self.config.is_none() && *file != Path::new(DEFAULT_FILE));
+            .filter(|file| self.config.is_none() && *file != Path::new(DEFAULT_CONFIG_FILE));
         let Some(file) = discovered_file else {
             return Ok(config);
         };
@@ -114,25 +116,25 @@ impl RunArguments {
                 .map_err(|error| Failure::io(path.display(), &error))?
                 .uid();
             if owner != 0 {
-                let why = format!(
+                let reason = format!(
                     "{} belongs to user {owner}, not to root who runs this",
                     path.display()
                 );
                 return Err(Failure::new(
                     Exit::Denied,
-                    format!("{why}; nothing was changed; run as its owner"),
+                    format!("{reason}; nothing was changed; run as its owner"),
                 ));
             }
         }
         Ok(config)
     }
 
-    /// Like [`Self::load`], but does not add "nothing was started" to the error, so that a running
-    /// node can use it to reload.
+    /// Like [`Self::load_config`], but does not add "nothing was started" to the error, so that a
+    /// running node can use it to reload.
     ///
     /// # Errors
     /// Returns a [`ConfigError`] for the first problem.
-    pub fn read(&self) -> Result<Config, ConfigError> {
+    pub fn read_config(&self) -> Result<Config, ConfigError> {
         Config::load(
             self.config.as_deref(),
             std::env::vars_os(),
@@ -182,28 +184,33 @@ pub enum ConfigCommand {
     Reload,
 }
 
-/// Runs `ringfort config show` and `check`.
-pub fn config(command: &ConfigCommand, as_json: bool) -> Done {
+/// Runs `ringfort config show` and `ringfort config check`.
+pub fn config(command: &ConfigCommand, as_json: bool) -> CommandResult {
     match command {
         ConfigCommand::Show(arguments) => {
-            show(&arguments.load()?, as_json);
+            show_config(&arguments.load_config()?, as_json);
             Ok(())
         }
-        ConfigCommand::Check(arguments) => check(&arguments.load()?),
+        ConfigCommand::Check(arguments) => check_config(&arguments.load_config()?),
         ConfigCommand::Reload | ConfigCommand::Shared(_) => Ok(()),
     }
 }
 
-fn check(config: &Config) -> Done {
+fn check_config(config: &Config) -> CommandResult {
     let to_failure = |error: &dyn std::fmt::Display| {
         Failure::new(Exit::Config, format!("{error}; nothing was changed"))
     };
 
     let mut warnings = config.warnings.clone();
     if let Some((certificate, key)) = config.tls_files().map_err(|error| to_failure(&error))? {
-        let loaded_certificate = certificate::load_customer(&Files { certificate, key })
-            .map_err(|error| to_failure(&error))?;
-        warnings.extend(loaded_certificate.view.warning(WallTime::now().as_millis()));
+        let loaded_certificate =
+            certificate::load_customer_certificate(&CertificateFiles { certificate, key })
+                .map_err(|error| to_failure(&error))?;
+        warnings.extend(
+            loaded_certificate
+                .view
+                .expiry_warning(WallTime::now().as_millis()),
+        );
     }
 
     warnings.iter().for_each(output::note);
@@ -219,7 +226,7 @@ fn check(config: &Config) -> Done {
 /// # Errors
 /// Fails if the node cannot be reached or refuses the reload. The node then keeps its
 /// configuration.
-pub async fn reload(client: &Client, as_json: bool) -> Done {
+pub async fn reload(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::POST, "/v1/config/reload").await?;
     output::print_response(&response, as_json, |reloaded: Reloaded| {
         reloaded.warnings.iter().for_each(output::note);
@@ -239,20 +246,24 @@ pub async fn reload(client: &Client, as_json: bool) -> Done {
     })
 }
 
-fn show(config: &Config, as_json: bool) {
+fn show_config(config: &Config, as_json: bool) {
     if as_json {
         let row = |row: ConfigRow<'_>| {
             let key = row.key;
             let source = row.source.to_string();
-            json!({ "key": key, "value": row.value, "source": source, "live": row.live, "help": row.help })
+            json!({ "key": key, "value": row.value, "source": source, "live": row.is_reloadable, "help": row.help })
         };
         output::json(&config.rows().map(row).collect());
         return;
     }
 
     let columns = ["KEY", "VALUE", "FROM", "CHANGES", "MEANING"];
-    print_fields(config.rows().collect(), &columns, |row| {
-        let changes = if row.live { "by reload" } else { "by restart" };
+    print_tuple_table(config.rows().collect(), &columns, |row| {
+        let changes = if row.is_reloadable {
+            "by reload"
+        } else {
+            "by restart"
+        };
         (
             row.key,
             row.value,
@@ -264,8 +275,8 @@ fn show(config: &Config, as_json: bool) {
     config.warnings.iter().for_each(output::note);
 }
 
-pub fn paths(arguments: &RunArguments, as_json: bool) -> Done {
-    let config = arguments.load()?;
+pub fn paths(arguments: &RunArguments, as_json: bool) -> CommandResult {
+    let config = arguments.load_config()?;
     let binary = std::env::current_exe().unwrap_or_default();
     let rows = [
         ("binary", binary),

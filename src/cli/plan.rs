@@ -1,12 +1,13 @@
-//! `ringfort plan` shows which partitions a layout change would move, and commits or cancels it.
+//! `ringfort plan` shows, starts or cancels a plan: a proposed change in which machines own which
+//! partitions, for example after a machine joins or leaves.
 
 use clap::Subcommand;
 use hyper::Method;
 
 use crate::client::Client;
 use crate::output;
-use crate::output::Done;
-use crate::table::{format_field, print_fields, print_pairs};
+use crate::output::CommandResult;
+use crate::table::{format_field, print_pairs, print_tuple_table};
 use ringfort_api::ring::{CommitPlanRequest, CommitPlanResponse};
 use ringfort_cluster::plan::{Margins, PlansView};
 use ringfort_proto::control::members::LayoutCommit;
@@ -30,9 +31,13 @@ pub enum PlanCommand {
     Clear,
 }
 
-pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done {
+pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> CommandResult {
     match command {
-        PlanCommand::Show => client.show("/v1/plan", as_json, print_plan).await?,
+        PlanCommand::Show => {
+            client
+                .get_and_print("/v1/plan", as_json, print_plan)
+                .await?
+        }
         PlanCommand::Stage => output::print_response(
             &client.request(Method::POST, "/v1/plan").await?,
             as_json,
@@ -50,18 +55,23 @@ pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done
     Ok(())
 }
 
-/// Commits a plan. With `accept_loss`, it accepts data loss for the machines that the node
-/// currently lists as removed.
-async fn commit(client: &Client, number: u64, accept_loss: bool, as_json: bool) -> Done {
-    let removed = if accept_loss {
+/// Commits a plan. With `accept_loss`, the request agrees to lose the data that only removed
+/// machines held. It must name those machines, so they are fetched first.
+async fn commit(
+    client: &Client,
+    plan_number: u64,
+    accept_loss: bool,
+    as_json: bool,
+) -> CommandResult {
+    let removed_nodes = if accept_loss {
         client.get::<PlansView>("/v1/plan").await?.removed
     } else {
         Vec::new()
     };
 
     let request = CommitPlanRequest {
-        version: number,
-        accept_loss: removed.into_iter().collect(),
+        version: plan_number,
+        accept_loss: removed_nodes.into_iter().collect(),
     };
     let response = client.post("/v1/plan/commit", &request).await?;
     output::print_response(&response, as_json, |response: CommitPlanResponse| {
@@ -119,7 +129,7 @@ fn print_plan(
     ]);
 
     let columns = ["ID", "NAME", "NOW", "THEN", "GAINS", "LOSES"];
-    print_fields(plan.nodes, &columns, |node| {
+    print_tuple_table(plan.nodes, &columns, |node| {
         (
             node.id,
             node.name,

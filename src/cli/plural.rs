@@ -1,8 +1,9 @@
-//! Accepts the plural of each noun: `buckets` is `bucket ls`, and `buckets show NAME` is
-//! `bucket show NAME`.
+//! Rewrites the command line so that a command's name may also be typed in the plural: `ringfort
+//! buckets` means `ringfort bucket ls`, and `ringfort buckets show NAME` means `ringfort bucket
+//! show NAME`. Below, a noun is a command such as `bucket`, and a verb is its subcommand.
 //!
-//! A clap alias cannot do this: `invite` without a subcommand creates an invite, so its alias
-//! `invites` would too.
+//! A clap alias cannot do this: `invite` without a subcommand creates an invite, so an alias
+//! `invites` would also create an invite instead of listing them.
 
 use std::ffi::OsString;
 
@@ -10,7 +11,7 @@ use clap::Command;
 
 /// Rewrites a command line whose command is a plural, and `app server VERB` to `app servers VERB`.
 /// Returns any other command line unchanged.
-pub(crate) fn expand(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
+pub(crate) fn rewrite_arguments(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
     if let Some((index, replacement)) = resolve_plural(root, &argv) {
         argv.splice(
             index..=index,
@@ -19,7 +20,7 @@ pub(crate) fn expand(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
                 .map(|command| command.get_name().into()),
         );
     }
-    if let Some(index) = server_with_verb(root, &argv) {
+    if let Some(index) = find_singular_server(root, &argv) {
         argv.splice(index..=index, ["servers".into()]);
     }
     argv
@@ -28,7 +29,7 @@ pub(crate) fn expand(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
 /// Returns the index of `server` if the command line is `app server VERB`, such as `app server ls`.
 /// Returns `None` for `app server NAME URL` and `app server NAME --remove`, even if the name is
 /// also a verb.
-fn server_with_verb(root: &Command, argv: &[OsString]) -> Option<usize> {
+fn find_singular_server(root: &Command, argv: &[OsString]) -> Option<usize> {
     let (index, _) = next_operand(root, argv, 1).filter(|(_, noun)| *noun == "app")?;
     let (index, _) = next_operand(root, argv, index + 1).filter(|(_, noun)| *noun == "server")?;
     let (verb_index, verb) = next_operand(root, argv, index + 1)?;
@@ -36,8 +37,9 @@ fn server_with_verb(root: &Command, argv: &[OsString]) -> Option<usize> {
         .find_subcommand("servers")?
         .find_subcommand(verb)?;
 
-    let next = next_operand(root, argv, verb_index + 1).map(|(_, next)| next);
-    next.is_none_or(|next| !next.contains("://") && (!next.starts_with('-') || next == "--help"))
+    let next_argument = next_operand(root, argv, verb_index + 1).map(|(_, argument)| argument);
+    next_argument
+        .is_none_or(|text| !text.contains("://") && (!text.starts_with('-') || text == "--help"))
         .then_some(index)
 }
 
@@ -61,8 +63,8 @@ fn resolve_plural<'a>(root: &'a Command, argv: &[OsString]) -> Option<(usize, Ve
     }
 }
 
-/// Skips the general options and their values from `index` on. Returns the next argument with its
-/// index.
+/// Skips global options, such as `--json`, and their values from `index` on. Returns the next
+/// argument with its index.
 fn next_operand<'a>(
     root: &Command,
     argv: &'a [OsString],

@@ -5,7 +5,7 @@ use hyper::Method;
 
 use crate::client::{Client, with_query, with_segments};
 use crate::output;
-use crate::output::{Done, read};
+use crate::output::{CommandResult, parse_response};
 use crate::table::print_table;
 use ringfort_api::presence::PresenceReceipt;
 use ringfort_features::presence::view::{Listing, Present};
@@ -63,7 +63,7 @@ pub enum PresenceCommand {
     },
 }
 
-fn path_of(parts: &[&str]) -> String {
+fn presence_api_path(parts: &[&str]) -> String {
     with_segments("/v1/presence", parts)
 }
 
@@ -87,7 +87,7 @@ fn print_ids(ids: Vec<Present>) {
     )
 }
 
-pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool) -> Done {
+pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool) -> CommandResult {
     let (method, path, body) = match command {
         PresenceCommand::Ls {
             bucket,
@@ -96,7 +96,7 @@ pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool)
         } => (
             Method::GET,
             with_query(
-                &path_of(&[bucket]),
+                &presence_api_path(&[bucket]),
                 &[("prefix", prefix.as_deref()), ("after", after.as_deref())],
             ),
             None,
@@ -104,12 +104,14 @@ pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool)
         PresenceCommand::Count { bucket, prefix } => (
             Method::GET,
             with_query(
-                &path_of(&[bucket]),
+                &presence_api_path(&[bucket]),
                 &[("prefix", prefix.as_deref()), ("count", Some("true"))],
             ),
             None,
         ),
-        PresenceCommand::Show { bucket, id } => (Method::GET, path_of(&[bucket, id]), None),
+        PresenceCommand::Show { bucket, id } => {
+            (Method::GET, presence_api_path(&[bucket, id]), None)
+        }
         PresenceCommand::Put {
             bucket,
             id,
@@ -117,10 +119,15 @@ pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool)
             ttl,
         } => (
             Method::PUT,
-            with_query(&path_of(&[bucket, id]), &[("ttl", ttl.as_deref())]),
+            with_query(
+                &presence_api_path(&[bucket, id]),
+                &[("ttl", ttl.as_deref())],
+            ),
             value.clone(),
         ),
-        PresenceCommand::Rm { bucket, id } => (Method::DELETE, path_of(&[bucket, id]), None),
+        PresenceCommand::Rm { bucket, id } => {
+            (Method::DELETE, presence_api_path(&[bucket, id]), None)
+        }
     };
 
     let response = client
@@ -133,17 +140,17 @@ pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool)
         PresenceCommand::Rm { id, .. } => output::note(format_args!("{id} has departed")),
         _ if as_json => output::json(&response),
         PresenceCommand::Ls { .. } => {
-            let Listing { ids, next, .. } = read(&response)?;
+            let Listing { ids, next, .. } = parse_response(&response)?;
             print_ids(ids);
             if let Some(next) = next {
                 output::note(format_args!("more ids: add --after {next}"));
             }
         }
-        PresenceCommand::Count { .. } => output::line(read::<Listing>(&response)?.count),
-        PresenceCommand::Show { .. } => print_ids(vec![read(&response)?]),
+        PresenceCommand::Count { .. } => output::line(parse_response::<Listing>(&response)?.count),
+        PresenceCommand::Show { .. } => print_ids(vec![parse_response(&response)?]),
         PresenceCommand::Put { id, .. } => output::note(format_args!(
             "{id} is present for {}",
-            read::<PresenceReceipt>(&response)?.ttl
+            parse_response::<PresenceReceipt>(&response)?.ttl
         )),
     }
     Ok(())

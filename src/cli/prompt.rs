@@ -8,7 +8,7 @@ use rustix::termios;
 use rustix::termios::{LocalModes, OptionalActions, Termios};
 
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use ringfort_base::exit::Exit;
 
 const CTRL_C: u8 = 3;
@@ -20,7 +20,7 @@ const BACKSPACE: [u8; 2] = [8, 127];
 ///
 /// # Errors
 /// Fails if the two entries differ, the user cancels, or the input cannot be read.
-pub fn new_password() -> Result<String, Failure> {
+pub fn ask_new_password() -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
         let line = read_line("standard input")?;
         return Ok(line.trim_end_matches(['\n', '\r']).to_owned());
@@ -36,7 +36,7 @@ pub fn new_password() -> Result<String, Failure> {
 /// Whether both standard input and standard error are terminals, so that a user can see a prompt
 /// and respond.
 pub fn is_interactive() -> bool {
-    io::stdin().is_terminal() && output::is_terminal()
+    io::stdin().is_terminal() && output::stderr_is_terminal()
 }
 
 /// Shows `warning`, and asks the user to type `confirmation` before an irreversible action. Without
@@ -44,18 +44,18 @@ pub fn is_interactive() -> bool {
 ///
 /// # Errors
 /// Fails if the user types anything else.
-pub fn confirm(warning: &str, confirmation: &str) -> Done {
+pub fn confirm(warning: &str, confirmation: &str) -> CommandResult {
     if !is_interactive() {
         return Ok(());
     }
 
     output::print_prompt(format_args!("{warning}\nType `{confirmation}` to go on: "));
-    require_typed(confirmation, "the terminal")
+    require_confirmation(confirmation, "the terminal")
 }
 
 /// Reads a line from standard input, and fails unless it is `confirmation`. `input_name` is what an
 /// error message calls the input.
-pub(crate) fn require_typed(confirmation: &str, input_name: &str) -> Done {
+pub(crate) fn require_confirmation(confirmation: &str, input_name: &str) -> CommandResult {
     if read_line(input_name)?.trim() == confirmation {
         return Ok(());
     }
@@ -78,20 +78,21 @@ pub(crate) fn read_hidden_line(prompt: &str) -> Result<String, Failure> {
     let io_failure = |error: io::Error| Failure::io("the terminal", &error);
     output::print_prompt(prompt);
     let no_echo = NoEchoGuard::new().map_err(io_failure)?;
-    let typed = read_keys(&mut io::stdin().lock());
+    let typed_bytes = read_key_presses(&mut io::stdin().lock());
     drop(no_echo);
     output::note("");
 
-    let typed = typed.map_err(io_failure)?;
-    let typed = typed.ok_or_else(|| Failure::usage("broken off; nothing was changed"))?;
-    String::from_utf8(typed)
+    let typed_bytes = typed_bytes.map_err(io_failure)?;
+    let typed_bytes =
+        typed_bytes.ok_or_else(|| Failure::usage("broken off; nothing was changed"))?;
+    String::from_utf8(typed_bytes)
         .map_err(|_not_utf8| Failure::bad_data("this is not UTF-8; nothing was changed"))
 }
 
 /// Reads key presses up to the end of the line, and handles Backspace and Ctrl-U. Returns `None` if
 /// the user cancels or the input ends.
-fn read_keys(input: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
-    let mut typed: Vec<u8> = Vec::new();
+fn read_key_presses(input: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
+    let mut typed_bytes: Vec<u8> = Vec::new();
     let mut key = [0];
     loop {
         if input.read(&mut key)? == 0 {
@@ -99,17 +100,17 @@ fn read_keys(input: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
         }
         let [byte] = key;
         match byte {
-            b'\n' | b'\r' => return Ok(Some(typed)),
+            b'\n' | b'\r' => return Ok(Some(typed_bytes)),
             CTRL_C | CTRL_D => return Ok(None),
-            CTRL_U => typed.clear(),
+            CTRL_U => typed_bytes.clear(),
             byte if BACKSPACE.contains(&byte) => {
                 // Remove a whole UTF-8 character: its continuation bytes, and then its first byte.
-                while typed
+                while typed_bytes
                     .pop()
                     .is_some_and(|last| last & 0b1100_0000 == 0b1000_0000)
                 {}
             }
-            byte => typed.push(byte),
+            byte => typed_bytes.push(byte),
         }
     }
 }
@@ -140,12 +141,12 @@ impl Drop for NoEchoGuard {
 
 #[cfg(test)]
 mod tests {
-    use super::read_keys;
+    use super::read_key_presses;
 
     #[test]
     fn backspace_erases_whole_characters_and_control_keys_clear_or_cancel() {
         let line_from = |keys: &[u8]| {
-            read_keys(&mut &keys[..])
+            read_key_presses(&mut &keys[..])
                 .unwrap()
                 .map(|bytes| String::from_utf8(bytes).unwrap())
         };

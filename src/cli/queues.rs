@@ -1,6 +1,6 @@
 //! `ringfort queue`: enqueues, lists, retries and removes jobs. `work` runs a command for each job.
-//! A job is dead once it has failed permanently or has expired, and then it runs again only on
-//! request.
+//! Jobs that were enqueued with the same `--group` run in order. A job is dead once it has failed
+//! permanently or has expired, and then it runs again only after `ringfort queue retry`.
 
 mod manage;
 mod work;
@@ -10,7 +10,7 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::client::{Client, NodeResponse, escape, with_query};
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use crate::{kv, table};
 use ringfort_base::exit::Exit;
 use ringfort_features::queues::orders::{JobSelection, JobsChanged};
@@ -42,23 +42,23 @@ pub enum QueueCommand {
         queue: String,
     },
     /// Make delayed jobs, and jobs that wait for a retry, ready now
-    RetryNow(LiveSelection),
+    RetryNow(LiveJobArguments),
     /// List dead jobs (permanently failed or expired) with their last errors
     Dead {
         /// The queue
         queue: String,
     },
     /// Requeue dead jobs at the end of their group, and reset their attempt count and TTL
-    Retry(Selection),
+    Retry(SelectionArguments),
     /// Remove dead jobs
-    Drop(Selection),
+    Drop(SelectionArguments),
     /// Remove jobs that are not dead
-    Cancel(LiveSelection),
+    Cancel(LiveJobArguments),
 }
 
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("which").required(true).args(["id", "group"]))]
-pub struct LiveSelection {
+pub struct LiveJobArguments {
     /// The queue
     queue: String,
     /// The job with this id
@@ -69,8 +69,8 @@ pub struct LiveSelection {
     group: Option<String>,
 }
 
-impl From<&LiveSelection> for Selection {
-    fn from(LiveSelection { queue, id, group }: &LiveSelection) -> Self {
+impl From<&LiveJobArguments> for SelectionArguments {
+    fn from(LiveJobArguments { queue, id, group }: &LiveJobArguments) -> Self {
         Self {
             queue: queue.clone(),
             id: id.clone(),
@@ -119,7 +119,7 @@ pub struct PutArguments {
 
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("which").required(true).args(["id", "group", "all"]))]
-pub struct Selection {
+pub struct SelectionArguments {
     /// The queue
     queue: String,
     /// The job with this id
@@ -153,7 +153,7 @@ pub async fn run(
     connect: &dyn Fn() -> Result<Client, Failure>,
     command: &QueueCommand,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     match command {
         QueueCommand::Put(job) => put(&connect()?, job, as_json).await,
         QueueCommand::Work(options) => Box::pin(work::run(connect, options)).await,
@@ -196,7 +196,7 @@ pub async fn run(
     }
 }
 
-async fn put(client: &Client, job: &PutArguments, as_json: bool) -> Done {
+async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> CommandResult {
     let PutArguments {
         queue,
         value,
@@ -207,7 +207,7 @@ async fn put(client: &Client, job: &PutArguments, as_json: bool) -> Done {
         backoff,
         once,
         content_type,
-    } = job;
+    } = arguments;
     let options = [
         ("group", group),
         ("delay", delay),
@@ -242,7 +242,7 @@ async fn put(client: &Client, job: &PutArguments, as_json: bool) -> Done {
     })
 }
 
-async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Done {
+async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> CommandResult {
     let response = match queue {
         Some(queue) => {
             json!({ "queues": [client.request(Method::GET, &queue_api_path(queue, "", &[])).await?] })
@@ -251,7 +251,7 @@ async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Do
     };
 
     let row = |queue: QueueView| {
-        let displaced = if queue.displaced > 0 {
+        let displaced_text = if queue.displaced > 0 {
             format!(" (and {} displaced)", queue.displaced)
         } else {
             String::new()
@@ -263,7 +263,7 @@ async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Do
             ready,
             running,
             delayed,
-            dead + &displaced,
+            dead + &displaced_text,
             table::text_or_empty(queue.oldest),
         ]
     };
@@ -282,7 +282,7 @@ async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Do
         );
     })?;
 
-    let uncounted = output::read::<QueueList>(&response)?.uncounted;
+    let uncounted = output::parse_response::<QueueList>(&response)?.uncounted;
     let lines: Vec<_> = uncounted
         .iter()
         .map(|(name, why)| format!("queue `{name}` cannot be counted: {why}"))
@@ -294,7 +294,7 @@ async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Do
     }
 }
 
-async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool) -> Done {
+async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool) -> CommandResult {
     let (suffix, group, empty_message) = match listing {
         Listing::Group(group) => ("/jobs", Some(group), "This group has no job."),
         Listing::Waiting => ("/waiting", None, "No job waits."),
@@ -371,10 +371,10 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
 
 async fn change_jobs(
     client: &Client,
-    arguments: &Selection,
+    arguments: &SelectionArguments,
     (suffix, verb): (&str, &str),
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     let selection = JobSelection {
         id: arguments.id.clone(),
         group: arguments.group.clone(),
@@ -390,7 +390,7 @@ async fn change_jobs(
         ));
     })?;
 
-    match output::read(&response)? {
+    match output::parse_response(&response)? {
         JobsChanged {
             left: still_dead @ 1..,
             ..

@@ -1,9 +1,10 @@
-//! `ringfort recover control` lets a surviving node continue alone after a majority of the voters
-//! in the cluster's Raft group is permanently lost.
+//! `ringfort recover control` is for a cluster that has permanently lost a majority of the voters
+//! in its Raft group, which replicates membership and settings. It lets one surviving node continue
+//! as the only voter.
 
 use clap::{Args, Subcommand};
 
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::place::RunArguments;
 use crate::{output, prompt};
 use ringfort_base::exit::Exit;
@@ -35,11 +36,11 @@ pub struct RecoverArguments {
 /// Runs `ringfort recover`.
 ///
 /// # Errors
-/// The exit status is 77 if the loss was only previewed, and 69 if the recovery is refused on this
-/// node. Other statuses mean that the recovery could not run.
-pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
+/// The exit status is 77 if the command only showed what would be lost, and 69 if the recovery is
+/// refused on this node. Other statuses mean that the recovery could not run.
+pub async fn recover(command: &RecoverCommand, as_json: bool) -> CommandResult {
     let RecoverCommand::Control(RecoverArguments { place, accept_loss }) = command;
-    let data_dir = place.load_to_write()?.data_dir();
+    let data_dir = place.load_config_for_writing()?.data_dir();
     let to_failure = |error| match error {
         OfflineError::InUse => Failure::new(
             Exit::TryAgain,
@@ -58,7 +59,7 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
         print_survey(survey, "will be given up", false);
         prompt::confirm(
             "After this, never start any of the lost machines again.",
-            offline::CONFIRMATION,
+            offline::CONFIRMATION_PHRASE,
         )?;
         outcome = recover::recover(&data_dir, true)
             .await
@@ -110,6 +111,7 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
     }
 }
 
+/// Prints the state of the Raft voters, and under `heading` what the recovery gives up.
 fn print_survey(survey: &Survey, heading: &str, as_json: bool) {
     if as_json {
         output::json(&serde_json::to_value(survey).unwrap_or_default());

@@ -1,7 +1,7 @@
-//! `ringfort register` inspects and repairs registers. A register is a bucket that gives each id to
-//! one program at a time, the holder, which saves state under that id. A refused state is a state
-//! that a program tried to save after it had lost the id. It is stored so that an operator can
-//! restore or discard it.
+//! `ringfort register` inspects and repairs registers. A register is a bucket in which each id
+//! works like a lock with attached state: one client program at a time, the holder, owns the id and
+//! may save state under it. If a program tries to save after it has lost the id, its data becomes a
+//! refused state, which is set aside so that an operator can restore or discard it.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::client::{Client, escape, with_query, with_segments};
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::table::{print_table, text_or_empty};
 use ringfort_api::register::{RefusedStates, RegisterIds};
 use ringfort_base::exit::Exit;
@@ -34,7 +34,7 @@ pub enum RegisterCommand {
     Show {
         #[command(flatten)]
         id: IdArguments,
-        /// Print the state that is saved under the id instead
+        /// Print the id's saved state instead of its holder
         #[arg(long)]
         state: bool,
     },
@@ -72,29 +72,29 @@ pub struct RefusedStateArguments {
     kept: Option<String>,
 }
 
-fn path_of(parts: &[&str]) -> String {
+fn register_api_path(parts: &[&str]) -> String {
     with_segments("/v1/register", parts)
 }
 
 impl IdArguments {
     fn path(&self, suffix: &str) -> String {
-        path_of(&[&self.name, &self.id]) + suffix
+        register_api_path(&[&self.name, &self.id]) + suffix
     }
 }
 
 impl RefusedStateArguments {
     /// Returns the name of the refused state, escaped for a URL. If the user gave no name, the id
     /// must have exactly one refused state.
-    async fn name(&self, client: &Client) -> Result<String, Failure> {
+    async fn escaped_name(&self, client: &Client) -> Result<String, Failure> {
         if let Some(name) = &self.kept {
             return Ok(escape(name.as_bytes()));
         }
 
-        match all_refused(client, &self.id.path("/refused"))
+        match fetch_all_refused(client, &self.id.path("/refused"))
             .await?
             .as_slice()
         {
-            [only] => Ok(only.name.clone()),
+            [only_state] => Ok(only_state.name.clone()),
             [] => Err(Failure::new(
                 Exit::NoInput,
                 "this id has no refused state; nothing was changed",
@@ -107,11 +107,11 @@ impl RefusedStateArguments {
     }
 }
 
-pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool) -> Done {
+pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool) -> CommandResult {
     match command {
         RegisterCommand::Ls { name, prefix, by } => {
             let filter = [("prefix", prefix.as_deref()), ("by", by.as_deref())];
-            let ids = all_ids(client, &path_of(&[name]), &filter).await?;
+            let ids = fetch_all_ids(client, &register_api_path(&[name]), &filter).await?;
             output::print_response(&json!({ "ids": ids }), as_json, |listing: RegisterIds| {
                 print_ids(listing.ids)
             })
@@ -119,21 +119,27 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
         RegisterCommand::Show { id, state: true } => print_state(client, &id.path("/state")).await,
         RegisterCommand::Show { id, state: false } => {
             client
-                .show(&id.path(""), as_json, |view| print_ids(vec![view]))
+                .get_and_print(&id.path(""), as_json, |view| print_ids(vec![view]))
                 .await
         }
         RegisterCommand::Refused {
             name,
             id: Some(id),
             kept: Some(state_name),
-        } => print_state(client, &path_of(&[name, id, "refused", state_name])).await,
+        } => {
+            print_state(
+                client,
+                &register_api_path(&[name, id, "refused", state_name]),
+            )
+            .await
+        }
         RegisterCommand::Refused { name, id, .. } => {
             let path_for_all_ids = || format!("/v1/buckets/{}/refused", escape(name.as_bytes()));
-            let path = id
-                .as_ref()
-                .map_or_else(path_for_all_ids, |id| path_of(&[name, id, "refused"]));
+            let path = id.as_ref().map_or_else(path_for_all_ids, |id| {
+                register_api_path(&[name, id, "refused"])
+            });
             output::print_response(
-                &json!({ "refused": all_refused(client, &path).await? }),
+                &json!({ "refused": fetch_all_refused(client, &path).await? }),
                 as_json,
                 print_refused,
             )
@@ -142,7 +148,8 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
             send_change(client, Method::POST, id.path("/free"), "the id is free").await
         }
         RegisterCommand::Restore(arguments) => {
-            let path = arguments.id.path("/restore?kept=") + &arguments.name(client).await?;
+            let path =
+                arguments.id.path("/restore?kept=") + &arguments.escaped_name(client).await?;
             send_change(
                 client,
                 Method::POST,
@@ -152,7 +159,7 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
             .await
         }
         RegisterCommand::Discard(arguments) => {
-            let path = arguments.id.path("/refused/") + &arguments.name(client).await?;
+            let path = arguments.id.path("/refused/") + &arguments.escaped_name(client).await?;
             send_change(
                 client,
                 Method::DELETE,
@@ -164,7 +171,7 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
     }
 }
 
-async fn all_ids(
+async fn fetch_all_ids(
     client: &Client,
     path: &str,
     filter: &[(&str, Option<&str>)],
@@ -187,7 +194,7 @@ async fn all_ids(
     Ok(all_pages.ids)
 }
 
-async fn all_refused(client: &Client, path: &str) -> Result<Vec<RefusedView>, Failure> {
+async fn fetch_all_refused(client: &Client, path: &str) -> Result<Vec<RefusedView>, Failure> {
     let RefusedStates {
         mut refused,
         mut next,
@@ -202,13 +209,18 @@ async fn all_refused(client: &Client, path: &str) -> Result<Vec<RefusedView>, Fa
     Ok(refused)
 }
 
-async fn send_change(client: &Client, method: Method, path: String, success_message: &str) -> Done {
+async fn send_change(
+    client: &Client,
+    method: Method,
+    path: String,
+    success_message: &str,
+) -> CommandResult {
     client.request(method, &path).await?;
     output::note(success_message);
     Ok(())
 }
 
-async fn print_state(client: &Client, path: &str) -> Done {
+async fn print_state(client: &Client, path: &str) -> CommandResult {
     let state = client.get_bytes(path).await?;
     output::print_raw(&state)
 }
@@ -219,14 +231,14 @@ fn id_text(id: Option<String>, base64: Option<String>) -> String {
 
 fn print_ids(ids: Vec<IdView>) {
     let row = |view: IdView| {
-        let [holder, next] = [view.holder, view.next]
+        let [holder, next_holder] = [view.holder, view.next]
             .map(|program| text_or_empty(program.map(|program| program.name)));
         [
             id_text(view.id, view.id_b64),
             holder,
             text_or_empty(view.since),
             view.fence.to_string(),
-            next,
+            next_holder,
             text_or_empty(view.size.map(units::size)),
         ]
     };

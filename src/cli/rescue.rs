@@ -1,6 +1,7 @@
-//! `ringfort rescue` explains why a node does not start, and what to do. It asks the control
-//! socket, which is served by the node or, after repeated failed starts, by its rescue console. If
-//! neither responds, it reads the data directory. It needs no network.
+//! `ringfort rescue` explains why a node does not start, and what to do. It asks through the local
+//! control socket. Normally the node answers there; after repeated failed starts, a minimal rescue
+//! process answers in its place. If neither responds, the command reads the data directory. It
+//! needs no network.
 
 use clap::Args;
 use hyper::Method;
@@ -8,7 +9,7 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::output;
-use crate::output::{Done, Failure, read};
+use crate::output::{CommandResult, Failure, parse_response};
 use crate::place::RunArguments;
 use crate::table::format_field;
 use ringfort_api::rescue::RescueView;
@@ -35,17 +36,17 @@ pub struct RescueArguments {
 ///
 /// # Errors
 /// The exit status is 66 if the directory holds no node, and 69 if `--again` finds no running
-/// process. Other statuses come from the request.
-pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> Done {
-    let config = arguments.place.load()?;
-    let view = fetch_view(&config).await?;
-    let state = match read(&view)? {
+/// process. Other statuses depend on the error that occurred.
+pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> CommandResult {
+    let config = arguments.place.load_config()?;
+    let view = fetch_report(&config).await?;
+    let state = match parse_response(&view)? {
         RescueView::Rescued(overview) => overview.state,
         RescueView::Well(well) => well.state,
     };
 
     if arguments.back {
-        return roll_back(&arguments.place.load_to_write()?, state).await;
+        return roll_back(&arguments.place.load_config_for_writing()?, state).await;
     }
     if arguments.again && state != RescueState::Well {
         return retry_start(&config, state).await;
@@ -56,7 +57,7 @@ pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> Done {
 
 /// Requests the node's rescue report through the control socket. If nothing responds, builds the
 /// report from the files in the data directory.
-async fn fetch_view(config: &Config) -> Result<Value, Failure> {
+async fn fetch_report(config: &Config) -> Result<Value, Failure> {
     let client = Client::for_socket(config.control_socket());
     if config.control_socket().exists()
         && let Ok(response) = client.send_get("/v1/rescue").await
@@ -64,26 +65,26 @@ async fn fetch_view(config: &Config) -> Result<Value, Failure> {
         return response.json().await;
     }
 
-    let data = config.data_dir();
-    if !data.join("identity").is_dir() {
+    let data_dir = config.data_dir();
+    if !data_dir.join("identity").is_dir() {
         return Err(Failure::new(
             Exit::NoInput,
             format!(
                 "there is no node in {}; name its directory with --data",
-                data.display()
+                data_dir.display()
             ),
         ));
     }
 
     let view = DataLocation {
-        data,
-        reserve: config.disk_reserve(),
+        data_dir,
+        reserve_bytes: config.disk_reserve(),
     }
     .overview_of_stopped_node();
     serde_json::to_value(view).map_err(|error| Failure::new(Exit::Internal, error))
 }
 
-async fn retry_start(config: &Config, state: RescueState) -> Done {
+async fn retry_start(config: &Config, state: RescueState) -> CommandResult {
     match state {
         RescueState::Rescue => {
             let client = Client::for_socket(config.control_socket());
@@ -101,8 +102,8 @@ async fn retry_start(config: &Config, state: RescueState) -> Done {
     }
 }
 
-async fn roll_back(config: &Config, state: RescueState) -> Done {
-    let data = config.data_dir();
+async fn roll_back(config: &Config, state: RescueState) -> CommandResult {
+    let data_dir = config.data_dir();
     match state {
         RescueState::Rescue => {
             Client::for_socket(config.control_socket())
@@ -115,9 +116,13 @@ async fn roll_back(config: &Config, state: RescueState) -> Done {
             return Err(Failure::bad_data(message));
         }
         RescueState::Stopped => {
-            data_dir::refuse_root_in_foreign_dir(&data)
+            data_dir::refuse_root_in_foreign_dir(&data_dir)
                 .map_err(|error| Failure::new(Exit::Denied, error))?;
-            let previous_release = DataLocation { data, reserve: 0 }.roll_back_release();
+            let previous_release = DataLocation {
+                data_dir,
+                reserve_bytes: 0,
+            }
+            .roll_back_release();
             let previous_release = previous_release.map_err(Failure::bad_data)?;
             output::note(format_args!(
                 "this machine runs release {previous_release} from its next start on"
@@ -154,12 +159,12 @@ fn print_report(view: RescueView) {
         )
     });
 
-    if let Some(last) = view.last {
+    if let Some(last_exit) = view.last {
         output::line(format_args!(
             "last end: {} at {}: {}",
-            last.kind.name(),
-            last.at,
-            last.reason
+            last_exit.kind.name(),
+            last_exit.at,
+            last_exit.reason
         ));
     }
     output::line(view.means);

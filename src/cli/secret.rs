@@ -1,5 +1,5 @@
-//! Reads secrets from a file, a systemd credential or standard input. They are never taken from an
-//! argument, which every process on the machine can read.
+//! Reads secrets from a file, a systemd credential or standard input. Secrets are not taken from
+//! command-line arguments, because every process on the machine can read those.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -15,7 +15,7 @@ use ringfort_proto::secret::Secret;
 
 /// Reads the first line of a file. `-` is standard input, and `credential:NAME` is a systemd
 /// credential.
-pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
+pub fn read_first_line(path: &Path) -> Result<Redacted<String>, Failure> {
     let bad_file_failure =
         |reason| Failure::bad_data(format!("{} {reason}; nothing was sent", path.display()));
 
@@ -27,14 +27,14 @@ pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
 }
 
 /// Reads a secret that the cluster will store, and warns if the file is world-readable.
-pub(crate) fn read_to_store(path: &Path) -> Result<Secret, Failure> {
+pub(crate) fn read_for_storage(path: &Path) -> Result<Secret, Failure> {
     warn_if_world_readable(path);
-    Ok(Secret::new(read(path)?.reveal().clone()))
+    Ok(Secret::new(read_first_line(path)?.reveal().clone()))
 }
 
 /// Reads a whole file as text, without its byte order mark.
 pub fn read_text(path: &Path, bytes_max: usize) -> Result<String, Failure> {
-    let bytes = read_whole(path, bytes_max)?;
+    let bytes = read_bytes(path, bytes_max)?;
 
     let advice = if bytes.starts_with(b"\x30\x82") {
         "; convert DER to PEM with `openssl x509 -inform der`"
@@ -48,13 +48,15 @@ pub fn read_text(path: &Path, bytes_max: usize) -> Result<String, Failure> {
     Ok(text.into_owned())
 }
 
-/// Reads a whole file of at most `bytes_max` bytes. A pipe, such as a shell's `<(…)`, is accepted,
-/// because the user chose it.
-pub fn read_whole(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
+/// Reads a whole file of at most `bytes_max` bytes. A pipe, such as a shell's `<(…)`, is accepted
+/// too, because the user named the path explicitly.
+pub fn read_bytes(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
     let io_failure = |error: std::io::Error| Failure::io(path.display(), &error);
     let mut bytes = Vec::new();
     let limit = bytes_max as u64 + 1;
-    let resolved_path = path.to_str().map_or(Ok(path.to_owned()), file::locate);
+    let resolved_path = path
+        .to_str()
+        .map_or(Ok(path.to_owned()), file::resolve_path);
     let resolved_path = resolved_path.map_err(|error| Failure::new(Exit::NoInput, error))?;
 
     user_file::open(&resolved_path)

@@ -1,4 +1,5 @@
-//! `ringfort config set` and the related commands, for the settings that apply to all machines.
+//! `ringfort config set` and the related commands, for the settings that apply to all machines. One
+//! of those, `may_call`, is the allowlist of servers to which the cluster may make outbound calls.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -7,7 +8,7 @@ use clap::Subcommand;
 use hyper::Method;
 
 use crate::client::{Client, escape};
-use crate::output::{Done, Failure, read};
+use crate::output::{CommandResult, Failure, parse_response};
 use crate::table::{format_cell, print_table};
 use crate::{output, prompt, secret};
 use ringfort_api::settings::{PutSettingRequest, SettingChanged, SettingsTestResult};
@@ -67,7 +68,7 @@ pub enum SettingCommand {
     },
 }
 
-fn short_value(setting: &SettingView) -> String {
+fn abbreviated_value(setting: &SettingView) -> String {
     match &setting.value {
         Some(value) => shared::short(value),
         None if setting.is_set => "(set, and never shown)".to_owned(),
@@ -92,7 +93,7 @@ fn setting_path(key: &str) -> String {
     format!("/v1/settings/{}", escape(key.as_bytes()))
 }
 
-pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Done {
+pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> CommandResult {
     match command {
         SettingCommand::Set { key, value, file } => {
             let value = read_value(key, value.as_deref(), file.as_ref())?.into();
@@ -110,7 +111,7 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
             Ok(())
         }
         SettingCommand::Add { key, value } => {
-            add(client, key, &read_value(key, Some(value), None)?, as_json).await
+            add_to_list_setting(client, key, &read_value(key, Some(value), None)?, as_json).await
         }
         SettingCommand::Rm { key } => output::print_response(
             &client.delete(&setting_path(key)).await?,
@@ -119,18 +120,26 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
         ),
         SettingCommand::Get { key } => {
             client
-                .show(&setting_path(key), as_json, print_setting)
+                .get_and_print(&setting_path(key), as_json, print_setting)
                 .await
         }
-        SettingCommand::Contacts => client.show("/v1/contacts", as_json, print_contacts).await,
-        SettingCommand::Ls => client.show("/v1/settings", as_json, print_settings).await,
+        SettingCommand::Contacts => {
+            client
+                .get_and_print("/v1/contacts", as_json, print_contacts)
+                .await
+        }
+        SettingCommand::Ls => {
+            client
+                .get_and_print("/v1/settings", as_json, print_settings)
+                .await
+        }
         SettingCommand::Test { group } => {
             let response = client
                 .request(Method::POST, &format!("{}/test", setting_path(group)))
                 .await?;
             output::print_response(&response, as_json, print_test_results)?;
 
-            if read::<SettingsTestResult>(&response)?.ok {
+            if parse_response::<SettingsTestResult>(&response)?.ok {
                 Ok(())
             } else {
                 Err(Failure::new(Exit::CheckFailed, "the test failed"))
@@ -139,7 +148,7 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
     }
 }
 
-pub(crate) fn parse_server(text: &str) -> Result<String, &'static str> {
+pub(crate) fn parse_host_and_port(text: &str) -> Result<String, &'static str> {
     proxy::host_and_port(text.trim())
         .map(|_| text.trim().to_owned())
         .ok_or("write HOST:PORT, such as erp.example:443")
@@ -147,21 +156,26 @@ pub(crate) fn parse_server(text: &str) -> Result<String, &'static str> {
 
 /// Adds `servers` to the setting `may_call`. Existing entries are kept, because installing a new
 /// machine must not block the outbound calls of the cluster's jobs.
-pub(crate) async fn allow_calls(client: &Client, servers: &[String]) -> Done {
+pub(crate) async fn add_to_may_call(client: &Client, servers: &[String]) -> CommandResult {
     if servers.is_empty() {
         return Ok(());
     }
-    add(client, "may_call", &servers.join(","), false).await
+    add_to_list_setting(client, "may_call", &servers.join(","), false).await
 }
 
-async fn add(client: &Client, key: &str, entries: &str, as_json: bool) -> Done {
+async fn add_to_list_setting(
+    client: &Client,
+    key: &str,
+    entries: &str,
+    as_json: bool,
+) -> CommandResult {
     let add_entries = |current: SettingView| {
         let old_entries = current.value.unwrap_or_default();
         let all_entries: BTreeSet<&str> = old_entries
             .split(',')
             .chain(entries.split(','))
             .map(str::trim)
-            .filter(|it| !it.is_empty())
+            .filter(|entry| !entry.is_empty())
             .collect();
         Ok(PutSettingRequest {
             value: all_entries.into_iter().collect(),
@@ -181,7 +195,7 @@ async fn warn_of_blocked_contacts(client: &Client) {
 
     for Contact {
         address, purpose, ..
-    } in contacts.iter().filter(|it| !it.allowed)
+    } in contacts.iter().filter(|contact| !contact.allowed)
     {
         output::note(format_cell(&format!(
             "warning: {purpose} needs {address}, which is not in the list"
@@ -190,17 +204,18 @@ async fn warn_of_blocked_contacts(client: &Client) {
 }
 
 fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
-    let bad_value_failure = |why: String| Failure::bad_data(format!("{why}; nothing was changed"));
+    let bad_value_failure =
+        |reason: String| Failure::bad_data(format!("{reason}; nothing was changed"));
     let value = match (key, value, file) {
         (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, None) => {
-            let password = prompt::new_password()?;
+            let password = prompt::ask_new_password()?;
             if password.is_empty() {
                 return Err(bad_value_failure("the password is empty".to_owned()));
             }
             password
         }
         (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, Some(file)) => {
-            secret::read(file)?.reveal().clone()
+            secret::read_first_line(file)?.reveal().clone()
         }
         (_, Some(value), _) => {
             if shared::is_password(key) {
@@ -218,10 +233,10 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
         }
     };
 
-    // Send the public keys instead of their paths, because the service may not be allowed to read
-    // this user's files.
+    // `update_keys` lists the public keys that verify updates. Send the keys instead of their file
+    // paths, because the service may not be allowed to read this user's files.
     if key == "update_keys" {
-        release_keys::inline(&value).map_err(|error| bad_value_failure(error.to_string()))
+        release_keys::inline_key_files(&value).map_err(|error| bad_value_failure(error.to_string()))
     } else {
         Ok(value)
     }
@@ -264,15 +279,15 @@ fn print_setting(setting: SettingView) {
         setting
             .value
             .clone()
-            .unwrap_or_else(|| short_value(&setting)),
+            .unwrap_or_else(|| abbreviated_value(&setting)),
     );
     note_local_overrides(&setting);
 }
 
 fn print_settings(view: SettingsView) {
     let row = |setting: SettingView| {
-        let value = short_value(&setting);
-        let locked = setting
+        let value = abbreviated_value(&setting);
+        let overriding_machines = setting
             .locked
             .iter()
             .map(|lock| lock.machine.as_str())
@@ -283,7 +298,7 @@ fn print_settings(view: SettingsView) {
             setting.key,
             value,
             if setting.is_set { "cluster" } else { "default" }.to_owned(),
-            locked,
+            overriding_machines,
         ]
     };
     print_table(
@@ -292,7 +307,7 @@ fn print_settings(view: SettingsView) {
         row,
         "",
     );
-    crate::monitoring::note_unanswered(&view.unanswered);
+    crate::monitoring::note_missing_machines(&view.unanswered);
 }
 
 fn print_contacts(list: ContactList) {
@@ -310,7 +325,7 @@ fn print_contacts(list: ContactList) {
         row,
         "the cluster contacts no address",
     );
-    crate::monitoring::note_unanswered(&list.unanswered);
+    crate::monitoring::note_missing_machines(&list.unanswered);
 }
 
 fn print_test_results(result: SettingsTestResult) {

@@ -1,23 +1,24 @@
-//! `ringfort shared` lists all state that the machines share, and the cost of changing each kind.
+//! `ringfort shared` lists each piece of state that the machines of the cluster share, and what it
+//! costs to change each kind of state.
 
 use hyper::Method;
 
 use crate::client::Client;
 use crate::output;
-use crate::output::Done;
-use crate::table::{format_field, print_fields};
+use crate::output::CommandResult;
+use crate::table::{format_field, print_tuple_table};
 use ringfort_diagnostics::shared::SharedView;
 
-pub async fn shared(client: &Client, as_json: bool) -> Done {
+pub async fn shared(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/shared").await?;
     output::print_response(
         &response,
         as_json,
         |SharedView { kinds, pieces, .. }| {
-            print_fields(
+            print_tuple_table(
                 kinds.clone(),
                 &["KIND", "PIECES", "ONE CHANGE TAKES"],
-                |it| (it.kind, it.pieces, it.cost),
+                |view| (view.kind, view.pieces, view.cost),
             );
 
             for kind in &kinds {
@@ -25,7 +26,7 @@ pub async fn shared(client: &Client, as_json: bool) -> Done {
             }
 
             let headings = ["PIECE", "KIND", "ENTRIES", "BYTES", "STOPS WITHOUT IT"];
-            print_fields(pieces, &headings, |piece| {
+            print_tuple_table(pieces, &headings, |piece| {
                 (
                     piece.name,
                     piece.kind,

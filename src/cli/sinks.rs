@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
 use crate::definition::{hide_default, option_values_or, replaced_warning};
-use crate::output::{Done, Failure, read};
+use crate::output::{CommandResult, Failure, parse_response};
 use crate::table::{print_pairs, print_table, text_or_empty};
 use crate::{output, secret};
 use ringfort_api::sinks::{
@@ -26,7 +26,7 @@ mod balance;
 mod ids;
 mod pull;
 
-/// The most ids that one request may contain.
+/// The maximum number of event ids in one request.
 const IDS_PER_REQUEST: usize = 10_000;
 
 #[derive(Subcommand, Debug)]
@@ -48,7 +48,7 @@ pub enum SinkCommand {
     Copy(SinkName),
     /// Fetch the events of a pull sink into NDJSON files
     Pull(pull::PullArguments),
-    /// Count the changes per hour, or find the delivered events that the receiver lacks
+    /// Show the number of events per hour, or list the delivered events that the receiver lacks
     Balance(balance::BalanceArguments),
     /// Send delivered events again
     Resend(ResendArguments),
@@ -114,7 +114,7 @@ pub struct SetArguments {
     /// Replace the sink's list of buckets; repeat the option for each bucket
     #[arg(long)]
     bucket: Vec<String>,
-    /// The receiver's URL, `app:NAME` or `pull`; a change of server removes the stored
+    /// The receiver's URL, `app:NAME` or `pull`; a URL on a different server removes the stored
     /// Authorization value
     #[arg(long, value_name = "URL|pull")]
     to: Option<String>,
@@ -188,16 +188,22 @@ impl SinkName {
 
 impl SinkOptions {
     fn read_secrets(&self) -> Result<Secrets, Failure> {
-        let read = |file: &PathBuf| secret::read_to_store(file);
+        let read_file = |file: &PathBuf| secret::read_for_storage(file);
 
-        let authorization = self.authorization_file.as_ref().map(read).transpose()?;
-        let removal = self.no_authorization.then(|| Secret::new(String::new()));
+        let authorization = self
+            .authorization_file
+            .as_ref()
+            .map(read_file)
+            .transpose()?;
+        // An empty value makes the server remove the stored one.
+        let empty_authorization = self.no_authorization.then(|| Secret::new(String::new()));
         Ok(Secrets {
-            signing: self.secret_file.as_ref().map(read).transpose()?,
-            authorization: authorization.or(removal),
+            signing: self.secret_file.as_ref().map(read_file).transpose()?,
+            authorization: authorization.or(empty_authorization),
         })
     }
 
+    /// Returns the sink definition `current`, overridden by the options that the user gave.
     fn apply_to(&self, current: Document, secrets: Secrets) -> Document {
         Document {
             buckets: current.buckets,
@@ -219,9 +225,13 @@ struct Secrets {
     authorization: Option<Secret>,
 }
 
-pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done {
+pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> CommandResult {
     let response = match command {
-        SinkCommand::Ls => return client.show("/v1/sinks", as_json, print_sinks).await,
+        SinkCommand::Ls => {
+            return client
+                .get_and_print("/v1/sinks", as_json, print_sinks)
+                .await;
+        }
         SinkCommand::Create(arguments) => create(client, arguments).await?,
         SinkCommand::Set(arguments) => set(client, arguments).await?,
         SinkCommand::Show(sink) => client.request(Method::GET, &sink.path("")).await?,
@@ -237,7 +247,7 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
             return show_waiting(client, sink, *limit as usize, as_json).await;
         }
         SinkCommand::Park { sink, id } => {
-            let ids = distinct(id);
+            let ids = deduplicate(id);
             return report_affected(
                 post_ids(client, &sink.path("/park"), &ids).await?,
                 (ids.len(), "waiting"),
@@ -247,10 +257,11 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         }
         SinkCommand::Parked(sink) => return show_parked(client, sink, as_json).await,
         SinkCommand::Retry(arguments) => {
-            return change_parked(client, arguments, ("retry", "to send again"), as_json).await;
+            return retry_or_drop_parked(client, arguments, ("retry", "to send again"), as_json)
+                .await;
         }
         SinkCommand::Drop(arguments) => {
-            return change_parked(client, arguments, ("drop", "dropped"), as_json).await;
+            return retry_or_drop_parked(client, arguments, ("drop", "dropped"), as_json).await;
         }
         SinkCommand::Rm { sink, accept_loss } => {
             client
@@ -299,7 +310,7 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
     } = arguments;
     let secrets = options.read_secrets()?;
 
-    let change = |current: SinkView| {
+    let apply_options = |current: SinkView| {
         let mut document = options.apply_to(current.definition, secrets.clone());
         document.buckets = option_values_or(bucket, document.buckets);
         document.to = to.clone().unwrap_or(document.to);
@@ -308,11 +319,11 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         }
         Ok(document)
     };
-    let (previous_sink, response) = client.update(&sink.path(""), change).await?;
+    let (previous_sink, response) = client.update(&sink.path(""), apply_options).await?;
 
     if previous_sink.has_authorization
         && !options.no_authorization
-        && !read::<SinkView>(&response)?.has_authorization
+        && !parse_response::<SinkView>(&response)?.has_authorization
     {
         output::note(
             "warning: the Authorization value was removed because the server changed; --authorization-file sets it",
@@ -325,12 +336,14 @@ fn format_event_count(count: u64) -> String {
     format!("{count} event{}", if count == 1 { "" } else { "s" })
 }
 
-/// Posts these ids to `path` in as many requests as needed, and adds up the results.
+/// Posts the event ids to `path` in as many requests as needed, and adds up the counts of affected
+/// events.
 async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected, Failure> {
     let mut total = Affected::default();
     for ids in ids.chunks(IDS_PER_REQUEST) {
         let ids = ids.iter().map(|id| (*id).to_owned()).collect();
-        let chunk_result: Affected = read(&client.post(path, &ParkRequest { ids }).await?)?;
+        let chunk_result: Affected =
+            parse_response(&client.post(path, &ParkRequest { ids }).await?)?;
         total = Affected {
             events: total.events + chunk_result.events,
             gone: total.gone + chunk_result.gone,
@@ -340,13 +353,13 @@ async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected,
 }
 
 /// Prints how many events a request affected. Fails if some of the given ids are no longer in the
-/// log, or were not in `required_state`.
+/// change log, or were not in `required_state`.
 fn report_affected(
     affected: Affected,
     (id_count, required_state): (usize, &str),
     action_text: &str,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     if as_json {
         output::json(&json!(affected));
     } else {
@@ -362,15 +375,15 @@ fn report_affected(
         (0, _) => {
             format!("{unmatched_count} of the ids named no {required_state} event of this sink")
         }
-        (gone, _) => format!(
+        (unavailable_count, _) => format!(
             "the log no longer keeps {}; `ringfort sink copy` sends all present values",
-            format_event_count(gone)
+            format_event_count(unavailable_count)
         ),
     };
     Err(Failure::new(Exit::CheckFailed, message))
 }
 
-async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> Done {
+async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> CommandResult {
     let ResendArguments {
         sink,
         from,
@@ -391,7 +404,7 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
             ids: None,
         };
         (
-            read(&client.post(&sink.path("/resend"), &time_range).await?)?,
+            parse_response(&client.post(&sink.path("/resend"), &time_range).await?)?,
             0,
         )
     };
@@ -399,7 +412,7 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
     report_affected(affected, (id_count, "delivered"), "to send again", as_json)
 }
 
-fn distinct(ids: &[String]) -> Vec<&str> {
+fn deduplicate(ids: &[String]) -> Vec<&str> {
     ids.iter()
         .map(String::as_str)
         .collect::<BTreeSet<_>>()
@@ -407,21 +420,21 @@ fn distinct(ids: &[String]) -> Vec<&str> {
         .collect()
 }
 
-async fn change_parked(
+async fn retry_or_drop_parked(
     client: &Client,
     arguments: &ParkedArguments,
     (action, action_text): (&str, &str),
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     let path = arguments.sink.path(&format!("/parked/{action}"));
-    let ids = distinct(&arguments.id);
+    let ids = deduplicate(&arguments.id);
 
     let affected = if arguments.all {
         let selection = ParkedSelection {
             ids: None,
             all: true,
         };
-        read(&client.post(&path, &selection).await?)?
+        parse_response(&client.post(&path, &selection).await?)?
     } else {
         post_ids(client, &path, &ids).await?
     };
@@ -429,8 +442,8 @@ async fn change_parked(
     report_affected(affected, (ids.len(), "parked"), action_text, as_json)
 }
 
-/// Returns the first `limit` parked or waiting events. `split_page` splits a page into its events
-/// and its cursor.
+/// Returns the first `limit` parked or waiting events at `path`. `split_page` splits a response
+/// into its events and the cursor of the next page.
 async fn list_events<Page: DeserializeOwned>(
     client: &Client,
     path: &str,
@@ -440,10 +453,12 @@ async fn list_events<Page: DeserializeOwned>(
     let mut listed_events = Vec::new();
     let mut cursor_query = String::new();
     while listed_events.len() < limit {
-        let (events, next) = split_page(client.get(&format!("{path}{cursor_query}")).await?);
+        let (events, next_cursor) = split_page(client.get(&format!("{path}{cursor_query}")).await?);
         listed_events.extend(events);
-        let Some(next) = next else { break };
-        cursor_query = format!("?after={}", escape(next.as_bytes()));
+        let Some(next_cursor) = next_cursor else {
+            break;
+        };
+        cursor_query = format!("?after={}", escape(next_cursor.as_bytes()));
     }
 
     listed_events.truncate(limit);
@@ -454,7 +469,12 @@ fn events_to_json(events: &[ParkedView]) -> Result<Value, Failure> {
     serde_json::to_value(events).map_err(|error| Failure::bad_data(format!("an event: {error}")))
 }
 
-async fn show_waiting(client: &Client, sink: &SinkName, limit: usize, as_json: bool) -> Done {
+async fn show_waiting(
+    client: &Client,
+    sink: &SinkName,
+    limit: usize,
+    as_json: bool,
+) -> CommandResult {
     let waiting_events = list_events(
         client,
         &sink.path("/waiting"),
@@ -476,7 +496,7 @@ async fn show_waiting(client: &Client, sink: &SinkName, limit: usize, as_json: b
     )
 }
 
-async fn show_parked(client: &Client, sink: &SinkName, as_json: bool) -> Done {
+async fn show_parked(client: &Client, sink: &SinkName, as_json: bool) -> CommandResult {
     let parked_events = list_events(
         client,
         &sink.path("/parked"),

@@ -1,10 +1,11 @@
-//! `ringfort site` manages the link that replicates buckets between this cluster and a second one.
+//! `ringfort site` manages the link that replicates buckets between this cluster and a second
+//! cluster. Each of the two clusters is called a site.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
 
 use crate::client::{Client, parse_flag_value};
-use crate::output::{self, Done, Failure, read};
+use crate::output::{self, CommandResult, Failure, parse_response};
 use crate::table::text_or_empty;
 use ringfort_base::exit::Exit;
 use ringfort_features::site::view::{
@@ -76,7 +77,7 @@ pub struct LinkArguments {
     merge: bool,
 }
 
-pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done {
+pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> CommandResult {
     let response = match command {
         SiteCommand::Invite(InviteArguments {
             bucket,
@@ -127,19 +128,19 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
     match command {
         _ if as_json => output::json(&response),
         SiteCommand::Invite(_) => {
-            let Invited { line, expires } = read(&response)?;
+            let Invited { line, expires } = parse_response(&response)?;
             output::note(format_args!(
                 "Run this on the other cluster. It works once, until {expires}. Keep it secret."
             ));
             output::line(line);
         }
-        SiteCommand::Compare => print_comparison(read(&response)?),
+        SiteCommand::Compare => print_comparison(parse_response(&response)?),
         SiteCommand::Link(_) | SiteCommand::Show | SiteCommand::Copy | SiteCommand::Rm { .. } => {
-            print_site(read(&response)?)
+            print_site(parse_response(&response)?)
         }
     }
 
-    if matches!(command, SiteCommand::Compare) && !read::<Comparison>(&response)?.equal {
+    if matches!(command, SiteCommand::Compare) && !parse_response::<Comparison>(&response)?.equal {
         return Err(Failure::new(
             Exit::CheckFailed,
             "the sites differ; `ringfort site show` says whether changes still wait",

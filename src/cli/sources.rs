@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::client::{Client, escape, parse_flag_value};
 use crate::definition::{Schedule, hide_default, replaced_warning};
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::table::{format_field, print_pairs, print_table, text_or_empty};
 use crate::{output, secret};
 use ringfort_api::sources::{SourceApproval, Sources};
@@ -31,12 +31,12 @@ pub enum SourceCommand {
     Set(Box<SetArguments>),
     /// Import now, even if the file is unchanged
     Run(SourceName),
-    /// Start no further runs
+    /// Start no further runs until `source resume`
     Pause(SourceName),
     /// Resume scheduled runs after a pause
     Resume(SourceName),
-    /// Approve a file that a safety check has blocked, including the rows that a mirror then
-    /// removes
+    /// Approve a file that a safety check has blocked; with --mirror, this also approves removing
+    /// the rows that the file lacks
     Approve {
         #[command(flatten)]
         source: SourceName,
@@ -76,7 +76,8 @@ pub struct CreateArguments {
 pub struct SetArguments {
     #[command(flatten)]
     source: SourceName,
-    /// A URL, or a file in the server's import_dir; a change of server removes the stored secret
+    /// A URL, or a file in the server's import_dir; a URL on a different server removes the stored
+    /// secret
     #[arg(long, value_name = "URL|FILE")]
     from: Option<String>,
     /// The bucket to import into
@@ -101,7 +102,7 @@ struct SourceOptions {
     /// refused
     #[arg(long)]
     mirror: bool,
-    /// The percentage of rows that a mirror may remove in one run without `source approve`
+    /// The percentage of rows that --mirror may remove in one run without `source approve`
     /// [default: 10]
     #[arg(long, value_name = "PERCENT")]
     max_removed: Option<u32>,
@@ -150,9 +151,10 @@ impl SourceOptions {
             return Ok(self.no_secret.then(|| Secret::new(String::new())));
         };
 
-        secret::read_to_store(file).map(Some)
+        secret::read_for_storage(file).map(Some)
     }
 
+    /// Returns the source definition `current`, overridden by the options that the user gave.
     fn apply_to(&self, current: Document, secret: Option<Secret>) -> Result<Document, Failure> {
         let Schedule { every, cron, zone } = self.schedule.apply_to(Schedule {
             every: current.every,
@@ -189,9 +191,13 @@ impl SourceOptions {
     }
 }
 
-pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> Done {
+pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> CommandResult {
     let response = match command {
-        SourceCommand::Ls => return client.show("/v1/sources", as_json, print_sources).await,
+        SourceCommand::Ls => {
+            return client
+                .get_and_print("/v1/sources", as_json, print_sources)
+                .await;
+        }
         SourceCommand::Create(arguments) => create(client, arguments).await?,
         SourceCommand::Set(arguments) => set(client, arguments).await?,
         SourceCommand::Show(source) => client.request(Method::GET, &source.path("")).await?,
@@ -267,7 +273,7 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
     } = arguments;
     let secret = options.read_secret()?;
 
-    let change = |current: SourceView| {
+    let apply_options = |current: SourceView| {
         let mut document = options.apply_to(current.definition, secret.clone())?;
         document.from = from.clone().unwrap_or(document.from);
         document.bucket = bucket.clone().unwrap_or(document.bucket);
@@ -276,11 +282,11 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         }
         Ok(document)
     };
-    let (previous_source, response) = client.update(&source.path(""), change).await?;
+    let (previous_source, response) = client.update(&source.path(""), apply_options).await?;
 
     if previous_source.has_secret
         && !options.no_secret
-        && !output::read::<SourceView>(&response)?.has_secret
+        && !output::parse_response::<SourceView>(&response)?.has_secret
     {
         output::note(
             "warning: the secret was removed because the server changed; --secret-file sets it",

@@ -1,4 +1,5 @@
-//! `ringfort status` and `ringfort version`.
+//! `ringfort status` summarizes the cluster's health. `ringfort version` prints the release of this
+//! program and of the running service.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::output;
-use crate::output::{Done, read};
+use crate::output::{CommandResult, parse_response};
 use crate::place::RunArguments;
 use crate::table::{format_cell, format_field};
 use ringfort_api::cluster::Members;
@@ -27,14 +28,14 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::members::MemberState;
 use ringfort_runtime::program::{COMMIT, LINKAGE, TARGET};
 
-/// Limits the wait for the service, because `ringfort version` must finish even if the service
-/// hangs.
+/// How long `ringfort version` waits for the local service to report its release. The wait is
+/// limited because the command must finish even if the service hangs.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
-const CAUSES_SHOWN: usize = 3;
+const CAUSES_SHOWN_MAX: usize = 3;
 
 /// Runs `ringfort status`, which summarizes the cluster on one screen. With `verbose`, it prints
 /// every alarm in full.
-pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
+pub async fn status(client: &Client, as_json: bool, verbose: bool) -> CommandResult {
     let mut status = client.request(Method::GET, "/v1/status").await?;
     if as_json {
         // The verdict (the cluster's overall health) is null if the node cannot provide it, as in
@@ -50,7 +51,7 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
         return Ok(());
     }
 
-    let status: Status = read(&status)?;
+    let status: Status = parse_response(&status)?;
     let Members { members } = client.get("/v1/members").await?;
 
     // If the request for all machines' alarms fails, only this machine's alarms are shown.
@@ -58,7 +59,7 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
         .request(Method::GET, "/v1/alarms")
         .await
         .ok()
-        .map(|cluster_alarms| read::<AllAlarms>(&cluster_alarms))
+        .map(|cluster_alarms| parse_response::<AllAlarms>(&cluster_alarms))
         .transpose()?;
     let mut alarms: Vec<_> = cluster_alarms
         .iter()
@@ -76,8 +77,8 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     };
 
     match client.get::<Verdict>("/v1/verdict").await {
-        // This verdict is stale: gossip has not yet brought another machine's new alarm to this
-        // machine.
+        // A verdict of "ok" despite raised alarms is stale, so it is not shown: gossip has not yet
+        // brought another machine's new alarm to this machine.
         Ok(verdict) if verdict.state == ClusterHealth::Ok && !alarms.is_empty() => {}
         Ok(verdict) => show_verdict(&verdict),
         // Releases before 0.5.0 have no verdict.
@@ -107,13 +108,13 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
         return Ok(());
     }
 
-    for (node, why) in cluster_alarms
+    for (node, reason) in cluster_alarms
         .iter()
         .flat_map(|cluster_alarms| &cluster_alarms.unanswered)
     {
         if alarms.iter().all(|alarm| alarm.node != Some(*node)) {
             output::line(format_args!(
-                "{} does not answer: {why}.",
+                "{} does not answer: {reason}.",
                 machine_name(*node)
             ));
         }
@@ -135,14 +136,14 @@ fn show_verdict(verdict: &Verdict) {
         ));
     }
 
-    // If there is a fault, hide mere changes of the request rate, which would read as causes of
-    // that fault.
+    // If any cause is a fault, hide the entries that only report a changed request rate. A reader
+    // would take them for causes of that fault.
     let has_fault = verdict.causes.iter().any(|it| it.impact != Impact::Changed);
     let causes = verdict
         .causes
         .iter()
         .filter(|it| !has_fault || it.impact != Impact::Changed);
-    for cause in causes.take(CAUSES_SHOWN) {
+    for cause in causes.take(CAUSES_SHOWN_MAX) {
         output::line(format_args!(
             "  {}",
             format_cell(format!("{} {}", cause.headline(), cause.to_do).trim_end())
@@ -173,8 +174,9 @@ fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
     output::line(format_args!("  {}", alarm.to_do));
 }
 
-/// Builds the table of machines. `responder` is the machine that sent the list. It knows its own
-/// uptime, but for other machines only the time at which it noticed their current state.
+/// Builds the table of machines. `responder` is the machine that sent the list. The responder knows
+/// its own uptime. For each other machine, it knows only when it noticed that machine's current
+/// state.
 fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
     let headings = [
         "MACHINE",
@@ -188,7 +190,7 @@ fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>>
     .to_vec();
     let row = |machine: &MemberView| {
         let is_reachable = machine.state.is_running();
-        let figures = if is_reachable {
+        let load_figures = if is_reachable {
             machine.figures.as_ref()
         } else {
             None
@@ -216,9 +218,9 @@ fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>>
                 "{} {duration}{serving_suffix}{membership_suffix}",
                 machine.state.label()
             ),
-            format_field(figures.map(|it| format!("{}/s", it.requests_per_s))),
-            format_field(figures.map(|it| format!("{} %", it.load))),
-            format_field(figures.map(|it| units::size(it.disk_free))),
+            format_field(load_figures.map(|it| format!("{}/s", it.requests_per_s))),
+            format_field(load_figures.map(|it| format!("{} %", it.load))),
+            format_field(load_figures.map(|it| units::size(it.disk_free))),
             machine.release.clone(),
         ]
     };
@@ -267,7 +269,7 @@ fn format_age(since: &str) -> String {
 /// Returns the release that the service on this machine runs. After an update, that release can
 /// differ from the release of the installed program.
 async fn running_release() -> Option<String> {
-    let client = Client::for_socket(RunArguments::default().load().ok()?.control_socket());
+    let client = Client::for_socket(RunArguments::default().load_config().ok()?.control_socket());
     match tokio::time::timeout(VERSION_TIMEOUT, client.get("/v1/rescue"))
         .await
         .ok()?
@@ -279,11 +281,11 @@ async fn running_release() -> Option<String> {
 }
 
 pub async fn version(as_json: bool) {
-    let running = running_release().await;
+    let service_release = running_release().await;
     if as_json {
         let own_release = release::own();
         output::json(
-            &json!({ "release": own_release, "running": running, "commit": COMMIT, "linked": LINKAGE, "target": TARGET }),
+            &json!({ "release": own_release, "running": service_release, "commit": COMMIT, "linked": LINKAGE, "target": TARGET }),
         );
     } else {
         let linking_note = if LINKAGE == "static" {
@@ -295,8 +297,12 @@ pub async fn version(as_json: bool) {
             "ringfort {} ({COMMIT}){linking_note}",
             release::own()
         ));
-        if let Some(running) = running.filter(|running| running != release::own()) {
-            output::line(format_args!("the service on this machine runs {running}"));
+        if let Some(service_release) =
+            service_release.filter(|service_release| service_release != release::own())
+        {
+            output::line(format_args!(
+                "the service on this machine runs {service_release}"
+            ));
         }
     }
 }

@@ -22,7 +22,7 @@ fn format_json(field: &Value) -> String {
 }
 
 /// Prints a table with one row per item. `to_row` returns the item's fields as a tuple.
-pub(crate) fn print_fields<T, R: Serialize>(
+pub(crate) fn print_tuple_table<T, R: Serialize>(
     items: Vec<T>,
     headings: &[&str],
     to_row: impl Fn(T) -> R,
@@ -52,7 +52,7 @@ pub(crate) fn print_table<T, const N: usize>(
     if items.is_empty() {
         return output::note(empty_message);
     }
-    print_fields(items, &headings, |item| {
+    print_tuple_table(items, &headings, |item| {
         to_row(item).map(|text| format_cell(&text)).to_vec()
     });
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::client::{Client, escape, parse_flag_value, with_query};
 use crate::definition::{Schedule, hide_default, replaced_warning};
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::table::{format_field, print_pairs, print_table, text_or_empty};
 use ringfort_api::tasks::{Programs, Tasks};
 use ringfort_features::task_view::TaskState;
@@ -63,7 +63,7 @@ pub struct CreateArguments {
     task: TaskName,
     #[command(flatten)]
     options: TaskOptions,
-    /// Run continuously, without a schedule: one worker holds the task until that worker exits
+    /// Run continuously, without a schedule: one worker runs the task until that worker exits
     #[arg(long)]
     always: bool,
     /// Whether each run happens on one machine or on every machine [default: one]
@@ -78,7 +78,7 @@ pub struct SetArguments {
     task: TaskName,
     #[command(flatten)]
     options: TaskOptions,
-    /// Stop calling a URL; workers then claim the runs
+    /// Remove the --call target; worker programs then claim the runs
     #[arg(long, conflicts_with = "call")]
     no_call: bool,
 }
@@ -106,6 +106,7 @@ struct TaskOptions {
 }
 
 impl TaskOptions {
+    /// Returns the task definition `current`, overridden by the options that the user gave.
     fn apply_to(&self, current: Document) -> Result<Document, Failure> {
         let Schedule { every, cron, zone } = self.schedule.apply_to(Schedule {
             every: current.every,
@@ -133,9 +134,13 @@ impl TaskName {
     }
 }
 
-pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done {
+pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> CommandResult {
     let response = match command {
-        TaskCommand::Ls => return client.show("/v1/tasks", as_json, print_tasks).await,
+        TaskCommand::Ls => {
+            return client
+                .get_and_print("/v1/tasks", as_json, print_tasks)
+                .await;
+        }
         TaskCommand::Create(arguments) => create(client, arguments).await?,
         TaskCommand::Set(arguments) => set(client, arguments).await?,
         TaskCommand::Show(task) => client.request(Method::GET, &task.path("")).await?,
@@ -148,7 +153,7 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done
                 &task.path("/runs"),
                 &[("limit", Some(limit)), ("before", before.as_deref())],
             );
-            return client.show(&path, as_json, print_runs).await;
+            return client.get_and_print(&path, as_json, print_runs).await;
         }
         TaskCommand::Run(task) => client.request(Method::POST, &task.path("/run")).await?,
         TaskCommand::Pause(task) => client.request(Method::POST, &task.path("/pause")).await?,
@@ -185,7 +190,7 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
 }
 
 async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
-    let change = |current: TaskView| {
+    let apply_options = |current: TaskView| {
         let mut document = arguments.options.apply_to(current.definition)?;
         if arguments.no_call {
             document.call = None;
@@ -193,11 +198,13 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         Ok(document)
     };
 
-    let (_, response) = client.update(&arguments.task.path(""), change).await?;
+    let (_, response) = client
+        .update(&arguments.task.path(""), apply_options)
+        .await?;
     Ok(response)
 }
 
-pub async fn programs(client: &Client, as_json: bool) -> Done {
+pub async fn programs(client: &Client, as_json: bool) -> CommandResult {
     let response = client.request(Method::GET, "/v1/programs").await?;
     output::print_response(&response, as_json, |Programs { programs }| {
         let row = |program: ProgramView| {

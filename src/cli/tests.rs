@@ -7,8 +7,8 @@ use clap::error::ErrorKind;
 
 use crate::{Arguments, GROUPS, help};
 
-/// The standard subcommands (verbs) that each command (noun) must have. Stored contents are read
-/// with `get` and written with `put`.
+/// Each command (a noun), with the standard subcommands (verbs) that it must have. Commands for
+/// stored contents, such as files, use `get` to read and `put` to write.
 const NOUNS: &[(&str, &str)] = &[
     ("alarms", "ls show"),
     ("app", "show rm"),
@@ -40,7 +40,7 @@ const NOUNS: &[(&str, &str)] = &[
 
 /// Splits a command line into arguments like a shell. It supports only single quotes and a trailing
 /// `>` redirection.
-fn argv(line: &str) -> Vec<&str> {
+fn split_arguments(line: &str) -> Vec<&str> {
     let command = line.split(" > ").next().unwrap();
     let parts = command.split('\'').enumerate();
     parts
@@ -55,7 +55,7 @@ fn argv(line: &str) -> Vec<&str> {
 }
 
 fn parse(line: &str) -> Result<Arguments, clap::Error> {
-    Arguments::from_argv(argv(line).into_iter().map(Into::into).collect())
+    Arguments::from_argv(split_arguments(line).into_iter().map(Into::into).collect())
 }
 
 fn help_page(path: &str) -> String {
@@ -81,13 +81,13 @@ fn all_commands() -> Vec<String> {
 
 #[track_caller]
 fn assert_same_command(left: &str, right: &str) {
-    let parsed = |line| {
+    let parse_to_debug_text = |line| {
         format!(
             "{:?}",
             parse(&format!("ringfort {line}")).unwrap_or_else(|error| panic!("{error}"))
         )
     };
-    assert_eq!(parsed(left), parsed(right));
+    assert_eq!(parse_to_debug_text(left), parse_to_debug_text(right));
 }
 
 #[test]
@@ -119,7 +119,8 @@ fn every_help_page_has_examples_that_parse_as_its_command() {
         );
 
         for example in examples.lines().map(str::trim) {
-            let parsed = Arguments::grouped_command().try_get_matches_from(argv(example));
+            let parsed =
+                Arguments::grouped_command().try_get_matches_from(split_arguments(example));
             let mut matches = &parsed.unwrap_or_else(|error| panic!("{example}: {error}"));
             for name in path.split(' ').skip(1) {
                 matches = matches

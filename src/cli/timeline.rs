@@ -1,4 +1,5 @@
-//! `ringfort timeline` shows the changes that all nodes recorded, each with its cause.
+//! `ringfort timeline` shows the events that the nodes have recorded, such as raised and cleared
+//! alarms, each with its cause.
 
 use clap::Args;
 use hyper::Method;
@@ -6,7 +7,7 @@ use hyper::Method;
 use crate::client::{Client, with_query};
 use crate::cluster::find_member;
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::table::format_field;
 use ringfort_diagnostics::timeline::{EntryView, TimelineView};
 
@@ -30,7 +31,11 @@ pub struct TimelineArguments {
     limit: Option<u32>,
 }
 
-pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: bool) -> Done {
+pub async fn timeline(
+    client: &Client,
+    arguments: &TimelineArguments,
+    as_json: bool,
+) -> CommandResult {
     let node = match &arguments.node {
         Some(node) => Some(resolve_node_number(client, node).await?),
         None => None,
@@ -59,8 +64,8 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
                 output::note("older entries that fit are not shown");
             }
             entries.iter().for_each(print_entry);
-            for (node, why) in &unanswered {
-                output::note(format_args!("machine {node} does not answer: {why}"));
+            for (node, reason) in &unanswered {
+                output::note(format_args!("machine {node} does not answer: {reason}"));
             }
         },
     )

@@ -1,5 +1,5 @@
-//! `ringfort import` and `ringfort export`, and the file upload and download with a progress bar
-//! that other commands also use.
+//! Implements `ringfort import` and `ringfort export`. Other commands also use this module to
+//! upload and download files with a progress bar.
 
 use std::io;
 use std::io::{Read, Write};
@@ -20,15 +20,15 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::client::{Client, NodeResponse, escape, with_query};
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::transfer::job_progress::with_job_progress;
-use crate::transfer::source::{ImportFile, Source};
+use crate::transfer::source::{ImportFile, UploadSource};
 use crate::{client, output};
 use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::user_file::Output;
 use ringfort_base::{compressed, time, user_file};
-use ringfort_http::lines::Line;
+use ringfort_http::lines::ProgressLine;
 use ringfort_net::client::RequestBody;
 use ringfort_proto::kv::backup;
 use ringfort_transfer::export::table::as_formula;
@@ -41,9 +41,9 @@ pub mod source;
 /// The size of one chunk of an upload.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// How many chunks are read ahead of the network.
-const CHUNKS_AHEAD: usize = 4;
+const READ_AHEAD_CHUNKS: usize = 4;
 /// The maximum number of row errors to print. The file of rejected rows lists all of them.
-const ERRORS_SHOWN: usize = 10;
+const ERRORS_SHOWN_MAX: usize = 10;
 const NDJSON: &str = "application/x-ndjson";
 /// Extensions of formats that an export cannot write.
 const UNSUPPORTED_EXTENSIONS: &str = "xlsx xlsm xlsb xls ods numbers xml html htm pdf parquet arrow feather avro orc sql sqlite db yaml yml toml tar tgz";
@@ -71,7 +71,7 @@ impl FileFormat {
 
 /// The kind of program that will open an exported CSV file.
 #[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reader {
+pub enum TargetProgram {
     /// Excel, LibreOffice and others, which would otherwise convert text that looks like a number,
     /// date or formula
     Spreadsheet,
@@ -86,11 +86,12 @@ pub struct ImportArguments {
     pub file: PathBuf,
     /// The field to use as the key; `A,B` joins several fields, and `:row` uses the row number.
     /// JSON also takes a path such as `device.serial`, or `results[].id` for rows inside an object
-    /// [default: the first column of CSV; NDJSON must be in the format of `ringfort export`]
+    /// [default: the first column of CSV; without this option, NDJSON must be in the format of
+    /// `ringfort export`]
     #[arg(long, value_name = "FIELD")]
     pub key: Option<String>,
-    /// The format of the file [default: detected from its extension, or without one from its
-    /// content]
+    /// The format of the file [default: detected from its extension, or from its content if it has
+    /// no extension]
     #[arg(long)]
     pub format: Option<FileFormat>,
     /// The character encoding, such as windows-1252 or cp850 [default: UTF-8, unless the file has a
@@ -141,7 +142,7 @@ pub struct ExportArguments {
     pub prefix: Option<String>,
     /// Write CSV that this kind of program opens without altering any value
     #[arg(long = "for", value_name = "READER")]
-    pub reader: Option<Reader>,
+    pub reader: Option<TargetProgram>,
     /// The column separator for CSV: one character, or `tab` [default: a comma; a tab for .tsv]
     #[arg(long, value_name = "CHARACTER")]
     pub separator: Option<String>,
@@ -165,13 +166,13 @@ fn format_by_extension(path: &Path) -> Option<FileFormat> {
 /// # Errors
 /// Fails if the file cannot be read or the request fails. The exit status is 65 if rows were
 /// rejected.
-pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool) -> Done {
-    let report = upload(client, arguments, ImportFile::open(arguments)?).await?;
+pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool) -> CommandResult {
+    let report = upload_for_import(client, arguments, ImportFile::open(arguments)?).await?;
     if as_json {
         output::json(&report);
     }
 
-    let report: ImportReport = output::read(&report)?;
+    let report: ImportReport = output::parse_response(&report)?;
     let ImportReport {
         rows,
         stored,
@@ -195,12 +196,12 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
         line,
         column,
         reason,
-    } in errors.iter().take(ERRORS_SHOWN)
+    } in errors.iter().take(ERRORS_SHOWN_MAX)
     {
         output::note(format_args!("line {line} column {column}: {reason}"));
     }
     let unlisted_count =
-        (rejected + replaced).saturating_sub(errors.len().min(ERRORS_SHOWN) as u64);
+        (rejected + replaced).saturating_sub(errors.len().min(ERRORS_SHOWN_MAX) as u64);
     if unlisted_count > 0 {
         output::note(format_args!("and {unlisted_count} more"));
     }
@@ -226,7 +227,7 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
 }
 
 /// Sends a file and returns the node's report.
-pub async fn upload(
+pub async fn upload_for_import(
     client: &Client,
     arguments: &ImportArguments,
     file: ImportFile,
@@ -249,17 +250,17 @@ pub async fn upload(
         ],
     );
 
-    let default_rejected = (!user_file::is_stream(&arguments.file))
+    let default_rejected_file = (!user_file::is_stream(&arguments.file))
         .then(|| user_file::with_suffix(&arguments.file, ".rejected.csv"));
-    let rejected = arguments.rejected.clone().or(default_rejected);
-    send(
+    let rejected_file = arguments.rejected.clone().or(default_rejected_file);
+    upload_file(
         client,
         FileUpload {
             path,
             source,
             label: &arguments.bucket,
-            plain: arguments.plain,
-            rejected_file: rejected,
+            hide_bar: arguments.plain,
+            rejected_file,
             restore_name: None,
         },
     )
@@ -270,23 +271,24 @@ pub async fn upload(
 pub struct FileUpload<'f> {
     /// The path of the request, with its query.
     pub path: String,
-    pub source: Source,
+    pub source: UploadSource,
     /// The name of what is sent, which is shown beside the progress bar.
     pub label: &'f str,
     /// Whether to hide the progress bar, because other output shares the terminal.
-    pub plain: bool,
+    pub hide_bar: bool,
     /// The file to which rejected rows are written.
     pub rejected_file: Option<PathBuf>,
-    /// The name of the restore whose progress is shown.
+    /// If the file is a backup to restore: the name of that restore job. The bar then shows the
+    /// job's progress instead of the bytes sent.
     pub restore_name: Option<String>,
 }
 
 /// Sends a file, shows the node's progress, and returns the node's report.
-pub async fn send(client: &Client, file_upload: FileUpload<'_>) -> Result<Value, Failure> {
+pub async fn upload_file(client: &Client, file_upload: FileUpload<'_>) -> Result<Value, Failure> {
     let progress = TransferProgress::new(
         file_upload.source.len,
         &format!("sending {}", file_upload.label),
-        file_upload.plain,
+        file_upload.hide_bar,
     );
     let job = file_upload
         .restore_name
@@ -307,9 +309,9 @@ async fn send_and_read_progress(
 ) -> Result<Value, Failure> {
     let FileUpload {
         path,
-        source: Source { reader, len },
-        label: what,
-        rejected_file: rejected,
+        source: UploadSource { reader, len },
+        label,
+        rejected_file,
         ..
     } = file_upload;
     let len_text = len.map(|len| len.to_string());
@@ -329,10 +331,10 @@ async fn send_and_read_progress(
         response.head.status.is_success() && response.header("content-type") == Some(NDJSON);
     // If the node refuses the upload, it sends one JSON error instead of progress lines.
     let report = if is_progress_stream {
-        progress.switch_to_rows(&format!("storing {what}"));
+        progress.switch_to_rows(&format!("storing {label}"));
         let mut rejected = RejectedRows {
-            file: rejected,
-            rows: None,
+            file: rejected_file,
+            writer: None,
         };
         let report = read_progress_until_report(response, &mut progress, &mut rejected).await;
         rejected.finish();
@@ -345,7 +347,7 @@ async fn send_and_read_progress(
     report
 }
 
-/// Reads the progress lines of an import until its report arrives.
+/// Reads the NDJSON progress lines of an import until the node's final report arrives.
 async fn read_progress_until_report(
     mut response: NodeResponse,
     progress: &mut TransferProgress,
@@ -358,16 +360,18 @@ async fn read_progress_until_report(
             let rest = buffer.split_off(end + 1);
             let line = std::mem::replace(&mut buffer, rest);
 
-            match output::parse(&line)? {
-                Line::Progress(ImportProgress::Progress { rows: 0, .. }) => {}
-                Line::Progress(ImportProgress::Progress { done, rows }) => {
+            match output::parse_body(&line)? {
+                ProgressLine::Progress(ImportProgress::Progress { rows: 0, .. }) => {}
+                ProgressLine::Progress(ImportProgress::Progress { done, rows }) => {
                     progress.set_rows_done(done, rows)
                 }
-                Line::Progress(ImportProgress::Rejected { error, row }) => {
+                ProgressLine::Progress(ImportProgress::Rejected { error, row }) => {
                     rejected.write_row(&error, &row)
                 }
-                Line::Problem(problem) => return Err(client::failure_from_problem(&problem)),
-                Line::Report(report) => return Ok(report),
+                ProgressLine::Problem(problem) => {
+                    return Err(client::failure_from_problem(&problem));
+                }
+                ProgressLine::Report(report) => return Ok(report),
             }
         }
     }
@@ -381,7 +385,7 @@ async fn read_progress_until_report(
 /// The CSV file of rows that were not stored. It is created when the first such row arrives.
 struct RejectedRows {
     file: Option<PathBuf>,
-    rows: Option<csv::Writer<Output>>,
+    writer: Option<csv::Writer<Output>>,
 }
 
 impl RejectedRows {
@@ -403,15 +407,15 @@ impl RejectedRows {
             escape_formula(row),
         ];
 
-        let write_result = match &mut self.rows {
-            Some(rows) => rows.write_record(record),
+        let write_result = match &mut self.writer {
+            Some(writer) => writer.write_record(record),
             None => Output::create(file, Privacy::Public)
                 .map_err(csv::Error::from)
                 .and_then(|output| {
-                    let mut rows = csv::Writer::from_writer(output);
-                    rows.write_record(["line", "column", "reason", "row"])?;
-                    rows.write_record(record)?;
-                    self.rows = Some(rows);
+                    let mut writer = csv::Writer::from_writer(output);
+                    writer.write_record(["line", "column", "reason", "row"])?;
+                    writer.write_record(record)?;
+                    self.writer = Some(writer);
                     Ok(())
                 }),
         };
@@ -426,8 +430,8 @@ impl RejectedRows {
     }
 
     fn finish(self) {
-        if let (Some(rows), Some(file)) = (self.rows, self.file) {
-            match rows
+        if let (Some(writer), Some(file)) = (self.writer, self.file) {
+            match writer
                 .into_inner()
                 .map_err(csv::IntoInnerError::into_error)
                 .and_then(Output::finish)
@@ -450,7 +454,7 @@ pub(crate) fn upload_body(
     mut reader: Box<dyn Read + Send>,
     mut progress: TransferProgress,
 ) -> RequestBody {
-    let (sender, chunks) = mpsc::channel::<Result<Bytes, io::Error>>(CHUNKS_AHEAD);
+    let (sender, chunks) = mpsc::channel::<Result<Bytes, io::Error>>(READ_AHEAD_CHUNKS);
     tokio::task::spawn_blocking(move || {
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
@@ -485,15 +489,16 @@ pub(crate) fn upload_body(
 #[derive(Clone)]
 pub(crate) struct TransferProgress {
     pub(crate) bar: ProgressBar,
-    plain: bool,
+    prints_plain_lines: bool,
     label: String,
     last_line_at: std::time::Instant,
-    /// Whether a status text has replaced the counts. All clones share this flag.
+    /// Whether the status text of a backup or restore is shown instead of the byte and row counts.
+    /// All clones share this flag.
     has_status_text: Arc<AtomicBool>,
 }
 
 impl TransferProgress {
-    pub(crate) fn new(len: Option<u64>, label: &str, plain: bool) -> Self {
+    pub(crate) fn new(len: Option<u64>, label: &str, hide_bar: bool) -> Self {
         let bar = match len {
             Some(len) => ProgressBar::new(len),
             None => ProgressBar::no_length(),
@@ -506,13 +511,13 @@ impl TransferProgress {
             bar.set_style(style);
         }
         bar.set_message(label.to_owned());
-        if plain {
+        if hide_bar {
             bar.set_draw_target(ProgressDrawTarget::hidden());
         }
 
         Self {
             bar,
-            plain: plain || !output::is_terminal(),
+            prints_plain_lines: hide_bar || !output::stderr_is_terminal(),
             label: label.to_owned(),
             last_line_at: time::mono(),
             has_status_text: Arc::default(),
@@ -521,7 +526,7 @@ impl TransferProgress {
 
     pub(crate) fn add_bytes(&mut self, len: usize) {
         self.bar.inc(len as u64);
-        if !self.has_status_text.load(Ordering::Relaxed) && self.is_line_due() {
+        if !self.has_status_text.load(Ordering::Relaxed) && self.should_print_line() {
             let rate = self.bar.per_sec() / 1024.0;
             output::note(format_args!(
                 "{}: {} bytes, {rate:.0} KiB/s",
@@ -533,7 +538,7 @@ impl TransferProgress {
 
     fn show_text(&mut self, text: String) {
         self.has_status_text.store(true, Ordering::Relaxed);
-        if self.is_line_due() {
+        if self.should_print_line() {
             output::note(&text);
         }
         if let Ok(style) = ProgressStyle::with_template("{msg}") {
@@ -542,13 +547,14 @@ impl TransferProgress {
         self.bar.set_message(text);
     }
 
-    /// Whether the next plain progress line is due. If so, the interval restarts.
-    fn is_line_due(&mut self) -> bool {
-        let is_line_due = self.plain && self.last_line_at.elapsed() >= PLAIN_LINE_INTERVAL;
-        if is_line_due {
+    /// Whether it is time to print the next plain progress line. If so, the interval restarts.
+    fn should_print_line(&mut self) -> bool {
+        let should_print_line =
+            self.prints_plain_lines && self.last_line_at.elapsed() >= PLAIN_LINE_INTERVAL;
+        if should_print_line {
             self.last_line_at = time::mono();
         }
-        is_line_due
+        should_print_line
     }
 
     /// Resets the bar to count stored rows instead of sent bytes.
@@ -566,7 +572,7 @@ impl TransferProgress {
     fn set_rows_done(&mut self, done: u64, rows: u64) {
         self.bar.set_length(rows);
         self.bar.set_position(done);
-        if !self.has_status_text.load(Ordering::Relaxed) && self.is_line_due() {
+        if !self.has_status_text.load(Ordering::Relaxed) && self.should_print_line() {
             output::note(format_args!(
                 "{}: {done} of {rows} rows, {:.0} a second",
                 self.label,
@@ -615,7 +621,7 @@ fn export_format<'a>(
     ))
 }
 
-pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
+pub async fn export(client: &Client, arguments: &ExportArguments) -> CommandResult {
     let file = arguments.file.as_deref().unwrap_or(Path::new("-"));
     let (format, separator) = export_format(arguments, file)?;
     let path = with_query(
@@ -625,7 +631,9 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
             ("prefix", arguments.prefix.as_deref()),
             (
                 "for",
-                arguments.reader.map(|Reader::Spreadsheet| "spreadsheet"),
+                arguments
+                    .reader
+                    .map(|TargetProgram::Spreadsheet| "spreadsheet"),
             ),
             ("separator", separator),
         ],
@@ -639,13 +647,13 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
         return Err(Failure::usage(format!("{}: {advice}", file.display())));
     }
 
-    let what = &format!("exporting {}", arguments.bucket);
-    receive(
+    let label = &format!("exporting {}", arguments.bucket);
+    download_file(
         client,
         FileDownload {
             path: &path,
             file,
-            label: what,
+            label,
             privacy: Privacy::Public,
             gzip: compressor.is_some(),
         },
@@ -666,21 +674,21 @@ pub struct FileDownload<'f> {
 }
 
 /// Downloads into a file, or to standard output.
-pub async fn receive(client: &Client, file_download: FileDownload<'_>) -> Done {
+pub async fn download_file(client: &Client, file_download: FileDownload<'_>) -> CommandResult {
     let FileDownload {
         path,
         file,
-        label: what,
+        label,
         privacy,
         gzip,
     } = file_download;
     let is_stdout = user_file::is_stdout(file);
-    let name = if is_stdout {
+    let output_name = if is_stdout {
         "standard output".to_owned()
     } else {
         file.display().to_string()
     };
-    let to_io_failure = |error: io::Error| Failure::io(&name, &error);
+    let to_io_failure = |error: io::Error| Failure::io(&output_name, &error);
 
     // Open the file before sending the request, because opening a named pipe waits for its reader.
     let mut destination = Output::create(file, privacy).map_err(to_io_failure)?;
@@ -692,13 +700,14 @@ pub async fn receive(client: &Client, file_download: FileDownload<'_>) -> Done {
     // Compress into a buffer. An encoder that wrote directly to the file would add the gzip trailer
     // when dropped, so an interrupted download would look complete.
     let mut encoder = gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
-    let mut progress = (!is_stdout).then(|| TransferProgress::new(None, what, false));
+    let mut progress = (!is_stdout).then(|| TransferProgress::new(None, label, false));
 
+    // If the download is a backup, its file name identifies the backup job whose progress is shown.
     let attachment_name = response
         .header("content-disposition")
         .and_then(|value| value.split('"').nth(1));
     let job = attachment_name
-        .filter(|name| backup::time_of(name).is_some())
+        .filter(|name| backup::start_ms_of_file(name).is_some())
         .map(|name| backup::without_encrypted_suffix(name).to_owned());
     let job = job.zip(progress.clone());
 
@@ -708,7 +717,7 @@ pub async fn receive(client: &Client, file_download: FileDownload<'_>) -> Done {
         }
         // `output::raw` escapes control characters that a terminal would interpret.
         if is_stdout {
-            output::raw(bytes)
+            output::write_raw(bytes)
         } else {
             destination.write_all(bytes)
         }
@@ -743,7 +752,10 @@ pub async fn receive(client: &Client, file_download: FileDownload<'_>) -> Done {
 
     if let Some(TransferProgress { bar, .. }) = progress {
         bar.finish_and_clear();
-        output::note(format_args!("{} bytes written to {name}", bar.position()));
+        output::note(format_args!(
+            "{} bytes written to {output_name}",
+            bar.position()
+        ));
     }
     Ok(())
 }

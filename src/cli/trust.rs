@@ -18,13 +18,14 @@ use ringfort_base::codec;
 use ringfort_base::exit::Exit;
 use ringfort_net::tls::verify;
 
-/// The size limit for a file of authorities. The CA bundle of a Linux distribution is 220 KiB.
+/// The size limit for a PEM file of CA certificates. The CA bundle of a Linux distribution is 220
+/// KiB.
 const AUTHORITIES_BYTES_MAX: usize = 1024 * 1024;
 
 /// The length of a SHA-256 digest.
 const DIGEST_BYTES: usize = 32;
 
-/// A way to check a node's certificate.
+/// The certificate authorities that the client accepts for a node's certificate.
 #[derive(Debug, Clone)]
 pub struct Trust {
     /// The TLS configuration that performs the check.
@@ -35,7 +36,7 @@ pub struct Trust {
 
 impl Trust {
     /// Trusts the authorities in a PEM file.
-    pub fn file(path: &Path) -> Result<Self, Failure> {
+    pub fn from_ca_file(path: &Path) -> Result<Self, Failure> {
         let text = secret::read_text(path, AUTHORITIES_BYTES_MAX)?;
         let bad_file_error = |reason: String| {
             Failure::bad_data(format!("{}: {reason}; nothing was sent", path.display()))
@@ -55,7 +56,7 @@ impl Trust {
             ));
         }
 
-        let config = builder()?
+        let config = tls_config_builder()?
             .with_root_certificates(roots)
             .with_no_client_auth();
         Ok(Self {
@@ -64,10 +65,10 @@ impl Trust {
         })
     }
 
-    /// Trusts only the authority with this fingerprint, which the machine must present in its
-    /// chain.
-    pub fn fingerprint(text: &str) -> Result<Self, Failure> {
-        let fingerprint = parse(text).ok_or_else(|| {
+    /// Trusts only the authority with this fingerprint, which the server must include in its
+    /// certificate chain.
+    pub fn from_fingerprint(text: &str) -> Result<Self, Failure> {
+        let fingerprint = parse_fingerprint(text).ok_or_else(|| {
             let advice =
                 "write the 64 digits that `ringfort ca --fingerprint` prints on the node's machine";
             Failure::usage(format!(
@@ -84,13 +85,13 @@ impl Trust {
             verifier.verify_server_cert(
                 presented_chain.certificate,
                 presented_chain.intermediates,
-                presented_chain.name,
+                presented_chain.expected_name,
                 &[],
                 presented_chain.now,
             )
         });
 
-        let config = builder()?
+        let config = tls_config_builder()?
             .dangerous()
             .with_custom_certificate_verifier(pinned_verifier)
             .with_no_client_auth();
@@ -101,7 +102,8 @@ impl Trust {
     }
 }
 
-fn builder() -> Result<rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>, Failure> {
+fn tls_config_builder()
+-> Result<rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>, Failure> {
     ClientConfig::builder_with_provider(ringfort_net::tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|error| Failure::new(Exit::Internal, error))
@@ -115,7 +117,7 @@ fn with_http1(mut config: ClientConfig) -> Arc<ClientConfig> {
 
 /// Parses a fingerprint such as `sha256:9f86:d081:…`. The prefix and the separators are optional,
 /// and case is ignored.
-pub fn parse(text: &str) -> Option<[u8; DIGEST_BYTES]> {
+pub fn parse_fingerprint(text: &str) -> Option<[u8; DIGEST_BYTES]> {
     let text = text.trim().to_ascii_lowercase();
     let digits = text
         .strip_prefix("sha256:")
@@ -125,7 +127,11 @@ pub fn parse(text: &str) -> Option<[u8; DIGEST_BYTES]> {
 }
 
 /// Explains to the user why a TLS handshake failed.
-pub fn explain(error: &io::Error, host: &str, authority_description: &str) -> String {
+pub fn explain_handshake_error(
+    error: &io::Error,
+    host: &str,
+    authority_description: &str,
+) -> String {
     let inner = error
         .get_ref()
         .and_then(|inner| inner.downcast_ref::<Error>());
@@ -170,12 +176,12 @@ fn explain_certificate(
 
 #[cfg(test)]
 mod tests {
-    use super::parse;
+    use super::parse_fingerprint;
 
     #[test]
     fn fingerprint_parsing_ignores_prefix_separators_and_case() {
         let digits = "0123456789abcdef".repeat(4);
-        let expected = parse(&digits).unwrap();
+        let expected = parse_fingerprint(&digits).unwrap();
         assert_eq!(expected[..3], [0x01, 0x23, 0x45]);
         let digit_pairs: Vec<String> = digits
             .as_bytes()
@@ -187,7 +193,7 @@ mod tests {
             digit_pairs.join(":").to_uppercase(),
             format!(" SHA256:{} ", digit_pairs.join(" ")),
         ] {
-            assert_eq!(parse(&form), Some(expected), "{form}");
+            assert_eq!(parse_fingerprint(&form), Some(expected), "{form}");
         }
         for invalid in [
             "",
@@ -198,7 +204,7 @@ mod tests {
             &"+1".repeat(32),
             &"é".repeat(32),
         ] {
-            assert_eq!(parse(invalid), None, "{invalid}");
+            assert_eq!(parse_fingerprint(invalid), None, "{invalid}");
         }
     }
 }

@@ -10,9 +10,9 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::output;
-use crate::output::{Done, Failure, read};
+use crate::output::{CommandResult, Failure, parse_response};
 use crate::place::RunArguments;
-use crate::table::{print_fields, text_or_empty};
+use crate::table::{print_tuple_table, text_or_empty};
 use ringfort_admin::update::view::{MachineState, RolloutState};
 use ringfort_admin::update::view::{RolloutView, UpdateView};
 use ringfort_api::cluster::Members;
@@ -21,7 +21,7 @@ use ringfort_base::user_file;
 use ringfort_cluster::members::Liveness;
 use ringfort_net::client::full_body;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::vendor::{Channel, Vendor};
+use ringfort_runtime::vendor::{ReleaseChannel, VendorServer};
 use ringfort_runtime::worker;
 
 /// How often the progress of a rollout is polled.
@@ -35,14 +35,14 @@ const FAILED_POLLS_MAX: u32 = 120;
 pub enum UpdateCommand {
     /// Update all machines, one after the other
     Apply {
-        /// The signed release file (`-` reads standard input), or the address of a vendor's list of
-        /// releases [default: the list that `update_url` names]
+        /// The signed release file (`-` reads standard input), or the URL of a list of releases
+        /// [default: the list that `update_url` names]
         #[arg(value_name = "FILE|URL")]
         from: Option<PathBuf>,
         /// Return at once, without waiting for the machines
         #[arg(long)]
         no_wait: bool,
-        /// Take the newest release of a vendor's list even if it is a pre-release
+        /// Use the newest release in the list of releases, even if it is a pre-release
         #[arg(long)]
         pre_releases: bool,
     },
@@ -65,7 +65,11 @@ pub enum UpdateCommand {
     Raise,
 }
 
-pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: bool) -> Done {
+pub async fn update(
+    client: &Client,
+    command: Option<&UpdateCommand>,
+    as_json: bool,
+) -> CommandResult {
     let (view, should_follow) = match command {
         None | Some(UpdateCommand::Status) => {
             (client.request(Method::GET, "/v1/update").await?, false)
@@ -76,9 +80,9 @@ pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: b
             pre_releases,
         }) => {
             let channel = if *pre_releases {
-                Channel::PreReleases
+                ReleaseChannel::PreReleases
             } else {
-                Channel::Stable
+                ReleaseChannel::Stable
             };
             (apply(client, from.as_deref(), channel).await?, !no_wait)
         }
@@ -97,12 +101,12 @@ pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: b
     }
 }
 
-/// Prints each step of an update that has begun, and its result.
-pub(crate) async fn follow_to_end(client: &Client, view: Value, as_json: bool) -> Done {
-    let view = follow(client, view).await?;
+/// Prints each step of a running update, and then its result. Fails if the update has stopped.
+pub(crate) async fn follow_to_end(client: &Client, view: Value, as_json: bool) -> CommandResult {
+    let view = poll_until_over(client, view).await?;
     output::print_response(&view, as_json, print_update)?;
 
-    if read::<UpdateView>(&view)?
+    if parse_response::<UpdateView>(&view)?
         .update
         .is_some_and(|it| it.state == RolloutState::Stopped)
     {
@@ -120,8 +124,8 @@ async fn send_action(client: &Client, action: &str) -> Result<Value, Failure> {
         .await
 }
 
-/// Requests a rollback. If an update is staged but has not begun, the request cancels that update
-/// instead, so the user is warned.
+/// Requests a rollback. If an update was only previewed and has not begun, the request cancels that
+/// update instead, so this prints a warning.
 async fn roll_back(client: &Client) -> Result<Value, Failure> {
     let UpdateView {
         update, way_back, ..
@@ -146,12 +150,12 @@ async fn roll_back(client: &Client) -> Result<Value, Failure> {
 async fn apply(
     client: &Client,
     location: Option<&Path>,
-    channel: Channel,
+    channel: ReleaseChannel,
 ) -> Result<Value, Failure> {
     let Some(location) = location else {
         return send_action(
             client,
-            if channel == Channel::Stable {
+            if channel == ReleaseChannel::Stable {
                 "fetch"
             } else {
                 "fetch?pre_releases=true"
@@ -177,22 +181,22 @@ async fn apply(
         .await
 }
 
-/// Downloads the newest release from a vendor's list. The machine verifies it like any uploaded
-/// file.
-async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
-    let (proxy, authorities) = RunArguments::default().load()?.vendor_proxy_and_ca();
-    let vendor = Vendor {
+/// Downloads the newest release that the release list at `url` offers. The server verifies the
+/// release like any uploaded file.
+async fn download(url: String, channel: ReleaseChannel) -> Result<Vec<u8>, Failure> {
+    let (proxy, authorities) = RunArguments::default().load_config()?.vendor_proxy_and_ca();
+    let vendor = VendorServer {
         url,
         proxy,
         authorities,
-        ignored: None,
+        ignored_setting: None,
     };
 
     let fetched = worker::block("downloading the release", move || {
         let to_io_error = NodeError::io("storing the release");
         let fetched = vendor
             .fetch_newest_release("", channel, None)
-            .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
+            .map_err(|error| NodeError::Unprocessable(error.to_string()))?;
 
         let Some(mut file) = fetched else {
             return Ok(None);
@@ -214,10 +218,10 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
 }
 
 /// Prints each step of an update, and what it waits for, until the update is over.
-async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
+async fn poll_until_over(client: &Client, mut view: Value) -> Result<Value, Failure> {
     let mut printed_lines = Vec::new();
     let mut failed_polls = 0;
-    while let Some(update) = read::<UpdateView>(&view)?
+    while let Some(update) = parse_response::<UpdateView>(&view)?
         .update
         .filter(|it| matches!(it.state, RolloutState::Running | RolloutState::Waiting))
     {
@@ -242,7 +246,7 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
             }
         }
 
-        if let Some(down_machines) = left_out_of_rollback(client, &update).await {
+        if let Some(down_machines) = down_machines_awaiting_rollback(client, &update).await {
             output::note(format_args!(
                 "the rollback is done, except on {down_machines}; a machine that is down follows when it returns"
             ));
@@ -251,7 +255,7 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
 
         tokio::time::sleep(POLL_INTERVAL).await;
         match client.request(Method::GET, "/v1/update").await {
-            Ok(next) => (view, failed_polls) = (next, 0),
+            Ok(new_view) => (view, failed_polls) = (new_view, 0),
             Err(_restarting) if failed_polls < FAILED_POLLS_MAX => failed_polls += 1,
             Err(failure) => return Err(failure),
         }
@@ -259,8 +263,9 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
     Ok(view)
 }
 
-/// Returns the names of the machines that have not rolled back, if all of them are down.
-async fn left_out_of_rollback(client: &Client, update: &RolloutView) -> Option<String> {
+/// During a rollback, returns the names of the machines that have not rolled back yet, but only if
+/// all of them are down.
+async fn down_machines_awaiting_rollback(client: &Client, update: &RolloutView) -> Option<String> {
     if !update.is_rollback {
         return None;
     }
@@ -338,7 +343,7 @@ fn print_update(
         "FAILED REQUESTS",
         "REASON",
     ];
-    print_fields(machines, &headings, |machine| {
+    print_tuple_table(machines, &headings, |machine| {
         (
             machine.name,
             machine.release,

@@ -9,10 +9,10 @@ use serde_json::Value;
 use crate::client::{Client, Target, escape};
 use crate::event_stream::{Event, EventStream};
 use crate::output;
-use crate::output::Done;
+use crate::output::CommandResult;
 use ringfort_features::watch::event::ChangeEvent;
 
-/// A stream counts as lost after three missed heartbeats.
+/// The stream counts as lost after this long without an event, which is three missed heartbeats.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The arguments of `ringfort watch`.
@@ -32,7 +32,7 @@ pub struct WatchArguments {
 ///
 /// # Errors
 /// Fails if the first connection fails, the bucket is removed, or the token is no longer valid.
-pub async fn watch(mut client: Client, arguments: &WatchArguments, as_json: bool) -> Done {
+pub async fn watch(mut client: Client, arguments: &WatchArguments, as_json: bool) -> CommandResult {
     let WatchArguments {
         bucket,
         prefix,
@@ -58,13 +58,16 @@ pub async fn watch(mut client: Client, arguments: &WatchArguments, as_json: bool
                 Some(new_connection) => (client, stream) = new_connection,
                 None => stream.reopen(&client, &path).await?,
             },
-            _ if output::raw(format_event(&event, as_json).as_bytes()).is_err() => return Ok(()),
+            _ if output::write_raw(format_event(&event, as_json).as_bytes()).is_err() => {
+                return Ok(());
+            }
             _ => {}
         }
     }
 }
 
-/// Opens a stream at one of the machines that an `end_event` event names.
+/// Opens a stream at another machine. `end_event` is the data of the server's `end` event, which
+/// lists the machines to try.
 async fn reconnect_to_other_node(
     client: &Client,
     end_event: &Value,

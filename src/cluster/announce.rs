@@ -1,10 +1,11 @@
-//! Announces this node's addresses, name, zone and weight to the cluster.
+//! Announces this node's addresses, name, zone and weight to the cluster, by proposing them as
+//! changes to the control state (the cluster metadata that Raft replicates).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::members::Membership;
-use ringfort_base::limits::{NODE_ADDRESSES_MAX, REPORT_RETRY_DELAY};
+use ringfort_base::limits::{CONTROL_REPORT_RETRY_DELAY, NODE_ADDRESSES_MAX};
 use ringfort_base::release;
 use ringfort_base::tick;
 use ringfort_control::consensus::Consensus as _;
@@ -19,25 +20,26 @@ use ringfort_runtime::error::NodeError;
 pub enum AdvertisedAddresses {
     /// The node is reached at the addresses that the operator configured, or at its only listening
     /// address. The list is empty if the node does not listen.
-    At(Vec<String>),
+    Fixed(Vec<String>),
     /// The node is reached at every address of this machine, on this port.
-    Anywhere { port: u16 },
+    AllInterfaces { port: u16 },
 }
 
 impl AdvertisedAddresses {
     /// Returns the addresses as `host:port`. The list is empty if this machine currently has no
-    /// address that other nodes could use. `shared_ips` are left out, because any node of the
-    /// cluster may hold them.
-    pub fn addresses(&self, shared_ips: &[IpAddr]) -> Vec<String> {
+    /// address that other nodes could use. `floating_ips` are left out, because they can move to
+    /// any other node of the cluster.
+    pub fn addresses(&self, floating_ips: &[IpAddr]) -> Vec<String> {
         match self {
-            Self::At(addresses) => addresses.clone(),
-            Self::Anywhere { port } => {
-                let ips = interfaces::announced(shared_ips)
+            Self::Fixed(addresses) => addresses.clone(),
+            Self::AllInterfaces { port } => {
+                let ips = interfaces::addresses_to_announce(floating_ips)
                     .into_iter()
                     .filter(|ip| !ip.is_loopback());
 
-                // A machine with many bridges has more addresses than the cluster stores. Only the
-                // operator knows which of them are reachable.
+                // A machine with many bridges has more addresses than the cluster stores per node,
+                // so the list is truncated. If the wrong ones remain, the operator has to configure
+                // the addresses.
                 ips.map(|ip| SocketAddr::new(ip, *port).to_string())
                     .take(NODE_ADDRESSES_MAX)
                     .collect()
@@ -48,22 +50,23 @@ impl AdvertisedAddresses {
 
 /// The settings that a node announces.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Declaration {
-    pub reached: AdvertisedAddresses,
-    /// The most recent result of `reached.addresses()`.
+pub struct NodeDeclaration {
+    pub advertised: AdvertisedAddresses,
+    /// The addresses that `advertised` most recently resolved to.
     pub addresses: Vec<String>,
     /// The node's zone. `None` keeps the zone in the control state.
     pub zone: Option<String>,
     /// The node's weight. `None` keeps the weight in the control state.
     pub weight: Option<u32>,
-    /// Whether layout plans are committed automatically. This cluster-wide setting is proposed once
-    /// per start, so if nodes disagree, the last one to start wins.
+    /// Whether a new layout (assignment of partitions to nodes) takes effect without an operator's
+    /// approval. This cluster-wide setting is proposed once per start, so if nodes disagree, the
+    /// last one to start wins.
     pub layout_commit: Option<LayoutCommit>,
 }
 
 impl Membership {
     /// Proposes the declaration whenever the control state differs from it, until the node stops.
-    pub async fn announce(self: Arc<Self>, mut declaration: Declaration) {
+    pub async fn announce(self: Arc<Self>, mut declaration: NodeDeclaration) {
         let mut index_changes = self.control.watch_index();
         self.record_announced_addresses(&declaration);
 
@@ -82,11 +85,11 @@ impl Membership {
 
             let wait_for_next_attempt = async {
                 if proposal_result.is_err() {
-                    tokio::time::sleep(REPORT_RETRY_DELAY).await;
+                    tokio::time::sleep(CONTROL_REPORT_RETRY_DELAY).await;
                     return true;
                 }
 
-                let deadline = tick::next(REPORT_RETRY_DELAY).deadline();
+                let deadline = tick::next(CONTROL_REPORT_RETRY_DELAY).deadline();
                 match tokio::time::timeout_at(deadline, index_changes.changed()).await {
                     Ok(changed) => changed.is_ok(),
                     Err(_elapsed) => true,
@@ -100,10 +103,10 @@ impl Membership {
     }
 
     /// Proposes each change separately, so that a refused change does not block the others.
-    async fn propose_changes(&self, declaration: &mut Declaration) -> Result<(), NodeError> {
+    async fn propose_changes(&self, declaration: &mut NodeDeclaration) -> Result<(), NodeError> {
         let mut result = Ok(());
         for change in self.pending_changes(declaration) {
-            let proposal_result = self.control.group.propose(Command::Cluster(change)).await;
+            let proposal_result = self.control.raft.propose(Command::Cluster(change)).await;
             match proposal_result.map_err(NodeError::from) {
                 Ok(_) => {}
                 Err(error @ (NodeError::Control(_) | NodeError::NotFound { .. })) => {
@@ -119,10 +122,10 @@ impl Membership {
         result
     }
 
-    /// Sends this node's addresses to all members while its announcement is pending. The leader may
-    /// have moved too, and any member that is still at its old address can then pass the new
-    /// addresses between this node and the leader.
-    fn broadcast_addresses(&self, declaration: &Declaration) {
+    /// Sends this node's addresses to all members while its announcement is pending. The Raft
+    /// leader's address may have changed too. Any member that still has its old address can then
+    /// relay the new addresses between this node and the leader.
+    fn broadcast_addresses(&self, declaration: &NodeDeclaration) {
         let is_pending = self
             .pending_changes(declaration)
             .iter()
@@ -132,7 +135,7 @@ impl Membership {
         }
 
         let me = self.cluster.identity.node;
-        let notice = Notice::IAmHere {
+        let notice = Notice::AnnounceAddresses {
             addresses: declaration.addresses.clone(),
         };
         for &node in self.control.state().members.keys() {
@@ -143,11 +146,11 @@ impl Membership {
     }
 
     /// Sends this node's addresses to the peers that accept its connections but open none to it.
-    /// Such a peer dials a wrong address, perhaps that of a temporary copy of this node. Control
-    /// state updates arrive over the missing connections, so nothing else would correct the
-    /// address.
-    fn notify_one_way_peers(&self, declaration: &Declaration) {
-        let notice = Notice::IAmHere {
+    /// Such a peer dials a wrong address, perhaps that of a temporary copy of this node. Nothing
+    /// else would correct the address, because updates of the control state would have to travel
+    /// over the missing connections.
+    fn notify_one_way_peers(&self, declaration: &NodeDeclaration) {
+        let notice = Notice::AnnounceAddresses {
             addresses: declaration.addresses.clone(),
         };
 
@@ -156,7 +159,7 @@ impl Membership {
         }
     }
 
-    fn record_announced_addresses(&self, declaration: &Declaration) {
+    fn record_announced_addresses(&self, declaration: &NodeDeclaration) {
         self.announced_addresses
             .lock()
             .clone_from(&declaration.addresses);
@@ -171,19 +174,19 @@ impl Membership {
     /// longer has.
     pub(crate) fn former_addresses(&self) -> Vec<String> {
         let state = self.control.state();
-        let current = self.announced_addresses();
+        let current_addresses = self.announced_addresses();
         let stored_addresses = state
             .member(self.cluster.identity.node)
             .map(|member| member.addresses.clone())
             .unwrap_or_default();
         stored_addresses
             .into_iter()
-            .filter(|address| !current.is_empty() && !current.contains(address))
+            .filter(|address| !current_addresses.is_empty() && !current_addresses.contains(address))
             .collect()
     }
 
     /// The changes that would bring the control state in line with `declaration`.
-    fn pending_changes(&self, declaration: &Declaration) -> Vec<ClusterChange> {
+    fn pending_changes(&self, declaration: &NodeDeclaration) -> Vec<ClusterChange> {
         let state = self.control.state();
         let identity = &self.cluster.identity;
         let node = identity.node;
@@ -191,7 +194,7 @@ impl Membership {
             return Vec::new();
         };
 
-        let Declaration {
+        let NodeDeclaration {
             addresses,
             zone,
             weight,
@@ -216,7 +219,7 @@ impl Membership {
         let zone = zone.filter(|zone| member.zone != *zone);
         let weight = weight.filter(|weight| member.weight != *weight);
         if zone.is_some() || weight.is_some() {
-            changes.push(ClusterChange::Alter { node, zone, weight });
+            changes.push(ClusterChange::SetZoneOrWeight { node, zone, weight });
         }
 
         if let Some(commit) = layout_commit
@@ -228,11 +231,11 @@ impl Membership {
     }
 }
 
-impl Declaration {
+impl NodeDeclaration {
     /// Refreshes the addresses and returns whether they changed. If the machine currently has no
     /// address, the previous addresses are kept.
-    fn refresh_addresses(&mut self, shared_ips: &[IpAddr]) -> bool {
-        let current = self.reached.addresses(shared_ips);
+    fn refresh_addresses(&mut self, floating_ips: &[IpAddr]) -> bool {
+        let current = self.advertised.addresses(floating_ips);
         let has_changed = !current.is_empty() && current != self.addresses;
         if has_changed {
             self.addresses = current;

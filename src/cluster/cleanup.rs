@@ -10,17 +10,20 @@ use ringfort_base::id::PartitionId;
 use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::cluster::purge::sweep::Lane;
+use ringfort_proto::cluster::purge::sweep::PurgeLane;
 
-/// A job raises the alarm once it has failed continuously for this long. A peer's restart causes
-/// failures for less than a minute.
+/// The alarm is raised once a job has failed continuously for this long. A peer's restart makes
+/// jobs fail for less than a minute, so it raises no alarm.
 const ALARM_AFTER: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CleanupJob {
+    /// Deletes the data of removed buckets.
     RemovedBuckets,
+    /// Deletes the keys that now belong to other nodes.
     MovedKeys,
-    Purge(PartitionId, Lane),
+    /// Purges either the tombstones or the expired keys of a partition.
+    Purge(PartitionId, PurgeLane),
 }
 
 /// The times of each job's first and last failure since its last success, on the monotonic clock.
@@ -37,7 +40,7 @@ impl CleanupFailures {
         self.0.lock().remove(&job);
     }
 
-    pub fn finding(&self, me: Subject) -> Option<Finding> {
+    pub fn alarm_finding(&self, this_node: Subject) -> Option<Finding> {
         let job = *self
             .0
             .lock()
@@ -45,22 +48,22 @@ impl CleanupFailures {
             .find(|(_, failure_span)| failure_span.end.since(failure_span.start) >= ALARM_AFTER)?
             .0;
 
-        let check_disk = "Check the disk. The machine's log has the details.";
-        let (cause, to_do) = match job {
+        let disk_remedy = "Check the disk. The machine's log has the details.";
+        let (cause, remedy) = match job {
             CleanupJob::RemovedBuckets => (
                 "The data of a removed bucket cannot be deleted.".to_owned(),
-                check_disk,
+                disk_remedy,
             ),
             CleanupJob::MovedKeys => (
                 "Data that has moved to other machines cannot be deleted here.".to_owned(),
-                check_disk,
+                disk_remedy,
             ),
             CleanupJob::Purge(partition, _) => (
                 format!("Deleted and expired keys of partition {partition} cannot be purged."),
                 "A purge needs every machine. Check their disks and their other alarms.",
             ),
         };
-        Some(Finding::new(Code::CleanupFailing, me, cause, to_do))
+        Some(Finding::new(Code::CleanupFailing, this_node, cause, remedy))
     }
 }
 
@@ -73,9 +76,9 @@ mod tests {
     #[test]
     fn only_uninterrupted_failures_of_one_job_raise_the_alarm() {
         let failures = CleanupFailures::default();
-        let is_raised = || failures.finding(Subject::Node(NodeId(1))).is_some();
+        let is_raised = || failures.alarm_finding(Subject::Node(NodeId(1))).is_some();
         let [first_job, second_job] =
-            [1, 2].map(|partition| CleanupJob::Purge(PartitionId(partition), Lane::Deleted));
+            [1, 2].map(|partition| CleanupJob::Purge(PartitionId(partition), PurgeLane::Deleted));
 
         failures.record(first_job, SteadyTime::ZERO);
         failures.record(second_job, SteadyTime::ZERO + ALARM_AFTER);

@@ -1,8 +1,8 @@
 //! Checks that this node still has all writes that it acknowledged, and if not, refills them:
 //! copies them back from the other owners (ADR 23). For the check, a starting node compares its
 //! data journal and its control (Raft) journal with the positions that its peers last saw. Until
-//! then a journal is unverified ("in doubt"). One task drives `proto::cluster::durability` for as
-//! long as the process runs.
+//! that comparison is complete, a journal is unverified. One task runs the logic in
+//! `proto::cluster::durability` for as long as the process runs.
 //!
 //! Invariants:
 //! - An unverified node is not [serving](Cluster::is_serving). It does not acknowledge writes,
@@ -10,9 +10,10 @@
 //! - The node always answers a peer's query for that peer's last seen positions, so nodes that
 //!   start together do not wait for each other.
 //! - A loss is recorded on disk until the refill ends, so a killed node resumes the refill.
-//! - The node durably clears its record of merged partitions before it reports the loss to the
-//!   layout. The layout records the loss before the first partition is merged. All partitions are
-//!   durably merged before the node serves.
+//! - A refill follows this order. The node durably clears its record of the partitions that it has
+//!   merged from other owners. It reports the loss, and the layout (the replicated assignment of
+//!   partitions to nodes) records that loss. Only then does the node merge partitions, and it
+//!   serves once all are durably merged.
 //! - After a refill, the journal gets a new id before the node reports its position again.
 
 use std::sync::Arc;
@@ -24,10 +25,11 @@ use crate::durability::checker::DurabilityChecker;
 use ringfort_base::id::NodeId;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::durability::{
-    ClaimedReach, DurablePositions, Gap, JournalCheck, Reach, Remembered, VoteGuard,
+    DurablePositions, JournalCheck, JournalGap, JournalPosition, RecordedPositions,
+    ReportedPosition, VoteGuard,
 };
 use ringfort_proto::cluster::ring::layout::Assignment;
-use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::cluster::ring::sources::MergeSources;
 use ringfort_proto::message::Response;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -49,21 +51,22 @@ mod checker;
 const ALL_PEERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between checks while a journal is unverified or being refilled.
 const DURABILITY_TICK: Duration = Duration::from_millis(100);
-/// How often the peers' journal positions are saved, if they changed. That costs one small file and
-/// a sync that no request waits for. A peer's loss of writes from within this interval goes
-/// unnoticed if every node that saw those writes loses its unsaved positions too.
+/// How often the peers' journal positions are saved, if they changed. A save writes and syncs one
+/// small file, and no request waits for it. If a peer loses writes that are newer than the last
+/// save, the loss goes unnoticed only if all nodes that saw those writes lose their unsaved
+/// positions too.
 const SAVE_POSITIONS_EVERY: Duration = Duration::from_secs(1);
 
 /// The durable positions of both journals when this process started. If an earlier run ended before
-/// a journal was verified, its starting position is used instead.
+/// a journal was verified, that run's starting position is used instead.
 #[derive(Debug, Clone, Copy)]
 pub struct StartPositions {
-    /// The incarnation number of this run. Each start has a higher one.
-    pub start: u64,
-    /// The last durable commit group of the data journal.
-    pub data: u64,
-    /// The last durable commit group of the control journal.
-    pub control: u64,
+    /// The incarnation number of this run, which increases with each start of the process.
+    pub incarnation: u64,
+    /// The sequence number of the data journal's last durable batch (group commit).
+    pub data_position: u64,
+    /// The sequence number of the control journal's last durable batch (group commit).
+    pub control_position: u64,
     pub has_other_voters: bool,
 }
 
@@ -78,19 +81,23 @@ struct PendingChecks {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LossView {
     /// The cause of the loss. It is `None` while the node still waits for its peers' responses.
-    pub why: Option<String>,
+    pub cause: Option<String>,
     /// The number of partitions that are refilled so far.
-    pub merged: usize,
-    pub partitions: usize,
+    pub refilled_partitions: usize,
+    pub total_partitions: usize,
     /// Whether the refill cannot finish until an operator accepts that writes may be lost.
     pub is_blocked: bool,
 }
 
-fn journal_position(journal_state: JournalState, opened: u64, group: u64) -> Reach {
-    Reach {
+fn journal_position(
+    journal_state: JournalState,
+    group_at_start: u64,
+    last_group: u64,
+) -> JournalPosition {
+    JournalPosition {
         journal_id: journal_state.journal_id,
-        group_at_start: opened,
-        last_group: group,
+        group_at_start,
+        last_group,
     }
 }
 
@@ -99,61 +106,75 @@ pub struct Durability {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     store: Arc<DiskStore>,
-    opened: Mutex<StartPositions>,
+    at_start: Mutex<StartPositions>,
     pending_checks: Mutex<PendingChecks>,
     wakeup: Notify,
     /// The refill's progress at the last check: merged and total partitions.
     refill_progress: Mutex<(usize, usize)>,
-    /// The layout version under which this refill has dropped the keys that the node does not own.
+    /// The layout version for which the current refill has dropped the keys that the node does not
+    /// own.
     pruned_layout_version: Mutex<Option<u64>>,
 }
 
 impl Durability {
     /// Decides which journals must be verified, and records that on disk. The data journal is
     /// checked only if other nodes hold replicas of this node's data, and the control journal only
-    /// if the control group has other voters.
+    /// if the Raft group has other voters.
     pub fn open(
         runtime: &Runtime,
-        opened: StartPositions,
+        at_start: StartPositions,
         identity: &Identity,
     ) -> std::io::Result<Self> {
         let cluster = &runtime.cluster;
         let state = runtime.control.state();
-        let memory = &cluster.durability;
+        let saved_state = &cluster.durability;
 
         let shares_data = !state.layout.co_owners_of(identity.node).is_empty();
         // A node that has just joined has not acked anything yet.
-        let must_check_data =
-            identity.is_initialized && shares_data && memory.read(|saved| saved.loss.is_none());
+        let must_check_data = identity.is_initialized
+            && shares_data
+            && saved_state.read(|saved| saved.loss.is_none());
         let must_check_control =
-            opened.has_other_voters && memory.read(|saved| !saved.has_lost_raft_state);
+            at_start.has_other_voters && saved_state.read(|saved| !saved.has_lost_raft_state);
 
-        let save_result = memory.change(|saved| {
-            saved.data.unconfirmed_group =
-                must_check_data.then(|| saved.data.unconfirmed_group.unwrap_or(opened.data));
-            saved.control.unconfirmed_group = must_check_control
-                .then(|| saved.control.unconfirmed_group.unwrap_or(opened.control));
+        let save_result = saved_state.change(|saved| {
+            saved.data_journal.unconfirmed_group = must_check_data.then(|| {
+                saved
+                    .data_journal
+                    .unconfirmed_group
+                    .unwrap_or(at_start.data_position)
+            });
+            saved.control_journal.unconfirmed_group = must_check_control.then(|| {
+                saved
+                    .control_journal
+                    .unconfirmed_group
+                    .unwrap_or(at_start.control_position)
+            });
         });
         // If the disk is full, the change still applies in memory, and is written once there is
         // space.
         ignore_disk_full(save_result)?;
 
         let DurabilityState {
-            data,
-            control,
+            data_journal,
+            control_journal,
             loss,
             ..
-        } = memory.read(DurabilityState::clone);
-        let opened = StartPositions {
-            data: data.unconfirmed_group.unwrap_or(opened.data),
-            control: control.unconfirmed_group.unwrap_or(opened.control),
-            ..opened
+        } = saved_state.read(DurabilityState::clone);
+        let at_start = StartPositions {
+            data_position: data_journal
+                .unconfirmed_group
+                .unwrap_or(at_start.data_position),
+            control_position: control_journal
+                .unconfirmed_group
+                .unwrap_or(at_start.control_position),
+            ..at_start
         };
 
         let deadline = SteadyTime::now() + ALL_PEERS_TIMEOUT;
-        let new_check = |journal_state: JournalState, opened| {
+        let new_check = |journal_state: JournalState, position| {
             JournalCheck::new(
-                journal_position(journal_state, opened, opened),
+                journal_position(journal_state, position, position),
                 deadline.as_millis(),
             )
         };
@@ -162,10 +183,11 @@ impl Durability {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             store: runtime.store.clone(),
-            opened: Mutex::new(opened),
+            at_start: Mutex::new(at_start),
             pending_checks: Mutex::new(PendingChecks {
-                data: must_check_data.then(|| new_check(data, opened.data)),
-                control: must_check_control.then(|| new_check(control, opened.control)),
+                data: must_check_data.then(|| new_check(data_journal, at_start.data_position)),
+                control: must_check_control
+                    .then(|| new_check(control_journal, at_start.control_position)),
             }),
             wakeup: Notify::new(),
             refill_progress: Mutex::default(),
@@ -175,38 +197,40 @@ impl Durability {
 
     /// The journal positions that this node reports to its peers.
     pub fn durable_positions(&self) -> Option<DurablePositions> {
-        // Read the positions first. Writes that become durable afterwards are covered by a later
-        // report.
+        // Read the positions before checking whether the journals are verified. Writes that become
+        // durable afterwards are covered by a later report.
         let data = self.store.journal().durable_group();
-        let control = self.control.group.durable_group();
+        let control = self.control.raft.durable_journal_group();
 
         // A journal that has caught up after a loss briefly keeps its old id. Its position is
         // omitted meanwhile, because peers would treat a report under that id as a new loss.
         let (own_data, own_control) = self.cluster.durability.read(|saved| {
             (
-                saved.loss.is_none().then_some(saved.data),
-                (!saved.has_lost_raft_state).then_some(saved.control),
+                saved.loss.is_none().then_some(saved.data_journal),
+                (!saved.has_lost_raft_state).then_some(saved.control_journal),
             )
         });
 
-        let opened = *self.opened.lock();
+        let at_start = *self.at_start.lock();
         let is_control_verified = self.pending_checks.lock().control.is_none()
-            && self.control.group.vote_guard() == VoteGuard::Unrestricted;
+            && self.control.raft.vote_guard() == VoteGuard::Unrestricted;
 
         let data = match own_data {
-            Some(journal_state) if self.cluster.has_all_acknowledged_data() => {
-                Some(journal_position(journal_state, opened.data, data))
-            }
+            Some(journal_state) if self.cluster.has_all_acknowledged_data() => Some(
+                journal_position(journal_state, at_start.data_position, data),
+            ),
             _ => None,
         };
         let control = match own_control {
-            Some(journal_state) if is_control_verified => {
-                Some(journal_position(journal_state, opened.control, control))
-            }
+            Some(journal_state) if is_control_verified => Some(journal_position(
+                journal_state,
+                at_start.control_position,
+                control,
+            )),
             _ => None,
         };
         Some(DurablePositions {
-            incarnation: opened.start,
+            incarnation: at_start.incarnation,
             data,
             control,
         })
@@ -221,45 +245,49 @@ impl Durability {
         )
     }
 
-    /// Handles a peer's notice that it has seen higher journal positions of this node than this run
-    /// started with. That peer was unreachable during the startup check.
-    pub fn handle_loss_notice(&self, from: NodeId, last_seen: Remembered) {
-        let opened = *self.opened.lock();
+    /// Handles a peer's notice that this node once reported higher journal positions than it had at
+    /// this start, so writes may be lost. That peer was unreachable during the startup check.
+    pub fn handle_loss_notice(&self, from: NodeId, last_seen: RecordedPositions) {
+        let at_start = *self.at_start.lock();
         let (data, control) = self
             .cluster
             .durability
-            .read(|saved| (saved.data, saved.control));
+            .read(|saved| (saved.data_journal, saved.control_journal));
 
         let find_gap =
-            |claimed: Option<ClaimedReach>, journal_state: JournalState, start_position| {
+            |claimed: Option<ReportedPosition>, journal_state: JournalState, start_position| {
                 let claimed = claimed?;
-                if claimed.incarnation < opened.start
-                    && claimed.reach.journal_id == journal_state.journal_id
+                if claimed.incarnation < at_start.incarnation
+                    && claimed.position.journal_id == journal_state.journal_id
                 {
                     journal_position(journal_state, start_position, start_position)
-                        .find_gap(&claimed.reach)
+                        .find_gap(&claimed.position)
                 } else {
                     None
                 }
             };
 
         let mut pending_checks = self.pending_checks.lock();
-        if let Some(gap) = find_gap(last_seen.data, data, opened.data) {
+        if let Some(gap) = find_gap(last_seen.data, data, at_start.data_position) {
             tracing::error!(%from, gap = gap.describe(), "the journal is not what it was");
             self.cluster.set_has_all_acknowledged_data(false);
             pending_checks.data = Some(check_with_gap(
                 gap,
                 from,
-                journal_position(data, opened.data, opened.data),
+                journal_position(data, at_start.data_position, at_start.data_position),
             ));
         }
-        if let Some(gap) = find_gap(last_seen.control, control, opened.control) {
+        if let Some(gap) = find_gap(last_seen.control, control, at_start.control_position) {
             tracing::error!(%from, gap = gap.describe(), "the control journal is not what it was");
-            self.control.group.set_vote_guard(VoteGuard::Checking);
+            self.control.raft.set_vote_guard(VoteGuard::Checking);
             pending_checks.control = Some(check_with_gap(
                 gap,
                 from,
-                journal_position(control, opened.control, opened.control),
+                journal_position(
+                    control,
+                    at_start.control_position,
+                    at_start.control_position,
+                ),
             ));
         }
 
@@ -277,64 +305,73 @@ impl Durability {
     }
 
     /// Whether the refill has dropped the keys that this node does not own in this view's layout.
-    pub(crate) fn is_pruned(&self, view: &View) -> bool {
+    pub(crate) fn has_dropped_unowned_keys(&self, view: &View) -> bool {
         *self.pruned_layout_version.lock() == Some(view.state.layout.version)
     }
 
-    pub(crate) fn set_pruned(&self, view: &View) {
+    pub(crate) fn mark_unowned_keys_dropped(&self, view: &View) {
         *self.pruned_layout_version.lock() = Some(view.state.layout.version);
     }
 
-    /// Returns the state of the check or refill, or `None` unless this node's data is unverified or
-    /// lost.
-    pub fn loss(&self) -> Option<LossView> {
+    /// Returns the state of the check or refill, or `None` if this node is known to have all
+    /// acknowledged data.
+    pub fn loss_view(&self) -> Option<LossView> {
         if self.cluster.has_all_acknowledged_data() {
             return None;
         }
 
-        let why = self
+        let cause = self
             .cluster
             .durability
             .read(|saved| saved.loss.as_ref().map(|loss| loss.description.clone()));
-        let (merged, partitions) = *self.refill_progress.lock();
+        let (refilled_partitions, total_partitions) = *self.refill_progress.lock();
 
         let view = self.control.view();
-        let is_blocked = why.is_some()
+        let is_blocked = cause.is_some()
             && view.state.layout.assignments().any(|(_, assignment)| {
                 !self.is_loss_accepted(&view, assignment)
-                    && self.partial_refill(&view, assignment).is_some()
+                    && self.partial_refill_sources(&view, assignment).is_some()
             });
         Some(LossView {
-            why,
-            merged,
-            partitions,
+            cause,
+            refilled_partitions,
+            total_partitions,
             is_blocked,
         })
     }
 
     /// Returns the replicas from which to refill a partition, or `None` if this node does not own
     /// the partition.
-    pub(crate) fn refill_sources(&self, view: &View, assignment: &Assignment) -> Option<Sources> {
+    pub(crate) fn refill_sources(
+        &self,
+        view: &View,
+        assignment: &Assignment,
+    ) -> Option<MergeSources> {
         let me = self.cluster.identity.node;
         if !assignment.lists().any(|list| list.owners.contains(&me)) {
             return None;
         }
 
         if self.is_loss_accepted(view, assignment)
-            && let Some(sources) = self.partial_refill(view, assignment)
+            && let Some(sources) = self.partial_refill_sources(view, assignment)
         {
             return Some(sources);
         }
-        Some(assignment.refill_sources(me, &view.state.numbers()))
+        Some(assignment.refill_sources(me, &view.state.all_bucket_quorums()))
     }
 
-    /// Returns the remaining replicas of a partition if they are too few for a complete refill.
-    pub(crate) fn partial_refill(&self, view: &View, assignment: &Assignment) -> Option<Sources> {
+    /// Returns the remaining replicas of a partition if they are too few for a complete refill, and
+    /// otherwise `None`.
+    pub(crate) fn partial_refill_sources(
+        &self,
+        view: &View,
+        assignment: &Assignment,
+    ) -> Option<MergeSources> {
         let state = &view.state;
         let is_member = |node| state.member(node).is_some();
-        assignment.partial_refill(
+        assignment.partial_refill_sources(
             self.cluster.identity.node,
-            &state.numbers(),
+            &state.all_bucket_quorums(),
             is_member,
             |node| state.layout.is_lost(node),
         )
@@ -348,14 +385,14 @@ impl Durability {
                 .current
                 .owners
                 .iter()
-                .any(|owner| view.state.gone.contains(owner))
+                .any(|owner| view.state.accepted_lost_nodes.contains(owner))
     }
 
     async fn save_peer_positions(self: &Arc<Self>) {
         let state = self.control.state();
         if let Err(error) = self
             .update_saved_state(move |saved| {
-                saved.peer_positions.retain(|node| !state.is_gone(node))
+                saved.peer_positions.retain(|node| !state.was_removed(node))
             })
             .await
         {
@@ -394,17 +431,17 @@ impl Durability {
 }
 
 /// Builds a check in which the peer `from` has already reported `gap`.
-fn check_with_gap(gap: Gap, from: NodeId, reach: Reach) -> JournalCheck {
-    let group = match gap {
-        Gap::RolledBack { from, .. } | Gap::DifferentJournal { from } => from,
+fn check_with_gap(gap: JournalGap, from: NodeId, own_position: JournalPosition) -> JournalCheck {
+    let last_group = match gap {
+        JournalGap::RolledBack { from, .. } | JournalGap::DifferentJournal { from } => from,
     };
 
-    let mut check = JournalCheck::new(reach, 0);
+    let mut check = JournalCheck::new(own_position, 0);
     check.record_report(
         from,
-        Some(&Reach {
-            last_group: group,
-            ..reach
+        Some(&JournalPosition {
+            last_group,
+            ..own_position
         }),
     );
     check
@@ -414,9 +451,9 @@ fn check_with_gap(gap: Gap, from: NodeId, reach: Reach) -> JournalCheck {
 impl Worker<Option<(DurabilityChecker, Instant)>> for Durability {
     const NAME: &str = "durability";
 
-    async fn work(self: &Arc<Self>, progress: &mut Option<(DurabilityChecker, Instant)>) -> Wake {
+    async fn work(self: &Arc<Self>, task_state: &mut Option<(DurabilityChecker, Instant)>) -> Wake {
         let (checker, saved_at) =
-            progress.get_or_insert_with(|| (DurabilityChecker::new(self.clone()), time::mono()));
+            task_state.get_or_insert_with(|| (DurabilityChecker::new(self.clone()), time::mono()));
         if let Err(error) = checker.check().await {
             tracing::warn!(%error, "saving this node's standing failed and will be retried");
             worker::record_error(&error);

@@ -1,6 +1,6 @@
-//! Reconnects to members whose addresses have changed, at addresses that the caller supplies. This
-//! stores nothing and needs no quorum. Once a majority is connected, each member announces its own
-//! address (`cluster::announce`).
+//! Reconnects to members whose addresses have changed, at addresses that the caller supplies. The
+//! addresses are not persisted, so this needs no quorum. Once a majority is connected, each member
+//! records its own new address in the cluster's state (`cluster::announce`).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,9 +14,11 @@ use ringfort_proto::cluster::address::is_address;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The default peer port, used if an address has no port and this node announces none.
+/// The default peer port, used if a supplied address has no port and this node has no announced
+/// address to take the port from.
 const DEFAULT_PEER_PORT: u16 = 7400;
 
+/// The result of probing one address for a member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FoundView {
     pub address: String,
@@ -31,7 +33,7 @@ impl Membership {
     /// Probes these addresses (`HOST` or `HOST:PORT`) and connects to the members that answer.
     pub async fn find_members(&self, addresses: &[String]) -> Result<Vec<FoundView>, NodeError> {
         if addresses.is_empty() || addresses.len() > PEERS_MAX {
-            return Err(NodeError::Unsuitable(format!(
+            return Err(NodeError::Unprocessable(format!(
                 "name 1 to {PEERS_MAX} addresses"
             )));
         }
@@ -45,7 +47,7 @@ impl Membership {
             .map(|address| with_port(address, own_port.unwrap_or(DEFAULT_PEER_PORT)))
             .collect();
         if let Some(invalid_target) = targets.iter().find(|target| !is_address(target)) {
-            return Err(NodeError::Unsuitable(format!(
+            return Err(NodeError::Unprocessable(format!(
                 "`{invalid_target}` is not HOST or HOST:PORT"
             )));
         }
@@ -62,7 +64,7 @@ impl Membership {
         };
 
         let identified =
-            guest::identify(&address, self.authority.now().sha256, PEER_DIAL_TIMEOUT).await;
+            guest::identify_node(&address, self.authority.get().sha256, PEER_DIAL_TIMEOUT).await;
         let node = match identified {
             Ok(node) if node == self.cluster.identity.node => {
                 return not_found("this node itself is there".to_owned());

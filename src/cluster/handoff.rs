@@ -1,7 +1,8 @@
 //! Keeps this node's data consistent with the layout, which assigns partitions to nodes. It adopts
-//! each layout version, pulls the partitions that the node gains, reports progress to the control
-//! group, drops the partitions that the node loses, and delivers hints (keys that other owners
-//! missed). One task does this and spawns the long jobs.
+//! each layout version, pulls the partitions that the node gains, reports its progress to the
+//! control group (the Raft group that replicates the layout), drops the partitions that the node
+//! loses, and delivers hints (keys whose writes other owners missed). One task does this and spawns
+//! the long jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,16 +15,16 @@ use tokio::task::JoinHandle;
 
 use crate::cleanup::{CleanupFailures, CleanupJob};
 use crate::durability::Durability;
-use crate::handoff::pull::{PullLimiter, PullTask, Transfer};
+use crate::handoff::pull::{PartitionTransfer, PullLimiter, PullTask};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::REPORT_RETRY_DELAY;
+use ringfort_base::limits::CONTROL_REPORT_RETRY_DELAY;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
 use ringfort_proto::cluster::handoff::LocalCopy;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::ClusterChange;
-use ringfort_proto::control::part::Pause;
+use ringfort_proto::control::part::HandoffPause;
 use ringfort_proto::kv::bucket::OutOfRange;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Stamp;
@@ -46,8 +47,8 @@ pub(crate) mod hinted;
 pub(crate) mod pull;
 pub mod removal;
 
-/// How often partitions, reports and hints are checked while the control state does not change.
-const RING_TICK: Duration = Duration::from_millis(250);
+/// How often the handoff task checks for work while the replicated control state does not change.
+const HANDOFF_TICK: Duration = Duration::from_millis(250);
 /// The retry delay after a failure to drop partitions. The usual causes, a full disk or a damaged
 /// object, do not go away quickly.
 const DROP_RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -62,9 +63,9 @@ const HANDOFF_PAUSE_MAX: Duration = Duration::from_secs(72 * 3600);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PullProgress {
     /// The number of partitions that this node still has to pull.
-    pub partitions: usize,
+    pub remaining_partitions: usize,
     /// Bytes of objects received since this process started.
-    pub bytes: u64,
+    pub received_bytes: u64,
     /// The estimated time left, at the rate so far. It is `None` until a partition is merged, and
     /// while handoff is stalled.
     pub eta: Option<Duration>,
@@ -86,7 +87,7 @@ impl PullRate {
             Some((began_at, initial_count)) if remaining <= self.remaining => {
                 Some((began_at, initial_count))
             }
-            // The count is the first one, or has risen because of a new plan. Start a new
+            // This is the first count, or a new layout has raised the count. Start a new
             // measurement.
             Some(_) | None => Some((now, remaining)),
         };
@@ -117,30 +118,33 @@ impl PullRate {
 #[derive(Default)]
 pub struct HandoffDriver {
     pulls: BTreeMap<PartitionId, PullTask>,
-    /// Partitions of which this node has had data. When their owner list changes, the node pulls
-    /// only the differences, even if the new list took effect before the node reported its
-    /// progress.
+    /// Partitions for which this node already has some data. When the owner list of such a
+    /// partition changes, the node pulls only the differences. This also holds if the new list took
+    /// effect before the node reported its earlier pull.
     held_partitions: BTreeSet<PartitionId>,
     /// The inputs of the last tick that found nothing to pull: the control state's log index,
-    /// whether this node was refilling, and its synced partitions.
+    /// whether this node was refilling (copying lost data back from other owners), and the
+    /// partitions that it had finished pulling.
     last_idle_inputs: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     limiter: Arc<PullLimiter>,
     /// The task that drops unowned keys before a refill.
     prune_task: Option<JoinHandle<()>>,
     hint_deliveries: BTreeMap<NodeId, JoinHandle<()>>,
-    report: Option<JoinHandle<()>>,
+    report_task: Option<JoinHandle<()>>,
     reported_at: Option<Instant>,
     /// The layout version and the number of unsynced owners at the last complete drop of unowned
-    /// partitions. The version alone is not enough: a transition can end before its last owner is
-    /// synced, and that owner's report does not change the version.
-    dropped_for: Option<(u64, usize)>,
+    /// partitions. An owner is unsynced until it reports that it has pulled its partition. The
+    /// version alone is not enough: a partition can switch to its new owners before the last of
+    /// them is synced, and that owner's report does not change the version.
+    last_drop_inputs: Option<(u64, usize)>,
     /// The task that drops unowned partitions. On success it returns the layout version and the
-    /// number of unsynced owners that it started with, so that later changes are checked again.
+    /// number of unsynced owners that it started with, so that a change during the task triggers
+    /// another drop.
     drop_task: Option<JoinHandle<Option<(u64, usize)>>>,
     /// The layout version for which this node has already switched to a new actor (its writer id in
     /// version vectors). Once per version is enough, because in that version the node creates no
     /// writes for the keys that it drops.
-    actor_renewed_for: Arc<Mutex<Option<u64>>>,
+    actor_renewal_version: Arc<Mutex<Option<u64>>>,
 }
 
 /// Moves partitions to and from this node.
@@ -157,8 +161,8 @@ pub struct Handoff {
     received_bytes: AtomicU64,
     pull_rate: Mutex<PullRate>,
     pub(crate) cleanup_failures: CleanupFailures,
-    /// Merged partitions that are not yet recorded on disk, each with the layout version of its
-    /// owner list and the highest timestamp of its purged tombstones.
+    /// Pulled partitions whose completion is not yet recorded on disk. Each comes with the layout
+    /// version that introduced its owner list and the highest timestamp of its purged tombstones.
     unsaved_merges: Mutex<Vec<(PartitionId, u64, Option<Stamp>)>>,
 }
 
@@ -188,28 +192,28 @@ impl Handoff {
     pub fn progress(&self) -> PullProgress {
         let view = self.control.view();
         let me = self.cluster.identity.node;
-        let numbers = view.state.numbers();
-        let partitions = view
+        let replication = view.state.all_bucket_quorums();
+        let remaining_partitions = view
             .state
             .layout
             .assignments()
-            .filter(|(_, assignment)| !assignment.sources(me, &numbers).is_empty())
+            .filter(|(_, assignment)| !assignment.sources(me, &replication).is_empty())
             .count();
 
         let eta = self.pull_rate.lock().eta(time::mono());
         PullProgress {
-            partitions,
-            bytes: self.received_bytes.load(Ordering::Relaxed),
+            remaining_partitions,
+            received_bytes: self.received_bytes.load(Ordering::Relaxed),
             eta,
         }
     }
 
     /// Returns the pause in force, if any. Each node decides by its own clock whether the pause has
     /// expired.
-    pub fn current_pause(&self) -> Option<Pause> {
+    pub fn current_pause(&self) -> Option<HandoffPause> {
         self.control
             .state()
-            .pause
+            .handoff_pause
             .clone()
             .filter(|pause| pause.until_ms > WallTime::now().as_millis())
     }
@@ -221,7 +225,7 @@ impl Handoff {
         caller: &Caller,
         pause: Option<(String, Duration)>,
     ) -> Result<(), NodeError> {
-        let since = WallTime::now();
+        let now = WallTime::now();
         let pause = match pause {
             Some((_, duration)) if duration > HANDOFF_PAUSE_MAX => {
                 let hours = HANDOFF_PAUSE_MAX.as_secs() / 3600;
@@ -231,10 +235,10 @@ impl Handoff {
                     range: format!("at most {hours} h"),
                 })));
             }
-            Some((reason, duration)) => Some(Pause {
+            Some((reason, duration)) => Some(HandoffPause {
                 reason,
-                since_ms: since.as_millis(),
-                until_ms: (since + duration).as_millis(),
+                since_ms: now.as_millis(),
+                until_ms: (now + duration).as_millis(),
             }),
             None => None,
         };
@@ -248,7 +252,7 @@ impl Handoff {
         Ok(())
     }
 
-    /// Saves new hints, and drops those for nodes that have left.
+    /// Saves new hints, and drops the hints for nodes that have left.
     async fn save_hints(&self) {
         let must_save = self.cluster.hints.has_unsaved() && !self.store.is_short_of_space();
         let mut departed_nodes = self.cluster.hints.nodes();
@@ -260,7 +264,7 @@ impl Handoff {
         }
 
         let cluster = Arc::clone(&self.cluster);
-        let saved = worker::block("saving hints", move || {
+        let save = worker::block("saving hints", move || {
             for node in departed_nodes {
                 cluster.hints.remove_node(node);
             }
@@ -269,7 +273,8 @@ impl Handoff {
             }
             Ok(())
         });
-        let _retried_at_next_tick = saved.await;
+        // If the save fails, the next tick retries it.
+        let _save_result = save.await;
     }
 }
 
@@ -291,8 +296,8 @@ impl HandoffDriver {
             return;
         }
 
-        self.pull(handoff, &view);
-        self.report(handoff, &view);
+        self.update_pulls(handoff, &view);
+        self.report_progress(handoff, &view);
         self.start_dropping(handoff, &view).await;
         self.deliver_hints(handoff, &view);
     }
@@ -308,15 +313,15 @@ impl HandoffDriver {
         {
             return;
         }
-        if handoff.durability.is_pruned(view) {
-            return self.pull(handoff, view);
+        if handoff.durability.has_dropped_unowned_keys(view) {
+            return self.update_pulls(handoff, view);
         }
 
         let handoff = handoff.clone();
         let view = Arc::clone(view);
         self.prune_task = Some(worker::spawn("giving up partitions", async move {
             match anew::drop_unowned(&handoff, &view).await {
-                Ok(()) => handoff.durability.set_pruned(&view),
+                Ok(()) => handoff.durability.mark_unowned_keys_dropped(&view),
                 Err(error) => {
                     tracing::warn!(%error, "the refill cannot drop the keys that other nodes own");
                     tokio::time::sleep(DROP_RETRY_AFTER).await;
@@ -327,9 +332,9 @@ impl HandoffDriver {
 
     /// Starts a pull for each partition that this node is to own, and cancels the pulls that are no
     /// longer needed.
-    fn pull(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
+    fn update_pulls(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         self.limiter.set_paused(handoff.current_pause().is_some());
-        let numbers = view.state.numbers();
+        let replication = view.state.all_bucket_quorums();
         let me = handoff.cluster.identity.node;
         let is_refilling = handoff.durability.is_refilling();
 
@@ -340,7 +345,7 @@ impl HandoffDriver {
             && handoff
                 .cluster
                 .ring_state
-                .read(|marks| marks.synced == *synced)
+                .read(|ring_state| ring_state.merged_partitions == *synced)
         {
             return handoff.pull_rate.lock().record(0, time::mono());
         }
@@ -348,7 +353,7 @@ impl HandoffDriver {
         let synced = handoff
             .cluster
             .ring_state
-            .read(|marks| marks.synced.clone());
+            .read(|ring_state| ring_state.merged_partitions.clone());
         let mut remaining = 0;
         for (partition, assignment) in view.state.layout.assignments() {
             let merged_version = synced.get(&partition).copied().unwrap_or(0);
@@ -359,12 +364,12 @@ impl HandoffDriver {
                 handoff
                     .durability
                     .refill_sources(view, assignment)
-                    .filter(|sources| sources.target_list > merged_version)
+                    .filter(|sources| sources.target_list_id > merged_version)
             } else {
                 assignment
-                    .sources(me, &numbers)
+                    .sources(me, &replication)
                     .into_iter()
-                    .find(|sources| sources.target_list > merged_version)
+                    .find(|sources| sources.target_list_id > merged_version)
             };
             remaining += usize::from(needed_sources.is_some());
 
@@ -378,28 +383,28 @@ impl HandoffDriver {
             }
 
             let Some(sources) = needed_sources else {
-                // Keep a finished pull during a transition, because another plan may replace the
-                // owner list. The pull does not count for the new list, but shows that this node
-                // already has data.
+                // While the partition is moving to new owners, keep a finished pull, because
+                // another layout change may replace the owner list. The pull would not count for
+                // that list, but it shows that this node already has data.
                 if assignment.next.is_none() || !has_ended {
                     self.pulls.remove(&partition);
                 }
                 continue;
             };
 
-            let previous = self.pulls.remove(&partition);
+            let previous_pull = self.pulls.remove(&partition);
             let local_data = if self.held_partitions.contains(&partition) {
                 LocalCopy::Partial
             } else {
                 LocalCopy::Nothing
             };
-            let transfer = Transfer::new(handoff, view, partition);
+            let transfer = PartitionTransfer::new(handoff, view, partition);
             let pull = PullTask::begin(
                 transfer,
                 sources,
                 Arc::clone(&self.limiter),
                 local_data,
-                previous,
+                previous_pull,
             );
             self.pulls.insert(partition, pull);
         }
@@ -411,36 +416,38 @@ impl HandoffDriver {
 
     /// Reports the adopted layout version and the merged partitions to the control group, until the
     /// control state contains them.
-    fn report(&mut self, handoff: &Arc<Handoff>, view: &View) {
+    fn report_progress(&mut self, handoff: &Arc<Handoff>, view: &View) {
         let me = handoff.cluster.identity.node;
         let layout = &view.state.layout;
-        let is_unreported = |(partition, since): &(PartitionId, u64)| {
+        let is_unreported = |(partition, list_version): &(PartitionId, u64)| {
             layout
                 .assignment(*partition)
                 .lists()
-                .any(|list| list.since == *since && !list.is_synced(me))
+                .any(|list| list.since_version == *list_version && !list.is_synced(me))
         };
-        let (adopted, synced) = handoff.cluster.ring_state.read(|marks| {
-            let all_synced = marks
-                .synced
+        let (adopted_version, synced_lists) = handoff.cluster.ring_state.read(|ring_state| {
+            let all_synced = ring_state
+                .merged_partitions
                 .iter()
-                .map(|(partition, since)| (*partition, *since));
+                .map(|(partition, list_version)| (*partition, *list_version));
             (
-                marks.adopted_layout_version,
+                ring_state.adopted_layout_version,
                 all_synced.filter(is_unreported).collect::<Vec<_>>(),
             )
         });
 
         let has_unreported_progress = layout
-            .adopted
+            .adopted_versions
             .get(&me)
-            .is_none_or(|reported_version| *reported_version < adopted)
-            || !synced.is_empty();
+            .is_none_or(|reported_version| *reported_version < adopted_version)
+            || !synced_lists.is_empty();
         let is_in_flight = self
-            .report
+            .report_task
             .as_ref()
-            .is_some_and(|report| !report.is_finished());
-        let was_just_sent = self.reported_at.is_some_and(|at| at.elapsed() < RING_TICK);
+            .is_some_and(|task| !task.is_finished());
+        let was_just_sent = self
+            .reported_at
+            .is_some_and(|at| at.elapsed() < HANDOFF_TICK);
         if !has_unreported_progress
             || is_in_flight
             || was_just_sent
@@ -451,15 +458,15 @@ impl HandoffDriver {
 
         self.reported_at = Some(time::mono());
         let handoff = handoff.clone();
-        self.report = Some(worker::spawn("report", async move {
-            let command = Command::Cluster(ClusterChange::Report {
+        self.report_task = Some(worker::spawn("report", async move {
+            let command = Command::Cluster(ClusterChange::ReportProgress {
                 node: me,
-                adopted,
-                synced,
+                adopted_version,
+                synced_lists,
             });
-            if let Err(error) = handoff.control.group.propose(command).await {
+            if let Err(error) = handoff.control.raft.propose(command).await {
                 tracing::debug!(%error, "a report was not accepted, and will be resent");
-                tokio::time::sleep(REPORT_RETRY_DELAY).await;
+                tokio::time::sleep(CONTROL_REPORT_RETRY_DELAY).await;
             }
         }));
     }
@@ -478,19 +485,19 @@ impl HandoffDriver {
         if let Some(task) = self.drop_task.take()
             && let Some(drop_inputs) = task.await.ok().flatten()
         {
-            self.dropped_for = Some(drop_inputs);
+            self.last_drop_inputs = Some(drop_inputs);
         }
 
         if !view.state.layout.is_at_rest() || view.state.members.len() <= 1 {
             return handoff.cleanup_failures.clear(CleanupJob::MovedKeys);
         }
 
-        let lists = view
+        let owner_lists = view
             .state
             .layout
             .assignments()
             .map(|(_, assignment)| &assignment.current);
-        let unsynced = lists
+        let unsynced_count = owner_lists
             .map(|list| {
                 list.owners
                     .iter()
@@ -499,15 +506,15 @@ impl HandoffDriver {
             })
             .sum();
 
-        if self.dropped_for != Some((version, unsynced)) {
+        if self.last_drop_inputs != Some((version, unsynced_count)) {
             let handoff = handoff.clone();
             let view = Arc::clone(view);
-            let actor_renewed_for = Arc::clone(&self.actor_renewed_for);
+            let actor_renewal_version = Arc::clone(&self.actor_renewal_version);
             self.drop_task = Some(worker::spawn("giving up partitions", async move {
-                match drop_moved_keys(&handoff, &view, &actor_renewed_for).await {
+                match drop_moved_keys(&handoff, &view, &actor_renewal_version).await {
                     Ok(()) => {
                         handoff.cleanup_failures.clear(CleanupJob::MovedKeys);
-                        Some((version, unsynced))
+                        Some((version, unsynced_count))
                     }
                     Err(error) => {
                         handoff
@@ -543,7 +550,7 @@ impl HandoffDriver {
                     peer,
                     worker::spawn(
                         "telling what was missed",
-                        hinted::run(handoff.clone(), peer),
+                        hinted::deliver_all(handoff.clone(), peer),
                     ),
                 );
             }
@@ -557,26 +564,27 @@ async fn record_adopted_layout(handoff: &Handoff, view: &View) -> Result<(), Nod
     if handoff
         .cluster
         .ring_state
-        .read(|marks| marks.adopted_layout_version >= version)
+        .read(|ring_state| ring_state.adopted_layout_version >= version)
     {
         return Ok(());
     }
     handoff
         .cluster
-        .change_ring_state(move |marks| {
-            marks.adopted_layout_version = marks.adopted_layout_version.max(version);
-            marks.legacy_hints.clear();
+        .change_ring_state(move |ring_state| {
+            ring_state.adopted_layout_version = ring_state.adopted_layout_version.max(version);
+            ring_state.legacy_hints.clear();
         })
         .await
 }
 
 /// Drops the keys that this node no longer owns. Before the first removal in each layout version,
-/// it switches to a new actor (writer id), because an actor must keep everything that it wrote to a
-/// key. Returns early if the layout version changes; a later tick starts over.
+/// it switches to a new actor (writer id), because an actor must know all of its earlier writes to
+/// a key, and the removal forgets them. Returns early if the layout version changes; a later tick
+/// starts over.
 async fn drop_moved_keys(
     handoff: &Arc<Handoff>,
     view: &Arc<View>,
-    actor_renewed_for: &Mutex<Option<u64>>,
+    actor_renewal_version: &Mutex<Option<u64>>,
 ) -> Result<(), NodeError> {
     let me = handoff.cluster.identity.node;
     let version = view.state.layout.version;
@@ -585,7 +593,7 @@ async fn drop_moved_keys(
             if !view
                 .state
                 .layout
-                .may_delete_data(me, partition, bucket.numbers)
+                .may_delete_data(me, partition, bucket.replication)
             {
                 continue;
             }
@@ -595,15 +603,15 @@ async fn drop_moved_keys(
                 continue;
             }
 
-            if *actor_renewed_for.lock() != Some(version) {
+            if *actor_renewal_version.lock() != Some(version) {
                 handoff.store.renew_actor().await?;
-                *actor_renewed_for.lock() = Some(version);
+                *actor_renewal_version.lock() = Some(version);
             }
 
             let key_count = handoff
                 .store
                 .summaries()
-                .bucket(partition, bucket.id)
+                .bucket_totals(partition, bucket.id)
                 .map(|totals| totals.keys);
             tracing::info!(%partition, keys = key_count, "others own this part now; it is given up here");
 
@@ -629,14 +637,14 @@ async fn drop_moved_keys(
     Ok(())
 }
 
-/// Whether this node may drop a key, by the current replica counts of its bucket. Returns false if
-/// the bucket is unknown, because a separate task deletes the keys of removed buckets.
+/// Whether this node may drop a key, according to the current replica counts of its bucket. Returns
+/// false if the bucket is unknown, because a separate task deletes the keys of removed buckets.
 fn may_drop_key(view: &View, me: NodeId, key: &IndexKey) -> bool {
-    let bucket = view.bucket(key.bucket());
+    let bucket = view.bucket_info(key.bucket());
     bucket.is_some_and(|bucket| {
         view.state
             .layout
-            .may_delete_data(me, key.partition(), bucket.numbers)
+            .may_delete_data(me, key.partition(), bucket.replication)
     })
 }
 
@@ -652,7 +660,7 @@ impl Worker<HandoffDriver> for Handoff {
             tracing::debug!(%error, "the actor of a write that the disk refused cannot be renewed yet");
             worker::record_error(&error);
         }
-        Wake::ControlChangeOrTick(RING_TICK)
+        Wake::ControlChangeOrTick(HANDOFF_TICK)
     }
 }
 
@@ -688,22 +696,24 @@ mod tests {
         assert_eq!(pull_rate.eta(after(200)), None);
     }
 
-    /// Reports for every node that it has adopted the layout and synced, which ends all
-    /// transitions.
+    /// Makes every node report that it has adopted the layout and pulled its partitions, so that
+    /// all partitions finish moving.
     fn finish_transitions(state: &mut State) {
-        let numbers = state.numbers();
+        let numbers = state.all_bucket_quorums();
         for node in [1, 2, 3, 1, 2, 3] {
             let lists = state
                 .layout
                 .assignments()
                 .flat_map(|(partition, assignment)| {
-                    assignment.lists().map(move |list| (partition, list.since))
+                    assignment
+                        .lists()
+                        .map(move |list| (partition, list.since_version))
                 });
             let synced: Vec<_> = lists.collect();
             let version = state.layout.version;
             state
                 .layout
-                .handle_report(NodeId(node), version, &synced, &numbers);
+                .handle_sync_report(NodeId(node), version, &synced, &numbers);
         }
         assert!(state.layout.is_at_rest());
     }
@@ -713,11 +723,11 @@ mod tests {
         let mut state = State::default();
         let identity = ClusterIdentity {
             cluster: ClusterId(1),
-            node: NodeId(1),
-            at_ms: 1,
+            first_node: NodeId(1),
+            created_ms: 1,
             context_secret: [3; 32],
         };
-        state.apply(Command::Begin(identity)).unwrap();
+        state.apply(Command::Bootstrap(identity)).unwrap();
         state.layout_commit = LayoutCommit::Manual;
         let put_bucket = |n| Command::PutBucket {
             name: "b".into(),
@@ -730,7 +740,7 @@ mod tests {
         };
         state.apply(put_bucket(1)).unwrap();
         let owners: Vec<_> = [1, 2, 3].map(NodeId).into();
-        let nodes: BTreeMap<_, _> = owners
+        let candidates: BTreeMap<_, _> = owners
             .iter()
             .map(|&node| {
                 (
@@ -744,11 +754,11 @@ mod tests {
             .collect();
         let plan = Plan {
             base_version: state.layout.planned_version,
-            nodes,
+            candidates,
             lists: vec![owners; PARTITIONS],
         };
-        let numbers = state.numbers();
-        state.layout.commit(plan, &numbers).unwrap();
+        let numbers = state.all_bucket_quorums();
+        state.layout.commit_plan(plan, &numbers).unwrap();
         finish_transitions(&mut state);
         let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
         let may_drop =

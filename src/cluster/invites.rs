@@ -1,6 +1,6 @@
-//! Adds, lists, checks and removes invites, each of which lets one machine join the cluster.
-//! `proto::control::maker` decides whether an invite is revoked because the admin who created it
-//! has lost access.
+//! Adds, lists, checks and removes invites, each of which lets one machine join the cluster. An
+//! invite is revoked when the admin who created it loses access; `proto::control::maker` implements
+//! that rule.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,7 @@ pub struct InviteView {
     pub id: u64,
     /// The name of the token or user that created the invite.
     pub by: String,
+    /// How the invite's creator authenticated.
     pub via: Via,
     /// When the invite was created.
     #[schemars(transform = schema::time)]
@@ -37,20 +38,20 @@ pub struct InviteView {
     pub replaces: Option<NodeId>,
 }
 
-/// The invites in the control state.
+/// Access to the invites in the cluster's Raft-replicated state.
 pub struct Invites<'g> {
-    group: &'g Group,
+    raft_group: &'g Group,
 }
 
 impl<'g> Invites<'g> {
-    pub fn new(group: &'g Group) -> Self {
-        Self { group }
+    pub fn new(raft_group: &'g Group) -> Self {
+        Self { raft_group }
     }
 
     /// Returns the invites that can still admit a machine, oldest first.
     pub async fn list(&self) -> Result<Vec<InviteView>, NodeError> {
-        self.group.catch_up().await?;
-        let state = self.group.state();
+        self.raft_group.catch_up().await?;
+        let state = self.raft_group.state();
         let now_ms = WallTime::now().as_millis();
 
         let mut views = Vec::new();
@@ -64,7 +65,7 @@ impl<'g> Invites<'g> {
                     id,
                     by: admin.name,
                     via: admin.via,
-                    made: time::rfc3339(invite.made_ms),
+                    made: time::rfc3339(invite.created_ms),
                     expires: time::rfc3339(invite.expires_ms),
                     replaces: invite.replaces,
                 });
@@ -79,16 +80,16 @@ impl<'g> Invites<'g> {
             .parse()
             .map_err(|_invalid| NodeError::not_found("invite", number))?;
 
-        self.group.catch_up().await?;
+        self.raft_group.catch_up().await?;
         if let Some(redemption) = self
-            .group
+            .raft_group
             .state()
             .invites
             .get(&id)
             .and_then(|invite| invite.used_by)
         {
             let node = redemption.node;
-            return Err(NodeError::Unsuitable(format!(
+            return Err(NodeError::Unprocessable(format!(
                 "machine {node} has already joined with invite {id}; nothing was changed; `ringfort leave {node}` \
                  takes it out"
             )));
@@ -107,20 +108,20 @@ impl<'g> Invites<'g> {
     /// Stores a new invite and returns its number.
     pub async fn add(&self, caller: &Caller, invite: Invite) -> Result<u64, NodeError> {
         let record = caller
-            .as_issuing_admin(&self.group.state())?
+            .as_issuing_admin(&self.raft_group.state())?
             .audit_record(&invite);
         self.remove_revoked(caller).await;
 
         let Invite {
             hash,
-            made_ms,
+            created_ms,
             expires_ms,
             replaces,
             ..
         } = invite;
         let command = Command::Cluster(ClusterChange::Invite {
             hash,
-            made_ms,
+            created_ms,
             expires_ms,
             replaces,
         });
@@ -129,7 +130,7 @@ impl<'g> Invites<'g> {
             .propose_audited(
                 caller,
                 record,
-                command.describe_at(&self.group.state()),
+                command.describe_with_old_values(&self.raft_group.state()),
                 command,
             )
             .await?;
@@ -140,15 +141,16 @@ impl<'g> Invites<'g> {
         }
     }
 
-    /// Refuses an invite whose creator has lost access. The control group's state machine checks
-    /// everything else.
-    pub async fn check(&self, hash: &[u8; 32]) -> Result<(), NodeError> {
-        self.group.catch_up().await?;
-        let state = self.group.state();
+    /// Refuses an invite whose creator has lost access. The Raft state machine makes all other
+    /// checks when it admits the machine.
+    pub async fn check_not_revoked(&self, hash: &[u8; 32]) -> Result<(), NodeError> {
+        self.raft_group.catch_up().await?;
+        let state = self.raft_group.state();
 
         let invite = state.invites.values().find(|invite| invite.hash == *hash);
-        let is_valid = invite
-            .is_some_and(|invite| !maker::is_revoked(&state, invite, WallTime::now().as_millis()));
+        let is_valid = invite.is_some_and(|invite| {
+            !maker::is_invite_revoked(&state, invite, WallTime::now().as_millis())
+        });
         if is_valid {
             Ok(())
         } else {
@@ -157,12 +159,12 @@ impl<'g> Invites<'g> {
     }
 
     /// Removes the invites whose creator has lost access. They then no longer count against the
-    /// limit on invites. A failure is only logged, because [`Invites::check`] refuses them anyway.
+    /// limit on invites. A failure is only logged, because [`Invites::check_not_revoked`] refuses them anyway.
     pub async fn remove_revoked(&self, caller: &Caller) {
-        let state = self.group.state();
+        let state = self.raft_group.state();
         let now_ms = WallTime::now().as_millis();
         for (&id, invite) in state.invites.iter() {
-            if now_ms >= invite.expires_ms || !maker::is_revoked(&state, invite, now_ms) {
+            if now_ms >= invite.expires_ms || !maker::is_invite_revoked(&state, invite, now_ms) {
                 continue;
             }
 
@@ -190,7 +192,7 @@ impl<'g> Invites<'g> {
         command: Command,
     ) -> Result<Applied, NodeError> {
         Ok(self
-            .group
+            .raft_group
             .propose(command.with_audit(caller.attribution(), audit_text, record))
             .await?)
     }

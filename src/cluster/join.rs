@@ -1,5 +1,6 @@
-//! Issues invites, and sends and answers join requests. An admitted node gets its id, its
-//! certificate and the cluster's certificate authority, so it can admit others itself.
+//! Issues invites, and sends and answers join requests. An admitted node gets its id and its
+//! certificate. It also gets the certificate and key of the cluster's certificate authority, so it
+//! can admit other nodes itself.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -47,12 +48,13 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between rounds of join requests to the seeds, the addresses in the join token.
 const JOIN_RETRY_AFTER: Duration = Duration::from_millis(500);
-/// How long a node that has just started may take to announce its address.
+/// How long creating an invite waits for a seed address. A node that has just started may not have
+/// announced its address yet.
 const SEEDS_TIMEOUT: Duration = Duration::from_secs(3);
 const AUTHORITY_SWITCH_PENDING: &str =
     "the machine has yet to switch to the cluster's new certificate authority";
-/// The file that holds the nonce until the node has joined. After a lost response, the cluster
-/// recognises the retry by that nonce.
+/// The file that holds the join request's random nonce until the node has joined. If a response is
+/// lost, the cluster recognises the repeated request by that nonce.
 pub const NONCE_FILE: &str = "knock";
 
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +75,7 @@ pub enum JoinError {
 
 /// The settings of a machine that wants to join.
 #[derive(Debug, Clone)]
-pub struct Applicant {
+pub struct JoiningMachine {
     pub name: String,
     pub zone: String,
     pub weight: u32,
@@ -87,9 +89,9 @@ pub struct Applicant {
 pub async fn join(
     dir: &Path,
     token: &JoinToken,
-    applicant: &Applicant,
+    applicant: &JoiningMachine,
 ) -> Result<(Identity, Vec<Neighbour>), JoinError> {
-    let Applicant {
+    let JoiningMachine {
         name,
         zone,
         weight,
@@ -98,7 +100,7 @@ pub async fn join(
     } = applicant.clone();
     let request = JoinRequest {
         secret: *token.secret.reveal(),
-        nonce: nonce(dir)?,
+        nonce: load_or_create_nonce(dir)?,
         name: name.clone(),
         zone,
         weight,
@@ -111,18 +113,18 @@ pub async fn join(
     let Admitted {
         cluster,
         node,
-        authority,
+        authority_certificate,
         authority_key,
         certificate,
-        key,
+        private_key,
         neighbours,
     } = admitted;
 
     let issued = identity::IssuedIdentity {
-        authority,
+        authority: authority_certificate,
         authority_key: Redacted::new(authority_key),
         certificate,
-        key: Redacted::new(key),
+        key: Redacted::new(private_key),
     };
     let identity = identity::join(dir, cluster, node, &name, &issued)?;
     tracing::info!(%cluster, %node, "this machine was let into the cluster");
@@ -130,7 +132,7 @@ pub async fn join(
 }
 
 /// Returns the stored nonce of an earlier attempt to join, or creates and stores a new one.
-fn nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
+fn load_or_create_nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
     let path = dir.join(NONCE_FILE);
     let to_io_error = |source| IdentityError::Io {
         path: path.clone(),
@@ -158,13 +160,13 @@ pub fn forget_join_request(dir: &Path) {
     }
 }
 
-/// Identifies the nodes at a token's seed addresses. Those that do not respond in time are left
-/// out.
+/// Returns the id of the node at each of the token's seed addresses. Nodes that do not respond in
+/// time are left out.
 pub async fn identify_nodes(token: &JoinToken) -> BTreeMap<NodeId, String> {
     let identify = |seed: &String| {
         let seed = seed.clone();
         async move {
-            let node = guest::identify(&seed, token.authority, PEER_DIAL_TIMEOUT).await;
+            let node = guest::identify_node(&seed, token.authority_hash, PEER_DIAL_TIMEOUT).await;
             node.ok().map(|node| (node, seed))
         }
     };
@@ -200,7 +202,7 @@ async fn request_admission_at(
     request: &[u8],
 ) -> Result<Admitted, JoinError> {
     let response =
-        guest::send_join_request(seed, token.authority, request, JOIN_REQUEST_TIMEOUT).await;
+        guest::send_join_request(seed, token.authority_hash, request, JOIN_REQUEST_TIMEOUT).await;
     let bytes = response.map_err(|error| match error {
         guest::GuestError::Refused { .. } => JoinError::Refused(error.to_string()),
         guest::GuestError::Unreachable { .. }
@@ -253,23 +255,24 @@ pub struct Invitation {
     /// ports as the inviting machine.
     #[serde(default)]
     pub command: String,
-    /// A sentence for the operator that states whether devices can reach the new machine.
+    /// A sentence for the operator that states whether client devices and browsers can reach the
+    /// new machine.
     #[serde(default)]
     pub devices: String,
 }
 
-/// Returns the `command` and `devices` of an [`Invitation`].
-fn join_instructions(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
-    let listen_args: String = match listen {
-        [only] if only.to_string() == listen::WILDCARD_URL => String::new(),
+/// Returns the `command` and `devices` fields of an [`Invitation`].
+fn join_instructions(token: &str, listeners: &[Listen], is_packaged: bool) -> (String, String) {
+    let listen_args: String = match listeners {
+        [only_listener] if only_listener.to_string() == listen::WILDCARD_URL => String::new(),
         urls => urls.iter().map(|url| format!(" --listen {url}")).collect(),
     };
 
-    let ports: Vec<String> = listen
+    let ports: Vec<String> = listeners
         .iter()
         .map(|url| url.address.port().to_string())
         .collect();
-    let devices = if ports.is_empty() {
+    let reachability_note = if ports.is_empty() {
         format!(
             "the new machine listens on loopback only, as this one does: devices on other machines cannot reach it; for them \
              add `--listen {}` to the line",
@@ -283,23 +286,26 @@ fn join_instructions(token: &str, listen: &[Listen], is_packaged: bool) -> (Stri
     };
 
     // Nodes that listen only on loopback all run on one machine, and are not installed as services.
-    // Otherwise, assume that the new machine gets the program the same way as this one: from a
-    // package or as a download.
+    // For any other node, assume that the new machine gets the program the same way as this machine
+    // did: from a package or as a download.
     let install_command = if is_packaged {
         "ringfort install"
     } else {
         "./ringfort install"
     };
-    let command = if listen.is_empty() {
+    let command = if listeners.is_empty() {
         "ringfort run"
     } else {
         install_command
     };
-    (format!("{command} --join {token}{listen_args}"), devices)
+    (
+        format!("{command} --join {token}{listen_args}"),
+        reachability_note,
+    )
 }
 
 /// Invites and admits new nodes.
-pub struct Joins {
+pub struct JoinService {
     addresses: Arc<Addresses>,
     authority: Arc<CurrentAuthority>,
     cluster: Arc<Cluster>,
@@ -308,7 +314,7 @@ pub struct Joins {
     ring: Arc<Ring>,
 }
 
-impl Joins {
+impl JoinService {
     pub fn new(runtime: &Runtime, ring: Arc<Ring>) -> Self {
         Self {
             addresses: runtime.addresses.clone(),
@@ -321,7 +327,7 @@ impl Joins {
     }
 
     /// Returns the members and their addresses.
-    pub(crate) fn neighbours(&self) -> Vec<Neighbour> {
+    pub(crate) fn member_addresses(&self) -> Vec<Neighbour> {
         let state = self.control.state();
         state
             .members
@@ -339,7 +345,7 @@ impl Joins {
         let deadline = time::mono() + SEEDS_TIMEOUT;
         let mut index_changes = self.control.watch_index();
         loop {
-            let seeds = pick_seeds(&self.neighbours());
+            let seeds = pick_seeds(&self.member_addresses());
             let remaining = deadline.saturating_duration_since(time::mono());
             if !seeds.is_empty() || remaining.is_zero() {
                 return seeds;
@@ -349,8 +355,8 @@ impl Joins {
         }
     }
 
-    /// Creates an invite for one machine, which may replace a node. Refuses if the control group
-    /// would have too few live voters without the replaced node.
+    /// Creates an invite for one machine, which may replace a node. Refuses if the Raft group would
+    /// have too few live voters without the replaced node.
     pub async fn invite(
         &self,
         caller: &Caller,
@@ -358,9 +364,9 @@ impl Joins {
         replaces: Option<&str>,
         gone_for_good: bool,
     ) -> Result<Invitation, NodeError> {
-        let authority = self.authority.now().sha256;
-        if !self.control.state().may_admit_with(authority) {
-            return Err(NodeError::Unsuitable(format!(
+        let authority_hash = self.authority.get().sha256;
+        if !self.control.state().may_admit_with(authority_hash) {
+            return Err(NodeError::Unprocessable(format!(
                 "{AUTHORITY_SWITCH_PENDING}; nothing was changed; try again"
             )));
         }
@@ -370,24 +376,24 @@ impl Joins {
             .transpose()?;
         if let Some(replaced_node) = replaces {
             self.ring.check_replaceable(replaced_node, gone_for_good)?;
-            self.ring.check_voters(replaced_node)?;
+            self.ring.check_enough_voters_without(replaced_node)?;
         }
 
         let seeds = self.seeds().await;
         if seeds.is_empty() {
             let reason = "no node of this cluster listens to others; start it with --peer-listen ADDRESS:PORT";
-            return Err(NodeError::Unsuitable(format!(
+            return Err(NodeError::Unprocessable(format!(
                 "{reason}; nothing was changed"
             )));
         }
 
         let to_entropy_error = NodeError::io("asking for randomness");
         let secret = Redacted::new(rng::array::<32>().map_err(to_entropy_error)?);
-        let made_ms = WallTime::now().as_millis();
-        let expires_ms = made_ms.saturating_add(time::millis(ttl));
+        let created_ms = WallTime::now().as_millis();
+        let expires_ms = created_ms.saturating_add(time::millis(ttl));
         let invite = Invite {
             hash: invite::secret_hash(&secret),
-            made_ms,
+            created_ms,
             expires_ms,
             replaces,
             used_by: None,
@@ -396,15 +402,15 @@ impl Joins {
 
         let token = JoinToken {
             seeds: seeds.clone(),
-            authority,
+            authority_hash,
             secret,
             expires_ms,
         }
         .reveal();
         let (command, devices) = join_instructions(
             &token,
-            &listen::wildcard_listeners(self.addresses.listening()),
-            program::is_packaged(),
+            &listen::wildcard_listeners(self.addresses.listener_urls()),
+            program::is_package_installed(),
         );
         Ok(Invitation {
             id,
@@ -417,14 +423,16 @@ impl Joins {
     }
 
     pub fn invites(&self) -> Invites<'_> {
-        Invites::new(&self.control.group)
+        Invites::new(&self.control.raft)
     }
 
     /// Handles an encoded join request, and returns the encoded response.
     pub async fn handle_join_request(&self, from: SocketAddr, bytes: &[u8]) -> Vec<u8> {
         let response = match JoinRequest::decode(bytes) {
             Ok(request) => self.admit(from, request).await,
-            Err(_) if let Some(their_architecture) = JoinRequest::other_architecture(bytes) => {
+            Err(_)
+                if let Some(their_architecture) = JoinRequest::mismatched_architecture(bytes) =>
+            {
                 JoinResponse::Refused(format!(
                     "this machine is {their_architecture} and the cluster is {}; all its machines need one architecture; move the \
                  data with a backup",
@@ -451,7 +459,7 @@ impl Joins {
         } = request;
         let admission = Admission {
             secret_hash: invite::secret_hash(&Redacted::new(secret)),
-            key: checksum::sha256(&[&nonce]),
+            join_nonce_hash: checksum::sha256(&[&nonce]),
             name: name.clone(),
             zone,
             weight,
@@ -462,7 +470,7 @@ impl Joins {
         };
 
         let id = match self.propose_admission(from, admission).await {
-            Ok(Applied::Admitted(id) | Applied::AdmittedBefore(id)) => id,
+            Ok(Applied::Admitted(id) | Applied::AlreadyAdmitted(id)) => id,
             Err(error @ NodeError::Control(Refused::NameTaken { .. })) => {
                 return JoinResponse::Refused(format!(
                     "{error}; start this machine with another --name"
@@ -479,7 +487,7 @@ impl Joins {
         };
 
         let state = self.control.state();
-        if !state.may_admit_with(self.authority.now().sha256) {
+        if !state.may_admit_with(self.authority.get().sha256) {
             return JoinResponse::RetryLater(AUTHORITY_SWITCH_PENDING.to_owned());
         }
 
@@ -499,11 +507,11 @@ impl Joins {
         JoinResponse::Admitted(Box::new(Admitted {
             cluster: self.cluster.identity.cluster,
             node: id,
-            authority: issued.authority,
+            authority_certificate: issued.authority,
             authority_key: issued.authority_key.reveal().clone(),
             certificate: issued.certificate,
-            key: issued.key.reveal().clone(),
-            neighbours: self.neighbours(),
+            private_key: issued.key.reveal().clone(),
+            neighbours: self.member_addresses(),
         }))
     }
 
@@ -513,7 +521,9 @@ impl Joins {
         admission: Admission,
     ) -> Result<Applied, NodeError> {
         self.control.check_membership()?;
-        self.invites().check(&admission.secret_hash).await?;
+        self.invites()
+            .check_not_revoked(&admission.secret_hash)
+            .await?;
 
         let attribution = Attribution {
             name: "an invite".to_owned(),
@@ -528,7 +538,7 @@ impl Joins {
         let record = command.audit_record(&state);
         Ok(self
             .control
-            .group
+            .raft
             .propose(command.with_audit(attribution, audit_text, record))
             .await?)
     }

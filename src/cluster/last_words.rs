@@ -15,7 +15,7 @@ use ringfort_base::sort;
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_observe::crash;
 use ringfort_observe::crash::Report;
-use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
+use ringfort_proto::cluster::member::view::{PeerState, Status, StatusReason};
 use ringfort_proto::diagnostics::facts::CrashCause;
 use ringfort_proto::message::Notice;
 use ringfort_runtime::Runtime;
@@ -26,9 +26,9 @@ use ringfort_runtime::control::Control;
 const SEND_TIMEOUT: Duration = Duration::from_millis(150);
 const EXIT_REASON_BYTES_MAX: usize = 512;
 
-/// A peer's exit notice may arrive this long before its last gossip, because the two use different
-/// connections. This is shorter than any restart, so the notice is not attributed to the peer's
-/// next run.
+/// A peer's exit notice may arrive up to this long before its last gossip message, because the two
+/// use different connections. Gossip within this time is not taken as a sign that the peer has
+/// restarted. Any real restart takes longer.
 const REORDERING_SLACK_MS: u64 = 300;
 
 static EXIT_SENDER: OnceLock<Arc<PeerExits>> = OnceLock::new();
@@ -74,16 +74,18 @@ pub fn send_exit_notice(reason: &str) {
 /// What this node knows about the last exit of a peer.
 #[derive(Debug, Clone, Default)]
 struct PeerExit {
-    /// Gossip after this time, on this node's monotonic clock, belongs to a later run of the peer.
+    /// Gossip that arrives after this time (on this node's monotonic clock) shows that the peer has
+    /// restarted, which makes this record outdated.
     valid_until: SteadyTime,
     /// When this node learned of the exit, on the same clock.
     received_at: SteadyTime,
     /// The time of the exit from a crash report, by the peer's wall clock. It is `None` if the exit
     /// is known from the peer's notice.
-    reported_ms: Option<u64>,
-    text: String,
-    /// Whether the peer serves its rescue console after the exit.
-    rescue: bool,
+    reported_exit_ms: Option<u64>,
+    description: String,
+    /// Whether the peer serves its rescue console, the minimal web console of a node that has
+    /// failed.
+    serves_rescue_console: bool,
 }
 
 /// Records how other nodes exited.
@@ -109,20 +111,20 @@ impl PeerExits {
 
         let reason = crash::printable_line(reason, EXIT_REASON_BYTES_MAX);
         tracing::warn!(%from, reason, "a node ends itself, and says why");
-        let text = format!("ended itself and said why: {reason}");
-        self.record(
+        let description = format!("ended itself and said why: {reason}");
+        self.record_exit(
             from,
             REORDERING_SLACK_MS,
             PeerExit {
-                text,
+                description,
                 ..PeerExit::default()
             },
         );
     }
 
-    /// Records a crash report, and returns a phrase to follow the node's name. If the report only
-    /// guesses the cause and the node sent a notice of its exit, the phrase comes from that notice.
-    /// Returns `None` if an earlier report covered this exit.
+    /// Records a crash report, and returns the cause with a phrase to follow the node's name, such
+    /// as "failed: …". If the report only guesses the cause and the node sent a notice of its exit,
+    /// the phrase comes from that notice. Returns `None` if an earlier report covered this exit.
     pub fn record_crash_report(&self, report: &Report) -> Option<(String, CrashCause)> {
         let cause = report.summary().cause();
         let Report {
@@ -132,36 +134,39 @@ impl PeerExits {
             ..
         } = *report;
 
-        match self.known_exit(report) {
+        match self.recorded_exit_for(report) {
             Some(PeerExit {
-                reported_ms: Some(_),
+                reported_exit_ms: Some(_),
                 ..
             }) => None,
             // The node's supervisor has announced the crash, but could not store a report.
-            Some(exit) if cause == CrashCause::Unrecorded => Some((exit.text, CrashCause::Disk)),
-            Some(exit) => Some((exit.text, cause)),
+            Some(exit) if cause == CrashCause::Unrecorded => {
+                Some((exit.description, CrashCause::Disk))
+            }
+            Some(exit) => Some((exit.description, cause)),
             None => {
-                let text = format!("failed: {}", report.reason);
+                let description = format!("failed: {}", report.reason);
                 let exit = PeerExit {
-                    text: text.clone(),
-                    rescue,
-                    reported_ms: Some(at_ms),
+                    description: description.clone(),
+                    serves_rescue_console: rescue,
+                    reported_exit_ms: Some(at_ms),
                     ..PeerExit::default()
                 };
-                self.record(node, 0, exit);
-                Some((text, cause))
+                self.record_exit(node, 0, exit);
+                Some((description, cause))
             }
         }
     }
 
-    /// Returns the already recorded exit of the run that the report describes, if the report only
-    /// guesses the cause. Clocks differ between machines, so this compares ages instead of times. A
-    /// long-delayed report can fail to match a short run.
-    fn known_exit(&self, report: &Report) -> Option<PeerExit> {
+    /// Returns the already recorded exit of the process run that the report describes, if the
+    /// report only guesses the cause. Clocks differ between machines, so an exit notice belongs to
+    /// that run if the notice is more recent than the run's start, measured by age. If the report
+    /// was delayed for long, the notice of a short run may not be matched.
+    fn recorded_exit_for(&self, report: &Report) -> Option<PeerExit> {
         let since_ms = report.since_ms?;
         let run_age_ms = report.id.created_ms().saturating_sub(since_ms);
 
-        let is_of_that_run = |exit: &&PeerExit| match exit.reported_ms {
+        let is_of_that_run = |exit: &&PeerExit| match exit.reported_exit_ms {
             Some(at_ms) => at_ms > since_ms,
             None => exit.received_at.elapsed() < Duration::from_millis(run_age_ms),
         };
@@ -174,18 +179,19 @@ impl PeerExits {
 
     /// Describes how a node that is down exited, according to its notice or a crash report.
     pub fn reported_exit(&self, node: NodeId, peer_state: &PeerState) -> Option<String> {
-        self.current_exit(node, peer_state).map(|exit| exit.text)
+        self.current_exit(node, peer_state)
+            .map(|exit| exit.description)
     }
 
     /// Whether a node that is down serves its rescue console, according to its last report.
     pub fn serves_rescue_console(&self, node: NodeId, peer_state: &PeerState) -> bool {
         self.current_exit(node, peer_state)
-            .is_some_and(|exit| exit.rescue)
+            .is_some_and(|exit| exit.serves_rescue_console)
     }
 
     fn current_exit(&self, node: NodeId, peer_state: &PeerState) -> Option<PeerExit> {
-        // `Leaving` counts too: a node that announced a restart and then failed does not come back
-        // by itself.
+        // `Leaving` (the node announced its stop) counts as down too: a node that announced a
+        // restart and then failed does not come back by itself.
         if !matches!(peer_state.status, Status::Down | Status::Leaving) {
             return None;
         }
@@ -199,7 +205,7 @@ impl PeerExits {
     }
 
     /// Describes why a node is down, as a phrase to follow its name.
-    pub(crate) fn why_down(&self, node: NodeId, peer_state: &PeerState) -> String {
+    pub(crate) fn describe_why_down(&self, node: NodeId, peer_state: &PeerState) -> String {
         if let Some(exit) = self.reported_exit(node, peer_state) {
             return exit;
         }
@@ -214,7 +220,7 @@ impl PeerExits {
         describe_down(peer_state.reason, last_gossip.as_deref())
     }
 
-    fn record(&self, node: NodeId, slack_ms: u64, exit: PeerExit) {
+    fn record_exit(&self, node: NodeId, slack_ms: u64, exit: PeerExit) {
         let received_at = SteadyTime::now();
         self.last_exits.lock().insert(
             node,
@@ -263,25 +269,28 @@ impl PeerExits {
 }
 
 /// Describes the reason, with the time of the node's last gossip if that is known.
-fn describe_down(reason: Reason, last_gossip: Option<&str>) -> String {
-    let description = reason.describe();
+fn describe_down(reason: StatusReason, last_gossip: Option<&str>) -> String {
+    let reason_text = reason.describe();
     let Some(last_gossip_time) = last_gossip else {
-        return description.to_owned();
+        return reason_text.to_owned();
     };
 
     match reason {
         // The node announced its stop, or this node refuses it, so it did not disappear without
         // notice.
-        Reason::RestartAnnounced
-        | Reason::RestartTimedOut
-        | Reason::StopAnnounced
-        | Reason::Stopped
-        | Reason::Unsupported => {
-            format!("{description}; the last news of it came at {last_gossip_time}")
+        StatusReason::RestartAnnounced
+        | StatusReason::RestartTimedOut
+        | StatusReason::StopAnnounced
+        | StatusReason::Stopped
+        | StatusReason::Unsupported => {
+            format!("{reason_text}; the last news of it came at {last_gossip_time}")
         }
-        Reason::Responsive | Reason::MissedProbe | Reason::NoAnswer | Reason::NoContact => {
+        StatusReason::Responsive
+        | StatusReason::MissedProbe
+        | StatusReason::NoAnswer
+        | StatusReason::NoContact => {
             format!(
-                "vanished without a word: it {description}, and the last news of it came at {last_gossip_time}"
+                "vanished without a word: it {reason_text}, and the last news of it came at {last_gossip_time}"
             )
         }
     }
@@ -289,22 +298,22 @@ fn describe_down(reason: Reason, last_gossip: Option<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use ringfort_proto::cluster::member::view::Reason;
+    use ringfort_proto::cluster::member::view::StatusReason;
 
     #[test]
     fn a_node_that_announced_its_restart_is_not_described_as_vanished() {
         let last_gossip_time = Some("2026-11-29T18:00:00Z");
-        let silent = super::describe_down(Reason::NoAnswer, last_gossip_time);
+        let description = super::describe_down(StatusReason::NoAnswer, last_gossip_time);
         assert!(
-            silent.starts_with("vanished without a word: it gave no answer"),
-            "{silent}"
+            description.starts_with("vanished without a word: it gave no answer"),
+            "{description}"
         );
         assert_eq!(
-            super::describe_down(Reason::RestartTimedOut, last_gossip_time),
+            super::describe_down(StatusReason::RestartTimedOut, last_gossip_time),
             "announced a restart and has not come back; the last news of it came at 2026-11-29T18:00:00Z"
         );
         assert_eq!(
-            super::describe_down(Reason::RestartAnnounced, None),
+            super::describe_down(StatusReason::RestartAnnounced, None),
             "announced a restart"
         );
     }

@@ -1,5 +1,6 @@
-//! Shows the owners of a key and the state of each copy. It queries all owners at once, and names
-//! those that do not respond in time, with the reason. It shows no values and repairs nothing.
+//! Finds the nodes that store a key (its owners) and the state of each one's copy. All owners are
+//! queried at once, and those that do not respond in time are listed with the reason. The lookup
+//! returns no values and repairs nothing.
 
 use std::time::Duration;
 
@@ -9,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use crate::ring::{PartitionPhase, Ring, phase_of};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::{schema, time};
-use ringfort_proto::cluster::ring::numbers::BucketNumbers;
+use ringfort_proto::cluster::ring::numbers::BucketReplication;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::partition;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::message::{Holding, RefusalReason, Request, Response};
+use ringfort_proto::message::{RefusalReason, ReplicaSummary, Request, Response};
 use ringfort_runtime::cluster::transport::{Lane, NoResponse};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -26,14 +27,15 @@ const LOCATE_TIMEOUT: Duration = Duration::from_millis(1500);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Whereabouts")]
 pub struct KeyLocation {
-    /// The first 64 bits of the SHA-256 of the bucket's number and the key. The first eight bits
-    /// are the partition.
+    /// The first 64 bits of a SHA-256 over the bucket's number and the key. The first eight bits
+    /// select the partition.
     pub hash: String,
     pub partition: PartitionId,
     /// The layout version in which the owners or the handoff phase of this partition last changed.
     pub epoch: u64,
-    /// The handoff phase: `settled` if the owners are not changing; `both` while writes also go to
-    /// the new owners; `read_next` once reads have moved to them.
+    /// The progress of moving the partition to new owners: `settled` if the owners are not
+    /// changing; `both` while writes also go to the new owners; `read_next` once reads have moved
+    /// to the new owners.
     pub phase: PartitionPhase,
     /// The owners in order of preference, current ones before future ones.
     pub owners: Vec<OwnerView>,
@@ -54,8 +56,8 @@ pub struct OwnerView {
     pub holds: Option<Held>,
     /// The reason why `holds` is null.
     pub why: Option<String>,
-    /// Whether the reporting node may have a hint that this owner missed a write of the key. Hints
-    /// on disk are not searched.
+    /// Whether the reporting node may hold a hint, which records that this owner missed a write of
+    /// the key. Hints on disk are not searched.
     pub hint_pending: bool,
 }
 
@@ -80,10 +82,13 @@ impl Ring {
         let assignment = view.assignment(index_key.partition());
 
         let owners = assignment
-            .write_owners(bucket.numbers)
-            .map(|owner| self.owner_view(&view, bucket.numbers, owner, &index_key));
+            .write_owners(bucket.replication)
+            .map(|owner| self.owner_view(&view, bucket.replication, owner, &index_key));
         Ok(KeyLocation {
-            hash: format!("{:016x}", partition::position_of(bucket.id, key.as_bytes())),
+            hash: format!(
+                "{:016x}",
+                partition::ring_position(bucket.id, key.as_bytes())
+            ),
             partition: index_key.partition(),
             epoch: assignment.epoch,
             phase: phase_of(assignment),
@@ -94,33 +99,33 @@ impl Ring {
     async fn owner_view(
         &self,
         view: &View,
-        numbers: BucketNumbers,
+        replication: BucketReplication,
         owner: NodeId,
         key: &IndexKey,
     ) -> OwnerView {
         let assignment = view.assignment(key.partition());
-        // An owner list may be longer than the bucket's replica count `n`, so a list counts only if
-        // the node is in its write quorum.
+        // An owner list may be longer than the bucket's replica count `n`, so a list is reported
+        // only if the node is among the owners in that list that receive the bucket's writes.
         let in_write_quorum: Vec<bool> = assignment
-            .write_quorums(numbers)
+            .write_quorums(replication)
             .map(|quorum| quorum.owners.contains(&owner))
             .collect();
-        let mut lists = Vec::new();
+        let mut synced_by_list = Vec::new();
         for ((list, name), is_in_quorum) in
             assignment.lists().zip(["now", "next"]).zip(in_write_quorum)
         {
             if is_in_quorum {
-                lists.push((name, list.is_synced(owner)));
+                synced_by_list.push((name, list.is_synced(owner)));
             }
         }
 
         let copy_summary = if owner != self.cluster.identity.node {
             self.request_copy_summary(view, owner, key).await
         } else if self.cluster.is_serving() {
-            summarize_copy(self.replica.holding(key))
+            summarize_copy(self.replica.summarize_key(key))
         } else {
             // A node that is not serving yet may not know what it owns.
-            Err(NOT_READY)
+            Err(NOT_READY_REASON)
         };
 
         OwnerView {
@@ -131,8 +136,11 @@ impl Ring {
                 .get(&owner)
                 .map(|member| member.name.clone())
                 .unwrap_or_default(),
-            lists: lists.iter().map(|(name, _)| (*name).to_owned()).collect(),
-            synced: lists.iter().all(|(_, synced)| *synced),
+            lists: synced_by_list
+                .iter()
+                .map(|(name, _)| (*name).to_owned())
+                .collect(),
+            synced: synced_by_list.iter().all(|(_, synced)| *synced),
             why: copy_summary.as_ref().err().copied().map(str::to_owned),
             holds: copy_summary.ok(),
             hint_pending: self.cluster.hints.is_pending(owner, key),
@@ -160,16 +168,16 @@ impl Ring {
 
         match result.map(|frame| frame.response) {
             Ok(Response::ReplicaSummary(holding)) => summarize_copy(holding),
-            Ok(Response::Refused(RefusalReason::Stale)) => {
+            Ok(Response::Refused(RefusalReason::StaleEpoch)) => {
                 Err("it knows of a newer layout; ask again")
             }
             Ok(Response::Refused(RefusalReason::NotOwner)) => {
                 Err("it does not take itself for an owner")
             }
-            Ok(Response::Refused(RefusalReason::NotYet | RefusalReason::BelowFloor)) => {
-                Err(NOT_READY)
+            Ok(Response::Refused(RefusalReason::Unavailable | RefusalReason::BelowPurgeFloor)) => {
+                Err(NOT_READY_REASON)
             }
-            Ok(Response::Refused(RefusalReason::Invalid | RefusalReason::Failed)) => {
+            Ok(Response::Refused(RefusalReason::Invalid | RefusalReason::ReadFailed)) => {
                 Err("it could not read the key")
             }
             Ok(_) => Err("its answer is not understood"),
@@ -179,24 +187,24 @@ impl Ring {
     }
 }
 
-const NOT_READY: &str = "it is not ready, or does not know the layout yet";
+const NOT_READY_REASON: &str = "it is not ready, or does not know the layout yet";
 
-fn summarize_copy(holding: Holding) -> Result<Held, &'static str> {
+fn summarize_copy(holding: ReplicaSummary) -> Result<Held, &'static str> {
     match holding {
-        Holding::Nothing => Ok(Held {
+        ReplicaSummary::Nothing => Ok(Held {
             context: None,
             size: 0,
             values: 0,
         }),
-        Holding::Object {
-            digest,
-            size,
-            values,
+        ReplicaSummary::Object {
+            fingerprint,
+            value_bytes,
+            value_count,
         } => Ok(Held {
-            context: Some(format!("{digest:016x}")),
-            size,
-            values,
+            context: Some(format!("{fingerprint:016x}")),
+            size: value_bytes,
+            values: value_count,
         }),
-        Holding::Damaged => Err("what it holds is damaged"),
+        ReplicaSummary::Damaged => Err("what it holds is damaged"),
     }
 }

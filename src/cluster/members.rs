@@ -1,6 +1,6 @@
-//! Drives the failure detector `proto::cluster::member` and builds the member list for display. It
-//! also opens and closes peer connections as nodes join and leave, and has the control group choose
-//! its voters.
+//! Drives the failure detector `proto::cluster::member` and builds the member list for display.
+//! This module also opens and closes peer connections as nodes join and leave, and makes the Raft
+//! group (the control group) adjust its voters to the members.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -26,10 +26,12 @@ use ringfort_base::{listen, release, schema};
 use ringfort_net::peer::Peers;
 use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::wire::Lane;
-use ringfort_observe::alarm::detect::Lateness;
-use ringfort_proto::cluster::member::message::{Digests, Goodbye, News, Serving};
-use ringfort_proto::cluster::member::view::{Link, PeerState, Reason, Status};
-use ringfort_proto::cluster::member::{MemberEffect, Membership as Detector, Setup, message};
+use ringfort_observe::alarm::detect::SchedulingDelays;
+use ringfort_proto::cluster::member::message::{Goodbye, Serving, StateDigests, StatusReport};
+use ringfort_proto::cluster::member::view::{ConnectionState, PeerState, Status, StatusReason};
+use ringfort_proto::cluster::member::{
+    MemberEffect, Membership as Detector, MembershipConfig, message,
+};
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::control::voters::Candidate;
 use ringfort_proto::level::Level;
@@ -45,11 +47,11 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::{Runtime, worker};
 
-/// The number of status changes that are kept for each peer. That covers one night of repeated
+/// The maximum length of each peer's history of status changes. It covers one night of repeated
 /// failures.
 const STATUS_CHANGES_MAX: usize = 16;
 /// How long the alarm lasts after a duplicate node was last seen. A duplicate is a second machine
-/// with the same node id; it reconnects far more often than this.
+/// with the same node id. While it runs, it reconnects often enough to keep the alarm raised.
 const DUPLICATE_ALARM_DURATION: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -72,6 +74,7 @@ pub struct MemberView {
     /// node's own start, because gossip carries no uptime.
     #[schemars(transform = schema::time)]
     pub since: String,
+    /// Why the node is in this `state`.
     pub reason: String,
     /// The addresses at which other nodes reach the node.
     pub addresses: Vec<String>,
@@ -80,9 +83,10 @@ pub struct MemberView {
     /// it.
     #[serde(default)]
     pub loopback_only: bool,
-    /// Whether the node votes in the control group.
+    /// Whether the node is a voter in the Raft group that holds the cluster's configuration.
     pub voter: bool,
-    /// Set while the node is drained, which redirects its devices to other nodes; otherwise null.
+    /// Set while the node is drained, which means that it redirects client devices to other nodes;
+    /// otherwise null.
     pub drain: Option<DrainView>,
     /// The node's own report of its load; null if it never sent one.
     pub figures: Option<FiguresView>,
@@ -148,12 +152,14 @@ pub struct DrainView {
 pub struct Membership {
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) authority: Arc<CurrentAuthority>,
+    /// The last phase of a shutdown, which begins when no request is left.
     pub(crate) closing: Stopping,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
+    /// The first phase of a shutdown.
     pub(crate) stopping: Stopping,
     pub(crate) durability: Arc<Durability>,
-    pub(crate) exits: Arc<PeerExits>,
+    pub(crate) peer_exits: Arc<PeerExits>,
     pub link_monitor: LinkMonitor,
     /// The status changes of each peer, oldest first.
     pub(crate) status_history: Mutex<BTreeMap<NodeId, VecDeque<StatusChange>>>,
@@ -161,11 +167,12 @@ pub struct Membership {
     duplicate_nodes: Mutex<BTreeMap<NodeId, (Instant, DuplicateNode)>>,
     /// The addresses that this node announces.
     pub(crate) announced_addresses: Mutex<Vec<String>>,
-    pub(crate) lateness: Mutex<Lateness>,
+    /// Measures how late this node's timers fire.
+    pub(crate) lateness: Mutex<SchedulingDelays>,
 }
 
 impl Membership {
-    pub fn new(runtime: &Runtime, durability: Arc<Durability>, exits: Arc<PeerExits>) -> Self {
+    pub fn new(runtime: &Runtime, durability: Arc<Durability>, peer_exits: Arc<PeerExits>) -> Self {
         Self {
             addresses: runtime.addresses.clone(),
             authority: runtime.authority.clone(),
@@ -174,7 +181,7 @@ impl Membership {
             control: runtime.control.clone(),
             stopping: runtime.stopping.clone(),
             durability,
-            exits,
+            peer_exits,
             link_monitor: LinkMonitor::default(),
             status_history: Mutex::default(),
             duplicate_nodes: Mutex::default(),
@@ -196,21 +203,24 @@ impl Membership {
             return self.closing.wait_until_begun().await;
         };
 
-        let start = self.cluster.ring_state.read(|marks| marks.last_incarnation);
-        let setup = Setup {
+        let incarnation = self
+            .cluster
+            .ring_state
+            .read(|ring_state| ring_state.last_incarnation);
+        let setup = MembershipConfig {
             cluster: self.cluster.identity.cluster,
             node: self.cluster.identity.node,
-            incarnation: start,
-            seed: ringfort_runtime::random::draw(),
+            incarnation,
+            seed: ringfort_runtime::random::random_u64(),
         };
         let gossiper = Gossiper {
             detector: Detector::new(setup, SteadyTime::now().as_millis()),
-            news: News::default(),
+            own_status: StatusReport::default(),
             membership: self,
             peers,
             links: BTreeMap::new(),
-            reconciliation: None,
-            stopping: false,
+            voter_task: None,
+            has_announced_stop: false,
         };
         gossiper.run(gossip).await;
     }
@@ -219,7 +229,7 @@ impl Membership {
     pub fn record_duplicate_node(&self, duplicate: DuplicateNode) -> bool {
         let node = match &duplicate {
             DuplicateNode::Refused { node, .. } => *node,
-            DuplicateNode::Called { .. } | DuplicateNode::Fenced { .. } => {
+            DuplicateNode::ContactedByTwin { .. } | DuplicateNode::RefusedByPeer { .. } => {
                 self.cluster.identity.node
             }
         };
@@ -270,7 +280,7 @@ impl Membership {
     pub fn list(&self) -> Vec<MemberView> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
-        let voters = self.control.group.voters();
+        let voters = self.control.raft.voters();
         state
             .members
             .iter()
@@ -289,11 +299,11 @@ impl Membership {
         voter: bool,
     ) -> MemberView {
         let is_me = id == self.cluster.identity.node;
-        let news = peer_state.and_then(|peer_state| peer_state.news.clone());
-        let figures = if is_me {
+        let gossiped_status = peer_state.and_then(|peer_state| peer_state.report.clone());
+        let load_report = if is_me {
             Some(self.cluster.own_load())
         } else {
-            news.as_ref().map(LoadReport::from_gossip)
+            gossiped_status.as_ref().map(LoadReport::from_gossip)
         };
 
         let to_rfc3339 =
@@ -307,7 +317,7 @@ impl Membership {
             Some(peer_state) => (
                 peer_state.status.into(),
                 to_rfc3339(peer_state.since_ms),
-                self.exits.why_down(id, peer_state),
+                self.peer_exits.describe_why_down(id, peer_state),
             ),
             None => (
                 Liveness::Down,
@@ -327,13 +337,13 @@ impl Membership {
         let serving = if is_me {
             self.serving()
         } else {
-            peer_state.map_or(Serving::No, serving_of)
+            peer_state.map_or(Serving::No, serving_state_of)
         };
         let link = match peer_state.map(|peer_state| peer_state.link) {
             _ if is_me => PeerLink::Good,
-            Some(Link::Good) => PeerLink::Good,
-            Some(Link::Broken) => PeerLink::Broken,
-            Some(Link::Unknown) | None => PeerLink::Unknown,
+            Some(ConnectionState::Good) => PeerLink::Good,
+            Some(ConnectionState::Broken) => PeerLink::Broken,
+            Some(ConnectionState::Unknown) | None => PeerLink::Unknown,
         };
 
         MemberView {
@@ -346,7 +356,8 @@ impl Membership {
             part: member.state,
             serving: serving.into(),
             link,
-            release: news.map_or_else(|| member.release.clone(), |news| news.release),
+            release: gossiped_status
+                .map_or_else(|| member.release.clone(), |status| status.release),
             since,
             reason,
             addresses: member.addresses.clone(),
@@ -357,8 +368,8 @@ impl Membership {
                 reason: drain.reason,
                 until: drain.until_ms.map(time::rfc3339),
             }),
-            figures: figures.map(|report| FiguresView {
-                load: report.load,
+            figures: load_report.map(|report| FiguresView {
+                load: report.cpu_load,
                 requests_per_s: report.requests_per_s,
                 disk_free: report.disk.free,
                 disk_total: report.disk.total,
@@ -369,10 +380,11 @@ impl Membership {
     }
 
     /// Returns the reason to show for the second node of a cluster, which owns no partitions yet.
-    /// That node waits for a third, because two owners would survive no more failures than one.
+    /// That node waits for a third, because with majority quorums two owners tolerate no more
+    /// failures than one.
     fn waiting_reason(&self, node: NodeId) -> Option<String> {
         let state = self.control.state();
-        let owner = state.only_owner_beside(node)?;
+        let owner = state.sole_owner_while_waiting(node)?;
         Some(format!(
             "waits for a third machine; until then {} alone holds the data",
             owner.name
@@ -393,9 +405,9 @@ impl Membership {
         time::millis(self.cluster.started_at.elapsed())
     }
 
-    /// Returns the percentage of the last seconds in which this node's timers ran late, and the
-    /// longest delay in milliseconds.
-    pub fn lateness(&self) -> (u64, u64) {
+    /// Returns the percentage of recent time for which this node's timers ran late, and the longest
+    /// delay in milliseconds.
+    pub fn timer_lateness(&self) -> (u64, u64) {
         self.lateness.lock().percent_and_longest_ms()
     }
 }
@@ -422,7 +434,7 @@ pub struct PastStatusView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatusChange {
     status: Status,
-    reason: Reason,
+    reason: StatusReason,
     at: WallTime,
 }
 
@@ -456,10 +468,10 @@ impl Liveness {
 
 /// Returns the serving state that the peer reported, while the peer is up or suspect. In any other
 /// status that report is stale.
-fn serving_of(peer_state: &PeerState) -> Serving {
+fn serving_state_of(peer_state: &PeerState) -> Serving {
     match peer_state.status {
         Status::Up | Status::Suspect => peer_state
-            .news
+            .report
             .as_ref()
             .map_or(Serving::No, |news| news.serving),
         // A node announces its stop only after it has stopped serving.
@@ -484,48 +496,49 @@ struct Gossiper {
     peers: Peers,
     detector: Detector,
     /// The status of this node that was last given to the detector to gossip.
-    news: News,
-    links: BTreeMap<NodeId, Link>,
-    reconciliation: Option<tokio::task::JoinHandle<()>>,
-    stopping: bool,
+    own_status: StatusReport,
+    links: BTreeMap<NodeId, ConnectionState>,
+    /// The running task that adjusts the Raft voters to the members.
+    voter_task: Option<tokio::task::JoinHandle<()>>,
+    has_announced_stop: bool,
 }
 
 impl Gossiper {
     async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
         let mut index_changes = self.membership.control.watch_index();
-        let mut link_changes = self.peers.changes();
+        let mut link_changes = self.peers.watch_connection_changes();
         let mut tick = Ticks::every(MEMBERS_TICK);
         self.sync_members();
 
         loop {
             self.send_gossip();
-            let timer = self
+            let time_until_timeout = self
                 .detector
                 .poll_timeout()
                 .map_or(MEMBERS_TICK, |at| SteadyTime::from_millis(at).remaining());
 
             tokio::select! {
                 biased;
-                () = self.membership.stopping.wait_until_begun(), if !self.stopping => {
-                    self.stopping = true;
+                () = self.membership.stopping.wait_until_begun(), if !self.has_announced_stop => {
+                    self.has_announced_stop = true;
                     self.detector.leave(Goodbye::Restart, SteadyTime::now().as_millis());
                 }
                 Some((from, bytes)) = gossip.recv() => self.handle_gossip(from, &bytes),
-                () = tokio::time::sleep(timer) => self.detector.handle_timeout(SteadyTime::now().as_millis()),
+                () = tokio::time::sleep(time_until_timeout) => self.detector.handle_timeout(SteadyTime::now().as_millis()),
                 Ok(()) = index_changes.changed() => self.sync_members(),
                 Ok(()) = link_changes.changed() => self.update_links(),
                 lag = tick.tick() => self.handle_tick(lag),
-                () = self.membership.closing.wait_until_begun(), if self.stopping => return,
+                () = self.membership.closing.wait_until_begun(), if self.has_announced_stop => return,
             }
 
-            self.publish();
+            self.publish_peer_status();
         }
     }
 
     fn handle_gossip(&mut self, from: NodeId, bytes: &[u8]) {
         let cluster = &self.membership.cluster;
-        let (stamp, bytes) = message::split_timestamp(bytes);
-        cluster.observe_log_timestamp(stamp);
+        let (log_timestamp, bytes) = message::split_timestamp(bytes);
+        cluster.observe_log_timestamp(log_timestamp);
 
         let now_ms = SteadyTime::now().as_millis();
         if let Err(ignored) = self.detector.handle_message(from, bytes, now_ms) {
@@ -540,8 +553,8 @@ impl Gossiper {
         self.report_higher_incarnation(from);
     }
 
-    /// Notifies a peer if its incarnation number is lower than that of one of its earlier runs, so
-    /// that it can restart with a higher number.
+    /// Notifies a peer if its incarnation number, which must rise with each start, is lower than in
+    /// one of its earlier runs. The peer can then restart with a higher number.
     fn report_higher_incarnation(&self, node: NodeId) {
         let Membership {
             cluster, control, ..
@@ -556,19 +569,19 @@ impl Gossiper {
             .map(|claimed| claimed.incarnation)
             .max();
 
-        if let Some(start) = self
+        if let Some(earlier_incarnation) = self
             .detector
             .higher_incarnation_of(node, highest_incarnation)
-            && control.state().understands(node, Level::FOUR)
+            && control.state().node_understands_level(node, Level::FOUR)
         {
-            cluster.send_notice(node, &Notice::EarlierIncarnation(start));
+            cluster.send_notice(node, &Notice::EarlierIncarnation(earlier_incarnation));
         }
     }
 
     fn send_gossip(&mut self) {
         while let Some(MemberEffect::Send { to, bytes }) = self.detector.poll_effect() {
             // A failed send is ignored, because gossip repeats whatever is lost.
-            let _lost = self.peers.send(
+            let _send_result = self.peers.send(
                 to,
                 Lane::Gossip,
                 &message::prepend_timestamp(self.membership.cluster.log_timestamp(), &bytes),
@@ -576,7 +589,8 @@ impl Gossiper {
         }
     }
 
-    /// Admits, dials and monitors the current members.
+    /// Adds the current members to the peer transport and to the failure detector, and forgets
+    /// removed nodes.
     fn sync_members(&mut self) {
         let state = self.membership.control.view().state.clone();
         let me = self.membership.cluster.identity.node;
@@ -597,19 +611,20 @@ impl Gossiper {
     }
 
     /// Forgets the nodes that the control state lists as removed. A node that is not listed at all
-    /// is kept, because it may deliver a newer control state.
+    /// stays connected: this node's control state may be outdated, and that node may deliver a
+    /// newer state.
     fn forget_gone_nodes(&mut self) {
         let state = self.membership.control.view().state.clone();
         for node in self.peers.peer_ids() {
-            if !state.is_gone(node) {
+            if !state.was_removed(node) {
                 continue;
             }
 
             self.detector
                 .remove_peer(node, SteadyTime::now().as_millis());
-            // The connection stays while the node votes, because that node may deliver the new set
-            // of voters.
-            if !self.membership.control.group.is_voter(node) {
+            // Keep the connection while the removed node is still a Raft voter, because the change
+            // of voters may arrive through that node.
+            if !self.membership.control.raft.is_voter(node) {
                 self.peers.forget(node);
                 // Also forget peers that are not yet known as members, because they may have been
                 // trusted only on the removed node's signature.
@@ -643,12 +658,12 @@ impl Gossiper {
 
         let view = self.membership.control.view();
         let load_report = self.membership.cluster.own_load();
-        let news = News {
+        let own_status = StatusReport {
             serving: self.membership.serving(),
             release: release::own().to_owned(),
-            layout: view.state.layout.version,
-            applied: view.index,
-            load: load_report.load,
+            layout_version: view.state.layout.version,
+            applied_index: view.index,
+            load_percent: load_report.cpu_load,
             requests_per_s: load_report.requests_per_s,
             disk: load_report.disk,
             handoff: load_report.handoff,
@@ -657,50 +672,52 @@ impl Gossiper {
             alarms: self.membership.cluster.own_alarms().for_level(
                 view.state
                     .level()
-                    .max(Level::of_release(view.state.agreed_release())),
+                    .max(Level::of_release(view.state.oldest_possible_release())),
             ),
             // The digest of the members is recomputed, because it changes faster than the other
             // digests and peers compare it with their own.
-            digests: load_report.digests.map(|digests| Digests {
+            digests: load_report.digests.map(|digests| StateDigests {
                 members: digest_of_members(&view.state, &self.membership.cluster.live_nodes()),
                 ..digests
             }),
         };
 
-        if news != self.news {
-            // Send the current time, because peers estimate this node's clock from the message's
-            // arrival, and the load figures may be seconds old.
+        if own_status != self.own_status {
+            // The time in the load report may be seconds old. Send the current time instead,
+            // because peers estimate this node's clock offset by comparing it with the message's
+            // arrival time.
             self.detector.set_report(
-                News {
+                StatusReport {
                     wall_ms: WallTime::now().as_millis(),
-                    ..news.clone()
+                    ..own_status.clone()
                 },
                 SteadyTime::now().as_millis(),
             );
-            self.news = news;
+            self.own_status = own_status;
         }
 
         self.reconcile_voters();
     }
 
-    /// Reconciles the voters in a separate task, because that is slow.
+    /// Adjusts the Raft voters to the current members. This runs in a separate task, because
+    /// changing the voters is slow.
     fn reconcile_voters(&mut self) {
-        if self.stopping
+        if self.has_announced_stop
             || spare::skips_voter_changes()
             || self
-                .reconciliation
+                .voter_task
                 .as_ref()
-                .is_some_and(|reconciliation| !reconciliation.is_finished())
+                .is_some_and(|voter_task| !voter_task.is_finished())
         {
             return;
         }
 
         let membership = self.membership.clone();
-        self.reconciliation = Some(worker::spawn("members, now and then", async move {
+        self.voter_task = Some(worker::spawn("members, now and then", async move {
             let state = membership.control.state();
             let candidate = |member: &Member| Candidate {
                 zone: member.zone.clone(),
-                leaving: member.state == MemberState::Leaving,
+                is_leaving: member.state == MemberState::Leaving,
             };
             let members = state
                 .members
@@ -712,8 +729,8 @@ impl Gossiper {
 
             if let Err(error) = membership
                 .control
-                .group
-                .reconcile(&members, &membership.cluster.live_nodes())
+                .raft
+                .reconcile_membership(&members, &membership.cluster.live_nodes())
                 .await
             {
                 tracing::debug!(
@@ -725,7 +742,7 @@ impl Gossiper {
     }
 
     /// Publishes the detector's view of the peers to the rest of the node.
-    fn publish(&mut self) {
+    fn publish_peer_status(&mut self) {
         let peer_status: PeerStatuses = self
             .detector
             .view()

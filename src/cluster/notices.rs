@@ -7,8 +7,8 @@ use ringfort_base::limits::{PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX};
 use ringfort_proto::message::Notice;
 
 impl Membership {
-    /// Dials a member at these addresses as well as at those in the control state. A node that is
-    /// not a member is ignored.
+    /// Dials a member at these addresses, in addition to the addresses in the replicated cluster
+    /// state. A node that is not a member is ignored.
     pub fn dial_at(&self, node: NodeId, reported_addresses: Vec<String>) {
         let state = self.control.state();
         let Some(member) = state.member(node) else {
@@ -19,7 +19,7 @@ impl Membership {
         }
 
         let stored_addresses = &member.addresses;
-        let wire = self.cluster.transport();
+        let transport = self.cluster.transport();
         let is_usable = |address: &String| {
             address.len() <= PEER_ADDRESS_BYTES_MAX && !stored_addresses.contains(address)
         };
@@ -29,21 +29,21 @@ impl Membership {
             .take(PEER_ADDRESSES_MAX / 2)
             .collect();
 
-        if let Some(wire) = wire
+        if let Some(transport) = transport
             && !addresses.is_empty()
         {
             addresses.extend(stored_addresses.iter().cloned());
-            wire.set_addresses(node, addresses);
+            transport.set_addresses(node, addresses);
         }
     }
 
-    /// Handles the notice of a node that cannot reach the leader: dials that node at its reported
-    /// addresses, and sends it the addresses of all members.
+    /// Handles the notice of a node that cannot reach the Raft leader: dials that node at its
+    /// reported addresses, and sends it the addresses of all members.
     pub fn handle_address_notice(&self, from: NodeId, addresses: Vec<String>) {
         self.dial_at(from, addresses);
 
         let state = self.control.state();
-        let mut nodes = Vec::new();
+        let mut addresses_by_node = Vec::new();
         for (&node, member) in state.members.iter() {
             if state.member(node).is_none() {
                 continue;
@@ -54,9 +54,9 @@ impl Membership {
             let connected_address = self
                 .cluster
                 .transport()
-                .and_then(|wire| wire.connected_address(node));
+                .and_then(|transport| transport.connected_address(node));
             let stored_addresses = member.addresses.iter().cloned();
-            nodes.push((
+            addresses_by_node.push((
                 node,
                 connected_address
                     .into_iter()
@@ -64,7 +64,11 @@ impl Membership {
                     .collect(),
             ));
         }
-        self.cluster
-            .send_notice(from, &Notice::TheyAreHere { nodes });
+        self.cluster.send_notice(
+            from,
+            &Notice::KnownAddresses {
+                nodes: addresses_by_node,
+            },
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Lets the control group and the subsystems send over the connections to other nodes.
+//! Implements the node's messaging traits, `Wire` for requests and `RaftLane` for Raft, on top of
+//! the connections to other nodes.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -6,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use ringfort_base::id::NodeId;
-use ringfort_control::lane::{Call, LaneError, RaftLane};
-use ringfort_net::peer::round_trips::Pings;
+use ringfort_control::lane::{CallFuture, LaneError, RaftLane};
+use ringfort_net::peer::round_trips::PingCounts;
 use ringfort_net::peer::{CallError, Peers};
 use ringfort_net::tls::PeerIdentity;
 use ringfort_net::wire;
@@ -17,17 +18,17 @@ use ringfort_runtime::cluster::transport::{BoxedFuture, Lane, NoResponse, Wire};
 
 pub type GossipMessage = (NodeId, Vec<u8>);
 
-/// Adapts the peer transport for the node and the control group. A lane is the connection to a peer
-/// for one type of traffic.
-pub struct Lanes {
+/// Sends this node's requests and Raft messages over the peer transport. A lane is the connection
+/// to a peer for one type of traffic.
+pub struct PeerLanes {
     /// The transport, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
-    /// Records the durable journal positions that peers attach to their Raft responses. It is set
-    /// once the node has started.
+    /// The cluster state in which the durable journal positions from peers' Raft responses are
+    /// recorded. It is set once the node has started.
     pub cluster: OnceLock<Arc<Cluster>>,
 }
 
-impl Lanes {
+impl PeerLanes {
     pub fn new(peers: Option<Peers>) -> Self {
         Self {
             peers,
@@ -36,7 +37,7 @@ impl Lanes {
     }
 }
 
-impl Wire for Lanes {
+impl Wire for PeerLanes {
     fn send_request(
         &self,
         to: NodeId,
@@ -57,7 +58,9 @@ impl Wire for Lanes {
         Box::pin(async move {
             response.await.map_err(|error| match error {
                 CallError::NotSent(_) | CallError::Busy => NoResponse::NotSent,
-                CallError::Lost | CallError::TimedOut | CallError::Failed => NoResponse::Silent,
+                CallError::ConnectionLost | CallError::TimedOut | CallError::Failed => {
+                    NoResponse::Silent
+                }
             })
         })
     }
@@ -66,7 +69,7 @@ impl Wire for Lanes {
         if let Some(peers) = &self.peers {
             // A failed send is ignored, because a node that waits for the message repeats its
             // request.
-            let _lost = peers.send(to, wire::Lane::Requests, &body);
+            let _send_result = peers.send(to, wire::Lane::Requests, &body);
         }
     }
 
@@ -90,10 +93,10 @@ impl Wire for Lanes {
     }
 
     fn round_trip(&self, to: NodeId) -> Option<Duration> {
-        self.peers.as_ref()?.round_trip(to)
+        self.peers.as_ref()?.median_round_trip(to)
     }
 
-    fn pings(&self, to: NodeId) -> Pings {
+    fn pings(&self, to: NodeId) -> PingCounts {
         self.peers
             .as_ref()
             .map(|peers| peers.pings(to))
@@ -117,12 +120,12 @@ impl Wire for Lanes {
     }
 
     fn waiting_bytes(&self) -> usize {
-        self.peers.as_ref().map_or(0, Peers::waiting_bytes)
+        self.peers.as_ref().map_or(0, Peers::queued_bytes)
     }
 }
 
-impl RaftLane for Lanes {
-    fn call(&self, to: NodeId, body: Vec<u8>, timeout: Duration) -> Call<'_> {
+impl RaftLane for PeerLanes {
+    fn call(&self, to: NodeId, body: Vec<u8>, timeout: Duration) -> CallFuture<'_> {
         let Some(peers) = &self.peers else {
             return Box::pin(std::future::ready(Err(LaneError::NotSent)));
         };
@@ -131,7 +134,9 @@ impl RaftLane for Lanes {
         Box::pin(async move {
             let response = response.await.map_err(|error| match error {
                 CallError::NotSent(_) | CallError::Busy => LaneError::NotSent,
-                CallError::Lost | CallError::TimedOut | CallError::Failed => LaneError::NoAnswer,
+                CallError::ConnectionLost | CallError::TimedOut | CallError::Failed => {
+                    LaneError::NoAnswer
+                }
             })?;
 
             let ControlResponseFrame {

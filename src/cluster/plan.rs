@@ -1,7 +1,7 @@
-//! Runs the operator's commands that change the ring: staging and committing a plan (a new
-//! assignment of partitions), and leaving, removing or replacing a node. The control state machine
-//! decides the consequences (ADR 20). This file checks what only a running node can see: whether
-//! enough live voters would remain.
+//! Runs the operator's commands that change the ring (the assignment of partitions to nodes):
+//! staging and committing a plan for a new assignment, and making a node leave, or removing or
+//! replacing it. The Raft state machine decides the consequences (ADR 20). This file checks what
+//! that state machine cannot see, such as whether enough Raft voters would remain up.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,18 +11,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::ring::Ring;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{GONE_AFTER, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
+use ringfort_base::limits::{HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE, NODE_LOST_AFTER};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::cluster::member::view::MayReturn;
 use ringfort_proto::cluster::ring::layout::{Assignment, Candidate};
-use ringfort_proto::cluster::ring::survives::Survives;
+use ringfort_proto::cluster::ring::survives::FaultTolerance;
 use ringfort_proto::cluster::ring::what_if;
 use ringfort_proto::control::members::{ClusterChange, LayoutCommit, MemberState};
 use ringfort_proto::control::part::{Drain, NodeDeparture};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::refusal::Refused;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::error::{NodeError, Retirement};
+use ringfort_runtime::error::{NodeError, RetirementKind};
 
 /// How long a node must be down before it can be replaced without confirmation. A restart takes
 /// less.
@@ -31,7 +31,8 @@ const REPLACEABLE_AFTER: Duration = Duration::from_secs(600);
 /// The maximum number of attempts at a departure (a leave, removal or replacement) that races with
 /// another departure. Such races are rare, because only operators start departures.
 const DEPARTURE_ATTEMPTS_MAX: usize = 5;
-/// How long this node waits until its control state contains the competing departure.
+/// After losing such a race, how long this node waits for the competing departure to reach its copy
+/// of the cluster state.
 const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -39,7 +40,8 @@ const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct PlansView {
     /// How plans for joins, leaves and removals are committed: `auto` or `manual`.
     pub commit: LayoutCommit,
-    /// Removed nodes that are still in an owner list. A commit may accept the loss of their data.
+    /// Removed nodes that are still listed as owners of partitions. When committing a plan, the
+    /// operator may accept the loss of their data.
     pub removed: Vec<NodeId>,
     /// The staged plan that waits for an operator's commit; null if there is none.
     pub plan: Option<PlanView>,
@@ -74,7 +76,9 @@ pub struct PlannedNode {
     pub name: String,
     pub before: usize,
     pub after: usize,
+    /// The number of partitions that the node gains.
     pub gains: usize,
+    /// The number of partitions that the node loses.
     pub loses: usize,
 }
 
@@ -92,8 +96,8 @@ pub struct Margins {
     pub zones: Option<usize>,
 }
 
-impl From<Survives> for Margins {
-    fn from(survives: Survives) -> Self {
+impl From<FaultTolerance> for Margins {
+    fn from(survives: FaultTolerance) -> Self {
         let margins = survives.strict.or(survives.weak);
         Self {
             machines: margins.and_then(|margins| margins.machines.tolerated_failures),
@@ -132,12 +136,12 @@ pub struct MemberChange {
 impl Ring {
     /// Returns the outcome of a hypothetical change of machines, or `None` if no owner would
     /// remain.
-    pub fn what_if(&self, change: &what_if::RingChange) -> Option<what_if::ChangeOutcome> {
+    pub fn simulate_change(&self, change: &what_if::RingChange) -> Option<what_if::ChangeOutcome> {
         let state = self.control.state();
         what_if::simulate(
             &state.layout,
             &self.cluster.live_nodes(),
-            &state.user_numbers(),
+            &state.user_bucket_quorums(),
             change,
         )
     }
@@ -153,7 +157,7 @@ impl Ring {
         };
         state
             .layout
-            .nodes
+            .candidates
             .iter()
             .map(|(node, candidate)| (*node, name(node), candidate.clone()))
             .collect()
@@ -169,8 +173,8 @@ impl Ring {
     }
 
     fn staged_plan_view(&self, state: &State) -> Option<PlanView> {
-        let staged = state.staged.as_ref()?;
-        let preview = state.preview(&self.cluster.live_nodes())?;
+        let staged = state.staged_plan.as_ref()?;
+        let preview = state.preview_staged_plan(&self.cluster.live_nodes())?;
 
         let name = |id: NodeId| {
             state
@@ -180,7 +184,7 @@ impl Ring {
                 .unwrap_or_default()
         };
         let nodes = preview
-            .nodes
+            .partition_counts
             .into_iter()
             .map(|(id, partition_counts)| PlannedNode {
                 id,
@@ -197,9 +201,9 @@ impl Ring {
             .collect();
 
         // The node that receives the most partitions determines the duration.
-        let partition_bytes = self.partition_bytes(state);
+        let average_partition_bytes = self.average_partition_bytes(state);
         let bytes_of =
-            |count: usize| partition_bytes.map(|bytes| bytes.saturating_mul(count as u64));
+            |count: usize| average_partition_bytes.map(|bytes| bytes.saturating_mul(count as u64));
         let moves_to = |node| moves.iter().filter(|other| other.to == node).count();
         let moves_per_node_max = moves
             .iter()
@@ -222,10 +226,10 @@ impl Ring {
 
     /// Returns the average bytes of one replica of one partition, or `None` if an owner has not
     /// reported its size.
-    fn partition_bytes(&self, state: &State) -> Option<u64> {
+    fn average_partition_bytes(&self, state: &State) -> Option<u64> {
         let mut bytes = 0_u64;
         let mut replicas = 0_u64;
-        for node in state.layout.nodes.keys() {
+        for node in state.layout.candidates.keys() {
             let synced_partitions = state
                 .layout
                 .assignments()
@@ -296,9 +300,9 @@ impl Ring {
             gone_for_good,
         } = removal;
         if self.control.state().member(node).is_some() {
-            self.check_gone(node, gone_for_good).await?;
+            self.check_will_not_return(node, gone_for_good).await?;
 
-            let partitions = count_refills_needing(&self.control.state(), node);
+            let partitions = count_recoveries_needing(&self.control.state(), node);
             if partitions > 0 && !accept_loss {
                 return Err(NodeError::Control(Refused::WouldLoseData {
                     node,
@@ -312,32 +316,36 @@ impl Ring {
     }
 
     /// Returns why a node may still return, in this node's view, or `None` if it has been down for
-    /// long.
+    /// a long time.
     pub fn may_return(&self, node: NodeId) -> Option<MayReturn> {
         if node == self.cluster.identity.node {
             return Some(MayReturn::IsUp);
         }
 
         match self.cluster.peer_status().get(&node) {
-            Some(seen) => seen.may_return(SteadyTime::now().as_millis()),
-            None => Some(MayReturn::ObservedTooBriefly { watched_ms: 0 }),
+            Some(peer_state) => peer_state.may_return(SteadyTime::now().as_millis()),
+            None => Some(MayReturn::ObservedTooBriefly { observed_ms: 0 }),
         }
     }
 
-    /// Refuses a node that may return. Removal is permanent, so it must not hit a machine that is
-    /// only restarting.
-    async fn check_gone(&self, node: NodeId, gone_for_good: bool) -> Result<(), NodeError> {
+    /// Fails if the node may still return. Removal is permanent, so a machine that is only
+    /// restarting must not be removed.
+    async fn check_will_not_return(
+        &self,
+        node: NodeId,
+        gone_for_good: bool,
+    ) -> Result<(), NodeError> {
         match self.may_return(node) {
             None => Ok(()),
             // A running node would not learn of its removal and would keep serving its partitions.
-            // It should leave instead.
+            // The operator should make it leave instead.
             Some(MayReturn::IsUp) => Err(NodeError::StillUp(self.name_of(node))),
             Some(_) if gone_for_good => Ok(()),
             Some(MayReturn::ObservedTooBriefly { .. }) if self.is_long_silent(node).await => Ok(()),
-            Some(why) => Err(NodeError::MayReturn {
+            Some(reason) => Err(NodeError::MayReturn {
                 name: self.name_of(node),
-                why,
-                attempt: Retirement::Removal,
+                why: reason,
+                attempt: RetirementKind::Removal,
             }),
         }
     }
@@ -352,30 +360,33 @@ impl Ring {
             .map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// Whether the newest log line in the copies of the node's log (black boxes) on its peers is
-    /// older than `GONE_AFTER`. This works even if this node has only just started.
+    /// Whether the node has logged nothing for `NODE_LOST_AFTER`, according to the copies of its log
+    /// that its peers store. Unlike the failure detector, this works even if this node has only
+    /// just started.
     async fn is_long_silent(&self, node: NodeId) -> bool {
-        let newest_log_time = (self.find_last_logged)(node).await;
+        let newest_log_time = (self.find_last_log_time)(node).await;
         // RFC 3339 strings of the same zone and length sort by time.
         newest_log_time.is_some_and(|newest_log_time| {
-            newest_log_time < (WallTime::now() - GONE_AFTER).rfc3339()
+            newest_log_time < (WallTime::now() - NODE_LOST_AFTER).rfc3339()
         })
     }
 
-    /// Refuses a node that is restarting or was up recently, because it would return only to be
-    /// emptied. A node that is up or has been down for long may be replaced: other nodes get all
-    /// its data before it leaves.
+    /// Fails if the node is restarting or was up recently, because it would come back only to hand
+    /// over all its data. A node that is up, or has been down for a long time, may be replaced.
+    /// Other nodes get all of its data before it leaves.
     pub(crate) fn check_replaceable(
         &self,
-        old: NodeId,
+        node: NodeId,
         gone_for_good: bool,
     ) -> Result<(), NodeError> {
-        match self.may_return(old) {
-            Some(why) if !gone_for_good && is_expected_back(why) => Err(NodeError::MayReturn {
-                name: self.name_of(old),
-                why,
-                attempt: Retirement::Replacement,
-            }),
+        match self.may_return(node) {
+            Some(reason) if !gone_for_good && is_expected_back(reason) => {
+                Err(NodeError::MayReturn {
+                    name: self.name_of(node),
+                    why: reason,
+                    attempt: RetirementKind::Replacement,
+                })
+            }
             Some(_) | None => Ok(()),
         }
     }
@@ -402,23 +413,24 @@ impl Ring {
         &self,
         caller: &Caller,
         node: NodeId,
-        part: NodeDeparture,
+        departure: NodeDeparture,
     ) -> Result<MemberChange, NodeError> {
         for _attempt in 0..DEPARTURE_ATTEMPTS_MAX {
-            let seen = Some(self.control.state().partings);
-            self.check_voters(node)?;
+            let seen_departures = Some(self.control.state().departure_count);
+            self.check_enough_voters_without(node)?;
             let index = self.control.view().index;
 
-            let change = ClusterChange::Parting {
-                part: part.clone(),
-                seen,
+            let change = ClusterChange::Depart {
+                departure: departure.clone(),
+                seen_departure_count: seen_departures,
             };
             match self.control.submit(caller, Command::Cluster(change)).await {
                 Ok(_) => return self.member_change(node),
                 Err(NodeError::Control(Refused::ConcurrentLeave)) => {
-                    // After a timeout, the next attempt checks the state that this node has.
+                    // Even if the wait times out, the next attempt runs, with the state that this
+                    // node has by then.
                     let deadline = SteadyTime::now() + DEPARTURE_TIMEOUT;
-                    let _may_time_out = self
+                    let _wait_result = self
                         .control
                         .wait_for_index(index.saturating_add(1), deadline)
                         .await;
@@ -467,9 +479,9 @@ impl Ring {
         Ok(change)
     }
 
-    /// Checks that the other voters can continue at once without `node`. A removed node counts as
-    /// down even while it is still a voter, because no node talks to it.
-    pub(crate) fn check_voters(&self, node: NodeId) -> Result<(), NodeError> {
+    /// Checks that the Raft group keeps a majority of live voters without `node`. A removed node
+    /// counts as down even while it is still a voter, because no node talks to it.
+    pub(crate) fn check_enough_voters_without(&self, node: NodeId) -> Result<(), NodeError> {
         let state = self.control.state();
         let live = self
             .cluster
@@ -478,9 +490,9 @@ impl Ring {
             .filter(|node| state.member(*node).is_some())
             .collect();
         self.control
-            .group
-            .may_remove(&state, node, &live)
-            .map_err(|error| NodeError::FewVoters(error.to_string()))
+            .raft
+            .check_removal(&state, node, &live)
+            .map_err(|error| NodeError::TooFewVoters(error.to_string()))
     }
 
     fn member_change(&self, node: NodeId) -> Result<MemberChange, NodeError> {
@@ -492,16 +504,16 @@ impl Ring {
             id: node,
             name: member.name.clone(),
             part: member.state,
-            reason: member.reason.clone(),
-            plan: state.staged.as_ref().map(|staged| staged.version),
+            reason: member.state_reason.clone(),
+            plan: state.staged_plan.as_ref().map(|staged| staged.version),
             warnings: Vec::new(),
         })
     }
 }
 
 /// Whether a machine that is down is likely to return soon.
-pub fn is_expected_back(why: MayReturn) -> bool {
-    match why {
+pub fn is_expected_back(reason: MayReturn) -> bool {
+    match reason {
         MayReturn::IsLeaving => true,
         MayReturn::WasUpRecently { ago_ms } => ago_ms < time::millis(REPLACEABLE_AFTER),
         MayReturn::IsUp | MayReturn::ObservedTooBriefly { .. } => false,
@@ -517,15 +529,16 @@ fn removed_owners(state: &State) -> Vec<NodeId> {
         .flat_map(|list| &list.owners)
         .copied()
         .collect();
-    let is_unresolved = |node: &NodeId| state.member(*node).is_none() && !state.gone.contains(node);
+    let is_unresolved =
+        |node: &NodeId| state.member(*node).is_none() && !state.accepted_lost_nodes.contains(node);
     listed_owners.into_iter().filter(is_unresolved).collect()
 }
 
-/// Counts the partitions that an owner that has lost data cannot fully recover without `node`. The
-/// control state machine cannot make this check, because all releases must apply a removal
-/// identically.
-fn count_refills_needing(state: &State, node: NodeId) -> usize {
-    let numbers = state.numbers();
+/// Counts the partitions in which another owner has lost its data and cannot fully recover without
+/// `node`. This check is not in the Raft state machine, because older releases apply the same log
+/// and must reach the same result for a removal.
+fn count_recoveries_needing(state: &State, node: NodeId) -> usize {
+    let replication = state.all_bucket_quorums();
     let stays = |owner| owner != node && state.member(owner).is_some();
     let is_lost = |owner| state.layout.is_lost(owner);
 
@@ -538,7 +551,7 @@ fn count_refills_needing(state: &State, node: NodeId) -> usize {
         owners.contains(&node)
             && lost_owners.any(|owner| {
                 assignment
-                    .partial_refill(owner, &numbers, stays, is_lost)
+                    .partial_refill_sources(owner, &replication, stays, is_lost)
                     .is_some()
             })
     };

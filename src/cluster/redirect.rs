@@ -1,4 +1,5 @@
-//! Lists the nodes to which a device can connect. [`ringfort_proto::cluster::redirect`] sorts them.
+//! Lists the nodes to which a client device can connect, such as when this node is about to stop.
+//! [`ringfort_proto::cluster::redirect`] sorts them by preference.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,7 +33,11 @@ pub struct DeviceNode {
 impl Membership {
     /// Returns the serving nodes, in the order in which this device should try them. `zone`
     /// defaults to this node's zone.
-    pub fn nodes_for(&self, device: Option<IpAddr>, zone: Option<&str>) -> Vec<DeviceNode> {
+    pub fn nodes_for_device(
+        &self,
+        device_ip: Option<IpAddr>,
+        zone: Option<&str>,
+    ) -> Vec<DeviceNode> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let me = self.cluster.identity.node;
@@ -44,11 +49,11 @@ impl Membership {
                 return None;
             }
             let load = if node == me {
-                self.own_load()?
+                self.own_load_if_serving()?
             } else {
-                load_of(peer_status.get(&node)?)?
+                peer_load_if_serving(peer_status.get(&node)?)?
             };
-            candidate(node, member, load)
+            candidate_unless_drained(node, member, load)
         };
         let mut candidates: Vec<_> = staying_members(&state)
             .filter_map(|(node, member)| to_candidate(node, member))
@@ -59,27 +64,27 @@ impl Membership {
             (None, Some(member)) => member.zone.clone(),
             (None, None) => String::new(),
         };
-        let device = device.map_or_else(String::new, |ip| ip.to_string());
-        redirect::sort_by_preference(&mut candidates, &zone, device.as_bytes());
+        let device_ip = device_ip.map_or_else(String::new, |ip| ip.to_string());
+        redirect::sort_by_preference(&mut candidates, &zone, device_ip.as_bytes());
 
         let to_view = |candidate: Candidate| DeviceNode {
             id: candidate.node,
             url: candidate.url,
             near: candidate.zone == zone,
             zone: candidate.zone,
-            // The load is rounded to the steps used for ordering, or the list would change every
-            // few seconds.
-            load: candidate.load / LOAD_STEP_PERCENT * LOAD_STEP_PERCENT,
+            // Round the load to the same steps that the sort uses. Otherwise the list would change
+            // every few seconds.
+            load: candidate.load_percent / LOAD_STEP_PERCENT * LOAD_STEP_PERCENT,
         };
         candidates.into_iter().map(to_view).collect()
     }
 
     /// Returns this node's load, or `None` if it does not serve devices.
-    fn own_load(&self) -> Option<u8> {
+    fn own_load_if_serving(&self) -> Option<u8> {
         if self.cluster.is_draining_or_stopping() || !self.cluster.is_serving() {
             return None;
         }
-        Some(self.cluster.own_load().load)
+        Some(self.cluster.own_load().cpu_load)
     }
 }
 
@@ -108,14 +113,15 @@ fn hosts(addresses: &[String]) -> BTreeSet<&str> {
 }
 
 /// Returns the peer's reported load, if it is up and serving.
-fn load_of(peer_state: &PeerState) -> Option<u8> {
-    let news = peer_state.news.as_ref()?;
-    (peer_state.status == Status::Up && news.serving == Serving::Yes).then_some(news.load)
+fn peer_load_if_serving(peer_state: &PeerState) -> Option<u8> {
+    let news = peer_state.report.as_ref()?;
+    (peer_state.status == Status::Up && news.serving == Serving::Yes).then_some(news.load_percent)
 }
 
-/// Returns `None` for a member that is drained or has no URL. The drain is taken from the control
-/// state, which shows a drain earlier than the node's gossip does.
-fn candidate(node: NodeId, member: &Member, load: u8) -> Option<Candidate> {
+/// Builds a candidate, or returns `None` for a member that has no URL or is drained (set to accept
+/// no devices). The drain is read from the replicated cluster state, which shows it earlier than
+/// the node's gossip does.
+fn candidate_unless_drained(node: NodeId, member: &Member, load_percent: u8) -> Option<Candidate> {
     let url = member.url.clone()?;
     if drain_of(member).is_some() {
         return None;
@@ -125,7 +131,7 @@ fn candidate(node: NodeId, member: &Member, load: u8) -> Option<Candidate> {
         node,
         url,
         zone: member.zone.clone(),
-        load,
+        load_percent,
     })
 }
 
@@ -163,7 +169,7 @@ mod tests {
             &other_addresses,
             &own_addresses
         ));
-        // Several nodes on one machine, as `dev` starts them.
+        // Several nodes on one machine, as `ringfort dev` starts them.
         assert!(is_reachable(
             "http://127.0.0.1:7481",
             &addresses_of("127.0.0.1:7490"),

@@ -1,10 +1,12 @@
-//! Runs anti-entropy on this node. `scrub` checks the disk, `compare` repairs differences with
-//! other owners, and `tombstones` purges. `answer` serves the requests of peers. `view` and `nodes`
-//! report progress for this node and for all. The state machines `exchange`, `merkle` and `purge`
-//! in `proto::cluster` make the decisions.
+//! Runs anti-entropy on this node: it finds and repairs differences between the owners (replicas)
+//! of each partition. Among the submodules, `scrub` checks the disk, `compare` repairs differences,
+//! and `tombstones` purges deleted keys. `answer` serves the requests of peers. `view` reports the
+//! progress of this node, and `nodes` that of all nodes. The state machines `exchange`, `merkle`
+//! and `purge` in `proto::cluster` make the decisions.
 //!
-//! The store keeps the Merkle trees, so equal copies cost no read. Hints, handoff and read repair
-//! act sooner, and anti-entropy finds what they miss.
+//! The store keeps the Merkle trees up to date, so comparing equal copies needs no disk read.
+//! Hinted handoff and read repair act sooner, and anti-entropy finds the differences that they
+//! miss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,14 +22,14 @@ use crate::repair::nodes::ControlDigests;
 use crate::repair::scrub::Scrubber;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{
-    ACTIVE_COMPARISONS_MAX, COMPARISONS_AT_ONCE, PARTITIONS, REPAIR_OVERLAY_BYTES,
+    ACTIVE_COMPARISONS_MAX, COMPARISONS_AT_ONCE, PARTITIONS, REPAIR_UNINDEXED_BYTES_MAX,
     REPLICA_RESPONSE_TIMEOUT, ROOT_COMPARISON_INTERVAL,
 };
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_kv::Keys;
 use ringfort_kv::entries::UnsentKeys;
-use ringfort_proto::cluster::exchange::ledger::Ledger;
-use ringfort_proto::cluster::exchange::{CompareTotals, Root};
+use ringfort_proto::cluster::exchange::ledger::ComparisonLedger;
+use ringfort_proto::cluster::exchange::{CompareTotals, MerkleRoot};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::budget::Budget;
 use ringfort_runtime::clock::WallClock;
@@ -51,31 +53,31 @@ pub mod scrub;
 pub mod tombstones;
 pub mod view;
 
-/// If a partition has differed between two owners for this long, the scrub checks it, because the
-/// cause may be an error in the stored Merkle tree.
-const SCRUB_AFTER_MS: u64 = 2 * 60_000;
+/// If a partition has differed between two owners for this long, the scrub (the check of the stored
+/// data) reads it, because the cause may be an error in the stored Merkle tree.
+const SCRUB_AFTER_DIFFERING_MS: u64 = 2 * 60_000;
 
 /// Finds the tombstones of a partition that a linked cluster (second site) has not received yet.
 /// May block on disk I/O.
-pub type FindUnsent = Box<dyn Fn(PartitionId) -> UnsentKeys + Send + Sync>;
+pub type FindUnsentTombstones = Box<dyn Fn(PartitionId) -> UnsentKeys + Send + Sync>;
 
 /// Anti-entropy counters since this process started.
 #[derive(Debug, Default)]
 pub struct RepairCounters {
     /// Comparisons of a partition's Merkle root with another owner's.
-    pub compared: AtomicU64,
+    pub compared_roots: AtomicU64,
     /// Keys that differed from another owner's copy.
-    pub differing: AtomicU64,
+    pub differing_keys: AtomicU64,
     /// Keys that a merge of another owner's copy changed on this node.
-    pub pulled: AtomicU64,
+    pub pulled_keys: AtomicU64,
     /// Keys that another owner merged from this node.
-    pub sent: AtomicU64,
+    pub sent_keys: AtomicU64,
     /// Bytes of objects moved in both directions.
-    pub bytes: AtomicU64,
+    pub transferred_bytes: AtomicU64,
     /// Bytes read to find differing keys.
     pub searched_bytes: AtomicU64,
     /// Tombstones that were removed.
-    pub purged: AtomicU64,
+    pub purged_tombstones: AtomicU64,
 }
 
 fn add_count(counter: &AtomicU64, amount: usize) {
@@ -95,16 +97,16 @@ pub struct Repair {
     handoff: Arc<Handoff>,
     pub scrubber: Arc<Scrubber>,
     /// The state of the comparison of each partition with each other owner.
-    ledger: Mutex<Ledger>,
-    /// For each live peer that shares partitions with this node but has not been sending its Merkle
-    /// roots, the time when that began.
+    ledger: Mutex<ComparisonLedger>,
+    /// The live peers that share partitions with this node but have not answered its requests for
+    /// Merkle roots, each with the time since when it has not.
     uncompared_since: Mutex<BTreeMap<NodeId, SteadyTime>>,
     /// The time of the next round, on the monotonic clock.
     next_round_ms: AtomicU64,
     /// Cached digests of the control state.
     control_digests: Mutex<Option<ControlDigests>>,
     pub counts: RepairCounters,
-    find_unsent: FindUnsent,
+    find_unsent: FindUnsentTombstones,
 }
 
 impl Repair {
@@ -112,7 +114,7 @@ impl Repair {
         runtime: &Runtime,
         kv: Keys,
         handoff: Arc<Handoff>,
-        find_unsent: FindUnsent,
+        find_unsent: FindUnsentTombstones,
     ) -> Self {
         Self {
             clock: runtime.clock.clone(),
@@ -134,7 +136,7 @@ impl Repair {
     }
 
     /// Returns a predicate for whether both this node and `peer` own a bucket in this partition.
-    /// Returns `None` if this node's copy is not yet fit to be a source for other nodes.
+    /// Returns `None` if this node does not yet have the partition's data or its current layout.
     fn shared_bucket_filter(
         &self,
         view: &View,
@@ -144,25 +146,25 @@ impl Repair {
         let assignment = view.assignment(partition);
         let me = self.cluster.identity.node;
         let is_shared = move |id| {
-            view.bucket(id)
-                .is_some_and(|bucket| assignment.are_co_owners(me, peer, bucket.numbers))
+            view.bucket_info(id)
+                .is_some_and(|bucket| assignment.are_co_owners(me, peer, bucket.replication))
         };
         self.handoff
             .may_be_source(view, partition)
             .then_some(is_shared)
     }
 
-    /// Returns the Merkle root over the buckets shared with `peer`. Returns `None` if this node's
-    /// copy is not yet fit to be a source, or has no Merkle tree.
-    fn root(&self, view: &View, peer: NodeId, partition: PartitionId) -> Option<Root> {
+    /// Returns the Merkle root over the buckets shared with `peer`. Returns `None` if this node
+    /// does not yet have the partition's data, its current layout or its Merkle tree.
+    fn merkle_root(&self, view: &View, peer: NodeId, partition: PartitionId) -> Option<MerkleRoot> {
         let is_shared = self.shared_bucket_filter(view, peer, partition)?;
-        let sum = self
+        let hash = self
             .store
             .summaries()
-            .read(partition, |summary| summary.totals(is_shared).root)?;
-        Some(Root {
-            sum,
-            settled: self.store.is_settled(partition),
+            .read(partition, |summary| summary.totals(is_shared).merkle_root)?;
+        Some(MerkleRoot {
+            hash,
+            is_settled: self.store.is_merkle_tree_stable(partition),
         })
     }
 
@@ -171,14 +173,14 @@ impl Repair {
     /// short, so that a requesting peer does not time out.
     async fn wait_for_index(&self) -> Option<()> {
         let durable = self.store.journal().durable_sequence();
-        if self.store.progress().applied() >= durable {
+        if self.store.index_progress().applied_sequence() >= durable {
             return Some(());
         }
 
         let store = Arc::clone(&self.store);
         let wait = move || {
             Ok(store
-                .progress()
+                .index_progress()
                 .wait_for(durable, time::mono() + REPLICA_RESPONSE_TIMEOUT / 4))
         };
         worker::block("waiting for the index", wait)
@@ -189,14 +191,17 @@ impl Repair {
 
     /// Makes `uncompared_since` list exactly the live nodes among `peers`. A peer that is already
     /// listed keeps its time.
-    fn expect_roots(&self, peers: impl Iterator<Item = NodeId>) {
+    fn track_uncompared_peers(&self, peers: impl Iterator<Item = NodeId>) {
         let live = self.cluster.live_nodes();
-        let mut since = self.uncompared_since.lock();
+        let mut uncompared_since = self.uncompared_since.lock();
         let with_time = |peer| {
-            let time = since.get(&peer).copied().unwrap_or_else(SteadyTime::now);
+            let time = uncompared_since
+                .get(&peer)
+                .copied()
+                .unwrap_or_else(SteadyTime::now);
             (peer, time)
         };
-        *since = peers
+        *uncompared_since = peers
             .filter(|peer| live.contains(peer))
             .map(with_time)
             .collect();
@@ -220,13 +225,13 @@ impl RepairRounds {
 
         let view = repair.control.view();
         let me = repair.cluster.identity.node;
-        let numbers = view.state.numbers();
+        let replication = view.state.all_bucket_quorums();
         let shared_partitions = |peer: NodeId| {
             let is_shared = |partition: &PartitionId| {
                 let assignment = view.assignment(*partition);
-                numbers
+                replication
                     .iter()
-                    .any(|numbers| assignment.are_co_owners(me, peer, *numbers))
+                    .any(|replication| assignment.are_co_owners(me, peer, *replication))
             };
             PartitionId::all()
                 .filter(is_shared)
@@ -246,7 +251,7 @@ impl RepairRounds {
                 .get(&peer)
                 .is_some_and(|partitions| partitions.contains(&partition))
         });
-        repair.expect_roots(partitions_by_peer.keys().copied());
+        repair.track_uncompared_peers(partitions_by_peer.keys().copied());
 
         let requests = partitions_by_peer
             .into_iter()
@@ -262,13 +267,13 @@ impl RepairRounds {
         let long_differing = repair
             .ledger
             .lock()
-            .differing_for(SCRUB_AFTER_MS, SteadyTime::now().as_millis());
+            .pairs_differing_for(SCRUB_AFTER_DIFFERING_MS, SteadyTime::now().as_millis());
         let long_differing: BTreeSet<_> = long_differing
             .into_iter()
             .map(|(partition, _)| partition)
             .collect();
         for partition in long_differing.difference(&self.scrub_requested) {
-            repair.scrubber.request(*partition);
+            repair.scrubber.request_scrub(*partition);
         }
         self.scrub_requested = long_differing;
     }
@@ -278,12 +283,12 @@ impl RepairRounds {
         repair: &Arc<Repair>,
         view: &Arc<View>,
         peer: NodeId,
-        roots: Vec<(PartitionId, (Root, Root))>,
+        roots: Vec<(PartitionId, (MerkleRoot, MerkleRoot))>,
     ) {
         let me = repair.cluster.identity.node;
 
         for (partition, roots) in roots {
-            add_count(&repair.counts.compared, 1);
+            add_count(&repair.counts.compared_roots, 1);
             let Some(mode) = repair.ledger.lock().record_roots(
                 me,
                 peer,
@@ -319,7 +324,7 @@ async fn request_roots(
     view: &View,
     peer: NodeId,
     partitions: BTreeSet<PartitionId>,
-) -> (NodeId, Vec<(PartitionId, (Root, Root))>) {
+) -> (NodeId, Vec<(PartitionId, (MerkleRoot, MerkleRoot))>) {
     let epochs = partitions
         .iter()
         .map(|partition| (*partition, view.assignment(*partition).epoch))
@@ -331,7 +336,7 @@ async fn request_roots(
         time_left_ms: time::millis(REPLICA_RESPONSE_TIMEOUT),
         purge_floor: 0,
         log_stamp: repair.cluster.log_timestamp(),
-        request: Request::Roots { partitions: epochs },
+        request: Request::MerkleRoots { partitions: epochs },
     };
 
     let response = repair
@@ -340,7 +345,7 @@ async fn request_roots(
         .await;
     let roots = match response {
         Ok(ResponseFrame {
-            response: Response::Roots(roots),
+            response: Response::MerkleRoots(roots),
             ..
         }) if roots.len() == partitions.len() && roots.len() <= PARTITIONS => roots,
         Ok(_) | Err(_) => Vec::new(),
@@ -350,10 +355,17 @@ async fn request_roots(
         return (peer, Vec::new());
     }
 
-    let pair = |(partition, peer_root): (_, Option<Root>)| {
-        Some((partition, (repair.root(view, peer, partition)?, peer_root?)))
+    let pair_roots = |(partition, peer_root): (_, Option<MerkleRoot>)| {
+        Some((
+            partition,
+            (repair.merkle_root(view, peer, partition)?, peer_root?),
+        ))
     };
-    let pairs = partitions.into_iter().zip(roots).filter_map(pair).collect();
+    let pairs = partitions
+        .into_iter()
+        .zip(roots)
+        .filter_map(pair_roots)
+        .collect();
     (peer, pairs)
 }
 
@@ -373,12 +385,12 @@ fn record_comparison(
         SteadyTime::now().as_millis(),
     );
 
-    let Some(totals) = totals.filter(|totals| totals.differing > 0) else {
+    let Some(totals) = totals.filter(|totals| totals.differing_keys > 0) else {
         return;
     };
-    add_count(&repair.counts.differing, totals.differing);
+    add_count(&repair.counts.differing_keys, totals.differing_keys);
     tracing::info!(
-        %partition, node = %peer, keys = totals.differing, brought = totals.fetched, sent = totals.sent,
+        %partition, node = %peer, keys = totals.differing_keys, brought = totals.fetched_objects, sent = totals.sent_objects,
         "this partition was not the same on both nodes; it is repaired"
     );
 }
@@ -398,7 +410,8 @@ impl Worker<Option<RepairRounds>> for Repair {
                 })
             }
             Some(_) if !self.cluster.is_serving() => {}
-            Some(_) if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES => {}
+            // Skip the round while many writes wait to be indexed, so that clients have priority.
+            Some(_) if self.store.overlay_bytes() >= REPAIR_UNINDEXED_BYTES_MAX => {}
             Some(rounds) => rounds.run_round(self).await,
         }
 

@@ -1,5 +1,6 @@
-//! Restarts one machine on request, if the cluster can serve requests without it. As in an update,
-//! the launcher starts a new worker process and keeps the listening sockets open meanwhile.
+//! Restarts one machine on request, if the cluster can serve requests without it. Only the worker
+//! process, which runs the node, is replaced. As in a software update, the launcher process keeps
+//! the listening sockets open meanwhile.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -16,11 +17,11 @@ use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::message::Request;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::status::{failure_margin, is_synced};
+use ringfort_runtime::cluster::status::{are_all_partitions_synced, failure_margin};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
-use ringfort_runtime::settings::{Configuration, Reload};
+use ringfort_runtime::settings::{Configuration, ReloadScope};
 use ringfort_runtime::{Runtime, worker};
 
 /// The timeout of a restart request. The target validates its configuration before it responds.
@@ -35,7 +36,7 @@ pub enum ConfigCheckError {
     Invalid { why: String },
     /// The check itself could not be run.
     #[error(transparent)]
-    Unchecked(NodeError),
+    CheckNotRun(NodeError),
 }
 
 pub struct Restarts {
@@ -56,10 +57,11 @@ impl Restarts {
         }
     }
 
-    /// Restarts `node`, and returns when it has begun to stop. Refuses if the restart would fail
-    /// requests or disturb an update, or if the machine would not start again.
+    /// Restarts `node`, and returns when it has begun to stop. Refuses if the restart would make
+    /// client requests fail or would disturb a software update, or if the machine would not start
+    /// again.
     pub async fn restart_node(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         let state = self.control.state();
         let not_found = || NodeError::not_found("node", node);
         let name = &state.member(node).ok_or_else(not_found)?.name;
@@ -68,23 +70,23 @@ impl Restarts {
         self.claim_restart(caller, node, format!("asks machine `{name}` to restart"))
             .await?;
 
-        let refused =
+        let refusal_error =
             |why: &dyn Display| NodeError::conflict(format!("{name} does not restart: {why}"));
         if node == self.cluster.identity.node {
             return self
                 .restart_on_request()
                 .await
-                .map_err(|error| refused(&error));
+                .map_err(|error| refusal_error(&error));
         }
         self.cluster
             .ask_json(node, DiagnosisQuery::Restart, RESTART_REQUEST_TIMEOUT)
             .await
             .map(drop)
-            .map_err(|error| refused(&error))
+            .map_err(|error| refusal_error(&error))
     }
 
-    /// Records the restart in the audit log, which also reserves the restart for `node`. Fails if
-    /// another machine is restarting.
+    /// Reserves the right to restart for `node`, by committing an audit record of the restart. Only
+    /// one machine may restart at a time, so this fails if another machine is restarting.
     async fn claim_restart(
         &self,
         caller: &Caller,
@@ -113,15 +115,18 @@ impl Restarts {
         purpose: &str,
         prepare: impl Future<Output = Result<(), NodeError>>,
     ) -> Result<(), NodeError> {
-        let who = &self.cluster.identity;
+        let own_identity = &self.cluster.identity;
         let caller = Caller {
-            name: who.name.as_str().into(),
+            name: own_identity.name.as_str().into(),
             ..Caller::local()
         };
         self.claim_restart(
             &caller,
-            who.node,
-            format!("asks machine `{}` to restart and {purpose}", who.name),
+            own_identity.node,
+            format!(
+                "asks machine `{}` to restart and {purpose}",
+                own_identity.name
+            ),
         )
         .await?;
 
@@ -130,10 +135,10 @@ impl Restarts {
         Ok(())
     }
 
-    /// Waits until a disaster recovery has replaced this machine's history of the control state,
-    /// then restarts the machine.
+    /// Waits until a disaster recovery has replaced this machine's Raft history. Then restarts the
+    /// machine, so that it drops the data that belongs to its old history.
     pub async fn restart_after_recovery(self: Arc<Self>) {
-        self.control.group.wait_until_restart_required().await;
+        self.control.raft.wait_until_restart_required().await;
         tracing::warn!(
             "this node follows a recovery from another history; it restarts to drop the buckets of its own"
         );
@@ -141,10 +146,16 @@ impl Restarts {
     }
 
     /// Restarts this machine with an incarnation number above `earlier_incarnation`, which an
-    /// earlier process of this node used. Peers ignore a process with a lower number, so no peer
-    /// relies on the current process and the restart needs no safety check.
+    /// earlier process of this node used. That number must rise at each start, and peers ignore a
+    /// process with a lower number. So no peer relies on the current process, and the restart needs
+    /// no safety check.
     pub fn restart_above_incarnation(self: &Arc<Self>, earlier_incarnation: u64) {
-        if self.cluster.ring_state.read(|marks| marks.last_incarnation) >= earlier_incarnation {
+        if self
+            .cluster
+            .ring_state
+            .read(|ring_state| ring_state.last_incarnation)
+            >= earlier_incarnation
+        {
             return;
         }
 
@@ -152,8 +163,9 @@ impl Restarts {
         worker::spawn("raising the start number", async move {
             let raise_result = this
                 .cluster
-                .change_ring_state(move |marks| {
-                    marks.last_incarnation = marks.last_incarnation.max(earlier_incarnation)
+                .change_ring_state(move |ring_state| {
+                    ring_state.last_incarnation =
+                        ring_state.last_incarnation.max(earlier_incarnation)
                 })
                 .await;
             match raise_result {
@@ -184,9 +196,9 @@ impl Restarts {
                 .is_ok()
     }
 
-    /// Whether the nodes in `up` form a majority of the control group and a quorum for all data.
+    /// Whether `up_nodes` include a majority of the Raft voters and a quorum for all data.
     fn has_quorums(&self, state: &State, up_nodes: &BTreeSet<NodeId>) -> bool {
-        let voters = self.control.group.voters();
+        let voters = self.control.raft.voters();
         let has_majority = 2 * voters
             .iter()
             .filter(|voter| up_nodes.contains(voter))
@@ -206,31 +218,31 @@ impl Restarts {
             ));
         }
 
-        let others: BTreeSet<NodeId> = state
+        let other_members: BTreeSet<NodeId> = state
             .members
             .keys()
             .copied()
             .filter(|id| *id != node && state.member(*id).is_some())
             .collect();
-        let up: BTreeSet<NodeId> = others
+        let up_nodes: BTreeSet<NodeId> = other_members
             .intersection(&self.cluster.serving_nodes())
             .copied()
             .collect();
-        if self.has_quorums(state, &up) {
+        if self.has_quorums(state, &up_nodes) {
             return Ok(());
         }
 
-        let down: Vec<&str> = others
-            .difference(&up)
+        let down_names: Vec<&str> = other_members
+            .difference(&up_nodes)
             .filter_map(|id| Some(state.member(*id)?.name.as_str()))
             .collect();
-        if !down.is_empty() {
+        if !down_names.is_empty() {
             return Err(NodeError::conflict(format!(
                 "requests would fail without {name}; bring {} back first",
-                down.join(", ")
+                down_names.join(", ")
             )));
         }
-        if !is_synced(state) {
+        if !are_all_partitions_synced(state) {
             return Err(NodeError::conflict(format!(
                 "requests would fail without {name}; wait until all data is copied"
             )));
@@ -240,12 +252,13 @@ impl Restarts {
         Ok(())
     }
 
-    /// Delays a stopping leader until all peers know its last commit. Otherwise a peer that knows
-    /// the commit could send requests to a peer that does not. Those requests would time out,
-    /// because the lagging peer cannot catch up before the next election.
+    /// Delays a stopping Raft leader until all peers know its last commit. Otherwise a peer that
+    /// knows the commit could send requests to a peer that does not. Those requests would time out,
+    /// because the lagging peer must catch up before it responds, and cannot do so until a new
+    /// leader is elected.
     pub async fn wait_for_peers_to_catch_up(&self) {
         let me = self.cluster.identity.node;
-        let is_leader = self.control.group.leader() == Some(me);
+        let is_leader = self.control.raft.leader() == Some(me);
         let others = self
             .cluster
             .serving_nodes()
@@ -253,11 +266,11 @@ impl Restarts {
             .filter(|node| is_leader && *node != me);
 
         // An empty request is enough, because a node responds to a data request only after it has
-        // caught up with the sender's control state.
+        // caught up with the sender's position in the Raft log.
         join_all(others.map(|node| {
             self.cluster.request(
                 node,
-                Request::Roots {
+                Request::MerkleRoots {
                     partitions: Vec::new(),
                 },
                 PEER_CATCH_UP_TIMEOUT,
@@ -275,10 +288,10 @@ impl Restarts {
     }
 
     pub(crate) async fn check_configuration(&self) -> Result<(), ConfigCheckError> {
-        match self.configuration.reload(Reload::Check).await {
+        match self.configuration.reload(ReloadScope::Check).await {
             Ok(_) => Ok(()),
             Err(NodeError::BadConfig(why)) => Err(ConfigCheckError::Invalid { why }),
-            Err(error) => Err(ConfigCheckError::Unchecked(error)),
+            Err(error) => Err(ConfigCheckError::CheckNotRun(error)),
         }
     }
 }

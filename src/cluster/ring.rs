@@ -1,6 +1,6 @@
-//! Builds the ring for display: the owners of each partition, the progress of ownership changes
-//! (transitions), and this node's pending transfers. [`crate::plan`] handles the plans and commands
-//! that change the ring.
+//! Describes the ring, which is the assignment of partitions to nodes: the owners of each
+//! partition, the progress of ownership changes (transitions), and the pending data transfers.
+//! [`crate::plan`] handles the plans and commands that change the ring.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use ringfort_base::{schema, time};
 use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
 use ringfort_proto::cluster::ring::health::{Health, PartitionHealth, health_of};
-use ringfort_proto::cluster::ring::layout::{Assignment, Layout, List};
+use ringfort_proto::cluster::ring::layout::{Assignment, Layout, PreferenceList};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -24,18 +24,21 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
 mod arrivals;
 
-/// How many nodes at the front of a partition's preference list are shown as its owners. This is
-/// the default replica count `n` of a bucket, which a plan's preview also uses.
+/// How many of a partition's owners, in order of preference, count towards the reported shares and
+/// copies. This is a bucket's default replica count `n`. The preview of a rebalancing plan counts
+/// the same number.
 const COUNTED_OWNERS: usize = 3;
 
-/// Finds the time, in RFC 3339, of a node's newest log line of which other nodes hold a copy.
-pub type FindLastLogged = Box<dyn Fn(NodeId) -> BoxFuture<'static, Option<String>> + Send + Sync>;
+/// Returns the time, in RFC 3339, of the newest log line that other nodes have received from the
+/// given node.
+pub type FindLastLogTime = Box<dyn Fn(NodeId) -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
 /// The assignment of partitions to nodes (the layout), as this node knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Ring")]
 pub struct RingView {
-    /// The layout's version. It rises with every change of the owners or the phase of a partition.
+    /// The layout's version. It rises whenever a partition's owners change, or its move to new
+    /// owners enters the next phase.
     pub version: u64,
     /// The layout version in which the owners were last recomputed.
     pub planned: u64,
@@ -49,7 +52,8 @@ pub struct RingView {
     /// The health of the partitions for strict buckets, whose reads return every acknowledged
     /// write; null if there is no such bucket.
     pub strict: Option<HealthCounts>,
-    /// The health of the partitions for weak buckets; null if there is no such bucket.
+    /// The health of the partitions for weak buckets, whose reads may miss an acknowledged write;
+    /// null if there is no such bucket.
     pub weak: Option<HealthCounts>,
     /// Pending transfers, by receiving node.
     pub transfers: Vec<TransferView>,
@@ -62,15 +66,16 @@ pub struct RingView {
 pub struct HealthCounts {
     /// Partitions whose owners are all up and have all their data.
     pub whole: usize,
-    /// Partitions in which every request succeeds, although fewer than N owners are up and
-    /// complete.
+    /// Partitions in which every request succeeds, although some owners are down or lack data.
     pub below: usize,
     /// Partitions in which some requests fail.
     pub lost: usize,
 }
 
+/// The data that one node still has to receive from other owners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TransferView {
+    /// The receiving node.
     pub to: NodeId,
     pub name: String,
     pub up: bool,
@@ -86,14 +91,15 @@ pub struct TransferView {
 
 /// Numbers of replicas, summed over all partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Copies {
+pub struct ReplicaCounts {
     pub wanted: usize,
-    /// Copies that are synced and on a node that is up.
+    /// Replicas that have all their partition's data and are on a node that is up.
     pub available: usize,
-    /// Copies wanted per partition.
+    /// The number of replicas that each partition should have.
     pub wanted_per_partition: usize,
 }
 
+/// A pause of the data transfers between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PauseView {
     pub reason: String,
@@ -120,9 +126,10 @@ ringfort_base::api_enum! {
     }
 }
 
-/// Numbers of partitions by phase.
+/// Numbers of partitions in each phase of a move to new owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Phases {
+    /// Partitions that are not moving.
     pub settled: usize,
     /// Partitions whose writes go to the old and the new owners, and whose reads go to the old.
     pub both: usize,
@@ -151,13 +158,13 @@ pub struct PartitionView {
     pub id: PartitionId,
     /// The layout version in which the partition's owners or phase last changed.
     pub epoch: u64,
-    /// `settled` outside a transition; `both` while writes also go to the new owners; `read_next`
-    /// once reads have moved to them.
+    /// `settled` if the partition is not moving; `both` while writes also go to the new owners;
+    /// `read_next` once reads have moved to them.
     pub phase: PartitionPhase,
     /// The health for strict buckets, whose reads return every acknowledged write: `whole`, `below`
     /// or `lost`; null if there is no such bucket.
     pub strict: Option<ReplicaHealth>,
-    /// The health for weak buckets, with the same values.
+    /// Like `strict`, but for weak buckets, whose reads may miss an acknowledged write.
     pub weak: Option<ReplicaHealth>,
     /// The current owners.
     pub now: ListView,
@@ -171,8 +178,8 @@ pub struct ListView {
     pub owners: Vec<NodeId>,
     /// The owners that have all the partition's data, and so count towards a read quorum.
     pub synced: Vec<NodeId>,
-    /// Whether lost owners were removed from the list. Every request then needs all remaining
-    /// owners.
+    /// Whether permanently lost owners were removed from the list. Every request then needs all
+    /// remaining owners.
     pub struck: bool,
 }
 
@@ -181,11 +188,12 @@ pub struct ListView {
 pub struct HandoffView {
     /// The reporting node.
     pub node: NodeId,
+    /// The number of partitions that the node still has to receive.
     pub partitions: usize,
     /// Bytes of objects received since the node started.
     pub bytes: u64,
-    /// The estimated seconds left, at the rate so far; null if nothing is left, no partition is
-    /// done yet, or handoff is stalled.
+    /// The estimated seconds left, at the rate so far; null if nothing is left, no partition has
+    /// been received yet, or the transfer is stalled.
     pub eta_s: Option<u64>,
 }
 
@@ -196,7 +204,7 @@ pub struct Ring {
     pub(crate) kv: Keys,
     pub(crate) replica: Arc<Replica>,
     pub(crate) handoff: Arc<Handoff>,
-    pub(crate) find_last_logged: FindLastLogged,
+    pub(crate) find_last_log_time: FindLastLogTime,
 }
 
 impl Ring {
@@ -205,7 +213,7 @@ impl Ring {
         kv: Keys,
         replica: Arc<Replica>,
         handoff: Arc<Handoff>,
-        last_logged: FindLastLogged,
+        last_log_time_finder: FindLastLogTime,
     ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -213,35 +221,35 @@ impl Ring {
             kv,
             replica,
             handoff,
-            find_last_logged: last_logged,
+            find_last_log_time: last_log_time_finder,
         }
     }
 
-    /// Counts the partitions that would be lost with `node`, because no other live node has a
-    /// synced copy.
-    pub fn partitions_lost_with(&self, node: NodeId) -> usize {
+    /// Counts the partitions whose data would be lost if `node` were lost, because no other live
+    /// node has a complete copy.
+    pub fn partitions_held_only_by(&self, node: NodeId) -> usize {
         let state = self.control.state();
-        let live = self.cluster.live_nodes();
+        let live_nodes = self.cluster.live_nodes();
 
         let has_other_copy = |assignment: &Assignment| {
             assignment.current.owners.iter().any(|owner| {
-                *owner != node && live.contains(owner) && assignment.current.is_synced(*owner)
+                *owner != node && live_nodes.contains(owner) && assignment.current.is_synced(*owner)
             })
         };
-        let owned = state
+        let owned_assignments = state
             .layout
             .assignments()
             .filter(|(_, assignment)| assignment.current.owners.contains(&node));
-        owned
+        owned_assignments
             .filter(|(_, assignment)| !has_other_copy(assignment))
             .count()
     }
 
-    pub fn copies(&self) -> Copies {
+    pub fn replica_counts(&self) -> ReplicaCounts {
         let state = self.control.state();
-        let live = self.cluster.live_nodes();
+        let live_nodes = self.cluster.live_nodes();
 
-        let mut copies = Copies {
+        let mut copies = ReplicaCounts {
             wanted: 0,
             available: 0,
             wanted_per_partition: 0,
@@ -251,7 +259,7 @@ impl Ring {
             copies.wanted_per_partition = copies.wanted_per_partition.max(owners.len());
             copies.wanted += owners.len();
             copies.available += owners
-                .filter(|owner| live.contains(owner) && assignment.current.is_synced(**owner))
+                .filter(|owner| live_nodes.contains(owner) && assignment.current.is_synced(**owner))
                 .count();
         }
         copies
@@ -261,8 +269,8 @@ impl Ring {
         let view = self.control.view();
         let layout: &Layout = &view.state.layout;
 
-        let live = self.cluster.live_or_arriving();
-        let health = health_of(layout, &live, &view.state.user_numbers());
+        let live_nodes = self.cluster.live_or_arriving();
+        let health = health_of(layout, &live_nodes, &view.state.user_bucket_quorums());
         let partition_view =
             |((id, assignment), health): ((PartitionId, &Assignment), &PartitionHealth)| {
                 let next = assignment.next.as_ref().map(|next| list_view(&next.list));
@@ -282,9 +290,12 @@ impl Ring {
             .map(partition_view)
             .collect();
 
-        let leaving = layout.leaving.iter().map(|(id, zone)| (*id, zone.clone()));
+        let leaving = layout
+            .leaving_zones
+            .iter()
+            .map(|(id, zone)| (*id, zone.clone()));
         let mut nodes: Vec<_> = layout
-            .nodes
+            .candidates
             .iter()
             .map(|(id, node)| (*id, node.zone.clone()))
             .chain(leaving)
@@ -315,7 +326,7 @@ impl Ring {
                 })
                 .filter(|partition| !is_counted_owner(&partition.now, id))
                 .count(),
-            adopted: layout.adopted.get(&id).copied(),
+            adopted: layout.adopted_versions.get(&id).copied(),
         };
         let nodes = nodes.into_iter().map(share_view).collect();
 
@@ -341,8 +352,8 @@ impl Ring {
     /// Lists the data that each node still has to receive. The number of partitions comes from the
     /// layout, and the rate from the node's own report.
     fn transfers(&self, view: &View) -> Vec<TransferView> {
-        let quorum_settings = view.state.user_numbers();
-        let live = self.cluster.live_or_arriving();
+        let quorum_settings = view.state.user_bucket_quorums();
+        let live_nodes = self.cluster.live_or_arriving();
 
         let mut transfers = Vec::new();
         for (&id, member) in view.state.members.iter() {
@@ -363,7 +374,7 @@ impl Ring {
             transfers.push(TransferView {
                 to: id,
                 name: member.name.clone(),
-                up: live.contains(&id),
+                up: live_nodes.contains(&id),
                 partitions,
                 bytes: report.map(|report| report.bytes),
                 bytes_per_s: report.map(|report| report.bytes_per_s),
@@ -377,8 +388,8 @@ impl Ring {
         let progress = self.handoff.progress();
         HandoffView {
             node: self.cluster.identity.node,
-            partitions: progress.partitions,
-            bytes: progress.bytes,
+            partitions: progress.remaining_partitions,
+            bytes: progress.received_bytes,
             eta_s: progress.eta.map(|eta| eta.as_secs()),
         }
     }
@@ -419,7 +430,7 @@ fn count_health(healths: impl Iterator<Item = Option<Health>>) -> Option<HealthC
 pub(crate) fn phase_of(assignment: &Assignment) -> PartitionPhase {
     match &assignment.next {
         None => PartitionPhase::Settled,
-        Some(next) if next.reads_since.is_none() => PartitionPhase::Both,
+        Some(next) if next.reads_since_version.is_none() => PartitionPhase::Both,
         Some(_) => PartitionPhase::ReadNext,
     }
 }
@@ -429,14 +440,14 @@ pub fn phases_of(layout: &Layout) -> Phases {
     for (_, assignment) in layout.assignments() {
         match &assignment.next {
             None => phases.settled += 1,
-            Some(next) if next.reads_since.is_none() => phases.both += 1,
+            Some(next) if next.reads_since_version.is_none() => phases.both += 1,
             Some(_) => phases.read_next += 1,
         }
     }
     phases
 }
 
-fn list_view(list: &List) -> ListView {
+fn list_view(list: &PreferenceList) -> ListView {
     ListView {
         owners: list.owners.clone(),
         synced: list.synced.clone(),

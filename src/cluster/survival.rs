@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use crate::ring::Ring;
 use ringfort_base::id::NodeId;
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::cluster::ring::numbers::Numbers;
+use ringfort_proto::cluster::ring::numbers::ReplicationParams;
 use ringfort_proto::cluster::ring::survives;
-use ringfort_proto::cluster::ring::survives::Cause;
+use ringfort_proto::cluster::ring::survives::LimitingQuorum;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
-use ringfort_runtime::cluster::status::is_synced;
+use ringfort_runtime::cluster::status::are_all_partitions_synced;
 
 /// How many machine failures this cluster survives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -34,40 +34,44 @@ struct OperatorStep {
 }
 
 impl Ring {
-    pub fn survives(&self) -> Survives {
+    pub fn fault_tolerance(&self) -> Survives {
         let state = self.control.state();
-        let live = self.cluster.reachable_nodes();
-        let mut undamaged_live = live.clone();
-        undamaged_live.retain(|node| !self.is_damaged(&state, *node));
-        let margins = survives::survives(&state.layout, &undamaged_live, &state.user_numbers());
+        let live_nodes = self.cluster.reachable_nodes();
+        let mut undamaged_live_nodes = live_nodes.clone();
+        undamaged_live_nodes.retain(|node| !self.is_damaged(&state, *node));
+        let margins = survives::fault_tolerance(
+            &state.layout,
+            &undamaged_live_nodes,
+            &state.user_bucket_quorums(),
+        );
         let data_margin = margins
             .strict
             .or(margins.weak)
             .map(|margins| margins.machines);
 
-        let voters = self.control.group.voters();
+        let voters = self.control.raft.voters();
         let spare_voters = voters
             .iter()
-            .filter(|voter| live.contains(voter))
+            .filter(|voter| live_nodes.contains(voter))
             .count()
             .checked_sub(voters.len() / 2 + 1);
 
-        let data_reason = |cause: Cause| {
-            let Cause {
+        let data_reason = |cause: LimitingQuorum| {
+            let LimitingQuorum {
                 partition,
-                owners,
-                need,
+                live_owner_count,
+                required,
                 ..
             } = cause;
             format!(
-                "part {partition} of the data has {owners} complete copies on machines that are up, and requests need {need}"
+                "part {partition} of the data has {live_owner_count} complete copies on machines that are up, and requests need {required}"
             )
         };
 
         let data_margin = data_margin.map(|margin| (margin.tolerated_failures, margin.cause));
         let (machines, reason) = match (data_margin, spare_voters) {
-            _ if state.layout.nodes.len() == 1 => (0, single_owner_reason(&state)),
-            (Some((None | Some(0), _)), _) if undamaged_live != live => {
+            _ if state.layout.candidates.len() == 1 => (0, single_owner_reason(&state)),
+            (Some((None | Some(0), _)), _) if undamaged_live_nodes != live_nodes => {
                 (0, "a machine has lost some of its copies to damage".to_owned())
             }
             (Some((None, cause)), _) => (0, data_reason(cause)),
@@ -82,13 +86,13 @@ impl Ring {
                 "more than half of the machines that decide on settings are missing: settings cannot be changed"
                     .to_owned(),
             ),
-            (Some((Some(left), cause)), Some(spare)) if left <= spare => (left, data_reason(cause)),
+            (Some((Some(tolerated), cause)), Some(spare)) if tolerated <= spare => (tolerated, data_reason(cause)),
             (_, Some(spare)) => {
                 (spare, format!("{} machines decide on settings, and more than half of them are needed", voters.len()))
             }
         };
 
-        let OperatorStep { text, page } = self.next_step(&state, &live);
+        let OperatorStep { text, page } = self.next_step(&state, &live_nodes);
         Survives {
             machines: u32::try_from(machines).unwrap_or(u32::MAX),
             reason,
@@ -118,7 +122,7 @@ impl Ring {
 
     /// Returns what the operator should do next so that the cluster survives more failures. The
     /// first case below that applies wins.
-    fn next_step(&self, state: &State, live: &BTreeSet<NodeId>) -> OperatorStep {
+    fn next_step(&self, state: &State, live_nodes: &BTreeSet<NodeId>) -> OperatorStep {
         if self.control.check_membership().is_err() {
             return OperatorStep {
                 text: "stop this machine, which is no longer a member".to_owned(),
@@ -127,14 +131,14 @@ impl Ring {
         }
 
         let is_member = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
-        let arriving = self.cluster.arriving_nodes();
-        let down: Vec<_> = state
+        let joining_nodes = self.cluster.arriving_nodes();
+        let down_members: Vec<_> = state
             .members
             .iter()
             .filter(is_member)
-            .filter(|(id, _)| !live.contains(id) && !arriving.contains(id))
+            .filter(|(id, _)| !live_nodes.contains(id) && !joining_nodes.contains(id))
             .collect();
-        if let [(id, member)] = *down {
+        if let [(id, member)] = *down_members {
             let text = format!(
                 "start machine `{}` again, or replace it if it is gone for good",
                 member.name
@@ -145,8 +149,8 @@ impl Ring {
             };
         }
 
-        if !down.is_empty() {
-            let text = format!("start the {} machines that are down", down.len());
+        if !down_members.is_empty() {
+            let text = format!("start the {} machines that are down", down_members.len());
             return OperatorStep {
                 text,
                 page: "/members?show=trouble".to_owned(),
@@ -165,15 +169,18 @@ impl Ring {
             };
         }
 
-        if let Some(staged) = state.staged.as_ref() {
-            let text = format!("look at plan {}, which waits, and start it", staged.version);
+        if let Some(staged_plan) = state.staged_plan.as_ref() {
+            let text = format!(
+                "look at plan {}, which waits, and start it",
+                staged_plan.version
+            );
             return OperatorStep {
                 text,
                 page: "/ring#plan".to_owned(),
             };
         }
 
-        if !is_synced(state) {
+        if !are_all_partitions_synced(state) {
             let is_paused = self.handoff.current_pause().is_some();
             let text = if is_paused {
                 "let copying go on"
@@ -186,11 +193,11 @@ impl Ring {
             };
         }
 
-        let needs_all_copies = |numbers: Numbers| numbers.r.max(numbers.w) >= numbers.n;
-        if state.layout.nodes.len() >= 3
+        let needs_all_copies = |quorums: ReplicationParams| quorums.r.max(quorums.w) >= quorums.n;
+        if state.layout.candidates.len() >= 3
             && let Some((name, _)) = state
                 .user_buckets()
-                .find(|(_, bucket)| needs_all_copies(bucket.numbers.latest))
+                .find(|(_, bucket)| needs_all_copies(bucket.replication.latest))
         {
             let text = format!("let bucket `{name}` keep more copies than a read or a write needs");
             return OperatorStep {
@@ -200,7 +207,7 @@ impl Ring {
         }
 
         let page = "/members#invite".to_owned();
-        let text = match state.layout.nodes.len() {
+        let text = match state.layout.candidates.len() {
             1 if state.members.iter().filter(is_member).count() == 1 => "add two machines",
             1 | 2 => "add a third machine",
             3 | 4 => "use five machines, and buckets with 5 copies",

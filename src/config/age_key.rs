@@ -1,5 +1,5 @@
-//! Encrypts and decrypts bundles and backups with the keys of `age-keygen`, either X25519 or
-//! post-quantum. The format is age-encryption.org/v1.
+//! Encrypts and decrypts diagnostics bundles and backups with keys that the `age-keygen` tool
+//! generates, either X25519 or post-quantum. The format is age-encryption.org/v1.
 
 #![expect(
     deprecated,
@@ -29,12 +29,12 @@ impl FromStr for AgeKey {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         text.parse()
             .map(Self::X25519)
-            .or_else(|_other| text.parse().map(|key| Self::PostQuantum(Box::new(key))))
+            .or_else(|_not_x25519| text.parse().map(|key| Self::PostQuantum(Box::new(key))))
     }
 }
 
-/// Encrypts to all of `keys`, so that the private half of any of them can decrypt. The output is
-/// complete only after [`StreamWriter::finish`].
+/// Returns a writer that encrypts for all of the public `keys`, so that the private key of any of
+/// them can decrypt the output. The output is complete only after [`StreamWriter::finish`].
 pub fn encrypt<W: Write>(keys: &[AgeKey], output: W) -> io::Result<StreamWriter<W>> {
     let recipients = keys.iter().map(|key| match key {
         AgeKey::X25519(key) => key as &dyn age::Recipient,
@@ -64,7 +64,7 @@ pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use
         return Err(DecryptError::Passphrase);
     }
 
-    let text = ringfort_base::text::decode_keys(key_file);
+    let text = ringfort_base::text::decode_key_file(key_file);
     let x25519_keys = text.split_whitespace().filter_map(|word| {
         Some(Box::new(word.parse::<x25519::Identity>().ok()?) as Box<dyn Identity>)
     });
@@ -89,10 +89,11 @@ pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use
         })
 }
 
-/// The public keys for a file that `age-keygen` wrote. If the file has both kinds, only the
-/// post-quantum keys are returned, because `age` cannot encrypt to both kinds at once.
+/// Derives the public keys from the private keys in a file that `age-keygen` wrote. If the file has
+/// both kinds, only the post-quantum keys are returned, because `age` cannot encrypt to both kinds
+/// at once.
 pub fn public_keys(key_file: &[u8]) -> Vec<String> {
-    let text = ringfort_base::text::decode_keys(key_file);
+    let text = ringfort_base::text::decode_key_file(key_file);
     let post_quantum_public_key =
         |word: &str| Some(word.parse::<pq::Identity>().ok()?.to_public().to_string());
     let x25519_public_key = |word: &str| {

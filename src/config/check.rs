@@ -41,7 +41,7 @@ pub(super) fn check_advertise(value: &str) -> Result<(), ValueError> {
         })
 }
 
-pub(super) fn check_may_call(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_outbound_allowlist(value: &str) -> Result<(), ValueError> {
     match list_items(value).find(|item| !is_address(item)) {
         Some(item) => Err(ValueError::HostAndPort { item: item.into() }),
         None => Ok(()),
@@ -66,18 +66,18 @@ pub(super) fn check_proxy_bypass(value: &str) -> Result<(), ValueError> {
 
 /// Accepts TLS record sizes from the smallest that a client can request (RFC 6066 §4) to the
 /// largest that TLS allows.
-pub(super) fn check_record_bytes(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_tls_record_bytes(value: &str) -> Result<(), ValueError> {
     let is_valid = value
         .parse::<usize>()
         .is_ok_and(|bytes| (512..=16_384).contains(&bytes));
     is_valid
         .then_some(())
-        .ok_or_else(|| ValueError::RecordBytes {
+        .ok_or_else(|| ValueError::TlsRecordBytes {
             value: value.into(),
         })
 }
 
-pub(super) fn check_token_volume(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_token_write_limit(value: &str) -> Result<(), ValueError> {
     ringfort_base::size::parse_limit(value)?;
     Ok(())
 }
@@ -197,9 +197,9 @@ pub(super) fn check_log(value: &str) -> Result<(), ValueError> {
     }
 }
 
-/// Refuses port 0, because clients must know the port. Only the configuration file is checked: a
-/// program that starts a node may still let the system choose the port.
-pub(super) fn check_ports(value: &str) -> Result<(), ValueError> {
+/// Refuses port 0, because clients must know the port. This check applies only to the configuration
+/// file. A flag or an environment variable may still give port 0, to let the system choose a port.
+pub(super) fn check_nonzero_ports(value: &str) -> Result<(), ValueError> {
     match list_items(value)
         .find(|url| Listen::parse(url).is_ok_and(|listen| listen.address.port() == 0))
     {
@@ -246,10 +246,10 @@ pub(super) fn check_hub_url(value: &str) -> Result<(), ValueError> {
     Ok(())
 }
 
-pub(super) fn check_hub_bundles(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_bundle_consent(value: &str) -> Result<(), ValueError> {
     Consent::from_name(value)
         .map(drop)
-        .ok_or_else(|| ValueError::Consent {
+        .ok_or_else(|| ValueError::BundleConsent {
             value: value.into(),
         })
 }
@@ -274,7 +274,7 @@ pub(super) fn check_check_in_interval(value: &str) -> Result<(), ValueError> {
 /// The URL scheme of a mail relay without TLS.
 pub(crate) const PLAIN_RELAY_SCHEME: &str = "smtp+plain://";
 
-pub(super) fn check_relay(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_mail_relay(value: &str) -> Result<(), ValueError> {
     let is_valid = value.is_empty()
         || ["smtp://", "smtps://", PLAIN_RELAY_SCHEME]
             .iter()
@@ -291,9 +291,9 @@ pub(super) fn check_syslog(value: &str) -> Result<(), ValueError> {
     is_valid.then_some(()).ok_or(ValueError::SyslogUrl)
 }
 
-pub(super) fn check_issuer(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_oidc_issuer(value: &str) -> Result<(), ValueError> {
     if value.contains(['@', '?', '#', ' ']) || value.contains("/.well-known/") {
-        return Err(ValueError::Issuer);
+        return Err(ValueError::OidcIssuer);
     }
     check_url_or_empty(value)
 }
@@ -306,7 +306,7 @@ pub(super) fn check_bool(value: &str) -> Result<(), ValueError> {
 }
 
 /// Accepts every value. The code that uses the setting reports an invalid value.
-pub(super) fn check_any(_value: &str) -> Result<(), ValueError> {
+pub(super) fn accept_any_value(_value: &str) -> Result<(), ValueError> {
     Ok(())
 }
 
@@ -353,12 +353,12 @@ pub(super) fn check_s3_folder(value: &str) -> Result<(), ValueError> {
 
 /// Checks an S3 region or access key ID. Slashes are refused, because the request signature uses
 /// them to separate these values.
-pub(super) fn check_s3_word(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_s3_region_or_key_id(value: &str) -> Result<(), ValueError> {
     let is_valid = value.len() <= 256
         && value
             .bytes()
             .all(|byte| byte.is_ascii_graphic() && byte != b'/');
-    is_valid.then_some(()).ok_or(ValueError::S3Word)
+    is_valid.then_some(()).ok_or(ValueError::S3RegionOrKeyId)
 }
 
 pub(super) fn check_s3_encryption(value: &str) -> Result<(), ValueError> {
@@ -376,14 +376,14 @@ pub(super) fn check_buckets(value: &str) -> Result<(), ValueError> {
     Ok(())
 }
 
-pub(super) fn check_backup_every(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_backup_interval(value: &str) -> Result<(), ValueError> {
     // Machines take turns to make backups, and each checks only once a minute whether its backup is
     // due. Shorter intervals are therefore refused.
     let is_valid = units::parse_duration_ms(value)? >= 600_000;
     is_valid.then_some(()).ok_or(ValueError::BackupInterval)
 }
 
-pub(super) fn check_backup_keep(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_backup_count(value: &str) -> Result<(), ValueError> {
     let is_valid = value.parse::<usize>().is_ok_and(|keep| keep > 0);
     is_valid
         .then_some(())
@@ -430,7 +430,7 @@ pub(super) fn check_host_names(value: &str) -> Result<(), ValueError> {
         name.len() <= 253 && name.chars().all(is_allowed) && !name.starts_with(['.', '-'])
     };
     match list_items(value).find(|name| !is_name(name) && name.parse::<IpAddr>().is_err()) {
-        Some(bad) => Err(ValueError::HostName { item: bad.into() }),
+        Some(item) => Err(ValueError::HostName { item: item.into() }),
         None => Ok(()),
     }
 }
@@ -438,7 +438,7 @@ pub(super) fn check_host_names(value: &str) -> Result<(), ValueError> {
 pub(super) fn check_cluster_names(value: &str) -> Result<(), ValueError> {
     // A certificate holds at most 64 names, and the machine's own names must fit too.
     if list_items(value).count() > 16 {
-        return Err(ValueError::TooManyNames);
+        return Err(ValueError::TooManyClusterNames);
     }
 
     // A certificate cannot hold an unspecified address or an invalid DNS name. A name with a
@@ -454,8 +454,8 @@ pub(super) fn check_cluster_names(value: &str) -> Result<(), ValueError> {
                     .is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()))
         }
     };
-    if let Some(bad) = list_items(value).find(is_unusable) {
-        return Err(ValueError::CertificateName { item: bad.into() });
+    if let Some(item) = list_items(value).find(is_unusable) {
+        return Err(ValueError::CertificateName { item: item.into() });
     }
     check_host_names(value)
 }
@@ -467,7 +467,7 @@ pub(super) fn check_site_name(value: &str) -> Result<(), ValueError> {
     Ok(())
 }
 
-pub(super) fn check_grants(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_oidc_grants(value: &str) -> Result<(), ValueError> {
     ringfort_proto::control::sign_on::parse_grants(value)?;
     Ok(())
 }
@@ -482,16 +482,16 @@ pub(super) fn check_alarm_recipients(value: &str) -> Result<(), ValueError> {
         !alarm.is_empty() && !alarm.contains('@') && recipient.contains('@')
     };
     match list_items(value).find(|item| !item.split_once('=').is_some_and(is_valid)) {
-        Some(bad) => Err(ValueError::AlarmRecipient { item: bad.into() }),
+        Some(item) => Err(ValueError::AlarmRecipient { item: item.into() }),
         None => Ok(()),
     }
 }
 
-pub(super) fn check_framing(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_syslog_framing(value: &str) -> Result<(), ValueError> {
     if ["length", "lines"].contains(&value) {
         Ok(())
     } else {
-        Err(ValueError::Framing)
+        Err(ValueError::SyslogFraming)
     }
 }
 

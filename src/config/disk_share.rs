@@ -18,7 +18,7 @@ impl Default for DiskShare {
 
 impl DiskShare {
     /// The limit in bytes, for a disk whose size is `disk_bytes`.
-    pub fn bytes(self, disk_bytes: u64) -> u64 {
+    pub fn limit_bytes(self, disk_bytes: u64) -> u64 {
         match self {
             Self::Percent(percent) => disk_bytes / 100 * u64::from(percent),
             Self::Bytes(bytes) => bytes,
@@ -62,7 +62,7 @@ mod tests {
         let bytes = |text: &str| {
             text.parse::<DiskShare>()
                 .ok()
-                .map(|share| share.bytes(1000))
+                .map(|share| share.limit_bytes(1000))
         };
         assert_eq!(
             ["20%", "20 %", "2KiB", "0"].map(bytes),

@@ -1,12 +1,13 @@
-//! Defines every configuration key, with its default, its help text and its check.
+//! Defines every configuration key, with its default, its help text and the function that validates
+//! its value.
 
 use crate::check;
 use crate::check::{
-    ValueError, check_advertise, check_any, check_backup_every, check_backup_keep, check_bool,
-    check_connections, check_host_names, check_layout_commit, check_listen, check_log,
-    check_may_call, check_name, check_node_name, check_origins, check_path, check_path_or_empty,
-    check_peer_listen, check_record_bytes, check_relay, check_size, check_support_key,
-    check_token_volume, check_url_or_empty, check_weight,
+    ValueError, accept_any_value, check_advertise, check_backup_count, check_backup_interval,
+    check_bool, check_connections, check_host_names, check_layout_commit, check_listen, check_log,
+    check_mail_relay, check_name, check_node_name, check_origins, check_outbound_allowlist,
+    check_path, check_path_or_empty, check_peer_listen, check_size, check_support_key,
+    check_tls_record_bytes, check_token_write_limit, check_url_or_empty, check_weight,
 };
 
 /// A key of the configuration.
@@ -83,7 +84,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "16384",
         help: "the most bytes of content in one TLS record, for devices with small buffers: 512 to 16384",
         is_reloadable: false,
-        check: check_record_bytes,
+        check: check_tls_record_bytes,
     },
     KeyDefinition {
         name: "connections_max",
@@ -104,7 +105,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "none",
         help: "what one token with only device: scopes may write through this machine in an hour, such as 1GiB",
         is_reloadable: true,
-        check: check_token_volume,
+        check: check_token_write_limit,
     },
     KeyDefinition {
         name: "cors_origins",
@@ -222,14 +223,14 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "1d",
         help: "the time between two backups of a machine",
         is_reloadable: true,
-        check: check_backup_every,
+        check: check_backup_interval,
     },
     KeyDefinition {
         name: "backup_keep",
         default: "7",
         help: "how many of its backups a machine keeps",
         is_reloadable: true,
-        check: check_backup_keep,
+        check: check_backup_count,
     },
     KeyDefinition {
         name: "update_keys",
@@ -278,7 +279,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "ask",
         help: "what happens when the hub requests a bundle: `ask` an admin, send it `always`, or `never`",
         is_reloadable: true,
-        check: check::check_hub_bundles,
+        check: check::check_bundle_consent,
     },
     KeyDefinition {
         name: "check_in_every",
@@ -306,21 +307,21 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "the mail address of the vendor's support, for diagnostics bundles; comma-separated",
         is_reloadable: true,
-        check: check_any,
+        check: accept_any_value,
     },
     KeyDefinition {
         name: "mail_server",
         default: "",
         help: "the site's mail relay: smtps://HOST (port 465), smtp://HOST with STARTTLS (port 587), or smtp+plain://HOST without TLS and login (port 25); add :PORT for another port",
         is_reloadable: true,
-        check: check_relay,
+        check: check_mail_relay,
     },
     KeyDefinition {
         name: "mail_to",
         default: "",
         help: "who gets alarms; comma-separated",
         is_reloadable: true,
-        check: check_any,
+        check: accept_any_value,
     },
     KeyDefinition {
         name: "mail_weekly",
@@ -341,14 +342,14 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "the sender of mails; default: ringfort@NAME",
         is_reloadable: true,
-        check: check_any,
+        check: accept_any_value,
     },
     KeyDefinition {
         name: "mail_user",
         default: "",
         help: "the user name at the relay, if it needs a login",
         is_reloadable: true,
-        check: check_any,
+        check: accept_any_value,
     },
     KeyDefinition {
         name: "mail_password_file",
@@ -376,7 +377,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "what tasks, sources, sinks, the app and single sign-on may call besides this machine: HOST:PORT; comma-separated",
         is_reloadable: true,
-        check: check_may_call,
+        check: check_outbound_allowlist,
     },
     KeyDefinition {
         name: "call_proxy",
@@ -432,14 +433,14 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "us-east-1",
         help: "that bucket's region",
         is_reloadable: true,
-        check: check::check_s3_word,
+        check: check::check_s3_region_or_key_id,
     },
     KeyDefinition {
         name: "backup_s3_access_key",
         default: "",
         help: "the id of the access key for that bucket",
         is_reloadable: true,
-        check: check::check_s3_word,
+        check: check::check_s3_region_or_key_id,
     },
     KeyDefinition {
         name: "backup_s3_encryption",
@@ -474,7 +475,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "length",
         help: "what separates the messages: length, or lines",
         is_reloadable: true,
-        check: check::check_framing,
+        check: check::check_syslog_framing,
     },
     KeyDefinition {
         name: "syslog_resend_from",
@@ -488,42 +489,42 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "the OpenID provider for single sign-on, exactly as it names itself; `may_call` must allow it",
         is_reloadable: true,
-        check: check::check_issuer,
+        check: check::check_oidc_issuer,
     },
     KeyDefinition {
         name: "oidc_client",
         default: "",
         help: "the client id at that provider",
         is_reloadable: true,
-        check: check_any,
+        check: accept_any_value,
     },
     KeyDefinition {
         name: "oidc_scopes",
         default: "",
         help: "the scopes that the provider's groups give: GROUP=SCOPE; comma-separated",
         is_reloadable: true,
-        check: check::check_grants,
+        check: check::check_oidc_grants,
     },
     KeyDefinition {
         name: "oidc_claim",
         default: "groups",
         help: "the claim that lists a person's groups, such as roles or realm_access.roles",
         is_reloadable: true,
-        check: check_any,
+        check: accept_any_value,
     },
     KeyDefinition {
         name: "oidc_request_scopes",
         default: "",
         help: "the scopes to request besides openid; default: profile, email and the claim, if offered",
         is_reloadable: true,
-        check: check_any,
+        check: accept_any_value,
     },
     KeyDefinition {
         name: "oidc_audiences",
         default: "",
         help: "audiences that an ID token may name beside the client; comma-separated",
         is_reloadable: true,
-        check: check_any,
+        check: accept_any_value,
     },
     KeyDefinition {
         name: "app_unsigned",

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use toml_edit::Document;
 
-use crate::{INSTALLED_DATA_DIR, explicit_data_dir, find_default_file, read_config_text, text_of};
+use crate::{
+    INSTALLED_DATA_DIR, explicit_data_dir, find_default_file, read_config_text, toml_item_to_text,
+};
 
 /// Returns the data directory from the first source that sets it: the flags, the environment, or a
 /// line of the file. The default is [`INSTALLED_DATA_DIR`].
@@ -31,7 +33,8 @@ pub fn find_data_dir(
 /// Finds the `data` key. Each line is parsed separately, because the file as a whole may be invalid
 /// TOML.
 fn data_dir_in_text(text: &str) -> Option<PathBuf> {
-    let data_value = |line: &str| text_of(Document::parse(line).ok()?.as_table().get("data")?);
+    let data_value =
+        |line: &str| toml_item_to_text(Document::parse(line).ok()?.as_table().get("data")?);
     text.lines().find_map(data_value).map(PathBuf::from)
 }
 

@@ -1,6 +1,6 @@
-//! The configuration comes from built-in defaults, `ringfort.toml`, `RINGFORT_*` environment
-//! variables and flags. Each source overrides the sources before it, and each value records its
-//! source. For an unknown key, the error gives the line and the most similar known key.
+//! Loads a node's configuration. It comes from built-in defaults, `ringfort.toml`, `RINGFORT_*`
+//! environment variables and flags. Each source overrides the sources before it, and each value
+//! records its source. For an unknown key, the error gives the line and the most similar known key.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -25,17 +25,17 @@ pub mod s3_encryption;
 pub mod shared;
 mod text;
 
-use check::{check_name, check_ports, list_items};
+use check::{check_name, check_nonzero_ports, list_items};
 use disk_share::DiskShare;
 use keys::KEYS;
 use shared::SharedValueError;
-use text::{line_and_column, read_config_text, text_of};
+use text::{line_and_column, read_config_text, toml_item_to_text};
 
 /// Where a value came from. A later variant overrides an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
     Default,
-    /// A setting of the whole cluster.
+    /// A setting that is stored once for the whole cluster; see [`shared`].
     Cluster,
     /// A file, and the line number in it.
     File(PathBuf, usize),
@@ -58,10 +58,10 @@ impl fmt::Display for Source {
 
 /// An error in the configuration, found before anything is started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{place}: {reason}")]
+#[error("{location}: {reason}")]
 pub struct ConfigError {
     /// The file with line and column, the variable, or the flag that has the error.
-    pub place: String,
+    pub location: String,
     /// What is wrong, and how to fix it.
     pub reason: String,
 }
@@ -71,12 +71,12 @@ pub struct ConfigError {
 pub const CONFIG_FILE_NAME: &str = "ringfort.toml";
 /// The configuration file that is read if no file is specified and the data directory contains
 /// none.
-pub const DEFAULT_FILE: &str = "/etc/ringfort/ringfort.toml";
+pub const DEFAULT_CONFIG_FILE: &str = "/etc/ringfort/ringfort.toml";
 /// The file in the data directory that holds the join token until the machine has joined.
-pub const JOIN_FILE: &str = "join";
+pub const JOIN_TOKEN_FILE: &str = "join";
 /// The data directory of the installed service.
 pub const INSTALLED_DATA_DIR: &str = "/var/lib/ringfort";
-/// The control socket of the installed service.
+/// The installed service's control socket: the Unix socket to which the command line connects.
 const INSTALLED_SOCKET: &str = "/run/ringfort/ctl.sock";
 /// The prefix of the environment variables that set keys.
 const ENVIRONMENT_PREFIX: &str = "RINGFORT_";
@@ -112,7 +112,7 @@ pub struct ConfigRow<'a> {
     pub value: &'a str,
     pub source: &'a Source,
     /// Whether a reload applies a new value, so that no restart is needed.
-    pub live: bool,
+    pub is_reloadable: bool,
     pub help: &'static str,
 }
 
@@ -157,8 +157,8 @@ impl Config {
             config.set(name, value.clone(), Source::Flag(name))?;
         }
 
-        config.check_pair("tls_cert", "tls_key")?;
-        config.check_pair("tls_key", "tls_cert")?;
+        config.check_requires("tls_cert", "tls_key")?;
+        config.check_requires("tls_key", "tls_cert")?;
 
         config.check_backup_dir()?;
         Ok(config)
@@ -180,25 +180,25 @@ impl Config {
         }
 
         let reason = format!("`backup_dir`: {}", SharedValueError::PrivateTmp);
-        Err(self.error_at("backup_dir", reason))
+        Err(self.error_for_key("backup_dir", reason))
     }
 
     /// Fails if `key` is set without `required_key`.
-    fn check_pair(&self, key: &str, required_key: &str) -> Result<(), ConfigError> {
+    fn check_requires(&self, key: &str, required_key: &str) -> Result<(), ConfigError> {
         if self.value(key).is_empty() || !self.value(required_key).is_empty() {
             return Ok(());
         }
         let reason = format!("`{key}` needs `{required_key}` beside it; give both or none");
-        Err(self.error_at(key, reason))
+        Err(self.error_for_key(key, reason))
     }
 
     /// An error that names the place where the key `name` was set.
-    fn error_at(&self, name: &str, reason: String) -> ConfigError {
-        let place = self
+    fn error_for_key(&self, name: &str, reason: String) -> ConfigError {
+        let location = self
             .values
             .get(name)
             .map_or_else(String::new, |(_, source)| source.to_string());
-        ConfigError { place, reason }
+        ConfigError { location, reason }
     }
 
     /// Parses the text of a configuration file, on top of the defaults. Fails at the first error.
@@ -214,32 +214,32 @@ impl Config {
             format!("{}:{line}:{column}", path.display())
         };
         let document = Document::parse(text).map_err(|error| ConfigError {
-            place: place_at(error.span().map(|span| span.start)),
+            location: place_at(error.span().map(|span| span.start)),
             reason: error.message().to_owned(),
         })?;
 
         for (name, item) in document.as_table() {
             let key_span = document.as_table().key(name).and_then(toml_edit::Key::span);
-            let place = place_at(key_span.map(|span| span.start));
+            let location = place_at(key_span.map(|span| span.start));
             let Some(key) = KEYS.iter().find(|key| key.name == name) else {
                 return Err(ConfigError {
-                    place,
+                    location,
                     reason: unknown_key_message(name),
                 });
             };
 
-            let value = text_of(item).ok_or_else(|| ConfigError {
-                place: place.clone(),
+            let value = toml_item_to_text(item).ok_or_else(|| ConfigError {
+                location: location.clone(),
                 reason: format!("`{name}` must be text in quotes, a number, or a list of them"),
             })?;
             let line = line_and_column(text, item.span().map_or(0, |span| span.start)).0;
 
             let mut check_result = (key.check)(&value);
             if check_result.is_ok() && name == "listen" {
-                check_result = check_ports(&value);
+                check_result = check_nonzero_ports(&value);
             }
             check_result.map_err(|error| ConfigError {
-                place,
+                location,
                 reason: format!("`{name}`: {}", error.redacted()),
             })?;
 
@@ -271,7 +271,7 @@ impl Config {
             {
                 Some(key) => {
                     let not_utf8_error = |_| ConfigError {
-                        place: variable.clone(),
+                        location: variable.clone(),
                         reason: "is not UTF-8 text".to_owned(),
                     };
                     let value = value.into_string().map_err(not_utf8_error)?;
@@ -291,11 +291,11 @@ impl Config {
             .iter()
             .find(|key| key.name == name)
             .ok_or_else(|| ConfigError {
-                place: source.to_string(),
+                location: source.to_string(),
                 reason: unknown_key_message(name),
             })?;
         (key.check)(&value).map_err(|error| ConfigError {
-            place: source.to_string(),
+            location: source.to_string(),
             reason: error.redacted(),
         })?;
         self.values.insert(key.name, (value, source));
@@ -316,14 +316,14 @@ impl Config {
                 key: key.name,
                 value,
                 source,
-                live: key.is_reloadable,
+                is_reloadable: key.is_reloadable,
                 help: key.help,
             })
         })
     }
 
-    /// Returns a copy in which the keys that a reload may change have the values of `other`.
-    pub fn with_live_values_of(&self, other: &Self) -> Self {
+    /// Returns a copy that takes the warnings, and the values of all reloadable keys, from `other`.
+    pub fn with_reloadable_values_of(&self, other: &Self) -> Self {
         let mut values = self.values.clone();
         for key in KEYS.iter().filter(|key| key.is_reloadable) {
             if let Some(value) = other.values.get(key.name) {
@@ -358,7 +358,6 @@ impl Config {
         }
         // Read the host name from the kernel. Machines that boot from the same image have the same
         // /etc/hostname, or none.
-
         let host = rustix::system::uname()
             .nodename()
             .to_string_lossy()
@@ -371,23 +370,24 @@ impl Config {
     }
 
     /// The addresses on which the node listens for devices and programs.
-    pub fn listen(&self) -> Vec<Listen> {
+    pub fn listen_addresses(&self) -> Vec<Listen> {
         list_items(self.value("listen"))
             .filter_map(|url| Listen::parse(url).ok())
             .collect()
     }
 
     /// Further names and addresses for the node's own certificate.
-    pub fn names(&self) -> Vec<String> {
+    pub fn certificate_names(&self) -> Vec<String> {
         self.list("names")
     }
 
     /// The external servers, as `HOST:PORT`, to which the node may connect.
-    pub fn may_call(&self) -> Vec<String> {
+    pub fn outbound_allowlist(&self) -> Vec<String> {
         self.list("may_call")
     }
 
-    /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
+    /// The number of bytes that an access token with only `device:` scopes may write per hour; 0
+    /// means no limit.
     pub fn token_bytes_per_hour(&self) -> u64 {
         ringfort_base::size::parse_limit(self.value("token_volume")).unwrap_or(0)
     }
@@ -397,7 +397,7 @@ impl Config {
         self.non_empty_value("import_dir").map(PathBuf::from)
     }
 
-    /// Origins of web pages that may use the data routes.
+    /// The origins of the web pages that may call the data API from a browser (CORS).
     pub fn cors_origins(&self) -> Vec<String> {
         self.list("cors_origins")
     }
@@ -420,8 +420,8 @@ impl Config {
     /// `credential:NAME` and the service manager has not passed that credential.
     pub fn tls_files(&self) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
         let locate = |name: &str| {
-            file::locate(self.value(name))
-                .map_err(|error| self.error_at(name, format!("`{name}`: {error}")))
+            file::resolve_path(self.value(name))
+                .map_err(|error| self.error_for_key(name, format!("`{name}`: {error}")))
         };
 
         let are_both_set = !self.value("tls_cert").is_empty() && !self.value("tls_key").is_empty();
@@ -432,7 +432,7 @@ impl Config {
         }
     }
 
-    /// The local control socket.
+    /// The path of the Unix socket to which the command line connects.
     pub fn control_socket(&self) -> PathBuf {
         match self.value("control_socket") {
             "" => control_socket_of(&self.data_dir()),
@@ -447,7 +447,7 @@ impl Config {
 
     /// The addresses at which other nodes reach this node, if they differ from
     /// [`Self::peer_listen`].
-    pub fn advertise(&self) -> Vec<String> {
+    pub fn advertised_addresses(&self) -> Vec<String> {
         self.list("advertise")
     }
 
@@ -462,8 +462,8 @@ impl Config {
             .and_then(|weight| weight.parse().ok())
     }
 
-    /// Whether layout changes wait until an operator commits them. `None` unless `layout_commit` is
-    /// set explicitly.
+    /// Whether changes to the assignment of partitions to nodes (the layout) wait until an operator
+    /// commits them. `None` unless `layout_commit` is set explicitly.
     pub fn is_layout_commit_manual(&self) -> Option<bool> {
         self.explicit_value("layout_commit")
             .map(|mode| mode == "manual")
@@ -482,14 +482,14 @@ impl Config {
         ringfort_base::size::parse(self.value("disk_reserve")).unwrap_or(DISK_RESERVE_BYTES)
     }
 
-    /// The limit on the total size of the sinks' change logs. `None` selects the default, a share
-    /// of the disk.
-    pub fn log_bytes_max(&self) -> Option<u64> {
+    /// The limit on the total size of the change logs, which hold changes for delivery to external
+    /// systems (sinks). `None` selects the default, a share of the disk.
+    pub fn change_log_bytes_max(&self) -> Option<u64> {
         ringfort_base::size::parse(self.value("log_bytes_max")).ok()
     }
 
     /// When and where backups are made, if `backup_dir` names a directory.
-    pub fn backups(&self) -> Option<Schedule> {
+    pub fn explicit_backup_schedule(&self) -> Option<Schedule> {
         let dir = self.explicit_value("backup_dir")?;
         if ["", shared::BACKUPS_OFF].contains(&dir) {
             return None;
@@ -510,10 +510,14 @@ impl Config {
     }
 
     pub fn backup_schedule<Dir>(&self, dir: Dir) -> Option<Schedule<Dir>> {
-        let every =
+        let interval =
             Duration::from_millis(units::parse_duration_ms(self.value("backup_every")).ok()?);
-        let keep = self.value("backup_keep").parse().ok()?;
-        Some(Schedule { dir, every, keep })
+        let keep_count = self.value("backup_keep").parse().ok()?;
+        Some(Schedule {
+            dir,
+            interval,
+            keep_count,
+        })
     }
 
     /// The items of a comma-separated value.
@@ -521,7 +525,7 @@ impl Config {
         list_items(self.value(name)).map(str::to_owned).collect()
     }
 
-    /// The URL of the vendor's list of releases.
+    /// The URL of the list of releases that the software's vendor publishes.
     pub fn update_url(&self) -> Option<String> {
         self.non_empty_value("update_url")
     }
@@ -553,17 +557,17 @@ impl Config {
     }
 
     /// The log filter.
-    pub fn log(&self) -> &str {
+    pub fn log_filter(&self) -> &str {
         self.value("log")
     }
 }
 
 /// Where the control socket of a data directory is by default.
-pub fn control_socket_of(data: &Path) -> PathBuf {
-    if data == Path::new(INSTALLED_DATA_DIR) {
+pub fn control_socket_of(data_dir: &Path) -> PathBuf {
+    if data_dir == Path::new(INSTALLED_DATA_DIR) {
         INSTALLED_SOCKET.into()
     } else {
-        data.join("ctl.sock")
+        data_dir.join("ctl.sock")
     }
 }
 
@@ -588,18 +592,19 @@ fn find_default_file(
     environment: &[(OsString, OsString)],
     flags: &[(&'static str, String)],
 ) -> Option<PathBuf> {
-    let data = explicit_data_dir(environment, flags).unwrap_or_else(|| INSTALLED_DATA_DIR.into());
-    let file = default_file_for(&data);
+    let data_dir =
+        explicit_data_dir(environment, flags).unwrap_or_else(|| INSTALLED_DATA_DIR.into());
+    let file = default_file_for(&data_dir);
     file.exists().then_some(file)
 }
 
-/// The configuration file in the data directory if it exists, else [`DEFAULT_FILE`].
-pub fn default_file_for(data: &Path) -> PathBuf {
-    let file_in_data_dir = data.join(CONFIG_FILE_NAME);
+/// The configuration file in the data directory if it exists, else [`DEFAULT_CONFIG_FILE`].
+pub fn default_file_for(data_dir: &Path) -> PathBuf {
+    let file_in_data_dir = data_dir.join(CONFIG_FILE_NAME);
     if file_in_data_dir.exists() {
         file_in_data_dir
     } else {
-        DEFAULT_FILE.into()
+        DEFAULT_CONFIG_FILE.into()
     }
 }
 
@@ -641,7 +646,7 @@ mod tests {
 
     use super::{Config, Source};
 
-    fn read(text: &str) -> Result<Config, String> {
+    fn load_text(text: &str) -> Result<Config, String> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("r.toml");
         std::fs::write(&path, text).unwrap();
@@ -655,7 +660,7 @@ mod tests {
     #[test]
     fn an_unknown_key_error_gives_the_line_and_the_most_similar_key() {
         let error =
-            read("# a comment\nlisten = \"http://127.0.0.1:1\"\n  dsik_reserve = \"1GiB\"\n")
+            load_text("# a comment\nlisten = \"http://127.0.0.1:1\"\n  dsik_reserve = \"1GiB\"\n")
                 .unwrap_err();
         assert_eq!(
             error,
@@ -684,7 +689,7 @@ mod tests {
             "cors_origins = 'https://panel.example:443'",
             "cors_origins = 'https://panel.example:x'",
         ] {
-            let error = read(bad).unwrap_err();
+            let error = load_text(bad).unwrap_err();
             assert!(error.starts_with("/r.toml:"), "{bad}: {error}");
         }
     }
@@ -692,14 +697,14 @@ mod tests {
     #[test]
     fn the_installed_service_refuses_a_backup_dir_in_its_private_tmp() {
         for dir in ["/tmp", "/var/tmp/backups"] {
-            let error = read(&format!("backup_dir = '{dir}'")).unwrap_err();
+            let error = load_text(&format!("backup_dir = '{dir}'")).unwrap_err();
             assert!(
                 error.starts_with("/r.toml:1: `backup_dir`: the service has a /tmp"),
                 "{error}"
             );
         }
-        read("backup_dir = '/tmpfiles'").unwrap();
-        read("backup_dir = '/tmp/backups'\ndata = '/tmp/data'").unwrap();
+        load_text("backup_dir = '/tmpfiles'").unwrap();
+        load_text("backup_dir = '/tmp/backups'\ndata = '/tmp/data'").unwrap();
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The keys that can be set once for the whole cluster, and how they combine with a machine's own
-//! configuration.
+//! The shared keys: the configuration keys that can be set once for the whole cluster, and how they
+//! combine with a machine's own configuration.
 
 use std::path::Path;
 
@@ -14,24 +14,25 @@ use ringfort_proto::privacy;
 
 /// The value of `backup_dir` that selects the directory `backups` inside each machine's data
 /// directory.
-pub const BACKUPS_INSIDE: &str = "backups";
+pub const BACKUPS_IN_DATA_DIR: &str = "backups";
 /// The value of `backup_dir` that turns the machines' backups off. It is safe in a cluster of mixed
-/// releases: release 0.5.0 ignores a relative path in the cluster's settings, and then makes no
+/// releases: release 0.5.0 ignores a relative path in the cluster's settings, and so makes no
 /// backups either.
 pub const BACKUPS_OFF: &str = "off";
 /// The directory inside the data directory that holds the backups while `backup_dir` is not set.
-pub const DEFAULT_BACKUPS: &str = "default-backups";
+pub const DEFAULT_BACKUP_DIR: &str = "default-backups";
 const PEM_START: &str = "-----BEGIN";
 
-/// Keys that are set and tested together.
+/// Related keys, such as all keys for mail, that an operator sets and tests together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Group {
+pub struct KeyGroup {
     pub name: &'static str,
     pub keys: &'static [&'static str],
 }
 
-/// Keys that protect a machine from the cluster's admins. Only the machine's owner may set them.
-pub const GUARDS: Group = Group {
+/// Keys that limit what the cluster's admins can make a machine do: which servers it calls, which
+/// files it reads and which code it runs. Only the machine's owner may set them.
+pub const GUARDS: KeyGroup = KeyGroup {
     name: "guards",
     keys: &[
         "may_call",
@@ -43,8 +44,8 @@ pub const GUARDS: Group = Group {
     ],
 };
 
-pub const GROUPS: [Group; 14] = [
-    Group {
+pub const GROUPS: [KeyGroup; 14] = [
+    KeyGroup {
         name: "backups",
         keys: &[
             "backup_dir",
@@ -55,7 +56,7 @@ pub const GROUPS: [Group; 14] = [
             "backup_without",
         ],
     },
-    Group {
+    KeyGroup {
         name: "s3",
         keys: &[
             S3_URL,
@@ -67,7 +68,7 @@ pub const GROUPS: [Group; 14] = [
             "backup_s3_kms_key",
         ],
     },
-    Group {
+    KeyGroup {
         name: "mail",
         keys: &[
             "mail_server",
@@ -80,39 +81,39 @@ pub const GROUPS: [Group; 14] = [
             "mail_ca",
         ],
     },
-    Group {
+    KeyGroup {
         name: "hub",
         keys: &["hub_url", "hub_bundles", "check_in_every"],
     },
-    Group {
+    KeyGroup {
         name: "support",
         keys: &["support_mail", "support_url", "support_key"],
     },
-    Group {
+    KeyGroup {
         name: "updates",
         keys: &["update_url", "update_proxy", "update_ca", "update_window"],
     },
-    Group {
+    KeyGroup {
         name: "snmp",
         keys: &["snmp_master"],
     },
-    Group {
+    KeyGroup {
         name: "address",
         keys: &["cluster_names", "site_name"],
     },
-    Group {
+    KeyGroup {
         name: "web",
         keys: &["web_port", "web_url", "web_console_url", "web_proxies"],
     },
-    Group {
+    KeyGroup {
         name: "cors",
         keys: &["cors_origins"],
     },
-    Group {
+    KeyGroup {
         name: "calls",
         keys: &["call_ca"],
     },
-    Group {
+    KeyGroup {
         name: "syslog",
         keys: &[
             "syslog_url",
@@ -121,7 +122,7 @@ pub const GROUPS: [Group; 14] = [
             "syslog_resend_from",
         ],
     },
-    Group {
+    KeyGroup {
         name: "oidc",
         keys: &[
             "oidc_issuer",
@@ -137,14 +138,14 @@ pub const GROUPS: [Group; 14] = [
 ];
 
 /// Every shared key with its group.
-pub fn keys() -> impl Iterator<Item = (&'static str, Group)> {
+pub fn keys() -> impl Iterator<Item = (&'static str, KeyGroup)> {
     GROUPS
         .into_iter()
         .flat_map(|group| group.keys.iter().map(move |key| (*key, group)))
 }
 
 /// The group that is called `name`, or that contains the key `name`.
-pub fn group(name: &str) -> Option<Group> {
+pub fn find_group(name: &str) -> Option<KeyGroup> {
     GROUPS
         .into_iter()
         .find(|group| group.name == name || group.keys.contains(&name))
@@ -177,7 +178,8 @@ pub fn not_shared_message(name: &str) -> String {
     format!("there is no such setting; the most similar one is `{nearest}`")
 }
 
-/// The lowest format level of the cluster at which every machine's release supports this setting.
+/// The lowest format level at which this setting may be stored. The format level is the version of
+/// the data formats that every machine's release supports.
 pub fn required_level(key: &str, value: &str) -> Level {
     let is_plain_relay =
         key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
@@ -205,7 +207,7 @@ pub fn redacted_value(key: &str, value: &str) -> Option<String> {
     } else if is_pem(value) {
         Some(value.to_owned())
     } else {
-        Some(redact::addresses(value))
+        Some(redact::without_credentials(value))
     }
 }
 
@@ -213,7 +215,7 @@ pub fn redacted_value(key: &str, value: &str) -> Option<String> {
 /// replaced by its size and fingerprints.
 pub fn short(value: &str) -> String {
     if !is_pem(value) {
-        return redact::addresses(value);
+        return redact::without_credentials(value);
     }
 
     let bodies = value
@@ -292,7 +294,7 @@ pub enum SharedValueError {
 
 impl Config {
     /// Checks a value for a shared key.
-    pub fn check_shared(&self, key: &str, value: &str) -> Result<(), SharedValueError> {
+    pub fn check_shared_value(&self, key: &str, value: &str) -> Result<(), SharedValueError> {
         let is_inline_pem = key.ends_with("_ca") && is_pem(value);
         if is_inline_pem && value.contains("PRIVATE KEY") {
             return Err(SharedValueError::PrivatePemKey);
@@ -316,7 +318,7 @@ impl Config {
 
         let is_path = ["backup_dir", "import_dir", "snmp_master"].contains(&key)
             || key.ends_with("_ca") && !is_inline_pem;
-        let is_keyword = key == "backup_dir" && [BACKUPS_INSIDE, BACKUPS_OFF].contains(&value);
+        let is_keyword = key == "backup_dir" && [BACKUPS_IN_DATA_DIR, BACKUPS_OFF].contains(&value);
         if is_path && !Path::new(value).is_absolute() && !is_keyword {
             let alternatives = match key {
                 "backup_dir" => {
@@ -338,23 +340,23 @@ impl Config {
 
     /// Returns a copy with the cluster's settings for the keys that this machine does not set
     /// itself. Values that this release rejects are left out.
-    pub fn with_cluster(&self, settings: &Settings) -> Self {
+    pub fn with_cluster_settings(&self, settings: &Settings) -> Self {
         let mut merged = self.clone();
         for (key, _) in keys().filter(|(key, _)| self.explicit_value(key).is_none()) {
             if let Some(value) = settings
                 .get(key)
                 .map(|value| value.reveal())
-                .filter(|value| self.check_shared(key, value).is_ok())
+                .filter(|value| self.check_shared_value(key, value).is_ok())
             {
                 // `set` fails only for a password, which is not a key of `Config` and is skipped.
-                let _fails_for_password = merged.set(key, value.to_owned(), Source::Cluster);
+                let _set_result = merged.set(key, value.to_owned(), Source::Cluster);
             }
         }
         merged
     }
 
     /// Describes each value that differs in `next`, for the audit log.
-    pub fn changes_to(&self, next: &Self) -> Vec<String> {
+    pub fn describe_changes_to(&self, next: &Self) -> Vec<String> {
         self.differing_keys(next)
             .into_iter()
             .map(|key| describe_change(key, self.value(key), next.value(key)))
@@ -387,7 +389,7 @@ mod tests {
 
     #[test]
     fn cluster_settings_apply_only_to_shared_keys_that_the_machine_does_not_set() {
-        let machine = Config::from_text("backup_keep = 3\nmail_to = \"\"").unwrap();
+        let machine_config = Config::from_text("backup_keep = 3\nmail_to = \"\"").unwrap();
         let cluster_settings = [
             ("backup_keep", "9"),
             ("mail_to", "a@b"),
@@ -395,12 +397,12 @@ mod tests {
             ("data", "/x"),
             ("mail_weekly", "maybe"),
         ];
-        let merged = machine.with_cluster(
+        let merged = machine_config.with_cluster_settings(
             &cluster_settings
                 .map(|(key, value)| (key.to_owned(), Secret::new(value.to_owned())))
                 .into(),
         );
-        assert_eq!(machine.differing_keys(&merged), ["backup_every"]);
+        assert_eq!(machine_config.differing_keys(&merged), ["backup_every"]);
     }
 
     #[test]
@@ -418,7 +420,10 @@ mod tests {
         for text in disabling_configs {
             assert!(!has_default(text), "{text}");
             assert!(
-                Config::from_text(text).unwrap().backups().is_none(),
+                Config::from_text(text)
+                    .unwrap()
+                    .explicit_backup_schedule()
+                    .is_none(),
                 "{text}"
             );
         }
@@ -429,7 +434,10 @@ mod tests {
     fn every_shared_key_changes_without_a_restart() {
         let config = Config::default();
         for (key, _) in keys().filter(|(key, _)| !super::is_password(key)) {
-            assert!(config.rows().any(|row| row.key == key && row.live), "{key}");
+            assert!(
+                config.rows().any(|row| row.key == key && row.is_reloadable),
+                "{key}"
+            );
         }
     }
 
@@ -443,7 +451,9 @@ mod tests {
             ("mail_ca", "-----BEGIN PRIVATE KEY-----s3cret"),
             (MAIL_PASSWORD, "s3cret\nmore"),
         ] {
-            let error = Config::default().check_shared(key, value).unwrap_err();
+            let error = Config::default()
+                .check_shared_value(key, value)
+                .unwrap_err();
             assert!(!error.to_string().contains("s3cret"), "{error}");
         }
         assert_eq!(

@@ -13,17 +13,23 @@ use ringfort_base::file::Privacy;
 const CONFIG_BYTES_MAX: usize = 256 * 1024;
 
 pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
-    let before = text.get(..offset).unwrap_or(text);
-    let line = before.matches('\n').count() + 1;
+    let text_before = text.get(..offset).unwrap_or(text);
+    let line = text_before.matches('\n').count() + 1;
     (
         line,
-        before.rsplit('\n').next().unwrap_or("").chars().count() + 1,
+        text_before
+            .rsplit('\n')
+            .next()
+            .unwrap_or("")
+            .chars()
+            .count()
+            + 1,
     )
 }
 
 /// Converts a string, an integer, a boolean or a list of strings to text. A list is joined by
 /// commas. Returns `None` for any other item.
-pub(super) fn text_of(item: &Item) -> Option<String> {
+pub(super) fn toml_item_to_text(item: &Item) -> Option<String> {
     if let Some(text) = item.as_str() {
         return Some(text.to_owned());
     }
@@ -42,11 +48,11 @@ pub(super) fn text_of(item: &Item) -> Option<String> {
     Some(list?.join(","))
 }
 
-/// Reads a configuration file. Symbolic links are followed, because the operator chose the path.
-/// All other checks of `file::read` apply.
+/// Reads a configuration file. `file::read` refuses symbolic links, so the path is resolved first.
+/// Following a link is safe here, because the operator chose the path.
 pub(super) fn read_config_text(path: &Path) -> Result<String, ConfigError> {
     let read_error = |error: &dyn fmt::Display| ConfigError {
-        place: path.display().to_string(),
+        location: path.display().to_string(),
         reason: format!("cannot be read: {error}"),
     };
     let file = std::fs::canonicalize(path).map_err(|error| read_error(&error))?;
@@ -59,7 +65,7 @@ pub(super) fn read_config_text(path: &Path) -> Result<String, ConfigError> {
             .into_owned();
         let (line, column) = line_and_column(&text, text.len());
         ConfigError {
-            place: format!("{}:{line}:{column}", path.display()),
+            location: format!("{}:{line}:{column}", path.display()),
             reason: "is not UTF-8 text".to_owned(),
         }
     })

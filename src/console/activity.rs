@@ -1,12 +1,12 @@
-//! `/activity`: one search over the timeline, the log and the crash reports. Each of the three also
-//! has its own page with more filters.
+//! `/activity`: one search over the timeline of cluster events, the log and the crash reports. Each
+//! of the three also has its own page with more filters.
 
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::alarms::{AlarmView, Names};
-use crate::crashes::Group;
+use crate::alarms::{AlarmView, MachineNames};
+use crate::crashes::CrashGroup;
 use crate::logs::LogRow;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{alarms, crashes, logs, page, show};
@@ -43,8 +43,8 @@ pub struct Search {
 
 impl Search {
     /// Parses the filters from the URL's query.
-    pub fn of(query: &Query) -> Result<Self, Problem> {
-        let since = query.non_empty("since")?.unwrap_or("1d").to_owned();
+    pub fn from_query(query: &Query) -> Result<Self, Problem> {
+        let since = query.non_empty_text("since")?.unwrap_or("1d").to_owned();
         Filter::parse_instant_ms(&since).map_err(|why| bad_parameter("since", why))?;
         let node = match query.text("node")? {
             None | Some("") => None,
@@ -76,7 +76,8 @@ impl Search {
         self.node == Some(*node)
     }
 
-    /// Builds the query for the page at `path`, without the empty parameters.
+    /// Converts the filters to the query of the page at `path`, without the empty parameters.
+    /// `level` is the log level to filter by, or empty.
     fn query_for(&self, path: &str, level: &str) -> Result<Query, Problem> {
         let filters = [
             ("text", self.text.clone()),
@@ -108,17 +109,17 @@ struct ActivityPage {
 
 struct ActivityView {
     search: Search,
-    names: Names,
+    names: MachineNames,
     active_alarms: Vec<AlarmView>,
     /// The entries of the timeline, newest first.
     changes: Vec<EntryView>,
     lines: Vec<LogRow>,
-    crashes: Vec<Group>,
+    crashes: Vec<CrashGroup>,
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
-    let search = Search::of(&Query::parse(&uri, &["text", "since", "node"])?)?;
-    let page = Page::live(&node, &visit, Section::Diagnostics, "Activity");
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let search = Search::from_query(&Query::parse(&uri, &["text", "since", "node"])?)?;
+    let page = Page::live(&node, &context, Section::Diagnostics, "Activity");
     // A text search may read the whole stored history, which is too costly to repeat for each live
     // update of the page.
     let page = Page {
@@ -128,11 +129,11 @@ pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
 
     page::render(&ActivityPage {
         page,
-        view: view(&node, search).await?,
+        view: build_view(&node, search).await?,
     })
 }
 
-async fn view(node: &Node, search: Search) -> Result<ActivityView, Problem> {
+async fn build_view(node: &Node, search: Search) -> Result<ActivityView, Problem> {
     let names = node.control.node_names();
     // Without a search text, show only the warnings and errors of the log.
     let level = if search.text.is_empty() { "warn" } else { "" };
@@ -144,7 +145,7 @@ async fn view(node: &Node, search: Search) -> Result<ActivityView, Problem> {
     );
 
     let active_alarms = if search.text.is_empty() {
-        alarms::of_all(&active_alarms.alarms, &names)
+        alarms::views_of_cluster(&active_alarms.alarms, &names)
     } else {
         Vec::new()
     };
@@ -170,7 +171,7 @@ async fn timeline_entries(node: &Node, search: &Search) -> Vec<EntryView> {
 
     let mut entries = node.timeline.view(&filter).await.entries;
     if search.text.is_empty() {
-        crate::diagnostics::timeline::fold_alarms(&mut entries);
+        crate::diagnostics::timeline::drop_consequent_alarms(&mut entries);
     }
 
     entries.reverse();
@@ -182,15 +183,16 @@ async fn log_rows(node: &Node, search: &Search, level: &str) -> Result<Vec<LogRo
     logs::newest_rows(node, &search.query_for(logs::LOGS, level)?, ROWS_MAX).await
 }
 
-async fn crash_groups(node: &Node, search: &Search) -> Result<Vec<Group>, Problem> {
+async fn crash_groups(node: &Node, search: &Search) -> Result<Vec<CrashGroup>, Problem> {
     // Search the crash reports of all days, because their filter accepts only whole days and few
     // reports are stored.
-    let unlimited_search = Search {
+    let all_time_search = Search {
         since: String::new(),
         ..search.clone()
     };
 
-    let mut groups = crashes::groups(node, &unlimited_search.query_for(crashes::LIST, "")?).await?;
+    let mut groups =
+        crashes::matching_groups(node, &all_time_search.query_for(crashes::LIST_PATH, "")?).await?;
     groups.truncate(CRASHES_MAX);
     Ok(groups)
 }

@@ -1,6 +1,6 @@
 //! Rewrites messages that were written for the command line, for a user of the web console. A flag
-//! becomes the matching form field. A command becomes the name of the equivalent page, followed by
-//! the command, which identifies the action on that page.
+//! becomes the matching form field. A command becomes the name of the equivalent page. The command
+//! itself follows in parentheses, so that the user knows which action on that page is meant.
 
 use crate::form::{self, stale};
 use crate::show;
@@ -82,7 +82,8 @@ const PAGES_BY_COMMAND: [(&[&str], &str); 19] = [
     (&["site"], "Machines › Second site"),
 ];
 
-/// Words that precede a command or flag, each with its replacement for use before a page or field.
+/// Words that may precede a command or flag, each with the word that suits a page or field instead:
+/// "run `ringfort …`" becomes "use the page …".
 const VERB_REPLACEMENTS: [(&str, &str); 6] = [
     ("run ", "use "),
     ("Run ", "Use "),
@@ -92,8 +93,8 @@ const VERB_REPLACEMENTS: [(&str, &str); 6] = [
     ("until ", "until you use "),
 ];
 
-/// Rewrites a problem's detail as a sentence for the console.
-pub fn of_problem(problem: &Problem) -> String {
+/// Rewrites the message of an HTTP error as a sentence for the console.
+pub fn problem_sentence(problem: &Problem) -> String {
     // These problems quote text from users or their code, which must not be rewritten.
     let is_quotation =
         [stale::CONFLICT_CODE, form::NAME_TAKEN_CODE, METHOD_FAILED].contains(&problem.code);
@@ -129,7 +130,7 @@ pub fn sentence(message: &str) -> String {
 }
 
 /// The name of the form field for the first known flag in a message.
-pub fn field(message: &str) -> Option<&'static str> {
+pub fn field_named_in(message: &str) -> Option<&'static str> {
     message
         .split('`')
         .skip(1)
@@ -174,7 +175,7 @@ fn describe_page(code_span: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{field, sentence};
+    use super::{field_named_in, sentence};
 
     #[test]
     fn flags_become_fields_and_commands_become_pages() {
@@ -207,7 +208,7 @@ mod tests {
             assert_eq!(sentence(message), expected);
         }
         assert_eq!(
-            field("column `a` repeats (`--key`, `--sheet`)"),
+            field_named_in("column `a` repeats (`--key`, `--sheet`)"),
             Some("key")
         );
     }

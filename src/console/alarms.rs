@@ -12,7 +12,7 @@ use ringfort_proto::alarm_code::{Code, Severity};
 mod help;
 
 /// The names of the machines, by id.
-pub type Names = BTreeMap<NodeId, String>;
+pub type MachineNames = BTreeMap<NodeId, String>;
 
 /// An alarm, together with the alarms that it caused.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,8 +24,8 @@ pub struct AlarmView {
     /// The headline, without a full stop.
     pub summary: String,
     pub since: String,
-    /// The cause, for alarms that show it outside the collapsed details. Only the cause names the
-    /// affected token, bucket or job; the summary does not.
+    /// The cause, if it is shown outside the collapsed details. That is done for alarms about a
+    /// token, bucket or job, because the summary does not name the affected one.
     pub cause: Option<Prose>,
     /// The first sentence of the advice.
     pub to_do: Prose,
@@ -34,58 +34,59 @@ pub struct AlarmView {
     pub details: Vec<Prose>,
     /// The link to the manual, or `None` for an alarm code that only a newer release knows.
     pub help: Option<&'static str>,
+    /// The console page on which the operator can fix the problem.
     pub remedy: Option<Remedy>,
 }
 
 /// Returns a machine's name, or its id if the name is unknown.
-pub fn name_of(names: &Names, node: NodeId) -> String {
+pub fn name_of(names: &MachineNames, node: NodeId) -> String {
     let name = names.get(&node).cloned();
     name.unwrap_or_else(|| format!("machine {node}"))
 }
 
 /// Builds the views of the alarms that one machine has raised.
-pub fn of(alarms: &[Alarm], names: &Names) -> Vec<AlarmView> {
+pub fn views_of_machine(alarms: &[Alarm], names: &MachineNames) -> Vec<AlarmView> {
     let documents: Vec<_> = alarms.iter().map(AlarmDocument::from).collect();
     views(&documents, names)
 }
 
 /// Builds the views of the alarms that all machines have reported.
-pub fn of_all(reported: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
+pub fn views_of_cluster(reported: &[ReportedAlarm], names: &MachineNames) -> Vec<AlarmView> {
     let documents: Vec<_> = reported.iter().map(|report| report.alarm.clone()).collect();
     views(&documents, names)
 }
 
-fn views(alarms: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
+fn views(alarms: &[AlarmDocument], names: &MachineNames) -> Vec<AlarmView> {
     alarms
         .chunk_by(|_, next| next.follows_from.is_some())
-        .filter_map(|group| view(group, names))
+        .filter_map(|related_alarms| view(related_alarms, names))
         .collect()
 }
 
 /// Returns the cause, the advice and the remedy, worded for the console instead of the command
 /// line.
 fn describe(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
-    let remedy =
-        Code::from_name(&alarm.code).map(|code| Remedy::of(code, alarm.node, &alarm.facts()));
+    let remedy = Code::from_name(&alarm.code)
+        .map(|code| Remedy::for_alarm(code, alarm.node, &alarm.facts()));
 
     // An alarm that the app raised keeps the advice that the app's vendor wrote.
-    let to_do = match &remedy {
+    let advice = match &remedy {
         Some(remedy) if alarm.code != Code::AppAlarm.name() => remedy.to_do(&alarm.to_do),
         Some(_) | None => alarm.to_do.clone(),
     };
 
-    (remedy::cause_without_commands(&alarm.cause), to_do, remedy)
+    (remedy::cause_without_commands(&alarm.cause), advice, remedy)
 }
 
-fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
-    let (root, caused_alarms) = group.split_first()?;
-    let code = Code::from_name(&root.code);
-    let name = match root.node {
-        Some(node) if root.also_on.is_empty() => Some(name_of(names, node)),
+fn view(related_alarms: &[AlarmDocument], names: &MachineNames) -> Option<AlarmView> {
+    let (root_cause, caused_alarms) = related_alarms.split_first()?;
+    let code = Code::from_name(&root_cause.code);
+    let name = match root_cause.node {
+        Some(node) if root_cause.also_on.is_empty() => Some(name_of(names, node)),
         Some(_) | None => None,
     };
 
-    let (cause, to_do, remedy) = describe(root);
+    let (cause, to_do, remedy) = describe(root_cause);
     let (to_do, remaining_advice) = first_sentence(&to_do);
     let consequences = caused_alarms
         .iter()
@@ -94,7 +95,7 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
 
     let shows_cause = code.is_some_and(|code| {
         code.is_about_usage()
-            || code.is_shared()
+            || code.has_common_cause()
             || matches!(
                 code,
                 Code::AppAlarm | Code::JobsDead | Code::QueueUnattended
@@ -107,23 +108,26 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
         .chain(consequences)
         .filter(|text| !text.is_empty());
 
-    let is_critical = group
+    let is_critical = related_alarms
         .iter()
         .any(|alarm| alarm.severity == Severity::Critical);
-    let node_suffix = root.node.map(|node| format!("-{node}")).unwrap_or_default();
+    let node_suffix = root_cause
+        .node
+        .map(|node| format!("-{node}"))
+        .unwrap_or_default();
     Some(AlarmView {
         id: format!("alarm-{}{node_suffix}", code.map_or("other", Code::name)),
         kind: if is_critical { "bad" } else { "warn" },
         summary: code.map_or_else(
             || {
-                first_sentence(&root.cause)
+                first_sentence(&root_cause.cause)
                     .0
                     .trim_end_matches('.')
                     .to_owned()
             },
             |code| code.summary(name.as_deref()),
         ),
-        since: root.since.clone(),
+        since: root_cause.since.clone(),
         cause: shows_cause.then(|| Prose::of(&cause)),
         to_do: Prose::of(to_do),
         details: details.map(|text| Prose::of(&text)).collect(),
@@ -146,7 +150,7 @@ fn first_sentence(text: &str) -> (&str, &str) {
 
 #[cfg(test)]
 mod tests {
-    use super::{first_sentence, of};
+    use super::{first_sentence, views_of_machine};
     use ringfort_base::id::NodeId;
     use ringfort_observe::alarm::{Alarm, Finding, Subject, group_by_root_cause};
     use ringfort_proto::alarm_code::Code;
@@ -175,7 +179,7 @@ mod tests {
             alarm(Code::MemberDown, node, "Start it."),
         ]);
         let names = [(NodeId(2), "n2".to_owned())].into();
-        let views = of(&alarms, &names);
+        let views = views_of_machine(&alarms, &names);
         assert_eq!(
             (views.len(), &*views[0].summary, views[0].kind),
             (1, "n2 is down", "warn")

@@ -1,5 +1,6 @@
-//! `/application`: shows the app's versions and health, and deploys packages. The shorter path
-//! `/app/` is reserved for the app's own handlers.
+//! `/application`: shows the versions and health of the app (the JavaScript program that the
+//! cluster hosts), and deploys its packages. The shorter path `/app/` is reserved for the app's own
+//! handlers.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use axum::http::Uri;
 
 use crate::advice;
 use crate::app::servers::ServerForm;
-use crate::curves::{self, Charts, Curves, Select, TrafficTable};
+use crate::curves::{self, ChartBuilder, Charts, SeriesFilter, TrafficTable};
 use crate::form::Form;
 use crate::overview;
 use crate::page::{self, HandlerResult, Page, RequestContext, Section};
@@ -22,9 +23,11 @@ use ringfort_base::{sort, units};
 use ringfort_diagnostics::history::series::Range;
 use ringfort_diagnostics::history::trends::view::LastingChange;
 use ringfort_http::query::Query;
-use ringfort_hub::view::Pending;
+use ringfort_hub::view::PendingDecisions;
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{APP_CALLS, EXPORT, HANDLER, SERVER as SERVER_KIND};
+use ringfort_observe::outcomes::{
+    APP_CALLS, HTTP_HANDLER_EXPORT, KIND_EXPORT, KIND_SERVER as SERVER_KIND,
+};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_proto::hub::OfferKind;
@@ -59,18 +62,22 @@ const SUCCESS_MESSAGES: &[(&str, &str)] = &[
 #[template(path = "app/page.html")]
 struct AppPage {
     page: Page,
-    pending: Pending,
+    /// The update offers and diagnostics requests from the app's vendor that wait for an admin.
+    pending: PendingDecisions,
     status: AppStatus,
     range: Range,
     /// The CSS class and the text of the message about the last action.
     notice: Option<(&'static str, String)>,
-    /// The lasting changes in the cluster's metrics that concern the app.
+    /// The sustained changes in the cluster's metrics that concern the app, as opposed to brief
+    /// spikes.
     causes: Vec<LastingChange>,
-    /// A bucket that is linked to the second site, and whose values there could be overwritten if
-    /// the app were started after a restore.
+    /// A bucket that is replicated to a second cluster (the second site). If the app were started
+    /// after a restore, its restored objects could overwrite that site's newer values.
     endangered_bucket: Option<String>,
     charts: Charts,
+    /// The calls to each function that the app exports.
     exports: TrafficTable,
+    /// The app's calls to each external server.
     servers: TrafficTable,
     /// One form for each server in `status`.
     forms: Vec<ServerForm>,
@@ -82,15 +89,15 @@ struct PlanPage {
     page: Page,
     plan: Plan,
     is_applied: bool,
-    /// Set if the package came from the vendor's hub. Before the deployment, the hub must confirm
-    /// that it still offers the package.
+    /// The package's digest, if it came from the vendor's server (the hub). Before the deployment,
+    /// the hub must confirm that it still offers the package.
     offered_sha256: Option<String>,
 }
 
 impl PlanPage {
-    fn new(node: &Node, visit: &RequestContext, plan: Plan) -> Self {
+    fn new(node: &Node, context: &RequestContext, plan: Plan) -> Self {
         Self {
-            page: Page::new(node, visit, Section::App, "Plan"),
+            page: Page::new(node, context, Section::App, "Plan"),
             plan,
             is_applied: false,
             offered_sha256: None,
@@ -103,7 +110,7 @@ fn prose(text: &str) -> Prose {
 }
 
 impl AppPage {
-    async fn new(node: &Node, visit: &RequestContext, range: Range) -> Self {
+    async fn new(node: &Node, context: &RequestContext, range: Range) -> Self {
         let (status, snapshot) = tokio::join!(node.app.status(), node.trends.snapshot());
         let mut causes = snapshot
             .as_ref()
@@ -111,40 +118,42 @@ impl AppPage {
             .unwrap_or_default();
         causes.retain(|cause| cause.resources.contains(&Resource::APP));
 
-        let curves = Curves::new(snapshot, range);
+        let metrics = ChartBuilder::new(snapshot, range);
         let row = |kind: &str, name: &str| {
-            curves.row(name, Some(curves::url(kind, name)), &|series| {
+            metrics.traffic_row(name, Some(curves::url(kind, name)), &|series| {
                 series.kind == kind && series.object == name
             })
         };
         let exports = status
             .exports()
             .iter()
-            .map(|export| row(EXPORT, &export.name))
+            .map(|export| row(KIND_EXPORT, &export.name))
             .collect();
         let servers = status
             .servers
             .iter()
             .map(|server| row(SERVER_KIND, &server.name))
             .collect();
-        let lines: [(_, Select<'_>); 3] = [
+        let lines: [(_, SeriesFilter<'_>); 3] = [
             ("Requests", &|series| series.activity == APP_CALLS),
             ("Methods", &|series| {
-                series.kind == EXPORT && series.object.contains('.')
+                series.kind == KIND_EXPORT && series.object.contains('.')
             }),
             ("Jobs", &|series| {
-                series.kind == EXPORT && series.object != HANDLER && !series.object.contains('.')
+                series.kind == KIND_EXPORT
+                    && series.object != HTTP_HANDLER_EXPORT
+                    && !series.object.contains('.')
             }),
         ];
 
         Self {
-            page: Page::live(node, visit, Section::App, "App"),
-            pending: node.vendor_hub.pending(),
+            page: Page::live(node, context, Section::App, "App"),
+            pending: node.vendor_hub.pending_decisions(),
             range,
             notice: None,
             causes,
-            endangered_bucket: node.deployments.endangered_bucket(),
-            charts: curves.charts("Calls", &lines),
+            endangered_bucket: node.deployments.bucket_at_risk_of_overwrite(),
+            charts: metrics.charts("Calls", &lines),
             exports: TrafficTable {
                 id: "exports",
                 title: "Exports",
@@ -158,7 +167,7 @@ impl AppPage {
             forms: status
                 .servers
                 .iter()
-                .map(|server| ServerForm::of(node, &server.name))
+                .map(|server| ServerForm::from_stored(node, &server.name))
                 .collect(),
             status,
         }
@@ -182,40 +191,40 @@ impl AppPage {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["done", "range"])?;
     let success_message = page::success_message_of(&query, SUCCESS_MESSAGES)?;
     let notice = (!success_message.is_empty()).then(|| ("ok", success_message.to_owned()));
     page::render(&AppPage {
         notice,
-        ..AppPage::new(&node, &visit, overview::parse_range(&query)?).await
+        ..AppPage::new(&node, &context, overview::parse_range(&query)?).await
     })
 }
 
 pub async fn plan(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     upload: Upload,
 ) -> HandlerResult {
     let plan = node
         .deployments
         .plan(receive_package(upload).await?.into())
         .await?;
-    page::render(&PlanPage::new(&node, &visit, plan))
+    page::render(&PlanPage::new(&node, &context, plan))
 }
 
 /// Renders the deployment plan for a package that the vendor's hub offers, for an admin to confirm.
 pub(crate) fn show_offered_plan(
     node: &Node,
-    visit: &RequestContext,
+    context: &RequestContext,
     plan: Plan,
     offered_sha256: Option<String>,
 ) -> HandlerResult {
-    page::render_at(
+    page::render_at_url(
         PAGE.to_owned(),
         &PlanPage {
             offered_sha256,
-            ..PlanPage::new(node, visit, plan)
+            ..PlanPage::new(node, context, plan)
         },
     )
 }
@@ -227,7 +236,9 @@ async fn receive_package(upload: Upload) -> Result<Vec<u8>, NodeError> {
         bytes
             .extend_from_slice(&chunk.map_err(|error| NodeError::UploadBroken(error.to_string()))?);
         if bytes.len() > PACKAGE_BYTES_MAX {
-            return Err(NodeError::Unsuitable(package::TOO_LARGE_MESSAGE.to_owned()));
+            return Err(NodeError::Unprocessable(
+                package::TOO_LARGE_MESSAGE.to_owned(),
+            ));
         }
     }
     Ok(bytes)
@@ -235,17 +246,17 @@ async fn receive_package(upload: Upload) -> Result<Vec<u8>, NodeError> {
 
 pub async fn submit_action(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let Some(plan) = Box::pin(execute_action(&node, &visit, &form)).await? else {
+    let Some(plan) = Box::pin(execute_action(&node, &context, &form)).await? else {
         return Ok(page::redirect_with_success(PAGE, form.text("do")));
     };
 
-    // Render the result instead of redirecting, because it may contain a sink's secret, which is
-    // shown only once.
-    let page = Page::new(&node, &visit, Section::App, "Deployment");
-    page::render_at(
+    // Render the result instead of redirecting, because it may contain the secret of a sink (an
+    // outgoing change feed), which is shown only once.
+    let page = Page::new(&node, &context, Section::App, "Deployment");
+    page::render_at_url(
         PAGE.to_owned(),
         &PlanPage {
             page,
@@ -258,12 +269,13 @@ pub async fn submit_action(
 
 async fn execute_action(
     node: &Node,
-    visit: &RequestContext,
+    context: &RequestContext,
     form: &Form,
 ) -> Result<Option<Plan>, NodeError> {
     let deployments = &node.deployments;
-    let stale_form_error =
-        |_unreadable| NodeError::Unsuitable("load the page again; nothing was changed".to_owned());
+    let stale_form_error = |_parse_error| {
+        NodeError::Unprocessable("load the page again; nothing was changed".to_owned())
+    };
     let revision = form
         .text("revision")
         .parse()
@@ -272,7 +284,7 @@ async fn execute_action(
     let is_confirmed = node
         .control
         .state()
-        .current_app()
+        .current_app_version()
         .is_ok_and(|app| app.name == form.text("confirm").trim());
 
     match form.text("do") {
@@ -291,20 +303,20 @@ async fn execute_action(
             };
             let package = deployments.planned_package(form.text("sha256")).await?;
             deployments
-                .apply(&visit.caller, package, options)
+                .apply(&context.caller, package, options)
                 .await
                 .map(Some)
         }
         "start" => deployments
-            .start(&visit.caller, !form.text("accept_overwrite").is_empty())
+            .start(&context.caller, !form.text("accept_overwrite").is_empty())
             .await
             .map(|_| None),
         "rollback" => deployments
-            .roll_back(&visit.caller, revision?)
+            .roll_back(&context.caller, revision?)
             .await
             .map(|_| None),
-        "remove" if is_confirmed => deployments.remove(&visit.caller).await.map(|()| None),
-        _ => Err(NodeError::Unsuitable(
+        "remove" if is_confirmed => deployments.remove(&context.caller).await.map(|()| None),
+        _ => Err(NodeError::Unprocessable(
             "type the app's name to remove it; nothing was changed".to_owned(),
         )),
     }
@@ -312,27 +324,27 @@ async fn execute_action(
 
 pub async fn submit_server(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     form: Form,
 ) -> HandlerResult {
     let name = form.text("name");
     let message_key = match form.text("do") {
         "test" => {
-            let test_result = servers::test(&node, &visit.caller, name).await;
+            let test_result = servers::send_test_request(&node, &context.caller, name).await;
             let notice = Some(
                 test_result.unwrap_or_else(|error| ("bad", format!("The test failed: {error}."))),
             );
             return page::render(&AppPage {
                 notice,
-                ..AppPage::new(&node, &visit, Range::Fine).await
+                ..AppPage::new(&node, &context, Range::FifteenMinutes).await
             });
         }
         "remove" => node
             .app_servers
-            .set(&visit.caller, name, None)
+            .set(&context.caller, name, None)
             .await
             .map(|()| "server-removed"),
-        _ => servers::save(&node, &visit.caller, &form)
+        _ => servers::save(&node, &context.caller, &form)
             .await
             .map(|changed| if changed { "server" } else { "unchanged" }),
     };
@@ -342,7 +354,7 @@ pub async fn submit_server(
 
 pub async fn submit_secret(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     form: Form,
 ) -> HandlerResult {
     let (value, message_key) = match (
@@ -356,6 +368,6 @@ pub async fn submit_secret(
         (_, value) => (Some(Secret::new(value)), "secret"),
     };
 
-    secrets::set(&node.control, &visit.caller, form.text("name"), value).await?;
+    secrets::set(&node.control, &context.caller, form.text("name"), value).await?;
     Ok(page::redirect_with_success(PAGE, message_key))
 }

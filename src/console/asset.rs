@@ -25,7 +25,7 @@ const VERSION_CHARS: usize = 12;
 
 #[derive(Embed)]
 #[folder = "../../static/"]
-struct Static;
+struct StaticFiles;
 
 fn version(file: &EmbeddedFile) -> String {
     let mut hash = codec::hex(&file.metadata.sha256_hash());
@@ -35,7 +35,7 @@ fn version(file: &EmbeddedFile) -> String {
 
 /// Returns the URL of an asset, such as `/static/0123456789ab/console.css`.
 pub fn url(name: &str) -> String {
-    let version = Static::get(name).map_or_else(|| "absent".to_owned(), |file| version(&file));
+    let version = StaticFiles::get(name).map_or_else(|| "absent".to_owned(), |file| version(&file));
     format!("/static/{version}/{name}")
 }
 
@@ -54,7 +54,7 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
     let rest = path.strip_prefix("/static/").unwrap_or_default();
     let (requested_version, name) = rest.split_once('/').ok_or_else(not_found)?;
     let media_type = media_type(name).ok_or_else(not_found)?;
-    let file = Static::get(name).ok_or_else(not_found)?;
+    let file = StaticFiles::get(name).ok_or_else(not_found)?;
 
     let version = version(&file);
     let compressed = if accepts_gzip(headers) {
@@ -68,8 +68,8 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
     );
 
     // A page from another release may request a different version of the file. The browser gets
-    // this release's version, and must not cache it under that URL.
-    let caching = if requested_version == version {
+    // this release's version instead, and must not cache it under the other version's URL.
+    let cache_control = if requested_version == version {
         "public, max-age=31536000, immutable"
     } else {
         "no-cache"
@@ -78,7 +78,7 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
         .get(header::IF_NONE_MATCH)
         .is_some_and(|cached_etag| cached_etag.as_bytes() == etag.as_bytes());
     let cache_headers = [
-        (header::CACHE_CONTROL, caching),
+        (header::CACHE_CONTROL, cache_control),
         (header::ETAG, etag.as_str()),
         (header::VARY, "accept-encoding"),
     ];
@@ -102,7 +102,7 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
 /// Returns the gzipped file, from its precompressed copy if there is one. Compressing on demand is
 /// cheap, because a browser requests a file only once per release.
 fn compress(name: &str, file: &EmbeddedFile) -> Option<Cow<'static, [u8]>> {
-    if let Some(precompressed) = Static::get(&format!("{name}.gz")) {
+    if let Some(precompressed) = StaticFiles::get(&format!("{name}.gz")) {
         return Some(precompressed.data);
     }
 

@@ -1,6 +1,6 @@
-//! Line charts, drawn as SVG on the server. The page stretches only the SVG view box with the
-//! lines, so the labels around it stay readable at every width. Each chart has a title, a
-//! description and a table of its values.
+//! Line charts, drawn as SVG on the server. Only the area with the lines stretches with the page.
+//! The labels are outside that area, so they stay readable at every width. Each chart has a title,
+//! a description and a table of its values.
 
 use std::fmt::Write as _;
 
@@ -9,8 +9,8 @@ use ringfort_base::units;
 
 pub mod axis;
 
-/// The width of the SVG view box. In a chart of fifteen minutes, a step of five seconds spans
-/// several units.
+/// The width of the SVG view box. In a chart of fifteen minutes, samples that are five seconds
+/// apart are then five units apart.
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 120.0;
 
@@ -20,8 +20,8 @@ pub const SPAN_MS_MIN: u64 = 60_000;
 /// The maximum number of rows in a chart's table, few enough to follow with a screen reader.
 const ROWS_MAX: usize = 15;
 
-/// The maximum number of points per line. More would exceed a screen's resolution and a page's size
-/// budget.
+/// The maximum number of points per line. More points would not be visible on a screen, and would
+/// make the page's HTML too large.
 const POINTS_MAX: usize = 180;
 
 /// The unit of a chart's values. The browser's script formats the value under the mouse pointer in
@@ -68,7 +68,7 @@ fn round_to_u64(number: f64) -> u64 {
 
 /// An event that is marked on a chart.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mark {
+pub struct EventMark {
     pub at_ms: u64,
     pub text: String,
 }
@@ -84,7 +84,7 @@ pub struct Line {
     pub name: String,
     /// The CSS class for colour and dashes: `c1` to `c6`, or the class assigned to a machine.
     pub class: &'static str,
-    /// The value at each instant of the chart, or `None` for a gap.
+    /// The value at each sample time of the chart, or `None` for a gap.
     pub values: Vec<Option<f64>>,
 }
 
@@ -94,16 +94,16 @@ pub struct Plot {
     pub id: &'static str,
     pub title: &'static str,
     pub unit: Unit,
-    /// The instants of the values in milliseconds since 1970, in ascending order.
-    pub instants: Vec<u64>,
+    /// The times of the samples in milliseconds since 1970, in ascending order.
+    pub sample_times_ms: Vec<u64>,
     /// The time at the right edge.
     pub end_ms: u64,
     /// The time between the left and the right edge.
     pub span_ms: u64,
-    /// Each line has one value per instant.
+    /// Each line has one value per sample time.
     pub lines: Vec<Line>,
     /// The events to mark, oldest first.
-    pub marks: Vec<Mark>,
+    pub marks: Vec<EventMark>,
 }
 
 /// A drawn chart, ready for its template.
@@ -157,24 +157,24 @@ pub fn draw(plot: &Plot) -> Chart {
         .iter()
         .flat_map(|line| line.values.iter().flatten().copied());
     let highest = values.fold(0.0, f64::max);
-    let levels = axis::levels(plot.unit, highest);
-    let top = levels.first().copied().unwrap_or(1.0);
+    let levels = axis::grid_values(plot.unit, highest);
+    let top_value = levels.first().copied().unwrap_or(1.0);
 
     let axis_label = |value: f64| {
         (
             plot.unit.format_value(value).replace(".0", ""),
-            format!("{:.1}", HEIGHT - value / top * HEIGHT),
+            format!("{:.1}", HEIGHT - value / top_value * HEIGHT),
         )
     };
-    let format_figure = |value: Option<f64>| {
+    let format_cell = |value: Option<f64>| {
         value.map_or_else(|| "–".to_owned(), |value| plot.unit.format_value(value))
     };
 
     let paths = plot.lines.iter().map(|line| DrawnLine {
         name: line.name.clone(),
         class: line.class,
-        path: path(plot, &line.values, top),
-        last: format_figure(line.values.last().copied().flatten()),
+        path: path(plot, &line.values, top_value),
+        last: format_cell(line.values.last().copied().flatten()),
     });
     let paths: Vec<DrawnLine> = paths.collect();
 
@@ -192,11 +192,11 @@ pub fn draw(plot: &Plot) -> Chart {
         ),
         levels: levels.into_iter().map(axis_label).collect(),
         ticks: axis::ticks(plot.end_ms.saturating_sub(plot.span_ms), plot.span_ms),
-        scale: (top, plot.unit),
+        scale: (top_value, plot.unit),
         ends_ms: (plot.end_ms.saturating_sub(plot.span_ms), plot.end_ms),
         paths,
         marks: marks(plot),
-        rows: rows(plot, format_figure),
+        rows: rows(plot, format_cell),
     }
 }
 
@@ -208,10 +208,10 @@ fn marks(plot: &Plot) -> Vec<(String, String)> {
         .iter()
         .filter(|mark| (begin_ms..=plot.end_ms).contains(&mark.at_ms));
 
-    let mut drawn: Vec<(u64, String)> = Vec::new();
+    let mut drawn_marks: Vec<(u64, String)> = Vec::new();
     for mark in visible {
         let offset_ms = mark.at_ms - begin_ms;
-        match drawn.last_mut() {
+        match drawn_marks.last_mut() {
             Some((last_offset_ms, text))
                 if offset_ms.abs_diff(*last_offset_ms) < plot.span_ms / MARKS_MAX =>
             {
@@ -220,40 +220,41 @@ fn marks(plot: &Plot) -> Vec<(String, String)> {
                     text.push_str(&mark.text);
                 }
             }
-            Some(_) | None => drawn.push((offset_ms, mark.text.clone())),
+            Some(_) | None => drawn_marks.push((offset_ms, mark.text.clone())),
         }
     }
 
     let x = |offset_ms: u64| offset_ms as f64 / plot.span_ms.max(1) as f64 * WIDTH;
-    drawn
+    drawn_marks
         .into_iter()
         .map(|(offset_ms, text)| (format!("{:.1}", x(offset_ms)), text))
         .collect()
 }
 
-/// The SVG path of one line, with a gap wherever a value is missing. `top` is the value at the
-/// upper edge.
-fn path(plot: &Plot, values: &[Option<f64>], top: f64) -> String {
+/// The SVG path of one line, with a gap wherever a value is missing. `top_value` is the value at
+/// the upper edge.
+fn path(plot: &Plot, values: &[Option<f64>], top_value: f64) -> String {
     let begin_ms = plot.end_ms.saturating_sub(plot.span_ms);
     let mut path = String::new();
     let mut is_drawing = false;
     let chunk_size = values.len().div_ceil(POINTS_MAX).max(1);
 
     for (instants, values) in plot
-        .instants
+        .sample_times_ms
         .chunks(chunk_size)
         .zip(values.chunks(chunk_size))
     {
         // Draw the highest value of each chunk, so that no peak is lost.
         let highest = values.iter().flatten().copied().reduce(f64::max);
-        let (Some(at), Some(value)) = (instants.last().filter(|at| **at >= begin_ms), highest)
+        let (Some(at_ms), Some(value)) =
+            (instants.last().filter(|at_ms| **at_ms >= begin_ms), highest)
         else {
             is_drawing = false;
             continue;
         };
 
-        let x = (at - begin_ms) as f64 / plot.span_ms.max(1) as f64 * WIDTH;
-        let y = HEIGHT - value / top * HEIGHT;
+        let x = (at_ms - begin_ms) as f64 / plot.span_ms.max(1) as f64 * WIDTH;
+        let y = HEIGHT - value / top_value * HEIGHT;
         // `h0` adds a segment of length zero, which round line caps show as a dot.
         let command = if is_drawing { 'L' } else { 'M' };
         let dot = if is_drawing { "" } else { "h0" };
@@ -264,16 +265,21 @@ fn path(plot: &Plot, values: &[Option<f64>], top: f64) -> String {
     path
 }
 
-fn rows(plot: &Plot, format_figure: impl Fn(Option<f64>) -> String) -> Vec<ChartRow> {
-    let stride = plot.instants.len().div_ceil(ROWS_MAX).max(1);
-    // Step back from the newest instant, so that the table always includes it.
-    let instants = plot.instants.iter().enumerate().rev().step_by(stride);
+fn rows(plot: &Plot, format_cell: impl Fn(Option<f64>) -> String) -> Vec<ChartRow> {
+    let stride = plot.sample_times_ms.len().div_ceil(ROWS_MAX).max(1);
+    // Step back from the newest sample, so that the table always includes it.
+    let instants = plot
+        .sample_times_ms
+        .iter()
+        .enumerate()
+        .rev()
+        .step_by(stride);
     let row = |(index, at): (usize, &u64)| ChartRow {
         at: ringfort_base::time::rfc3339(*at),
         figures: plot
             .lines
             .iter()
-            .map(|line| format_figure(line.values.get(index).copied().flatten()))
+            .map(|line| format_cell(line.values.get(index).copied().flatten()))
             .collect(),
     };
     instants.map(row).collect()
@@ -281,17 +287,17 @@ fn rows(plot: &Plot, format_figure: impl Fn(Option<f64>) -> String) -> Vec<Chart
 
 #[cfg(test)]
 mod tests {
-    use super::{Line, Mark, Plot, Unit, draw};
+    use super::{EventMark, Line, Plot, Unit, draw};
 
     fn plot(values: Vec<Option<f64>>) -> Plot {
-        let instants: Vec<u64> = (1..=values.len() as u64).map(|step| step * 5000).collect();
-        let end_ms = *instants.last().unwrap();
+        let sample_times_ms: Vec<u64> = (1..=values.len() as u64).map(|step| step * 5000).collect();
+        let end_ms = *sample_times_ms.last().unwrap();
         let lines = vec![Line {
             name: "Reads".to_owned(),
             class: "c1",
             values,
         }];
-        let mark = |at_ms| Mark {
+        let mark = |at_ms| EventMark {
             at_ms,
             text: at_ms.to_string(),
         };
@@ -302,7 +308,7 @@ mod tests {
             id: "x",
             title: "X",
             unit: Unit::PerSecond,
-            instants,
+            sample_times_ms,
             end_ms,
             span_ms: 20_000,
             lines,

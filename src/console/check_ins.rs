@@ -1,5 +1,6 @@
-//! `/support/check-ins`: shows this site's last check-in with the vendor's hub, the updates that
-//! the hub offers, and the status summary that the site sends.
+//! `/support/check-ins`: a check-in is this cluster's periodic report to its vendor's server (the
+//! hub). The page shows the last check-in, the updates that the hub offers, and the status summary
+//! that the cluster sends.
 
 use askama::Template;
 use axum::extract::State;
@@ -29,10 +30,10 @@ struct CheckInsPage {
 }
 
 impl CheckInsPage {
-    async fn new(node: &Node, visit: &RequestContext) -> Self {
+    async fn new(node: &Node, context: &RequestContext) -> Self {
         let (hub, summary) = tokio::join!(node.vendor_hub.view(), node.vendor_hub.summary());
         Self {
-            page: Page::new(node, visit, Section::Diagnostics, "Check-ins"),
+            page: Page::new(node, context, Section::Diagnostics, "Check-ins"),
             hub,
             summary: serde_json::to_string_pretty(&summary)
                 .unwrap_or_else(|error| error.to_string()),
@@ -40,6 +41,7 @@ impl CheckInsPage {
         }
     }
 
+    /// Describes what happens when the hub requests a diagnostics bundle.
     fn consent(&self) -> &'static str {
         match self.hub.consent {
             Consent::Ask => "An admin decides each one",
@@ -49,12 +51,12 @@ impl CheckInsPage {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let success_message =
         page::success_message(&uri, &[("checked-in", "The site has checked in.")])?;
     page::render(&CheckInsPage {
         success_message,
-        ..CheckInsPage::new(&node, &visit).await
+        ..CheckInsPage::new(&node, &context).await
     })
 }
 
@@ -67,7 +69,7 @@ pub async fn check_in(State(node): State<Node>) -> HandlerResult {
 /// uploaded file.
 pub async fn check_offer(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     form: Form,
 ) -> HandlerResult {
     let unknown_kind_error =
@@ -75,7 +77,7 @@ pub async fn check_offer(
     let kind = OfferKind::from_name(form.text("kind")).ok_or_else(unknown_kind_error)?;
 
     match Box::pin(node.vendor_hub.check_or_install_offer(
-        &visit.caller,
+        &context.caller,
         kind,
         OfferAction::Check,
         (Some(form.text("version")), None),
@@ -86,7 +88,7 @@ pub async fn check_offer(
             plan: Some(plan),
             sha256,
             ..
-        } => app::show_offered_plan(&node, &visit, plan, sha256),
+        } => app::show_offered_plan(&node, &context, plan, sha256),
         TakenOffer { plan: None, .. } => Ok(page::see_other(updates::PATH)),
     }
 }

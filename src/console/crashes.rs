@@ -19,20 +19,20 @@ use ringfort_node::Node;
 use ringfort_observe::crash::{Kind, Report};
 use ringfort_observe::logline::text;
 
-const REPORT_PARAM: Param = Param::from_pattern(REPORT);
+const REPORT_PARAM: Param = Param::from_pattern(REPORT_PATH);
 
 /// The route of the list.
-pub const LIST: &str = "/crashes";
+pub const LIST_PATH: &str = "/crashes";
 /// The route of one report.
-pub const REPORT: &str = "/crashes/{id}";
+pub const REPORT_PATH: &str = "/crashes/{id}";
 
-/// The maximum number of groups in the list. With [`ROWS_MAX`], this keeps the list within a page's
-/// size budget.
+/// The maximum number of groups in the list. Together with [`ROWS_MAX`], this limits the size of
+/// the page's HTML.
 const GROUPS_MAX: usize = 50;
 /// The maximum number of reports shown in each group.
 const ROWS_MAX: usize = 5;
 /// The maximum length of a crash reason in the list.
-const REASON_CHARS: usize = 300;
+const REASON_CHARS_MAX: usize = 300;
 
 #[derive(Template)]
 #[template(path = "crashes/list.html")]
@@ -46,11 +46,12 @@ struct CrashListPage {
 pub(super) struct CrashListView {
     /// The submitted filter.
     pub(super) asked: FilterForm,
-    pub(super) groups: Vec<Group>,
+    pub(super) groups: Vec<CrashGroup>,
     /// The number of groups beyond [`GROUPS_MAX`], which are not shown.
     pub(super) more: usize,
     /// The machines that did not answer.
     pub(super) unheard: Vec<SilentNode>,
+    /// The report files on this machine that cannot be read.
     pub(super) damaged: Vec<String>,
     /// Why the filter is invalid, or empty if it is valid.
     pub(super) refused: String,
@@ -61,27 +62,31 @@ pub(super) struct CrashListView {
 struct CrashReportPage {
     page: Page,
     report: Report,
+    /// The heading and the lines of each section of the report.
     parts: Vec<(&'static str, Vec<String>)>,
 }
 
 /// The reports that share a cause, the newest first.
-pub(super) struct Group {
+pub(super) struct CrashGroup {
     pub(super) cause: String,
     pub(super) count: u64,
     pub(super) rows: Vec<CrashView>,
 }
 
-pub async fn list(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &crashes::PARAMETERS)?;
     let view = view(&node, &query).await?;
 
-    let mut page = Page::live(&node, &visit, Section::Diagnostics, "Crashes");
+    let mut page = Page::live(&node, &context, Section::Diagnostics, "Crashes");
     page.is_live &= view.refused.is_empty();
     page::render(&CrashListPage { page, view })
 }
 
 /// Returns the matching reports, grouped by cause.
-pub(super) async fn groups(node: &Node, query: &Query) -> Result<Vec<Group>, Problem> {
+pub(super) async fn matching_groups(
+    node: &Node,
+    query: &Query,
+) -> Result<Vec<CrashGroup>, Problem> {
     Ok(view(node, query).await?.groups)
 }
 
@@ -99,13 +104,13 @@ impl CrashListView {
         find: impl AsyncFnOnce(CrashQuery) -> Result<CrashesView, Problem>,
     ) -> Result<Self, Problem> {
         let filter = FilterForm::of(query, &crashes::PARAMETERS)?.trimmed();
-        let matches = match crashes::read(query) {
+        let matches = match crashes::parse_filter(query) {
             Ok(crash_query) => find(crash_query).await?,
             // An invalid filter is explained on the page, beside its form.
             Err(problem) => {
                 return Ok(Self {
                     asked: filter,
-                    refused: text::one_line(&problem.detail),
+                    refused: text::escape_single_line(&problem.detail),
                     ..Self::default()
                 });
             }
@@ -126,16 +131,16 @@ impl CrashListView {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let report = node
         .crash_reports
-        .report(&REPORT_PARAM.extract(&uri)?)
+        .fetch_report(&REPORT_PARAM.extract(&uri)?)
         .await
         .map_err(Problem::from)?;
 
-    let parts = parts(&report);
+    let parts = report_sections(&report);
     page::render(&CrashReportPage {
-        page: Page::new(&node, &visit, Section::Diagnostics, "Crash report"),
+        page: Page::new(&node, &context, Section::Diagnostics, "Crash report"),
         report,
         parts,
     })
@@ -143,7 +148,8 @@ pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
 
 impl CrashReportPage {
     /// The URL of the machine's log around the time of the crash. Unlike the log lines in the
-    /// report, that log includes the supervisor's lines.
+    /// report, that log includes the lines of the supervisor process, which restarts the node after
+    /// a crash.
     fn logs_url(&self) -> String {
         const MARGIN_MS: u64 = 60_000;
 
@@ -158,7 +164,7 @@ impl CrashReportPage {
 }
 
 /// Returns the heading and the lines of each non-empty section of a report, in reading order.
-pub(super) fn parts(report: &Report) -> Vec<(&'static str, Vec<String>)> {
+pub(super) fn report_sections(report: &Report) -> Vec<(&'static str, Vec<String>)> {
     let parts = [
         ("Backtrace, innermost first", &report.backtrace),
         ("Threads", &report.threads),
@@ -176,8 +182,8 @@ pub(super) fn parts(report: &Report) -> Vec<(&'static str, Vec<String>)> {
 }
 
 /// Groups reports by cause. The most recent cause comes first.
-fn group_by_cause(views: Vec<CrashView>) -> Vec<Group> {
-    let mut groups: Vec<Group> = Vec::new();
+fn group_by_cause(views: Vec<CrashView>) -> Vec<CrashGroup> {
+    let mut groups: Vec<CrashGroup> = Vec::new();
     for view in views {
         let count = 1 + view.crash.repeats;
         match groups
@@ -190,7 +196,7 @@ fn group_by_cause(views: Vec<CrashView>) -> Vec<Group> {
                     group.rows.push(view);
                 }
             }
-            None => groups.push(Group {
+            None => groups.push(CrashGroup {
                 cause: view.crash.fingerprint.clone(),
                 count,
                 rows: vec![view],
@@ -200,9 +206,9 @@ fn group_by_cause(views: Vec<CrashView>) -> Vec<Group> {
     groups
 }
 
-/// Shortens a reason to `REASON_CHARS` characters.
+/// Shortens a reason to `REASON_CHARS_MAX` characters.
 pub fn begin(reason: &str) -> String {
-    show::shortened(reason, REASON_CHARS)
+    show::shortened(reason, REASON_CHARS_MAX)
 }
 
 /// The first clause of a crash reason, for use as the heading of its group.

@@ -1,4 +1,4 @@
-//! Draws the recorded outcomes of calls as charts of rate, failures and latency, and as table rows
+//! Draws the cluster's call metrics as charts of call rate, failures and latency, and as table rows
 //! with a sparkline.
 
 use std::fmt::Write as _;
@@ -7,31 +7,32 @@ use std::sync::Arc;
 use askama::Template;
 use askama::filters::HtmlSafe;
 
-use crate::chart::{self, Chart, Line, Mark, Plot, SPAN_MS_MIN, Unit};
+use crate::chart::{self, Chart, EventMark, Line, Plot, SPAN_MS_MIN, Unit};
 use crate::show;
 use ringfort_base::time::WallTime;
 use ringfort_diagnostics::history::series::Range;
 use ringfort_diagnostics::history::trends::snapshot::Snapshot;
 use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::traffic::{Period, duration_text};
-use ringfort_observe::outcomes::{JOB_TRIES, NEW_JOBS, Series, WAITING};
+use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, Series, WAITING};
 
 const CHART_POINTS: u64 = 90;
 const SPARKLINE_POINTS: u64 = 30;
-/// The time span of the figures in a table row. It is long enough for rare calls to show.
+/// The time span of the figures in a table row. It is long enough to include calls that happen only
+/// every few minutes.
 pub const ROW_SPAN_S: u64 = 300;
 /// The placeholder for a value that was not measured.
 pub const NONE: &str = "–";
 const COLOURS: [&str; 6] = ["c1", "c2", "c3", "c4", "c5", "c6"];
 
 /// A predicate that selects the time series to include.
-pub type Select<'s> = &'s dyn Fn(&Series) -> bool;
+pub type SeriesFilter<'s> = &'s dyn Fn(&Series) -> bool;
 
 /// Builds charts and table rows from one snapshot of the cluster's metrics.
-pub struct Curves {
+pub struct ChartBuilder {
     snapshot: Option<Arc<Snapshot>>,
     span_s: u64,
-    pub marks: Vec<Mark>,
+    pub marks: Vec<EventMark>,
 }
 
 /// Charts side by side.
@@ -48,18 +49,21 @@ impl HtmlSafe for Charts {}
 /// A sparkline: a small curve without axes, for a table cell or a tile. Failures are a second line.
 #[derive(Template)]
 #[template(path = "parts/spark.html")]
-pub struct Spark {
+pub struct Sparkline {
+    /// The points of the main line, in the syntax of an SVG polyline.
     values: String,
+    /// The points of the line of failures, or empty if there were no failures.
     failures: String,
 }
 
-impl HtmlSafe for Spark {}
+impl HtmlSafe for Sparkline {}
 
+/// A table row with the recent calls of one resource.
 pub struct TrafficRow {
     pub name: String,
     pub link: Option<String>,
     pub total: Period,
-    pub spark: Spark,
+    pub spark: Sparkline,
 }
 
 /// A panel with a table of [`TrafficRow`]s.
@@ -73,7 +77,8 @@ pub struct TrafficTable {
 
 impl HtmlSafe for TrafficTable {}
 
-/// The URL of the page with the charts of one export, server, bucket or other resource.
+/// The URL of the page with the charts of one resource, such as a bucket, a function that the app
+/// exports, or a server that the app calls.
 pub fn url(kind: &str, object: &str) -> String {
     format!(
         "/outcomes?kind={}&object={}",
@@ -82,7 +87,7 @@ pub fn url(kind: &str, object: &str) -> String {
     )
 }
 
-impl Curves {
+impl ChartBuilder {
     pub fn new(snapshot: Option<Arc<Snapshot>>, range: Range) -> Self {
         Self {
             snapshot,
@@ -91,15 +96,15 @@ impl Curves {
         }
     }
 
-    pub fn total(&self, select: Select<'_>, span_s: u64) -> Period {
+    pub fn total(&self, filter: SeriesFilter<'_>, span_s: u64) -> Period {
         self.snapshot
             .as_ref()
-            .map(|snapshot| snapshot.traffic.total(select, span_s))
+            .map(|snapshot| snapshot.traffic.total(filter, span_s))
             .unwrap_or_default()
     }
 
     /// The machines that did not send their counts.
-    pub fn unanswered(&self) -> Vec<&str> {
+    pub fn unanswered_machines(&self) -> Vec<&str> {
         self.snapshot
             .iter()
             .flat_map(|snapshot| &snapshot.view.unanswered)
@@ -108,12 +113,12 @@ impl Curves {
     }
 
     /// The latest sum of the selected gauges.
-    pub fn level(&self, select: Select<'_>) -> Option<f64> {
+    pub fn latest_gauge(&self, filter: SeriesFilter<'_>) -> Option<f64> {
         Some(
             self.snapshot
                 .as_ref()?
                 .traffic
-                .levels(select)
+                .gauge_points(filter)
                 .first()
                 .map_or(0.0, |point| point.value),
         )
@@ -121,7 +126,7 @@ impl Curves {
 
     /// Draws three charts: call rate, failure rate and mean latency. Each has one line per entry of
     /// `lines`, except for entries without calls.
-    pub fn charts(&self, title: &'static str, lines: &[(&str, Select<'_>)]) -> Charts {
+    pub fn charts(&self, title: &'static str, lines: &[(&str, SeriesFilter<'_>)]) -> Charts {
         self.charts_with_failures(title, lines, None)
     }
 
@@ -129,14 +134,16 @@ impl Curves {
     pub fn charts_with_failures(
         &self,
         title: &'static str,
-        lines: &[(&str, Select<'_>)],
-        more_failures: Option<(&str, Select<'_>)>,
+        lines: &[(&str, SeriesFilter<'_>)],
+        extra_failure_series: Option<(&str, SeriesFilter<'_>)>,
     ) -> Charts {
-        let load_line = |((name, select), class): ((&str, Select<'_>), &'static str)| {
-            (name.to_owned(), class, self.periods(select, CHART_POINTS))
+        let load_line = |((name, filter), class): ((&str, SeriesFilter<'_>), &'static str)| {
+            (name.to_owned(), class, self.periods(filter, CHART_POINTS))
         };
         let loaded_lines = Vec::from_iter(lines.iter().copied().zip(COLOURS).map(load_line));
-        let extra_failure_line = more_failures.zip(COLOURS.last().copied()).map(load_line);
+        let extra_failure_line = extra_failure_series
+            .zip(COLOURS.last().copied())
+            .map(load_line);
         let ages_s = Vec::from_iter(
             self.periods(&|_| false, CHART_POINTS)
                 .iter()
@@ -180,15 +187,15 @@ impl Curves {
     pub fn queue_charts(&self, name: &str) -> Charts {
         let matches_activity =
             |series: &Series, activity| series.object == name && series.activity == activity;
-        let lines: [(_, Select<'_>); 2] = [
+        let lines: [(_, SeriesFilter<'_>); 2] = [
             ("New", &|series| matches_activity(series, NEW_JOBS)),
-            ("Tries", &|series| matches_activity(series, JOB_TRIES)),
+            ("Tries", &|series| matches_activity(series, JOB_ATTEMPTS)),
         ];
         self.with_backlog(self.charts("Jobs", &lines), ("queue", name), "Waiting jobs")
     }
 
     pub fn sink_charts(&self, name: &str) -> Charts {
-        let lines: [(_, Select<'_>); 1] = [("Changes", &|series| {
+        let lines: [(_, SeriesFilter<'_>); 1] = [("Changes", &|series| {
             series.object == name && series.activity == "deliveries"
         })];
         self.with_backlog(
@@ -198,7 +205,8 @@ impl Curves {
         )
     }
 
-    /// Replaces the latency chart with a backlog chart, because queues and sinks record no latency.
+    /// Replaces the latency chart with a backlog chart, because job queues and sinks (outgoing
+    /// change feeds) record no latency.
     fn with_backlog(
         &self,
         mut charts: Charts,
@@ -206,7 +214,7 @@ impl Curves {
         title: &'static str,
     ) -> Charts {
         let line = |label: &str, class, result: &str| {
-            let (ages_s, values) = self.levels(&|series| {
+            let (ages_s, values) = self.gauge_history(&|series| {
                 series.kind == kind && series.object == name && series.result == result
             });
             (
@@ -230,56 +238,61 @@ impl Curves {
         charts
     }
 
-    pub fn row(&self, name: &str, link: Option<String>, select: Select<'_>) -> TrafficRow {
+    pub fn traffic_row(
+        &self,
+        name: &str,
+        link: Option<String>,
+        filter: SeriesFilter<'_>,
+    ) -> TrafficRow {
         TrafficRow {
             name: name.to_owned(),
             link,
-            total: self.total(select, ROW_SPAN_S),
-            spark: self.spark(select),
+            total: self.total(filter, ROW_SPAN_S),
+            spark: self.rate_sparkline(filter),
         }
     }
 
-    pub fn spark(&self, select: Select<'_>) -> Spark {
-        let periods = self.periods(select, SPARKLINE_POINTS);
+    pub fn rate_sparkline(&self, filter: SeriesFilter<'_>) -> Sparkline {
+        let periods = self.periods(filter, SPARKLINE_POINTS);
         let [calls, failures] = [Period::calls_per_s, Period::failures_per_s]
             .map(|rate| Vec::from_iter(periods.iter().map(rate)));
-        Spark::new(&calls, &failures)
+        Sparkline::new(&calls, &failures)
     }
 
-    pub fn level_spark(&self, select: Select<'_>) -> Spark {
-        let (_, values) = self.levels(select);
+    pub fn gauge_sparkline(&self, filter: SeriesFilter<'_>) -> Sparkline {
+        let (_, values) = self.gauge_history(filter);
         let peaks = values
             .rchunks(values.len().div_ceil(30).max(1))
             .rev()
             .map(highest);
-        Spark::new(&Vec::from_iter(peaks), &[])
+        Sparkline::new(&Vec::from_iter(peaks), &[])
     }
 
-    /// The selected series within the chart's time span, merged into at most about `count` periods,
-    /// oldest first.
-    fn periods(&self, select: Select<'_>, count: u64) -> Vec<Period> {
+    /// Sums the selected series over consecutive periods, oldest first. The chart's time span is
+    /// divided into about `count` periods, or fewer if there are too few samples.
+    fn periods(&self, filter: SeriesFilter<'_>, count: u64) -> Vec<Period> {
         let mut periods = self
             .snapshot
             .as_ref()
-            .map(|snapshot| snapshot.traffic.periods(select))
+            .map(|snapshot| snapshot.traffic.periods(filter))
             .unwrap_or_default();
         periods.retain(|period| period.age_s < self.span_s);
 
         let width_s = periods
             .last()
-            .map_or(0, Period::began_s)
+            .map_or(0, Period::start_age_s)
             .div_ceil(count)
             .max(STEP_S);
         let slots = periods.chunk_by(|newer, older| newer.age_s / width_s == older.age_s / width_s);
         slots.rev().map(|slot| slot.iter().sum()).collect()
     }
 
-    /// The ages and values of the selected gauges within the range, oldest first.
-    fn levels(&self, select: Select<'_>) -> (Vec<u64>, Vec<f64>) {
+    /// The ages and values of the selected gauges within the chart's time span, oldest first.
+    fn gauge_history(&self, filter: SeriesFilter<'_>) -> (Vec<u64>, Vec<f64>) {
         let points = self
             .snapshot
             .as_ref()
-            .map(|snapshot| snapshot.traffic.levels(select))
+            .map(|snapshot| snapshot.traffic.gauge_points(filter))
             .unwrap_or_default();
         points
             .iter()
@@ -299,7 +312,7 @@ impl Curves {
             .snapshot
             .as_ref()
             .map_or_else(|| WallTime::now().as_millis(), |snapshot| snapshot.at_ms);
-        let instants = ages_s
+        let sample_times_ms = ages_s
             .iter()
             .map(|age_s| end_ms.saturating_sub(age_s * 1000))
             .collect();
@@ -311,7 +324,7 @@ impl Curves {
             id,
             title,
             unit,
-            instants,
+            sample_times_ms,
             end_ms,
             span_ms,
             lines,
@@ -324,7 +337,7 @@ fn highest(values: &[f64]) -> f64 {
     values.iter().copied().fold(0.0, f64::max)
 }
 
-impl Spark {
+impl Sparkline {
     fn new(values: &[f64], failures: &[f64]) -> Self {
         let top = highest(values).max(f64::MIN_POSITIVE);
         let points = |values: &[f64]| {

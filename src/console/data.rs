@@ -1,6 +1,6 @@
-//! The pages of buckets, keys and values. This file has their shared parts: routes, URLs and the
-//! display of keys. A key is arbitrary bytes, so it is percent-encoded in URLs, and its invisible
-//! or misleading characters are escaped on pages.
+//! The console's pages for buckets, keys and values. This file has their shared parts: routes, URLs
+//! and the display of keys. A key is arbitrary bytes, so it is percent-encoded in URLs, and its
+//! invisible or misleading characters are escaped on pages.
 
 use std::fmt::Write as _;
 
@@ -17,7 +17,7 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_runtime::error::NodeError;
 
-const BUCKET_PARAM: Param = Param::from_pattern(BUCKET);
+const BUCKET_PARAM: Param = Param::from_pattern(BUCKET_PATH);
 
 pub mod about;
 pub mod buckets;
@@ -45,38 +45,39 @@ pub mod upload;
 pub mod value;
 pub mod wizard;
 
-/// The size budget for the parts of a key's page that depend on the key: URLs, values and editor.
-/// The shared assets and the page's frame take about 75 KiB of the 150 KiB that a page may have.
+/// The size budget for the parts of a key's page that depend on the key: URLs, values and editor. A
+/// page may load 150 KiB in total, of which the styles, scripts and common markup take about 75
+/// KiB.
 const PAGE_KEY_BYTES_MAX: usize = 72 * 1024;
 
 /// The list of buckets.
-pub const BUCKETS: &str = "/data";
+pub const BUCKETS_PATH: &str = "/data";
 /// The wizard that creates a bucket.
-pub const NEW_BUCKET: &str = "/data/new";
+pub const NEW_BUCKET_PATH: &str = "/data/new";
 /// The keys of a bucket.
-pub const BUCKET: &str = "/data/{bucket}";
+pub const BUCKET_PATH: &str = "/data/{bucket}";
 /// The definition of a bucket.
-pub const ABOUT: &str = "/data/{bucket}/about";
+pub const ABOUT_PATH: &str = "/data/{bucket}/about";
 /// Imports a file into a bucket.
-pub const IMPORT: &str = "/data/{bucket}/import";
+pub const IMPORT_PATH: &str = "/data/{bucket}/import";
 /// The progress and the result of an import.
-pub const IMPORTED: &str = "/data/{bucket}/import/{id}";
+pub const IMPORT_STATUS_PATH: &str = "/data/{bucket}/import/{id}";
 /// The rows that an import has rejected.
-pub const IMPORT_ERRORS: &str = "/data/{bucket}/import/{id}/errors.csv";
-/// Imports into the bucket that the form names, and creates it if it is missing.
-pub const IMPORT_NEW: &str = "/data/new/import";
+pub const IMPORT_ERRORS_PATH: &str = "/data/{bucket}/import/{id}/errors.csv";
+/// Imports into the bucket that the form names, and creates the bucket if it is missing.
+pub const IMPORT_NEW_BUCKET_PATH: &str = "/data/new/import";
 /// Removes a bucket.
-pub const REMOVE: &str = "/data/{bucket}/remove";
+pub const REMOVE_BUCKET_PATH: &str = "/data/{bucket}/remove";
 /// The form for a new key.
-pub const NEW_KEY: &str = "/data/{bucket}/new";
+pub const NEW_KEY_PATH: &str = "/data/{bucket}/new";
 /// The page of one key.
-pub const KEY: &str = "/data/{bucket}/key";
+pub const KEY_PATH: &str = "/data/{bucket}/key";
 /// The bytes of one value.
-pub const RAW: &str = "/data/{bucket}/raw";
+pub const RAW_VALUE_PATH: &str = "/data/{bucket}/raw";
 /// Keeps one of a key's concurrent values (siblings), and drops the others.
-pub const KEEP: &str = "/data/{bucket}/keep";
+pub const KEEP_SIBLING_PATH: &str = "/data/{bucket}/keep";
 /// Deletes a key.
-pub const DELETE: &str = "/data/{bucket}/delete";
+pub const DELETE_KEY_PATH: &str = "/data/{bucket}/delete";
 
 /// The bytes that are percent-encoded in a URL: all but letters, digits and `-._~`.
 const ENCODED_BYTES: &AsciiSet = &NON_ALPHANUMERIC
@@ -100,7 +101,8 @@ pub fn bucket_url(bucket: &str) -> String {
     }
 }
 
-/// Returns the URL of a key's page, or of an action on the key.
+/// Returns the URL of a key's page, or of an action on the key. `segment` is the last path segment,
+/// such as `key` or `delete`.
 pub fn key_url(bucket: &str, segment: &str, key: &[u8]) -> String {
     format!("{}/{segment}?k={}", bucket_url(bucket), escape(key))
 }
@@ -109,24 +111,24 @@ pub fn key_url(bucket: &str, segment: &str, key: &[u8]) -> String {
 const URLS_PER_KEY: usize = 10;
 
 /// Returns the size budget that a key's page has left for its values and an editor.
-pub fn body_budget_bytes(bucket: &str, key: &Key) -> usize {
+pub fn values_budget_bytes(bucket: &str, key: &Key) -> usize {
     PAGE_KEY_BYTES_MAX
         .saturating_sub(URLS_PER_KEY * key_url(bucket, "delete", key.as_bytes()).len())
 }
 
 /// Extracts the bucket's name from a URL's path.
-pub fn bucket_of(uri: &Uri) -> Result<String, Problem> {
+pub fn bucket_from_uri(uri: &Uri) -> Result<String, Problem> {
     BUCKET_PARAM.extract(uri)
 }
 
 /// Extracts the key from the parameter `k`.
-pub fn key_of(query: &Query) -> Result<Key, Problem> {
+pub fn key_from_query(query: &Query) -> Result<Key, Problem> {
     let bytes = query.bytes("k").unwrap_or_default().to_vec();
     Key::new(bytes).map_err(|error| NodeError::from(error).into())
 }
 
-/// Converts an error to a problem. A failed write condition gets the message `detail`, because the
-/// console added the condition and the user does not know about it.
+/// Converts an error to an HTTP error. If a conditional write failed, the message is `detail`. The
+/// usual message would confuse the user, because it was the console that added the condition.
 pub fn explain_conflict(error: NodeError, detail: &str) -> Problem {
     if !is_conflict(&error) {
         return error.into();
@@ -142,7 +144,7 @@ fn is_conflict(error: &NodeError) -> bool {
 }
 
 /// Parses a time to live from a form field. Returns `None` if the field is empty.
-pub fn ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
+pub fn parse_ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -258,7 +260,7 @@ mod tests {
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"%-._~".contains(&byte))
         );
-        assert_eq!(ringfort_http::path::decode(&encoded), Ok(all_bytes));
+        assert_eq!(ringfort_http::path::percent_decode(&encoded), Ok(all_bytes));
         assert_eq!(key_url("a", "key", b"a b+c"), "/data/a/key?k=a%20b%2Bc");
         assert_eq!(
             (bucket_url("new").as_str(), bucket_url("news").as_str()),

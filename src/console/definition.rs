@@ -1,4 +1,5 @@
-//! Converts a definition, such as that of a task or a source, to the fields of a form and back.
+//! Converts a definition, such as that of a bucket, a scheduled task or an import source, to the
+//! fields of a form and back.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +13,15 @@ use ringfort_http::problem::Problem;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// What the signed-in user may do with sinks or with sources.
+/// What the signed-in user may do with sinks (outgoing change feeds) or with sources (imports of
+/// external data).
 #[derive(Clone, Copy)]
 pub struct Rights {
+    /// Whether the user has the operator's rights.
     pub operate: bool,
+    /// Whether the user may create and change definitions.
     pub define: bool,
+    /// Whether the user may read stored data.
     pub read: bool,
 }
 
@@ -33,8 +38,8 @@ impl Rights {
 /// The names of the definition's fields that its form contains. Secrets are not listed, so that
 /// they are never sent back to the browser.
 pub struct FieldNames {
-    pub texts: &'static [&'static str],
-    pub numbers: &'static [&'static str],
+    pub text_fields: &'static [&'static str],
+    pub number_fields: &'static [&'static str],
 }
 
 /// The text of each field of a form, by field name.
@@ -50,9 +55,9 @@ impl Fields {
 impl FieldNames {
     fn fields(&self, text: impl Fn(&str) -> String) -> Fields {
         Fields(
-            self.texts
+            self.text_fields
                 .iter()
-                .chain(self.numbers)
+                .chain(self.number_fields)
                 .map(|field| (*field, text(field)))
                 .collect(),
         )
@@ -73,9 +78,9 @@ impl FieldNames {
         self.parse_edited_form(form, &Fields::default())
     }
 
-    /// Like [`Self::parse_form`], but an unchanged field keeps its stored text exactly. That matters
-    /// for the name of a sheet or a column, which may end in a space or contain a line break that a
-    /// browser's input drops.
+    /// Like [`Self::parse_form`], but an unchanged field keeps its stored text exactly. That
+    /// matters for the name of a spreadsheet's sheet or column, which may end in a space or contain
+    /// a line break that a browser's input drops.
     pub fn parse_edited_form<T: DeserializeOwned>(
         &self,
         form: &Form,
@@ -94,17 +99,18 @@ impl FieldNames {
         let mut json = Map::new();
         let is_filled_in = |field: &&&str| !fields.get(field).is_empty();
         json.extend(
-            self.texts
+            self.text_fields
                 .iter()
                 .filter(is_filled_in)
                 .map(|field| ((*field).to_owned(), fields.get(field).into())),
         );
-        for field in self.numbers {
+        for field in self.number_fields {
             json.extend(
                 form.number::<u32>(field)?
                     .map(|number| ((*field).to_owned(), number.into())),
             );
         }
-        serde_json::from_value(Value::Object(json)).map_err(|error| form::invalid("form", error))
+        serde_json::from_value(Value::Object(json))
+            .map_err(|error| form::field_error("form", error))
     }
 }

@@ -1,4 +1,5 @@
-//! `/devices`: one searchable list of the devices of all fleets.
+//! `/devices`: one searchable list of the devices of all fleets. A fleet is a named group of client
+//! devices.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +46,7 @@ pub fn table<'a>(page: &'a Page, list: &'a DeviceList) -> DeviceTable<'a> {
     DeviceTable { page, list }
 }
 
-pub async fn list(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let parameters = Query::parse(
         &uri,
         &["fleet", "search", "only", "within", "after", "done"],
@@ -69,7 +70,7 @@ pub async fn list(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
         .cloned()
         .collect();
     page::render(&DevicesPage {
-        page: Page::new(&node, &visit, Section::Devices, "Devices"),
+        page: Page::new(&node, &context, Section::Devices, "Devices"),
         query,
         fleets,
         list,
@@ -83,8 +84,11 @@ pub fn count(counts: &DeviceCounts, number: u64) -> String {
     if counts.is_exact {
         return units::count(number);
     }
-    let unit = 10_u64.pow(number.checked_ilog10().unwrap_or(0).saturating_sub(1));
-    format!("≈ {}", units::count((number + unit / 2) / unit * unit))
+    let rounding_step = 10_u64.pow(number.checked_ilog10().unwrap_or(0).saturating_sub(1));
+    format!(
+        "≈ {}",
+        units::count((number + rounding_step / 2) / rounding_step * rounding_step)
+    )
 }
 
 /// The CSS class and the label of a device's state.
@@ -118,7 +122,7 @@ impl DevicesPage {
         .map(show::escaped);
         let within = self
             .query
-            .active_s
+            .active_window_s
             .map(|seconds| format!("&within={seconds}s"))
             .unwrap_or_default();
         format!(
@@ -128,7 +132,7 @@ impl DevicesPage {
     }
 
     fn active_s(&self) -> u32 {
-        self.query.active_s.unwrap_or(ACTIVE_WINDOW_S)
+        self.query.active_window_s.unwrap_or(ACTIVE_WINDOW_S)
     }
 
     /// The choices, in seconds, for how long a device counts as active. They include a custom

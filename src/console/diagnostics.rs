@@ -1,5 +1,5 @@
-//! Pages about the internals of machines: whether their copies of the data agree, their runtime,
-//! and the timeline of events.
+//! Pages about the internals of machines: whether their copies of the data agree, the state of
+//! their processes, and the timeline of events.
 
 pub mod convergence;
 pub mod last;

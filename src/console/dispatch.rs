@@ -1,5 +1,6 @@
-//! Renders a console page from within another request, with the rights of that request's caller. A
-//! refused form and a live update thus show exactly what a reload would.
+//! Renders a console page internally while another request is being handled, with the rights of
+//! that request's caller. Live updates and the responses to refused forms use this, so they show
+//! exactly what reloading the page would show.
 
 use std::sync::Arc;
 
@@ -24,21 +25,21 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// Routes that must not be rendered for another request, because a `GET` signs the user in or holds
+/// Routes that must not be rendered internally, because a `GET` on them signs the user in or holds
 /// a stream open.
 const NON_PAGE_ROUTES: [&str; 5] = [
     page::LIVE_PATH,
     "/data/{bucket}/changes",
-    login::LINK,
+    login::LINK_PATH,
     "/sign-in/oidc",
-    login::sign_on::CALLBACK,
+    login::sign_on::CALLBACK_PATH,
 ];
-/// These routes return a file.
-const DOWNLOADS: [&str; 7] = [
+/// The routes that return a file instead of a page.
+const DOWNLOAD_ROUTES: [&str; 7] = [
     logs::DOWNLOAD,
     backups::DOWNLOAD,
-    data::RAW,
-    data::IMPORT_ERRORS,
+    data::RAW_VALUE_PATH,
+    data::IMPORT_ERRORS_PATH,
     data::export::PATH,
     "/settings/about/sbom",
     "/settings/about/notices",
@@ -48,6 +49,7 @@ const DOWNLOADS: [&str; 7] = [
 /// middleware.
 pub struct Dispatcher {
     router: Router,
+    /// The registry of data imports, which handlers expect as a request extension.
     imports: Arc<Imports>,
 }
 
@@ -80,24 +82,24 @@ impl Dispatcher {
 
     /// Renders the page at `url` in its current state.
     pub async fn render(&self, visitor: &Visitor, url: &str) -> Result<String, Problem> {
-        self.call(visitor, url, Extensions::new()).await
+        self.call_handler(visitor, url, Extensions::new()).await
     }
 
-    /// Like [`Self::render`], for a page that must not update itself.
+    /// Like [`Self::render`], but turns the page's live updates off.
     pub async fn render_snapshot(&self, visitor: &Visitor, url: &str) -> Result<String, Problem> {
         let mut extensions = Extensions::new();
         extensions.insert(Snapshot(url.to_owned()));
-        self.call(visitor, url, extensions).await
+        self.call_handler(visitor, url, extensions).await
     }
 
-    async fn call(
+    async fn call_handler(
         &self,
         visitor: &Visitor,
         url: &str,
         mut extensions: Extensions,
     ) -> Result<String, Problem> {
         let caller = &visitor.context.caller;
-        check_access(caller, page_route(url).ok_or_else(not_a_page_error)?)?;
+        check_access(caller, renderable_route(url).ok_or_else(not_a_page_error)?)?;
 
         // Keep the original URI's authority, because HTTP/2 sends the host there and not in a
         // header.
@@ -129,7 +131,7 @@ impl Dispatcher {
 /// Finds the route that matches a URL. A literal segment wins over a parameter, as in the router.
 pub fn route_of(method: &str, url: &str) -> Option<&'static Route> {
     let path = url.split(['?', '#']).next().unwrap_or_default();
-    let matches = |pattern: &str| {
+    let matches_path = |pattern: &str| {
         let mut segments = pattern.split('/').zip(path.split('/'));
         pattern.split('/').count() == path.split('/').count()
             && segments.all(|(expected, actual)| expected == actual || expected.starts_with('{'))
@@ -138,7 +140,7 @@ pub fn route_of(method: &str, url: &str) -> Option<&'static Route> {
     let routes = crate::route_set()
         .routes
         .iter()
-        .filter(|route| matches(route.path));
+        .filter(|route| matches_path(route.path));
     let best_match = routes
         .clone()
         .min_by_key(|route| route.path.matches('{').count())?;
@@ -148,24 +150,30 @@ pub fn route_of(method: &str, url: &str) -> Option<&'static Route> {
 }
 
 /// Finds a URL's route, if its page may be rendered from within another request.
-pub fn page_route(url: &str) -> Option<&'static Route> {
-    route_of("GET", url)
-        .filter(|route| !NON_PAGE_ROUTES.contains(&route.path) && !DOWNLOADS.contains(&route.path))
+pub fn renderable_route(url: &str) -> Option<&'static Route> {
+    route_of("GET", url).filter(|route| {
+        !NON_PAGE_ROUTES.contains(&route.path) && !DOWNLOAD_ROUTES.contains(&route.path)
+    })
 }
 
 pub fn is_download(url: &str) -> bool {
-    route_of("GET", url).is_some_and(|route| DOWNLOADS.contains(&route.path))
+    route_of("GET", url).is_some_and(|route| DOWNLOAD_ROUTES.contains(&route.path))
 }
 
 /// Checks the caller's rights for a route, as the access middleware does.
 pub fn check_access(caller: &Caller, route: &Route) -> Result<(), Problem> {
-    if route.need == Need::Nothing {
+    if route.required_rights == Need::Nothing {
         return Ok(());
     }
-    caller.check(route.need)?;
-    // No console route admits a caller who is limited to a part of the data, so the URI is
-    // irrelevant to this check.
-    reach::check(caller, route.need, route.touches, &Uri::default())
+    caller.check(route.required_rights)?;
+    // The URI matters only for a caller who is limited to certain buckets or keys. No console route
+    // admits such a caller, so pass a placeholder.
+    reach::check_data_limits(
+        caller,
+        route.required_rights,
+        route.accessed_data,
+        &Uri::default(),
+    )
 }
 
 pub fn is_html(response: &Response) -> bool {

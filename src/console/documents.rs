@@ -1,6 +1,7 @@
-//! `/documents` and `/routes`: the past, current and staged (scheduled) versions of a document, in
-//! the order in which they take effect, with a diff and an editor. The routing table is a document
-//! too.
+//! `/documents` and `/routes`: the pages of documents, which are named, versioned texts that
+//! devices fetch. A page shows a document's past, current and staged (scheduled) versions in the
+//! order in which they take effect, with a diff and an editor. The routing table, which maps the
+//! paths that devices request to keys or redirects, is a document too.
 
 use askama::Template;
 use axum::extract::State;
@@ -26,13 +27,13 @@ use ringfort_proto::documents::{parse_time, routes};
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 
-const DOCUMENT_PARAM: Param = Param::from_pattern(ONE);
+const DOCUMENT_PARAM: Param = Param::from_pattern(DETAIL_PATH);
 
 mod rules;
 
-pub const LIST: &str = "/documents";
-pub const ONE: &str = "/documents/{name}";
-pub const ROUTES: &str = "/routes";
+pub const LIST_PATH: &str = "/documents";
+pub const DETAIL_PATH: &str = "/documents/{name}";
+pub const ROUTING_TABLE_PATH: &str = "/routes";
 
 /// The size limit of the form. Percent-encoding turns one byte into up to three.
 pub const FORM_BYTES_MAX: usize = 3 * routes::SENT_BYTES_MAX;
@@ -55,12 +56,13 @@ const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("removed", "The document is removed. Its history stays."),
 ];
 
+/// The fields of the form that saves a new version of a document.
 #[derive(Default)]
 struct Editor {
     name: String,
     text: String,
     content_type: String,
-    /// The time at which the version takes effect, or empty for at once.
+    /// The time at which the version takes effect. Empty means immediately.
     from: String,
     /// Whether the stored text has CR LF line ends. The form carries this flag, because browsers
     /// send every line end as CR LF.
@@ -81,6 +83,7 @@ struct DocumentPage {
     page: Page,
     url: String,
     success_message: &'static str,
+    /// Whether the document is the routing table.
     is_routes: bool,
     may_change: bool,
     /// The listed versions, in the order in which they take effect.
@@ -95,6 +98,7 @@ struct DocumentPage {
     /// The lines of the diff, each with its CSS class.
     diff: Vec<(&'static str, String)>,
     is_diff_truncated: bool,
+    /// Whether the selected version is text. Binary content cannot be edited here.
     is_text: bool,
     editor: Editor,
     /// The path that the user entered into the path tester, and a description of where it is
@@ -104,16 +108,16 @@ struct DocumentPage {
 }
 
 fn url_of(name: &str) -> String {
-    if name == routes::NAME {
-        ROUTES.to_owned()
+    if name == routes::DOCUMENT_NAME {
+        ROUTING_TABLE_PATH.to_owned()
     } else {
-        format!("{LIST}/{}", show::escaped(name))
+        format!("{LIST_PATH}/{}", show::escaped(name))
     }
 }
 
 fn name_of(uri: &Uri) -> Result<String, Problem> {
-    if uri.path() == ROUTES {
-        Ok(routes::NAME.to_owned())
+    if uri.path() == ROUTING_TABLE_PATH {
+        Ok(routes::DOCUMENT_NAME.to_owned())
     } else {
         DOCUMENT_PARAM.extract(uri)
     }
@@ -164,14 +168,16 @@ impl Editor {
         Ok(())
     }
 
-    /// Returns the version's number, and whether it is new.
+    /// Saves the text as a version. Returns the version's number, and whether the version is new;
+    /// it is not if an existing version already has this text.
     async fn save(
         &self,
         node: &Node,
         context: &RequestContext,
         options: VersionOptions,
     ) -> Result<(u64, bool), Problem> {
-        let content = content::check(&self.name, &self.content_type, self.text.as_bytes(), false);
+        let content =
+            content::from_request_body(&self.name, &self.content_type, self.text.as_bytes(), false);
         let content = content.map_err(|error| Problem::from(error).with_field("text"))?;
 
         let saved = node
@@ -193,19 +199,24 @@ impl Editor {
 fn version_options(
     node: &Node,
     form: &Form,
-    based_on: Option<u64>,
+    base_version: Option<u64>,
 ) -> Result<VersionOptions, Problem> {
     let from_ms = form.period("from")?.map(|from| from.first_ms);
 
-    // The control group's leader checks this too, but its error loses the field name when it is
-    // forwarded to another machine.
-    if from_ms.is_some_and(|from_ms| from_ms.saturating_add(LATE_MS_MAX) < node.cluster.time_ms()) {
-        return Err(form::invalid(
+    // The Raft leader checks this too, but its error loses the form field's name when the error is
+    // sent back from another machine.
+    if from_ms.is_some_and(|from_ms| {
+        from_ms.saturating_add(LATE_MS_MAX) < node.cluster.earliest_time_ms()
+    }) {
+        return Err(form::field_error(
             "from",
             "this time is in the past, and history does not change",
         ));
     }
-    Ok(VersionOptions { from_ms, based_on })
+    Ok(VersionOptions {
+        from_ms,
+        base_version,
+    })
 }
 
 fn redirect_to_version(name: &str, (number, is_new): (u64, bool)) -> Response {
@@ -215,7 +226,7 @@ fn redirect_to_version(name: &str, (number, is_new): (u64, bool)) -> Response {
 
 pub async fn list(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     let mut documents = node.documents.views();
-    documents.retain(|document| document.name != routes::NAME);
+    documents.retain(|document| document.name != routes::DOCUMENT_NAME);
 
     let page = Page::new(&node, &context, Section::Data, "Documents");
     page::render(&DocumentListPage {
@@ -249,7 +260,7 @@ impl DocumentPage {
         name: &str,
         selected: Option<u64>,
     ) -> Result<Self, NodeError> {
-        let is_routes = name == routes::NAME;
+        let is_routes = name == routes::DOCUMENT_NAME;
         let mut document_page = Self {
             page: Page::new(
                 node,
@@ -306,7 +317,8 @@ impl DocumentPage {
                 .is_none_or(|selected| selected.state == VersionState::Current)
     }
 
-    /// The first staged version that saving the editor does not replace.
+    /// Returns the first staged version other than the selected version. Saving the editor replaces
+    /// only the selected version, so the returned one stays staged.
     fn other_staged(&self) -> Option<&VersionView> {
         self.staged
             .iter()
@@ -335,32 +347,32 @@ impl DocumentPage {
         } = documents.view(caller, name).await?;
 
         // Version numbers may have gaps, so the previous version must be looked up.
-        let latest_before = async |before| {
-            let page = documents.versions(caller, name, before, 1).await?;
-            Ok::<_, NodeError>(page.versions.first().map(|entry| entry.version))
+        let latest_version_before = async |before| {
+            let version_page = documents.versions(caller, name, before, 1).await?;
+            Ok::<_, NodeError>(version_page.versions.first().map(|entry| entry.version))
         };
         let shown_version = selected.or(current
             .as_ref()
             .or(staged.first())
             .map(|entry| entry.version));
-        let number = shown_version
-            .or(latest_before(None).await?)
+        let selected_number = shown_version
+            .or(latest_version_before(None).await?)
             .unwrap_or_default();
-        let page = documents
+        let version_page = documents
             .versions(
                 caller,
                 name,
-                Some(number.saturating_add(VERSIONS_SHOWN_MAX as u64 / 2)),
+                Some(selected_number.saturating_add(VERSIONS_SHOWN_MAX as u64 / 2)),
                 VERSIONS_SHOWN_MAX,
             )
             .await?;
-        self.older_version = if page.next.is_some() {
-            latest_before(page.next).await?
+        self.older_version = if version_page.next.is_some() {
+            latest_version_before(version_page.next).await?
         } else {
             None
         };
 
-        self.versions = page.versions;
+        self.versions = version_page.versions;
         self.versions.extend(
             current
                 .iter()
@@ -374,7 +386,7 @@ impl DocumentPage {
         self.selected = self
             .versions
             .iter()
-            .find(|entry| entry.version == number)
+            .find(|entry| entry.version == selected_number)
             .cloned();
 
         let latest_staged = staged.iter().map(|entry| entry.version).max();
@@ -389,7 +401,11 @@ impl DocumentPage {
             .unwrap_or(0);
         self.staged = staged;
 
-        if let Some(content) = documents.version(caller, name, number).await?.content {
+        if let Some(content) = documents
+            .version(caller, name, selected_number)
+            .await?
+            .content
+        {
             let text = String::from_utf8(documents.body(&content).await?.0.to_vec())
                 .ok()
                 .filter(|text| !text.contains('\0'));
@@ -417,8 +433,10 @@ impl DocumentPage {
             };
         }
 
-        let diff = if number > 1 {
-            documents.diff(caller, name, None, Some(number)).await?
+        let diff = if selected_number > 1 {
+            documents
+                .diff(caller, name, None, Some(selected_number))
+                .await?
         } else {
             String::new()
         };
@@ -462,10 +480,10 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
 }
 
 async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
-    let Some((version, table)) = node.documents.current_table().await? else {
+    let Some((version, table)) = node.documents.current_routing_table().await? else {
         return Ok("No table is in force.".to_owned());
     };
-    let Some((number, rule)) = table.find(&routes::percent_decode(path)) else {
+    let Some((number, rule)) = table.find_rule(&routes::percent_decode(path)) else {
         return Ok(format!(
             "No rule of version {version} fits. The device gets 404."
         ));
@@ -487,15 +505,16 @@ async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
     ))
 }
 
-/// Returns the `based_on` value for a change whose form showed `seen_version`. The control state
-/// accepts the current version as a base even if a staged version exists. But a version that was
-/// staged after the form was shown would later override this change without the user knowing of it.
-/// In that case, this returns 0, which the control state refuses.
+/// Returns the version on which to make a change conditional (`based_on`), if its form showed
+/// `seen_version`. The replicated state accepts the current version as the base even if a staged
+/// version exists. But a version that was staged after the form was shown would later override this
+/// change, without the user knowing. In that case, this function returns 0, which means "no version
+/// exists" and so makes the change fail.
 fn base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
     let state = node.control.state();
-    let now_ms = node.cluster.time_ms();
+    let now_ms = node.cluster.earliest_time_ms();
 
-    let is_staged_since = state
+    let has_newer_staged = state
         .sections
         .documents
         .by_name(name)
@@ -504,7 +523,7 @@ fn base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
                 .staged(now_ms)
                 .any(|version| version.number > seen_version)
         });
-    if is_staged_since { 0 } else { seen_version }
+    if has_newer_staged { 0 } else { seen_version }
 }
 
 /// `POST /documents/{name}` and `POST /routes`.
@@ -516,13 +535,13 @@ pub async fn change(
 ) -> HandlerResult {
     let name = name_of(&uri)?;
 
-    // The stale-form check has already made a rule's edit conditional on the control state, so do
-    // not call `conditional` again.
-    if name == routes::NAME && !form.text("rule").is_empty() {
+    // The middleware has already made the rule form's change conditional, when it checked that the
+    // form is not stale. So handle that form before `context` is made conditional below.
+    if name == routes::DOCUMENT_NAME && !form.text("rule").is_empty() {
         return Box::pin(change_rule(&node, &context, &form)).await;
     }
 
-    let context = context.conditional(&node).await;
+    let context = context.with_conflict_check(&node).await;
     let based_on = form
         .text("based_on")
         .parse()
@@ -544,7 +563,7 @@ pub async fn change(
                 None,
                 VersionOptions {
                     from_ms: None,
-                    based_on,
+                    base_version: based_on,
                 },
             )
             .await?;
@@ -559,11 +578,15 @@ pub async fn change(
             .await?;
     }
 
-    let replaces = form.number::<u64>("replaces")?;
-    let replaced = if form.has("keep") { None } else { replaces };
-    if let Some(replaced) = replaced {
+    let selected_staged = form.number::<u64>("replaces")?;
+    let to_replace = if form.has("keep") {
+        None
+    } else {
+        selected_staged
+    };
+    if let Some(to_replace) = to_replace {
         let staged = node.documents.view(&context.caller, &name).await?.staged;
-        if staged.iter().all(|entry| entry.version != replaced) {
+        if staged.iter().all(|entry| entry.version != to_replace) {
             let staged_numbers: Vec<_> = staged
                 .iter()
                 .map(|entry| entry.version.to_string())
@@ -574,7 +597,7 @@ pub async fn change(
                 staged_numbers.join(", ")
             };
             let detail = format!(
-                "version {replaced} has been replaced, has been cancelled or has taken effect since you opened the form; \
+                "version {to_replace} has been replaced, has been cancelled or has taken effect since you opened the form; \
                  nothing was saved; saving again adds a version beside those that are staged now: {staged_numbers}"
             );
             return Err(stale::conflict(detail).with_field("text").into());
@@ -585,16 +608,16 @@ pub async fn change(
     let (number, is_new) = editor
         .save(&node, &context, version_options(&node, &form, based_on)?)
         .await?;
-    let Some(replaced) = replaced.filter(|replaced| *replaced != number) else {
+    let Some(to_replace) = to_replace.filter(|to_replace| *to_replace != number) else {
         return Ok(redirect_to_version(&name, (number, is_new)));
     };
 
     node.documents
-        .cancel(&context.caller, &name, replaced)
+        .cancel(&context.caller, &name, to_replace)
         .await
         .map_err(|error| {
             let detail = format!(
-                "version {number} is saved, but version {replaced} is not cancelled: {error}"
+                "version {number} is saved, but version {to_replace} is not cancelled: {error}"
             );
             Problem {
                 detail,
@@ -608,7 +631,7 @@ pub async fn change(
 /// Saves the current routing table with one rule added, changed or removed.
 async fn change_rule(node: &Node, context: &RequestContext, form: &Form) -> HandlerResult {
     let rule = RuleForm::of(form);
-    let current = node.documents.current_table().await?;
+    let current = node.documents.current_routing_table().await?;
     let (version, table) = current
         .map(|(version, table)| (version, Table::clone(&table)))
         .unwrap_or_default();
@@ -619,7 +642,7 @@ async fn change_rule(node: &Node, context: &RequestContext, form: &Form) -> Hand
     };
 
     let editor = Editor {
-        name: routes::NAME.to_owned(),
+        name: routes::DOCUMENT_NAME.to_owned(),
         text,
         ..Editor::default()
     };
@@ -629,9 +652,9 @@ async fn change_rule(node: &Node, context: &RequestContext, form: &Form) -> Hand
             context,
             VersionOptions {
                 from_ms: None,
-                based_on: Some(version),
+                base_version: Some(version),
             },
         )
         .await?;
-    Ok(redirect_to_version(routes::NAME, saved))
+    Ok(redirect_to_version(routes::DOCUMENT_NAME, saved))
 }

@@ -26,11 +26,11 @@ impl FilterForm {
         self
     }
 
-    /// Returns a filter's value for display. The value is reduced to one line, because an attacker
-    /// may have crafted the URL.
+    /// Returns a filter's value for display. Line breaks and other unsafe characters are escaped,
+    /// because the value comes from a URL that an attacker may have crafted.
     pub fn get(&self, name: &str) -> String {
         let filter = self.0.iter().find(|(filter_name, _)| *filter_name == name);
-        filter.map_or_else(String::new, |(_, value)| text::one_line(value))
+        filter.map_or_else(String::new, |(_, value)| text::escape_single_line(value))
     }
 
     /// Whether no filter is set.
@@ -40,27 +40,29 @@ impl FilterForm {
 
     /// Whether any filter other than `text` is set.
     pub fn has_more_than_text(&self) -> bool {
-        self.has_other_than(&["text"])
+        self.has_filter_other_than(&["text"])
     }
 
     pub fn has_advanced_filters(&self) -> bool {
-        self.has_other_than(&["node", "level", "text"])
+        self.has_filter_other_than(&["node", "level", "text"])
     }
 
-    fn has_other_than(&self, names: &[&str]) -> bool {
+    fn has_filter_other_than(&self, names: &[&str]) -> bool {
         let mut other_filters = self.0.iter().filter(|(name, _)| !names.contains(name));
-        other_filters.any(|(_, value)| !text::one_line(value).is_empty())
+        other_filters.any(|(_, value)| !text::escape_single_line(value).is_empty())
     }
 
     pub fn with_period(&self, since: &str, until: &str) -> Self {
-        self.clone().with("since", since).with("until", until)
+        self.clone()
+            .with_filter("since", since)
+            .with_filter("until", until)
     }
 
     pub fn with_node(&self, node: NodeId) -> Self {
-        self.clone().with("node", &node.to_string())
+        self.clone().with_filter("node", &node.to_string())
     }
 
-    fn with(mut self, name: &'static str, value: &str) -> Self {
+    fn with_filter(mut self, name: &'static str, value: &str) -> Self {
         match self
             .0
             .iter_mut()

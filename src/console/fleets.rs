@@ -22,17 +22,17 @@ use ringfort_proto::access::rights;
 use ringfort_proto::control::editable::Editable;
 use ringfort_runtime::error::NodeError;
 
-const FLEET_PARAM: Param = Param::from_pattern(ONE);
+const FLEET_PARAM: Param = Param::from_pattern(DETAIL_PATH);
 
 pub mod device;
 pub mod devices;
 
-pub const LIST: &str = "/fleets";
-pub const ONE: &str = "/fleets/{name}";
-pub const DEVICE: &str = "/fleets/{name}/device";
-pub const REMOVE: &str = "/fleets/{name}/remove";
+pub const LIST_PATH: &str = "/fleets";
+pub const DETAIL_PATH: &str = "/fleets/{name}";
+pub const DEVICE_PATH: &str = "/fleets/{name}/device";
+pub const REMOVE_PATH: &str = "/fleets/{name}/remove";
 const DEVICES_SHOWN_MAX: usize = 10;
-const BLOCKED_SHOWN_MAX: usize = 100;
+const BLOCKED_IDS_SHOWN_MAX: usize = 100;
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     (
         "create",
@@ -55,7 +55,7 @@ struct FleetsPage {
     blocked: (Vec<String>, bool),
     presence_filter: PresenceFilter,
     /// The devices that have reported presence (online status), or `None` if the fleet does not use
-    /// presence. An error leaves the rest of the page usable.
+    /// presence. An error is kept here, so that the rest of the page still works.
     presence_devices: Option<Result<Devices, NodeError>>,
     /// The first page of the fleet's devices.
     device_list: Option<DeviceList>,
@@ -67,7 +67,7 @@ impl FleetsPage {
         node: &Node,
         context: &RequestContext,
         name: Option<&str>,
-        after: &str,
+        blocked_after: &str,
     ) -> Result<Self, NodeError> {
         let title = name.map_or_else(|| "Fleets".to_owned(), |name| format!("Fleet {name}"));
         let page = Page::new(node, context, Section::Devices, title);
@@ -75,7 +75,7 @@ impl FleetsPage {
             Some(name) => (
                 Some(node.fleets.view(name).await?),
                 node.fleets
-                    .list_blocked_ids(name, after, BLOCKED_SHOWN_MAX)
+                    .list_blocked_ids(name, blocked_after, BLOCKED_IDS_SHOWN_MAX)
                     .await?,
             ),
             None => Default::default(),
@@ -104,7 +104,8 @@ impl FleetsPage {
     }
 
     /// Builds the new fleet definition from the form. Untouched fields keep their stored values,
-    /// because the form shows the volume rounded and trims the patterns.
+    /// because parsing them again could change them: the form rounds the data volume limit, and
+    /// parsing trims the access patterns.
     fn edited_definition(&self, form: &Form) -> Result<Document, Problem> {
         let mut definition = parse_definition(form)?;
         let Some(fleet) = &self.fleet else {
@@ -127,7 +128,7 @@ impl FleetsPage {
 
 /// Returns the URL of the bucket or document to which an access pattern grants access.
 fn pattern_url(pattern: &str) -> String {
-    match pattern.strip_prefix(rights::DOCUMENT) {
+    match pattern.strip_prefix(rights::DOCUMENT_PREFIX) {
         Some(document) => format!("/documents/{}", data::escape(document.as_bytes())),
         None => data::bucket_url(
             pattern
@@ -148,7 +149,8 @@ fn parse_definition(form: &Form) -> Result<Document, Problem> {
     };
     let rate = form.number("rate")?;
     let volume = form.non_empty("volume").map(size::parse_limit).transpose();
-    let volume = volume.map_err(|reason| form::invalid("volume", format!("volume: {reason}")))?;
+    let volume =
+        volume.map_err(|reason| form::field_error("volume", format!("volume: {reason}")))?;
     Ok(Document {
         keys: vec![form.text("keys").to_owned()],
         read: lines("read"),
@@ -172,8 +174,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         FleetsPage::of(&node, &context, Some(&name), query.text_or_empty("after")?).await?;
     let presence_filter = PresenceFilter::of(&query)?;
 
-    let buckets = node.presence.bucket_names();
-    let patterns = IdPattern::all_of(
+    let presence_buckets = node.presence.enabled_bucket_names();
+    let patterns = IdPattern::all_in_fleet(
         &node
             .control
             .state()
@@ -183,7 +185,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     );
     let uses_presence = patterns
         .iter()
-        .any(|pattern| buckets.contains(&pattern.bucket));
+        .any(|pattern| presence_buckets.contains(&pattern.bucket));
     let presence_devices = if uses_presence {
         Some(Box::pin(Devices::of(&node, &name, &presence_filter)).await)
     } else {
@@ -210,7 +212,7 @@ pub async fn create(
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let context = context.conditional(&node).await;
+    let context = context.with_conflict_check(&node).await;
     let name = form.text("name").trim();
     if node.fleets.view(name).await.is_ok() {
         return Err(form::name_taken_error("fleet", name).into());
@@ -220,7 +222,7 @@ pub async fn create(
         .put(&context.caller, name, &parse_definition(&form)?)
         .await?;
     Ok(page::redirect_with_success(
-        &format!("{LIST}/{name}"),
+        &format!("{LIST_PATH}/{name}"),
         "create",
     ))
 }
@@ -238,7 +240,7 @@ pub async fn change(
 
     node.fleets.put(&context.caller, &name, &definition).await?;
     Ok(page::redirect_with_success(
-        &format!("{LIST}/{name}"),
+        &format!("{LIST_PATH}/{name}"),
         "change",
     ))
 }
@@ -250,12 +252,13 @@ pub async fn remove(
     form: Form,
 ) -> HandlerResult {
     let name = FLEET_PARAM.extract(&uri)?;
-    form.confirm("confirm", "fleet", &name)?;
+    form.require_typed_name("confirm", "fleet", &name)?;
     node.fleets.remove(&context.caller, &name).await?;
-    Ok(page::redirect_with_success(LIST, "remove"))
+    Ok(page::redirect_with_success(LIST_PATH, "remove"))
 }
 
-/// `POST /fleets/{name}/device`: blocks or unblocks a device, or removes it from the list.
+/// `POST /fleets/{name}/device`: blocks or unblocks a device, or removes it from the list of
+/// devices that have contacted the cluster.
 pub async fn change_device(
     State(node): State<Node>,
     context: RequestContext,
@@ -277,7 +280,7 @@ pub async fn change_device(
         .await?;
     let success_key = if should_block { "block" } else { "unblock" };
     Ok(page::redirect_with_success(
-        &devices::url(&name, id),
+        &devices::device_url(&name, id),
         success_key,
     ))
 }

@@ -18,7 +18,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::typed_time::{FORMS, Period};
+use ringfort_proto::typed_time::{ACCEPTED_FORMS, Period};
 
 pub(crate) mod controls;
 pub(crate) mod edits;
@@ -32,25 +32,27 @@ const MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
 /// The problem code that [`name_taken_error`] returns.
 pub(crate) const NAME_TAKEN_CODE: &str = "taken";
 
-/// The size limit of the rescue console's forms.
+/// The size limit of the forms of the rescue console, which is served when a node cannot start.
 const RESCUE_BYTES_MAX: usize = 8 * 1024;
-/// The size limit of other forms: the longest URL, invite or list of keys, with every byte escaped.
+/// The size limit of ordinary forms. It fits the longest URL, invite or list of keys, even if every
+/// byte is percent-encoded.
 const BYTES_MAX: usize = 64 * 1024;
 /// The routes whose forms carry stored data, with their own size limits.
 const LARGE_FORMS: [(&str, usize); 9] = [
-    (data::KEY, data::edit::FORM_BYTES_MAX),
-    (data::NEW_KEY, data::edit::FORM_BYTES_MAX),
+    (data::KEY_PATH, data::edit::FORM_BYTES_MAX),
+    (data::NEW_KEY_PATH, data::edit::FORM_BYTES_MAX),
     (data::selection::PATH, data::selection::FORM_BYTES_MAX),
     (data::queue::PUT_JOB_PATH, data::queue::FORM_BYTES_MAX),
-    (documents::LIST, documents::FORM_BYTES_MAX),
-    (documents::ONE, documents::FORM_BYTES_MAX),
-    (documents::ROUTES, documents::FORM_BYTES_MAX),
-    (shared::CHANGE, shared::FORM_BYTES_MAX),
+    (documents::LIST_PATH, documents::FORM_BYTES_MAX),
+    (documents::DETAIL_PATH, documents::FORM_BYTES_MAX),
+    (documents::ROUTING_TABLE_PATH, documents::FORM_BYTES_MAX),
+    (shared::SAVE_PATH, shared::FORM_BYTES_MAX),
     (app::objects::PAGE, ringfort_apps::objects::CALL_BYTES_MAX),
 ];
 
 /// Limits the number of fields, because each field takes more memory than its encoded size. The
-/// console's largest form edits an object with forty members, and has three fields per member.
+/// console's largest form edits a JSON object with forty properties, and has three fields per
+/// property.
 const FIELDS_MAX: usize = 160;
 
 /// The names and values of a form's fields, in the order of submission.
@@ -65,14 +67,14 @@ struct ReceivedForm(Result<Form, Problem>);
 /// Reads the fields of a `POST`, stores them in the request for its handler, and returns a copy.
 /// The file of an upload is not read yet.
 pub(crate) async fn receive(node: &Node, parts: &mut Parts, body: Body) -> Form {
-    let received = read(node, parts, body).await;
+    let received = read_form(node, parts, body).await;
     parts.extensions.insert(ReceivedForm(received.clone()));
     received.unwrap_or_default()
 }
 
-async fn read(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, Problem> {
+async fn read_form(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, Problem> {
     let route = dispatch::route_of("POST", parts.uri.path());
-    let is_public = route.is_none_or(|route| route.need == Need::Nothing);
+    let is_public = route.is_none_or(|route| route.required_rights == Need::Nothing);
 
     if !is_public && Upload::is_multipart(&parts.headers) {
         let takes_file = route.is_some_and(|route| route.has_file_body);
@@ -81,9 +83,12 @@ async fn read(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, Proble
         } else {
             IMPORT_STALL_TIMEOUT
         };
-        let mut upload = Upload::begin(&parts.headers, body::stream(body, stall_timeout))?;
+        let mut upload = Upload::new(
+            &parts.headers,
+            body::forward_to_channel(body, stall_timeout),
+        )?;
         let fields = upload.read_fields().await?;
-        upload.store_in(parts);
+        upload.store_in_request(parts);
         return Ok(fields);
     }
 
@@ -101,7 +106,11 @@ impl FromRequestParts<Node> for Form {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, _node: &Node) -> Result<Self, Refused> {
-        let ReceivedForm(form) = parts.extensions.get().cloned().ok_or_else(not_a_form)?;
+        let ReceivedForm(form) = parts
+            .extensions
+            .get()
+            .cloned()
+            .ok_or_else(not_a_form_error)?;
         Ok(form?)
     }
 }
@@ -165,24 +174,28 @@ impl Form {
 
     /// Parses a field as a whole number. Returns `None` if the field is empty.
     pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
-        let invalid = |_| invalid(name, format!("{name}: must be a whole number"));
+        let invalid = |_| field_error(name, format!("{name}: must be a whole number"));
         self.non_empty(name)
             .map(str::parse)
             .transpose()
             .map_err(invalid)
     }
 
-    /// Parses the value of a `parts::time_field`. Returns `None` if the field is empty. A time
-    /// without an offset is in UTC, as the field's hint states.
+    /// Parses a field that holds a date or a time, and returns the period that it covers, such as a
+    /// whole day for a date. Returns `None` if the field is empty. A time without an offset is in
+    /// UTC, as the field's hint states.
     pub fn period(&self, name: &str) -> Result<Option<Period>, Problem> {
         let Some(text) = self.non_empty(name) else {
             return Ok(None);
         };
 
         let invalid = || {
-            invalid(
+            field_error(
                 name,
-                format!("`{}` is no time; write {FORMS}", text.escape_debug()),
+                format!(
+                    "`{}` is no time; write {ACCEPTED_FORMS}",
+                    text.escape_debug()
+                ),
             )
         };
         Period::parse(text).map(Some).ok_or_else(invalid)
@@ -190,7 +203,12 @@ impl Form {
 
     /// Fails unless the user has typed `name` into the field. Destructive actions require this,
     /// because a single click can be an accident.
-    pub fn confirm(&self, field: &str, resource_kind: &str, name: &str) -> Result<(), Problem> {
+    pub fn require_typed_name(
+        &self,
+        field: &str,
+        resource_kind: &str,
+        name: &str,
+    ) -> Result<(), Problem> {
         if self.text(field).trim() == name {
             return Ok(());
         }
@@ -201,7 +219,7 @@ impl Form {
     }
 
     /// Returns all values of a repeated field, such as a group of check boxes.
-    pub fn all<'f>(&'f self, name: &'f str) -> impl Iterator<Item = &'f str> {
+    pub fn values<'f>(&'f self, name: &'f str) -> impl Iterator<Item = &'f str> {
         self.0
             .iter()
             .filter(move |(field, _)| field == name)
@@ -210,7 +228,7 @@ impl Form {
 }
 
 /// Builds the error for an invalid value in `field`.
-pub fn invalid(field: &str, reason: impl std::fmt::Display) -> Problem {
+pub fn field_error(field: &str, reason: impl std::fmt::Display) -> Problem {
     Problem::unprocessable("out_of_range", format!("{reason}; nothing was changed"))
         .with_field(field)
 }
@@ -241,16 +259,16 @@ fn check_media_type(headers: &HeaderMap) -> Result<(), Problem> {
     if media_type.eq_ignore_ascii_case(MEDIA_TYPE) {
         return Ok(());
     }
-    Err(not_a_form())
+    Err(not_a_form_error())
 }
 
-fn not_a_form() -> Problem {
+fn not_a_form_error() -> Problem {
     let detail = format!("a form is sent as {MEDIA_TYPE}; nothing was changed");
     Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_a_form", detail)
 }
 
 fn decode(text: &str) -> Result<String, Problem> {
-    let bytes = path::decode(&text.replace('+', "%20"))?;
+    let bytes = path::percent_decode(&text.replace('+', "%20"))?;
     String::from_utf8(bytes).map_err(|_invalid| {
         Problem::bad_request("bad_form", "a field is not UTF-8; nothing was changed")
     })
@@ -261,7 +279,7 @@ mod tests {
     use super::Form;
 
     #[test]
-    fn fields_are_decoded_once() {
+    fn fields_are_percent_decoded_exactly_once() {
         let form = Form::parse("a=1+2%2B3&b=%2525&scope=x&scope=y&c").unwrap();
         assert_eq!(
             (
@@ -272,7 +290,7 @@ mod tests {
             ),
             ("1 2+3", "%25", "", "")
         );
-        assert_eq!(form.all("scope").collect::<Vec<_>>(), ["x", "y"]);
+        assert_eq!(form.values("scope").collect::<Vec<_>>(), ["x", "y"]);
         assert!(Form::parse("a=%f").is_err());
         assert!(Form::parse("a=%ff").is_err());
     }

@@ -1,5 +1,6 @@
-//! Edits a page that a template has rendered. A tokenizer is enough for this, because templates
-//! escape all text and close every element. Unedited parts are copied byte for byte.
+//! Edits the HTML that a template has rendered. A tokenizer is enough, and no full HTML parser is
+//! needed, because templates escape all text and close every element. Unedited parts are copied
+//! byte for byte.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -36,6 +37,7 @@ pub struct Element {
     /// The names and HTML-escaped values of the attributes.
     attributes: Vec<(String, String)>,
     start_tag: Range<usize>,
+    /// The byte offset of the end tag. For an `<input>`, the offset just after the start tag.
     content_end: usize,
     parent: Option<ElementId>,
     is_changed: bool,
@@ -57,7 +59,7 @@ impl<'h> Document<'h> {
         })
     }
 
-    pub fn all(&self, name: &str) -> Vec<ElementId> {
+    pub fn elements_by_tag(&self, name: &str) -> Vec<ElementId> {
         self.ids().filter(|id| self[*id].name == name).collect()
     }
 
@@ -136,23 +138,23 @@ impl std::ops::IndexMut<ElementId> for Document<'_> {
 }
 
 impl Element {
-    pub fn get(&self, name: &str) -> Option<Cow<'_, str>> {
+    pub fn attr(&self, name: &str) -> Option<Cow<'_, str>> {
         self.attributes
             .iter()
             .find(|(key, _)| key == name)
             .map(|(_, value)| unescape(value))
     }
 
-    pub fn has(&self, name: &str) -> bool {
+    pub fn has_attr(&self, name: &str) -> bool {
         self.attributes.iter().any(|(key, _)| key == name)
     }
 
     pub fn has_class(&self, class: &str) -> bool {
-        self.get("class")
+        self.attr("class")
             .is_some_and(|classes| classes.split(' ').any(|name| name == class))
     }
 
-    pub fn set(&mut self, name: &str, value: &str) {
+    pub fn set_attr(&mut self, name: &str, value: &str) {
         self.is_changed = true;
         match self.attributes.iter_mut().find(|(key, _)| key == name) {
             Some((_, old_value)) => *old_value = escape_attribute(value),
@@ -162,17 +164,17 @@ impl Element {
         }
     }
 
-    pub fn remove(&mut self, name: &str) {
-        self.is_changed |= self.has(name);
+    pub fn remove_attr(&mut self, name: &str) {
+        self.is_changed |= self.has_attr(name);
         self.attributes.retain(|(key, _)| key != name);
     }
 
     /// Sets or removes a boolean attribute.
-    pub fn toggle(&mut self, name: &str, is_set: bool) {
+    pub fn toggle_attr(&mut self, name: &str, is_set: bool) {
         if is_set {
-            self.set(name, "")
+            self.set_attr(name, "")
         } else {
-            self.remove(name)
+            self.remove_attr(name)
         }
     }
 
@@ -287,20 +289,20 @@ mod tests {
         assert_eq!(Document::parse(html).unwrap().render(), html);
 
         let mut document = Document::parse(html).unwrap();
-        let form = document.all("form")[0];
+        let form = document.elements_by_tag("form")[0];
         let [_, input, area] = document.descendants(form)[..] else {
             panic!()
         };
         assert_eq!(
             (
-                document[input].get("value").as_deref(),
+                document[input].attr("value").as_deref(),
                 &*document.text(area)
             ),
             (Some("\""), "\n<x")
         );
         assert_eq!(document.ancestors(input).last(), Some(&form));
 
-        document[input].set("value", "\"><");
+        document[input].set_attr("value", "\"><");
         document.set_text(area, "</textarea>");
         document.prepend(form, "<hr>".to_owned());
         assert_eq!(

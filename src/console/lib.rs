@@ -64,8 +64,8 @@ pub fn route_set() -> RouteSet {
     static ROUTES: OnceLock<Vec<Route>> = OnceLock::new();
     RouteSet {
         routes: ROUTES.get_or_init(routes::all),
-        layers: add_middleware,
-        refuse: page::rejection_response,
+        add_layers: add_middleware,
+        render_refusal: page::rejection_response,
         path_prefix: "/",
     }
 }

@@ -1,12 +1,12 @@
 //! `/live`: server-sent events that keep an open page up to date. Each time the node samples its
-//! metrics (a *beat*), the header is rendered again, and so is the page that `?page=` names. The
-//! stream ends when the node stops or the user loses a right.
+//! metrics (a *beat*), the page header is rendered again, and so is the content of the page that
+//! `?page=` names. The stream ends when the node stops or the user loses a permission.
 //!
 //! | event | data |
 //! |---|---|
 //! | `frame`, `main` | the content of the page's header or `<main>` element, if it has changed |
 //! | `problem` | why the page cannot be rendered; empty once rendering succeeds again |
-//! | `beat` | the current time; sent last, so it dates the events before it |
+//! | `beat` | the current time; sent last, as the timestamp of the preceding events |
 //! | `end` | the browser must load the page again |
 
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 
 /// How long a browser waits before it connects again, in milliseconds.
-const RETRY_MS: u32 = 2000;
+const RECONNECT_DELAY_MS: u32 = 2000;
 
 /// The live part of the header.
 #[derive(Template)]
@@ -51,6 +51,7 @@ struct LiveStream {
     last_sent: BTreeMap<&'static str, String>,
     sample_counter: watch::Receiver<u64>,
     has_ended: bool,
+    /// Counts this stream towards the limit on open live streams.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -67,8 +68,8 @@ pub(crate) async fn stream(
 
     if let Some(url) = &page_url {
         let not_a_page_error = || Problem::bad_parameter("`page` is no page of the console");
-        let route = dispatch::page_route(url).ok_or_else(not_a_page_error)?;
-        if page::local_path(url) != url {
+        let route = dispatch::renderable_route(url).ok_or_else(not_a_page_error)?;
+        if page::safe_redirect_path(url) != url {
             return Err(not_a_page_error().into());
         }
         dispatch::check_access(&visitor.context.caller, route)?;
@@ -103,7 +104,7 @@ impl LiveStream {
         if self.has_ended {
             return None;
         } else if self.last_sent.is_empty() {
-            events += &format!("retry: {RETRY_MS}\n\n");
+            events += &format!("retry: {RECONNECT_DELAY_MS}\n\n");
         } else {
             tokio::select! {
                 changed = self.sample_counter.changed() => changed.ok()?,
@@ -111,21 +112,21 @@ impl LiveStream {
             }
         }
 
-        let id = *self.sample_counter.borrow_and_update();
+        let event_id = *self.sample_counter.borrow_and_update();
         if self.has_lost_access() {
             self.has_ended = true;
-            write_event(&mut events, id, "end", "signed out");
+            write_event(&mut events, event_id, "end", "signed out");
             return Some(events);
         }
 
         for (name, data) in self.render().await {
             if self.last_sent.get(name) != Some(&data) {
-                write_event(&mut events, id, name, &data);
+                write_event(&mut events, event_id, name, &data);
                 self.last_sent.insert(name, data);
             }
         }
 
-        write_event(&mut events, id, "beat", &WallTime::now().rfc3339());
+        write_event(&mut events, event_id, "beat", &WallTime::now().rfc3339());
         Some(events)
     }
 
@@ -156,14 +157,17 @@ impl LiveStream {
                 Err(failure) => problem = Some(failure),
             }
         }
-        match self.render_frame() {
-            Ok(frame) => events.push(("frame", frame)),
+        match self.render_header() {
+            Ok(header) => events.push(("frame", header)),
             Err(failure) => problem = Some(failure),
         }
 
         events.push((
             "problem",
-            problem.as_ref().map(advice::of_problem).unwrap_or_default(),
+            problem
+                .as_ref()
+                .map(advice::problem_sentence)
+                .unwrap_or_default(),
         ));
         events
     }
@@ -185,12 +189,12 @@ impl LiveStream {
         Ok(main.to_owned())
     }
 
-    fn render_frame(&self) -> Result<String, Problem> {
+    fn render_header(&self) -> Result<String, Problem> {
         let context = &self.visitor.context;
-        let frame = page::to_html(&LiveHeader {
-            page: Page::new(&self.node, context, Section::Outside, ""),
+        let header = page::to_html(&LiveHeader {
+            page: Page::new(&self.node, context, Section::Standalone, ""),
         })?;
-        respond::postprocess_page(&frame, context)
+        respond::postprocess_page(&header, context)
     }
 }
 

@@ -20,12 +20,12 @@ use ringfort_http::query::Query;
 use ringfort_http::{cookie, query, web};
 use ringfort_node::Node;
 
-const CODE_PARAM: Param = Param::from_pattern(LINK);
+const CODE_PARAM: Param = Param::from_pattern(LINK_PATH);
 
 /// The route of a one-time sign-in link.
-pub const LINK: &str = "/sign-in/link/{code}";
+pub const LINK_PATH: &str = "/sign-in/link/{code}";
 /// The route that forwards a signed-in user to the app's web pages.
-pub const TO_APP: &str = web::sign_in::CONSOLE_PATH;
+pub const TO_APP_PATH: &str = web::sign_in::CONSOLE_SIGN_IN_PATH;
 
 /// A page that forwards the browser with a `Refresh` header, for the cases in which a redirect
 /// would not work.
@@ -40,7 +40,8 @@ struct ForwardPage<'n> {
 #[template(path = "sign_in.html")]
 struct SignInPage {
     page: Page,
-    /// The name of the app or machine that the visitor signs in to.
+    /// The name to show as the sign-in's target: the app's, if the visitor is on the way to the
+    /// app's web pages, and otherwise this machine's.
     destination: String,
     /// The path to open after the sign-in.
     next: String,
@@ -54,9 +55,9 @@ impl SignInPage {
         let app = node
             .app
             .package()
-            .filter(|app| next.starts_with(TO_APP) && app.manifest.web.is_some());
+            .filter(|app| next.starts_with(TO_APP_PATH) && app.manifest.web.is_some());
         Self {
-            page: Page::new(node, context, Section::Outside, "Sign in"),
+            page: Page::new(node, context, Section::Standalone, "Sign in"),
             destination: app.map_or_else(
                 || node.cluster.identity.name.clone(),
                 |app| app.manifest.name.clone(),
@@ -81,7 +82,7 @@ pub async fn sign_in_form(
     uri: Uri,
 ) -> HandlerResult {
     let query = Query::parse(&uri, &["next"])?;
-    let next = page::local_path(query.text("next")?.unwrap_or("/"));
+    let next = page::safe_redirect_path(query.text("next")?.unwrap_or("/"));
 
     if context.is_htmx {
         // htmx requested a fragment after the session ended, so the whole page must be replaced.
@@ -102,7 +103,10 @@ fn htmx_sign_in_redirect(headers: &HeaderMap) -> Response {
         .and_then(|uri| uri.path_and_query().map(ToString::to_string))
         .unwrap_or_else(|| "/".to_owned());
 
-    let location = format!("/sign-in?next={}", show::escaped(page::local_path(&next)));
+    let location = format!(
+        "/sign-in?next={}",
+        show::escaped(page::safe_redirect_path(&next))
+    );
     let location = HeaderValue::from_str(&location).unwrap_or(HeaderValue::from_static("/sign-in"));
     [(HeaderName::from_static("hx-redirect"), location)].into_response()
 }
@@ -123,7 +127,7 @@ pub async fn sign_in(
         &node,
         &context,
         &session,
-        page::local_path(form.text("next")),
+        page::safe_redirect_path(form.text("next")),
     ))
 }
 
@@ -158,8 +162,8 @@ struct LinkPage {
 }
 
 /// `GET /sign-in/link/{code}`: signs in a person who opened the link directly. Other requests get a
-/// button first, because mail scanners and chat previews also follow links, and because another
-/// site must not be able to choose the visitor's account.
+/// confirmation button first. Otherwise a mail scanner or chat preview would use up the link, and
+/// another site could sign the visitor in to an account of that site's choice.
 pub async fn open_link(
     State(node): State<Node>,
     context: RequestContext,
@@ -169,7 +173,7 @@ pub async fn open_link(
         return sign_in_with_link(&node, &context, request.uri()).await;
     }
 
-    let page = Page::new(&node, &context, Section::Outside, "Sign in");
+    let page = Page::new(&node, &context, Section::Standalone, "Sign in");
     page::render(&LinkPage {
         page,
         action: context.current_url.clone(),
@@ -177,7 +181,8 @@ pub async fn open_link(
 }
 
 /// Whether a person opened the link directly. Browsers report the origin of a navigation in
-/// `Sec-Fetch-Site`. A client without that header must be on this machine.
+/// `Sec-Fetch-Site`. A request without that header counts as direct only if it comes from this
+/// machine.
 fn is_opened_directly(request: &Request) -> bool {
     let fetch_site = request
         .headers()
@@ -185,12 +190,12 @@ fn is_opened_directly(request: &Request) -> bool {
         .map(HeaderValue::as_bytes);
     let is_direct = match fetch_site {
         Some(fetch_site) => fetch_site == b"none" || fetch_site == b"same-origin",
-        None => ringfort_http::peer::is_local(request),
+        None => ringfort_http::peer::is_from_this_machine(request),
     };
     is_direct && request.method() == Method::GET
 }
 
-pub async fn use_link(
+pub async fn confirm_link(
     State(node): State<Node>,
     context: RequestContext,
     uri: Uri,
@@ -200,22 +205,22 @@ pub async fn use_link(
 
 async fn sign_in_with_link(node: &Node, context: &RequestContext, uri: &Uri) -> HandlerResult {
     let code = CODE_PARAM.extract(uri)?;
-    let next = query::bytes_of(uri, "next")?.unwrap_or_default();
+    let next = query::parameter_bytes(uri, "next")?.unwrap_or_default();
 
     let session = node
         .access
-        .use_link(&code, context.caller.client_ip)
+        .sign_in_with_link(&code, context.caller.client_ip)
         .await
         .map_err(|error| match error {
             // A link with an unknown or used code responds like a page that does not exist.
             SignInError::WrongCode => {
                 Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string())
             }
-            SignInError::Wrong
-            | SignInError::WrongCurrent
+            SignInError::WrongNameOrPassword
+            | SignInError::WrongCurrentPassword
             | SignInError::Refused(_)
-            | SignInError::ProviderFails
-            | SignInError::TooMany { .. }
+            | SignInError::SignOnProviderFailed
+            | SignInError::TooManyAttempts { .. }
             | SignInError::Node(_) => error.into(),
         })?;
 
@@ -223,13 +228,13 @@ async fn sign_in_with_link(node: &Node, context: &RequestContext, uri: &Uri) -> 
         node,
         context,
         &session,
-        page::local_path(&String::from_utf8_lossy(&next)),
+        page::safe_redirect_path(&String::from_utf8_lossy(&next)),
     ))
 }
 
 pub async fn claim_form(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     if node.access.is_unclaimed() {
-        let page = Page::new(&node, &context, Section::Outside, "Welcome");
+        let page = Page::new(&node, &context, Section::Standalone, "Welcome");
         page::render(&ClaimPage { page })
     } else {
         Ok(page::see_other("/sign-in"))
@@ -239,7 +244,7 @@ pub async fn claim_form(State(node): State<Node>, context: RequestContext) -> Ha
 pub async fn claim(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
     let session = node
         .access
-        .claim(
+        .create_first_user(
             form.text("code"),
             form.text("name"),
             confirmed_password(&form)?,
@@ -256,7 +261,10 @@ pub fn confirmed_password(form: &Form) -> Result<Redacted<String>, Problem> {
     if form.text("password") == form.text("again") {
         return Ok(Redacted::new(form.text("password").to_owned()));
     }
-    Err(form::invalid("again", "password: the two are not the same"))
+    Err(form::field_error(
+        "again",
+        "password: the two are not the same",
+    ))
 }
 
 /// Builds the response that sets the cookie of a new session and redirects to `next`.
@@ -269,7 +277,7 @@ pub fn signed_in_response(
     let mut response = page::see_other(next);
     response.headers_mut().insert(
         header::SET_COOKIE,
-        cookie::set(session, context.is_https, node.cluster.identity.cluster),
+        cookie::set_session(session, context.is_https, node.cluster.identity.cluster),
     );
     response
 }
@@ -285,7 +293,7 @@ pub async fn continue_to_app(
         request.headers(),
         request.uri(),
     )?;
-    let page = Page::new(&node, &context, Section::Outside, "Sign in");
+    let page = Page::new(&node, &context, Section::Standalone, "Sign in");
 
     let mut response = page::render(&ForwardPage { page, next: &url })?;
     response.headers_mut().extend(
@@ -301,7 +309,7 @@ pub async fn sign_out(State(node): State<Node>, context: RequestContext) -> Hand
     let mut response = page::see_other("/sign-in");
     response.headers_mut().insert(
         header::SET_COOKIE,
-        cookie::clear(context.is_https, node.cluster.identity.cluster),
+        cookie::clear_session(context.is_https, node.cluster.identity.cluster),
     );
     Ok(response)
 }

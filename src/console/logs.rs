@@ -30,7 +30,7 @@ mod histogram;
 mod rows;
 
 use histogram::Histogram;
-use rows::{Group, Repeats};
+use rows::{RepeatGroup, Repeats};
 
 /// Limits the lines that all machines together send for one page, because a live page repeats its
 /// search at every update.
@@ -39,9 +39,9 @@ const LINES_READ_MAX: usize = 3 * LOG_PAGE_LINES_MAX;
 /// The most machine names shown in a row that combines repeated lines.
 const MACHINES_SHOWN_MAX: usize = 3;
 
-/// The page truncates a line's target, message and details to this size each. The download has the
-/// full text.
-const LOG_SHOWN_BYTES_MAX: usize = 400;
+/// The page truncates a line's log target, its message and its details to this size each. The
+/// download has the full text.
+const TEXT_SHOWN_BYTES_MAX: usize = 400;
 
 /// The log target of lines that mirror audit log entries.
 const AUDIT_TARGET: &str = "ringfort::audit";
@@ -67,7 +67,8 @@ struct LogsTemplate {
 struct LogsView {
     filters: FilterForm,
     nodes: BTreeMap<NodeId, String>,
-    groups: Vec<Group>,
+    /// The rows of the table. Each is a line together with its repeats.
+    groups: Vec<RepeatGroup>,
     histogram: Option<Histogram>,
     /// The URL of the page with the lines that are older than the histogram's period, or empty if
     /// there are none.
@@ -77,7 +78,9 @@ struct LogsView {
     earlier_url: String,
     /// Whether these are the newest lines.
     is_newest: bool,
+    /// The number of stored lines that could not be read.
     damaged_lines: u64,
+    /// A note that the logs of removed machines are missing.
     departed_note: Option<String>,
 }
 
@@ -90,7 +93,7 @@ pub(super) struct LogRow {
     pub(super) name: String,
     pub(super) target: String,
     pub(super) message: String,
-    /// The line's spans and fields.
+    /// The line's details: its `tracing` spans and fields.
     pub(super) more: String,
 }
 
@@ -104,7 +107,7 @@ pub fn level_style(level: &Level) -> (&'static str, &'static str) {
     }
 }
 
-pub(super) fn row(line: LineView) -> LogRow {
+pub(super) fn to_row(line: LineView) -> LogRow {
     let LineView {
         at,
         name,
@@ -120,8 +123,8 @@ pub(super) fn row(line: LineView) -> LogRow {
     }
 
     let shorten = |text: &str| {
-        let mut shortened = text::one_line(text);
-        text::truncate(&mut shortened, LOG_SHOWN_BYTES_MAX);
+        let mut shortened = text::escape_single_line(text);
+        text::truncate(&mut shortened, TEXT_SHOWN_BYTES_MAX);
         shortened
     };
     let fields: Vec<String> = record
@@ -161,10 +164,10 @@ async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
         ..LogsView::default()
     };
 
-    let mut log_query = logs::read(node, query)?;
+    let mut log_query = logs::parse_filter(node, query)?;
     let departed_note = match log_query.node {
         Some(_) => None,
-        None => members::departed_note(node, "logs"),
+        None => members::removed_machines_note(node, "logs"),
     };
     let machine_count = if log_query.node.is_some() {
         1
@@ -177,7 +180,7 @@ async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
     rows::remove_duplicates(&mut log_page.lines);
     let histogram = covered_period(&log_query, &log_page)
         .map(|period| Histogram::new(&log_page.lines, period, &view.filters));
-    let (groups, cursor) = rows::group(log_page.lines, repeats, &view.nodes);
+    let (groups, cursor) = rows::group_repeats(log_page.lines, repeats, &view.nodes);
 
     let url_before = |cursor: String| {
         format!("{LOGS}?{}&before={cursor}", view.filters.query()).replace("?&", "?")
@@ -203,9 +206,9 @@ async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
     node.log_search.page(query).await.map_err(|error| {
         let field = match &error {
             SearchError::TooLong { what } => what,
-            SearchError::Regex { .. } => "regex",
+            SearchError::InvalidRegex { .. } => "regex",
         };
-        Problem::bad_parameter(text::one_line(&error.to_string())).with_field(field)
+        Problem::bad_parameter(text::escape_single_line(&error.to_string())).with_field(field)
     })
 }
 
@@ -214,8 +217,8 @@ async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
 fn covered_period(log_query: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64>> {
     const MINUTE_MS: u64 = 60_000;
 
-    // Start at the first line even if `since` is earlier. Older lines may be missing, because the
-    // search hit its limit or the log was rotated.
+    // Start the period at the first line, even if the `since` filter is earlier. Older lines may be
+    // missing, because the search hit its limit or the log was rotated.
     let first_ms = page.lines.first()?.record.stamp.ms();
     let last_ms = page.lines.last()?.record.stamp.ms();
 
@@ -238,12 +241,12 @@ pub(super) async fn newest_rows(
 ) -> Result<Vec<LogRow>, Problem> {
     let log_query = LogQuery {
         lines_max,
-        ..logs::read(node, query)?
+        ..logs::parse_filter(node, query)?
     };
     let mut lines = search(node, &log_query).await?.lines;
 
     rows::remove_duplicates(&mut lines);
-    Ok(lines.into_iter().rev().map(row).collect())
+    Ok(lines.into_iter().rev().map(to_row).collect())
 }
 
 /// The names of the query parameters that the page accepts.
@@ -265,7 +268,7 @@ pub async fn download(State(node): State<Node>, uri: Uri) -> HandlerResult {
     check_download_name(&uri)?;
     let query = Query::parse(&uri, &[&parameter_names()[..], &["limit"]].concat())?;
 
-    let log_page = search(&node, &logs::read(&node, &query)?).await?;
+    let log_page = search(&node, &logs::parse_filter(&node, &query)?).await?;
     Ok(download_response(&log_page))
 }
 

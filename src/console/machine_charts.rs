@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::alarms::Names;
-use crate::chart::{Chart, Line, Mark, Plot, SPAN_MS_MIN, Unit};
+use crate::alarms::MachineNames;
+use crate::chart::{Chart, EventMark, Line, Plot, SPAN_MS_MIN, Unit};
 use crate::curves::Charts;
 use crate::{chart, show};
 use ringfort_base::id::NodeId;
@@ -29,9 +29,9 @@ const ALWAYS_SHOWN_OPERATIONS: [usize; 2] = [0, 1];
 /// The most machines that get a line of their own in a chart.
 const MACHINES_MAX: usize = 6;
 
-/// The equal time slots of a chart. They begin at the oldest sample, so that the lines of a new
-/// cluster fill the chart's width.
-pub struct Slots {
+/// The time axis of a chart, divided into slots of equal length. The slots begin at the oldest
+/// sample, so that the lines of a new cluster fill the chart's width.
+pub struct TimeSlots {
     begin_ms: u64,
     width_ms: u64,
     count: usize,
@@ -43,7 +43,7 @@ type PercentileOf = fn(&OperationSample) -> Option<u32>;
 /// One machine's combined sample for each slot, or `None` for a slot without data.
 type SlotSamples = Vec<Option<Sample>>;
 
-impl Slots {
+impl TimeSlots {
     pub fn of(activity: &Activity, range: Range, now_ms: u64) -> Self {
         let range_ms = time::millis(range.span());
         let width_ms = slot_width_ms(range);
@@ -106,7 +106,7 @@ impl Slots {
 
     /// Draws the charts of request rates, latency and free disk space. With several machines, it
     /// adds a chart of the requests by machine.
-    pub fn charts(&self, activity: &Activity, names: &Names) -> Vec<Chart> {
+    pub fn charts(&self, activity: &Activity, names: &MachineNames) -> Vec<Chart> {
         let slot_samples: BTreeMap<NodeId, SlotSamples> = activity
             .machines
             .iter()
@@ -114,8 +114,8 @@ impl Slots {
             .collect();
         let marks = event_markers(activity);
 
-        let plot = |id, title, unit, lines| {
-            let instants = (1..=self.count as u64)
+        let draw_chart = |id, title, unit, lines| {
+            let sample_times_ms = (1..=self.count as u64)
                 .map(|slot| self.begin_ms + slot * self.width_ms)
                 .collect();
             let end_ms = self.end_ms();
@@ -125,7 +125,7 @@ impl Slots {
                 id,
                 title,
                 unit,
-                instants,
+                sample_times_ms,
                 end_ms,
                 span_ms,
                 lines,
@@ -134,17 +134,17 @@ impl Slots {
         };
 
         let mut charts = vec![
-            plot(
+            draw_chart(
                 "chart-rate",
                 "Requests per second",
                 Unit::PerSecond,
-                self.rates(&slot_samples),
+                self.rate_lines(&slot_samples),
             ),
-            plot(
+            draw_chart(
                 "chart-latency",
                 "Latency of reads and writes",
                 Unit::Microseconds,
-                self.latencies(&slot_samples),
+                self.latency_lines(&slot_samples),
             ),
         ];
 
@@ -156,7 +156,7 @@ impl Slots {
                     .map(|operation| u64::from(operation.count));
                 Some(sample.per_second(counts.sum()))
             };
-            charts.push(plot(
+            charts.push(draw_chart(
                 "chart-machines",
                 "Requests by machine",
                 Unit::PerSecond,
@@ -165,7 +165,7 @@ impl Slots {
         }
 
         let free_bytes = |sample: &Sample| sample.disk_free.map(|bytes| bytes as f64);
-        charts.push(plot(
+        charts.push(draw_chart(
             "chart-disk",
             "Free disk space",
             Unit::Bytes,
@@ -184,7 +184,7 @@ impl Slots {
             .filter_map(move |machine| machine.get(slot)?.as_ref())
     }
 
-    fn rates(&self, slot_samples: &BTreeMap<NodeId, SlotSamples>) -> Vec<Line> {
+    fn rate_lines(&self, slot_samples: &BTreeMap<NodeId, SlotSamples>) -> Vec<Line> {
         let rate = |index: usize, slot: usize| {
             let rates = Self::samples_in(slot_samples, slot).map(|sample| {
                 let operation = sample.operations.get(index);
@@ -212,7 +212,7 @@ impl Slots {
             .collect()
     }
 
-    fn latencies(&self, slot_samples: &BTreeMap<NodeId, SlotSamples>) -> Vec<Line> {
+    fn latency_lines(&self, slot_samples: &BTreeMap<NodeId, SlotSamples>) -> Vec<Line> {
         let lines: [(&str, &str, usize, PercentileOf); 4] = [
             ("Reads, median", "c1 thin", 0, |sample| sample.p50_us),
             ("Reads, 99th percentile", "c1", 0, |sample| sample.p99_us),
@@ -220,31 +220,33 @@ impl Slots {
             ("Writes, 99th percentile", "c2", 1, |sample| sample.p99_us),
         ];
 
-        let value = |index: usize, percentile_of: PercentileOf, slot: usize| {
+        let latency_in_slot = |operation_index: usize, percentile_of: PercentileOf, slot: usize| {
             let samples = Self::samples_in(slot_samples, slot)
-                .filter_map(|sample| sample.operations.get(index).copied());
+                .filter_map(|sample| sample.operations.get(operation_index).copied());
             samples
                 .reduce(|sum, sample| sum.merged_with(&sample))
                 .and_then(|merged| percentile_of(&merged))
                 .map(f64::from)
         };
 
-        let line = |(name, class, index, percentile_of): (&str, &'static str, usize, _)| Line {
-            name: name.to_owned(),
-            class,
-            values: (0..self.count)
-                .map(|slot| value(index, percentile_of, slot))
-                .collect(),
-        };
+        let line =
+            |(name, class, operation_index, percentile_of): (&str, &'static str, usize, _)| Line {
+                name: name.to_owned(),
+                class,
+                values: (0..self.count)
+                    .map(|slot| latency_in_slot(operation_index, percentile_of, slot))
+                    .collect(),
+            };
         lines.into_iter().map(line).collect()
     }
 }
 
-pub fn event_markers(activity: &Activity) -> Vec<Mark> {
+/// Returns a marker on the time axis for each change in `activity`.
+pub fn event_markers(activity: &Activity) -> Vec<EventMark> {
     activity
-        .changes
+        .chart_marks
         .iter()
-        .map(|change| Mark {
+        .map(|change| EventMark {
             at_ms: change.at_ms,
             text: change.text.clone(),
         })
@@ -252,8 +254,8 @@ pub fn event_markers(activity: &Activity) -> Vec<Mark> {
 }
 
 /// Draws the charts of one machine's last 15 minutes.
-pub async fn of_machine(node: &Node, machine: NodeId) -> Charts {
-    let recent = node.activities.recent(Range::Fine).await;
+pub async fn charts_of_machine(node: &Node, machine: NodeId) -> Charts {
+    let recent = node.activities.recent(Range::FifteenMinutes).await;
     let machines = recent
         .machines
         .get(&machine)
@@ -262,11 +264,15 @@ pub async fn of_machine(node: &Node, machine: NodeId) -> Charts {
         .collect();
     let activity = Activity {
         machines,
-        changes: recent.changes.clone(),
+        chart_marks: recent.chart_marks.clone(),
         ..Activity::default()
     };
 
-    let slots = Slots::of(&activity, Range::Fine, time::WallTime::now().as_millis());
+    let slots = TimeSlots::of(
+        &activity,
+        Range::FifteenMinutes,
+        time::WallTime::now().as_millis(),
+    );
     Charts {
         charts: slots.charts(&activity, &node.control.node_names()),
         is_missing: false,
@@ -276,7 +282,7 @@ pub async fn of_machine(node: &Node, machine: NodeId) -> Charts {
 /// Builds one line for each of the first [`MACHINES_MAX`] machines.
 fn lines_by_machine(
     slot_samples: &BTreeMap<NodeId, SlotSamples>,
-    names: &Names,
+    names: &MachineNames,
     value_of: impl Fn(&Sample) -> Option<f64>,
 ) -> Vec<Line> {
     let lines = slot_samples
@@ -297,7 +303,7 @@ fn lines_by_machine(
 /// have too many slots for a screen.
 fn slot_width_ms(range: Range) -> u64 {
     match range {
-        Range::Fine => 5_000,
+        Range::FifteenMinutes => 5_000,
         Range::Hour => 60_000,
         Range::Day => 480_000,
         Range::Week => 3_600_000,
@@ -307,7 +313,7 @@ fn slot_width_ms(range: Range) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::Slots;
+    use super::TimeSlots;
     use ringfort_base::id::NodeId;
     use ringfort_diagnostics::activity::{Activity, MachineActivity};
     use ringfort_diagnostics::history::series::{OperationSample, Range, Sample};
@@ -315,7 +321,7 @@ mod tests {
     fn machine(offset_ms: u64, count: u32) -> MachineActivity {
         let operation = OperationSample {
             count,
-            failed: 0,
+            failed_count: 0,
             p50_us: Some(count),
             p99_us: Some(count * 10),
         };
@@ -324,13 +330,13 @@ mod tests {
             mono_ms: index * 5_000,
             span_ms: 5_000,
             operations: [operation; 6],
-            records: 0,
-            syncs: 0,
+            journal_records: 0,
+            journal_syncs: 0,
             disk_free: Some(u64::from(count) << 30),
         };
         MachineActivity {
             samples: (0..24).filter(|index| *index != 7).map(sample).collect(),
-            minute: None,
+            last_minute: None,
         }
     }
 
@@ -341,7 +347,7 @@ mod tests {
             machines,
             ..Activity::default()
         };
-        let slots = Slots::of(&activity, Range::Fine, 1_118_000);
+        let slots = TimeSlots::of(&activity, Range::FifteenMinutes, 1_118_000);
         let charts = slots.charts(&activity, &[(NodeId(1), "n1".to_owned())].into());
         let titles: Vec<_> = charts.iter().map(|chart| chart.title).collect();
         assert_eq!(

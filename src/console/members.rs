@@ -35,7 +35,7 @@ const INVITES_MAX: usize = 5;
 /// default.
 pub const LIFETIMES: [(&str, &str); 3] = [("24h", "A day"), ("1h", "An hour"), ("7d", "A week")];
 
-/// A disk with less free space than this is flagged, early enough to order a new disk.
+/// A disk with a smaller percentage of free space is flagged. That leaves time to order a new disk.
 const DISK_LOW_PERCENT: u64 = 10;
 
 /// The CPU usage from which requests begin to wait for a processor.
@@ -102,8 +102,8 @@ struct MembersPage {
     filter: MemberFilter,
     may_invite: bool,
     join_commands: Option<JoinCommands>,
-    /// The preselected number of invites. For a single machine it is two, which results in a
-    /// cluster of three.
+    /// The preselected number of invites. In a cluster of one machine it is two, so that the
+    /// cluster grows to three machines.
     default_invite_count: usize,
     success_message: &'static str,
 }
@@ -121,6 +121,7 @@ pub struct JoinCommands {
 }
 
 struct MembersView {
+    /// A summary of the state of all machines.
     sentence: String,
     css_class: &'static str,
     /// Further notes about the cluster as a whole.
@@ -146,7 +147,7 @@ pub struct StatusIndicator {
     pub tone: Tone,
     pub icon: &'static str,
     pub word: &'static str,
-    age: Age,
+    age_meaning: AgeMeaning,
 }
 
 /// The colour of an indicator.
@@ -158,15 +159,16 @@ pub enum Tone {
     Bad,
 }
 
-/// How the age of a machine's liveness state relates to the status that an indicator shows.
+/// What the time since a machine's last change of liveness (up or down) means, next to the status
+/// that an indicator shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Age {
-    /// The machine is up, so the age is its uptime.
+enum AgeMeaning {
+    /// The machine is up, so the time is its uptime.
     Uptime,
-    /// The machine does not respond, so the age is its downtime.
-    Absence,
-    /// The age does not apply, because the status, such as draining or leaving, began at a
-    /// different time.
+    /// The machine does not respond, so the time is its downtime.
+    Downtime,
+    /// The time must not be shown, because the status, such as draining or leaving, began at a
+    /// different moment.
     Unrelated,
 }
 
@@ -176,20 +178,23 @@ impl StatusIndicator {
             tone,
             icon,
             word,
-            age: Age::Unrelated,
+            age_meaning: AgeMeaning::Unrelated,
         }
     }
 
-    fn with_age(self, age: Age) -> Self {
-        Self { age, ..self }
+    fn with_age_meaning(self, age_meaning: AgeMeaning) -> Self {
+        Self {
+            age_meaning,
+            ..self
+        }
     }
 
     pub fn is_up(self) -> bool {
-        self.age == Age::Uptime
+        self.age_meaning == AgeMeaning::Uptime
     }
 
     pub fn is_absent(self) -> bool {
-        self.age == Age::Absence
+        self.age_meaning == AgeMeaning::Downtime
     }
 
     pub fn needs_attention(self) -> bool {
@@ -216,12 +221,14 @@ pub struct MemberRow {
     /// Whether this is the machine that serves the page.
     is_local: bool,
     zone: String,
-    /// The URL at which devices reach the machine.
+    /// The URL at which devices (clients) reach the machine.
     url: Option<String>,
     /// The address that other machines try first.
     address: Option<String>,
     state: StatusIndicator,
+    /// The state of the connection from the machine that serves the page.
     link: StatusIndicator,
+    /// Whether the machine accepts requests from devices.
     serving: StatusIndicator,
     needs_attention: bool,
     /// Whether the machine is serving, but listens on loopback addresses only.
@@ -236,16 +243,20 @@ pub struct MemberRow {
     is_arriving: bool,
     /// Whether the machine is up, and is handing off its data before it leaves the cluster.
     is_leaving: bool,
+    /// When the machine's liveness last changed.
     since: String,
     explanation: String,
     drain: Option<DrainView>,
     release: String,
+    /// The machine's load and disk usage.
     figures: Option<FiguresView>,
 }
 
 /// Returns the indicator for a machine's membership state.
 pub fn state_indicator(member: &MemberView) -> StatusIndicator {
-    let absent = |tone, icon, word| StatusIndicator::new(tone, icon, word).with_age(Age::Absence);
+    let down_indicator = |tone, icon, word| {
+        StatusIndicator::new(tone, icon, word).with_age_meaning(AgeMeaning::Downtime)
+    };
     match (&member.state, member.part) {
         _ if member.is_arriving => StatusIndicator::new(Tone::Neutral, "clock", "joining"),
         (Liveness::Up, MemberState::Leaving) => {
@@ -257,15 +268,18 @@ pub fn state_indicator(member: &MemberView) -> StatusIndicator {
         (Liveness::Up, MemberState::Joining) => {
             StatusIndicator::new(Tone::Neutral, "clock", "joining")
         }
-        (Liveness::Up, _) => StatusIndicator::new(Tone::Ok, "ok", "up").with_age(Age::Uptime),
-        (Liveness::Suspect, _) => absent(Tone::Warn, "warn", "not answering"),
-        (Liveness::Stopping, _) => absent(Tone::Warn, "clock", "stopped"),
-        (Liveness::Gone, _) => absent(Tone::Bad, "bad", "stopped"),
-        _ => absent(Tone::Bad, "bad", "down"),
+        (Liveness::Up, _) => {
+            StatusIndicator::new(Tone::Ok, "ok", "up").with_age_meaning(AgeMeaning::Uptime)
+        }
+        (Liveness::Suspect, _) => down_indicator(Tone::Warn, "warn", "not answering"),
+        (Liveness::Stopping, _) => down_indicator(Tone::Warn, "clock", "stopped"),
+        (Liveness::Gone, _) => down_indicator(Tone::Bad, "bad", "stopped"),
+        _ => down_indicator(Tone::Bad, "bad", "down"),
     }
 }
 
-/// Returns the label of an earlier state, in the same terms as [`state_indicator`].
+/// Returns the label of a liveness state in a machine's history, in the same terms as
+/// [`state_indicator`].
 pub fn past_state(state: &Liveness) -> &str {
     if *state == Liveness::Suspect {
         "not answering"
@@ -316,9 +330,9 @@ pub fn explanation(member: &MemberView) -> String {
     )
 }
 
-/// Returns the machine's drain (the request that devices use other machines), if the machine is
-/// drained and running.
-pub fn drain(member: &MemberView) -> Option<DrainView> {
+/// Returns the details of the machine's drain, or `None` unless the machine is drained and running.
+/// A drained machine asks devices to use other machines.
+pub fn active_drain(member: &MemberView) -> Option<DrainView> {
     if is_running(member) {
         member.drain.clone()
     } else {
@@ -349,7 +363,7 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
     let link = link_indicator(&member);
     let serving = serving_indicator(&member);
     let explanation = explanation(&member);
-    let drain = drain(&member);
+    let drain = active_drain(&member);
 
     let is_down = !is_running(&member) && !member.is_arriving;
     let figures = if is_down { None } else { member.figures };
@@ -397,8 +411,8 @@ fn view(node: &Node, filter: &MemberFilter) -> MembersView {
 
 /// Builds the page that `filter` selects. `all_rows` must be sorted by id.
 fn view_of_rows(mut all_rows: Vec<MemberRow>, filter: &MemberFilter) -> MembersView {
-    // Warn of a loopback-only machine only if another machine is reachable. If all are
-    // loopback-only, they share a host or run behind proxies.
+    // Warn of a loopback-only machine only if some other machine is reachable from outside. If all
+    // machines are loopback-only, they probably share a host or run behind proxies.
     if all_rows.iter().any(|row| row.is_reachable) {
         for row in all_rows.iter_mut().filter(|row| row.is_loopback_only) {
             row.needs_attention = true;
@@ -414,10 +428,10 @@ fn view_of_rows(mut all_rows: Vec<MemberRow>, filter: &MemberFilter) -> MembersV
         .into_iter()
         .filter(|row| filter.matches(row))
         .collect();
-    let begin = rows.partition_point(|row| row.id <= filter.after);
-    let pages = pages(&rows, begin, filter);
-    rows.truncate(begin + MEMBERS_ROWS_MAX);
-    rows.drain(..begin);
+    let first_index = rows.partition_point(|row| row.id <= filter.after);
+    let pages = page_links(&rows, first_index, filter);
+    rows.truncate(first_index + MEMBERS_ROWS_MAX);
+    rows.drain(..first_index);
 
     MembersView {
         sentence,
@@ -483,7 +497,7 @@ fn notes(all_rows: &[MemberRow]) -> Vec<String> {
         .filter(|row| row.is_loopback_only)
         .map(|row| row.name.as_str())
         .collect();
-    let subject = match *loopback_names.as_slice() {
+    let machines_phrase = match *loopback_names.as_slice() {
         [] => None,
         [first_name] => Some(format!("{first_name}, which listens")),
         _ if loopback_names.len() == all_rows.len() => {
@@ -496,22 +510,22 @@ fn notes(all_rows: &[MemberRow]) -> Vec<String> {
         )),
     };
 
-    // Omit this note while a machine is down, because users would mistake `--listen` for the cause
-    // of the outage.
-    if let Some(subject) = subject
+    // Omit the loopback note while a machine is down, because users would mistake the `--listen`
+    // option for the cause of the outage.
+    if let Some(machines_phrase) = machines_phrase
         && !all_rows.iter().any(|row| row.is_down)
     {
         notes.push(format!(
-            "Devices on other machines cannot reach {subject} for local connections only. Start with \
+            "Devices on other machines cannot reach {machines_phrase} for local connections only. Start with \
              `--listen {WILDCARD_URL}` to change that."
         ));
     }
     notes
 }
 
-fn pages(rows: &[MemberRow], begin: usize, filter: &MemberFilter) -> Option<PageLinks> {
-    let end = (begin + MEMBERS_ROWS_MAX).min(rows.len());
-    if begin == 0 && end == rows.len() {
+fn page_links(rows: &[MemberRow], first_index: usize, filter: &MemberFilter) -> Option<PageLinks> {
+    let end = (first_index + MEMBERS_ROWS_MAX).min(rows.len());
+    if first_index == 0 && end == rows.len() {
         return None;
     }
 
@@ -524,9 +538,10 @@ fn pages(rows: &[MemberRow], begin: usize, filter: &MemberFilter) -> Option<Page
         )
     };
     Some(PageLinks {
-        range_text: format!("{} to {end} of {}", (begin + 1).min(end), rows.len()),
-        first: (begin > 0).then(|| url_starting_at(0)),
-        previous: (begin > 0).then(|| url_starting_at(begin.saturating_sub(MEMBERS_ROWS_MAX))),
+        range_text: format!("{} to {end} of {}", (first_index + 1).min(end), rows.len()),
+        first: (first_index > 0).then(|| url_starting_at(0)),
+        previous: (first_index > 0)
+            .then(|| url_starting_at(first_index.saturating_sub(MEMBERS_ROWS_MAX))),
         next: (end < rows.len()).then(|| url_starting_at(end)),
     })
 }
@@ -567,7 +582,7 @@ pub async fn invite(
         .number("count")?
         .filter(|count| (1..=INVITES_MAX).contains(count));
     let count = count
-        .ok_or_else(|| form::invalid("count", format!("machines: from 1 to {INVITES_MAX}")))?;
+        .ok_or_else(|| form::field_error("count", format!("machines: from 1 to {INVITES_MAX}")))?;
 
     let join_commands = create_invites(&node, &context, &form, count, None).await?;
     page::render(&MembersPage {
@@ -578,16 +593,16 @@ pub async fn invite(
 
 /// Returns a note that the data of removed machines is missing, or `None` if no machine was
 /// removed. `data_name` names that data, such as "logs".
-pub fn departed_note(node: &Node, data_name: &str) -> Option<String> {
+pub fn removed_machines_note(node: &Node, data_name: &str) -> Option<String> {
     const NAMES_MAX: usize = 5;
 
     let state = node.control.state();
-    let departed = state
+    let removed_members = state
         .members
         .values()
         .rev()
         .filter(|member| member.state == MemberState::Removed);
-    let names: Vec<_> = departed
+    let names: Vec<_> = removed_members
         .take(NAMES_MAX)
         .map(|member| member.name.as_str())
         .collect();
@@ -601,13 +616,13 @@ pub fn departed_note(node: &Node, data_name: &str) -> Option<String> {
     ))
 }
 
-/// Creates `count` invites. If `replaces` names a machine, the new machine takes its place.
+/// Creates `count` invites. If `replaced_machine` names a machine, the new machine takes its place.
 async fn create_invites(
     node: &Node,
     context: &RequestContext,
     form: &Form,
     count: usize,
-    replaces: Option<&str>,
+    replaced_machine: Option<&str>,
 ) -> Result<JoinCommands, Problem> {
     let gone_for_good = form.text("gone") == "yes";
     let ttl = Duration::from_millis(query::ttl_ms("ttl", form.text("ttl"))?);
@@ -616,7 +631,7 @@ async fn create_invites(
     for _ in 0..count {
         let invitation = node
             .joins
-            .invite(&context.caller, ttl, replaces, gone_for_good)
+            .invite(&context.caller, ttl, replaced_machine, gone_for_good)
             .await?;
         join_commands.commands.push(invitation.command);
         join_commands.expires = invitation.expires_at;

@@ -45,7 +45,7 @@ pub async fn show_requests(State(node): State<Node>, context: RequestContext) ->
 pub async fn show_refusals(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     page::render(&RefusalsPage {
         page: Page::new(&node, &context, Section::Diagnostics, "Refused requests"),
-        view: node.refusals.view().await,
+        view: node.refusals.cluster_view().await,
     })
 }
 

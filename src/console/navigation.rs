@@ -2,7 +2,7 @@
 
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::change_log::sink::SITE;
+use ringfort_proto::change_log::sink::SITE_SINK_NAME;
 use ringfort_proto::documents::routes;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_runtime::caller::Caller;
@@ -17,7 +17,7 @@ pub enum Section {
     Diagnostics,
     Settings,
     /// The page belongs to no section of the menu, like the sign-in page.
-    Outside,
+    Standalone,
 }
 
 /// A page in the navigation. `name` equals the title of the page.
@@ -25,6 +25,7 @@ pub enum Section {
 pub struct MenuEntry {
     pub name: &'static str,
     pub path: &'static str,
+    /// The permission that the page requires.
     pub need: Need,
     pub section: Section,
 }
@@ -34,9 +35,10 @@ pub struct Tabs {
     pub visible: Vec<MenuEntry>,
     /// The tabs of features that the cluster does not use. They are collapsed into a "More" menu.
     pub collapsed: Vec<MenuEntry>,
-    /// The name of the highlighted tab: the page's own tab, or the tab that links to the page.
+    /// The name of the highlighted tab: the page's own tab, or the tab under which the page is
+    /// listed.
     pub current: &'static str,
-    /// The pages that the highlighted tab links to.
+    /// The less frequently used pages that are listed under the highlighted tab.
     pub subpages: Vec<MenuEntry>,
 }
 
@@ -91,8 +93,8 @@ const TABS: [MenuEntry; 24] = [
     entry(Section::Settings, "Tokens", "/settings/tokens", Need::Admin),
 ];
 
-/// Less frequently used pages, each with the name of the tab that links to it. The remaining
-/// settings pages are linked from the cards of `/settings`.
+/// Less frequently used pages that have no tab of their own, each with the name of the tab under
+/// which it is listed. Most settings pages are in neither table, because `/settings` links to them.
 const SUBPAGES: [(&str, MenuEntry); 6] = [
     (
         "Machines",
@@ -147,7 +149,7 @@ const SUBPAGES: [(&str, MenuEntry); 6] = [
 
 /// Returns the main menu. Each section links to the first of its pages that the visitor may open.
 pub fn menu(caller: &Caller) -> Vec<MenuEntry> {
-    let first_allowed = |entry: &MenuEntry| {
+    let first_allowed_page = |entry: &MenuEntry| {
         let first_page = [entry]
             .into_iter()
             .chain(&TABS)
@@ -157,7 +159,7 @@ pub fn menu(caller: &Caller) -> Vec<MenuEntry> {
             ..*first_page
         })
     };
-    MENU.iter().filter_map(first_allowed).collect()
+    MENU.iter().filter_map(first_allowed_page).collect()
 }
 
 /// Returns the paths of the tabs whose feature the cluster does not use.
@@ -168,8 +170,14 @@ pub fn unused_tab_paths(node: &Node) -> Vec<&'static str> {
 
     let features = [
         ("/site", state.site_link().is_some()),
-        ("/presence", !node.presence.bucket_names().is_empty()),
-        ("/application/objects", !node.objects.classes().is_empty()),
+        (
+            "/presence",
+            !node.presence.enabled_bucket_names().is_empty(),
+        ),
+        (
+            "/application/objects",
+            !node.objects.class_names().is_empty(),
+        ),
         (
             "/queues",
             state
@@ -181,17 +189,17 @@ pub fn unused_tab_paths(node: &Node) -> Vec<&'static str> {
             "/tasks",
             state
                 .tasks
-                .all
+                .by_name
                 .keys()
                 .any(|name| !state.sections.sources.contains_key(name)),
         ),
         (
             "/documents",
-            documents.keys().any(|name| name != routes::NAME),
+            documents.keys().any(|name| name != routes::DOCUMENT_NAME),
         ),
-        ("/routes", documents.contains_key(routes::NAME)),
+        ("/routes", documents.contains_key(routes::DOCUMENT_NAME)),
         ("/sources", !state.sections.sources.is_empty()),
-        ("/sinks", sinks.keys().any(|name| name != SITE)),
+        ("/sinks", sinks.keys().any(|name| name != SITE_SINK_NAME)),
     ];
 
     features

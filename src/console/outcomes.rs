@@ -1,5 +1,6 @@
-//! `/outcomes`: lists the time series of request results, and the lasting changes detected in them.
-//! With the parameters `kind` and `object`, the page shows the charts and series of one resource.
+//! `/outcomes`: lists the time series that count requests by their result, and the sustained rises
+//! and drops detected in those series. With the parameters `kind` and `object`, the page shows the
+//! charts and series of one resource.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::curves::{self, Charts, Curves, Select, Spark};
+use crate::curves::{self, ChartBuilder, Charts, SeriesFilter, Sparkline};
 use crate::overview;
 use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use ringfort_diagnostics::history::series::Range;
@@ -23,15 +24,18 @@ const ROWS_PER_PAGE: usize = 50;
 #[template(path = "monitoring/outcomes.html")]
 struct OutcomesPage {
     page: Page,
-    /// The selected resource, such as "server erp", or empty if all resources are shown.
+    /// The kind and name of the selected resource, as in "queue orders", or empty if all resources
+    /// are shown.
     subject: String,
     /// The page's URL, ending in `?` or `&` so that another parameter can be appended.
     url: String,
     range: Range,
     view: OutcomesView,
     charts: Charts,
+    /// A note that the counts of removed machines are missing.
     departed_note: Option<String>,
-    rows: Vec<(SeriesView, Spark)>,
+    /// The series on this page, each with its sparkline.
+    rows: Vec<(SeriesView, Sparkline)>,
     first_url: Option<String>,
     next_url: Option<String>,
 }
@@ -43,16 +47,19 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let range = overview::parse_range(&query)?;
 
     let snapshot = node.trends.collect().await?;
-    let curves = Curves::new(Some(Arc::clone(&snapshot)), range);
+    let time_series = ChartBuilder::new(Some(Arc::clone(&snapshot)), range);
     let is_selected = |series: &Series| {
         selected_resource
             .is_none_or(|(kind, object)| series.kind == kind && series.object == object)
     };
     let charts = match selected_resource {
-        None => curves.charts("Requests", &[("All", &Series::is_request as Select<'_>)]),
-        Some(("queue", name)) => curves.queue_charts(name),
-        Some(("sink", name)) => curves.sink_charts(name),
-        Some(_) => curves.charts("Calls", &[("All", &is_selected as Select<'_>)]),
+        None => time_series.charts(
+            "Requests",
+            &[("All", &Series::is_client_request as SeriesFilter<'_>)],
+        ),
+        Some(("queue", name)) => time_series.queue_charts(name),
+        Some(("sink", name)) => time_series.sink_charts(name),
+        Some(_) => time_series.charts("Calls", &[("All", &is_selected as SeriesFilter<'_>)]),
     };
 
     let mut view = snapshot.view.clone();
@@ -70,9 +77,9 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         .map(|row| {
             let is_row_series = |series: &Series| *series == row.series;
             let sparkline = if row.series.measure == Measure::Count {
-                curves.spark(&is_row_series)
+                time_series.rate_sparkline(&is_row_series)
             } else {
-                curves.level_spark(&is_row_series)
+                time_series.gauge_sparkline(&is_row_series)
             };
             (row.clone(), sparkline)
         });
@@ -90,7 +97,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
             .map(|(kind, object)| format!("{kind} {object}"))
             .unwrap_or_default(),
         rows: rows.collect(),
-        departed_note: crate::members::departed_note(&node, "share of these curves"),
+        departed_note: crate::members::removed_machines_note(&node, "share of these curves"),
         first_url: (skip > 0).then(|| page_url(0)),
         next_url: (next_skip < view.series.len()).then(|| page_url(next_skip)),
         url,

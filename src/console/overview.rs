@@ -11,8 +11,8 @@ use ringfort_admin::update::view::RolloutView;
 use ringfort_diagnostics::history::availability::AvailabilityView;
 
 use crate::alarms::AlarmView;
-use crate::curves::{Charts, Curves};
-use crate::machine_charts::{self, Slots};
+use crate::curves::{ChartBuilder, Charts};
+use crate::machine_charts::{self, TimeSlots};
 use crate::members::{StatusIndicator, Tone};
 use crate::overview::workload::Workload;
 use crate::page::{HandlerResult, Page, Refused, RequestContext, Section};
@@ -21,14 +21,14 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time::WallTime;
 use ringfort_base::{sort, units};
 use ringfort_cluster::members::{FiguresView, MemberView};
-use ringfort_cluster::ring::Copies;
+use ringfort_cluster::ring::ReplicaCounts;
 use ringfort_diagnostics::activity::Activity;
 use ringfort_diagnostics::history::series::{Forecast, Range};
 use ringfort_diagnostics::verdict::{self, Verdict};
 use ringfort_features::fleets::last_seen::DeviceCounts;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_hub::view::Pending;
+use ringfort_hub::view::PendingDecisions;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::alarm_code::Code;
@@ -39,10 +39,11 @@ mod workload;
 
 /// The most machines that get a tile. Those that need attention come first.
 const TILES_MAX: usize = 12;
-/// The number of causes shown under the health summary. More would push the machines off the first
-/// screen, and a link leads to the rest.
+/// How many causes of the cluster's health status are shown under the summary. More would push the
+/// machines off the first screen, and a link leads to the rest.
 const CAUSES_SHOWN: usize = 1;
-/// This timeout is short, so that a frozen machine does not delay the page that reports it.
+/// How long to wait for the machines' device counts. It is short, so that a frozen machine does not
+/// delay the page that reports the problem.
 const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Template)]
@@ -50,24 +51,26 @@ const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 struct OverviewPage {
     page: Page,
     range: Range,
-    steps: Option<FirstSteps>,
+    steps: Option<SetupChecklist>,
     view: OverviewView,
 }
 
 struct OverviewView {
     /// The software vendor's pending request for a support bundle, and its offers of new versions.
-    vendor_pending: Pending,
+    vendor_pending: PendingDecisions,
+    /// The cluster's overall health, with its causes.
     verdict: Verdict,
     alarms: Vec<AlarmView>,
     /// Whether requests are refused because too few machines are up. The page then hides
     /// `verdict.causes`, because the alarms explain more.
     lacks_quorum: bool,
+    /// Whether the app has raised an alarm on any of its objects.
     has_alarmed_objects: bool,
     workload: Workload,
     devices: DeviceCounts,
     may_read_data: bool,
     availability: AvailabilityView,
-    /// An update that has begun and is not finished.
+    /// A software update that has begun and is not finished.
     update: Option<RolloutView>,
     /// Whether this machine listens on loopback addresses only.
     loopback_only: bool,
@@ -119,11 +122,13 @@ struct MachineTile {
 
 /// The totals of the whole cluster.
 struct Totals {
+    /// The formatted number of keys.
     keys: String,
+    /// The formatted size of the stored data.
     stored: String,
-    /// The percentage of all copies that are available and complete.
+    /// The percentage of all partition replicas that are available and complete.
     copies_percent: u64,
-    /// A description of the copies, with the reason if some are missing.
+    /// A description of the replicas, with the reason if some are missing.
     copies: String,
     /// A sentence on when this machine's disk will be full, or empty if there is no forecast.
     forecast: String,
@@ -131,7 +136,7 @@ struct Totals {
 
 /// The setup checklist of a new cluster. It is hidden once the cluster is in use and has backups
 /// and alarm mail.
-struct FirstSteps {
+struct SetupChecklist {
     /// The name of the first bucket, if there is one.
     bucket: Option<String>,
     has_token: bool,
@@ -144,7 +149,7 @@ struct FirstSteps {
     command: String,
 }
 
-impl FirstSteps {
+impl SetupChecklist {
     fn is_in_use(&self) -> bool {
         self.bucket.is_some() && self.has_token && self.has_data
     }
@@ -155,7 +160,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let is_admin = context.caller.may(Need::Admin);
     let page = Page::live(&node, &context, Section::Overview, "Overview");
     let steps = if is_admin {
-        first_steps(&node).await
+        setup_checklist(&node).await
     } else {
         None
     };
@@ -171,7 +176,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
 /// Parses the parameter `range`, which selects the period of the charts.
 pub fn parse_range(query: &Query) -> Result<Range, Refused> {
     let Some(name) = query.text("range")? else {
-        return Ok(Range::Fine);
+        return Ok(Range::FifteenMinutes);
     };
 
     let range = Range::ALL.into_iter().find(|range| range.name() == name);
@@ -182,16 +187,20 @@ pub fn parse_range(query: &Query) -> Result<Range, Refused> {
 }
 
 async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
-    let (activity, availability, alarms, snapshot, devices) = tokio::join!(
+    let (activity, availability, alarms, trends_snapshot, devices) = tokio::join!(
         node.activities.recent(range),
         node.availability.recent_view(),
         node.alarms.list_for_verdict(),
         node.trends.snapshot(),
-        node.fleets.last_seen.count(None, DEVICE_COUNT_TIMEOUT),
+        node.fleets
+            .last_seen
+            .count_devices(None, DEVICE_COUNT_TIMEOUT),
     );
     let names = node.control.node_names();
 
-    let mut verdict = node.health_verdicts.evaluate(snapshot.as_deref(), &alarms);
+    let mut verdict = node
+        .health_verdicts
+        .evaluate(trends_snapshot.as_deref(), &alarms);
     if node.stopping.has_begun() {
         verdict.state = verdict::ClusterHealth::Degraded;
         "This machine takes no new requests, because it is stopping.".clone_into(&mut verdict.text);
@@ -207,14 +216,14 @@ async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
                 .any(|resource| resource.kind == ResourceKind::Class)
     });
 
-    let mut curves = Curves::new(snapshot, range);
-    curves.marks = machine_charts::event_markers(&activity);
+    let mut time_series = ChartBuilder::new(trends_snapshot, range);
+    time_series.marks = machine_charts::event_markers(&activity);
     let mut machine_charts =
-        Slots::of(&activity, range, WallTime::now().as_millis()).charts(&activity, &names);
+        TimeSlots::of(&activity, range, WallTime::now().as_millis()).charts(&activity, &names);
     // The workload charts already show the request rate, with a separate line for the app's calls.
     machine_charts.retain(|chart| chart.id != "chart-rate");
 
-    let fault_tolerance = node.ring.survives();
+    let fault_tolerance = node.ring.fault_tolerance();
     let mut tiles: Vec<MachineTile> = node
         .membership
         .list()
@@ -226,12 +235,12 @@ async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
     tiles.truncate(TILES_MAX);
 
     OverviewView {
-        vendor_pending: node.vendor_hub.pending(),
+        vendor_pending: node.vendor_hub.pending_decisions(),
         verdict,
-        workload: Workload::of(node, &curves),
+        workload: Workload::of(node, &time_series),
         devices,
         may_read_data,
-        alarms: alarms::of(&alarms, &names),
+        alarms: alarms::views_of_machine(&alarms, &names),
         lacks_quorum,
         has_alarmed_objects,
         availability,
@@ -251,7 +260,7 @@ async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
         hidden_machine_count: machine_count - tiles.len(),
         tiles,
         totals: totals(node, &activity),
-        departed_note: members::departed_note(node, "share of these curves"),
+        departed_note: members::removed_machines_note(node, "share of these curves"),
         charts: Charts {
             charts: machine_charts,
             is_missing: false,
@@ -291,23 +300,23 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
     let mut bytes = 0;
     let buckets = node.control.buckets();
     for (_, bucket) in &buckets {
-        if let Some(size) = activity.sizes.get(&bucket.id) {
+        if let Some(size) = activity.bucket_sizes.get(&bucket.id) {
             keys += size.keys;
             bytes += size.bytes;
         }
     }
 
-    let count_prefix = if activity.uncounted > 0 {
+    let count_prefix = if activity.uncounted_partitions > 0 {
         "counting, so far "
     } else {
         ""
     };
 
-    let Copies {
+    let ReplicaCounts {
         wanted: expected,
         available: complete,
         wanted_per_partition: per_key,
-    } = node.ring.copies();
+    } = node.ring.replica_counts();
     let eta_max_s = node
         .ring
         .view()
@@ -339,7 +348,7 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
             .checked_div(expected as u64)
             .unwrap_or(100),
         copies,
-        forecast: describe_forecast(&node.sampler.history(Range::Fine).forecast),
+        forecast: describe_forecast(&node.sampler.history(Range::FifteenMinutes).forecast),
     }
 }
 
@@ -374,7 +383,7 @@ fn describe_forecast(forecast: &Forecast) -> String {
 }
 
 /// Builds an example command that writes a value into the first bucket.
-fn first_command(node: &Node) -> String {
+fn example_write_command(node: &Node) -> String {
     let buckets = node.control.buckets();
     let bucket = buckets.first().map_or("BUCKET", |(name, _)| name);
     curl_command(node, "-X PUT -d 'hello' ", &format!("{bucket}/first"))
@@ -405,7 +414,7 @@ pub fn curl_command(node: &Node, options: &str, path: &str) -> String {
     )
 }
 
-async fn first_steps(node: &Node) -> Option<FirstSteps> {
+async fn setup_checklist(node: &Node) -> Option<SetupChecklist> {
     let bucket = node
         .control
         .buckets()
@@ -415,9 +424,9 @@ async fn first_steps(node: &Node) -> Option<FirstSteps> {
         !node.access.tokens().is_empty() || !node.control.state().sections.fleets.is_empty();
     let has_data = node
         .activities
-        .recent(Range::Fine)
+        .recent(Range::FifteenMinutes)
         .await
-        .sizes
+        .bucket_sizes
         .values()
         .any(|size| size.keys > 0);
 
@@ -436,13 +445,13 @@ async fn first_steps(node: &Node) -> Option<FirstSteps> {
         ("/settings/mail", "alarm mail", has_mail),
     ];
 
-    let steps = FirstSteps {
+    let steps = SetupChecklist {
         bucket,
         has_token,
         has_data,
         safeguards,
         machine_count: node.membership.list().len(),
-        command: first_command(node),
+        command: example_write_command(node),
     };
 
     let is_complete = steps.is_in_use() && safeguards.iter().all(|(.., is_set)| *is_set);

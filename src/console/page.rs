@@ -1,6 +1,6 @@
-//! The parts that all pages share: the request context, the frame around the content, the security
-//! headers, and the error page. A page is one handler file and one template that extends
-//! `layout.html`:
+//! The parts that all pages share: the request context, the frame (header and navigation) around
+//! the content, the security headers, and the error page. A page is one handler file and one
+//! template that extends `layout.html`:
 //!
 //! ```ignore
 //! #[derive(Template)]
@@ -30,7 +30,7 @@ use askama::filters::Safe;
 use ringfort_cluster::survival::Survives;
 use ringfort_diagnostics::rescue::Rescue;
 use ringfort_http::cookie;
-pub use ringfort_http::origin::local_path;
+pub use ringfort_http::origin::safe_redirect_path;
 use ringfort_http::peer::Peer;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -121,8 +121,9 @@ impl Theme {
     }
 }
 
-/// Marks a request whose response is shown in place of the page at this URL, such as the result of
-/// a form. Live updates are off for it, because they would replace that content.
+/// A request extension that marks the response as a one-time view, such as the result of a form, to
+/// be shown under this page URL. Live updates are off for the response, because they would replace
+/// it with the page's usual content.
 #[derive(Debug, Clone)]
 pub struct Snapshot(pub String);
 
@@ -151,7 +152,7 @@ impl RequestContext {
                 .get::<Caller>()
                 .cloned()
                 .unwrap_or_else(|| Caller::anonymous(None)),
-            is_https: ringfort_http::peer::is_secure(extensions.get::<Peer>().copied(), headers),
+            is_https: ringfort_http::peer::uses_https(extensions.get::<Peer>().copied(), headers),
             theme: Theme::of(headers),
             current_url: snapshot.unwrap_or(target).to_owned(),
             is_snapshot: snapshot.is_some(),
@@ -165,17 +166,17 @@ impl RequestContext {
         Self {
             caller: caller.unwrap_or_else(|| Caller::anonymous(None)),
             theme: Theme::of(&request.headers),
-            current_url: local_path(&request.path_and_query).to_owned(),
+            current_url: safe_redirect_path(&request.path_and_query).to_owned(),
             is_snapshot: true,
             is_htmx: false,
             is_https: false,
         }
     }
 
-    /// Makes the caller's changes conditional on the current control state. A change then fails if
-    /// somebody else edits the same resource, or takes the same name, after the handler has checked
-    /// it.
-    pub async fn conditional(self, node: &Node) -> Self {
+    /// Makes the caller's changes conditional on the cluster's current metadata (the control
+    /// state). A change then fails if somebody else edits the same resource, or takes the same
+    /// name, after the handler's own checks.
+    pub async fn with_conflict_check(self, node: &Node) -> Self {
         node.control.catch_up_if_possible().await;
         Self {
             caller: self.caller.based_on(node.control.state()),
@@ -222,13 +223,14 @@ pub struct Page {
     pub is_live: bool,
     /// How many machine failures the cluster can survive.
     pub survives: Survives,
-    /// Whether every machine that is up is drained, so that a load balancer has no target.
+    /// Whether every machine that is up is drained (asks devices to use other machines), so that a
+    /// load balancer has no target.
     pub is_all_drained: bool,
     /// The active alarms, the most severe first.
     pub alarms: Vec<Alarm>,
     /// The paths of the tabs whose feature this cluster does not use.
     pub unused_tab_paths: Vec<&'static str>,
-    /// The control state when the page was requested.
+    /// The cluster's metadata at the time of the request.
     pub state: Arc<control::State>,
 }
 
@@ -240,10 +242,11 @@ impl Page {
         section: Section,
         title: impl Into<String>,
     ) -> Self {
-        let observes = context.caller.may(Need::Observe) && !context.caller.is_limited();
-        // Hide the name of a token that may open no page, such as a device's. A signed-in person
-        // always gets the links to sign out and to change the password.
-        let shows_user = observes || context.caller.via == Via::Session;
+        let may_observe = context.caller.may(Need::Observe) && !context.caller.is_limited();
+        // Hide the name of a token that may open no page, such as a device's token. A signed-in
+        // person's name is always shown, because the links to sign out and to change the password
+        // come with it.
+        let shows_user = may_observe || context.caller.via == Via::Session;
         Self {
             title: title.into(),
             section,
@@ -254,13 +257,13 @@ impl Page {
                 String::new()
             },
             caller: context.caller.clone(),
-            observes,
+            observes: may_observe,
             theme: context.theme,
             current_url: context.current_url.clone(),
             is_live: false,
-            survives: node.ring.survives(),
+            survives: node.ring.fault_tolerance(),
             is_all_drained: node.cluster.is_all_drained(),
-            alarms: if observes {
+            alarms: if may_observe {
                 node.alarms.list()
             } else {
                 Vec::new()
@@ -270,14 +273,14 @@ impl Page {
         }
     }
 
-    /// Renders the hidden field that makes a form with `data-edit` fail if its resource was removed
-    /// and created again.
+    /// Renders a hidden field that makes an edit form (`data-edit`) fail if its resource was
+    /// removed and created again after the form was shown.
     pub fn identity_field(&self, kind: Editable, name: &str) -> Safe<String> {
         stale::version_field(stale::IDENTITY_FIELD, &self.state.identity_tag(kind, name))
     }
 
-    /// Renders the hidden field that makes a form with `data-edit` fail if a secret of its resource
-    /// has changed.
+    /// Renders a hidden field that makes an edit form (`data-edit`) fail if a secret of its
+    /// resource changed after the form was shown.
     pub fn secrets_field(&self, kind: Editable, name: &str) -> Safe<String> {
         stale::version_field(stale::SECRETS_FIELD, &self.state.secrets_tag(kind, name))
     }
@@ -357,8 +360,9 @@ impl Page {
         self.alarms.iter().min_by_key(|alarm| alarm.severity)
     }
 
-    /// Returns the number of alarms to show in the header, which is at least 1. An alarm that is a
-    /// consequence of another alarm is not counted, because it needs no action of its own.
+    /// Returns the number of alarms to show in the header when there are any. An alarm that is a
+    /// consequence of another alarm is not counted, because it needs no action of its own, but the
+    /// result is at least 1.
     pub fn alarm_count(&self) -> u64 {
         self.alarms
             .iter()
@@ -411,11 +415,11 @@ pub fn kind(alarm: &Alarm) -> &'static str {
 }
 
 pub fn render(template: &impl Template) -> HandlerResult {
-    render_as(StatusCode::OK, template)
+    render_with_status(StatusCode::OK, template)
 }
 
 /// Renders a page with the given status, such as 422 for a form with invalid input.
-pub fn render_as(status: StatusCode, template: &impl Template) -> HandlerResult {
+pub fn render_with_status(status: StatusCode, template: &impl Template) -> HandlerResult {
     Ok((status, Html(to_html(template)?)).into_response())
 }
 
@@ -431,7 +435,7 @@ pub fn to_html(template: &impl Template) -> Result<String, Problem> {
 
 /// Renders the result of a form, and makes the browser show it at `url` instead of at the URL of
 /// the form's page.
-pub fn render_at(url: String, template: &impl Template) -> HandlerResult {
+pub fn render_at_url(url: String, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(Snapshot(url));
     Ok(response)
@@ -439,13 +443,14 @@ pub fn render_at(url: String, template: &impl Template) -> HandlerResult {
 
 /// Refuses a form, and shows the reason on `template`. Use this function if the form's usual page
 /// lacks something that the user needs to correct the input.
-pub fn refuse_on(problem: Problem, template: &impl Template) -> HandlerResult {
+pub fn refuse_on_page(problem: Problem, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(Refused(problem));
     Ok(response)
 }
 
-/// Renders a page that displays `problem` itself, with the problem's status.
+/// Renders a template that already displays `problem`, and gives the response the problem's HTTP
+/// status.
 pub fn render_refused(problem: &Problem, template: &impl Template) -> HandlerResult {
     Ok(with_status_of(problem, render(template)?))
 }
@@ -538,14 +543,15 @@ struct RefusedPage<'p> {
 }
 
 /// Renders the error page for a refusal that cannot be shown on a form.
-pub(crate) fn refuse(node: &Node, context: &RequestContext, problem: &Problem) -> Response {
-    let refused = RefusedPage {
-        page: Page::new(node, context, Section::Outside, title(problem)),
+pub(crate) fn error_page(node: &Node, context: &RequestContext, problem: &Problem) -> Response {
+    let refused_page = RefusedPage {
+        page: Page::new(node, context, Section::Standalone, error_title(problem)),
         problem,
-        heading: heading(problem.status),
-        sentence: advice::of_problem(problem),
+        heading: error_heading(problem.status),
+        sentence: advice::problem_sentence(problem),
     };
-    render_refused(problem, &refused).unwrap_or_else(|Refused(problem)| problem.into_response())
+    render_refused(problem, &refused_page)
+        .unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
 /// Builds the response for a request that is rejected before it reaches a handler. A browser gets a
@@ -557,7 +563,7 @@ pub fn rejection_response(node: &Node, problem: Problem, request: &RefusedReques
         return add_security_headers(problem.into_response());
     }
 
-    let prefix = crate::under_path::prefix_of(&request.headers).unwrap_or_default();
+    let prefix = crate::under_path::forwarded_prefix(&request.headers).unwrap_or_default();
     if problem.status == StatusCode::UNAUTHORIZED && request.method.is_safe() {
         let next = show::escaped(&request.path_and_query);
         return add_security_headers(see_other(&format!("{prefix}/sign-in?next={next}")));
@@ -570,7 +576,7 @@ pub fn rejection_response(node: &Node, problem: Problem, request: &RefusedReques
         .as_ref()
         .is_some_and(|caller| caller.scopes.iter().any(|scope| scope.is_for_pages()));
     if is_app_user && problem.status == StatusCode::FORBIDDEN && request.path_and_query == "/" {
-        return add_security_headers(see_other(&format!("{prefix}{}", crate::login::TO_APP)));
+        return add_security_headers(see_other(&format!("{prefix}{}", crate::login::TO_APP_PATH)));
     }
 
     let mut problem = problem;
@@ -581,15 +587,15 @@ pub fn rejection_response(node: &Node, problem: Problem, request: &RefusedReques
     }
 
     let context = RequestContext::of_refused(request);
-    add_security_headers(refuse(node, &context, &problem))
+    add_security_headers(error_page(node, &context, &problem))
 }
 
-pub(super) fn title(problem: &Problem) -> &'static str {
+pub(super) fn error_title(problem: &Problem) -> &'static str {
     problem.status.canonical_reason().unwrap_or("Refused")
 }
 
 /// Returns the heading of a refusal's page.
-pub(super) fn heading(status: StatusCode) -> &'static str {
+pub(super) fn error_heading(status: StatusCode) -> &'static str {
     match status {
         StatusCode::UNAUTHORIZED => "Please sign in",
         StatusCode::FORBIDDEN => "You are not allowed to do this",
@@ -617,11 +623,11 @@ pub fn add_security_headers(mut response: Response) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use super::local_path;
+    use super::safe_redirect_path;
 
     #[test]
     fn a_return_path_cannot_lead_to_another_origin() {
-        assert_eq!(local_path("/data/a?prefix=x"), "/data/a?prefix=x");
+        assert_eq!(safe_redirect_path("/data/a?prefix=x"), "/data/a?prefix=x");
         for unsafe_path in [
             "",
             "//evil.example",
@@ -631,7 +637,7 @@ mod tests {
             "/a\r\nb",
             "/ä",
         ] {
-            assert_eq!(local_path(unsafe_path), "/", "{unsafe_path}");
+            assert_eq!(safe_redirect_path(unsafe_path), "/", "{unsafe_path}");
         }
     }
 }

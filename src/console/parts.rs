@@ -1,7 +1,9 @@
-//! The parts of the layout and the most used macros of `parts.html`, as templates of their own.
+//! Reusable page fragments: the parts of the layout, and the most used macros of `parts.html`. Each
+//! is a template of its own.
 //!
-//! askama expands a layout into each page and a macro into each call, whereas a template here is
-//! compiled only once. Each template escapes its own values, so its output is [`HtmlSafe`].
+//! This keeps the compiled code small: askama expands a layout into each page and a macro into each
+//! call, whereas a template here is compiled only once. Each template escapes its own values, so
+//! its output is [`HtmlSafe`].
 
 use askama::Template;
 use askama::filters::{HtmlSafe, Safe};
@@ -64,7 +66,8 @@ pub fn ranges(prefix: &str, range: Range) -> Ranges<'_> {
     Ranges { prefix, range }
 }
 
-/// A lasting change in the request metrics, shown as a list item with advice on what to do.
+/// A cause of the cluster's health status: a sustained change in the request metrics. It is shown
+/// as a list item with advice on what to do.
 #[derive(Template)]
 #[template(path = "parts/cause.html")]
 pub struct Cause<'a> {
@@ -145,6 +148,7 @@ pub fn ago(at: &str) -> Ago<'_> {
     Ago { at }
 }
 
+/// A message box. `kind` is its CSS class and its icon, such as `ok` or `bad`.
 #[derive(Template)]
 #[template(path = "parts/notice.html")]
 pub struct Notice<'a> {
@@ -158,6 +162,7 @@ pub fn notice(kind: &str, text: Safe<String>) -> Notice<'_> {
     Notice { kind, text }
 }
 
+/// A form input with its label and hint.
 #[derive(Template)]
 #[template(path = "parts/field.html")]
 pub struct Field<'a> {

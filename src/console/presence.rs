@@ -1,4 +1,5 @@
-//! `/presence`: lists the ids that are online with their machines, and the ids that have departed.
+//! `/presence`: the online status that devices report for their ids in a bucket. The page lists the
+//! online ids with the machines that they report to, and the ids that have departed (gone offline).
 
 use askama::Template;
 use axum::extract::State;
@@ -40,12 +41,16 @@ struct PresencePage {
 }
 
 impl PresencePage {
-    /// Returns each fleet whose patterns cover `id`, with the URL of the device's page.
+    /// Returns each fleet (group of devices) whose access patterns cover `id`, with the URL of the
+    /// device's page.
     fn devices(&self, id: &str) -> Vec<(&str, String)> {
         let fleet_patterns = self.fleet_patterns.iter();
         let mut device_links: Vec<_> = fleet_patterns
             .filter_map(|(fleet, pattern)| {
-                Some((fleet.as_str(), devices::url(fleet, pattern.device_id(id)?)))
+                Some((
+                    fleet.as_str(),
+                    devices::device_url(fleet, pattern.device_id(id)?),
+                ))
             })
             .collect();
         device_links.dedup();
@@ -68,7 +73,7 @@ fn fleet_patterns(node: &Node, bucket: &str) -> Vec<(String, IdPattern)> {
     let state = node.control.state();
     let mut fleet_patterns = Vec::new();
     for (name, fleet) in state.sections.fleets.iter() {
-        let bucket_patterns = IdPattern::all_of(&fleet.definition)
+        let bucket_patterns = IdPattern::all_in_fleet(&fleet.definition)
             .into_iter()
             .filter(|pattern| pattern.bucket == bucket);
         fleet_patterns.extend(bucket_patterns.map(|pattern| (name.clone(), pattern)));
@@ -78,7 +83,7 @@ fn fleet_patterns(node: &Node, bucket: &str) -> Vec<(String, IdPattern)> {
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["bucket", "prefix", "after", "only", "skip"])?;
-    let buckets = node.presence.bucket_names();
+    let buckets = node.presence.enabled_bucket_names();
     let bucket = query
         .text("bucket")?
         .or(buckets.first().map(String::as_str))
@@ -100,8 +105,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         )
     };
 
-    // Drop the departures of ids that are online again. The listing wins, because it is newer than
-    // the departures.
+    // Drop the departures of ids that `listing` shows as online, because those ids have come back
+    // since.
     departed.retain(|departure| {
         listing
             .ids

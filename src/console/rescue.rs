@@ -1,6 +1,6 @@
-//! The rescue console runs in place of a node that fails at every start. It shows the failure,
-//! crash reports, the log, the disk's state and the next steps. It resembles the normal console,
-//! but has no scripts or live updates, because no node is running.
+//! The rescue console is a small web console that is served when a node fails at every start. It
+//! shows the failure, crash reports, the log, the disk's state and the next steps. It resembles the
+//! normal console, but has no scripts or live updates, because no node is running.
 
 use std::sync::OnceLock;
 
@@ -27,7 +27,7 @@ pub mod pages;
 pub const OVERVIEW: &str = "/";
 /// The page that shows disk problems.
 pub const DISK: &str = "/disk";
-/// The action that tries to start the worker process again.
+/// The action that tries again to start the worker process, which runs the node.
 pub const RETRY_START: &str = "/again";
 
 /// An entry in the navigation bar.
@@ -44,7 +44,7 @@ pub const TABS: [Tab; 4] = [
         name: "What happened",
     },
     Tab {
-        path: crashes::LIST,
+        path: crashes::LIST_PATH,
         name: "Crashes",
     },
     Tab {
@@ -85,13 +85,13 @@ fn routes() -> Vec<Route<Rescue>> {
             pages::roll_back,
         ),
         Route::get(
-            crashes::LIST,
+            crashes::LIST_PATH,
             Need::Observe,
             "This machine's crash reports",
             pages::crashes,
         ),
         Route::get(
-            crashes::REPORT,
+            crashes::REPORT_PATH,
             Need::Observe,
             "One crash report",
             pages::crash,
@@ -101,7 +101,7 @@ fn routes() -> Vec<Route<Rescue>> {
             logs::DOWNLOAD,
             Need::Observe,
             "Download the matching log lines",
-            pages::download,
+            pages::download_log,
         ),
         Route::get(DISK, Need::Observe, "Disk problems", pages::disk),
         Route::post(
@@ -130,10 +130,10 @@ fn routes() -> Vec<Route<Rescue>> {
         ),
         Route::post("/sign-out", Need::SignedIn, "Sign out", login::sign_out),
         Route::get(
-            manual::WITHOUT_SLASH,
+            manual::PATH_WITHOUT_SLASH,
             Need::Nothing,
             "Redirect to the manual",
-            manual::add_slash,
+            manual::redirect_to_home,
         ),
         Route::get(
             manual::HOME,
@@ -160,18 +160,18 @@ fn routes() -> Vec<Route<Rescue>> {
 pub fn route_set() -> RouteSet {
     static ROUTES: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
     RouteSet {
-        rows: ROUTES.get_or_init(routes),
-        layers: |rescue, router| {
+        routes: ROUTES.get_or_init(routes),
+        add_layers: |rescue, router| {
             router.layer(middleware::from_fn_with_state(
                 rescue.clone(),
-                wrap_response,
+                finish_response,
             ))
         },
-        refuse: rejection_response,
+        render_refusal: rejection_response,
     }
 }
 
-/// The frame around a page's content; every template has it as `page`.
+/// The data for the header and navigation around a page's content. Every template has it as `page`.
 #[derive(Debug, Clone)]
 pub struct RescueFrame {
     /// The page's title and main heading.
@@ -234,7 +234,7 @@ struct RefusedPage<'p> {
 }
 
 /// Middleware that renders a handler's error as a page, and adds the security headers.
-async fn wrap_response(State(rescue): State<Rescue>, request: Request, next: Next) -> Response {
+async fn finish_response(State(rescue): State<Rescue>, request: Request, next: Next) -> Response {
     let context = RequestContext::of(request.uri(), request.headers(), request.extensions());
     let mut response = next.run(request).await;
     if let Some(Refused(problem)) = response.extensions_mut().remove::<Refused>() {
@@ -245,9 +245,9 @@ async fn wrap_response(State(rescue): State<Rescue>, request: Request, next: Nex
 
 fn render_error_page(rescue: &Rescue, context: &RequestContext, problem: &Problem) -> Response {
     let error_page = RefusedPage {
-        page: RescueFrame::new(rescue, context, "", page::title(problem)),
+        page: RescueFrame::new(rescue, context, "", page::error_title(problem)),
         problem,
-        heading: page::heading(problem.status),
+        heading: page::error_heading(problem.status),
         sentence: show::sentence(&problem.detail),
     };
     let rendered = page::render_refused(problem, &error_page);

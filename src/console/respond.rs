@@ -2,7 +2,8 @@
 //! behaviour, so a handler only returns a page, a redirect or a refusal:
 //!
 //! - A refusal is shown on the page of its form, which keeps all input except secrets.
-//! - A form with `data-edit` is refused if its stored values have changed since it was shown.
+//! - A form with the HTML attribute `data-edit` is refused as stale if the stored values that it
+//!   edits have changed since it was shown.
 //! - A page returned for a `POST` is delivered through a redirect (Post/Redirect/Get).
 //! - A link to a page that the visitor may not open becomes plain text.
 
@@ -30,14 +31,15 @@ use ringfort_proto::control;
 
 /// The hidden field with the URL of a form's page.
 const PAGE_FIELD: &str = "_page";
-/// The hidden field that marks a form with `data-value-edit`. The handler of such a form checks a
-/// version and then writes, so the middleware runs it under a lock.
+/// The hidden field that marks a form with the attribute `data-value-edit`, which edits a key's
+/// value. Its handler checks the value's version and then writes, in two steps, so the middleware
+/// runs the handler under a lock.
 const VALUE_EDIT_FIELD: &str = "_value_edit";
 /// The query parameters that show a success message. They are removed from the URL of a form's
 /// page, so that an old success does not appear beside a new refusal.
 const SUCCESS_PARAMETERS: [&str; 5] = ["done", "deleted", "removed", "events", "gone"];
-/// Few attempts suffice, because an edit is retried only if another change arrives in the
-/// milliseconds between the check and the write.
+/// The most attempts to save an edit. Few suffice, because an edit is retried only if another
+/// change arrives in the milliseconds between the check for a stale form and the write.
 const EDIT_ATTEMPTS_MAX: usize = 3;
 
 /// The state that the middleware shares between requests.
@@ -50,7 +52,7 @@ pub struct Responder {
 /// A request, interpreted as the submission of a form.
 struct Submission {
     method: &'static str,
-    /// The form's action.
+    /// The URL to which the form was submitted.
     url: String,
     fields: Form,
     /// The URLs of the pages that may contain the form, the most likely one first.
@@ -68,14 +70,14 @@ pub async fn middleware(
 
     let result = if parts.method == Method::POST {
         let fields = form::receive(&responder.node, &mut parts, body).await;
-        Box::pin(responder.post(&visitor, parts, fields, next)).await
+        Box::pin(responder.handle_post(&visitor, parts, fields, next)).await
     } else {
-        Box::pin(responder.get(&visitor, parts, next)).await
+        Box::pin(responder.handle_get(&visitor, parts, next)).await
     };
 
     let response = match result {
         Ok(response) => response,
-        Err(Refused(problem)) => page::refuse(&responder.node, &visitor.context, &problem),
+        Err(Refused(problem)) => page::error_page(&responder.node, &visitor.context, &problem),
     };
     page::add_security_headers(response)
 }
@@ -89,9 +91,9 @@ impl Responder {
         }
     }
 
-    async fn get(&self, visitor: &Visitor, parts: Parts, next: Next) -> HandlerResult {
-        if let Some(result) = results::parse_url(&parts.uri) {
-            return results::show(&self.node, &visitor.context.caller, result).await;
+    async fn handle_get(&self, visitor: &Visitor, parts: Parts, next: Next) -> HandlerResult {
+        if let Some(url_and_result_id) = results::parse_url(&parts.uri) {
+            return results::show(&self.node, &visitor.context.caller, url_and_result_id).await;
         }
 
         let uri = parts.uri.clone();
@@ -105,7 +107,8 @@ impl Responder {
             return postprocess_response(response, &visitor.context).await;
         };
 
-        // Only an invalid filter or a refused download has a form in which the user can correct it.
+        // A refused `GET` is shown on a form only if the user can correct it there. That holds for
+        // an invalid filter and for a refused download.
         let is_invalid = matches!(
             problem.status,
             StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::UNPROCESSABLE_ENTITY
@@ -129,7 +132,7 @@ impl Responder {
         self.show_refusal(visitor, &submission, problem, None).await
     }
 
-    async fn post(
+    async fn handle_post(
         &self,
         visitor: &Visitor,
         mut parts: Parts,
@@ -139,8 +142,8 @@ impl Responder {
         let url = visitor.context.current_url.clone();
         let page_from_field = fields
             .non_empty(PAGE_FIELD)
-            .map(page::local_path)
-            .filter(|url| dispatch::page_route(url).is_some());
+            .map(page::safe_redirect_path)
+            .filter(|url| dispatch::renderable_route(url).is_some());
         let pages: Vec<_> = page_from_field
             .map(str::to_owned)
             .into_iter()
@@ -194,20 +197,20 @@ impl Responder {
             None if response.status() == StatusCode::OK && dispatch::is_html(&response) => {
                 let page =
                     postprocess_page(&dispatch::read_html(response.into_body()).await?, &context)?;
-                results::redirect_to(&self.node, &context, page)
+                results::store_and_redirect(&self.node, &context, page)
             }
             None => postprocess_response(response, &context).await,
         }
     }
 
-    /// Runs the handler of an edit, unless the form is stale. If the control group refuses the edit
-    /// because another change arrived after the check, the form is checked again. That other change
-    /// may be the same edit, submitted twice.
+    /// Runs the handler of a `data-edit` form, unless the form is stale. If the write is refused
+    /// because another change arrived after that check, the form is checked and run again. That
+    /// other change may be the same edit, submitted twice.
     async fn run_edit(
         &self,
         visitor: &Visitor,
         submission: &Submission,
-        url: &str,
+        page_url: &str,
         parts: Parts,
         next: Next,
     ) -> Result<Response, Problem> {
@@ -226,7 +229,7 @@ impl Responder {
         let mut conflict = stale::repeated_conflict_error();
 
         for _ in 0..EDIT_ATTEMPTS_MAX {
-            let caller = match self.check_edit(visitor, submission, url).await {
+            let caller = match self.check_edit(visitor, submission, page_url).await {
                 Ok(base_state) => visitor.context.caller.based_on(base_state),
                 Err(problem) => {
                     // A duplicate submission can appear stale, because a value may be stored in a
@@ -247,7 +250,7 @@ impl Responder {
             match response.extensions_mut().get_mut() {
                 Some(Refused(problem)) if problem.code == stale::CONFLICT_CODE => continue,
                 Some(Refused(problem)) if is_partly_saved => {
-                    *problem = stale::partly_refused(problem)
+                    *problem = stale::partial_save_refusal(problem)
                 }
                 Some(Refused(_)) | None => {}
             }
@@ -256,24 +259,25 @@ impl Responder {
         }
 
         Err(if is_partly_saved {
-            stale::partly_saved(conflict)
+            stale::partial_save_conflict(conflict)
         } else {
             conflict
         })
     }
 
-    /// Fails if the form would undo somebody's change to the page at `url`. Otherwise returns the
-    /// control state from just before the page was rendered, on which the edit must be conditional.
+    /// Fails if the form would undo somebody's change to the page at `page_url`. Otherwise returns
+    /// the cluster's metadata from just before the page was rendered. The edit must be made
+    /// conditional on that state.
     async fn check_edit(
         &self,
         visitor: &Visitor,
         submission: &Submission,
-        url: &str,
+        page_url: &str,
     ) -> Result<Arc<control::State>, Problem> {
         self.node.control.catch_up_if_possible().await;
         let base_state = self.node.control.state();
 
-        let page = self.dispatcher.render_snapshot(visitor, url).await?;
+        let page = self.dispatcher.render_snapshot(visitor, page_url).await?;
         submission.check_not_stale(&page)?;
         Ok(base_state)
     }
@@ -298,8 +302,8 @@ impl Responder {
             return Err(problem.into());
         };
 
-        // Add the hidden fields before filling in the submitted values, because the digests must
-        // cover the stored values.
+        // Add the hidden fields before filling in the submitted values. One field holds the digests
+        // that detect a stale form, and those must cover the stored values.
         let page = postprocess_page(
             &page,
             &RequestContext {
@@ -333,7 +337,7 @@ impl Submission {
 }
 
 /// Returns the URLs of the pages that may contain a form with the action `url`: that URL itself,
-/// the page of its settings group, and its parent paths.
+/// the settings page if `url` saves a group of settings, and the parent paths of `url`.
 fn candidate_pages(url: &str) -> Vec<String> {
     let path = url.split('?').next().unwrap_or_default();
     let parents = std::iter::successors(Some(path), |path| Some(path.rsplit_once('/')?.0)).skip(1);
@@ -341,7 +345,7 @@ fn candidate_pages(url: &str) -> Vec<String> {
         .into_iter()
         .chain(shared::page_of_action(path))
         .chain(parents)
-        .filter(|url| dispatch::page_route(url).is_some());
+        .filter(|url| dispatch::renderable_route(url).is_some());
     pages.map(str::to_owned).collect()
 }
 
@@ -368,21 +372,21 @@ pub fn postprocess_page(page: &str, context: &RequestContext) -> Result<String, 
         )
     };
 
-    for form in PageForm::all(&document) {
+    for form in PageForm::all_in(&document) {
         let element = &document[form.element];
         let has_input = form
             .controls
             .iter()
             .any(|control| control.kind.is_visible());
-        let is_edit = element.has("data-edit");
-        if element.get("method").as_deref() != Some("post") || !(has_input || is_edit) {
+        let is_edit = element.has_attr("data-edit");
+        if element.attr("method").as_deref() != Some("post") || !(has_input || is_edit) {
             continue;
         }
 
         // The hidden fields come first, because an upload is parsed only up to its file, and later
         // fields would be missed.
         let mut fields = String::new();
-        if element.get("action").as_deref() != Some(&current_url) {
+        if element.attr("action").as_deref() != Some(&current_url) {
             fields += &hidden_input(PAGE_FIELD, &current_url);
         }
         let has_version = form
@@ -391,14 +395,14 @@ pub fn postprocess_page(page: &str, context: &RequestContext) -> Result<String, 
             .any(|control| control.kind == ControlKind::Version);
         if is_edit {
             fields += &hidden_input(stale::SHOWN_FIELD, &stale::digests(&document, &form));
-        } else if element.has("data-value-edit") {
+        } else if element.has_attr("data-value-edit") {
             fields += &hidden_input(VALUE_EDIT_FIELD, "");
         }
 
-        // Without this, the Back button would restore old values beside the new page's hidden
-        // fields, and saving would undo somebody's change.
+        // Turn autocomplete off. Otherwise the Back button would restore old values beside the new
+        // page's hidden fields, and saving would undo somebody's change.
         if is_edit || has_version {
-            document[form.element].set("autocomplete", "off");
+            document[form.element].set_attr("autocomplete", "off");
         }
         document.prepend(form.element, fields);
     }
@@ -419,16 +423,16 @@ fn disable_forbidden_links(document: &mut Document<'_>, context: &RequestContext
         return;
     }
 
-    for id in document.all("a") {
+    for id in document.elements_by_tag("a") {
         let link = &mut document[id];
         let route = link
-            .get("href")
+            .attr("href")
             .and_then(|url| dispatch::route_of("GET", &url));
         if route.is_some_and(|route| dispatch::check_access(&context.caller, route).is_err()) {
-            link.remove("href");
+            link.remove_attr("href");
             // Hide buttons and links of the class `onward` ("see more"), because their text is
             // useless without the link.
-            link.toggle(
+            link.toggle_attr(
                 "hidden",
                 link.has_class("button") || link.has_class("onward"),
             );

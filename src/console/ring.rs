@@ -1,6 +1,6 @@
-//! `/ring`: a diagram of the partitions' owners and health, a form that locates a key, the staged
-//! plan for moving partitions, and the running transfers. The page shows the ring as this node
-//! knows it.
+//! `/ring`: the assignment of partitions to machines (the ring), as this node knows it. The page
+//! has a diagram of the partitions' owners and health, a form that locates a key, the staged (not
+//! yet started) plan for moving partitions, and the running transfers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -125,11 +125,13 @@ struct RingPageView {
     ring: RingView,
     drawing: Drawing,
     css_class: &'static str,
+    /// A summary of the health of all partitions.
     sentence: String,
     /// The number of partitions in each state of health. A partition counts with its worst state
     /// over all buckets.
     counts: HealthCounts,
     are_all_up: bool,
+    /// Each machine's number of partitions, and its style in the diagram.
     shares: Vec<(ShareView, MachineStyle)>,
     hidden_share_count: usize,
     selected: Option<SelectedPartition>,
@@ -150,11 +152,12 @@ struct PartitionOwner {
     id: NodeId,
     name: String,
     up: bool,
+    /// Whether the owner's copy of the partition is complete.
     synced: bool,
     is_incoming: bool,
 }
 
-fn names(node: &Node) -> BTreeMap<NodeId, String> {
+fn machine_names(node: &Node) -> BTreeMap<NodeId, String> {
     node.membership
         .list()
         .into_iter()
@@ -164,13 +167,13 @@ fn names(node: &Node) -> BTreeMap<NodeId, String> {
 
 fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageView {
     let ring = node.ring.view();
-    let names = names(node);
+    let names = machine_names(node);
     let selected_node = selection
         .node
         .map(NodeId)
         .filter(|id| names.contains_key(id));
     let live_nodes = node.cluster.live_or_arriving();
-    let styles = draw::styles(&ring, &live_nodes);
+    let styles = draw::machine_styles(&ring, &live_nodes);
     let drawing = draw::draw(&ring, &styles, &names, selected_node);
 
     let count_partitions = |health: Health| {
@@ -215,7 +218,7 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
         .state()
         .buckets
         .values()
-        .map(|bucket| bucket.numbers.latest.n)
+        .map(|bucket| bucket.replication.latest.n)
         .fold(3, u8::max)
         .into();
 
@@ -270,7 +273,8 @@ fn summarize(
                 ),
             )
         }
-        // A new owner counts as a missing copy until it has compared its data with the others.
+        // A new owner counts as a missing copy until it has compared its data with the other
+        // owners. So missing copies are normal during a move, as long as all machines are up.
         (_, 0) if moving_count > 0 && !ring.at_rest && (under_replicated == 0 || are_all_up) => (
             "ok",
             format!(
@@ -323,7 +327,7 @@ fn describe_partition(
         .flat_map(|next| next.owners.iter().take(replica_count))
         .filter(|owner| !current_owners.contains(owner));
 
-    let owner = |id: &NodeId, is_incoming: bool| PartitionOwner {
+    let describe_owner = |id: &NodeId, is_incoming: bool| PartitionOwner {
         id: *id,
         name: names
             .get(id)
@@ -339,8 +343,8 @@ fn describe_partition(
     };
     let owners = current_owners
         .iter()
-        .map(|id| owner(id, false))
-        .chain(incoming_owners.map(|id| owner(id, true)));
+        .map(|id| describe_owner(id, false))
+        .chain(incoming_owners.map(|id| describe_owner(id, true)));
 
     SelectedPartition {
         owners: owners.collect(),
@@ -419,14 +423,15 @@ async fn locate_key(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
         return Ok(KeyLookup::default());
     }
 
-    let parsed_key = Key::new(key_bytes.to_vec()).map_err(|error| form::invalid("key", error))?;
+    let parsed_key =
+        Key::new(key_bytes.to_vec()).map_err(|error| form::field_error("key", error))?;
     let location = node
         .ring
         .key_location(&bucket, &parsed_key)
         .await
         .map_err(|error| {
             if let NodeError::NoSuchBucket { name } = &error {
-                form::invalid("bucket", format!("there is no bucket `{name}`"))
+                form::field_error("bucket", format!("there is no bucket `{name}`"))
             } else {
                 error.into()
             }
@@ -452,14 +457,14 @@ pub async fn clear(State(node): State<Node>, context: RequestContext) -> Handler
     Ok(page::redirect_with_success(RING, "cleared"))
 }
 
-/// `POST /ring/commit`: commits the plan that the page showed. If the user has typed `accept loss`,
-/// data that exists only on removed machines is abandoned.
+/// `POST /ring/commit`: commits the plan that the page showed, which starts the transfers. If the
+/// user has typed `accept loss`, data that exists only on removed machines is abandoned.
 pub async fn commit(
     State(node): State<Node>,
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let invalid_version = |_no_number| {
+    let invalid_version = |_parse_error| {
         Problem::unprocessable(
             "bad_plan",
             "version is not a plan's number; nothing was changed",
@@ -472,7 +477,7 @@ pub async fn commit(
         Some(ACCEPT_LOSS) => node.ring.plans().removed.into_iter().collect(),
         Some(_) => {
             return Err(
-                form::invalid("accept", format!("type `{ACCEPT_LOSS}`, or nothing")).into(),
+                form::field_error("accept", format!("type `{ACCEPT_LOSS}`, or nothing")).into(),
             );
         }
     };

@@ -20,7 +20,7 @@ pub mod tokens;
 pub mod updates;
 pub mod users;
 
-/// Describes what a scope allows.
+/// Describes what a scope (a set of permissions of a user or token) allows.
 pub fn about(scope: &Scope) -> &'static str {
     match scope {
         Scope::DeviceRead => "Read values. For devices.",
@@ -46,12 +46,12 @@ pub fn about(scope: &Scope) -> &'static str {
 /// unknown.
 pub fn parse_scopes(form: &Form) -> Result<Vec<Scope>, Problem> {
     let selected_scopes = form
-        .all("scope")
+        .values("scope")
         .map(Scope::parse)
         .collect::<Option<Vec<_>>>()
         .unwrap_or_default();
     if selected_scopes.is_empty() {
-        return Err(form::invalid(
+        return Err(form::field_error(
             "scope",
             "scopes: choose what it may do, at least one",
         ));

@@ -21,10 +21,10 @@ pub fn plural(number: impl Borrow<u64>, singular: &str, plural_form: &str) -> St
 }
 
 /// Formats an RFC 3339 time in UTC as `2026-11-20 15:36:30 UTC`.
-pub fn utc(at: &str) -> String {
-    match (at.get(..10), at.get(11..19)) {
-        (Some(day), Some(clock)) => format!("{day} {clock} UTC"),
-        _ => at.to_owned(),
+pub fn utc(timestamp: &str) -> String {
+    match (timestamp.get(..10), timestamp.get(11..19)) {
+        (Some(day), Some(time_of_day)) => format!("{day} {time_of_day} UTC"),
+        _ => timestamp.to_owned(),
     }
 }
 
@@ -126,9 +126,9 @@ impl Prose {
 
 impl fmt::Display for Prose {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A final unpaired backtick is ordinary text.
-        let paired_backticks = self.0.matches('`').count() / 2 * 2;
-        for (index, part) in self.0.splitn(paired_backticks + 1, '`').enumerate() {
+        // If the last backtick has no partner, it is ordinary text.
+        let paired_backtick_count = self.0.matches('`').count() / 2 * 2;
+        for (index, part) in self.0.splitn(paired_backtick_count + 1, '`').enumerate() {
             let Ok(escaped) = escape(part, Html);
             if index % 2 == 1 {
                 write!(f, "<code>{escaped}</code>")?;
@@ -157,7 +157,7 @@ impl fmt::Display for Prose {
 
 impl HtmlSafe for Prose {}
 
-/// Text that a notice can show as HTML.
+/// Text that can be shown as HTML in a message box.
 pub trait Message {
     fn html(&self) -> String;
 }
@@ -166,7 +166,7 @@ impl Message for str {
     /// Unlike [`Prose`], this leaves times as they are, because an error message may quote the
     /// input or show the expected format.
     fn html(&self) -> String {
-        let paired_backticks = self.matches('`').count() / 2 * 2;
+        let paired_backtick_count = self.matches('`').count() / 2 * 2;
         let part = |(index, part): (usize, &str)| {
             let Ok(escaped) = escape(part, Html);
             if index % 2 == 1 {
@@ -175,7 +175,7 @@ impl Message for str {
                 escaped.to_string()
             }
         };
-        self.splitn(paired_backticks + 1, '`')
+        self.splitn(paired_backtick_count + 1, '`')
             .enumerate()
             .map(part)
             .collect()

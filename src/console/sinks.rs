@@ -1,6 +1,6 @@
-//! `/sinks`: lists and edits sinks, which deliver the changes of buckets to other systems. The page
-//! of one sink shows its parked (set aside) events, and its balance: the hourly counts of
-//! delivered, waiting, parked and dropped changes.
+//! `/sinks`: lists and edits sinks, which deliver the changes of buckets to other systems as
+//! events. The page of one sink shows its parked events (those set aside, as in a dead-letter
+//! queue), and its balance: the hourly counts of delivered, waiting, parked and dropped changes.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 
 use crate::advice;
-use crate::curves::{Charts, Curves};
+use crate::curves::{ChartBuilder, Charts};
 use crate::definition::Rights;
 use crate::form;
 use crate::form::Form;
@@ -21,26 +21,26 @@ use ringfort_diagnostics::history::series::Range;
 use ringfort_features::sinks::view::SinkState;
 use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
 use ringfort_features::sinks::{
-    EventCommand, EventListKind, EventSelection, SinkAction, check_name, may_define,
+    EventCommand, EventListKind, EventSelection, SinkAction, check_not_internal, may_define,
 };
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::sinks::{check_data_scope, name, span};
+use ringfort_http::sinks::{check_data_scope, parse_time_span, sink_name_from_path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::change_log::sink::{Document, PULL};
+use ringfort_proto::change_log::sink::{Document, PULL_TARGET};
 use ringfort_proto::control::editable::Editable;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::secret::Secret;
 use ringfort_runtime::caller::Caller;
 
-const SINK_PARAM: Param = Param::from_pattern(ONE);
-const ACTION_PARAM: Param = Param::from_pattern(ACTION);
+const SINK_PARAM: Param = Param::from_pattern(DETAIL_PATH);
+const ACTION_PARAM: Param = Param::from_pattern(ACTION_PATH);
 
-pub const LIST: &str = "/sinks";
-pub const ONE: &str = "/sinks/{name}";
-pub const ACTION: &str = "/sinks/{name}/{action}";
+pub const LIST_PATH: &str = "/sinks";
+pub const DETAIL_PATH: &str = "/sinks/{name}";
+pub const ACTION_PATH: &str = "/sinks/{name}/{action}";
 
 const EVENTS_PER_PAGE: usize = 20;
 /// The most buckets that get a check box in the form. The user types the names of further buckets,
@@ -67,7 +67,7 @@ fn non_empty(text: &str) -> Option<&str> {
     Some(text.trim()).filter(|text| !text.is_empty())
 }
 
-fn can_send(kind: Kind) -> bool {
+fn supports_sinks(kind: Kind) -> bool {
     match kind {
         Kind::Lww | Kind::Siblings | Kind::Map | Kind::Strong => true,
         Kind::Register | Kind::File | Kind::Queue => false,
@@ -77,7 +77,7 @@ fn can_send(kind: Kind) -> bool {
 fn parse_definition(form: &Form) -> Document {
     let text = |field| form.non_empty(field).map(str::to_owned);
     let names = form
-        .all("buckets")
+        .values("buckets")
         .flat_map(|names| names.split([',', ' ']));
     Document {
         buckets: names.filter_map(non_empty).map(str::to_owned).collect(),
@@ -114,7 +114,9 @@ struct SinksPage {
 
 struct SinkDetails {
     sink: SinkView,
+    /// The start of the balance's period, as the user entered it.
     from: String,
+    /// The end of the balance's period, as the user entered it.
     to: String,
     /// The hourly balance, the latest hour first, or the reason why it could not be read.
     hours: Result<Vec<HourView>, String>,
@@ -141,7 +143,8 @@ struct SinkPanel<'a> {
 
 impl<'a> SinkPanel<'a> {
     async fn of(node: &Node, sink: &'a SinkView, rights: Rights) -> Self {
-        let charts = Curves::new(node.trends.snapshot().await, Range::Day).sink_charts(&sink.name);
+        let charts =
+            ChartBuilder::new(node.trends.snapshot().await, Range::Day).sink_charts(&sink.name);
         Self {
             sink,
             rights,
@@ -157,10 +160,11 @@ impl SinkDetails {
         let sink = node.sinks.view(name, may_define(caller)).await?;
         let from = query.text_or_empty("from")?;
         let to = query.text_or_empty("to")?;
-        let describe_error = |problem: Problem| advice::of_problem(&problem);
+        let describe_error = |problem: Problem| advice::problem_sentence(&problem);
 
-        let (from_ms, to_ms) = span(non_empty(from), non_empty(to), WallTime::now().as_millis())?;
-        let hours = node.sinks.balance(name, from_ms, to_ms).await;
+        let (from_ms, to_ms) =
+            parse_time_span(non_empty(from), non_empty(to), WallTime::now().as_millis())?;
+        let hours = node.sinks.hourly_balance(name, from_ms, to_ms).await;
         let hours = hours
             .map(|hours| hours.into_iter().rev().collect())
             .map_err(|error| describe_error(error.into()));
@@ -169,7 +173,7 @@ impl SinkDetails {
         if sink.parked > 0 && caller.may(Need::Data) {
             let page = node
                 .sinks
-                .list(
+                .list_events(
                     name,
                     EventListKind::Parked,
                     query.text("after")?,
@@ -183,7 +187,7 @@ impl SinkDetails {
         if sink.waiting > 0 && caller.may(Need::Data) {
             let page = node
                 .sinks
-                .list(name, EventListKind::Waiting, None, EVENTS_PER_PAGE)
+                .list_events(name, EventListKind::Waiting, None, EVENTS_PER_PAGE)
                 .await;
             waiting = Some(page.map_err(|error| describe_error(error.into())));
         }
@@ -221,7 +225,7 @@ impl SinksPage {
             .control
             .buckets()
             .into_iter()
-            .filter(|(_, bucket)| can_send(bucket.definition.kind));
+            .filter(|(_, bucket)| supports_sinks(bucket.definition.kind));
 
         Ok(Self {
             page: Page::live(node, context, Section::Data, title),
@@ -260,17 +264,23 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["done", "events", "gone", "from", "to", "after"])?;
-    let events = query
+    let event_count_text = query
         .number::<u64>("events")?
-        .map(|events| format!(" {}.", units::count(events)));
+        .map(|count| format!(" {}.", units::count(count)));
     let success_message = page::success_message_of(&query, SUCCESS_MESSAGES)?.to_owned()
-        + &events.unwrap_or_default();
+        + &event_count_text.unwrap_or_default();
     let expired_events = query.number("gone")?.unwrap_or_default();
 
     page::render(&SinksPage {
         success_message,
         expired_events,
-        ..SinksPage::of(&node, &context, Some(&name(&uri, SINK_PARAM)?), &query).await?
+        ..SinksPage::of(
+            &node,
+            &context,
+            Some(&sink_name_from_path(&uri, SINK_PARAM)?),
+            &query,
+        )
+        .await?
     })
 }
 
@@ -279,9 +289,9 @@ pub async fn create(
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let context = context.conditional(&node).await;
+    let context = context.with_conflict_check(&node).await;
     let name = form.text("name").trim();
-    check_name(name).map_err(|refused| Problem::from(refused).with_field("name"))?;
+    check_not_internal(name).map_err(|refused| Problem::from(refused).with_field("name"))?;
     if node.sinks.view(name, false).await.is_ok() {
         return Err(form::name_taken_error("sink", name).into());
     }
@@ -295,8 +305,9 @@ pub async fn change(
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let name = name(&uri, SINK_PARAM)?;
-    // A change must not create a sink that somebody has just removed.
+    let name = sink_name_from_path(&uri, SINK_PARAM)?;
+    // Fail if the sink no longer exists. Otherwise saving would recreate a sink that somebody has
+    // just removed.
     node.sinks.view(&name, false).await?;
     Box::pin(save_sink(&node, context, &name, &form, "change")).await
 }
@@ -308,7 +319,7 @@ async fn save_sink(
     form: &Form,
     success_key: &str,
 ) -> HandlerResult {
-    let url = format!("{LIST}/{name}");
+    let url = format!("{LIST_PATH}/{name}");
     let secret = node
         .sinks
         .put(&context.caller, name, parse_definition(form))
@@ -326,7 +337,7 @@ async fn save_sink(
         secret: Some(secret),
         ..SinksPage::of(node, &context, Some(name), &Query::default()).await?
     };
-    page::render_at(context.current_url, &sinks_page)
+    page::render_at_url(context.current_url, &sinks_page)
 }
 
 pub async fn act(
@@ -335,16 +346,16 @@ pub async fn act(
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let name = name(&uri, SINK_PARAM)?;
+    let name = sink_name_from_path(&uri, SINK_PARAM)?;
     let action = ACTION_PARAM.extract(&uri)?;
     let affected = Box::pin(apply_action(&node, &context.caller, &name, &action, &form)).await?;
     if action == "remove" {
-        return Ok(page::redirect_with_success(LIST, "remove"));
+        return Ok(page::redirect_with_success(LIST_PATH, "remove"));
     }
 
     let counts = affected.map(|Affected { events, gone }| format!("&events={events}&gone={gone}"));
     Ok(page::see_other(&format!(
-        "{LIST}/{name}?done={action}{}",
+        "{LIST_PATH}/{name}?done={action}{}",
         counts.unwrap_or_default()
     )))
 }
@@ -360,7 +371,7 @@ async fn apply_action(
         check_data_scope(node, caller, name).await?;
     }
 
-    let act = async |action| {
+    let run_action = async |action| {
         Ok(node
             .sinks
             .apply_action(caller, name, action)
@@ -380,11 +391,11 @@ async fn apply_action(
     };
 
     match action {
-        "pause" => act(SinkAction::Pause).await,
-        "resume" => act(SinkAction::Resume).await,
-        "copy" => act(SinkAction::Copy).await,
+        "pause" => run_action(SinkAction::Pause).await,
+        "resume" => run_action(SinkAction::Resume).await,
+        "copy" => run_action(SinkAction::Copy).await,
         "remove" => {
-            act(SinkAction::Remove {
+            run_action(SinkAction::Remove {
                 accept_loss: form.non_empty("accept_loss").is_some(),
             })
             .await
@@ -399,7 +410,7 @@ async fn apply_action(
         "retry" => run_command(EventCommand::Retry, selected_events()).await,
         "drop" => run_command(EventCommand::Drop, selected_events()).await,
         "resend" => {
-            let (from_ms, to_ms) = span(
+            let (from_ms, to_ms) = parse_time_span(
                 Some(form.text("from")),
                 form.non_empty("to"),
                 WallTime::now().as_millis(),
@@ -424,7 +435,9 @@ fn state_indicator(sink: &SinkView) -> (&'static str, &'static str) {
         SinkState::Paused => ("pause", "Paused"),
         SinkState::Failing => ("bad", "Failing"),
         SinkState::Copying => ("play", "Copying"),
-        SinkState::Sending if sink.definition.to == PULL => ("clock", "Waits for a consumer"),
+        SinkState::Sending if sink.definition.to == PULL_TARGET => {
+            ("clock", "Waits for a consumer")
+        }
         SinkState::Sending => ("play", "Sending"),
         _ if sink.parked > 0 => ("warn", "Has parked events"),
         SinkState::Idle | SinkState::Newer(_) => ("ok", "Up to date"),

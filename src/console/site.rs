@@ -1,5 +1,7 @@
-//! `/site`: shows the replication link to a second site. Its forms create and remove the link, and
-//! compare the data of the two sites.
+//! `/site`: shows the replication link to a second site (another cluster that shares selected
+//! buckets with this one). One site creates an invite, and the other uses that invite to create the
+//! link. The page also has forms to remove the link, to resend all keys, and to compare the data of
+//! the two sites.
 
 use askama::Template;
 use axum::extract::State;
@@ -45,6 +47,7 @@ struct SitePage {
     may_define: bool,
     /// The invite that this request has just created.
     invited: Option<Invited>,
+    /// The result of the comparison that this request has just run.
     comparison: Option<Comparison>,
 }
 
@@ -67,7 +70,7 @@ impl SitePage {
 }
 
 /// Splits the value of a form field at commas and white space.
-fn list_field(form: &Form, field: &str) -> Vec<String> {
+fn parse_list_field(form: &Form, field: &str) -> Vec<String> {
     form.text(field)
         .replace(',', " ")
         .split_whitespace()
@@ -82,13 +85,13 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     })
 }
 
-pub async fn invite(
+pub async fn create_invite(
     State(node): State<Node>,
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let buckets = list_field(&form, "buckets");
-    let addresses = list_field(&form, "addresses");
+    let buckets = parse_list_field(&form, "buckets");
+    let addresses = parse_list_field(&form, "addresses");
     let request = InviteRequest {
         buckets,
         addresses,
@@ -98,7 +101,7 @@ pub async fn invite(
 
     let invited = node
         .second_site
-        .invite(&context.caller, request, &node.authority.now())
+        .create_invite(&context.caller, request, &node.authority.get())
         .await?;
 
     page::render(&SitePage {
@@ -107,20 +110,26 @@ pub async fn invite(
     })
 }
 
-pub async fn link(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
-    let invalid_line = || form::invalid("line", "paste the whole line of the invite");
+pub async fn create_link(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let invalid_line_error = || form::field_error("line", "paste the whole line of the invite");
     let (buckets, direction, code) =
-        invite::split_link_command(form.text("line")).ok_or_else(invalid_line)?;
-    let invite = Secret::new(code.to_owned());
+        invite::split_link_command(form.text("line")).ok_or_else(invalid_line_error)?;
+    let invite_code = Secret::new(code.to_owned());
     let request = LinkRequest {
-        invite,
+        invite: invite_code,
         buckets,
         direction,
-        addresses: list_field(&form, "via"),
+        addresses: parse_list_field(&form, "via"),
         merge: form.non_empty("merge").is_some(),
     };
 
-    node.second_site.link(&context.caller, request).await?;
+    node.second_site
+        .create_link(&context.caller, request)
+        .await?;
     Ok(page::redirect_with_success(PATH, "link"))
 }
 
@@ -132,8 +141,8 @@ pub async fn compare(State(node): State<Node>, context: RequestContext) -> Handl
     })
 }
 
-pub async fn copy(State(node): State<Node>, context: RequestContext) -> HandlerResult {
-    node.second_site.copy(&context.caller).await?;
+pub async fn resend_all_keys(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    node.second_site.resend_all_keys(&context.caller).await?;
     Ok(page::redirect_with_success(PATH, "copy"))
 }
 
@@ -143,7 +152,7 @@ pub async fn remove(
     form: Form,
 ) -> HandlerResult {
     node.second_site
-        .remove(&context.caller, form.non_empty("accept_loss").is_some())
+        .remove_link(&context.caller, form.non_empty("accept_loss").is_some())
         .await?;
     Ok(page::redirect_with_success(PATH, "remove"))
 }

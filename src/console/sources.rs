@@ -34,7 +34,7 @@ pub const DETAIL_PATH: &str = "/sources/{name}";
 pub const ACTION_PATH: &str = "/sources/{name}/{action}";
 
 const FORM_FIELDS: FieldNames = FieldNames {
-    texts: &[
+    text_fields: &[
         "from",
         "bucket",
         "key",
@@ -48,7 +48,7 @@ const FORM_FIELDS: FieldNames = FieldNames {
         "sheet",
         "no_header",
     ],
-    numbers: &["skip_lines", "skip_footer", "max_removed"],
+    number_fields: &["skip_lines", "skip_footer", "max_removed"],
 };
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -67,8 +67,10 @@ const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("remove", "The source is removed. Its bucket stays."),
 ];
 
-fn definition_from_form(form: &Form, stored: &Fields) -> Result<Document, Problem> {
-    let document: Document = FORM_FIELDS.parse_edited_form(form, stored)?;
+/// Builds a source's definition from the submitted form. `stored_fields` holds the form values of
+/// the current definition, and is empty for a new source.
+fn definition_from_form(form: &Form, stored_fields: &Fields) -> Result<Document, Problem> {
+    let document: Document = FORM_FIELDS.parse_edited_form(form, stored_fields)?;
 
     // An empty secret field keeps the stored secret, unless the checkbox `no_secret` is ticked.
     let entered_secret = form.text("secret").trim();
@@ -91,6 +93,7 @@ struct SourcesPage {
     rights: Rights,
     /// `None` on the page that lists all sources.
     source: Option<SourceView>,
+    /// The initial values of the form that creates or edits a source.
     fields: Fields,
 }
 
@@ -165,7 +168,7 @@ pub async fn create(
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let context = context.conditional(&node).await;
+    let context = context.with_conflict_check(&node).await;
     let name = form.text("name").trim();
     if node.control.state().source(name).is_ok() {
         return Err(form::name_taken_error("source", name).into());
@@ -195,13 +198,13 @@ pub async fn change(
         .sources
         .view(&name, may_define(&context.caller))
         .await?;
-    let stored = FORM_FIELDS.fields_from_stored(&source.definition);
+    let stored_fields = FORM_FIELDS.fields_from_stored(&source.definition);
 
     node.sources
         .put(
             &context.caller,
             &name,
-            definition_from_form(&form, &stored)?,
+            definition_from_form(&form, &stored_fields)?,
         )
         .await?;
     Ok(page::redirect_with_success(
@@ -210,7 +213,7 @@ pub async fn change(
     ))
 }
 
-pub async fn act(
+pub async fn apply_action(
     State(node): State<Node>,
     context: RequestContext,
     uri: Uri,
@@ -222,7 +225,7 @@ pub async fn act(
     match action.as_str() {
         "approve" => {
             node.sources
-                .approve(&context.caller, &name, form?.text("sha256"))
+                .approve_file(&context.caller, &name, form?.text("sha256"))
                 .await?
         }
         "remove" => {

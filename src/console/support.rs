@@ -1,4 +1,6 @@
-//! `/support`: creates support bundles and sends them to the vendor, who cannot reach the cluster.
+//! `/support`: creates support bundles (archives of diagnostic data) and sends them to the vendor,
+//! who has no access to the cluster. The vendor may request a bundle through its own cluster, the
+//! hub.
 
 use askama::Template;
 use axum::extract::State;
@@ -21,7 +23,7 @@ pub const PATH: &str = "/support";
 pub const SEND_PATH: &str = "/support/send";
 
 /// The path of the form that accepts or declines the hub's request for a bundle.
-pub const DECIDE_PATH: &str = "/support/decide";
+pub const ANSWER_REQUEST_PATH: &str = "/support/decide";
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     (
@@ -49,9 +51,9 @@ struct SupportPage {
 }
 
 async fn load_page(node: &Node, context: &RequestContext) -> SupportPage {
-    let (history, hub) = tokio::join!(node.bundles.history(), node.vendor_hub.view());
+    let (history, hub_view) = tokio::join!(node.bundles.history(), node.vendor_hub.view());
     let page = Page::live(node, context, Section::Diagnostics, "Support");
-    let mail_problem = node.outbox.trouble().unwrap_or_default();
+    let mail_problem = node.outbox.current_problem().unwrap_or_default();
     let may_send = context.caller.may(Need::Operate);
     let bundles = node
         .bundles
@@ -64,8 +66,8 @@ async fn load_page(node: &Node, context: &RequestContext) -> SupportPage {
         page,
         bundles,
         history,
-        request: hub.open_request().cloned(),
-        hub_address: hub.address.unwrap_or_default(),
+        request: hub_view.open_request().cloned(),
+        hub_address: hub_view.address.unwrap_or_default(),
         may_send,
         destination: node.mailer.bundle_destination(),
         mail_problem,
@@ -75,16 +77,16 @@ async fn load_page(node: &Node, context: &RequestContext) -> SupportPage {
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let success_message = page::success_message(&uri, SUCCESS_MESSAGES)?;
-    let support = load_page(&node, &context).await;
+    let support_page = load_page(&node, &context).await;
 
     // Do not report success while the mail with the bundle is stuck or refused.
     page::render(&SupportPage {
-        success_message: if support.mail_problem.is_empty() {
+        success_message: if support_page.mail_problem.is_empty() {
             success_message
         } else {
             ""
         },
-        ..support
+        ..support_page
     })
 }
 
@@ -100,7 +102,7 @@ pub async fn create(
         hide_names: is_ticked("hide_names"),
     };
 
-    node.bundles.make(&context.caller, options).await?;
+    node.bundles.create(&context.caller, options).await?;
     Ok(page::see_other(PATH))
 }
 
@@ -113,7 +115,7 @@ pub async fn send(State(node): State<Node>, context: RequestContext, form: Form)
 
 /// `POST /support/decide`: answers the hub's request with the selected bundle, or declines the
 /// request if the form has no bundle id.
-pub async fn decide(
+pub async fn answer_request(
     State(node): State<Node>,
     context: RequestContext,
     form: Form,

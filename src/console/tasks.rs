@@ -1,5 +1,5 @@
-//! `/tasks`: lists all tasks and the programs that run them, shows one task with its ledger (run
-//! history), and has the form that defines a task.
+//! `/tasks`: lists all scheduled tasks and the client programs that run them, shows one task with
+//! its ledger (run history), and has the form that defines a task.
 
 use crate::form;
 use askama::Template;
@@ -32,10 +32,10 @@ pub const ACTION_PATH: &str = "/tasks/{name}/{action}";
 const LEDGER_ROWS_PER_PAGE: usize = 25;
 
 const FORM_FIELDS: FieldNames = FieldNames {
-    texts: &[
+    text_fields: &[
         "call", "every", "cron", "zone", "on", "overlap", "late", "limit",
     ],
-    numbers: &["tries"],
+    number_fields: &["tries"],
 };
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("create", "The task is created."),
@@ -63,6 +63,7 @@ struct TasksPage {
     task: Option<TaskView>,
     /// Whether the task belongs to an import source, and so is edited on the source's page.
     is_source: bool,
+    /// The initial values of the form that creates or edits a task.
     fields: Fields,
 }
 
@@ -84,6 +85,8 @@ struct TaskPanel {
 }
 
 impl TasksPage {
+    /// Whether the page shows the form that defines a task. There is none for the task of an import
+    /// source, or for an `always` task, which has no schedule or other option to edit.
     fn has_form(&self) -> bool {
         !self.is_source
             && self
@@ -119,7 +122,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         task: node.tasks.view(&name, may_operate).await?,
         ledger: node
             .tasks
-            .runs(
+            .run_history(
                 &name,
                 query.text("before")?,
                 LEDGER_ROWS_PER_PAGE,
@@ -144,7 +147,7 @@ pub async fn create(
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let context = context.conditional(&node).await;
+    let context = context.with_conflict_check(&node).await;
     let name = form.text("name").trim();
     if node.tasks.view(name, false).await.is_ok() {
         return Err(form::name_taken_error("task", name).into());
@@ -166,13 +169,14 @@ pub async fn change(
     form: Form,
 ) -> HandlerResult {
     let name = TASK_PARAM.extract(&uri)?;
-    let stored = FORM_FIELDS.fields_from_stored(&node.tasks.view(&name, true).await?.definition);
+    let stored_fields =
+        FORM_FIELDS.fields_from_stored(&node.tasks.view(&name, true).await?.definition);
 
     node.tasks
         .put(
             &context.caller,
             &name,
-            &FORM_FIELDS.parse_edited_form(&form, &stored)?,
+            &FORM_FIELDS.parse_edited_form(&form, &stored_fields)?,
         )
         .await?;
     Ok(page::redirect_with_success(
@@ -181,7 +185,11 @@ pub async fn change(
     ))
 }
 
-pub async fn act(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn apply_action(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
     let name = TASK_PARAM.extract(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
 

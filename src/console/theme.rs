@@ -1,5 +1,5 @@
-//! `/theme`: stores the chosen theme in a cookie, so that the server renders each page in that
-//! theme, with or without JavaScript.
+//! `/theme`: stores the chosen theme (auto, light or dark) in a cookie, so that the server renders
+//! each page in that theme, with or without JavaScript.
 
 use axum::http::{HeaderValue, header};
 
@@ -21,7 +21,7 @@ pub fn save_choice(form: &Form) -> HandlerResult {
         )
     })?;
 
-    let mut response = page::see_other(page::local_path(form.text("next")));
+    let mut response = page::see_other(page::safe_redirect_path(form.text("next")));
     let cookie = format!(
         "{THEME_COOKIE}={}; Path=/; Max-Age=31536000; HttpOnly; SameSite=Lax",
         theme.name()

@@ -1,5 +1,6 @@
-//! Supports a proxy that serves the console under a path such as `/store/`, and sends that path in
-//! `X-Forwarded-Prefix`. The prefix is added to the URLs in pages, live updates and redirects.
+//! Lets a reverse proxy serve the console under a path prefix such as `/store/`. The proxy sends
+//! the prefix in `X-Forwarded-Prefix`. The prefix is added to the URLs in pages, live updates and
+//! redirects.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -14,7 +15,7 @@ const PREFIX_HEADER: &str = "x-forwarded-prefix";
 
 /// Middleware that adds the proxy's prefix to the URLs in a response.
 pub async fn add_prefix(request: Request, next: Next) -> Response {
-    let prefix = prefix_of(request.headers());
+    let prefix = forwarded_prefix(request.headers());
     let response = next.run(request).await;
     let Some(prefix) = prefix else {
         return response;
@@ -44,7 +45,7 @@ pub async fn add_prefix(request: Request, next: Next) -> Response {
     Response::from_parts(parts, Body::new(body))
 }
 
-pub(crate) fn prefix_of(headers: &HeaderMap) -> Option<String> {
+pub(crate) fn forwarded_prefix(headers: &HeaderMap) -> Option<String> {
     headers.get(PREFIX_HEADER).and_then(parse_prefix)
 }
 
@@ -58,7 +59,7 @@ fn parse_prefix(value: &HeaderValue) -> Option<String> {
 }
 
 /// Adds the prefix to the target of a redirect. Returns `None` if the target is not a local path,
-/// or already has the prefix, like the return address that a form submits.
+/// or already has the prefix. A form's return address (the field `next`) already has it.
 fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> {
     let location = location.to_str().ok().filter(|location| {
         location.starts_with('/') && !location.starts_with(&format!("{prefix}/"))
@@ -66,17 +67,18 @@ fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> 
     HeaderValue::try_from(format!("{prefix}{location}").into_bytes()).ok()
 }
 
-/// Adds the prefix to the URLs in the attributes of tags. Text and the values of fields stay
-/// unchanged, because they are the user's data, which a form would otherwise save altered.
+/// Adds the prefix to the URLs in the attributes of tags. Text and the values of form fields stay
+/// unchanged: they are the user's data, and submitting the form would save the prefix with them.
+/// The exception is the field `next`, the address to which a form returns.
 fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
     let mut html = String::with_capacity(data.len());
     let mut is_in_tag = false;
     let text = String::from_utf8_lossy(data);
-    let mut offset = 0;
+    let mut piece_end = 0;
 
     for piece in text.split_inclusive("=\"/") {
         html.push_str(piece);
-        offset += piece.len();
+        piece_end += piece.len();
         // An angle bracket always opens or closes a tag, because templates escape all others.
         if let Some(bracket) = piece.rmatches(['<', '>']).next() {
             is_in_tag = bracket == "<";
@@ -91,7 +93,7 @@ fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
 
         // A rejected form is rendered again with the return address that the browser submitted,
         // which already has the prefix.
-        let after_slash = text.get(offset..).unwrap_or_default();
+        let after_slash = text.get(piece_end..).unwrap_or_default();
         let has_prefix = after_slash
             .strip_prefix(prefix.trim_start_matches('/'))
             .is_some_and(|path| path.starts_with('/'));

@@ -21,10 +21,11 @@ use crate::page::Refused;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::kv::object::check_content_type;
-use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::worker;
 
-/// Limits the bytes that precede the file. The largest field is a private key in PEM.
+/// The size limit of the form fields that precede the file. It must fit the largest such field, a
+/// private key in PEM format.
 const BYTES_BEFORE_FILE_MAX: usize = 64 * 1024;
 /// The number of chunks of the file that are buffered for its reader.
 const CHUNKS_BUFFERED_MAX: usize = 4;
@@ -32,13 +33,13 @@ const TRUNCATED_MESSAGE: &str = "the upload ends too early";
 
 /// A form with a file that is still being received.
 pub struct Upload {
-    feed: ParserFeed,
+    parser_input: ParserInput,
     parser: Multipart<'static>,
     file: Option<Field<'static>>,
 }
 
-/// Carries an upload from the middleware to its handler. The upload is wrapped in an `Arc`, because
-/// request extensions must be `Clone`.
+/// Carries an upload from the middleware to its handler. The upload travels in the request's
+/// extensions, which must be `Clone`, so it is wrapped in an `Arc`.
 #[derive(Clone)]
 struct ReceivedUpload(Arc<Mutex<Option<Upload>>>);
 
@@ -65,20 +66,24 @@ fn boundary(headers: &HeaderMap) -> Option<String> {
 
 /// Passes a chunk of the body to the parser only when the parser cannot proceed without it.
 /// Otherwise the parser would buffer everything that arrives, without a limit.
-struct ParserFeed {
-    chunks: Pieces,
+struct ParserInput {
+    chunks: BodyChunks,
     /// The slot from which the parser takes its next chunk. `Some(None)` marks the end of the body.
     next_chunk: Arc<Mutex<Option<Option<Bytes>>>>,
     /// How many more bytes the parser may consume.
     bytes_left: usize,
 }
 
-impl ParserFeed {
-    /// Runs the parser operation `step` to completion, and supplies a chunk whenever it is pending.
-    async fn run<T>(&mut self, step: impl Future<Output = multer::Result<T>>) -> io::Result<T> {
-        let mut step = pin!(step);
+impl ParserInput {
+    /// Runs a parser `operation` to completion. Whenever the operation is pending, this method
+    /// passes it the next chunk of the body.
+    async fn run<T>(
+        &mut self,
+        operation: impl Future<Output = multer::Result<T>>,
+    ) -> io::Result<T> {
+        let mut operation = pin!(operation);
         loop {
-            if let Some(result) = step.as_mut().now_or_never() {
+            if let Some(result) = operation.as_mut().now_or_never() {
                 return result.map_err(|error| {
                     io::Error::new(io::ErrorKind::InvalidData, describe_error(&error))
                 });
@@ -118,22 +123,22 @@ impl Upload {
     }
 
     /// Prepares to read an upload, without reading from the body yet.
-    pub fn begin(headers: &HeaderMap, chunks: Pieces) -> Result<Self, Problem> {
+    pub fn new(headers: &HeaderMap, chunks: BodyChunks) -> Result<Self, Problem> {
         let boundary = boundary(headers).ok_or_else(not_an_upload_problem)?;
-        let feed = ParserFeed {
+        let parser_input = ParserInput {
             chunks,
             next_chunk: Arc::default(),
             bytes_left: BYTES_BEFORE_FILE_MAX,
         };
 
-        let next_chunk = Arc::clone(&feed.next_chunk);
+        let next_chunk = Arc::clone(&parser_input.next_chunk);
         let body = stream::poll_fn(move |_| match next_chunk.lock().take() {
             Some(chunk) => Poll::Ready(chunk.map(Ok::<_, Infallible>)),
             None => Poll::Pending,
         });
 
         Ok(Self {
-            feed,
+            parser_input,
             parser: Multipart::new(body, boundary),
             file: None,
         })
@@ -152,7 +157,7 @@ impl Upload {
 
         let mut fields = Vec::new();
         while let Some(field) = self
-            .feed
+            .parser_input
             .run(self.parser.next_field())
             .await
             .map_err(to_problem)?
@@ -163,14 +168,18 @@ impl Upload {
                 break;
             }
 
-            let value = self.feed.run(field.bytes()).await.map_err(to_problem)?;
+            let value = self
+                .parser_input
+                .run(field.bytes())
+                .await
+                .map_err(to_problem)?;
             fields.push((name, String::from_utf8_lossy(&value).into_owned()));
         }
         Ok(Form::from_iter(fields))
     }
 
     /// Stores the upload in the request, from which its handler extracts it.
-    pub(crate) fn store_in(self, parts: &mut Parts) {
+    pub(crate) fn store_in_request(self, parts: &mut Parts) {
         parts
             .extensions
             .insert(ReceivedUpload(Arc::new(Mutex::new(Some(self)))));
@@ -199,9 +208,9 @@ impl Upload {
     }
 
     /// Streams the file's bytes. If the form has no file, the stream yields an error.
-    pub fn stream_file(mut self) -> Pieces {
+    pub fn stream_file(mut self) -> BodyChunks {
         let (sender, chunks) = mpsc::channel(CHUNKS_BUFFERED_MAX);
-        self.feed.bytes_left = usize::MAX;
+        self.parser_input.bytes_left = usize::MAX;
 
         worker::spawn_producer("import-upload", sender.clone(), async move {
             let Some(mut file) = self.file else {
@@ -210,7 +219,7 @@ impl Upload {
                 return;
             };
 
-            while let Some(chunk) = self.feed.run(file.chunk()).await.transpose() {
+            while let Some(chunk) = self.parser_input.run(file.chunk()).await.transpose() {
                 let has_failed = chunk.is_err();
                 if sender.send(chunk).await.is_err() || has_failed {
                     return;
@@ -249,7 +258,7 @@ mod tests {
             "content-type",
             HeaderValue::from_static("multipart/form-data; boundary=XyZ"),
         );
-        let mut upload = Upload::begin(&headers, chunks).unwrap();
+        let mut upload = Upload::new(&headers, chunks).unwrap();
         let fields = upload
             .read_fields()
             .await
@@ -269,9 +278,9 @@ mod tests {
     #[tokio::test]
     async fn a_file_arrives_intact_at_every_chunk_size() {
         let file = b"a,b\r\n1,2\r\n--XyX\r\n--Xy";
-        let head = "--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nicao\r\n--XyZ\r\n\
+        let bytes_before_file = "--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nicao\r\n--XyZ\r\n\
                     Content-Disposition: form-data; name=\"file\"; filename=\"a.csv\"\r\nContent-Type: text/csv\r\n\r\n";
-        let body = [head.as_bytes(), file, b"\r\n--XyZ--\r\n"].concat();
+        let body = [bytes_before_file.as_bytes(), file, b"\r\n--XyZ--\r\n"].concat();
         for chunk_bytes in [1, 2, 3, 7, 64, 4096] {
             let (fields, received, has_failed) = parse_upload(&body, chunk_bytes).await;
             let (fields, file_name) = fields.unwrap();
@@ -320,7 +329,7 @@ mod tests {
         let headers_without_boundary =
             HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"))]);
         assert_eq!(
-            Upload::begin(&headers_without_boundary, mpsc::channel(1).1)
+            Upload::new(&headers_without_boundary, mpsc::channel(1).1)
                 .err()
                 .unwrap()
                 .code,

@@ -34,16 +34,17 @@ impl ProposeError {
 }
 
 /// The future that [`Consensus::propose`] returns.
-pub type Proposal<'a> = Pin<Box<dyn Future<Output = Result<Applied, ProposeError>> + Send + 'a>>;
+pub type ProposalFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<Applied, ProposeError>> + Send + 'a>>;
 
 /// Puts commands in one agreed order, and holds the resulting state.
 pub trait Consensus: Send + Sync + 'static {
     /// Commits a command. When this returns `Ok`, the change is durable and visible in
     /// [`Consensus::state`].
-    fn propose(&self, command: Command) -> Proposal<'_>;
+    fn propose(&self, command: Command) -> ProposalFuture<'_>;
     /// Returns this node's copy of the state.
     fn state(&self) -> Arc<State>;
-    /// Returns the state and its position in the command order. A later state has a higher
+    /// Returns the log position (the index after the last applied entry) and the state at that
     /// position.
     fn view(&self) -> (u64, Arc<State>);
     /// Flushes pending writes and closes cleanly. Blocks.

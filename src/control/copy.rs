@@ -1,11 +1,12 @@
-//! Keeps a second copy of the control state beside the control directory, in the format of a
-//! snapshot.
+//! Keeps a second copy of the control state (the cluster's replicated metadata) in the format of a
+//! snapshot. The file is beside the control directory, which holds the Raft log and snapshot.
 //!
-//! Ids are assigned when a log entry is applied, and are not stored in the entry. If an entry is
-//! lost, the ids of later buckets cannot be derived from the log. The copy is therefore written
-//! whenever ids or members change, after each change by an operator, with each snapshot, and when
-//! the group closes. The copy also stands in for a damaged snapshot, preserves the addresses and
-//! keys of the peers, and reveals that the control directory was replaced with an older version.
+//! Ids, such as those of buckets, are assigned when a log entry is applied, and are not stored in
+//! the entry. If an entry is lost, the ids of later buckets cannot be derived from the log. The
+//! copy is therefore written whenever ids or members change, after each change by an operator, with
+//! each snapshot, and when the group closes. The copy also stands in for a damaged snapshot,
+//! preserves the addresses and keys of the peers, and reveals that the control directory was
+//! replaced with an older version.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::machine::View;
+use crate::machine::StateView;
 use crate::snapshot;
 use crate::snapshot::{Snapshot, SnapshotWriter};
 use ringfort_base::id::ClusterId;
@@ -59,7 +60,7 @@ pub(crate) struct CopyWriter {
 
 struct CopyProgress {
     /// The state that the file holds, or will hold after the current write.
-    written_view: View,
+    written_view: StateView,
     /// Whether to write the next state even if it has no essential change
     /// ([`has_essential_change`]).
     is_write_requested: bool,
@@ -71,8 +72,12 @@ struct CopyProgress {
 
 impl CopyWriter {
     pub fn new(dir: &Path, cluster: ClusterId) -> Self {
-        let existing = read(dir, cluster).unwrap_or_default();
-        let written_view = View::new(existing.last, existing.membership, Arc::new(existing.state));
+        let existing_copy = read(dir, cluster).unwrap_or_default();
+        let written_view = StateView::new(
+            existing_copy.last_entry,
+            existing_copy.membership,
+            Arc::new(existing_copy.state),
+        );
         Self {
             writer: SnapshotWriter::new(path(dir)),
             progress: Mutex::new(CopyProgress {
@@ -89,8 +94,9 @@ impl CopyWriter {
         self.progress.lock().is_write_requested = true;
     }
 
-    /// Starts a write if one is due and none is running.
-    pub fn write_if_due(&self, view: &View) {
+    /// Starts a write if the state has an essential change, a write was requested, or a failed
+    /// write must be retried. Does nothing while a write is running.
+    pub fn write_if_due(&self, view: &StateView) {
         let mut progress = self.progress.lock();
 
         // Collect the result of the previous write.
@@ -124,7 +130,7 @@ impl CopyWriter {
     }
 
     /// Writes the final state if the copy is behind, and waits for all writes. Blocks.
-    pub fn close(&self, view: &View) {
+    pub fn close(&self, view: &StateView) {
         let progress = self.progress.lock();
         if view.next_index > progress.written_view.next_index || progress.retry_at.is_some() {
             self.start_write(view);
@@ -132,18 +138,17 @@ impl CopyWriter {
         self.writer.close();
     }
 
-    fn start_write(&self, view: &View) -> Option<oneshot::Receiver<io::Result<()>>> {
-        let View {
+    fn start_write(&self, view: &StateView) -> Option<oneshot::Receiver<io::Result<()>>> {
+        let StateView {
             state,
-            last_applied: last,
+            last_applied,
             membership,
             ..
         } = view.clone();
 
-        match self
-            .writer
-            .begin(last, move || snapshot::encode(last, &membership, &state))
-        {
+        match self.writer.start_write(last_applied, move || {
+            snapshot::encode(last_applied, &membership, &state)
+        }) {
             Ok(receiver) => Some(receiver),
             Err(error) => {
                 tracing::debug!(%error, "the copy of the control state was not begun");
@@ -154,7 +159,7 @@ impl CopyWriter {
 }
 
 /// Whether the state has changed in a way that a repair from an older copy must not undo.
-fn has_essential_change(old: &View, new: &View) -> bool {
+fn has_essential_change(old: &StateView, new: &StateView) -> bool {
     old.membership != new.membership
         || old.state.next_ids() != new.state.next_ids()
         || old.state.members != new.state.members

@@ -1,7 +1,10 @@
-//! The fork file records that this node is switching to another history of the control state. A
-//! bucket id may mean a different bucket in that history, and the file remains until the node has
-//! dropped the data of such buckets. The file is written before the other history's snapshot, and
-//! read at the next start.
+//! The fork file records that this node is switching to another history of the control state (the
+//! cluster's replicated metadata). That happens when the nodes' Raft logs have diverged, and an
+//! operator has chosen another node's log in a recovery.
+//!
+//! A bucket id may mean a different bucket in the other history, so the node must drop the data of
+//! such buckets. The file is written before the other history's snapshot, read at the next start,
+//! and removed once the data is dropped.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,11 +21,11 @@ const CHECKSUM_CONTEXT: &[u8] = b"control fork";
 /// The content of the fork file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
-    /// The generation of the other history (a number that rises with each recovery). If the control
-    /// state has a lower generation, the snapshot of the other history has not been stored.
+    /// The generation of the other history (a number that rises with each recovery). If this node's
+    /// control state has a lower generation, the snapshot of the other history has not been stored.
     pub generation: u64,
     /// The data of all buckets from this number on must be dropped.
-    pub first_bucket: u32,
+    pub first_bucket_to_drop: u32,
 }
 
 /// Returns the path of the fork file. It is beside the control directory `dir`, because the data

@@ -1,7 +1,8 @@
-//! Runs this node's part of the Raft group, with openraft. A single node is a group of one voter
-//! from its first start, so no migration is needed when other nodes join. This file opens the group
-//! and reports its status. `propose` submits commands, `ticker` runs elections and periodic work,
-//! and `membership` changes the voters.
+//! Runs this node's part of the control group (the Raft group that replicates the cluster's
+//! metadata), with openraft. That metadata is called the control state. A single node is a group of
+//! one voter from its first start, so no migration is needed when other nodes join. This file opens
+//! the group and reports its status. `propose` submits commands, `ticker` runs elections and
+//! periodic work, and `membership` changes the voters.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,29 +19,29 @@ use ringfort_store::cache_size;
 use tokio::sync::{Semaphore, watch};
 
 use crate::copy;
-use crate::group::divergence::Histories;
+use crate::group::divergence::PeerHistories;
 use crate::lane::fragments::IncomingTransfers;
 use crate::lane::replication::Network;
 use crate::lane::{LaneError, Link, RaftLane};
 use crate::level_mark::FormatLevelHook;
 use crate::log::Log;
-use crate::machine::{Machine, View};
+use crate::machine::{StateMachine, StateView};
 use crate::match_index::MatchIndexes;
 use crate::message::{Response, Role, Status};
 use crate::random::random_u64;
 use crate::snapshot;
 use crate::snapshot::SnapshotWriter;
 use crate::task::{spawn, spawn_metered};
-use crate::types::{Ballot, EntryId, Members, Types};
+use crate::types::{Ballot, EntryId, Members, RaftTypes};
 use ringfort_base::exit::Exit;
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE};
+use ringfort_base::limits::{CONTROL_HEARTBEAT_INTERVAL, CONTROL_LEASE};
 use ringfort_base::time::{self, Uptime};
 use ringfort_base::{exit, tasks};
 use ringfort_proto::cluster::durability::VoteGuard;
 use ringfort_proto::control::election::ElectionTimer;
 use ringfort_store::journal::writer::OnPoison;
-use ringfort_store::journal::{JournalError, Report, recovery};
+use ringfort_store::journal::{JournalError, RecoveryReport, recovery};
 
 pub mod divergence;
 mod handle;
@@ -54,11 +55,12 @@ mod tests;
 
 pub use membership::ReconcileError;
 
-/// The number of locks that order conflicting commands. Resources are hashed to a lock, and a
-/// collision only causes a wait.
+/// The number of locks that serialize commands which change the same resource, such as a bucket.
+/// Each resource is hashed to a lock, so a collision only causes a needless wait.
 const CONFLICT_LOCK_COUNT: usize = 256;
 
-/// A snapshot is triggered after this many bytes have been written to the control journal.
+/// A snapshot is triggered after this many bytes have been written to the control journal, which
+/// stores the Raft log.
 const CONTROL_SNAPSHOT_BYTES: u64 = 512 * 1024;
 /// The number of log entries that are kept after a snapshot, so that a briefly absent node catches
 /// up without receiving the whole state.
@@ -68,8 +70,9 @@ const LOG_ENTRIES_KEPT_AFTER_SNAPSHOT: u64 = 64;
 const CONTROL_CHUNK_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further commands are rejected with HTTP 503.
 const CONTROL_PROPOSALS_MAX: usize = 256;
-/// The leader lease inside openraft. It is shorter than `CONTROL_LEASE`, so that a voter that
-/// grants a pre-vote also grants its vote.
+/// The leader lease inside openraft. A voter refuses votes during this lease, and pre-votes during
+/// `CONTROL_LEASE`. This lease is the shorter one, so that a voter that grants a pre-vote also
+/// grants the vote that follows.
 const OPENRAFT_LEASE: Duration = Duration::from_millis(600);
 /// How long a candidate waits for a vote, including the voter's disk sync. openraft requires this
 /// timeout to be shorter than `OPENRAFT_LEASE`.
@@ -98,32 +101,37 @@ pub struct Group(Arc<Inner>);
 
 struct Inner {
     me: NodeId,
-    raft: Raft<Types>,
+    raft: Raft<RaftTypes>,
     log: Log,
     match_indexes: Arc<MatchIndexes>,
     link: Arc<Link>,
     /// The fragments of large requests from peers.
-    transfers: Mutex<IncomingTransfers>,
+    incoming_transfers: Mutex<IncomingTransfers>,
     snapshot_writer: Arc<SnapshotWriter>,
+    /// Writes the second [copy] of the control state, once that has been enabled.
     copy_writer: OnceLock<copy::CopyWriter>,
-    view: watch::Receiver<View>,
+    /// The latest applied state, with its log position.
+    view: watch::Receiver<StateView>,
     election_timer: Mutex<ElectionTimer>,
-    contact: Mutex<LeaderContact>,
-    /// The ballot (term and leader) under which this process has begun its branch of the history.
-    /// See [`divergence`].
+    leader_contact: Mutex<LeaderContact>,
+    /// The ballot (term and leader) under which this process, as the leader, has logged
+    /// `Command::BeginBranch`. That entry lets nodes detect diverged logs; see [`divergence`].
     branch_ballot: tokio::sync::Mutex<Option<Ballot>>,
-    histories: Mutex<Histories>,
+    peer_histories: Mutex<PeerHistories>,
+    /// Becomes true once this node has stored a leader's snapshot that conflicts with its own data.
+    /// The node must then restart to drop that data.
     must_restart: watch::Receiver<bool>,
-    /// Whether this node may have lost earlier votes or entries.
+    /// Keeps this node from voting while it may have lost earlier votes or entries.
     vote_guard: Mutex<VoteGuard>,
     /// When each member was first reported down.
     down_since: Mutex<BTreeMap<NodeId, Instant>>,
     /// Limits the pending commands to `CONTROL_PROPOSALS_MAX`.
     proposal_permits: Arc<Semaphore>,
-    /// Order the commands that change the same resource. See [`Self::lock_resource`].
+    /// These locks serialize the commands that change the same resource. See
+    /// [`Self::lock_resource`].
     conflict_locks: [tokio::sync::RwLock<()>; CONFLICT_LOCK_COUNT],
     fatal_error_handler: FatalErrorHandler,
-    closing: AtomicBool,
+    is_closing: AtomicBool,
 }
 
 /// When this node last had contact with a leader that holds a majority.
@@ -134,7 +142,7 @@ struct LeaderContact {
     confirmed_at: Option<Instant>,
     /// The time of a newer, unconfirmed contact, and a log index. The contact is confirmed once
     /// this node has applied the entries before that index.
-    pending: Option<(Instant, u64)>,
+    unconfirmed: Option<(Instant, u64)>,
 }
 
 /// Holds the callback that ends the process after a fatal error. Only the first error runs it.
@@ -143,9 +151,9 @@ struct FatalErrorHandler(Arc<Mutex<Option<OnPoison>>>);
 
 impl FatalErrorHandler {
     fn trigger(&self, error: &JournalError) {
-        let on_poison = self.0.lock().take();
-        if let Some(on_poison) = on_poison {
-            on_poison(error);
+        let on_fatal_error = self.0.lock().take();
+        if let Some(on_fatal_error) = on_fatal_error {
+            on_fatal_error(error);
         }
     }
 }
@@ -163,11 +171,11 @@ fn exit_after_task_failure(name: &'static str, reason: &str) {
     exit::die(Exit::Internal)
 }
 
-fn config() -> Config {
+fn raft_config() -> Config {
     let millis = time::millis;
     Config {
         cluster_name: "ringfort".to_owned(),
-        heartbeat_interval: millis(CONTROL_HEARTBEAT),
+        heartbeat_interval: millis(CONTROL_HEARTBEAT_INTERVAL),
         election_timeout_min: millis(CONTROL_VOTE_TIMEOUT),
         election_timeout_max: millis(OPENRAFT_LEASE),
         // `ticker` starts elections, after a pre-vote.
@@ -197,10 +205,10 @@ impl Group {
         me: NodeId,
         mode: StartMode,
         lane: Arc<dyn RaftLane>,
-        on_poison: OnPoison,
-    ) -> Result<(Self, Report), JournalError> {
+        on_fatal_error: OnPoison,
+    ) -> Result<(Self, RecoveryReport), JournalError> {
         let stored_snapshot = snapshot::read(dir)?;
-        let fatal_error_handler = FatalErrorHandler(Arc::new(Mutex::new(Some(on_poison))));
+        let fatal_error_handler = FatalErrorHandler(Arc::new(Mutex::new(Some(on_fatal_error))));
         let match_indexes = Arc::new(MatchIndexes::new(me.0));
 
         // Open the log.
@@ -209,16 +217,18 @@ impl Group {
             StartMode::Bootstrap(identity) | StartMode::Join(identity) => Some(identity),
         };
         let journal_error_handler = fatal_error_handler.clone();
-        let on_poison = Box::new(move |error: &JournalError| journal_error_handler.trigger(error));
+        let on_fatal_error =
+            Box::new(move |error: &JournalError| journal_error_handler.trigger(error));
         let (log, report) = Log::open(
             dir,
             identity,
-            stored_snapshot.last,
+            stored_snapshot.last_entry,
             Arc::clone(&match_indexes),
-            on_poison,
+            on_fatal_error,
         )?;
 
-        // Only a sole voter may resume its leadership without an election.
+        // A former leader must win a new election before it leads again, unless it is the only
+        // voter.
         let members = log
             .members()
             .unwrap_or_else(|| stored_snapshot.membership.members.clone());
@@ -228,7 +238,7 @@ impl Group {
 
         // Start Raft, which replays the committed entries into the state machine.
         let snapshot_writer = Arc::new(SnapshotWriter::new(dir.join(snapshot::FILE_NAME)));
-        let machine = Machine::new(
+        let machine = StateMachine::new(
             stored_snapshot,
             Arc::clone(&snapshot_writer),
             Arc::clone(&match_indexes),
@@ -244,7 +254,7 @@ impl Group {
             Arc::clone(&match_indexes),
         ));
         let network = Network(Arc::clone(&link));
-        let raft = Raft::new(me.0, Arc::new(config()), network, log.clone(), machine)
+        let raft = Raft::new(me.0, Arc::new(raft_config()), network, log.clone(), machine)
             .await
             .map_err(raft_stopped_error)?;
         is_replay_finished.store(true, Ordering::Relaxed);
@@ -269,26 +279,26 @@ impl Group {
             log,
             match_indexes,
             link,
-            transfers: Mutex::default(),
+            incoming_transfers: Mutex::default(),
             conflict_locks: std::array::from_fn(|_| tokio::sync::RwLock::default()),
             snapshot_writer,
             copy_writer: OnceLock::new(),
             view,
             election_timer,
-            contact: Mutex::default(),
+            leader_contact: Mutex::default(),
             branch_ballot: tokio::sync::Mutex::default(),
-            histories: Mutex::default(),
+            peer_histories: Mutex::default(),
             must_restart,
             vote_guard: Mutex::default(),
             down_since: Mutex::default(),
             proposal_permits: Arc::new(Semaphore::new(CONTROL_PROPOSALS_MAX)),
             fatal_error_handler,
-            closing: AtomicBool::new(false),
+            is_closing: AtomicBool::new(false),
         });
 
         // The process exits if the ticker fails, because without it this node would never stand for
         // election again.
-        spawn_metered(tasks::vital(
+        spawn_metered(tasks::track_vital(
             "campaigns",
             ticker::run(Arc::downgrade(&inner)),
             exit_after_task_failure,
@@ -299,23 +309,24 @@ impl Group {
     }
 
     /// From now on, maintains a [copy] of the control state beside the group's directory `dir`.
-    pub fn keep_copy(&self, dir: &Path, cluster: ClusterId) {
+    pub fn maintain_state_copy(&self, dir: &Path, cluster: ClusterId) {
         self.0
             .copy_writer
             .get_or_init(|| copy::CopyWriter::new(dir, cluster))
             .write_if_due(&self.0.view.borrow());
     }
 
-    /// Returns the slot for the callback that runs before a higher format level is stored. Set the
-    /// callback before any peer can reach the group.
+    /// Returns the holder of the callback that runs before a higher format level (the version of
+    /// the cluster's data formats) is stored. Set the callback before any peer can reach the group.
     pub fn format_level_hook(&self) -> &FormatLevelHook {
         &self.0.log.format_level_hook
     }
 
     /// Subscribes to changes of the control state. The log position of the state never decreases
     /// while the process runs.
-    pub fn watch(&self) -> watch::Receiver<View> {
-        // A clone inherits the version that the group's own receiver last saw, which is the first.
+    pub fn watch(&self) -> watch::Receiver<StateView> {
+        // A cloned receiver has seen only what the group's own receiver has: the initial state.
+        // Mark the current state as seen, so that the subscriber wakes only for later changes.
         let mut changes = self.0.view.clone();
         changes.mark_unchanged();
         changes
@@ -375,17 +386,21 @@ impl Group {
 
     /// Requests the status of another node. Recovery uses this to find a reachable node with a
     /// longer log.
-    pub async fn status_of(&self, node: NodeId, timeout: Duration) -> Result<Status, LaneError> {
+    pub async fn request_status(
+        &self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<Status, LaneError> {
         let Response::Status(status) = self.0.link.request_status(node, timeout).await? else {
             return Err(LaneError::NoAnswer);
         };
         Ok(*status)
     }
 
-    /// Whether a wait that began at `since` should go on past its timeout, because large entries
-    /// are still arriving.
-    pub fn should_extend_wait(&self, since: Instant) -> bool {
-        self.0.should_extend_wait(since)
+    /// Whether a caller that has been waiting since `started_at` for this node to catch up should
+    /// wait past its timeout, because large entries are still arriving.
+    pub fn should_extend_wait(&self, started_at: Instant) -> bool {
+        self.0.should_extend_wait(started_at)
     }
 
     /// The throughput of the last large request to `node` in bytes per second, or `None` without a
@@ -396,8 +411,8 @@ impl Group {
 
     /// Reports a hint that the leader is gone, such as a reset connection. The hint lets an
     /// election start a little sooner.
-    pub fn leader_seems_gone(&self) {
-        self.0.election_timer().leader_seems_gone();
+    pub fn suspect_leader(&self) {
+        self.0.election_timer().suspect_leader_failure();
     }
 }
 
@@ -425,7 +440,7 @@ impl Inner {
     }
 
     /// The index of the last applied entry plus one.
-    fn next_to_apply(&self) -> u64 {
+    fn next_index_to_apply(&self) -> u64 {
         self.view.borrow().next_index
     }
 
@@ -472,10 +487,10 @@ impl Inner {
                 .match_indexes
                 .majority_confirmed_at(ballot, &self.members(), now),
             None => {
-                let mut contact = self.contact.lock();
-                let next_index = self.next_to_apply();
+                let mut contact = self.leader_contact.lock();
+                let next_index = self.next_index_to_apply();
                 if let Some((contact_at, _)) = contact
-                    .pending
+                    .unconfirmed
                     .take_if(|(_, required_index)| *required_index <= next_index)
                 {
                     contact.confirmed_at = contact.confirmed_at.max(Some(contact_at));
@@ -499,7 +514,7 @@ impl Inner {
         };
 
         let view = self.view.borrow().clone();
-        let last = self.log.last_entry();
+        let last_entry = self.log.last_entry();
         let members = metrics.membership_config.membership().into();
         let leader = match metrics.current_leader {
             Some(leader) if self.has_live_leader() => Some(leader),
@@ -509,19 +524,19 @@ impl Inner {
         Status {
             role,
             term: metrics.current_term,
-            last,
-            next: view.next_index,
+            last_entry,
+            next_index: view.next_index,
             members,
             leader,
-            contact_ms: self.contact_age().map(time::millis),
+            contact_age_ms: self.contact_age().map(time::millis),
             generation: view.state.generation,
         }
     }
 
-    fn should_extend_wait(&self, since: Instant) -> bool {
-        since.elapsed() < CONTROL_CATCH_UP_MAX
+    fn should_extend_wait(&self, started_at: Instant) -> bool {
+        started_at.elapsed() < CONTROL_CATCH_UP_MAX
             && self.leader_ballot().is_none()
-            && self.transfers.lock().is_active()
+            && self.incoming_transfers.lock().is_active()
     }
 
     /// Waits until this node has applied all entries before `next_index`, and returns false on
@@ -535,7 +550,7 @@ impl Inner {
                 .await
             {
                 Ok(result) => return result.is_ok(),
-                Err(_elapsed) => timeout = CONTROL_HEARTBEAT,
+                Err(_elapsed) => timeout = CONTROL_HEARTBEAT_INTERVAL,
             }
 
             if !self.should_extend_wait(started_at) {
@@ -547,22 +562,22 @@ impl Inner {
     /// Starts a snapshot if the log has grown enough, and rewrites the [copy] of the state if it is
     /// outdated.
     fn snapshot_if_due(self: &Arc<Self>) {
-        if self.log.logged_bytes() >= cache_size::scaled(CONTROL_SNAPSHOT_BYTES) {
+        if self.log.logged_bytes() >= cache_size::scaled_for_tests(CONTROL_SNAPSHOT_BYTES) {
             self.log.reset_logged_bytes();
             let group = Arc::clone(self);
             spawn("control snapshot", async move {
                 group.raft.trigger().snapshot().await
             });
 
-            // The purge after the snapshot may remove the entries that follow the old copy, so
-            // renew the copy too.
-            if let Some(copy) = self.copy_writer.get() {
-                copy.request_write();
+            // The snapshot lets Raft purge old entries, including those that would bring the old
+            // copy up to date. So rewrite the copy too.
+            if let Some(copy_writer) = self.copy_writer.get() {
+                copy_writer.request_write();
             }
         }
 
-        if let Some(copy) = self.copy_writer.get() {
-            copy.write_if_due(&self.view.borrow());
+        if let Some(copy_writer) = self.copy_writer.get() {
+            copy_writer.write_if_due(&self.view.borrow());
         }
     }
 
@@ -573,16 +588,16 @@ impl Inner {
     fn close(&self) {
         self.stop();
         self.snapshot_writer.close();
-        if let Some(copy) = self.copy_writer.get() {
+        if let Some(copy_writer) = self.copy_writer.get() {
             let view = self.view.borrow().clone();
-            copy.close(&view);
+            copy_writer.close(&view);
         }
         self.log.close();
     }
 
     /// Signals openraft to shut down, without waiting.
     fn stop(&self) {
-        self.closing.store(true, Ordering::Relaxed);
+        self.is_closing.store(true, Ordering::Relaxed);
         // The first poll sends the shutdown signal.
         let _shutdown = self.raft.shutdown().now_or_never();
     }

@@ -1,4 +1,4 @@
-//! Defines the lane (the transport between the nodes of the control group), and sends requests over
+//! Defines the lane (the transport between the nodes of the Raft group), and sends requests over
 //! it. `replication` implements openraft's network, and `fragments` splits large requests.
 
 use std::collections::BTreeMap;
@@ -12,13 +12,13 @@ use tokio::sync::watch;
 
 use crate::lane::fragments::OutgoingTransfers;
 use crate::log::Log;
-use crate::machine::View;
+use crate::machine::StateView;
 use crate::match_index::MatchIndexes;
 use crate::message::{Request, Response, ResponseFrame};
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_THROUGHPUT_MIN;
-use ringfort_proto::control::history::Lineage;
+use ringfort_proto::control::history::LogSummary;
 use ringfort_proto::level::Level;
 
 pub(crate) mod fragments;
@@ -35,19 +35,19 @@ pub enum LaneError {
 }
 
 /// The future that [`RaftLane::call`] returns. It yields the encoded response.
-pub type Call<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, LaneError>> + Send + 'a>>;
+pub type CallFuture<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, LaneError>> + Send + 'a>>;
 
 /// The transport between the group's nodes. The bytes given to [`RaftLane::call`] reach
-/// `Group::handle` on the peer, with the node id from the caller's certificate.
+/// `Group::handle_request` on the peer, with the node id from the caller's certificate.
 pub trait RaftLane: Send + Sync + 'static {
-    fn call(&self, to: NodeId, body: Vec<u8>, timeout: Duration) -> Call<'_>;
+    fn call(&self, to: NodeId, body: Vec<u8>, timeout: Duration) -> CallFuture<'_>;
 }
 
 /// A lane without peers, on which every call fails.
 pub struct NoPeers;
 
 impl RaftLane for NoPeers {
-    fn call(&self, _to: NodeId, _body: Vec<u8>, _timeout: Duration) -> Call<'_> {
+    fn call(&self, _to: NodeId, _body: Vec<u8>, _timeout: Duration) -> CallFuture<'_> {
         Box::pin(std::future::ready(Err(LaneError::NotSent)))
     }
 }
@@ -61,7 +61,7 @@ pub(crate) fn transfer_time(bytes: usize) -> Duration {
 /// with each recovery.
 pub struct Link {
     lane: Arc<dyn RaftLane>,
-    view: watch::Receiver<View>,
+    view: watch::Receiver<StateView>,
     log: Log,
     match_indexes: Arc<MatchIndexes>,
     peers: Mutex<BTreeMap<NodeId, Arc<PeerLink>>>,
@@ -73,14 +73,15 @@ struct PeerLink {
     transfers: OutgoingTransfers,
     /// The duration of the last heartbeat that got a response.
     round_trip: Mutex<Option<Duration>>,
-    /// The ballot under which the peer has accepted this node's history.
+    /// The ballot (term and leader) under which the peer has checked that this node's log continues
+    /// its own. See [`Request::Introduce`].
     introduced_ballot: tokio::sync::Mutex<Option<Ballot>>,
 }
 
 impl Link {
     pub fn new(
         lane: Arc<dyn RaftLane>,
-        view: watch::Receiver<View>,
+        view: watch::Receiver<StateView>,
         log: Log,
         match_indexes: Arc<MatchIndexes>,
     ) -> Self {
@@ -100,7 +101,7 @@ impl Link {
 
     /// Sends a request and waits for its response. For a large request, the timeout begins after
     /// the transfer. An invalid response counts as `NoAnswer`. So does a response from an older
-    /// generation, except during replication.
+    /// generation, unless it answers a replication request.
     pub async fn send(
         &self,
         to: NodeId,
@@ -112,8 +113,9 @@ impl Link {
     }
 
     /// Requests a peer's status. The request claims the highest generation, so that a peer of a
-    /// later generation responds too. A voter that has lost entries needs the peer's term before it
-    /// can accept entries again.
+    /// later generation responds too. That matters for a voter that has lost entries: its
+    /// generation may be outdated, and it cannot accept entries again until it knows the peer's
+    /// term.
     pub async fn request_status(
         &self,
         to: NodeId,
@@ -128,9 +130,9 @@ impl Link {
         self.peers.lock().get(&to)?.transfers.throughput()
     }
 
-    /// The history of this node's log, for comparison with a peer's. It includes the entries that
-    /// are not applied yet.
-    pub(crate) fn lineage(&self) -> Lineage {
+    /// A summary of this node's log, by which a peer can detect that their logs have diverged. The
+    /// summary includes the entries that are not applied yet.
+    pub(crate) fn lineage(&self) -> LogSummary {
         let view = self.view.borrow().clone();
         self.log.lineage(&view.state, view.next_index)
     }
@@ -139,10 +141,13 @@ impl Link {
         Arc::clone(self.peers.lock().entry(node).or_default())
     }
 
-    /// Whether a peer supports format level 4 (release 0.6.0), which added the requests for
-    /// fragments and for comparing histories.
-    pub(crate) fn supports_level_four(&self, node: NodeId) -> bool {
-        self.view.borrow().state.understands(node, Level::FOUR)
+    /// Whether a peer supports format level 4, the version of the formats in release 0.6.0. That
+    /// level added the requests for fragments and for comparing histories.
+    pub(crate) fn supports_format_level_4(&self, node: NodeId) -> bool {
+        self.view
+            .borrow()
+            .state
+            .node_understands_level(node, Level::FOUR)
     }
 
     async fn call(
@@ -153,7 +158,7 @@ impl Link {
     ) -> Result<Response, LaneError> {
         // An older release cannot assemble fragments, so it gets the whole request and more time.
         if body.len() > fragments::FRAGMENT_BYTES {
-            if self.supports_level_four(to) {
+            if self.supports_format_level_4(to) {
                 body = self.peer(to).transfers.send(&*self.lane, to, &body).await?;
             } else {
                 timeout += transfer_time(body.len());
@@ -170,7 +175,7 @@ impl Link {
                     | Response::SnapshotChunk(_)
                     | Response::ResendSnapshot
                     | Response::Ack
-                    | Response::NotIntroduced
+                    | Response::NeedsIntroduction
                     | Response::Diverged
             );
         if is_accepted {

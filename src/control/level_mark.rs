@@ -1,5 +1,5 @@
-//! Runs a callback before the log or a snapshot stores a higher format level. The level determines
-//! which releases can read the data.
+//! Runs a callback before the Raft log or a snapshot stores a higher format level. The format level
+//! is the version of the cluster's data formats, and determines which releases can read the data.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -21,7 +21,7 @@ impl FormatLevelHook {
     }
 
     /// Runs the callback, if one is set. After an error the caller must not store the new level.
-    pub(crate) fn before_storing(&self, format: &Format) -> io::Result<()> {
+    pub(crate) fn run_before_storing(&self, format: &Format) -> io::Result<()> {
         match self.0.get() {
             Some(callback) => callback(format),
             None => Ok(()),

@@ -1,5 +1,7 @@
-//! The control group uses Raft to order the commands of `proto::control`. A single node is a group
-//! of one. [`consensus`] defines the interface for the layers above, and [`group`] implements it.
+//! Implements the control group: the Raft group that replicates the cluster's metadata (the control
+//! state), such as buckets, users and members. Its log holds the commands of `proto::control`. A
+//! single node is a group of one voter. [`consensus`] defines the interface for the layers above,
+//! and [`group`] implements it.
 
 pub mod consensus;
 pub mod copy;

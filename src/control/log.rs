@@ -1,11 +1,12 @@
-//! Stores the Raft log in a journal of its own. Each entry, vote, truncation, purge and commit
-//! index is one record, in the order in which they occur. All entries since the last purge also
-//! stay in memory, and snapshots limit their number.
+//! Stores the Raft log in a journal (a write-ahead log) that is separate from the journal of the
+//! data. Each entry, vote, truncation, purge and commit index is one record, in the order in which
+//! they occur. All entries since the last purge also stay in memory, and snapshots limit their
+//! number.
 //!
-//! Records are written one at a time, and the writer waits until each is durable. Only the commit
-//! index is not awaited, because a node can learn it again from the leader. A full disk refuses a
-//! record before writing any of it, so the log retries until there is room. A failed sync is never
-//! retried and ends the process.
+//! Records are written one at a time, and the writer waits until each is durable. It does not wait
+//! for a commit index, because a node can learn it again from the leader. On a full disk the
+//! journal refuses a record before writing any of it, so the log retries until there is room. A
+//! failed sync is never retried and ends the process.
 
 use std::fmt::Debug;
 use std::io;
@@ -27,15 +28,17 @@ use crate::level_mark::FormatLevelHook;
 use crate::log::kept::LogCache;
 use crate::log::record::{Base, RaftRecord};
 use crate::match_index::MatchIndexes;
-use crate::types::{Ballot, EntryId, Members, Types};
+use crate::types::{Ballot, EntryId, Members, RaftTypes};
 use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::time::Uptime;
 use ringfort_proto::control::State;
-use ringfort_proto::control::history::Lineage;
+use ringfort_proto::control::history::LogSummary;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::JournalIdentity;
-use ringfort_store::journal::writer::{Journal, NotCommitted, NotSubmitted, OnPoison, Sequence};
-use ringfort_store::journal::{JournalError, Position, Report, SegmentSizes, recovery, writer};
+use ringfort_store::journal::writer::{CommitError, Journal, OnPoison, Sequence, SubmitError};
+use ringfort_store::journal::{
+    JournalError, Position, RecoveryReport, SegmentSizes, recovery, writer,
+};
 
 pub mod kept;
 pub mod record;
@@ -56,21 +59,21 @@ pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
     later_bytes: FIRST_SEGMENT_BYTES,
 };
 
-/// Records in the cache where each group of the journal begins. A group is the set of records that
-/// the journal writes with one sync.
-struct GroupTracker(Arc<Mutex<LogCache>>);
+/// Records in the cache where each journal group begins. A journal group is one group commit: the
+/// records that are written with one sync.
+struct JournalGroupTracker(Arc<Mutex<LogCache>>);
 
-impl writer::Follower for GroupTracker {
+impl writer::Follower for JournalGroupTracker {
     fn committed(
         &mut self,
         _records: Vec<writer::RecordBytes>,
-        last: Sequence,
+        last_sequence: Sequence,
         group_end: Position,
     ) {
-        self.0.lock().record_group(last, group_end);
+        self.0.lock().record_group(last_sequence, group_end);
     }
 
-    fn refused(&mut self, _records: &[writer::RecordBytes], _last: Sequence) {
+    fn refused(&mut self, _records: &[writer::RecordBytes], _last_sequence: Sequence) {
         // Refused records are in no group, so there is nothing to record. `write_all` retries them.
     }
 }
@@ -81,9 +84,9 @@ pub struct Log {
     journal: Arc<Journal<FsDisk>>,
     cache: Arc<Mutex<LogCache>>,
     match_indexes: Arc<MatchIndexes>,
-    /// When the current write began, in milliseconds of [`Uptime`] plus one. It is 0 if no write is
-    /// in progress.
-    writing_since: Arc<AtomicU64>,
+    /// When the current write began, in milliseconds of [`Uptime`]. One is added, so that 0 can
+    /// mean that no write is in progress.
+    writing_since_ms: Arc<AtomicU64>,
     pub(crate) format_level_hook: FormatLevelHook,
 }
 
@@ -100,8 +103,8 @@ impl Log {
         identity: Option<JournalIdentity>,
         last_in_snapshot: Option<EntryId>,
         match_indexes: Arc<MatchIndexes>,
-        on_poison: OnPoison,
-    ) -> Result<(Self, Report), JournalError> {
+        on_fatal_error: OnPoison,
+    ) -> Result<(Self, RecoveryReport), JournalError> {
         // Replay the journal into the cache.
         let disk = Arc::new(FsDisk::new(dir.to_owned()));
         let mut cache = LogCache::for_replay(last_in_snapshot);
@@ -116,18 +119,18 @@ impl Log {
         let journal = Journal::spawn(
             "control",
             journal_log,
-            GroupTracker(Arc::clone(&cache)),
-            on_poison,
+            JournalGroupTracker(Arc::clone(&cache)),
+            on_fatal_error,
         )
         .map_err(JournalError::io("starting a thread"))?;
 
-        let writing_since = Arc::new(AtomicU64::new(0));
+        let writing_since_ms = Arc::new(AtomicU64::new(0));
         Ok((
             Self {
                 journal: Arc::new(journal),
                 cache,
                 match_indexes,
-                writing_since,
+                writing_since_ms,
                 format_level_hook: FormatLevelHook::default(),
             },
             report,
@@ -140,13 +143,13 @@ impl Log {
     }
 
     /// The last entry known to be committed.
-    pub fn committed(&self) -> Option<EntryId> {
-        self.cache.lock().committed
+    pub fn last_committed(&self) -> Option<EntryId> {
+        self.cache.lock().last_committed
     }
 
-    /// See [`LogCache::lineage`].
-    pub fn lineage(&self, state: &State, applied: u64) -> Lineage {
-        self.cache.lock().lineage(state, applied)
+    /// Summarizes the log, for comparison with a peer's. See [`LogCache::lineage`].
+    pub fn lineage(&self, state: &State, next_index: u64) -> LogSummary {
+        self.cache.lock().lineage(state, next_index)
     }
 
     /// This node's last vote.
@@ -162,7 +165,7 @@ impl Log {
         if let Some(ballot) = &mut cache.ballot
             && self.match_indexes.is_this_node(ballot.node)
         {
-            ballot.committed = false;
+            ballot.is_committed = false;
         }
     }
 
@@ -171,8 +174,8 @@ impl Log {
         self.cache.lock().members().cloned()
     }
 
-    /// The number of the journal's last durable group of records.
-    pub fn durable_group(&self) -> u64 {
+    /// The sequence number of the last journal group (group commit) that is durable.
+    pub fn durable_journal_group(&self) -> u64 {
         self.journal.durable_group()
     }
 
@@ -184,7 +187,7 @@ impl Log {
     /// Bytes of the entries that are not known to be committed.
     pub fn uncommitted_bytes(&self) -> usize {
         let cache = self.cache.lock();
-        cache.bytes_after(cache.committed)
+        cache.bytes_after(cache.last_committed)
     }
 
     /// Restarts the count of [`Log::logged_bytes`]. Call it when a snapshot is triggered.
@@ -194,16 +197,16 @@ impl Log {
 
     /// How long the current write has been waiting for the disk.
     pub fn stalled_for(&self) -> Duration {
-        match self.writing_since.load(Ordering::Relaxed) {
+        match self.writing_since_ms.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
-            since => Uptime::from_millis(since - 1).elapsed(),
+            since_ms => Uptime::from_millis(since_ms - 1).elapsed(),
         }
     }
 
     /// Pretends that the current write began `stalled_ms` ago.
     #[cfg(test)]
     pub fn pretend_stalled(&self, stalled_ms: u64) {
-        self.writing_since.store(
+        self.writing_since_ms.store(
             (Uptime::now().as_millis() + 1)
                 .saturating_sub(stalled_ms)
                 .max(1),
@@ -214,8 +217,8 @@ impl Log {
     /// Makes room for a command of `command_bytes` and returns whether that succeeded, or `None` if
     /// the journal is closed.
     pub async fn reserve_space(&self, command_bytes: usize) -> Option<bool> {
-        // Leave room for a commit record, and for the mark that an idle journal writes after its
-        // last group.
+        // Leave room for a commit record, and for the marker that an idle journal writes after its
+        // last group commit.
         const OVERHEAD_BYTES: usize = 4096;
         self.journal
             .reserve(command_bytes + OVERHEAD_BYTES)
@@ -234,7 +237,7 @@ impl Log {
         reason = "openraft's traits return this error"
     )]
     async fn write(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, RaftStorageError> {
-        self.writing_since
+        self.writing_since_ms
             .store(Uptime::now().as_millis() + 1, Ordering::Relaxed);
         self.cache.lock().logged_bytes += records
             .iter()
@@ -242,7 +245,7 @@ impl Log {
             .sum::<u64>();
 
         let result = self.write_all(records).await;
-        self.writing_since.store(0, Ordering::Relaxed);
+        self.writing_since_ms.store(0, Ordering::Relaxed);
         result
     }
 
@@ -262,8 +265,8 @@ impl Log {
                 let (ack, ack_receiver) = oneshot::channel();
                 match self.journal.submit(record.as_slice(), ack) {
                     Ok(sequence) => submitted.push((sequence, ack_receiver)),
-                    Err(NotSubmitted::Busy) => break,
-                    Err(error @ (NotSubmitted::TooLarge { .. } | NotSubmitted::Closed)) => {
+                    Err(SubmitError::Busy) => break,
+                    Err(error @ (SubmitError::TooLarge { .. } | SubmitError::Closed)) => {
                         return Err(write_error(error));
                     }
                 }
@@ -273,10 +276,10 @@ impl Log {
             // any record, means a pause before the next attempt.
             let mut must_retry = submitted.is_empty();
             for (sequence, ack_receiver) in submitted {
-                match ack_receiver.await.unwrap_or(Err(NotCommitted::Unknown)) {
+                match ack_receiver.await.unwrap_or(Err(CommitError::Unknown)) {
                     Ok(()) => sequences.push(sequence),
-                    Err(NotCommitted::NoSpace) => must_retry = true,
-                    Err(error @ NotCommitted::Unknown) => return Err(write_error(error)),
+                    Err(CommitError::NoSpace) => must_retry = true,
+                    Err(error @ CommitError::Unknown) => return Err(write_error(error)),
                 }
             }
 
@@ -288,11 +291,11 @@ impl Log {
     }
 }
 
-impl RaftLogReader<Types> for Log {
+impl RaftLogReader<RaftTypes> for Log {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry<Types>>, RaftStorageError> {
+    ) -> Result<Vec<Entry<RaftTypes>>, RaftStorageError> {
         Ok(self.cache.lock().entries(range, usize::MAX))
     }
 
@@ -300,18 +303,18 @@ impl RaftLogReader<Types> for Log {
         &mut self,
         start: u64,
         end: u64,
-    ) -> Result<Vec<Entry<Types>>, RaftStorageError> {
+    ) -> Result<Vec<Entry<RaftTypes>>, RaftStorageError> {
         let cache = self.cache.lock();
         Ok(cache.entries(start..end, CONTROL_APPEND_BYTES_MAX))
     }
 }
 
-impl RaftLogStorage<Types> for Log {
+impl RaftLogStorage<RaftTypes> for Log {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, RaftStorageError> {
+    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, RaftStorageError> {
         let cache = self.cache.lock();
-        let last_purged_log_id = cache.purged.map(Into::into);
+        let last_purged_log_id = cache.last_purged.map(Into::into);
         Ok(LogState {
             last_purged_log_id,
             last_log_id: cache.last_entry().map(Into::into),
@@ -341,7 +344,7 @@ impl RaftLogStorage<Types> for Log {
             return Ok(());
         };
 
-        // Verify openraft's commit index against our own table of match indexes.
+        // As an independent check of openraft, verify that a majority is known to have the entry.
         {
             let mut cache = self.cache.lock();
             let last_index = cache.last_entry().map(|id| id.index);
@@ -353,7 +356,7 @@ impl RaftLogStorage<Types> for Log {
             ) {
                 return Err(write_error(io::Error::other(violation)));
             }
-            cache.committed = Some(committed);
+            cache.last_committed = Some(committed);
         }
 
         let (ack, _ack_receiver) = oneshot::channel();
@@ -363,15 +366,14 @@ impl RaftLogStorage<Types> for Log {
         {
             // Losing this record is harmless: after a restart, the node learns the commit index
             // from the leader.
-            Ok(_)
-            | Err(NotSubmitted::Busy | NotSubmitted::Closed | NotSubmitted::TooLarge { .. }) => {
+            Ok(_) | Err(SubmitError::Busy | SubmitError::Closed | SubmitError::TooLarge { .. }) => {
                 Ok(())
             }
         }
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId<u64>>, RaftStorageError> {
-        Ok(self.cache.lock().committed.map(Into::into))
+        Ok(self.cache.lock().last_committed.map(Into::into))
     }
 
     /// openraft does nothing else until the callback runs, so this method waits until the entries
@@ -379,21 +381,22 @@ impl RaftLogStorage<Types> for Log {
     async fn append<I>(
         &mut self,
         entries: I,
-        callback: LogFlushed<Types>,
+        callback: LogFlushed<RaftTypes>,
     ) -> Result<(), RaftStorageError>
     where
-        I: IntoIterator<Item = Entry<Types>> + OptionalSend,
+        I: IntoIterator<Item = Entry<RaftTypes>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<_> = entries.into_iter().collect();
 
-        // A higher format level must be recorded before an entry of that level reaches the disk.
+        // The format level determines which releases can read the data. Record a higher level
+        // before the entry that raises it reaches the disk.
         for entry in &entries {
             if let openraft::EntryPayload::Normal(command) = &entry.payload
-                && let Some(format) = command.raises_to()
+                && let Some(format) = command.raised_format()
             {
                 self.format_level_hook
-                    .before_storing(format)
+                    .run_before_storing(format)
                     .map_err(write_error)?;
             }
         }
@@ -421,32 +424,38 @@ impl RaftLogStorage<Types> for Log {
         }
     }
 
-    async fn truncate(&mut self, since: LogId<u64>) -> Result<(), RaftStorageError> {
-        self.cache.lock().truncate(since.index);
-        self.write(vec![RaftRecord::Truncate { since: since.index }.seal()])
-            .await
-            .map(drop)
+    async fn truncate(&mut self, first_removed: LogId<u64>) -> Result<(), RaftStorageError> {
+        self.cache.lock().truncate(first_removed.index);
+        self.write(vec![
+            RaftRecord::Truncate {
+                from_index: first_removed.index,
+            }
+            .seal(),
+        ])
+        .await
+        .map(drop)
     }
 
-    async fn purge(&mut self, upto: LogId<u64>) -> Result<(), RaftStorageError> {
+    async fn purge(&mut self, last_purged: LogId<u64>) -> Result<(), RaftStorageError> {
         // A received snapshot must be on disk before the entries that it replaces are removed.
         self.match_indexes
-            .wait_for_snapshot(upto.index)
+            .wait_for_snapshot(last_purged.index)
             .await
             .map_err(write_error)?;
 
         let base = {
             let mut cache = self.cache.lock();
-            cache.purge(upto.into());
+            cache.purge(last_purged.into());
             Base {
-                purged: upto.into(),
+                last_purged: last_purged.into(),
                 ballot: cache.ballot,
-                committed: cache.committed,
+                last_committed: cache.last_committed,
             }
         };
 
-        // Once the base record is durable, checkpoint the journal at the oldest position that a
-        // replay needs, so that older segments can be removed.
+        // The base record repeats all that a replay needs from the records of the purged entries.
+        // Once it is durable, checkpoint the journal at the oldest position that a replay needs, so
+        // that older segments can be removed.
         let sequences = self.write(vec![RaftRecord::Base(base).seal()]).await?;
         if let Some(position) = self.cache.lock().advance_replay_start(&sequences) {
             self.journal.checkpoint(position);

@@ -1,5 +1,6 @@
-//! The Raft state machine applies committed entries to `proto::control::State` and makes snapshots.
-//! Readers see a complete state with its log index, and are notified of each new one.
+//! The Raft state machine applies committed entries to the control state (`proto::control::State`,
+//! the cluster's metadata) and makes snapshots. Readers get an immutable state with its log
+//! position, and are notified of each new state.
 
 #![expect(clippy::result_large_err, reason = "the errors are openraft's")]
 
@@ -15,7 +16,7 @@ use openraft::{
     SnapshotMeta, StorageError, StorageIOError, StoredMembership,
 };
 use ringfort_base::tasks::blocking;
-use ringfort_proto::access::audit::Chain;
+use ringfort_proto::access::audit::AuditChain;
 use tokio::sync::watch;
 
 use crate::fork::Fork;
@@ -23,7 +24,7 @@ use crate::level_mark::FormatLevelHook;
 use crate::match_index::MatchIndexes;
 use crate::snapshot;
 use crate::snapshot::SnapshotWriter;
-use crate::types::{ApplyResult, EntryId, MembershipEntry, Types, index_after};
+use crate::types::{ApplyResult, EntryId, MembershipEntry, RaftTypes, index_after};
 use ringfort_proto::access::audit;
 use ringfort_proto::control::State;
 
@@ -31,7 +32,7 @@ type RaftStorageError = StorageError<u64>;
 
 /// A state and its position in the log.
 #[derive(Debug, Clone, Default)]
-pub struct View {
+pub struct StateView {
     /// The index of the last applied entry plus one, or 0.
     pub next_index: u64,
     pub state: Arc<State>,
@@ -40,36 +41,36 @@ pub struct View {
     pub(crate) membership: MembershipEntry,
 }
 
-impl View {
+impl StateView {
     pub(crate) fn new(
-        last: Option<EntryId>,
+        last_applied: Option<EntryId>,
         membership: MembershipEntry,
         state: Arc<State>,
     ) -> Self {
         Self {
-            next_index: index_after(last),
+            next_index: index_after(last_applied),
             state,
-            last_applied: last,
+            last_applied,
             membership,
         }
     }
 }
 
 /// The state machine that openraft drives.
-pub struct Machine {
+pub struct StateMachine {
     last_applied: Option<EntryId>,
     membership: MembershipEntry,
-    view: watch::Sender<View>,
+    view: watch::Sender<StateView>,
     snapshot_writer: Arc<SnapshotWriter>,
     match_indexes: Arc<MatchIndexes>,
     format_level_hook: FormatLevelHook,
     /// False while the entries from before a restart are replayed, so that their audit entries are
-    /// not written to the node's log again.
+    /// not written to the `tracing` log again.
     is_replay_finished: Arc<AtomicBool>,
     must_restart: watch::Sender<bool>,
 }
 
-impl Machine {
+impl StateMachine {
     /// Creates a state machine that starts from `initial_snapshot`.
     pub fn new(
         initial_snapshot: snapshot::Snapshot,
@@ -77,17 +78,17 @@ impl Machine {
         match_indexes: Arc<MatchIndexes>,
         format_level_hook: FormatLevelHook,
     ) -> Self {
-        match_indexes.record_snapshot(initial_snapshot.last.map(|id| id.index));
+        match_indexes.record_snapshot(initial_snapshot.last_entry.map(|id| id.index));
         match_indexes.set_members(initial_snapshot.membership.members.clone());
 
-        let view = View::new(
-            initial_snapshot.last,
+        let view = StateView::new(
+            initial_snapshot.last_entry,
             initial_snapshot.membership.clone(),
             Arc::new(initial_snapshot.state),
         );
         let (view, _) = watch::channel(view);
         Self {
-            last_applied: initial_snapshot.last,
+            last_applied: initial_snapshot.last_entry,
             membership: initial_snapshot.membership,
             view,
             snapshot_writer,
@@ -98,7 +99,7 @@ impl Machine {
         }
     }
 
-    pub fn watch(&self) -> watch::Receiver<View> {
+    pub fn watch(&self) -> watch::Receiver<StateView> {
         self.view.subscribe()
     }
 
@@ -107,8 +108,8 @@ impl Machine {
         Arc::clone(&self.is_replay_finished)
     }
 
-    /// Returns a flag that becomes true when the state machine has stored the snapshot of another
-    /// history, and has stopped.
+    /// Returns a flag that becomes true when the state machine has stopped, because it has stored a
+    /// snapshot from a log that diverged from this node's (another history).
     pub fn watch_must_restart(&self) -> watch::Receiver<bool> {
         self.must_restart.subscribe()
     }
@@ -118,11 +119,14 @@ impl Machine {
     }
 
     fn publish(&self, state: Arc<State>) {
-        self.view
-            .send_replace(View::new(self.last_applied, self.membership.clone(), state));
+        self.view.send_replace(StateView::new(
+            self.last_applied,
+            self.membership.clone(),
+            state,
+        ));
     }
 
-    fn apply_entry(&mut self, state: &mut Arc<State>, entry: Entry<Types>) -> ApplyResult {
+    fn apply_entry(&mut self, state: &mut Arc<State>, entry: Entry<RaftTypes>) -> ApplyResult {
         self.last_applied = Some(entry.log_id.into());
 
         match entry.payload {
@@ -138,18 +142,18 @@ impl Machine {
                 None
             }
             EntryPayload::Normal(command) => {
-                let previous_audit_heads = [Chain::All, Chain::Sessions]
+                let previous_audit_heads = [AuditChain::All, AuditChain::Sessions]
                     .map(|chain| (chain, state.audit_chain(chain).head().seq));
 
                 // The new state shares the parts that the command does not change.
                 let result = Arc::make_mut(state).apply_entry(entry.log_id.index, command);
 
                 if self.is_replay_finished.load(Ordering::Relaxed) {
-                    for (chain, previous_head) in previous_audit_heads {
-                        if let Some(newest) = state.audit_chain(chain).entries().next_back()
-                            && newest.seq > previous_head
+                    for (chain, previous_seq) in previous_audit_heads {
+                        if let Some(newest_entry) = state.audit_chain(chain).entries().next_back()
+                            && newest_entry.seq > previous_seq
                         {
-                            log_audit_entry(newest);
+                            log_audit_entry(newest_entry);
                         }
                     }
                 }
@@ -159,8 +163,8 @@ impl Machine {
     }
 }
 
-/// Writes an audit entry to the node's log, which may retain it longer than the control state does.
-/// All strings are quoted, so the entry takes one line.
+/// Writes an audit entry to the `tracing` log, which may retain it longer than the control state
+/// does. All strings are quoted, so the entry takes one line.
 fn log_audit_entry(entry: &audit::AuditEntry) {
     let audit::AuditEntry {
         seq,
@@ -175,19 +179,19 @@ fn log_audit_entry(entry: &audit::AuditEntry) {
 
 /// Builds a snapshot's metadata for openraft. Fails if the membership is invalid.
 pub fn snapshot_meta(
-    last: Option<EntryId>,
+    last_entry: Option<EntryId>,
     membership: &MembershipEntry,
 ) -> Result<SnapshotMeta<u64, EmptyNode>, RaftStorageError> {
     let last_membership = membership
         .to_stored_membership()
         .ok_or_else(|| read_error("it names no group"))?;
-    let snapshot_id = match last {
+    let snapshot_id = match last_entry {
         Some(id) => format!("{}-{}-{}", id.term, id.node, id.index),
         None => "none".to_owned(),
     };
 
     Ok(SnapshotMeta {
-        last_log_id: last.map(Into::into),
+        last_log_id: last_entry.map(Into::into),
         last_membership,
         snapshot_id,
     })
@@ -204,19 +208,19 @@ fn write_error(error: impl std::fmt::Display) -> RaftStorageError {
 /// Reads the snapshot on disk, if there is one. Blocks.
 fn read_stored_snapshot(
     snapshot_writer: &SnapshotWriter,
-) -> Result<Option<Snapshot<Types>>, RaftStorageError> {
+) -> Result<Option<Snapshot<RaftTypes>>, RaftStorageError> {
     let Some(bytes) = snapshot::read_bytes(snapshot_writer.path()).map_err(read_error)? else {
         return Ok(None);
     };
 
     let stored = snapshot::decode(&bytes).map_err(read_error)?;
     Ok(Some(Snapshot {
-        meta: snapshot_meta(stored.last, &stored.membership)?,
+        meta: snapshot_meta(stored.last_entry, &stored.membership)?,
         snapshot: Box::new(Cursor::new(bytes)),
     }))
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<RaftTypes> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(
@@ -231,7 +235,7 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, RaftStorageError>
     where
-        I: IntoIterator<Item = Entry<Types>> + OptionalSend,
+        I: IntoIterator<Item = Entry<RaftTypes>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut state = self.state();
@@ -246,7 +250,7 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
-            last: self.last_applied,
+            last_applied: self.last_applied,
             membership: self.membership.clone(),
             state: self.state(),
             snapshot_writer: Arc::clone(&self.snapshot_writer),
@@ -264,14 +268,16 @@ impl RaftStateMachine<Types> for Machine {
         meta: &SnapshotMeta<u64, EmptyNode>,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), RaftStorageError> {
-        let install_result = self.install(meta, snapshot.into_inner()).await;
+        let install_result = self.store_and_install(meta, snapshot.into_inner()).await;
         if install_result.is_err() {
             self.match_indexes.record_snapshot_failure();
         }
         install_result
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, RaftStorageError> {
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> Result<Option<Snapshot<RaftTypes>>, RaftStorageError> {
         let snapshot_writer = Arc::clone(&self.snapshot_writer);
         blocking::run(move || read_stored_snapshot(&snapshot_writer))
             .await
@@ -279,41 +285,41 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-impl Machine {
+impl StateMachine {
     /// Stores a snapshot from the leader, and replaces the state with it. If the snapshot belongs
     /// to another history and local buckets must be dropped, this never returns, and the node must
     /// restart.
-    async fn install(
+    async fn store_and_install(
         &mut self,
         meta: &SnapshotMeta<u64, EmptyNode>,
         bytes: Vec<u8>,
     ) -> Result<(), RaftStorageError> {
-        let received = snapshot::decode(&bytes).map_err(write_error)?;
-        if received.last != meta.last_log_id.map(Into::into)
-            || received.membership != MembershipEntry::from(&meta.last_membership)
+        let received_snapshot = snapshot::decode(&bytes).map_err(write_error)?;
+        if received_snapshot.last_entry != meta.last_log_id.map(Into::into)
+            || received_snapshot.membership != MembershipEntry::from(&meta.last_membership)
         {
             return Err(write_error("it does not match its leader's description"));
         }
 
-        if let Some(format) = &received.state.sections.format {
+        if let Some(format) = &received_snapshot.state.sections.format {
             self.format_level_hook
-                .before_storing(format)
+                .run_before_storing(format)
                 .map_err(write_error)?;
         }
 
-        // The fork file is written before the snapshot, so that a node that starts with the new
-        // state always knows which buckets to drop.
+        // The fork file names the buckets whose data must be dropped. It is written before the
+        // snapshot, so that a node that starts with the new state always finds the file.
         let next_index = self.view.borrow().next_index;
         let first_bucket_to_drop = self
             .state()
-            .first_bucket_to_drop(next_index, &received.state);
+            .first_bucket_to_drop(next_index, &received_snapshot.state);
         let dir = self.snapshot_writer.path().parent().map(Path::to_owned);
         if let Some(first_bucket_to_drop) = first_bucket_to_drop
             && let Some(dir) = dir
         {
             let fork = Fork {
-                generation: received.state.generation,
-                first_bucket: first_bucket_to_drop,
+                generation: received_snapshot.state.generation,
+                first_bucket_to_drop,
             };
             blocking::run(move || fork.write(&dir))
                 .await
@@ -321,9 +327,13 @@ impl Machine {
                 .map_err(write_error)?;
         }
 
-        write_snapshot_file(&self.snapshot_writer, received.last, move || bytes)
-            .await
-            .map_err(write_error)?;
+        write_snapshot_file(
+            &self.snapshot_writer,
+            received_snapshot.last_entry,
+            move || bytes,
+        )
+        .await
+        .map_err(write_error)?;
         if first_bucket_to_drop.is_some() {
             // Do not publish the new state: its bucket ids differ, so the data on this disk would
             // appear in the wrong buckets.
@@ -331,52 +341,52 @@ impl Machine {
             return std::future::pending().await;
         }
 
-        self.last_applied = received.last;
+        self.last_applied = received_snapshot.last_entry;
         self.match_indexes
-            .record_snapshot(received.last.map(|id| id.index));
+            .record_snapshot(received_snapshot.last_entry.map(|id| id.index));
         self.match_indexes
-            .set_members(received.membership.members.clone());
-        self.membership = received.membership;
-        self.publish(Arc::new(received.state));
+            .set_members(received_snapshot.membership.members.clone());
+        self.membership = received_snapshot.membership;
+        self.publish(Arc::new(received_snapshot.state));
         Ok(())
     }
 }
 
 async fn write_snapshot_file(
     snapshot_writer: &SnapshotWriter,
-    last: Option<EntryId>,
+    last_entry: Option<EntryId>,
     encode: impl FnOnce() -> Vec<u8> + Send + 'static,
 ) -> io::Result<()> {
     snapshot_writer
-        .begin(last, encode)?
+        .start_write(last_entry, encode)?
         .await
         .map_err(io::Error::other)?
 }
 
 /// Writes a snapshot of one state.
 pub struct SnapshotBuilder {
-    last: Option<EntryId>,
+    last_applied: Option<EntryId>,
     membership: MembershipEntry,
     state: Arc<State>,
     snapshot_writer: Arc<SnapshotWriter>,
     match_indexes: Arc<MatchIndexes>,
 }
 
-impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
+impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
     /// A failed write only leaves the log longer, so the error is logged and the previous snapshot
     /// is returned.
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, RaftStorageError> {
-        let last = self.last;
+    async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, RaftStorageError> {
+        let last_applied = self.last_applied;
         let membership = self.membership.clone();
         let state = Arc::clone(&self.state);
-        let write_result = write_snapshot_file(&self.snapshot_writer, last, move || {
-            snapshot::encode(last, &membership, &state)
+        let write_result = write_snapshot_file(&self.snapshot_writer, last_applied, move || {
+            snapshot::encode(last_applied, &membership, &state)
         })
         .await;
         match write_result {
             Ok(()) => self
                 .match_indexes
-                .record_snapshot(self.last.map(|id| id.index)),
+                .record_snapshot(self.last_applied.map(|id| id.index)),
             Err(error) => tracing::warn!(%error, "the control snapshot could not be written"),
         }
 

@@ -1,7 +1,7 @@
 //! Tracks the match index of each voter, which is the index of the last entry that the voter is
-//! known to have. The table is filled from responses before openraft sees them, and serves as an
-//! independent check: no entry commits unless a majority in this table has it. This module also
-//! tracks which entries the snapshot on disk covers.
+//! known to have. The leader records the indexes from responses before openraft sees them, as an
+//! independent check of openraft: no entry commits unless these indexes show that a majority has
+//! it. This module also tracks which entries the snapshot on disk covers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,12 +16,12 @@ use crate::types::{Ballot, EntryId, Members};
 pub struct MatchIndexes {
     me: u64,
     table: Mutex<MatchTable>,
-    snapshot: watch::Sender<SnapshotProgress>,
+    snapshot_progress: watch::Sender<SnapshotProgress>,
 }
 
 #[derive(Default)]
 struct MatchTable {
-    /// The ballot under which the responses in this table were received.
+    /// The ballot (term and leader) under which the responses in this table were received.
     ballot: Option<Ballot>,
     /// The index of the last entry that each node is known to have.
     indexes: BTreeMap<u64, u64>,
@@ -36,9 +36,9 @@ struct MatchTable {
 struct SnapshotProgress {
     /// The index of the snapshot's last entry plus one, or 0 if there is no snapshot.
     next_index: u64,
-    /// Whether a leader has begun to send a snapshot since this process started. From then on a
-    /// purge waits for the snapshot on disk, because openraft may request the purge before the
-    /// snapshot is installed.
+    /// Whether a leader has begun to send a snapshot since this process started. From then on, a
+    /// purge of log entries waits until the snapshot on disk covers them, because openraft may
+    /// request the purge before the snapshot is installed.
     has_begun_receiving: bool,
     /// Whether a received snapshot could not be installed.
     has_install_failed: bool,
@@ -61,7 +61,7 @@ impl MatchIndexes {
         Self {
             me,
             table: Mutex::default(),
-            snapshot: watch::Sender::new(SnapshotProgress::default()),
+            snapshot_progress: watch::Sender::new(SnapshotProgress::default()),
         }
     }
 
@@ -118,7 +118,7 @@ impl MatchIndexes {
         ballot: Option<Ballot>,
         members: Option<&Members>,
     ) -> Result<(), CommitWithoutMajority> {
-        if !ballot.is_some_and(|ballot| ballot.committed && ballot.node == self.me) {
+        if !ballot.is_some_and(|ballot| ballot.is_committed && ballot.node == self.me) {
             return Ok(());
         }
 
@@ -147,7 +147,7 @@ impl MatchIndexes {
     }
 
     /// Returns when a majority last confirmed this ballot, or `None` if that is unknown. The result
-    /// is a lower bound, because it is the time at which the requests were sent.
+    /// is when the confirmed requests were sent, so the real confirmation was no earlier.
     pub fn majority_confirmed_at(
         &self,
         ballot: Ballot,
@@ -180,28 +180,28 @@ impl MatchIndexes {
     /// Records the last index of the snapshot on disk.
     pub fn record_snapshot(&self, last_index: Option<u64>) {
         let next_index = last_index.map_or(0, |last_index| last_index + 1);
-        self.snapshot
+        self.snapshot_progress
             .send_modify(|progress| progress.next_index = next_index.max(progress.next_index));
     }
 
     /// Records that a leader has begun to send a snapshot.
     pub fn record_snapshot_incoming(&self) {
-        self.snapshot
+        self.snapshot_progress
             .send_modify(|progress| progress.has_begun_receiving = true);
     }
 
     /// Records that a received snapshot could not be installed, which fails a waiting purge.
     pub fn record_snapshot_failure(&self) {
-        self.snapshot
+        self.snapshot_progress
             .send_modify(|progress| progress.has_install_failed = true);
     }
 
-    /// Waits until the incoming snapshot, if any, is on disk and covers `upto`. Fails if it could
-    /// not be written.
-    pub async fn wait_for_snapshot(&self, upto: u64) -> io::Result<()> {
-        let mut watch = self.snapshot.subscribe();
+    /// Waits until the incoming snapshot, if any, is on disk and covers `last_purged_index`. Fails
+    /// if it could not be written.
+    pub async fn wait_for_snapshot(&self, last_purged_index: u64) -> io::Result<()> {
+        let mut watch = self.snapshot_progress.subscribe();
         let may_purge = |progress: &SnapshotProgress| {
-            !progress.has_begun_receiving || progress.next_index > upto
+            !progress.has_begun_receiving || progress.next_index > last_purged_index
         };
         let result = watch
             .wait_for(|progress| progress.has_install_failed || may_purge(progress))
@@ -227,7 +227,7 @@ mod tests {
     const LEADER_BALLOT: Ballot = Ballot {
         term: 3,
         node: 1,
-        committed: true,
+        is_committed: true,
     };
 
     fn entry_id(index: u64) -> EntryId {
@@ -342,7 +342,7 @@ mod tests {
             |members: &Members| match_indexes.majority_confirmed_at(LEADER_BALLOT, members, now);
         assert_eq!(
             (
-                confirmed_at(&Members::sole(1)),
+                confirmed_at(&Members::with_sole_voter(1)),
                 confirmed_at(&three_voters())
             ),
             (Some(now), None)
@@ -374,10 +374,10 @@ mod tests {
         let match_indexes = MatchIndexes::new(1);
         match_indexes.wait_for_snapshot(7).await.unwrap();
         match_indexes.record_snapshot_incoming();
-        let wait_briefly = |upto| {
+        let wait_briefly = |last_purged_index| {
             tokio::time::timeout(
                 Duration::from_millis(1),
-                match_indexes.wait_for_snapshot(upto),
+                match_indexes.wait_for_snapshot(last_purged_index),
             )
         };
         assert!(wait_briefly(7).await.is_err());
@@ -386,7 +386,8 @@ mod tests {
         match_indexes.record_snapshot_incoming();
         assert!(wait_briefly(7).await.is_ok());
         assert!(wait_briefly(8).await.is_err());
-        // An older snapshot that this node builds itself does not end the wait.
+        // A snapshot that this node builds itself at a lower index does not end the wait for index
+        // 8.
         match_indexes.record_snapshot(Some(5));
         assert!(wait_briefly(7).await.is_ok());
         assert!(wait_briefly(8).await.is_err());

@@ -1,6 +1,7 @@
-//! Defines the requests and responses of the control lane, the connection for Raft traffic. Each
-//! message is versioned and limited in size. It also carries the cluster's generation, so that a
-//! node can reject messages from before a recovery.
+//! Defines the Raft requests and responses that nodes exchange over the control lane (their
+//! connection for Raft traffic). Each message is versioned and limited in size. It also carries the
+//! cluster's generation, a number that rises each time an operator recovers the cluster. So a node
+//! can reject messages from before a recovery.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,7 @@ use ringfort_base::codec;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_proto::applied::Applied;
-use ringfort_proto::control::history::Lineage;
+use ringfort_proto::control::history::LogSummary;
 use ringfort_proto::refusal::Refused;
 
 /// The size limit of a message: a snapshot chunk or the largest command, plus framing.
@@ -30,8 +31,8 @@ pub struct RequestFrame {
     pub request: Request,
 }
 
-/// A request to another node of the group. Variants are encoded by position, so append new ones and
-/// never reorder them.
+/// A request to another node of the Raft group. Variants are encoded by position, so append new
+/// ones and never reorder them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Requests the receiver's vote in an election.
@@ -39,7 +40,7 @@ pub enum Request {
         /// The candidate and its term.
         ballot: Ballot,
         /// The candidate's last entry.
-        last: Option<EntryId>,
+        last_entry: Option<EntryId>,
     },
     /// Appends entries. A heartbeat has none.
     Append {
@@ -48,12 +49,12 @@ pub enum Request {
         previous_entry: Option<EntryId>,
         entries: Vec<LogEntry>,
         /// The last entry that the leader has committed.
-        committed: Option<EntryId>,
+        last_committed: Option<EntryId>,
     },
     SnapshotChunk {
         ballot: Ballot,
         /// The last entry in the snapshot.
-        last: Option<EntryId>,
+        last_entry: Option<EntryId>,
         /// The last membership in the snapshot.
         membership: MembershipEntry,
         offset: u64,
@@ -62,37 +63,39 @@ pub enum Request {
     },
     /// Forwards an encoded command to the leader. The receiver never forwards it again.
     Propose(Blob),
-    /// The pre-vote: checks whether the receiver still has a live leader.
+    /// Requests a pre-vote: asks whether the receiver would vote for the sender, without raising
+    /// any term.
     PreVoteCheck {
         /// The sender's last entry.
-        last: Option<EntryId>,
+        last_entry: Option<EntryId>,
     },
     /// Requests the commit index, after a majority has confirmed the leader again.
     ReadIndex,
     /// Requests the leader's commit index and the age of its last contact with a majority.
-    Contact,
+    LeaderContact,
     /// Requests the receiver's [`Status`].
     Status,
     /// A heartbeat from a leader whose disk is slow.
     SlowDiskHeartbeat(Ballot),
-    /// Asks whether the receiver may not vote because it has lost a part of its journal. Releases
-    /// before 0.5.0 respond `Unable`.
+    /// Asks whether the receiver is barred from voting because it has lost a part of its Raft log.
+    /// Releases before 0.5.0 respond `Unable`.
     HasLostVote,
-    /// A part of a large request. Releases before 0.6.0 know neither this variant nor those below
-    /// it.
+    /// A part of a large request. All parts of one request have the same transfer id. Releases
+    /// before 0.6.0 know neither this variant nor those below it.
     Fragment {
-        transfer: u64,
+        transfer_id: u64,
         offset: u32,
         bytes: Blob,
     },
     /// Makes the receiver handle the request that it has assembled from the fragments of this
     /// transfer.
-    Assembled { transfer: u64 },
-    /// Presents a leader's history before its first entries, so that the receiver can check that
-    /// those entries continue the receiver's own history.
-    Introduce { ballot: Ballot, lineage: Lineage },
-    /// Asks how the receiver's history relates to the sender's.
-    Compare(Lineage),
+    FinishTransfer { transfer_id: u64 },
+    /// Sends a summary of the leader's log (its lineage) before the leader's first entries, so that
+    /// the receiver can check that their logs have not diverged.
+    Introduce { ballot: Ballot, lineage: LogSummary },
+    /// Sends the sender's lineage and requests the receiver's, to find out whether their logs
+    /// (histories) have diverged.
+    CompareHistory(LogSummary),
 }
 
 /// A response as it is sent over the lane.
@@ -112,24 +115,24 @@ pub enum Response {
         ballot: Ballot,
         granted: bool,
         /// The responder's last entry.
-        last: Option<EntryId>,
+        last_entry: Option<EntryId>,
     },
-    Appended(Appended),
+    Appended(AppendOutcome),
     /// Responds to [`Request::SnapshotChunk`] with the responder's current vote.
     SnapshotChunk(Ballot),
     /// The leader must send the snapshot again from its first chunk.
     ResendSnapshot,
-    Proposed(Proposed),
+    Proposed(ProposalOutcome),
     /// Whether the pre-vote is granted: the responder has no live leader, and would vote for the
     /// sender.
     PreVoteGranted(bool),
     /// The commit index plus one.
     ReadIndex(u64),
-    Contact {
+    LeaderContact {
         /// Milliseconds since a majority last confirmed the leader.
         age_ms: u64,
         /// The commit index plus one.
-        next: u64,
+        next_index: u64,
     },
     Status(Box<Status>),
     /// Acknowledges a request that has no other result.
@@ -140,22 +143,22 @@ pub enum Response {
     Unable(String),
     HasLostVote(bool),
     /// The leader must send [`Request::Introduce`] first.
-    NotIntroduced,
+    NeedsIntroduction,
     /// Rejects [`Request::Introduce`], because the responder has applied entries that the leader
     /// lacks.
     Diverged,
-    Compared(Box<Comparison>),
+    HistoryComparison(Box<Comparison>),
 }
 
-/// The responder's history and buckets, in response to [`Request::Compare`].
+/// The responder's history and buckets, in response to [`Request::CompareHistory`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
-    pub lineage: Lineage,
+    pub lineage: LogSummary,
     /// The buckets that the responder has created since the histories forked. Empty if they have
     /// not forked.
     pub buckets_since_fork: Vec<String>,
-    /// The names and ids of all the responder's buckets. The requester's history may have removed
-    /// or replaced some.
+    /// The names and ids of all the responder's buckets. Some of them may be removed or replaced in
+    /// the requester's history.
     pub buckets: Vec<(String, BucketId)>,
     /// A description of the responder's last audit entry.
     pub last_change: String,
@@ -163,25 +166,25 @@ pub struct Comparison {
 
 /// The result of [`Request::Append`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Appended {
+pub enum AppendOutcome {
     /// All entries of the request are durable.
     All,
     /// The entries are durable up to this one.
     UpTo(Option<EntryId>),
     /// The responder's log lacks the entry that precedes the new ones.
     Conflict,
-    /// The responder has a higher vote.
+    /// The responder has voted in a later term, or for a leader that supersedes the sender.
     HigherVote(Ballot),
 }
 
 /// The outcome of a command. Every variant except `Done` and `Unknown` means that nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Proposed {
+pub enum ProposalOutcome {
     /// The command is committed, or changes nothing. Its effect is visible on a node that has
-    /// applied all entries before `next`.
+    /// applied all entries before `next_index`.
     Done {
         applied: Applied,
-        next: u64,
+        next_index: u64,
     },
     Refused(Refused),
     NoSpace,
@@ -221,13 +224,13 @@ pub struct Status {
     /// The term of the node's last vote.
     pub term: u64,
     /// The last entry in the node's log.
-    pub last: Option<EntryId>,
+    pub last_entry: Option<EntryId>,
     /// The index of the node's last applied entry plus one.
-    pub next: u64,
+    pub next_index: u64,
     pub members: Members,
     pub leader: Option<u64>,
     /// Milliseconds since the node had contact with a leader that holds a majority.
-    pub contact_ms: Option<u64>,
+    pub contact_age_ms: Option<u64>,
     pub generation: u64,
 }
 

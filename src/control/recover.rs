@@ -1,9 +1,10 @@
-//! Inspects and replaces the control directory of a stopped node. [`recover`] makes a surviving
-//! node the only voter after its group has lost the majority. [`salvage`] deals with damaged files.
+//! Inspects and replaces the control directory (the Raft log and snapshot) of a stopped node.
+//! [`recover`] makes a surviving node the only voter of a new Raft group, after the old group has
+//! lost its majority. [`salvage`] deals with damaged files.
 //!
-//! A new group starts from a snapshot far beyond the last known entry, in a far higher term. No
-//! other log reaches that far, so every other node installs the whole snapshot and keeps none of
-//! its own entries.
+//! The new group starts from a snapshot whose index and term are far beyond those of the last known
+//! entry. No other log reaches that far, so every other node installs the whole snapshot and keeps
+//! none of its own entries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,14 +22,14 @@ use crate::{copy, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
 use ringfort_proto::control::State;
-use ringfort_proto::control::history::{History, Lineage};
+use ringfort_proto::control::history::{History, LogSummary};
 use ringfort_proto::control::orphans::StoredBuckets;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::level::Format;
 use ringfort_store::data_dir;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::JournalIdentity;
-use ringfort_store::journal::{JournalError, Report, recovery, superblock};
+use ringfort_store::journal::{JournalError, RecoveryReport, recovery, superblock};
 
 pub mod salvage;
 
@@ -38,30 +39,31 @@ const INDEX_JUMP: u64 = 1 << 40;
 /// may have seen many more elections.
 const TERM_JUMP: u64 = 1 << 20;
 
-/// What the node's data shows about the effects of lost log entries.
+/// What the node's stored data shows about the effects of lost log entries, such as buckets that
+/// those entries created.
 #[derive(Default)]
-pub struct Evidence {
+pub struct LossEvidence {
     pub buckets: StoredBuckets,
-    /// The highest format level that the directory has had.
+    /// The highest format level (version of the data formats) that the data directory has had.
     pub format: Option<Format>,
 }
 
-/// Reads the [`Evidence`] from the node's data.
-pub type FindEvidence<'a> = dyn Fn() -> std::io::Result<Evidence> + 'a;
+/// Reads the [`LossEvidence`] from the node's data.
+pub type FindEvidence<'a> = dyn Fn() -> std::io::Result<LossEvidence> + 'a;
 
 /// The content of an undamaged control directory.
 struct ControlFiles {
     snapshot: Snapshot,
     cache: LogCache,
     superblock: superblock::Superblock,
-    report: Report,
+    report: RecoveryReport,
 }
 
 /// An empty file that marks a control directory as older than the node's data.
 const OUTDATED_MARKER: &str = "OUTDATED";
 
-/// Records that the node's data has ids which this directory has not issued, so that `ringfort
-/// doctor` repairs the directory.
+/// Marks the control directory as older than the node's data, which has bucket ids that this log
+/// never issued. `ringfort doctor` then repairs the directory.
 pub fn mark_outdated(dir: &Path) -> std::io::Result<()> {
     data_dir::write_atomically(&dir.join(OUTDATED_MARKER), &[])
 }
@@ -73,7 +75,7 @@ fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
 }
 
 /// Reads the control directory without changing it. Fails with `Corrupt` if it is damaged, or older
-/// than the node's data or the copy of the control state.
+/// than the node's data or than the second [copy] of the control state.
 fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     if is_outdated(dir)? {
         let reason = "it is older than the stored data, which has buckets that it does not know";
@@ -83,13 +85,13 @@ fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     // Read the copy before the journal. On a running node, a copy that is read later could be newer
     // than the journal that was read, which would look like a loss.
     let disk = FsDisk::new(dir.to_owned());
-    let last_in_copy = match recovery::owner(&disk)? {
-        Some((cluster, _)) => copy::read(dir, cluster).and_then(|copy| copy.last),
+    let last_in_copy = match recovery::read_owner(&disk)? {
+        Some((cluster, _)) => copy::read(dir, cluster).and_then(|copy| copy.last_entry),
         None => None,
     };
 
     let snapshot = snapshot::read(dir)?;
-    let mut cache = LogCache::for_replay(snapshot.last);
+    let mut cache = LogCache::for_replay(snapshot.last_entry);
     let (superblock, report) = recovery::examine(&disk, &mut |records, group_end| {
         cache.replay(records, group_end)
     })?;
@@ -105,7 +107,7 @@ fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     // The copy holds only applied entries, so a log that ends before it has lost entries.
     if let Some(last_in_copy) = last_in_copy
         && files
-            .last()
+            .last_entry()
             .is_none_or(|last| last.index < last_in_copy.index)
     {
         return Err(corrupt_directory_error(format!(
@@ -125,24 +127,24 @@ fn corrupt_directory_error(reason: impl Into<String>) -> JournalError {
 
 impl ControlFiles {
     /// Returns the state after all entries. This includes entries that are not known to be
-    /// committed, because a surviving node cannot rule out that they were.
+    /// committed, because the lost majority may have committed them.
     fn state(&self) -> State {
         let mut snapshot = self.snapshot.clone();
-        let next_index = index_after(snapshot.last);
+        let next_index = index_after(snapshot.last_entry);
         for entry in self.cache.entries(next_index.., usize::MAX) {
-            salvage::apply(&mut snapshot, &LogEntry::from(&entry));
+            salvage::apply_entry(&mut snapshot, &LogEntry::from(&entry));
         }
         snapshot.state
     }
 
-    fn last(&self) -> Option<EntryId> {
-        self.cache.last_entry().max(self.snapshot.last)
+    fn last_entry(&self) -> Option<EntryId> {
+        self.cache.last_entry().max(self.snapshot.last_entry)
     }
 }
 
 /// Reads the state in `dir` without changing anything. A snapshot or record that does not decode is
 /// corruption.
-pub fn examine(dir: &Path) -> Result<(State, Report), JournalError> {
+pub fn read_state(dir: &Path) -> Result<(State, RecoveryReport), JournalError> {
     let files = read_files(dir)?;
     Ok((files.state(), files.report))
 }
@@ -150,16 +152,17 @@ pub fn examine(dir: &Path) -> Result<(State, Report), JournalError> {
 /// A survivor's log position and state, for comparison with other survivors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SurvivorState {
-    pub last: Option<EntryId>,
-    /// The last entry known to be committed. Later ones may be too.
-    pub committed: Option<EntryId>,
+    pub last_entry: Option<EntryId>,
+    /// The last entry known to be committed. Later entries may be committed too.
+    pub last_committed: Option<EntryId>,
     pub members: Members,
     /// The state after the last entry.
     pub state: State,
-    pub lineage: Lineage,
+    /// A summary of the log, which shows whether it has diverged from a peer's.
+    pub lineage: LogSummary,
 }
 
-/// Reads the log position and state in `dir`. Like [`examine`], it changes nothing.
+/// Reads the log position and state in `dir`. Like [`read_state`], it changes nothing.
 pub fn read_survivor(dir: &Path) -> Result<SurvivorState, JournalError> {
     let files = read_files(dir)?;
     let members = files
@@ -167,19 +170,19 @@ pub fn read_survivor(dir: &Path) -> Result<SurvivorState, JournalError> {
         .members()
         .unwrap_or(&files.snapshot.membership.members)
         .clone();
-    let committed = files.cache.committed.max(files.snapshot.last);
+    let last_committed = files.cache.last_committed.max(files.snapshot.last_entry);
 
     let state = files.state();
     let history = History::clone(&state.sections.history);
-    let lineage = Lineage {
+    let lineage = LogSummary {
         history,
-        applied: index_after(committed),
-        end: index_after(files.last()),
+        applied_end_index: index_after(last_committed),
+        end_index: index_after(files.last_entry()),
     };
 
     Ok(SurvivorState {
-        last: files.last(),
-        committed,
+        last_entry: files.last_entry(),
+        last_committed,
         members,
         state,
         lineage,
@@ -190,7 +193,7 @@ pub fn read_survivor(dir: &Path) -> Result<SurvivorState, JournalError> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerStatus {
     Status(Box<Status>),
-    /// The peer has a later generation.
+    /// The peer has a later generation, so it has been through a recovery that this node missed.
     NewerGeneration,
 }
 
@@ -202,7 +205,7 @@ pub async fn request_status(
     generation: u64,
     timeout: Duration,
 ) -> Result<PeerStatus, LaneError> {
-    let response = call(lane, to, Request::Status.seal(generation), timeout).await?;
+    let response = send_request(lane, to, Request::Status.seal(generation), timeout).await?;
     if response.response == Response::OutdatedGeneration || response.generation > generation {
         return Ok(PeerStatus::NewerGeneration);
     }
@@ -213,35 +216,36 @@ pub async fn request_status(
     Ok(PeerStatus::Status(status))
 }
 
-/// Whether a peer confirms that it may not vote because it has lost data. Any other peer counts as
-/// a voter. That is safe, because an additional voter can only prevent a recovery.
+/// Whether a peer confirms that it is barred from voting because it has lost data. Without that
+/// confirmation the peer counts as able to vote. That is the safe assumption, because at worst it
+/// prevents a recovery.
 pub async fn confirms_lost_vote(
     lane: &dyn RaftLane,
     to: NodeId,
     generation: u64,
     timeout: Duration,
 ) -> bool {
-    let response = call(lane, to, Request::HasLostVote.seal(generation), timeout).await;
+    let response = send_request(lane, to, Request::HasLostVote.seal(generation), timeout).await;
     response.is_ok_and(|response| response.response == Response::HasLostVote(true))
 }
 
-/// Compares a peer's history with that of a stopped node. Returns `None` if the peer does not
+/// Compares a peer's log (history) with that of a stopped node. Returns `None` if the peer does not
 /// respond, or runs an older release.
-pub async fn compare(
+pub async fn compare_history(
     lane: &dyn RaftLane,
     to: NodeId,
     survivor: &SurvivorState,
     timeout: Duration,
 ) -> Option<Comparison> {
-    let body = Request::Compare(survivor.lineage.clone()).seal(survivor.state.generation);
-    let response = call(lane, to, body, timeout).await.ok()?;
-    let Response::Compared(comparison) = response.response else {
+    let body = Request::CompareHistory(survivor.lineage.clone()).seal(survivor.state.generation);
+    let response = send_request(lane, to, body, timeout).await.ok()?;
+    let Response::HistoryComparison(comparison) = response.response else {
         return None;
     };
     Some(*comparison)
 }
 
-async fn call(
+async fn send_request(
     lane: &dyn RaftLane,
     to: NodeId,
     body: Vec<u8>,
@@ -267,8 +271,9 @@ pub fn recover(
     let mut state = files.state();
     let tag = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
 
-    // Begin a new branch of the history, so that a node with more entries detects the fork.
-    state.add_to_history(index_after(files.last()), Some(tag));
+    // Begin a new branch (a run of log entries with a random id), so that a node with more entries
+    // detects that its log has diverged from this one.
+    state.add_to_history(index_after(files.last_entry()), Some(tag));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io {
             doing: "recovering the control group",
@@ -282,7 +287,7 @@ pub fn recover(
         generation: files.superblock.generation + 1,
         tag,
     };
-    let start_snapshot = new_group_snapshot(me, files.last(), files.cache.ballot, state);
+    let start_snapshot = new_group_snapshot(me, files.last_entry(), files.cache.ballot, state);
     replace_directory(dir, aside_dir, identity, &start_snapshot)
 }
 
@@ -299,47 +304,47 @@ pub fn accept_loss(
     find_evidence: &FindEvidence<'_>,
 ) -> Result<Vec<String>, JournalError> {
     if finish_interrupted_replace(dir)? {
-        let (state, _) = examine(dir)?;
+        let (state, _) = read_state(dir)?;
         return Ok(salvage::recorded_losses(&state));
     }
 
-    let damaged = salvage::DamagedDirectory::read(
+    let damaged_dir = salvage::DamagedDirectory::read(
         dir,
         JournalIdentity {
             node: me,
             ..identity
         },
     )?;
-    match damaged.member_snapshot()? {
+    match damaged_dir.member_snapshot()? {
         Some(start_snapshot) => {
-            damaged.rejoin(aside_dir, &start_snapshot)?;
+            damaged_dir.repair_member(aside_dir, &start_snapshot)?;
             Ok(Vec::new())
         }
-        None => damaged.repair_alone(aside_dir, find_evidence),
+        None => damaged_dir.repair_single_node(aside_dir, find_evidence),
     }
 }
 
 /// Returns the first snapshot of a new group whose only voter is `me`.
 fn new_group_snapshot(
     me: NodeId,
-    last: Option<EntryId>,
+    last_known_entry: Option<EntryId>,
     ballot: Option<Ballot>,
     state: State,
 ) -> Snapshot {
-    let entry_term = last.map_or(0, |id| id.term);
+    let entry_term = last_known_entry.map_or(0, |id| id.term);
     let vote_term = ballot.map_or(0, |ballot| ballot.term);
     let term = entry_term.max(vote_term) + TERM_JUMP;
-    let last = Some(EntryId {
+    let last_entry = Some(EntryId {
         term,
         node: me.0,
-        index: last.map_or(0, |id| id.index) + INDEX_JUMP,
+        index: last_known_entry.map_or(0, |id| id.index) + INDEX_JUMP,
     });
 
     Snapshot {
-        last,
+        last_entry,
         membership: MembershipEntry {
-            id: last,
-            members: Members::sole(me.0),
+            id: last_entry,
+            members: Members::with_sole_voter(me.0),
         },
         state,
     }
@@ -354,9 +359,9 @@ fn replace_error() -> impl FnOnce(std::io::Error) -> JournalError {
     JournalError::io("setting the old control journal aside")
 }
 
-/// Completes a replacement of `dir` that stopped between its two renames, and returns whether it
-/// did so. The files of a replacement that stopped earlier are removed, so that they cannot replace
-/// a later state.
+/// Completes an interrupted replacement of `dir`, and returns whether it did so. A replacement
+/// moves the old directory aside, and then renames the new one to `dir`. If it stopped before the
+/// first rename, its files are removed instead, so that they cannot replace a later state.
 pub fn finish_interrupted_replace(dir: &Path) -> Result<bool, JournalError> {
     let staging_dir = staging_dir(dir);
     if !staging_dir.try_exists().map_err(replace_error())? {
@@ -365,8 +370,9 @@ pub fn finish_interrupted_replace(dir: &Path) -> Result<bool, JournalError> {
 
     // An empty directory counts as moved, because locking the data directory creates a missing
     // control directory.
-    let is_moved = !dir.exists() || fs::read_dir(dir).map_err(replace_error())?.next().is_none();
-    let is_between_renames = is_moved
+    let is_old_dir_moved =
+        !dir.exists() || fs::read_dir(dir).map_err(replace_error())?.next().is_none();
+    let is_between_renames = is_old_dir_moved
         && staging_dir
             .join(snapshot::FILE_NAME)
             .try_exists()
@@ -403,17 +409,17 @@ fn replace_directory(
 
     let disk = Arc::new(FsDisk::new(staging_dir.clone()));
     let (mut journal, _) = recovery::open(disk, SEGMENT_SIZES, Some(identity), &mut |_, _| Ok(()))?;
-    let base_record = start_snapshot.last.map(|last| {
+    let base_record = start_snapshot.last_entry.map(|last| {
         // The vote is uncommitted, so the node leads only after an election.
         let ballot = Some(Ballot {
             term: last.term,
             node: last.node,
-            committed: false,
+            is_committed: false,
         });
         RaftRecord::Base(Base {
-            purged: last,
+            last_purged: last,
             ballot,
-            committed: Some(last),
+            last_committed: Some(last),
         })
         .seal()
     });
@@ -425,7 +431,7 @@ fn replace_directory(
     snapshot::write(
         &staging_dir,
         &snapshot::encode(
-            start_snapshot.last,
+            start_snapshot.last_entry,
             &start_snapshot.membership,
             &start_snapshot.state,
         ),

@@ -1,4 +1,5 @@
-//! A snapshot stores the control state in one file and replaces the older part of the log.
+//! A snapshot stores the control state (the cluster's replicated metadata) in one file, and
+//! replaces the older part of the Raft log.
 //!
 //! A separate thread writes the file, so a slow disk blocks no async thread. Only one write runs at
 //! a time. An older snapshot never replaces a newer one from the leader, because the log is already
@@ -28,7 +29,7 @@ const CHECKSUM_CONTEXT: &[u8] = b"control snapshot";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Snapshot {
     /// The last entry that the snapshot covers.
-    pub last: Option<EntryId>,
+    pub last_entry: Option<EntryId>,
     pub membership: MembershipEntry,
     pub state: State,
 }
@@ -36,17 +37,17 @@ pub struct Snapshot {
 /// A borrowed [`Snapshot`], which encodes a shared state without cloning it.
 #[derive(Serialize)]
 struct SnapshotRef<'a> {
-    last: Option<EntryId>,
+    last_entry: Option<EntryId>,
     membership: &'a MembershipEntry,
     state: &'a State,
 }
 
-pub fn encode(last: Option<EntryId>, membership: &MembershipEntry, state: &State) -> Vec<u8> {
+pub fn encode(last_entry: Option<EntryId>, membership: &MembershipEntry, state: &State) -> Vec<u8> {
     codec::seal(
         VERSION,
         CHECKSUM_CONTEXT,
         &SnapshotRef {
-            last,
+            last_entry,
             membership,
             state,
         },
@@ -116,9 +117,9 @@ impl SnapshotWriter {
     /// Starts writing a snapshot after any write in progress, and returns a receiver for the
     /// result. The write is skipped if this writer has already stored a newer snapshot. Fails if
     /// the writer is closed or no thread can be started.
-    pub fn begin(
+    pub fn start_write(
         &self,
-        last: Option<EntryId>,
+        last_entry: Option<EntryId>,
         encode: impl FnOnce() -> Vec<u8> + Send + 'static,
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
         let mut state = self.state.lock();
@@ -141,8 +142,12 @@ impl SnapshotWriter {
                 if let Some(previous_write) = previous_write {
                     join_writer(previous_write);
                 }
-                let _receiver_dropped =
-                    result_sender.send(write_unless_outdated(&path, &newest_written, last, encode));
+                let _receiver_dropped = result_sender.send(write_unless_outdated(
+                    &path,
+                    &newest_written,
+                    last_entry,
+                    encode,
+                ));
             })?;
 
         *state = WriterState::Writing(thread);
@@ -163,16 +168,16 @@ impl SnapshotWriter {
 fn write_unless_outdated(
     path: &Path,
     newest_written: &Mutex<Option<EntryId>>,
-    last: Option<EntryId>,
+    last_entry: Option<EntryId>,
     encode: impl FnOnce() -> Vec<u8>,
 ) -> io::Result<()> {
     let newest_entry = *newest_written.lock();
-    if newest_entry > last {
+    if newest_entry > last_entry {
         return Ok(());
     }
 
     data_dir::write_atomically(path, &encode())?;
-    *newest_written.lock() = last;
+    *newest_written.lock() = last_entry;
     Ok(())
 }
 
@@ -208,22 +213,24 @@ mod tests {
                 &State::default(),
             )
         };
-        let (unblock, unblocked) = mpsc::sync_channel::<()>(1);
-        let newer_write = writer.begin(entry_id(9), move || {
-            let _disconnected = unblocked.recv();
+        let (unblock_sender, unblock_receiver) = mpsc::sync_channel::<()>(1);
+        let newer_write = writer.start_write(entry_id(9), move || {
+            let _disconnected = unblock_receiver.recv();
             encode_at(9)
         });
-        let older_write = writer.begin(entry_id(4), move || encode_at(4)).unwrap();
-        drop(unblock);
+        let older_write = writer
+            .start_write(entry_id(4), move || encode_at(4))
+            .unwrap();
+        drop(unblock_sender);
         newer_write.unwrap().await.unwrap().unwrap();
         older_write.await.unwrap().unwrap();
-        assert_eq!(read(dir.path()).unwrap().last, entry_id(9));
+        assert_eq!(read(dir.path()).unwrap().last_entry, entry_id(9));
         writer
-            .begin(entry_id(12), move || encode_at(12))
+            .start_write(entry_id(12), move || encode_at(12))
             .unwrap()
             .await
             .unwrap()
             .unwrap();
-        assert_eq!(read(dir.path()).unwrap().last, entry_id(12));
+        assert_eq!(read(dir.path()).unwrap().last_entry, entry_id(12));
     }
 }

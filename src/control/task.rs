@@ -2,12 +2,12 @@
 
 use ringfort_base::tasks;
 
-/// Spawns a task that must end when the control group closes, or at a deadline.
+/// Spawns a task. The task must end by itself, either at a deadline or when the Raft group closes.
 pub(crate) fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> tokio::task::JoinHandle<T> {
-    spawn_metered(tasks::once(name, task))
+    spawn_metered(tasks::track_short_lived(name, task))
 }
 
 #[expect(

@@ -21,12 +21,12 @@ const CONTROL_MEMBERS_MAX: usize = 256;
 
 /// The type configuration for openraft.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Types;
+pub struct RaftTypes;
 
 /// The result of applying an entry, or `None` if it has no command.
 pub type ApplyResult = Option<Result<Applied, Refused>>;
 
-impl RaftTypeConfig for Types {
+impl RaftTypeConfig for RaftTypes {
     type D = Command;
     type R = ApplyResult;
     type NodeId = u64;
@@ -48,9 +48,9 @@ pub struct EntryId {
     pub index: u64,
 }
 
-/// The index that follows `last`, which is 0 in an empty log.
-pub(crate) fn index_after(last: Option<EntryId>) -> u64 {
-    last.map_or(0, |id| id.index + 1)
+/// The index that follows `last_entry`, or 0 for an empty log.
+pub(crate) fn index_after(last_entry: Option<EntryId>) -> u64 {
+    last_entry.map_or(0, |id| id.index + 1)
 }
 
 impl From<LogId<u64>> for EntryId {
@@ -76,7 +76,7 @@ pub struct Ballot {
     /// The candidate or leader that received the vote.
     pub node: u64,
     /// Whether a majority has voted for `node`, which makes it the leader of the term.
-    pub committed: bool,
+    pub is_committed: bool,
 }
 
 impl From<Vote<u64>> for Ballot {
@@ -84,7 +84,7 @@ impl From<Vote<u64>> for Ballot {
         Self {
             term: vote.leader_id.term,
             node: vote.leader_id.node_id,
-            committed: vote.committed,
+            is_committed: vote.committed,
         }
     }
 }
@@ -93,12 +93,12 @@ impl From<Ballot> for Vote<u64> {
     fn from(ballot: Ballot) -> Self {
         Self {
             leader_id: LeaderId::new(ballot.term, ballot.node),
-            committed: ballot.committed,
+            committed: ballot.is_committed,
         }
     }
 }
 
-/// The voters and learners of the group.
+/// The voters and learners (non-voting members) of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
     /// During a membership change there are two sets, the old and the new voters, and each needs a
@@ -109,7 +109,7 @@ pub struct Members {
 
 impl Members {
     /// Returns the membership of a group whose only voter is `node`.
-    pub fn sole(node: u64) -> Self {
+    pub fn with_sole_voter(node: u64) -> Self {
         Self {
             voters: vec![BTreeSet::from([node])],
             learners: BTreeSet::new(),
@@ -133,7 +133,7 @@ impl Members {
 
     /// Whether `node` is the only voter. There may be learners.
     pub(crate) fn is_sole_voter(&self, node: NodeId) -> bool {
-        self.voters == Self::sole(node.0).voters
+        self.voters == Self::with_sole_voter(node.0).voters
     }
 
     /// The voters of all sets, without `me`.
@@ -213,8 +213,8 @@ pub struct LogEntry {
     pub content: EntryContent,
 }
 
-impl From<&Entry<Types>> for LogEntry {
-    fn from(entry: &Entry<Types>) -> Self {
+impl From<&Entry<RaftTypes>> for LogEntry {
+    fn from(entry: &Entry<RaftTypes>) -> Self {
         let content = match &entry.payload {
             EntryPayload::Blank => EntryContent::Blank,
             EntryPayload::Normal(command) => EntryContent::Command(Box::new(command.clone())),
@@ -229,7 +229,7 @@ impl From<&Entry<Types>> for LogEntry {
 
 impl LogEntry {
     /// Converts to openraft's type, or returns `None` if its membership is invalid.
-    pub fn into_raft_entry(self) -> Option<Entry<Types>> {
+    pub fn into_raft_entry(self) -> Option<Entry<RaftTypes>> {
         let payload = match self.content {
             EntryContent::Blank => EntryPayload::Blank,
             EntryContent::Command(command) => EntryPayload::Normal(*command),

@@ -1,14 +1,15 @@
-//! Shows the supervisor's watchdog that the async runtime still runs tasks.
+//! Sends heartbeats that prove that the async runtime still runs tasks. The supervisor (the parent
+//! process) monitors them to detect a hang.
 
 use std::{io, thread};
 
-use ringfort_base::limits::RUNTIME_BEAT;
+use ringfort_base::limits::RUNTIME_HEARTBEAT_INTERVAL;
 use ringfort_base::tasks::request_queue;
 use ringfort_base::{flight, tick};
 
 /// Starts the thread that spawns a heartbeat task at each interval. A tokio timer would not work:
 /// while the thread that last drove the timers is stuck in a long poll, the idle threads keep
-/// sleeping, and the watchdog would suspect a deadlock. A task that is spawned from outside the
+/// sleeping, and the supervisor would suspect a deadlock. A task that is spawned from outside the
 /// runtime wakes an idle thread, which then drives the timers.
 pub(super) fn start() -> io::Result<()> {
     let runtime = tokio::runtime::Handle::current();
@@ -16,7 +17,7 @@ pub(super) fn start() -> io::Result<()> {
         loop {
             runtime.spawn(async { flight::beat_runtime() });
             request_queue::spread_if_blocked();
-            tick::park(RUNTIME_BEAT);
+            tick::park(RUNTIME_HEARTBEAT_INTERVAL);
         }
     };
     thread::Builder::new()
@@ -47,7 +48,8 @@ mod tests {
             unblock_receiver.recv_timeout(Duration::from_secs(30))
         });
 
-        // This timer starts after that thread is blocked, so only the other thread can fire it.
+        // This timer starts after the task above has blocked its thread, so only the other runtime
+        // thread can fire it.
         started_receiver.await.unwrap();
         sleep(Duration::from_millis(10)).await;
 

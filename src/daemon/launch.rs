@@ -1,7 +1,10 @@
 //! The launcher is the first process of `ringfort run`. It chooses which release to run: this
-//! program, or a release that an update has installed. It chooses again after each update. The
-//! launcher also runs the probation (the health checks after a new release's first start), so that
-//! a new release never validates itself. If the new release keeps crashing together with its
+//! program, or a release that an update has installed. It chooses again after each update. A
+//! release runs as two processes: a supervisor, and the worker process that the supervisor restarts
+//! after a crash.
+//!
+//! The launcher also runs the probation (the health checks after a new release's first start), so
+//! that a new release never validates itself. If the new release keeps crashing together with its
 //! supervisor, the launcher starts the previous release. When a rollback is no longer possible, the
 //! new release becomes the launcher ([`takeover`]).
 
@@ -15,7 +18,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rustix::process::Signal;
 
-use ringfort_admin::update::machine::LAUNCHER_RELEASE;
+use ringfort_admin::update::machine::LAUNCHER_RELEASE_VAR;
 use ringfort_base::exit::Exit;
 use ringfort_base::release;
 use ringfort_base::time::{self, WallTime};
@@ -29,7 +32,7 @@ use ringfort_diagnostics::supervisor::service::SystemdWatchdog;
 use ringfort_http::handover;
 use ringfort_http::handover::HandoverSocketPair;
 use ringfort_observe::rescue::{EarlyExits, RestartDecision};
-use ringfort_proto::control::update::CRASH_LOOP;
+use ringfort_proto::control::update::CRASH_LOOP_PHRASE;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::slots::{ProgramChoice, Slots, Trial};
 use ringfort_store::{data_dir, slots};
@@ -46,10 +49,11 @@ use takeover::LauncherState;
 /// The environment variable with the launcher's pid. It is set for a supervisor that the launcher
 /// has started.
 pub const LAUNCHER_PID_ENV: &str = "RINGFORT_LAUNCHED_BY";
-/// How often the launcher checks whether the newer release that it runs can no longer be rolled
-/// back, and so should take over as the launcher.
+/// How often the launcher checks whether a newer release should take over as the launcher. A
+/// release does so once it can no longer be rolled back.
 const TAKEOVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How many times the launcher tries to write the record of which release runs.
+/// How many times the launcher tries to write [`Slots`], the file that records which release runs.
+/// A slot is the directory of a release that an update has installed.
 const SLOT_WRITE_ATTEMPTS: u32 = 60;
 const SLOT_WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -79,14 +83,14 @@ struct Launcher {
 }
 
 /// Refuses another user's data directory with [`Exit::Denied`]. Call it before [`run`], which
-/// starts programs from there.
-pub fn check_owner(data: &Path) -> Result<(), Failure> {
+/// executes programs from that directory.
+pub fn check_data_dir_owner(data_dir: &Path) -> Result<(), Failure> {
     // Create the directory now, so that no other user can create it after the check. Other errors
     // are left to the worker process, which writes a crash report for them.
-    let check_result = if data_dir::create_private_dir(data).is_ok() {
-        data_dir::verify_and_restrict(data)
+    let check_result = if data_dir::create_private_dir(data_dir).is_ok() {
+        data_dir::verify_and_restrict(data_dir)
     } else {
-        data_dir::refuse_root_in_foreign_dir(data)
+        data_dir::refuse_root_in_foreign_dir(data_dir)
     };
     match check_result {
         Err(error @ DataDirError::NotOurs { .. }) => Err(Failure::new(Exit::Denied, error)),
@@ -104,7 +108,7 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
         pid: std::process::id(),
         data: config.data_dir().into(),
         socket: config.control_socket().into(),
-        log: config.log().to_owned(),
+        log: config.log_filter().to_owned(),
         supervisor: None,
         output: None,
     };
@@ -132,7 +136,7 @@ pub async fn resume(arguments: Vec<OsString>, state: LauncherState, logs: &Logs)
 
     if let Some(pid) = supervisor_pid {
         let outcome = launcher
-            .watch(
+            .monitor_release(
                 Child::adopt(pid)?,
                 StderrTail::adopt(stderr_fd)?,
                 release::own(),
@@ -168,14 +172,18 @@ impl Launcher {
     async fn run(mut self, logs: &Logs) -> io::Result<u8> {
         loop {
             if let Some(release) = self.successor_release() {
-                self.hand_over(release, None);
+                self.exec_new_launcher(release, None);
             }
 
             let outcome = match self.choose_release() {
                 ProgramChoice::Installed => {
-                    let code =
-                        supervisor::run(&self.arguments, &self.data_dir, logs, &self.environment())
-                            .await?;
+                    let code = supervisor::run(
+                        &self.arguments,
+                        &self.data_dir,
+                        logs,
+                        &self.handover_env_vars(),
+                    )
+                    .await?;
                     if code == Exit::Switched.code() {
                         RunOutcome::ChooseAgain
                     } else {
@@ -198,25 +206,30 @@ impl Launcher {
         match outcome {
             RunOutcome::Finished(code) => Some(*code),
             // A stop signal may have arrived while no release was running.
-            RunOutcome::ChooseAgain => self.stop_requested().then_some(Exit::Ok.code()),
+            RunOutcome::ChooseAgain => self.is_stop_requested().then_some(Exit::Ok.code()),
         }
     }
 
-    /// The release that is due to take over as the launcher.
+    /// The newer release that should take over as the launcher, unless it has already failed to do
+    /// so.
     fn successor_release(&self) -> Option<String> {
-        takeover::newer_launcher(&self.data_dir)
+        takeover::newer_settled_release(&self.data_dir)
             .filter(|release| self.failed_takeover_release.as_ref() != Some(release))
     }
 
     /// Replaces this process by the launcher of `release`, which adopts the running supervisor.
     /// Returns only if that fails.
-    fn hand_over(&mut self, release: String, running_supervisor: Option<(&Child, &StderrTail)>) {
-        let try_hand_over = || -> io::Result<io::Error> {
+    fn exec_new_launcher(
+        &mut self,
+        release: String,
+        running_supervisor: Option<(&Child, &StderrTail)>,
+    ) {
+        let try_exec = || -> io::Result<io::Error> {
             if running_supervisor.is_none() {
                 takeover::check_program_runs(&self.data_dir, &release)?;
             }
 
-            let pipe = running_supervisor
+            let stderr_fd = running_supervisor
                 .map(|(_, stderr_tail)| stderr_tail.inheritable_fd())
                 .transpose()?
                 .flatten();
@@ -225,11 +238,11 @@ impl Launcher {
                 data: self.data_dir.clone().into(),
                 socket: self.control_socket.clone().into(),
                 log: self.log_filter.clone(),
-                supervisor: running_supervisor.map(|(child, _)| child.id()),
-                output: pipe.as_ref().map(AsRawFd::as_raw_fd),
+                supervisor: running_supervisor.map(|(child, _)| child.pid()),
+                output: stderr_fd.as_ref().map(AsRawFd::as_raw_fd),
             };
 
-            let mut environment = self.environment();
+            let mut environment = self.handover_env_vars();
             environment.push(state.to_env_var()?);
             Ok(takeover::become_launcher(
                 &self.data_dir,
@@ -239,13 +252,13 @@ impl Launcher {
             ))
         };
 
-        let (Ok(error) | Err(error)) = try_hand_over();
+        let (Ok(error) | Err(error)) = try_exec();
         tracing::error!(%error, release, "the launcher of this release cannot take over");
         self.failed_takeover_release = Some(release);
     }
 
-    /// Chooses the release to start. A release on probation is chosen only if its start can be
-    /// recorded on disk.
+    /// Chooses the release to start. A release on probation (a `Trial`) is chosen only if its start
+    /// can be recorded on disk, because the number of such starts is limited.
     fn choose_release(&self) -> ProgramChoice {
         let mut slots = Slots::read(&self.data_dir);
         let stored_slots = slots.clone();
@@ -275,7 +288,7 @@ impl Launcher {
             || !slots::program_path(&self.data_dir, release).exists()
     }
 
-    fn stop_requested(&mut self) -> bool {
+    fn is_stop_requested(&mut self) -> bool {
         while let Some(signal) = self.signals.next().now_or_never() {
             if signal == Signal::TERM {
                 return true;
@@ -284,10 +297,10 @@ impl Launcher {
         false
     }
 
-    fn environment(&self) -> Vec<(&'static str, String)> {
+    fn handover_env_vars(&self) -> Vec<(&'static str, String)> {
         self.handover_sockets
             .iter()
-            .map(|names| (handover::SOCKET_PAIR_ENV, names.clone()))
+            .map(|env_value| (handover::SOCKET_PAIR_ENV, env_value.clone()))
             .collect()
     }
 
@@ -304,10 +317,10 @@ impl Launcher {
         let mut command = Command::new(slots::program_path(&self.data_dir, release));
         command
             .args(&self.arguments)
-            .envs(self.environment())
-            .env(LAUNCHER_RELEASE, release::own());
-        // The new supervisor notifies systemd's watchdog. During the probation this process does so
-        // too.
+            .envs(self.handover_env_vars())
+            .env(LAUNCHER_RELEASE_VAR, release::own());
+        // Remove `WATCHDOG_PID`, so that the new supervisor sends keep-alives to systemd's
+        // watchdog. During the probation this process sends them too.
         command
             .env(LAUNCHER_PID_ENV, std::process::id().to_string())
             .env_remove("WATCHDOG_PID");
@@ -319,7 +332,7 @@ impl Launcher {
         drop(command);
         match spawn_result {
             Ok(child) => {
-                self.watch(Child::adopt(child.id())?, stderr_tail, release, trial)
+                self.monitor_release(Child::adopt(child.id())?, stderr_tail, release, trial)
                     .await
             }
             Err(error) => {
@@ -329,9 +342,9 @@ impl Launcher {
         }
     }
 
-    /// Waits until a running release exits, and forwards signals to it. With a `trial`, also runs
-    /// the probation checks.
-    async fn watch(
+    /// Waits until a running release exits, and forwards signals to it. If the release is on
+    /// probation (`trial` is set), also runs the probation checks.
+    async fn monitor_release(
         &mut self,
         mut child: Child,
         mut stderr_tail: StderrTail,
@@ -339,7 +352,7 @@ impl Launcher {
         trial: Option<&Trial>,
     ) -> io::Result<RunOutcome> {
         let started_at = time::mono();
-        let mut watchdog_feeder = trial.and_then(|_trial| SystemdWatchdog::start_feeding());
+        let mut watchdog_feeder = trial.and_then(|_trial| SystemdWatchdog::start_keepalives());
         let is_newer = release::is_newer(release, release::own());
 
         let client = Client::for_socket(self.control_socket.clone());
@@ -365,7 +378,7 @@ impl Launcher {
                     return Ok(self.handle_crash(status, uptime, &reason).await);
                 }
                 signal = self.signals.next() => {
-                    child.signal(signal);
+                    child.send_signal(signal);
                     if signal == Signal::TERM {
                         // A requested stop is no failure, so this start does not count toward the
                         // release's limit of starts on probation.
@@ -390,15 +403,16 @@ impl Launcher {
                 }
                 () = tokio::time::sleep(TAKEOVER_CHECK_INTERVAL), if is_newer && is_probation_over => {
                     if let Some(successor) = self.successor_release().filter(|successor| successor == release) {
-                        self.hand_over(successor, Some((&child, &stderr_tail)));
+                        self.exec_new_launcher(successor, Some((&child, &stderr_tail)));
                     }
                 }
             }
         }
     }
 
-    /// Restarts a release that died with its supervisor. After a crash loop the previous release
-    /// starts, if that is allowed.
+    /// Decides what follows the crash of a release's supervisor. Normally the release starts again
+    /// after a pause. After a crash loop the previous release starts if a rollback is allowed, and
+    /// otherwise the launcher exits.
     async fn handle_crash(
         &mut self,
         status: ExitStatus,
@@ -412,7 +426,7 @@ impl Launcher {
         {
             RestartDecision::RestartAfter(pause) => tokio::time::sleep(pause).await,
             RestartDecision::Rescue
-                if supervisor::fall_back(&self.data_dir, CRASH_LOOP, reason) =>
+                if supervisor::try_roll_back(&self.data_dir, CRASH_LOOP_PHRASE, reason) =>
             {
                 self.crash_history = EarlyExits::default()
             }

@@ -1,6 +1,7 @@
 //! Reloads the configuration on SIGHUP or `ringfort config reload`. It reads and validates
-//! everything first. If anything is invalid, the old configuration stays in force. The node's own
-//! certificate is also checked without a reload, because addresses change and certificates expire.
+//! everything first. If anything is invalid, the old configuration stays in force. A TLS
+//! certificate that the node has issued itself is also checked periodically, because addresses
+//! change and certificates expire.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use tokio::time::MissedTickBehavior;
 
 use ringfort_admin::access::certificate;
 use ringfort_admin::access::certificate::{
-    CertificateError, CertificateOptions, Files, ServerCertificate,
+    CertificateError, CertificateFiles, CertificateOptions, ServerCertificate,
 };
 use ringfort_base::time::WallTime;
 use ringfort_cli::place::RunArguments;
@@ -21,7 +22,7 @@ use ringfort_http::tls::Tls;
 use ringfort_node::Node;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::CertificateView;
-use ringfort_runtime::settings::{MachineConfig, Reload, ReloadRequest, Reloaded};
+use ringfort_runtime::settings::{MachineConfig, ReloadRequest, ReloadScope, Reloaded};
 
 /// How often to check whether the server certificate needs renewal. The interval is short, so that
 /// the certificate soon covers a new DHCP address.
@@ -45,20 +46,20 @@ pub enum ApplyError {
 /// derive from it.
 pub struct Reloader {
     arguments: RunArguments,
-    in_force: Config,
-    /// The configuration as last read. It differs from `in_force` in the settings that need a
+    active_config: Config,
+    /// The configuration as last read. It differs from `active_config` in the settings that need a
     /// restart.
-    last_read: Config,
+    last_read_config: Config,
     node: Node,
     tls: Option<Tls>,
     certificate: Option<CertificateView>,
     /// The whole certificate chain that is served.
-    chain: Vec<CertificateDer<'static>>,
+    served_chain: Vec<CertificateDer<'static>>,
     set_log_filter: SetLogFilter,
 }
 
 impl Reloader {
-    /// Checks or issues the certificate, if HTTPS is used.
+    /// Creates the reloader. If HTTPS is used, also validates or issues the server certificate.
     pub fn start(
         arguments: &RunArguments,
         config: &Config,
@@ -67,12 +68,12 @@ impl Reloader {
     ) -> Result<Self, ApplyError> {
         let mut reloader = Self {
             arguments: arguments.clone(),
-            in_force: config.clone(),
-            last_read: config.clone(),
+            active_config: config.clone(),
+            last_read_config: config.clone(),
             node: node.clone(),
             tls: None,
             certificate: None,
-            chain: Vec::new(),
+            served_chain: Vec::new(),
             set_log_filter,
         };
 
@@ -80,8 +81,13 @@ impl Reloader {
             .certificate_for(config)
             .or_else(|error| reloader.fallback_certificate(&error).map(Some).ok_or(error))?
         {
-            reloader.chain.clone_from(&server_cert.certified.cert);
-            reloader.tls = Some(Tls::new(server_cert.certified, config.tls_record_bytes())?);
+            reloader
+                .served_chain
+                .clone_from(&server_cert.certified_key.cert);
+            reloader.tls = Some(Tls::new(
+                server_cert.certified_key,
+                config.tls_record_bytes(),
+            )?);
             reloader.certificate = Some(server_cert.view);
         }
 
@@ -98,7 +104,7 @@ impl Reloader {
     }
 
     /// Handles SIGHUP and reload requests, and checks the certificate periodically.
-    pub async fn watch(
+    pub async fn run(
         mut self,
         mut hangup: unix::Signal,
         mut requests: mpsc::Receiver<ReloadRequest>,
@@ -144,26 +150,26 @@ impl Reloader {
         }
     }
 
-    fn handle_request(&mut self, scope: Reload) -> Result<Reloaded, ApplyError> {
+    fn handle_request(&mut self, scope: ReloadScope) -> Result<Reloaded, ApplyError> {
         match scope {
-            Reload::All => return self.reload(),
-            Reload::Certificate => {
-                let server_cert = block_in_place(|| self.certificate_for(&self.in_force))?;
+            ReloadScope::All => return self.reload(),
+            ReloadScope::Certificate => {
+                let server_cert = block_in_place(|| self.certificate_for(&self.active_config))?;
                 self.install_certificate(server_cert)?;
-                self.node
-                    .configuration
-                    .change_machine(|machine| machine.certificate.clone_from(&self.certificate));
+                self.node.configuration.change_machine_config(|machine| {
+                    machine.certificate.clone_from(&self.certificate)
+                });
             }
-            Reload::Check => block_in_place(|| self.check())?,
+            ReloadScope::Check => block_in_place(|| self.check_config_on_disk())?,
         }
         Ok(Reloaded::default())
     }
 
     /// Checks that a node would start with the configuration on disk.
-    fn check(&self) -> Result<(), ApplyError> {
-        if let Some(files) = customer_cert_files(&self.arguments.read()?)? {
+    fn check_config_on_disk(&self) -> Result<(), ApplyError> {
+        if let Some(files) = customer_cert_files(&self.arguments.read_config()?)? {
             // Ignore the validity period, because a starting node ignores it too.
-            certificate::load_customer_ignoring_dates(&files)?;
+            certificate::load_customer_certificate_ignoring_dates(&files)?;
         }
         Ok(())
     }
@@ -171,7 +177,7 @@ impl Reloader {
     fn publish_error(&self, reason: String) {
         self.node
             .configuration
-            .change_machine(|machine| machine.last_rejection = Some(reason));
+            .change_machine_config(|machine| machine.last_rejection = Some(reason));
     }
 
     /// Reloads everything. May block on the disk.
@@ -190,18 +196,20 @@ impl Reloader {
     }
 
     fn try_reload(&mut self) -> Result<Reloaded, ApplyError> {
-        let new_config = self.arguments.read()?;
-        let next_in_force = self.in_force.with_live_values_of(&new_config);
-        let server_cert = self.certificate_for(&next_in_force)?;
+        let new_config = self.arguments.read_config()?;
+        let next_active_config = self.active_config.with_reloadable_values_of(&new_config);
+        let server_cert = self.certificate_for(&next_active_config)?;
         let certificate_changed = self.install_certificate(server_cert)?;
 
         // From here on nothing fails.
-        let changed_keys = self.in_force.differing_keys(&next_in_force);
-        let changes = self.in_force.changes_to(&next_in_force);
-        let needs_restart = next_in_force.differing_keys(&new_config);
-        (self.set_log_filter)(next_in_force.log());
-        self.node.disk.set_reserve(next_in_force.disk_reserve());
-        (self.in_force, self.last_read) = (next_in_force, new_config);
+        let changed_keys = self.active_config.differing_keys(&next_active_config);
+        let changes = self.active_config.describe_changes_to(&next_active_config);
+        let needs_restart = next_active_config.differing_keys(&new_config);
+        (self.set_log_filter)(next_active_config.log_filter());
+        self.node
+            .disk
+            .set_reserve(next_active_config.disk_reserve());
+        (self.active_config, self.last_read_config) = (next_active_config, new_config);
         self.publish();
 
         let to_strings = |keys: Vec<&str>| keys.into_iter().map(str::to_owned).collect();
@@ -214,15 +222,15 @@ impl Reloader {
         })
     }
 
-    /// Renews a certificate that the node issued itself, if needed. The customer's certificate is
-    /// read again only on request.
+    /// Renews a certificate that the node issued itself, if needed. A certificate that the operator
+    /// has supplied (a customer certificate) is read again only on request.
     fn renew_certificate(&mut self) -> Result<(), ApplyError> {
         if self
             .certificate
             .as_ref()
             .is_some_and(CertificateView::is_own)
         {
-            let server_cert = block_in_place(|| self.certificate_for(&self.in_force))?;
+            let server_cert = block_in_place(|| self.certificate_for(&self.active_config))?;
             if self.install_certificate(server_cert)? {
                 tracing::info!("the server certificate was renewed");
                 self.publish();
@@ -235,23 +243,23 @@ impl Reloader {
     /// uses HTTPS.
     fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, ApplyError> {
         let cluster_names = config
-            .with_cluster(&self.node.control.state().sections.settings)
+            .with_cluster_settings(&self.node.control.state().sections.settings)
             .list("cluster_names");
         let advertised_hosts =
             Vec::from_iter(self.node.configuration.current().advertised_host.clone());
-        let names = [config.names(), advertised_hosts, cluster_names].concat();
+        let extra_names = [config.certificate_names(), advertised_hosts, cluster_names].concat();
 
         let options = CertificateOptions {
             files: customer_cert_files(config)?,
-            names,
-            listen: config.listen(),
+            extra_names,
+            listeners: config.listen_addresses(),
         };
-        let uses_tls = options.listen.iter().any(|listen| listen.tls);
+        let uses_tls = options.listeners.iter().any(|listen| listen.tls);
         if !uses_tls && options.files.is_none() {
             return Ok(None);
         }
 
-        let server_cert = self.node.certificates.choose(&options)?;
+        let server_cert = self.node.certificates.choose_certificate(&options)?;
         Ok(uses_tls.then_some(server_cert))
     }
 
@@ -272,8 +280,8 @@ impl Reloader {
     /// not stop a node that has a valid certificate, and neither must an expired customer
     /// certificate.
     fn fallback_certificate(&self, error: &ApplyError) -> Option<ServerCertificate> {
-        if let Some(files) = customer_cert_files(&self.in_force).ok()? {
-            let server_cert = certificate::load_customer_ignoring_dates(&files).ok()?;
+        if let Some(files) = customer_cert_files(&self.active_config).ok()? {
+            let server_cert = certificate::load_customer_certificate_ignoring_dates(&files).ok()?;
             tracing::error!("{error}; devices that check it do not connect");
             return Some(server_cert);
         }
@@ -294,13 +302,13 @@ impl Reloader {
             return Ok(false);
         };
         // Compare the whole chain, because a missing intermediate certificate may have been added.
-        if self.chain == server_cert.certified.cert {
+        if self.served_chain == server_cert.certified_key.cert {
             return Ok(false);
         }
 
-        let chain = server_cert.certified.cert.clone();
-        tls.set_certificate(server_cert.certified)?;
-        self.chain = chain;
+        let served_chain = server_cert.certified_key.cert.clone();
+        tls.set_certificate(server_cert.certified_key)?;
+        self.served_chain = served_chain;
         self.certificate = Some(server_cert.view);
         Ok(true)
     }
@@ -309,8 +317,8 @@ impl Reloader {
         let expiry_warning = self
             .certificate
             .as_ref()
-            .and_then(|view| view.warning(WallTime::now().as_millis()));
-        self.last_read
+            .and_then(|view| view.expiry_warning(WallTime::now().as_millis()));
+        self.last_read_config
             .warnings
             .iter()
             .cloned()
@@ -321,13 +329,13 @@ impl Reloader {
     /// Publishes the configuration and the certificate to the rest of the node, and clears the last
     /// error.
     fn publish(&self) {
-        let in_force = self.in_force.clone();
-        let read = self.last_read.clone();
+        let in_force = self.active_config.clone();
+        let last_read = self.last_read_config.clone();
         let certificate = self.certificate.clone();
-        self.node.configuration.change_machine(|machine| {
+        self.node.configuration.change_machine_config(|machine| {
             *machine = MachineConfig {
                 in_force,
-                last_read: read,
+                last_read,
                 certificate,
                 last_rejection: None,
             }
@@ -337,9 +345,9 @@ impl Reloader {
 
 /// The files of the customer's certificate: the files that the configuration names, or else the
 /// uploaded files.
-fn customer_cert_files(config: &Config) -> Result<Option<Files>, ConfigError> {
+fn customer_cert_files(config: &Config) -> Result<Option<CertificateFiles>, ConfigError> {
     let files = config.tls_files()?;
     Ok(files
-        .map(|(certificate, key)| Files { certificate, key })
-        .or_else(|| certificate::uploaded::files(&config.data_dir())))
+        .map(|(certificate, key)| CertificateFiles { certificate, key })
+        .or_else(|| certificate::uploaded::existing_files(&config.data_dir())))
 }

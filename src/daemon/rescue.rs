@@ -1,7 +1,7 @@
 //! Runs the rescue console, a diagnostic web console that replaces a worker process that fails at
-//! every start. It is the same binary with the same arguments. It listens where the worker would
-//! and does not open the store. It ends on a stop signal, or when an admin requests another start
-//! of the worker.
+//! every start. The supervisor (the parent process) starts it from the same binary with the same
+//! arguments. It listens where the worker would and does not open the store. It ends on a stop
+//! signal, or when an admin requests another start of the worker.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use tokio::sync::watch;
 
 use crate::daemon::Signals;
 use ringfort_admin::access::certificate;
-use ringfort_admin::access::certificate::Files;
-use ringfort_api::rescue as documents;
+use ringfort_admin::access::certificate::CertificateFiles;
+use ringfort_api::rescue as rescue_api;
 use ringfort_base::exit::Exit;
 use ringfort_base::pulse;
 use ringfort_cli::output::Failure;
 use ringfort_config::Config;
-use ringfort_console::rescue as pages;
+use ringfort_console::rescue as rescue_pages;
 use ringfort_diagnostics::logs::Logs;
 use ringfort_diagnostics::rescue::{EXIT_RETRY, Rescue, RescueOptions};
 use ringfort_diagnostics::supervisor;
 use ringfort_http::server::Listeners;
 use ringfort_http::tls::Tls;
-use ringfort_http::{rescue as front, server};
+use ringfort_http::{rescue as rescue_http, server};
 use ringfort_observe::rescue::RescueHandover;
 use ringfort_runtime::worker;
 
@@ -38,17 +38,19 @@ const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(u32::MAX as u64);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serves until a stop signal arrives, or until another start of the worker process is requested.
-/// Returns the exit status.
-pub(super) fn run(config: &Config, logs: &Logs, handover: &str) -> Result<u8, Failure> {
+/// `handover_text` is the supervisor's encoded report of the worker's failures. Returns the exit
+/// status.
+pub(super) fn run(config: &Config, logs: &Logs, handover_text: &str) -> Result<u8, Failure> {
     let runtime = build_runtime().map_err(|error| Failure::io("starting", &error))?;
-    let result = runtime.block_on(serve(config, logs, handover));
+    let result = runtime.block_on(serve(config, logs, handover_text));
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     logs.close();
     result.map(Exit::code)
 }
 
-/// Builds a single-threaded runtime and reserves one blocking thread for disk access. That is
-/// enough for a few browsers, and keeps the console working if the system allows no more threads.
+/// Builds a single-threaded runtime, which is enough for a few browsers. Also starts one blocking
+/// thread for disk access now, so that the console keeps working if the system later allows no more
+/// threads.
 fn build_runtime() -> io::Result<Runtime> {
     // Check that a thread can be spawned at all, because the runtime would panic otherwise.
     thread::Builder::new()
@@ -69,29 +71,29 @@ fn build_runtime() -> io::Result<Runtime> {
     Ok(runtime)
 }
 
-async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Failure> {
-    pulse::begin().map_err(|error| Failure::io("starting a thread", &error))?;
+async fn serve(config: &Config, logs: &Logs, handover_text: &str) -> Result<Exit, Failure> {
+    pulse::start_heartbeat_thread().map_err(|error| Failure::io("starting a thread", &error))?;
     let mut signals = Signals::listen()?;
 
-    let handover = RescueHandover::parse(handover).unwrap_or_else(|| {
+    let handover = RescueHandover::parse(handover_text).unwrap_or_else(|| {
         tracing::warn!(
             "the supervisor's handover is unreadable; the rescue console starts without it"
         );
         RescueHandover::default()
     });
     let worker_exit_count = handover.ends;
-    let data = config.data_dir();
+    let data_dir = config.data_dir();
     let name = config.name();
-    let names = config.names();
+    let host_names = config.certificate_names();
     let disk_reserve = config.disk_reserve();
     let age_key = config
         .support_key()
-        .or_else(|| support::read_saved_key(&data));
+        .or_else(|| support::read_saved_key(&data_dir));
     let rescue = Rescue::open(RescueOptions {
-        data,
+        data_dir,
         name,
-        names,
-        reserve: disk_reserve,
+        host_names,
+        reserve_bytes: disk_reserve,
         handover,
         age_key,
     });
@@ -112,9 +114,9 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
     supervisor::service::notify_ready();
 
     let (stop_sender, stop_receiver) = watch::channel(false);
-    let router = front::assemble(
+    let router = rescue_http::assemble_routes(
         rescue.clone(),
-        vec![documents::route_set(), pages::route_set()],
+        vec![rescue_api::route_set(), rescue_pages::route_set()],
     );
     let server_task = worker::spawn_vital("serve", listeners.serve(router, None, stop_receiver));
     let mut retry_requested = pin!(rescue.wait_for_retry());
@@ -135,19 +137,21 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
 }
 
 /// Binds the same addresses as the worker process would. If that fails, binds only the control
-/// socket.
+/// socket (the local Unix socket).
 async fn bind(config: &Config) -> Result<Listeners, Failure> {
-    let files = config
+    let cert_files = config
         .tls_files()
         .ok()
         .flatten()
-        .map(|(certificate, key)| Files { certificate, key });
-    let files = files.or_else(|| certificate::uploaded::files(&config.data_dir()));
-    let server_cert = certificate::for_stopped_node(&config.data_dir(), files.as_ref());
-    let tls = server_cert
-        .and_then(|server_cert| Tls::new(server_cert.certified, config.tls_record_bytes()).ok());
+        .map(|(certificate, key)| CertificateFiles { certificate, key });
+    let cert_files =
+        cert_files.or_else(|| certificate::uploaded::existing_files(&config.data_dir()));
+    let server_cert = certificate::for_stopped_node(&config.data_dir(), cert_files.as_ref());
+    let tls = server_cert.and_then(|server_cert| {
+        Tls::new(server_cert.certified_key, config.tls_record_bytes()).ok()
+    });
 
-    let configured_listeners = config.listen();
+    let configured_listeners = config.listen_addresses();
     let socket = config.control_socket();
     let (usable_listeners, listeners_without_certificate): (Vec<_>, Vec<_>) = configured_listeners
         .into_iter()

@@ -1,6 +1,6 @@
-//! Collects request rates, changes and bucket sizes from all nodes. The figures are refreshed in
-//! the background while a page shows them, at most once every few seconds, however many viewers
-//! there are.
+//! Collects request rates and bucket sizes from all nodes, and recent events such as restarts, for
+//! the console's pages. The figures are refreshed in the background while a page shows them, at
+//! most once every few seconds, however many viewers there are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,9 @@ use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::repair::Repair;
 use ringfort_observe::event::Kind;
-use ringfort_proto::diagnostics::diagnosis::{ActivityFound, DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::diagnosis::{
+    ActivityResponse, DiagnosisRequest, DiagnosisResponse,
+};
 use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_runtime::cluster::Cluster;
@@ -28,9 +30,9 @@ const ACTIVITY_AGE_MAX: Duration = Duration::from_secs(4);
 /// How long a page waits for fresh figures before it shows the previous ones.
 const ACTIVITY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The kinds of timeline entries that are marked on charts, because they may explain a change in
-/// the figures.
-const MARKED_KINDS: [Kind; 6] = [
+/// The kinds of entries in the timeline (the log of cluster events) that are marked on charts,
+/// because they may explain a change in the figures.
+const CHART_MARK_KINDS: [Kind; 6] = [
     Kind::NodeStarted,
     Kind::MemberDown,
     Kind::MemberUp,
@@ -45,10 +47,10 @@ pub struct Activity {
     /// The activity of each machine that responded.
     pub machines: BTreeMap<NodeId, MachineActivity>,
     /// The events that are marked on charts, oldest first.
-    pub changes: Vec<ChartMark>,
-    pub sizes: BTreeMap<BucketId, BucketSize>,
-    /// The number of partitions that `sizes` does not cover.
-    pub uncounted: usize,
+    pub chart_marks: Vec<ChartMark>,
+    pub bucket_sizes: BTreeMap<BucketId, BucketSize>,
+    /// The number of partitions that the bucket sizes do not include.
+    pub uncounted_partitions: usize,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -56,7 +58,7 @@ pub struct MachineActivity {
     /// The samples of the requested range, oldest first.
     pub samples: Vec<Sample>,
     /// One sample that aggregates the last minute.
-    pub minute: Option<Sample>,
+    pub last_minute: Option<Sample>,
 }
 
 /// A timeline entry that is marked on charts.
@@ -66,8 +68,8 @@ pub struct ChartMark {
     pub text: String,
 }
 
-/// Collects the [`Activity`] of all machines, and caches it for each range.
-pub struct Activities {
+/// Collects the [`Activity`] of all machines, and caches it for each time range.
+pub struct ActivityCollector {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     repair: Arc<Repair>,
@@ -77,7 +79,7 @@ pub struct Activities {
     cache: Mutex<BTreeMap<Range, (Instant, Arc<Activity>)>>,
 }
 
-impl Activities {
+impl ActivityCollector {
     pub fn new(
         runtime: &Runtime,
         repair: Arc<Repair>,
@@ -98,7 +100,7 @@ impl Activities {
     /// refresh waits briefly for the new result.
     pub async fn recent(self: &Arc<Self>, range: Range) -> Arc<Activity> {
         let cached = self.cache.lock().get(&range).cloned();
-        let age_max = if range == Range::Fine {
+        let age_max = if range == Range::FifteenMinutes {
             ACTIVITY_AGE_MAX
         } else {
             ACTIVITY_AGE_MAX * 5
@@ -140,7 +142,7 @@ impl Activities {
         partitions_by_node.entry(me).or_default();
 
         // Choose one owner (replica node) to count each partition. Prefer this node if it is among
-        // the first `replicas_min` owners, which are the only ones that hold every bucket.
+        // the first `replicas_min` owners, because only those hold a replica of every bucket.
         // Otherwise take the first live owner.
         let replicas_min = self
             .control
@@ -169,30 +171,32 @@ impl Activities {
         let query_node =
             |(node, partitions)| self.request_activity(node, span.as_secs(), partitions);
         let mut activity = Activity {
-            uncounted: PartitionId::all().count(),
+            uncounted_partitions: PartitionId::all().count(),
             ..Activity::default()
         };
         for (node, report) in join_all(partitions_by_node.into_iter().map(query_node)).await {
-            let Some(ActivityFound {
+            let Some(ActivityResponse {
                 samples,
-                last_minute: minute,
-                sizes,
-                counted_partitions: counted,
+                last_minute,
+                bucket_sizes,
+                counted_partitions,
             }) = report
             else {
                 continue;
             };
 
-            activity.uncounted = activity.uncounted.saturating_sub(counted as usize);
-            for (bucket, size) in sizes {
-                activity.sizes.entry(bucket).or_default().add(size);
+            activity.uncounted_partitions = activity
+                .uncounted_partitions
+                .saturating_sub(counted_partitions as usize);
+            for (bucket, size) in bucket_sizes {
+                activity.bucket_sizes.entry(bucket).or_default().add(size);
             }
-            let minute = kept::unseal(&minute.0).pop();
+            let last_minute = kept::decode_samples(&last_minute.0).pop();
             activity.machines.insert(
                 node,
                 MachineActivity {
-                    samples: kept::unseal(&samples.0),
-                    minute,
+                    samples: kept::decode_samples(&samples.0),
+                    last_minute,
                 },
             );
         }
@@ -201,15 +205,15 @@ impl Activities {
         // chunk bucket as the size of the file bucket.
         let state = self.control.state();
         for (_, bucket) in state.user_buckets() {
-            if let Some(chunks) = state
-                .chunks_of(bucket.id)
-                .and_then(|chunks| activity.sizes.remove(&chunks.id))
+            if let Some(chunk_bucket_size) = state
+                .chunks_bucket_of(bucket.id)
+                .and_then(|chunk_bucket| activity.bucket_sizes.remove(&chunk_bucket.id))
             {
-                activity.sizes.entry(bucket.id).or_default().bytes = chunks.bytes;
+                activity.bucket_sizes.entry(bucket.id).or_default().bytes = chunk_bucket_size.bytes;
             }
         }
 
-        activity.changes = self.chart_marks_within(span).await;
+        activity.chart_marks = self.chart_marks_within(span).await;
         let activity = Arc::new(activity);
         self.cache
             .lock()
@@ -223,7 +227,7 @@ impl Activities {
             .local_entries((WallTime::now() - span).as_millis())
             .await;
         let marked_entries = entries.into_iter().filter(|entry| {
-            Kind::from_name(&entry.kind).is_some_and(|kind| MARKED_KINDS.contains(&kind))
+            Kind::from_name(&entry.kind).is_some_and(|kind| CHART_MARK_KINDS.contains(&kind))
         });
         marked_entries
             .map(|entry| ChartMark {
@@ -241,10 +245,10 @@ impl Activities {
             .unwrap_or(Range::Month);
         let history = self.sampler.history(range);
         let (sizes, counted_partitions) = self.repair.local_bucket_sizes(partitions);
-        DiagnosisResponse::Activity(Box::new(ActivityFound {
-            samples: Blob(kept::seal(&history.samples).into()),
-            last_minute: Blob(kept::seal(history.last_minute.as_slice()).into()),
-            sizes: sizes.into_iter().collect(),
+        DiagnosisResponse::Activity(Box::new(ActivityResponse {
+            samples: Blob(kept::encode_samples(&history.samples).into()),
+            last_minute: Blob(kept::encode_samples(history.last_minute.as_slice()).into()),
+            bucket_sizes: sizes.into_iter().collect(),
             counted_partitions: u32::try_from(counted_partitions).unwrap_or(u32::MAX),
         }))
     }
@@ -254,7 +258,7 @@ impl Activities {
         node: NodeId,
         span_s: u64,
         partitions: Partitions,
-    ) -> (NodeId, Option<ActivityFound>) {
+    ) -> (NodeId, Option<ActivityResponse>) {
         let request = DiagnosisRequest::Activity { span_s, partitions };
         match self
             .cluster

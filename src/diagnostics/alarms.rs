@@ -1,6 +1,6 @@
-//! Runs the checks that raise alarms, passes their findings to the state machine in
-//! `observe::alarm`, and collects the alarms of all nodes. The checks run on each query, and every
-//! second from the event task.
+//! Runs the checks that raise alarms, and collects the alarms of all nodes. A check reports each
+//! problem as a finding, and the state machine in `observe::alarm` turns findings into alarms. The
+//! checks run on each query, and every second in the background.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -20,7 +20,7 @@ use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    CLOCK_SKEW_MAX, CLOCK_TRUSTED_AFTER, LATE_TIMERS_PERCENT, OVERLAY_BYTES_MAX,
+    CLOCK_SKEW_MAX, CLOCK_TRUSTED_AFTER, LATE_TIMERS_PERCENT, UNINDEXED_BYTES_MAX,
 };
 use ringfort_base::time::{self, SteadyTime, WallTime, millis};
 use ringfort_base::units::two_unit_duration;
@@ -28,10 +28,10 @@ use ringfort_cluster::durability::{Durability, LossView};
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::last_words::PeerExits;
 use ringfort_cluster::members::Membership;
-use ringfort_observe::alarm::detect::{CpuThrottling, PageFaults, RefusedThreads, Stall};
+use ringfort_observe::alarm::detect::{CpuThrottling, PageFaults, RefusedThreads, TransferStall};
 use ringfort_observe::alarm::{
-    Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, detect, group_by_root_cause,
-    machine_prefix,
+    Alarm, AlarmBoard, AlarmDocument, AlarmKey, Finding, Moment, Subject, detect,
+    group_by_root_cause, machine_prefix,
 };
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
@@ -42,7 +42,7 @@ use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::status::is_synced;
+use ringfort_runtime::cluster::status::are_all_partitions_synced;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Configuration;
@@ -67,11 +67,11 @@ mod twins;
 const CLOCK_SKEW_GRACE: Duration = Duration::from_secs(15);
 /// A disk sync that has been running for this long raises an alarm, without waiting for its end.
 const SYNC_HUNG_AFTER: Duration = Duration::from_secs(3);
-/// A transfer without progress for this long is stuck. This is a hundred times as long as the
-/// transfer of an empty partition takes.
+/// A transfer of partitions to this node (a handoff) is stuck if it makes no progress for this
+/// long. That is a hundred times what the transfer of an empty partition takes.
 const TRANSFER_STUCK_AFTER: Duration = Duration::from_secs(60);
-/// The maximum number of alarms in one response to another node. It is enough for every code on
-/// each of many machines.
+/// The maximum number of alarms in one response to another node. That leaves room for alarms of
+/// every kind about many machines.
 const RESPONSE_ALARMS_MAX: usize = 256;
 /// A disk that will be full within this time raises an alarm. That leaves the operator a day to
 /// act.
@@ -80,7 +80,7 @@ const DISK_FORECAST_HORIZON: Duration = Duration::from_secs(24 * 3600);
 /// The store's count of damaged reads at the last check.
 #[derive(Debug, Default)]
 struct ReportedDamage {
-    read_count: u64,
+    damaged_read_count: u64,
     /// Whether the count rose between the last two checks.
     has_grown: bool,
 }
@@ -121,11 +121,11 @@ pub struct Alarms {
     membership: Arc<Membership>,
     black_box: Arc<BlackBox>,
     sampler: Arc<Sampler>,
-    clients: Arc<ClientCounter>,
+    client_counter: Arc<ClientCounter>,
     /// Tracks which alarms are raised, from the findings of each check.
-    board: Mutex<Board>,
+    alarm_board: Mutex<AlarmBoard>,
     /// Measures how long incoming handoff has made no progress.
-    handoff_stall: Mutex<Stall>,
+    handoff_stall: Mutex<TransferStall>,
     reported_damage: Mutex<ReportedDamage>,
     /// The number of dropped log lines at the last check.
     dropped_log_lines: Mutex<u64>,
@@ -135,7 +135,7 @@ pub struct Alarms {
     /// Why there is no local control socket.
     no_socket_reason: OnceLock<String>,
     /// When each gossiped alarm first arrived.
-    first_gossiped: Mutex<gossiped::FirstReported>,
+    gossip_arrival_times: Mutex<gossiped::ArrivalTimes>,
 }
 
 impl Alarms {
@@ -153,7 +153,7 @@ impl Alarms {
         membership: Arc<Membership>,
         black_box: Arc<BlackBox>,
         sampler: Arc<Sampler>,
-        clients: Arc<ClientCounter>,
+        client_counter: Arc<ClientCounter>,
     ) -> Self {
         Self {
             clock: runtime.clock.clone(),
@@ -170,8 +170,8 @@ impl Alarms {
             membership,
             black_box,
             sampler,
-            clients,
-            board: Mutex::default(),
+            client_counter,
+            alarm_board: Mutex::default(),
             handoff_stall: Mutex::default(),
             reported_damage: Mutex::default(),
             dropped_log_lines: Mutex::default(),
@@ -179,7 +179,7 @@ impl Alarms {
             refused_threads: Mutex::default(),
             page_faults: Mutex::default(),
             no_socket_reason: OnceLock::default(),
-            first_gossiped: Mutex::default(),
+            gossip_arrival_times: Mutex::default(),
         }
     }
 
@@ -192,16 +192,17 @@ impl Alarms {
     /// Like [`Self::list`], but requests the details from the peers, so that alarms with different
     /// causes are not merged.
     pub async fn list_with_causes(&self) -> Vec<Alarm> {
-        self.merge_shared_alarms(self.with_causes(self.unmerged_alarms()).await)
+        self.merge_shared_alarms(self.fetch_causes(self.unmerged_alarms()).await)
     }
 
-    /// Lists the alarms for the health verdict. Like [`Self::list`], but requests the details from
-    /// the peers if an alarm's code alone does not identify the affected resource or cause.
+    /// Lists the alarms for the verdict, the summary of the cluster's health. Like [`Self::list`],
+    /// but requests the details from the peers if an alarm's code alone does not identify the
+    /// affected resource or cause.
     pub async fn list_for_verdict(&self) -> Vec<Alarm> {
         let alarms = self.list();
         if alarms
             .iter()
-            .any(|alarm| alarm.code.is_about_usage() || alarm.code.is_shared())
+            .any(|alarm| alarm.code.is_about_usage() || alarm.code.has_common_cause())
         {
             return self.list_with_causes().await;
         }
@@ -211,13 +212,13 @@ impl Alarms {
     /// The local and the gossiped alarms, before alarms with a shared cause are merged.
     pub(crate) fn unmerged_alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.local_alarms();
-        let local_keys: BTreeSet<Key> = alarms.iter().map(Alarm::key).collect();
+        let local_keys: BTreeSet<AlarmKey> = alarms.iter().map(Alarm::key).collect();
         alarms.extend(
             self.gossiped_alarms()
                 .into_iter()
                 .filter(|alarm| !local_keys.contains(&alarm.key())),
         );
-        self.note_cluster_wide(&mut alarms);
+        self.add_cluster_wide_notes(&mut alarms);
         group_by_root_cause(alarms)
     }
 
@@ -229,9 +230,9 @@ impl Alarms {
             wall_ms: WallTime::now().as_millis(),
         };
 
-        let mut board = self.board.lock();
-        board.update(findings, now);
-        let raised_alarms = board.alarms();
+        let mut alarm_board = self.alarm_board.lock();
+        alarm_board.update(findings, now);
+        let raised_alarms = alarm_board.alarms();
         // Publish under the lock, so that an older result never replaces a newer one.
         self.cluster.publish_alarms(&raised_alarms);
         raised_alarms
@@ -239,7 +240,7 @@ impl Alarms {
 
     /// The alarms of all nodes, without duplicates.
     pub async fn collect_from_all_nodes(&self) -> AllAlarms {
-        let mut all = AllAlarms {
+        let mut all_alarms = AllAlarms {
             alarms: Vec::new(),
             unanswered: BTreeMap::new(),
         };
@@ -251,28 +252,31 @@ impl Alarms {
             let alarms = match response.response {
                 // Skip a node whose release is too old. The other machines refuse its connections,
                 // so it wrongly reports them as down.
-                Ok(_) if self.cluster.is_unsupported(response.node) => continue,
+                Ok(_) if self.cluster.runs_unsupported_release(response.node) => continue,
                 Ok(DiagnosisResponse::Alarms(alarms)) => alarms,
                 Ok(_) => {
-                    all.unanswered
+                    all_alarms
+                        .unanswered
                         .insert(response.node, "its answer is not understood".to_owned());
                     continue;
                 }
                 Err(reason) => {
-                    all.unanswered.insert(response.node, reason.to_owned());
+                    all_alarms
+                        .unanswered
+                        .insert(response.node, reason.to_owned());
                     continue;
                 }
             };
             for alarm in alarms.into_iter().take(RESPONSE_ALARMS_MAX) {
-                all.add(response.node, &alarm);
+                all_alarms.add(response.node, &alarm);
             }
         }
 
-        all.add_gossiped(self.gossiped_alarms());
-        all.drop_refuted();
-        self.note_cluster_wide_collected(&mut all);
-        self.merge_shared_collected(&mut all);
-        all
+        all_alarms.add_gossiped(self.gossiped_alarms());
+        all_alarms.drop_refuted_vanish_reports();
+        self.add_cluster_wide_notes_to_collected(&mut all_alarms);
+        self.merge_collected_shared_alarms(&mut all_alarms);
+        all_alarms
     }
 
     /// This node's response to an alarms request.
@@ -288,7 +292,7 @@ impl Alarms {
     /// Runs all checks: first the checks of this node, then the checks of the cluster.
     fn findings(&self) -> Vec<Finding> {
         let mut findings = self.disk_findings();
-        findings.extend(self.missing_file());
+        findings.extend(self.missing_file_finding());
         findings.extend(self.store_findings());
         findings.extend(self.process_findings());
 
@@ -298,7 +302,7 @@ impl Alarms {
             .into_iter()
             .partition(RefusalView::is_caused_by_token);
         findings.extend(self.access_refused_finding(&token_refusals));
-        findings.extend(self.requests_refused(&other_refusals));
+        findings.extend(self.refused_requests_finding(&other_refusals));
 
         findings.extend(self.config_refused_finding());
         findings.extend(self.divergence_finding());
@@ -326,8 +330,8 @@ impl Alarms {
             finding.facts.machine = Some(name.clone());
         }
 
-        // Skip the cluster checks on a node that has left. The members no longer respond to it, so
-        // its view of the cluster is wrong.
+        // Skip the cluster checks if this node has left the cluster. The members no longer respond
+        // to it, so its view of the cluster is wrong.
         if self.control.check_membership().is_err() {
             return findings;
         }
@@ -346,22 +350,25 @@ impl Alarms {
     }
 
     /// A finding about this machine.
-    fn own_finding(&self, code: Code, cause: String, to_do: impl Into<String>) -> Finding {
-        Finding::new(code, self.own_subject(), cause, to_do)
+    fn own_finding(&self, code: Code, cause: String, remedy: impl Into<String>) -> Finding {
+        Finding::new(code, self.own_subject(), cause, remedy)
     }
 
     /// This node's label, capitalized for the start of a sentence.
     fn own_label(&self) -> String {
-        quorum::node_label(&self.control.state(), self.cluster.identity.node)
+        quorum::capitalized_node_label(&self.control.state(), self.cluster.identity.node)
     }
 
     fn disk_findings(&self) -> Vec<Finding> {
         let health = self.disk.health();
-        let free_mib = to_mib(health.space.map_or(0, |space| space.free));
+        let free_mib = to_mib(health.space.map_or(0, |space| space.free_bytes));
         let data_dir = self.disk.dir().display();
         let mut findings = Vec::new();
         if let Some(missing_dir) = &health.missing_directory {
-            findings.push(roots::missing_directory(missing_dir, self.own_subject()));
+            findings.push(roots::missing_directory_finding(
+                missing_dir,
+                self.own_subject(),
+            ));
         }
 
         if let Some(inodes_left) = health.space.and_then(|space| space.free_inodes_if_short()) {
@@ -369,22 +376,22 @@ impl Alarms {
                 "There is no room for more files (inodes): {inodes_left} are left, although {free_mib} MiB are free. Some \
                  program makes many small files there. Writes are refused; reads and deletes still work."
             );
-            let to_do = format!(
+            let remedy = format!(
                 "Delete files on the same disk as {data_dir}, but none inside {data_dir}. Writes then work again \
                                  by themselves."
             );
-            findings.push(self.own_finding(Code::DiskFull, cause, to_do));
+            findings.push(self.own_finding(Code::DiskFull, cause, remedy));
         } else if health.disk_full {
             let reserve_mib = to_mib(self.disk.reserve_bytes());
             let cause = format!(
                 "The disk is almost full: {free_mib} MiB are free, and {reserve_mib} MiB must stay free. Writes are refused; \
                  reads and deletes still work."
             );
-            let to_do = format!(
+            let remedy = format!(
                 "Remove a bucket or keys, or delete files on the same disk as {data_dir}, but none inside {data_dir}. \
                  Writes then work again by themselves."
             );
-            findings.push(self.own_finding(Code::DiskFull, cause, to_do));
+            findings.push(self.own_finding(Code::DiskFull, cause, remedy));
         }
 
         if let Forecast::ReachesReserve {
@@ -400,30 +407,30 @@ impl Alarms {
                 "If the disk fills as fast as in the last hours ({} MiB a day), it is full in {hours} h {minutes} \
                  min.{}",
                 to_mib(bytes_per_day),
-                self.clients.describe_dominant_client()
+                self.client_counter.describe_dominant_client()
             );
-            let to_do = format!(
+            let remedy = format!(
                 "Delete files on the same disk as {data_dir}, but none inside {data_dir}; or add machines."
             );
-            findings.push(self.own_finding(Code::DiskForecast, cause, to_do));
+            findings.push(self.own_finding(Code::DiskForecast, cause, remedy));
         }
 
         if let Some(cause) = self.slow_disk_cause() {
-            let to_do = "Look at the disk and at what else uses it. Every write waits for it.";
-            findings.push(self.own_finding(Code::SlowDisk, cause, to_do));
+            let remedy = "Look at the disk and at what else uses it. Every write waits for it.";
+            findings.push(self.own_finding(Code::SlowDisk, cause, remedy));
         }
         findings
     }
 
     fn slow_disk_cause(&self) -> Option<String> {
-        let began_ms = self
+        let sync_began_ms = self
             .store
             .journal()
             .stats()
             .busy_since_ms
             .load(Ordering::Relaxed);
-        let sync_duration = SteadyTime::from_millis(began_ms).elapsed();
-        if began_ms > 0 && sync_duration > SYNC_HUNG_AFTER {
+        let sync_duration = SteadyTime::from_millis(sync_began_ms).elapsed();
+        if sync_began_ms > 0 && sync_duration > SYNC_HUNG_AFTER {
             return Some(format!(
                 "The disk has not finished writing for {} s.",
                 sync_duration.as_secs()
@@ -434,7 +441,7 @@ impl Alarms {
 
         // Do not blame the disk if the process is starved of CPU time, because that also makes
         // syncs seem slow.
-        let (late_percent, _) = self.membership.lateness();
+        let (late_percent, _) = self.membership.timer_lateness();
         if late_percent >= LATE_TIMERS_PERCENT {
             return None;
         }
@@ -446,17 +453,17 @@ impl Alarms {
 
     fn store_findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
-        let progress = self.store.progress();
+        let progress = self.store.index_progress();
         if let Some(failure) = progress.failure() {
-            let to_do = match self.disk.health().index_lacked_room {
+            let remedy = match self.disk.health().index_lacked_room {
                 true => "Make room on the disk. Ringfort then restarts by itself.",
                 false => "Wait: Ringfort restarts and checks it.",
             };
             let cause = format!("The index cannot be changed ({}).", failure.reason);
-            findings.push(self.own_finding(Code::IndexFailed, cause, to_do));
+            findings.push(self.own_finding(Code::IndexFailed, cause, remedy));
         }
 
-        if self.disk.health().index_slow {
+        if self.disk.health().is_index_stuck {
             let cause = format!(
                 "The index is busy with one step for {} s.",
                 progress.busy_for().as_secs()
@@ -464,8 +471,8 @@ impl Alarms {
             findings.push(self.own_finding(Code::IndexSlow, cause, "Look at the disk."));
         }
 
-        if self.store.overlay_bytes() > OVERLAY_BYTES_MAX / 2 {
-            let top_clients = self.clients.describe_dominant_client();
+        if self.store.overlay_bytes() > UNINDEXED_BYTES_MAX / 2 {
+            let top_clients = self.client_counter.describe_dominant_client();
             let cause = format!(
                 "Writes come faster than they can be indexed. Some may be refused with 503.{top_clients}"
             );
@@ -482,21 +489,21 @@ impl Alarms {
 
     fn corruption_finding(&self) -> Option<Finding> {
         let damage = self.store.damage().summary();
-        let mut reported = self.reported_damage.lock();
-        reported.has_grown = damage.count > reported.read_count;
-        reported.read_count = damage.count;
+        let mut reported_damage = self.reported_damage.lock();
+        reported_damage.has_grown = damage.count > reported_damage.damaged_read_count;
+        reported_damage.damaged_read_count = damage.count;
 
         let is_unreadable = !self.store.gaps().is_empty();
         let (partition, detail) = damage
-            .last
+            .latest_damage
             .map_or((None, String::new()), |(partition, detail)| {
                 (Some(partition), detail)
             });
         let location = match partition {
-            Some(partition) if reported.has_grown || is_unreadable => {
+            Some(partition) if reported_damage.has_grown || is_unreadable => {
                 format!("partition {partition}: {detail}")
             }
-            None if reported.has_grown || is_unreadable => "a part of the index".to_owned(),
+            None if reported_damage.has_grown || is_unreadable => "a part of the index".to_owned(),
             Some(_) | None => return None,
         };
 
@@ -511,25 +518,25 @@ impl Alarms {
         };
 
         let cause = format!("Stored data cannot be read ({location}). {copies_note}");
-        let to_do = "Check the disk. The machine repairs what it can, and another alarm names any keys that are still lost. \
+        let remedy = "Check the disk. The machine repairs what it can, and another alarm names any keys that are still lost. \
                      This alarm ends a minute after the repair.";
-        Some(self.own_finding(Code::CorruptRecord, cause, to_do))
+        Some(self.own_finding(Code::CorruptRecord, cause, remedy))
     }
 
     fn node_findings(&self) -> Vec<Finding> {
         let mut findings = self.duplicate_node_findings();
         if let Some(LossView {
-            why: Some(why),
-            merged,
-            partitions,
+            cause: Some(why),
+            refilled_partitions,
+            total_partitions,
             is_blocked,
-        }) = self.durability.loss()
+        }) = self.durability.loss_view()
         {
             let cause = format!(
                 "This machine lost data that it had confirmed: {why}. It copies the data back from the other \
-                 machines, and answers no requests until then: {merged} of {partitions} parts are back."
+                 machines, and answers no requests until then: {refilled_partitions} of {total_partitions} parts are back."
             );
-            let to_do = if self.control.group.vote_guard().has_lost_vote() {
+            let remedy = if self.control.raft.vote_guard().has_lost_vote() {
                 "Leave it running; it waits for the other machines to elect a leader. If one of them is recovering \
                  too, or is gone for ever, stop a machine that is intact and run `ringfort recover control` there."
             } else if is_blocked {
@@ -539,17 +546,17 @@ impl Alarms {
                 "Leave it running, and check its disk. It waits while another machine is down or has damaged data. If \
                  that one is gone for ever, run `ringfort remove NODE --accept-loss`."
             };
-            findings.push(self.own_finding(Code::Recovering, cause, to_do));
+            findings.push(self.own_finding(Code::Recovering, cause, remedy));
         }
 
         if let Some(why) = self.control.departure_reason.get() {
             let cause = format!("The cluster does not accept this machine any more ({why}).");
-            let to_do = "Stop it and rename its data directory. Then let it join as a new machine: `ringfort invite` \
+            let remedy = "Stop it and rename its data directory. Then let it join as a new machine: `ringfort invite` \
                 prints the command.";
-            findings.push(self.own_finding(Code::Removed, cause, to_do));
+            findings.push(self.own_finding(Code::Removed, cause, remedy));
         }
 
-        if let Some((cause, to_do)) = self
+        if let Some((cause, remedy)) = self
             .configuration
             .current()
             .certificate
@@ -557,7 +564,7 @@ impl Alarms {
             .and_then(|view| view.expiry_cause_and_remedy(WallTime::now().as_millis()))
         {
             let cause = format!("{cause}.");
-            findings.push(self.own_finding(Code::CertificateEnds, cause, as_sentence(to_do)));
+            findings.push(self.own_finding(Code::CertificateEnds, cause, as_sentence(remedy)));
         }
 
         findings.extend(self.stuck_transfer_finding());
@@ -582,17 +589,18 @@ impl Alarms {
                 "Nothing reads the output of this machine: {unshown} lines of its log were not shown there since the \
                  start. They are in `ringfort logs`."
             );
-            let to_do =
+            let remedy =
                 "Look at what takes its output: the system journal, a pipe, or a stopped terminal.";
-            return Some(self.own_finding(Code::LogDropped, cause, to_do));
+            return Some(self.own_finding(Code::LogDropped, cause, remedy));
         }
 
         let cause = format!(
             "Lines of the log are dropped: since the start {flooded} because one place logged too much, and \
              {lost} for lack of room."
         );
-        let to_do = "Look in its log for a line that comes again and again, and correct its cause.";
-        Some(self.own_finding(Code::LogDropped, cause, to_do))
+        let remedy =
+            "Look in its log for a line that comes again and again, and correct its cause.";
+        Some(self.own_finding(Code::LogDropped, cause, remedy))
     }
 
     fn stuck_transfer_finding(&self) -> Option<Finding> {
@@ -600,12 +608,12 @@ impl Alarms {
         let partitions_left = if self.handoff.current_pause().is_some() {
             0
         } else {
-            progress.partitions
+            progress.remaining_partitions
         };
 
         let stalled_ms = self.handoff_stall.lock().observe(
             partitions_left,
-            progress.bytes,
+            progress.received_bytes,
             SteadyTime::now().as_millis(),
         );
         if stalled_ms < millis(TRANSFER_STUCK_AFTER) {
@@ -616,8 +624,8 @@ impl Alarms {
             "{partitions_left} parts of the data are to be copied to this machine, and nothing came for {} s.",
             stalled_ms / 1000
         );
-        let to_do = "Start the machines that are down. If none is, look for `handoff` in its log.";
-        Some(self.own_finding(Code::TransferStuck, cause, to_do))
+        let remedy = "Start the machines that are down. If none is, look for `handoff` in its log.";
+        Some(self.own_finding(Code::TransferStuck, cause, remedy))
     }
 
     /// Checks the other nodes and the cluster as a whole.
@@ -627,15 +635,15 @@ impl Alarms {
         findings.extend(self.peer_findings(&state));
 
         if let Some(pause) = self.handoff.current_pause()
-            && !is_synced(&state)
+            && !are_all_partitions_synced(&state)
         {
             let reason = mark_private(&pause.reason);
             let until = time::rfc3339(pause.until_ms);
             let cause = format!(
                 "Copying is paused until {until} ({reason}), and some machines do not have all of their data."
             );
-            let to_do = "Let it go on: `ringfort ring resume`.";
-            findings.push(Finding::of_cluster(Code::HandoffPaused, cause, to_do));
+            let remedy = "Let it go on: `ringfort ring resume`.";
+            findings.push(Finding::of_cluster(Code::HandoffPaused, cause, remedy));
         }
 
         findings.extend(self.clock_findings());
@@ -646,7 +654,7 @@ impl Alarms {
         let peer_status = self.cluster.peer_status();
         let own_label = self.own_label();
         let mut findings = Vec::new();
-        let mut suspicions = BTreeMap::new();
+        let mut suspicion_counts = BTreeMap::new();
         for (node, member) in state
             .members
             .iter()
@@ -673,17 +681,17 @@ impl Alarms {
                     &link_cause,
                 ));
                 let round_trip = self.cluster.round_trip(*node);
-                let throughput = self.control.group.throughput(*node);
+                let throughput = self.control.raft.throughput(*node);
                 findings.extend(links::slow_link(
                     *node, member, peer, &own_label, round_trip, throughput,
                 ));
 
                 let is_sending = peer.is_sending(SteadyTime::now().as_millis())
                     || self.cluster.has_recent_traffic(*node);
-                let trouble = self.membership.link_monitor.last_dial_failure(*node);
+                let connect_failure = self.membership.link_monitor.last_dial_failure(*node);
                 let evidence = members::PeerEvidence {
                     exit_reason,
-                    connect_failure: trouble,
+                    connect_failure,
                     is_sending,
                 };
                 findings.extend(members::down_findings(*node, member, peer, evidence));
@@ -696,7 +704,7 @@ impl Alarms {
                     &own_label,
                     break_count,
                 ));
-                suspicions.insert(*node, self.membership.suspicion_count(*node));
+                suspicion_counts.insert(*node, self.membership.suspicion_count(*node));
             }
         }
 
@@ -708,7 +716,7 @@ impl Alarms {
         };
         findings.extend(links::flapping_members(
             self.cluster.identity.node,
-            &suspicions,
+            &suspicion_counts,
             name_of,
         ));
         findings
@@ -744,8 +752,8 @@ impl Alarms {
             .map(|jumped_ms| clock_jump_finding(me, &self.cluster.identity.name, jumped_ms));
 
         let has_jump_finding = |node| node == me && jump_finding.is_some();
-        let skewed = detect::skewed_clocks(&offsets, me);
-        let own_behind_ms = skewed
+        let skewed_clocks = detect::skewed_clocks(&offsets, me);
+        let own_behind_ms = skewed_clocks
             .iter()
             .find(|(node, _)| *node == me)
             .map_or(0, |(_, offset_ms)| offset_ms.saturating_neg());
@@ -753,11 +761,11 @@ impl Alarms {
             .clock_behind_ms
             .store(u64::try_from(own_behind_ms).unwrap_or(0), Ordering::Relaxed);
 
-        let skewed = skewed
+        let skewed_clocks = skewed_clocks
             .into_iter()
             .filter(|(node, _)| !has_jump_finding(*node));
         let state = self.control.state();
-        let mut findings: Vec<Finding> = skewed
+        let mut findings: Vec<Finding> = skewed_clocks
             .map(|(node, offset_ms)| clock_skew_finding(&state, node, offset_ms))
             .collect();
         findings.extend(jump_finding);
@@ -766,9 +774,10 @@ impl Alarms {
 }
 
 impl AllAlarms {
-    /// Drops reports that a node vanished if that node has responded. The reporter has only lost
-    /// its own link to the node.
-    fn drop_refuted(&mut self) {
+    /// Drops each alarm that a node has vanished (stopped responding without a shutdown) if that
+    /// node has answered this query. The node that raised the alarm has then only lost its own link
+    /// to that node.
+    fn drop_refuted_vanish_reports(&mut self) {
         let unanswered = &self.unanswered;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {
             let follows_from_vanished =
@@ -790,7 +799,7 @@ impl AllAlarms {
             other.alarm.code == alarm.code && other.alarm.subject == alarm.subject
         };
         match self.alarms.iter_mut().find(is_same_alarm) {
-            Some(existing) => existing.told_by.push(node),
+            Some(existing_alarm) => existing_alarm.told_by.push(node),
             None => self.alarms.push(ReportedAlarm {
                 alarm,
                 told_by: vec![node],
@@ -802,10 +811,10 @@ impl AllAlarms {
 fn crash_loop_finding(node: NodeId, member: &Member, exit_reason: &str) -> Finding {
     let name = &member.name;
     let cause = format!("Machine `{name}` fails at every start: it {exit_reason}.");
-    let to_do = format!(
+    let remedy = format!(
         "Run `ringfort rescue` on `{name}`. Its console, at the address that devices use, says the same."
     );
-    Finding::of_node(Code::CrashLoop, node, cause, to_do)
+    Finding::of_node(Code::CrashLoop, node, cause, remedy)
 }
 
 fn clock_skew_finding(state: &State, node: NodeId, offset_ms: i64) -> Finding {
@@ -816,12 +825,12 @@ fn clock_skew_finding(state: &State, node: NodeId, offset_ms: i64) -> Finding {
         state.machine_label(node),
         CLOCK_SKEW_MAX.as_secs()
     );
-    let to_do = "Correct the clock, and use NTP to keep it correct.";
+    let remedy = "Correct the clock, and use NTP to keep it correct.";
     // Delay the alarm: a clock that is being set is briefly wrong, and gossip about it is a few
     // seconds old.
     Finding {
         raise_delay_ms: millis(CLOCK_SKEW_GRACE),
-        ..Finding::of_node(Code::ClockSkew, node, cause, to_do)
+        ..Finding::of_node(Code::ClockSkew, node, cause, remedy)
     }
 }
 
@@ -843,21 +852,21 @@ fn clock_jump_finding(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
         "The clock of machine `{name}` went {direction} by {}.",
         two_unit_duration(jumped_ms.unsigned_abs())
     );
-    let to_do = format!(
+    let remedy = format!(
         "If the clock is correct now, do nothing. If not, correct it, and use NTP to keep it correct: \
                          {consequence}."
     );
-    Finding::of_node(Code::ClockSkew, node, cause, to_do)
+    Finding::of_node(Code::ClockSkew, node, cause, remedy)
 }
 
 /// Capitalizes the first letter and appends a full stop.
 fn as_sentence(text: &str) -> String {
-    let mut letters = text.chars();
-    let first_letter = letters
+    let mut chars = text.chars();
+    let first_letter = chars
         .next()
         .map(|first_letter| first_letter.to_uppercase().to_string())
         .unwrap_or_default();
-    format!("{first_letter}{}.", letters.as_str())
+    format!("{first_letter}{}.", chars.as_str())
 }
 
 fn to_mib(bytes: u64) -> u64 {

@@ -1,8 +1,9 @@
 //! The black box replicates a node's logs to other machines, so that they survive the loss of the
-//! node. Each node sends new lines to its holders: the next two nodes of the committed layout,
-//! preferring other zones. A holder stores its copy, called a box, under `blackbox/peers/NODE/LOG`.
-//! Sending resumes after the holder's last line. New lines go out at once, and an idle machine
-//! still sends its periodic metrics, called figures.
+//! node. Each node sends new lines to its *holders*: the two partition owners that follow it in the
+//! order of node ids, preferring other zones. A holder stores each log under
+//! `blackbox/peers/NODE/LOG`. All that it stores about one node is that node's *box*. There are
+//! three logs: the main log, the timeline (cluster events) and the figures (periodic samples of
+//! metrics). After an interruption, sending resumes after the last line that the holder has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,8 +23,8 @@ use crate::logs::Logs;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    BLACK_BOX_BYTES_MAX, BLACK_BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX,
-    LOG_SEGMENT_BYTES,
+    BLACK_BOX_BYTES_MAX, BLACK_BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_SEGMENT_BYTES,
+    PEER_CLOCK_AHEAD_MS_MAX,
 };
 use ringfort_base::{sort, time};
 use ringfort_observe::logline;
@@ -47,14 +48,14 @@ use ringfort_store::partition::open::DiskStore;
 
 /// The size limit of the main log in one node's box, enough for hundreds of thousands of lines.
 const BOX_LOG_BYTES_MAX: u64 = 31 * 1024 * 1024;
-/// The space reserved for the log indexes in one node's box. The indexes need far less.
+/// The space reserved for the index files of the logs in one node's box. They need far less.
 const BOX_INDEX_BYTES_MAX: u64 = 1024 * 1024;
 /// The size limit of each of the other two logs in one node's box: the timeline and the figures.
 const BOX_SMALL_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The number of nodes that keep a copy of each node's logs.
 const HOLDER_COUNT: usize = 2;
 /// The maximum number of bytes of one log that are sent to a holder per [`SEND_INTERVAL`].
-const BOX_PAGE_BYTES_MAX: usize = 256 * 1024;
+const BATCH_BYTES_MAX: usize = 256 * 1024;
 /// The pause between two sends. A sudden crash loses only the lines of this last interval.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
 /// A holder that is new or far behind gets only this many bytes from the end of a log, so that it
@@ -65,16 +66,16 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The maximum number of lines in one request between nodes.
 const REQUEST_LINES_MAX: usize = 4096;
 
-/// The directory of the logs, under the data directory.
-pub const DIR: &str = "blackbox";
-/// The timeline's directory within `blackbox`.
+/// The directory of the black box, under the data directory.
+pub const BLACKBOX_DIR: &str = "blackbox";
+/// The directory of the timeline (the log of cluster events), under `blackbox`.
 pub const TIMELINE_DIR: &str = "timeline";
 /// The directory of other nodes' logs, under `blackbox`.
 pub(super) const PEERS_DIR: &str = "peers";
 
 /// The logs that are replicated. Each is a directory under `blackbox`. In all of them, a line
 /// begins with the same fields as a line of the main log.
-pub(super) const LOGS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
+pub(super) const REPLICATED_LOGS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
 
 // The logs, indexes and crash reports of one node must fit into its box.
 const _: () = assert!(
@@ -89,14 +90,14 @@ const _: () = assert!(
 struct OpenCopy {
     writer: Writer,
     /// The hybrid logical clock (HLC) timestamp of the copy's last line.
-    last_stamp: Option<u64>,
+    last_timestamp: Option<u64>,
 }
 
 /// How much of one log has been sent to one holder.
 #[derive(Debug, Clone, Copy, Default)]
 struct SendProgress {
-    /// The next position to read in the local log. `None` until the holder has reported its last
-    /// line.
+    /// The next position to read in the local log. `None` until the holder has reported where its
+    /// copy ends.
     position: Option<u64>,
     /// The earliest time for a retry after a failed send.
     retry_at: Option<Instant>,
@@ -121,7 +122,7 @@ pub struct BlackBox {
     telemetry: Arc<Telemetry>,
     open_copies: Arc<Mutex<BTreeMap<(NodeId, &'static str), OpenCopy>>>,
     /// Changes after each append to the timeline or the figures.
-    appended: watch::Sender<u64>,
+    append_count: watch::Sender<u64>,
     logs: OnceLock<Logs>,
 }
 
@@ -135,7 +136,7 @@ impl BlackBox {
             store: runtime.store.clone(),
             telemetry: runtime.telemetry.clone(),
             open_copies: Arc::default(),
-            appended: watch::Sender::default(),
+            append_count: watch::Sender::default(),
             logs: OnceLock::default(),
         }
     }
@@ -179,18 +180,18 @@ impl BlackBox {
 
         // If the position is unknown, ask the holder for the timestamp of its last line.
         let position = progress.position;
-        let mut last_stamp = None;
+        let mut last_timestamp = None;
         if position.is_none() {
             let log = log.to_owned();
-            last_stamp = self
-                .request_last_stamp(holder, DiagnosisRequest::LogEnd { log })
+            last_timestamp = self
+                .request_last_timestamp(holder, DiagnosisRequest::LogEnd { log })
                 .await?;
         }
 
-        let read_task = worker::block_io(READING_LOGS, move || {
+        let read_task = worker::block_io(READ_TASK_NAME, move || {
             let position = match position {
                 Some(position) => Ok(position),
-                None => resume_position(&reader, last_stamp),
+                None => resume_position(&reader, last_timestamp),
             };
             position.and_then(|position| read_batch(&reader, position))
         });
@@ -202,7 +203,7 @@ impl BlackBox {
 
         if !lines.is_empty() {
             let log = log.to_owned();
-            self.request_last_stamp(holder, DiagnosisRequest::StoreLines { log, lines })
+            self.request_last_timestamp(holder, DiagnosisRequest::StoreLines { log, lines })
                 .await?;
         }
 
@@ -213,7 +214,7 @@ impl BlackBox {
     /// Sends a request to a holder, and returns the timestamp of the last line in the holder's
     /// copy. The outer `None` means that the request failed, and the inner `None` that the copy is
     /// empty.
-    async fn request_last_stamp(
+    async fn request_last_timestamp(
         &self,
         holder: NodeId,
         request: DiagnosisRequest,
@@ -223,18 +224,19 @@ impl BlackBox {
             .diagnose(holder, &request, DIAGNOSIS_TIMEOUT)
             .await
         {
-            Ok(DiagnosisResponse::LogEnd(last_stamp)) => Some(last_stamp),
+            Ok(DiagnosisResponse::LogEnd(last_timestamp)) => Some(last_timestamp),
             Ok(_) | Err(_) => None,
         }
     }
 
-    /// Wakes the sender after an append to the timeline or the figures.
+    /// Wakes the background worker that sends the logs, after an append to the timeline or the
+    /// figures.
     pub(crate) fn wake_sender(&self) {
-        self.appended.send_modify(|append_count| *append_count += 1);
+        self.append_count.send_modify(|count| *count += 1);
     }
 
     pub(crate) fn blackbox_dir(&self) -> PathBuf {
-        self.disk.dir().join(DIR)
+        self.disk.dir().join(BLACKBOX_DIR)
     }
 
     /// The directory of the local copy of another node's log.
@@ -245,16 +247,17 @@ impl BlackBox {
             .join(log)
     }
 
-    /// Responds with the timestamp of the last line in the local copy of the sender's log.
+    /// Responds with the timestamp of the last line in the local copy of a log of the node
+    /// `sender`.
     pub async fn handle_log_end(&self, sender: NodeId, log: String) -> DiagnosisResponse {
         self.with_copy(sender, log, |copy| {
-            DiagnosisResponse::LogEnd(copy.last_stamp)
+            DiagnosisResponse::LogEnd(copy.last_timestamp)
         })
         .await
     }
 
     /// Appends lines of another node to the local copy.
-    pub async fn handle_keep_lines(
+    pub async fn handle_store_lines(
         &self,
         sender: NodeId,
         log: String,
@@ -271,10 +274,12 @@ impl BlackBox {
                 DiagnosisResponse::Refused("lines of another node could not be written".to_owned())
             };
 
-            // A batch that is sent twice contains the last stored line, so skip up to and including
-            // that line.
+            // A retry may repeat lines that are already stored. Skip them, up to and including the
+            // last line of the copy.
             let is_last_stored = |line: &Blob| {
-                logs::read_mark(&line.0).is_some_and(|mark| Some(mark.timestamp) == copy.last_stamp)
+                logs::indexed_properties(&line.0).is_some_and(|line_properties| {
+                    Some(line_properties.timestamp) == copy.last_timestamp
+                })
             };
             let duplicate_count = lines
                 .iter()
@@ -283,28 +288,29 @@ impl BlackBox {
 
             for line in lines.into_iter().skip(duplicate_count) {
                 // Accept only new lines that the sender wrote itself.
-                let mark = logs::read_mark(&line.0).filter(|mark| {
-                    copy.last_stamp
-                        .is_none_or(|last_stamp| is_new_stamp(mark.timestamp, last_stamp))
+                let line_properties = logs::indexed_properties(&line.0).filter(|line_properties| {
+                    copy.last_timestamp.is_none_or(|last_timestamp| {
+                        is_new_timestamp(line_properties.timestamp, last_timestamp)
+                    })
                 });
                 let is_from_sender =
-                    logline::head(&line.0).is_some_and(|head| head.key.node == sender);
-                let Some(mark) = mark else {
+                    logline::parse_head(&line.0).is_some_and(|head| head.key.node == sender);
+                let Some(line_properties) = line_properties else {
                     continue;
                 };
                 if !is_from_sender {
                     continue;
                 }
 
-                if copy.writer.append(&mark, &line.0).is_err() {
+                if copy.writer.append(&line_properties, &line.0).is_err() {
                     return write_failure();
                 }
-                copy.last_stamp = Some(mark.timestamp);
+                copy.last_timestamp = Some(line_properties.timestamp);
             }
 
             match copy.writer.flush() {
-                Ok(()) => DiagnosisResponse::LogEnd(copy.last_stamp),
-                Err(_full) => write_failure(),
+                Ok(()) => DiagnosisResponse::LogEnd(copy.last_timestamp),
+                Err(_write_error) => write_failure(),
             }
         };
         self.with_copy(sender, log, append).await
@@ -317,7 +323,7 @@ impl BlackBox {
         log: String,
         work: impl FnOnce(&mut OpenCopy) -> DiagnosisResponse + Send + 'static,
     ) -> DiagnosisResponse {
-        let Some(log) = LOGS.into_iter().find(|name| *name == log) else {
+        let Some(log) = REPLICATED_LOGS.into_iter().find(|name| *name == log) else {
             return DiagnosisResponse::Unavailable;
         };
 
@@ -330,8 +336,9 @@ impl BlackBox {
             if let std::collections::btree_map::Entry::Vacant(vacant) =
                 open_copies.entry((node, log))
             {
-                let opened = open_copy(&dir, log).map_err(NodeError::io("opening a black box"))?;
-                vacant.insert(opened);
+                let new_copy =
+                    open_copy(&dir, log).map_err(NodeError::io("opening a black box"))?;
+                vacant.insert(new_copy);
                 // Remove the oldest box if there are too many.
                 if let Some(evicted_node) = evict_oldest_box(&peers_dir, node) {
                     open_copies.retain(|(owner, _), _| *owner != evicted_node);
@@ -364,31 +371,32 @@ impl BlackBox {
     }
 }
 
-const READING_LOGS: &str = "reading this node's logs";
+const READ_TASK_NAME: &str = "reading this node's logs";
 
-/// Whether a line with the timestamp `stamp` is new to a copy that ends at `last_stamp`. A much
-/// lower timestamp also counts as new, because it means that the sender's clock was set back.
-fn is_new_stamp(stamp: u64, last_stamp: u64) -> bool {
-    stamp > last_stamp || Stamp(last_stamp - stamp).ms() >= LOG_AHEAD_MS_MAX
+/// Whether a line with `timestamp` is new to a copy that ends at `last_timestamp`. A much lower
+/// timestamp also counts as new, because it means that the sender's clock was set back.
+fn is_new_timestamp(timestamp: u64, last_timestamp: u64) -> bool {
+    timestamp > last_timestamp || Stamp(last_timestamp - timestamp).ms() >= PEER_CLOCK_AHEAD_MS_MAX
 }
 
-/// The position in the local log at which to resume sending, for a copy that ends at `last_stamp`.
-/// Sending follows positions and not timestamps, because a wrong clock can put those out of order.
-fn resume_position(reader: &Reader, last_stamp: Option<u64>) -> io::Result<u64> {
-    let Some(last_stamp) = last_stamp else {
+/// The position in the local log at which to resume sending, for a copy that ends at
+/// `last_timestamp`. Sending follows positions and not timestamps, because a wrong clock can put
+/// timestamps out of order.
+fn resume_position(reader: &Reader, last_timestamp: Option<u64>) -> io::Result<u64> {
+    let Some(last_timestamp) = last_timestamp else {
         return Ok(0);
     };
 
-    // Find the line with `last_stamp`, or the preceding line if a power cut lost it.
-    for since in [last_stamp, 0] {
+    // Find the line with `last_timestamp`, or the preceding line if a power cut lost it.
+    for since in [last_timestamp, 0] {
         let query = PageQuery {
             since,
-            until: last_stamp,
+            until: last_timestamp,
             lines_max: 1,
             ..PageQuery::default()
         };
         if let Some(line) = reader
-            .page(ReadFrom::Before(u64::MAX), &query, &MatchAll)?
+            .read_page(ReadFrom::Before(u64::MAX), &query, &MatchAll)?
             .lines
             .first()
         {
@@ -400,16 +408,16 @@ fn resume_position(reader: &Reader, last_stamp: Option<u64>) -> io::Result<u64> 
 
 /// Reads the next batch from `position`, but starts at most [`BOX_TAIL_BYTES_MAX`] before the end.
 fn read_batch(reader: &Reader, position: u64) -> io::Result<LineBatch> {
-    let start = position.max(reader.end()?.saturating_sub(BOX_TAIL_BYTES_MAX));
+    let start = position.max(reader.end_position()?.saturating_sub(BOX_TAIL_BYTES_MAX));
     let query = PageQuery {
-        bytes_max: BOX_PAGE_BYTES_MAX,
+        bytes_max: BATCH_BYTES_MAX,
         lines_max: REQUEST_LINES_MAX,
         ..PageQuery::default()
     };
-    let page = reader.page(ReadFrom::From(start), &query, &MatchAll)?;
+    let page = reader.read_page(ReadFrom::From(start), &query, &MatchAll)?;
     Ok(LineBatch {
         lines: logs::to_blobs(page.lines),
-        next_position: page.next,
+        next_position: page.next_position,
         is_at_end: page.is_last,
     })
 }
@@ -420,25 +428,28 @@ fn open_copy(dir: &Path, log: &str) -> io::Result<OpenCopy> {
     } else {
         BOX_SMALL_LOG_BYTES_MAX
     };
-    let bounds = SizeLimits {
+    let size_limits = SizeLimits {
         segment_bytes: LOG_SEGMENT_BYTES.min(total_bytes / 4),
         total_bytes,
     };
 
-    let writer = Writer::open(dir, bounds, logs::read_mark)?;
-    let last_stamp = writer
+    let writer = Writer::open(dir, size_limits, logs::indexed_properties)?;
+    let last_timestamp = writer
         .reader()
         .tail(1)?
         .first()
         .map(|line| line.properties.timestamp);
-    Ok(OpenCopy { writer, last_stamp })
+    Ok(OpenCopy {
+        writer,
+        last_timestamp,
+    })
 }
 
 /// If there are too many boxes, removes the least recently written box and returns its node. The
 /// box of `protected_node` is never removed.
 fn evict_oldest_box(peers_dir: &Path, protected_node: NodeId) -> Option<NodeId> {
     let last_modified = |dir: &Path| {
-        let files = LOGS
+        let files = REPLICATED_LOGS
             .iter()
             .filter_map(|log| std::fs::read_dir(dir.join(log)).ok())
             .flatten()
@@ -464,12 +475,12 @@ fn evict_oldest_box(peers_dir: &Path, protected_node: NodeId) -> Option<NodeId> 
         .into_iter()
         .find(|(_, node)| *node != protected_node)?;
     // A failed removal is retried when the next box opens.
-    let _retried_later = std::fs::remove_dir_all(peers_dir.join(oldest.to_string()));
+    let _removal_result = std::fs::remove_dir_all(peers_dir.join(oldest.to_string()));
     Some(oldest)
 }
 
-/// The nodes that store copies of the logs of `own_node`: the next two that own partitions,
-/// preferring other zones.
+/// The nodes that store copies of the logs of `own_node`: the two partition owners that follow it
+/// in the order of node ids, preferring other zones.
 pub(super) fn holders(own_node: NodeId, state: &State) -> Vec<NodeId> {
     let owns_partitions = |node: &NodeId| state.layout.contains_node(*node);
     let members = state
@@ -491,7 +502,8 @@ pub(super) fn holders(own_node: NodeId, state: &State) -> Vec<NodeId> {
 /// Chooses the holders of the logs of `own_node`, which is in `zone`, among `candidates`.
 fn choose_holders(own_node: NodeId, zone: &str, candidates: &[(NodeId, &str)]) -> Vec<NodeId> {
     let mut candidates = candidates.to_vec();
-    // Sort other zones first. Within that, start at the id after `own_node` and wrap around.
+    // Sort the nodes of other zones first. Then sort by id, starting after `own_node` and wrapping
+    // around.
     sort::by_key(&mut candidates, |(node, other_zone)| {
         (*other_zone == zone, *node < own_node, *node)
     });
@@ -512,8 +524,10 @@ fn choose_holders(own_node: NodeId, zone: &str, candidates: &[(NodeId, &str)]) -
 /// The state of the background worker that sends this node's logs.
 pub struct SenderState {
     /// Changes after each write to the main log.
-    written: watch::Receiver<u64>,
-    appended: watch::Receiver<u64>,
+    main_log_writes: watch::Receiver<u64>,
+    /// Changes after each append to the timeline or the figures.
+    append_count: watch::Receiver<u64>,
+    /// Changes with the cluster's configuration, which determines the holders.
     control_changes: watch::Receiver<u64>,
     progress_by_copy: BTreeMap<(NodeId, &'static str), SendProgress>,
     is_all_sent: bool,
@@ -522,21 +536,21 @@ pub struct SenderState {
 /// Sends new lines of this node's logs to its holders.
 impl Worker<Option<SenderState>> for BlackBox {
     const NAME: &str = "black box";
-    const STOP: Stop = Stop::AtClose;
+    const STOP: Stop = Stop::CancelAfterLastRequest;
 
     async fn work(self: &Arc<Self>, sender_state: &mut Option<SenderState>) -> Wake {
         let Some(logs) = self.logs() else {
             return Wake::Never;
         };
         let sender_state = sender_state.get_or_insert_with(|| SenderState {
-            written: logs.watch_batches_written(),
-            appended: self.appended.subscribe(),
+            main_log_writes: logs.watch_batches_written(),
+            append_count: self.append_count.subscribe(),
             control_changes: self.control.watch_index(),
             progress_by_copy: BTreeMap::new(),
             is_all_sent: false,
         });
-        sender_state.written.mark_unchanged();
-        sender_state.appended.mark_unchanged();
+        sender_state.main_log_writes.mark_unchanged();
+        sender_state.append_count.mark_unchanged();
         sender_state.control_changes.mark_unchanged();
 
         let holders = holders(self.cluster.identity.node, &self.control.state());
@@ -544,10 +558,11 @@ impl Worker<Option<SenderState>> for BlackBox {
             .progress_by_copy
             .retain(|(node, _), _| holders.contains(node));
 
+        // Fault injection can turn the black box off.
         sender_state.is_all_sent = !spare::skips_blackbox();
         if sender_state.is_all_sent {
             for holder in holders {
-                for log in LOGS {
+                for log in REPLICATED_LOGS {
                     let progress = sender_state
                         .progress_by_copy
                         .entry((holder, log))
@@ -562,8 +577,8 @@ impl Worker<Option<SenderState>> for BlackBox {
     async fn signal(&self, sender_state: &mut Option<SenderState>) {
         if let Some(sender_state) = sender_state.as_mut().filter(|state| state.is_all_sent) {
             tokio::select! {
-                _changed = sender_state.written.changed() => {}
-                _changed = sender_state.appended.changed() => {}
+                _changed = sender_state.main_log_writes.changed() => {}
+                _changed = sender_state.append_count.changed() => {}
                 _changed = sender_state.control_changes.changed() => {}
             }
         }
@@ -632,23 +647,23 @@ mod tests {
         let reader = log.writer.reader();
         let mut position = 0;
         let mut line_count = 0;
-        let mut first_stamp = None;
-        let last_stamp = loop {
+        let mut first_timestamp = None;
+        let last_timestamp = loop {
             let batch = read_batch(&reader, position).unwrap();
-            first_stamp = first_stamp
-                .or_else(|| logs::read_mark(&batch.lines[0].0).map(|mark| mark.timestamp));
+            first_timestamp = first_timestamp
+                .or_else(|| logs::indexed_properties(&batch.lines[0].0).map(|mark| mark.timestamp));
             line_count += batch.lines.len();
             position = batch.next_position;
             if batch.is_at_end {
-                break logs::read_mark(&batch.lines.last().unwrap().0)
+                break logs::indexed_properties(&batch.lines.last().unwrap().0)
                     .unwrap()
                     .timestamp;
             }
         };
-        assert!(first_stamp.unwrap() > 1, "not all weeks");
+        assert!(first_timestamp.unwrap() > 1, "not all weeks");
         assert_eq!(
-            (last_stamp, line_count as u64),
-            (20_000, 20_001 - first_stamp.unwrap())
+            (last_timestamp, line_count as u64),
+            (20_000, 20_001 - first_timestamp.unwrap())
         );
         let resumed_batch =
             read_batch(&reader, resume_position(&reader, Some(19_998)).unwrap()).unwrap();
@@ -668,8 +683,8 @@ mod tests {
             ("figures", 9 << 20, 8 << 20),
         ] {
             let mut copy = open_copy(&dir.path().join(log), log).unwrap();
-            let mut n = 0;
-            let mut bytes = 0_u64;
+            let mut line_number = 0;
+            let mut written_bytes = 0_u64;
             let log_bytes_on_disk = || -> u64 {
                 let files = std::fs::read_dir(dir.path().join(log)).unwrap();
                 files
@@ -677,12 +692,12 @@ mod tests {
                     .sum()
             };
             let mut peak_bytes = 0;
-            while bytes < bytes_to_write {
-                n += 1;
-                let record = record(n, 8000);
+            while written_bytes < bytes_to_write {
+                line_number += 1;
+                let record = record(line_number, 8000);
                 logs::append(&mut copy.writer, &record).unwrap();
-                bytes += record.encode().len() as u64;
-                if n % 100 == 0 {
+                written_bytes += record.encode().len() as u64;
+                if line_number % 100 == 0 {
                     copy.writer.flush().unwrap();
                     peak_bytes = peak_bytes.max(log_bytes_on_disk());
                 }

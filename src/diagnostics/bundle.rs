@@ -1,7 +1,8 @@
 //! A diagnostics bundle: the state of the whole cluster in one ZIP file, for support staff who
 //! cannot reach the site. Any machine can create a bundle, which also covers machines that are
-//! gone. Each part has its own deadline, and a failed part is reported without stopping the rest.
-//! Bundles exist only in memory, so that a full disk does not matter.
+//! down. A bundle consists of parts, each a JSON document that one *collector* produces. Each
+//! collector has its own deadline, and a failed collector does not stop the others. Bundles exist
+//! only in memory, so that a full disk does not matter.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Cursor, Read, Write};
@@ -22,14 +23,16 @@ use serde_json::{Value, json};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, DateTime, ZipArchive, ZipWriter};
 
-use crate::activity::Activities;
+use crate::activity::ActivityCollector;
 use crate::alarms::Alarms;
 use crate::bundle::documents::Documents;
 use crate::bundle::error::{CollectError, PackError};
-use crate::bundle::fields::Fields;
+use crate::bundle::fields::FieldClasses;
 use crate::bundle::findings::Findings;
-use crate::bundle::manifest::{ALL_MACHINES, LOCAL_DISK, Origin, THIS_MACHINE};
-use crate::bundle::names::Names;
+use crate::bundle::manifest::{
+    Origin, SOURCE_ALL_MACHINES, SOURCE_LOCAL_DISK, SOURCE_THIS_MACHINE,
+};
+use crate::bundle::names::NameRedactor;
 use crate::crashes::CrashReports;
 use crate::crashes::view::CrashQuery;
 use crate::history::series::{Range, Sample};
@@ -38,7 +41,7 @@ use crate::inside::last_minutes::LastMinutes;
 use crate::log_search::{LineView, LogQuery, LogSearch};
 use crate::secrets::Secrets;
 use crate::status::StatusReporter;
-use crate::summary::Summaries;
+use crate::summary::SummaryCollector;
 use crate::timeline::{Filter, Timeline};
 use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
 use ringfort_base::time::{self, WallTime};
@@ -67,19 +70,19 @@ mod report;
 pub mod sealed;
 
 /// The name of the only document that is stored outside `data/` in the ZIP file.
-pub(crate) const SUMMARY: &str = "summary";
+pub(crate) const SUMMARY_DOCUMENT: &str = "summary";
 /// The timeout for collecting one part. A hung machine must not delay the data of the others.
 const PART_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much history a bundle covers.
 const BUNDLE_SPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 /// The maximum total size of the log lines in a bundle. The limit is low because a bundle contains
-/// each line three times, and is built in memory.
+/// each line three times (as JSON, as plain text and in the HTML report), and is built in memory.
 const BUNDLE_LOG_BYTES: usize = 32 * 1024 * 1024;
 const BUNDLE_BYTES_MAX: usize = 100 * 1024 * 1024;
 /// The size limit of a small bundle. Most mail servers accept this size after base64 encoding.
 const SMALL_BUNDLE_BYTES_MAX: usize = 6 * 1024 * 1024;
 /// The number of bundles that stay in memory.
-const BUNDLES_KEPT: usize = 2;
+const RECENT_BUNDLES_MAX: usize = 2;
 
 /// Options for making a bundle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -127,23 +130,25 @@ pub struct Bundle {
     /// The description without the table of pseudonyms, which [`Self::view_for`] adds.
     pub view: BundleView,
     pseudonym_table: BTreeMap<String, String>,
-    /// Who created the bundle. `None` in the rescue console, whose bundles have no pseudonyms.
+    /// Who created the bundle. `None` if the rescue console, which runs while the node cannot
+    /// start, created it. Such a bundle has no pseudonyms.
     creator: Option<Caller>,
     /// The ZIP file, encrypted to the vendor's key if there is one.
     pub bytes: Bytes,
     /// The unencrypted ZIP file, for local inspection.
     zip: Bytes,
     /// The findings section of the bundle's report, as plain text with the same pseudonyms.
-    pub(super) findings: String,
-    /// The size of the parts into which the bundle was split when it was last emailed.
-    pub(super) part_bytes: Mutex<Option<usize>>,
+    pub(super) findings_text: String,
+    /// The size of the chunks into which the bundle was split when it was last emailed.
+    pub(super) email_chunk_bytes: Mutex<Option<usize>>,
 }
 
 impl Bundle {
     /// The bundle's description. It includes the table of pseudonyms only if the caller is the
     /// creator or an admin.
     pub fn view_for(&self, caller: &Caller) -> BundleView {
-        // The creator may return from another address, or in another session.
+        // Ignore the address and the session, because the creator may come back with different
+        // ones.
         let identity = |caller: &Caller| Caller {
             client_ip: None,
             session: None,
@@ -161,8 +166,8 @@ impl Bundle {
         }
     }
 
-    /// The file name.
-    pub fn name(&self) -> String {
+    /// The name under which the bundle is downloaded or sent.
+    pub fn file_name(&self) -> String {
         let extension = if self.view.encrypted {
             "zip.age"
         } else {
@@ -172,7 +177,7 @@ impl Bundle {
     }
 
     /// Extracts one file, so that a user can review it before the bundle is sent.
-    pub fn file(&self, path: &str) -> Option<Vec<u8>> {
+    pub fn extract_file(&self, path: &str) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         ZipArchive::new(Cursor::new(&self.zip))
             .ok()?
@@ -228,17 +233,16 @@ pub struct Bundles {
     crash_reports: Arc<CrashReports>,
     alarms: Arc<Alarms>,
     last_minutes: Arc<LastMinutes>,
-    activities: Arc<Activities>,
+    activities: Arc<ActivityCollector>,
     status: Arc<StatusReporter>,
     trends: Arc<Trends>,
-    summaries: Arc<Summaries>,
+    summaries: Arc<SummaryCollector>,
     recent_bundles: Mutex<VecDeque<Arc<Bundle>>>,
-    make_lock: tokio::sync::Mutex<()>,
-    /// Held while the local file of unaudited steps (see [`history`]) is rewritten.
+    creation_lock: tokio::sync::Mutex<()>,
+    /// Held while the local file of pending audit records is rewritten. See [`history`].
     history_lock: Mutex<()>,
-    /// False once it is known that no bundle operations are waiting in that local file to be
-    /// written to the audit log.
-    may_have_unaudited: AtomicBool,
+    /// False only if that file is known to hold no records that still have to go to the audit log.
+    may_have_unaudited_steps: AtomicBool,
 }
 
 impl Bundles {
@@ -255,10 +259,10 @@ impl Bundles {
         crash_reports: Arc<CrashReports>,
         alarms: Arc<Alarms>,
         last_minutes: Arc<LastMinutes>,
-        activities: Arc<Activities>,
+        activities: Arc<ActivityCollector>,
         status: Arc<StatusReporter>,
         trends: Arc<Trends>,
-        summaries: Arc<Summaries>,
+        summaries: Arc<SummaryCollector>,
     ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -277,9 +281,9 @@ impl Bundles {
             trends,
             summaries,
             recent_bundles: Mutex::default(),
-            make_lock: tokio::sync::Mutex::default(),
+            creation_lock: tokio::sync::Mutex::default(),
             history_lock: Mutex::default(),
-            may_have_unaudited: AtomicBool::new(true),
+            may_have_unaudited_steps: AtomicBool::new(true),
         }
     }
 
@@ -298,21 +302,21 @@ impl Bundles {
 
     /// Creates a bundle, and records its creation in the audit log if possible. Fails if the bundle
     /// would contain a secret.
-    pub async fn make(
+    pub async fn create(
         self: &Arc<Self>,
         caller: &Caller,
         options: BundleOptions,
     ) -> Result<Arc<Bundle>, NodeError> {
         // Make one bundle at a time, because each takes much memory.
-        let _guard = self.make_lock.lock().await;
+        let _guard = self.creation_lock.lock().await;
         let parts = self.collect_parts(options).await;
 
         let state = self.control.state();
         let documents = parts.iter().filter_map(|part| part.result.as_ref().ok());
         let names = if options.hide_names {
-            Names::hidden(&state, documents)
+            NameRedactor::hidden(&state, documents)
         } else {
-            Names::Shown
+            NameRedactor::Shown
         };
         let secrets = Secrets::of_node(self.disk.dir(), &state, &self.configuration.current());
 
@@ -328,10 +332,10 @@ impl Bundles {
                 vendor_key.as_ref(),
             )?)
         };
-        let packed = worker::block("packing a bundle", packing).await?;
+        let packed_bundle = worker::block("packing a bundle", packing).await?;
         let bundle = Arc::new(Bundle {
             creator: Some(caller.clone()),
-            ..packed
+            ..packed_bundle
         });
 
         self.add_to_recent(&bundle);
@@ -340,7 +344,7 @@ impl Bundles {
             bundle.view.id,
             bundle.view.bytes >> 10
         );
-        self.note_bundle(caller, audit_text).await;
+        self.audit_step(caller, audit_text).await;
         Ok(bundle)
     }
 
@@ -366,47 +370,59 @@ impl Bundles {
         let parts: [(&'static str, &'static str, Collector<'_>); _] = [
             (
                 "alarms",
-                ALL_MACHINES,
+                SOURCE_ALL_MACHINES,
                 async { to_document(self.alarms.collect_from_all_nodes().await) }.boxed(),
             ),
             (
-                SUMMARY,
-                ALL_MACHINES,
+                SUMMARY_DOCUMENT,
+                SOURCE_ALL_MACHINES,
                 async { to_document(self.summaries.collect().await) }.boxed(),
             ),
             (
                 "status",
-                THIS_MACHINE,
+                SOURCE_THIS_MACHINE,
                 async { to_document(self.status.view()) }.boxed(),
             ),
-            ("machines", ALL_MACHINES, self.collect_machines().boxed()),
+            (
+                "machines",
+                SOURCE_ALL_MACHINES,
+                self.collect_machines().boxed(),
+            ),
             (
                 "timeline",
-                ALL_MACHINES,
+                SOURCE_ALL_MACHINES,
                 async { to_document(self.timeline.view(&timeline_filter).await) }.boxed(),
             ),
             (
                 "outcomes",
-                ALL_MACHINES,
+                SOURCE_ALL_MACHINES,
                 async { to_document(self.trends.view().await?) }.boxed(),
             ),
             (
                 "requests",
-                ALL_MACHINES,
+                SOURCE_ALL_MACHINES,
                 async { to_document(self.trends.load(&Caller::anonymous(None)).await) }.boxed(),
             ),
             (
                 "definitions",
-                THIS_MACHINE,
+                SOURCE_THIS_MACHINE,
                 async { Ok(definitions::to_document(&self.control.state())) }.boxed(),
             ),
             (
                 "crashes",
-                ALL_MACHINES,
+                SOURCE_ALL_MACHINES,
                 self.full_crash_reports(crashes_max).boxed(),
             ),
-            ("figures", ALL_MACHINES, self.collect_figures().boxed()),
-            ("log", ALL_MACHINES, self.collect_log(lines_max).boxed()),
+            (
+                "figures",
+                SOURCE_ALL_MACHINES,
+                self.collect_metrics().boxed(),
+            ),
+            (
+                "log",
+                SOURCE_ALL_MACHINES,
+                self.collect_log(lines_max).boxed(),
+            ),
         ];
 
         let subsystem_parts = self
@@ -416,9 +432,9 @@ impl Bundles {
         let mut parts = Vec::from(parts);
         for part in subsystem_parts {
             let source = if part.is_from_all_machines {
-                ALL_MACHINES
+                SOURCE_ALL_MACHINES
             } else {
-                THIS_MACHINE
+                SOURCE_THIS_MACHINE
             };
             parts.push((part.name, source, part.document.map(Ok).boxed()));
         }
@@ -430,13 +446,13 @@ impl Bundles {
         join_all(parts).await
     }
 
-    /// Collects the internal state of each machine. For a machine that is gone, collects what other
+    /// Collects the internal state of each machine. For a machine that is down, collects what other
     /// machines recorded of its last minutes.
     async fn collect_machines(&self) -> Result<Value, CollectError> {
         let members = self.membership.list();
         let queries = members.iter().map(|member| async {
-            let inside = self.last_minutes.inside(&member.id.to_string()).await;
-            match inside {
+            let internal_state = self.last_minutes.inside(&member.id.to_string()).await;
+            match internal_state {
                 Ok(view) => json!(view),
                 Err(error) => json!({ "name": member.name, "why": error.to_string() }),
             }
@@ -454,7 +470,7 @@ impl Bundles {
             .crashes
             .iter()
             .take(count_max)
-            .map(|view| self.crash_reports.report(view.crash.id.as_str()));
+            .map(|view| self.crash_reports.fetch_report(view.crash.id.as_str()));
         let reports: Vec<_> = join_all(reports)
             .await
             .into_iter()
@@ -469,19 +485,25 @@ impl Bundles {
 
     /// Collects the requests, errors, latency and free disk space of each machine over the last
     /// days.
-    async fn collect_figures(self: &Arc<Self>) -> Result<Value, CollectError> {
-        let ranges = [Range::Fine, Range::Day, Range::Week]
+    async fn collect_metrics(self: &Arc<Self>) -> Result<Value, CollectError> {
+        let queries = [Range::FifteenMinutes, Range::Day, Range::Week]
             .map(|range| self.activities.clone().collect_from_all(range));
-        let ranges = join_all(ranges).await;
+        let histories = join_all(queries).await;
         let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
 
         let machines = self.control.node_names().into_iter().map(|(node, name)| {
-            // Use the samples of a coarser range only for the time before the finer range begins.
+            // The ranges go from fine to coarse resolution. Use coarser samples only for the time
+            // that the finer samples do not cover.
             let mut samples: Vec<&Sample> = Vec::new();
-            for machine in ranges.iter().filter_map(|range| range.machines.get(&node)) {
-                let uncovered = since_ms..samples.last().map_or(u64::MAX, |oldest| oldest.at_ms);
-                let is_needed =
-                    |sample: &&Sample| uncovered.contains(&sample.at_ms) && sample.span_ms > 0;
+            for machine in histories
+                .iter()
+                .filter_map(|history| history.machines.get(&node))
+            {
+                let uncovered_range_ms =
+                    since_ms..samples.last().map_or(u64::MAX, |oldest| oldest.at_ms);
+                let is_needed = |sample: &&Sample| {
+                    uncovered_range_ms.contains(&sample.at_ms) && sample.span_ms > 0
+                };
                 samples.extend(machine.samples.iter().rev().filter(is_needed));
             }
 
@@ -497,7 +519,7 @@ impl Bundles {
         let mut pages = Vec::new();
         let mut line_count = 0;
         let mut text_bytes = 0;
-        let mut before = None;
+        let mut oldest_key = None;
         let started = time::mono();
         let mut unresponsive = BTreeMap::new();
         let mut has_more = true;
@@ -509,7 +531,7 @@ impl Bundles {
             && started.elapsed() < PART_TIMEOUT / 2
         {
             let query = LogQuery {
-                before,
+                before: oldest_key,
                 lines_max: 1000,
                 ..LogQuery::default()
             };
@@ -524,7 +546,7 @@ impl Bundles {
             let Some(oldest_line) = page.lines.first() else {
                 break;
             };
-            before = Some(oldest_line.record.key());
+            oldest_key = Some(oldest_line.record.key());
             line_count += page.lines.len();
             let texts = page
                 .lines
@@ -539,7 +561,7 @@ impl Bundles {
         let departed: Vec<_> = state
             .members
             .keys()
-            .filter(|node| state.is_gone(**node))
+            .filter(|node| state.was_removed(**node))
             .collect();
         Ok(
             json!({ "lines": lines, "silent": Vec::from_iter(unresponsive.into_values()), "departed": departed, "more": has_more }),
@@ -549,7 +571,7 @@ impl Bundles {
     fn add_to_recent(&self, bundle: &Arc<Bundle>) {
         let mut recent_bundles = self.recent_bundles.lock();
         recent_bundles.push_front(Arc::clone(bundle));
-        recent_bundles.truncate(BUNDLES_KEPT);
+        recent_bundles.truncate(RECENT_BUNDLES_MAX);
     }
 }
 
@@ -567,7 +589,8 @@ fn chart_point(sample: &Sample) -> Value {
         "disk_free": sample.disk_free })
 }
 
-/// Packs documents read from the files of one machine, for use when no node runs.
+/// Makes a bundle from documents that were read from one machine's disk. It is used while the node
+/// is not running.
 pub(super) fn pack_files(
     documents: Vec<(&'static str, Result<Value, CollectError>)>,
     data_dir: &Path,
@@ -579,14 +602,14 @@ pub(super) fn pack_files(
         .into_iter()
         .map(|(name, result)| CollectedPart {
             name,
-            source: LOCAL_DISK,
+            source: SOURCE_LOCAL_DISK,
             result,
             took_ms: 0,
         })
         .collect();
     pack(
         parts,
-        Names::Shown,
+        NameRedactor::Shown,
         &Secrets::of(data_dir, &State::default(), &[]),
         options,
         machine_name,
@@ -598,19 +621,19 @@ pub(super) fn pack_files(
 /// contains one of the `secrets`.
 fn pack(
     parts: Vec<CollectedPart>,
-    mut names: Names,
+    mut names: NameRedactor,
     secrets: &Secrets,
     options: BundleOptions,
     machine_name: &str,
     vendor_key: Option<&AgeKey>,
 ) -> Result<Bundle, PackError> {
-    let fields = Fields::declared();
+    let fields = FieldClasses::declared();
     let now_ms = WallTime::now().as_millis();
 
     let mut documents = BTreeMap::new();
     let mut origins = BTreeMap::new();
     for part in parts {
-        let failed = part
+        let failure = part
             .result
             .as_ref()
             .err()
@@ -618,17 +641,17 @@ fn pack(
         let origin = Origin {
             source: part.source,
             took_ms: part.took_ms,
-            failure: failed,
+            failure,
         };
         origins.insert(part.name, origin);
 
         if let Ok(mut document) = part.result {
-            if part.source == THIS_MACHINE
+            if part.source == SOURCE_THIS_MACHINE
                 && let Some(object) = document.as_object_mut()
             {
                 object.insert("as_seen_by".to_owned(), machine_name.into());
             }
-            fields.clean(&mut document, &mut names);
+            fields.redact(&mut document, &mut names);
             documents.insert(part.name, document);
         }
     }
@@ -642,23 +665,23 @@ fn pack(
 
     // Repeat with a shorter log until the bundle fits, or the log cannot shrink further.
     loop {
-        let files = manifest::files(&documents, &origins, &machine_name, now_ms)?;
-        if let Some((path, what)) = files
+        let files = manifest::build_files(&documents, &origins, &machine_name, now_ms)?;
+        if let Some((path, secret_description)) = files
             .iter()
             .find_map(|(view, bytes)| Some((&view.path, secrets.find(bytes)?)))
         {
             return Err(PackError::Secret {
                 path: path.clone(),
-                what,
+                what: secret_description,
             });
         }
 
         let file_views: Vec<FileView> = files.iter().map(|(view, _)| view.clone()).collect();
         let manifest = json!({ "format": 1, "made": time::rfc3339(now_ms), "by": machine_name, "release": release::own(), "files": file_views });
         let manifest = serde_json::to_vec_pretty(&manifest)?;
-        let non_empty = files.iter().filter(|(_, bytes)| !bytes.is_empty());
+        let non_empty_files = files.iter().filter(|(_, bytes)| !bytes.is_empty());
         let zip = zip_files(
-            non_empty.map(|(view, bytes)| (view.path.as_str(), &bytes[..])),
+            non_empty_files.map(|(view, bytes)| (view.path.as_str(), &bytes[..])),
             &manifest,
             now_ms,
         )?;
@@ -674,31 +697,31 @@ fn pack(
         let encrypted = ciphertext.is_some();
         let bytes = ciphertext.map_or_else(|| zip.clone(), Bytes::from);
 
-        let made = time::rfc3339(now_ms);
-        let pseudonym_table = names.table();
+        let created_at = time::rfc3339(now_ms);
+        let pseudonym_table = names.pseudonym_table();
         let view = BundleView {
             id,
-            made,
+            made: created_at,
             bytes: bytes.len(),
             encrypted,
             files: file_views,
             names: BTreeMap::new(),
         };
-        let findings = Findings::of(&documents).to_string();
+        let findings_text = Findings::of(&documents).to_string();
         return Ok(Bundle {
             view,
             pseudonym_table,
             creator: None,
             bytes,
             zip,
-            findings,
-            part_bytes: Mutex::default(),
+            findings_text,
+            email_chunk_bytes: Mutex::default(),
         });
     }
 }
 
-/// Drops the older half of the log lines, because the log is the least useful of the long parts.
-/// Returns `None` if few lines are left.
+/// Drops the older half of the log lines, because the log is the least useful of the large
+/// documents. Returns `None` if few lines are left.
 fn halve_log(documents: &mut Documents) -> Option<()> {
     let log = documents.get_mut("log")?.as_object_mut()?;
     let lines = log

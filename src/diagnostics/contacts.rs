@@ -1,5 +1,5 @@
-//! Lists every address that the machines may contact, for writing firewall rules and for security
-//! reviews. Also tests the outgoing connections.
+//! Lists every outgoing address (a *contact*) that the machines may connect to, for writing
+//! firewall rules and for security reviews. Also tests the outgoing connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_base::address::Server;
-use ringfort_features::site::line::{self, LineError};
+use ringfort_features::site::line::{self, SiteConnectionError};
 use ringfort_net::call::{Endpoint, RequestError};
 use ringfort_net::resolve;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
@@ -22,7 +22,9 @@ use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::settings::{Configuration, Settings, mail};
 use ringfort_runtime::{Runtime, worker};
 
-const SITE_PURPOSE: &str = "the second site";
+/// The purpose of a connection to the second site, which is another cluster that replicates data
+/// with this one.
+const SECOND_SITE_PURPOSE: &str = "the second site";
 
 /// Why the test of the outgoing connections failed.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +32,7 @@ pub(crate) enum ProbeError {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]
-    SiteLine(#[from] LineError),
+    SiteLine(#[from] SiteConnectionError),
     #[error("{server}: {source}")]
     Request {
         server: String,
@@ -38,7 +40,7 @@ pub(crate) enum ProbeError {
     },
     #[error("{server}: the proxy or the server answers {status} to `HEAD /` in plain HTTP")]
     Refused { server: String, status: u16 },
-    /// The error of each server that was not reached.
+    /// Some servers could not be reached. There is one error for each.
     #[error("{}", Vec::from_iter(errors.iter().map(ToString::to_string)).join("; "))]
     Unreached { errors: Vec<ProbeError> },
 }
@@ -101,7 +103,7 @@ pub struct Contacts {
 /// Returns the scheme of a URL and its `HOST:PORT`. The rest is dropped, because it may contain a
 /// secret.
 fn parse_server(url: &str) -> Option<(&'static str, String)> {
-    let Server { scheme, host, port } = Server::of(url)?;
+    let Server { scheme, host, port } = Server::from_url(url)?;
     let scheme = ["http", "https", "tcp", "tls"]
         .into_iter()
         .find(|name| *name == scheme)?;
@@ -111,13 +113,13 @@ fn parse_server(url: &str) -> Option<(&'static str, String)> {
 /// Returns the configured servers that are exempt from the allow list `may_call`.
 fn unrestricted_contacts(settings: &Settings) -> Vec<Contact> {
     let address_of = |url: &str| parse_server(url).map(|(_, address)| address);
-    let relay = settings
+    let mail_relay = settings
         .mail
         .as_ref()
         .and_then(|mail_settings| mail::parse_relay_url(&mail_settings.server));
     let direct_servers = [
         (
-            relay.map(|(host, port, _)| ringfort_base::listen::with_port(&host, port)),
+            mail_relay.map(|(host, port, _)| ringfort_base::listen::with_port(&host, port)),
             "the mail relay",
         ),
         (
@@ -128,7 +130,7 @@ fn unrestricted_contacts(settings: &Settings) -> Vec<Contact> {
             "syslog",
         ),
         (
-            settings.calls.proxy.as_ref().map(ToString::to_string),
+            settings.outbound.proxy.as_ref().map(ToString::to_string),
             "the proxy for outgoing calls",
         ),
     ];
@@ -141,24 +143,24 @@ fn unrestricted_contacts(settings: &Settings) -> Vec<Contact> {
     }
 
     if let Some(backups) = &settings.s3_backups
-        && let Ok(mut s3) = Endpoint::from_admin_url(&backups.dir.url)
+        && let Ok(mut s3_endpoint) = Endpoint::from_admin_url(&backups.dir.url)
     {
-        settings.calls.apply_proxy(&mut s3);
-        let proxy = s3.proxy.as_ref().map(ToString::to_string);
+        settings.outbound.apply_proxy(&mut s3_endpoint);
+        let proxy = s3_endpoint.proxy.as_ref().map(ToString::to_string);
         contacts.push(Contact {
             proxy,
-            ..Contact::direct(s3.address(), "backups to S3")
+            ..Contact::direct(s3_endpoint.address(), "backups to S3")
         });
     }
 
-    let hub = settings.hub.client.as_ref().map(HubClient::inbox);
+    let hub = settings.hub.client.as_ref().map(HubClient::bundle_inbox);
     let vendor_servers = [
         (&hub, "check-ins with the vendor's hub"),
         (
-            &settings.vendor,
+            &settings.update_server,
             "the list of releases, which may lead to other hosts for the files",
         ),
-        (&settings.support.upload, "uploads to support"),
+        (&settings.support.upload_server, "uploads to support"),
     ];
     for (server, purpose) in vendor_servers {
         let Some(server) = server else {
@@ -190,20 +192,20 @@ impl Contacts {
     }
 
     /// Merges the contacts of all machines.
-    pub async fn of_all(&self) -> ContactList {
+    pub async fn collect_from_all_nodes(&self) -> ContactList {
         self.control.catch_up_if_possible().await;
 
-        let (lists, unanswered) = self
+        let (contacts_per_node, unanswered) = self
             .cluster
             .ask_all(
-                DiagnosisQuery::Contacts,
+                DiagnosisQuery::OutboundAddresses,
                 DIAGNOSIS_TIMEOUT,
                 self.local_contacts(),
             )
             .await;
 
         let mut machines_by_contact = BTreeMap::<Contact, BTreeSet<String>>::new();
-        for mut contact in lists.into_iter().flatten() {
+        for mut contact in contacts_per_node.into_iter().flatten() {
             let machines = std::mem::take(&mut contact.machines);
             machines_by_contact
                 .entry(contact)
@@ -229,8 +231,8 @@ impl Contacts {
         let state = self.control.state();
 
         let mut contacts = unrestricted_contacts(settings.configured());
-        let restricted = self.restricted_contacts(settings.configured());
-        contacts.extend(restricted.into_iter().map(|(contact, _)| contact));
+        let restricted_servers = self.restricted_contacts(settings.configured());
+        contacts.extend(restricted_servers.into_iter().map(|(contact, _)| contact));
 
         for (node, member) in state.members.iter() {
             if *node == self.cluster.identity.node {
@@ -242,7 +244,7 @@ impl Contacts {
             }
         }
 
-        let resolvers = worker::block("reading the resolvers", || Ok(resolve::servers()))
+        let resolvers = worker::block("reading the resolvers", || Ok(resolve::dns_servers()))
             .await
             .unwrap_or_default();
         for resolver in &resolvers {
@@ -261,7 +263,7 @@ impl Contacts {
         let state = self.control.state();
         let sections = &state.sections;
 
-        let sign_on_urls = self.sign_on.urls();
+        let sign_on_urls = self.sign_on.provider_urls();
         let mut urls: Vec<(Option<&str>, String)> = Vec::new();
         for url in &sign_on_urls {
             urls.push((Some(url.as_str()), "single sign-on".to_owned()));
@@ -270,17 +272,23 @@ impl Contacts {
             urls.push((sink.definition.http_url(), format!("sink `{name}`")));
         }
         for (name, source) in sections.sources.iter() {
-            urls.push((Some(&*source.definition.from), format!("source `{name}`")));
+            urls.push((
+                Some(&*source.definition.location),
+                format!("source `{name}`"),
+            ));
         }
-        for (name, task) in state.tasks.all.iter() {
+        for (name, task) in state.tasks.by_name.iter() {
             urls.push((task.definition.call.as_deref(), format!("task `{name}`")));
         }
         for (name, server) in sections.app.servers.iter() {
             urls.push((Some(&*server.url), format!("the app's server `{name}`")));
         }
-        let dial = state.site_link().and_then(|link| link.dial());
-        for url in dial.iter().flat_map(|dial| &dial.addresses) {
-            urls.push((Some(url.as_str()), SITE_PURPOSE.to_owned()));
+        let site_dial_info = state.site_link().and_then(|link| link.dial_config());
+        for url in site_dial_info
+            .iter()
+            .flat_map(|site_dial_info| &site_dial_info.addresses)
+        {
+            urls.push((Some(url.as_str()), SECOND_SITE_PURPOSE.to_owned()));
         }
 
         let mut servers = BTreeSet::from_iter(
@@ -288,7 +296,7 @@ impl Contacts {
                 .filter_map(|(url, purpose)| Some((parse_server(url?)?, purpose))),
         );
         for address in settings
-            .may_call
+            .outbound_allowlist
             .iter()
             .map(|entry| entry.to_ascii_lowercase())
         {
@@ -309,10 +317,13 @@ impl Contacts {
         }
 
         let to_contact = |((scheme, address), purpose): ((&str, String), String)| {
-            let mut endpoint =
-                Endpoint::new(&format!("{scheme}://{address}/"), &settings.may_call).ok();
+            let mut endpoint = Endpoint::new(
+                &format!("{scheme}://{address}/"),
+                &settings.outbound_allowlist,
+            )
+            .ok();
             if let Some(endpoint) = &mut endpoint {
-                settings.calls.apply_proxy(endpoint);
+                settings.outbound.apply_proxy(endpoint);
             }
             let proxy = endpoint
                 .as_ref()
@@ -338,7 +349,7 @@ impl Contacts {
             .iter()
             .any(|entry| entry.key == "call_ca" && !entry.value.is_empty())
         {
-            settings.calls.authorities().await?;
+            settings.outbound.authorities().await?;
         }
 
         let mut servers = BTreeMap::new();
@@ -361,13 +372,13 @@ impl Contacts {
             return Err(ProbeError::Unreached { errors });
         }
 
-        let reached = results.into_iter().flatten().collect::<Vec<_>>().join(", ");
-        if reached.is_empty() {
+        let reached_servers = results.into_iter().flatten().collect::<Vec<_>>().join(", ");
+        if reached_servers.is_empty() {
             return Ok(
                 "`may_call` names no other machine, so there is nothing to connect to".to_owned(),
             );
         }
-        Ok(format!("it reaches {reached}"))
+        Ok(format!("it reaches {reached_servers}"))
     }
 
     async fn probe(
@@ -377,11 +388,11 @@ impl Contacts {
         mut endpoint: Endpoint,
     ) -> Result<String, ProbeError> {
         let state = self.control.state();
-        let stream = match state.site_link().and_then(|link| link.dial()) {
-            Some(dial) if contact.purpose == SITE_PURPOSE => {
-                line::connect(&settings.calls, dial, &mut endpoint).await?
+        let stream = match state.site_link().and_then(|link| link.dial_config()) {
+            Some(site_dial_info) if contact.purpose == SECOND_SITE_PURPOSE => {
+                line::connect(&settings.outbound, site_dial_info, &mut endpoint).await?
             }
-            Some(_) | None => settings.calls.connect(&mut endpoint).await?,
+            Some(_) | None => settings.outbound.connect(&mut endpoint).await?,
         };
 
         let server = format!("{} ({})", contact.address, contact.route());
@@ -389,8 +400,8 @@ impl Contacts {
             return Ok(server);
         }
 
-        // Without TLS, the connection has only reached the proxy, so send a request to test the
-        // server.
+        // Without a TLS handshake, connecting has only proved that the proxy is reachable. Send a
+        // request to test the server behind it.
         match endpoint.head(stream).await {
             Ok(status @ (403 | 502..=504)) => Err(ProbeError::Refused { server, status }),
             Ok(_) => Ok(server),

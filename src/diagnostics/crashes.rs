@@ -1,6 +1,6 @@
-//! Handles crash reports on a running node. It reports the node's own panics, delivers reports that
-//! peers still lack, and stores the reports of peers. Any node can list the reports of the whole
-//! cluster. [`classify`] builds the reports.
+//! Handles crash reports on a running node. This module reports the node's own panics, delivers
+//! reports that peers still lack, and stores the reports of peers. Any node can list the reports of
+//! the whole cluster. [`classify`] builds the reports.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,7 @@ use crate::timeline::Timeline;
 use ringfort_base::codec::Blob;
 use ringfort_base::flight::PanicRecord;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SEARCH_BUDGET};
+use ringfort_base::limits::{CRASH_COPIES, CRASH_REPORT_BYTES_MAX, CRASH_SEARCH_BUDGET};
 use ringfort_cluster::last_words::PeerExits;
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::repeats::RepeatCounter;
@@ -38,7 +38,7 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, procfs, worker};
-use ringfort_store::crashes::{Crashes, Listing};
+use ringfort_store::crashes::{CrashListing, CrashReportDir};
 
 pub mod classify;
 pub mod crash_sender;
@@ -58,26 +58,28 @@ const PANIC_REPORTS_PER_MINUTE: usize = 3;
 const PANIC_CAUSES_MAX: usize = 64;
 /// The retry interval for undelivered reports.
 const CRASH_DELIVERY_INTERVAL: Duration = Duration::from_secs(15);
-/// How often the crash sender's peer list is checked for changes, in addition to each change of the
-/// control state.
+/// How often the peer list of the [`crash_sender`] process is checked for changes. It is also
+/// checked whenever the cluster's configuration changes.
 const PEER_LIST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 const PANIC_WINDOW: Duration = Duration::from_secs(60);
 
-/// Limits how often the panics of each cause are reported. The keys are fingerprints.
+/// Limits how often the panics of each cause are reported. The map is keyed by crash fingerprint, a
+/// hash that identifies the cause.
 #[derive(Debug, Default)]
 struct PanicLimiter(BTreeMap<String, PanicCount>);
 
 #[derive(Debug)]
 struct PanicCount {
     window_start: Instant,
-    reported: usize,
+    reported_in_window: usize,
     /// The number of panics that were not reported since the last report.
-    suppressed: u64,
+    suppressed_count: u64,
 }
 
 impl PanicLimiter {
-    /// Returns the number of panics suppressed before this one, or `None` to suppress this one too.
+    /// Decides whether to report a panic. Returns `None` if not. Otherwise returns how many panics
+    /// with this cause were suppressed since the last report.
     fn admit(&mut self, cause: &str, now: Instant) -> Option<u64> {
         if self.0.len() >= PANIC_CAUSES_MAX && !self.0.contains_key(cause) {
             self.0.retain(|_, count| {
@@ -90,19 +92,19 @@ impl PanicLimiter {
 
         let count = self.0.entry(cause.to_owned()).or_insert(PanicCount {
             window_start: now,
-            reported: 0,
-            suppressed: 0,
+            reported_in_window: 0,
+            suppressed_count: 0,
         });
         if now.saturating_duration_since(count.window_start) >= PANIC_WINDOW {
-            (count.window_start, count.reported) = (now, 0);
+            (count.window_start, count.reported_in_window) = (now, 0);
         }
 
-        if count.reported >= PANIC_REPORTS_PER_MINUTE {
-            count.suppressed += 1;
+        if count.reported_in_window >= PANIC_REPORTS_PER_MINUTE {
+            count.suppressed_count += 1;
             return None;
         }
-        count.reported += 1;
-        Some(std::mem::take(&mut count.suppressed))
+        count.reported_in_window += 1;
+        Some(std::mem::take(&mut count.suppressed_count))
     }
 }
 
@@ -115,7 +117,8 @@ pub struct CrashReports {
     stopping: Stopping,
     peer_exits: Arc<PeerExits>,
     timeline: Arc<Timeline>,
-    /// The app's crash reports whose failure can still repeat, with their repeat counts.
+    /// The repeat counts of the crash reports of the app (the customer's deployed code), for the
+    /// failures that can still recur.
     tracked_repeats: Mutex<BTreeMap<CrashId, TrackedRepeats>>,
 }
 
@@ -133,18 +136,18 @@ impl CrashReports {
         }
     }
 
-    fn crash_files(&self) -> Crashes {
-        Crashes::in_data_dir(self.disk.dir())
+    fn crash_files(&self) -> CrashReportDir {
+        CrashReportDir::in_data_dir(self.disk.dir())
     }
 
     /// Reports panics, delivers pending reports, and keeps the peer list of the [`crash_sender`]
     /// process current, until the node stops.
     pub async fn run(self: Arc<Self>, mut panics: mpsc::Receiver<PanicRecord>) {
         let mut control_changes = self.control.watch_index();
-        let mut peer_list_check = tokio::time::interval(PEER_LIST_CHECK_INTERVAL);
-        let mut delivery = tokio::time::interval(CRASH_DELIVERY_INTERVAL);
-        for tick in [&mut peer_list_check, &mut delivery] {
-            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut peer_list_timer = tokio::time::interval(PEER_LIST_CHECK_INTERVAL);
+        let mut delivery_timer = tokio::time::interval(CRASH_DELIVERY_INTERVAL);
+        for timer in [&mut peer_list_timer, &mut delivery_timer] {
+            timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         }
 
         let mut limiter = PanicLimiter::default();
@@ -157,8 +160,8 @@ impl CrashReports {
                     flight::note_panics_reported(panic.number);
                 }
                 Ok(()) = control_changes.changed() => self.save_peer_list(&mut saved_list).await,
-                _at = peer_list_check.tick() => self.save_peer_list(&mut saved_list).await,
-                _at = delivery.tick() => {
+                _at = peer_list_timer.tick() => self.save_peer_list(&mut saved_list).await,
+                _at = delivery_timer.tick() => {
                     self.save_repeats(repeated::SAVE_INTERVAL).await;
                     self.deliver_all().await;
                 }
@@ -174,9 +177,10 @@ impl CrashReports {
         }
 
         let data_dir = self.disk.dir().to_owned();
-        let to_write = list.clone();
-        let write_task =
-            worker::block_io("saving the peer list", move || to_write.write(&data_dir));
+        let list_to_write = list.clone();
+        let write_task = worker::block_io("saving the peer list", move || {
+            list_to_write.write(&data_dir)
+        });
 
         match write_task.await {
             Ok(()) => *saved_list = Some(list),
@@ -193,7 +197,7 @@ impl CrashReports {
             &reason,
             &crash::parse_backtrace(&panic.backtrace),
         );
-        let Some(suppressed) = limiter.admit(&fingerprint, time::mono()) else {
+        let Some(suppressed_count) = limiter.admit(&fingerprint, time::mono()) else {
             return;
         };
 
@@ -208,14 +212,14 @@ impl CrashReports {
         };
 
         classify::add_panic(&mut report, panic);
-        report.repeats = suppressed;
+        report.repeats = suppressed_count;
         self.store_and_deliver(&self.complete_report(report, None))
             .await;
     }
 
-    /// Reports a failure of the app. `log` is the app's own log, without any text that came from
-    /// devices.
-    pub async fn report_app(
+    /// Reports a failure of the app (the customer's deployed code). `log` is the app's own log,
+    /// without any text that came from devices.
+    pub async fn report_app_failure(
         &self,
         version: String,
         reason: String,
@@ -235,10 +239,10 @@ impl CrashReports {
 
         let native_backtrace = match stack {
             Some(stack) => {
-                let unwound =
+                let unwind_result =
                     worker::block("unwinding a stack of the app", move || Ok(stack.unwind())).await;
                 Some(
-                    unwound
+                    unwind_result
                         .map_err(io::Error::other)
                         .flatten()
                         .unwrap_or_else(Backtrace::unavailable),
@@ -264,17 +268,18 @@ impl CrashReports {
         );
     }
 
-    /// Completes the report of a failure that this process has survived.
+    /// Adds this process's uptime and resource usage to the report of a failure that it has
+    /// survived.
     fn complete_report(&self, mut report: Report, native_backtrace: Option<Backtrace>) -> Report {
         let pid = std::process::id();
         report.name.clone_from(&self.cluster.identity.name);
         report.fatal = false;
         report.uptime_ms = time::millis(self.cluster.started_at.elapsed());
-        report.memory = procfs::memory(pid, cgroup::Group::own().as_ref());
+        report.memory = procfs::memory_usage(pid, cgroup::MemoryCgroup::own().as_ref());
         report.open_files = procfs::open_file_count(pid);
         report.disk = self.disk.space().map(|space| Disk {
-            free: space.free,
-            total: space.total,
+            free: space.free_bytes,
+            total: space.total_bytes,
         });
         stacks::finish_report(report, native_backtrace)
     }
@@ -307,7 +312,7 @@ impl CrashReports {
         }
     }
 
-    /// Sends a report to two peers, or to all if there are fewer.
+    /// Sends a stored report to [`CRASH_COPIES`] peers, or to all peers if there are fewer.
     async fn deliver(&self, id: &CrashId) {
         let blackbox_peers = self.peer_exits.blackbox_peers();
         let copies_needed = CRASH_COPIES.min(blackbox_peers.len());
@@ -316,15 +321,17 @@ impl CrashReports {
         let read_task =
             worker::block_io("reading a crash report", move || crashes.read(&report_id));
 
-        let mut copies = 0;
+        let mut delivered_copies = 0;
         match read_task.await {
             // Earlier releases made reports without a node id if the identity file was missing. No
             // peer accepts such a report, so treat it as delivered.
-            Ok(Some(report)) if report.node != self.cluster.identity.node => copies = copies_needed,
+            Ok(Some(report)) if report.node != self.cluster.identity.node => {
+                delivered_copies = copies_needed
+            }
             Ok(Some(report)) => {
                 let request = DiagnosisRequest::StoreCrash(Blob(report.encode().into()));
                 for peer in blackbox_peers {
-                    if copies >= copies_needed {
+                    if delivered_copies >= copies_needed {
                         break;
                     }
                     let response = self
@@ -332,25 +339,25 @@ impl CrashReports {
                         .diagnose(peer, &request, DIAGNOSIS_TIMEOUT)
                         .await;
                     if response == Ok(DiagnosisResponse::Stored) {
-                        copies += 1;
+                        delivered_copies += 1;
                     }
                 }
             }
             // A missing or damaged report can never be delivered.
-            Ok(None) => copies = copies_needed,
+            Ok(None) => delivered_copies = copies_needed,
             Err(error) => {
                 tracing::warn!(%error, id = id.as_str(), "a crash report cannot be read and is not sent on");
-                copies = copies_needed;
+                delivered_copies = copies_needed;
             }
         }
 
-        if copies >= copies_needed {
+        if delivered_copies >= copies_needed {
             self.crash_files().mark_delivered(id);
         }
     }
 
     /// Logs the report and records a timeline event. The event is skipped if a more detailed report
-    /// of the same exit has already recorded an event.
+    /// of the same process exit has already been recorded.
     fn announce_crash(&self, report: &Report) {
         let Report {
             node,
@@ -380,7 +387,7 @@ impl CrashReports {
 
     /// Stores a report from another node. The report must be about the sender.
     pub async fn store_peer_report(&self, sender: NodeId, bytes: &[u8]) -> DiagnosisResponse {
-        if bytes.len() > CRASH_BYTES_MAX {
+        if bytes.len() > CRASH_REPORT_BYTES_MAX {
             return DiagnosisResponse::Unavailable;
         }
         let report = match Report::parse(bytes) {
@@ -420,7 +427,8 @@ impl CrashReports {
         }
     }
 
-    /// Handles a request from a peer's [`crash_sender`] process, which may only store a report.
+    /// Handles a request from a peer's [`crash_sender`] process, which may only ask this node to
+    /// store a report.
     pub async fn handle_crash_sender_request(&self, sender: NodeId, bytes: &[u8]) -> Vec<u8> {
         let response = match RequestFrame::decode(bytes) {
             Ok(RequestFrame {
@@ -450,9 +458,9 @@ impl CrashReports {
     }
 
     /// Returns summaries of the reports that this node stores.
-    pub async fn find_crashes(&self) -> DiagnosisResponse {
-        let listing = list(self.disk.dir()).await.unwrap_or_default();
-        DiagnosisResponse::Crashes(encode_all(&listing.reports))
+    pub async fn local_crash_summaries(&self) -> DiagnosisResponse {
+        let listing = list_stored(self.disk.dir()).await.unwrap_or_default();
+        DiagnosisResponse::Crashes(encode_summaries(&listing.reports))
     }
 
     /// Returns summaries of this node's stored reports that match `search`.
@@ -462,8 +470,8 @@ impl CrashReports {
             Err(error) => return DiagnosisResponse::Refused(error.to_string()),
         };
 
-        // This search takes the permit for log searches, because it also reads the disk and briefly
-        // occupies a CPU core.
+        // This search shares the concurrency limit of log searches, because it also reads the disk
+        // and briefly occupies a CPU core.
         let Ok(permit) = self.permits.acquire_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
@@ -481,21 +489,22 @@ impl CrashReports {
         };
 
         DiagnosisResponse::CrashesFound {
-            reports: encode_all(&matches.reports),
+            reports: encode_summaries(&matches.reports),
             is_truncated: matches.is_truncated,
         }
     }
 
     /// Returns a whole report, if this node stores it.
-    pub async fn find_crash(&self, id: &str) -> DiagnosisResponse {
+    pub async fn local_crash_report(&self, id: &str) -> DiagnosisResponse {
         let Some(id) = CrashId::parse(id) else {
             return DiagnosisResponse::Crash(None);
         };
 
         let crashes = self.crash_files();
-        let read = worker::block_io("reading a crash report", move || crashes.read(&id));
+        let read_task = worker::block_io("reading a crash report", move || crashes.read(&id));
         DiagnosisResponse::Crash(
-            read.await
+            read_task
+                .await
                 .ok()
                 .flatten()
                 .map(|report| Blob(report.encode().into())),
@@ -504,17 +513,17 @@ impl CrashReports {
 }
 
 /// Stores a report, and marks it for delivery to peers.
-pub(crate) fn store_for_delivery(crashes: &Crashes, report: &Report) -> io::Result<()> {
+pub(crate) fn store_for_delivery(crashes: &CrashReportDir, report: &Report) -> io::Result<()> {
     crashes.store(report)?;
     crashes.mark_undelivered(&report.id)
 }
 
-fn encode_all(reports: &[Short]) -> Vec<Blob> {
+fn encode_summaries(reports: &[Short]) -> Vec<Blob> {
     Vec::from_iter(reports.iter().map(|summary| Blob(summary.encode().into())))
 }
 
-pub async fn list(data_dir: &Path) -> Result<Listing, NodeError> {
-    let crashes = Crashes::in_data_dir(data_dir);
+pub async fn list_stored(data_dir: &Path) -> Result<CrashListing, NodeError> {
+    let crashes = CrashReportDir::in_data_dir(data_dir);
     let description = "listing crash reports";
     worker::block_io(description, move || crashes.list()).await
 }

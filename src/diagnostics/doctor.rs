@@ -84,7 +84,7 @@ pub struct DamagedKey {
 pub struct Examination {
     /// The checks, in the order in which they ran.
     pub checks: Vec<Check>,
-    /// The keys whose reads fail with `corrupt`.
+    /// The keys whose reads fail with the error `corrupt`.
     pub damaged: Vec<DamagedKey>,
 }
 
@@ -108,7 +108,8 @@ struct DamageTally {
     object_count: u64,
     damaged_count: u64,
     listed_keys: Vec<DamagedKey>,
-    unreadable: Vec<String>,
+    /// Descriptions of the parts of the store that could not be read at all.
+    unreadable_parts: Vec<String>,
 }
 
 impl DamageTally {
@@ -134,13 +135,14 @@ impl DamageTally {
     }
 
     fn add_gaps(&mut self, state: &State, gaps: &[Gap]) {
-        self.unreadable
+        self.unreadable_parts
             .extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
 
-        // If the control state is damaged, no buckets are known, so the gaps (ranges of lost keys)
-        // cannot be attributed to buckets.
+        // If the cluster's configuration (`state`) is damaged, no buckets are known, so the gaps
+        // (ranges of lost keys) cannot be attributed to buckets.
         if state.buckets.is_empty() && !gaps.is_empty() {
-            self.unreadable.push("keys of unknown buckets".to_owned());
+            self.unreadable_parts
+                .push("keys of unknown buckets".to_owned());
         }
     }
 
@@ -149,16 +151,16 @@ impl DamageTally {
             object_count,
             damaged_count,
             listed_keys,
-            unreadable,
+            unreadable_parts,
         } = self;
-        let check = if !unreadable.is_empty() {
+        let check = if !unreadable_parts.is_empty() {
             Check::fail(
                 "objects",
                 format!(
                     "{object_count} objects read, {damaged_count} damaged; this cannot be read: {}. Such keys answer `corrupt`. \
                      In a cluster they are refilled. Alone, restore their buckets from a backup, or give them up with \
                      `ringfort doctor --accept-loss`.",
-                    unreadable.join("; ")
+                    unreadable_parts.join("; ")
                 ),
             )
         } else if damaged_count > 0 {
@@ -178,7 +180,7 @@ impl DamageTally {
 
 /// Returns the name of the bucket of an index key, or `#NUMBER` if the name is unknown.
 fn bucket_name(state: &State, key: &[u8]) -> String {
-    let number = key
+    let bucket_id = key
         .get(1..5)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u32::from_be_bytes)
@@ -187,14 +189,15 @@ fn bucket_name(state: &State, key: &[u8]) -> String {
     match state
         .buckets
         .iter()
-        .find(|(_, bucket)| bucket.id == BucketId(number))
+        .find(|(_, bucket)| bucket.id == BucketId(bucket_id))
     {
         Some((name, _)) => name.clone(),
-        None => format!("#{number}"),
+        None => format!("#{bucket_id}"),
     }
 }
 
-/// Returns the user's part of an index key, with unprintable bytes escaped.
+/// Returns the key as the client wrote it, without the index key's prefix of partition and bucket
+/// id, and with unprintable bytes escaped.
 fn user_key(key: &[u8]) -> String {
     key.get(5..).unwrap_or_default().escape_ascii().to_string()
 }
@@ -227,20 +230,23 @@ impl Doctor {
         let this = self.clone();
         worker::block("examining the store", move || {
             let _permit = permit;
-            // Wait for the index to catch up. If the index has failed, examine it as it is.
-            let _index_failed = this.kv.wait_for_index_to_catch_up();
+            // Wait until the index has applied the writes in the journal. If the index has failed,
+            // examine it as it is.
+            let _wait_result = this.kv.wait_for_index_to_catch_up();
 
             let state = this.control.state();
             let mut tally = DamageTally::default();
             tally.add_gaps(&state, &this.store.gaps().all());
             for partition in PartitionId::all() {
-                let result = this.store.scan_raw(partition, &mut |index_key, bytes| {
-                    tally.check_object(&state, index_key, bytes);
-                    ControlFlow::Continue(())
-                });
+                let result = this
+                    .store
+                    .scan_partition_raw(partition, &mut |index_key, bytes| {
+                        tally.check_object(&state, index_key, bytes);
+                        ControlFlow::Continue(())
+                    });
                 if let Err(error) = result {
                     tally
-                        .unreadable
+                        .unreadable_parts
                         .push(format!("partition {partition} from some key on ({error})"));
                 }
             }
@@ -253,7 +259,7 @@ impl Doctor {
                     "disk",
                     format!(
                         "{} MiB free",
-                        this.disk.space().map_or(0, |space| space.free) >> 20
+                        this.disk.space().map_or(0, |space| space.free_bytes) >> 20
                     ),
                 ),
             };

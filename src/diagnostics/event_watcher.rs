@@ -1,5 +1,6 @@
-//! Watches the cluster, and records each change as an event in the timeline. `observe::event`
-//! compares the snapshots and decides what counts as a change.
+//! Watches the cluster, and records each change as an event in the timeline, which is the log of
+//! cluster events that operators see. `observe::event` compares the snapshots and decides what
+//! counts as a change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,13 +19,13 @@ use ringfort_cluster::ring;
 use ringfort_control::message;
 use ringfort_observe::alarm::Alarm;
 use ringfort_observe::event;
-use ringfort_observe::event::presence::{Presence, PresenceChange};
+use ringfort_observe::event::presence::{PresenceChange, PresenceTracker};
 use ringfort_observe::event::{
-    AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, Repairs,
+    AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, RepairAccumulator,
 };
-use ringfort_observe::timeline::changes::{Effects, Impact};
-use ringfort_proto::access::audit::Chain;
-use ringfort_proto::cluster::member::view::{Reason, Status};
+use ringfort_observe::timeline::changes::{ActionEffects, Impact};
+use ringfort_proto::access::audit::AuditChain;
+use ringfort_proto::cluster::member::view::{Status, StatusReason};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::Member;
 use ringfort_proto::privacy::mark_private;
@@ -37,7 +38,7 @@ use ringfort_runtime::worker::{Wake, Worker};
 use tokio::sync::watch;
 
 /// How often a node polls for changes that send no notification, such as its own alarms.
-const EVENTS_TICK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout for finding out from the disk, at startup, how the previous run ended.
 const LAST_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -98,12 +99,12 @@ impl EventWatcher {
 
     /// Returns events for the operators' commands in the audit log after `last_seq`, and advances
     /// `last_seq`.
-    fn commands_after(&self, last_seq: &mut u64) -> Vec<Event> {
+    fn command_events_after(&self, last_seq: &mut u64) -> Vec<Event> {
         let state = self.control.state();
-        let chain = state.audit_chain(Chain::All);
+        let chain = state.audit_chain(AuditChain::All);
         let entries = chain.entries_after(*last_seq).map(|(_, entry)| entry);
         let events = entries
-            .filter(|entry| Effects::of(entry.record.action).impact != Impact::None)
+            .filter(|entry| ActionEffects::of(entry.record.action).impact != Impact::Unlisted)
             .map(Event::from_audit_entry)
             .collect();
         *last_seq = chain.head().seq;
@@ -111,8 +112,9 @@ impl EventWatcher {
     }
 
     fn snapshot(&self) -> ClusterSnapshot {
-        // Read the alarms before the state that they are about. Otherwise a cause could be recorded
-        // after its alarm.
+        // Read the alarms before the state that they are about. Otherwise the snapshot could
+        // contain an alarm but not yet its cause, and the timeline would show the cause after the
+        // alarm.
         let alarms = self
             .alarms
             .local_alarms()
@@ -125,9 +127,9 @@ impl EventWatcher {
         let own_node = self.cluster.identity.node;
         let member_snapshot = |(node, member): (&NodeId, &Member)| {
             let (status, reason) = match peer_status.get(node) {
-                _ if *node == own_node => (Status::Up, Reason::Responsive),
+                _ if *node == own_node => (Status::Up, StatusReason::Responsive),
                 Some(peer) => (peer.status, peer.reason),
-                None => (Status::Down, Reason::NoContact),
+                None => (Status::Down, StatusReason::NoContact),
             };
             let snapshot = MemberSnapshot {
                 name: member.name.clone(),
@@ -140,21 +142,21 @@ impl EventWatcher {
             (*node, snapshot)
         };
 
-        let message::Status { leader, term, .. } = self.control.group.status();
+        let message::Status { leader, term, .. } = self.control.raft.status();
         ClusterSnapshot {
             members: state.members.iter().map(member_snapshot).collect(),
             layout: layout_snapshot(&state),
-            staged_plan: state.staged.as_ref().map(|staged| staged.version),
+            staged_plan: state.staged_plan.as_ref().map(|staged| staged.version),
             leader: leader.map(|leader| (NodeId(leader), term)),
             handoff_pause_reason: self
                 .handoff
                 .current_pause()
                 .map(|pause| mark_private(&pause.reason)),
-            recovering: self
+            data_recovery: self
                 .durability
-                .loss()
-                .and_then(|loss| loss.why)
-                .map(|why| (own_node, why)),
+                .loss_view()
+                .and_then(|loss| loss.cause)
+                .map(|reason| (own_node, reason)),
             alarms,
             at_ms: WallTime::now().as_millis(),
         }
@@ -170,8 +172,9 @@ fn alarm_snapshot(alarm: Alarm) -> AlarmSnapshot {
     }
 }
 
-/// Records the members' states in the crash buffer, so that a crash report includes them.
-fn record_members(snapshot: &ClusterSnapshot) {
+/// Saves the members' states in the memory that the supervisor process reads after a crash, so that
+/// a crash report includes them.
+fn save_members_for_crash_report(snapshot: &ClusterSnapshot) {
     let line = |(node, member): (&NodeId, &MemberSnapshot)| {
         format!(
             "node {node} ({}) {:?}: {}",
@@ -181,20 +184,20 @@ fn record_members(snapshot: &ClusterSnapshot) {
     flight::note_members(&snapshot.members.iter().map(line).collect::<Vec<_>>());
 }
 
-fn log_members(presence: &mut Presence, snapshot: &ClusterSnapshot) {
+fn log_member_changes(presence: &mut PresenceTracker, snapshot: &ClusterSnapshot) {
     for (machine, change) in presence.update(snapshot) {
         match change {
             PresenceChange::Down(cause) => {
                 tracing::warn!(machine, cause, "another machine is down")
             }
             PresenceChange::UpAgain => tracing::info!(machine, "another machine is up again"),
-            PresenceChange::Stops(how) => {
+            PresenceChange::Stopping(how) => {
                 tracing::info!(machine, how, "another machine stops as planned")
             }
-            PresenceChange::Leaves => {
+            PresenceChange::Leaving => {
                 tracing::info!(machine, "another machine gives away its data and leaves")
             }
-            PresenceChange::Left => {
+            PresenceChange::Removed => {
                 tracing::info!(machine, "another machine is no member any more")
             }
         }
@@ -205,7 +208,7 @@ fn layout_snapshot(state: &State) -> LayoutSnapshot {
     let phases = ring::phases_of(&state.layout);
     LayoutSnapshot {
         reassigned_version: state.layout.planned_version,
-        settled: phases.settled,
+        settled_partitions: phases.settled,
         writing_to_both: phases.both,
         reading_from_new: phases.read_next,
     }
@@ -213,9 +216,11 @@ fn layout_snapshot(state: &State) -> LayoutSnapshot {
 
 /// The event watcher's state: what its previous check found.
 pub struct PreviousCheck {
-    before: ClusterSnapshot,
-    presence: Presence,
-    repairs: Repairs,
+    old_snapshot: ClusterSnapshot,
+    /// Whether each member was last logged as up or down.
+    presence: PresenceTracker,
+    /// The repaired keys that no event has reported yet.
+    repairs: RepairAccumulator,
     state: Arc<State>,
     last_audit_seq: u64,
     peer_status_changes: watch::Receiver<Arc<PeerStatuses>>,
@@ -227,7 +232,7 @@ impl Worker<Option<PreviousCheck>> for EventWatcher {
 
     async fn work(self: &Arc<Self>, previous_check: &mut Option<PreviousCheck>) -> Wake {
         let Some(PreviousCheck {
-            before,
+            old_snapshot,
             presence,
             repairs,
             state,
@@ -235,22 +240,23 @@ impl Worker<Option<PreviousCheck>> for EventWatcher {
             ..
         }) = previous_check
         else {
-            // Start without alarms, so that the first check reports those that already exist.
-            let before = ClusterSnapshot {
+            // Start without alarms, so that the first check reports the alarms that are already
+            // raised.
+            let old_snapshot = ClusterSnapshot {
                 alarms: BTreeMap::new(),
-                recovering: None,
+                data_recovery: None,
                 ..self.snapshot()
             };
-            record_members(&before);
-            let mut presence = Presence::default();
-            log_members(&mut presence, &before);
+            save_members_for_crash_report(&old_snapshot);
+            let mut presence = PresenceTracker::default();
+            log_member_changes(&mut presence, &old_snapshot);
 
             let state = self.control.state();
             *previous_check = Some(PreviousCheck {
-                before,
+                old_snapshot,
                 presence,
-                repairs: Repairs::default(),
-                last_audit_seq: state.audit_chain(Chain::All).head().seq,
+                repairs: RepairAccumulator::default(),
+                last_audit_seq: state.audit_chain(AuditChain::All).head().seq,
                 state,
                 peer_status_changes: self.cluster.peer_status_changes(),
             });
@@ -258,65 +264,68 @@ impl Worker<Option<PreviousCheck>> for EventWatcher {
             return Wake::Now;
         };
 
-        let mut after = self.snapshot();
-        after.leader = after.leader.or(before.leader);
+        let mut new_snapshot = self.snapshot();
+        new_snapshot.leader = new_snapshot.leader.or(old_snapshot.leader);
         // After this node has left the cluster, the members no longer respond to it. Do not record
         // them as down.
         if self.control.check_membership().is_err() {
-            after.members.clone_from(&before.members);
+            new_snapshot.members.clone_from(&old_snapshot.members);
         }
-        if before.members != after.members {
-            record_members(&after);
+        if old_snapshot.members != new_snapshot.members {
+            save_members_for_crash_report(&new_snapshot);
         }
-        log_members(presence, &after);
+        log_member_changes(presence, &new_snapshot);
 
         // A joining node replays the cluster's past changes, which must not be recorded as new
         // events.
-        if !before.members.contains_key(&self.cluster.identity.node) {
+        if !old_snapshot
+            .members
+            .contains_key(&self.cluster.identity.node)
+        {
             *state = self.control.state();
-            *last_audit_seq = state.audit_chain(Chain::All).head().seq;
-            *before = ClusterSnapshot {
-                alarms: std::mem::take(&mut before.alarms),
-                recovering: before.recovering.take(),
-                ..after
+            *last_audit_seq = state.audit_chain(AuditChain::All).head().seq;
+            *old_snapshot = ClusterSnapshot {
+                alarms: std::mem::take(&mut old_snapshot.alarms),
+                data_recovery: old_snapshot.data_recovery.take(),
+                ..new_snapshot
             };
-            return Wake::ControlChangeOrTick(EVENTS_TICK);
+            return Wake::ControlChangeOrTick(POLL_INTERVAL);
         }
 
-        let mut events = self.commands_after(last_audit_seq);
-        events.extend(event::between(before, &after));
+        let mut events = self.command_events_after(last_audit_seq);
+        events.extend(event::events_between(old_snapshot, &new_snapshot));
 
         let previous_state = std::mem::replace(state, self.control.state());
-        events.extend(event::data::between(&previous_state, state));
+        events.extend(event::data::events_between(&previous_state, state));
 
-        let repaired_count = self.repair.counts.pulled.load(Ordering::Relaxed);
-        let repaired = repairs.observe(repaired_count, SteadyTime::now().as_millis());
-        if let Some(repaired) = repaired {
+        let repaired_count = self.repair.counts.pulled_keys.load(Ordering::Relaxed);
+        let repair_summary = repairs.observe(repaired_count, SteadyTime::now().as_millis());
+        if let Some(repair_summary) = repair_summary {
             events.push(Event::repaired(
                 self.cluster.identity.node,
                 &self.cluster.identity.name,
-                repaired,
+                repair_summary,
             ));
         }
 
         self.timeline.record_events(events);
-        *before = after;
-        Wake::ControlChangeOrTick(EVENTS_TICK)
+        *old_snapshot = new_snapshot;
+        Wake::ControlChangeOrTick(POLL_INTERVAL)
     }
 
     async fn signal(&self, previous_check: &mut Option<PreviousCheck>) {
         if let Some(previous_check) = previous_check {
-            let _never_closed = previous_check.peer_status_changes.changed().await;
+            let _change_result = previous_check.peer_status_changes.changed().await;
         }
     }
 
     async fn finish(self: &Arc<Self>, previous_check: &mut Option<PreviousCheck>) {
         let (node, name) = (self.cluster.identity.node, &self.cluster.identity.name);
-        let repaired = previous_check
+        let repair_summary = previous_check
             .as_mut()
             .and_then(|check| check.repairs.take_unreported());
         let mut events = Vec::from_iter(
-            repaired.map(|repair_summary| Event::repaired(node, name, repair_summary)),
+            repair_summary.map(|repair_summary| Event::repaired(node, name, repair_summary)),
         );
         let text = format!("machine `{name}` stops on request");
         events.push(Event::of_node(Kind::NodeStopped, node, text));

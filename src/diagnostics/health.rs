@@ -1,4 +1,6 @@
-//! Checks free disk space and the progress of the index every half second.
+//! Checks free disk space and the progress of the index (the on-disk store into which the journal's
+//! writes are applied) every half second. The same worker releases free memory while the node is
+//! idle.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,19 +11,19 @@ use parking_lot::Mutex;
 use ringfort_base::time::SteadyTime;
 
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::INDEX_STALL_EXIT;
+use ringfort_base::limits::INDEX_STALL_TIMEOUT;
 use ringfort_base::{allocator, exit};
 use ringfort_cluster::last_words;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::fitness::Impairment;
-use ringfort_runtime::disk::{DataDisk, Health};
+use ringfort_runtime::disk::{DataDisk, DiskHealth};
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::index::directory;
 use ringfort_store::partition::open::DiskStore;
-use ringfort_store::roots::{Files, WatchedDirs};
+use ringfort_store::roots::{WatchedDirs, WatchedFiles};
 use ringfort_store::space;
 
 mod files;
@@ -29,7 +31,7 @@ mod files;
 /// A node with at most this many requests between two disk checks, including health probes and
 /// metrics scrapes, counts as idle. It then releases the memory of an earlier burst.
 const IDLE_REQUESTS_MAX: u64 = 20;
-/// An idle node releases memory again after this many disk checks, which take half a minute.
+/// An idle node releases memory once per this many disk checks, which is every half minute.
 const IDLE_CHECKS_PER_RELEASE: u64 = 60;
 /// An alarm is raised if the index writer makes no progress for this long. Stalls caused by
 /// compaction are far shorter.
@@ -46,9 +48,10 @@ pub struct IdleDetector {
 }
 
 impl IdleDetector {
-    /// Returns whether to release free memory to the operating system. A release is due when the
-    /// node becomes idle, and then periodically, because work for other nodes allocates memory too.
-    fn is_release_due(&mut self, requests_total: u64) -> bool {
+    /// Returns whether to release free memory to the operating system. Memory is released when the
+    /// node becomes idle. It is then released periodically, because a node without client requests
+    /// still allocates memory to serve its peers.
+    fn should_release_memory(&mut self, requests_total: u64) -> bool {
         let is_busy = requests_total.saturating_sub(self.last_requests_total) > IDLE_REQUESTS_MAX;
         self.last_requests_total = requests_total;
         self.idle_checks = if is_busy { 0 } else { self.idle_checks + 1 };
@@ -62,8 +65,8 @@ pub struct DiskMonitor {
     stopping: Stopping,
     store: Arc<DiskStore>,
     telemetry: Arc<Telemetry>,
-    roots: WatchedDirs,
-    files: Mutex<Files>,
+    watched_dirs: WatchedDirs,
+    watched_files: Mutex<WatchedFiles>,
     cluster: Arc<Cluster>,
     /// The time on the monotonic clock until which the disk counts as stalled.
     stalled_until_ms: AtomicU64,
@@ -76,45 +79,51 @@ impl DiskMonitor {
             stopping: runtime.stopping.clone(),
             store: runtime.store.clone(),
             telemetry: runtime.telemetry.clone(),
-            roots: WatchedDirs::record(runtime.disk.dir()),
-            files: Mutex::default(),
+            watched_dirs: WatchedDirs::record(runtime.disk.dir()),
+            watched_files: Mutex::default(),
             cluster: runtime.cluster.clone(),
             stalled_until_ms: AtomicU64::new(0),
         }
     }
 
     pub fn check_disk(&self) -> std::io::Result<()> {
-        self.check_roots();
+        self.check_directories();
         let space = space::measure(self.disk.dir())?;
         let disk_full = space.is_short(self.disk.reserve_bytes());
         self.store
-            .progress()
+            .index_progress()
             .suspend_checkpoints(!space.has_inodes_for_checkpoint());
         self.store.set_short_of_space(disk_full);
 
-        let index_slow = self.store.progress().busy_for() > INDEX_STALL_ALARM;
+        let is_index_stuck = self.store.index_progress().busy_for() > INDEX_STALL_ALARM;
 
         let mut health = self.disk.health.write();
         if disk_full != health.disk_full {
-            let free = space.free;
+            let free = space.free_bytes;
             let reserve = self.disk.reserve_bytes();
-            let files = space.files.map(|files| files.free);
-            tracing::warn!(disk_full, free, reserve, files, "the disk's state changed");
+            let free_inodes = space.inodes.map(|files| files.free);
+            tracing::warn!(
+                disk_full,
+                free,
+                reserve,
+                files = free_inodes,
+                "the disk's state changed"
+            );
         }
 
-        *health = Health {
+        *health = DiskHealth {
             space: Some(space),
             disk_full,
-            index_slow,
+            is_index_stuck,
             ..health.clone()
         };
         Ok(())
     }
 
     /// Checks that the node's directories are still in place.
-    fn check_roots(&self) {
+    fn check_directories(&self) {
         let missing_dir = self
-            .roots
+            .watched_dirs
             .first_lost(self.disk.dir())
             .map(|path| path.display().to_string());
 
@@ -130,7 +139,7 @@ impl DiskMonitor {
     }
 
     /// Marks this node as impaired while its disk is stalled or refuses writes.
-    fn publish_fitness(&self) {
+    fn publish_impairment(&self) {
         /// A journal write that takes longer than this counts as stalled.
         const STALL_THRESHOLD: Duration = Duration::from_millis(1500);
         /// The disk counts as stalled for this long after a stall, so that work does not move back
@@ -152,7 +161,7 @@ impl DiskMonitor {
 
         let is_stalled = now
             < SteadyTime::from_millis(self.stalled_until_ms.load(Ordering::Relaxed))
-            || self.disk.health().index_slow;
+            || self.disk.health().is_index_stuck;
         self.cluster.set_impaired(
             Impairment::Disk,
             is_stalled || self.disk.check_space().is_err(),
@@ -161,14 +170,14 @@ impl DiskMonitor {
 
     /// Ends the process if the index has failed or is stuck, so that it restarts.
     fn check_index(&self) {
-        let progress = self.store.progress();
+        let progress = self.store.index_progress();
         let index_dir = self.disk.dir().join("index");
 
         if let Some(failure) = progress.failure() {
             let mut health = self.disk.health.write();
             health.index_lacked_room |= failure.is_disk_full || health.disk_full;
             let lacked_room = health.index_lacked_room;
-            // A restart does not help until there is room.
+            // A restart does not help until there is free disk space.
             let has_room = health
                 .space
                 .is_some_and(|space| !space.is_short(self.disk.reserve_bytes()));
@@ -176,19 +185,19 @@ impl DiskMonitor {
 
             if has_room && !self.stopping.has_begun() {
                 if lacked_room {
-                    // The tables are intact, and the journal has the remaining writes, so the next
-                    // start need not check the tables.
+                    // The index failed only for lack of space. Its table files are intact, and the
+                    // journal has the remaining writes, so the next start need not check them.
                     tracing::error!(
                         reason = failure.reason,
                         "the index found no room; the process restarts"
                     );
-                    // Do not notify the peers with `last_words`. The disk has room again, so the
-                    // node would accept writes while it sends the notice.
+                    // Exit without sending the peers an exit notice. The disk has free space again,
+                    // so the node would accept writes while it sends the notice.
                     exit::die(Exit::TryAgain);
                 }
                 exit_for_index_check(&index_dir, &failure.reason);
             }
-        } else if progress.busy_for() > INDEX_STALL_EXIT {
+        } else if progress.busy_for() > INDEX_STALL_TIMEOUT {
             tracing::error!("the index has made no progress for a minute; the process restarts");
             last_words::send_exit_notice("its index made no progress for a minute");
             exit::die(Exit::TryAgain);
@@ -196,8 +205,9 @@ impl DiskMonitor {
     }
 }
 
-/// Requests a check of every index table at the next start, and exits. The check changes nothing
-/// unless a table is damaged, and the journal has all writes that the index lacks.
+/// Requests a check of every index table at the next start, and exits. This loses no data: the
+/// check changes nothing unless a table is damaged, and the journal has all writes that the index
+/// lacks.
 fn exit_for_index_check(index_dir: &Path, reason: &str) {
     tracing::error!(
         reason,
@@ -206,18 +216,18 @@ fn exit_for_index_check(index_dir: &Path, reason: &str) {
     if let Err(error) = directory::request_check(index_dir, reason) {
         tracing::error!(%error, "the request for a check could not be recorded");
     }
-    // The crash report gives the peers the reason. Notifying them with `last_words` would only
-    // delay the restart that clients wait for.
+    // The crash report gives the peers the reason. Sending them an exit notice would only delay the
+    // restart that clients wait for.
     exit::die(Exit::TryAgain);
 }
 
-/// Checks the disk. It ends the process if the index is stuck or broken.
+/// Checks the disk periodically, and ends the process if the index is stuck or broken.
 impl Worker<IdleDetector> for DiskMonitor {
     const NAME: &str = "health";
     const STOP: Stop = Stop::Never;
 
     async fn work(self: &Arc<Self>, idle_detector: &mut IdleDetector) -> Wake {
-        if idle_detector.is_release_due(self.telemetry.requests_total()) {
+        if idle_detector.should_release_memory(self.telemetry.requests_total()) {
             let _best_effort = worker::block("giving memory back", || {
                 allocator::release_free_memory();
                 Ok(())
@@ -229,7 +239,7 @@ impl Worker<IdleDetector> for DiskMonitor {
             tracing::error!(%error, "free space cannot be measured");
             worker::record_error(&error);
         }
-        self.publish_fitness();
+        self.publish_impairment();
         self.check_files().await;
         self.check_index();
         Wake::Tick(DISK_CHECK_INTERVAL)

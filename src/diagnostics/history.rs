@@ -1,9 +1,9 @@
-//! Keeps a history in memory, and in a file under `blackbox` so that it survives a restart. The
-//! charts ([`series`]), the request outcomes ([`trends`]) and the [`availability`] each have such a
-//! history.
+//! Keeps recorded measurements (a *history*) in memory, and saves them in a file in the directory
+//! `blackbox`, so that they survive a restart. There are three histories: the metrics for the
+//! console's charts ([`series`]), the request outcomes ([`trends`]) and the [`availability`].
 //!
-//! A history is used only for diagnosis. Its file is therefore not synced, and a new history starts
-//! if the file is unreadable.
+//! A history is used only for diagnosis. Its file is therefore not fsynced, and a new history
+//! starts if the file is unreadable.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,10 +37,10 @@ struct HistoryFile<T> {
 impl<T: Stored> HistoryFile<T> {
     /// Loads the history from its file. This blocks on disk I/O.
     fn open(data_dir: &Path, name: &str) -> Arc<Self> {
-        let path = data_dir.join(blackbox::DIR).join(name);
-        let loaded = fs::read(&path)
+        let path = data_dir.join(blackbox::BLACKBOX_DIR).join(name);
+        let load_result = fs::read(&path)
             .and_then(|bytes| T::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData.into()));
-        let history = match loaded {
+        let history = match load_result {
             Ok(history) => history,
             Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
             Err(error) => {
@@ -61,7 +61,7 @@ impl<T: Stored> HistoryFile<T> {
     }
 
     /// Saves in another task, because a hung disk must not block the sampling that would reveal the
-    /// hang. Returns false if the previous save is still running.
+    /// hang. Does nothing and returns false if the previous save is still running.
     fn spawn_save(self: &Arc<Self>) -> bool {
         let Ok(guard) = Arc::clone(&self.save_lock).try_lock_owned() else {
             return false;

@@ -38,7 +38,7 @@ const REPORT_BYTES_MAX: usize = 1024 * 1024;
 /// more entries the reported number is too low, but the scan stays short.
 const SCAN_ENTRIES_MAX: usize = 20_000;
 
-/// The internal state of a node.
+/// A report of a node's internal state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Inside {
     pub node: u64,
@@ -54,8 +54,8 @@ pub struct Inside {
     pub threads: Vec<ThreadView>,
     /// The internal tasks, busiest first.
     pub tasks: Vec<TaskView>,
-    /// The clients that sent the most requests for values in the last minute. Empty if the node
-    /// received few requests overall.
+    /// The clients that sent the most data requests in the last minute. Empty if the node received
+    /// few requests overall.
     #[serde(default)]
     pub askers: Vec<ClientView>,
     /// This node's view of the other nodes.
@@ -66,7 +66,8 @@ pub struct Inside {
     pub config: Vec<ConfigLine>,
 }
 
-/// The node's worker process. A value that the kernel does not provide is null.
+/// The node's worker process, which runs the server. A value that the kernel does not provide is
+/// null.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProcessView {
     pub pid: u32,
@@ -89,7 +90,8 @@ pub struct ProcessView {
     /// The percentage of one processor that the node's service or container may use.
     #[serde(default)]
     pub cpu_limit_percent: Option<u64>,
-    /// The percentage of time in the last few seconds during which the node's timers ran late.
+    /// The percentage of time in the last few seconds during which the node's timers ran late, a
+    /// sign of overload.
     #[serde(default)]
     pub late_percent: Option<u64>,
 }
@@ -110,10 +112,10 @@ pub struct ThreadView {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TaskView {
     pub name: String,
-    /// What happens on a failure. `kept`: the task restarts. `vital`: the process ends. `once` and
-    /// `blocking`: the task just ends.
+    /// What happens when the task fails. `kept`: the task restarts. `vital`: the process exits.
+    /// `once` and `blocking`: the task just ends.
     pub kind: Kind,
-    /// The state of a background worker. It is null for other tasks.
+    /// The state of a background worker (a task that runs in a loop). It is null for other tasks.
     #[serde(default)]
     pub state: Option<WorkerState>,
     /// The last error that the task has handled, and its time.
@@ -150,7 +152,7 @@ pub struct DiskView {
     pub free: Option<u64>,
     /// The size of the file system in bytes.
     pub total: Option<u64>,
-    /// The name and the size in bytes of each part of the directory.
+    /// The name and the size in bytes of each main subdirectory of the data directory.
     pub parts: Vec<(String, u64)>,
 }
 
@@ -160,24 +162,24 @@ pub struct ConfigLine {
     pub key: String,
     pub value: String,
     pub source: String,
-    /// A reloaded value that takes effect at the next restart.
+    /// A new value from a reload of the configuration, which takes effect only at the next restart.
     pub pending: Option<String>,
 }
 
 /// The subdirectories of the data directory whose sizes are reported.
-const DATA_DIRECTORY_PARTS: [&str; 6] = [
+const REPORTED_SUBDIRECTORIES: [&str; 6] = [
     "journal", "index", "control", "blackbox", "crashes", "bundles",
 ];
 
 #[derive(Clone)]
 struct CachedReport {
-    at: Instant,
+    fetched_at: Instant,
     inside: Option<Arc<Inside>>,
     error: Option<&'static str>,
     is_refreshing: bool,
 }
 
-/// Reports the internals of any node.
+/// Builds this node's report, and fetches and caches the reports of other nodes.
 pub struct Introspection {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
@@ -185,7 +187,7 @@ pub struct Introspection {
     disk: Arc<DataDisk>,
     membership: Arc<Membership>,
     clients: Arc<ClientCounter>,
-    /// The last report of each node, for live pages.
+    /// The last report of each node, for the console pages that update live.
     cache: Mutex<BTreeMap<NodeId, CachedReport>>,
 }
 
@@ -243,14 +245,14 @@ impl Introspection {
 
         let now = time::mono();
         let cached = cache.entry(node).or_insert(CachedReport {
-            at: now,
+            fetched_at: now,
             inside: None,
             error: None,
             is_refreshing: false,
         });
 
-        let is_fresh =
-            cached.inside.is_some() && now.duration_since(cached.at) < INTERNAL_STATE_CACHE_TTL;
+        let is_fresh = cached.inside.is_some()
+            && now.duration_since(cached.fetched_at) < INTERNAL_STATE_CACHE_TTL;
         if !is_fresh && !cached.is_refreshing {
             cached.is_refreshing = true;
             worker::spawn("looking inside", self.clone().refresh(node));
@@ -263,7 +265,7 @@ impl Introspection {
         self.cache_report(node, &result);
     }
 
-    /// Caches a report for live pages.
+    /// Caches a report, or the error that prevented it, for [`Self::cached_report`].
     pub fn cache_report(&self, node: NodeId, result: &Result<Arc<Inside>, &'static str>) {
         let mut cache = self.cache.lock();
         let previous_report = cache.remove(&node).and_then(|cached| cached.inside);
@@ -276,7 +278,7 @@ impl Introspection {
         cache.insert(
             node,
             CachedReport {
-                at: time::mono(),
+                fetched_at: time::mono(),
                 inside,
                 error,
                 is_refreshing: false,
@@ -314,7 +316,7 @@ impl Introspection {
             name: identity.name.clone(),
             release: release::own().to_owned(),
             at: WallTime::now().rfc3339(),
-            process: process_view(self.cluster.started_at, self.membership.lateness().0),
+            process: process_view(self.cluster.started_at, self.membership.timer_lateness().0),
             window_s: window.as_secs(),
             threads: threads(),
             tasks,
@@ -328,33 +330,33 @@ impl Introspection {
     fn disk_view(&self) -> DiskView {
         let dir = self.disk.dir();
         let space = self.disk.space();
-        let parts = DATA_DIRECTORY_PARTS
+        let parts = REPORTED_SUBDIRECTORIES
             .iter()
             .map(|part| ((*part).to_owned(), directory_bytes(&dir.join(part))));
         DiskView {
             path: dir.display().to_string(),
-            free: space.map(|space| space.free),
-            total: space.map(|space| space.total),
+            free: space.map(|space| space.free_bytes),
+            total: space.map(|space| space.total_bytes),
             parts: parts.collect(),
         }
     }
 }
 
-fn process_view(started: Instant, late_percent: u64) -> ProcessView {
+fn process_view(started_at: Instant, late_percent: u64) -> ProcessView {
     let pid = std::process::id();
-    let group = cgroup::Group::own();
-    let memory = procfs::memory(pid, group.as_ref());
-    let (open, sockets) = count_open_files();
+    let own_cgroup = cgroup::MemoryCgroup::own();
+    let memory = procfs::memory_usage(pid, own_cgroup.as_ref());
+    let (open_count, sockets) = count_open_files();
     ProcessView {
         pid,
         supervisor_pid: rustix::process::getppid()
             .and_then(|pid| u32::try_from(pid.as_raw_nonzero().get()).ok()),
-        uptime_s: started.elapsed().as_secs(),
+        uptime_s: started_at.elapsed().as_secs(),
         memory: memory.resident,
         memory_peak: memory.peak,
         memory_limit: memory.limit,
         machine_free: memory.machine_free,
-        open_files: open,
+        open_files: open_count,
         open_files_max: open_files::limit() as u64,
         sockets,
         cpu_limit_percent: cgroup::processor_limit().map(|limit| limit.percent),
@@ -368,9 +370,9 @@ fn count_open_files() -> (u64, u64) {
         return (0, 0);
     };
 
-    let (mut open, mut sockets) = (0, 0);
+    let (mut open_count, mut sockets) = (0, 0);
     for file in files.flatten().take(SCAN_ENTRIES_MAX) {
-        open += 1;
+        open_count += 1;
         let is_socket = fs::read_link(file.path()).is_ok_and(|target| {
             target
                 .as_os_str()
@@ -379,22 +381,22 @@ fn count_open_files() -> (u64, u64) {
         });
         sockets += u64::from(is_socket);
     }
-    (open, sockets)
+    (open_count, sockets)
 }
 
 /// Returns the size of the files under a directory, for up to [`SCAN_ENTRIES_MAX`] entries.
 fn directory_bytes(dir: &Path) -> u64 {
-    let mut pending = vec![dir.to_owned()];
+    let mut pending_dirs = vec![dir.to_owned()];
     let mut bytes = 0_u64;
     let mut visited = 0;
-    while let Some(dir) = pending.pop() {
+    while let Some(dir) = pending_dirs.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             visited += 1;
             if visited > SCAN_ENTRIES_MAX {
                 return bytes;
             }
             match entry.metadata() {
-                Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
+                Ok(metadata) if metadata.is_dir() => pending_dirs.push(entry.path()),
                 Ok(metadata) => bytes += metadata.len(),
                 // The entry was removed during the scan.
                 Err(_) => {}
@@ -443,16 +445,16 @@ fn task_views() -> (Vec<TaskView>, Duration) {
 }
 
 fn task_view(stats: &TaskStats, busy_percent: f64) -> TaskView {
-    let failure = stats.failure.as_ref();
+    let failure = stats.last_panic.as_ref();
     TaskView {
         name: stats.name.to_owned(),
         kind: stats.kind.clone(),
         state: stats.state.clone(),
-        last_error: stats.error.as_ref().map(|error| error.why.clone()),
-        last_error_at: stats.error.as_ref().map(|error| error.at.rfc3339()),
+        last_error: stats.last_error.as_ref().map(|error| error.why.clone()),
+        last_error_at: stats.last_error.as_ref().map(|error| error.at.rfc3339()),
         running: stats.running as u64,
         begun: stats.starts,
-        failed: stats.failed,
+        failed: stats.failure_count,
         begun_again: stats.restarts,
         since: (stats.started_at > WallTime::ZERO).then(|| stats.started_at.rfc3339()),
         failed_at: failure.map(|failure| failure.at.rfc3339()),
@@ -477,18 +479,18 @@ fn threads() -> Vec<ThreadView> {
         .flatten()
         .take(SCAN_ENTRIES_MAX)
     {
-        let stat = cgroup::read(thread.path().join("stat"));
+        let stat = cgroup::read_kernel_file(thread.path().join("stat"));
         let Some((name, state, cpu_ms)) = parse_thread_stat(&stat) else {
             continue;
         };
 
-        let empty = ThreadView {
+        let empty_view = ThreadView {
             name: name.clone(),
             count: 0,
             state: String::new(),
             cpu_ms: 0,
         };
-        let view = threads.entry(name).or_insert(empty);
+        let view = threads.entry(name).or_insert(empty_view);
         view.count += 1;
         view.cpu_ms += cpu_ms;
 

@@ -1,7 +1,7 @@
-//! Reads percentiles from a histogram of latencies, for the charts and the metrics in the black
-//! box.
+//! Computes percentiles from a histogram of latencies, for the console's charts and for the metrics
+//! that each node logs to disk.
 
-use ringfort_runtime::telemetry::{LATENCY_BUCKETS, bucket_floor_us};
+use ringfort_runtime::telemetry::{LATENCY_BUCKETS, bucket_min_us};
 
 /// The latency at a percentile, interpolated within its bucket.
 pub(crate) fn quantile_us(histogram: &[u64; LATENCY_BUCKETS], percent: u64) -> Option<u64> {
@@ -11,8 +11,8 @@ pub(crate) fn quantile_us(histogram: &[u64; LATENCY_BUCKETS], percent: u64) -> O
     let mut count_below = 0;
     for (bucket, count) in histogram.iter().enumerate() {
         if *count > 0 && count_below + count >= rank {
-            let lower_bound_us = bucket_floor_us(bucket);
-            let upper_bound_us = bucket_floor_us(bucket + 1);
+            let lower_bound_us = bucket_min_us(bucket);
+            let upper_bound_us = bucket_min_us(bucket + 1);
             return Some(
                 lower_bound_us + (upper_bound_us - lower_bound_us) * (rank - count_below) / count,
             );

@@ -1,6 +1,6 @@
-//! Diagnostics tell operators what is wrong and why: alarms, logs, metrics, the timeline, crash
-//! reports and support bundles. The [`supervisor`] watches the worker process from outside and
-//! explains its exit.
+//! Diagnostics tell operators what is wrong and why: alarms, logs, metrics, the event timeline,
+//! crash reports and support bundles. The [`supervisor`] is a parent process that monitors the
+//! worker process (the server itself) and explains its exit.
 
 pub mod activity;
 pub mod alarms;

@@ -1,5 +1,8 @@
-//! Merges the logs of all nodes in causal order, on any node. The lines of an unresponsive node
-//! come from another node's copy of its black box (its diagnostic files), and are marked as such.
+//! Searches the logs of all nodes and merges the lines in causal order. Any node can run a search.
+//! The lines of an unresponsive node come from another node's copy of its black box (its directory
+//! of diagnostic files), and are marked as such.
+//!
+//! A line's [`Key`] is its position in the merged order: timestamp, node and sequence number.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use crate::blackbox::BlackBox;
 use crate::logs;
 use crate::logs::LevelError;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES};
+use ringfort_base::limits::{LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES_DEFAULT};
 use ringfort_base::schema;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::logline;
@@ -23,7 +26,7 @@ use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{
-    DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest,
+    DiagnosisRequest, DiagnosisResponse, LinesRequest, LinesResponse,
 };
 use ringfort_proto::diagnostics::search::{Direction, Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
@@ -36,8 +39,9 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{LineFilter, PageQuery, ReadFrom, Reader};
 
-/// How long a node searches its log for one page. It is short enough that a user notices no delay,
-/// even with the network round trip. The next page continues the search.
+/// The longest time that a node spends on searching its log for one page of results. It is short
+/// enough that a user notices no delay, even with the network round trip. The request for the next
+/// page continues the search.
 const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,9 +59,9 @@ pub struct LogQuery {
 impl LogQuery {
     /// Builds the request for a node's own log. The request reads forward from `after` if that is
     /// given, and otherwise backward.
-    pub(crate) fn request(&self, after: Option<Key>) -> LinesRequest {
+    pub(crate) fn to_lines_request(&self, after: Option<Key>) -> LinesRequest {
         LinesRequest {
-            of_node: None,
+            source_node: None,
             search: self.search.clone(),
             after,
             before: self.before,
@@ -81,7 +85,7 @@ impl Default for LogQuery {
             search: LineSearch::default(),
             after: None,
             before: None,
-            lines_max: LOG_PAGE_LINES,
+            lines_max: LOG_PAGE_LINES_DEFAULT,
         }
     }
 }
@@ -103,8 +107,8 @@ pub struct SilentView {
     pub node: NodeId,
     pub name: String,
     pub reason: String,
-    /// The node that supplied the lines instead, from its copy of the unresponsive node's black
-    /// box.
+    /// The node that supplied the lines instead, from its copy of the unresponsive node's
+    /// diagnostic files (its black box).
     pub from_box_on: Option<NodeId>,
     /// The name of the node in `from_box_on`.
     pub from_box_on_name: Option<String>,
@@ -129,7 +133,7 @@ pub struct LogPage {
 /// The lines of one node, and where they came from.
 struct NodeLines {
     node: NodeId,
-    found: LinesFound,
+    found: LinesResponse,
     /// The node whose copy of the black box supplied the lines.
     box_holder: Option<NodeId>,
     /// Why the node itself did not supply the lines.
@@ -166,19 +170,19 @@ impl LogSearch {
         }
     }
 
-    /// Returns a page of the log of all nodes, or of one.
+    /// Returns one page of matching lines, merged from all nodes or from `query.node` only.
     pub async fn page(&self, query: &LogQuery) -> Result<LogPage, SearchError> {
         // Reject an invalid search before any node is asked.
         Filter::new(query.search.clone(), query.after, query.before)?;
 
-        let nodes = self.log_nodes(query.node).into_iter();
-        let requests = nodes.map(|node| self.lines_of(node, query.request(query.after)));
+        let nodes = self.nodes_to_query(query.node).into_iter();
+        let requests = nodes.map(|node| self.lines_of(node, query.to_lines_request(query.after)));
         let responses = join_all(requests).await;
         Ok(self.merge_page(responses, direction_of(query.after), query.lines_max))
     }
 
     /// The nodes to ask: `only_node` if it is given, and otherwise all members.
-    fn log_nodes(&self, only_node: Option<NodeId>) -> Vec<NodeId> {
+    fn nodes_to_query(&self, only_node: Option<NodeId>) -> Vec<NodeId> {
         if let Some(node) = only_node {
             return vec![node];
         }
@@ -217,7 +221,7 @@ impl LogSearch {
         };
 
         // The node did not deliver its lines, so search the copies of its black box.
-        request.of_node = Some(node);
+        request.source_node = Some(node);
         let responses = self
             .cluster
             .diagnose_all(
@@ -229,15 +233,15 @@ impl LogSearch {
             .into_iter()
             .filter(|response| response.node != node)
             .filter_map(|response| match response.response {
-                Ok(DiagnosisResponse::Lines(found)) => {
-                    found.last_line.map(|last| (last, response.node, *found))
-                }
+                Ok(DiagnosisResponse::Lines(found)) => found
+                    .last_line
+                    .map(|last_key| (last_key, response.node, *found)),
                 Ok(_) | Err(_) => None,
             });
 
-        let (box_holder, found) = match copies.max_by_key(|(last, ..)| *last) {
+        let (box_holder, found) = match copies.max_by_key(|(last_key, ..)| *last_key) {
             Some((_, holder, found)) => (Some(holder), found),
-            None => (None, LinesFound::default()),
+            None => (None, LinesResponse::default()),
         };
         NodeLines {
             node,
@@ -254,7 +258,7 @@ impl LogSearch {
         lines_max: usize,
     ) -> LogPage {
         let state = self.control.state();
-        let name = |node: NodeId| {
+        let name_of = |node: NodeId| {
             state
                 .members
                 .get(&node)
@@ -286,13 +290,13 @@ impl LogSearch {
             if let Some(reason) = reason {
                 silent_nodes.push(SilentView {
                     node,
-                    name: name(node),
+                    name: name_of(node),
                     reason: reason.to_owned(),
                     from_box_on: box_holder,
-                    from_box_on_name: box_holder.map(name),
+                    from_box_on_name: box_holder.map(name_of),
                     box_until: box_holder
                         .and(found.last_line)
-                        .map(|last| time::rfc3339(last.stamp.ms())),
+                        .map(|last_key| time::rfc3339(last_key.stamp.ms())),
                 });
             }
         }
@@ -301,22 +305,22 @@ impl LogSearch {
         let newest = merged.records.last().map(|record| record.key().to_string());
         let view = |record: LogRecord| LineView {
             at: time::rfc3339(record.stamp.ms()),
-            name: name(record.node),
+            name: name_of(record.node),
             record,
         };
         let lines = merged.records.into_iter().map(view).collect();
         LogPage {
             lines,
-            next: merged.next.map(|next| next.to_string()),
+            next: merged.next_cursor.map(|next| next.to_string()),
             newest,
             silent: silent_nodes,
             damaged,
         }
     }
 
-    /// Searches this node's log, or its copy of the log of the node `request.of`.
+    /// Searches this node's log, or its copy of the log of the node `request.of_node`.
     pub async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
-        let dir = match request.of_node {
+        let dir = match request.source_node {
             Some(node) => self.black_box.copy_dir(node, logs::LOG_DIR),
             None => self.black_box.blackbox_dir().join(logs::LOG_DIR),
         };
@@ -327,7 +331,7 @@ impl LogSearch {
 
         let search = worker::block_io(SEARCH_TASK, move || {
             let _permit = permit;
-            find(&logs::reader(dir), &request)
+            search_log(&logs::reader(dir), &request)
         });
         match search.await {
             Ok(matches) => DiagnosisResponse::Lines(Box::new(matches)),
@@ -336,8 +340,8 @@ impl LogSearch {
     }
 
     /// Changes a log level temporarily, on one node or on all, after recording the change in the
-    /// audit log. A local caller (the machine's owner) may change it even while the audit log is
-    /// unwritable, because that may be the fault under investigation.
+    /// audit log. A caller on the local control socket may change the level even while the audit
+    /// log is unwritable, because that failure may be the fault under investigation.
     ///
     /// Returns the nodes that did not apply the level, with the reason. An error means that nothing
     /// was changed.
@@ -347,15 +351,15 @@ impl LogSearch {
         node: Option<NodeId>,
         target: &str,
         level: Level,
-        for_ms: u64,
+        duration_ms: u64,
     ) -> Result<Vec<(NodeId, String)>, SetLevelError> {
-        logs::check_level(target, for_ms)?;
+        logs::check_temporary_level(target, duration_ms)?;
 
         let scope = match node {
             Some(node) => format!("machine {node}"),
             None => "all nodes".to_owned(),
         };
-        let until = (WallTime::now() + Duration::from_millis(for_ms)).rfc3339();
+        let until = (WallTime::now() + Duration::from_millis(duration_ms)).rfc3339();
         let description = format!("logs `{target}` at level {level} on {scope} until {until}");
         match self
             .control
@@ -372,15 +376,15 @@ impl LogSearch {
         let request = DiagnosisRequest::SetLevel {
             target: target.to_owned(),
             level,
-            for_ms,
+            duration_ms,
         };
-        let requests = self.log_nodes(node).into_iter().map(|node| {
+        let requests = self.nodes_to_query(node).into_iter().map(|node| {
             let request = &request;
             async move {
                 match self
                     .cluster
                     .diagnose_one(node, request, async {
-                        self.set_local_level(target, level, for_ms)
+                        self.set_local_level(target, level, duration_ms)
                     })
                     .await
                 {
@@ -394,14 +398,19 @@ impl LogSearch {
         Ok(join_all(requests).await.into_iter().flatten().collect())
     }
 
-    pub fn set_local_level(&self, target: &str, level: Level, for_ms: u64) -> DiagnosisResponse {
+    pub fn set_local_level(
+        &self,
+        target: &str,
+        level: Level,
+        duration_ms: u64,
+    ) -> DiagnosisResponse {
         let Some(logs) = self.black_box.logs() else {
             return DiagnosisResponse::Unavailable;
         };
 
-        match logs.set_temporary_level(target, level, for_ms) {
-            Ok(raised) => {
-                let until = time::rfc3339(raised.until_ms);
+        match logs.set_temporary_level(target, level, duration_ms) {
+            Ok(temporary_level) => {
+                let until = time::rfc3339(temporary_level.until_ms);
                 tracing::info!(
                     part = target,
                     level = level.name(),
@@ -426,23 +435,27 @@ pub enum SetLevelError {
 
 const SEARCH_TASK: &str = "looking through the log";
 
-pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFound> {
+/// Searches one log on disk for a page of lines. Blocks on disk I/O.
+pub fn search_log(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesResponse> {
     let filter = Filter::new(request.search.clone(), request.after, request.before);
     let filter =
         filter.map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidInput, error))?;
 
-    let last = logs::last_head(reader)?.map(|head| head.key);
-    let end = match request.search.until_ms {
+    let last_key = logs::last_line_header(reader)?.map(|head| head.key);
+    let search_end = match request.search.until_ms {
         Some(_) => u64::MAX,
         None => logs::open_ended_search_limit(
             request.search.since_ms.unwrap_or(0),
-            request.of_node.and(last).map(|last| last.stamp),
+            request
+                .source_node
+                .and(last_key)
+                .map(|last_key| last_key.stamp),
         ),
     };
 
     let page_query = PageQuery {
-        since: filter.since(),
-        until: filter.until().min(end),
+        since: filter.min_timestamp(),
+        until: filter.max_timestamp().min(search_end),
         level_max: filter.level_max(),
         search_bits: filter.target_bits(),
         lines_max: usize::try_from(request.lines_max)
@@ -452,28 +465,31 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
         deadline: Some(time::mono() + LOG_SEARCH_BUDGET),
     };
     let page = match request.direction {
-        Direction::Forward => reader.page(ReadFrom::From(0), &page_query, &QueryFilter(&filter))?,
-        Direction::Backward => reader.newest(&page_query, &QueryFilter(&filter))?,
+        Direction::Forward => {
+            reader.read_page(ReadFrom::From(0), &page_query, &QueryFilter(&filter))?
+        }
+        Direction::Backward => reader.read_newest(&page_query, &QueryFilter(&filter))?,
     };
 
     let search_start = match request.direction {
-        Direction::Forward => filter.since(),
-        Direction::Backward => filter.until(),
+        Direction::Forward => filter.min_timestamp(),
+        Direction::Backward => filter.max_timestamp(),
     };
-    // A search that stopped before its first line has covered nothing.
-    let reached = match page.reached_timestamp {
+    // `reached_timestamp` is 0 if the search stopped before it read any line. It is then still at
+    // its start.
+    let reached_timestamp = match page.reached_timestamp {
         0 => search_start,
-        reached => reached,
+        reached_timestamp => reached_timestamp,
     };
-    Ok(LinesFound {
+    Ok(LinesResponse {
         lines: logs::to_blobs(page.lines),
-        stopped_at: (!page.is_last).then_some(reached),
+        stopped_at: (!page.is_last).then_some(reached_timestamp),
         damaged_lines: page.damaged_lines,
-        last_line: last,
+        last_line: last_key,
     })
 }
 
-/// Follows the log, with a separate position for each node.
+/// Follows the merged log like `tail -f`, with a separate read position for each node.
 pub struct Follower {
     query: LogQuery,
     positions: BTreeMap<NodeId, Key>,
@@ -485,7 +501,7 @@ impl Follower {
     pub fn new(query: LogQuery) -> Self {
         let start = query
             .after
-            .unwrap_or_else(|| Key::first_at(Stamp::of_ms(WallTime::now().as_millis())));
+            .unwrap_or_else(|| Key::first_at(Stamp::start_of_ms(WallTime::now().as_millis())));
         Self {
             query,
             positions: BTreeMap::new(),
@@ -495,11 +511,11 @@ impl Follower {
 
     /// Returns the lines since the last call.
     pub async fn next(&mut self, search: &LogSearch) -> LogPage {
-        let nodes = search.log_nodes(self.query.node);
+        let nodes = search.nodes_to_query(self.query.node);
 
         let requests = nodes.into_iter().map(|node| {
             let after = self.positions.get(&node).copied().unwrap_or(self.start);
-            search.lines_of(node, self.query.request(Some(after)))
+            search.lines_of(node, self.query.to_lines_request(Some(after)))
         });
         let mut responses = join_all(requests).await;
 
@@ -508,13 +524,13 @@ impl Follower {
             let last_returned_key = found
                 .lines
                 .iter()
-                .filter_map(|line| logline::head(&line.0))
+                .filter_map(|line| logline::parse_head(&line.0))
                 .map(|head| head.key)
                 .max();
             *position = last_returned_key.unwrap_or(*position).max(*position);
-            if let (Some(reached), None) = (found.stopped_at, last_returned_key) {
+            if let (Some(reached_timestamp), None) = (found.stopped_at, last_returned_key) {
                 *position = (*position).max(Key {
-                    stamp: Stamp(reached),
+                    stamp: Stamp(reached_timestamp),
                     node: NodeId(u64::MAX),
                     n: u64::MAX,
                 });

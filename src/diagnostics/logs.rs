@@ -1,7 +1,8 @@
-//! Writes `tracing` events to standard error and to the log `blackbox/log`. A bounded queue feeds
-//! the writer thread, so logging never waits for the disk. Dropped lines are counted and reported.
-//! [`ringfort_observe::flood`] rate-limits each call site. Operators can temporarily change the
-//! level of a target. Each line has a [`Stamp`], a hybrid logical clock (HLC) timestamp.
+//! Writes `tracing` events to standard error and to the log in the directory `blackbox/log`. A
+//! bounded queue feeds the writer thread, so logging never waits for the disk. Dropped lines are
+//! counted and reported. [`ringfort_observe::flood`] rate-limits each call site. Operators can
+//! temporarily change the level of a `tracing` target (a module). Each line has a [`Stamp`], a
+//! hybrid logical clock (HLC) timestamp, which orders the lines of different nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;
@@ -25,7 +26,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_SEGMENT_BYTES, LOG_TARGET_BYTES_MAX};
 use ringfort_base::time::{self, Uptime, WallTime};
 use ringfort_base::{flight, module_name};
-use ringfort_observe::flood::{Flood, FloodVerdict};
+use ringfort_observe::flood::{FloodVerdict, LogRateLimiter};
 use ringfort_observe::logline;
 use ringfort_observe::logline::{Head, LogRecord, text};
 use ringfort_proto::diagnostics::dates;
@@ -44,20 +45,20 @@ const LOG_BYTES_MAX: u64 = 192 * 1024 * 1024;
 /// Enough for one second of lines from several call sites that flood the log.
 const LOG_QUEUE_LINES_MAX: usize = 8192;
 const LOG_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long the writer sleeps when idle. Reports of dropped lines and the expiry of changed levels
-/// are at most this late.
+/// How long the writer sleeps when idle. This bounds the delay in reporting dropped lines and in
+/// ending expired temporary levels.
 const LOG_TICK: Duration = Duration::from_millis(500);
 /// How often the log is synced while lines arrive. A power cut loses at most this period's lines.
 const LOG_SYNC_EVERY: Duration = Duration::from_secs(5);
 /// The maximum number of temporary levels that are in force at once.
 const LOG_LEVELS_MAX: usize = 32;
 /// A level may be changed for at most this long, which is enough to wait overnight for a problem.
-const LOG_LEVEL_FOR_MAX: Duration = Duration::from_secs(24 * 3600);
+const LOG_LEVEL_DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// These directives precede every configured filter, so the filter can override them. `h2` warns
-/// once per bad frame from a client, so anyone who can connect could fill the disk. `openraft` logs
-/// every step, and logs an unresponsive node as an error. The crate `control` logs the important
-/// Raft events itself.
+/// These `EnvFilter` directives precede every configured filter, so the filter can override them.
+/// `h2` warns once per bad frame from a client, so anyone who can connect could fill the disk.
+/// `openraft` logs every step, and logs an unresponsive node as an error. Ringfort's `control`
+/// crate logs the important Raft events itself.
 const DEFAULT_DIRECTIVES: &str = "h2=error,openraft=off";
 
 /// The target of the log's messages about itself.
@@ -89,7 +90,7 @@ pub struct TemporaryLevel {
 pub enum LevelError {
     #[error("`{target}` is not a part of the program: write it as ringfort::store, or h2")]
     Target { target: String },
-    #[error("a level is changed for 1 s to {} h; nothing was changed", LOG_LEVEL_FOR_MAX.as_secs() / 3600)]
+    #[error("a level is changed for 1 s to {} h; nothing was changed", LOG_LEVEL_DURATION_MAX.as_secs() / 3600)]
     InvalidDuration,
     #[error(
         "{LOG_LEVELS_MAX} levels are changed already; wait until one of them ends, or change one of those"
@@ -111,8 +112,9 @@ struct Inner {
     last_stamp: AtomicU64,
     queue: Mutex<RecordQueue>,
     queue_changed: Condvar,
-    flood: Mutex<Flood<CallSite>>,
-    /// Total lines that did not reach the log.
+    /// The rate limiter for each call site.
+    rate_limiter: Mutex<LogRateLimiter<CallSite>>,
+    /// The total number of lines that did not reach the log file.
     lost: AtomicU64,
     stderr: Mutex<StderrWriter>,
     /// Lines that standard error did not accept.
@@ -124,6 +126,7 @@ struct Inner {
 }
 
 struct FilterState {
+    /// The configured filter directives, to which the temporary levels are added.
     base: String,
     temporary_levels: Vec<TemporaryLevel>,
     handle: Option<reload::Handle<EnvFilter, Registry>>,
@@ -164,7 +167,7 @@ impl Ord for CallSite {
     }
 }
 
-/// The log. Cheap to clone.
+/// A handle to the process's logging system. Cheap to clone.
 #[derive(Clone)]
 pub struct Logs(Arc<Inner>);
 
@@ -189,8 +192,8 @@ pub struct LogCounts {
 }
 
 /// Extracts the fields of a line that the log's index stores.
-pub fn read_mark(line: &[u8]) -> Option<LineProperties> {
-    let head = logline::head(line)?;
+pub fn indexed_properties(line: &[u8]) -> Option<LineProperties> {
+    let head = logline::parse_head(line)?;
     Some(LineProperties {
         timestamp: head.key.stamp.0,
         level: head.level.number(),
@@ -199,19 +202,19 @@ pub fn read_mark(line: &[u8]) -> Option<LineProperties> {
 }
 
 pub fn reader(dir: PathBuf) -> Reader {
-    Reader::new(dir, read_mark)
+    Reader::new(dir, indexed_properties)
 }
 
 /// Returns the header of a log's newest line.
-pub(crate) fn last_head(reader: &Reader) -> io::Result<Option<Head>> {
+pub(crate) fn last_line_header(reader: &Reader) -> io::Result<Option<Head>> {
     let last = reader.tail(1)?.pop();
-    Ok(last.and_then(|line| logline::head(&line.bytes)))
+    Ok(last.and_then(|line| logline::parse_head(&line.bytes)))
 }
 
 /// Appends a record to a log, without flushing it.
 pub(crate) fn append(writer: &mut Writer, record: &LogRecord) -> io::Result<()> {
     let line = record.encode();
-    writer.append(&read_mark(&line).unwrap_or_default(), &line)?;
+    writer.append(&indexed_properties(&line).unwrap_or_default(), &line)?;
     Ok(())
 }
 
@@ -220,12 +223,14 @@ pub(crate) fn to_blobs(lines: Vec<Line>) -> Vec<Blob> {
     Vec::from_iter(lines.into_iter().map(|line| Blob(line.bytes.into())))
 }
 
-/// Returns the highest HLC timestamp to include in a search that has no end time. This excludes
-/// lines that a fast clock dated in the future, unless `since_ms` is itself that late. When another
-/// node's log is searched in a copy, `copy_last_stamp` is the copy's last timestamp. It extends the
-/// limit, because that node's clock may have been ahead until the node stopped.
+/// Returns the highest HLC timestamp to include in a search that has no end time. The limit
+/// excludes lines that a fast clock dated in the future. There is no limit if `since_ms` is itself
+/// in the future.
+///
+/// When a copy of another node's log is searched, `copy_last_stamp` is the copy's last timestamp.
+/// It raises the limit, because that node's clock may have been ahead until the node stopped.
 pub(super) fn open_ended_search_limit(since_ms: u64, copy_last_stamp: Option<Stamp>) -> u64 {
-    let latest_ms = dates::latest_ms(
+    let latest_ms = dates::latest_plausible_ms(
         WallTime::now()
             .as_millis()
             .max(copy_last_stamp.map_or(0, Stamp::ms)),
@@ -256,7 +261,7 @@ impl Logs {
             last_stamp: AtomicU64::new(0),
             queue: Mutex::default(),
             queue_changed: Condvar::new(),
-            flood: Mutex::default(),
+            rate_limiter: Mutex::default(),
             lost: AtomicU64::new(0),
             stderr: Mutex::new(StderrWriter::new()),
             stderr_dropped: AtomicU64::new(0),
@@ -269,11 +274,11 @@ impl Logs {
 
     /// Installs this log as the global subscriber, with `filter`.
     pub fn install_subscriber(&self, filter: &str) {
-        let (env, handle) = reload::Layer::new(build_filter(filter, &[]));
+        let (filter_layer, handle) = reload::Layer::new(build_filter(filter, &[]));
         let subscriber = Registry::default()
-            .with(env)
+            .with(filter_layer)
             .with(layer::Layer::new(self.clone()));
-        // Only a second call fails.
+        // This fails only if a global subscriber is already set.
         let _already_set = tracing::subscriber::set_global_default(subscriber);
 
         let mut filter_state = self.0.filter.lock();
@@ -288,16 +293,16 @@ impl Logs {
         filter_state.apply();
     }
 
-    /// Changes the level of a target for `for_ms` milliseconds.
+    /// Changes the level of a target for `duration_ms` milliseconds.
     pub fn set_temporary_level(
         &self,
         target: &str,
         level: Level,
-        for_ms: u64,
+        duration_ms: u64,
     ) -> Result<TemporaryLevel, LevelError> {
-        check_level(target, for_ms)?;
+        check_temporary_level(target, duration_ms)?;
 
-        let until = WallTime::now() + Duration::from_millis(for_ms);
+        let until = WallTime::now() + Duration::from_millis(duration_ms);
         let temporary_level = TemporaryLevel {
             target: target.to_owned(),
             level,
@@ -323,9 +328,10 @@ impl Logs {
     /// Ends the temporary levels that have expired.
     fn expire_temporary_levels(&self) {
         let now = WallTime::now();
-        // A level that ends after this range was set by a clock that was ahead, so it expires too.
+        // A level that ends before this range has expired. A level that ends after it was set while
+        // the clock was ahead, so it is ended too.
         let valid_end_times = now + Duration::from_millis(1)
-            ..=now + LOG_LEVEL_FOR_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
+            ..=now + LOG_LEVEL_DURATION_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
 
         let mut filter_state = self.0.filter.lock();
         let (expired, remaining): (Vec<TemporaryLevel>, _) =
@@ -373,19 +379,19 @@ impl Logs {
     /// Starts writing the log to `dir`, including the lines queued so far. After an error, lines go
     /// to standard error only.
     pub fn start_writing(&self, dir: &Path, node: NodeId) -> io::Result<()> {
-        let bounds = SizeLimits {
+        let size_limits = SizeLimits {
             segment_bytes: LOG_SEGMENT_BYTES,
             total_bytes: LOG_BYTES_MAX,
         };
-        let writer = Writer::open(dir, bounds, read_mark)?;
+        let writer = Writer::open(dir, size_limits, indexed_properties)?;
 
-        let last = last_head(&writer.reader())?;
-        if let Some(last) = last {
-            self.observe_stamp(last.key.stamp);
+        let last_header = last_line_header(&writer.reader())?;
+        if let Some(last_header) = last_header {
+            self.observe_stamp(last_header.key.stamp);
         }
 
         let logs = self.clone();
-        let next_number = last.map_or(1, |last| last.key.n + 1);
+        let next_number = last_header.map_or(1, |last_header| last_header.key.n + 1);
         let work = move || {
             Appender {
                 logs,
@@ -394,7 +400,7 @@ impl Logs {
                 next_number,
                 supervisor_bytes: 0,
                 synced_at: time::mono(),
-                dirty: false,
+                has_unsynced_lines: false,
             }
             .run()
         };
@@ -416,12 +422,12 @@ impl Logs {
         let writer = self.0.log.get().and_then(|log| log.writer.lock().take());
         if let Some(writer) = writer {
             // A panic of the writer cannot be logged.
-            let _ended = writer.join();
+            let _join_result = writer.join();
         }
     }
 
     /// Returns a reader of the log file, or `None` if no file is being written yet.
-    pub fn log(&self) -> Option<Reader> {
+    pub fn file_reader(&self) -> Option<Reader> {
         self.0.log.get().map(|log| reader(log.dir.clone()))
     }
 
@@ -435,23 +441,23 @@ impl Logs {
         let lost = count(&self.0.lost);
         let unshown = count(&self.0.stderr_dropped);
         LogCounts {
-            flooded: self.0.flood.lock().dropped(),
+            flooded: self.0.rate_limiter.lock().dropped_total(),
             lost,
             unshown,
         }
     }
 
-    /// Applies the call site's rate limit to a line. If the line is accepted, the verdict also has
+    /// Applies the call site's rate limit to a line. If the line is allowed, the verdict includes
     /// the number of lines that were dropped before it.
     fn admit(&self, metadata: &'static Metadata<'static>) -> FloodVerdict {
         self.0
-            .flood
+            .rate_limiter
             .lock()
             .handle_line(CallSite(metadata), Uptime::now().as_millis())
     }
 
-    /// Takes the queued lines. A process without a log file uses this to pass its lines to a
-    /// process that has one.
+    /// Removes and returns the queued lines. The supervisor process has no log file, and uses this
+    /// to pass its lines to the worker process, which has one.
     pub(super) fn take_queued_records(&self) -> Vec<LogRecord> {
         let mut queue = self.0.queue.lock();
         queue.bytes = 0;
@@ -460,7 +466,7 @@ impl Logs {
 
     /// Shows `body` on standard error and queues the record.
     fn emit(&self, record: LogRecord, body: &str) {
-        self.show(record.level, body);
+        self.write_to_stderr(record.level, body);
         self.enqueue(record);
     }
 
@@ -488,14 +494,14 @@ impl Logs {
         self.0.queue_changed.notify_one();
     }
 
-    fn show(&self, level: Level, body: &str) {
+    fn write_to_stderr(&self, level: Level, body: &str) {
         let wall_ms = WallTime::now().as_millis();
-        // The crash buffer gives the supervisor the last lines, however this process ends and
-        // whether or not they reached the disk.
-        flight::note_line(format_line(wall_ms, level, body, StderrStyle::Plain).as_bytes());
+        // Also copy the line to the crash buffer, which outlives this process. It gives the
+        // supervisor process the last lines after a crash, even if they never reached the disk.
+        flight::note_log_line(format_line(wall_ms, level, body, StderrStyle::Plain).as_bytes());
 
         let line = format_line(wall_ms, level, body, self.0.style);
-        if !self.0.stderr.lock().show(&line) {
+        if !self.0.stderr.lock().write_line(&line) {
             self.0.stderr_dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -538,14 +544,15 @@ impl Logs {
     }
 }
 
-pub fn check_level(target: &str, for_ms: u64) -> Result<(), LevelError> {
+/// Validates the target and the duration of a temporary log level.
+pub fn check_temporary_level(target: &str, duration_ms: u64) -> Result<(), LevelError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':' | '-');
     if target.is_empty() || target.len() > LOG_TARGET_BYTES_MAX || !target.chars().all(is_allowed) {
         return Err(LevelError::Target {
-            target: text::one_line(&target.chars().take(64).collect::<String>()),
+            target: text::escape_single_line(&target.chars().take(64).collect::<String>()),
         });
     }
-    if !(1000..=time::millis(LOG_LEVEL_FOR_MAX)).contains(&for_ms) {
+    if !(1000..=time::millis(LOG_LEVEL_DURATION_MAX)).contains(&duration_ms) {
         return Err(LevelError::InvalidDuration);
     }
     Ok(())
@@ -561,13 +568,13 @@ impl FilterState {
     fn apply(&self) {
         if let Some(handle) = &self.handle {
             // The reload fails only after logging has ended.
-            let _ended = handle.reload(build_filter(&self.base, &self.temporary_levels));
+            let _reload_result = handle.reload(build_filter(&self.base, &self.temporary_levels));
         }
     }
 }
 
-/// If standard error is systemd's journal, returns the `JOURNAL_STREAM` variable that makes a child
-/// process treat `pipe` as the journal.
+/// If standard error is systemd's journal, returns the name and value of a `JOURNAL_STREAM`
+/// variable that makes a child process treat `pipe` as the journal.
 pub fn journal_env_for_pipe(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     let stat = rustix::fs::fstat(pipe).ok()?;
     if !is_journal(&std::io::stderr()) {
@@ -593,7 +600,7 @@ fn build_filter(base: &str, temporary_levels: &[TemporaryLevel]) -> EnvFilter {
         .map(|it| format!(",{}={}", it.target, it.level))
         .collect();
     let directives_with = |base: &str| {
-        module_name::filter_for_code(&format!("{DEFAULT_DIRECTIVES},{base}{overrides}"))
+        module_name::filter_with_compiler_names(&format!("{DEFAULT_DIRECTIVES},{base}{overrides}"))
     };
     EnvFilter::try_new(directives_with(base))
         .unwrap_or_else(|_invalid| EnvFilter::new(directives_with("info")))
@@ -601,9 +608,9 @@ fn build_filter(base: &str, temporary_levels: &[TemporaryLevel]) -> EnvFilter {
 
 fn format_line(wall_ms: u64, level: Level, body: &str, style: StderrStyle) -> String {
     let at = time::rfc3339(wall_ms);
-    let name = level.name().to_uppercase();
+    let level_name = level.name().to_uppercase();
     match style {
-        StderrStyle::Plain => format!("{at} {name:>5} {body}\n"),
+        StderrStyle::Plain => format!("{at} {level_name:>5} {body}\n"),
         StderrStyle::Terminal => {
             let colour = match level {
                 Level::Error => 31,
@@ -612,10 +619,10 @@ fn format_line(wall_ms: u64, level: Level, body: &str, style: StderrStyle) -> St
                 Level::Debug => 34,
                 Level::Trace => 35,
             };
-            format!("\x1b[2m{at}\x1b[0m \x1b[{colour}m{name:>5}\x1b[0m {body}\n")
+            format!("\x1b[2m{at}\x1b[0m \x1b[{colour}m{level_name:>5}\x1b[0m {body}\n")
         }
         StderrStyle::Journal => {
-            let priority = level.syslog();
+            let priority = level.syslog_priority();
             let lines = body.lines().map(|line| format!("<{priority}>{line}\n"));
             lines.collect()
         }
@@ -627,17 +634,18 @@ struct Appender {
     logs: Logs,
     writer: Writer,
     node: NodeId,
+    /// The sequence number of the next line.
     next_number: u64,
     /// How many bytes of the supervisor's log have been copied into this log.
     supervisor_bytes: u64,
     synced_at: std::time::Instant,
-    dirty: bool,
+    has_unsynced_lines: bool,
 }
 
 impl Appender {
     fn run(mut self) {
         loop {
-            let (batch, dropped, closing) = self.wait();
+            let (batch, dropped, closing) = self.wait_for_batch();
             if dropped > 0 {
                 let fields = BTreeMap::from([("dropped".to_owned(), dropped.to_string())]);
                 let notice = self.logs.internal_record(
@@ -645,7 +653,8 @@ impl Appender {
                     "lines did not go into the log: too many came at once",
                     fields,
                 );
-                self.logs.show(notice.level, &text::format_body(&notice));
+                self.logs
+                    .write_to_stderr(notice.level, &text::format_body(&notice));
                 self.write(vec![notice]);
             }
 
@@ -661,7 +670,7 @@ impl Appender {
 
     /// Returns the next lines, the number of dropped ones, and whether the log is closing. Waits at
     /// most [`LOG_TICK`].
-    fn wait(&mut self) -> (Vec<LogRecord>, u64, bool) {
+    fn wait_for_batch(&mut self) -> (Vec<LogRecord>, u64, bool) {
         let mut queue = self.logs.0.queue.lock();
         let is_idle = |queue: &mut RecordQueue| {
             queue.records.is_empty() && queue.dropped == 0 && !queue.closing
@@ -688,7 +697,8 @@ impl Appender {
                 ..record
             }
             .encode();
-            let appended = read_mark(&line).map(|mark| self.writer.append(&mark, &line));
+            let appended =
+                indexed_properties(&line).map(|properties| self.writer.append(&properties, &line));
             if matches!(appended, Some(Ok(_))) {
                 self.next_number += 1
             } else {
@@ -701,21 +711,22 @@ impl Appender {
         }
 
         self.logs.0.lost.fetch_add(lost, Ordering::Relaxed);
-        self.dirty = true;
+        self.has_unsynced_lines = true;
         self.logs
             .0
             .batches_written
             .send_modify(|batches| *batches += 1);
     }
 
-    /// Reports dropped lines, ends expired levels, copies the supervisor's lines and syncs the log.
+    /// Reports dropped lines, ends expired temporary levels, copies the supervisor process's lines
+    /// and syncs the log.
     fn handle_tick(&mut self) {
         let ended_floods = self
             .logs
             .0
-            .flood
+            .rate_limiter
             .lock()
-            .handle_timeout(Uptime::now().as_millis());
+            .take_quiet_site_drops(Uptime::now().as_millis());
         for (site, dropped) in ended_floods {
             self.logs.report_dropped(site.0.name(), dropped);
         }
@@ -723,10 +734,10 @@ impl Appender {
         self.logs.expire_temporary_levels();
         self.copy_supervisor_log();
 
-        if self.dirty && self.synced_at.elapsed() >= LOG_SYNC_EVERY {
+        if self.has_unsynced_lines && self.synced_at.elapsed() >= LOG_SYNC_EVERY {
             // The log stays useful even if it cannot be synced.
             let _unsynced = self.writer.sync();
-            (self.synced_at, self.dirty) = (time::mono(), false);
+            (self.synced_at, self.has_unsynced_lines) = (time::mono(), false);
         }
     }
 

@@ -1,7 +1,8 @@
 //! `ringfort recover control` lets a stopped node (the survivor) continue alone after a majority of
-//! the control group's voters is permanently lost. The command first queries all reachable nodes,
-//! and does nothing if one of them has a newer Raft log, or if a majority can still vote. If two
-//! histories have diverged, all nodes follow the survivor's history afterwards.
+//! the voters in the cluster's Raft group is permanently lost. The command first queries all
+//! reachable nodes, and does nothing if one of them has a newer Raft log, or if a majority can
+//! still vote. If the Raft logs of two nodes have diverged, all nodes follow the survivor's log
+//! afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,18 +20,18 @@ use crate::doctor::offline::{OfflineError, to_offline_error};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
 use ringfort_base::time;
-use ringfort_cluster::peers::Lanes;
+use ringfort_cluster::peers::PeerLanes;
 use ringfort_control::recover;
 use ringfort_control::recover::SurvivorState;
 use ringfort_control::types::EntryId;
 use ringfort_net::peer::trouble;
 use ringfort_net::peer::twins::DuplicateNode;
-use ringfort_net::peer::{Inbox, LaneState, Peers, Settings};
+use ringfort_net::peer::{Inbox, LaneState, Peers, TransportSettings};
 use ringfort_net::tls::PeerIdentity;
-use ringfort_net::tls::pins::Proof;
+use ringfort_net::tls::pins::PresentedCertificates;
 use ringfort_net::wire::Lane;
 use ringfort_proto::control::State;
-use ringfort_proto::control::history::Lineage;
+use ringfort_proto::control::history::LogSummary;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::join::join_all;
@@ -48,7 +49,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two attempts.
 const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A voter, as the survivor sees it.
+/// A voter of the Raft group, as the surviving node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct VoterView {
     pub id: NodeId,
@@ -62,16 +63,17 @@ pub struct VoterView {
 pub struct Survey {
     pub node: NodeId,
     pub cluster: String,
-    /// The control group's current generation. The recovery starts the next generation.
+    /// The Raft group's current generation. Each recovery starts the next generation.
     pub generation: u64,
     pub voters: Vec<VoterView>,
     /// The unreachable voters, which the recovery removes permanently.
     pub lost: Vec<NodeId>,
     /// What the recovery loses, one sentence per item.
     pub given_up: Vec<String>,
-    /// The buckets that exist only in a peer's diverged history. They are deleted with their data.
+    /// The buckets that exist only in a peer's diverged Raft log. They are deleted with their data.
     pub dropped_buckets: BTreeSet<String>,
-    /// The path to which the old control directory was moved. Null if no recovery was done.
+    /// The path to which the old `control` directory (the Raft state) was moved. Null if no
+    /// recovery was done.
     pub kept_as: Option<String>,
 }
 
@@ -111,7 +113,8 @@ pub enum Refusal {
 enum PeerResponse {
     /// The peer is up. Holds the id of its last Raft log entry.
     Up(Option<EntryId>),
-    /// The peer is up, but may not vote, because it has lost a part of its journal.
+    /// The peer is up, but may not vote, because it has lost a part of its Raft state on disk.
+    /// Holds the id of its last Raft log entry.
     NotVoting(Option<EntryId>),
     /// The peer is up, and its history has diverged from this node's.
     Diverged {
@@ -129,10 +132,11 @@ enum PeerResponse {
     Silent(String),
 }
 
-/// Examines the node in `data` and queries the other members. With `accept_loss`, then makes the
-/// node the only voter. After an error, the control journal may already have a new ID.
-pub async fn recover(data: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
-    let dir = offline::lock_data_dir(data)?;
+/// Examines the node whose data directory is `data_dir`, and queries the other members. With
+/// `accept_loss`, it then makes the node the only voter. After an error, the control journal (the
+/// Raft log on disk) may already have a new ID.
+pub async fn recover(data_dir: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
+    let dir = offline::lock_data_dir(data_dir)?;
     let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
     let identity = identity
         .filter(|identity| identity.is_initialized)
@@ -147,27 +151,27 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<RecoveryOutcome, 
     let may_vote = !memory::read(&dir.subdir("journal"))
         .map_err(to_offline_error)?
         .is_some_and(|metadata| metadata.has_lost_raft_state);
-    let lost = match find_lost_voters(identity.node, may_vote, &survivor, &responses) {
-        Ok(lost) => lost,
+    let lost_voters = match find_lost_voters(identity.node, may_vote, &survivor, &responses) {
+        Ok(lost_voters) => lost_voters,
         Err(reason) => return Ok(RecoveryOutcome::Refused(reason)),
     };
 
-    let survey = survey(
+    let survey = build_survey(
         &identity,
         &survivor,
         &responses,
-        &lost,
-        &holders::last_log_times(data),
+        &lost_voters,
+        &holders::last_log_times(data_dir),
     );
     if !accept_loss {
         return Ok(RecoveryOutcome::Surveyed(survey));
     }
 
-    let by = Caller::local().attribution();
+    let attribution = Caller::local().attribution();
     let recovery = Recovery {
         generation: survivor.state.generation.saturating_add(1),
-        lost,
-        by,
+        lost_voters,
+        author: attribution,
     };
     let old_control_path = offline::unused_sibling_path(&dir.subdir("control"));
     renumber_control_journal(&dir).map_err(to_offline_error)?;
@@ -184,16 +188,17 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<RecoveryOutcome, 
     }))
 }
 
-/// Gives the control journal a new ID, because the new journal's positions start again from the
-/// beginning. Under the old ID, a surviving peer would report the lower positions as a rollback,
-/// and the only voter would lose its vote.
+/// Gives the control journal (the Raft log on disk) a new ID, because positions in the recovered
+/// journal start again from the beginning. Under the old ID, a peer that remembers a higher
+/// position would report that this node has lost data, and the only voter would lose its right to
+/// vote.
 fn renumber_control_journal(dir: &DataDir) -> std::io::Result<()> {
     let (journal_metadata, _) = DurabilityFile::open(&dir.subdir("journal"))?;
-    let renumbered = JournalState {
+    let new_journal_state = JournalState {
         journal_id: rng::nonzero_u64()?,
         unconfirmed_group: None,
     };
-    journal_metadata.change(|stored| stored.control = renumbered)
+    journal_metadata.change(|stored| stored.control_journal = new_journal_state)
 }
 
 /// Returns the unreachable voters that a recovery removes, or the reason why this node must not
@@ -221,7 +226,9 @@ fn find_lost_voters(
             PeerResponse::Untrusted(why) => {
                 return Err(Refusal::UntrustedPeer { why: why.clone() });
             }
-            PeerResponse::Up(last) | PeerResponse::NotVoting(last) if *last > survivor.last => {
+            PeerResponse::Up(last_entry) | PeerResponse::NotVoting(last_entry)
+                if *last_entry > survivor.last_entry =>
+            {
                 return Err(Refusal::PeerAhead { peer });
             }
             PeerResponse::Up(_)
@@ -235,7 +242,7 @@ fn find_lost_voters(
     let is_reachable = |node| {
         node == this_node.0 || !matches!(response_of(node), None | Some(PeerResponse::Silent(_)))
     };
-    let has_fork = responses
+    let has_diverged_peer = responses
         .values()
         .any(|response| matches!(response, PeerResponse::Diverged { .. }));
     let can_vote = |node| {
@@ -245,7 +252,7 @@ fn find_lost_voters(
             matches!(response_of(node), Some(PeerResponse::Up(_)))
         }
     };
-    if !has_fork
+    if !has_diverged_peer
         && (members.is_majority(can_vote) || members.is_majority(|node| node == this_node.0))
     {
         return Err(Refusal::HasMajority);
@@ -261,7 +268,7 @@ fn find_lost_voters(
         .collect())
 }
 
-fn survey(
+fn build_survey(
     identity: &Identity,
     survivor: &SurvivorState,
     responses: &BTreeMap<NodeId, PeerResponse>,
@@ -269,7 +276,7 @@ fn survey(
     last_seen: &BTreeMap<NodeId, String>,
 ) -> Survey {
     let state = &survivor.state;
-    let name = |node: &NodeId| {
+    let name_of = |node: &NodeId| {
         state
             .members
             .get(node)
@@ -292,7 +299,8 @@ fn survey(
         Some(PeerResponse::Diverged { .. }) => {
             "is there, and has another history; it stays a member".to_owned()
         }
-        // A node that was up a moment ago may only be restarting.
+        // Show when the node was last seen, because a node that was up a moment ago may only be
+        // restarting.
         Some(PeerResponse::Silent(why) | PeerResponse::Untrusted(why)) => match last_seen.get(node)
         {
             Some(at) => format!("not reached: {why}; its last message came at {at}"),
@@ -304,7 +312,7 @@ fn survey(
     };
     let view = |node: &NodeId| VoterView {
         id: *node,
-        name: name(node),
+        name: name_of(node),
         found: describe_status(node),
     };
 
@@ -350,11 +358,11 @@ fn describe_losses(survivor: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<Str
         .map(ToString::to_string)
         .collect::<Vec<_>>()
         .join(", ");
-    let last_change = state.last_change();
+    let last_change = state.describe_last_change();
     let uncommitted_entries = survivor
-        .last
+        .last_entry
         .map_or(0, |id| id.index)
-        .saturating_sub(survivor.committed.map_or(0, |id| id.index));
+        .saturating_sub(survivor.last_committed.map_or(0, |id| id.index));
 
     let is_lost = |node: &NodeId| lost.contains(node);
     let affected_partitions = state
@@ -389,7 +397,8 @@ fn describe_losses(survivor: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<Str
     losses
 }
 
-/// Ignores all input except reports that this node was removed.
+/// Receives the messages from peers during the probes. It ignores all of them, except reports that
+/// this node was removed from the cluster.
 struct RemovalInbox {
     /// The reason that each peer gave for the removal.
     removals: Mutex<BTreeMap<NodeId, String>>,
@@ -407,7 +416,7 @@ impl Inbox for RemovalInbox {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    fn is_key_trusted(&self, proof: &Proof) -> bool {
+    fn is_key_trusted(&self, proof: &PresentedCertificates) -> bool {
         proof.is_trusted_by(&self.state)
     }
 
@@ -417,8 +426,8 @@ impl Inbox for RemovalInbox {
 
     fn twin(&self, _twin: DuplicateNode) {}
 
-    fn is_removed(&self, by: NodeId, why: &str) {
-        self.removals.lock().insert(by, why.to_owned());
+    fn is_removed(&self, peer: NodeId, why: &str) {
+        self.removals.lock().insert(peer, why.to_owned());
     }
 }
 
@@ -449,9 +458,10 @@ async fn probe_all(
         key: files.key,
     };
 
-    // This node only makes outgoing calls, and advertises this address to nobody.
+    // Bind to any loopback port, because this process only makes outgoing calls and advertises the
+    // address to nobody.
     let settings =
-        Settings::bind(SocketAddr::from(([127, 0, 0, 1], 0))).map_err(to_offline_error)?;
+        TransportSettings::bind(SocketAddr::from(([127, 0, 0, 1], 0))).map_err(to_offline_error)?;
     let inbox = Arc::new(RemovalInbox {
         removals: Mutex::default(),
         state: state.clone(),
@@ -470,7 +480,7 @@ async fn probe_all(
             .unwrap_or_default(),
     );
 
-    let lanes = Lanes::new(Some(peers.clone()));
+    let lanes = PeerLanes::new(Some(peers.clone()));
     let probes = other_members
         .keys()
         .map(|node| probe_peer(&lanes, &peers, &inbox, *node, survivor));
@@ -481,7 +491,7 @@ async fn probe_all(
 
 /// Requests the status of one member, and retries until [`PROBE_TIMEOUT`] has passed.
 async fn probe_peer(
-    lanes: &Lanes,
+    lanes: &PeerLanes,
     peers: &Peers,
     inbox: &RemovalInbox,
     node: NodeId,
@@ -494,8 +504,8 @@ async fn probe_peer(
         match recover::request_status(lanes, node, generation, time_left).await {
             Ok(recover::PeerStatus::Status(status)) => {
                 if let Some(peer_history) =
-                    recover::compare(lanes, node, survivor, PROBE_TIMEOUT).await
-                    && has_diverged_history(survivor, status.last, &peer_history.lineage)
+                    recover::compare_history(lanes, node, survivor, PROBE_TIMEOUT).await
+                    && has_diverged_history(survivor, status.last_entry, &peer_history.lineage)
                 {
                     let is_missing = |id: &_| {
                         survivor
@@ -523,9 +533,9 @@ async fn probe_peer(
                 let has_lost_vote =
                     recover::confirms_lost_vote(lanes, node, generation, PROBE_TIMEOUT).await;
                 return if has_lost_vote {
-                    PeerResponse::NotVoting(status.last)
+                    PeerResponse::NotVoting(status.last_entry)
                 } else {
-                    PeerResponse::Up(status.last)
+                    PeerResponse::Up(status.last_entry)
                 };
             }
             Ok(recover::PeerStatus::NewerGeneration) => return PeerResponse::NewerGeneration,
@@ -536,12 +546,12 @@ async fn probe_peer(
             return PeerResponse::Removed(why.clone());
         }
 
-        let lanes = peers
+        let lane_statuses = peers
             .links()
             .into_iter()
             .filter(|link| link.node == node)
             .flat_map(|link| link.lanes);
-        if let Some(trouble) = lanes
+        if let Some(trouble) = lane_statuses
             .filter_map(|lane| lane.last_failure)
             .find(|why| why.kind == trouble::Kind::Untrusted)
         {
@@ -555,19 +565,19 @@ async fn probe_peer(
     }
 }
 
-/// Returns whether the two histories have diverged: the log that would win an election lacks
-/// entries that the node with the other log has applied.
+/// Returns whether the Raft logs of the survivor and a peer have diverged: the log that would win
+/// an election lacks entries that the other node has already applied.
 fn has_diverged_history(
     survivor: &SurvivorState,
     peer_last_entry: Option<EntryId>,
-    peer_lineage: &Lineage,
+    peer_lineage: &LogSummary,
 ) -> bool {
-    let (ahead, behind) = if peer_last_entry > survivor.last {
+    let (newer_lineage, older_lineage) = if peer_last_entry > survivor.last_entry {
         (peer_lineage, &survivor.lineage)
     } else {
         (&survivor.lineage, peer_lineage)
     };
-    ahead.contains(behind) == Some(false)
+    newer_lineage.contains(older_lineage) == Some(false)
 }
 
 fn describe_silence(peers: &Peers, node: NodeId) -> String {

@@ -8,7 +8,7 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::settings::{Configuration, Reload, Reloaded};
+use ringfort_runtime::settings::{Configuration, ReloadScope, Reloaded};
 
 /// Reloads this node's configuration on behalf of a caller.
 pub struct ConfigReloader {
@@ -29,7 +29,7 @@ impl ConfigReloader {
     /// Reloads the configuration and the certificate. After [`NodeError::BadConfig`] nothing has
     /// changed.
     pub async fn reload(&self, caller: &Caller) -> Result<Reloaded, NodeError> {
-        let reloaded = self.configuration.reload(Reload::All).await?;
+        let reloaded = self.configuration.reload(ReloadScope::All).await?;
         self.audit_reload(caller, &reloaded).await?;
         Ok(reloaded)
     }
@@ -40,24 +40,24 @@ impl ConfigReloader {
         caller: &Caller,
         reloaded: &Reloaded,
     ) -> Result<(), NodeError> {
-        let mut changed = reloaded.changes.clone();
+        let mut changes = reloaded.changes.clone();
         if reloaded.certificate_changed {
-            changed.push("the certificate shown".to_owned());
+            changes.push("the certificate shown".to_owned());
         }
-        let changed = if changed.is_empty() {
+        let changes_text = if changes.is_empty() {
             "nothing".to_owned()
         } else {
-            changed.join(", ")
+            changes.join(", ")
         };
 
-        // Write to the timeline directly, because that works without a majority, unlike the audit
-        // log.
-        self.timeline.record_reload(&caller.name, &changed);
+        // Write to the event timeline directly, because that works without a Raft majority, unlike
+        // the audit log.
+        self.timeline.record_reload(&caller.name, &changes_text);
         self.control
             .record_audit(
                 caller,
                 AuditAction::Internal,
-                format!("reads the configuration anew: changes {changed}"),
+                format!("reads the configuration anew: changes {changes_text}"),
             )
             .await?;
         Ok(())

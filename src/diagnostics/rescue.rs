@@ -1,6 +1,7 @@
-//! The rescue process replaces a worker that fails at every start ([`crate::supervisor`]). It tells
-//! operators what happened and what to do. It opens no store, peer connection or control group. The
-//! process reads the data directory and writes only its own log lines there.
+//! The state of the rescue console: a process that the [`crate::supervisor`] runs instead of the
+//! worker process (the server) when the worker fails at every start. The console shows operators
+//! what happened and what to do. It opens no store or peer connection, and does not join the Raft
+//! group. It reads the data directory, and writes only its own log lines there.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use ringfort_observe::crash::{CrashId, Report};
 use ringfort_observe::rescue::RescueHandover;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
-use ringfort_store::crashes::Crashes;
+use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::{data_dir, identity};
 
@@ -41,21 +42,21 @@ const DISK_OPERATIONS_MAX: usize = 8;
 const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The environment variable that makes a process the rescue console. It holds the
-/// [`RescueHandover`].
-pub const RESCUE: &str = "RINGFORT_RESCUE";
+/// [`RescueHandover`], the supervisor's account of the worker's failures.
+pub const RESCUE_ENV_VAR: &str = "RINGFORT_RESCUE";
 
 /// The exit status with which the console requests a new start of the worker.
 pub const EXIT_RETRY: Exit = Exit::TryAgain;
 
 #[derive(Debug, Clone)]
 pub struct RescueOptions {
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// Additional host names under which the node is reached.
-    pub names: Vec<String>,
+    pub host_names: Vec<String>,
     /// The node's name, which is used only if the data directory has no readable identity.
     pub name: String,
     /// Bytes of the disk that are kept free.
-    pub reserve: u64,
+    pub reserve_bytes: u64,
     pub handover: RescueHandover,
     /// Support bundles are encrypted to this key.
     pub age_key: Option<AgeKey>,
@@ -68,7 +69,7 @@ pub struct Rescue(Arc<Inner>);
 struct Inner {
     location: DataLocation,
     handover: RescueHandover,
-    names: Vec<String>,
+    host_names: Vec<String>,
     name: String,
     node: Option<NodeId>,
     cluster: ClusterId,
@@ -78,29 +79,29 @@ struct Inner {
     /// Notified when an operator requests a restart of the worker.
     restart_requested: Notify,
     age_key: Option<AgeKey>,
-    /// The last bundle that was made.
+    /// The latest support bundle, held for download.
     bundle: Mutex<Option<Arc<Bundle>>>,
 }
 
 impl Rescue {
-    /// Creates the console's state, also if the node's identity is unreadable. Fails only if the
+    /// Creates the console's state, even if the node's identity is unreadable. Fails only if the
     /// kernel has no entropy yet.
     pub fn open(options: RescueOptions) -> Result<Self, NodeError> {
         let RescueOptions {
-            data,
-            names,
+            data_dir,
+            host_names,
             name,
-            reserve,
+            reserve_bytes,
             handover,
             age_key,
         } = options;
-        let identity = identity::read(&data.join("identity"))
+        let identity = identity::read(&data_dir.join("identity"))
             .inspect_err(|error| tracing::error!(%error, "who is this?"));
         let identity = identity.ok().flatten();
 
         Ok(Self(Arc::new(Inner {
             handover,
-            names,
+            host_names,
             name: identity
                 .as_ref()
                 .map_or(name, |identity| identity.name.clone()),
@@ -108,8 +109,11 @@ impl Rescue {
             cluster: identity
                 .as_ref()
                 .map_or(ClusterId(0), |identity| identity.cluster),
-            sign_ins: SignIns::new(data.join("identity"))?,
-            location: DataLocation { data, reserve },
+            sign_ins: SignIns::new(data_dir.join("identity"))?,
+            location: DataLocation {
+                data_dir,
+                reserve_bytes,
+            },
             examiner: Mutex::default(),
             disk_permits: Arc::new(Semaphore::new(DISK_OPERATIONS_MAX)),
             restart_requested: Notify::new(),
@@ -148,7 +152,7 @@ impl Rescue {
     /// Whether `name` is the node's own name or one of its configured host names.
     pub fn has_name(&self, name: &str) -> bool {
         self.0
-            .names
+            .host_names
             .iter()
             .chain([&self.0.name])
             .any(|candidate| candidate.eq_ignore_ascii_case(name))
@@ -188,18 +192,18 @@ impl Rescue {
         let not_found_error = || NodeError::not_found("crash report", id);
         let id = CrashId::parse(id).ok_or_else(not_found_error)?;
 
-        let read = self.run_on_disk("reading a crash report", move |location| {
-            let read = Crashes::in_data_dir(&location.data).read(&id);
-            read.map_err(NodeError::io("reading a crash report"))
+        let report = self.run_on_disk("reading a crash report", move |location| {
+            let result = CrashReportDir::in_data_dir(&location.data_dir).read(&id);
+            result.map_err(NodeError::io("reading a crash report"))
         });
-        read.await?.ok_or_else(not_found_error)
+        report.await?.ok_or_else(not_found_error)
     }
 
     /// Returns a page of this node's log. Fails if the log is unreadable or the search is invalid.
     pub async fn log_page(&self, query: LogQuery) -> Result<LogPage, NodeError> {
         let name = self.0.name.clone();
         self.run_on_disk("looking through the log", move |location| {
-            location.log(&query, &name)
+            location.log_page(&query, &name)
         })
         .await
     }
@@ -207,7 +211,7 @@ impl Rescue {
     /// Starts an examination (a read-only integrity check) of all stored data, unless one is
     /// already running.
     pub fn start_examination(&self) {
-        self.examiner().start(&self.0.location.data);
+        self.examiner().start(&self.0.location.data_dir);
     }
 
     /// Returns the progress of the latest examination, or `None` if none was started.
@@ -216,14 +220,14 @@ impl Rescue {
     }
 
     /// Ends this process, so that the supervisor starts a worker again. Fails with
-    /// [`NodeError::Unsuitable`] if another process has locked the data directory, because no
+    /// [`NodeError::Unprocessable`] if another process has locked the data directory, because no
     /// worker could open it.
     pub async fn restart_worker(&self) -> Result<(), NodeError> {
         let was_examining = self.examiner().stop();
         let is_locked = self.run_on_disk("looking who has the directory", move |location| {
             Ok(!was_examining
                 && matches!(
-                    data_dir::lock(&location.data),
+                    data_dir::lock(&location.data_dir),
                     Err(DataDirError::InUse { .. })
                 ))
         });
@@ -232,7 +236,7 @@ impl Rescue {
         if is_locked.await.unwrap_or(false) {
             let reason = "another process has the data directory, such as `ringfort doctor`; nothing was changed; try again \
                           when it is done";
-            return Err(NodeError::Unsuitable(reason.to_owned()));
+            return Err(NodeError::Unprocessable(reason.to_owned()));
         }
 
         tracing::warn!("a worker is tried again because an operator asks for it");
@@ -240,16 +244,16 @@ impl Rescue {
         Ok(())
     }
 
-    /// Ends this process, so that the previous release starts. Fails with [`NodeError::Unsuitable`]
+    /// Ends this process, so that the previous release starts. Fails with [`NodeError::Unprocessable`]
     /// if a rollback is no longer possible.
     pub async fn roll_back_release(&self) -> Result<(), NodeError> {
-        let previous = self
+        let previous_release = self
             .run_on_disk("choosing the previous release", |location| {
                 location.roll_back_release()
             })
             .await?;
         tracing::warn!(
-            previous,
+            previous = previous_release,
             "the previous release starts because an operator asks for it"
         );
 
@@ -258,8 +262,8 @@ impl Rescue {
         Ok(())
     }
 
-    /// Returns when a worker should be started again, because an operator has requested it or a
-    /// full disk has free space again.
+    /// Waits until a worker should be started again, because an operator has requested it or a full
+    /// disk has free space again.
     pub async fn wait_for_retry(&self) {
         tokio::select! {
             () = self.0.restart_requested.notified() => {}
@@ -267,7 +271,7 @@ impl Rescue {
         }
     }
 
-    /// Returns when a full disk has enough free space again. Never returns if the disk is not full
+    /// Waits until a full disk has enough free space again. Never returns if the disk is not full
     /// at the time of the call, or cannot be checked then.
     async fn wait_for_free_space(&self) {
         let target_bytes = self
@@ -308,14 +312,14 @@ impl Rescue {
     /// reason why the worker fails.
     async fn run_on_disk<T: Send + 'static>(
         &self,
-        doing: &'static str,
+        operation_name: &'static str,
         work: impl FnOnce(&DataLocation) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
         let permit = Arc::clone(&self.0.disk_permits)
             .try_acquire_owned()
             .map_err(|_full| NodeError::Busy)?;
         let location = self.0.location.clone();
-        let work = worker::block(doing, move || {
+        let work = worker::block(operation_name, move || {
             // The thread keeps the permit, so an operation that has timed out still counts towards
             // the limit.
             let _permit = permit;
@@ -328,7 +332,7 @@ impl Rescue {
                 RESCUE_DISK_TIMEOUT.as_secs()
             );
             Err(NodeError::Io {
-                doing,
+                doing: operation_name,
                 source: std::io::Error::new(std::io::ErrorKind::TimedOut, text),
             })
         };

@@ -1,7 +1,7 @@
-//! Scans a support bundle or a site summary for secrets before it may leave the site. It searches
-//! for every secret that this machine knows, as plain text, hex, base64 or part of a URL. Text that
-//! is shaped like a token is masked instead, because anybody can make up such text, and must not be
-//! able to block a bundle that way.
+//! Scans a support bundle or a status summary for secrets before it is sent to the vendor. The scan
+//! searches for every secret that this machine knows, as plain text, hex, base64 or part of a URL,
+//! and a match blocks the file. Text that merely has the shape of an access token is masked
+//! instead, because anybody can make up such text and must not be able to block a bundle that way.
 
 use std::fs;
 use std::path::Path;
@@ -18,12 +18,13 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_runtime::settings::Settings;
 
-/// Secrets are split into pieces of this length, and each piece is searched for. A piece is too
-/// long to match by chance, and shorter than a line of a PEM file.
+/// Binary keys are split into pieces of this length, and each piece is searched for. A piece is
+/// long enough not to match by chance, and shorter than a line of a PEM file, so that line breaks
+/// cannot hide a key.
 const PIECE_BYTES: usize = 12;
 /// The minimum number of characters after the prefix for text to count as a token.
 const TOKEN_CHARS_MIN: usize = 40;
-/// All but the unreserved characters of RFC 3986.
+/// The characters that URL encoding escapes: all but the unreserved characters of RFC 3986.
 const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
@@ -40,7 +41,7 @@ pub struct Secrets {
 impl Secrets {
     /// Like [`Self::of`], but also includes the secrets in this machine's own configuration. This
     /// blocks on disk I/O.
-    pub fn of_node(data: &Path, state: &State, settings: &Settings) -> Self {
+    pub fn of_node(data_dir: &Path, state: &State, settings: &Settings) -> Self {
         let settings = settings.configured();
         let password = settings
             .mail
@@ -57,16 +58,16 @@ impl Secrets {
             .map(|it| ("the token for the hub", it.token.reveal().as_str()));
 
         Self::of(
-            data,
+            data_dir,
             state,
             &Vec::from_iter(password.into_iter().chain(token)),
         )
     }
 
-    /// Collects the secrets of a data directory and of the control state. `extra_secrets` holds
-    /// additional secrets, as pairs of name and value.
-    pub fn of(data: &Path, state: &State, extra_secrets: &[(&'static str, &str)]) -> Self {
-        let files = fs::read_dir(data.join("identity"))
+    /// Collects the secrets in a data directory and in the replicated Raft state. `extra_secrets`
+    /// holds additional secrets, as pairs of name and value.
+    pub fn of(data_dir: &Path, state: &State, extra_secrets: &[(&'static str, &str)]) -> Self {
+        let files = fs::read_dir(data_dir.join("identity"))
             .into_iter()
             .flatten()
             .filter_map(Result::ok);
@@ -94,7 +95,8 @@ impl Secrets {
             .filter_map(|it| sink::signing_key(it.secret.as_ref()?));
         let sink_keys = sink_keys.map(|key| ("the secret of a sink".to_owned(), key));
 
-        // The word before the credential, such as `Bearer`, is no secret.
+        // These secrets are `Authorization` header values. Take only the last word, because the
+        // scheme before it, such as `Bearer`, is no secret.
         let source_secrets = state
             .sections
             .sources
@@ -110,7 +112,7 @@ impl Secrets {
         let site_secret = state.site_link().and_then(|link| {
             Some((
                 "the secret of the second site",
-                link.dial()?.secret.reveal(),
+                link.dial_config()?.secret.reveal(),
             ))
         });
         let authorizations = state
@@ -146,15 +148,15 @@ impl Secrets {
         )
     }
 
-    /// Builds the search patterns. `secrets` are binary keys, for which any piece counts as a
-    /// match.
+    /// Builds the search patterns from pairs of name and value. Any piece of one of the
+    /// `binary_keys` counts as a match, whereas `passwords` match only whole.
     fn new<'p>(
-        secrets: impl Iterator<Item = (String, Vec<u8>)>,
+        binary_keys: impl Iterator<Item = (String, Vec<u8>)>,
         passwords: impl IntoIterator<Item = (&'static str, &'p str)>,
     ) -> Self {
         let mut patterns = Vec::new();
         let mut names = Vec::new();
-        for (name, secret) in secrets {
+        for (name, secret) in binary_keys {
             for piece in secret.as_chunks::<PIECE_BYTES>().0 {
                 for encoding in encodings_of(piece) {
                     patterns.push(encoding);
@@ -163,8 +165,8 @@ impl Secrets {
             }
         }
 
-        // Match only long passwords, and only whole: a password may consist of words that every
-        // bundle contains.
+        // Match only long passwords, and only whole, because a short password or a part of one may
+        // be a word that every bundle contains.
         for (name, password) in passwords
             .into_iter()
             .filter(|(_, password)| password.len() >= PIECE_BYTES)
@@ -190,16 +192,20 @@ impl Secrets {
     }
 }
 
-/// Replaces everything that looks like a token or an invite.
+/// Masks everything that has the shape of an access token or an invite (a one-time token for
+/// joining a cluster or linking a site).
 pub fn mask_tokens(text: &str) -> String {
-    mask(
-        &mask(&mask(text, TOKEN_PREFIX), invite::PREFIX),
-        ringfort_proto::site::invite::PREFIX,
+    mask_with_prefix(
+        &mask_with_prefix(
+            &mask_with_prefix(text, TOKEN_PREFIX),
+            invite::JOIN_TOKEN_PREFIX,
+        ),
+        ringfort_proto::site::invite::CODE_PREFIX,
     )
 }
 
 /// Masks each token that begins with `prefix`.
-fn mask(text: &str, prefix: &str) -> String {
+fn mask_with_prefix(text: &str, prefix: &str) -> String {
     let is_token_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let mut masked = String::with_capacity(text.len());
     let mut rest = text;
@@ -211,8 +217,8 @@ fn mask(text: &str, prefix: &str) -> String {
                 .unwrap_or(after_prefix.len()),
         );
 
-        // The prefix may occur inside a word: `perf_…` can be a long name, while `Bearer%20rf_…` is
-        // a token. Names have no capitals, which distinguishes the two.
+        // The prefix `rf_` may occur inside a word: `perf_…` can be a long name, while
+        // `Bearer%20rf_…` is a token. Names have no capital letters, which distinguishes the two.
         let is_name = masked.ends_with(is_token_char) && !token_chars.contains(char::is_uppercase);
         let is_token = token_chars.len() >= TOKEN_CHARS_MIN && !is_name;
         masked.push_str(if is_token { "[masked token]" } else { prefix });
@@ -221,8 +227,8 @@ fn mask(text: &str, prefix: &str) -> String {
     masked + rest
 }
 
-/// Extracts the 32 secret bytes of a private key. The other bytes are left out, because they also
-/// occur in every key file or in the certificate.
+/// Extracts the 32 secret bytes of a private key file. The file's other bytes would cause false
+/// matches, because they also occur in every key file or in the public certificate.
 fn private_key_bytes(pem: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(pem).ok()?;
     let body: String = text
@@ -249,7 +255,8 @@ fn encodings_of(piece: &[u8]) -> Vec<Vec<u8>> {
         escaped.to_lowercase().into_bytes(),
     ];
     for offset in 0..3 {
-        // Leave out the characters that depend on neighbouring bytes.
+        // Encode only whole groups of three bytes, because the base64 characters of a partial group
+        // depend on the neighbouring bytes.
         let aligned = piece.get(offset..).unwrap_or_default();
         let aligned = aligned.get(..aligned.len() / 3 * 3).unwrap_or_default();
         let text = codec::base64(aligned);
@@ -340,8 +347,11 @@ mod tests {
     fn private_key_bytes_are_extracted_from_a_key_file() {
         let dir = tempfile::tempdir().unwrap();
         let identity = ringfort_store::identity::create(dir.path(), "n").unwrap();
-        ringfort_store::identity::confirm(dir.path(), &identity).unwrap();
+        ringfort_store::identity::mark_initialized(dir.path(), &identity).unwrap();
         let key = std::fs::read(dir.path().join("node.key")).unwrap();
-        assert_eq!(private_key_bytes(&key).map(|number| number.len()), Some(32));
+        assert_eq!(
+            private_key_bytes(&key).map(|key_bytes| key_bytes.len()),
+            Some(32)
+        );
     }
 }

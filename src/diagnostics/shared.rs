@@ -1,5 +1,6 @@
-//! Lists the state that nodes share. For each piece of state, it gives the consistency mechanism
-//! (its kind), its purpose, its size, and what stops working while it is unavailable.
+//! Describes the cluster's state for operators. For each piece of state, such as the users or the
+//! stored values, it gives the consistency mechanism (its kind), its purpose, its size, and what
+//! stops working while it is unavailable.
 
 mod pieces;
 mod sizes;
@@ -15,7 +16,7 @@ use crate::timeline::Timeline;
 use ringfort_cluster::repair::Repair;
 use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::cluster::member::view::Link;
+use ringfort_proto::cluster::member::view::ConnectionState;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -29,12 +30,13 @@ use ringfort_store::partition::open::DiskStore;
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "SharedKind")]
 pub enum Kind {
-    /// The control group orders the changes, so the state is the same on every node.
+    /// The Raft group orders the changes, so the state is the same on every node.
     Consensus,
-    /// A quorum of each key's owners agrees on the state.
+    /// A quorum of each key's owners (the nodes that store it) agrees on the state.
     Quorum,
     /// The state is spread by gossip, so it may be briefly stale.
     Gossip,
+    /// Only this node has the state.
     Local,
 }
 
@@ -57,7 +59,7 @@ impl Kind {
         }
     }
 
-    /// The cost of a change.
+    /// Describes what one change to this kind of state costs.
     pub fn cost(self) -> &'static str {
         match self {
             Self::Consensus => {
@@ -143,7 +145,7 @@ impl SharedState {
         let stored_sizes = sizes::piece_sizes(&self.control.state());
         let piece_view = |piece: &Piece| {
             let (entries, bytes) = match piece.size {
-                Size::Stored => stored_sizes
+                Size::InRaftState => stored_sizes
                     .get(piece.name)
                     .map(|size| (size.entries, size.bytes))
                     .unzip(),
@@ -154,10 +156,10 @@ impl SharedState {
             PieceView {
                 name: piece.name.to_owned(),
                 kind: piece.kind,
-                what: piece.what.to_owned(),
-                why: piece.why.to_owned(),
-                stops: piece.stops.to_owned(),
-                goes_on: piece.goes_on.to_owned(),
+                what: piece.contents.to_owned(),
+                why: piece.rationale.to_owned(),
+                stops: piece.stops_working.to_owned(),
+                goes_on: piece.keeps_working.to_owned(),
                 entries,
                 bytes,
             }
@@ -184,27 +186,29 @@ impl SharedState {
             Kind::Consensus => self.describe_consensus(),
             Kind::Quorum => {
                 let is_no_quorum = |finding: &Finding| finding.key.code == Code::NoQuorum;
-                let no_quorum = self
+                let no_quorum_finding = self
                     .alarms
                     .cluster_findings()
                     .into_iter()
                     .find(is_no_quorum);
                 let healthy_text =
                     "every partition has enough owners for reads and writes".to_owned();
-                no_quorum.map_or(healthy_text, |finding| {
+                no_quorum_finding.map_or(healthy_text, |finding| {
                     format!("{} {}", finding.cause, finding.to_do)
                 })
             }
             Kind::Gossip => {
                 let peer_status = self.cluster.peer_status();
-                let reachable = peer_status
+                let reachable_count = peer_status
                     .values()
-                    .filter(|peer| peer.link == Link::Good)
+                    .filter(|peer| peer.link == ConnectionState::Good)
                     .count();
                 match peer_status.len() {
                     0 => "there is no other node to talk to".to_owned(),
                     peer_count => {
-                        format!("{reachable} of {peer_count} other nodes are reached from here")
+                        format!(
+                            "{reachable_count} of {peer_count} other nodes are reached from here"
+                        )
                     }
                 }
             }
@@ -213,10 +217,10 @@ impl SharedState {
     }
 
     fn describe_consensus(&self) -> String {
-        let status = self.control.group.status();
+        let status = self.control.raft.status();
         let voters: Vec<String> = self
             .control
-            .group
+            .raft
             .voters()
             .iter()
             .map(ToString::to_string)
@@ -226,14 +230,14 @@ impl SharedState {
             Some(leader) => format!("machine {leader} orders changes in term {}", status.term),
             None => "nobody orders changes now".to_owned(),
         };
-        let contact = match status.contact_ms {
+        let contact = match status.contact_age_ms {
             Some(ms) => format!("contact {ms} ms ago"),
             None => "no contact since the start".to_owned(),
         };
         format!(
             "{leadership}; voters {}; {contact}; {} changes so far",
             voters.join(", "),
-            status.next
+            status.next_index
         )
     }
 }

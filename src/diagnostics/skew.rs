@@ -1,5 +1,6 @@
-//! Measures how evenly a bucket's keys spread over the partitions. Keys that are placed by a common
-//! prefix share a partition, so a prefix with many keys loads only a few machines.
+//! Measures how evenly a bucket's keys spread over the partitions. A bucket may choose a key's
+//! partition from the key's prefix alone. Keys with the same prefix then share a partition, so a
+//! prefix with many keys loads only a few machines.
 
 use std::sync::Arc;
 
@@ -14,13 +15,14 @@ use ringfort_store::partition::open::DiskStore;
 /// A bucket is skewed if one partition has at least this share of its keys. An even spread gives
 /// each partition 0.4 %.
 const SKEWED_PERCENT: u64 = 10;
-/// A partition with fewer keys never counts as skewed, because it is too small to overload a
-/// machine.
+/// A partition with fewer keys than this never counts as skewed, because it is too small to
+/// overload a machine.
 const SKEWED_KEYS_MIN: u64 = 10_000;
 
 /// The partition with the most keys.
 #[derive(Debug, Clone, Copy)]
 pub struct LargestPartition {
+    /// The number of the bucket's keys in the partition.
     pub keys: u64,
     /// The partition's share of all keys of the bucket.
     pub percent: u64,
@@ -76,10 +78,10 @@ impl Skew {
 
     /// Returns the number of the bucket's keys in each partition on this node.
     pub fn local_key_counts(&self, bucket: BucketId) -> Vec<u64> {
-        let totals =
-            PartitionId::all().map(|partition| self.store.summaries().bucket(partition, bucket));
+        let totals = PartitionId::all()
+            .map(|partition| self.store.summaries().bucket_totals(partition, bucket));
         totals
-            .map(|totals| totals.map_or(0, |totals| totals.size.keys))
+            .map(|totals| totals.map_or(0, |totals| totals.live_size.keys))
             .collect()
     }
 }

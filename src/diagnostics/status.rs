@@ -14,7 +14,7 @@ use ringfort_cluster::handoff::{Handoff, PullProgress};
 use ringfort_cluster::ring::Ring;
 use ringfort_cluster::survival::Survives;
 use ringfort_observe::alarm::AlarmDocument;
-use ringfort_proto::alarm_code::{CODES, Code};
+use ringfort_proto::alarm_code::{ALL_CODES, Code};
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::admission::Permits;
@@ -28,6 +28,7 @@ use ringfort_runtime::telemetry::{Gauge, Telemetry};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 
+/// The status of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
     pub node: u64,
@@ -45,10 +46,12 @@ pub struct Status {
     /// it.
     #[serde(default)]
     pub loopback_only: bool,
-    /// Whether the cluster is a restored copy, which contacts no server until `POST /v1/promote`.
+    /// Whether the cluster is a copy that was restored from a backup. Such a copy contacts no
+    /// external server until `POST /v1/promote`.
     #[serde(default)]
     pub restored_copy: bool,
     pub uptime_s: u64,
+    /// The number of partitions of which this node stores a replica.
     pub partitions: usize,
     pub buckets: usize,
     pub ring: RingCounts,
@@ -59,23 +62,23 @@ pub struct Status {
     pub journal: JournalCounts,
 }
 
-/// This node's state in the control group.
+/// This node's state in the Raft group, which replicates the cluster's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ControlView {
     /// The leader, if this node is in contact with one.
     pub leader: Option<u64>,
     /// The last term in which this node voted.
     pub term: u64,
-    /// Log entries applied to this node's copy.
+    /// The number of Raft log entries that this node has applied.
     pub applied: u64,
-    /// A number that rises each time the control group is recovered from a single surviving node.
+    /// A number that rises each time the Raft group is recovered from a single surviving node.
     pub generation: u64,
     /// Milliseconds since contact with a leader that a majority supports. Null if there was no
     /// contact since the node started.
     pub contact_ms: Option<u64>,
 }
 
-/// A summary of the layout.
+/// A summary of the layout, which assigns each partition to its owners (the nodes that store it).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RingCounts {
     pub version: u64,
@@ -98,11 +101,11 @@ pub struct Disk {
     pub total: u64,
     /// The space that is kept free of new data.
     pub reserve: u64,
-    /// The size of the index.
+    /// The size of the storage engine's index on disk.
     pub index: u64,
 }
 
-/// Journal totals since the node started.
+/// Totals of the journal (the write-ahead log) since the node started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JournalCounts {
     pub records: u64,
@@ -155,7 +158,7 @@ impl StatusReporter {
         }
     }
 
-    fn owned_partitions(&self) -> usize {
+    fn owned_partition_count(&self) -> usize {
         let state = self.control.state();
         let this_node = self.cluster.identity.node;
         let owns = |assignment: &Assignment| {
@@ -179,12 +182,14 @@ impl StatusReporter {
                 .any(|list| list.owners.iter().any(|owner| !list.is_synced(*owner)))
         };
         let PullProgress {
-            partitions, bytes, ..
+            remaining_partitions,
+            received_bytes,
+            ..
         } = self.handoff.progress();
 
         RingCounts {
             version: layout.version,
-            nodes: layout.nodes.keys().map(|node| node.0).collect(),
+            nodes: layout.candidates.keys().map(|node| node.0).collect(),
             moving: layout
                 .assignments()
                 .filter(|(_, assignment)| assignment.next.is_some())
@@ -193,25 +198,25 @@ impl StatusReporter {
                 .assignments()
                 .filter(|(_, assignment)| is_behind(assignment))
                 .count(),
-            to_merge: partitions,
-            merged_bytes: bytes,
+            to_merge: remaining_partitions,
+            merged_bytes: received_bytes,
         }
     }
 
     fn control_view(&self) -> ControlView {
-        let status = self.control.group.status();
+        let status = self.control.raft.status();
         ControlView {
             leader: status.leader,
             term: status.term,
-            applied: status.next,
+            applied: status.next_index,
             generation: status.generation,
-            contact_ms: status.contact_ms,
+            contact_ms: status.contact_age_ms,
         }
     }
 
     pub fn view(&self) -> Status {
         let space = self.disk.space();
-        let stats = self.store.journal().stats();
+        let journal_stats = self.store.journal().stats();
         Status {
             node: self.cluster.identity.node.0,
             name: self.cluster.identity.name.clone(),
@@ -233,29 +238,29 @@ impl StatusReporter {
             uptime_s: time::mono()
                 .saturating_duration_since(self.cluster.started_at)
                 .as_secs(),
-            partitions: self.owned_partitions(),
+            partitions: self.owned_partition_count(),
             buckets: self.control.state().visible_buckets().count(),
             ring: self.ring_counts(),
             control: self.control_view(),
-            survives: self.ring.survives(),
+            survives: self.ring.fault_tolerance(),
             alarms: self.alarms.list().iter().map(AlarmDocument::from).collect(),
             disk: Disk {
-                free: space.map_or(0, |space| space.free),
-                total: space.map_or(0, |space| space.total),
+                free: space.map_or(0, |space| space.free_bytes),
+                total: space.map_or(0, |space| space.total_bytes),
                 reserve: self.disk.reserve_bytes(),
                 index: self.store.index_bytes(),
             },
             journal: JournalCounts {
-                records: stats.records.load(Ordering::Relaxed),
-                groups: stats.groups.load(Ordering::Relaxed),
-                bytes: stats.bytes.load(Ordering::Relaxed),
+                records: journal_stats.records.load(Ordering::Relaxed),
+                groups: journal_stats.groups.load(Ordering::Relaxed),
+                bytes: journal_stats.bytes.load(Ordering::Relaxed),
                 overlay_bytes: self.store.overlay_bytes() as u64,
             },
         }
     }
 
     /// Renders the node's metrics in Prometheus format, for `/metrics`.
-    pub fn metrics(&self) -> String {
+    pub fn prometheus_metrics(&self) -> String {
         let status = self.view();
         let mut gauges = self.node_gauges(&status);
 
@@ -285,9 +290,9 @@ impl StatusReporter {
             gauge(
                 "ringfort_connections",
                 "Open connections of clients.",
-                self.permits.connections_now() as u64,
+                self.permits.active_connections() as u64,
             ),
-            self.permits.shares.gauge(),
+            self.permits.shares.refusals_gauge(),
         ]);
         gauges.extend(
             self.subsystems
@@ -357,7 +362,7 @@ impl StatusReporter {
             gauge(
                 "ringfort_connections_max",
                 "Connections that this machine takes at once.",
-                self.permits.connections.total as u64,
+                self.permits.connection_limits.total as u64,
             ),
             gauge(
                 "ringfort_tasks",
@@ -393,6 +398,6 @@ fn render_alarm_counts(alarms: &[AlarmDocument]) -> String {
     };
     format!(
         "# HELP {NAME} Alarms raised now, by code.\n# TYPE {NAME} gauge\n{}",
-        CODES.map(row).concat()
+        ALL_CODES.map(row).concat()
     )
 }

@@ -1,6 +1,7 @@
-//! The summary that a site (a customer's installation) sends to its vendor's hub, and puts into
-//! every support bundle. The summary has only numbers, codes, versions and function names: no
-//! stored data, no error message, and no name or address of a machine.
+//! The status summary that a site (a customer's installation) sends to the hub (the vendor's server
+//! that monitors all sites), and puts into every support bundle. Each such periodic report to the
+//! hub is a check-in. The summary has only numbers, codes, versions and function names: no stored
+//! data, no error message, and no name or address of a machine.
 //!
 //! The releases of a hub and a site may be years apart, so a field is never removed and never
 //! changes its meaning.
@@ -37,7 +38,7 @@ use ringfort_runtime::program::TARGET;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::{Runtime, worker};
 
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 pub const SUMMARY_BYTES_MAX: usize = 64 * 1024;
 /// The maximum encoded size of the crashes in a summary. It leaves 16 KiB for the other fields,
 /// whose own limits add up to far less.
@@ -50,8 +51,9 @@ const FRAME_BYTES_MAX: usize = 200;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SiteSummary")]
 pub struct Summary {
+    /// The version of this document's format.
     pub format: u32,
-    /// The site's name in `hub_url`.
+    /// The site's name, as given in the setting `hub_url`.
     pub site: Option<String>,
     pub cluster: String,
     #[schemars(transform = schema::time)]
@@ -69,7 +71,7 @@ pub struct Summary {
     pub details: Option<ClusterDetails>,
     /// The raised alarms, with one entry for each code.
     pub alarms: Vec<AlarmSummary>,
-    /// The groups of crashes, the latest first.
+    /// The crash reports, grouped by cause and version, the latest first.
     pub crashes: Vec<CrashGroup>,
     /// The versions that have failed at the site or were rolled back.
     pub rolled_back: Vec<VersionId>,
@@ -88,7 +90,8 @@ pub struct AppSummary {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterDetails {
-    /// The cluster's format level.
+    /// The cluster's data format level, which determines the stored formats that its machines may
+    /// use.
     pub level: u8,
     pub machines: usize,
     pub machines_up: usize,
@@ -117,7 +120,7 @@ pub struct AlarmSummary {
     pub severity: Severity,
 }
 
-/// The crash reports with one fingerprint in one version.
+/// The crash reports that have the same fingerprint (a hash that identifies the cause) and version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SummaryCrash")]
 pub struct CrashGroup {
@@ -143,7 +146,7 @@ pub struct CrashGroup {
 /// The details that the hub needs to respond to a site's check-in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CheckInDetails {
-    /// The setting `hub_bundles`.
+    /// Whether the hub may request support bundles: the setting `hub_bundles`.
     pub consent: Consent,
     /// The status of the hub's latest requests for support bundles.
     pub requests: Vec<RequestOutcome>,
@@ -172,7 +175,7 @@ impl Summary {
         }
 
         Self {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             site: None,
             cluster: cluster.to_string(),
             at: WallTime::now().rfc3339(),
@@ -193,8 +196,8 @@ impl Summary {
     }
 }
 
-/// Collects the summary. It needs neither a majority nor free disk space.
-pub struct Summaries {
+/// Collects the summary. This works even without a Raft majority or free disk space.
+pub struct SummaryCollector {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
     control: Arc<Control>,
@@ -207,10 +210,10 @@ pub struct Summaries {
     availability: Arc<Availability>,
     crash_reports: Arc<CrashReports>,
     alarms: Arc<Alarms>,
-    verdicts: Arc<HealthAssessor>,
+    health_assessor: Arc<HealthAssessor>,
 }
 
-impl Summaries {
+impl SummaryCollector {
     #[expect(
         clippy::too_many_arguments,
         reason = "a subsystem names each of its dependencies"
@@ -225,7 +228,7 @@ impl Summaries {
         availability: Arc<Availability>,
         crash_reports: Arc<CrashReports>,
         alarms: Arc<Alarms>,
-        verdicts: Arc<HealthAssessor>,
+        health_assessor: Arc<HealthAssessor>,
     ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -240,14 +243,14 @@ impl Summaries {
             availability,
             crash_reports,
             alarms,
-            verdicts,
+            health_assessor,
         }
     }
 
     /// Collects the summary, except for [`Summary::check_in`].
     pub async fn collect(&self) -> Summary {
         let (health, details, crashes) =
-            tokio::join!(self.verdicts.state(), self.details(), self.crashes());
+            tokio::join!(self.health_assessor.state(), self.details(), self.crashes());
         let alarms = self.alarms.list();
         let state = self.control.state();
         let settings = self.configuration.current();
@@ -261,22 +264,25 @@ impl Summaries {
         sort::by(&mut releases, |one, other| release::compare(one, other));
         releases.dedup();
 
-        let app = state.sections.app.current().map(|app| AppSummary {
+        let app = state.sections.app.active_version().map(|app| AppSummary {
             name: app.name.clone(),
             version: app.version.clone(),
             sha256: codec::hex(&app.package),
-            is_on_trial: state.sections.app.is_on_trial_at(self.cluster.time_ms()),
+            is_on_trial: state
+                .sections
+                .app
+                .is_on_trial_at(self.cluster.earliest_time_ms()),
         });
 
         Summary {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             site: settings
                 .hub
                 .client
                 .as_ref()
                 .map(|client| client.site.clone()),
             cluster: self.cluster.identity.cluster.to_string(),
-            at: time::rfc3339(self.cluster.time_ms()),
+            at: time::rfc3339(self.cluster.earliest_time_ms()),
             every_s: settings
                 .hub
                 .sends_summaries()
@@ -296,13 +302,13 @@ impl Summaries {
     /// Encodes a summary for sending. Fails if it contains a secret of this cluster.
     pub async fn encode(&self, summary: &Summary) -> Result<Vec<u8>, NodeError> {
         let bytes = serde_json::to_vec(summary)
-            .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
-        let data = self.disk.dir().to_owned();
+            .map_err(|error| NodeError::Unprocessable(error.to_string()))?;
+        let data_dir = self.disk.dir().to_owned();
         let state = self.control.state();
         let settings = self.configuration.current();
 
-        let scan = move || match Secrets::of_node(&data, &state, &settings).find(&bytes) {
-            Some(secret_name) => Err(NodeError::Unsuitable(format!(
+        let scan = move || match Secrets::of_node(&data_dir, &state, &settings).find(&bytes) {
+            Some(secret_name) => Err(NodeError::Unprocessable(format!(
                 "the summary would contain {secret_name}, so it was not sent"
             ))),
             None => Ok(bytes),
@@ -325,8 +331,8 @@ impl Summaries {
 
         let mut members = self.membership.list();
         members.retain(|member| member.part != MemberState::Removed);
-        let disks = members.iter().filter_map(|member| member.figures.as_ref());
-        let used_percents = disks.filter_map(|figures| {
+        let member_metrics = members.iter().filter_map(|member| member.figures.as_ref());
+        let used_percents = member_metrics.filter_map(|figures| {
             (figures.disk_total.saturating_sub(figures.disk_free) * 100)
                 .checked_div(figures.disk_total)
         });
@@ -340,7 +346,7 @@ impl Summaries {
             level: self.control.state().level().0,
             machines: members.len(),
             machines_up: self.cluster.reachable_nodes().len(),
-            survives: self.ring.survives().machines as u64,
+            survives: self.ring.fault_tolerance().machines as u64,
             disk_used_percent: used_percents.max(),
             availability_percent: availability.percent,
             last_backup: last_backup_ms.map(time::rfc3339),
@@ -354,16 +360,16 @@ impl Summaries {
     async fn crashes(&self) -> Vec<CrashGroup> {
         let mut groups = group_crashes(
             self.crash_reports
-                .all()
+                .collect_all()
                 .await
                 .crashes
                 .into_iter()
                 .map(|view| view.crash),
         );
         for group in &mut groups {
-            // A report that has just been rotated out leaves its group without frames until the
-            // next summary.
-            if let Ok(report) = self.crash_reports.report(group.id.as_str()).await {
+            // If retention has just deleted the report, its group has no frames until the next
+            // summary.
+            if let Ok(report) = self.crash_reports.fetch_report(group.id.as_str()).await {
                 group.frames = frames_of(&report);
             }
         }
@@ -404,16 +410,17 @@ fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
             Some(release)
         };
         let count = repeats.saturating_add(1);
-        let last = repeated_at.unwrap_or_else(|| at.clone());
+        let last_at = repeated_at.unwrap_or_else(|| at.clone());
 
         if let Some(group) = groups
             .iter_mut()
             .find(|group| group.fingerprint == fingerprint && group.version == version)
         {
             group.count = group.count.saturating_add(count);
-            // Times in RFC 3339 and UTC sort as text.
+            // These RFC 3339 times are all in UTC, so comparing them as strings orders them by
+            // time.
             group.first = at.min(std::mem::take(&mut group.first));
-            group.last = last.max(std::mem::take(&mut group.last));
+            group.last = last_at.max(std::mem::take(&mut group.last));
         } else if groups.len() < CRASHES_MAX {
             groups.push(CrashGroup {
                 fingerprint,
@@ -422,7 +429,7 @@ fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
                 count,
                 id,
                 first: at,
-                last,
+                last: last_at,
                 frames: Vec::new(),
             });
         }
@@ -431,13 +438,13 @@ fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
 }
 
 fn frames_of(report: &Report) -> Vec<String> {
-    let frames = crash::own_frames(report.kind, &report.backtrace);
+    let frames = crash::fingerprint_frames(report.kind, &report.backtrace);
     frames
         .map(|frame| crash::printable_line(frame.to_owned(), FRAME_BYTES_MAX))
         .collect()
 }
 
-/// Drops the oldest groups that do not fit.
+/// Drops the oldest groups that do not fit into [`CRASHES_BYTES_MAX`].
 fn truncate_to_limit(groups: Vec<CrashGroup>) -> Vec<CrashGroup> {
     let mut bytes = 0;
     let fits = |group: &CrashGroup| {

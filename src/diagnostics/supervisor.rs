@@ -1,11 +1,12 @@
-//! The supervisor starts the worker from the same binary, forwards signals and restarts it after a
-//! failure. Both share a process group, and the worker dies with the supervisor. The supervisor
-//! uses neither the network nor the store, and starts a thread only to unwind stacks.
+//! The supervisor is the parent process of the worker, which runs the server. It starts the worker
+//! from the same binary, forwards signals to it and restarts it after a failure. Both share a
+//! process group, and the worker dies with the supervisor. The supervisor uses neither the network
+//! nor the store, and starts a thread only to unwind stacks.
 //!
 //! Every unclean exit becomes a crash report. A short-lived child process, the crash sender,
 //! delivers the report to other nodes while the next worker starts (ADR 26). If every start fails,
 //! the previous release takes over, provided that a rollback is still possible. Otherwise a rescue
-//! console replaces the worker (see `rescue`).
+//! console, which shows operators what went wrong, replaces the worker (see `rescue`).
 
 use std::ffi::OsString;
 use std::io;
@@ -23,14 +24,14 @@ use tokio::signal::unix::SignalKind;
 use crate::crashes::{classify, crash_sender, refused_start};
 use crate::logs::Logs;
 use crate::rescue::summary::DataLocation;
-use ringfort_admin::update::machine::LAUNCHER_RELEASE;
+use ringfort_admin::update::machine::LAUNCHER_RELEASE_VAR;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_EXITS, SUPERVISOR_TICK};
 use ringfort_observe::crash::Report;
 use ringfort_observe::rescue::{EarlyExits, RestartDecision};
 use ringfort_observe::{crash, rescue as rescue_rules};
-use ringfort_proto::control::update::CRASH_LOOP;
+use ringfort_proto::control::update::CRASH_LOOP_PHRASE;
 use ringfort_runtime::program::WORKER_OF_VAR;
 use ringfort_store::slots;
 use ringfort_store::slots::Slots;
@@ -44,13 +45,13 @@ use marker::Marker;
 use service::SystemdWatchdog;
 use watch::{UncleanExit, WatchedWorker};
 
-/// The environment variable that makes a supervisor die with the process that started it (`ringfort
-/// dev`).
-pub const DIE_WITH: &str = "RINGFORT_DIE_WITH";
+/// The environment variable that makes a supervisor die with the process that started it.
+/// `ringfort dev` sets it.
+pub const DIE_WITH_ENV_VAR: &str = "RINGFORT_DIE_WITH";
 
 /// The maximum length of the last crash's reason in the explanation of a rollback, so that the
 /// whole explanation fits into an alarm.
-const FALL_BACK_REASON_BYTES: usize = 300;
+const ROLLBACK_REASON_BYTES_MAX: usize = 300;
 
 /// The limit on concurrent crash senders. Each of them exits by itself after a timeout.
 const CRASH_SENDERS_MAX: usize = 8;
@@ -59,24 +60,24 @@ const CRASH_SENDERS_MAX: usize = 8;
 /// Workers get `environment` in addition to that of this process.
 pub async fn run(
     arguments: &[OsString],
-    data: &Path,
+    data_dir: &Path,
     logs: &Logs,
     environment: &[(&str, String)],
 ) -> io::Result<u8> {
     let mut supervisor = Supervisor {
         arguments,
         environment,
-        data,
+        data_dir,
         logs,
         signals: Signals::new()?,
-        marker: Marker::open(data),
+        marker: Marker::open(data_dir),
         crash_senders: Vec::new(),
         early_exits: EarlyExits::default(),
         last_exit: None,
         refused_start_report: None,
     };
 
-    let _watchdog = SystemdWatchdog::start_feeding();
+    let _watchdog = SystemdWatchdog::start_keepalives();
     loop {
         let exit_code = match supervisor.run_worker().await? {
             // The previous release may be able to read data that this release considers damaged. So
@@ -84,7 +85,11 @@ pub async fn run(
             // other machines too.
             AfterExit::Exit(code)
                 if code == Exit::BadData.code()
-                    && fall_back(data, "could not read its data", supervisor.last_reason()) =>
+                    && try_roll_back(
+                        data_dir,
+                        "could not read its data",
+                        supervisor.last_exit_reason(),
+                    ) =>
             {
                 None
             }
@@ -93,20 +98,20 @@ pub async fn run(
                 supervisor.pause_before_restart(pause).await
             }
             AfterExit::Restart(RestartDecision::Rescue)
-                if fall_back(data, CRASH_LOOP, supervisor.last_reason()) =>
+                if try_roll_back(data_dir, CRASH_LOOP_PHRASE, supervisor.last_exit_reason()) =>
             {
                 None
             }
-            AfterExit::Restart(RestartDecision::Rescue) => supervisor.rescue().await,
+            AfterExit::Restart(RestartDecision::Rescue) => supervisor.run_rescue_console().await,
         };
         let exit_code = match exit_code {
-            None if supervisor.has_fallen_back() => Some(Exit::Switched.code()),
+            None if supervisor.has_rolled_back() => Some(Exit::Switched.code()),
             code => code,
         };
 
         if let Some(code) = exit_code {
             if let Some(report) = supervisor.refused_start_report.take() {
-                refused_start::deliver_report(data, report).await;
+                refused_start::deliver_report(data_dir, report).await;
             }
             supervisor.await_crash_senders().await;
             return Ok(code);
@@ -126,7 +131,7 @@ struct Supervisor<'a> {
     arguments: &'a [OsString],
     /// Additional variables for workers.
     environment: &'a [(&'a str, String)],
-    data: &'a Path,
+    data_dir: &'a Path,
     /// The supervisor's log. Its lines are passed to the worker, which writes them to disk.
     logs: &'a Logs,
     signals: Signals,
@@ -135,15 +140,15 @@ struct Supervisor<'a> {
     early_exits: EarlyExits,
     /// The last unclean exit of a worker.
     last_exit: Option<UncleanExit>,
-    /// The report of a worker that exited before it locked the data directory, and that is not
-    /// restarted.
+    /// The report of a refused start: the worker exited before it locked the data directory, and is
+    /// not restarted.
     refused_start_report: Option<Report>,
 }
 
 impl Supervisor<'_> {
     /// Runs one worker until it exits, and reports an unclean exit.
     async fn run_worker(&mut self) -> io::Result<AfterExit> {
-        let mut watched_worker = WatchedWorker::new(self.data);
+        let mut watched_worker = WatchedWorker::new(self.data_dir);
         let mut worker =
             watched_worker.start(|buffer_variables| self.spawn_worker(buffer_variables))?;
         let (status, stop_requested) = self.wait_for_exit(&mut worker, &mut watched_worker).await?;
@@ -179,7 +184,7 @@ impl Supervisor<'_> {
     fn spawn_worker(&self, buffer_variables: Vec<(&str, String)>) -> io::Result<Child> {
         let mut command = self.child_command()?;
         // An idle node should use little memory (docs/internals/adr/0009-memory.md).
-        command.envs([allocator::settings()]);
+        command.envs([allocator::tuning_env_var()]);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command.envs(buffer_variables);
         command.spawn()
@@ -210,21 +215,22 @@ impl Supervisor<'_> {
         stop_requested: bool,
         after_exit: &AfterExit,
     ) {
-        // A worker that exits for good before it locks the data directory has refused to start.
-        // Report that only for the first worker, because after an earlier exit the peers already
-        // know the cause. Do not report bad data, because the identity may belong to another node.
+        // A worker that exits before it locks the data directory, and is not restarted, has refused
+        // to start. Report that only for the first worker, because after an earlier exit the peers
+        // already know the cause. Do not report an exit for bad data, because the identity in the
+        // data directory may belong to another node.
         let is_first_and_never_locked =
             self.last_exit.is_none() && !watched_worker.holds_data_dir();
         let is_refused_start = is_first_and_never_locked
             && matches!(after_exit, AfterExit::Exit(code) if *code != Exit::BadData.code());
-        let may_write = watched_worker.holds_data_dir()
-            || matches!(after_exit, AfterExit::Restart(_)) && watched_worker.may_write();
+        let may_store_report = watched_worker.holds_data_dir()
+            || matches!(after_exit, AfterExit::Restart(_)) && watched_worker.may_store_report();
 
         let Some(mut report) = watched_worker.exit_report(status, stop_requested) else {
             return;
         };
         report.rescue = matches!(after_exit, AfterExit::Restart(RestartDecision::Rescue))
-            && !may_fall_back(self.data);
+            && !can_roll_back(self.data_dir);
         if is_refused_start {
             self.refused_start_report = Some(report.clone());
         }
@@ -239,12 +245,13 @@ impl Supervisor<'_> {
             // Store a report only if it has a node id, without which it could not be attributed.
             None => {
                 let has_node_id = report.node != NodeId(0);
-                watched_worker.store_report(report, may_write && has_node_id)
+                watched_worker.store_report(report, may_store_report && has_node_id)
             }
         };
 
-        if may_write {
-            // A later start that found the marker would report the same exit again.
+        if may_store_report {
+            // Remove the run marker, the file that exists while a node runs. A later start that
+            // found it would report the same exit again.
             self.marker.remove();
             if let Some(report) = last_exit.unsent_report.take() {
                 self.start_crash_sender(&report);
@@ -253,7 +260,7 @@ impl Supervisor<'_> {
         self.last_exit = Some(last_exit);
     }
 
-    fn last_reason(&self) -> &str {
+    fn last_exit_reason(&self) -> &str {
         self.last_exit
             .as_ref()
             .map_or("no report could be made", |last_exit| {
@@ -262,11 +269,11 @@ impl Supervisor<'_> {
     }
 
     /// Whether the machine has rolled back from this release, perhaps at an operator's request in
-    /// the rescue console. It is false without a launcher, because only a launcher can start the
-    /// other release.
-    fn has_fallen_back(&self) -> bool {
-        std::env::var_os(LAUNCHER_RELEASE).is_some()
-            && Slots::read(self.data).has_rolled_back_from(release::own())
+    /// the rescue console. Returns false without a launcher (the parent process that chooses which
+    /// release to run), because only a launcher can start the other release.
+    fn has_rolled_back(&self) -> bool {
+        std::env::var_os(LAUNCHER_RELEASE_VAR).is_some()
+            && Slots::read(self.data_dir).has_rolled_back_from(release::own())
     }
 
     /// Pauses between two workers. Returns the exit status if a stop is requested.
@@ -309,7 +316,7 @@ impl Supervisor<'_> {
                     self.reap_crash_senders();
 
                     let pid = worker.id().unwrap_or(0);
-                    let previous_run_report = self.marker.write_if_locked(watched_worker.holds_data_dir(), pid, self.data);
+                    let previous_run_report = self.marker.write_if_locked(watched_worker.holds_data_dir(), pid, self.data_dir);
                     if let Some(report) = &previous_run_report {
                         self.start_crash_sender(report);
                     }
@@ -338,13 +345,13 @@ impl Supervisor<'_> {
         }
 
         let report_input = flight::memory_file_with(&report.encode());
-        // A file size limit also applies to shared memory, so fall back to sending a shortened
-        // report through a pipe.
+        // The process's file size limit (`RLIMIT_FSIZE`) also applies to in-memory files. If the
+        // report exceeds it, send a shortened report through a pipe.
         let report_input = report_input
-            .or_else(|_limited| flight::pipe_with(&classify::brief(report.clone()).encode()));
+            .or_else(|_limited| flight::pipe_with(&classify::shorten(report.clone()).encode()));
 
         let spawn_result = self.child_command().and_then(|mut command| {
-            command.env(crash_sender::CRASH_SENDER, report.id.as_str());
+            command.env(crash_sender::CRASH_SENDER_ENV, report.id.as_str());
             command.stdin(report_input?).spawn()
         });
         match spawn_result {
@@ -365,7 +372,7 @@ impl Supervisor<'_> {
     async fn await_crash_senders(&mut self) {
         let wait_for_all = async {
             for crash_sender in &mut self.crash_senders {
-                let _ended = crash_sender.wait().await;
+                let _wait_result = crash_sender.wait().await;
             }
         };
         let _elapsed = tokio::time::timeout(CRASH_SENDER_BUDGET, wait_for_all).await;
@@ -376,17 +383,17 @@ fn send_signal(child: &Child, signal: Signal) {
     let pid = child.id().and_then(|id| i32::try_from(id).ok());
     if let Some(pid) = pid.and_then(Pid::from_raw) {
         // The child may have just exited, in which case `wait` reports that next.
-        let _ended = rustix::process::kill_process(pid, signal);
+        let _kill_result = rustix::process::kill_process(pid, signal);
     }
 }
 
 /// Whether a rollback is possible and could help. It cannot help on a full disk, which is not the
 /// release's fault.
-fn may_fall_back(data: &Path) -> bool {
-    slots::rollback_release(data).is_some()
+fn can_roll_back(data_dir: &Path) -> bool {
+    slots::rollback_release(data_dir).is_some()
         && !DataLocation {
-            data: data.to_owned(),
-            reserve: 0,
+            data_dir: data_dir.to_owned(),
+            reserve_bytes: 0,
         }
         .is_short_of_space()
 }
@@ -394,16 +401,16 @@ fn may_fall_back(data: &Path) -> bool {
 /// Selects the previous release for the next start if a rollback is possible, and returns whether
 /// it did. `failure` describes what this release did, and `last_reason` why its last start failed.
 #[must_use]
-pub fn fall_back(data: &Path, failure: &str, last_reason: &str) -> bool {
-    if !may_fall_back(data) {
+pub fn try_roll_back(data_dir: &Path, failure: &str, last_reason: &str) -> bool {
+    if !can_roll_back(data_dir) {
         return false;
     }
 
     let reason = format!(
         "it {failure} ({})",
-        crash::printable_line(last_reason.to_owned(), FALL_BACK_REASON_BYTES)
+        crash::printable_line(last_reason.to_owned(), ROLLBACK_REASON_BYTES_MAX)
     );
-    match slots::fall_back(data, &reason) {
+    match slots::roll_back(data_dir, &reason) {
         Ok(Some(previous)) => {
             tracing::error!(
                 previous,
@@ -420,7 +427,7 @@ pub fn fall_back(data: &Path, failure: &str, last_reason: &str) -> bool {
     }
 }
 
-/// Whether a restart may help after this exit status.
+/// Whether this exit status is a crash, after which a restart may help.
 pub fn is_crash(status: ExitStatus) -> bool {
     final_exit_code(status, false).is_none()
 }
@@ -434,7 +441,8 @@ fn is_killed_by_stop_signal(status: ExitStatus) -> bool {
         .is_some_and(|signal| stop_signals.contains(&signal))
 }
 
-/// Returns the supervisor's exit status, or `None` if a new worker may succeed.
+/// Returns the status with which the supervisor should exit after a worker's exit, or `None` if it
+/// should start a new worker.
 fn final_exit_code(status: ExitStatus, stop_requested: bool) -> Option<u8> {
     let code = status.code().and_then(Exit::from_code);
     match code {
@@ -459,7 +467,8 @@ fn final_exit_code(status: ExitStatus, stop_requested: bool) -> Option<u8> {
     }
 }
 
-/// The signals that a supervisor or launcher receives on behalf of its child.
+/// The signals that a supervisor or a launcher (the supervisor's parent, which chooses the release)
+/// receives and forwards to its child.
 pub struct Signals {
     terminate: unix::Signal,
     interrupt: unix::Signal,

@@ -1,4 +1,5 @@
-//! Sends support bundles to the vendor, by upload or by mail, depending on the site's settings.
+//! Sends support bundles (archives of diagnostic data) to the vendor, by upload or by mail,
+//! depending on the settings.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -23,9 +24,9 @@ impl Mailer {
     /// Returns the recipient of bundles, or `None` if this site cannot send any.
     pub fn bundle_destination(&self) -> Option<Destination> {
         let settings = self.configuration.current();
-        if let Some(vendor) = &settings.support.upload {
+        if let Some(vendor) = &settings.support.upload_server {
             return Some(Destination {
-                to: redact::addresses(&vendor.url),
+                to: redact::without_credentials(&vendor.url),
                 is_vendor: true,
             });
         }
@@ -38,38 +39,42 @@ impl Mailer {
             .join(", ");
         Some(Destination {
             to,
-            is_vendor: !settings.support.mail.is_empty(),
+            is_vendor: !settings.support.mail_recipients.is_empty(),
         })
     }
 
-    /// Uploads a bundle to `support_url` or, if that is not set, sends it by mail. If `part` is
-    /// set, only that part of a mailed bundle is sent.
+    /// Uploads a bundle to the setting `support_url` or, if that is not set, sends it by mail. A
+    /// large bundle is split over several mails; if `part` is set, only the mail with that number
+    /// is sent.
     pub async fn send_bundle(
         &self,
         caller: &Caller,
         id: &str,
         part: Option<usize>,
     ) -> Result<(), NodeError> {
-        self.control.state().check_not_copy()?;
+        self.control.state().check_not_restored_copy()?;
         let bundle = self.bundles.get(id)?;
-        let Some(vendor) = self.configuration.current().support.upload.clone() else {
+        let Some(vendor) = self.configuration.current().support.upload_server.clone() else {
             return self.mail_bundle(caller, id, part).await;
         };
         if part.is_some() {
-            return Err(NodeError::Unsuitable(
+            return Err(NodeError::Unprocessable(
                 "an upload has no parts; nothing was sent".to_owned(),
             ));
         }
 
-        let to = mark_private(&redact::addresses(&vendor.url));
+        let destination = mark_private(&redact::without_credentials(&vendor.url));
         let upload = move || {
             vendor
-                .upload(&bundle.name(), &bundle.bytes)
-                .map_err(|error| NodeError::Unsuitable(error.to_string()))
+                .upload(&bundle.file_name(), &bundle.bytes)
+                .map_err(|error| NodeError::Unprocessable(error.to_string()))
         };
         worker::block("sending a bundle", upload).await?;
         self.bundles
-            .note_bundle(caller, format!("sends diagnostics bundle {id} to {to}"))
+            .audit_step(
+                caller,
+                format!("sends diagnostics bundle {id} to {destination}"),
+            )
             .await;
         Ok(())
     }

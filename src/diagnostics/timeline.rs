@@ -1,6 +1,7 @@
-//! Stores this node's events and merges those of all nodes with `observe::timeline`. The latest
-//! events stay in memory, and all but the transient kinds also go to disk. If the disk is full or
-//! slow, entries are dropped, so that nothing blocks.
+//! The timeline: the cluster's history of events, such as alarms and configuration changes. This
+//! module stores this node's events, and merges those of all nodes with
+//! [`ringfort_observe::timeline`]. The latest events stay in memory, and all but the transient
+//! kinds also go to disk. If the disk is full or slow, entries are dropped, so that nothing blocks.
 
 pub mod events;
 pub mod files;
@@ -23,7 +24,7 @@ use crate::logs;
 use crate::timeline::events::EventId;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX};
+use ringfort_base::limits::{TIMELINE_CAUSE_WINDOW_MS, TIMELINE_PAGE_MAX};
 use ringfort_base::search::Phrase;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
@@ -35,7 +36,7 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::facts::{self, EventFacts};
 use ringfort_proto::diagnostics::stamp::Stamp;
-use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
+use ringfort_proto::typed_time::{ACCEPTED_FORMS_WITH_RELATIVE, Period};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::{Runtime, worker};
@@ -51,7 +52,7 @@ const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// longest disk stall.
 const TIMELINE_QUEUE_MAX: usize = 1000;
 
-const BOUNDS: SizeLimits = SizeLimits {
+const TIMELINE_SIZE_LIMITS: SizeLimits = SizeLimits {
     segment_bytes: TIMELINE_SEGMENT_BYTES,
     total_bytes: TIMELINE_LOG_BYTES,
 };
@@ -60,6 +61,7 @@ const BOUNDS: SizeLimits = SizeLimits {
 struct MergedTimeline {
     /// Whether nodes have older entries that were not read.
     is_truncated: bool,
+    /// The entries, each linked to its cause and to the nodes that reported it.
     linked: Vec<LinkedEntry>,
     unanswered: BTreeMap<NodeId, String>,
 }
@@ -74,8 +76,8 @@ pub struct Filter {
     pub since_ms: u64,
     /// The end of the period in Unix milliseconds, inclusive.
     pub until_ms: u64,
-    /// Selects the entries about this node, and the cluster-wide entries that only this node has
-    /// reported.
+    /// Selects the entries about this node, and the entries about no particular node that only this
+    /// node has reported.
     pub node: Option<NodeId>,
     pub kind: Option<String>,
     pub phrase: Phrase,
@@ -136,7 +138,7 @@ pub struct TimelineView {
 
 /// The text is not in any of the accepted time formats.
 #[derive(Debug, thiserror::Error)]
-#[error("not {FORMS_OR_AGO}")]
+#[error("not {ACCEPTED_FORMS_WITH_RELATIVE}")]
 pub struct InvalidTime;
 
 impl Filter {
@@ -151,17 +153,17 @@ impl Filter {
         Self::parse_period(text).map(|period| period.first_ms)
     }
 
-    fn matches(&self, link: &LinkedEntry) -> bool {
-        let entry = &link.entry;
-        let is_shared = entry
-            .code
+    fn matches(&self, linked_entry: &LinkedEntry) -> bool {
+        let entry = &linked_entry.entry;
+        let is_shared_alarm = entry
+            .alarm_code
             .as_deref()
             .and_then(Code::from_name)
-            .is_some_and(Code::is_shared);
+            .is_some_and(Code::has_common_cause);
         let is_about = |node: NodeId| {
             entry.node == Some(node)
-                || (is_shared && link.reporters.contains(&node))
-                || (entry.node.is_none() && link.reporters == [node])
+                || (is_shared_alarm && linked_entry.reporters.contains(&node))
+                || (entry.node.is_none() && linked_entry.reporters == [node])
         };
         (self.since_ms..=self.until_ms).contains(&entry.at_ms())
             && self.node.is_none_or(is_about)
@@ -181,44 +183,44 @@ impl Filter {
 
 impl MergedTimeline {
     fn view(&self, filter: &Filter) -> TimelineView {
-        let texts: BTreeMap<&str, &str> = self
+        let text_by_id: BTreeMap<&str, &str> = self
             .linked
             .iter()
-            .map(|link| (&*link.entry.id, &*link.entry.text))
+            .map(|linked_entry| (&*linked_entry.entry.id, &*linked_entry.entry.text))
             .collect();
         let matching: Vec<&LinkedEntry> = self
             .linked
             .iter()
-            .filter(|link| filter.matches(link))
+            .filter(|linked_entry| filter.matches(linked_entry))
             .collect();
-        let skip = matching.len().saturating_sub(filter.limit);
+        let excess_count = matching.len().saturating_sub(filter.limit);
 
-        let view = |link: &&LinkedEntry| {
-            let link = (*link).clone();
-            let at = time::rfc3339(link.entry.at_ms());
-            let cause_text = link
+        let view = |linked_entry: &&LinkedEntry| {
+            let linked_entry = (*linked_entry).clone();
+            let at = time::rfc3339(linked_entry.entry.at_ms());
+            let cause_text = linked_entry
                 .cause
                 .as_deref()
-                .and_then(|cause| texts.get(cause))
+                .and_then(|cause| text_by_id.get(cause))
                 .map(|text| (*text).to_owned());
             EntryView {
-                id: link.entry.id,
+                id: linked_entry.entry.id,
                 at,
-                kind: link.entry.kind,
-                node: link.entry.node,
-                code: link.entry.code,
-                by: link.entry.by,
-                text: link.entry.text,
-                told_by: link.reporters,
-                cause: link.cause,
+                kind: linked_entry.entry.kind,
+                node: linked_entry.entry.node,
+                code: linked_entry.entry.alarm_code,
+                by: linked_entry.entry.requested_by,
+                text: linked_entry.entry.text,
+                told_by: linked_entry.reporters,
+                cause: linked_entry.cause,
                 cause_text,
-                ends: link.raise_entry,
-                facts: Some(link.entry.facts),
+                ends: linked_entry.raise_entry,
+                facts: Some(linked_entry.entry.facts),
             }
         };
         TimelineView {
-            entries: matching.iter().skip(skip).map(view).collect(),
-            more: skip > 0 || self.is_truncated,
+            entries: matching.iter().skip(excess_count).map(view).collect(),
+            more: excess_count > 0 || self.is_truncated,
             unanswered: self.unanswered.clone(),
         }
     }
@@ -229,13 +231,16 @@ pub struct Timeline {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) disk: Arc<DataDisk>,
     black_box: Arc<BlackBox>,
+    /// Queues entries for the disk.
     sender: mpsc::Sender<LogRecord>,
+    /// The receiving end of `sender`, until [`Self::run`] takes it.
     queue: Mutex<Option<mpsc::Receiver<LogRecord>>>,
     /// The latest events. They serve the event stream, and also timeline requests if the directory
     /// on disk cannot be read.
     recent: Mutex<RecentEvents>,
-    /// Wakes the subscribers of the event stream.
+    /// The sequence number of the latest event. A change wakes the subscribers of the event stream.
     last_seq: watch::Sender<u64>,
+    /// The hybrid logical clock (HLC) timestamp of the last persistent event.
     last_stamp: AtomicU64,
     /// Entries dropped because the queue was full, since the last entry that was queued.
     dropped_entries: AtomicU64,
@@ -257,16 +262,17 @@ impl Timeline {
         }
     }
 
-    /// Writes entries until the entry for this node's stop is on disk.
+    /// Writes queued entries to disk. Returns once it has handled the entry that records this
+    /// node's shutdown.
     pub async fn run(self: Arc<Self>) {
         let Some(mut queue) = self.queue.lock().take() else {
             return;
         };
-        let mut log = None;
-        while let Some(first) = queue.recv().await {
-            let mut records = vec![first];
-            while let Ok(next) = queue.try_recv() {
-                records.push(next);
+        let mut writer = None;
+        while let Some(first_record) = queue.recv().await {
+            let mut records = vec![first_record];
+            while let Ok(record) = queue.try_recv() {
+                records.push(record);
             }
             let is_stop = |record: &LogRecord| {
                 record
@@ -277,13 +283,13 @@ impl Timeline {
             let has_stop = records.iter().any(is_stop);
 
             let dir = self.dir();
-            let written = worker::block_io("writing the timeline", move || {
-                append_records(log, &dir, &records)
+            let write_task = worker::block_io("writing the timeline", move || {
+                append_records(writer, &dir, &records)
             });
-            log = match written.await {
-                Ok(log) => {
+            writer = match write_task.await {
+                Ok(writer) => {
                     self.black_box.wake_sender();
-                    Some(log)
+                    Some(writer)
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot write the timeline");
@@ -298,8 +304,8 @@ impl Timeline {
         }
     }
 
-    /// Numbers the events and queues the persistent ones for the disk. If the queue is full, they
-    /// are counted as lost.
+    /// Numbers the events and queues the persistent ones for the disk. An event that finds the
+    /// queue full is counted as lost.
     fn append_to_timeline(&self, events: Vec<Event>) {
         let node = self.cluster.identity.node;
         let incarnation = self.incarnation();
@@ -307,31 +313,32 @@ impl Timeline {
         for event in events {
             let seq = recent.last_seq() + 1;
             let at_ms = WallTime::now().as_millis();
-            let mut numbered = NumberedEvent {
+            let mut numbered_event = NumberedEvent {
                 seq,
                 at_ms,
-                stamp: Stamp::of_ms(at_ms),
+                stamp: Stamp::start_of_ms(at_ms),
                 lost_before: 0,
                 event,
             };
-            if numbered.event.kind.is_persistent() {
-                let hlc_now = self.cluster.log_timestamp().max(numbered.stamp.0);
+            if numbered_event.event.kind.is_persistent() {
+                let hlc_now = self.cluster.log_timestamp().max(numbered_event.stamp.0);
                 let previous_stamp =
                     Stamp(self.last_stamp.load(Ordering::Relaxed)).reset_if_ahead_of(at_ms);
-                numbered.stamp = Stamp(timeline::stamp_after(previous_stamp.0, hlc_now));
-                self.last_stamp.store(numbered.stamp.0, Ordering::Relaxed);
+                numbered_event.stamp = Stamp(timeline::next_timestamp(previous_stamp.0, hlc_now));
+                self.last_stamp
+                    .store(numbered_event.stamp.0, Ordering::Relaxed);
 
-                numbered.lost_before = self.dropped_entries.swap(0, Ordering::Relaxed);
+                numbered_event.lost_before = self.dropped_entries.swap(0, Ordering::Relaxed);
                 if self
                     .sender
-                    .try_send(record_of(node, incarnation, &numbered))
+                    .try_send(record_of(node, incarnation, &numbered_event))
                     .is_err()
                 {
                     self.dropped_entries
-                        .store(numbered.lost_before + 1, Ordering::Relaxed);
+                        .store(numbered_event.lost_before + 1, Ordering::Relaxed);
                 }
             }
-            recent.push(numbered);
+            recent.push(numbered_event);
         }
         self.last_seq.send_replace(recent.last_seq());
     }
@@ -340,15 +347,15 @@ impl Timeline {
         self.black_box.blackbox_dir().join(TIMELINE_DIR)
     }
 
-    /// Handles a timeline request. Returns this node's newest entries or, if `of` is set, the
+    /// Handles a timeline request. Returns this node's newest entries or, if `of_node` is set, the
     /// newest entries in the local copy of that node's timeline.
     pub async fn timeline_response(
         &self,
-        of: Option<NodeId>,
+        of_node: Option<NodeId>,
         since_ms: u64,
         until_ms: u64,
     ) -> DiagnosisResponse {
-        let dir = of.map_or_else(
+        let dir = of_node.map_or_else(
             || self.dir(),
             |node| self.black_box.copy_dir(node, TIMELINE_DIR),
         );
@@ -363,14 +370,14 @@ impl Timeline {
 
         let read = worker::block_io("reading the timeline", move || {
             let reader = logs::reader(dir);
-            let copy_last_stamp = if of.is_some() {
+            let copy_last_stamp = if of_node.is_some() {
                 let last_line = reader.tail(1).ok().and_then(|mut lines| lines.pop());
                 last_line.map(|line| Stamp(line.properties.timestamp))
             } else {
                 None
             };
 
-            let since = Stamp::of_ms(since_ms).0;
+            let since = Stamp::start_of_ms(since_ms).0;
             let until = end_stamp(copy_last_stamp);
             let query = PageQuery {
                 since,
@@ -378,20 +385,20 @@ impl Timeline {
                 lines_max: TIMELINE_PAGE_MAX,
                 ..PageQuery::default()
             };
-            reader.page(ReadFrom::Before(u64::MAX), &query, &MatchAll)
+            reader.read_page(ReadFrom::Before(u64::MAX), &query, &MatchAll)
         });
         let read = read
             .await
             .inspect_err(|error| tracing::warn!(%error, "cannot read the timeline"));
 
-        let lines = match (read, of) {
+        let lines = match (read, of_node) {
             (Ok(page), _) => page.lines.into_iter().map(|line| line.bytes).collect(),
             (Err(_), None) => Vec::new(),
             (Err(_), Some(_)) => return DiagnosisResponse::Unavailable,
         };
 
-        let recent = if of.is_none() {
-            self.recent_changes(since_ms, Stamp(end_stamp(None)).ms())
+        let recent = if of_node.is_none() {
+            self.encode_recent_events(since_ms, Stamp(end_stamp(None)).ms())
         } else {
             Vec::new()
         };
@@ -412,17 +419,17 @@ impl Timeline {
             return Vec::new();
         };
         let mut entries = parse_entries(self.cluster.identity.node, &lines);
-        sort::by_key(&mut entries, |entry| entry.stamp);
+        sort::by_key(&mut entries, |entry| entry.timestamp);
         entries
     }
 
     /// Encodes the persistent events of a period that are still in memory.
-    fn recent_changes(&self, since_ms: u64, until_ms: u64) -> Vec<Vec<u8>> {
+    fn encode_recent_events(&self, since_ms: u64, until_ms: u64) -> Vec<Vec<u8>> {
         let node = self.cluster.identity.node;
         let incarnation = self.incarnation();
         let recent = self.recent.lock();
         let matching = recent
-            .persistent()
+            .persistent_events()
             .filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
         matching
             .map(|numbered| record_of(node, incarnation, numbered).encode())
@@ -434,12 +441,14 @@ impl Timeline {
         self.gather(filter).await.view(filter)
     }
 
-    /// Reads backwards page by page, until a search has enough matches or its time is up.
+    /// Fetches the entries of all nodes backwards in time, page by page, until there are enough
+    /// matches or the time is up. It reads a few minutes beyond the filter's period on both sides,
+    /// so that related entries can be linked.
     async fn gather(&self, filter: &Filter) -> MergedTimeline {
-        let since_ms = filter.since_ms.saturating_sub(TIMELINE_CAUSE_MS);
+        let since_ms = filter.since_ms.saturating_sub(TIMELINE_CAUSE_WINDOW_MS);
         let mut until_ms = filter
             .until_ms
-            .saturating_add(TIMELINE_CAUSE_MS)
+            .saturating_add(TIMELINE_CAUSE_WINDOW_MS)
             .min(Filter::default().until_ms);
         let deadline = time::mono() + SEARCH_TIME_MAX;
 
@@ -450,8 +459,8 @@ impl Timeline {
             let full_pages = page
                 .iter()
                 .filter(|node_entries| node_entries.len() >= TIMELINE_PAGE_MAX);
-            // A full page may lack older entries, so the merged list is complete only from the
-            // latest time at which such a page starts.
+            // A node whose page is full may have older entries. So the merged list is complete only
+            // from the latest start time among the full pages.
             let complete_from_ms = full_pages
                 .filter_map(|node_entries| node_entries.iter().map(TimelineEntry::at_ms).min())
                 .max();
@@ -482,7 +491,7 @@ impl Timeline {
             let is_truncated = complete_from_ms
                 .is_some_and(|complete_from_ms| complete_from_ms >= filter.since_ms);
             return MergedTimeline {
-                linked: timeline::link(entries.into_values().collect()),
+                linked: timeline::merge_and_link(entries.into_values().collect()),
                 unanswered,
                 is_truncated,
             };
@@ -497,13 +506,13 @@ impl Timeline {
         until_ms: u64,
         unanswered: &mut BTreeMap<NodeId, String>,
     ) -> Vec<Vec<TimelineEntry>> {
-        let query_all_nodes = move |of| async move {
+        let query_all_nodes = move |source_node| async move {
             let request = DiagnosisRequest::Timeline {
-                of_node: of,
+                source_node,
                 since_ms,
                 until_ms,
             };
-            let local_response = self.timeline_response(of, since_ms, until_ms);
+            let local_response = self.timeline_response(source_node, since_ms, until_ms);
             self.cluster.diagnose_all(&request, local_response).await
         };
 
@@ -544,19 +553,19 @@ fn record_of(reporter: NodeId, incarnation: u64, numbered: &NumberedEvent) -> Lo
     };
     let id = EventId {
         node: reporter,
-        start: incarnation,
+        incarnation,
         seq: numbered.seq,
     };
 
     let entry = TimelineEntry {
         id: id.to_string(),
-        stamp: numbered.stamp,
+        timestamp: numbered.stamp,
         reporter,
         kind: event.kind.name().to_owned(),
         node: event.node,
-        code: event.code.map(str::to_owned),
-        epoch: event.epoch,
-        by: event.by,
+        alarm_code: event.code.map(str::to_owned),
+        change_number: event.change_id,
+        requested_by: event.requested_by,
         text,
         facts: event.facts,
     };
@@ -566,7 +575,12 @@ fn record_of(reporter: NodeId, incarnation: u64, numbered: &NumberedEvent) -> Lo
 /// Merges the lines from disk and from memory, and returns the newest page. The two lists overlap,
 /// and either may reach further back.
 fn newest_page(stored: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-    let with_stamp = |line: Vec<u8>| (logs::read_mark(&line).map(|mark| mark.timestamp), line);
+    let with_stamp = |line: Vec<u8>| {
+        (
+            logs::indexed_properties(&line).map(|properties| properties.timestamp),
+            line,
+        )
+    };
     let by_stamp = BTreeSet::from_iter(stored.into_iter().chain(recent).map(with_stamp));
 
     let excess_count = by_stamp.len().saturating_sub(TIMELINE_PAGE_MAX);
@@ -589,17 +603,17 @@ fn parse_entries(node: NodeId, lines: &[Blob]) -> Vec<TimelineEntry> {
         .collect()
 }
 
-/// Appends and syncs the records, and returns the writer. Opens the writer first if `log` is
+/// Appends and syncs the records, and returns the writer. Opens the writer first if `writer` is
 /// `None`.
-fn append_records(log: Option<Writer>, dir: &Path, records: &[LogRecord]) -> io::Result<Writer> {
-    let mut log = match log {
-        Some(log) => log,
-        None => Writer::open(dir, BOUNDS, logs::read_mark)?,
+fn append_records(writer: Option<Writer>, dir: &Path, records: &[LogRecord]) -> io::Result<Writer> {
+    let mut writer = match writer {
+        Some(writer) => writer,
+        None => Writer::open(dir, TIMELINE_SIZE_LIMITS, logs::indexed_properties)?,
     };
 
     for record in records {
-        logs::append(&mut log, record)?;
+        logs::append(&mut writer, record)?;
     }
-    log.sync()?;
-    Ok(log)
+    writer.sync()?;
+    Ok(writer)
 }

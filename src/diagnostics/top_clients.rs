@@ -14,11 +14,11 @@ use ringfort_runtime::caller::Caller;
 
 /// One request in this many is sampled. That suffices, because a client that overloads the node
 /// makes thousands of requests.
-const SAMPLE_EVERY: u64 = 16;
+const REQUESTS_PER_SAMPLE: u64 = 16;
 /// No clients are reported if the last minute had fewer requests than this, because their
 /// percentages would not be significant.
-const REQUESTS_MIN: u64 = 1_000;
-const CLIENTS_SHOWN: usize = 5;
+const REPORTED_REQUESTS_MIN: u64 = 1_000;
+const CLIENTS_SHOWN_MAX: usize = 5;
 /// An overload alarm names a client that makes at least this share of the requests.
 const DOMINANT_PERCENT: u64 = 50;
 
@@ -38,7 +38,7 @@ pub struct ClientView {
 /// Counts the requests of each client.
 #[derive(Default)]
 pub struct ClientCounter {
-    requests: AtomicU64,
+    request_count: AtomicU64,
     counts: Mutex<ClientCounts>,
 }
 
@@ -46,13 +46,13 @@ impl ClientCounter {
     /// Counts one data request of this caller.
     pub fn record_request(&self, caller: &Caller) {
         // Sampling still finds a busy client, and lets most requests skip the lock.
-        let request_number = self.requests.fetch_add(1, Ordering::Relaxed);
-        if !request_number.is_multiple_of(SAMPLE_EVERY) {
+        let request_number = self.request_count.fetch_add(1, Ordering::Relaxed);
+        if !request_number.is_multiple_of(REQUESTS_PER_SAMPLE) {
             return;
         }
 
         let client = Client {
-            from: caller.client_ip.map(|from| from.to_canonical()),
+            address: caller.client_ip.map(|ip| ip.to_canonical()),
             name: caller.name.clone(),
         };
         self.counts
@@ -66,17 +66,17 @@ impl ClientCounter {
         let TopClients {
             total: sampled_total,
             busiest: top_clients,
-        } = counts.top(CLIENTS_SHOWN, SteadyTime::now().as_millis());
-        if sampled_total.saturating_mul(SAMPLE_EVERY) < REQUESTS_MIN {
+        } = counts.busiest_clients(CLIENTS_SHOWN_MAX, SteadyTime::now().as_millis());
+        if sampled_total.saturating_mul(REQUESTS_PER_SAMPLE) < REPORTED_REQUESTS_MIN {
             return Vec::new();
         }
 
         let to_view = |(client, count): (Client, u64)| ClientView {
             from: client
-                .from
-                .map_or_else(|| "local".to_owned(), |from| from.to_string()),
+                .address
+                .map_or_else(|| "local".to_owned(), |ip| ip.to_string()),
             name: client.name.to_string(),
-            requests: count.saturating_mul(SAMPLE_EVERY),
+            requests: count.saturating_mul(REQUESTS_PER_SAMPLE),
             percent: count.saturating_mul(100) / sampled_total.max(1),
         };
         top_clients.into_iter().map(to_view).collect()

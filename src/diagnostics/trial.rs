@@ -1,4 +1,5 @@
-//! Tests a group of settings on every machine, with the values that are in force on that machine.
+//! Tests whether a group of related settings, such as those for mail or backups, works. Every
+//! machine runs the test with the values that are in force on that machine.
 
 use std::io;
 use std::net::IpAddr;
@@ -33,15 +34,16 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::hub::HubError;
-use ringfort_runtime::settings::calls::Isolated;
-use ringfort_runtime::settings::{Configuration, Reload, Settings};
-use ringfort_runtime::vendor::Vendor;
+use ringfort_runtime::settings::calls::IsolatedCopy;
+use ringfort_runtime::settings::{Configuration, ReloadScope, Settings};
+use ringfort_runtime::vendor::VendorServer;
 use ringfort_runtime::vendor::error::VendorError;
 use ringfort_runtime::{Runtime, worker};
 
 /// The timeout of one machine's test. It is short because a person is waiting.
 const TEST_TIMEOUT: Duration = Duration::from_secs(25);
-/// The timeout for a peer's response, which leaves time for its test to time out first.
+/// The timeout for a peer's response. It exceeds `TEST_TIMEOUT`, so that the peer can report that
+/// its test timed out.
 const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of testing a group of settings on one machine.
@@ -61,7 +63,7 @@ enum SettingsTestError {
     #[error("`{key}` is not set")]
     NotSet { key: &'static str },
     #[error("`{key}` needs a relay, and `mail_server` is not set")]
-    NoRelay { key: &'static str },
+    NoMailRelay { key: &'static str },
     #[error("neither `support_url` nor `support_mail` is set")]
     NoSupportAddress,
     #[error("automatic backups are off; `backup_dir` turns them on")]
@@ -69,7 +71,7 @@ enum SettingsTestError {
     #[error("it serves no HTTPS; set `listen` to https://0.0.0.0:7480")]
     NoHttps,
     #[error("its certificate lacks {name}")]
-    NameNotCovered { name: String },
+    CertificateLacksName { name: String },
     #[error("`mail_alarms` names `{name}`, which is no alarm of the app")]
     UnknownAlarm { name: String },
     #[error("`import_dir` cannot be read: {0}")]
@@ -84,7 +86,7 @@ enum SettingsTestError {
     #[error(transparent)]
     Node(#[from] NodeError),
     #[error(transparent)]
-    Isolated(#[from] Isolated),
+    Isolated(#[from] IsolatedCopy),
     #[error(transparent)]
     S3(#[from] S3TestError),
     #[error(transparent)]
@@ -143,24 +145,24 @@ impl SettingsTester {
         }
     }
 
-    /// Tests a group of settings on every machine, and sorts the results by machine name. `name` is
-    /// the group's name or one of its keys. Fails if there is no such group.
+    /// Tests a group of settings on every machine, and sorts the results by machine name.
+    /// `group_or_key` is the group's name or one of its keys. Fails if there is no such group.
     pub async fn test_on_all_machines(
         &self,
         caller: &Caller,
-        name: &str,
+        group_or_key: &str,
     ) -> Result<Vec<Trial>, NodeError> {
         // The proxy settings belong to the group `guards`, but are tested with the group `calls`.
-        let name = if ["call_proxy", "call_direct"].contains(&name) {
+        let group_or_key = if ["call_proxy", "call_direct"].contains(&group_or_key) {
             "calls"
         } else {
-            name
+            group_or_key
         };
-        let group = shared::group(name)
-            .ok_or_else(|| Reason::NotFound.because(shared::not_shared_message(name)))?;
+        let group = shared::find_group(group_or_key)
+            .ok_or_else(|| Reason::NotFound.because(shared::not_shared_message(group_or_key)))?;
 
-        // Skip the audit entry if the cluster has no majority, because the test must still work.
-        if self.control.group.catch_up().await.is_ok() {
+        // An audit entry needs a Raft majority. Without a majority, skip the entry and test anyway.
+        if self.control.raft.catch_up().await.is_ok() {
             self.control
                 .record_audit(
                     caller,
@@ -171,24 +173,25 @@ impl SettingsTester {
         }
 
         let request = DiagnosisQuery::TestSettings(group.name.to_owned());
-        let (mut trials, unanswered) = self
+        let (mut results, unanswered) = self
             .cluster
             .ask_all(request, PEER_TIMEOUT, self.test_locally(group.name))
             .await;
-        trials.extend(unanswered.into_iter().map(|peer| Trial {
+        results.extend(unanswered.into_iter().map(|peer| Trial {
             machine: peer.machine,
             ok: false,
             text: peer.why,
         }));
-        sort::by(&mut trials, |left, right| left.machine.cmp(&right.machine));
-        Ok(trials)
+        sort::by(&mut results, |left, right| left.machine.cmp(&right.machine));
+        Ok(results)
     }
 
     /// Tests a group of settings on this machine.
     pub async fn test_locally(&self, group: &str) -> Trial {
-        // Reload the cluster's settings, because another machine may have just changed them.
+        // Fetch the cluster-wide settings, because another machine may have just changed them. The
+        // empty change then recomputes this machine's effective settings.
         self.control.catch_up_if_possible().await;
-        self.configuration.change_machine(|_| {});
+        self.configuration.change_machine_config(|_| {});
 
         let result = tokio::time::timeout(
             TEST_TIMEOUT,
@@ -206,8 +209,8 @@ impl SettingsTester {
 
     /// Checks that this machine's certificate covers all names in the setting `cluster_names`.
     async fn test_cluster_names(&self) -> Result<String, SettingsTestError> {
-        // The names may have just changed, so first reload a certificate that the cluster itself
-        // has issued.
+        // The names may have just changed. If the cluster issues the certificate itself, reload the
+        // certificate first, so that it has the new names.
         if self
             .configuration
             .current()
@@ -215,7 +218,7 @@ impl SettingsTester {
             .as_ref()
             .is_some_and(|certificate| certificate.is_own())
         {
-            self.configuration.reload(Reload::Certificate).await?;
+            self.configuration.reload(ReloadScope::Certificate).await?;
         }
 
         let settings = self.configuration.current();
@@ -240,7 +243,7 @@ impl SettingsTester {
                 .iter()
                 .any(|certificate_name| covers_name(certificate_name, name))
         }) {
-            Some(name) => Err(SettingsTestError::NameNotCovered { name: name.clone() }),
+            Some(name) => Err(SettingsTestError::CertificateLacksName { name: name.clone() }),
             None => Ok(format!(
                 "its certificate has {}",
                 settings.cluster_names.join(", ")
@@ -248,7 +251,7 @@ impl SettingsTester {
         }
     }
 
-    /// Checks that this machine listens on the port for the app's pages.
+    /// Checks that this machine listens on the port that serves the deployed app's web pages.
     async fn test_web(&self, settings: &Settings) -> Result<String, SettingsTestError> {
         settings
             .web
@@ -260,13 +263,13 @@ impl SettingsTester {
         let bind_problem = listeners
             .wait_for(|listener| listener.port == settings.web.port)
             .await
-            .map(|listener| listener.problem.clone());
+            .map(|listener| listener.bind_error.clone());
         if let Some(problem) = bind_problem? {
             return Err(SettingsTestError::WebPort { problem });
         }
         Ok(format!(
             "it listens for the app's pages at {}",
-            required("web_port", self.addresses.web_url())?
+            require_setting("web_port", self.addresses.web_url())?
         ))
     }
 
@@ -275,12 +278,12 @@ impl SettingsTester {
         settings: &Settings,
         group: &str,
     ) -> Result<String, SettingsTestError> {
-        let contacts_server = [
+        let calls_external_server = [
             "s3", "mail", "support", "hub", "updates", "snmp", "syslog", "calls",
         ]
         .contains(&group);
-        if contacts_server || (group == "backups" && settings.backups.is_none()) {
-            settings.calls.check_allowed()?;
+        if calls_external_server || (group == "backups" && settings.backups.is_none()) {
+            settings.outbound.check_allowed()?;
         }
 
         match group {
@@ -303,18 +306,18 @@ impl SettingsTester {
                 .inspect(|_| self.outbox.clear_failures()),
             "hub" => test_hub(settings).await,
             "updates" => {
-                let vendor = required("update_url", settings.vendor.clone())?;
-                probe_vendor(vendor, Vendor::probe_release_list).await
+                let vendor = require_setting("update_url", settings.update_server.clone())?;
+                probe_vendor(vendor, VendorServer::probe_release_list).await
             }
             "snmp" => {
-                let master = required("snmp_master", settings.snmp.as_ref())?;
+                let master = require_setting("snmp_master", settings.snmp_socket.as_ref())?;
                 Ok(snmp::test_master(master).await?)
             }
             "syslog" => {
-                let server = required("syslog_url", settings.syslog.as_ref())?;
+                let server = require_setting("syslog_url", settings.syslog.as_ref())?;
                 Ok(syslog::test_server(server, &self.cluster.identity.name).await?)
             }
-            "oidc" => Ok(self.sign_on.test().await?),
+            "oidc" => Ok(self.sign_on.test_settings().await?),
             "calls" => Ok(self.contacts.probe_all(settings).await?),
             "address" if settings.cluster_names.is_empty() => Err(SettingsTestError::NotSet {
                 key: "cluster_names",
@@ -330,7 +333,7 @@ impl SettingsTester {
     }
 
     async fn test_mail(&self, settings: &Settings) -> Result<String, SettingsTestError> {
-        let mail = required("mail_server", settings.mail.as_ref())?;
+        let mail = require_setting("mail_server", settings.mail.as_ref())?;
 
         let mut alarm_names = mail
             .alarm_recipients
@@ -343,7 +346,10 @@ impl SettingsTester {
                 name: name.to_owned(),
             });
         }
-        Ok(self.outbox.test(mail, &self.cluster.identity.name).await?)
+        Ok(self
+            .outbox
+            .send_test_mail(mail, &self.cluster.identity.name)
+            .await?)
     }
 }
 
@@ -363,10 +369,10 @@ async fn test_job_access(settings: &Settings) -> Result<String, SettingsTestErro
         || "no files".to_owned(),
         |dir| format!("files in {}", dir.display()),
     );
-    let other_hosts = if settings.may_call.is_empty() {
+    let other_hosts = if settings.outbound_allowlist.is_empty() {
         "no other".to_owned()
     } else {
-        format_list(&settings.may_call)
+        format_list(&settings.outbound_allowlist)
     };
     Ok(format!(
         "jobs may call this machine and {other_hosts}, and may import {files}"
@@ -374,7 +380,7 @@ async fn test_job_access(settings: &Settings) -> Result<String, SettingsTestErro
 }
 
 /// Returns the value of the setting `key`, or an error if it is not set.
-fn required<T>(key: &'static str, value: Option<T>) -> Result<T, SettingsTestError> {
+fn require_setting<T>(key: &'static str, value: Option<T>) -> Result<T, SettingsTestError> {
     value.ok_or(SettingsTestError::NotSet { key })
 }
 
@@ -389,21 +395,22 @@ fn format_list(items: &[String]) -> String {
 /// Tests the address to which support bundles are sent. The test sends no bundle or mail, because
 /// the vendor would otherwise get one from every machine of every site.
 async fn test_support(settings: &Settings) -> Result<String, SettingsTestError> {
-    if let Some(vendor) = settings.support.upload.clone() {
-        return probe_vendor(vendor, Vendor::probe_upload_url).await;
+    if let Some(vendor) = settings.support.upload_server.clone() {
+        return probe_vendor(vendor, VendorServer::probe_upload_url).await;
     }
-    let recipients = settings.support.mail.clone();
+    let recipients = settings.support.mail_recipients.clone();
     if recipients.is_empty() {
         return Err(SettingsTestError::NoSupportAddress);
     }
     test_recipients(settings, "support_mail", recipients).await
 }
 
+/// Tests the address in `hub_url`, which is a server or a mail recipient.
 async fn test_hub(settings: &Settings) -> Result<String, SettingsTestError> {
     if let Some(client) = settings.hub.client.clone() {
         return Ok(worker::block("trying a setting", move || Ok(client.probe())).await??);
     }
-    let recipient = required("hub_url", settings.hub.mail_to.clone())?;
+    let recipient = require_setting("hub_url", settings.hub.mail_to.clone())?;
     test_recipients(settings, "hub_url", vec![recipient]).await
 }
 
@@ -416,14 +423,14 @@ async fn test_recipients(
     let mail = settings
         .mail
         .as_ref()
-        .ok_or(SettingsTestError::NoRelay { key })?;
+        .ok_or(SettingsTestError::NoMailRelay { key })?;
 
     let success_text = format!(
         "the relay accepts mail for {}; none was sent",
         recipients.join(", ")
     );
     Relay::with_session(mail, TEST_TIMEOUT, move |relay| {
-        relay.try_recipients(&recipients)
+        relay.check_recipients(&recipients)
     })
     .await
     .map_err(SendError::Relay)?;
@@ -431,8 +438,8 @@ async fn test_recipients(
 }
 
 async fn probe_vendor(
-    vendor: Vendor,
-    probe: fn(&Vendor) -> Result<String, VendorError>,
+    vendor: VendorServer,
+    probe: fn(&VendorServer) -> Result<String, VendorError>,
 ) -> Result<String, SettingsTestError> {
     Ok(worker::block("trying a setting", move || Ok(probe(&vendor))).await??)
 }

@@ -16,7 +16,7 @@ use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::Alarm;
 use ringfort_observe::crash::Short;
 use ringfort_observe::outcomes::history::STEP_S;
-use ringfort_observe::outcomes::{SERVER, Series};
+use ringfort_observe::outcomes::{KIND_SERVER, Series};
 use ringfort_proto::alarm_code::{Code, Severity};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
@@ -26,8 +26,8 @@ use ringfort_runtime::control::Control;
 mod tests;
 
 const MINUTE_S: u64 = 60;
-/// This many failures in the latest sampling interval make the state `Failing` before their cause
-/// is known, provided that they are at least 10 % of its requests.
+/// The state becomes `Failing`, even before a cause is known, if the latest sampling interval has
+/// this many failed requests and they are at least 10 % of its requests.
 const SUDDEN_FAILURES_MIN: f64 = 10.0;
 /// This many failures in a minute raise a notice, provided that they are at least 1 % of all
 /// requests and are still occurring.
@@ -85,7 +85,7 @@ struct Evidence<'e> {
     crash: Option<&'e Short>,
     all_drained: bool,
     /// Whether this machine is no longer a member of the cluster.
-    has_left: bool,
+    has_left_cluster: bool,
 }
 
 /// The conclusion that is drawn from one part of the evidence.
@@ -109,13 +109,13 @@ impl HealthAssessor {
         }
     }
 
-    pub async fn current(&self) -> Verdict {
+    pub async fn current_verdict(&self) -> Verdict {
         let (snapshot, alarms) =
             tokio::join!(self.trends.snapshot(), self.alarms.list_for_verdict());
         self.evaluate(snapshot.as_deref(), &alarms)
     }
 
-    /// Returns only the state. This is cheaper than [`Self::current`], because it does not fetch
+    /// Returns only the state. This is cheaper than [`Self::current_verdict`], because it does not fetch
     /// the details of alarms from other machines.
     pub async fn state(&self) -> ClusterHealth {
         self.evaluate(self.trends.snapshot().await.as_deref(), &self.alarms.list())
@@ -124,7 +124,7 @@ impl HealthAssessor {
 
     /// Renders the state in Prometheus format, for `/metrics`.
     pub async fn render_prometheus(&self) -> String {
-        let current = self.state().await;
+        let current_state = self.state().await;
         let states = [
             (ClusterHealth::Ok, "ok"),
             (ClusterHealth::Notice, "notice"),
@@ -134,7 +134,7 @@ impl HealthAssessor {
         let samples = states.map(|(state, name)| {
             format!(
                 "ringfort_verdict{{state=\"{name}\"}} {}\n",
-                u8::from(state == current)
+                u8::from(state == current_state)
             )
         });
 
@@ -157,7 +157,7 @@ impl HealthAssessor {
             machine_names: self.control.node_names(),
             crash: snapshot.and_then(|snapshot| snapshot.crash.as_ref()),
             all_drained: self.cluster.is_all_drained(),
-            has_left: self.control.check_membership().is_err(),
+            has_left_cluster: self.control.check_membership().is_err(),
         };
         Verdict {
             causes: snapshot
@@ -198,14 +198,14 @@ impl Evidence<'_> {
             sentences.push(format!("{summary}."));
         }
 
-        // A remark about a mere change in traffic is left out if there is an alarm, because it
-        // would distract.
-        let is_failure = self
+        // If there is an alarm, keep the remark only if the request counts themselves show a
+        // problem. A remark about a mere change in traffic would distract from the alarm.
+        let counts_show_problem = self
             .counts
             .as_ref()
             .is_some_and(|counts| counts.state > ClusterHealth::Notice);
         if let Some(remark) = remark
-            && (is_failure || self.alarms.is_empty())
+            && (counts_show_problem || self.alarms.is_empty())
         {
             sentences.push(remark.to_owned());
         }
@@ -240,26 +240,26 @@ impl Evidence<'_> {
                 "Whether requests succeed is not known yet.",
             )
         };
-        let from_counts = self.counts.clone().unwrap_or_else(unknown_assessment);
+        let counts_assessment = self.counts.clone().unwrap_or_else(unknown_assessment);
         let override_with = |state: ClusterHealth, text: &str| Assessment {
-            state: state.max(from_counts.state),
+            state: state.max(counts_assessment.state),
             requests_summary: text.to_owned(),
-            ..from_counts.clone()
+            ..counts_assessment.clone()
         };
 
-        if self.has_left {
+        if self.has_left_cluster {
             override_with(
                 ClusterHealth::Failing,
                 "Requests to this machine fail, because it is no longer a member of the cluster.",
             )
-        } else if from_counts.state == ClusterHealth::Failing {
-            from_counts
+        } else if counts_assessment.state == ClusterHealth::Failing {
+            counts_assessment
         } else if has_alarm(Code::NoQuorum) {
             override_with(
                 ClusterHealth::Failing,
                 "Requests fail, because too few machines are up.",
             )
-        } else if let Some(machine) = self.uncounted_machine_that_refuses() {
+        } else if let Some(machine) = self.uncounted_machine_with_refusals() {
             override_with(
                 ClusterHealth::Failing,
                 &format!("Requests fail on {machine}, whose counts do not arrive."),
@@ -269,16 +269,16 @@ impl Evidence<'_> {
                 ClusterHealth::Failing,
                 "Requests through a load balancer fail, because every machine that is up is drained.",
             )
-        } else if from_counts.has_failures {
-            from_counts
+        } else if counts_assessment.has_failures {
+            counts_assessment
         } else if has_alarm(Code::AccessRefused) || has_alarm(Code::RequestsRefused) {
             override_with(ClusterHealth::Degraded, "Some requests are refused.")
         } else if has_alarm(Code::AppFailing) || self.has_critical_alarm() {
             override_with(ClusterHealth::Degraded, "Requests may fail.")
         } else if self.uncounted_machines.is_empty() {
-            from_counts
+            counts_assessment
         } else {
-            let sentence = from_counts.requests_summary.trim_end_matches('.');
+            let sentence = counts_assessment.requests_summary.trim_end_matches('.');
             override_with(
                 ClusterHealth::Notice,
                 &format!(
@@ -295,7 +295,7 @@ impl Evidence<'_> {
             .any(|alarm| alarm.severity == Severity::Critical)
     }
 
-    fn uncounted_machine_that_refuses(&self) -> Option<&str> {
+    fn uncounted_machine_with_refusals(&self) -> Option<&str> {
         let refusal_alarms = self
             .alarms
             .iter()
@@ -338,17 +338,17 @@ impl Evidence<'_> {
             [first, second] if summarize(first) != summarize(second) => {
                 format!("{}. {}", summarize(first), summarize(second))
             }
-            several => format!("{} things need attention", several.len()),
+            alarms => format!("{} things need attention", alarms.len()),
         })
     }
 }
 
 fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
-    let last_minute = traffic.total(&Series::is_request, MINUTE_S);
-    let last_interval = traffic.total(&Series::is_request, STEP_S);
-    let is_sudden =
+    let last_minute = traffic.total(&Series::is_client_request, MINUTE_S);
+    let last_interval = traffic.total(&Series::is_client_request, STEP_S);
+    let has_sudden_failures =
         last_interval.failures >= SUDDEN_FAILURES_MIN && last_interval.failed_share() >= 0.1;
-    let is_notable = last_interval.failures > 0.0
+    let has_notable_failures = last_interval.failures > 0.0
         && last_minute.failures >= NOTABLE_FAILURES_MIN
         && last_minute.failed_share() >= NOTABLE_FAILURE_RATIO_MIN;
     // Failures that are too few for a notice are still mentioned. This happens at a site with
@@ -363,7 +363,7 @@ fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
     );
 
     let worst_change = view.changes.iter().rev().max_by_key(|change| change.impact);
-    let impact = if is_sudden {
+    let impact = if has_sudden_failures {
         Some(Impact::RequestsFail)
     } else {
         worst_change.map(|change| change.impact)
@@ -382,7 +382,7 @@ fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
             "Requests have failed in the last minutes.",
         ),
         Some(Impact::RequestsSlow) => with_failures(ClusterHealth::Degraded, "Requests are slow."),
-        _ if is_notable => with_failures(
+        _ if has_notable_failures => with_failures(
             ClusterHealth::Notice,
             &format!("Some requests fail: {failure_summary}."),
         ),
@@ -401,12 +401,14 @@ fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
         ),
     };
 
-    // A failed call to an external server or a bucket is not background work unless it has further
-    // effects, because the app's request handler may have caught the error.
+    // A failed call from the app to an external server or a bucket may belong to a request handler
+    // that caught the error. So such a call counts as background work only if its failure has
+    // affected other components.
     let is_background_work = worst_change.is_some_and(|change| {
-        !(change.series.kind == SERVER || change.series.is_nested()) || !change.effects.is_empty()
+        !(change.series.kind == KIND_SERVER || change.series.is_sent_by_app())
+            || !change.effects.is_empty()
     });
-    let is_flood = view.changes.iter().all(|change| change.change == "floods");
+    let is_only_misses_or_conflicts = view.changes.iter().all(|change| change.change == "floods");
     let (state, remark) = match impact {
         Some(Impact::WorkFails) if is_background_work => {
             (ClusterHealth::Degraded, "Background work fails.")
@@ -419,7 +421,7 @@ fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
             ClusterHealth::Degraded,
             "Calls that the app makes are slow.",
         ),
-        Some(Impact::Changed) if is_flood => (
+        Some(Impact::Changed) if is_only_misses_or_conflicts => (
             ClusterHealth::Notice,
             "Many requests find nothing or conflict.",
         ),

@@ -1,21 +1,21 @@
-//! Shares an engine process fairly among devices. A turn is one uninterrupted run of JavaScript,
-//! and its sender is the device that made the call. After a long turn, the sender is paused for as
-//! long as that turn took, unless the process is otherwise idle. Other calls can finish during the
-//! pause, even if they must wait for the store. A sender with many short turns is only deferred to
-//! the next round of the event loop.
+//! Shares the CPU of a JavaScript engine process fairly among the devices that call the app. A turn
+//! is one uninterrupted run of JavaScript, and its sender is the device that made the call. After a
+//! long turn, the sender is paused for as long as that turn took, unless the process is otherwise
+//! idle. Other calls can finish during the pause, even if they must wait for the store. A sender
+//! with many short turns is only deferred to the next round (iteration) of the event loop.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A turn that uses at least this much CPU time pauses its sender. Shorter turns are not queued but
-/// run as they arrive, which avoids copying their input.
-const LONG_TURN: Duration = Duration::from_millis(5);
+/// A turn that uses at least this much CPU time pauses its sender. The turns of a sender that is
+/// not paused run as they arrive, which avoids copying their input into the backlog.
+const LONG_TURN_CPU: Duration = Duration::from_millis(5);
 /// The CPU time that one sender's short turns may use in one round of the event loop.
 const ROUND_CPU_MAX: Duration = Duration::from_millis(10);
 
 /// The call that a turn belongs to, and its sender: the number that identifies the calling device.
 #[derive(Clone, Copy)]
-pub(crate) struct Origin {
+pub(crate) struct TurnOrigin {
     pub(crate) sender: u64,
     pub(crate) call: u64,
 }
@@ -27,13 +27,13 @@ pub(crate) struct Backlog<T> {
     round_cpu: BTreeMap<u64, Duration>,
     /// The number of turns deferred so far. It serves as a sequence number, so that the turns of
     /// one call keep their order.
-    arrivals: u64,
+    deferred_count: u64,
 }
 
 struct PausedSender<T> {
     pause_ends_at: Duration,
-    /// The turns are keyed by call number, then by arrival. The oldest call runs first, because
-    /// otherwise all calls would time out together.
+    /// The deferred turns, keyed by call number and then by arrival. The oldest call runs first,
+    /// because calls that shared the CPU evenly would all time out together.
     turns: BTreeMap<(u64, u64), T>,
 }
 
@@ -42,7 +42,7 @@ impl<T> Backlog<T> {
         Self {
             paused: BTreeMap::new(),
             round_cpu: BTreeMap::new(),
-            arrivals: 0,
+            deferred_count: 0,
         }
     }
 
@@ -61,7 +61,7 @@ impl<T> Backlog<T> {
         let round_cpu = self.round_cpu.entry(sender).or_default();
         *round_cpu += cpu;
 
-        let pause_ends_at = if cpu >= LONG_TURN {
+        let pause_ends_at = if cpu >= LONG_TURN_CPU {
             now() + cpu
         } else if *round_cpu >= ROUND_CPU_MAX {
             now()
@@ -79,13 +79,15 @@ impl<T> Backlog<T> {
     }
 
     /// Queues the turn if its sender is paused. Returns false if the turn may run now.
-    pub(crate) fn defer(&mut self, origin: Origin, turn: impl FnOnce() -> T) -> bool {
+    pub(crate) fn defer(&mut self, origin: TurnOrigin, turn: impl FnOnce() -> T) -> bool {
         let Some(paused) = self.paused.get_mut(&origin.sender) else {
             return false;
         };
 
-        self.arrivals += 1;
-        paused.turns.insert((origin.call, self.arrivals), turn());
+        self.deferred_count += 1;
+        paused
+            .turns
+            .insert((origin.call, self.deferred_count), turn());
         true
     }
 
@@ -95,8 +97,8 @@ impl<T> Backlog<T> {
             .is_some_and(|paused| !paused.turns.is_empty())
     }
 
-    /// Returns the time at which the next deferred turn is due.
-    pub(crate) fn next_due(&self) -> Option<Duration> {
+    /// Returns the earliest time at which a deferred turn may run.
+    pub(crate) fn next_runnable_at(&self) -> Option<Duration> {
         self.paused
             .values()
             .filter(|paused| !paused.turns.is_empty())
@@ -119,7 +121,7 @@ impl<T> Backlog<T> {
     }
 
     /// Takes the next turn of the sender whose pause ends first, if that pause has ended by `now`.
-    pub(crate) fn take_due(&mut self, now: Duration) -> Option<T> {
+    pub(crate) fn take_runnable_turn(&mut self, now: Duration) -> Option<T> {
         self.paused
             .retain(|_, paused| paused.pause_ends_at > now || !paused.turns.is_empty());
 
@@ -134,7 +136,7 @@ impl<T> Backlog<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Backlog, Duration, Origin};
+    use super::{Backlog, Duration, TurnOrigin};
 
     #[test]
     fn only_a_long_turn_pauses_its_sender_and_the_shortest_pause_ends_first() {
@@ -146,11 +148,12 @@ mod tests {
 
         let turns = [(1, 2, "b"), (1, 1, "a"), (2, 3, "c"), (3, 4, "d")];
         let deferred =
-            turns.map(|(sender, call, turn)| backlog.defer(Origin { sender, call }, || turn));
+            turns.map(|(sender, call, turn)| backlog.defer(TurnOrigin { sender, call }, || turn));
         assert_eq!(deferred, [true, true, true, false]);
-        assert_eq!(backlog.next_due(), Some(ms(1020)));
+        assert_eq!(backlog.next_runnable_at(), Some(ms(1020)));
 
-        let taken = [1019, 1600, 1599, 1600, 1600, 1600].map(|now_ms| backlog.take_due(ms(now_ms)));
+        let taken = [1019, 1600, 1599, 1600, 1600, 1600]
+            .map(|now_ms| backlog.take_runnable_turn(ms(now_ms)));
         assert_eq!(taken, [None, Some("c"), None, Some("a"), Some("b"), None]);
         assert!(backlog.paused.is_empty());
     }
@@ -165,10 +168,10 @@ mod tests {
             for _ in 0..turn_count {
                 backlog.record_turn(1, ms(4), || ms(1000));
             }
-            backlog.defer(Origin { sender: 1, call: 1 }, || ())
+            backlog.defer(TurnOrigin { sender: 1, call: 1 }, || ())
         });
         assert_eq!(
-            (deferred, backlog.next_due()),
+            (deferred, backlog.next_runnable_at()),
             ([false, false, true], Some(ms(1000)))
         );
     }

@@ -1,6 +1,7 @@
-//! Tracks the open calls with their timers and nested requests (those that the app makes during a
-//! call). JavaScript runs in turns: a turn handles one message or timer, and all promise jobs that
-//! follow. A turn's CPU time is charged to the call that caused it.
+//! Tracks the running calls of the app's JavaScript, with their timers and nested requests (those
+//! that the app makes during a call). JavaScript runs in turns: a turn handles one message or
+//! timer, and all promise callbacks that follow. A turn's CPU time is charged to the call that
+//! caused it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,19 +11,19 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::link::Output;
+use crate::link::OutputBuffer;
 use crate::wire::{
     self, CALL_CPU_MAX, CALL_TIMEOUT, Cause, Content, JOB_CPU_MAX, TEXT_BYTES_MAX, ThrownError,
     ToNode,
 };
 use crate::{sandbox, signals};
 
-/// The engine's timeout for jobs. It is longer than any task may run, because the node enforces the
-/// real timeout.
+/// The engine's timeout for jobs (calls that do background work). It is longer than any job may
+/// run, because the node enforces the real timeout.
 const JOB_TIMEOUT: Duration = Duration::from_secs(400 * 24 * 3600);
 /// How much CPU time passes before the watchdog timer for a stuck process is reset. A reset is a
 /// system call, so not every turn does it.
-const REARM_AFTER_CPU: Duration = Duration::from_millis(50);
+const WATCHDOG_RESET_AFTER_CPU: Duration = Duration::from_millis(50);
 /// Once a turn has used this much CPU time, buffered responses are flushed so that the turn does
 /// not delay them.
 const FLUSH_AFTER_CPU: Duration = Duration::from_millis(1);
@@ -37,8 +38,8 @@ const LOG_MESSAGES_MAX: u32 = 200;
 #[derive(Default)]
 pub(crate) struct Exception {
     pub(crate) thrown: ThrownError,
-    /// The HTTP status of the nested request that caused the exception, if this call is not to
-    /// blame: the error was transient, or an object's method failed.
+    /// The HTTP status of the nested request that caused the exception. It is set only if this call
+    /// is not to blame: the error was transient, or came from a method of one of the app's objects.
     pub(crate) upstream_status: Option<u16>,
 }
 
@@ -68,19 +69,19 @@ struct PendingRequest {
 
 #[derive(Default)]
 pub(crate) struct Calls {
-    pub(crate) output: Output,
+    pub(crate) output: OutputBuffer,
+    /// Whether this process runs background jobs, which have their own CPU and time limits.
     pub(crate) runs_jobs: bool,
     /// Set by the allocator when the heap exceeds its limit.
     pub(crate) heap_overflowed: Rc<Cell<bool>>,
     open_calls: BTreeMap<u64, Rc<Call>>,
-    requests: BTreeMap<u64, PendingRequest>,
+    pending_requests: BTreeMap<u64, PendingRequest>,
     /// The time of the last stall: the store was slow or unavailable, or a turn waited long behind
     /// other devices' calls.
-    last_stall: Option<Duration>,
+    last_stall_at: Option<Duration>,
     /// The process has exceeded a limit, and starts no more calls.
     is_draining: bool,
-    /// Pending timers, keyed by the microsecond at which they are due. That key is also the timer's
-    /// id.
+    /// Pending timers, keyed by their firing time in microseconds. That key is also the timer's id.
     timers: BTreeMap<u64, Rc<Call>>,
     /// The call whose turn is running, or ran last.
     current_call: Rc<Call>,
@@ -128,15 +129,15 @@ impl Calls {
     }
 
     pub(crate) fn cancel(&mut self, call: u64) {
-        if let Some(cancelled) = self.open_calls.remove(&call) {
-            cancelled.is_stopped.set(true);
+        if let Some(cancelled_call) = self.open_calls.remove(&call) {
+            cancelled_call.is_stopped.set(true);
             self.output.send(&ToNode::Refused { call, status: 504 });
         }
     }
 
     /// Registers a new call. If the process is draining, returns `None` and hands the call back to
     /// the node instead.
-    pub(crate) fn open(&mut self, number: u64, sender: Option<u64>) -> Option<Rc<Call>> {
+    pub(crate) fn open_call(&mut self, number: u64, sender: Option<u64>) -> Option<Rc<Call>> {
         if self.is_draining {
             self.output.send(&ToNode::NotStarted { call: number });
             return None;
@@ -153,7 +154,7 @@ impl Calls {
     }
 
     pub(crate) fn begin_turn(&mut self, call: Rc<Call>) {
-        signals::RUNNING_CALL.store(call.number, Ordering::Relaxed);
+        signals::RUNNING_CALL_NUMBER.store(call.number, Ordering::Relaxed);
 
         // A job's CPU limit applies between two awaits, so each of its turns starts from zero.
         if self.runs_jobs && self.open_calls.contains_key(&call.number) {
@@ -164,7 +165,7 @@ impl Calls {
         if self.runs_jobs
             || self
                 .watchdog_armed_cpu
-                .is_none_or(|armed_at| self.turn_start_cpu - armed_at >= REARM_AFTER_CPU)
+                .is_none_or(|armed_at| self.turn_start_cpu - armed_at >= WATCHDOG_RESET_AFTER_CPU)
         {
             self.watchdog_armed_cpu = Some(self.turn_start_cpu);
             sandbox::arm_cpu_watchdog(self.cpu_limit() * 3 / 2);
@@ -224,11 +225,11 @@ impl Calls {
             // Stop the device's other calls too, because each of them could stall the process
             // again.
             let sender = self.current_call.sender;
-            for (call, sibling) in self
+            for (call, same_device_call) in self
                 .open_calls
                 .extract_if(.., |_, other| sender.is_some() && other.sender == sender)
             {
-                sibling.is_stopped.set(true);
+                same_device_call.is_stopped.set(true);
                 self.output.send(&ToNode::Refused { call, status: 429 });
             }
         }
@@ -301,7 +302,7 @@ impl Calls {
     /// call. The two calls probably await the same promise.
     fn report_if_caused_by_other_call(&mut self, call: u64) {
         if self.is_delivering_error && call != self.current_call.number {
-            self.output.send(&ToNode::SharesError {
+            self.output.send(&ToNode::FailsWithOtherCall {
                 call,
                 origin_call: self.current_call.number,
             });
@@ -355,8 +356,8 @@ impl Calls {
         }
     }
 
-    /// Sends a nested request for the call `call_number`. Returns false if that call has already
-    /// ended, because the request would then escape the device's limits.
+    /// Sends a nested request for the call `call_number`. Sends nothing and returns false if that
+    /// call has already ended, because the request would then escape the calling device's limits.
     pub(crate) fn send_request(
         &mut self,
         request: u64,
@@ -368,7 +369,7 @@ impl Calls {
             return false;
         };
 
-        self.requests.insert(
+        self.pending_requests.insert(
             request,
             PendingRequest {
                 call: Rc::clone(call),
@@ -391,13 +392,13 @@ impl Calls {
     }
 
     pub(crate) fn call_of_request(&self, request: u64) -> Option<&Call> {
-        Some(&self.requests.get(&request)?.call)
+        Some(&self.pending_requests.get(&request)?.call)
     }
 
-    /// Returns the senders of the calls that wait for a reply from Ringfort itself, and so will
-    /// soon run again. Calls that wait for an external server or a timer are left out.
-    pub(crate) fn active_senders(&self) -> impl Iterator<Item = Option<u64>> {
-        self.requests
+    /// Returns the calling device of each call that waits for a reply from Ringfort itself, and so
+    /// will soon run again. Calls that wait for an external server or a timer are left out.
+    pub(crate) fn senders_awaiting_ringfort(&self) -> impl Iterator<Item = Option<u64>> {
+        self.pending_requests
             .values()
             .filter(|request| request.is_internal)
             .map(|request| request.call.sender)
@@ -406,33 +407,33 @@ impl Calls {
     /// Records a stall if a turn was queued too long behind other devices' calls.
     pub(crate) fn record_stall_if_long(&mut self, waited: Duration) {
         if waited >= STALL_THRESHOLD {
-            self.last_stall = Some(now());
+            self.last_stall_at = Some(now());
         }
     }
 
     /// Removes a nested request whose reply has arrived, and returns its call. A reply that was
     /// slow, or has status 503 or 504, counts as a stall.
     pub(crate) fn take_request(&mut self, request: u64, status: u16) -> Option<Rc<Call>> {
-        let PendingRequest { call, sent_at, .. } = self.requests.remove(&request)?;
+        let PendingRequest { call, sent_at, .. } = self.pending_requests.remove(&request)?;
         let now = now();
         self.is_delivering_error = matches!(status, 429 | 503 | 504 | 507);
         if matches!(status, 503 | 504) || now - sent_at >= STALL_THRESHOLD {
-            self.last_stall = Some(now);
+            self.last_stall_at = Some(now);
         }
         Some(call)
     }
 
-    /// Schedules a timer and returns its id. Returns `None` if the delay is at least a call's
-    /// timeout; such a timer never fires.
+    /// Schedules a timer and returns its id. Returns `None`, and schedules nothing, if the delay is
+    /// at least a call's timeout.
     pub(crate) fn set_timer(&mut self, delay: Duration) -> Option<u64> {
         let now = now();
         if delay >= self.time_limit() {
             return None;
         }
 
-        let due = now + delay;
-        let id =
-            (u64::try_from(due.as_micros()).ok()?..).find(|id| !self.timers.contains_key(id))?;
+        let fires_at = now + delay;
+        let id = (u64::try_from(fires_at.as_micros()).ok()?..)
+            .find(|id| !self.timers.contains_key(id))?;
 
         // A promise chain that several calls share, such as a lock, can outlive the call that
         // started it. After that call's deadline, the oldest open call owns the timer.
@@ -450,9 +451,10 @@ impl Calls {
         self.timers.remove(&id);
     }
 
-    /// Fails the calls that have timed out, and returns the timers that are due.
-    /// `has_deferred_turns` checks whether a sender has turns in the backlog.
-    pub(crate) fn take_due(
+    /// Fails the calls that have timed out, and removes and returns the timers that must fire now.
+    /// `has_deferred_turns` checks whether a device has turns that wait behind other devices'
+    /// calls.
+    pub(crate) fn expire_calls_and_take_timers(
         &mut self,
         has_deferred_turns: impl Fn(Option<u64>) -> bool,
     ) -> Vec<(u64, Rc<Call>)> {
@@ -466,10 +468,10 @@ impl Calls {
             let was_delayed = now - overdue_call.deadline >= STALL_THRESHOLD
                 || has_deferred_turns(overdue_call.sender)
                 || self
-                    .last_stall
+                    .last_stall_at
                     .is_some_and(|stalled_at| stalled_at + CALL_TIMEOUT >= overdue_call.deadline)
                 || self
-                    .requests
+                    .pending_requests
                     .values()
                     .any(|request| now - request.sent_at >= STALL_THRESHOLD);
             self.is_draining |= !was_delayed;
@@ -496,7 +498,7 @@ impl Calls {
     }
 
     /// Returns the time until the next timer or call deadline.
-    pub(crate) fn next_due_in(&self) -> Option<Duration> {
+    pub(crate) fn time_to_next_deadline(&self) -> Option<Duration> {
         let timer = self
             .timers
             .keys()
@@ -507,6 +509,6 @@ impl Calls {
             .into_iter()
             .chain(deadline)
             .min()
-            .map(|due| due.saturating_sub(now()))
+            .map(|event_at| event_at.saturating_sub(now()))
     }
 }

@@ -1,5 +1,6 @@
-//! Loads the prelude (the built-in JavaScript runtime) and the app, and passes messages and timers
-//! to `prelude/host.js`.
+//! The event loop of the JavaScript engine process. It loads the prelude (the built-in JavaScript
+//! runtime) and the app, and then passes the node's messages and expired timers to
+//! `prelude/host.js`.
 
 use std::cell::RefCell;
 use std::io;
@@ -11,7 +12,7 @@ use rquickjs::{
     Context, Ctx, Function, IntoJs, Module, Object, Result, Runtime, TypedArray, Value,
 };
 
-use crate::backlog::{Backlog, Origin};
+use crate::backlog::{Backlog, TurnOrigin};
 use crate::calls::{Call, Calls, now};
 use crate::heap::{GcTrigger, Heap};
 use crate::wire::{self, ToEngine};
@@ -54,7 +55,7 @@ pub const PRELUDE: [(&str, &str); 31] = [
 ];
 
 /// The name of the global function through which QuickJS reports promise rejections to the prelude.
-const ON_REJECTION: &str = "__ringfortRejection";
+const REJECTION_HOOK_NAME: &str = "__ringfortRejection";
 /// The process counts as idle if the node sends nothing for this long. A deferred turn can then run
 /// early without delaying other calls.
 const IDLE_AFTER: Duration = Duration::from_millis(1);
@@ -73,7 +74,7 @@ struct EventLoop<'js> {
     /// The deferred turns, each with the time at which it was deferred.
     backlog: RefCell<Backlog<(Duration, DeferredTurn)>>,
     /// The exports of `host.js`.
-    host: Object<'js>,
+    host_exports: Object<'js>,
     fetch: Function<'js>,
 }
 
@@ -95,7 +96,7 @@ pub(crate) fn run() -> io::Result<()> {
         |ctx, promise, reason, is_handled| {
             let result = ctx
                 .globals()
-                .get::<_, Function>(ON_REJECTION)
+                .get::<_, Function>(REJECTION_HOOK_NAME)
                 .and_then(|tracker| tracker.call::<_, ()>((promise, reason, is_handled)));
             if result.is_err() {
                 ctx.catch();
@@ -129,21 +130,21 @@ impl<'js> EventLoop<'js> {
         ctx.globals()
             .set("__ringfortNative", natives::create_bindings(&ctx, &calls)?)?;
 
-        // `host.js` is the last module, so its exports remain in `host`.
-        let mut host = ctx.globals();
+        // `host.js` is the last module, so its exports remain in `host_exports`.
+        let mut host_exports = ctx.globals();
         for (name, code) in PRELUDE {
             let (module, evaluated) =
                 Module::declare(ctx.clone(), format!("ringfort/{name}"), code)?.eval()?;
             evaluated.finish::<()>()?;
-            host = module.namespace()?;
+            host_exports = module.namespace()?;
         }
 
         Ok(Self {
             ctx,
             calls,
             backlog: RefCell::new(Backlog::new()),
-            fetch: host.get("fetch")?,
-            host,
+            fetch: host_exports.get("fetch")?,
+            host_exports,
         })
     }
 
@@ -160,9 +161,9 @@ impl<'js> EventLoop<'js> {
             self.backlog.borrow_mut().begin_round();
 
             let mut rest = input.as_slice();
-            while let Some(message) = wire::read(&mut rest, usize::MAX)? {
+            while let Some(message) = wire::read_frame(&mut rest, usize::MAX)? {
                 if !self.defer(self.origin_of(&message), || to_deferred_turn(&message)) {
-                    self.handle(message);
+                    self.handle_message(message);
                 }
             }
             input.drain(..input.len() - rest.len());
@@ -170,7 +171,9 @@ impl<'js> EventLoop<'js> {
             let due_timers = self
                 .calls
                 .borrow_mut()
-                .take_due(|sender| self.backlog.borrow().has_deferred_turns(sender));
+                .expire_calls_and_take_timers(|sender| {
+                    self.backlog.borrow().has_deferred_turns(sender)
+                });
             for (timer, call) in due_timers {
                 if !self.defer(origin_of(&call), || {
                     DeferredTurn::Timer(timer, Rc::clone(&call))
@@ -183,33 +186,37 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    /// Returns how long to wait for a message from the node, and whether the backlog holds the only
-    /// remaining work.
+    /// Returns how long to wait for a message from the node, and whether the backlog is
+    /// uncontended: no device without deferred turns is waiting for a reply from Ringfort.
     fn next_wait(&self) -> (Option<Duration>, bool) {
         let (calls, backlog) = (self.calls.borrow(), self.backlog.borrow());
-        let Some(due) = backlog.next_due() else {
-            return (calls.next_due_in(), false);
+        let Some(runnable_at) = backlog.next_runnable_at() else {
+            return (calls.time_to_next_deadline(), false);
         };
 
         let is_uncontended = calls
-            .active_senders()
+            .senders_awaiting_ringfort()
             .all(|sender| backlog.has_deferred_turns(sender));
-        let pause = due.saturating_sub(now());
+        let pause = runnable_at.saturating_sub(now());
         let wait = if is_uncontended {
             pause.min(IDLE_AFTER)
         } else {
             pause
         };
         (
-            Some(calls.next_due_in().map_or(wait, |timer| timer.min(wait))),
+            Some(
+                calls
+                    .time_to_next_deadline()
+                    .map_or(wait, |timer| timer.min(wait)),
+            ),
             is_uncontended,
         )
     }
 
-    fn origin_of(&self, message: &ToEngine<'_>) -> Option<Origin> {
+    fn origin_of(&self, message: &ToEngine<'_>) -> Option<TurnOrigin> {
         match message {
             ToEngine::Fetch { sender, call, .. } | ToEngine::Invoke { sender, call, .. } => {
-                Some(Origin {
+                Some(TurnOrigin {
                     sender: (*sender)?,
                     call: *call,
                 })
@@ -227,12 +234,13 @@ impl<'js> EventLoop<'js> {
 
     /// Moves the turn to the backlog if its sender (the calling device) is paused. Returns false if
     /// the turn may run now.
-    fn defer(&self, origin: Option<Origin>, turn: impl FnOnce() -> DeferredTurn) -> bool {
+    fn defer(&self, origin: Option<TurnOrigin>, turn: impl FnOnce() -> DeferredTurn) -> bool {
         origin.is_some_and(|origin| self.backlog.borrow_mut().defer(origin, || (now(), turn())))
     }
 
-    /// Runs the deferred turns that are due. If the process is idle, the earliest pause ends at
-    /// once. Each sender gets at most one long turn per round.
+    /// Runs the deferred turns of the devices whose pause has ended. If the process is idle, the
+    /// earliest pause ends at once. Each device gets at most one long turn per iteration of the
+    /// loop.
     fn run_backlog(&self, is_idle: bool) -> io::Result<()> {
         let round_start = now();
         if is_idle {
@@ -240,7 +248,9 @@ impl<'js> EventLoop<'js> {
         }
 
         loop {
-            let Some((deferred_at, turn)) = self.backlog.borrow_mut().take_due(round_start) else {
+            let Some((deferred_at, turn)) =
+                self.backlog.borrow_mut().take_runnable_turn(round_start)
+            else {
                 return Ok(());
             };
             let waited = now() - deferred_at;
@@ -248,7 +258,7 @@ impl<'js> EventLoop<'js> {
 
             match turn {
                 DeferredTurn::Timer(timer, call) => self.fire_timer(timer, call),
-                DeferredTurn::Frame(frame) => match wire::read(&mut &*frame, usize::MAX)? {
+                DeferredTurn::Frame(frame) => match wire::read_frame(&mut &*frame, usize::MAX)? {
                     Some(ToEngine::Fetch { call, .. } | ToEngine::Invoke { call, .. })
                         if waited >= wire::CALL_TIMEOUT =>
                     {
@@ -257,7 +267,7 @@ impl<'js> EventLoop<'js> {
                             .output
                             .send(&wire::ToNode::NotStarted { call });
                     }
-                    message => self.handle(message.ok_or(io::ErrorKind::InvalidData)?),
+                    message => self.handle_message(message.ok_or(io::ErrorKind::InvalidData)?),
                 },
             }
         }
@@ -269,7 +279,7 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    fn handle(&self, message: ToEngine<'_>) {
+    fn handle_message(&self, message: ToEngine<'_>) {
         match message {
             ToEngine::Invoke {
                 call,
@@ -292,7 +302,7 @@ impl<'js> EventLoop<'js> {
                 manifest_json,
             } => self.start_call(wire::LOAD_CALL_NUMBER, None, || {
                 self.calls.borrow_mut().runs_jobs = runs_jobs;
-                if let Err(error) = self.load(code, manifest_json) {
+                if let Err(error) = self.load_app(code, manifest_json) {
                     let exception = natives::exception_from_error(&self.ctx, error);
                     self.calls
                         .borrow_mut()
@@ -325,6 +335,7 @@ impl<'js> EventLoop<'js> {
                 let Some(call) = self.calls.borrow_mut().take_request(request, status) else {
                     return;
                 };
+                // Without a status, the prelude frees the request but does not resume the call.
                 let status = (!call.is_stopped()).then_some(status);
                 self.run_turn(call, || {
                     self.host_function("reply")?.call((
@@ -338,7 +349,7 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    fn load(&self, code: &str, manifest_json: &str) -> Result<()> {
+    fn load_app(&self, code: &str, manifest_json: &str) -> Result<()> {
         let (module, evaluated) =
             Module::declare(self.ctx.clone(), wire::APP_MODULE_NAME, code)?.eval()?;
         self.host_function("start")?.call((
@@ -350,7 +361,7 @@ impl<'js> EventLoop<'js> {
     }
 
     fn host_function(&self, name: &str) -> Result<Function<'js>> {
-        self.host.get(name)
+        self.host_exports.get(name)
     }
 
     /// Passes a body to JavaScript as a string if it is valid UTF-8. Most bodies are text, so this
@@ -368,13 +379,13 @@ impl<'js> EventLoop<'js> {
         sender: Option<u64>,
         entry_point: impl FnOnce() -> Result<()>,
     ) {
-        let Some(call) = self.calls.borrow_mut().open(number, sender) else {
+        let Some(call) = self.calls.borrow_mut().open_call(number, sender) else {
             return;
         };
         self.run_turn(call, entry_point);
     }
 
-    /// Runs one turn of `call`: first `entry_point`, and then all pending promise jobs.
+    /// Runs one turn of `call`: first `entry_point`, and then all pending promise callbacks.
     fn run_turn(&self, call: Rc<Call>, entry_point: impl FnOnce() -> Result<()>) {
         self.calls.borrow_mut().begin_turn(Rc::clone(&call));
         if let Err(error) = entry_point() {
@@ -401,8 +412,8 @@ impl<'js> EventLoop<'js> {
     }
 }
 
-fn origin_of(call: &Call) -> Option<Origin> {
-    Some(Origin {
+fn origin_of(call: &Call) -> Option<TurnOrigin> {
+    Some(TurnOrigin {
         sender: call.sender?,
         call: call.number,
     })
@@ -410,6 +421,6 @@ fn origin_of(call: &Call) -> Option<Origin> {
 
 fn to_deferred_turn(message: &ToEngine<'_>) -> DeferredTurn {
     let mut frame = Vec::new();
-    wire::write(&mut frame, message);
+    wire::write_frame(&mut frame, message);
     DeferredTurn::Frame(frame)
 }

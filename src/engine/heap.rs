@@ -19,7 +19,7 @@ use crate::wire::HEAP_BYTES_MAX;
 /// can finish.
 const HEADROOM_BYTES: usize = 32 << 20;
 /// Near the limit, the heap grows by at least this much between two garbage collections.
-const COLLECTION_STEP_BYTES: usize = 2 << 20;
+const GC_GROWTH_BYTES_MIN: usize = 2 << 20;
 
 pub(crate) struct Heap {
     used_bytes: usize,
@@ -30,8 +30,8 @@ pub(crate) struct Heap {
     overflowed: Rc<Cell<bool>>,
 }
 
-/// Lets the allocator trigger a garbage collection. On its own, QuickJS waits until the heap
-/// reaches 1.5 times its live size, which may exceed the limit.
+/// Lets the allocator trigger a garbage collection. On its own, QuickJS collects only when the heap
+/// reaches 1.5 times its live size, which may be above the heap limit.
 #[derive(Clone, Default)]
 pub(crate) struct GcTrigger(Rc<Cell<Option<NonNull<qjs::JSRuntime>>>>);
 
@@ -46,7 +46,7 @@ impl GcTrigger {
     }
 
     /// Requests a collection, which runs before the next object is created.
-    fn request(&self) {
+    fn request_collection(&self) {
         if let Some(runtime) = self.0.get() {
             // SAFETY: the runtime is alive, because it is allocating. The call only sets a field.
             unsafe { qjs::JS_SetGCThreshold(runtime.as_ptr(), 0) };
@@ -67,7 +67,7 @@ impl Heap {
     /// Accounts for a block that changes from `old_bytes` to `new_bytes`, and calls `allocate`
     /// unless the headroom is used up. `allocate` must return null, or a block from
     /// [`RustAllocator`] that replaces the old block.
-    fn resize(
+    fn allocate_within_limit(
         &mut self,
         old_bytes: usize,
         new_bytes: usize,
@@ -81,10 +81,10 @@ impl Heap {
         let collection_threshold = self
             .low_water_bytes
             .midpoint(HEAP_BYTES_MAX)
-            .max(self.low_water_bytes + COLLECTION_STEP_BYTES);
+            .max(self.low_water_bytes + GC_GROWTH_BYTES_MIN);
         if total_bytes > collection_threshold {
             self.low_water_bytes = total_bytes;
-            self.gc_trigger.request();
+            self.gc_trigger.request_collection();
         }
 
         let is_refused = total_bytes > HEAP_BYTES_MAX + HEADROOM_BYTES;
@@ -106,11 +106,11 @@ impl Heap {
 // result.
 unsafe impl Allocator for Heap {
     fn alloc(&mut self, size: usize) -> *mut u8 {
-        self.resize(0, size, || RustAllocator.alloc(size))
+        self.allocate_within_limit(0, size, || RustAllocator.alloc(size))
     }
 
     fn calloc(&mut self, count: usize, size: usize) -> *mut u8 {
-        self.resize(0, count.saturating_mul(size), || {
+        self.allocate_within_limit(0, count.saturating_mul(size), || {
             RustAllocator.calloc(count, size)
         })
     }
@@ -127,7 +127,7 @@ unsafe impl Allocator for Heap {
             return self.alloc(size);
         }
         unsafe {
-            self.resize(RustAllocator::usable_size(block), size, || {
+            self.allocate_within_limit(RustAllocator::usable_size(block), size, || {
                 RustAllocator.realloc(block, size)
             })
         }

@@ -17,19 +17,20 @@ pub mod wire;
 pub use event_loop::PRELUDE;
 
 /// The subcommand that starts an engine process. It takes no arguments.
-pub const COMMAND: &str = "engine";
+pub const SUBCOMMAND_NAME: &str = "engine";
 
 /// Serves calls until the node closes the socket. The process must do nothing else before or after
 /// this function.
 pub fn run() -> io::Result<()> {
-    // The first read of a clock locates the vDSO, which the sandbox would prevent. Without this
-    // early read, every later clock read would be a system call.
+    // The first read of a clock locates the vDSO (the kernel's code for reading clocks without a
+    // system call), which the sandbox would prevent. Without this early read, every later clock
+    // read would be a system call.
     calls::now();
 
     if let Err(error) = sandbox::enter() {
-        let mut output = link::Output::default();
+        let mut output = link::OutputBuffer::default();
         output.send(&wire::ToNode::SandboxFailed {
-            why: &error.to_string(),
+            reason: &error.to_string(),
         });
         return output.flush();
     }

@@ -1,4 +1,5 @@
-//! The engine's end of the socket to its node.
+//! Reads and writes the socket that connects the JavaScript engine process to its parent, the node.
+//! The socket is the engine's standard input.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -15,15 +16,15 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 /// Buffers outgoing messages, so that the responses to one batch of calls go out in one write.
 #[derive(Default)]
-pub(crate) struct Output(Vec<u8>);
+pub(crate) struct OutputBuffer(Vec<u8>);
 
-impl Output {
+impl OutputBuffer {
     pub(crate) fn send(&mut self, message: &ToNode<'_>) {
-        wire::write(&mut self.0, message);
+        wire::write_frame(&mut self.0, message);
         if self.0.len() >= BUFFER_BYTES {
             // Ignoring an error is safe: a broken socket also fails the next read, which ends the
             // process.
-            let _best_effort = self.flush();
+            let _flush_result = self.flush();
         }
     }
 

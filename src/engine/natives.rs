@@ -92,11 +92,11 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
         _ => None,
     };
 
-    // This call is blamed neither for a transient error nor for `method_failed`, which the process
-    // that ran the method has already reported.
+    // Do not blame this call for a transient error. Nor blame it for `method_failed`: a method of
+    // an app object threw, and the process that ran the method has already reported that.
     let is_upstream_error = |status: &u16| {
         [429, 503, 504, 507].contains(status)
-            || text_of(get_property(value, "code")) == "method_failed"
+            || to_limited_string(get_property(value, "code")) == "method_failed"
     };
     Exception {
         thrown,
@@ -106,13 +106,13 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
 
 fn describe_thrown(value: &Value<'_>) -> ThrownError {
     let message = match get_property(value, "message") {
-        Some(message) => text_of(Some(message)),
+        Some(message) => to_limited_string(Some(message)),
         None => describe_value(value),
     };
     ThrownError {
-        class: text_of(get_property(value, "name")),
+        class: to_limited_string(get_property(value, "name")),
         message,
-        stack: text_of(get_property(value, "stack")),
+        stack: to_limited_string(get_property(value, "stack")),
         ..ThrownError::default()
     }
 }
@@ -124,13 +124,14 @@ fn describe_value(value: &Value<'_>) -> String {
 
     let object = match value.as_object() {
         Some(object) if !value.is_function() => object,
-        _ => return text_of(Some(value.clone())),
+        _ => return to_limited_string(Some(value.clone())),
     };
     if let Some(length) = get_property(value, "length").and_then(|length| length.as_number()) {
         return format!("a list of {length} items");
     }
 
-    // Use JSON, because the node parses the properties to tell different failures apart.
+    // Use JSON, because the node parses the properties to distinguish one kind of failure from
+    // another.
     let ctx = value.ctx();
     let as_json = || -> Result<Option<rquickjs::String<'_>>> {
         let summary = rquickjs::Object::new(ctx.clone())?;
@@ -141,7 +142,10 @@ fn describe_value(value: &Value<'_>) -> String {
                 property if property.is_number() || property.is_bool() || property.is_null() => {
                     summary.set(name, property)?
                 }
-                property => summary.set(name, shorten(&text_of(Some(property))))?,
+                property => summary.set(
+                    name,
+                    truncate_with_ellipsis(&to_limited_string(Some(property))),
+                )?,
             }
         }
         if summary.is_empty() {
@@ -152,14 +156,14 @@ fn describe_value(value: &Value<'_>) -> String {
     };
 
     let json = as_json().inspect_err(|_| drop(ctx.catch())).ok().flatten();
-    text_of(Some(
+    to_limited_string(Some(
         json.map_or_else(|| value.clone(), rquickjs::String::into_value),
     ))
 }
 
-/// Truncates a long text and appends an ellipsis. The node masks a truncated secret only if an
-/// ellipsis follows it.
-fn shorten(text: &str) -> String {
+/// Truncates a long text and appends an ellipsis. The node masks secrets in error texts, and
+/// recognizes a secret that was cut off only if an ellipsis follows it.
+fn truncate_with_ellipsis(text: &str) -> String {
     const BYTES_MAX: usize = 200;
 
     if text.len() <= BYTES_MAX {
@@ -204,7 +208,7 @@ fn get_property<'js>(value: &Value<'js>, name: &str) -> Option<Value<'js>> {
 
 /// Converts a value to a string of limited length. A missing or unconvertible value gives an empty
 /// string.
-fn text_of(value: Option<Value<'_>>) -> String {
+fn to_limited_string(value: Option<Value<'_>>) -> String {
     let Some(value) = value else {
         return String::new();
     };
@@ -240,8 +244,8 @@ pub(crate) fn create_bindings<'js>(
     shared_calls: &Rc<RefCell<Calls>>,
 ) -> Result<Object<'js>> {
     let bindings = web::create_bindings(ctx)?;
-    crypto::add_to(&bindings)?;
-    intl::add_to(&bindings)?;
+    crypto::add_bindings(&bindings)?;
+    intl::add_bindings(&bindings)?;
     bindings.set("makeUndetectable", Func::from(heap::make_undetectable))?;
 
     bindings.set("requestsMax", NESTED_REQUESTS_MAX.to_vec())?;
@@ -322,10 +326,10 @@ pub(crate) fn create_bindings<'js>(
     bindings.set("missingSecret", Func::from(missing_secret))?;
 
     let calls = Rc::clone(shared_calls);
-    let set_timer = move |ms: f64| {
+    let set_timer = move |delay_ms: f64| {
         calls
             .borrow_mut()
-            .set_timer(Duration::try_from_secs_f64(ms / 1000.0).unwrap_or_default())
+            .set_timer(Duration::try_from_secs_f64(delay_ms / 1000.0).unwrap_or_default())
     };
     bindings.set("setTimer", Func::from(set_timer))?;
 

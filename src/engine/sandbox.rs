@@ -1,5 +1,5 @@
-//! Restricts this process to its socket, memory, clocks and randomness, with a seccomp filter (ADR
-//! 38).
+//! The sandbox of the JavaScript engine process. A seccomp filter restricts the process to memory,
+//! clocks, randomness and the socket to its parent, the node (ADR 38).
 #![expect(
     unsafe_code,
     reason = "system calls that no safe wrapper offers under our systemd unit"
@@ -43,7 +43,7 @@ const ALLOWED_SYSCALLS: &[libc::c_long] = &[
 pub(crate) fn enter() -> io::Result<()> {
     // When memory runs out, the kernel should kill this process and not the node. The write fails
     // if `/proc` is unavailable, which is harmless.
-    let _best_effort = std::fs::write("/proc/self/oom_score_adj", "1000");
+    let _write_result = std::fs::write("/proc/self/oom_score_adj", "1000");
 
     signals::install_handler()?;
 
@@ -60,8 +60,8 @@ pub(crate) fn enter() -> io::Result<()> {
         for descriptor in 3..INHERITED_FD_MAX {
             libc::close(descriptor);
         }
-        // Ignore these signals. They go to every process of the service, but the node still needs
-        // its engine to finish the last requests.
+        // Ignore these signals. A shutdown sends them to every process of the service, but the node
+        // still needs its engine to finish the last requests.
         for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
             libc::signal(signal, libc::SIG_IGN);
         }
@@ -92,11 +92,11 @@ pub(crate) fn enter() -> io::Result<()> {
 
 fn build_filter() -> Result<BpfProgram, BackendError> {
     let masked_argument_equals = |argument, mask: i32, value: i32| {
-        let masked = SeccompCmpOp::MaskedEq(mask.cast_unsigned().into());
+        let comparison = SeccompCmpOp::MaskedEq(mask.cast_unsigned().into());
         SeccompCondition::new(
             argument,
             SeccompCmpArgLen::Dword,
-            masked,
+            comparison,
             value.cast_unsigned().into(),
         )
     };
@@ -115,10 +115,10 @@ fn build_filter() -> Result<BpfProgram, BackendError> {
     rules.insert(libc::SYS_write, vec![node_socket_only]);
     rules.insert(libc::SYS_mmap, vec![anonymous_non_executable]);
 
-    let refuse = SeccompAction::Errno(libc::EPERM.cast_unsigned());
+    let deny_action = SeccompAction::Errno(libc::EPERM.cast_unsigned());
     SeccompFilter::new(
         rules,
-        refuse,
+        deny_action,
         SeccompAction::Allow,
         std::env::consts::ARCH.try_into()?,
     )?

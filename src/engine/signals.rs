@@ -1,6 +1,6 @@
-//! The handler of fatal signals and of the CPU watchdog (ADR 49). It sends the node a copy of the
-//! native stack, and exits. A signal may arrive inside the allocator, so the handler neither
-//! allocates nor locks.
+//! The JavaScript engine process's handler for fatal signals, and for the `SIGPROF` of its CPU
+//! watchdog (ADR 49). The handler sends a copy of the native stack to the parent process, the node,
+//! and exits. A signal may arrive inside the allocator, so the handler neither allocates nor locks.
 #![expect(unsafe_code, reason = "signal handlers have no safe interface")]
 
 use std::ffi::{c_int, c_void};
@@ -20,17 +20,17 @@ const HANDLED_SIGNALS: [c_int; 6] = [
 
 /// The smallest page size. Memory is mapped or unmapped in whole pages.
 const PAGE_BYTES: usize = 4096;
-/// A function may keep registers this far below the stack pointer.
+/// The ABI's red zone: a function may save registers this far below the stack pointer.
 const RED_ZONE_BYTES: u64 = 128;
 
 static EMPTY_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
-/// The number of the call whose JavaScript is running.
-pub(crate) static RUNNING_CALL: AtomicU64 = AtomicU64::new(0);
+/// The id of the app call whose JavaScript is running.
+pub(crate) static RUNNING_CALL_NUMBER: AtomicU64 = AtomicU64::new(0);
 
-/// Set while a frame may be only partly written to the socket. The signal handler must then write
-/// nothing, because the node would read its bytes as the rest of that frame, such as a response
-/// body.
+/// Set while a message may be only partly written to the socket. The signal handler must then write
+/// nothing, because the node would take the handler's bytes for the rest of that message, such as a
+/// response body.
 pub(crate) static IS_WRITING: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn install_handler() -> io::Result<()> {
@@ -68,17 +68,17 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
     if !IS_WRITING.load(Ordering::SeqCst) {
         let registers @ [_, stack_pointer, ..] = registers(context);
         let start = stack_pointer.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1);
-        // The sandbox forbids sending signals, so any signal that the kernel did not raise comes
-        // from another process.
+        // A `code` of at most 0 means that a process sent the signal, and not the kernel. The
+        // sandbox stops this process from sending signals, so the sender was another process.
         send_snapshot(&Snapshot {
             signal,
             is_external: code <= 0,
             registers,
-            start,
+            stack_address: start,
         });
 
         if signal == libc::SIGPROF {
-            let frame = wire::stuck_frame(RUNNING_CALL.load(Ordering::Relaxed));
+            let frame = wire::stuck_frame(RUNNING_CALL_NUMBER.load(Ordering::Relaxed));
             write_to_node(frame.as_ptr().cast(), frame.len());
         }
     }
@@ -98,7 +98,7 @@ fn send_snapshot(snapshot: &Snapshot) {
     // Pages beyond the end of the stack are unreadable, and after a stack overflow so are the first
     // pages. Zeroes replace them, because the message has a fixed length.
     for offset in (0..SNAPSHOT_STACK_BYTES as u64).step_by(PAGE_BYTES) {
-        let page = snapshot.start.wrapping_add(offset) as *const c_void;
+        let page = snapshot.stack_address.wrapping_add(offset) as *const c_void;
         if !write_to_node(page, PAGE_BYTES) {
             write_to_node(EMPTY_PAGE.as_ptr().cast(), PAGE_BYTES);
         }

@@ -1,5 +1,5 @@
-//! The messages between a node and its engine, and the limits that both enforce. Both run the same
-//! binary, so the format has no version.
+//! The messages between a node and its engine, the child process that runs the app's JavaScript,
+//! and the limits that both enforce. Both run the same binary, so the format has no version.
 //!
 //! ```text
 //! frame = length u32, little-endian · the message in postcard
@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 pub const CALL_CPU_MAX: Duration = Duration::from_secs(1);
 /// The wall time limit of one call, including its waits.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The CPU time limit of a job between two awaits. The node enforces the job's overall timeout.
+/// The CPU time limit of a job (a call that does background work) between two awaits. The node
+/// enforces the job's overall timeout.
 pub const JOB_CPU_MAX: Duration = Duration::from_secs(30);
 pub const HEAP_BYTES_MAX: usize = 128 << 20;
 /// The body size limit of the app's responses, and of nested requests (those that the app makes)
@@ -25,9 +26,9 @@ pub const BODY_BYTES_MAX: usize = 2 << 20;
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
 pub const TOO_LARGE_MESSAGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
 pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
-/// The most nested requests in flight, in this order: to the store, to the app's objects, to each
-/// external server, and for cache lookups. Further requests wait in the app's heap. The limits are
-/// separate, so that a slow server or computation cannot block access to the store.
+/// The most nested requests in flight, for each of four kinds: to the store, to the app's objects,
+/// to each external server, and cache lookups. Further requests wait in the app's heap. The limits
+/// are separate, so that a slow server or cache computation cannot block access to the store.
 pub const NESTED_REQUESTS_MAX: [usize; 4] = [64, 512, 16, 512];
 /// The size limit of an error message, a stack trace or a log line.
 pub const TEXT_BYTES_MAX: usize = 2048;
@@ -72,12 +73,13 @@ pub enum ToEngine<'m> {
         method: &'m str,
         url: &'m str,
         device: Option<(&'m str, &'m str)>,
-        /// For a device, its token's claims in base64url. For a user or an anonymous visitor of the
-        /// app's pages, JSON. Otherwise empty.
+        /// Who is calling. For a device, this is its token's claims in base64url. For a user or an
+        /// anonymous visitor of the app's web pages, it is JSON. Otherwise it is empty.
         identity: &'m str,
         content: Content<'m>,
     },
-    /// Runs a method or a job. `input` and the response are JSON; see `prelude/exports.js`.
+    /// Runs a job or one of the app's methods. `input` and the response are JSON; see
+    /// `prelude/exports.js`.
     Invoke {
         call: u64,
         sender: Option<u64>,
@@ -104,7 +106,7 @@ pub enum ToEngine<'m> {
 pub enum ToNode<'m> {
     /// The sandbox could not be set up. The process exits without running any code.
     SandboxFailed {
-        why: &'m str,
+        reason: &'m str,
     },
     Responded {
         call: u64,
@@ -132,7 +134,7 @@ pub enum ToNode<'m> {
     Pong,
     /// `call` is about to fail as a direct result of an error that another call received. The two
     /// calls may await the same promise.
-    SharesError {
+    FailsWithOtherCall {
         call: u64,
         /// The call that received the error.
         origin_call: u64,
@@ -154,6 +156,7 @@ pub enum ToNode<'m> {
         level: &'m str,
         parts: Vec<&'m str>,
     },
+    /// The app raises or clears one of its own alarms.
     Alarm {
         name: &'m str,
         is_on: bool,
@@ -163,8 +166,8 @@ pub enum ToNode<'m> {
         call: u64,
         name: &'m str,
     },
-    /// Sent just before a signal ends the process, and before [`Self::Stuck`]. The stack may hold
-    /// device data.
+    /// Sent just before a signal ends the process. If the CPU watchdog sent the signal,
+    /// [`Self::Stuck`] follows. The stack may hold data of devices.
     Snapshot {
         snapshot: Snapshot,
         stack: &'m [u8],
@@ -180,7 +183,7 @@ pub struct Snapshot {
     /// The program counter, the stack pointer, the frame pointer and ARM's link register.
     pub registers: [u64; 4],
     /// The address of the first byte of the copied stack.
-    pub start: u64,
+    pub stack_address: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,7 +214,7 @@ pub struct ThrownError {
 }
 
 /// Appends `message` to `buffer` as one frame.
-pub fn write(buffer: &mut Vec<u8>, message: &impl Serialize) {
+pub fn write_frame(buffer: &mut Vec<u8>, message: &impl Serialize) {
     let start = buffer.len();
     buffer.extend_from_slice(&[0; 4]);
     *buffer = postcard::serialize_with_flavor(message, std::mem::take(buffer))
@@ -229,7 +232,8 @@ pub fn write(buffer: &mut Vec<u8>, message: &impl Serialize) {
 pub(crate) fn stuck_frame(call: u64) -> [u8; 16] {
     let mut frame = [0; 16];
     frame[0] = 12;
-    let _always_fits = postcard::to_slice(&ToNode::Stuck { call }, &mut frame[4..]);
+    // The message always fits.
+    let _encode_result = postcard::to_slice(&ToNode::Stuck { call }, &mut frame[4..]);
     frame
 }
 
@@ -259,7 +263,7 @@ pub(crate) fn snapshot_frame_head<'b>(
 }
 
 /// Takes the first message off `input`. Returns `None` if the message has not arrived in full.
-pub fn read<'m, M: Deserialize<'m>>(
+pub fn read_frame<'m, M: Deserialize<'m>>(
     input: &mut &'m [u8],
     bytes_max: usize,
 ) -> io::Result<Option<M>> {
@@ -289,12 +293,12 @@ pub fn truncate(text: &str, bytes_max: usize) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::{ToNode, read, write};
+    use super::{ToNode, read_frame, write_frame};
 
     #[test]
     fn read_accepts_only_a_complete_frame_within_the_size_limit() {
         let mut frame = Vec::new();
-        write(
+        write_frame(
             &mut frame,
             &ToNode::Alarm {
                 name: "leak",
@@ -302,16 +306,20 @@ mod tests {
             },
         );
         for end in 0..frame.len() {
-            assert!(read::<ToNode>(&mut &frame[..end], 100).unwrap().is_none());
+            assert!(
+                read_frame::<ToNode>(&mut &frame[..end], 100)
+                    .unwrap()
+                    .is_none()
+            );
         }
         std::assert_matches!(
-            read(&mut &frame[..], 100),
+            read_frame(&mut &frame[..], 100),
             Ok(Some(ToNode::Alarm {
                 name: "leak",
                 is_on: true
             }))
         );
-        assert!(read::<ToNode>(&mut &frame[..4], 3).is_err());
-        assert!(read::<ToNode>(&mut &[1, 0, 0, 0, 99][..], 100).is_err());
+        assert!(read_frame::<ToNode>(&mut &frame[..4], 3).is_err());
+        assert!(read_frame::<ToNode>(&mut &[1, 0, 0, 0, 99][..], 100).is_err());
     }
 }

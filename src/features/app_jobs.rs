@@ -1,5 +1,5 @@
-//! The interface through which tasks and sinks run the app's code. The `apps` crate, one layer
-//! above, implements it.
+//! The interface through which scheduled tasks and sinks (consumers of a bucket's changes) run the
+//! deployed app's code. The `apps` crate, one layer above, implements it.
 
 use futures_util::future::BoxFuture;
 
@@ -10,7 +10,7 @@ pub struct AppJob<'j> {
     /// The name of the task or sink.
     pub name: &'j str,
     /// The name of the exported function.
-    pub export: &'j str,
+    pub export_name: &'j str,
     /// The function's argument as JSON: a description of the task's run, or the sink's events.
     pub input: String,
     /// A task's lease, or `None` for a sink. The requests that the job makes are served only while
@@ -24,10 +24,10 @@ pub struct AppJob<'j> {
 #[error("{0}")]
 pub enum JobError {
     /// The job did not start.
-    NotBegun(&'static str),
+    NotStarted(&'static str),
     Failed(&'static str),
     /// The job was interrupted, so its outcome is unknown.
-    Unknown(&'static str),
+    OutcomeUnknown(&'static str),
 }
 
 pub trait AppJobs: Send + Sync {

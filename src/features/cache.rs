@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::{try_join, try_join_all};
 use parking_lot::Mutex;
-use ringfort_proto::access::fleet::Target;
+use ringfort_proto::access::fleet::AccessTarget;
 use ringfort_proto::kv::bucket::Kind;
 use tokio::sync::Notify;
 
@@ -24,7 +24,7 @@ use ringfort_kv::Keys;
 use ringfort_kv::requests::{Receipt, WriteOptions};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cache::{
-    ComputationId, LastDrop, LeaseAction, Leases, SOURCES_MAX, SourcesDigest, Ticket,
+    ComputationId, LastInvalidation, LeaseAction, Leases, SOURCES_MAX, SourcesDigest, Ticket,
 };
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::coding;
@@ -45,21 +45,21 @@ pub struct Cache {
     cluster: Arc<Cluster>,
     kv: Keys,
     leases: Mutex<Leases>,
-    /// Signals that the lease of a computation was released. Several computations may share one
-    /// signal.
+    /// Signals that a computation's lease (the exclusive right to compute the result) was released.
+    /// Computations are hashed onto these signals, so several may share one.
     lease_released: [Notify; 32],
     /// The callers on this node that wait for each computation.
     wait_queues: Mutex<BTreeMap<ComputationId, Arc<leases::WaitQueue>>>,
-    hits: AtomicU64,
+    hit_count: AtomicU64,
     issued_tickets: AtomicU64,
     outdated_results: AtomicU64,
 }
 
-/// A validated request for a result. The caller may access the result and all its sources.
+/// A request for a result. The caller's access to the result and all its sources has been checked.
 pub struct CacheQuery {
     bucket: String,
     /// The result's key within `bucket`.
-    id: Key,
+    result_key: Key,
     index_key: IndexKey,
     /// The bucket and key of each source. The list is sorted, so that the order of the sources in a
     /// request does not matter.
@@ -82,12 +82,12 @@ impl CacheQuery {
 #[derive(Clone, Copy)]
 pub struct ComputationBasis {
     sources_digest: SourcesDigest,
-    last_drop: Option<LastDrop>,
+    last_drop: Option<LastInvalidation>,
 }
 
 pub struct CachedResult {
     pub content_type: String,
-    pub coding: String,
+    pub content_encoding: String,
     pub body: Blob,
 }
 
@@ -109,7 +109,7 @@ impl Cache {
             leases: Default::default(),
             lease_released: Default::default(),
             wait_queues: Default::default(),
-            hits: Default::default(),
+            hit_count: Default::default(),
             issued_tickets: Default::default(),
             outdated_results: Default::default(),
         }
@@ -120,7 +120,7 @@ impl Cache {
     pub async fn prepare_query(
         &self,
         caller: &Caller,
-        (bucket, id): (String, Key),
+        (bucket, result_key): (String, Key),
         mut sources: Vec<(String, Vec<u8>)>,
     ) -> Result<CacheQuery, NodeError> {
         sources.sort();
@@ -132,16 +132,15 @@ impl Cache {
 
         if sources
             .iter()
-            .any(|(source_bucket, key)| *source_bucket == bucket && key == id.as_bytes())
+            .any(|(source_bucket, key)| *source_bucket == bucket && key == result_key.as_bytes())
         {
             let reason = "a result cannot be its own source; keep results in another bucket";
             return Err(out_of_range("of", reason));
         }
 
-        if !sources
-            .iter()
-            .all(|(bucket, key)| caller.may_access(Need::ReadValues, bucket, Target::Key(key)))
-        {
+        if !sources.iter().all(|(bucket, key)| {
+            caller.may_access(Need::ReadValues, bucket, AccessTarget::Key(key))
+        }) {
             return Err(caller.outside_areas_error("a source of this result is outside"));
         }
 
@@ -157,11 +156,11 @@ impl Cache {
                 "bucket `{bucket}` is a {}, which cannot keep results; use one of kind lww",
                 kind.name()
             );
-            return Err(NodeError::Unsuitable(reason));
+            return Err(NodeError::Unprocessable(reason));
         }
 
-        let index_key = self.index_key(&bucket, &id).await?;
-        let may_compute = caller.may_at_key(Need::WriteValues, &bucket, &id);
+        let index_key = self.index_key(&bucket, &result_key).await?;
+        let may_compute = caller.is_allowed_on_key(Need::WriteValues, &bucket, &result_key);
         if may_compute {
             Box::pin(self.create_marker_bucket(caller)).await;
         }
@@ -169,7 +168,7 @@ impl Cache {
         Ok(CacheQuery {
             may_compute,
             bucket,
-            id,
+            result_key,
             index_key,
             sources,
         })
@@ -186,8 +185,8 @@ impl Cache {
         let key = self.index_key(&bucket, &id).await?;
         let Some(Ticket {
             sources,
-            sources_digest: state,
-            last_drop,
+            sources_digest,
+            last_invalidation,
         }) = Ticket::decode(ticket, self.ticket_secret()?.reveal(), &key)
         else {
             let reason = "invalid ticket for this key; GET the key for a new one";
@@ -196,8 +195,8 @@ impl Cache {
         Ok((
             self.prepare_query(caller, (bucket, id), sources).await?,
             ComputationBasis {
-                sources_digest: state,
-                last_drop,
+                sources_digest,
+                last_drop: last_invalidation,
             },
         ))
     }
@@ -243,7 +242,7 @@ impl Cache {
 
     /// Reads the result and its sources. Returns `Break` with a hit if the result is valid, and
     /// otherwise `Continue` with the basis for a computation.
-    async fn read(
+    async fn read_result(
         &self,
         query: &CacheQuery,
     ) -> Result<ControlFlow<Lookup, ComputationBasis>, NodeError> {
@@ -256,23 +255,24 @@ impl Cache {
         let stored = stored.unwrap_or_default();
         let now_ms = WallTime::now().as_millis();
         let hit = stored.siblings.iter().find_map(|sibling| {
-            let (tagged_content_type, body) = sibling.live(now_ms)?;
+            let (tagged_content_type, body) = sibling.live_value(now_ms)?;
             let result = CachedResult {
                 content_type: sources_digest
                     .strip_from_content_type(tagged_content_type)?
                     .to_owned(),
-                coding: sibling.coding().to_owned(),
+                content_encoding: sibling.coding().to_owned(),
                 body: body.clone(),
             };
             Some(Lookup::Hit(result, stored.etag(now_ms)))
         });
-        self.hits.fetch_add(hit.is_some().into(), Ordering::Relaxed);
+        self.hit_count
+            .fetch_add(hit.is_some().into(), Ordering::Relaxed);
 
         Ok(match hit {
             Some(hit) => ControlFlow::Break(hit),
             None => ControlFlow::Continue(ComputationBasis {
                 sources_digest,
-                last_drop: Box::pin(self.last_drop(query)).await?,
+                last_drop: Box::pin(self.read_last_invalidation(query)).await?,
             }),
         })
     }
@@ -280,23 +280,23 @@ impl Cache {
     /// Looks up a result. On a miss, a caller that may write gets a ticket, unless another caller
     /// holds it. Never waits for a computation.
     pub async fn lookup(&self, query: &CacheQuery) -> Result<Lookup, NodeError> {
-        let computation = match self.read(query).await? {
+        let computation = match self.read_result(query).await? {
             ControlFlow::Break(hit) => return Ok(hit),
             ControlFlow::Continue(basis) => query.computation_id(basis),
         };
 
-        let request = if query.may_compute {
+        let lease_action = if query.may_compute {
             LeaseAction::Take
         } else {
             LeaseAction::Peek
         };
-        if !self.request_lease(query, computation, request).await? {
+        if !self.request_lease(query, computation, lease_action).await? {
             return Ok(Lookup::Computing(computation));
         }
 
         // Read again, because the previous holder of the lease may have stored the result since the
         // first read.
-        let reread = self.read(query).await;
+        let reread = self.read_result(query).await;
         let is_unchanged = match &reread {
             Ok(ControlFlow::Continue(basis)) => query.computation_id(*basis) == computation,
             Ok(ControlFlow::Break(_)) | Err(_) => false,
@@ -309,8 +309,9 @@ impl Cache {
             ControlFlow::Break(hit) => hit,
             ControlFlow::Continue(_) if !query.may_compute => Lookup::Miss(None),
             ControlFlow::Continue(basis) => {
-                // Try only once more, or constantly changing sources would keep this caller
-                // looping.
+                // If the sources changed between the two reads, request the lease of the new
+                // computation. Do so only once, or constantly changing sources would keep this
+                // caller looping.
                 let computation = query.computation_id(basis);
                 if !is_unchanged
                     && !self
@@ -324,7 +325,7 @@ impl Cache {
                 let ticket = Ticket {
                     sources: query.sources.clone(),
                     sources_digest: basis.sources_digest,
-                    last_drop: basis.last_drop,
+                    last_invalidation: basis.last_drop,
                 };
                 Lookup::Miss(Some(
                     ticket.encode(self.ticket_secret()?.reveal(), &query.index_key),
@@ -334,7 +335,7 @@ impl Cache {
     }
 
     /// Stores a result that was computed under a ticket. Returns `None` if its sources have changed
-    /// or the result was dropped since the ticket was issued.
+    /// or the result was invalidated since the ticket was issued.
     pub async fn store(
         &self,
         (query, basis): (CacheQuery, ComputationBasis),
@@ -345,13 +346,13 @@ impl Cache {
             &basis
                 .sources_digest
                 .append_to_content_type(&result.content_type),
-            &result.coding,
+            &result.content_encoding,
         )
         .map_err(|error| out_of_range("Content-Encoding", error))?;
 
         let store_if_current = async {
             if self.read_sources_digest(&query).await? != basis.sources_digest
-                || self.was_dropped(&query, basis).await?
+                || self.was_invalidated(&query, basis).await?
             {
                 return Ok(None);
             }
@@ -363,10 +364,10 @@ impl Cache {
             };
             let put_result = self
                 .kv
-                .put(&query.bucket, query.id.clone(), action, options)
+                .put(&query.bucket, query.result_key.clone(), action, options)
                 .await;
 
-            if self.undo_if_dropped(&query, basis).await? {
+            if self.delete_if_invalidated(&query, basis).await? {
                 Ok(None)
             } else {
                 put_result.map(Some)
@@ -390,13 +391,13 @@ impl Cache {
 
 impl Subsystem for Cache {
     fn gauges(&self) -> Vec<Gauge> {
-        let waiting = self
+        let waiting_callers = self
             .wait_queues
             .lock()
             .values()
             .map(|queue| Arc::strong_count(queue) as u64 - 1)
             .sum();
-        let total = |name, help, count: &AtomicU64| Gauge {
+        let counter = |name, help, count: &AtomicU64| Gauge {
             name,
             help,
             value: count.load(Ordering::Relaxed),
@@ -406,19 +407,19 @@ impl Subsystem for Cache {
             Gauge {
                 name: "ringfort_cache_waiting",
                 help: "Callers that wait for another's result.",
-                value: waiting,
+                value: waiting_callers,
             },
-            total(
+            counter(
                 "ringfort_cache_hits_total",
                 "Cached results that were served.",
-                &self.hits,
+                &self.hit_count,
             ),
-            total(
+            counter(
                 "ringfort_cache_tickets_total",
                 "Callers that were asked to compute.",
                 &self.issued_tickets,
             ),
-            total(
+            counter(
                 "ringfort_cache_outdated_total",
                 "Results that were refused because a source had changed or they were dropped.",
                 &self.outdated_results,

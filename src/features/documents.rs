@@ -1,7 +1,8 @@
-//! The document service serves configuration whose versions each take effect at a given time. It
-//! responds from this node's copy of the control state and the cluster's time, so each node
-//! switches to a staged (future) version by itself. A seal is a command that makes the history up
-//! to a given time final. [`ringfort_proto::documents`] has the rules.
+//! The document service serves configuration documents, whose versions each take effect at a given
+//! time. It responds from the cluster's time and this node's copy of the control state (the
+//! Raft-replicated configuration), so each node switches to a staged (future) version by itself. A
+//! seal is a command that makes the history up to a given time final. [`ringfort_proto::documents`]
+//! has the rules.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
-use ringfort_store::documents::Served;
+use ringfort_store::documents::ServedWatermark;
 
 pub mod backup;
 mod changeover;
@@ -53,21 +54,21 @@ pub struct DocumentService {
     data_dir: PathBuf,
     /// The time of the latest version switch that this node has served. It is saved to disk, so
     /// that a restart with a wrong clock does not bring an older version back.
-    last_switch: Mutex<Served>,
+    last_switch: Mutex<ServedWatermark>,
     /// When this node last requested a seal, and whether it succeeded. The lock is held during the
     /// request.
-    last_seal: tokio::sync::Mutex<Option<(std::time::Instant, bool)>>,
+    last_seal_request: tokio::sync::Mutex<Option<(std::time::Instant, bool)>>,
     /// Caches the routing table that was parsed last, with the hash of its text.
     cached_routing_table: Mutex<Option<([u8; 32], Arc<Table>)>>,
 }
 
 /// The version in force at one moment.
 #[derive(Debug, Clone)]
-pub struct InForce {
+pub struct EffectiveVersion {
     /// `None` before the first version, and after the document was removed.
     pub version: Option<Version>,
     /// The number and the start time of the next version.
-    pub next: Option<(u64, u64)>,
+    pub next_version: Option<(u64, u64)>,
     /// Whether the history is sealed up to this moment, so that the response never changes.
     pub is_final: bool,
 }
@@ -75,15 +76,16 @@ pub struct InForce {
 /// When a new version takes effect, and the version that it is based on.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct VersionOptions {
+    /// When the version takes effect.
     pub from_ms: Option<u64>,
     /// The version in the header `If-Match`, or 0 for `If-None-Match: *`.
-    pub based_on: Option<u64>,
+    pub base_version: Option<u64>,
 }
 
-/// Checks that the caller may read a document. The routing table needs its own permission,
-/// whichever API path the request uses.
-fn check_read(caller: &Caller, name: &str) -> Result<(), NodeError> {
-    caller.check(if name == routes::NAME {
+/// Checks that the caller may read a document. The routing table is stored as a document too, but
+/// needs its own permission, whichever API path the request uses.
+fn check_read_access(caller: &Caller, name: &str) -> Result<(), NodeError> {
+    caller.check(if name == routes::DOCUMENT_NAME {
         Need::ReadRoutes
     } else {
         Need::ReadValues
@@ -92,7 +94,7 @@ fn check_read(caller: &Caller, name: &str) -> Result<(), NodeError> {
 
 /// Returns the permission that a change of this document requires.
 pub fn permission_to_change(name: &str) -> Need {
-    if name == routes::NAME {
+    if name == routes::DOCUMENT_NAME {
         Need::Routes
     } else {
         Need::Data
@@ -101,7 +103,7 @@ pub fn permission_to_change(name: &str) -> Need {
 
 impl DocumentService {
     pub fn open(runtime: &Runtime, kv: Keys) -> Self {
-        let served = Mutex::new(ringfort_store::documents::read(runtime.disk.dir()));
+        let last_switch = Mutex::new(ringfort_store::documents::read(runtime.disk.dir()));
 
         Self {
             control: runtime.control.clone(),
@@ -109,8 +111,8 @@ impl DocumentService {
             kv,
             stopping: runtime.stopping.clone(),
             data_dir: runtime.disk.dir().to_owned(),
-            last_switch: served,
-            last_seal: Default::default(),
+            last_switch,
+            last_seal_request: Default::default(),
             cached_routing_table: Mutex::default(),
         }
     }
@@ -121,7 +123,7 @@ impl DocumentService {
 
     /// Returns all documents. If the document `name` is missing, first refreshes the control state,
     /// because another node may have just created it.
-    async fn documents_for(&self, name: &str) -> Shared<Documents> {
+    async fn documents_refreshed_for(&self, name: &str) -> Shared<Documents> {
         if !self.documents().all.contains_key(name) {
             self.control.catch_up_if_possible().await;
         }
@@ -131,44 +133,49 @@ impl DocumentService {
     /// Returns the time that selects the version in force. It is never earlier than the start of a
     /// version that this node has served.
     fn now_ms(&self, documents: &Documents) -> u64 {
-        let now_ms = self.cluster.time_ms();
-        let due_ms = documents
-            .unsealed()
+        let now_ms = self.cluster.earliest_time_ms();
+        let latest_start_ms = documents
+            .unsealed_start_times()
             .filter(|from_ms| *from_ms <= now_ms)
             .max();
 
-        let mut served = self.last_switch.lock();
-        *served = (*served).max(Served {
-            resets: documents.resets,
-            from_ms: due_ms.unwrap_or(0),
+        let mut last_switch = self.last_switch.lock();
+        *last_switch = (*last_switch).max(ServedWatermark {
+            seal_resets: documents.seal_reset_count,
+            effective_from_ms: latest_start_ms.unwrap_or(0),
         });
-        now_ms.max(documents.sealed_ms).max(served.from_ms)
+        now_ms
+            .max(documents.sealed_until_ms)
+            .max(last_switch.effective_from_ms)
     }
 
-    /// Like `now_ms`, but a node that has just started first waits for the other nodes' clocks, if
-    /// any version starts after the sealed history.
+    /// Like `now_ms`, but a node that has just started first waits until it has compared its clock
+    /// with the other nodes' clocks. It does not wait if all versions start within the sealed
+    /// history.
     async fn synchronized_now_ms(&self, documents: &Documents) -> u64 {
-        while !self.cluster.knows_time() && documents.unsealed().next().is_some() {
+        while !self.cluster.has_waited_for_clocks()
+            && documents.unsealed_start_times().next().is_some()
+        {
             sleep(Duration::from_millis(20)).await;
         }
         self.now_ms(documents)
     }
 
     /// The version in force now, or at `at_ms`.
-    pub async fn in_force(
+    pub async fn effective_version(
         &self,
         caller: &Caller,
         name: &str,
         at_ms: Option<u64>,
-    ) -> Result<InForce, NodeError> {
-        check_read(caller, name)?;
+    ) -> Result<EffectiveVersion, NodeError> {
+        check_read_access(caller, name)?;
 
-        let mut documents = self.documents_for(name).await;
+        let mut documents = self.documents_refreshed_for(name).await;
         // If the requested moment is in the past, seal it first, so that the response is final.
         if let Some(at_ms) = at_ms
             && documents.is_used()
-            && at_ms > documents.sealed_ms
-            && at_ms <= self.cluster.time_ms()
+            && at_ms > documents.sealed_until_ms
+            && at_ms <= self.cluster.earliest_time_ms()
         {
             Box::pin(self.seal(at_ms)).await;
             documents = self.documents();
@@ -179,32 +186,35 @@ impl DocumentService {
             None => self.synchronized_now_ms(&documents).await,
         };
         let document = documents.all.get(name);
-        let version = document.and_then(|document| document.in_force(moment_ms));
+        let version = document.and_then(|document| document.version_in_force(moment_ms));
 
         let is_staged =
             |version: &Version| at_ms.is_some() && version.from_ms > self.now_ms(&documents);
-        if name != routes::NAME && !caller.may(Need::ReadData) && version.is_some_and(is_staged) {
+        if name != routes::DOCUMENT_NAME
+            && !caller.may(Need::ReadData)
+            && version.is_some_and(is_staged)
+        {
             let reason = "a staged version holds at that time, and reading it needs the scope data:read, data or admin";
             return Err(NodeError::Forbidden(reason.to_owned()));
         }
 
-        Ok(InForce {
+        Ok(EffectiveVersion {
             version: version.filter(|version| version.content.is_some()).cloned(),
-            next: document
-                .and_then(|document| document.next(moment_ms))
+            next_version: document
+                .and_then(|document| document.next_in_force(moment_ms))
                 .map(|next| (next.number, next.from_ms)),
-            is_final: moment_ms <= documents.sealed_ms,
+            is_final: moment_ms <= documents.sealed_until_ms,
         })
     }
 
-    /// Seals the past at least up to `at_ms`, if the control group has a majority.
+    /// Seals the history at least up to `at_ms`, if a Raft majority is reachable.
     async fn seal(&self, at_ms: u64) {
-        let mut last_seal = self.last_seal.lock().await;
-        if self.documents().sealed_ms >= at_ms || !self.cluster.knows_time() {
+        let mut last_seal_request = self.last_seal_request.lock().await;
+        if self.documents().sealed_until_ms >= at_ms || !self.cluster.has_waited_for_clocks() {
             return;
         }
 
-        if let Some((requested_at, was_sealed)) = *last_seal {
+        if let Some((requested_at, was_sealed)) = *last_seal_request {
             let delay = SEAL_INTERVAL.saturating_sub(requested_at.elapsed());
             // After a recent failure, return at once, so that the queued callers do not each retry.
             if !was_sealed && !delay.is_zero() {
@@ -214,10 +224,10 @@ impl DocumentService {
         }
 
         let command = Command::Document(DocumentCommand::Seal {
-            at_ms: self.cluster.time_ms(),
+            at_ms: self.cluster.earliest_time_ms(),
         });
-        let is_sealed = self.control.group.propose(command).await.is_ok();
-        *last_seal = Some((time::mono(), is_sealed));
+        let is_sealed = self.control.raft.propose(command).await.is_ok();
+        *last_seal_request = Some((time::mono(), is_sealed));
     }
 
     /// Waits until the version in force differs from `known_version` (`None` means no version).
@@ -239,17 +249,17 @@ impl DocumentService {
                 let now_ms = self.synchronized_now_ms(&documents).await;
                 let document = documents.all.get(name);
                 let in_force = document
-                    .and_then(|document| document.in_force(now_ms))
+                    .and_then(|document| document.version_in_force(now_ms))
                     .filter(|version| version.content.is_some());
                 if in_force.map(|version| version.number) != known_version {
                     return;
                 }
 
-                let due_in_ms = document
-                    .and_then(|document| document.next(now_ms))
+                let recheck_in_ms = document
+                    .and_then(|document| document.next_in_force(now_ms))
                     .map(|next| (next.from_ms - now_ms).min(CLOCK_POLL_MS));
                 let _changed_or_timed_out = timeout(
-                    due_in_ms.map_or(wait_max, Duration::from_millis),
+                    recheck_in_ms.map_or(wait_max, Duration::from_millis),
                     control_changes.changed(),
                 )
                 .await;
@@ -268,9 +278,9 @@ impl DocumentService {
         name: &str,
         number: u64,
     ) -> Result<Version, NodeError> {
-        check_read(caller, name)?;
+        check_read_access(caller, name)?;
         Ok(self
-            .documents_for(name)
+            .documents_refreshed_for(name)
             .await
             .by_name(name)?
             .version(number)
@@ -291,7 +301,7 @@ impl DocumentService {
         }
         Box::pin(
             self.kv
-                .get_internal(BUCKET, &Key::new(content.key().into_bytes())?),
+                .get_internal(BUCKET, &Key::new(content.archive_key().into_bytes())?),
         )
         .await
     }
@@ -307,13 +317,16 @@ impl DocumentService {
     ) -> Result<(u64, bool), NodeError> {
         caller.check(permission_to_change(name))?;
 
-        let VersionOptions { from_ms, based_on } = options;
+        let VersionOptions {
+            from_ms,
+            base_version,
+        } = options;
         let draft = Draft {
             content,
             from_ms,
-            based_on,
+            base_version,
             author: caller.name.to_string(),
-            at_ms: self.command_time_ms().await,
+            submitted_ms: self.command_time_ms().await,
         };
         let command = DocumentCommand::Put {
             name: name.to_owned(),
@@ -332,7 +345,7 @@ impl DocumentService {
         let documents = self.documents();
         let same_version = documents
             .by_name(name)?
-            .duplicate_of(&draft, draft.at_ms.max(documents.sealed_ms));
+            .duplicate_of(&draft, draft.submitted_ms.max(documents.sealed_until_ms));
         Ok((same_version.ok_or(NodeError::Busy)?.number, false))
     }
 
@@ -365,9 +378,9 @@ impl DocumentService {
     /// Waits until the cluster's time is known, and returns it for use in a command. A command
     /// seals the history up to its time, so that time must not come from a single wrong clock.
     async fn command_time_ms(&self) -> u64 {
-        while !self.cluster.knows_time() {
+        while !self.cluster.has_waited_for_clocks() {
             sleep(Duration::from_millis(20)).await;
         }
-        self.cluster.time_ms()
+        self.cluster.earliest_time_ms()
     }
 }

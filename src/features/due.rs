@@ -1,6 +1,7 @@
-//! Finds the due rows of one strongly consistent bucket in this node's own index, by the rules of
-//! [`ringfort_proto::due`]. A row is due once the time in its `due` field has passed, and is found
-//! repeatedly until that field changes. Rows that are not due cost neither memory nor time.
+//! Finds the rows (stored values) whose timer has expired, such as the rows of a queue. Such a row
+//! is called due: the time in its `due` field has passed. It is found repeatedly until that field
+//! changes. Each node searches its own index of one strongly consistent bucket, by the rules of
+//! [`ringfort_proto::due`]. Rows that are not due cost neither memory nor time.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -33,7 +34,7 @@ const CONCURRENT_ROWS_MAX: usize = 64;
 
 /// Searches this node's index for due rows, and creates the [`Finder`] of each bucket.
 #[derive(Clone)]
-pub struct DueRows {
+pub struct DueRowIndex {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
@@ -41,15 +42,15 @@ pub struct DueRows {
     is_valid_row: RowFilter,
 }
 
-/// Checks that a key and value are a row that the handler understands. Any other value with a `due`
-/// field is skipped, because it would stay due for ever.
+/// Checks that a key and value are a row that the handler of due rows understands. Any other value
+/// with a `due` field is skipped, because it would stay due for ever.
 pub type RowFilter = fn(&[u8], &[u8]) -> bool;
 
 /// Periodically searches one bucket for due rows, and tracks those that are being handled.
 pub struct Finder {
-    due_rows: DueRows,
+    due_rows: DueRowIndex,
     bucket: BucketId,
-    permits: Arc<Semaphore>,
+    handler_permits: Arc<Semaphore>,
     in_flight: Arc<Mutex<BTreeSet<IndexKey>>>,
     /// When the oldest waiting row became due.
     oldest_due_ms: Mutex<Option<u64>>,
@@ -65,7 +66,7 @@ impl Drop for InFlightGuard {
     }
 }
 
-impl DueRows {
+impl DueRowIndex {
     pub fn new(runtime: &Runtime, kv: Keys, is_valid_row: RowFilter) -> Self {
         Self {
             control: runtime.control.clone(),
@@ -80,7 +81,7 @@ impl DueRows {
         Finder {
             due_rows: self.clone(),
             bucket,
-            permits: Arc::new(Semaphore::new(CONCURRENT_ROWS_MAX)),
+            handler_permits: Arc::new(Semaphore::new(CONCURRENT_ROWS_MAX)),
             in_flight: Arc::default(),
             oldest_due_ms: Mutex::default(),
         }
@@ -95,45 +96,45 @@ impl DueRows {
         time_range_ms: &RangeInclusive<u64>,
     ) -> Option<Search> {
         let view = self.control.view();
-        let numbers = view.bucket(bucket)?.numbers;
+        let replication = view.bucket_info(bucket)?.replication;
         let me = self.cluster.identity.node;
         let partitions = Partitions::ALL
             .iter()
-            .filter(|partition| view.assignment(*partition).is_owner(me, numbers))
+            .filter(|partition| view.assignment(*partition).is_owner(me, replication))
             .collect();
 
         let [from, before] = [*time_range_ms.start(), time_range_ms.end() + 1]
             .map(|ms| Type::Number.encode_value(&ms.to_string()));
-        let span = Selection {
+        let range = Selection {
             from,
             before,
             ..Selection::default()
         }
-        .span(ScanOrder::Forward);
+        .position_range(ScanOrder::Forward);
         let index = Index::new(bucket, &due::time_index(field));
         let partitions = self
             .store
-            .fields()
+            .field_indexes()
             .built_partitions(&index)
             .intersection(partitions);
         Some(Search {
             index,
             partitions,
-            prefix: Blob::default(),
-            span,
+            key_prefix: Blob::default(),
+            range,
             limit: PAGE_ROWS,
         })
     }
 
     /// Runs a search on the local index. Returns `None` while the index is being built. Blocks the
     /// thread.
-    pub(crate) fn candidates(&self, search: &mut Search) -> Option<Candidates> {
+    pub(crate) fn search_local_index(&self, search: &mut Search) -> Option<Candidates> {
         loop {
             // Search even if some rows are lost, so that the intact rows need not wait for the
             // repair.
             match self.store.search_despite_gaps(search) {
                 IndexResponse::Found(candidates) => return Some(candidates),
-                // Skip the partitions that this node cannot search. Their other owners find those
+                // Skip the partitions that this node cannot search. Their other replicas find those
                 // rows.
                 IndexResponse::Unavailable(unavailable) => {
                     for partition in unavailable.iter() {
@@ -148,7 +149,9 @@ impl DueRows {
     /// Reads one page of rows with their due times, and returns the search for the next page.
     /// Blocks the thread.
     fn read_page(&self, mut search: Search) -> Result<DuePage, NodeError> {
-        let candidates = self.candidates(&mut search).ok_or(NodeError::Busy)?;
+        let candidates = self
+            .search_local_index(&mut search)
+            .ok_or(NodeError::Busy)?;
 
         // The index lags behind the rows, so read each row to get its current due time.
         let mut rows = Vec::new();
@@ -159,7 +162,7 @@ impl DueRows {
         {
             let key = IndexKey::new(search.index.bucket, &Key::new(key.to_vec())?);
             let due_ms = skip_damaged(self.store.read(&key))?.and_then(|cell| {
-                let value = &cell.live(0).next()?.live(0)?.1.0;
+                let value = &cell.live_siblings(0).next()?.live_value(0)?.1.0;
                 let due_ms = pointer::find(value, &[due::FIELD.to_owned()])?
                     .parse()
                     .ok()?;
@@ -168,12 +171,12 @@ impl DueRows {
             rows.extend(due_ms.map(|due_ms| (key, due_ms)));
         }
 
-        if let Some(last_position) = &candidates.reached {
-            search.span.skip_through(&last_position.0);
+        if let Some(last_position) = &candidates.scanned_through {
+            search.range.skip_through(&last_position.0);
         }
         Ok(DuePage {
             rows,
-            next_search: candidates.reached.map(|_| search),
+            next_search: candidates.scanned_through.map(|_| search),
         })
     }
 }
@@ -190,7 +193,7 @@ impl Finder {
         self.oldest_due_ms.lock().map_or(0, |oldest_due_ms| {
             self.due_rows
                 .cluster
-                .time_ms()
+                .earliest_time_ms()
                 .saturating_sub(oldest_due_ms)
         })
     }
@@ -221,11 +224,11 @@ impl Finder {
         cursor: &mut Cursor,
         handler: &(impl Fn(&IndexKey) -> F + Sync),
     ) -> Option<()> {
-        let time_range_ms = cursor.advance(self.due_rows.cluster.time_ms());
-        let mut next = self
-            .due_rows
-            .build_search(self.bucket, due::FIELD, &time_range_ms);
-        while let Some(search) = next {
+        let time_range_ms = cursor.advance(self.due_rows.cluster.earliest_time_ms());
+        let mut pending_search =
+            self.due_rows
+                .build_search(self.bucket, due::FIELD, &time_range_ms);
+        while let Some(search) = pending_search {
             let due_rows = self.due_rows.clone();
             let page = worker::block("finding due rows", move || due_rows.read_page(search));
             let DuePage {
@@ -240,22 +243,25 @@ impl Finder {
 
             for (key, due_ms) in rows {
                 cursor.rewind_to(due_ms);
-                // `first_owner` returns `None` if this node is the first live owner, or if no owner
-                // is responsive.
+                // Of the nodes that replicate a row, the first responsive one handles it.
+                // `first_owner` returns `None` if that is this node, or if none is responsive.
                 let is_first_owner = self.due_rows.kv.strong().first_owner(&key).is_none();
                 if due::should_handle(due_ms, *time_range_ms.end(), is_first_owner)
                     && self.in_flight.lock().insert(key.clone())
                 {
                     let work = handler(&key);
                     let in_flight = InFlightGuard(Arc::clone(&self.in_flight), key);
-                    let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
+                    let permit = Arc::clone(&self.handler_permits)
+                        .acquire_owned()
+                        .await
+                        .ok()?;
                     worker::spawn_for_request("due row", async move {
                         work.await;
                         drop((in_flight, permit));
                     });
                 }
             }
-            next = next_search;
+            pending_search = next_search;
         }
         Some(())
     }

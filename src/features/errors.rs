@@ -5,7 +5,7 @@ use std::fmt::Display;
 use ringfort_proto::refusal::invalid_field;
 use ringfort_runtime::error::NodeError;
 
-pub(crate) fn invalid(field: &str, reason: impl Display) -> NodeError {
+pub(crate) fn invalid_field_error(field: &str, reason: impl Display) -> NodeError {
     invalid_field(field, reason).into()
 }
 

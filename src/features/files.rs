@@ -21,7 +21,7 @@ use health::Health;
 use ringfort_base::backoff::Backoff;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, OpId};
-use ringfort_base::limits::{OPERATION_BUDGET, REPAIR_OVERLAY_BYTES};
+use ringfort_base::limits::{OPERATION_BUDGET, REPAIR_UNINDEXED_BYTES_MAX};
 use ringfort_base::{checksum, time};
 use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
@@ -43,7 +43,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_store::partition::open::DiskStore;
 
 pub use download::Download;
@@ -62,8 +62,9 @@ pub struct Files {
     permits: Arc<Permits>,
     kv: Keys,
     write_permits: Semaphore,
-    read_limits: download::Limits,
-    /// Discarded uploads whose chunks could not be deleted. The next sweep tries again.
+    read_limits: download::DownloadLimits,
+    /// Discarded uploads whose chunks could not be deleted. The periodic cleanup in `sweeper` tries
+    /// again.
     pending_deletions: Mutex<Vec<(FileRef, Extent)>>,
     health: Health,
 }
@@ -73,6 +74,7 @@ pub struct Files {
 #[derive(Debug)]
 pub struct FileBucket {
     name: String,
+    /// The bucket that holds the row of each file.
     rows_bucket: BucketId,
     chunks_bucket: Bucket,
 }
@@ -87,7 +89,7 @@ pub struct FileRef {
 /// One page of a file listing. It may be short or empty even if more pages follow.
 pub struct FilePage {
     pub files: Vec<(FileRef, Version)>,
-    pub next: Option<Vec<u8>>,
+    pub next_after: Option<Vec<u8>>,
 }
 
 impl FileBucket {
@@ -112,7 +114,7 @@ impl FileRef {
         IndexKey::new(self.bucket.rows_bucket, &self.key)
     }
 
-    fn check_key(&self) -> Result<(), NodeError> {
+    fn check_key_length(&self) -> Result<(), NodeError> {
         let len = self.key.as_bytes().len();
         if len <= KEY_BYTES_MAX {
             return Ok(());
@@ -126,13 +128,13 @@ impl FileRef {
 /// Decodes a file's row from its stored value. A missing value gives an empty row.
 pub fn decode_stored_row(value: Option<&Sibling>) -> Result<FileMetadata, NodeError> {
     value
-        .and_then(|value| value.live(0))
+        .and_then(|value| value.live_value(0))
         .map_or_else(|| Ok(FileMetadata::default()), |(_, body)| decode_row(body))
 }
 
-/// Derives the id of a write from its idempotency key and its intended effect. The effect is part
-/// of the id because the written row differs between attempts, so rows cannot be compared to detect
-/// a reused key.
+/// Derives the id of a write from its idempotency key and its intended effect. A retry writes a
+/// different row than the first attempt, so comparing rows cannot detect a key that is reused for
+/// another request. Including the effect gives such a request its own id.
 fn derive_operation_id(idempotency_key: &[u8], effect: &[u8]) -> OpId {
     OpId(u128::from_le_bytes(checksum::sha256_16(&[
         idempotency_key,
@@ -149,7 +151,7 @@ pub fn refusal_to_error(refusal: Refusal) -> NodeError {
     match refusal {
         Refusal::ConditionFailed => apply::Refusal::ConditionFailed.into(),
         Refusal::TooManyUploads => Reason::Full.because(refusal.to_string()).into(),
-        Refusal::Dropped => Reason::Conflict.because(refusal.to_string()).into(),
+        Refusal::UploadDropped => Reason::Conflict.because(refusal.to_string()).into(),
     }
 }
 
@@ -157,7 +159,7 @@ pub fn refusal_to_error(refusal: Refusal) -> NodeError {
 fn is_transient(error: &NodeError) -> bool {
     matches!(
         error,
-        NodeError::Busy | NodeError::TooFewOwners { .. } | NodeError::NotSettled
+        NodeError::Busy | NodeError::TooFewOwners { .. } | NodeError::ReadRepairFailed
     )
 }
 
@@ -166,12 +168,12 @@ fn is_outcome_unknown(error: &NodeError) -> bool {
 }
 
 /// The back-off and deadline for retrying one operation.
-pub struct Retries {
+pub struct RetryBackoff {
     backoff: Backoff,
     deadline: std::time::Instant,
 }
 
-impl Default for Retries {
+impl Default for RetryBackoff {
     fn default() -> Self {
         let backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
         Self {
@@ -181,14 +183,14 @@ impl Default for Retries {
     }
 }
 
-impl Retries {
+impl RetryBackoff {
     /// Sleeps until the next attempt. Returns the error instead if it is permanent or the deadline
     /// has passed.
     pub async fn wait_or_give_up(&mut self, error: NodeError) -> Result<(), NodeError> {
         if !is_transient(&error) || time::mono() >= self.deadline {
             return Err(error);
         }
-        sleep(self.backoff.next_delay(draw())).await;
+        sleep(self.backoff.next_delay(random_u64())).await;
         Ok(())
     }
 }
@@ -203,7 +205,7 @@ impl Files {
             permits: runtime.permits.clone(),
             kv,
             write_permits: Semaphore::new(CONCURRENT_WRITES_MAX),
-            read_limits: download::Limits::new(),
+            read_limits: download::DownloadLimits::new(),
             budget: runtime.budget.clone(),
             pending_deletions: Mutex::default(),
             health: Health::default(),
@@ -227,11 +229,11 @@ impl Files {
     /// Resolves a file bucket by id, even if it is closed to clients. Returns `None` if the bucket
     /// was removed or is of another kind.
     pub fn bucket_by_id(&self, name: &str, id: BucketId) -> Option<Arc<FileBucket>> {
-        let chunks = self.control.view().state.chunks_of(id)?.clone();
+        let chunks_bucket = self.control.view().state.chunks_bucket_of(id)?.clone();
         Some(Arc::new(FileBucket {
             name: name.to_owned(),
             rows_bucket: id,
-            chunks_bucket: chunks,
+            chunks_bucket,
         }))
     }
 
@@ -239,8 +241,12 @@ impl Files {
         Ok(self.read_row(file).await?.current)
     }
 
-    /// Like [`Self::current_version`], but also keeps that version readable for an hour.
-    pub async fn pin(self: &Arc<Self>, file: &FileRef) -> Result<Option<Version>, NodeError> {
+    /// Like [`Self::current_version`], but also keeps that version readable for an hour, even if
+    /// the file is replaced.
+    pub async fn pin_current_version(
+        self: &Arc<Self>,
+        file: &FileRef,
+    ) -> Result<Option<Version>, NodeError> {
         Ok(self.edit(file, &Edit::Pin).await?.current)
     }
 
@@ -276,7 +282,7 @@ impl Files {
         }
         Ok(FilePage {
             files,
-            next: page.next,
+            next_after: page.resume_after,
         })
     }
 
@@ -290,14 +296,17 @@ impl Files {
     ) -> Result<FilePage, NodeError> {
         let mut rows = Vec::new();
         let collect = |key: &[u8], object: &Object| {
-            rows.push((key.to_vec(), decode_stored_row(object.live(0).next())));
+            rows.push((
+                key.to_vec(),
+                decode_stored_row(object.live_siblings(0).next()),
+            ));
             rows.len() < limit
         };
         self.kv
-            .visit_objects_at(Some(snapshot), bucket.rows_bucket, range, limit, collect)
+            .visit_objects_in_snapshot(Some(snapshot), bucket.rows_bucket, range, limit, collect)
             .await?;
 
-        let next = if rows.len() == limit {
+        let next_after = if rows.len() == limit {
             rows.last().map(|(key, _)| key.clone())
         } else {
             None
@@ -309,7 +318,7 @@ impl Files {
                 files.push((file, version));
             }
         }
-        Ok(FilePage { files, next })
+        Ok(FilePage { files, next_after })
     }
 
     async fn read_row(&self, file: &FileRef) -> Result<FileMetadata, NodeError> {
@@ -338,9 +347,9 @@ impl Files {
         edit: &Edit,
         op_id: Option<OpId>,
     ) -> Result<FileMetadata, NodeError> {
-        let (old, new) = self.compare_and_set(file, edit, op_id).await?;
-        self.delete_later(file, old.uploads_dropped_by(&new));
-        Ok(new)
+        let (old_row, new_row) = self.compare_and_set(file, edit, op_id).await?;
+        self.delete_in_background(file, old_row.uploads_dropped_by(&new_row));
+        Ok(new_row)
     }
 
     /// Applies an edit, retrying on conflicts, and returns the row before and after the edit. Free
@@ -352,31 +361,32 @@ impl Files {
         op_id: Option<OpId>,
     ) -> Result<(FileMetadata, FileMetadata), NodeError> {
         let key = file.row_key();
-        let mut retries = Retries::default();
+        let mut retries = RetryBackoff::default();
         loop {
             let value = Box::pin(self.kv.strong().read(&key)).await?;
-            let old = decode_stored_row(value.as_ref())?;
-            let new = old
-                .with_edit(edit, self.cluster.time_ms())
+            let old_row = decode_stored_row(value.as_ref())?;
+            let new_row = old_row
+                .with_edit(edit, self.cluster.earliest_time_ms())
                 .map_err(refusal_to_error)?;
 
             // An edit with an id is written even if it changes nothing, so that its retry is
             // recognised.
-            if new == old && op_id.is_none() {
-                // Settle all earlier proposals first. Otherwise an edit that timed out could take
-                // effect after this edit, which may be meant to undo it.
+            if new_row == old_row && op_id.is_none() {
+                // The edit changes nothing, but first decide all pending Paxos proposals for the
+                // row. Otherwise an earlier edit that timed out could still take effect after this
+                // edit, which may be meant to undo it.
                 if Box::pin(self.kv.strong().read_settled(&key)).await? == value {
-                    return Ok((old, new));
+                    return Ok((old_row, new_row));
                 }
                 retries.wait_or_give_up(NodeError::Busy).await?;
                 continue;
             }
 
             let condition = match value {
-                Some(value) => Condition::Matches(vec![operation::etag(value.dot)]),
+                Some(value) => Condition::MatchesEtag(vec![operation::etag(value.dot)]),
                 None => Condition::Absent,
             };
-            let action = new
+            let action = new_row
                 .encode()
                 .map_or(Action::Delete, |bytes| put_action("", Blob(bytes.into())));
             let write = Operation::Write {
@@ -389,16 +399,16 @@ impl Files {
                 Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => {
                     retries.wait_or_give_up(NodeError::Busy).await?
                 }
-                // The retry of an already applied edit succeeds without writing `new`, so only a
-                // read shows which uploads remain in the row.
+                // The retry of an already applied edit succeeds without writing `new_row`, so only
+                // a read shows which uploads remain in the row.
                 Ok(_) | Err(NodeError::Refused(apply::Refusal::OpReused)) if op_id.is_some() => {
                     let stored_row = self
                         .read_row(file)
                         .await
-                        .map_err(|_unread| NodeError::Unknown)?;
-                    return Ok((old, stored_row));
+                        .map_err(|_read_error| NodeError::Unknown)?;
+                    return Ok((old_row, stored_row));
                 }
-                write_result => return write_result.map(|_| (old, new)),
+                write_result => return write_result.map(|_| (old_row, new_row)),
             }
         }
     }
@@ -413,11 +423,11 @@ impl Files {
         let key = chunk.key(&file.key)?;
         let chunks_bucket = &file.bucket.chunks_bucket;
         let _permit = self.write_permits.acquire().await;
-        let mut retries = Retries::default();
+        let mut retries = RetryBackoff::default();
         loop {
             // The store rejects all writes when its index lags too far behind the journal, so chunk
             // writes back off well before that.
-            let write_result = if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES {
+            let write_result = if self.store.overlay_bytes() >= REPAIR_UNINDEXED_BYTES_MAX {
                 Err(NodeError::Busy)
             } else {
                 Box::pin(self.kv.put_internal(
@@ -429,7 +439,8 @@ impl Files {
                 .await
             };
 
-            // No reader sees a chunk before the commit, so an unknown outcome is a plain failure.
+            // No reader sees a chunk before its upload is committed, so a write with an unknown
+            // outcome can be reported as failed.
             let error = match write_result {
                 Ok(()) => return Ok(()),
                 Err(NodeError::OutcomeUnknown { acked_by }) => NodeError::TooFewOwners {

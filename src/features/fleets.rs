@@ -1,6 +1,6 @@
-//! Authenticates and rate-limits the devices of fleets. Each device has its own token, which its
-//! factory has signed with the fleet's key. `proto::access::fleet` decides what a device may
-//! access.
+//! Authenticates and rate-limits devices. A fleet is a set of devices with the same access rules.
+//! Each device has its own token, which its manufacturer has signed with the fleet's key.
+//! `proto::access::fleet` decides what a device may access.
 
 pub mod jwt;
 pub mod keys;
@@ -34,7 +34,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::share::Share;
-use ringfort_runtime::share_owner::Owner;
+use ringfort_runtime::share_owner::ShareOwner;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
@@ -64,7 +64,7 @@ struct VerifiedToken {
     device: Arc<Device>,
     caller: Caller,
     /// The device's rate limit and write quota.
-    share: Arc<Share>,
+    quota: Arc<Share>,
     /// The latest second in which a request was admitted.
     last_admitted_s: AtomicU64,
     /// The latest second in which a request was refused.
@@ -84,8 +84,8 @@ pub fn is_device_token(bearer: &str) -> bool {
     bearer.contains('.')
 }
 
-/// Charges an already admitted batch request as `operations` requests. Fails if other requests have
-/// since used up the device's rate limit.
+/// Counts a batch request, which was already admitted, as `operations` requests against the
+/// device's rate limit. Fails if other requests have since used up that limit.
 pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), AdmissionError> {
     let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else {
         return Ok(());
@@ -119,18 +119,18 @@ impl Fleets {
     }
 
     /// Authenticates a device by its token. Each call counts as a request of that device.
-    pub fn admit(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, AdmissionError> {
+    pub fn admit(&self, bearer: &str, client_ip: Option<IpAddr>) -> Result<Caller, AdmissionError> {
         let state = self.control.state();
         let hash = checksum::sha256(&[bearer.as_bytes()]);
 
-        let is_current = |cached: &Arc<VerifiedToken>| {
+        let has_current_definition = |cached: &Arc<VerifiedToken>| {
             state
                 .sections
                 .fleets
                 .get(&cached.device.fleet)
                 .is_some_and(|fleet| Arc::ptr_eq(fleet.definition.arc(), &cached.device.definition))
         };
-        let token = match self.cached_token(&hash).filter(is_current) {
+        let token = match self.cached_token(&hash).filter(has_current_definition) {
             Some(cached) => cached,
             None => {
                 self.signature_checks.fetch_add(1, Ordering::Relaxed);
@@ -138,7 +138,7 @@ impl Fleets {
                 let share = self
                     .permits
                     .shares
-                    .get_or_create(Owner::device(&device.fleet, &device.id));
+                    .get_or_create(ShareOwner::device(&device.fleet, &device.id));
                 let token = Arc::new(VerifiedToken::new(device, share));
                 self.verified_tokens
                     .get_or_init(|| Cache::new(CACHED_TOKENS_MAX))
@@ -151,7 +151,7 @@ impl Fleets {
         let admission = token.admit(&state, now_ms);
         self.record_contact(&token, admission.as_ref().err(), now_ms);
         admission.map(|()| Caller {
-            client_ip: from,
+            client_ip,
             ..token.caller.clone()
         })
     }
@@ -183,11 +183,11 @@ impl Fleets {
     }
 
     /// Returns the rate limit and write quota of a device whose token is cached.
-    pub fn share_of(&self, bearer: &str) -> Option<Arc<Share>> {
+    pub fn quota_of(&self, bearer: &str) -> Option<Arc<Share>> {
         Some(Arc::clone(
             &self
                 .cached_token(&checksum::sha256(&[bearer.as_bytes()]))?
-                .share,
+                .quota,
         ))
     }
 
@@ -215,7 +215,7 @@ impl Fleets {
 impl Subsystem for Fleets {
     fn gauges(&self) -> Vec<Gauge> {
         let signature_checks = self.signature_checks.load(Ordering::Relaxed);
-        let blocked = self.control.state().blocked_device_count() as u64;
+        let blocked_count = self.control.state().blocked_device_count() as u64;
         vec![
             Gauge {
                 name: "ringfort_fleet_checks_total",
@@ -225,23 +225,26 @@ impl Subsystem for Fleets {
             Gauge {
                 name: "ringfort_fleet_blocked",
                 help: "Devices that are blocked.",
-                value: blocked,
+                value: blocked_count,
             },
             Gauge {
                 name: "ringfort_fleet_devices",
                 help: "Devices that this machine has seen.",
-                value: self.last_seen.local_count(),
+                value: self.last_seen.local_device_count(),
             },
         ]
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.last_seen.finding(me).into_iter().collect()
+        self.last_seen
+            .save_failure_finding(me)
+            .into_iter()
+            .collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("fleets", async {
-            let row = |fleet: FleetView| {
+            let fleet_to_json = |fleet: FleetView| {
                 json!({
                     "name": fleet.name,
                     "keys": fleet.fingerprints,
@@ -253,8 +256,8 @@ impl Subsystem for Fleets {
                     "blocked": fleet.blocked,
                 })
             };
-            let devices = self.last_seen.count(None, DIAGNOSIS_TIMEOUT).await;
-            json!({ "fleets": self.views().into_iter().map(row).collect::<Vec<_>>(), "devices": devices })
+            let devices = self.last_seen.count_devices(None, DIAGNOSIS_TIMEOUT).await;
+            json!({ "fleets": self.views().into_iter().map(fleet_to_json).collect::<Vec<_>>(), "devices": devices })
         }))
     }
 }
@@ -275,7 +278,7 @@ impl VerifiedToken {
         Self {
             device,
             caller,
-            share,
+            quota: share,
             last_admitted_s: 0.into(),
             last_refused_s: 0.into(),
         }
@@ -287,14 +290,14 @@ impl VerifiedToken {
             .map_err(|reason| match reason {
                 DeviceRejection::Blocked => AdmissionError::Blocked,
                 DeviceRejection::Expired => AdmissionError::Invalid(TokenError::Expired),
-                DeviceRejection::TooEarly => AdmissionError::Invalid(TokenError::TooEarly),
+                DeviceRejection::NotYetValid => AdmissionError::Invalid(TokenError::NotYetValid),
                 DeviceRejection::OtherSite => AdmissionError::Invalid(TokenError::OtherSite),
-                DeviceRejection::Changed => AdmissionError::Invalid(TokenError::FleetChanged),
+                DeviceRejection::FleetChanged => AdmissionError::Invalid(TokenError::FleetChanged),
             })?;
 
         let rate = self.device.definition.rate;
-        let volume = state.fleet_volume(&self.device.fleet);
-        self.share
+        let volume = state.fleet_bytes_per_hour(&self.device.fleet);
+        self.quota
             .admit_request(rate, volume)
             .map_err(|wait_s| AdmissionError::RateLimited { rate, wait_s })
     }

@@ -46,8 +46,8 @@ use ringfort_runtime::{Runtime, worker};
 /// out.
 const TEST_SAMPLE_KEYS: usize = 200;
 
-/// For each index, the partitions that a machine has built; and the error that stops the build, if
-/// any.
+/// One machine's progress: the partitions that it has built of each index, and the error that stops
+/// its build, if any.
 type BuildProgress = (Vec<Partitions>, Option<String>);
 
 pub struct Indexes {
@@ -125,9 +125,10 @@ impl Indexes {
     ) -> Result<DefinedIndex, NodeError> {
         self.control.view_with_bucket(bucket).await?;
 
-        let values = self.first_values(bucket).await;
+        let values = self.sample_values(bucket).await;
         let index = trial::resolve_dotted_field(index, values.as_deref().unwrap_or_default());
-        let mut warnings = trial::warnings(&index, values.as_deref().unwrap_or_default());
+        let mut warnings =
+            trial::unindexed_value_warnings(&index, values.as_deref().unwrap_or_default());
         if let Err(error) = values {
             warnings.push(format!(
                 "the index was not tried on the bucket's values: {error}"
@@ -143,11 +144,11 @@ impl Indexes {
             .control
             .submit(caller, Command::Schema(command))
             .await?
-            == Applied::Made;
+            == Applied::Created;
         Ok(DefinedIndex { is_new, warnings })
     }
 
-    async fn first_values(&self, bucket: &str) -> Result<Vec<Vec<u8>>, NodeError> {
+    async fn sample_values(&self, bucket: &str) -> Result<Vec<Vec<u8>>, NodeError> {
         let page = self
             .kv
             .list_between(
@@ -165,7 +166,7 @@ impl Indexes {
             .filter_map(|(_, object)| object.as_ref())
             .flat_map(|object| &object.siblings);
         Ok(siblings
-            .filter_map(|sibling| Some(sibling.live(0)?.1.0.to_vec()))
+            .filter_map(|sibling| Some(sibling.live_value(0)?.1.0.to_vec()))
             .collect())
     }
 
@@ -181,8 +182,9 @@ impl Indexes {
             .map(drop)
     }
 
-    /// Returns an index's bucket and definition. If the index is missing, first refreshes the
-    /// control state, because another node may have just created the index.
+    /// Returns an index's bucket and definition. If the index is missing, first refreshes this
+    /// node's copy of the cluster configuration, because another node may have just created the
+    /// index.
     async fn find_index(
         &self,
         bucket: &str,
@@ -243,7 +245,7 @@ impl Indexes {
         let responses = join_all(
             members
                 .iter()
-                .map(|(node, _)| self.progress_of(*node, indexes.clone())),
+                .map(|(node, _)| self.fetch_build_progress(*node, indexes.clone())),
         )
         .await;
 
@@ -286,7 +288,11 @@ impl Indexes {
         Ok(definitions.iter().enumerate().map(to_index_view).collect())
     }
 
-    async fn progress_of(&self, node: NodeId, indexes: Vec<Index>) -> Option<BuildProgress> {
+    async fn fetch_build_progress(
+        &self,
+        node: NodeId,
+        indexes: Vec<Index>,
+    ) -> Option<BuildProgress> {
         let request = IndexRequest::Progress(indexes);
         let response = if node == self.cluster.identity.node {
             self.handle_request(0, request).await
@@ -315,15 +321,15 @@ impl Indexes {
     /// Handles an index request. `layout_version` is the sender's version of the assignment of
     /// partitions to nodes.
     pub async fn handle_request(&self, layout_version: u64, request: IndexRequest) -> Response {
-        let fields = self.store.fields();
+        let field_indexes = self.store.field_indexes();
         let response = match request {
             IndexRequest::Search(search) => self.search(layout_version, search).await,
             IndexRequest::Progress(indexes) => Ok(IndexResponse::Progress(
                 indexes
                     .iter()
-                    .map(|index| fields.built_partitions(index))
+                    .map(|index| field_indexes.built_partitions(index))
                     .collect(),
-                fields.failure(),
+                field_indexes.failure(),
             )),
         };
         match response {
@@ -341,52 +347,52 @@ impl Indexes {
         let me = self.cluster.identity.node;
         let partitions = search.partitions;
         let bucket = view
-            .bucket(search.index.bucket)
-            .ok_or(RefusalReason::NotYet)?;
+            .bucket_info(search.index.bucket)
+            .ok_or(RefusalReason::Unavailable)?;
         if !self.cluster.is_serving() {
-            return Err(RefusalReason::NotYet);
+            return Err(RefusalReason::Unavailable);
         }
 
         let is_unowned = |partition: &PartitionId| {
             !view
                 .assignment(*partition)
-                .read_quorum(bucket.numbers)
+                .read_quorum(bucket.replication)
                 .owners
                 .contains(&me)
         };
-        let unowned: Partitions = partitions.iter().filter(is_unowned).collect();
-        let response = if unowned.is_empty() {
+        let unowned_partitions: Partitions = partitions.iter().filter(is_unowned).collect();
+        let response = if unowned_partitions.is_empty() {
             let permit = self
                 .permits
                 .wait_for_rows_permit()
                 .await
-                .map_err(|_busy| RefusalReason::NotYet)?;
+                .map_err(|_busy| RefusalReason::Unavailable)?;
             let kv = self.kv.clone();
             let store = Arc::clone(&self.store);
             let search_task = worker::block("searching an index", move || {
                 let _permit = permit;
                 kv.wait_for_index_to_catch_up()
-                    .map(|()| store.search(&search))
+                    .map(|()| store.search_field_index(&search))
             });
             search_task
                 .await
                 .map_err(|error| PeerError::from(error).into_refusal())?
         } else {
-            IndexResponse::Unavailable(unowned)
+            IndexResponse::Unavailable(unowned_partitions)
         };
 
         // If a partition has moved, its rows may have been removed during the search.
         if has_moved(&self.control.view(), layout_version, partitions) {
-            Err(RefusalReason::Stale)
+            Err(RefusalReason::StaleEpoch)
         } else {
             Ok(response)
         }
     }
 
     /// How many indexes there are, and how many of them this machine has not built.
-    fn counts(&self) -> (u64, u64) {
+    fn total_and_unbuilt_counts(&self) -> (u64, u64) {
         let is_unbuilt =
-            |index: &Index| self.store.fields().built_partitions(index) != Partitions::ALL;
+            |index: &Index| self.store.field_indexes().built_partitions(index) != Partitions::ALL;
         self.control
             .state()
             .indexes()
@@ -395,10 +401,10 @@ impl Indexes {
             })
     }
 
-    fn finding(&self, me: Subject) -> Option<Finding> {
+    fn build_failure_finding(&self, me: Subject) -> Option<Finding> {
         let cause = format!(
             "The indexes on fields are incomplete: {}. Queries need the other machines.",
-            self.store.fields().failure()?
+            self.store.field_indexes().failure()?
         );
         let remedy = "Check the disk and its free space. The machine tries again every 10 s; `ringfort index ls BUCKET` shows how far it is.";
         Some(Finding::new(Code::IndexFailing, me, cause, remedy))
@@ -408,42 +414,42 @@ impl Indexes {
 impl Subsystem for Indexes {
     fn gauges(&self) -> Vec<Gauge> {
         let gauge = |name, help, value| Gauge { name, help, value };
-        let total = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         vec![
             gauge(
                 "ringfort_indexes_building",
                 "Indexes on fields that this machine has not built yet.",
-                self.counts().1,
+                self.total_and_unbuilt_counts().1,
             ),
             gauge(
                 "ringfort_indexes_bytes",
                 "Disk space of this machine's indexes on fields.",
-                self.store.fields().bytes(),
+                self.store.field_indexes().bytes(),
             ),
             gauge(
                 "ringfort_index_queries_total",
                 "Queries by an index through this machine.",
-                total(&self.queries),
+                load(&self.queries),
             ),
             gauge(
                 "ringfort_index_failed_queries_total",
                 "Those of them that got an error.",
-                total(&self.failed_queries),
+                load(&self.failed_queries),
             ),
         ]
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.finding(me).into_iter().collect()
+        self.build_failure_finding(me).into_iter().collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("indexes", async {
-            let (count, building) = self.counts();
-            let fields = self.store.fields();
+            let (count, building) = self.total_and_unbuilt_counts();
+            let field_indexes = self.store.field_indexes();
             let [queries, failed] =
                 [&self.queries, &self.failed_queries].map(|count| count.load(Ordering::Relaxed));
-            json!({ "count": count, "building": building, "bytes": fields.bytes(), "queries": queries, "failed": failed })
+            json!({ "count": count, "building": building, "bytes": field_indexes.bytes(), "queries": queries, "failed": failed })
         }))
     }
 }

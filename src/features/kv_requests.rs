@@ -1,4 +1,4 @@
-//! Builds the key ranges and the writes that features pass to `kv`.
+//! Builds the key ranges and the writes that features pass to the key-value layer.
 
 use ringfort_base::codec::Blob;
 use ringfort_kv::list::Range;

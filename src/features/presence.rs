@@ -60,13 +60,13 @@ pub struct Presence {
     first_new_bucket: BucketId,
     /// Held while presence is enabled for a bucket, so that concurrent first arrivals send only one
     /// control command.
-    start_lock: tokio::sync::Mutex<()>,
+    enable_lock: tokio::sync::Mutex<()>,
     renewals: AtomicU64,
     writes: AtomicU64,
-    failures: AtomicU64,
+    failure_count: AtomicU64,
 }
 
-/// What this node keeps in memory for one bucket with presence.
+/// What this node keeps in memory for one bucket in which presence is enabled.
 struct TrackedBucket {
     bucket: BucketId,
     /// The internal bucket that stores the presence rows.
@@ -75,7 +75,7 @@ struct TrackedBucket {
     local_leases: Mutex<Table>,
     /// The ids that are present in the whole cluster. This is `None` until all rows have been read,
     /// and while the watch on the rows is interrupted.
-    roster: Mutex<Option<Roster>>,
+    present_ids: Mutex<Option<Roster>>,
     departures: Mutex<departures::Departures>,
     /// An id's lock is held while this node reads and writes its own row for that id.
     id_locks: Vec<tokio::sync::Mutex<()>>,
@@ -84,7 +84,8 @@ struct TrackedBucket {
     last_contact: Mutex<BTreeMap<NodeId, SteadyTime>>,
     /// When this node began to track the bucket.
     tracked_since: SteadyTime,
-    /// The monotonic time after which the rows of unreachable nodes may be removed.
+    /// The monotonic time after which this node may remove the rows that unreachable nodes have
+    /// stored.
     sweep_not_before_ms: AtomicU64,
 }
 
@@ -105,7 +106,7 @@ impl TrackedBucket {
 
 impl Presence {
     pub fn new(runtime: &Runtime, kv: Keys, watches: Arc<Watches>) -> Self {
-        let first_new_bucket = BucketId(runtime.control.state().next_bucket);
+        let first_new_bucket = BucketId(runtime.control.state().next_bucket_id);
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
@@ -115,29 +116,33 @@ impl Presence {
             stopping: runtime.stopping.clone(),
             buckets: Default::default(),
             first_new_bucket,
-            start_lock: Default::default(),
+            enable_lock: Default::default(),
             renewals: Default::default(),
             writes: Default::default(),
-            failures: Default::default(),
+            failure_count: Default::default(),
         }
     }
 
-    /// Returns the in-memory state of a bucket, and starts its sweeper on first use. Returns `None`
-    /// if presence is not enabled for the bucket.
+    /// Returns the in-memory state of a bucket, and starts its background task on first use.
+    /// Returns `None` if presence is not enabled for the bucket.
     fn get_or_track_bucket(self: &Arc<Self>, bucket: BucketId) -> Option<Arc<TrackedBucket>> {
         let mut buckets = self.buckets.lock();
         let view = self.control.view();
         if let Some(tracked) = buckets.get(&bucket)
-            && view.bucket(tracked.rows_bucket).is_some()
+            && view.bucket_info(tracked.rows_bucket).is_some()
         {
             return Some(Arc::clone(tracked));
         }
 
         let tracked = Arc::new(TrackedBucket {
             bucket,
-            rows_bucket: view.state.buckets.get(&presence::rows_bucket(bucket))?.id,
+            rows_bucket: view
+                .state
+                .buckets
+                .get(&presence::rows_bucket_name(bucket))?
+                .id,
             local_leases: Mutex::default(),
-            roster: Mutex::default(),
+            present_ids: Mutex::default(),
             departures: Mutex::default(),
             id_locks: std::iter::repeat_with(Default::default)
                 .take(LOCK_STRIPES)
@@ -156,8 +161,9 @@ impl Presence {
         Some(tracked)
     }
 
-    /// Like [`Self::get_or_track_bucket`], but by name. If presence is not enabled for the bucket, first
-    /// refreshes the control state, because another node may have just enabled it.
+    /// Like [`Self::get_or_track_bucket`], but by name. If presence is not enabled for the bucket,
+    /// first refreshes this node's copy of the cluster configuration, because another node may have
+    /// just enabled it.
     async fn find_tracked_bucket(
         self: &Arc<Self>,
         bucket: &str,
@@ -180,13 +186,13 @@ impl Presence {
         caller: &Caller,
         bucket: &str,
     ) -> Result<Arc<TrackedBucket>, NodeError> {
-        let _guard = self.start_lock.lock().await;
-        let find = || {
+        let _guard = self.enable_lock.lock().await;
+        let find_tracked = || {
             Ok::<_, NodeError>(
                 self.get_or_track_bucket(self.control.view().value_bucket(bucket)?.id),
             )
         };
-        if find()?.is_none() {
+        if find_tracked()?.is_none() {
             self.free_bucket_slot(caller).await?;
             self.control
                 .submit(
@@ -196,9 +202,9 @@ impl Presence {
                     },
                 )
                 .await?;
-            self.control.group.catch_up().await?;
+            self.control.raft.catch_up().await?;
         }
-        find()?.ok_or(NodeError::Busy)
+        find_tracked()?.ok_or(NodeError::Busy)
     }
 
     /// Keeps an id present for `ttl_ms` from now. Returns whether that required a write. Fails if
@@ -226,11 +232,11 @@ impl Presence {
         let row = PresenceClaim {
             node: self.cluster.identity.node,
             ttl_ms,
-            since_ms: WallTime::now().as_millis(),
+            online_since_ms: WallTime::now().as_millis(),
             value,
         };
         self.renewals.fetch_add(1, Ordering::Relaxed);
-        // A renewal that the table can record in memory needs no write.
+        // A renewal that leaves the stored row valid is recorded only in memory.
         if tracked
             .local_leases
             .lock()
@@ -243,7 +249,7 @@ impl Presence {
             tracked
                 .local_leases
                 .lock()
-                .assign(id, caller_quota.number());
+                .assign_holder(id, caller_quota.owner_id());
         }
         let _guard = tracked.lock_id(id).await;
         // Renew again, because the entry may have expired during a long wait for the lock.
@@ -254,7 +260,7 @@ impl Presence {
 
         tracked.local_leases.lock().begin_check(id);
         let previous_rows =
-            Box::pin(self.apply_intent(&tracked, id, Intent::Hold(row.clone()))).await?;
+            Box::pin(self.apply_intent(&tracked, id, Intent::Claim(row.clone()))).await?;
         tracked.local_leases.lock().mark_stored(id, &row);
         Ok(previous_rows.is_some())
     }
@@ -270,19 +276,20 @@ impl Presence {
             .unwrap_or_default();
         self.record_sign_off(tracked.bucket, id);
 
-        // Notify the other nodes that had a row directly. Otherwise a renewal that reaches one of
-        // them before its watch event would be handled in memory, and would not recreate the row.
+        // Send a message to each other node that had a row, without waiting for its watch to report
+        // the deletion. Otherwise a renewal that reaches such a node first would be recorded only
+        // in memory, and would not recreate the row.
         let other_nodes = rows
             .iter()
             .map(|row| row.node)
             .filter(|node| *node != self.cluster.identity.node && self.cluster.is_up(*node));
-        let notice = || Request::PresenceRemoved {
+        let removal_request = || Request::PresenceRemoved {
             bucket: tracked.bucket,
             id: id.to_owned(),
         };
         join_all(other_nodes.map(|node| {
             self.cluster
-                .request(node, notice(), REPLICA_RESPONSE_TIMEOUT)
+                .request(node, removal_request(), REPLICA_RESPONSE_TIMEOUT)
         }))
         .await;
         Ok(())
@@ -323,21 +330,21 @@ impl Presence {
         intent: Intent,
     ) -> Result<Option<Vec<PresenceClaim>>, NodeError> {
         let key = tracked.index_key(id)?;
-        let stored = self.kv.read_key(&key, None).await?.unwrap_or_default();
-        let Some(Write { replaces, row }) =
-            presence::plan(&stored, &intent, |node| self.unreachable_ms(tracked, node))
-        else {
+        let stored_object = self.kv.read_key(&key, None).await?.unwrap_or_default();
+        let Some(Write { replaces, row }) = presence::plan_write(&stored_object, &intent, |node| {
+            self.unreachable_ms(tracked, node)
+        }) else {
             return Ok(None);
         };
 
         let put = |row: PresenceClaim| put_action("", Blob(row.encode().into()));
-        let bucket = presence::rows_bucket(tracked.bucket);
+        let bucket = presence::rows_bucket_name(tracked.bucket);
         let action = row.map_or(Action::Delete, put);
         self.kv
             .replace_internal(&bucket, &key, action, replaces)
             .await?;
         self.writes.fetch_add(1, Ordering::Relaxed);
-        Ok(Some(PresenceClaim::all_of(&stored)))
+        Ok(Some(PresenceClaim::all_of(&stored_object)))
     }
 }
 
@@ -345,7 +352,7 @@ impl Subsystem for Presence {
     fn levels(&self) -> Vec<(Series, u64)> {
         let present_count_sample = |(name, bucket): (&String, &Bucket)| {
             let tracked = self.buckets.lock().get(&bucket.id)?.clone();
-            let count = tracked.roster.lock().as_ref()?.size();
+            let count = tracked.present_ids.lock().as_ref()?.size();
             Some((
                 Series::new("devices", ("bucket", name), PRESENT, Measure::ClusterLevel),
                 count as u64,
@@ -364,40 +371,40 @@ impl Subsystem for Presence {
             buckets.iter().map(|tracked| count(tracked) as u64).sum()
         };
         let gauge = |name, help, value| Gauge { name, help, value };
-        let total =
+        let counter =
             |name, help, count: &AtomicU64| gauge(name, help, count.load(Ordering::Relaxed));
 
         vec![
             gauge(
                 "ringfort_presence_ids",
                 "Ids that are present in the cluster.",
-                sum(|tracked| tracked.roster.lock().as_ref().map_or(0, Roster::size)),
+                sum(|tracked| tracked.present_ids.lock().as_ref().map_or(0, Roster::size)),
             ),
             gauge(
                 "ringfort_presence_ids_here",
                 "Ids that renew at this machine.",
                 sum(|tracked| tracked.local_leases.lock().count()),
             ),
-            total(
+            counter(
                 "ringfort_presence_renewals_total",
                 "Arrivals and renewals.",
                 &self.renewals,
             ),
-            total(
+            counter(
                 "ringfort_presence_writes_total",
                 "Arrivals, changes and departures that were stored.",
                 &self.writes,
             ),
-            total(
+            counter(
                 "ringfort_presence_failures_total",
                 "Departures and readings of all ids that failed, and are tried again.",
-                &self.failures,
+                &self.failure_count,
             ),
         ]
     }
 }
 
-/// Starts a sweeper for each bucket with presence.
+/// Starts the background task of each bucket in which presence is enabled.
 impl Worker for Presence {
     const NAME: &str = "presence";
 

@@ -1,8 +1,9 @@
 //! Job queues. [`ringfort_proto::queue`] explains the protocol. This file enqueues jobs and handles
-//! workers' reports. A row is the stored value that holds all jobs of one group. A step is one
-//! atomic change of a row. A take is a worker's request to lease jobs. The module `take` finds jobs
-//! among the `offers` of the nodes that replicate the rows, `counts` feeds the console and the
-//! alarms, and `orders` has the operators' commands.
+//! workers' reports. A group is a set of jobs that run in order, and a row is the stored value that
+//! holds all jobs of one group. A step is one atomic change of a row. A take is a worker's request
+//! to lease jobs. A dead job has failed for good. The module `take` finds jobs among the `offers`
+//! of the nodes that replicate the rows, `counts` feeds the console and the alarms, and `orders`
+//! has the operators' commands.
 
 mod archive;
 mod blocked;
@@ -21,7 +22,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::due::DueRows;
+use crate::due::DueRowIndex;
 use crate::errors::corrupt;
 use crate::indexes::Indexes;
 use crate::watch::Watches;
@@ -30,8 +31,8 @@ use ringfort_base::id::{BucketId, NodeId, OpId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{checksum, rng};
 use ringfort_kv::Keys;
-use ringfort_observe::outcomes::{JOB_TRIES, NEW_JOBS, OK};
-use ringfort_proto::access::fleet::Target;
+use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, OK};
+use ringfort_proto::access::fleet::AccessTarget;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -77,7 +78,7 @@ pub struct Queues {
     kv: Keys,
     watches: Arc<Watches>,
     indexes: Arc<Indexes>,
-    due_rows: DueRows,
+    due_rows: DueRowIndex,
     queues_by_id: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
     /// The latest cluster-wide job counts of each queue.
     latest_counts: Mutex<BTreeMap<String, JobCounts>>,
@@ -86,12 +87,12 @@ pub struct Queues {
     blocked_groups: Mutex<BTreeMap<String, blocked::BlockedGroup>>,
     /// The queues whose dead jobs the app handles promptly, and which therefore raise no dead-job
     /// alarm.
-    dead_handled_by_app: Mutex<BTreeSet<String>>,
+    queues_with_dead_handler: Mutex<BTreeSet<String>>,
     debtors: charges::Debtors,
-    puts: AtomicU64,
-    takes: AtomicU64,
-    failures: AtomicU64,
-    releases: AtomicU64,
+    enqueued_jobs: AtomicU64,
+    leased_jobs: AtomicU64,
+    failed_attempts: AtomicU64,
+    released_leases: AtomicU64,
     /// The number of archived jobs that this node has deleted after their retention period.
     purged_jobs: AtomicU64,
 }
@@ -106,7 +107,7 @@ pub struct Queue {
     poller: tokio::sync::Mutex<take::Poller>,
     waiting_takes: AtomicUsize,
     /// A round-robin counter that spreads takes over the replicas.
-    next_owner: AtomicU64,
+    round_robin_counter: AtomicU64,
     /// When a worker last polled this node for a job, in cluster time.
     last_poll_ms: AtomicU64,
     cached_scan: Arc<tokio::sync::Mutex<Option<counts::CachedScan>>>,
@@ -127,10 +128,10 @@ pub fn check_access(
     group: Option<&str>,
 ) -> Result<(), NodeError> {
     let (target, reason) = match group {
-        _ if caller.is_app() => (Target::Prefix(b""), "this queue is outside"),
-        Some(group) => (Target::Key(group.as_bytes()), "this group is outside"),
+        _ if caller.is_app() => (AccessTarget::Prefix(b""), "this queue is outside"),
+        Some(group) => (AccessTarget::Key(group.as_bytes()), "this group is outside"),
         None => (
-            Target::Prefix(b""),
+            AccessTarget::Prefix(b""),
             "without a `group` this needs the whole queue",
         ),
     };
@@ -170,7 +171,7 @@ impl Queues {
             clock: runtime.clock.clone(),
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
-            due_rows: DueRows::new(runtime, kv.clone(), |_, value| {
+            due_rows: DueRowIndex::new(runtime, kv.clone(), |_, value| {
                 QueueRow::decode(value).is_some()
             }),
             kv,
@@ -179,12 +180,12 @@ impl Queues {
             queues_by_id: Mutex::default(),
             latest_counts: Mutex::default(),
             blocked_groups: Mutex::default(),
-            dead_handled_by_app: Mutex::default(),
+            queues_with_dead_handler: Mutex::default(),
             debtors: charges::Debtors::default(),
-            puts: AtomicU64::new(0),
-            takes: AtomicU64::new(0),
-            failures: AtomicU64::new(0),
-            releases: AtomicU64::new(0),
+            enqueued_jobs: AtomicU64::new(0),
+            leased_jobs: AtomicU64::new(0),
+            failed_attempts: AtomicU64::new(0),
+            released_leases: AtomicU64::new(0),
             purged_jobs: AtomicU64::new(0),
         }
     }
@@ -215,8 +216,8 @@ impl Queues {
             owners: Mutex::default(),
             poller: Default::default(),
             waiting_takes: AtomicUsize::new(0),
-            next_owner: AtomicU64::new(0),
-            last_poll_ms: AtomicU64::new(self.cluster.time_ms()),
+            round_robin_counter: AtomicU64::new(0),
+            last_poll_ms: AtomicU64::new(self.cluster.earliest_time_ms()),
             cached_scan: Arc::default(),
         };
         Arc::clone(
@@ -228,7 +229,7 @@ impl Queues {
     }
 
     /// All queues except those that are being restored.
-    fn open_queues(&self) -> Vec<Arc<Queue>> {
+    fn available_queues(&self) -> Vec<Arc<Queue>> {
         let view = self.control.view();
         let queues = view
             .state
@@ -244,7 +245,7 @@ impl Queues {
     async fn apply_step(&self, key: &IndexKey, step: QueueStep) -> Result<Reply, NodeError> {
         self.cluster.wait_for_time().await?;
         match self.kv.strong().apply_queue_step(key, step).await? {
-            Reply::Full => Err(NodeError::GroupFull),
+            Reply::Full => Err(NodeError::JobGroupFull),
             Reply::Stale => Err(NodeError::StaleReceipt),
             Reply::IdempotencyKeyReused => Err(Refusal::OpReused.into()),
             Reply::Unreadable => Err(corrupt_row_error()),
@@ -276,7 +277,7 @@ impl Queues {
             return Ok(());
         };
         if caller.is_app() && completed_lease.is_none() {
-            return match Box::pin(self.excess_bytes(queue, key)).await? {
+            return match Box::pin(self.chargeable_row_bytes(queue, key)).await? {
                 0 => Ok(()),
                 bytes => quota.admit_write(bytes),
             };
@@ -290,7 +291,7 @@ impl Queues {
         .await?;
         let row = value
             .as_ref()
-            .and_then(|sibling| sibling.live(0))
+            .and_then(|sibling| sibling.live_value(0))
             .map_or(&[][..], |(_, body)| &body.0);
         let completes_job = |row: QueueRow| {
             row.jobs
@@ -305,26 +306,26 @@ impl Queues {
 
     /// Returns how many bytes beyond [`UNCHARGED_ROW_BYTES`] a put into this group rewrites.
     /// Prefers the local replica, which is accurate enough and saves a quorum read.
-    pub async fn excess_bytes(&self, queue: &str, group: &str) -> Result<usize, NodeError> {
+    pub async fn chargeable_row_bytes(&self, queue: &str, group: &str) -> Result<usize, NodeError> {
         let key = self.by_name(queue).await?.row_key(group)?;
         let excess = |value: Option<&Sibling>| {
             value
-                .and_then(|sibling| sibling.live(0))
+                .and_then(|sibling| sibling.live_value(0))
                 .map_or(0, |(_, row)| {
                     row.0.len().saturating_sub(UNCHARGED_ROW_BYTES)
                 })
         };
 
         if self.kv.owns(&key)
-            && let Ok(local) = self.store.read(&key)
+            && let Ok(local_object) = self.store.read(&key)
         {
-            return Ok(excess(local.as_deref().and_then(cell::value)));
+            return Ok(excess(local_object.as_deref().and_then(cell::value)));
         }
         Ok(excess(self.kv.strong().read(&key).await?.as_ref()))
     }
 
-    /// Enqueues a job. `idempotency_key` is scoped to its sender. `parent_run` is set if the put
-    /// comes from a running job of the app.
+    /// Enqueues a job. `idempotency_key` is scoped to the client that sent it. `parent_run` is set
+    /// if a running job of the app enqueues the new job.
     pub async fn put(
         &self,
         queue: &str,
@@ -344,8 +345,8 @@ impl Queues {
 
         self.disk.check_space()?;
         if let Some(ttl_ms) = job.ttl_ms
-            && job.since_ms.is_none()
-            && !self.cluster.wait_for_time().await?.can_measure(ttl_ms)
+            && job.enqueued_ms.is_none()
+            && !self.cluster.wait_for_time().await?.can_measure_ttl(ttl_ms)
         {
             return Err(NodeError::ClockDisputed);
         }
@@ -376,7 +377,7 @@ impl Queues {
         let (Reply::Put(job) | Reply::Duplicate(job)) = reply else {
             return Err(NodeError::Unknown);
         };
-        self.puts
+        self.enqueued_jobs
             .fetch_add(reply.is_a_change().into(), Ordering::Relaxed);
         self.record_outcome(
             &queue,
@@ -409,7 +410,7 @@ impl Queues {
     async fn apply_report(
         &self,
         queue: &Queue,
-        Receipt { take, id }: &Receipt,
+        Receipt { take_id, id }: &Receipt,
         mut report: Report,
         next_lease: Option<LeaseTerms>,
     ) -> Result<Reply, NodeError> {
@@ -420,7 +421,7 @@ impl Queues {
                 options::check_duration("delay", *delay_ms)?;
                 error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
             }
-            Report::Charge { error } | Report::Defer { reason: error, .. } => {
+            Report::FailAndCountAttempt { error } | Report::Defer { reason: error, .. } => {
                 error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
             }
             Report::Extend { lease_ms } => {
@@ -428,38 +429,41 @@ impl Queues {
                     options::check_lease(lease_ms)?;
                 }
             }
-            Report::Done | Report::Release | Report::Save(_) => {}
+            Report::Done | Report::Release | Report::SaveProgress(_) => {}
         }
 
-        let is_failure = matches!(report, Report::Fail { .. } | Report::Charge { .. });
+        let is_failure = matches!(
+            report,
+            Report::Fail { .. } | Report::FailAndCountAttempt { .. }
+        );
         let is_release = matches!(report, Report::Release | Report::Defer { .. });
         let ends_attempt = is_failure || matches!(report, Report::Done);
         let step = match next_lease {
             Some(next_lease) => QueueStep::ReportAndTake {
                 job: id.job,
-                take: *take,
+                take: *take_id,
                 report,
-                next: next_lease,
+                next_lease,
             },
             None => QueueStep::Report {
                 job: id.job,
-                take: *take,
+                take: *take_id,
                 report,
             },
         };
         let reply = self.apply_step(&queue.row_key(&id.key)?, step).await?;
 
-        self.releases.fetch_add(
+        self.released_leases.fetch_add(
             (is_release && reply.is_a_change()).into(),
             Ordering::Relaxed,
         );
-        self.failures.fetch_add(
+        self.failed_attempts.fetch_add(
             (is_failure && reply.is_a_change()).into(),
             Ordering::Relaxed,
         );
         self.record_outcome(
             queue,
-            JOB_TRIES,
+            JOB_ATTEMPTS,
             if is_failure { "failed" } else { OK },
             (ends_attempt && reply.is_a_change()).into(),
         );
@@ -469,11 +473,11 @@ impl Queues {
     /// Sets whether the app handles this queue's dead jobs itself, which suppresses the dead-job
     /// alarm.
     pub fn set_app_handles_dead_jobs(&self, name: &str, is_handled_by_app: bool) {
-        let mut dead_handled_by_app = self.dead_handled_by_app.lock();
+        let mut app_handled_queues = self.queues_with_dead_handler.lock();
         if is_handled_by_app {
-            dead_handled_by_app.insert(name.to_owned());
+            app_handled_queues.insert(name.to_owned());
         } else {
-            dead_handled_by_app.remove(name);
+            app_handled_queues.remove(name);
         }
     }
 
@@ -493,11 +497,12 @@ impl Queues {
     /// Advances a row to the current time, then archives or purges its dead jobs.
     async fn advance_row(self: Arc<Self>, key: IndexKey) {
         if self.apply_step(&key, QueueStep::Advance).await.is_ok() {
-            let _retried_by_next_search = Box::pin(self.archive_or_purge(&key)).await;
+            // After a failure, the next search for expired timers finds the row again.
+            let _archive_result = Box::pin(self.archive_or_purge(&key)).await;
         }
     }
 
-    async fn request_from(
+    async fn send_request(
         self: &Arc<Self>,
         node: NodeId,
         queue: BucketId,
@@ -524,8 +529,11 @@ impl Queues {
         request: QueueRequest,
     ) -> QueueResponse {
         let cached_queue = self.queues_by_id.lock().get(&id).cloned();
-        let queue =
-            cached_queue.or_else(|| self.open_queues().into_iter().find(|queue| queue.id == id));
+        let queue = cached_queue.or_else(|| {
+            self.available_queues()
+                .into_iter()
+                .find(|queue| queue.id == id)
+        });
         let Some(queue) = queue else {
             return QueueResponse::Unavailable;
         };
@@ -535,13 +543,13 @@ impl Queues {
 
         let response = match request {
             QueueRequest::Offer { now_ms, limit } => self
-                .offer(&queue, now_ms, limit)
+                .offer_rows(&queue, now_ms, limit)
                 .await
                 .map(QueueResponse::Offer),
             QueueRequest::Wait { now_ms } => self
                 .wait_for_offer(&queue, now_ms)
                 .await
-                .map(|()| QueueResponse::Waited),
+                .map(|()| QueueResponse::WaitEnded),
             QueueRequest::Charge { device, bytes } => Ok(self.handle_charge(device, bytes)),
             QueueRequest::Count {
                 partitions,
@@ -569,15 +577,15 @@ impl Queues {
     }
 }
 
-/// Handles the rows that have a timer due, and counts jobs. Each call of `work` runs until the set
-/// of queues changes.
+/// Advances the rows whose timer has expired, and counts jobs. Each call of `work` runs until the
+/// set of queues changes.
 impl Worker for Queues {
     const NAME: &str = "queues";
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
         let mut control_changes = self.control.watch_index();
-        let open_queues = self.open_queues();
+        let open_queues = self.available_queues();
         self.queues_by_id
             .lock()
             .retain(|id, _| open_queues.iter().any(|queue| queue.id == *id));
@@ -600,7 +608,7 @@ impl Worker for Queues {
             .iter()
             .map(|finder| finder.run(|key| Arc::clone(self).advance_row(key.clone())));
         let queues_unchanged = || {
-            self.open_queues()
+            self.available_queues()
                 .iter()
                 .map(|queue| queue.id)
                 .eq(open_queues.iter().map(|queue| queue.id))

@@ -1,6 +1,7 @@
-//! The register service. A program acquires (takes) an id, saves state under it and releases it.
-//! [`ringfort_proto::register`] explains how fencing tokens ensure that only the current holder of
-//! an id can save.
+//! The register service. A register is a bucket whose keys ("ids") are locks with attached state. A
+//! client program acquires ("takes") an id, saves state under it and releases it. Each take issues
+//! a higher fencing token ("fence"). [`ringfort_proto::register`] explains how fencing tokens
+//! ensure that only the current holder of an id can save.
 
 mod health;
 mod programs;
@@ -62,10 +63,11 @@ pub struct RegisterCounts {
     pub takeovers: u64,
     pub saves: u64,
     pub refused_saves: u64,
-    /// The number of refused states that were deleted to make room for newer ones of the same id.
+    /// The state of a refused save is stored for recovery. This counts the stored states that were
+    /// deleted to make room for newer ones of the same id.
     pub evicted_states: u64,
     /// The register name and the monotonic time of the last refused save.
-    pub last_refused: Option<(String, SteadyTime)>,
+    pub last_refused_save: Option<(String, SteadyTime)>,
 }
 
 #[derive(Debug)]
@@ -76,7 +78,7 @@ pub enum TakeOutcome {
         state: Option<SavedState>,
     },
     /// Another running program holds the id.
-    Held(Box<IdView>),
+    HeldByOther(Box<IdView>),
 }
 
 #[derive(Debug)]
@@ -85,28 +87,31 @@ pub enum SaveOutcome {
         etag: String,
     },
     /// The save used an outdated fencing token. `fence` is the current token. The refused state is
-    /// stored for recovery, under the name in the second field.
+    /// stored for recovery, under `refused_state_name`.
     Fenced {
         fence: u64,
         refused_state_name: String,
     },
     /// The fencing token is current, but the state has changed since the caller read it. `etag` is
     /// the current ETag.
-    Changed {
+    EtagMismatch {
         etag: String,
     },
 }
 
 #[derive(Debug)]
 pub enum ReleaseOutcome {
-    Done,
-    Fenced { fence: u64 },
+    Released,
+    /// The release used an outdated fencing token. `fence` is the current token.
+    Fenced {
+        fence: u64,
+    },
 }
 
 /// The row of an id, with what is needed to replace it conditionally.
-struct FoundRow {
-    /// A view of the control state from after the read, so that its fence floor is at least as new
-    /// as the row.
+struct LoadedRow {
+    /// The cluster's metadata. It is fetched after the row, so that `fence_floor`, which comes from
+    /// it, is at least as new as the row.
     view: Arc<View>,
     key: IndexKey,
     /// Fencing tokens up to and including this value are void.
@@ -116,11 +121,12 @@ struct FoundRow {
     row: RegisterRow,
 }
 
-/// Returns the register's fence floor: fencing tokens up to and including this value are void.
+/// Returns the register's fence floor: fencing tokens up to and including this value are void. The
+/// floor is raised when rows may have been rolled back, as in a restore.
 fn fence_floor_of(view: &View, key: &IndexKey) -> u64 {
     view.state
         .sections
-        .fences
+        .fence_floors
         .floors
         .get(&key.bucket())
         .copied()
@@ -141,7 +147,7 @@ fn register_bucket<'v>(view: &'v View, name: &str) -> Result<&'v Bucket, NodeErr
 }
 
 fn from_json<T: serde::de::DeserializeOwned>(value: &Sibling) -> Result<T, NodeError> {
-    let body = value.live(0).map_or(&[][..], |(_, body)| &body.0);
+    let body = value.live_value(0).map_or(&[][..], |(_, body)| &body.0);
     serde_json::from_slice(body).map_err(|error| corrupt(format!("no row of a register: {error}")))
 }
 
@@ -188,7 +194,7 @@ impl Registers {
         ))
     }
 
-    async fn read_row(&self, name: &str, id: &Key) -> Result<FoundRow, NodeError> {
+    async fn read_row(&self, name: &str, id: &Key) -> Result<LoadedRow, NodeError> {
         let key = self.index_key(name, id).await?;
         let value = self.kv.strong().read(&key).await?;
         let view = self.control.view();
@@ -197,7 +203,7 @@ impl Registers {
             .map(from_json)
             .transpose()?
             .unwrap_or_default();
-        Ok(FoundRow {
+        Ok(LoadedRow {
             fence_floor: fence_floor_of(&view, &key),
             view,
             key,
@@ -211,7 +217,7 @@ impl Registers {
     async fn replace_row(
         &self,
         name: &str,
-        current: &FoundRow,
+        current: &LoadedRow,
     ) -> Result<Option<String>, NodeError> {
         let if_match = current.etag.clone().map(|etag| vec![etag]);
 
@@ -228,12 +234,12 @@ impl Registers {
         )?;
         match Box::pin(self.kv.write_strong(&current.key, update)).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(None),
-            // The floor rose during the write, so this row's fencing token is void. It may also
-            // duplicate a token whose row was lost, for example in a restore.
+            // The fence floor rose during the write, so this row's fencing token is void. It may
+            // also duplicate a token whose row was lost, for example in a restore.
             Ok(_) if fence_floor_of(&self.control.view(), &current.key) != current.fence_floor => {
                 Ok(None)
             }
-            written => Ok(Some(written?.1)),
+            write_result => Ok(Some(write_result?.1)),
         }
     }
 
@@ -249,7 +255,7 @@ impl Registers {
         let started_at = SteadyTime::now();
         let session_id = session.to_string();
         if !caller.may(Need::Data) {
-            Box::pin(self.programs.check_is_known(session, &session_id)).await?;
+            Box::pin(self.programs.check_session_is_known(session, &session_id)).await?;
         }
 
         loop {
@@ -262,8 +268,9 @@ impl Registers {
             if let Some(etag) = current.etag.clone()
                 && holder == Some(session_id.as_str())
             {
-                // An earlier release by this holder may have timed out and still be in flight. A
-                // settled read ensures that it cannot take effect after this grant.
+                // An earlier release by this holder may have timed out and still be in flight.
+                // `read_settled` first decides every pending write, so the release cannot take
+                // effect after this grant.
                 let settled_value = Box::pin(self.kv.strong().read_settled(&current.key)).await?;
                 if settled_value.is_some_and(|value| operation::etag(value.dot) == etag) {
                     return Ok(TakeOutcome::Taken {
@@ -278,20 +285,23 @@ impl Registers {
             }
 
             if let Some(holder) = holder
-                && let Some(silent_ms) = Box::pin(self.programs.challenge(holder)).await?
+                && let Some(silent_ms) =
+                    Box::pin(self.programs.check_holder_liveness(holder)).await?
             {
                 let mut view = self.view_of(id, &current).await;
                 if let Some(holder) = &mut view.holder {
                     holder.silent_ms = Some(silent_ms);
                 }
 
-                return Ok(TakeOutcome::Held(Box::new(view)));
+                return Ok(TakeOutcome::HeldByOther(Box::new(view)));
             }
 
             let is_takeover = holder.is_some();
-            current
-                .row
-                .take(session, current.fence_floor, self.cluster.time_ms());
+            current.row.take(
+                session,
+                current.fence_floor,
+                self.cluster.earliest_time_ms(),
+            );
             if let Some(etag) = self.replace_row(name, &current).await? {
                 let mut counts = self.counts.lock();
                 counts.takes += 1;
@@ -335,7 +345,7 @@ impl Registers {
             let etag = match current.etag.clone() {
                 Some(etag) if current.row.may_save(fence, current.fence_floor) => etag,
                 _ => {
-                    Box::pin(self.drop_oldest_refused(&current.key, fence, &state)).await?;
+                    Box::pin(self.evict_refused_states(&current.key, fence, &state)).await?;
                     let refused_state_name = Box::pin(self.store_refused(
                         &current.key,
                         caller.name.to_string(),
@@ -346,7 +356,7 @@ impl Registers {
 
                     let mut counts = self.counts.lock();
                     counts.refused_saves += 1;
-                    counts.last_refused = Some((name.to_owned(), SteadyTime::now()));
+                    counts.last_refused_save = Some((name.to_owned(), SteadyTime::now()));
                     return Ok(SaveOutcome::Fenced {
                         fence: current.row.fence,
                         refused_state_name,
@@ -361,7 +371,7 @@ impl Registers {
                 return Ok(if is_repeat {
                     SaveOutcome::Saved { etag }
                 } else {
-                    SaveOutcome::Changed { etag }
+                    SaveOutcome::EtagMismatch { etag }
                 });
             }
 
@@ -393,19 +403,19 @@ impl Registers {
                     && fence > current.fence_floor
                     && !(drops_state && row.size().is_some());
                 return Ok(if is_repeat {
-                    ReleaseOutcome::Done
+                    ReleaseOutcome::Released
                 } else {
                     ReleaseOutcome::Fenced { fence: row.fence }
                 });
             }
 
-            row.free();
+            row.release();
             if drops_state {
                 row.set_state(None);
             }
 
             if self.replace_row(name, &current).await?.is_some() {
-                return Ok(ReleaseOutcome::Done);
+                return Ok(ReleaseOutcome::Released);
             }
 
             check_retry_budget(started_at)?;
@@ -413,8 +423,13 @@ impl Registers {
     }
 
     /// Frees an id on behalf of an operator, whichever program holds it.
-    pub async fn free(&self, caller: &Caller, name: &str, id: &Key) -> Result<(), NodeError> {
-        self.audit(caller, "frees an id", name, id).await?;
+    pub async fn force_release(
+        &self,
+        caller: &Caller,
+        name: &str,
+        id: &Key,
+    ) -> Result<(), NodeError> {
+        self.record_audit(caller, "frees an id", name, id).await?;
         let started_at = SteadyTime::now();
 
         loop {
@@ -423,7 +438,7 @@ impl Registers {
                 return Ok(());
             }
 
-            current.row.free();
+            current.row.release();
             if self.replace_row(name, &current).await?.is_some() {
                 return Ok(());
             }
@@ -434,7 +449,7 @@ impl Registers {
 
     /// Writes the audit entry, which must precede the change. The entry contains only a hash of the
     /// id, because ids may identify people.
-    async fn audit(
+    async fn record_audit(
         &self,
         caller: &Caller,
         action_text: &str,
@@ -446,7 +461,7 @@ impl Registers {
         self.control
             .record_audit(
                 caller,
-                AuditAction::WriteData.on(ResourceKind::Bucket, name),
+                AuditAction::WriteData.on_resource(ResourceKind::Bucket, name),
                 description,
             )
             .await

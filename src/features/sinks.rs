@@ -2,7 +2,8 @@
 //! entry to the bucket's change log (see `kv/entries.rs`). [`ringfort_proto::change_log`] explains
 //! the protocol. Here, `tracker` saves the delivery progress and frees log space, `push` and `pull`
 //! deliver entries, and `copy` logs the values that a bucket held before the sink existed.
-//! `balance` reports the progress of all partitions, and `orders` applies operator commands to it.
+//! `balance` counts each hour's changes by delivery outcome, and `orders` applies operator commands
+//! such as resend. Each partition of a log is delivered by one of the nodes that replicate it.
 
 mod balance;
 mod copy;
@@ -39,9 +40,9 @@ use ringfort_net::call::Endpoint;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::applied::Applied;
 use ringfort_proto::change_log::backlog::Backlog;
-use ringfort_proto::change_log::entry::Slot;
+use ringfort_proto::change_log::entry::LogKey;
 use ringfort_proto::change_log::pace;
-use ringfort_proto::change_log::request::{SinkRequest, SinkResponse, Status};
+use ringfort_proto::change_log::request::{NodeSinkStatus, SinkRequest, SinkResponse};
 use ringfort_proto::change_log::sink::{self, Document, Sink, SinkCommand};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::message::{Request, Response};
@@ -59,7 +60,7 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_store::partition::open::DiskStore;
 
 use crate::app_jobs::AppJobs;
-use crate::errors::invalid;
+use crate::errors::invalid_field_error;
 use ringfort_runtime::outcomes::Outcomes;
 
 pub const BATCH_EVENTS_MAX: usize = pace::ENTRIES_MAX;
@@ -79,20 +80,21 @@ pub struct SinkService {
     settings: watch::Receiver<Arc<Settings>>,
     stopping: Stopping,
     outboxes: Arc<outboxes::Outboxes>,
+    /// An in-memory index of this node's log entries, and of which ones are still to be delivered.
     backlog: Mutex<Backlog>,
     /// The members that were up when this node last worked out which partitions it delivers.
     last_seen_members_up: Mutex<Vec<NodeId>>,
     /// Whether the backlog has been loaded from the disk.
-    is_loaded: AtomicBool,
+    is_backlog_loaded: AtomicBool,
     /// When the last save of the delivery progress began. The lock serializes saves, so that each
-    /// one replaces its predecessor.
+    /// save replaces the previous one.
     save_lock: tokio::sync::Mutex<SteadyTime>,
     /// Serializes leases, so that two pull consumers get different entries.
     lease_lock: tokio::sync::Mutex<()>,
     /// The last error of each failing sink, by sink name.
     last_errors: Mutex<BTreeMap<String, String>>,
     /// The most recent backlog counts, cached for alarms and metrics.
-    status: Mutex<Status>,
+    cached_status: Mutex<NodeSinkStatus>,
     delivered_changes: AtomicU64,
     failed_requests: AtomicU64,
 }
@@ -101,8 +103,11 @@ pub struct SinkService {
 pub enum SinkAction {
     Pause,
     Resume,
+    /// Sends all current values of the sink's buckets again.
     Copy,
-    Remove { accept_loss: bool },
+    Remove {
+        accept_loss: bool,
+    },
 }
 
 /// A feed, which is the stream of one bucket's changes to one sink. `id` identifies the feed, and
@@ -119,7 +124,7 @@ fn feeds_of(state: &State, sink: &Sink) -> Vec<BucketFeed> {
         Some(BucketFeed {
             bucket: bucket.clone(),
             id: feed.id,
-            log: state.log_id(bucket)?,
+            log: state.change_log_id(bucket)?,
         })
     };
     sink.feeds.iter().filter_map(bucket_feed).collect()
@@ -137,7 +142,9 @@ fn feeds_by_name(state: &State, name: &str) -> Vec<BucketFeed> {
 /// site.
 fn user_sinks(state: &State) -> impl Iterator<Item = (&String, &Sink)> {
     let sinks = &state.sections.sinks.by_name;
-    sinks.iter().filter(|(name, _)| *name != sink::SITE)
+    sinks
+        .iter()
+        .filter(|(name, _)| *name != sink::SITE_SINK_NAME)
 }
 
 /// Whether a caller may define sinks. A sink sends stored values out of the cluster, so the caller
@@ -147,7 +154,7 @@ pub fn may_define(caller: &Caller) -> bool {
 }
 
 /// Hides the cluster's internal sinks by reporting them as not found.
-pub fn check_name(name: &str) -> Result<(), NodeError> {
+pub fn check_not_internal(name: &str) -> Result<(), NodeError> {
     if name.starts_with('~') {
         Err(Reason::NotFound
             .because(format!("there is no sink `{name}`"))
@@ -172,11 +179,11 @@ impl SinkService {
             stopping: runtime.stopping.clone(),
             backlog: Default::default(),
             last_seen_members_up: Default::default(),
-            is_loaded: Default::default(),
+            is_backlog_loaded: Default::default(),
             save_lock: Default::default(),
             lease_lock: Default::default(),
             last_errors: Default::default(),
-            status: Default::default(),
+            cached_status: Default::default(),
             delivered_changes: Default::default(),
             failed_requests: Default::default(),
         }
@@ -191,29 +198,29 @@ impl SinkService {
     ) -> Result<PutSinkOutcome, NodeError> {
         caller.check(Need::Data)?;
         let definition = document.parse()?;
-        let authorization = document.authorization(&definition)?;
+        let authorization = document.authorization_header(&definition)?;
 
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         let view = self.control.view();
         let mut new_secret = None;
         for bucket in &document.buckets {
             view.value_bucket(bucket)?;
         }
 
-        let existing = view.state.sink(name).ok();
+        let existing_sink = view.state.sink(name).ok();
         if let Some(url) = definition.http_url() {
-            Endpoint::new(url, &self.settings.borrow().may_call)
-                .map_err(|reason| invalid("to", reason))?;
+            Endpoint::new(url, &self.settings.borrow().outbound_allowlist)
+                .map_err(|reason| invalid_field_error("to", reason))?;
             if document.secret.is_none()
-                && existing.is_none_or(|existing| existing.secret.is_none())
+                && existing_sink.is_none_or(|existing_sink| existing_sink.secret.is_none())
             {
                 let key = rng::array::<32>().map_err(NodeError::io("making a secret"))?;
                 new_secret = Some(sink::encode_secret(&key));
             }
         }
 
-        if let Some(existing) = existing {
-            let removed_feeds = feeds_of(&view.state, existing)
+        if let Some(existing_sink) = existing_sink {
+            let removed_feeds = feeds_of(&view.state, existing_sink)
                 .into_iter()
                 .filter(|bucket_feed| !document.buckets.contains(&bucket_feed.bucket));
 
@@ -226,7 +233,7 @@ impl SinkService {
         let buckets = document.buckets;
         let secret = document.secret.or(new_secret.clone().map(Secret::new));
         let command = match document.authorization {
-            Some(_) => SinkCommand::PutAuthorized {
+            Some(_) => SinkCommand::PutWithAuthorization {
                 name,
                 buckets,
                 definition,
@@ -242,7 +249,7 @@ impl SinkService {
             },
         };
 
-        let is_new = self.control.submit(caller, Command::Sink(command)).await? == Applied::Made;
+        let is_new = self.control.submit(caller, Command::Sink(command)).await? == Applied::Created;
         Ok(PutSinkOutcome {
             is_new,
             secret: new_secret,
@@ -270,7 +277,7 @@ impl SinkService {
                 name,
                 paused: action == SinkAction::Pause,
             },
-            SinkAction::Copy => SinkCommand::Copy { name },
+            SinkAction::Copy => SinkCommand::StartFullCopy { name },
             SinkAction::Remove { .. } => SinkCommand::Remove { name },
         };
         self.control
@@ -279,10 +286,11 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Fails unless all changes of a bucket have reached its change log, so that the bucket's rows
-    /// can be removed without its sinks missing a change.
+    /// Fails unless all changes of a bucket have moved from its outboxes (see `count_outboxes`) to
+    /// its change log. The bucket's rows can then be removed without its sinks missing a change.
     pub async fn wait_for_outboxes(&self, bucket: &str) -> Result<(), NodeError> {
-        if self.control.state().log_id(bucket).is_none() || self.count_outboxes(bucket).await? == 0
+        if self.control.state().change_log_id(bucket).is_none()
+            || self.count_outboxes(bucket).await? == 0
         {
             return Ok(());
         }
@@ -293,9 +301,9 @@ impl SinkService {
             .into())
     }
 
-    /// Counts the keys with a non-empty outbox. The outbox of a strong key holds its versions until
-    /// they are in the change log, and briefly afterwards, so a count above zero is repeated after
-    /// a pause.
+    /// Counts the keys with a non-empty outbox. Each key of a strongly consistent bucket has an
+    /// outbox, which holds the key's new versions until they are in the change log. An outbox is
+    /// emptied a moment later, so this function waits and counts again if it finds any.
     async fn count_outboxes(&self, bucket: &str) -> Result<u64, NodeError> {
         let mut count = 0;
         for pause_ms in [0, 100, 1000] {
@@ -344,8 +352,8 @@ impl SinkService {
         }
     }
 
-    /// Returns a sink and its feeds. If the local control state lacks the sink, this node first
-    /// catches up with the leader, because another node may just have created the sink.
+    /// Returns a sink and its feeds. If this node does not know the sink, it first catches up with
+    /// the Raft leader, because another node may just have created the sink.
     async fn find_sink(&self, name: &str) -> Result<(Sink, Vec<BucketFeed>), NodeError> {
         if self.control.state().sink(name).is_err() {
             self.control.catch_up_if_possible().await;
@@ -355,15 +363,15 @@ impl SinkService {
         Ok((sink.clone(), feeds_of(&state, sink)))
     }
 
-    /// Locks the backlog, after applying the log events that have become durable since the last
-    /// call.
+    /// Locks the backlog, after updating it with the writes to the change logs that have become
+    /// durable since the last call.
     fn backlog(&self) -> MutexGuard<'_, Backlog> {
         let mut backlog = self.backlog.lock();
         for event in self.store.log_events().take() {
             match event {
                 (slot, Some(bytes)) => backlog.on_stored(slot, bytes),
-                (Slot::Entry(id), None) => backlog.on_removed(id),
-                (Slot::Progress(_), None) => {}
+                (LogKey::Entry(id), None) => backlog.on_removed(id),
+                (LogKey::Progress(_), None) => {}
             }
         }
         backlog
@@ -426,11 +434,11 @@ impl SinkService {
                 self.read_changed_progress();
                 SinkResponse::Status(self.count_backlog())
             }
-            SinkRequest::Save if self.save_progress().await => SinkResponse::Done,
-            SinkRequest::Save => SinkResponse::Unavailable,
+            SinkRequest::SaveProgress if self.save_progress().await => SinkResponse::Done,
+            SinkRequest::SaveProgress => SinkResponse::Unavailable,
             SinkRequest::CountOutstanding { feed, log } => {
                 self.read_changed_progress();
-                let count = self.backlog().count(feed, log);
+                let count = self.backlog().feed_counts(feed, log);
                 SinkResponse::OutstandingCount(
                     count.waiting + count.parked,
                     self.last_seen_members_up.lock().clone(),
@@ -442,42 +450,46 @@ impl SinkService {
                 last_hour,
             } => {
                 let backlog = self.backlog();
-                let held_entries = backlog
-                    .held(log)
+                let stored_entries = backlog
+                    .held_entries(log)
                     .filter(|(segment, _)| (first_hour..=last_hour).contains(&segment.hour));
-                SinkResponse::Stored(
-                    held_entries
-                        .map(|(segment, held_entries)| (segment, held_entries.clone()))
+                SinkResponse::StoredEntries(
+                    stored_entries
+                        .map(|(segment, stored_entries)| (segment, stored_entries.clone()))
                         .collect(),
                 )
             }
-            SinkRequest::Parked { sink, after, limit } => self.handle_parked(&sink, after, limit),
-            SinkRequest::Waiting { sink, after, limit } => self.handle_waiting(&sink, after, limit),
-            SinkRequest::Leased { sink, lease } => self.handle_leased(&sink, lease),
-            SinkRequest::Withhold { sink, lease, keys } => {
+            SinkRequest::ListParked { sink, after, limit } => {
+                self.handle_list_parked(&sink, after, limit)
+            }
+            SinkRequest::ListWaiting { sink, after, limit } => {
+                self.handle_list_waiting(&sink, after, limit)
+            }
+            SinkRequest::ListLeased { sink, lease } => self.handle_list_leased(&sink, lease),
+            SinkRequest::WithholdKeys { sink, lease, keys } => {
                 self.handle_withhold(&sink, lease, &keys)
             }
-            SinkRequest::Take {
+            SinkRequest::LeaseEntries {
                 sink,
                 limit,
                 bytes_max,
                 lease_ms,
             } => self.handle_take(&sink, limit, bytes_max, lease_ms).await,
-            SinkRequest::Confirm {
+            SinkRequest::ConfirmLease {
                 sink,
                 lease,
                 refused,
             } => self.handle_confirm(&sink, lease, &refused).await,
-            SinkRequest::Outboxes { bucket, after } => self
+            SinkRequest::ListOutboxKeys { bucket, after } => self
                 .outboxes
-                .page(bucket, after)
+                .page_of_keys(bucket, after)
                 .await
-                .map_or(SinkResponse::Unavailable, SinkResponse::Outboxes),
+                .map_or(SinkResponse::Unavailable, SinkResponse::OutboxKeys),
             SinkRequest::MergeProgress { segment, progress } => {
                 self.backlog().merge_local_progress(segment, &progress);
                 SinkResponse::Done
             }
-            SinkRequest::Release { sink, lease } => {
+            SinkRequest::ReleaseLease { sink, lease } => {
                 self.backlog()
                     .end_lease(&sink, lease, SteadyTime::now().as_millis());
                 SinkResponse::Done
@@ -489,7 +501,7 @@ impl SinkService {
     /// backlog, which is loaded only just after the cluster's first sink is created.
     async fn is_ready(&self) -> bool {
         for _ in 0..50 {
-            if self.is_loaded.load(Ordering::Acquire) {
+            if self.is_backlog_loaded.load(Ordering::Acquire) {
                 return self.cluster.is_serving();
             }
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -1,8 +1,9 @@
-//! Replicates buckets to a second site, which is another cluster. In each direction, the sending
-//! cluster queues its changes in the internal pull sink [`SITE`]. The site on which `ringfort site
-//! link` was run makes all calls (modules `driver` and `flow`, over a connection from `line`), and
-//! the other site handles them (`answer`). Both sites read and merge objects through `transfer`.
-//! [`ringfort_proto::site::exchange`] explains why a deleted value never reappears.
+//! Replicates buckets to a second site, which is another cluster. The sending cluster queues its
+//! changes in the change log of the internal sink [`SITE`], and leases them from there in batches.
+//! The site on which `ringfort site link` was run makes all calls (modules `driver` and `flow`,
+//! over a connection from `line`), and the other site handles them (`answer`). Both sites read and
+//! merge objects through `transfer`. [`ringfort_proto::site::exchange`] explains why a deleted
+//! value never reappears.
 
 mod answer;
 mod compare;
@@ -75,9 +76,10 @@ impl SiteService {
         }
     }
 
-    /// Returns the keys of a partition whose changes the other site has not received, and which
-    /// must therefore not be purged. Covers the buckets that this node owns. Blocks the thread.
-    pub fn unsent(&self, partition: PartitionId) -> UnsentKeys {
+    /// Returns the keys of a partition whose changes the other site has not received, and whose
+    /// tombstones must therefore not be purged. Covers the buckets for which this node replicates
+    /// the partition. Blocks the thread.
+    pub fn unsent_keys(&self, partition: PartitionId) -> UnsentKeys {
         let view = self.control.view();
         let own_id = self.cluster.identity.node;
         let outgoing_link = view
@@ -89,7 +91,7 @@ impl SiteService {
                 .state
                 .buckets
                 .get(name)
-                .filter(|it| view.assignment(partition).is_owner(own_id, it.numbers))?;
+                .filter(|it| view.assignment(partition).is_owner(own_id, it.replication))?;
             Some((bucket.id, self.sinks.waiting_keys(name, partition)))
         };
         UnsentKeys(
@@ -114,16 +116,16 @@ impl SiteService {
             .ok_or_else(no_link_error)?)
     }
 
-    /// Returns the highest format level of objects that this site accepts.
-    fn level(&self) -> Level {
+    /// Returns the newest version of the data format (its "level") that this site accepts.
+    fn accepted_format_level(&self) -> Level {
         if self.control.state().level() >= Level::FOUR {
             Level::FOUR
         } else {
-            exchange::LEVEL
+            exchange::BASE_FORMAT_LEVEL
         }
     }
 
-    fn frame<T>(&self, level: Level, body: T) -> Frame<T> {
+    fn new_frame<T>(&self, level: Level, body: T) -> Frame<T> {
         Frame {
             cluster: self.cluster.identity.cluster,
             level,

@@ -43,8 +43,8 @@ pub struct Sources {
     /// The number of rows that those attempts wrote or removed.
     rows_written: AtomicU64,
     /// For each source whose last attempt on this node failed: the run's scheduled time, and a
-    /// summary that is safe to show. The control state has only the full error, which may quote the
-    /// file.
+    /// summary that is safe to show. The summary is not replicated: the run history has only the
+    /// full error, which may quote the file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 
@@ -76,27 +76,29 @@ impl Sources {
         document: Document,
     ) -> Result<bool, NodeError> {
         let definition = document.parse()?;
-        let task = document.task(name)?;
+        let task = document.task_definition(name)?;
         caller.check(Need::Data)?;
-        self.check(name, &definition)?;
-        self.control.state().check_no_objects(&definition.bucket)?;
+        self.check_runnable(name, &definition)?;
+        self.control
+            .state()
+            .check_holds_no_app_objects(&definition.bucket)?;
         let put = Put {
             definition,
             task,
             secret: document.secret,
-            paused: false,
-            at_ms: self.cluster.time_ms(),
+            starts_paused: false,
+            at_ms: self.cluster.earliest_time_ms(),
         };
         let command = SourceCommand::put(name.to_owned(), put);
         Ok(self
             .control
             .submit(caller, Command::Source(command))
             .await?
-            == Applied::Made)
+            == Applied::Created)
     }
 
     /// Fails unless this machine can run the source.
-    pub fn check(&self, name: &str, definition: &Definition) -> Result<(), NodeError> {
+    pub fn check_runnable(&self, name: &str, definition: &Definition) -> Result<(), NodeError> {
         if let Some(unknown_encoding) = definition
             .encoding
             .as_ref()
@@ -109,13 +111,13 @@ impl Sources {
             .into());
         }
 
-        // Check `from` only when it changes. Perhaps only some machines can reach the file, but the
-        // other fields must be editable through any machine.
+        // Check the file's URL or path (`from`) only when it changes. This machine may be unable to
+        // reach the file, and must still accept edits of the other fields.
         if !self
             .control
             .state()
             .source(name)
-            .is_ok_and(|(existing, _)| existing.definition.from == definition.from)
+            .is_ok_and(|(existing, _)| existing.definition.location == definition.location)
         {
             let settings = Arc::clone(&self.settings.borrow());
             fetch::check_allowed(definition, &settings)
@@ -132,9 +134,9 @@ impl Sources {
     ) -> Result<(), NodeError> {
         self.state_with_source(name).await?;
         let owned_name = name.to_owned();
-        let at_ms = self.cluster.time_ms();
+        let at_ms = self.cluster.earliest_time_ms();
         let (verb, command) = match action {
-            TaskAction::Run => (
+            TaskAction::RunNow => (
                 "runs",
                 Command::Source(SourceCommand::Run {
                     name: owned_name,
@@ -160,9 +162,10 @@ impl Sources {
             .map(drop)
     }
 
-    /// Approves the blocked file with this SHA-256 for a source in mirror mode, and starts a run.
-    /// Fails with 409 unless the source's safety checks are blocking exactly that file.
-    pub async fn approve(
+    /// Overrides the safety checks that block the import of the file with this SHA-256, and starts
+    /// a run. A file is blocked if, for example, it would remove too many rows. Fails with 409
+    /// unless exactly that file is blocked.
+    pub async fn approve_file(
         &self,
         caller: &Caller,
         name: &str,
@@ -175,7 +178,7 @@ impl Sources {
         let command = SourceCommand::Approve {
             name: name.to_owned(),
             hash,
-            at_ms: self.cluster.time_ms(),
+            at_ms: self.cluster.earliest_time_ms(),
         };
         self.control
             .submit(caller, Command::Source(command))

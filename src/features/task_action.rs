@@ -1,10 +1,10 @@
-//! What an operator can do to a task or a source.
+//! What an operator can do to a scheduled task, or to a source (a scheduled file import).
 
 use ringfort_runtime::error::NodeError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TaskAction {
-    Run,
+    RunNow,
     Pause,
     Resume,
     Remove,
@@ -14,7 +14,7 @@ impl TaskAction {
     /// Parses the action from the last segment of a URL path.
     pub fn from_path_segment(segment: &str) -> Result<Self, NodeError> {
         match segment {
-            "run" => Ok(Self::Run),
+            "run" => Ok(Self::RunNow),
             "pause" => Ok(Self::Pause),
             "resume" => Ok(Self::Resume),
             _ => Err(NodeError::not_found("action", segment)),

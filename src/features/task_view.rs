@@ -1,5 +1,6 @@
-//! A task and its runs as the API, the console and the CLI show them. A source's view is built from
-//! the view of the task that runs it.
+//! A scheduled task and its runs as the API, the console and the CLI show them. A tick is a time
+//! for which a run is scheduled. Sources (scheduled file imports) are run by tasks, so their views
+//! build on these.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -65,6 +66,7 @@ pub struct RunView {
     /// The number of the last attempt.
     #[serde(rename = "try")]
     pub try_number: Option<u32>,
+    /// The node or program from which the last attempt took over the run.
     pub taken_over_from: Option<String>,
     #[schemars(transform = schema::time)]
     pub began: Option<String>,
@@ -73,8 +75,9 @@ pub struct RunView {
     pub took_ms: Option<u64>,
     /// How the run ended. Null while it is in progress.
     pub outcome: Option<RunOutcome>,
+    /// A short text about the outcome, such as an error or the program's response.
     pub note: String,
-    /// The end of the output of a command that ran under `ringfort alone`. Present only in the run
+    /// The last part of the output of a command that `ringfort alone` ran. Present only in the run
     /// history, and only for callers with the scope `data`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
@@ -112,8 +115,8 @@ impl RunView {
         }
     }
 
-    fn of_run(run: &Run) -> Self {
-        let note = if run.current.is_some() {
+    fn from_run_in_progress(run: &Run) -> Self {
+        let note = if run.current_attempt.is_some() {
             String::new()
         } else {
             run.result.note_and_output().0.to_owned()
@@ -123,12 +126,12 @@ impl RunView {
             ..Self::new(
                 run.tick_ms,
                 run.is_manual,
-                run.current.as_ref().or(run.last_attempt.as_ref()),
+                run.current_attempt.as_ref().or(run.last_attempt.as_ref()),
             )
         }
     }
 
-    pub(crate) fn of_row(row: &LedgerRow, node: Option<String>) -> Self {
+    pub(crate) fn from_ledger_row(row: &LedgerRow, node: Option<String>) -> Self {
         let base_view = Self::new(row.ticks.first_ms, row.is_manual, row.last_attempt.as_ref());
         Self {
             ticks: row.ticks.count,
@@ -167,13 +170,13 @@ impl RunView {
 
     /// Returns the run's note, preceded by a remark if the run was started manually or taken over.
     pub fn remarks(&self) -> String {
-        let by_hand = self.by_hand.then(|| "started by hand".to_owned());
+        let manual_remark = self.by_hand.then(|| "started by hand".to_owned());
         let taken_over = self
             .taken_over_from
             .as_ref()
             .map(|from| format!("taken over from {from}"));
         let note = Some(self.note.clone()).filter(|note| !note.is_empty());
-        [by_hand, taken_over, note]
+        [manual_remark, taken_over, note]
             .into_iter()
             .flatten()
             .collect::<Vec<_>>()
@@ -191,11 +194,12 @@ impl TaskView {
         } else {
             definition
                 .schedule
-                .next(task.cursor_ms(now_ms).max(task.resumed_ms.min(now_ms)))
+                .next_tick_after(task.cursor_ms(now_ms).max(task.resumed_ms.min(now_ms)))
         };
         let state = match &task.run {
             Some(Run {
-                current: Some(_), ..
+                current_attempt: Some(_),
+                ..
             }) => TaskState::Running,
             Some(_) => TaskState::Retrying,
             None if task.requested_ms().is_some()
@@ -209,9 +213,9 @@ impl TaskView {
         let call = if may_operate {
             definition.call.as_deref()
         } else {
-            definition.public_call()
+            definition.call_without_query()
         };
-        let each_node_suffix = if definition.on == On::Each {
+        let each_node_suffix = if definition.runs_on == On::Each {
             ", on each machine"
         } else {
             ""
@@ -220,14 +224,18 @@ impl TaskView {
             name: name.to_owned(),
             definition: Document {
                 call: call.map(str::to_owned),
-                ..definition.document()
+                ..definition.to_document()
             },
             schedule: format!("{}{each_node_suffix}", definition.schedule),
             state,
             paused: *paused,
             next: next_ms.map(tick_text),
-            run: task.run.as_ref().map(RunView::of_run),
-            last: task.rows.all().last().map(|row| RunView::of_row(row, None)),
+            run: task.run.as_ref().map(RunView::from_run_in_progress),
+            last: task
+                .ledger_rows
+                .all()
+                .last()
+                .map(|row| RunView::from_ledger_row(row, None)),
         }
     }
 

@@ -1,6 +1,7 @@
-//! The task service passes the requests of operators and workers to the scheduler. A task has one
-//! run per scheduled time, and a run has one or more attempts ("tries"). Each attempt has a fencing
-//! token ("fence"). [`ringfort_proto::tasks`] has the scheduling logic.
+//! The service for tasks, which are cron-like scheduled jobs. It passes the requests of operators
+//! and workers to the scheduler. A program is an outside process that executes tasks. A task has
+//! one run per scheduled time, and a run has one or more attempts ("tries"). Each attempt has a
+//! fencing token ("fence"). [`ringfort_proto::tasks`] has the scheduling logic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::task_action::TaskAction;
 use crate::tasks::dispatcher::Dispatcher;
 use crate::tasks::saved::SavedTask;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_TICK, CONTROL_TIMEOUT};
+use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_LEADER_TIMEOUT, CONTROL_TICK};
 use ringfort_base::time::{self, BootTime, SteadyTime};
 use ringfort_kv::Keys;
 use ringfort_net::call::{Endpoint, EndpointError};
@@ -36,7 +37,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::stopping::Stopping;
 
@@ -48,7 +49,7 @@ pub mod saved;
 pub mod view;
 
 /// The maximum number of workers that may wait for a task at one node. It is a quarter of the
-/// node's limit on concurrent requests, so that requests from devices are still admitted.
+/// node's limit on concurrent requests, so that waiting workers cannot crowd out other requests.
 const TASK_WAITERS_MAX: usize = 256;
 
 pub struct TaskService {
@@ -56,7 +57,7 @@ pub struct TaskService {
     cluster: Arc<Cluster>,
     /// Reads and writes the ledgers, which are the tasks' run histories.
     kv: Keys,
-    /// Runs the tasks that are sources.
+    /// Runs the tasks that are sources (scheduled file imports).
     sources: Arc<Sources>,
     app: Arc<dyn AppJobs>,
     settings: watch::Receiver<Arc<Settings>>,
@@ -83,8 +84,8 @@ fn no_scheduler_error() -> NodeError {
 impl TaskService {
     pub fn open(runtime: &Runtime, kv: Keys, sources: Arc<Sources>, app: Arc<dyn AppJobs>) -> Self {
         Self {
-            cluster_dispatcher: Dispatcher::new(runtime.control.group.clone()),
-            local_dispatcher: Dispatcher::open(runtime.disk.dir().to_owned()),
+            cluster_dispatcher: Dispatcher::for_cluster(runtime.control.raft.clone()),
+            local_dispatcher: Dispatcher::open_local(runtime.disk.dir().to_owned()),
             waiter_permits: Semaphore::new(TASK_WAITERS_MAX),
             running_calls: RwLock::default(),
             connect_errors: Default::default(),
@@ -103,7 +104,7 @@ impl TaskService {
     }
 
     fn dispatcher_of(&self, name: &str) -> &Dispatcher {
-        if self.local_dispatcher.tasks().all.contains_key(name) {
+        if self.local_dispatcher.tasks().by_name.contains_key(name) {
             &self.local_dispatcher
         } else {
             &self.cluster_dispatcher
@@ -111,7 +112,7 @@ impl TaskService {
     }
 
     fn endpoint(&self, url: &str) -> Result<Endpoint, EndpointError> {
-        Endpoint::new(url, &self.settings.borrow().may_call)
+        Endpoint::new(url, &self.settings.borrow().outbound_allowlist)
     }
 
     /// Creates or replaces a task. Returns whether it is new.
@@ -121,8 +122,9 @@ impl TaskService {
         name: &str,
         document: &Document,
     ) -> Result<bool, NodeError> {
-        // The control state would also refuse to change a source's task. Check here, because the
-        // validation of its internal `call` would otherwise fail first, with a less helpful error.
+        // A source's task may not be changed directly. The Raft state machine also enforces this,
+        // but the validation below would fail first on the task's internal `call`, with a less
+        // helpful error.
         if self.control.state().source(name).is_ok() {
             let reason = format!("task `{name}` runs a source; use `ringfort source` to change it");
             return Err(Reason::Conflict.because(reason).into());
@@ -140,14 +142,14 @@ impl TaskService {
             name: name.to_owned(),
             definition,
             fence_floor: 0,
-            at_ms: self.cluster.time_ms(),
+            at_ms: self.cluster.earliest_time_ms(),
         };
-        Ok(self.submit(caller, command).await? == Applied::Made)
+        Ok(self.submit(caller, command).await? == Applied::Created)
     }
 
     /// Restores a task, with fencing tokens above any that the original cluster may have issued
-    /// after the backup. If the task already exists, for example because `ringfort alone` created
-    /// it first, only its fencing tokens are raised.
+    /// after the backup. If the task already exists, for example because `ringfort alone` has
+    /// created it on demand, only its fencing tokens are raised.
     pub async fn restore(
         &self,
         caller: &Caller,
@@ -158,19 +160,20 @@ impl TaskService {
             .control
             .state()
             .tasks
-            .all
+            .by_name
             .get(name)
             .map(|task| task.definition.clone());
         let is_paused = saved.paused && existing_definition.is_none();
-        let fence_floor = register::floor_after_restore(saved.fence, self.cluster.time_ms())
-            .saturating_add(FENCE_JUMP);
+        let fence_floor =
+            register::floor_after_restore(saved.fence, self.cluster.earliest_time_ms())
+                .saturating_add(FENCE_JUMP);
         let definition =
             Box::new(existing_definition.map_or_else(|| saved.definition.parse(), Ok)?);
         let command = TaskCommand::Put {
             name: name.to_owned(),
             definition,
             fence_floor,
-            at_ms: self.cluster.time_ms(),
+            at_ms: self.cluster.earliest_time_ms(),
         };
         self.submit(caller, command).await?;
         if is_paused {
@@ -180,8 +183,9 @@ impl TaskService {
         }
     }
 
-    /// Creates the always-running task that `ringfort alone` uses, if it is missing. Fails if a
-    /// task with a schedule has that name.
+    /// Creates a task that should always be running, if it is missing. `ringfort alone` uses such a
+    /// task to run a command on one machine at a time. Fails if a task with a schedule has that
+    /// name.
     pub async fn ensure_always_running_task(
         &self,
         caller: &Caller,
@@ -192,7 +196,7 @@ impl TaskService {
             .state()
             .tasks
             .find(name)
-            .is_ok_and(|task| task.definition.is_always())
+            .is_ok_and(|task| task.definition.runs_always())
         {
             self.put(caller, name, &Document::always()).await?;
         }
@@ -205,9 +209,9 @@ impl TaskService {
         name: &str,
         action: TaskAction,
     ) -> Result<(), NodeError> {
-        let at_ms = self.cluster.time_ms();
+        let at_ms = self.cluster.earliest_time_ms();
         let command = match action {
-            TaskAction::Run => TaskChange::RunNow { at_ms }.into_command(name),
+            TaskAction::RunNow => TaskChange::RunNow { at_ms }.into_command(name),
             TaskAction::Pause => TaskChange::Pause.into_command(name),
             TaskAction::Resume => TaskChange::Resume { at_ms }.into_command(name),
             TaskAction::Remove => TaskCommand::Remove {
@@ -225,21 +229,23 @@ impl TaskService {
 
     async fn sync_local_definitions(&self) {
         let cluster_dispatcher = &self.cluster_dispatcher;
-        let local = &self.local_dispatcher;
-        let _retried_at_next_poll = local
-            .sync_definitions(cluster_dispatcher.tasks(), self.cluster.time_ms())
+        let local_dispatcher = &self.local_dispatcher;
+        // A failed sync is retried at the next poll.
+        let _sync_result = local_dispatcher
+            .sync_definitions(cluster_dispatcher.tasks(), self.cluster.earliest_time_ms())
             .await;
     }
 
-    /// Starts an attempt for a worker. Returns `None` if none is due within `wait`.
-    pub async fn take(
+    /// Starts an attempt for a worker. Returns `None` if no attempt becomes available within
+    /// `wait`.
+    pub async fn take_attempt(
         &self,
         name: &str,
         session: ProgramSession,
         wait: Duration,
     ) -> Result<Option<Lease>, NodeError> {
         let permit = (!wait.is_zero()).then(|| self.waiter_permits.try_acquire());
-        let _permit = permit.transpose().map_err(|_full| NodeError::Busy)?;
+        let _permit = permit.transpose().map_err(|_no_permit| NodeError::Busy)?;
         self.acquire_attempt(name, &self.new_holder(Some(session)), wait)
             .await
     }
@@ -248,7 +254,7 @@ impl TaskService {
         AttemptHolder {
             node: self.cluster.identity.name.clone(),
             session,
-            poll_id: draw(),
+            poll_id: random_u64(),
         }
     }
 
@@ -259,8 +265,12 @@ impl TaskService {
         wait: Duration,
     ) -> Result<Option<Lease>, NodeError> {
         let started_at = time::mono();
-        let version_of =
-            |tasks: &Tasks| (tasks.leader, tasks.all.get(name).map(|task| task.revision));
+        let version_of = |tasks: &Tasks| {
+            (
+                tasks.leader,
+                tasks.by_name.get(name).map(|task| task.revision),
+            )
+        };
         let mut is_repeated = false;
         while !self.is_stopping() {
             let dispatcher = self.dispatcher_of(name);
@@ -271,8 +281,8 @@ impl TaskService {
                 is_repeated,
             };
             let response = match self.request_scheduler(dispatcher, request).await {
-                // The attempt may have started although the request failed. Only this holder can
-                // receive it, so ask again.
+                // The attempt may have started although the request failed. The attempt would then
+                // be reserved for `holder`, so ask again.
                 Err(NodeError::NoControl { .. }) if started_at.elapsed() < wait => continue,
                 response => response?,
             };
@@ -280,12 +290,12 @@ impl TaskService {
                 return Ok(Some(lease));
             }
 
-            let TaskResponse::Wait { ms } = response else {
+            let TaskResponse::Wait { delay_ms } = response else {
                 break;
             };
 
             tokio::select! {
-                () = sleep(Duration::from_millis(ms).min(wait.saturating_sub(started_at.elapsed()))) => {}
+                () = sleep(Duration::from_millis(delay_ms).min(wait.saturating_sub(started_at.elapsed()))) => {}
                 () = dispatcher.wait_until(|tasks| version_of(tasks) != seen_version) => {}
                 () = self.stopping.wait_until_begun() => {}
             }
@@ -325,24 +335,30 @@ impl TaskService {
         outcome: LedgerOutcome,
         note: &str,
     ) -> Result<(), NodeError> {
-        let end = RunResult::new(outcome, note, self.cluster.time_ms());
+        let run_result = RunResult::new(outcome, note, self.cluster.earliest_time_ms());
         self.dispatcher_of(name)
-            .commit(TaskChange::Report { fence, end }.into_command(name))
+            .commit(
+                TaskChange::Report {
+                    fence,
+                    result: run_result,
+                }
+                .into_command(name),
+            )
             .await
     }
 
     /// Handles a program's heartbeat, which renews its session and its attempts. Returns the lease
     /// duration in milliseconds, and the program's fencing tokens by task name. May fail with
     /// [`TaskError::NameTaken`].
-    pub async fn renew_program(
+    pub async fn handle_program_heartbeat(
         &self,
         session: ProgramSession,
         url: Option<String>,
         is_new: bool,
     ) -> Result<(u64, BTreeMap<String, u64>), NodeError> {
         let cluster_dispatcher = &self.cluster_dispatcher;
-        let local = &self.local_dispatcher;
-        let request = TaskRequest::Program {
+        let local_dispatcher = &self.local_dispatcher;
+        let request = TaskRequest::ProgramHeartbeat {
             program: Program {
                 session,
                 node: self.cluster.identity.name.clone(),
@@ -353,8 +369,8 @@ impl TaskService {
         let started_at = time::mono();
         let mut lease_ms = u64::MAX;
         let mut fences_by_task = BTreeMap::new();
-        let dispatchers: &[&Dispatcher] = if !is_new && local.tasks().is_used() {
-            &[local, cluster_dispatcher]
+        let dispatchers: &[&Dispatcher] = if !is_new && local_dispatcher.tasks().was_ever_used() {
+            &[local_dispatcher, cluster_dispatcher]
         } else {
             &[cluster_dispatcher]
         };
@@ -362,13 +378,13 @@ impl TaskService {
         for dispatcher in dispatchers {
             match self.request_scheduler(dispatcher, request.clone()).await {
                 Ok(TaskResponse::Program {
-                    lease_ms: good_for_ms,
+                    lease_ms: granted_lease_ms,
                     fences,
                 }) => {
-                    lease_ms = lease_ms.min(good_for_ms);
+                    lease_ms = lease_ms.min(granted_lease_ms);
                     fences_by_task.extend(fences);
                 }
-                // Attempts of tasks that run on each node continue without a control leader.
+                // Attempts of tasks that run on each node continue without a Raft leader.
                 Err(NodeError::NoControl { .. }) if !fences_by_task.is_empty() => {}
                 failure => return Err(failure.err().unwrap_or_else(no_scheduler_error)),
             }
@@ -381,7 +397,7 @@ impl TaskService {
     }
 
     /// Sends a request about programs and their sessions to the cluster's scheduler.
-    pub(crate) async fn request_shared_scheduler(
+    pub(crate) async fn request_cluster_scheduler(
         &self,
         request: TaskRequest,
     ) -> Result<TaskResponse, NodeError> {
@@ -398,10 +414,10 @@ impl TaskService {
     ) -> Result<TaskResponse, NodeError> {
         let started_at = time::mono();
 
-        while started_at.elapsed() < CONTROL_TIMEOUT {
+        while started_at.elapsed() < CONTROL_LEADER_TIMEOUT {
             let sent_at = BootTime::now();
-            let remote_leader = self.control.group.leader().filter(|leader| {
-                *leader != self.cluster.identity.node && dispatcher.on() == On::One
+            let remote_leader = self.control.raft.leader().filter(|leader| {
+                *leader != self.cluster.identity.node && dispatcher.task_placement() == On::One
             });
 
             let mut response = match remote_leader {
@@ -429,7 +445,7 @@ impl TaskService {
     }
 
     async fn request_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
-        let leader_timeout = CONTROL_TIMEOUT + CONTROL_COMMIT_WAIT;
+        let leader_timeout = CONTROL_LEADER_TIMEOUT + CONTROL_COMMIT_WAIT;
         let frame = self
             .cluster
             .request_frame(Request::Task(Box::new(request)), leader_timeout);
@@ -447,7 +463,7 @@ impl TaskService {
         // reach its successor in time.
         while self
             .control
-            .group
+            .raft
             .leader()
             .is_none_or(|current_leader| current_leader == leader)
         {
@@ -457,7 +473,7 @@ impl TaskService {
                     ..
                 })) => return *response,
                 Ok(_) => break,
-                Err(_not_yet) => {}
+                Err(_timed_out) => {}
             }
         }
 
@@ -469,8 +485,10 @@ impl TaskService {
     }
 
     async fn dispatch(&self, dispatcher: &Dispatcher, request: TaskRequest) -> TaskResponse {
-        if self.cluster.knows_time() {
-            dispatcher.handle(request, self.cluster.time_ms()).await
+        if self.cluster.has_waited_for_clocks() {
+            dispatcher
+                .handle(request, self.cluster.earliest_time_ms())
+                .await
         } else {
             TaskResponse::NotReady
         }

@@ -1,6 +1,6 @@
 //! The watch service: streams of changed keys, and requests that wait for one key to change. While
-//! a client of this node watches a bucket, a background task (module `driver`) polls the bucket's
-//! owners for changes. [`ringfort_proto::watch`] explains the guarantees.
+//! a client of this node watches a bucket, a background task (module `driver`) polls the nodes that
+//! replicate the bucket for changes. [`ringfort_proto::watch`] explains the guarantees.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::share::{Pool, Share, SharePermit};
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::Subsystem;
@@ -36,7 +36,7 @@ pub mod subscription;
 pub mod waiter;
 
 /// The maximum number of buckets that the clients of one node may watch. Each watched bucket keeps
-/// a poll open at every owner.
+/// a long poll open at every node that replicates it.
 const WATCHED_BUCKETS_MAX: usize = 64;
 
 /// Notifies this node's clients of changes anywhere in the cluster.
@@ -56,13 +56,14 @@ struct WatchedBucket {
     bucket: BucketId,
     clients: Mutex<Clients>,
     /// Counts this watch against the quota of the caller that started it, until it is dropped.
-    _started_by: Option<SharePermit>,
+    _quota_permit: Option<SharePermit>,
 }
 
 #[derive(Default)]
 struct Clients {
+    /// The clients that stream changes, and the recent events for them.
     audience: Audience<Arc<event::KeyChange>, watch::Sender<()>>,
-    /// For each key that requests are waiting for, the object that the driver last read.
+    /// For each key that requests are waiting for, the value that the polling task last read.
     waiters: BTreeMap<Vec<u8>, watch::Sender<Option<Arc<Object>>>>,
     /// When the last waiting request ended.
     last_wait_ended_at: SteadyTime,
@@ -77,7 +78,7 @@ impl Clients {
     }
 
     fn publish(&mut self, key: &[u8], change: event::KeyChange, now_ms: u64) {
-        let bytes = change.approx_size();
+        let bytes = change.approx_memory_bytes();
         self.audience
             .publish(key, Arc::new(change), bytes, now_ms, |signal| {
                 signal.send_replace(())
@@ -99,7 +100,7 @@ impl Watches {
     }
 
     /// Returns the id of a bucket that may be watched.
-    async fn resolve(&self, bucket: &str) -> Result<BucketId, NodeError> {
+    async fn watchable_bucket_id(&self, bucket: &str) -> Result<BucketId, NodeError> {
         let view = self.control.view_with_bucket(bucket).await?;
         Ok(view.bucket_of_any_kind(bucket)?.id)
     }
@@ -109,13 +110,13 @@ impl Watches {
     fn add_client<T>(
         self: &Arc<Self>,
         bucket: BucketId,
-        share: Option<&Arc<Share>>,
+        quota: Option<&Arc<Share>>,
         add: impl FnOnce(&mut Clients) -> T,
     ) -> Result<(Arc<WatchedBucket>, T), NodeError> {
         let mut buckets = self.buckets.lock();
         let is_new = !buckets.contains_key(&bucket);
-        let started_by = match share {
-            Some(share) if is_new => Some(share.take(Pool::Watches, 1)?),
+        let quota_permit = match quota {
+            Some(quota) if is_new => Some(quota.take(Pool::Watches, 1)?),
             _ => None,
         };
         if is_new && buckets.len() >= WATCHED_BUCKETS_MAX {
@@ -127,27 +128,28 @@ impl Watches {
 
         let watched = buckets.entry(bucket).or_insert_with(|| {
             let watched = Arc::new(WatchedBucket {
-                id: draw(),
+                id: random_u64(),
                 bucket,
                 clients: Mutex::default(),
-                _started_by: started_by,
+                _quota_permit: quota_permit,
             });
             let watches = Arc::clone(self);
             let watched_bucket = Arc::clone(&watched);
 
-            // After a panic the driver is restarted, and first sends its clients a reset event.
+            // After a panic the polling task is restarted. It first sends its clients a reset
+            // event, which means that they may have missed changes.
             worker::spawn_supervised("watch", move || {
                 driver::run(Arc::clone(&watches), Arc::clone(&watched_bucket))
             });
             watched
         });
-        let added = add(&mut watched.clients.lock());
-        Ok((Arc::clone(watched), added))
+        let add_result = add(&mut watched.clients.lock());
+        Ok((Arc::clone(watched), add_result))
     }
 
     /// Ends the watch of a bucket that has been removed, or that has had no clients for a while.
     /// Returns whether the watch has ended.
-    fn try_to_end(&self, watched: &WatchedBucket, is_gone: bool) -> bool {
+    fn try_to_end(&self, watched: &WatchedBucket, is_bucket_removed: bool) -> bool {
         let mut buckets = self.buckets.lock();
         let now = SteadyTime::now();
         let mut clients = watched.clients.lock();
@@ -157,18 +159,19 @@ impl Watches {
             && now
                 >= clients.last_wait_ended_at
                     + Duration::from_millis(ringfort_proto::watch::audience::LINGER_MS);
-        if is_gone || is_idle {
+        if is_bucket_removed || is_idle {
             buckets.remove(&watched.bucket);
 
             // Dropping the senders closes their channels, which notifies the clients.
             *clients = Clients::default();
         }
 
-        is_gone || is_idle
+        is_bucket_removed || is_idle
     }
 
-    /// Waits until this node stops serving a waiting caller. Returns `Ok` if the caller should go
-    /// to another node, and `Forbidden` or `NotAMember` if it has lost access.
+    /// Waits until a caller's stream or long poll must end. Returns `Ok` if this node is draining
+    /// or stopping, so that the caller should go to another node, and `Forbidden` or `NotAMember`
+    /// if it has lost access.
     pub async fn wait_for_dismissal(&self, caller: &Caller) -> Result<(), NodeError> {
         let mut control_changes = self.control.watch_index();
         loop {
@@ -190,7 +193,7 @@ impl Subsystem for Watches {
         let client_count = |(name, bucket): (&String, &Bucket)| {
             let watched = self.buckets.lock().get(&bucket.id)?.clone();
             let clients = watched.clients.lock();
-            let count = clients.audience.clients() + clients.waiting_requests();
+            let count = clients.audience.client_count() + clients.waiting_requests();
             Some((
                 Series::new("watchers", ("bucket", name), PRESENT, Measure::Level),
                 count as u64,
@@ -224,7 +227,7 @@ impl Subsystem for Watches {
             gauge(
                 "ringfort_watchers",
                 "Open streams of changes.",
-                sum(|clients| clients.audience.clients()),
+                sum(|clients| clients.audience.client_count()),
             ),
             gauge(
                 "ringfort_long_polls",

@@ -1,5 +1,5 @@
-//! The fuzz targets for apps, for the rows and ids of objects, queues and files, and for the input
-//! from other servers and browsers.
+//! The fuzz targets for apps (JavaScript packages that run on the nodes), for the stored rows and
+//! ids of app objects, queues and files, and for input from other servers and browsers.
 
 use std::io::Read;
 
@@ -7,21 +7,21 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use flate2::Compression;
 use flate2::read::GzEncoder;
 
-use ringfort_admin::access::session::sign_on::Flow;
+use ringfort_admin::access::session::sign_on::SignOnFlow;
 use ringfort_admin::access::session::sign_on::tokens::IdToken;
 use ringfort_apps::manifest::{self, Manifest};
 use ringfort_apps::package::{self, Entries, Package, TrustPolicy};
-use ringfort_backup::file_buckets::FileHead;
+use ringfort_backup::file_buckets::FileHeader;
 use ringfort_base::proxy::Proxy;
 use ringfort_engine::wire::{self, ToNode};
 use ringfort_features::fleets::jwt;
 use ringfort_features::sinks::verdict;
 use ringfort_features::sources::fetch;
 use ringfort_http::range::{self, RequestedRange};
-use ringfort_manual::Visit;
+use ringfort_manual::PageRequest;
 use ringfort_net::call;
 use ringfort_observe::alarm::remedy;
-use ringfort_observe::outcomes::history::{History, Merged};
+use ringfort_observe::outcomes::history::{History, MergedHistory};
 use ringfort_observe::outcomes::trends;
 use ringfort_proto::access::certificate;
 use ringfort_proto::cluster::join::JoinRequest;
@@ -35,15 +35,15 @@ use ringfort_proto::{app, files, migrate, queue};
 pub fn apps(bytes: &[u8]) {
     let _ignored = Manifest::parse(bytes);
     let trust_policy = TrustPolicy {
-        keys: vec![[9; 32]],
+        trusted_keys: vec![[9; 32]],
         allows_unsigned: true,
     };
     let _ignored = Package::open(bytes.to_vec().into(), &trust_policy);
 
     // Few mutated packages pass gzip's checksum, so also try the bytes after compressing them here.
-    let mut packed = Vec::new();
-    let _cannot_fail = GzEncoder::new(bytes, Compression::none()).read_to_end(&mut packed);
-    let _ignored = Package::open(packed.into(), &trust_policy);
+    let mut gzipped = Vec::new();
+    let _cannot_fail = GzEncoder::new(bytes, Compression::none()).read_to_end(&mut gzipped);
+    let _ignored = Package::open(gzipped.into(), &trust_policy);
 
     ringfort_apps::fuzz_engine_output(&String::from_utf8_lossy(bytes));
     if bytes.starts_with(b"{") {
@@ -60,7 +60,7 @@ pub fn apps(bytes: &[u8]) {
     }
 
     let mut rest = bytes;
-    while let Ok(Some(_)) = wire::read::<ToNode<'_>>(&mut rest, 4096) {}
+    while let Ok(Some(_)) = wire::read_frame::<ToNode<'_>>(&mut rest, 4096) {}
 }
 
 /// Parses the bytes as stored rows, ids and short settings. Queue rows and job ids must survive a
@@ -74,13 +74,13 @@ pub fn rows(bytes: &[u8]) {
         );
     }
     let _ignored = (
-        queue::row::Head::decode(bytes),
+        queue::row::RowHeader::decode(bytes),
         app::row::ObjectRow::decode(bytes),
         files::Chunk::parse(bytes),
     );
     let _ignored = (
         files::FileMetadata::decode(bytes),
-        History::decode(bytes).map(|history| trends::find(&Merged::of(&[history]))),
+        History::decode(bytes).map(|history| trends::find_trends(&MergedHistory::of(&[history]))),
     );
 
     let text = String::from_utf8_lossy(bytes);
@@ -100,35 +100,36 @@ pub fn rows(bytes: &[u8]) {
         remedy::cause_without_commands(&text),
     );
     let _ignored = (
-        ringfort_proto::access::audit::migrate::record(&text),
+        ringfort_proto::access::audit::migrate::record_from_text(&text),
         migrate::texts::exit_status(&text),
     );
 
     let headers =
         HeaderMap::from_iter(HeaderValue::from_bytes(bytes).map(|value| (header::RANGE, value)));
     for size in [0, 1, 1000, u64::MAX] {
-        if let RequestedRange::Part(part) = range::requested(&headers, b"\"a\"", size) {
+        if let RequestedRange::Part(part) = range::requested_range(&headers, b"\"a\"", size) {
             assert!(part.start < part.end && part.end <= size);
         }
     }
 }
 
-/// Parses the bytes as the input from sink receivers, OpenID providers, devices and joining
-/// machines, and as the head of a file in a backup.
+/// Parses the bytes as the input from other parties: servers that receive changes from a sink,
+/// OpenID providers, devices and joining machines. Also parses them as the metadata of a file in a
+/// backup.
 pub fn answers(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let _ignored = (
-        verdict::refused(bytes),
-        fetch::charset(&text),
-        Flow::of_cookie(&text),
-        jwt::issuer(&text),
+        verdict::refusals_in(bytes),
+        fetch::parse_charset(&text),
+        SignOnFlow::from_cookie(&text),
+        jwt::unverified_issuer(&text),
     );
     assert!(jwt::verify(&text, &State::default()).is_err());
     let _ignored = (
         certificate::parse_peer_certificate(bytes),
-        JoinRequest::other_architecture(bytes),
+        JoinRequest::mismatched_architecture(bytes),
     );
-    let _ignored = serde_json::from_slice(bytes).map(FileHead::parse);
+    let _ignored = serde_json::from_slice(bytes).map(FileHeader::parse);
     let _ignored = serde_json::from_slice(bytes)
         .map(|claims| sign_on::groups_from_claims(&[claims], "realm.roles"));
     let _ignored = IdToken::parse(&text);
@@ -156,12 +157,12 @@ pub fn answers(bytes: &[u8]) {
 /// Uses the bytes as a search query for the manual, which anybody can search without signing in.
 pub fn search(bytes: &[u8]) {
     let query = &String::from_utf8_lossy(bytes);
-    let visit = Visit {
+    let page_request = PageRequest {
         path: ringfort_manual::HOME,
         query,
         current_url: query,
         theme: "auto",
         asset_url: str::to_owned,
     };
-    assert!(ringfort_manual::content(visit).is_ok());
+    assert!(ringfort_manual::content_for(page_request).is_ok());
 }

@@ -1,5 +1,5 @@
-//! Maps each route to its activity: the label, such as "reads" or "uploads", under which its
-//! outcomes are counted.
+//! Maps each route to its activity: the label, such as "reads" or "uploads", under which the
+//! metrics count the results of its requests.
 
 use ringfort_observe::outcomes::{
     APP_CALLS, DELETES, JOB_PUTS, JOB_REPORTS, JOB_TAKES, OBJECT_CALLS, OTHER_REQUESTS, READS,
@@ -8,12 +8,13 @@ use ringfort_observe::outcomes::{
 use ringfort_proto::access::scope::Need;
 
 pub(super) const DOWNLOADS: &str = "downloads";
+/// Requests below `/d/`, whose target is chosen by the cluster's routing table for devices.
 pub(super) const ROUTED_REQUESTS: &str = "routed requests";
 pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
 pub(super) const DOCUMENT_FETCHES: &str = "fetches";
 
-/// Each row has a method (empty for any), a path prefix, the activity, and the kind of object that
-/// the third path segment names. The first matching row applies.
+/// Each row has a method (empty for any), a path prefix, the activity, and the kind of resource
+/// that the third path segment names. The first matching row applies.
 const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/kv/{bucket}/", READS, "bucket"),
     ("DELETE", "/v1/kv/", DELETES, "bucket"),
@@ -70,12 +71,12 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
 #[derive(Debug, Clone, Copy)]
 pub struct Activity {
     pub(super) name: &'static str,
-    /// The kind of object that the path names, such as "bucket". Empty if it names none.
-    pub(super) kind: &'static str,
-    /// The byte offset of the object's name in a request path.
-    pub(super) object_offset: Option<usize>,
+    /// The kind of resource that the path names, such as "bucket". Empty if it names none.
+    pub(super) resource_kind: &'static str,
+    /// The byte offset of the resource's name in a request path.
+    pub(super) resource_name_offset: Option<usize>,
     /// Whether the path ends with a key or an id.
-    pub(super) has_key: bool,
+    pub(super) path_ends_with_key: bool,
 }
 
 impl Activity {
@@ -86,8 +87,8 @@ impl Activity {
             need,
             Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData
         );
-        // A client that tails the app's log polls this route. Its outcomes do not reflect the
-        // service that devices get.
+        // Skip the route that a client polls to tail the app's log. These metrics are meant to show
+        // how well devices are served, and those polls are not device traffic.
         if path == "/v1/app/logs" {
             return None;
         }
@@ -100,20 +101,20 @@ impl Activity {
         let is_match = |row_method: &str, prefix: &str| {
             (row_method.is_empty() || row_method == method) && path.starts_with(prefix)
         };
-        let (.., name, kind) = *ACTIVITIES
+        let (.., name, resource_kind) = *ACTIVITIES
             .iter()
             .find(|(row_method, prefix, ..)| is_for_data && is_match(row_method, prefix))?;
 
-        let object_offset = if kind.is_empty() || name == ROUTED_REQUESTS {
+        let resource_name_offset = if resource_kind.is_empty() || name == ROUTED_REQUESTS {
             None
         } else {
             path.find('{')
         };
         Some(Self {
             name,
-            kind,
-            object_offset,
-            has_key: path.ends_with("key}") || path.ends_with("id}"),
+            resource_kind,
+            resource_name_offset,
+            path_ends_with_key: path.ends_with("key}") || path.ends_with("id}"),
         })
     }
 }

@@ -33,10 +33,10 @@ pub mod download;
 /// The permits that a request holds until its response is ready.
 pub struct RequestPermits {
     _slot: Option<Slot>,
-    /// The body stores the slot here when its last byte arrives, which may be after this struct is
-    /// dropped.
+    /// [`AdmittingBody`] stores the slot here when the last byte of the body arrives, which may be
+    /// after this struct is dropped.
     slot_cell: Option<SlotCell>,
-    _request_usage: Option<SharePermit>,
+    _request_count_permit: Option<SharePermit>,
     slot_wait: Duration,
 }
 
@@ -44,18 +44,18 @@ pub struct RequestPermits {
 /// share, and the [`WaitTimes`].
 type SlotCell = Arc<Mutex<Option<(Slot, Option<BodyMeter>, WaitTimes)>>>;
 
-/// The times that a request has waited for its slot and for its body. The clock is read only if the
-/// request did wait.
+/// How long a request has waited for its slot, and how long for its body. The clock is read only if
+/// the request did wait.
 type WaitTimes = (Duration, Duration);
 
 impl RequestPermits {
     /// Releases the permits, and returns how long the request has waited.
     pub(super) fn release(mut self) -> WaitTimes {
-        let admitted = self
+        let cell_contents = self
             .slot_cell
             .take()
             .and_then(|slot_cell| slot_cell.lock().take());
-        admitted.map_or((self.slot_wait, Duration::ZERO), |(.., waits)| waits)
+        cell_contents.map_or((self.slot_wait, Duration::ZERO), |(.., waits)| waits)
     }
 }
 
@@ -78,7 +78,7 @@ pub async fn take_slot(
         .extensions()
         .get()
         .and_then(|caller: &Caller| caller.share.clone());
-    let request_usage = share
+    let request_count_permit = share
         .as_ref()
         .map(|share| share.take(Pool::Requests, 1))
         .transpose()?;
@@ -86,15 +86,16 @@ pub async fn take_slot(
     if let Some(share) = &share
         && route.method != "GET"
     {
-        // The response to a write cannot be refused, so earlier responses may have overdrawn the
-        // share. Taking zero bytes fails in that case.
+        // The response to a write is always sent, even if it exceeds the caller's share of response
+        // memory. Refuse a new write while that share is exceeded: taking zero bytes fails exactly
+        // then.
         share.take(Pool::Responses, 0)?;
         if !share.is_single_client() {
             share.set_volume(node.configuration.current().token_bytes_per_hour);
         }
     }
 
-    let writer_share = if route.uses_write_quota {
+    let write_quota_share = if route.uses_write_quota {
         share.as_ref()
     } else {
         None
@@ -104,14 +105,14 @@ pub async fn take_slot(
         return Ok(RequestPermits {
             _slot: None,
             slot_cell: None,
-            _request_usage: request_usage,
+            _request_count_permit: request_count_permit,
             slot_wait: Duration::ZERO,
         });
     }
 
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
     if reads_no_body || request.body().is_end_stream() {
-        if let Some(share) = writer_share {
+        if let Some(share) = write_quota_share {
             share.admit_write(path_bytes)?;
         }
 
@@ -128,17 +129,17 @@ pub async fn take_slot(
         return Ok(RequestPermits {
             _slot: Some(slot),
             slot_cell: None,
-            _request_usage: request_usage,
+            _request_count_permit: request_count_permit,
             slot_wait,
         });
     }
 
     // The write quota and the free slots are checked again at the end of the body. This early check
     // saves the client from sending the body in vain.
-    if let Some(share) = writer_share {
+    if let Some(share) = write_quota_share {
         Share::check_volume(share)?;
     }
-    if node.permits.is_full() {
+    if node.permits.is_queue_full() {
         return Err(NodeError::Busy);
     }
 
@@ -152,14 +153,14 @@ pub async fn take_slot(
         credential: request.extensions().get().and_then(Caller::credential),
         body_wait_since: None,
         slot_wait_since: None,
-        meter: share
+        body_meter: share
             .map(|share| BodyMeter::new(share, route.uses_write_quota.then_some(path_bytes))),
     };
     *request.body_mut() = Body::new(admitting_body);
     Ok(RequestPermits {
         _slot: None,
         slot_cell: Some(slot_cell),
-        _request_usage: request_usage,
+        _request_count_permit: request_count_permit,
         slot_wait: Duration::ZERO,
     })
 }
@@ -173,7 +174,7 @@ pub(super) struct ResponseUsage {
 
 /// Charges a large response to the caller's share. Only a read can be refused here, because any
 /// other request has already taken effect.
-pub(super) fn meter_response(
+pub(super) fn charge_response_to_share(
     share: &Arc<Share>,
     route: &Route,
     mut response: Response,
@@ -206,7 +207,7 @@ struct BodyMeter {
     share: Arc<Share>,
     small_body_usage: SharePermit,
     large_body_usage: SharePermit,
-    bytes: usize,
+    received_bytes: usize,
     /// The length of the URL path, which stands in for the key's size. `None` unless the request is
     /// a write that has yet to be charged to the write quota.
     path_bytes: Option<usize>,
@@ -220,14 +221,14 @@ impl BodyMeter {
             share,
             small_body_usage,
             large_body_usage,
-            bytes: 0,
+            received_bytes: 0,
             path_bytes,
         }
     }
 
     fn add(&mut self, bytes: usize) -> Result<(), NodeError> {
-        self.bytes += bytes;
-        if Pool::of_body(self.bytes) == Pool::SmallBodies {
+        self.received_bytes += bytes;
+        if Pool::of_body(self.received_bytes) == Pool::SmallBodies {
             self.small_body_usage.grow(bytes)
         } else {
             self.large_body_usage.grow(bytes)
@@ -236,7 +237,7 @@ impl BodyMeter {
 
     fn charge_write(&mut self) -> Result<(), NodeError> {
         match self.path_bytes.take() {
-            Some(path_bytes) => self.share.admit_write(path_bytes + self.bytes),
+            Some(path_bytes) => self.share.admit_write(path_bytes + self.received_bytes),
             None => Ok(()),
         }
     }
@@ -253,20 +254,20 @@ struct AdmittingBody {
     slot_future: Option<BoxFuture<'static, Result<Slot, NodeError>>>,
     has_fully_arrived: bool,
     credential: Option<Credential>,
-    /// When the request began to wait for its body. From then on the access middleware's check of
-    /// the credential may be out of date.
+    /// When the request began to wait for its body. From then on the credential is checked again at
+    /// each poll, because it may have been revoked during the wait.
     body_wait_since: Option<Instant>,
     slot_wait_since: Option<Instant>,
-    meter: Option<BodyMeter>,
+    body_meter: Option<BodyMeter>,
 }
 
 impl AdmittingBody {
     fn poll_slot(&mut self, context: &mut Context<'_>) -> Poll<Result<Slot, NodeError>> {
-        if let Some(meter) = &mut self.meter {
-            meter.charge_write()?;
+        if let Some(body_meter) = &mut self.body_meter {
+            body_meter.charge_write()?;
         }
 
-        let share = self.meter.as_ref().map(|meter| &meter.share);
+        let share = self.body_meter.as_ref().map(|body_meter| &body_meter.share);
         if self.slot_future.is_none()
             && let Some(slot) = self.node.permits.try_acquire_slot(share.map(Arc::as_ref))
         {
@@ -303,10 +304,10 @@ impl AdmittingBody {
         let frame = ready!(polled)
             .transpose()
             .map_err(axum::Error::into_inner)?;
-        if let Some(meter) = &mut self.meter
+        if let Some(body_meter) = &mut self.body_meter
             && let Some(bytes) = frame.as_ref().and_then(Frame::data_ref)
         {
-            meter.add(bytes.len())?;
+            body_meter.add(bytes.len())?;
         }
 
         if frame.is_none() && !self.has_fully_arrived {
@@ -321,7 +322,7 @@ impl AdmittingBody {
                 .body_wait_since
                 .map(|since| since.elapsed().saturating_sub(slot_wait))
                 .unwrap_or_default();
-            *self.slot_cell.lock() = Some((slot?, self.meter.take(), (slot_wait, body_wait)));
+            *self.slot_cell.lock() = Some((slot?, self.body_meter.take(), (slot_wait, body_wait)));
         }
         Poll::Ready(Ok(frame))
     }

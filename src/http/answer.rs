@@ -11,17 +11,17 @@ use hyper::body::{Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::admission::ResponseUsage;
-use crate::admission::download::FileBody;
-use crate::connection::Exchange;
+use crate::admission::download::FileBodyMarker;
+use crate::connection::OpenRequest;
 use crate::connections::ConnectionTable;
 use crate::problem::Problem;
 use ringfort_base::limits::{H1_PIECE_BYTES, H2_PIECE_BYTES, SMALL_BODY_BYTES_MAX};
 use ringfort_runtime::error::NodeError;
 
-/// Marks a response whose body is shared and stays in memory anyway. It does not count against the
-/// memory budget for responses.
+/// Marks a response whose body stays in memory anyway, such as a static file of the app. The body
+/// does not count against the memory budget for responses.
 #[derive(Clone, Copy)]
-pub(super) struct SharedBody;
+pub(super) struct SharedBodyMarker;
 
 /// A response body that is sent in chunks, and that holds its memory permits until it is dropped.
 pub struct ResponseBody {
@@ -29,7 +29,8 @@ pub struct ResponseBody {
     /// Bytes read from `body` and not yet passed on.
     unsent: Bytes,
     chunk_bytes: usize,
-    exchange: Exchange,
+    /// The open request, to which the client's reading progress is reported.
+    exchange: OpenRequest,
     _memory_permit: Option<OwnedSemaphorePermit>,
     _share_usage: Option<ResponseUsage>,
 }
@@ -37,7 +38,7 @@ pub struct ResponseBody {
 /// Reserves memory for a response and wraps its body. Returns a 503 instead if there is no memory.
 pub async fn wrap_response(
     connections: &ConnectionTable,
-    exchange: Exchange,
+    exchange: OpenRequest,
     version: Version,
     response: Response<Body>,
 ) -> Response<ResponseBody> {
@@ -46,23 +47,25 @@ pub async fn wrap_response(
     } else {
         H1_PIECE_BYTES
     };
-    let bytes = response
+    let body_bytes = response
         .body()
         .size_hint()
         .exact()
-        .and_then(|bytes| usize::try_from(bytes).ok())
+        .and_then(|body_bytes| usize::try_from(body_bytes).ok())
         .unwrap_or(0);
 
-    if bytes == 0 && response.extensions().get::<FileBody>().is_some() {
-        exchange.mark_as_file();
+    if body_bytes == 0 && response.extensions().get::<FileBodyMarker>().is_some() {
+        exchange.mark_as_file_download();
     }
 
     let mut response = response;
     let mut memory_permit = None;
     let mut share_usage = None;
-    if bytes > SMALL_BODY_BYTES_MAX && response.extensions().get::<SharedBody>().is_none() {
+    if body_bytes > SMALL_BODY_BYTES_MAX
+        && response.extensions().get::<SharedBodyMarker>().is_none()
+    {
         share_usage = response.extensions_mut().remove::<ResponseUsage>();
-        memory_permit = Box::pin(connections.reserve_response_memory(bytes)).await;
+        memory_permit = Box::pin(connections.reserve_response_memory(body_bytes)).await;
         if memory_permit.is_none() {
             response = busy_response();
         }
@@ -79,8 +82,8 @@ pub async fn wrap_response(
 }
 
 fn busy_response() -> Response<Body> {
-    // Only a read can be refused here, because the response to a write is too small to need a
-    // memory permit.
+    // A 503 tells the client that nothing was changed. That is true here, because only reads have
+    // responses large enough to need a memory permit.
     Problem::from(NodeError::Busy).into_response()
 }
 
@@ -99,7 +102,7 @@ impl HttpBody for ResponseBody {
             match ready!(Pin::new(&mut this.body).poll_frame(context)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(bytes) if bytes.len() <= this.chunk_bytes => {
-                        this.exchange.record_ready(bytes.len() as u64);
+                        this.exchange.record_ready_bytes(bytes.len() as u64);
                         return Poll::Ready(Some(Ok(Frame::data(bytes))));
                     }
                     Ok(bytes) => this.unsent = bytes,
@@ -115,7 +118,7 @@ impl HttpBody for ResponseBody {
             // The last chunk is copied, so that it does not keep the whole body's buffer in memory.
             Bytes::copy_from_slice(&std::mem::take(&mut this.unsent))
         };
-        this.exchange.record_ready(chunk.len() as u64);
+        this.exchange.record_ready_bytes(chunk.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 

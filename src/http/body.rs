@@ -23,18 +23,20 @@ use ringfort_runtime::admission::Permit;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{drill, worker};
 
-/// The longest gap between two pieces of a body. A slower sender holds memory for nothing.
+/// The longest allowed gap between two pieces of a body. Without a limit, a stalled sender would
+/// keep its memory reserved.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest gap between two pieces on a slow network link, which may queue many seconds of data
 /// and then lose packets.
-const SLOW_LINE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const SLOW_LINK_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a body may take before its rate is checked. Small bodies arrive in bursts over a bad
 /// radio link.
-const BODY_GRACE: Duration = Duration::from_secs(20);
-/// The minimum rate of a body after [`BODY_GRACE`]: a third of what the slowest radio in use
+const RATE_GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// The minimum rate of a body after [`RATE_GRACE_PERIOD`]: a third of what the slowest radio in use
 /// (NB-IoT) sends.
 const BODY_BYTES_PER_S_MIN: u64 = 1024;
-/// The size limit of a JSON request document (bucket, token, user), far above any real one.
+/// The size limit of a JSON request body, such as the definition of a bucket, token or user. It is
+/// far above the size of any real definition.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
 const JSON_DEPTH_MAX: usize = 64;
 
@@ -74,7 +76,7 @@ pub async fn read_all_at_any_rate(
         node,
         headers,
         BodyReader {
-            stall_timeout: Some(SLOW_LINE_STALL_TIMEOUT),
+            stall_timeout: Some(SLOW_LINK_STALL_TIMEOUT),
             ..BodyReader::new(body)
         },
         max_bytes,
@@ -90,7 +92,7 @@ async fn read_with_limit(
 ) -> Result<BufferedBody, Problem> {
     let announced_bytes = content_length(headers);
     if announced_bytes.is_some_and(|len| len > max_bytes as u64) {
-        return Err(too_large(max_bytes));
+        return Err(too_large_error(max_bytes));
     }
     let announced_bytes = announced_bytes
         .and_then(|len| usize::try_from(len).ok())
@@ -100,7 +102,7 @@ async fn read_with_limit(
     let mut buffer = Vec::new();
     while let Some(piece) = reader.next_piece().await? {
         if buffer.len() + piece.len() > max_bytes {
-            return Err(too_large(max_bytes));
+            return Err(too_large_error(max_bytes));
         }
 
         let permit = node.permits.reserve_body(buffer.len(), piece.len())?;
@@ -117,7 +119,7 @@ async fn read_with_limit(
         {
             buffer.reserve_exact(announced_bytes.saturating_sub(buffer.len()));
         }
-        // A small body is usually one piece with its own buffer, which is reused.
+        // A small body usually arrives as one piece. Take over that piece's buffer to avoid a copy.
         if buffer.is_empty() && piece.len() == announced_bytes && piece.is_unique() {
             buffer = piece.into();
             buffer.shrink_to_fit();
@@ -138,7 +140,7 @@ pub async fn read_small(body: Body, max_bytes: usize) -> Result<Vec<u8>, Problem
     let mut buffer = Vec::new();
     while let Some(piece) = reader.next_piece().await? {
         if buffer.len() + piece.len() > max_bytes {
-            return Err(too_large(max_bytes));
+            return Err(too_large_error(max_bytes));
         }
         buffer.extend_from_slice(&piece);
     }
@@ -153,7 +155,7 @@ pub fn content_length(headers: &HeaderMap) -> Option<u64> {
         .and_then(|length| length.parse().ok())
 }
 
-pub fn too_large(max_bytes: usize) -> Problem {
+pub fn too_large_error(max_bytes: usize) -> Problem {
     Problem::new(
         StatusCode::PAYLOAD_TOO_LARGE,
         "too_large",
@@ -165,9 +167,10 @@ pub fn too_large(max_bytes: usize) -> Problem {
 /// An incoming body, with its minimum rate enforced.
 struct BodyReader {
     body: Body,
-    started: Instant,
+    started_at: Instant,
     received_bytes: u64,
-    /// If set, the longest gap between two pieces. No minimum rate applies then.
+    /// If set, this limit on the gap between two pieces replaces the default limit and the minimum
+    /// rate.
     stall_timeout: Option<Duration>,
 }
 
@@ -175,7 +178,7 @@ impl BodyReader {
     fn new(body: Body) -> Self {
         Self {
             body,
-            started: time::mono(),
+            started_at: time::mono(),
             received_bytes: 0,
             stall_timeout: None,
         }
@@ -191,12 +194,12 @@ impl BodyReader {
                 Poll::Ready(frame) => frame,
                 Poll::Pending => timeout(self.next_timeout(), self.body.frame())
                     .await
-                    .map_err(|_elapsed| too_slow())?,
+                    .map_err(|_elapsed| too_slow_error())?,
             };
             let Some(frame) = frame else { return Ok(None) };
 
             // Trailers are ignored, and empty frames are not progress.
-            if let Ok(bytes) = frame.map_err(read_failure)?.into_data()
+            if let Ok(bytes) = frame.map_err(read_error_to_problem)?.into_data()
                 && !bytes.is_empty()
             {
                 self.received_bytes += bytes.len() as u64;
@@ -205,30 +208,32 @@ impl BodyReader {
         }
     }
 
-    /// Returns how long the next bytes may take, which is zero if the rate is already too low.
+    /// Returns how long to wait for the next piece. The result is zero if the body is already below
+    /// the minimum rate.
     fn next_timeout(&self) -> Duration {
         if let Some(stall_timeout) = self.stall_timeout {
             return stall_timeout;
         }
 
         let allowed_time =
-            BODY_GRACE + Duration::from_secs(self.received_bytes / BODY_BYTES_PER_S_MIN);
-        BODY_STALL_TIMEOUT
-            .min(allowed_time.saturating_sub(time::mono().saturating_duration_since(self.started)))
+            RATE_GRACE_PERIOD + Duration::from_secs(self.received_bytes / BODY_BYTES_PER_S_MIN);
+        BODY_STALL_TIMEOUT.min(
+            allowed_time.saturating_sub(time::mono().saturating_duration_since(self.started_at)),
+        )
     }
 }
 
-fn too_slow() -> Problem {
+fn too_slow_error() -> Problem {
     let detail = format!(
         "the body came too slowly: after {} s it must have {BODY_BYTES_PER_S_MIN} bytes a second, and never rest for {} s; \
          nothing was changed",
-        BODY_GRACE.as_secs(),
+        RATE_GRACE_PERIOD.as_secs(),
         BODY_STALL_TIMEOUT.as_secs()
     );
     Problem::new(StatusCode::REQUEST_TIMEOUT, "body_timeout", detail)
 }
 
-fn read_failure(error: axum::Error) -> Problem {
+fn read_error_to_problem(error: axum::Error) -> Problem {
     match error.into_inner().downcast::<NodeError>() {
         Ok(node_error) => Problem::from(*node_error),
         Err(error) => Problem::bad_request(
@@ -240,7 +245,10 @@ fn read_failure(error: axum::Error) -> Problem {
 
 /// Forwards a body piece by piece through a bounded channel. `stall_timeout` is the longest gap
 /// between two pieces.
-pub fn stream(body: Body, stall_timeout: Duration) -> mpsc::Receiver<Result<Bytes, io::Error>> {
+pub fn forward_to_channel(
+    body: Body,
+    stall_timeout: Duration,
+) -> mpsc::Receiver<Result<Bytes, io::Error>> {
     let (sender, pieces) = mpsc::channel(BUFFERED_PIECES_MAX);
     worker::spawn_producer("upload", sender.clone(), async move {
         let mut reader = BodyReader {
@@ -248,12 +256,14 @@ pub fn stream(body: Body, stall_timeout: Duration) -> mpsc::Receiver<Result<Byte
             ..BodyReader::new(body)
         };
         loop {
-            drill::maybe_panic_in_feed();
+            // Fault injection for tests.
+            drill::maybe_panic_in_body_producer();
             let piece = match reader.next_piece().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,
-                // `BUSY` means that the whole body has arrived but no request slot is free. The
-                // long job that reads the body has its own permit and needs no slot.
+                // `BUSY` means that the whole body has arrived but no request slot is free. Treat
+                // that as the normal end, because the consumer is a long-running job that has its
+                // own permit and needs no slot.
                 Err(problem) if problem.code == BUSY => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };
@@ -269,7 +279,7 @@ pub fn stream(body: Body, stall_timeout: Duration) -> mpsc::Receiver<Result<Byte
 
 /// Reads a JSON request document. Fails with 413, with a 400 that gives line and column of invalid
 /// JSON, or with a 422 that names an unknown or mistyped field.
-pub async fn document<T: DeserializeOwned>(
+pub async fn read_json<T: DeserializeOwned>(
     node: &Node,
     headers: &HeaderMap,
     body: Body,
@@ -280,11 +290,11 @@ pub async fn document<T: DeserializeOwned>(
     } else {
         &whole_body.bytes
     };
-    check_nul(bytes)?;
+    check_no_nul(bytes)?;
     from_json(bytes)
 }
 
-/// Parses a JSON request document. Fails like [`document`].
+/// Parses a JSON request document. Fails like [`read_json`].
 pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
     check_depth(bytes)?;
     serde_json::from_slice(bytes).map_err(|error| {
@@ -304,7 +314,7 @@ pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> 
             let lacks_field_name = ["invalid", "unknown variant", "expected"]
                 .iter()
                 .any(|prefix| text.starts_with(prefix));
-            let field = match field_at(bytes, error.line(), error.column()) {
+            let field = match field_name_at(bytes, error.line(), error.column()) {
                 Some(name) if lacks_field_name => format!("`{name}`: "),
                 Some(_) | None => String::new(),
             };
@@ -320,17 +330,20 @@ pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> 
 
 /// Returns the name of the JSON field at this line and column: the last field name before that
 /// position.
-fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
+fn field_name_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
     let line_offset: usize = bytes
         .split_inclusive(|byte| *byte == b'\n')
         .take(line.saturating_sub(1))
         .map(<[u8]>::len)
         .sum();
-    let before = bytes.get(..(line_offset + column).min(bytes.len()))?;
+    let preceding_bytes = bytes.get(..(line_offset + column).min(bytes.len()))?;
 
-    let colons = outside_strings(before).filter(|(_, byte)| *byte == b':');
+    let colons = bytes_outside_strings(preceding_bytes).filter(|(_, byte)| *byte == b':');
     let (colon, _) = colons.last()?;
-    let name = before.get(..colon)?.trim_ascii_end().strip_suffix(b"\"")?;
+    let name = preceding_bytes
+        .get(..colon)?
+        .trim_ascii_end()
+        .strip_suffix(b"\"")?;
     let name = name.rsplit(|byte| *byte == b'"').next()?;
     std::str::from_utf8(name)
         .ok()
@@ -338,7 +351,7 @@ fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
 }
 
 /// The bytes of a JSON text that are outside its strings, each with its position.
-fn outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
+fn bytes_outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
     let mut in_string = false;
     let mut is_escaped = false;
     bytes.iter().copied().enumerate().filter(move |(_, byte)| {
@@ -354,16 +367,23 @@ fn outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
 
 /// Refuses NULs in the strings of a request document, because a reader written in C would truncate
 /// such a name.
-fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
-    const NUL: &[u8] = b"\\u0000";
+fn check_no_nul(bytes: &[u8]) -> Result<(), Problem> {
+    const NUL_ESCAPE: &[u8] = b"\\u0000";
     // This also matches `u0000` after an escaped backslash, which is not valid in a name either.
-    let Some(at) = bytes.windows(NUL.len()).position(|window| window == NUL) else {
+    let Some(offset) = bytes
+        .windows(NUL_ESCAPE.len())
+        .position(|window| window == NUL_ESCAPE)
+    else {
         return Ok(());
     };
 
-    let before = bytes.get(..at).unwrap_or_default();
-    let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-    let column = before
+    let preceding_bytes = bytes.get(..offset).unwrap_or_default();
+    let line = preceding_bytes
+        .iter()
+        .filter(|byte| **byte == b'\n')
+        .count()
+        + 1;
+    let column = preceding_bytes
         .iter()
         .rev()
         .take_while(|byte| **byte != b'\n')
@@ -377,7 +397,7 @@ fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
 /// Refuses deep nesting before a parser sees it.
 fn check_depth(bytes: &[u8]) -> Result<(), Problem> {
     let mut depth = 0_usize;
-    for (at, byte) in outside_strings(bytes) {
+    for (offset, byte) in bytes_outside_strings(bytes) {
         match byte {
             b'[' | b'{' => depth += 1,
             b']' | b'}' => depth = depth.saturating_sub(1),
@@ -385,7 +405,7 @@ fn check_depth(bytes: &[u8]) -> Result<(), Problem> {
         }
         if depth > JSON_DEPTH_MAX {
             let detail =
-                format!("byte {at}: nested deeper than {JSON_DEPTH_MAX}; nothing was changed");
+                format!("byte {offset}: nested deeper than {JSON_DEPTH_MAX}; nothing was changed");
             return Err(Problem::bad_request("too_deep", detail));
         }
     }

@@ -12,30 +12,31 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::problem::Problem;
 use crate::sse;
-use ringfort_apps::web::LiveGrant;
+use ringfort_apps::web::LiveStreamGrant;
 use ringfort_base::time::WallTime;
 use ringfort_features::watch::subscription::{Event, Subscription};
 use ringfort_node::Node;
 use ringfort_runtime::admission::WaitPermit;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::share::{Pool, SharePermit};
 
-/// The interval of heartbeats. A client that misses a few of them knows that its connection is
+/// The interval of heartbeats. A client that misses a few heartbeats knows that its connection is
 /// dead.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// How often an open stream updates its device's last-seen time. Recording every heartbeat would
 /// cause contention on the table of last-seen times.
 const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(60);
 /// Events that are ready are batched into one write, up to this size.
-const BATCH_BYTES: usize = 16 * 1024;
+const BATCH_BYTES_MAX: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
-const RETRY_MS: u64 = 1000;
-/// Each reconnection to a stream that the app has granted runs the app's handler, so reconnections
-/// are spread out to about this rate.
+const RECONNECT_DELAY_MS: u64 = 1000;
+/// If the app (the JavaScript code deployed on the cluster) has opened a stream, each reconnection
+/// runs the app's handler again. So those reconnections are spread out to about this rate.
 const RECONNECTS_PER_MS: u64 = 2;
 
+/// A source of server-sent events.
 pub trait Source: Send + 'static {
     /// Waits for at least one event, and returns it in wire format. Dropping the future must not
     /// lose an event.
@@ -43,26 +44,26 @@ pub trait Source: Send + 'static {
 }
 
 /// A source whose events are the changes of keys.
-pub struct Keys {
+pub struct KeyChangeSource {
     pub subscription: Subscription,
     pub with_values: bool,
 }
 
-impl Source for Keys {
+impl Source for KeyChangeSource {
     async fn next(&mut self) -> String {
         let mut piece = String::new();
-        let mut next = Some(self.subscription.next().await);
-        while let Some(event) = next {
+        let mut next_event = Some(self.subscription.next().await);
+        while let Some(event) = next_event {
             let (name, data) = match event {
-                Event::Change(change) => ("change", change.json(self.with_values)),
+                Event::Change(change) => ("change", change.to_json(self.with_values)),
                 // Clients drop an event without data.
                 Event::Reset => ("reset", "{}".to_owned()),
             };
             piece.push_str(&format!(
                 "id: {}\nevent: {name}\ndata: {data}\n\n",
-                self.subscription.id()
+                self.subscription.last_event_id()
             ));
-            next = if piece.len() < BATCH_BYTES {
+            next_event = if piece.len() < BATCH_BYTES_MAX {
                 self.subscription.try_next()
             } else {
                 None
@@ -76,7 +77,7 @@ struct EventStream<S> {
     node: Node,
     caller: Caller,
     source: S,
-    grant: Option<Box<LiveGrant>>,
+    grant: Option<Box<LiveStreamGrant>>,
     heartbeats: Interval,
     next_last_seen_update: Instant,
     _permit: WaitPermit,
@@ -88,12 +89,13 @@ pub fn respond(node: Node, caller: Caller, source: impl Source) -> Result<Respon
     open_stream(node, caller, source, None)
 }
 
-/// Responds like [`respond`] with a stream that the app has granted through `ctx.live`.
+/// Responds like [`respond`], for a stream that the app's handler has authorized by calling
+/// `ctx.live`.
 pub fn respond_for_app(
     node: Node,
     caller: Caller,
-    source: Keys,
-    grant: LiveGrant,
+    source: KeyChangeSource,
+    grant: LiveStreamGrant,
 ) -> Result<Response, Problem> {
     open_stream(node, caller, source, Some(Box::new(grant)))
 }
@@ -102,18 +104,19 @@ fn open_stream(
     node: Node,
     caller: Caller,
     source: impl Source,
-    grant: Option<Box<LiveGrant>>,
+    grant: Option<Box<LiveStreamGrant>>,
 ) -> Result<Response, Problem> {
     let permit = node.permits.acquire_long_poll(&caller)?;
     let first_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
     let mut heartbeats = tokio::time::interval_at(first_heartbeat, HEARTBEAT_INTERVAL);
     heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let spread_ms = RETRY_MS.max(node.permits.long_polls_now() as u64 / RECONNECTS_PER_MS);
+    let spread_ms =
+        RECONNECT_DELAY_MS.max(node.permits.active_long_polls() as u64 / RECONNECTS_PER_MS);
     let retry_ms = if grant.is_some() {
-        RETRY_MS / 2 + draw() % spread_ms
+        RECONNECT_DELAY_MS / 2 + random_u64() % spread_ms
     } else {
-        RETRY_MS
+        RECONNECT_DELAY_MS
     };
 
     let state = EventStream {
@@ -129,13 +132,13 @@ fn open_stream(
         (Some(state), Some(retry_ms)),
         |(state, retry_ms)| async move {
             let mut state = state?;
-            let (mut piece, has_more) = state.next().await;
+            let (mut piece, has_more) = state.next_piece().await;
             if let Some(retry_ms) = retry_ms {
                 piece.insert_str(0, &format!("retry: {retry_ms}\n\n"));
             }
 
             Some((
-                Ok::<Bytes, Infallible>(state.charge(piece)),
+                Ok::<Bytes, Infallible>(state.charge_to_quota(piece)),
                 (has_more.then_some(state), None),
             ))
         },
@@ -157,15 +160,15 @@ impl AsRef<[u8]> for ChargedPiece {
 
 impl<S: Source> EventStream<S> {
     /// Charges a large event to a browser's memory quota (its share), or replaces the event with a
-    /// `reset` if it exceeds the quota. The limit is needed because anybody can open the streams of
-    /// a public path and then stop reading.
-    fn charge(&self, text: String) -> Bytes {
-        let is_charged = text.len() > 2 * BATCH_BYTES
+    /// `reset` if it exceeds the quota. The limit is needed because anybody can open a stream on a
+    /// public path of the app, and hold memory by never reading it.
+    fn charge_to_quota(&self, text: String) -> Bytes {
+        let must_charge = text.len() > 2 * BATCH_BYTES_MAX
             && self
                 .grant
                 .as_ref()
                 .is_some_and(|grant| grant.is_for_browser());
-        if !is_charged {
+        if !must_charge {
             return text.into();
         }
         let Some(share) = &self.caller.share else {
@@ -182,7 +185,7 @@ impl<S: Source> EventStream<S> {
     }
 
     /// Returns the next piece of the stream, and whether more follow.
-    async fn next(&mut self) -> (String, bool) {
+    async fn next_piece(&mut self) -> (String, bool) {
         let Self {
             node,
             caller,
@@ -200,12 +203,12 @@ impl<S: Source> EventStream<S> {
             piece = source.next() => Some(piece),
         };
 
-        // Access is checked for every piece, because a token can also expire.
+        // Check access before every piece, because no signal reports when a token expires.
         let end_event = match (node.control.recheck_access(caller), piece) {
             (Ok(()), Some(piece))
                 if grant
                     .as_ref()
-                    .is_none_or(|grant| node.web.is_valid(grant, caller)) =>
+                    .is_none_or(|grant| node.web.is_grant_valid(grant, caller)) =>
             {
                 if let Some(device) = &caller.device
                     && Instant::now() >= *next_last_seen_update
@@ -224,7 +227,7 @@ impl<S: Source> EventStream<S> {
             (Ok(()) | Err(_), _) => {
                 let nodes: Vec<String> = node
                     .membership
-                    .nodes_for(caller.client_ip, None)
+                    .nodes_for_device(caller.client_ip, None)
                     .into_iter()
                     .map(|other_node| other_node.url)
                     .collect();

@@ -1,5 +1,5 @@
-//! Tracks whether one connection is idle and whether the client or the server is waiting. A
-//! connection times out if it idles too long, or if its client does not read a ready response.
+//! Tracks the requests and timeouts of one client connection. A connection times out if it idles
+//! too long, or if its client does not read a ready response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,9 +11,10 @@ use tokio::sync::Notify;
 use ringfort_base::limits::{KEEP_ALIVE_TIMEOUT, RESPONSE_STALL_TIMEOUT};
 use ringfort_base::time;
 
-/// How long a client may read nothing of a ready response before its connection is cut.
+/// How long a client may go without reading from a ready response before its connection is aborted.
 const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// The stall timeout for a file. At the minimum rate the socket's buffers take minutes to drain.
+/// Replaces [`CLIENT_READ_TIMEOUT`] for a file download. At the minimum rate the socket's buffers
+/// take minutes to drain.
 const FILE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The minimum rate at which a client must read. It applies once the response has waited for the
 /// client for [`CLIENT_READ_TIMEOUT`] in total.
@@ -24,8 +25,9 @@ const RESPONSE_BYTES_PER_S_MIN: u64 = 1024;
 pub enum CloseReason {
     /// The connection was idle for too long, and may close gracefully.
     Idle,
-    /// The client read too slowly, or the connection's slot is needed.
-    Cut,
+    /// The connection is aborted, because the client read too slowly or a new connection needs the
+    /// slot.
+    Abort,
 }
 
 /// The state of one connection, which its task shares with the connection table.
@@ -34,7 +36,7 @@ pub struct OpenConnection {
     /// The number of times that all pending output has been flushed.
     flush_count: AtomicU64,
     is_evicted: AtomicBool,
-    eviction: Notify,
+    eviction_signal: Notify,
 }
 
 struct ConnectionState {
@@ -43,14 +45,14 @@ struct ConnectionState {
     idle_since: Instant,
     /// The value of [`OpenConnection::flush_count`] when the last request ended. `None` before the
     /// first request ends.
-    flushes_at_last_end: Option<u64>,
+    flush_count_at_request_end: Option<u64>,
     /// The open requests by number. Only HTTP/2 can have more than one.
-    exchanges: Vec<(u64, ReadProgress)>,
+    open_requests: Vec<(u64, ReadProgress)>,
 }
 
 impl ConnectionState {
     fn progress(&mut self, number: u64) -> Option<&mut ReadProgress> {
-        self.exchanges
+        self.open_requests
             .iter_mut()
             .find(|(open_number, _)| *open_number == number)
             .map(|(_, progress)| progress)
@@ -63,7 +65,7 @@ struct ReadProgress {
     /// The time since which bytes have been waiting for the client.
     pending_since: Option<Instant>,
     /// The total time for which earlier bytes have waited.
-    waited: Duration,
+    total_wait: Duration,
     /// The number of bytes that the client has read.
     read_bytes: u64,
     /// The number of bytes that were made ready for the client.
@@ -81,7 +83,7 @@ impl ReadProgress {
         } else {
             CLIENT_READ_TIMEOUT
         };
-        max_timeout.min((max_timeout + time_credit).saturating_sub(self.waited))
+        max_timeout.min((max_timeout + time_credit).saturating_sub(self.total_wait))
     }
 }
 
@@ -90,14 +92,14 @@ impl OpenConnection {
         let state = ConnectionState {
             next_request_number: 0,
             idle_since: now,
-            flushes_at_last_end: None,
-            exchanges: Vec::new(),
+            flush_count_at_request_end: None,
+            open_requests: Vec::new(),
         };
         Self {
             state: Mutex::new(state),
             flush_count: AtomicU64::new(0),
             is_evicted: AtomicBool::new(false),
-            eviction: Notify::new(),
+            eviction_signal: Notify::new(),
         }
     }
 
@@ -107,13 +109,13 @@ impl OpenConnection {
 
     /// Begins a request, which ends when the result is dropped.
     #[must_use]
-    pub fn begin_request(self: &Arc<Self>) -> Exchange {
+    pub fn begin_request(self: &Arc<Self>) -> OpenRequest {
         let mut state = self.state();
         let number = state.next_request_number;
         state.next_request_number += 1;
-        state.exchanges.push((number, ReadProgress::default()));
+        state.open_requests.push((number, ReadProgress::default()));
         drop(state);
-        Exchange {
+        OpenRequest {
             connection: Arc::clone(self),
             number,
         }
@@ -122,7 +124,7 @@ impl OpenConnection {
     /// Returns the time at which the connection became idle, or `None` while a request is open.
     pub fn idle_since(&self) -> Option<Instant> {
         let state = self.state();
-        state.exchanges.is_empty().then_some(state.idle_since)
+        state.open_requests.is_empty().then_some(state.idle_since)
     }
 
     /// Records that all pending output is flushed. Only the task that owns the connection may call
@@ -134,13 +136,13 @@ impl OpenConnection {
         );
     }
 
-    /// Whether every response is flushed to its last byte, so that any new output cannot be part of
-    /// a response from a handler.
+    /// Whether every response is flushed to its last byte, in which case any new output is hyper's
+    /// own and not part of a handler's response.
     pub fn is_flushed(&self) -> bool {
         let state = self.state();
-        state.exchanges.is_empty()
+        state.open_requests.is_empty()
             && state
-                .flushes_at_last_end
+                .flush_count_at_request_end
                 .is_none_or(|flush_count| self.flush_count.load(Ordering::Relaxed) > flush_count)
     }
 
@@ -150,18 +152,18 @@ impl OpenConnection {
             return !self.is_flushed();
         }
         self.state()
-            .exchanges
+            .open_requests
             .iter()
             .any(|(_, progress)| progress.pending_since.is_some())
     }
 
     /// Returns the time since which a response has been waiting for the client, if it has waited
-    /// for at least [`RESPONSE_STALL_TIMEOUT`]. File downloads are ignored: they have their own timeout,
-    /// and cutting a download frees no response memory.
+    /// for at least [`RESPONSE_STALL_TIMEOUT`]. File downloads are ignored: they have their own
+    /// timeout, and aborting one frees no response memory.
     pub fn stalled_since(&self, now: Instant) -> Option<Instant> {
         let state = self.state();
         let oldest = state
-            .exchanges
+            .open_requests
             .iter()
             .filter(|(_, progress)| !progress.is_file_download)
             .filter_map(|(_, progress)| progress.pending_since)
@@ -178,7 +180,7 @@ impl OpenConnection {
     /// Closes the connection because its slot or memory is needed.
     pub fn evict(&self) {
         self.is_evicted.store(true, Ordering::Relaxed);
-        self.eviction.notify_one();
+        self.eviction_signal.notify_one();
     }
 
     pub fn is_evicted(&self) -> bool {
@@ -189,39 +191,42 @@ impl OpenConnection {
     /// waits for the server.
     fn deadline(&self) -> Option<(Instant, CloseReason)> {
         let state = self.state();
-        if state.exchanges.is_empty() {
+        if state.open_requests.is_empty() {
             return Some((state.idle_since + KEEP_ALIVE_TIMEOUT, CloseReason::Idle));
         }
 
         let deadlines = state
-            .exchanges
+            .open_requests
             .iter()
             .filter_map(|(_, progress)| Some(progress.pending_since? + progress.stall_timeout()));
-        deadlines.min().map(|at| (at, CloseReason::Cut))
+        deadlines
+            .min()
+            .map(|deadline| (deadline, CloseReason::Abort))
     }
 
     /// Waits until the connection has timed out or was evicted.
-    pub async fn timed_out(&self) -> CloseReason {
+    pub async fn wait_for_close_reason(&self) -> CloseReason {
         loop {
             if self.is_evicted() {
-                return CloseReason::Cut;
+                return CloseReason::Abort;
             }
 
             let now = time::mono();
             let wait = match self.deadline() {
-                Some((at, reason)) if at <= now => return reason,
-                Some((at, CloseReason::Idle)) => at.saturating_duration_since(now),
+                Some((deadline, reason)) if deadline <= now => return reason,
+                Some((deadline, CloseReason::Idle)) => deadline.saturating_duration_since(now),
                 // Check again early, because a response with a shorter timeout may follow a file
                 // download.
-                Some((at, CloseReason::Cut)) => {
-                    at.saturating_duration_since(now).min(CLIENT_READ_TIMEOUT)
-                }
-                // No timeout that starts now can expire sooner.
+                Some((deadline, CloseReason::Abort)) => deadline
+                    .saturating_duration_since(now)
+                    .min(CLIENT_READ_TIMEOUT),
+                // No deadline is set. Any deadline that is set later is at least this far away, so
+                // check again then.
                 None => CLIENT_READ_TIMEOUT,
             };
 
             tokio::select! {
-                () = self.eviction.notified() => {}
+                () = self.eviction_signal.notified() => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }
@@ -229,20 +234,20 @@ impl OpenConnection {
 }
 
 /// An open request, from its start until the last byte of its response is passed to the connection.
-pub struct Exchange {
+pub struct OpenRequest {
     connection: Arc<OpenConnection>,
     number: u64,
 }
 
-impl Exchange {
-    pub fn mark_as_file(&self) {
+impl OpenRequest {
+    pub fn mark_as_file_download(&self) {
         if let Some(progress) = self.connection.state().progress(self.number) {
             progress.is_file_download = true;
         }
     }
 
     /// Records that this many bytes are ready for the client.
-    pub fn record_ready(&self, bytes: u64) {
+    pub fn record_ready_bytes(&self, bytes: u64) {
         let now = time::mono();
         if let Some(progress) = self.connection.state().progress(self.number) {
             progress.pending_since = Some(now);
@@ -255,20 +260,23 @@ impl Exchange {
         if let Some(progress) = self.connection.state().progress(self.number)
             && let Some(since) = progress.pending_since.take()
         {
-            progress.waited += time::mono().saturating_duration_since(since);
+            progress.total_wait += time::mono().saturating_duration_since(since);
             progress.read_bytes = progress.offered_bytes;
         }
     }
 }
 
-impl Drop for Exchange {
+impl Drop for OpenRequest {
     fn drop(&mut self) {
         let now = time::mono();
         let mut state = self.connection.state();
-        state.exchanges.retain(|(number, _)| *number != self.number);
+        state
+            .open_requests
+            .retain(|(number, _)| *number != self.number);
         state.idle_since = now;
         // The last bytes may not be flushed yet.
-        state.flushes_at_last_end = Some(self.connection.flush_count.load(Ordering::Relaxed));
+        state.flush_count_at_request_end =
+            Some(self.connection.flush_count.load(Ordering::Relaxed));
     }
 }
 
@@ -305,10 +313,10 @@ mod tests {
     fn response_counts_as_flushed_only_after_a_flush_that_follows_its_end() {
         let connection = Arc::new(OpenConnection::new(time::mono()));
         assert!(connection.is_flushed(), "nothing was asked");
-        let exchange = connection.begin_request();
+        let request = connection.begin_request();
         connection.record_flush();
         assert!(!connection.is_flushed());
-        drop(exchange);
+        drop(request);
         assert!(!connection.is_flushed(), "its last bytes wait");
         connection.record_flush();
         assert!(connection.is_flushed());
@@ -317,24 +325,24 @@ mod tests {
     #[test]
     fn client_that_reads_nothing_or_too_slowly_times_out() {
         let connection = Arc::new(OpenConnection::new(time::mono()));
-        let exchange = connection.begin_request();
-        exchange.record_ready(1);
-        let (at, reason) = connection.deadline().unwrap();
-        assert_eq!(reason, CloseReason::Cut);
-        assert!(at <= time::mono() + CLIENT_READ_TIMEOUT);
+        let request = connection.begin_request();
+        request.record_ready_bytes(1);
+        let (deadline, reason) = connection.deadline().unwrap();
+        assert_eq!(reason, CloseReason::Abort);
+        assert!(deadline <= time::mono() + CLIENT_READ_TIMEOUT);
         assert_eq!(connection.stalled_since(time::mono()), None, "not yet");
         assert!(
             connection
                 .stalled_since(time::mono() + Duration::from_secs(2))
                 .is_some()
         );
-        exchange.record_read();
+        request.record_read();
         assert_eq!(connection.deadline(), None);
 
         // One byte every 20 seconds: no single stall is too long, but the rate is far too low.
         let mut progress = super::ReadProgress::default();
         for _ in 0..3 {
-            progress.waited += Duration::from_secs(20);
+            progress.total_wait += Duration::from_secs(20);
             progress.read_bytes += 1;
         }
         assert_eq!(progress.stall_timeout(), Duration::ZERO);

@@ -18,13 +18,13 @@ use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_runtime::outcomes::{Outcome, Outcomes};
 
-/// The most responses that may wait for the memory budget at once. The limit is low because a
-/// waiting response is already in memory.
+/// The most responses that may wait at once for room in the response memory budget. The limit is
+/// low because a waiting response already takes memory that the budget does not count.
 const RESPONSES_WAITING_MAX: usize = 32;
 
-/// At the total limit, one in this many connections is evicted in one batch, because choosing them
-/// requires a scan of all connections.
-const EVICT_ONE_IN: usize = 150;
+/// At the total limit, the fraction 1 / `EVICTION_BATCH_DIVISOR` of the connections is evicted at
+/// once. Batching saves time, because choosing what to evict requires a scan of all connections.
+const EVICTION_BATCH_DIVISOR: usize = 150;
 /// The number of stalled connections that are closed in one batch, to free the memory of their
 /// responses.
 const STALLED_EVICTION_BATCH: usize = 8;
@@ -52,18 +52,19 @@ impl Origin {
     }
 }
 
-/// The connections of a node's listeners. The control socket has its own table.
+/// The connections of a node's listeners. The local control socket (a Unix socket for operators)
+/// has its own table.
 #[derive(Clone)]
 pub struct ConnectionTable(Arc<TableState>);
 
 struct TableState {
     total_limit: usize,
-    per_address: usize,
+    per_address_limit: usize,
     connection_permits: Arc<Semaphore>,
-    outcomes: Option<Arc<Outcomes>>,
-    open: Mutex<OpenConnections>,
+    metrics: Option<Arc<Outcomes>>,
+    open_connections: Mutex<OpenConnections>,
     response_memory: Arc<Semaphore>,
-    response_waiters: Semaphore,
+    waiting_response_permits: Semaphore,
 }
 
 #[derive(Default)]
@@ -83,11 +84,11 @@ pub struct ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut open = self.connections.lock_open_connections();
-        if let Some(origin_connections) = open.by_origin.get_mut(&self.origin) {
+        let mut open_connections = self.connections.lock_open_connections();
+        if let Some(origin_connections) = open_connections.by_origin.get_mut(&self.origin) {
             origin_connections.remove(&self.number);
             if origin_connections.is_empty() {
-                open.by_origin.remove(&self.origin);
+                open_connections.by_origin.remove(&self.origin);
             }
         }
     }
@@ -100,9 +101,9 @@ impl ConnectionTable {
 
     /// Creates the table for a node's clients. It reports opened and evicted connections to the
     /// node's metrics.
-    pub fn of_node(node: &Node) -> Self {
+    pub fn for_node(node: &Node) -> Self {
         Self::with_permits(
-            node.permits.connections,
+            node.permits.connection_limits,
             node.permits.connection_permits.clone(),
             Some(node.request_outcomes.clone()),
         )
@@ -111,26 +112,26 @@ impl ConnectionTable {
     fn with_permits(
         limits: ConnectionLimits,
         connection_permits: Arc<Semaphore>,
-        outcomes: Option<Arc<Outcomes>>,
+        metrics: Option<Arc<Outcomes>>,
     ) -> Self {
         let ConnectionLimits {
             total: total_limit,
-            per_address,
+            per_address: per_address_limit,
         } = limits;
         Self(Arc::new(TableState {
             total_limit,
-            per_address,
+            per_address_limit,
             connection_permits,
-            outcomes,
-            open: Mutex::default(),
+            metrics,
+            open_connections: Mutex::default(),
             response_memory: Arc::new(Semaphore::new(RESPONSE_BYTES_IN_FLIGHT_MAX)),
-            response_waiters: Semaphore::new(RESPONSES_WAITING_MAX),
+            waiting_response_permits: Semaphore::new(RESPONSES_WAITING_MAX),
         }))
     }
 
     fn record_outcome(&self, activity: &'static str, result: &'static str, detail: &str) {
-        if let Some(outcomes) = &self.0.outcomes {
-            outcomes.add(
+        if let Some(metrics) = &self.0.metrics {
+            metrics.add(
                 &Outcome {
                     detail,
                     ..Outcome::new(activity, ("", ""), result)
@@ -141,7 +142,7 @@ impl ConnectionTable {
     }
 
     fn lock_open_connections(&self) -> MutexGuard<'_, OpenConnections> {
-        self.0.open.lock()
+        self.0.open_connections.lock()
     }
 
     /// Returns a slot for a new connection. If none is free, the longest idle connections are
@@ -152,14 +153,15 @@ impl ConnectionTable {
         let permit = self.acquire_permit().await?;
 
         let connection = Arc::new(OpenConnection::new(time::mono()));
-        let mut open = self.lock_open_connections();
-        let number = open.next_number;
-        open.next_number += 1;
-        open.by_origin
+        let mut open_connections = self.lock_open_connections();
+        let number = open_connections.next_number;
+        open_connections.next_number += 1;
+        open_connections
+            .by_origin
             .entry(origin)
             .or_default()
             .insert(number, Arc::clone(&connection));
-        drop(open);
+        drop(open_connections);
 
         self.record_outcome("connections", "opened", "");
         Some(ConnectionSlot {
@@ -172,13 +174,13 @@ impl ConnectionTable {
     }
 
     /// Evicts the longest idle connection of an origin that is at its limit. Returns `None` if all
-    /// of them are busy.
+    /// connections of that origin are busy.
     fn evict_from_origin(&self, origin: Origin) -> Option<()> {
-        let mut open = self.lock_open_connections();
-        let Some(origin_connections) = open.by_origin.get_mut(&origin) else {
+        let mut open_connections = self.lock_open_connections();
+        let Some(origin_connections) = open_connections.by_origin.get_mut(&origin) else {
             return Some(());
         };
-        if origin == Origin::Loopback || origin_connections.len() < self.0.per_address {
+        if origin == Origin::Loopback || origin_connections.len() < self.0.per_address_limit {
             return Some(());
         }
 
@@ -191,7 +193,8 @@ impl ConnectionTable {
         Some(())
     }
 
-    /// Waits for a permit of the total limit, and evicts connections while there is none.
+    /// Waits until the total limit allows another connection, and evicts idle or stalled
+    /// connections until it does.
     async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
         loop {
             if let Ok(permit) = Arc::clone(&self.0.connection_permits).try_acquire_owned() {
@@ -215,25 +218,26 @@ impl ConnectionTable {
 
     fn evict_idle(&self) {
         let now = time::mono();
-        let mut open = self.lock_open_connections();
-        let all_connections = open
-            .by_origin
-            .iter()
-            .flat_map(|(origin, origin_connections)| {
-                origin_connections.iter().map(|entry| (*origin, entry))
-            });
+        let mut open_connections = self.lock_open_connections();
+        let all_connections =
+            open_connections
+                .by_origin
+                .iter()
+                .flat_map(|(origin, origin_connections)| {
+                    origin_connections.iter().map(|entry| (*origin, entry))
+                });
         let mut evictable: Vec<_> = all_connections
             .filter_map(|(origin, (number, connection))| {
                 Some((connection.evictable_since(now)?, origin, *number))
             })
             .collect();
 
-        let eviction_count = self.0.total_limit / EVICT_ONE_IN + 1;
+        let eviction_count = self.0.total_limit / EVICTION_BATCH_DIVISOR + 1;
         if evictable.len() > eviction_count {
             evictable.select_nth_unstable(eviction_count);
         }
         for (_, origin, number) in evictable.into_iter().take(eviction_count) {
-            if let Some(connection) = open
+            if let Some(connection) = open_connections
                 .by_origin
                 .get_mut(&origin)
                 .and_then(|origin_connections| origin_connections.remove(&number))
@@ -252,7 +256,7 @@ impl ConnectionTable {
             return Some(memory);
         }
 
-        let _waiter_permit = self.0.response_waiters.try_acquire().ok()?;
+        let _waiter_permit = self.0.waiting_response_permits.try_acquire().ok()?;
         for _attempt in 0..4 {
             self.evict_stalled();
             let memory = Arc::clone(&self.0.response_memory).acquire_many_owned(bytes);
@@ -266,8 +270,11 @@ impl ConnectionTable {
 
     fn evict_stalled(&self) {
         let now = time::mono();
-        let open = self.lock_open_connections();
-        let all_connections = open.by_origin.values().flat_map(BTreeMap::values);
+        let open_connections = self.lock_open_connections();
+        let all_connections = open_connections
+            .by_origin
+            .values()
+            .flat_map(BTreeMap::values);
         let mut stalled: Vec<_> = all_connections
             .filter_map(|connection| Some((connection.stalled_since(now)?, connection)))
             .collect();
@@ -357,7 +364,7 @@ mod tests {
         let open_request = slots[0].connection.begin_request();
         let longest_idle_slot = slots.remove(1);
         let closing = async {
-            longest_idle_slot.connection.timed_out().await;
+            longest_idle_slot.connection.wait_for_close_reason().await;
             drop(longest_idle_slot);
         };
         let (_closed, newcomer) = tokio::join!(closing, connections.admit(address("127.0.0.1")));
@@ -372,15 +379,15 @@ mod tests {
         let connections = ConnectionTable::new(super::ConnectionLimits::with_total(20));
         let slot = connections.admit(address("127.0.0.1")).await.unwrap();
         let healthy_slot = connections.admit(address("127.0.0.1")).await.unwrap();
-        let stalled = slot.connection.begin_request();
+        let stalled_request = slot.connection.begin_request();
         let _request = healthy_slot.connection.begin_request();
         let all_memory = connections
             .reserve_response_memory(RESPONSE_BYTES_IN_FLIGHT_MAX)
             .await
             .unwrap();
-        stalled.record_ready(1);
+        stalled_request.record_ready_bytes(1);
         let release_on_eviction = async {
-            slot.connection.timed_out().await;
+            slot.connection.wait_for_close_reason().await;
             drop(all_memory);
         };
         let ((), memory) = tokio::join!(

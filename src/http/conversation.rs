@@ -1,4 +1,5 @@
-//! Handles the requests of one connection, whether hyper or the fast path has read them.
+//! Handles the requests of one connection, whether hyper or the fast path (this crate's own parser
+//! for simple requests) has read them.
 
 use std::cell::RefCell;
 
@@ -25,13 +26,14 @@ use ringfort_base::pulse;
 use ringfort_base::time::WallTime;
 use ringfort_runtime::worker;
 
-/// The latest time that `Date` can express with a four-digit year.
+/// The latest time that `Date` can express with a four-digit year, in milliseconds since the Unix
+/// epoch.
 const DATE_MS_MAX: u64 = 253_402_300_799_999;
 
 /// What all requests of a connection have in common.
 pub(super) struct ConnectionContext {
-    pub(super) served: Arc<ServedRoutes>,
-    pub(super) connections: ConnectionTable,
+    pub(super) routes: Arc<ServedRoutes>,
+    pub(super) connection_table: ConnectionTable,
     pub(super) connection: Arc<OpenConnection>,
     pub(super) peer: Peer,
     /// The number of times that the process had been paused (suspended) when the connection was
@@ -46,17 +48,18 @@ impl ConnectionContext {
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = io::Result<Response<ResponseBody>>> + Send + use<> {
-        // The request may have been waiting since before the process paused, and its client has
-        // given up by now. Only an operator on the local control socket waits that long.
+        // If the process was suspended since it accepted the connection, this request may date from
+        // before the pause, and its client has given up by now. So the request is dropped, except
+        // on the local control socket, where an operator does wait that long.
         let predates_pause =
-            self.peer != Peer::Local && pulse::pause_count() != self.pauses_at_accept;
+            self.peer != Peer::ControlSocket && pulse::pause_count() != self.pauses_at_accept;
 
         let exchange = self.connection.begin_request();
         let version = request.version();
         let peer = self.peer;
         request.extensions_mut().insert(peer);
-        let served = Arc::clone(&self.served);
-        let connections = self.connections.clone();
+        let served = Arc::clone(&self.routes);
+        let connections = self.connection_table.clone();
 
         async move {
             if predates_pause {
@@ -68,24 +71,25 @@ impl ConnectionContext {
             let origin = served
                 .node()
                 .and_then(|node| cors::allowed_origin(node, &request, served.is_web_port));
-            let handling = future::lazy(|_| served.respond(request)).flatten();
+            let response_future = future::lazy(|_| served.respond(request)).flatten();
             let response = response_or_500(
-                AssertUnwindSafe(worker::with_name("request", handling))
+                AssertUnwindSafe(worker::with_name("request", response_future))
                     .catch_unwind()
                     .await,
             );
 
-            // This may replace the response with a 503, which needs the headers below too.
+            // `wrap_response` may replace the response with a 503, so the headers are added only
+            // afterwards.
             let mut response =
                 answer::wrap_response(&connections, exchange, version, response).await;
             if let Some(origin) = origin {
-                cors::allow(response.headers_mut(), origin);
+                cors::add_allow_headers(response.headers_mut(), origin);
             }
-            response.headers_mut().insert(header::DATE, date());
+            response.headers_mut().insert(header::DATE, date_header());
             if peer.is_tls() && !peer.is_loopback() {
                 response
                     .headers_mut()
-                    .insert(header::STRICT_TRANSPORT_SECURITY, tls::STRICT_TRANSPORT);
+                    .insert(header::STRICT_TRANSPORT_SECURITY, tls::HSTS_HEADER_VALUE);
             }
             Ok(response)
         }
@@ -94,16 +98,16 @@ impl ConnectionContext {
 
 /// Returns the `Date` header. hyper's own is not used, because after the system clock is set back,
 /// hyper's cached date stays frozen until the clock has caught up.
-fn date() -> HeaderValue {
+fn date_header() -> HeaderValue {
     thread_local! {
         static CACHED_DATE: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static(""))) };
     }
-    let second = WallTime::now().as_millis().min(DATE_MS_MAX) / 1000;
+    let now_s = WallTime::now().as_millis().min(DATE_MS_MAX) / 1000;
     CACHED_DATE.with_borrow_mut(|(cached_second, date)| {
-        if *cached_second != second {
-            let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));
+        if *cached_second != now_s {
+            let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(now_s));
             (*cached_second, *date) = (
-                second,
+                now_s,
                 HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("")),
             );
         }
@@ -126,6 +130,6 @@ pub(super) fn response_or_500(
 }
 
 /// Waits until a stop is requested or the sender is gone.
-pub(super) async fn stop_requested(stop: &mut watch::Receiver<bool>) {
+pub(super) async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
     let _sender_dropped = stop.wait_for(|stop| *stop).await;
 }

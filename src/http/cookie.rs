@@ -1,92 +1,95 @@
-//! The session cookie. Over TLS its name begins with `__Host-`, which makes browsers restrict it to
-//! this host, this path and TLS. All ports of a host share their cookies, so the cookie's name
-//! includes the cluster id.
+//! The session cookie. Over TLS its name begins with `__Host-`, which makes browsers send it only
+//! to this exact host, and only over TLS. All ports of a host share their cookies, so the cookie's
+//! name includes the cluster id.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 
 use ringfort_admin::access::session::Session;
-use ringfort_admin::access::session::sign_on::Flow;
+use ringfort_admin::access::session::sign_on::SignOnFlow;
 use ringfort_base::id::ClusterId;
 use ringfort_base::limits::SESSION_TTL;
 
-const FLOW_SUFFIX: &str = "-sign-on";
-/// Each browser tab that is signing in at the provider has its own cookie. A fixed number of names
-/// bounds the browser's `Cookie` header.
-const FLOW_SLOTS: [&str; 4] = ["-1", "-2", "-3", "-4"];
+const SIGN_ON_SUFFIX: &str = "-sign-on";
+/// Each browser tab with a single sign-on in progress has its own cookie. There are only four
+/// cookie names, which limits the size of the `Cookie` header.
+const SIGN_ON_SLOTS: [&str; 4] = ["-1", "-2", "-3", "-4"];
 /// How long a user has to complete a single sign-on at the identity provider.
-const FLOW_TTL_S: u64 = 600;
+const SIGN_ON_TTL_S: u64 = 600;
 
-/// Returns the `Set-Cookie` for a session that has just begun. `secure` is whether the browser uses
-/// HTTPS.
-pub fn set(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
-    header_value(
-        &name(secure, cluster),
-        secure,
+/// Returns the `Set-Cookie` for a session that has just begun. `is_https` is whether the browser
+/// uses HTTPS.
+pub fn set_session(session: &Session, is_https: bool, cluster: ClusterId) -> HeaderValue {
+    set_cookie_header(
+        &session_cookie_name(is_https, cluster),
+        is_https,
         session.secret.reveal(),
         SESSION_TTL.as_secs(),
     )
 }
 
 /// Returns the `Set-Cookie` that removes the session cookie.
-pub fn clear(secure: bool, cluster: ClusterId) -> HeaderValue {
-    header_value(&name(secure, cluster), secure, "", 0)
+pub fn clear_session(is_https: bool, cluster: ClusterId) -> HeaderValue {
+    set_cookie_header(&session_cookie_name(is_https, cluster), is_https, "", 0)
 }
 
-/// Returns the `Set-Cookie` for a rescue console's session. The cookie has its own name, so the
-/// normal session survives.
-pub fn set_rescue(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
-    header_value(
-        &rescue_name(secure, cluster),
-        secure,
+/// Returns the `Set-Cookie` for a session of the rescue console, which a node serves when it cannot
+/// start. The cookie has its own name, so the normal session survives.
+pub fn set_rescue_session(session: &Session, is_https: bool, cluster: ClusterId) -> HeaderValue {
+    set_cookie_header(
+        &rescue_name(is_https, cluster),
+        is_https,
         session.secret.reveal(),
         SESSION_TTL.as_secs(),
     )
 }
 
-pub fn clear_rescue(secure: bool, cluster: ClusterId) -> HeaderValue {
-    header_value(&rescue_name(secure, cluster), secure, "", 0)
+pub fn clear_rescue_session(is_https: bool, cluster: ClusterId) -> HeaderValue {
+    set_cookie_header(&rescue_name(is_https, cluster), is_https, "", 0)
 }
 
 /// Returns the `Set-Cookie` that begins a single sign-on. It uses a cookie name that the browser
 /// does not have yet, or overwrites the first if all are in use.
 #[must_use]
-pub fn begin_flow(
-    flow: &Flow,
+pub fn begin_sign_on(
+    flow: &SignOnFlow,
     headers: &HeaderMap,
-    secure: bool,
+    is_https: bool,
     cluster: ClusterId,
 ) -> HeaderValue {
-    let names = flow_names(secure, cluster);
+    let names = sign_on_cookie_names(is_https, cluster);
     let name = names
         .iter()
         .find(|name| values(headers, name).next().is_none())
         .unwrap_or(&names[0]);
-    header_value(name, secure, &flow.to_cookie(), FLOW_TTL_S)
+    set_cookie_header(name, is_https, &flow.to_cookie(), SIGN_ON_TTL_S)
 }
 
-/// Returns the single sign-on with this `state`, and the `Set-Cookie` that ends it.
-pub fn find_flow(
+/// Returns the pending single sign-on with this OAuth `state` parameter, and the `Set-Cookie` that
+/// removes its cookie.
+pub fn find_sign_on(
     state: &str,
     headers: &HeaderMap,
-    secure: bool,
+    is_https: bool,
     cluster: ClusterId,
-) -> Option<(Flow, HeaderValue)> {
-    flow_names(secure, cluster).iter().find_map(|name| {
-        let flow =
-            Flow::of_cookie(read_named(headers, name)?).filter(|flow| flow.state() == state)?;
-        Some((flow, header_value(name, secure, "", 0)))
-    })
+) -> Option<(SignOnFlow, HeaderValue)> {
+    sign_on_cookie_names(is_https, cluster)
+        .iter()
+        .find_map(|name| {
+            let flow = SignOnFlow::from_cookie(read_unique_cookie(headers, name)?)
+                .filter(|flow| flow.state() == state)?;
+            Some((flow, set_cookie_header(name, is_https, "", 0)))
+        })
 }
 
-fn flow_names(secure: bool, cluster: ClusterId) -> [String; FLOW_SLOTS.len()] {
-    FLOW_SLOTS.map(|slot| name(secure, cluster) + slot + FLOW_SUFFIX)
+fn sign_on_cookie_names(is_https: bool, cluster: ClusterId) -> [String; SIGN_ON_SLOTS.len()] {
+    SIGN_ON_SLOTS.map(|slot| session_cookie_name(is_https, cluster) + slot + SIGN_ON_SUFFIX)
 }
 
-fn header_value(name: &str, secure: bool, value: &str, max_age_s: u64) -> HeaderValue {
-    let secure_attribute = if secure { "; Secure" } else { "" };
-    // The browser returns from the provider's site, and would not send a `SameSite=Strict` cookie
-    // with that request.
-    let same_site = if name.ends_with(FLOW_SUFFIX) {
+fn set_cookie_header(name: &str, is_https: bool, value: &str, max_age_s: u64) -> HeaderValue {
+    let secure_attribute = if is_https { "; Secure" } else { "" };
+    // During a single sign-on the browser returns from the identity provider's site, and would not
+    // send a `SameSite=Strict` cookie with that request.
+    let same_site = if name.ends_with(SIGN_ON_SUFFIX) {
         "Lax"
     } else {
         "Strict"
@@ -102,25 +105,36 @@ fn header_value(name: &str, secure: bool, value: &str, max_age_s: u64) -> Header
     value
 }
 
-fn name(secure: bool, cluster: ClusterId) -> String {
-    format!("{}ringfort-{cluster}", if secure { "__Host-" } else { "" })
+fn session_cookie_name(is_https: bool, cluster: ClusterId) -> String {
+    format!(
+        "{}ringfort-{cluster}",
+        if is_https { "__Host-" } else { "" }
+    )
 }
 
-fn rescue_name(secure: bool, cluster: ClusterId) -> String {
-    format!("{}-rescue", name(secure, cluster))
+fn rescue_name(is_https: bool, cluster: ClusterId) -> String {
+    format!("{}-rescue", session_cookie_name(is_https, cluster))
 }
 
 /// Returns the session's secret in a request. Returns `None` if the cookie appears twice, because
 /// this cluster cannot have set both.
-pub(super) fn read(headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<&str> {
-    read_named(headers, &name(secure, cluster))
+pub(super) fn read_session(
+    headers: &HeaderMap,
+    is_https: bool,
+    cluster: ClusterId,
+) -> Option<&str> {
+    read_unique_cookie(headers, &session_cookie_name(is_https, cluster))
 }
 
-pub(super) fn read_rescue(headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<&str> {
-    read_named(headers, &rescue_name(secure, cluster))
+pub(super) fn read_rescue_session(
+    headers: &HeaderMap,
+    is_https: bool,
+    cluster: ClusterId,
+) -> Option<&str> {
+    read_unique_cookie(headers, &rescue_name(is_https, cluster))
 }
 
-fn read_named<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
+fn read_unique_cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     let mut cookie_values = values(headers, name);
     let secret = cookie_values.next()?;
     cookie_values.next().is_none().then_some(secret)
@@ -145,7 +159,9 @@ pub fn values<'h>(headers: &'h HeaderMap, name: &str) -> impl Iterator<Item = &'
 mod tests {
     use axum::http::{HeaderMap, HeaderValue, header};
 
-    use super::{Flow, begin_flow, clear, find_flow, read, set};
+    use super::{
+        SignOnFlow, begin_sign_on, clear_session, find_sign_on, read_session, set_session,
+    };
     use ringfort_admin::access::session::Session;
     use ringfort_base::id::ClusterId;
     use ringfort_base::redact::Redacted;
@@ -160,12 +176,12 @@ mod tests {
             user: "ann".to_owned(),
             expires: WallTime::from_millis(1),
         };
-        let secure_cookie = set(&session, true, CLUSTER);
+        let secure_cookie = set_session(&session, true, CLUSTER);
         let expected = format!(
             "__Host-ringfort-{CLUSTER}=s-3_x; Max-Age=43200; Path=/; HttpOnly; SameSite=Strict; Secure"
         );
         assert_eq!(secure_cookie.to_str().unwrap(), expected);
-        let plain_cookie = set(&session, false, CLUSTER);
+        let plain_cookie = set_session(&session, false, CLUSTER);
         let text = plain_cookie.to_str().unwrap();
         assert!(
             text.starts_with(&format!("ringfort-{CLUSTER}=s-3_x; ")),
@@ -173,35 +189,41 @@ mod tests {
         );
         assert!(text.ends_with("; SameSite=Strict"), "{text}");
         let cleared = format!("__Host-ringfort-{CLUSTER}=; Max-Age=0; Path=/; ");
-        assert!(clear(true, CLUSTER).to_str().unwrap().starts_with(&cleared));
+        assert!(
+            clear_session(true, CLUSTER)
+                .to_str()
+                .unwrap()
+                .starts_with(&cleared)
+        );
         assert!(!format!("{secure_cookie:?}").contains("s-3_x"));
     }
 
     #[test]
     fn two_tabs_sign_on_at_once() {
         let mut headers = HeaderMap::new();
-        let flows = ["/first", "/second"].map(|next| Flow::new("https://console", next).unwrap());
+        let flows =
+            ["/first", "/second"].map(|next| SignOnFlow::new("https://console", next).unwrap());
         for flow in &flows {
-            let set_cookie = begin_flow(flow, &headers, true, CLUSTER);
+            let set_cookie = begin_sign_on(flow, &headers, true, CLUSTER);
             let (pair, _) = set_cookie.to_str().unwrap().split_once(';').unwrap();
             headers.append(header::COOKIE, pair.parse().unwrap());
         }
 
         for flow in &flows {
             assert_eq!(
-                find_flow(&flow.state(), &headers, true, CLUSTER)
+                find_sign_on(&flow.state(), &headers, true, CLUSTER)
                     .unwrap()
                     .0
                     .next,
                 flow.next
             );
         }
-        assert!(find_flow("other", &headers, true, CLUSTER).is_none());
+        assert!(find_sign_on("other", &headers, true, CLUSTER).is_none());
     }
 
     #[test]
-    fn session_cookie_is_read_only_if_it_appears_exactly_once() {
-        let read = |lines: &[&str], secure| {
+    fn duplicate_and_foreign_session_cookies_are_ignored() {
+        let read_from_lines = |lines: &[&str], is_https| {
             let mut headers = HeaderMap::new();
             for line in lines {
                 headers.append(
@@ -209,27 +231,41 @@ mod tests {
                     HeaderValue::from_bytes(line.as_bytes()).unwrap(),
                 );
             }
-            read(&headers, secure, CLUSTER).map(str::to_owned)
+            read_session(&headers, is_https, CLUSTER).map(str::to_owned)
         };
         let plain_cookie = format!("ringfort-{CLUSTER}=b");
-        let secure = format!("__Host-ringfort-{CLUSTER}=x=y");
-        let of_another_cluster = format!("__Host-ringfort-{}=z", ClusterId(8));
+        let secure_cookie = format!("__Host-ringfort-{CLUSTER}=x=y");
+        let other_cluster_cookie = format!("__Host-ringfort-{}=z", ClusterId(8));
         assert_eq!(
-            read(
-                &[&format!("city=Köln; {secure} ; c; {of_another_cluster}")],
+            read_from_lines(
+                &[&format!(
+                    "city=Köln; {secure_cookie} ; c; {other_cluster_cookie}"
+                )],
                 true
             ),
             Some("x=y".to_owned())
         );
-        assert_eq!(read(&["a=1", &plain_cookie], false), Some("b".to_owned()));
-        assert_eq!(read(&[&plain_cookie, &of_another_cluster], true), None);
         assert_eq!(
-            read(&[&secure], false),
+            read_from_lines(&["a=1", &plain_cookie], false),
+            Some("b".to_owned())
+        );
+        assert_eq!(
+            read_from_lines(&[&plain_cookie, &other_cluster_cookie], true),
+            None
+        );
+        assert_eq!(
+            read_from_lines(&[&secure_cookie], false),
             None,
             "it would not have come over plain HTTP"
         );
-        assert_eq!(read(&[&format!("{secure}; {secure}")], true), None);
-        assert_eq!(read(&[&secure, &secure], true), None);
-        assert_eq!(read(&[], true), None);
+        assert_eq!(
+            read_from_lines(&[&format!("{secure_cookie}; {secure_cookie}")], true),
+            None
+        );
+        assert_eq!(
+            read_from_lines(&[&secure_cookie, &secure_cookie], true),
+            None
+        );
+        assert_eq!(read_from_lines(&[], true), None);
     }
 }

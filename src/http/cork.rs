@@ -2,8 +2,8 @@
 //! ("corking") the connection's writes.
 //!
 //! hyper queues the head and the body in the request's task, while the connection's task may flush
-//! between them. If curl 7.88 gets the head alone, it ends its upload short of `Content-Length`. h2
-//! then resets the stream, and the body with the reason is lost.
+//! between them. If curl 7.88 gets the head alone, it ends its upload short of `Content-Length`.
+//! The `h2` library then resets the stream, and the response body that explains the error is lost.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 tokio::task_local! {
     /// The current task's hold on the connection's writes. It lasts for only one poll of the task,
     /// so a response that waits for flow control does not block the connection.
-    static HOLD: Cell<Option<Hold>>;
+    static TASK_HOLD: Cell<Option<Hold>>;
 }
 
 /// Holds back the writes of one connection.
@@ -32,7 +32,7 @@ struct CorkState {
     active_holds: usize,
     /// Whether a hold has ended since the last write. The writer then yields once, because the
     /// connection may have queued frames that are not in its write buffer yet.
-    is_released: bool,
+    has_hold_ended: bool,
     writer_waker: Option<Waker>,
 }
 
@@ -40,7 +40,7 @@ impl Cork {
     /// Holds writes back until the current task yields. It has no effect outside the tasks of
     /// [`CorkingExecutor`].
     pub fn hold_until_yield(&self) {
-        let _not_http_2 = HOLD.try_with(|hold| {
+        let _not_http_2 = TASK_HOLD.try_with(|hold| {
             self.0.lock().active_holds += 1;
             hold.set(Some(Hold(self.clone())));
         });
@@ -50,7 +50,7 @@ impl Cork {
         let mut state = self.0.lock();
         if state.active_holds > 0 {
             state.writer_waker = Some(context.waker().clone());
-        } else if std::mem::take(&mut state.is_released) {
+        } else if std::mem::take(&mut state.has_hold_ended) {
             context.waker().wake_by_ref();
         } else {
             return Poll::Ready(());
@@ -65,7 +65,7 @@ impl Drop for Hold {
     fn drop(&mut self) {
         let mut state = self.0.0.lock();
         state.active_holds -= 1;
-        state.is_released = true;
+        state.has_hold_ended = true;
         if let Some(writer_waker) = state.writer_waker.take() {
             writer_waker.wake();
         }
@@ -80,18 +80,18 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for CorkingExecutor {
     fn execute(&self, task: F) {
         let mut task = Box::pin(task);
         TokioExecutor::new().execute(poll_fn(move |context| {
-            HOLD.sync_scope(Cell::new(None), || task.as_mut().poll(context))
+            TASK_HOLD.sync_scope(Cell::new(None), || task.as_mut().poll(context))
         }));
     }
 }
 
 /// A stream whose writes wait for its [`Cork`].
-pub struct Corked<S> {
+pub struct CorkedStream<S> {
     pub stream: S,
     pub cork: Cork,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for CorkedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -101,7 +101,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CorkedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -1,5 +1,6 @@
-//! Opens the data routes to web pages of the origins in `cors_origins` (CORS). No response allows
-//! credentials, so a page needs a bearer token and can never use a visitor's console session.
+//! Lets web pages from the origins in the setting `cors_origins` call the data routes (CORS). No
+//! response allows credentials, so a page needs a bearer token and can never use a visitor's
+//! console session.
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -11,7 +12,7 @@ use ringfort_node::Node;
 const PREFLIGHT_MAX_AGE_S: HeaderValue = HeaderValue::from_static("600");
 
 /// Returns the request's `Origin`, if `cors_origins` lists it and the request is for a data route
-/// or the app's pages.
+/// or for the web port, which serves the pages of the deployed app.
 pub(super) fn allowed_origin(
     node: &Node,
     request: &Request,
@@ -52,7 +53,7 @@ pub(super) fn allowed_origin(
 }
 
 /// Lets a page of this origin read a response and its headers.
-pub(super) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
+pub(super) fn add_allow_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(
         header::ACCESS_CONTROL_EXPOSE_HEADERS,
@@ -63,7 +64,11 @@ pub(super) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
 
 /// Responds to the preflight of an allowed origin for a path that accepts `methods`. Returns `None`
 /// for any other request.
-pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option<Response> {
+pub(super) fn preflight_response(
+    node: &Node,
+    request: &Request,
+    methods: &str,
+) -> Option<Response> {
     if request.method() != Method::OPTIONS
         || !request
             .headers()
@@ -79,7 +84,7 @@ pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option
         HeaderValue::from_str(methods).ok()?,
     );
     headers.insert(header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_MAX_AGE_S);
-    // A `*` would not cover `Authorization`.
+    // Echo the requested headers, because the wildcard `*` would not cover `Authorization`.
     if let Some(requested_headers) = request
         .headers()
         .get(header::ACCESS_CONTROL_REQUEST_HEADERS)

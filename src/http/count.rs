@@ -1,9 +1,10 @@
-//! Counts each request once, when the access middleware has its response. `RequestTracker::finish`
-//! updates all request metrics: the latency histogram, the outcome series, the table of refusals
-//! and the busiest clients.
+//! Records each request in the metrics, once the access middleware has its response.
+//! `RequestTracker::finish` updates the latency histogram, the outcome series (one counter per
+//! activity, bucket, token and result), the table of refused requests, and the list of the busiest
+//! clients.
 //!
-//! A bucket or other name from a request becomes the label of a series only if the cluster has an
-//! object of that name.
+//! A bucket or other name from a request becomes the label of a series only if the cluster has a
+//! resource of that name.
 
 mod download;
 mod refusals;
@@ -20,7 +21,7 @@ use crate::activity::{Activity, CACHE_LOOKUPS, DOCUMENT_FETCHES, DOWNLOADS, ROUT
 use crate::count::download::DownloadTracker;
 use crate::path;
 use crate::peer;
-use crate::problem::{Problem, ProblemNote};
+use crate::problem::{Problem, ProblemSummary};
 use crate::route::{Route, RouteEntry, is_for_devices};
 use ringfort_admin::access::refusals::table::PresentedCredential;
 use ringfort_apps::call::WebCaller;
@@ -33,21 +34,21 @@ use ringfort_observe::outcomes::{
 };
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::documents::routes;
-use ringfort_proto::resource::{USERS, VISITORS};
+use ringfort_proto::resource::{USERS_LABEL, VISITORS_LABEL};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::outcomes::extremes::{self, SlowRequest};
 use ringfort_runtime::telemetry::Operation;
 
-/// What a handler knows about its response beyond the status. It is an extension of the response.
+/// A response extension with which a handler changes how its request is counted.
 #[derive(Debug, Clone, Default)]
 pub struct OutcomeOverride {
-    /// Overrides the activity of the route.
+    /// Overrides the route's activity label, such as "reads".
     pub activity: Option<&'static str>,
     /// Overrides the result that the status implies.
     pub result: Option<&'static str>,
-    /// Labels the series, so the text must come from the cluster's own definitions and never from
-    /// the request.
+    /// An extra label of the series. It must never come from the request, or clients could create
+    /// any number of series.
     pub detail: String,
 }
 
@@ -56,23 +57,24 @@ pub struct OutcomeOverride {
 pub(super) struct RequestTracker<'r> {
     node: &'r Node,
     entry: &'r RouteEntry,
-    started: Instant,
+    started_at: Instant,
     /// `None` for console users. Their refusals are not counted, because they see the error page
     /// themselves.
     summary: Option<RequestSummary>,
-    /// Whether the app has sent this request to its own node. It is not counted as traffic, because
-    /// the call that invoked the app already is.
-    is_nested: bool,
+    /// Whether the app (the JavaScript code deployed on the cluster) has sent this request to its
+    /// own node. Such a request is not counted as traffic, because the request that invoked the app
+    /// is already counted.
+    is_from_app: bool,
     /// Whether an anonymous visitor of the app's pages has sent this request. Anybody can be a
     /// visitor, so their client errors raise no alarm.
-    is_of_visitor: bool,
+    is_from_visitor: bool,
     is_finished: bool,
     /// The time that the request has waited for admission (a free request slot).
-    pub(super) admission_time: Duration,
+    pub(super) slot_wait: Duration,
     /// The time that the request body took to arrive.
-    pub(super) body_time: Duration,
-    /// The request is a long poll: its handler has released the request slot and waits for an
-    /// event.
+    pub(super) body_wait: Duration,
+    /// Whether the request is a long poll: its handler has released the request slot and waits for
+    /// an event.
     pub(super) is_long_poll: bool,
 }
 
@@ -82,13 +84,13 @@ struct RequestSummary {
     uri: Uri,
     is_head: bool,
     credential: PresentedCredential,
-    from: Option<IpAddr>,
+    peer_ip: Option<IpAddr>,
 }
 
 impl Activity {
     fn outcome<'r>(&self, summary: &'r RequestSummary, result: &'static str) -> Outcome<'r> {
         let object = match self
-            .object_offset
+            .resource_name_offset
             .and_then(|at| summary.uri.path().get(at..))
         {
             Some(rest) => rest
@@ -96,7 +98,7 @@ impl Activity {
                 .position(|byte| byte == b'/')
                 .and_then(|end| rest.get(..end))
                 .unwrap_or(rest),
-            None if self.name == ROUTED_REQUESTS => routes::NAME,
+            None if self.name == ROUTED_REQUESTS => routes::DOCUMENT_NAME,
             None => "",
         };
 
@@ -107,12 +109,12 @@ impl Activity {
         };
         Outcome {
             activity: self.name,
-            kind: self.kind,
+            kind: self.resource_kind,
             object,
             token,
             result,
             detail: "",
-            took: Duration::ZERO,
+            duration: Duration::ZERO,
         }
     }
 }
@@ -152,12 +154,12 @@ pub fn record_batch_operation(
     }
 }
 
-/// Counts an outcome whose object name comes from a request. The name is validated before it starts
-/// a new series.
+/// Counts an outcome whose resource name (`outcome.object`) comes from a request. The name is
+/// validated before it starts a new series.
 fn record_outcome(node: &Node, outcome: &Outcome<'_>) {
     if !node.request_outcomes.add_if_series_exists(outcome) {
         node.request_outcomes
-            .add(&without_unknown_object(node, outcome), 1);
+            .add(&without_unknown_resource(node, outcome), 1);
     }
 }
 
@@ -170,7 +172,7 @@ pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str
 
     let caller = match fleets::is_device_token(bearer) {
         true => node.fleets.admit(bearer, None).ok(),
-        false => node.access.caller_of(bearer, None).ok(),
+        false => node.access.caller_of_token(bearer, None).ok(),
     };
     if let Some(caller) = caller {
         node.request_outcomes.add(
@@ -184,15 +186,17 @@ pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str
     }
 }
 
-/// Clears the object name unless the cluster has such an object, so that clients cannot create
+/// Clears the resource name unless the cluster has such a resource, so that clients cannot create
 /// arbitrary series.
-fn without_unknown_object<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t> {
+fn without_unknown_resource<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t> {
     let state = node.control.state();
     let name = outcome.object;
     let exists = match outcome.kind {
-        "document" => state.sections.documents.all.contains_key(name) || name == routes::NAME,
+        "document" => {
+            state.sections.documents.all.contains_key(name) || name == routes::DOCUMENT_NAME
+        }
         "sink" => state.sections.sinks.by_name.contains_key(name),
-        "task" => state.tasks.all.contains_key(name),
+        "task" => state.tasks.by_name.contains_key(name),
         _ => state.buckets.contains_key(name),
     };
     Outcome {
@@ -202,26 +206,26 @@ fn without_unknown_object<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t>
 }
 
 impl<'r> RequestTracker<'r> {
-    pub(super) fn new(node: &'r Node, entry: &'r RouteEntry, started: Instant) -> Self {
+    pub(super) fn new(node: &'r Node, entry: &'r RouteEntry, started_at: Instant) -> Self {
         Self {
             node,
             entry,
-            started,
+            started_at,
             summary: None,
-            is_nested: false,
-            is_of_visitor: false,
+            is_from_app: false,
+            is_from_visitor: false,
             is_finished: false,
-            admission_time: Duration::ZERO,
-            body_time: Duration::ZERO,
+            slot_wait: Duration::ZERO,
+            body_wait: Duration::ZERO,
             is_long_poll: false,
         }
     }
 
     /// Records who has sent the request, after the access middleware has checked its credential.
-    pub(super) fn identify(&mut self, request: &Request) {
+    pub(super) fn record_sender(&mut self, request: &Request) {
         let caller = request.extensions().get::<Caller>();
         let from = peer::socket_ip(request);
-        let is_for_devices = is_for_devices(self.entry.route.need);
+        let is_for_devices = is_for_devices(self.entry.route.required_rights);
         if is_for_devices && let Some(caller) = caller {
             self.node.client_counter.record_request(caller);
         }
@@ -230,7 +234,7 @@ impl<'r> RequestTracker<'r> {
             || request.headers().contains_key(header::AUTHORIZATION)
             || (self.entry.activity.is_some() && from.is_none());
         if is_api_client {
-            self.summarize(
+            self.store_summary(
                 request,
                 PresentedCredential::from_request(caller, || {
                     peer::token(request.headers()).map(String::from)
@@ -240,34 +244,38 @@ impl<'r> RequestTracker<'r> {
         }
     }
 
-    /// Records the sender like [`Self::identify`], for a request that the app sends to its own
+    /// Records the sender like [`Self::record_sender`], for a request that the app sends to its own
     /// node.
-    pub(super) fn identify_app(&mut self, request: &Request, app_caller: &Caller) {
-        self.is_nested = true;
-        self.is_of_visitor = app_caller
+    pub(super) fn record_app_sender(&mut self, request: &Request, app_caller: &Caller) {
+        self.is_from_app = true;
+        self.is_from_visitor = app_caller
             .share
             .as_ref()
-            .is_some_and(|share| share.is_of_visitor());
-        self.summarize(
+            .is_some_and(|share| share.is_visitor());
+        self.store_summary(
             request,
             PresentedCredential::Token(app_caller.name.clone()),
             None,
         );
     }
 
-    /// Records the sender like [`Self::identify`], for a call from the app's pages.
-    pub(super) fn identify_browser(&mut self, request: &Request, caller: &WebCaller) {
-        self.is_of_visitor = matches!(caller, WebCaller::Visitor { .. });
-        let label = if self.is_of_visitor { VISITORS } else { USERS };
+    /// Records the sender like [`Self::record_sender`], for a call from the app's pages.
+    pub(super) fn record_browser_sender(&mut self, request: &Request, caller: &WebCaller) {
+        self.is_from_visitor = matches!(caller, WebCaller::Visitor { .. });
+        let label = if self.is_from_visitor {
+            VISITORS_LABEL
+        } else {
+            USERS_LABEL
+        };
         let from = peer::socket_ip(request);
-        self.summarize(request, PresentedCredential::Token(label.into()), from);
+        self.store_summary(request, PresentedCredential::Token(label.into()), from);
     }
 
-    fn summarize(
+    fn store_summary(
         &mut self,
         request: &Request,
         credential: PresentedCredential,
-        from: Option<IpAddr>,
+        peer_ip: Option<IpAddr>,
     ) {
         let is_head = request.method() == Method::HEAD;
         self.summary = Some(RequestSummary {
@@ -275,7 +283,7 @@ impl<'r> RequestTracker<'r> {
             uri: request.uri().clone(),
             is_head,
             credential,
-            from,
+            peer_ip,
         });
     }
 
@@ -283,29 +291,29 @@ impl<'r> RequestTracker<'r> {
     /// delay. It is subtracted from the latency.
     pub(super) fn finish(&mut self, response: &mut Response, deliberate_wait: Duration) {
         self.is_finished = true;
-        let took = self.started.elapsed().saturating_sub(deliberate_wait);
-        self.count_latency(response.status(), took);
+        let latency = self.started_at.elapsed().saturating_sub(deliberate_wait);
+        self.count_latency(response.status(), latency);
 
         let Some(summary) = &self.summary else { return };
-        let is_visitor_client_error = self.is_of_visitor && response.status().is_client_error();
-        if !self.is_nested && !response.status().is_success() && !is_visitor_client_error {
-            refusals::count(self.node, summary, response);
+        let is_visitor_client_error = self.is_from_visitor && response.status().is_client_error();
+        if !self.is_from_app && !response.status().is_success() && !is_visitor_client_error {
+            refusals::count_if_notable(self.node, summary, response);
         }
         if let Some(activity) = &self.entry.activity {
-            self.count_outcome(activity, summary, response, took);
+            self.count_outcome(activity, summary, response, latency);
         }
     }
 
-    fn count_latency(&self, status: StatusCode, took: Duration) {
-        if self.is_nested {
+    fn count_latency(&self, status: StatusCode, latency: Duration) {
+        if self.is_from_app {
             return;
         }
 
         let route = self.entry.route;
         self.node
             .telemetry
-            .record_response(route.operation, status.as_u16(), took);
-        if route.operation == Operation::Other && is_for_devices(route.need) {
+            .record_response(route.operation, status.as_u16(), latency);
+        if route.operation == Operation::Other && is_for_devices(route.required_rights) {
             self.node.telemetry.record_other_data_request();
         }
     }
@@ -315,27 +323,28 @@ impl<'r> RequestTracker<'r> {
         activity: &Activity,
         summary: &RequestSummary,
         response: &mut Response,
-        took: Duration,
+        latency: Duration,
     ) {
         let node = self.node;
         let status = response.status();
         let mut outcome = activity.outcome(summary, OK);
-        if activity.has_key
-            && extremes::is_sampled(took.subsec_nanos().into())
+        if activity.path_ends_with_key
+            && extremes::is_sampled(latency.subsec_nanos().into())
             && status.as_u16() != 401
         {
             sample_key(node, summary, &outcome);
         }
 
-        let refused_token;
+        let token_name;
         if status != StatusCode::OK || self.is_long_poll || !response.extensions().is_empty() {
-            self.classify(&mut outcome, response, &status);
-            // The health check blames the client for only some error codes. Map a visitor's errors
-            // to those, so that a visitor cannot make the cluster appear unhealthy.
-            if self.is_of_visitor && response.extensions().get::<ProblemNote>().is_some() {
+            self.set_outcome_result(&mut outcome, response, &status);
+            // The health check treats only certain error codes as the client's fault. Map a
+            // visitor's errors to those codes, so that a visitor cannot make the cluster appear
+            // unhealthy.
+            if self.is_from_visitor && response.extensions().get::<ProblemSummary>().is_some() {
                 outcome.result = match status.as_u16() {
-                    400 | 413..=416 | 422 | 429 if self.is_nested => VISITOR_REFUSED,
-                    _ if self.is_nested => outcome.result,
+                    400 | 413..=416 | 422 | 429 if self.is_from_app => VISITOR_REFUSED,
+                    _ if self.is_from_app => outcome.result,
                     429 => "too_many_requests",
                     400 | 405..=412 | 414..500 => "bad_request",
                     _ => outcome.result,
@@ -343,7 +352,7 @@ impl<'r> RequestTracker<'r> {
             }
 
             let token_state;
-            (token_state, refused_token) = node.refusals.identify_token(&summary.credential);
+            (token_state, token_name) = node.refusals.identify_token(&summary.credential);
             // All unauthenticated callers share one series, or they could fill the table of series.
             // The table of refusals has the details.
             if status == StatusCode::UNAUTHORIZED
@@ -353,38 +362,47 @@ impl<'r> RequestTracker<'r> {
                     .request_outcomes
                     .add(&Outcome::new("requests", ("", ""), "no_token"), 1);
             }
-            outcome.token = refused_token.as_deref().unwrap_or_default();
+            outcome.token = token_name.as_deref().unwrap_or_default();
         }
 
-        // An app call releases its slot like a long poll, but it waits for the app to run, so that
-        // time is latency.
-        let took = if self.is_long_poll && [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
-            self.started.elapsed()
+        // A call of the app releases its request slot like a long poll. But its wait is the app's
+        // run time, which does count as latency.
+        let latency = if self.is_long_poll && [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
+            self.started_at.elapsed()
         } else {
-            took
+            latency
         };
-        // A poll for a task run waits inside its handler on purpose, so it is never reported as
-        // slow.
-        if node.request_outcomes.extremes.may_be_slow(took) && activity.name != TASK_POLLS {
-            self.record_slow_request(&without_unknown_object(node, &outcome), took);
+        // A poll for the next run of a scheduled task waits inside its handler on purpose, so it is
+        // never reported as slow.
+        if node.request_outcomes.extremes.may_be_slow(latency) && activity.name != TASK_POLLS {
+            self.record_slow_request(&without_unknown_resource(node, &outcome), latency);
         }
 
         if activity.name == DOWNLOADS && status.is_success() && !summary.is_head {
             let series = outcome.series();
-            return DownloadTracker::track(node, series, took, response);
+            return DownloadTracker::track(node, series, latency, response);
         }
-        record_outcome(node, &Outcome { took, ..outcome });
+        record_outcome(
+            node,
+            &Outcome {
+                duration: latency,
+                ..outcome
+            },
+        );
     }
 
     /// Derives the outcome's result from the response, and applies the handler's
     /// [`OutcomeOverride`].
-    fn classify<'t>(
+    fn set_outcome_result<'t>(
         &self,
         outcome: &mut Outcome<'t>,
         response: &'t Response,
         status: &'t StatusCode,
     ) {
-        outcome.result = match (response.extensions().get::<ProblemNote>(), status.as_u16()) {
+        outcome.result = match (
+            response.extensions().get::<ProblemSummary>(),
+            status.as_u16(),
+        ) {
             (_, 304 | 404)
                 if self.is_long_poll
                     && ![APP_CALLS, OBJECT_CALLS, CACHE_LOOKUPS].contains(&outcome.activity) =>
@@ -427,7 +445,7 @@ impl<'r> RequestTracker<'r> {
         }
     }
 
-    fn record_slow_request(&self, outcome: &Outcome<'_>, took: Duration) {
+    fn record_slow_request(&self, outcome: &Outcome<'_>, latency: Duration) {
         let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let is_same_series = |series: &Series| {
             [
@@ -443,18 +461,18 @@ impl<'r> RequestTracker<'r> {
             ]
         };
 
-        let admission_us = micros(self.admission_time.min(took));
+        let admission_us = micros(self.slot_wait.min(latency));
         self.node.request_outcomes.extremes.record_slow_request(
-            micros(took),
+            micros(latency),
             is_same_series,
             || SlowRequest {
                 at: WallTime::now().rfc3339(),
                 machine: self.node.cluster.identity.name.clone(),
                 series: outcome.series(),
-                time_us: micros(took),
+                time_us: micros(latency),
                 admission_us,
-                body_us: micros(self.body_time),
-                work_us: micros(took).saturating_sub(admission_us + micros(self.body_time)),
+                body_us: micros(self.body_wait),
+                work_us: micros(latency).saturating_sub(admission_us + micros(self.body_wait)),
             },
         );
     }
@@ -465,9 +483,10 @@ impl Drop for RequestTracker<'_> {
         if self.is_finished {
             return;
         }
-        // The code that catches the panic does not know the request's operation.
+        // Count the latency of a panic here, because the code that catches the panic does not know
+        // the request's route.
         if std::thread::panicking() {
-            self.count_latency(StatusCode::INTERNAL_SERVER_ERROR, self.started.elapsed());
+            self.count_latency(StatusCode::INTERNAL_SERVER_ERROR, self.started_at.elapsed());
         }
 
         let (Some(activity), Some(summary)) = (&self.entry.activity, &self.summary) else {
@@ -479,7 +498,7 @@ impl Drop for RequestTracker<'_> {
 
         // The client has disconnected. Each range of elapsed time ends just after a common client
         // timeout.
-        let detail = match self.started.elapsed().as_millis() {
+        let detail = match self.started_at.elapsed().as_millis() {
             0..3_500 => "within 3 s",
             3_500..12_500 => "after 4 to 12 s",
             12_500..35_500 => "after 13 to 35 s",
@@ -492,17 +511,18 @@ impl Drop for RequestTracker<'_> {
         };
         self.label_long_poll(&mut outcome);
 
-        // The slowest app calls are those that the client gives up on, so they are recorded too. On
-        // other routes the client may have requested the wait.
+        // The slowest app calls are those that the client gives up on, so they are recorded too.
+        // Disconnects on other routes are not recorded as slow, because there the client may have
+        // requested the wait.
         if [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
-            outcome.took = self.started.elapsed();
+            outcome.duration = self.started_at.elapsed();
             if self
                 .node
                 .request_outcomes
                 .extremes
-                .may_be_slow(outcome.took)
+                .may_be_slow(outcome.duration)
             {
-                self.record_slow_request(&outcome, outcome.took);
+                self.record_slow_request(&outcome, outcome.duration);
             }
         }
         record_outcome(self.node, &outcome);
@@ -511,8 +531,8 @@ impl Drop for RequestTracker<'_> {
 
 /// Adds the request's key to the sample from which hot keys are found.
 fn sample_key(node: &Node, summary: &RequestSummary, outcome: &Outcome<'_>) {
-    if !without_unknown_object(node, outcome).object.is_empty()
-        && let Ok((bucket, key)) = path::bucket_and_id(summary.uri.path())
+    if !without_unknown_resource(node, outcome).object.is_empty()
+        && let Ok((bucket, key)) = path::any_bucket_and_key(summary.uri.path())
     {
         node.request_outcomes
             .extremes

@@ -12,7 +12,7 @@ pub const PARAMETERS: [&str; 6] = ["kind", "node", "since", "until", "text", "re
 
 /// Parses the filter. An empty parameter counts as absent, and an error names the invalid
 /// parameter.
-pub fn read(query: &Query) -> Result<CrashQuery, Problem> {
+pub fn parse_filter(query: &Query) -> Result<CrashQuery, Problem> {
     let parameter = |name: &'static str| {
         let text = query.text_or_empty(name)?.trim();
         Ok::<_, Problem>(Some(text).filter(|text| !text.is_empty()))
@@ -23,25 +23,25 @@ pub fn read(query: &Query) -> Result<CrashQuery, Problem> {
         Kind::parse(kind)
             .ok_or_else(|| Problem::bad_parameter(format!("`kind` is none of {kind_names}")))
     });
-    let owned = |text: Option<&str>| text.map(str::to_owned);
+    let to_owned = |text: Option<&str>| text.map(str::to_owned);
     let search = CrashSearch {
-        text: owned(parameter("text")?),
-        regex: owned(parameter("regex")?),
+        text: to_owned(parameter("text")?),
+        regex: to_owned(parameter("regex")?),
     };
     Filter::new(&search).map_err(|error| Problem::bad_parameter(error.to_string()))?;
 
     Ok(CrashQuery {
         kind: kind.transpose()?,
-        node: owned(parameter("node")?),
-        since_ms: logs::period(query, "since")?.map(|since| since.first_ms),
-        until_ms: logs::period(query, "until")?.map(|until| until.last_ms),
+        node: to_owned(parameter("node")?),
+        since_ms: logs::parse_period(query, "since")?.map(|since| since.first_ms),
+        until_ms: logs::parse_period(query, "until")?.map(|until| until.last_ms),
         search,
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::read;
+    use super::parse_filter;
     use crate::query::Query;
     use ringfort_observe::crash::Kind;
 
@@ -51,7 +51,7 @@ mod tests {
     fn valid_filters_are_parsed_and_errors_name_the_invalid_parameter() {
         let parse = |query: &str| {
             let uri = format!("/crashes?{query}").parse().unwrap();
-            read(
+            parse_filter(
                 &Query::parse(&uri, &super::PARAMETERS)
                     .map_err(|_unknown| ())
                     .unwrap(),

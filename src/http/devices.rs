@@ -6,14 +6,14 @@ use ringfort_apps::devices::{DeviceQuery, Filter};
 use ringfort_base::units;
 use ringfort_features::fleets::last_seen::table::ACTIVE_WINDOW_S;
 
-/// The size limit of a text parameter, which equals that of the longest object id.
+/// The size limit of a text parameter. No id that a search could match is longer.
 const TEXT_BYTES_MAX: usize = 1024;
-/// The longest activity period that can be searched. A node deletes a device's last-seen record
-/// after this time.
-const PERIOD_S_MAX: u32 = 180 * 24 * 3600;
+/// The largest value of `within`, the period in which a device must have been seen to count as
+/// active. A node deletes a device's last-seen record after this time.
+const ACTIVE_PERIOD_S_MAX: u32 = 180 * 24 * 3600;
 
 pub fn parse(query: &Query, limit: usize) -> Result<DeviceQuery, Problem> {
-    let text = |name| match query.text_or_empty(name)? {
+    let text_parameter = |name| match query.text_or_empty(name)? {
         text if text.len() <= TEXT_BYTES_MAX => Ok(text.to_owned()),
         _ => Err(Problem::bad_parameter(format!(
             "`{name}` is longer than any id"
@@ -29,20 +29,20 @@ pub fn parse(query: &Query, limit: usize) -> Result<DeviceQuery, Problem> {
         Problem::bad_parameter(format!("`only` is one of {names}"))
     })?;
 
-    let period_text = Some(text("within")?).filter(|period_text| !period_text.is_empty());
-    let active_s = period_text
+    let period_text = Some(text_parameter("within")?).filter(|period_text| !period_text.is_empty());
+    let active_window_s = period_text
         .as_deref()
         .map(parse_period)
         .transpose()?
         .filter(|seconds| *seconds != ACTIVE_WINDOW_S);
 
-    let fleet = Some(text("fleet")?).filter(|name| !name.is_empty());
+    let fleet = Some(text_parameter("fleet")?).filter(|name| !name.is_empty());
     Ok(DeviceQuery {
         fleet,
-        text: text("search")?.trim().to_owned(),
+        text: text_parameter("search")?.trim().to_owned(),
         filter,
-        active_s,
-        after: text("after")?,
+        active_window_s,
+        after: text_parameter("after")?,
         limit,
     })
 }
@@ -51,6 +51,7 @@ fn parse_period(text: &str) -> Result<u32, Problem> {
     let seconds = units::parse_duration_ms(text)
         .ok()
         .and_then(|ms| u32::try_from(ms / 1000).ok());
-    let seconds = seconds.filter(|seconds| (ACTIVE_WINDOW_S..=PERIOD_S_MAX).contains(seconds));
+    let seconds =
+        seconds.filter(|seconds| (ACTIVE_WINDOW_S..=ACTIVE_PERIOD_S_MAX).contains(seconds));
     seconds.ok_or_else(|| query::bad_parameter("within", "a duration from 15m to 180d"))
 }

@@ -1,6 +1,6 @@
-//! Keeps reading the body of an HTTP/2 request for a moment after its handler has dropped it. h2
-//! would otherwise reset the stream after the response, and curl 7.88 discards a response that is
-//! followed by a reset.
+//! Keeps reading the body of an HTTP/2 request for a moment after its handler has dropped it. The
+//! `h2` library would otherwise reset the stream after the response, and curl 7.88 discards a
+//! response that is followed by a reset.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

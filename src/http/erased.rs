@@ -1,4 +1,4 @@
-//! Erases a handler's type before the router gets it.
+//! Erases a handler's type before the router gets it, to shorten the build.
 //!
 //! axum instantiates its stack of services for each handler type, and the compiler proves in each
 //! layer that the handler's future is `Send`. With one type for all routes, that stack is compiled

@@ -2,8 +2,8 @@
 
 use axum::http::{HeaderMap, header};
 
-/// Whether `If-Match` is present and names only other versions. The comparison is strong (RFC 9110
-/// §13.1.1).
+/// Whether `If-Match` is present and names neither this ETag nor `*`. The comparison is strong (RFC
+/// 9110 §13.1.1).
 pub fn fails_if_match(headers: &HeaderMap, etag: &[u8]) -> bool {
     let lists = headers.get_all(header::IF_MATCH).iter();
     let mut tags = lists

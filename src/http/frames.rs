@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use ringfort_base::time;
 
 /// The most PING and SETTINGS frames that a client may send within `H2_CONTROL_FRAMES_WINDOW`
-/// before its connection is closed. Each costs a reply and requests nothing. A normal client sends
-/// one every few seconds. A proxy sends one with each request that it cancels, which is about 1,300
-/// if it cancels all streams every second. A flood has about a hundred thousand.
+/// before its connection is closed. Each such frame costs the server a reply. A normal client sends
+/// one every few seconds. A proxy sends one with each request that it cancels, which makes about
+/// 1,300 per window if it cancels all its streams every second. A flood has about 100,000 per
+/// window.
 pub const H2_CONTROL_FRAMES_MAX: u32 = 4000;
 const H2_CONTROL_FRAMES_WINDOW: Duration = Duration::from_secs(10);
 
@@ -33,7 +34,7 @@ pub struct ControlFrameLimiter {
     head: [u8; HEAD_BYTES],
     head_len: usize,
     /// Bytes of the payload that are still to come.
-    payload_left: usize,
+    remaining_payload_bytes: usize,
     counter: FrameCounter,
     is_over_limit: bool,
 }
@@ -43,8 +44,8 @@ impl ControlFrameLimiter {
     pub fn inspect(&mut self, bytes: &mut [u8]) {
         let mut rest = bytes;
         while !rest.is_empty() && !self.is_over_limit {
-            let consumed_bytes = if self.payload_left > 0 {
-                self.skip(rest.len())
+            let consumed_bytes = if self.remaining_payload_bytes > 0 {
+                self.skip_payload(rest.len())
             } else {
                 self.read_head(rest)
             };
@@ -54,9 +55,9 @@ impl ControlFrameLimiter {
         }
     }
 
-    fn skip(&mut self, available: usize) -> usize {
-        let consumed_bytes = self.payload_left.min(available);
-        self.payload_left -= consumed_bytes;
+    fn skip_payload(&mut self, available_bytes: usize) -> usize {
+        let consumed_bytes = self.remaining_payload_bytes.min(available_bytes);
+        self.remaining_payload_bytes -= consumed_bytes;
         consumed_bytes
     }
 
@@ -78,7 +79,8 @@ impl ControlFrameLimiter {
 
         self.head_len = 0;
         let [a, b, c, kind, ..] = self.head;
-        self.payload_left = usize::try_from(u32::from_be_bytes([0, a, b, c])).unwrap_or(usize::MAX);
+        self.remaining_payload_bytes =
+            usize::try_from(u32::from_be_bytes([0, a, b, c])).unwrap_or(usize::MAX);
 
         if matches!(kind, SETTINGS | PING) && self.counter.count_and_check_limit(time::mono()) {
             self.is_over_limit = true;
@@ -94,7 +96,7 @@ impl ControlFrameLimiter {
 #[derive(Debug, Default)]
 struct FrameCounter {
     window_start: Option<Instant>,
-    frames: u32,
+    frame_count: u32,
 }
 
 impl FrameCounter {
@@ -104,12 +106,12 @@ impl FrameCounter {
         if now.saturating_duration_since(window_start) >= H2_CONTROL_FRAMES_WINDOW {
             *self = Self {
                 window_start: Some(now),
-                frames: 0,
+                frame_count: 0,
             };
         }
 
-        self.frames += 1;
-        self.frames > H2_CONTROL_FRAMES_MAX
+        self.frame_count += 1;
+        self.frame_count > H2_CONTROL_FRAMES_MAX
     }
 }
 
@@ -134,13 +136,14 @@ mod tests {
         [&len[1..], &[kind, 0, 0, 0, 0, 0], payload].concat()
     }
 
-    /// The bytes after inspection, if they arrive in pieces of this size.
-    fn inspected(bytes: &[u8], piece_bytes: usize) -> Vec<u8> {
-        let mut frames = ControlFrameLimiter::default();
+    /// Passes the bytes through a limiter in pieces of this size, and returns them with any
+    /// corruption.
+    fn inspect_in_pieces(bytes: &[u8], piece_bytes: usize) -> Vec<u8> {
+        let mut limiter = ControlFrameLimiter::default();
         let mut bytes = bytes.to_vec();
         bytes
             .chunks_mut(piece_bytes)
-            .for_each(|piece| frames.inspect(piece));
+            .for_each(|piece| limiter.inspect(piece));
         bytes
     }
 
@@ -150,7 +153,7 @@ mod tests {
             let single_frame = frame(kind, b"a frame!");
             let flood = single_frame.repeat(FRAME_LIMIT + 10);
             for piece_bytes in [1, 2, 9, 17, 4096, flood.len()] {
-                let inspected_bytes = inspected(&flood, piece_bytes);
+                let inspected_bytes = inspect_in_pieces(&flood, piece_bytes);
                 let changed_offsets: Vec<_> = (0..flood.len())
                     .filter(|at| inspected_bytes[*at] != flood[*at])
                     .collect();
@@ -180,7 +183,7 @@ mod tests {
         .concat();
         for piece_bytes in [1, 10, 4096] {
             assert!(
-                inspected(&within_limit, piece_bytes) == within_limit,
+                inspect_in_pieces(&within_limit, piece_bytes) == within_limit,
                 "in pieces of {piece_bytes}"
             );
         }
@@ -209,7 +212,7 @@ mod tests {
             piece_bytes in 1_usize..100,
         ) {
             let bytes: Vec<u8> = parts.iter().flat_map(|(kind, len)| frame(*kind, &vec![6; *len])).collect();
-            prop_assert!(inspected(&bytes, piece_bytes) == inspected(&bytes, bytes.len().max(1)));
+            prop_assert!(inspect_in_pieces(&bytes, piece_bytes) == inspect_in_pieces(&bytes, bytes.len().max(1)));
         }
     }
 }

@@ -4,9 +4,9 @@
 //! other boundaries. This module corrupts an ambiguous request before hyper reads it, so hyper
 //! answers 400 and closes.
 
-/// The number of bytes that are stored of each line. It exceeds the length of any normal
+/// How many bytes of each line are stored for the check. This exceeds the length of any normal
 /// `Content-Length` or `Transfer-Encoding` line.
-pub(super) const LINE_BYTES: usize = 64;
+pub(super) const STORED_LINE_BYTES_MAX: usize = 64;
 
 /// The byte that overwrites an ambiguous line. It is never valid in a request head or a chunk size.
 const CORRUPT_BYTE: u8 = 0;
@@ -16,8 +16,10 @@ enum FramingState {
     /// No request has begun, so empty lines are skipped (RFC 9112 §2.2).
     BetweenRequests,
     Head,
+    /// Inside a body, of which this many bytes remain.
     Body(u64),
     ChunkSize,
+    /// Inside a chunk, of which this many bytes remain.
     ChunkData(u64),
     ChunkEnd,
     Trailers,
@@ -27,10 +29,11 @@ enum FramingState {
 
 /// Tracks the request boundaries in the input of one connection.
 #[derive(Debug)]
-pub struct Framing {
+pub struct FramingChecker {
     state: FramingState,
-    /// The first [`LINE_BYTES`] bytes of the current line.
+    /// The first [`STORED_LINE_BYTES_MAX`] bytes of the current line.
     line: Vec<u8>,
+    /// The full length of the current line so far, which may exceed that of `line`.
     line_len: usize,
     /// The last byte of the line so far.
     last_byte: u8,
@@ -38,7 +41,7 @@ pub struct Framing {
     is_chunked: bool,
 }
 
-impl Default for Framing {
+impl Default for FramingChecker {
     fn default() -> Self {
         Self {
             state: FramingState::BetweenRequests,
@@ -52,21 +55,21 @@ impl Default for Framing {
 }
 
 /// The error for a line that makes the end of the request ambiguous.
-struct Ambiguous;
+struct AmbiguousLine;
 
-impl Framing {
+impl FramingChecker {
     /// Scans incoming bytes, and corrupts the first ambiguous line.
     pub fn inspect(&mut self, bytes: &mut [u8]) {
         let mut rest = bytes;
         while !rest.is_empty() && self.state != FramingState::Corrupted {
             let consumed_bytes = match self.state {
-                FramingState::Body(remaining_bytes) => self.skip(
+                FramingState::Body(remaining_bytes) => self.skip_data(
                     remaining_bytes,
                     rest.len(),
                     FramingState::Body,
                     FramingState::BetweenRequests,
                 ),
-                FramingState::ChunkData(remaining_bytes) => self.skip(
+                FramingState::ChunkData(remaining_bytes) => self.skip_data(
                     remaining_bytes,
                     rest.len(),
                     FramingState::ChunkData,
@@ -91,16 +94,16 @@ impl Framing {
     }
 
     /// Skips up to `remaining_bytes` bytes of a body or chunk, and returns how many it has skipped.
-    fn skip(
+    fn skip_data(
         &mut self,
         remaining_bytes: u64,
-        available: usize,
+        available_bytes: usize,
         unfinished_state: fn(u64) -> FramingState,
         finished_state: FramingState,
     ) -> usize {
         let consumed_bytes = usize::try_from(remaining_bytes)
             .unwrap_or(usize::MAX)
-            .min(available);
+            .min(available_bytes);
         let remaining_bytes = remaining_bytes.saturating_sub(consumed_bytes as u64);
         self.state = if remaining_bytes == 0 {
             finished_state
@@ -114,7 +117,7 @@ impl Framing {
     fn read_line(&mut self, rest: &mut [u8]) -> usize {
         let end = rest.iter().position(|byte| *byte == b'\n');
         let line = rest.get(..end.unwrap_or(rest.len())).unwrap_or_default();
-        let capacity = LINE_BYTES.saturating_sub(self.line.len());
+        let capacity = STORED_LINE_BYTES_MAX.saturating_sub(self.line.len());
         self.line
             .extend_from_slice(line.get(..capacity.min(line.len())).unwrap_or_default());
         self.line_len += line.len();
@@ -122,9 +125,9 @@ impl Framing {
 
         let Some(end) = end else { return rest.len() };
         let line_check = if self.last_byte == b'\r' {
-            self.end_of_line()
+            self.check_completed_line()
         } else {
-            Err(Ambiguous)
+            Err(AmbiguousLine)
         };
         if line_check.is_err() {
             // Avoid overwriting the line ending, because hyper answers only once it has the end of
@@ -145,7 +148,7 @@ impl Framing {
         end + 1
     }
 
-    fn end_of_line(&mut self) -> Result<(), Ambiguous> {
+    fn check_completed_line(&mut self) -> Result<(), AmbiguousLine> {
         let is_empty = self.line_len == 1;
         match self.state {
             FramingState::BetweenRequests if is_empty => {}
@@ -168,7 +171,7 @@ impl Framing {
                 };
             }
             FramingState::ChunkEnd if is_empty => self.state = FramingState::ChunkSize,
-            FramingState::ChunkEnd => return Err(Ambiguous),
+            FramingState::ChunkEnd => return Err(AmbiguousLine),
             FramingState::Trailers if is_empty => self.state = FramingState::BetweenRequests,
             FramingState::Trailers
             | FramingState::Body(_)
@@ -178,8 +181,8 @@ impl Framing {
         Ok(())
     }
 
-    /// Handles a header field. Only the two that give the body's length matter.
-    fn check_field(&mut self) -> Result<(), Ambiguous> {
+    /// Handles a header field. Only `Content-Length` and `Transfer-Encoding` are checked.
+    fn check_field(&mut self) -> Result<(), AmbiguousLine> {
         let Some(colon) = self.line.iter().position(|byte| *byte == b':') else {
             return Ok(());
         };
@@ -194,8 +197,8 @@ impl Framing {
         }
 
         let is_first_length_field = self.content_length.is_none() && !self.is_chunked;
-        if !is_first_length_field || self.line_len > LINE_BYTES {
-            return Err(Ambiguous);
+        if !is_first_length_field || self.line_len > STORED_LINE_BYTES_MAX {
+            return Err(AmbiguousLine);
         }
 
         if is_transfer_encoding {
@@ -203,26 +206,26 @@ impl Framing {
             return if value.eq_ignore_ascii_case(b"chunked") {
                 Ok(())
             } else {
-                Err(Ambiguous)
+                Err(AmbiguousLine)
             };
         }
-        self.content_length = Some(parse_number(value, 10).ok_or(Ambiguous)?);
+        self.content_length = Some(parse_number(value, 10).ok_or(AmbiguousLine)?);
         Ok(())
     }
 }
 
-fn chunk_size(line: &[u8]) -> Result<u64, Ambiguous> {
+fn chunk_size(line: &[u8]) -> Result<u64, AmbiguousLine> {
     let digits = line
         .iter()
         .take_while(|byte| byte.is_ascii_hexdigit())
         .count();
     let (size, rest) = line.split_at_checked(digits).unwrap_or_default();
 
-    // An extension may follow.
+    // Only the line end or a chunk extension may follow the size.
     if !matches!(rest.first(), Some(b'\r' | b';' | b' ' | b'\t')) {
-        return Err(Ambiguous);
+        return Err(AmbiguousLine);
     }
-    parse_number(size, 16).ok_or(Ambiguous)
+    parse_number(size, 16).ok_or(AmbiguousLine)
 }
 
 /// Parses a number that consists of digits only, without a sign, a space or a list.
@@ -240,11 +243,11 @@ fn parse_number(digits: &[u8], radix: u32) -> Option<u64> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{Framing, FramingState};
+    use super::{FramingChecker, FramingState};
 
     /// Whether anything is corrupted if the bytes arrive in pieces of this size.
     fn is_corrupted(text: &str, piece_bytes: usize) -> bool {
-        let mut framing = Framing::default();
+        let mut framing = FramingChecker::default();
         let mut bytes = text.as_bytes().to_vec();
         bytes
             .chunks_mut(piece_bytes)

@@ -1,7 +1,8 @@
-//! The access middleware ("gate"), which runs before every handler. It checks the host, identifies
-//! the caller, checks its rights, takes a request slot, and counts the response. It denies by
-//! default: a route that is not in the table is not served. The caller is identified once, for the
-//! matched route, in this order: control socket, bearer token, session cookie.
+//! The access middleware (`gate` in the code), which runs before every handler. It checks the host,
+//! identifies the caller, checks its rights, takes a request slot, and counts the response. It
+//! denies by default: a route that is not in the table is not served. The caller is identified
+//! once, for the matched route, in this order: local control socket (a Unix socket for operators),
+//! bearer token, session cookie.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -19,12 +20,12 @@ use ringfort_features::fleets::AdmissionError;
 
 use crate::admission::RequestPermits;
 use crate::count::{self, RequestTracker};
-use crate::peer::{self, Peer, bearer};
+use crate::peer::{self, Peer, bearer_token};
 use crate::problem::Problem;
 
-use crate::route::{DirectHandler, RefusedRequest, Route, RouteEntry, Table, is_for_devices};
+use crate::route::{DirectHandler, RefusedRequest, Route, RouteEntry, RouteTable, is_for_devices};
 use crate::{admission, cookie, cors, host, long_poll, origin, path, reach};
-use ringfort_admin::access::BadToken;
+use ringfort_admin::access::CredentialError;
 use ringfort_base::{flight, time};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -33,8 +34,8 @@ use ringfort_runtime::drill;
 use ringfort_runtime::share::{Pool, SharePermit};
 use ringfort_runtime::telemetry::Operation;
 
-/// A device in a tight loop ignores `Retry-After`. This delay keeps its refusals from costing as
-/// much as its requests would.
+/// The delay before a 429 response. A device that retries in a tight loop ignores `Retry-After`,
+/// and without the delay its refusals would cost the node as much as serving it.
 pub(super) const RATE_LIMIT_DELAY: Duration = Duration::from_millis(200);
 /// Firmware updaters that read a file in small ranges give up at a 429, so a range request waits up
 /// to this long for the device's rate limit to admit it.
@@ -43,8 +44,9 @@ const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// enough for any client's header limit.
 const NODES_LISTED_MAX: usize = 4;
 
-/// This header has the milliseconds since the node's last contact with the control group (the Raft
-/// group that holds tokens and users). It is sent only while the node is cut off from that group.
+/// This header gives the milliseconds since the node's last contact with the control group (the
+/// Raft group that holds tokens and users). It is sent only while the node is cut off from that
+/// group.
 const CONTROL_AGE_HEADER: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
 
 /// This header lists the nodes that a device should use instead, as comma-separated URLs, best
@@ -52,46 +54,55 @@ const CONTROL_AGE_HEADER: HeaderName = HeaderName::from_static("ringfort-control
 const NODES_HEADER: HeaderName = HeaderName::from_static("ringfort-nodes");
 
 #[derive(Clone)]
-pub struct Gate {
+pub struct AccessMiddleware {
     pub node: Node,
-    pub table: Table,
+    pub route_table: RouteTable,
 }
 
 /// The middleware's entry point. Checks the host and looks up the route, then admits and runs the
 /// request.
-pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
+pub async fn handle_request(
+    State(gate): State<AccessMiddleware>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     // `GET` handlers also serve `HEAD`, but HTTP defines `Range` only for `GET`.
     if request.method() == axum::http::Method::HEAD {
         request.headers_mut().remove(header::RANGE);
     }
-    let started = time::mono();
+    let started_at = time::mono();
     if let Err(problem) = host::check(&gate.node, &request) {
         return wrong_host_response(problem);
     }
 
     let Some(matched_path) = request.extensions().get::<MatchedPath>().cloned() else {
-        return no_such_path(&gate, &request);
+        return no_such_path_response(&gate, &request);
     };
-    let Some(entry) = gate.table.find(request.method(), matched_path.as_str()) else {
-        return method_not_allowed(&gate, matched_path.as_str(), &request);
+    let Some(entry) = gate
+        .route_table
+        .find(request.method(), matched_path.as_str())
+    else {
+        return method_not_allowed_response(&gate, matched_path.as_str(), &request);
     };
-    gate.admit_and_run(entry, started, request, |request| next.run(request))
+    gate.admit_and_run(entry, started_at, request, |request| next.run(request))
         .await
 }
 
-impl Gate {
-    /// Handles a request like [`enter`], but bypasses the router.
-    pub(super) fn enter_directly<'g>(
+impl AccessMiddleware {
+    /// Handles a request like [`handle_request`], but bypasses the router.
+    pub(super) fn handle_without_router<'g>(
         &'g self,
         entry: &'g RouteEntry,
         request: Request,
         handler: DirectHandler,
     ) -> BoxFuture<'g, Response> {
-        let started = time::mono();
+        let started_at = time::mono();
         match host::check(&self.node, &request) {
-            Ok(()) => Box::pin(self.admit_and_run(entry, started, request, move |request| {
-                handler(self.node.clone(), request)
-            })),
+            Ok(()) => Box::pin(
+                self.admit_and_run(entry, started_at, request, move |request| {
+                    handler(self.node.clone(), request)
+                }),
+            ),
             Err(problem) => Box::pin(std::future::ready(wrong_host_response(problem))),
         }
     }
@@ -100,16 +111,16 @@ impl Gate {
     async fn admit_and_run<F: Future<Output = Response>>(
         &self,
         entry: &RouteEntry,
-        started: Instant,
+        started_at: Instant,
         mut request: Request,
         run_handler: impl FnOnce(Request) -> F,
     ) -> Response {
         let gate = self;
         let route = entry.route;
-        let mut tracker = RequestTracker::new(&gate.node, entry, started);
+        let mut tracker = RequestTracker::new(&gate.node, entry, started_at);
         if let Some(NestedCaller(caller)) = request.extensions().get() {
-            tracker.identify_app(&request, caller);
-            let mut response = match admit_app_request(&mut request, route) {
+            tracker.record_app_sender(&request, caller);
+            let mut response = match authorize_app_request(&mut request, route) {
                 Ok(()) => run_handler(request).await,
                 Err(problem) => problem.into_response(),
             };
@@ -118,26 +129,29 @@ impl Gate {
         }
 
         let work_guard = flight::begin_work(route.operation as usize);
+        // Fault injection for tests.
         drill::maybe_panic_in_request();
-        let from = peer::socket_ip(&request);
+        let peer_ip = peer::socket_ip(&request);
 
-        // A deliberate wait does not count as latency.
+        // The time spent in a rate-limit delay or a long poll. It does not count as latency.
         let mut deliberate_wait = Duration::ZERO;
-        let (slot_need, is_admitted) = if let Some(caller) = request.extensions().get::<WebCaller>()
-        {
-            // The handler of the app's web port has already authorized this caller.
-            tracker.identify_browser(&request, caller);
-            (Ok(SlotNeed::Required), false)
-        } else {
-            let slot_need = admit(&gate.node, &mut request, route, &mut deliberate_wait).await;
-            tracker.identify(&request);
-            let is_admitted = slot_need.is_ok();
-            (slot_need, is_admitted)
-        };
+        let (slot_requirement, is_admitted) =
+            if let Some(caller) = request.extensions().get::<WebCaller>() {
+                // The request came to the web port, which serves the deployed app's pages. That port's
+                // handler has already authorized the caller.
+                tracker.record_browser_sender(&request, caller);
+                (Ok(SlotRequirement::Required), false)
+            } else {
+                let slot_requirement =
+                    admit(&gate.node, &mut request, route, &mut deliberate_wait).await;
+                tracker.record_sender(&request);
+                let is_admitted = slot_requirement.is_ok();
+                (slot_requirement, is_admitted)
+            };
 
-        let slot = match slot_need {
-            Ok(SlotNeed::Exempt) => Ok(None),
-            Ok(SlotNeed::Required) => admission::take_slot(&gate.node, route, &mut request)
+        let slot = match slot_requirement {
+            Ok(SlotRequirement::Exempt) => Ok(None),
+            Ok(SlotRequirement::Required) => admission::take_slot(&gate.node, route, &mut request)
                 .await
                 .map(Some)
                 .map_err(Problem::from),
@@ -149,7 +163,7 @@ impl Gate {
                 let credential = caller.and_then(Caller::credential);
                 let share = caller.and_then(|caller| caller.share.clone());
                 let mut response = run_handler(request).await;
-                (tracker.admission_time, tracker.body_time) =
+                (tracker.slot_wait, tracker.body_wait) =
                     slot.map(RequestPermits::release).unwrap_or_default();
 
                 if let Some(deferred_response) = long_poll::take_deferred(&response) {
@@ -161,14 +175,16 @@ impl Gate {
                 }
 
                 if let Some(share) = share {
-                    response = admission::meter_response(&share, route, response);
+                    response = admission::charge_response_to_share(&share, route, response);
                 }
                 admission::download::abort_on_access_loss(&gate.node, credential, response)
             }
-            Err(problem) => (entry.refuse)(&gate.node, problem, &RefusedRequest::of(&request)),
+            Err(problem) => {
+                (entry.render_refusal)(&gate.node, problem, &RefusedRequest::of(&request))
+            }
         };
 
-        add_headers(&gate.node, route, (from, is_admitted), &mut response);
+        add_headers(&gate.node, route, (peer_ip, is_admitted), &mut response);
         tracker.finish(&mut response, deliberate_wait);
         response
     }
@@ -177,25 +193,25 @@ impl Gate {
 fn add_headers(
     node: &Node,
     route: &Route,
-    (from, is_admitted): (Option<IpAddr>, bool),
+    (peer_ip, is_admitted): (Option<IpAddr>, bool),
     response: &mut Response,
 ) {
     add_security_headers(response, cache_control(route));
     if node.cluster.is_draining_or_stopping() {
         steer_to_other_nodes(
             node,
-            from,
-            is_admitted && is_for_devices(route.need),
+            peer_ip,
+            is_admitted && is_for_devices(route.required_rights),
             response,
         );
     }
-    if route.need != Need::Nothing {
-        add_control_age(node, response);
+    if route.required_rights != Need::Nothing {
+        add_control_age_header(node, response);
     }
 }
 
 /// Whether a request needs one of the node's request slots.
-enum SlotNeed {
+enum SlotRequirement {
     /// The route is public, or the request came through the control socket.
     Exempt,
     Required,
@@ -209,7 +225,7 @@ fn is_rate_limited(problem: &Problem) -> bool {
 /// permit left.
 fn take_wait_permit(node: &Node, request: &Request) -> Option<SharePermit> {
     node.fleets
-        .share_of(&peer::token(request.headers())?)?
+        .quota_of(&peer::token(request.headers())?)?
         .take(Pool::Waits, 1)
         .ok()
 }
@@ -222,30 +238,33 @@ async fn admit(
     request: &mut Request,
     route: &Route,
     deliberate_wait: &mut Duration,
-) -> Result<SlotNeed, Problem> {
+) -> Result<SlotRequirement, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
-    if route.need == Need::Site
-        && bearer(request.headers()).is_some_and(|secret| node.second_site.admits(secret))
+    if route.required_rights == Need::SecondSite
+        && bearer_token(request.headers())
+            .is_some_and(|secret| node.second_site.is_valid_secret(secret))
     {
         request
             .extensions_mut()
             .insert(Caller::anonymous(peer.and_then(Peer::ip)));
-        return Ok(SlotNeed::Required);
+        return Ok(SlotRequirement::Required);
     }
 
-    let is_local_scrape = route.need == Need::Metrics && peer::is_local(request);
-    let need = if is_local_scrape {
+    let is_local_metrics_scrape =
+        route.required_rights == Need::Metrics && peer::is_from_this_machine(request);
+    let need = if is_local_metrics_scrape {
         Need::Nothing
     } else {
-        route.need
+        route.required_rights
     };
-    // Behind a load balancer, the session may have begun at another node a moment ago.
+    // Behind a load balancer, the session may have begun at another node a moment ago. Catch up
+    // with the Raft log before refusing it.
     if need != Need::Nothing && has_unknown_session(node, request, peer) {
         node.control.catch_up_if_possible().await;
     }
 
     let caller = loop {
-        let problem = match identify(node, request, peer, need) {
+        let problem = match authenticate(node, request, peer, need) {
             Err(problem) if is_rate_limited(&problem) => problem,
             caller => break caller?,
         };
@@ -279,11 +298,11 @@ async fn admit(
     request.extensions_mut().insert(caller);
     authorization?;
     // An operator on the local control socket is admitted even when all request slots are taken.
-    let is_exempt = route.need == Need::Nothing || peer == Some(Peer::Local);
+    let is_exempt = route.required_rights == Need::Nothing || peer == Some(Peer::ControlSocket);
     Ok(if is_exempt {
-        SlotNeed::Exempt
+        SlotRequirement::Exempt
     } else {
-        SlotNeed::Required
+        SlotRequirement::Required
     })
 }
 
@@ -298,25 +317,42 @@ fn check_rights(
     caller
         .check(need)
         .map_err(|error| Problem::from(error).safe_for_support())?;
-    reach::check(caller, route.need, route.touches, request.uri())?;
-    reach::check_rows_in_path(node, caller, route.need, route.touches, request.uri())
+    reach::check_data_limits(
+        caller,
+        route.required_rights,
+        route.accessed_data,
+        request.uri(),
+    )?;
+    reach::check_raw_access_in_path(
+        node,
+        caller,
+        route.required_rights,
+        route.accessed_data,
+        request.uri(),
+    )
 }
 
-/// Authorizes a request that the app sends to its own node. It takes no request slot, because the
-/// app engine has its own limit. Its writes are charged to the device that called the app.
-fn admit_app_request(request: &mut Request, route: &Route) -> Result<(), Problem> {
+/// Authorizes a request that the deployed app sends to its own node. The request takes no slot,
+/// because the app's JavaScript engine has its own limit. Its writes are charged to the device that
+/// called the app.
+fn authorize_app_request(request: &mut Request, route: &Route) -> Result<(), Problem> {
     let NestedCaller(caller) = request
         .extensions_mut()
         .remove()
         .ok_or_else(|| unauthorized("this needs a token"))?;
-    caller.check(route.need)?;
-    reach::check(&caller, route.need, route.touches, request.uri())?;
+    caller.check(route.required_rights)?;
+    reach::check_data_limits(
+        &caller,
+        route.required_rights,
+        route.accessed_data,
+        request.uri(),
+    )?;
 
     // Routes that need `Need::Data` are not marked `uses_write_quota`, because a device reaches
     // them only through an app. Charge those writes here too. The handlers of batches and files
     // charge the write quota themselves.
     let uses_write_quota =
-        route.uses_write_quota || (route.need == Need::Data && route.method != "GET");
+        route.uses_write_quota || (route.required_rights == Need::Data && route.method != "GET");
     if uses_write_quota
         && !route.has_file_body
         && let Some(share) = &caller.share
@@ -332,7 +368,7 @@ fn admit_app_request(request: &mut Request, route: &Route) -> Result<(), Problem
 
 /// If this node is cut off from the control group, reports how stale its copy of tokens and users
 /// is.
-fn add_control_age(node: &Node, response: &mut Response) {
+fn add_control_age_header(node: &Node, response: &mut Response) {
     if let Some(age) = node.control.contact_age_if_stale() {
         // Rounded up, so that the header never understates the age.
         let age_ms = u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
@@ -342,12 +378,12 @@ fn add_control_age(node: &Node, response: &mut Response) {
     }
 }
 
-/// Closes the connection, so that the client reconnects through its load balancer. An admitted
-/// device also gets the addresses of other nodes. Other callers do not, because strangers must not
-/// learn them.
+/// Moves a client off a node that is draining or stopping. The response closes the connection, so
+/// that the client reconnects through its load balancer. An admitted device also gets the addresses
+/// of other nodes. Other callers do not, because unauthenticated clients must not learn them.
 fn steer_to_other_nodes(
     node: &Node,
-    from: Option<IpAddr>,
+    peer_ip: Option<IpAddr>,
     include_node_urls: bool,
     response: &mut Response,
 ) {
@@ -360,7 +396,7 @@ fn steer_to_other_nodes(
 
     let urls = node
         .membership
-        .nodes_for(from, None)
+        .nodes_for_device(peer_ip, None)
         .into_iter()
         .map(|node| node.url)
         .filter(|url| !url.contains(','));
@@ -376,9 +412,9 @@ fn has_unknown_session(node: &Node, request: &Request, peer: Option<Peer>) -> bo
     let headers = request.headers();
     headers.contains_key(header::COOKIE)
         && !headers.contains_key(header::AUTHORIZATION)
-        && cookie::read(
+        && cookie::read_session(
             headers,
-            peer::is_secure(peer, headers),
+            peer::uses_https(peer, headers),
             node.cluster.identity.cluster,
         )
         .is_some_and(|secret| node.access.caller_of_session(secret, None).is_err())
@@ -386,58 +422,58 @@ fn has_unknown_session(node: &Node, request: &Request, peer: Option<Peer>) -> bo
 
 /// Authenticates the caller. A modifying request from a browser session or to a public route must
 /// also pass the CSRF check.
-fn identify(
+fn authenticate(
     node: &Node,
     request: &Request,
     peer: Option<Peer>,
     need: Need,
 ) -> Result<Caller, Problem> {
-    if peer == Some(Peer::Local) {
+    if peer == Some(Peer::ControlSocket) {
         return Ok(Caller::local());
     }
 
     let headers = request.headers();
-    let from = peer::client_ip(node, request);
-    let secure = || peer::is_secure(peer, headers);
+    let client_ip = peer::client_ip(node, request);
+    let is_https = || peer::uses_https(peer, headers);
     let is_modifying = !request.method().is_safe();
     if need == Need::Nothing {
         // Public routes need CSRF protection too: another site must not submit a sign-in through a
         // visitor's browser.
         if is_modifying {
-            check_origin(request, secure())?;
+            check_origin(request, is_https())?;
         }
-        return Ok(Caller::anonymous(from));
+        return Ok(Caller::anonymous(client_ip));
     }
 
-    let no_token = || unauthorized("this needs a token: `Authorization: Bearer …`");
+    let no_token_error = || unauthorized("this needs a token: `Authorization: Bearer …`");
     if headers.contains_key(header::AUTHORIZATION) {
-        let bearer = &peer::token(headers).ok_or_else(no_token)?;
+        let bearer = &peer::token(headers).ok_or_else(no_token_error)?;
         if fleets::is_device_token(bearer) {
             return node
                 .fleets
-                .admit(bearer, from)
+                .admit(bearer, client_ip)
                 .map_err(|reason| device_refusal(node, reason));
         }
         return node
             .access
-            .caller_of(bearer, from)
+            .caller_of_token(bearer, client_ip)
             .map_err(|reason| reject_credential(node, reason, "this token is not valid here"));
     }
 
-    let secret =
-        cookie::read(headers, secure(), node.cluster.identity.cluster).ok_or_else(no_token)?;
-    let caller = node.access.caller_of_session(secret, from);
+    let secret = cookie::read_session(headers, is_https(), node.cluster.identity.cluster)
+        .ok_or_else(no_token_error)?;
+    let caller = node.access.caller_of_session(secret, client_ip);
     let caller = caller.map_err(|reason| {
         reject_credential(node, reason, "this session has ended; sign in again")
     })?;
     if is_modifying {
-        check_origin(request, secure())?;
+        check_origin(request, is_https())?;
     }
 
-    // Another origin may link to a page of the console, but neither embed data nor start a
-    // download.
+    // A page of another origin may link to a page of the console. It may not use the session to
+    // embed data or to start a download.
     if origin::is_cross_origin(headers)
-        && (!origin::is_top_level(headers) || request.uri().path().starts_with("/v1/"))
+        && (!origin::is_top_level_navigation(headers) || request.uri().path().starts_with("/v1/"))
     {
         let detail = "a page of another origin cannot use the console's session; programs use a token instead";
         return Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
@@ -449,9 +485,13 @@ pub(super) fn unauthorized(detail: &str) -> Problem {
     Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", detail.to_owned()).safe_for_support()
 }
 
-fn reject_credential(node: &Node, reason: BadToken, detail: &str) -> Problem {
-    if let Some(dropped) = node.refusals.unknown_credential_log.admit(time::mono()) {
-        tracing::info!(?reason, dropped, "a token or session was refused");
+fn reject_credential(node: &Node, reason: CredentialError, detail: &str) -> Problem {
+    if let Some(suppressed_lines) = node.refusals.unknown_credential_log.admit(time::mono()) {
+        tracing::info!(
+            ?reason,
+            dropped = suppressed_lines,
+            "a token or session was refused"
+        );
     }
     unauthorized(detail)
 }
@@ -460,7 +500,7 @@ fn reject_credential(node: &Node, reason: BadToken, detail: &str) -> Problem {
 pub fn device_refusal(node: &Node, reason: AdmissionError) -> Problem {
     match reason {
         AdmissionError::Invalid(reason) => {
-            reject_credential(node, BadToken::Unknown, &reason.to_string())
+            reject_credential(node, CredentialError::Unknown, &reason.to_string())
         }
         AdmissionError::Blocked => Problem::new(
             StatusCode::UNAUTHORIZED,
@@ -481,10 +521,13 @@ pub fn device_refusal(node: &Node, reason: AdmissionError) -> Problem {
 
 fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
     let Route {
-        method, path, need, ..
+        method,
+        path,
+        required_rights: need,
+        ..
     } = route;
 
-    if let Some(dropped) = node.refusals.forbidden_log.admit(time::mono()) {
+    if let Some(suppressed_lines) = node.refusals.forbidden_log.admit(time::mono()) {
         let via = caller.via;
         let caller = &*caller.name;
         tracing::info!(
@@ -493,7 +536,7 @@ fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
             method,
             path,
             ?need,
-            dropped,
+            dropped = suppressed_lines,
             "a caller's rights were not enough"
         );
     }
@@ -501,10 +544,10 @@ fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
 
 /// Prevents CSRF: a modifying request without a token must come from one of our pages, and its body
 /// must be a form or a JSON document.
-pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Problem> {
+pub(super) fn check_origin(request: &Request, is_https: bool) -> Result<(), Problem> {
     let has_body = !request.body().is_end_stream();
     let cross_origin = |detail| Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
-    if !origin::is_same_origin(request.headers(), request.uri(), secure) {
+    if !origin::is_same_origin(request.headers(), request.uri(), is_https) {
         return cross_origin(
             "this was not sent by a page of this node; nothing was changed; programs use a token instead",
         );
@@ -545,7 +588,7 @@ pub(super) fn add_security_headers(response: &mut Response, cache_header: Option
 }
 
 fn cache_control(route: &Route) -> Option<HeaderValue> {
-    if route.need == Need::Nothing {
+    if route.required_rights == Need::Nothing {
         None
     } else if route.operation == Operation::Get {
         // A client may revalidate a value by its ETag.
@@ -556,14 +599,17 @@ fn cache_control(route: &Route) -> Option<HeaderValue> {
 }
 
 /// The fallback for unknown paths.
-pub async fn unknown_path_fallback(State(gate): State<Gate>, request: Request) -> Response {
+pub async fn unknown_path_fallback(
+    State(gate): State<AccessMiddleware>,
+    request: Request,
+) -> Response {
     match host::check(&gate.node, &request) {
-        Ok(()) => no_such_path(&gate, &request),
+        Ok(()) => no_such_path_response(&gate, &request),
         Err(problem) => wrong_host_response(problem),
     }
 }
 
-fn no_such_path(gate: &Gate, request: &Request) -> Response {
+fn no_such_path_response(gate: &AccessMiddleware, request: &Request) -> Response {
     let detail = if request.uri().path().starts_with(path::REGISTER_PREFIX) {
         "nothing is served under this path; the id of a register is one path segment, so write a slash in it as %2F"
     } else {
@@ -572,7 +618,9 @@ fn no_such_path(gate: &Gate, request: &Request) -> Response {
     let problem = Problem::new(StatusCode::NOT_FOUND, "no_such_path", detail);
     count::record_unrouted(&gate.node, request, problem.code, "");
 
-    let refuse = gate.table.refusal_for_unknown_path(request.uri().path());
+    let refuse = gate
+        .route_table
+        .renderer_for_unknown_path(request.uri().path());
     let mut response = refuse(&gate.node, problem, &RefusedRequest::of(request));
     add_security_headers(&mut response, None);
     response
@@ -587,9 +635,9 @@ pub(super) fn wrong_host_response(problem: Problem) -> Response {
 }
 
 /// The response for a known path with the wrong method.
-fn method_not_allowed(gate: &Gate, path: &str, request: &Request) -> Response {
-    let methods = gate.table.methods(path).join(", ");
-    if let Some(response) = cors::preflight(&gate.node, request, &methods) {
+fn method_not_allowed_response(gate: &AccessMiddleware, path: &str, request: &Request) -> Response {
+    let methods = gate.route_table.methods(path).join(", ");
+    if let Some(response) = cors::preflight_response(&gate.node, request, &methods) {
         return response;
     }
 
@@ -601,8 +649,11 @@ fn method_not_allowed(gate: &Gate, path: &str, request: &Request) -> Response {
         problem.code,
         &format!("(`{path}` takes {methods})"),
     );
-    let mut response =
-        gate.table.refusal_for_route(path)(&gate.node, problem, &RefusedRequest::of(request));
+    let mut response = gate.route_table.renderer_for_route(path)(
+        &gate.node,
+        problem,
+        &RefusedRequest::of(request),
+    );
     if let Ok(methods) = HeaderValue::from_str(&methods) {
         response.headers_mut().insert(header::ALLOW, methods);
     }

@@ -1,5 +1,5 @@
-//! Decides what the end of a client's input means while its request runs, for the fast path and for
-//! hyper alike.
+//! Decides what the end of a client's input means while its request runs. Both of the server's
+//! HTTP/1 parsers (hyper and the fast path) use this rule.
 //!
 //! A client may close its sending side and still wait for the response (RFC 9112 §9.6), as `nc -N`
 //! does. A client that timed out looks the same, but its request must be cancelled: a delayed write

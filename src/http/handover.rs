@@ -1,7 +1,8 @@
-//! Passes listening sockets to the next worker process, so that no client is refused while a new
-//! release starts. The listeners are sent into a Unix socket pair (`SCM_RIGHTS`), whose two ends
-//! every Ringfort process inherits from the first process. Until they are received, the kernel
-//! keeps the listeners open and queues their connections.
+//! Passes listening sockets to the next worker (the process that serves requests), so that no
+//! client is refused while a new release starts. The listeners are sent into a Unix socket pair
+//! (`SCM_RIGHTS`), whose two ends every Ringfort process inherits from the process that started
+//! Ringfort. Until the next worker receives them, the kernel keeps the listeners open and queues
+//! their connections.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -19,8 +20,8 @@ use ringfort_base::memory;
 /// The environment variable that passes the descriptors of both ends of the socket pair to a child
 /// process.
 pub const SOCKET_PAIR_ENV: &str = "RINGFORT_LISTENERS";
-/// The most listeners that are passed on, which is more than anyone configures. One message can
-/// carry 253 descriptors.
+/// The most listeners that are passed on, which is more than anyone configures. Linux allows up to
+/// 253 descriptors in one message.
 const LISTENERS_MAX: usize = 64;
 
 /// The socket pair, open for as long as this process runs.
@@ -45,13 +46,13 @@ impl HandoverSocketPair {
 
     fn inherited() -> Option<&'static Self> {
         static PAIR: OnceLock<Option<HandoverSocketPair>> = OnceLock::new();
-        let adopt = || {
+        let open_from_env = || {
             let fd_numbers = std::env::var(SOCKET_PAIR_ENV).ok()?;
             let (sender, receiver) = fd_numbers.split_once(',')?;
             let open_end = |fd_number: &str| memory::inherited_socket(fd_number.parse().ok()?);
             Some(Self(open_end(sender)?, open_end(receiver)?))
         };
-        PAIR.get_or_init(adopt).as_ref()
+        PAIR.get_or_init(open_from_env).as_ref()
     }
 }
 

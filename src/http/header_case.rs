@@ -1,6 +1,6 @@
-//! Capitalizes the header names of a download as nginx and S3 do, because minimal firmware updaters
-//! compare them case-sensitively. All other names stay in lower case, because scripts may compare
-//! those case-sensitively too.
+//! Capitalizes the names of the headers that downloads use, as nginx and S3 do, because minimal
+//! firmware updaters compare them case-sensitively. All other names stay in lower case, because
+//! scripts may rely on that spelling.
 
 use axum::body::Body;
 use axum::http::{Extensions, Request};
@@ -26,7 +26,7 @@ pub(super) fn spelling_of(name: &str) -> &str {
 }
 
 /// Returns the response extension that makes hyper use these spellings.
-pub(super) async fn extension() -> &'static Extensions {
+pub(super) async fn spelling_extension() -> &'static Extensions {
     static EXTENSION: OnceCell<Extensions> = OnceCell::const_new();
     EXTENSION
         .get_or_init(|| Box::pin(async { parse_sample().await.unwrap_or_default() }))

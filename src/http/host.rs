@@ -1,8 +1,8 @@
-//! Checks the host of a request, against DNS rebinding. Over TLS the certificate proves the
+//! Checks the host of a request, to prevent DNS rebinding. Over TLS the certificate proves the
 //! server's identity. Over plain HTTP an attacker's page can point its own DNS name at a loopback
 //! address, and the browser then treats this node as that page's origin. So plain HTTP accepts only
-//! addresses, `localhost`, this node's name and the configured `names`. An attacker's page cannot
-//! have any of those as its host.
+//! addresses, `localhost`, this node's name and the hosts in the setting `names`. An attacker's
+//! page cannot have any of those as its host.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 
-use crate::peer::{Peer, is_secure, socket_ip};
+use crate::peer::{Peer, socket_ip, uses_https};
 use crate::problem::Problem;
 use ringfort_base::time;
 use ringfort_node::Node;
@@ -29,8 +29,8 @@ enum RequestHost<'r> {
     Unclear,
 }
 
-/// Returns the host of a request. HTTP/2 has it in the URI, HTTP/1 in the `Host` header, and a
-/// request in proxy form in both.
+/// Returns the host of a request. HTTP/2 has it in the URI, HTTP/1 in the `Host` header, and an
+/// HTTP/1 request with an absolute URL (as sent to a proxy) in both.
 fn request_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> RequestHost<'r> {
     let mut host_headers = headers.get_all(header::HOST).iter();
     let host_header = host_headers.next().map(|value| value.to_str().ok());
@@ -50,13 +50,17 @@ fn request_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> RequestHost<'r> {
 
 /// Refuses a plain HTTP request for another host with a 421. Allocates nothing on success.
 pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
-    check_with_names(request, |name| node.configuration.has_name(name)).inspect_err(|problem| {
-        let from = socket_ip(request);
+    check_with_names(request, |name| node.configuration.is_own_name(name)).inspect_err(|problem| {
+        let peer_ip = socket_ip(request);
         let message = "it names another host than this node";
-        node.refusals.record_connection(problem.code, message, from);
+        node.refusals
+            .record_connection_refusal(problem.code, message, peer_ip);
 
-        if let Some(dropped) = node.refusals.misdirected_log.admit(time::mono()) {
-            tracing::info!(dropped, "a request over plain HTTP named another host");
+        if let Some(suppressed_lines) = node.refusals.misdirected_log.admit(time::mono()) {
+            tracing::info!(
+                dropped = suppressed_lines,
+                "a request over plain HTTP named another host"
+            );
         }
     })
 }
@@ -66,14 +70,14 @@ pub(super) fn check_with_names(
     request: &Request,
     is_own_name: impl Fn(&str) -> bool,
 ) -> Result<(), Problem> {
-    if !matches!(request.extensions().get::<Peer>(), Some(Peer::Tcp(_))) {
+    if !matches!(request.extensions().get::<Peer>(), Some(Peer::PlainTcp(_))) {
         return Ok(());
     }
 
     let description = match request_host(request.headers(), request.uri()) {
         RequestHost::Nobody => return Ok(()),
         RequestHost::Single(host) if is_own_host(host, is_own_name) => return Ok(()),
-        RequestHost::Single(host) if is_plausible(host) => {
+        RequestHost::Single(host) if has_host_syntax(host) => {
             format!("names `{host}` as its host, which is not this node")
         }
         RequestHost::Single(_) | RequestHost::Unclear => {
@@ -121,12 +125,12 @@ fn is_port(port: &str) -> bool {
 /// The origin under which the browser reaches this node, such as `https://store.example:7480`. It
 /// uses the host that the access middleware has checked, or that the certificate proved to the
 /// browser.
-pub fn origin(node: &Node, parts: &Parts) -> String {
+pub fn request_origin(node: &Node, parts: &Parts) -> String {
     let peer = parts
         .extensions
         .get::<Peer>()
         .filter(|peer| peer.ip().is_some());
-    let scheme = if is_secure(peer.copied(), &parts.headers) {
+    let scheme = if uses_https(peer.copied(), &parts.headers) {
         "https"
     } else {
         "http"
@@ -146,18 +150,19 @@ pub(super) fn url_safe_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Option<
     let RequestHost::Single(host) = request_host(headers, uri) else {
         return None;
     };
-    (is_plausible(host) && is_valid_in_url(host)).then_some(host)
+    (has_host_syntax(host) && is_valid_in_url(host)).then_some(host)
 }
 
-/// Whether the host can be part of a URL. An app fails if it cannot parse the URL of its request.
-/// The URL parser is slow, so it is skipped for the common case of an IPv4 address with a port.
+/// Whether the host can be part of a URL. The deployed app receives the request's URL, and fails if
+/// it cannot parse it. The URL parser is slow, so it is skipped for the common case of an IPv4
+/// address with a port.
 fn is_valid_in_url(host: &str) -> bool {
     host.parse::<SocketAddrV4>().is_ok() || url::Url::parse(&format!("http://{host}")).is_ok()
 }
 
 /// Whether the text has only the characters of a host. This matters because the text comes from the
 /// client, and is inserted into pages and scripts.
-fn is_plausible(host: &str) -> bool {
+fn has_host_syntax(host: &str) -> bool {
     let is_host_byte = |byte: u8| {
         byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']')
     };
@@ -168,7 +173,7 @@ fn is_plausible(host: &str) -> bool {
 mod tests {
     use axum::http::{HeaderMap, HeaderValue, Uri, header};
 
-    use super::{RequestHost, is_own_host, is_plausible, request_host};
+    use super::{RequestHost, has_host_syntax, is_own_host, request_host};
 
     #[test]
     fn only_ip_addresses_localhost_and_own_names_are_accepted() {
@@ -234,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn host_with_unsafe_characters_or_length_is_implausible() {
+    fn host_with_unsafe_characters_or_invalid_length_is_rejected() {
         for host in [
             "10.0.0.5:7480",
             "localhost:7481",
@@ -242,7 +247,7 @@ mod tests {
             "[::1]:7480",
             "my_box",
         ] {
-            assert!(is_plausible(host), "{host}");
+            assert!(has_host_syntax(host), "{host}");
         }
         for host in [
             "",
@@ -252,7 +257,7 @@ mod tests {
             "me@a.b",
             &"a.".repeat(200),
         ] {
-            assert!(!is_plausible(host), "{host}");
+            assert!(!has_host_syntax(host), "{host}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Streams the progress and the result of a long job as JSON lines.
+//! Streams the progress and the result of a long-running job, such as an import, as
+//! newline-delimited JSON.
 
 use std::future::Future;
 use std::io;
@@ -21,9 +22,10 @@ const NDJSON: &str = "application/x-ndjson";
 /// The most lines that are buffered for a slow reader.
 const BUFFERED_LINES_MAX: usize = 64;
 
+/// One line of the response: progress, or at the end the job's report or its error (`Problem`).
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Line<R> {
+pub enum ProgressLine<R> {
     Report(R),
     Problem(Value),
     #[serde(untagged)]
@@ -31,7 +33,7 @@ pub enum Line<R> {
 }
 
 /// Whether the client's `Accept` header requests progress lines.
-pub fn are_requested(headers: &HeaderMap) -> bool {
+pub fn is_progress_requested(headers: &HeaderMap) -> bool {
     let accepts = |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains(NDJSON));
     headers.get(header::ACCEPT).is_some_and(accepts)
 }
@@ -39,21 +41,23 @@ pub fn are_requested(headers: &HeaderMap) -> bool {
 /// Runs a job and answers with one document per line: `progress`, `rejected` for each row that is
 /// not stored, and finally `report` or `problem`. A client that disconnects ends the job.
 pub fn stream_progress<R, F>(
-    run: impl FnOnce(mpsc::Sender<ImportProgress>) -> F + Send + 'static,
+    run_job: impl FnOnce(mpsc::Sender<ImportProgress>) -> F + Send + 'static,
 ) -> Response
 where
     R: Serialize + Send,
     F: Future<Output = Result<R, NodeError>> + Send,
 {
-    let (line_sender, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_LINES_MAX);
+    let (line_sender, line_receiver) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_LINES_MAX);
     worker::spawn_producer("long job", line_sender.clone(), async move {
         let (progress_sender, mut progress_receiver) = mpsc::channel(BUFFERED_LINES_MAX);
-        let encode = |line: Line<R>| Ok(Bytes::from(format!("{}\n", json!(line))));
+        let encode = |line: ProgressLine<R>| Ok(Bytes::from(format!("{}\n", json!(line))));
 
         let forward_until_closed = async {
             let forward = async {
                 while let Some(progress) = progress_receiver.recv().await {
-                    let _disconnected = line_sender.send(encode(Line::Progress(progress))).await;
+                    let _disconnected = line_sender
+                        .send(encode(ProgressLine::Progress(progress)))
+                        .await;
                 }
             };
             tokio::select! {
@@ -64,16 +68,16 @@ where
             progress_receiver.close();
         };
 
-        let (result, ()) = tokio::join!(run(progress_sender), forward_until_closed);
+        let (result, ()) = tokio::join!(run_job(progress_sender), forward_until_closed);
         let final_line = match result {
-            Ok(report) => Line::Report(report),
-            Err(error) => Line::Problem(Problem::from(error).document("")),
+            Ok(report) => ProgressLine::Report(report),
+            Err(error) => ProgressLine::Problem(Problem::from(error).to_json("")),
         };
         let _disconnected = line_sender.send(encode(final_line)).await;
     });
 
-    let body = Body::from_stream(stream::unfold(body, async |mut body| {
-        Some((body.recv().await?, body))
+    let body = Body::from_stream(stream::unfold(line_receiver, async |mut receiver| {
+        Some((receiver.recv().await?, receiver))
     }));
     (
         [(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON))],

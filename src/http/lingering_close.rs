@@ -17,7 +17,7 @@ use tokio::time::{Instant, Sleep};
 
 use crate::connection::OpenConnection;
 use crate::frames::ControlFrameLimiter;
-use crate::framing::Framing;
+use crate::framing::FramingChecker;
 use crate::{half_close, malformed};
 use ringfort_base::limits::{HEAD_READ_TIMEOUT, LINGER_TIMEOUT};
 
@@ -42,16 +42,16 @@ pub struct LingeringStream<S> {
     /// Bytes that were already read from the stream.
     buffered: BytesMut,
     protocol: Protocol,
-    framing: Framing,
-    frames: ControlFrameLimiter,
+    framing: FramingChecker,
+    frame_limiter: ControlFrameLimiter,
     connection: Arc<OpenConnection>,
-    /// The deadline for the current request head. hyper has a single limit for a head and the idle
-    /// time before it, and none until it knows the protocol.
+    /// The deadline for the current request head. hyper's own timeout is not enough: it also counts
+    /// the idle time before a head, and does not start until hyper knows the protocol.
     head_deadline: Option<Pin<Box<Sleep>>>,
     stop: watch::Receiver<bool>,
     /// The unsent part of the response to a malformed request.
     error_response: Bytes,
-    closed_for_writing: bool,
+    is_closed_for_writing: bool,
     /// The deadline for discarding input after the shutdown.
     linger_deadline: Option<Pin<Box<Sleep>>>,
     /// Whether the input has ended while a response is being sent. hyper learns of the end only
@@ -59,24 +59,25 @@ pub struct LingeringStream<S> {
     reports_eof_after_flush: bool,
     /// When the last bytes arrived.
     last_received_at: Instant,
-    /// The end of the input is hidden from hyper until this deadline.
+    /// After the client has closed its sending side, the end of the input is hidden from hyper
+    /// until this deadline, so that the request can finish.
     half_close_deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> LingeringStream<S> {
     pub fn new(stream: S, connection: Arc<OpenConnection>, stop: watch::Receiver<bool>) -> Self {
-        let head_deadline = Some(head_timer());
+        let head_deadline = Some(start_head_timer());
         Self {
             stream,
             buffered: BytesMut::new(),
             protocol: Protocol::Preface(0),
-            framing: Framing::default(),
-            frames: ControlFrameLimiter::default(),
+            framing: FramingChecker::default(),
+            frame_limiter: ControlFrameLimiter::default(),
             connection,
             head_deadline,
             stop,
             error_response: Bytes::new(),
-            closed_for_writing: false,
+            is_closed_for_writing: false,
             linger_deadline: None,
             reports_eof_after_flush: false,
             last_received_at: Instant::now(),
@@ -117,7 +118,7 @@ impl<S> LingeringStream<S> {
             Protocol::Preface(_) => {}
             Protocol::Http1 => self.framing.inspect(input),
             Protocol::Http2 => self
-                .frames
+                .frame_limiter
                 .inspect(input.get_mut(frames_start..).unwrap_or_default()),
         }
 
@@ -127,7 +128,7 @@ impl<S> LingeringStream<S> {
         match self.protocol {
             Protocol::Preface(_) => {}
             Protocol::Http1 if expects_head && !input.is_empty() => {
-                self.head_deadline.get_or_insert_with(head_timer);
+                self.head_deadline.get_or_insert_with(start_head_timer);
             }
             Protocol::Http1 | Protocol::Http2 => self.head_deadline = None,
         }
@@ -135,9 +136,10 @@ impl<S> LingeringStream<S> {
 
     /// Whether a client whose input has ended still waits for its response ([`half_close`]). On its
     /// own, hyper would drop the request at once.
-    fn awaits_response(&mut self, context: &mut Context<'_>) -> bool {
+    fn client_awaits_response(&mut self, context: &mut Context<'_>) -> bool {
         if self.protocol == Protocol::Http1 && self.connection.is_sending() {
-            // hyper would drop the rest of the response. If the client is gone, the write fails.
+            // Hide the end of the input, or hyper would drop the rest of the response. If the
+            // client really is gone, the next write fails.
             self.reports_eof_after_flush = true;
             return true;
         }
@@ -169,7 +171,7 @@ impl<S> LingeringStream<S> {
     }
 }
 
-fn head_timer() -> Pin<Box<Sleep>> {
+fn start_head_timer() -> Pin<Box<Sleep>> {
     Box::pin(tokio::time::sleep(HEAD_READ_TIMEOUT))
 }
 
@@ -180,7 +182,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for LingeringStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
-        let read = if self.buffered.is_empty() {
+        let read_result = if self.buffered.is_empty() {
             Pin::new(&mut self.stream).poll_read(context, buffer)
         } else {
             let bytes = self.buffered.len().min(buffer.remaining());
@@ -188,19 +190,19 @@ impl<S: AsyncRead + Unpin> AsyncRead for LingeringStream<S> {
             Poll::Ready(Ok(()))
         };
 
-        if matches!(read, Poll::Ready(Ok(())))
+        if matches!(read_result, Poll::Ready(Ok(())))
             && buffer.filled().len() == start
-            && self.awaits_response(context)
+            && self.client_awaits_response(context)
         {
             return Poll::Pending;
         }
 
-        if read.is_ready() {
+        if read_result.is_ready() {
             self.inspect_input(buffer.filled_mut().get_mut(start..).unwrap_or_default());
         } else if self.is_head_overdue(context) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        read
+        read_result
     }
 }
 
@@ -209,9 +211,9 @@ impl<S: AsyncWrite + Unpin> LingeringStream<S> {
     /// response that has a problem document. Returns whether it did. hyper writes nothing after
     /// such a response.
     fn replace_error_response(&mut self, output: &[u8]) -> bool {
-        // The body of a stored value may look like an error response, so replace only while no
-        // other response is in progress.
-        if !malformed::may_be_refusal(output)
+        // A stored value in a response body may look like an error response, so `output` is
+        // replaced only while no handler's response is in progress.
+        if !malformed::starts_with_4xx_status(output)
             || self.protocol != Protocol::Http1
             || !self.connection.is_flushed()
         {
@@ -271,22 +273,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringStream<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_write_error_response(context))?;
-        let flushed = Pin::new(&mut self.stream).poll_flush(context);
-        if flushed.is_ready() {
+        let flush_result = Pin::new(&mut self.stream).poll_flush(context);
+        if flush_result.is_ready() {
             self.connection.record_flush();
             if std::mem::take(&mut self.reports_eof_after_flush) {
                 context.waker().wake_by_ref();
             }
         }
-        flushed
+        flush_result
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if !this.closed_for_writing {
+        if !this.is_closed_for_writing {
             ready!(this.poll_write_error_response(context))?;
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
-            this.closed_for_writing = true;
+            this.is_closed_for_writing = true;
         }
         if *this.stop.borrow() {
             return Poll::Ready(Ok(()));
@@ -298,8 +300,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringStream<S> {
         let mut discarded = [0; DISCARD_BYTES];
         while deadline.as_mut().poll(context).is_pending() {
             let mut discarded = ReadBuf::new(&mut discarded);
-            let read = ready!(Pin::new(&mut this.stream).poll_read(context, &mut discarded));
-            if read.is_err() || discarded.filled().is_empty() {
+            let read_result = ready!(Pin::new(&mut this.stream).poll_read(context, &mut discarded));
+            if read_result.is_err() || discarded.filled().is_empty() {
                 break;
             }
         }
@@ -338,10 +340,10 @@ mod tests {
         }
     }
 
-    async fn read_until_error(link: &mut TestConnection) -> io::ErrorKind {
+    async fn read_until_error(test_connection: &mut TestConnection) -> io::ErrorKind {
         let mut buffer = vec![0; 64];
         loop {
-            match link.server.read(&mut buffer).await {
+            match test_connection.server.read(&mut buffer).await {
                 Ok(_) => {}
                 Err(error) => break error.kind(),
             }
@@ -351,9 +353,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn connection_times_out_without_a_complete_request_head() {
         for initial_bytes in [&b""[..], b"PRI * HT", b"GET / HTTP/1.1\r\nhost:"] {
-            let mut link = connect();
-            link.client.write_all(initial_bytes).await.unwrap();
-            assert_eq!(read_until_error(&mut link).await, io::ErrorKind::TimedOut);
+            let mut test_connection = connect();
+            test_connection
+                .client
+                .write_all(initial_bytes)
+                .await
+                .unwrap();
+            assert_eq!(
+                read_until_error(&mut test_connection).await,
+                io::ErrorKind::TimedOut
+            );
         }
     }
 
@@ -381,14 +390,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn head_deadline_does_not_apply_during_a_request_or_to_http2() {
         for initial_bytes in [&b"PUT /"[..], super::H2_PREFACE] {
-            let mut link = connect();
-            link.client.write_all(initial_bytes).await.unwrap();
+            let mut test_connection = connect();
+            test_connection
+                .client
+                .write_all(initial_bytes)
+                .await
+                .unwrap();
             let mut buffer = vec![0; initial_bytes.len()];
-            link.server.read_exact(&mut buffer).await.unwrap();
-            let _request = link.connection.begin_request();
-            let timed_read =
-                tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, link.server.read(&mut buffer))
-                    .await;
+            test_connection
+                .server
+                .read_exact(&mut buffer)
+                .await
+                .unwrap();
+            let _request = test_connection.connection.begin_request();
+            let timed_read = tokio::time::timeout(
+                3 * super::HEAD_READ_TIMEOUT,
+                test_connection.server.read(&mut buffer),
+            )
+            .await;
             assert!(
                 timed_read.is_err(),
                 "nothing more came, and nothing is wrong"
@@ -399,49 +418,78 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn half_close_is_hidden_until_the_response_is_flushed_or_the_grace_period_ends() {
         for is_answered in [true, false] {
-            let mut link = connect();
-            link.client.write_all(b"a whole head").await.unwrap();
-            link.client.shutdown().await.unwrap();
+            let mut test_connection = connect();
+            test_connection
+                .client
+                .write_all(b"a whole head")
+                .await
+                .unwrap();
+            test_connection.client.shutdown().await.unwrap();
             let mut buffer = vec![0; 12];
-            link.server.read_exact(&mut buffer).await.unwrap();
-            let request = link.connection.begin_request();
+            test_connection
+                .server
+                .read_exact(&mut buffer)
+                .await
+                .unwrap();
+            let request = test_connection.connection.begin_request();
             let started = tokio::time::Instant::now();
-            let timed_read =
-                tokio::time::timeout(super::LINGER_TIMEOUT / 2, link.server.read(&mut buffer))
-                    .await;
+            let timed_read = tokio::time::timeout(
+                super::LINGER_TIMEOUT / 2,
+                test_connection.server.read(&mut buffer),
+            )
+            .await;
             assert!(timed_read.is_err(), "the answer is still to come");
             if is_answered {
                 drop(request);
-                let timed_read =
-                    tokio::time::timeout(super::LINGER_TIMEOUT / 4, link.server.read(&mut buffer))
-                        .await;
+                let timed_read = tokio::time::timeout(
+                    super::LINGER_TIMEOUT / 4,
+                    test_connection.server.read(&mut buffer),
+                )
+                .await;
                 assert!(
                     timed_read.is_err(),
                     "the last bytes of the answer are not sent yet"
                 );
-                link.server.flush().await.unwrap();
+                test_connection.server.flush().await.unwrap();
             }
-            assert_eq!(link.server.read(&mut buffer).await.unwrap(), 0);
+            assert_eq!(test_connection.server.read(&mut buffer).await.unwrap(), 0);
             assert_eq!(started.elapsed() < super::LINGER_TIMEOUT, is_answered);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn deadline_for_the_next_head_starts_with_its_first_byte() {
-        let mut link = connect();
-        link.client.write_all(b"a whole head").await.unwrap();
+        let mut test_connection = connect();
+        test_connection
+            .client
+            .write_all(b"a whole head")
+            .await
+            .unwrap();
         let mut buffer = vec![0; 12];
-        link.server.read_exact(&mut buffer).await.unwrap();
-        drop(link.connection.begin_request());
-        let request = link.connection.begin_request();
-        let timed_read =
-            tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, link.server.read(&mut buffer)).await;
+        test_connection
+            .server
+            .read_exact(&mut buffer)
+            .await
+            .unwrap();
+        drop(test_connection.connection.begin_request());
+        let request = test_connection.connection.begin_request();
+        let timed_read = tokio::time::timeout(
+            3 * super::HEAD_READ_TIMEOUT,
+            test_connection.server.read(&mut buffer),
+        )
+        .await;
         assert!(timed_read.is_err());
         drop(request);
-        let timed_read =
-            tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, link.server.read(&mut buffer)).await;
+        let timed_read = tokio::time::timeout(
+            3 * super::HEAD_READ_TIMEOUT,
+            test_connection.server.read(&mut buffer),
+        )
+        .await;
         assert!(timed_read.is_err(), "between two requests it may rest");
-        link.client.write_all(b"G").await.unwrap();
-        assert_eq!(read_until_error(&mut link).await, io::ErrorKind::TimedOut);
+        test_connection.client.write_all(b"G").await.unwrap();
+        assert_eq!(
+            read_until_error(&mut test_connection).await,
+            io::ErrorKind::TimedOut
+        );
     }
 }

@@ -3,13 +3,13 @@
 use crate::problem::Problem;
 use crate::query::{Query, bad_parameter};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{LOG_PAGE_LINES, LOG_PAGE_LINES_MAX};
+use ringfort_base::limits::{LOG_PAGE_LINES_DEFAULT, LOG_PAGE_LINES_MAX};
 use ringfort_base::time::WallTime;
 use ringfort_diagnostics::log_search::LogQuery;
 use ringfort_node::Node;
 use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
-use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
+use ringfort_proto::typed_time::{ACCEPTED_FORMS_WITH_RELATIVE, Period};
 
 pub const PARAMETERS: [&str; 9] = [
     "node", "level", "target", "text", "regex", "since", "until", "after", "before",
@@ -17,51 +17,53 @@ pub const PARAMETERS: [&str; 9] = [
 
 /// Parses the filter. An empty parameter counts as absent, and an error names the invalid
 /// parameter.
-pub fn read(node: &Node, query: &Query) -> Result<LogQuery, Problem> {
-    read_with_node_lookup(query, |name| resolve_node(node, name))
+pub fn parse_filter(node: &Node, query: &Query) -> Result<LogQuery, Problem> {
+    parse_filter_with_lookup(query, |name| resolve_node(node, name))
 }
 
-/// Parses like [`read`], with a custom lookup for the `node` parameter.
-pub fn read_with_node_lookup(
+/// Parses like [`parse_filter`], with a custom lookup for the `node` parameter.
+pub fn parse_filter_with_lookup(
     query: &Query,
     find_node: impl FnOnce(Option<&str>) -> Result<Option<NodeId>, Problem>,
 ) -> Result<LogQuery, Problem> {
-    let level = query.non_empty("level")?.map(|level| {
+    let level = query.non_empty_text("level")?.map(|level| {
         Level::parse(level)
             .ok_or_else(|| bad_parameter("level", "one of error, warn, info, debug and trace"))
     });
-    let cursor = |name: &'static str| {
-        let cursor = query.non_empty(name)?.map(|text| {
+    let parse_cursor = |name: &'static str| {
+        let cursor = query.non_empty_text(name)?.map(|text| {
             Key::parse(text).ok_or_else(|| bad_parameter(name, "the `next` of a page before"))
         });
         cursor.transpose()
     };
 
-    let owned = |text: Option<&str>| text.map(str::to_owned);
+    let to_owned = |text: Option<&str>| text.map(str::to_owned);
     let search = LineSearch {
         level: level.transpose()?,
-        target: owned(query.non_empty("target")?),
-        text: owned(query.non_empty("text")?),
-        regex: owned(query.non_empty("regex")?),
-        since_ms: period(query, "since")?.map(|since| since.first_ms),
-        until_ms: period(query, "until")?.map(|until| until.last_ms),
+        target: to_owned(query.non_empty_text("target")?),
+        text: to_owned(query.non_empty_text("text")?),
+        regex: to_owned(query.non_empty_text("regex")?),
+        since_ms: parse_period(query, "since")?.map(|since| since.first_ms),
+        until_ms: parse_period(query, "until")?.map(|until| until.last_ms),
     };
 
-    let after = cursor("after")?;
-    let before = cursor("before")?;
+    let after = parse_cursor("after")?;
+    let before = parse_cursor("before")?;
     if after.is_some() && before.is_some() {
         return Err(Problem::bad_parameter(
             "`after` and `before` are for one direction each; give one",
         ));
     }
 
-    let lines_max = query.number::<usize>("limit")?.unwrap_or(LOG_PAGE_LINES);
+    let lines_max = query
+        .number::<usize>("limit")?
+        .unwrap_or(LOG_PAGE_LINES_DEFAULT);
     if !(1..=LOG_PAGE_LINES_MAX).contains(&lines_max) {
         return Err(bad_parameter("limit", format!("1 to {LOG_PAGE_LINES_MAX}")));
     }
 
     Ok(LogQuery {
-        node: find_node(query.non_empty("node")?)?,
+        node: find_node(query.non_empty_text("node")?)?,
         search,
         after,
         before,
@@ -93,10 +95,10 @@ pub fn resolve_node(node: &Node, name: Option<&str>) -> Result<Option<NodeId>, P
 }
 
 /// Parses a parameter that is a timestamp or a duration before now.
-pub fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
-    let invalid_parameter = || bad_parameter(name, FORMS_OR_AGO);
+pub fn parse_period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
+    let invalid_parameter = || bad_parameter(name, ACCEPTED_FORMS_WITH_RELATIVE);
     query
-        .non_empty(name)?
+        .non_empty_text(name)?
         .map(|text| {
             Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(invalid_parameter)
         })
@@ -105,5 +107,5 @@ pub fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Probl
 
 /// Returns the cursor for the current time, from which a client starts to tail the log.
 pub fn cursor_at_now() -> Key {
-    Key::first_at(Stamp::of_ms(WallTime::now().as_millis()))
+    Key::first_at(Stamp::start_of_ms(WallTime::now().as_millis()))
 }

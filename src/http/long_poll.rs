@@ -1,6 +1,7 @@
-//! A long poll, which waits for a change, holds no request slot, or a thousand devices would block
-//! the node. Its handler returns a placeholder. The access middleware then releases the slot, and
-//! waits for the real response.
+//! Serves long polls, which are requests that wait for a change. A long poll must not hold one of
+//! the node's limited request slots, or a thousand waiting devices would block the node. So its
+//! handler returns a placeholder response. The access middleware then releases the slot, and waits
+//! for the real response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use ringfort_base::{rng, units};
 use ringfort_node::Node;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::share_owner::Owner;
+use ringfort_runtime::share_owner::ShareOwner;
 
 /// The longest wait. Proxies and NAT gateways drop connections that are idle for longer.
 const WAIT_MS_MAX: u64 = 5 * 60_000;
@@ -61,46 +62,48 @@ fn preferred_wait_s(headers: &HeaderMap) -> Option<u64> {
     seconds.trim().trim_matches('"').parse().ok()
 }
 
-/// Responds with `deferred`. If too many requests already wait, or this node is drained or
-/// stopping, it responds with `immediate` and a `Retry-After`. A device that has used up its own
-/// quota of long polls is refused.
+/// Responds with `deferred_response`. If too many requests already wait, or this node is being
+/// taken out of service (drained) or is stopping, it responds with `immediate_response` and a
+/// `Retry-After`. A device that has used up its own quota of long polls is refused.
 pub fn respond(
     node: &Node,
     caller: &Caller,
-    mut immediate: Response,
-    deferred: impl Future<Output = Result<Response, Problem>> + Send + 'static,
+    mut immediate_response: Response,
+    deferred_response: impl Future<Output = Result<Response, Problem>> + Send + 'static,
 ) -> Response {
     let permit = match node.permits.acquire_long_poll(caller) {
         Ok(permit) if !node.cluster.is_draining_or_stopping() => permit,
         Err(
             error @ NodeError::ShareUsedUp {
-                owner: Owner::Device(_),
+                owner: ShareOwner::Device(_),
                 ..
             },
         ) => {
             return Problem::from(error).into_response();
         }
         Ok(_) | Err(_) => {
-            immediate
+            immediate_response
                 .headers_mut()
                 .insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
-            return immediate;
+            return immediate_response;
         }
     };
 
     respond_without_slot(Box::pin(async move {
         let _permit = permit;
-        deferred.await.into_response()
+        deferred_response.await.into_response()
     }))
 }
 
-/// Responds with `deferred` after the request's slot is released. The caller must limit the number
-/// of such futures itself.
-pub fn respond_without_slot(deferred: BoxFuture<'static, Response>) -> Response {
+/// Responds with `deferred_response` after the request's slot is released. The caller must limit
+/// the number of such futures itself.
+pub fn respond_without_slot(deferred_response: BoxFuture<'static, Response>) -> Response {
     let mut placeholder = PLACEHOLDER_STATUS.into_response();
     placeholder
         .extensions_mut()
-        .insert(DeferredResponse(Arc::new(Mutex::new(Some(deferred)))));
+        .insert(DeferredResponse(Arc::new(Mutex::new(Some(
+            deferred_response,
+        )))));
     placeholder
 }
 

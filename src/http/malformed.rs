@@ -1,5 +1,5 @@
-//! Adds the usual problem document to the response for a malformed request. hyper rejects such a
-//! request with an empty body, before the access middleware runs.
+//! Adds a problem document (the JSON error body of RFC 9457) to the response for a malformed
+//! request. hyper rejects such a request with an empty body, before the access middleware runs.
 
 use axum::http::StatusCode;
 
@@ -10,8 +10,9 @@ use ringfort_base::limits::HEAD_BYTES_MAX;
 /// hyper's limit on header fields.
 const FIELDS_MAX: usize = 100;
 
-/// Whether these bytes start a 4xx response. For most output it checks only one byte.
-pub(super) fn may_be_refusal(response: &[u8]) -> bool {
+/// Whether these bytes start a 4xx response. For speed, the first digit of the status is checked
+/// first, which rules out most output.
+pub(super) fn starts_with_4xx_status(response: &[u8]) -> bool {
     response.get(9) == Some(&b'4') && response.starts_with(b"HTTP/1.")
 }
 
@@ -29,7 +30,7 @@ pub(super) fn add_problem_document(
     let status = StatusCode::from_bytes(head.get(9..12)?.as_bytes()).ok()?;
 
     let document = problem_for(status, has_ambiguous_framing)
-        .document(&problem::request_id())
+        .to_json(&problem::new_request_id())
         .to_string();
     let fields = format!(
         "content-type: application/problem+json\r\ncontent-length: {}\r\nx-content-type-options: nosniff\r\n\
@@ -62,14 +63,14 @@ fn problem_for(status: StatusCode, has_ambiguous_framing: bool) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use super::{add_problem_document, may_be_refusal};
+    use super::{add_problem_document, starts_with_4xx_status};
 
     const HYPER_400_RESPONSE: &str =
         "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\ndate: today\r\n\r\n";
 
     #[test]
     fn hyper_error_response_gets_a_problem_document_and_keeps_its_headers() {
-        assert!(may_be_refusal(HYPER_400_RESPONSE.as_bytes()));
+        assert!(starts_with_4xx_status(HYPER_400_RESPONSE.as_bytes()));
         for (response, has_ambiguous_framing, code) in [
             (HYPER_400_RESPONSE.to_owned(), false, "bad_head"),
             (HYPER_400_RESPONSE.to_owned(), true, "bad_framing"),
@@ -111,8 +112,8 @@ mod tests {
                 "{response}"
             );
         }
-        assert!(!may_be_refusal(b"HTTP/1.1 200 OK\r\n\r\n"));
-        assert!(!may_be_refusal(b"a value: 4"));
-        assert!(!may_be_refusal(b""));
+        assert!(!starts_with_4xx_status(b"HTTP/1.1 200 OK\r\n\r\n"));
+        assert!(!starts_with_4xx_status(b"a value: 4"));
+        assert!(!starts_with_4xx_status(b""));
     }
 }

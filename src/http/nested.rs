@@ -1,5 +1,5 @@
-//! Serves nested requests: those that the app sends to its own node. They go through the same
-//! access checks and handlers as external API requests.
+//! Serves nested requests: those that the app (the JavaScript code deployed on the cluster) sends
+//! to its own node. They go through the same access checks and handlers as external API requests.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use ringfort_features::queues::nested::JobRun;
 
 /// Builds the callback through which the app engine sends its requests. Responses are limited in
 /// time and size.
-pub fn api_callback(served: ServedRoutes) -> Api {
-    let served = Arc::new(served);
+pub fn api_callback(routes: ServedRoutes) -> Api {
+    let routes = Arc::new(routes);
     Arc::new(move |request| {
-        let served = Arc::clone(&served);
+        let routes = Arc::clone(&routes);
         Box::pin(async move {
-            let too_slow = || {
+            let timeout_error = || {
                 Problem::new(
                     StatusCode::GATEWAY_TIMEOUT,
                     "too_slow",
@@ -32,17 +32,18 @@ pub fn api_callback(served: ServedRoutes) -> Api {
                 )
             };
 
-            // A queue job's request gets a longer timeout, so that a slow object method times out
-            // first. Only the method's timeout uses up one of the job's attempts. If this timeout
-            // came first, the job would be retried forever.
+            // A request that runs a queue job calls a method of an app object. It gets a longer
+            // timeout, so that the method's own timeout expires first. Only the method's timeout
+            // counts as a failed attempt of the job, so otherwise a slow job would be retried
+            // forever.
             let time_limit = if request.extensions().get::<Arc<JobRun>>().is_some() {
                 3 * REPLY_TIME
             } else {
                 REPLY_TIME
             };
-            match timeout(time_limit, handle(&served, request))
+            match timeout(time_limit, handle(&routes, request))
                 .await
-                .unwrap_or_else(|_elapsed| Err(too_slow()))
+                .unwrap_or_else(|_elapsed| Err(timeout_error()))
             {
                 Ok(response) => response,
                 Err(problem) => {
@@ -58,11 +59,11 @@ pub fn api_callback(served: ServedRoutes) -> Api {
 }
 
 async fn handle(
-    served: &ServedRoutes,
+    routes: &ServedRoutes,
     request: Request<Bytes>,
 ) -> Result<Response<Bytes>, Problem> {
     let response = conversation::response_or_500(
-        AssertUnwindSafe(served.respond(request.map(Body::from)))
+        AssertUnwindSafe(routes.respond(request.map(Body::from)))
             .catch_unwind()
             .await,
     );

@@ -15,8 +15,8 @@ const ALLOWED_BODY_TYPES: [&str; 3] = [
 ];
 
 /// Whether the browser reports that a page with the same scheme, host and port sent the request.
-/// False if it reports nothing.
-pub(super) fn is_same_origin(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
+/// False if the request has neither `Sec-Fetch-Site` nor `Origin`.
+pub(super) fn is_same_origin(headers: &HeaderMap, uri: &Uri, is_https: bool) -> bool {
     let mut sites = headers.get_all(SEC_FETCH_SITE).iter();
     if let Some(site) = sites.next() {
         return site == "same-origin" && sites.next().is_none();
@@ -27,16 +27,16 @@ pub(super) fn is_same_origin(headers: &HeaderMap, uri: &Uri, secure: bool) -> bo
     };
     let host = single_value(headers, &header::HOST)
         .or_else(|| uri.authority().map(axum::http::uri::Authority::as_str));
-    let scheme = if secure { "https" } else { "http" };
+    let scheme = if is_https { "https" } else { "http" };
     let (Some((origin_scheme, origin_host)), Some(host)) = (origin.split_once("://"), host) else {
         return false;
     };
     origin_scheme == scheme && origin_host.eq_ignore_ascii_case(host)
 }
 
-/// Whether the browser reports that a page of another origin has sent the request. The app's pages
-/// are such an origin, and `SameSite` does not stop the browser from sending the session cookie
-/// with their requests.
+/// Whether the browser reports that a page of another origin has sent the request. The pages of the
+/// deployed app are such an origin. They are on the same site, so `SameSite` does not stop the
+/// browser from sending the session cookie with their requests.
 pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     headers
         .get_all(SEC_FETCH_SITE)
@@ -46,7 +46,7 @@ pub fn is_cross_origin(headers: &HeaderMap) -> bool {
 
 /// Whether the request is a top-level navigation. Its response replaces the page that sent the
 /// request, so that page cannot read it.
-pub(super) fn is_top_level(headers: &HeaderMap) -> bool {
+pub(super) fn is_top_level_navigation(headers: &HeaderMap) -> bool {
     headers
         .get("sec-fetch-dest")
         .is_some_and(|destination| destination == "document")
@@ -73,7 +73,7 @@ pub(super) fn has_allowed_body_type(headers: &HeaderMap, has_body: bool) -> bool
 
 /// Returns where to go after a sign-in or a change of theme: `next` if it is a path on this host,
 /// and otherwise `/`.
-pub fn local_path(next: &str) -> &str {
+pub fn safe_redirect_path(next: &str) -> &str {
     let is_local = next.starts_with('/') && !next.starts_with("//");
     let has_safe_characters = next
         .bytes()
@@ -110,11 +110,11 @@ mod tests {
 
     #[test]
     fn same_origin_requires_matching_scheme_host_and_port() {
-        let is_accepted = |header_fields: &[(&str, &str)], secure| {
-            is_same_origin(&headers(header_fields), &Uri::from_static("/x"), secure)
+        let is_accepted = |header_fields: &[(&str, &str)], is_https| {
+            is_same_origin(&headers(header_fields), &Uri::from_static("/x"), is_https)
         };
         let host = ("host", "node.example:7480");
-        for (header_fields, secure) in [
+        for (header_fields, is_https) in [
             (vec![host, ("sec-fetch-site", "same-origin")], true),
             (vec![host, ("origin", "https://node.example:7480")], true),
             (vec![host, ("origin", "http://NODE.example:7480")], false),
@@ -123,7 +123,7 @@ mod tests {
                 true,
             ),
         ] {
-            assert!(is_accepted(&header_fields, secure), "{header_fields:?}");
+            assert!(is_accepted(&header_fields, is_https), "{header_fields:?}");
         }
         for header_fields in [
             vec![host],

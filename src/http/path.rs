@@ -10,27 +10,28 @@ use ringfort_proto::kv::key::Key;
 
 const KV_PREFIX: &str = "/v1/kv/";
 pub const REGISTER_PREFIX: &str = "/v1/register/";
-/// The app handles every path below this prefix.
+/// The deployed JavaScript app handles every path below this prefix.
 pub const APP_PREFIX: &str = "/app/";
 /// A request to this path calls a method of one of the app's objects.
-pub const OBJECT_CALL: &str = "/v1/app/call";
-/// The name of the bucket, document or sink in the path of a data route.
-pub const RESOURCE: Param = Param::from_pattern("/v1/{kind}/{name}");
+pub const OBJECT_CALL_PATH: &str = "/v1/app/call";
+/// The path parameter that names the bucket, document or sink of a data route.
+pub const RESOURCE_PARAM: Param = Param::from_pattern("/v1/{kind}/{name}");
 const WHERE_PREFIX: &str = "/v1/where/";
 
 /// A named segment of a route's path. Unlike axum's extractor it refuses a malformed escape, and
 /// works without the router.
 #[derive(Debug, Clone, Copy)]
 pub struct Param {
-    index: usize,
+    segment_index: usize,
 }
 
 impl Param {
     /// The parameter at the end of `pattern`, such as `id` in `/v1/tokens/{id}`. It also works for
     /// longer paths that begin with the pattern.
     ///
-    /// # Panics If the pattern does not end with a parameter. In a constant, the panic is a compile
-    /// error.
+    /// # Panics
+    ///
+    /// If the pattern does not end with a parameter. In a constant, the panic is a compile error.
     pub const fn from_pattern(pattern: &str) -> Self {
         let mut rest = pattern.as_bytes();
         assert!(
@@ -45,27 +46,30 @@ impl Param {
             }
             rest = tail;
         }
-        Self { index: slashes - 1 }
+        Self {
+            segment_index: slashes - 1,
+        }
     }
 
     /// The decoded value in a request's path.
     pub fn extract(self, uri: &Uri) -> Result<String, Problem> {
-        segment(uri.path(), self.index)
+        segment(uri.path(), self.segment_index)
     }
 }
 
 /// Parses the bucket and key of `/v1/kv/{bucket}/{key}`.
-pub fn bucket_and_key(path: &str) -> Result<(String, Key), Problem> {
+pub fn kv_bucket_and_key(path: &str) -> Result<(String, Key), Problem> {
     split_bucket_and_key(path.strip_prefix(KV_PREFIX).unwrap_or_default())
 }
 
-/// Parses the bucket and key of `/v1/where/{bucket}/{key}`.
+/// Parses the bucket and key of `/v1/where/{bucket}/{key}`, the route that reports which nodes
+/// store a key.
 pub fn parse_where_path(path: &str) -> Result<(String, Key), Problem> {
     split_bucket_and_key(path.strip_prefix(WHERE_PREFIX).unwrap_or_default())
 }
 
 /// Parses the bucket and key of any `/v1/…/{bucket}/{key}`.
-pub fn bucket_and_id(path: &str) -> Result<(String, Key), Problem> {
+pub fn any_bucket_and_key(path: &str) -> Result<(String, Key), Problem> {
     split_bucket_and_key(path.splitn(4, '/').nth(3).unwrap_or_default())
 }
 
@@ -82,12 +86,12 @@ pub fn register_and_id(path: &str) -> Result<(String, Key), Problem> {
 
 fn split_bucket_and_key(rest: &str) -> Result<(String, Key), Problem> {
     let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
-    let key = Key::new(decode(key)?).map_err(ringfort_runtime::error::NodeError::from)?;
+    let key = Key::new(percent_decode(key)?).map_err(ringfort_runtime::error::NodeError::from)?;
     Ok((decode_text(bucket)?, key))
 }
 
 /// The bucket of `/v1/kv/{bucket}`.
-pub fn bucket(path: &str) -> Result<String, Problem> {
+pub fn kv_bucket(path: &str) -> Result<String, Problem> {
     decode_text(path.strip_prefix(KV_PREFIX).unwrap_or_default())
 }
 
@@ -103,7 +107,7 @@ fn segment(path: &str, index: usize) -> Result<String, Problem> {
 
 /// Percent-decodes once. A `%` without two hexadecimal digits is refused rather than taken
 /// literally.
-pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
+pub fn percent_decode(text: &str) -> Result<Vec<u8>, Problem> {
     if !text.as_bytes().contains(&b'%') {
         return Ok(text.as_bytes().to_vec());
     }
@@ -126,17 +130,17 @@ pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
 }
 
 fn decode_text(text: &str) -> Result<String, Problem> {
-    String::from_utf8(decode(text)?)
+    String::from_utf8(percent_decode(text)?)
         .map_err(|_invalid| Problem::bad_request("bad_name", "this name is not UTF-8"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Param, bucket_and_key, parse_where_path};
+    use super::{Param, kv_bucket_and_key, parse_where_path};
 
     #[test]
     fn key_is_the_path_after_the_bucket_decoded_once() {
-        let key = |path: &str| bucket_and_key(path).map(|(_, key)| key.as_bytes().to_vec());
+        let key = |path: &str| kv_bucket_and_key(path).map(|(_, key)| key.as_bytes().to_vec());
         assert_eq!(key("/v1/kv/b/a/b"), Ok(b"a/b".to_vec()));
         assert_eq!(key("/v1/kv/b/a%2Fb"), Ok(b"a/b".to_vec()));
         assert_eq!(key("/v1/kv/b/../x"), Ok(b"../x".to_vec()));
@@ -152,7 +156,7 @@ mod tests {
                 .as_u16(),
             414
         );
-        assert_eq!(bucket_and_key("/v1/kv/b%C3%A4/k").unwrap().0, "bä");
+        assert_eq!(kv_bucket_and_key("/v1/kv/b%C3%A4/k").unwrap().0, "bä");
         let (bucket, key) = parse_where_path("/v1/where/b/a%2Fb/c").unwrap();
         assert_eq!((bucket.as_str(), key.as_bytes()), ("b", &b"a/b/c"[..]));
         assert_eq!(

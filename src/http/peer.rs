@@ -12,21 +12,22 @@ use ringfort_node::Node;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
+/// The other end of a request's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Peer {
     /// Plain HTTP, which is served only on loopback addresses.
-    Tcp(SocketAddr),
+    PlainTcp(SocketAddr),
     Tls(SocketAddr),
-    /// The local control socket, opened by this process's own user or root.
-    Local,
+    /// The local control socket (a Unix socket), opened by this process's own user or root.
+    ControlSocket,
 }
 
 impl Peer {
     /// Returns the remote address, or `None` for the control socket.
     pub fn address(self) -> Option<SocketAddr> {
         match self {
-            Self::Tcp(address) | Self::Tls(address) => Some(address),
-            Self::Local => None,
+            Self::PlainTcp(address) | Self::Tls(address) => Some(address),
+            Self::ControlSocket => None,
         }
     }
 
@@ -61,13 +62,13 @@ pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
     Some(client_address(
         peer,
         request.headers(),
-        &node.configuration.current().web.proxies,
+        &node.configuration.current().web.trusted_proxies,
     ))
 }
 
 /// Whether a program on this machine has sent the request itself. Forwarded requests do not count,
-/// because a proxy on this machine passes on the requests of strangers.
-pub fn is_local(request: &Request) -> bool {
+/// because a proxy on this machine passes on the requests of remote clients.
+pub fn is_from_this_machine(request: &Request) -> bool {
     let is_proxy_header = |name: &HeaderName| {
         name.as_str().starts_with("x-forwarded-")
             || ["forwarded", "via", "x-real-ip"].contains(&name.as_str())
@@ -103,7 +104,7 @@ fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAd
 }
 
 /// Whether the browser uses HTTPS, to this node or to a proxy on this machine.
-pub fn is_secure(peer: Option<Peer>, headers: &HeaderMap) -> bool {
+pub fn uses_https(peer: Option<Peer>, headers: &HeaderMap) -> bool {
     let forwarded_scheme = || {
         Some(
             headers
@@ -126,15 +127,15 @@ fn credentials<'h>(headers: &'h HeaderMap, expected_scheme: &str) -> Option<&'h 
         .then_some(credentials.trim())
 }
 
-pub fn bearer(headers: &HeaderMap) -> Option<&str> {
+pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     credentials(headers, "bearer")
 }
 
-/// Returns the bearer token, or a device's fleet token that is sent as the password of HTTP Basic
+/// Returns the bearer token, or a device's token that is sent as the password of HTTP Basic
 /// authentication, with any user name. Browsers resend Basic credentials automatically, so tokens
 /// with more rights are not accepted in that form.
 pub fn token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
-    if let Some(token) = bearer(headers) {
+    if let Some(token) = bearer_token(headers) {
         return Some(Cow::Borrowed(token));
     }
 
@@ -151,7 +152,7 @@ mod tests {
 
     #[test]
     fn only_a_trusted_proxy_names_the_client() {
-        let client = |peer: &str, forwarded: &str| {
+        let client_ip_for = |peer: &str, forwarded: &str| {
             let headers = HeaderMap::from_iter([(
                 "x-forwarded-for".parse().unwrap(),
                 forwarded.parse().unwrap(),
@@ -160,11 +161,11 @@ mod tests {
             super::client_address(peer.parse().unwrap(), &headers, &proxies).to_string()
         };
 
-        assert_eq!(client("192.0.2.1", "192.0.2.9"), "192.0.2.1");
+        assert_eq!(client_ip_for("192.0.2.1", "192.0.2.9"), "192.0.2.1");
         assert_eq!(
-            client("::ffff:10.0.0.1", "192.0.2.9, 192.0.2.1:500, 10.0.0.2"),
+            client_ip_for("::ffff:10.0.0.1", "192.0.2.9, 192.0.2.1:500, 10.0.0.2"),
             "192.0.2.1"
         );
-        assert_eq!(client("10.0.0.1", "192.0.2.9, unknown"), "10.0.0.1");
+        assert_eq!(client_ip_for("10.0.0.1", "192.0.2.9, unknown"), "10.0.0.1");
     }
 }

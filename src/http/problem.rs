@@ -21,15 +21,18 @@ use ringfort_proto::refusal::Reason;
 use ringfort_proto::refusal::Refused;
 use ringfort_proto::tasks::TaskError;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::share_owner::Owner;
+use ringfort_runtime::share_owner::ShareOwner;
 
-/// The error code with which a node in rescue mode refuses requests from devices.
-pub(crate) const IN_RESCUE: &str = "rescue";
+/// The error code with which a node in rescue mode (it has failed to start, and serves only
+/// diagnostics) refuses requests from devices.
+pub(crate) const RESCUE_MODE_CODE: &str = "rescue";
+/// The error code for an exception in a method of one of the deployed app's objects.
 pub const METHOD_FAILED: &str = "method_failed";
 
 /// The code of [`NodeError::Busy`].
 pub const BUSY: &str = "busy";
 
+/// An error response, before it is rendered as a problem document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub status: StatusCode,
@@ -37,15 +40,17 @@ pub struct Problem {
     pub code: &'static str,
     /// A human-readable explanation.
     pub detail: String,
-    /// An explanation that quotes nothing from the request, and so may appear in support bundles.
-    pub reason: Option<Cow<'static, str>>,
-    /// The outcome of a write, which is `failed` or `unknown`.
+    /// An explanation that quotes nothing from the request, and so may appear in support bundles
+    /// (the diagnostics archives that are sent to the vendor).
+    pub support_detail: Option<Cow<'static, str>>,
+    /// The outcome of a write: `failed` if nothing was changed, or `unknown` if the write may have
+    /// taken effect.
     pub outcome: Option<&'static str>,
     /// Seconds after which a retry makes sense.
     pub retry_after_s: Option<u32>,
-    /// Further members of the document (RFC 9457 §3.2). Boxed, because most handlers return this
-    /// type.
-    pub members: Option<Box<Map<String, Value>>>,
+    /// Further members of the document (RFC 9457 §3.2). Boxed to keep `Problem` small, because most
+    /// handlers return it.
+    pub extension_members: Option<Box<Map<String, Value>>>,
     /// The parameter or field of the request that is at fault. The console shows the detail beside
     /// that form field.
     pub field: Option<Box<str>>,
@@ -72,7 +77,7 @@ pub struct ProblemDocument {
 
 /// Cuts the middle out of a long detail, which may quote megabytes of the request. The end is kept,
 /// because it states what happened and what to do.
-fn shorten(detail: String) -> String {
+fn shorten_detail(detail: String) -> String {
     const RETAINED_BYTES_PER_END: usize = 4096;
     if detail.len() <= 2 * RETAINED_BYTES_PER_END {
         return detail;
@@ -92,15 +97,15 @@ impl Problem {
     ) -> Self {
         let detail = detail.into();
         // A string constant cannot quote the request, so it is safe for support bundles.
-        let reason = matches!(detail, Cow::Borrowed(_)).then(|| detail.clone());
+        let support_detail = matches!(detail, Cow::Borrowed(_)).then(|| detail.clone());
         Self {
             status,
             code,
-            detail: shorten(detail.into_owned()),
-            reason,
+            detail: shorten_detail(detail.into_owned()),
+            support_detail,
             outcome: None,
             retry_after_s: None,
-            members: None,
+            extension_members: None,
             field: None,
         }
     }
@@ -110,7 +115,7 @@ impl Problem {
     #[must_use]
     pub fn safe_for_support(self) -> Self {
         Self {
-            reason: Some(self.detail.clone().into()),
+            support_detail: Some(self.detail.clone().into()),
             ..self
         }
     }
@@ -129,14 +134,14 @@ impl Problem {
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, code, detail)
     }
 
-    pub(crate) fn outcome(self, outcome: &'static str) -> Self {
+    pub(crate) fn with_outcome(self, outcome: &'static str) -> Self {
         Self {
             outcome: Some(outcome),
             ..self
         }
     }
 
-    pub(crate) fn retry_after(self, seconds: u32) -> Self {
+    pub(crate) fn with_retry_after(self, seconds: u32) -> Self {
         Self {
             retry_after_s: Some(seconds),
             ..self
@@ -150,7 +155,7 @@ impl Problem {
             return self;
         };
         Self {
-            members: Some(Box::new(members)),
+            extension_members: Some(Box::new(members)),
             ..self
         }
     }
@@ -163,7 +168,7 @@ impl Problem {
         }
     }
 
-    pub fn document(&self, request_id: &str) -> Value {
+    pub fn to_json(&self, request_id: &str) -> Value {
         json!(ProblemDocument {
             r#type: format!("urn:ringfort:problem:{}", self.code),
             title: title(self.status).to_owned(),
@@ -172,17 +177,22 @@ impl Problem {
             detail: self.detail.clone(),
             request_id: request_id.to_owned(),
             outcome: self.outcome.map(str::to_owned),
-            members: self.members.as_deref().cloned().unwrap_or_default(),
+            members: self
+                .extension_members
+                .as_deref()
+                .cloned()
+                .unwrap_or_default(),
         })
     }
 }
 
-/// A problem's code and text, attached to its response for the code that counts refusals.
+/// A problem's code and text. It is attached to the response as an extension, so that the metrics
+/// need not parse the body.
 #[derive(Debug, Clone)]
-pub(super) struct ProblemNote {
+pub(super) struct ProblemSummary {
     pub code: &'static str,
     pub detail: String,
-    pub reason: Option<Cow<'static, str>>,
+    pub support_detail: Option<Cow<'static, str>>,
 }
 
 fn title(status: StatusCode) -> &'static str {
@@ -190,23 +200,23 @@ fn title(status: StatusCode) -> &'static str {
 }
 
 /// Returns a random id that links a problem document to its log line.
-pub(super) fn request_id() -> String {
+pub(super) fn new_request_id() -> String {
     rng::array::<8>().map_or_else(|_no_entropy| "0".repeat(16), |id| codec::hex(&id))
 }
 
 impl IntoResponse for Problem {
     fn into_response(mut self) -> Response {
-        let request_id = request_id();
-        let body = Body::from(self.document(&request_id).to_string());
+        let request_id = new_request_id();
+        let body = Body::from(self.to_json(&request_id).to_string());
 
         // The app's error may contain a device's data, so only the caller gets it and the log does
         // not.
         if self.code == METHOD_FAILED {
             "a method of the app failed".clone_into(&mut self.detail);
         }
-        // The rescue console refuses every device. A log line for each refusal would push the cause
-        // of the crash out of the log.
-        if self.status.is_server_error() && self.code != IN_RESCUE {
+        // The rescue console refuses every device. Do not log those refusals, because they would
+        // push the cause of the crash out of the log.
+        if self.status.is_server_error() && self.code != RESCUE_MODE_CODE {
             tracing::warn!(
                 request_id,
                 problem = self.code,
@@ -216,10 +226,10 @@ impl IntoResponse for Problem {
         }
 
         let mut response = (self.status, body).into_response();
-        response.extensions_mut().insert(ProblemNote {
+        response.extensions_mut().insert(ProblemSummary {
             code: self.code,
             detail: self.detail,
-            reason: self.reason,
+            support_detail: self.support_detail,
         });
 
         let headers = response.headers_mut();
@@ -241,49 +251,52 @@ impl IntoResponse for Problem {
 }
 
 fn from_object_error(error: &ObjectError, detail: String) -> Problem {
-    use turn::Refusal::{Absent, NewerFormat, OnceReused, Threw, Undelivered, Unreadable};
-    let new_problem = |status, code| Problem::new(status, code, detail.clone()).outcome("failed");
+    use turn::Refusal::{
+        MethodThrew, NewerFormat, NoSuchObject, OnceKeyReused, PutsUndelivered, Unreadable,
+    };
+    let new_problem =
+        |status, code| Problem::new(status, code, detail.clone()).with_outcome("failed");
 
     match error {
-        ObjectError::Refused(Threw(_)) => {
+        ObjectError::Refused(MethodThrew(_)) => {
             new_problem(StatusCode::INTERNAL_SERVER_ERROR, METHOD_FAILED)
         }
         ObjectError::Refused(NewerFormat(_) | Unreadable) => {
             new_problem(StatusCode::CONFLICT, "object_unreadable")
         }
-        ObjectError::Refused(OnceReused) => {
+        ObjectError::Refused(OnceKeyReused) => {
             new_problem(StatusCode::CONFLICT, "idempotency_key_reused")
         }
-        ObjectError::Refused(Absent) | ObjectError::NotFound(_) => {
+        ObjectError::Refused(NoSuchObject) | ObjectError::NotFound(_) => {
             new_problem(StatusCode::NOT_FOUND, "not_found")
         }
-        ObjectError::Refused(Undelivered(_))
+        ObjectError::Refused(PutsUndelivered(_))
         | ObjectError::NotRunning
         | ObjectError::Unavailable(_) => {
-            new_problem(StatusCode::SERVICE_UNAVAILABLE, "object_unavailable").retry_after(1)
+            new_problem(StatusCode::SERVICE_UNAVAILABLE, "object_unavailable").with_retry_after(1)
         }
-        ObjectError::Barred => quota_exceeded(
+        ObjectError::DeviceBanned => quota_exceeded(
             "share_used_up",
             detail,
             ringfort_apps::call::DEVICE_BAN_DURATION.as_secs(),
         ),
         ObjectError::LogFull => {
-            new_problem(StatusCode::INSUFFICIENT_STORAGE, "log_full").retry_after(10)
+            new_problem(StatusCode::INSUFFICIENT_STORAGE, "log_full").with_retry_after(10)
         }
         ObjectError::DiskFull => {
-            new_problem(StatusCode::INSUFFICIENT_STORAGE, "disk_full").retry_after(10)
+            new_problem(StatusCode::INSUFFICIENT_STORAGE, "disk_full").with_retry_after(10)
         }
-        ObjectError::Unknown => {
-            new_problem(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
+        ObjectError::OutcomeUnknown => {
+            new_problem(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").with_outcome("unknown")
         }
     }
 }
 
 impl From<NodeError> for Problem {
     fn from(error: NodeError) -> Self {
-        let reason = error.reason_for_support().map(Cow::Owned);
+        let support_detail = error.text_for_support_bundle().map(Cow::Owned);
         Self {
-            reason,
+            support_detail,
             field: field_at_fault(&error).map(Box::from),
             ..Self::from_node_error(error)
         }
@@ -321,16 +334,16 @@ impl Problem {
         let detail = error.to_string();
         let new_problem = |status, code| Self::new(status, code, detail.clone());
         let unavailable =
-            |code| new_problem(StatusCode::SERVICE_UNAVAILABLE, code).outcome("failed");
+            |code| new_problem(StatusCode::SERVICE_UNAVAILABLE, code).with_outcome("failed");
 
         match error {
-            // The quota (share) of a token or of all visitors is used up at this node only, so the
-            // client should try another node, as it does when this node is busy.
+            // The quota (share) of a token or of all anonymous visitors is used up at this node
+            // only, so the client should try another node, as it does when this node is busy.
             NodeError::Busy
             | NodeError::ShareUsedUp {
-                owner: Owner::Token(_) | Owner::AllVisitors,
+                owner: ShareOwner::Token(_) | ShareOwner::AllVisitors,
                 ..
-            } => unavailable(BUSY).retry_after(1),
+            } => unavailable(BUSY).with_retry_after(1),
             NodeError::ShareUsedUp { .. } => quota_exceeded("share_used_up", detail, 1),
             NodeError::VolumeUsedUp { wait_s, .. } => {
                 quota_exceeded("volume_used_up", detail, wait_s)
@@ -339,10 +352,10 @@ impl Problem {
             NodeError::NoSuchBucket { .. } | NodeError::NoSuchQueue { .. } => {
                 new_problem(StatusCode::NOT_FOUND, "no_such_bucket")
             }
-            NodeError::Restoring { .. } => unavailable("restoring").retry_after(5),
-            // Not 404, because an in-place restore replaces the bucket with a new bucket of the
-            // same name.
-            NodeError::BucketGone => unavailable("bucket_changed").retry_after(1),
+            NodeError::Restoring { .. } => unavailable("restoring").with_retry_after(5),
+            // Not 404, because a retry may succeed: a restore from a backup can replace the bucket
+            // with a new bucket of the same name.
+            NodeError::BucketGone => unavailable("bucket_changed").with_retry_after(1),
             NodeError::NotFound { .. } => new_problem(StatusCode::NOT_FOUND, "not_found"),
             NodeError::BadKey(KeyError::TooLong { .. }) => {
                 new_problem(StatusCode::URI_TOO_LONG, "key_too_long")
@@ -363,61 +376,61 @@ impl Problem {
                 from_write_refusal(Refusal::Field { edit: None, fault }, detail)
             }
             NodeError::IndexBuilding(_) => {
-                new_problem(StatusCode::SERVICE_UNAVAILABLE, "index_building").retry_after(1)
+                new_problem(StatusCode::SERVICE_UNAVAILABLE, "index_building").with_retry_after(1)
             }
             NodeError::Corrupt { .. } => {
-                new_problem(StatusCode::INTERNAL_SERVER_ERROR, "corrupt").outcome("failed")
+                new_problem(StatusCode::INTERNAL_SERVER_ERROR, "corrupt").with_outcome("failed")
             }
             NodeError::WrongDigest { .. } => {
-                new_problem(StatusCode::UNPROCESSABLE_ENTITY, "wrong_digest").outcome("failed")
+                new_problem(StatusCode::UNPROCESSABLE_ENTITY, "wrong_digest").with_outcome("failed")
             }
             NodeError::UploadBroken(_) => {
-                new_problem(StatusCode::BAD_REQUEST, "body_broken").outcome("failed")
+                new_problem(StatusCode::BAD_REQUEST, "body_broken").with_outcome("failed")
             }
             NodeError::FileChanged => {
-                new_problem(StatusCode::SERVICE_UNAVAILABLE, "file_changed").retry_after(1)
+                new_problem(StatusCode::SERVICE_UNAVAILABLE, "file_changed").with_retry_after(1)
             }
             NodeError::TooLarge { .. } | NodeError::FileTooLarge => {
-                new_problem(StatusCode::PAYLOAD_TOO_LARGE, "too_large").outcome("failed")
+                new_problem(StatusCode::PAYLOAD_TOO_LARGE, "too_large").with_outcome("failed")
             }
-            NodeError::Stopping => unavailable("stopping").retry_after(1),
+            NodeError::Stopping => unavailable("stopping").with_retry_after(1),
             // Not 401: a device must try another node, not discard its token.
             NodeError::NotAMember => unavailable("not_a_member"),
-            NodeError::IndexFailed { .. } => unavailable("index_failed").retry_after(10),
+            NodeError::IndexFailed { .. } => unavailable("index_failed").with_retry_after(10),
             NodeError::Control(refused) => from_control_refusal(&refused, detail),
             NodeError::Unknown | NodeError::OutcomeUnknown { .. } => {
-                new_problem(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
+                new_problem(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").with_outcome("unknown")
             }
-            NodeError::TooFewOwners { .. } => unavailable("no_quorum").retry_after(1),
-            NodeError::NotSettled => {
-                new_problem(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").retry_after(1)
+            NodeError::TooFewOwners { .. } => unavailable("no_quorum").with_retry_after(1),
+            NodeError::ReadRepairFailed => {
+                new_problem(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").with_retry_after(1)
             }
-            NodeError::NoControl { .. } => unavailable("no_control").retry_after(1),
+            NodeError::NoControl { .. } => unavailable("no_control").with_retry_after(1),
             NodeError::PeerUnavailable { .. } => {
-                new_problem(StatusCode::SERVICE_UNAVAILABLE, "not_told").retry_after(1)
+                new_problem(StatusCode::SERVICE_UNAVAILABLE, "not_told").with_retry_after(1)
             }
             NodeError::StillUp(_) => new_problem(StatusCode::CONFLICT, "still_up"),
             NodeError::MayReturn { .. } => new_problem(StatusCode::CONFLICT, "may_return"),
-            NodeError::NoContact { .. } => unavailable("no_contact").retry_after(1),
-            NodeError::FewVoters(_) => new_problem(StatusCode::CONFLICT, "too_few_voters"),
+            NodeError::NoContact { .. } => unavailable("no_contact").with_retry_after(1),
+            NodeError::TooFewVoters(_) => new_problem(StatusCode::CONFLICT, "too_few_voters"),
             NodeError::NoQuorum { .. } => unavailable("no_quorum"),
             NodeError::FilesGone => unavailable("files_gone"),
             NodeError::NoSpace | NodeError::DiskFull { .. } | NodeError::NoFiles { .. } => {
                 new_problem(StatusCode::INSUFFICIENT_STORAGE, "disk_full")
-                    .outcome("failed")
-                    .retry_after(10)
+                    .with_outcome("failed")
+                    .with_retry_after(10)
             }
-            NodeError::LogFull => new_problem(StatusCode::INSUFFICIENT_STORAGE, "log_full")
-                .outcome("failed")
-                .retry_after(10),
-            NodeError::OutboxFull => unavailable("outbox_full").retry_after(1),
-            NodeError::ClockDisputed => unavailable("clock_disputed").retry_after(5),
-            NodeError::GroupFull => new_problem(StatusCode::TOO_MANY_REQUESTS, "group_full")
-                .outcome("failed")
-                .retry_after(1),
+            NodeError::ChangeLogFull => new_problem(StatusCode::INSUFFICIENT_STORAGE, "log_full")
+                .with_outcome("failed")
+                .with_retry_after(10),
+            NodeError::OutboxFull => unavailable("outbox_full").with_retry_after(1),
+            NodeError::ClockDisputed => unavailable("clock_disputed").with_retry_after(5),
+            NodeError::JobGroupFull => new_problem(StatusCode::TOO_MANY_REQUESTS, "group_full")
+                .with_outcome("failed")
+                .with_retry_after(1),
             NodeError::StaleReceipt => new_problem(StatusCode::CONFLICT, "stale_receipt"),
             NodeError::TooSlow { .. } => {
-                new_problem(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1)
+                new_problem(StatusCode::SERVICE_UNAVAILABLE, "too_slow").with_retry_after(1)
             }
             // Omit `outcome`, because the rows before the failed write may have been stored.
             NodeError::Interrupted { source, .. }
@@ -431,10 +444,12 @@ impl Problem {
             NodeError::RestoreIncomplete { .. } => {
                 new_problem(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete")
             }
-            NodeError::Object(error) => from_object_error(&error, detail),
+            NodeError::AppObject(error) => from_object_error(&error, detail),
             NodeError::OtherSite(_) => new_problem(StatusCode::BAD_GATEWAY, "other_site"),
             NodeError::S3(_) => new_problem(StatusCode::BAD_GATEWAY, "s3_failed"),
-            NodeError::Unsuitable(_) => new_problem(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable"),
+            NodeError::Unprocessable(_) => {
+                new_problem(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable")
+            }
             NodeError::BadConfig(_) => new_problem(StatusCode::UNPROCESSABLE_ENTITY, "bad_config"),
             NodeError::Io { .. } => new_problem(StatusCode::INTERNAL_SERVER_ERROR, "internal"),
         }
@@ -447,22 +462,22 @@ impl From<SignInError> for Problem {
 
         match error {
             // Not 401, because the password is not a credential of the request itself.
-            SignInError::Wrong => {
+            SignInError::WrongNameOrPassword => {
                 Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).with_field("password")
             }
-            SignInError::WrongCurrent => {
+            SignInError::WrongCurrentPassword => {
                 Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).with_field("current")
             }
             SignInError::WrongCode => {
                 Self::new(StatusCode::FORBIDDEN, "wrong_code", detail).with_field("code")
             }
             SignInError::Refused(_) => Self::new(StatusCode::FORBIDDEN, "sign_on_refused", detail),
-            SignInError::ProviderFails => {
+            SignInError::SignOnProviderFailed => {
                 Self::new(StatusCode::BAD_GATEWAY, "provider_fails", detail)
             }
-            SignInError::TooMany { retry_after_s } => {
+            SignInError::TooManyAttempts { retry_after_s } => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, "too_many_attempts", detail)
-                    .retry_after(retry_after_s)
+                    .with_retry_after(retry_after_s)
             }
             SignInError::Node(error) => Self::from(error),
         }
@@ -472,8 +487,8 @@ impl From<SignInError> for Problem {
 fn quota_exceeded(code: &'static str, detail: String, wait_s: u64) -> Problem {
     let wait_s = wait_s.try_into().unwrap_or(u32::MAX);
     Problem::new(StatusCode::TOO_MANY_REQUESTS, code, detail)
-        .outcome("failed")
-        .retry_after(wait_s)
+        .with_outcome("failed")
+        .with_retry_after(wait_s)
 }
 
 fn from_write_refusal(refusal: Refusal, detail: String) -> Problem {
@@ -488,7 +503,7 @@ fn from_write_refusal(refusal: Refusal, detail: String) -> Problem {
                 "too_many_idempotency_keys",
                 detail,
             )
-            .retry_after(5);
+            .with_retry_after(5);
         }
         Refusal::TooManySiblings => (StatusCode::CONFLICT, "too_many_siblings"),
         Refusal::ConditionOnMap => (StatusCode::UNPROCESSABLE_ENTITY, "condition_on_map"),

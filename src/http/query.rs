@@ -14,11 +14,11 @@ pub struct Query(Vec<(String, Vec<u8>)>);
 impl Query {
     /// Fails with a 400 for a name that is not in `known_names`, a repeated name, or a bad escape.
     pub fn parse(uri: &Uri, known_names: &[&str]) -> Result<Self, Problem> {
-        Self::parse_with_list(uri, known_names.iter().copied(), "")
+        Self::parse_with_repeatable(uri, known_names.iter().copied(), "")
     }
 
-    /// Parses like [`Self::parse`], but the parameter that `repeatable_name` names may be repeated.
-    pub fn parse_with_list<'k>(
+    /// Parses like [`Self::parse`], but the parameter called `repeatable_name` may be repeated.
+    pub fn parse_with_repeatable<'k>(
         uri: &Uri,
         known_names: impl Iterator<Item = &'k str> + Clone,
         repeatable_name: &str,
@@ -66,7 +66,7 @@ impl Query {
     }
 
     /// The bytes of each repetition of a parameter.
-    pub fn all<'q>(&'q self, name: &'q str) -> impl Iterator<Item = &'q [u8]> {
+    pub fn all_values<'q>(&'q self, name: &'q str) -> impl Iterator<Item = &'q [u8]> {
         self.0
             .iter()
             .filter(move |(parameter, _)| parameter == name)
@@ -88,7 +88,7 @@ impl Query {
 
     /// Like [`Self::text`], but an empty parameter counts as missing, because a form sends its
     /// empty fields too.
-    pub fn non_empty(&self, name: &'static str) -> Result<Option<&str>, Problem> {
+    pub fn non_empty_text(&self, name: &'static str) -> Result<Option<&str>, Problem> {
         Ok(self.text(name)?.filter(|text| !text.is_empty()))
     }
 
@@ -139,7 +139,7 @@ fn out_of_range(name: &str, reason: &str) -> Problem {
 }
 
 /// Returns the bytes of one parameter, without validating the others.
-pub fn bytes_of(uri: &Uri, name: &str) -> Result<Option<Vec<u8>>, Problem> {
+pub fn parameter_bytes(uri: &Uri, name: &str) -> Result<Option<Vec<u8>>, Problem> {
     let mut pairs = uri
         .query()
         .unwrap_or_default()
@@ -154,7 +154,7 @@ pub fn bytes_of(uri: &Uri, name: &str) -> Result<Option<Vec<u8>>, Problem> {
 /// Percent-decodes a value. `+` becomes a space, because most clients encode a space that way in a
 /// query.
 fn decode(value: &str) -> Result<Vec<u8>, Problem> {
-    path::decode(&value.replace('+', "%20"))
+    path::percent_decode(&value.replace('+', "%20"))
 }
 
 /// Parses an optional duration. Fails with a 422 if it is invalid.

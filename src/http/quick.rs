@@ -1,6 +1,6 @@
-//! The fast path of a connection serves [`simple`] requests for values with one socket read and one
-//! socket write, without hyper. At the first request that is not simple, hyper takes over the
-//! connection and all unprocessed bytes.
+//! The fast path of a connection serves common, small HTTP/1.1 requests (those that the [`simple`]
+//! parser accepts) with one socket read and one socket write, without hyper. At the first request
+//! that is not simple, hyper takes over the connection and all unprocessed bytes.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -17,14 +17,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::answer::ResponseBody;
 use crate::connection::CloseReason;
-use crate::conversation::{ConnectionContext, stop_requested};
+use crate::conversation::{ConnectionContext, wait_for_stop};
 use crate::{half_close, header_case, simple};
 use ringfort_base::limits::{HEAD_READ_TIMEOUT, SMALL_BODY_BYTES_MAX};
 
 /// The size of one read. Most device requests fit, including their values.
-const READ_BYTES: usize = 8 * 1024;
+const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// The buffer capacity that is reserved for the head of a response.
-const HEAD_BYTES_USUAL: usize = 640;
+const RESPONSE_HEAD_CAPACITY: usize = 640;
 
 /// How the fast path ended.
 pub enum FastPathEnd {
@@ -32,15 +32,15 @@ pub enum FastPathEnd {
     NeedsHyper(BytesMut),
     /// The connection can close normally.
     Close,
-    /// The connection must be cut at once.
-    Cut,
+    /// The connection must be aborted at once.
+    Abort,
 }
 
 impl From<CloseReason> for FastPathEnd {
     fn from(reason: CloseReason) -> Self {
         match reason {
             CloseReason::Idle => Self::Close,
-            CloseReason::Cut => Self::Cut,
+            CloseReason::Abort => Self::Abort,
         }
     }
 }
@@ -56,25 +56,25 @@ where
 {
     let mut received = BytesMut::new();
     let stop_flag = stop.clone();
-    let mut timed_out = pin!(connection_context.connection.timed_out());
-    let mut stopping = pin!(stop_requested(&mut stop));
+    let mut timed_out = pin!(connection_context.connection.wait_for_close_reason());
+    let mut stopping = pin!(wait_for_stop(&mut stop));
     let mut is_first_request = true;
 
     loop {
         if received.is_empty() {
-            let reading = async {
+            let read_future = async {
                 // The first request has a deadline. Between requests the connection may idle.
                 if is_first_request {
-                    timeout(HEAD_READ_TIMEOUT, read(stream, &mut received))
+                    timeout(HEAD_READ_TIMEOUT, read_more(stream, &mut received))
                         .await
                         .unwrap_or(Ok(0))
                 } else {
-                    read(stream, &mut received).await
+                    read_more(stream, &mut received).await
                 }
             };
             let read_result = tokio::select! {
                 biased;
-                read_result = reading => read_result,
+                read_result = read_future => read_result,
                 () = &mut stopping => return FastPathEnd::Close,
                 reason = &mut timed_out => return reason.into(),
             };
@@ -84,26 +84,27 @@ where
             is_first_request = false;
         }
 
-        let request = if connection_context.served.is_web_port {
-            simple::take_for_web(&mut received)
+        let request = if connection_context.routes.is_web_port {
+            simple::take_web_port_request(&mut received)
         } else {
-            simple::take(&mut received)
+            simple::take_request(&mut received)
         };
         let Some(request) = request else {
             return FastPathEnd::NeedsHyper(received);
         };
         if received.is_empty() {
+            // Free the buffer, so that an idle connection holds none.
             received = BytesMut::new();
         }
 
         // The future is boxed, so that it takes no memory while the connection is idle.
-        let responding = Box::pin(async {
+        let respond_future = Box::pin(async {
             let mut response = tokio::select! {
                 biased;
                 response = connection_context.respond(request) => response?,
                 // Cancel the request if the client has given up. A delayed write could otherwise
                 // overwrite what the client writes next through another node.
-                () = client_gone(stream, &mut received) => return Ok(true),
+                () = wait_for_client_to_leave(stream, &mut received) => return Ok(true),
             };
             if *stop_flag.borrow() {
                 response
@@ -115,13 +116,13 @@ where
 
         let closes_connection = tokio::select! {
             biased;
-            closes_connection = responding => closes_connection,
+            closes_connection = respond_future => closes_connection,
             reason = &mut timed_out => return reason.into(),
         };
 
         connection_context.connection.record_flush();
         if connection_context.connection.is_evicted() {
-            return FastPathEnd::Cut;
+            return FastPathEnd::Abort;
         }
         if closes_connection.unwrap_or(true) {
             return FastPathEnd::Close;
@@ -130,9 +131,12 @@ where
 }
 
 /// Reads into a stack buffer, so that a waiting connection holds no buffer.
-async fn read<S: AsyncRead + Unpin>(stream: &mut S, received: &mut BytesMut) -> io::Result<usize> {
+async fn read_more<S: AsyncRead + Unpin>(
+    stream: &mut S,
+    received: &mut BytesMut,
+) -> io::Result<usize> {
     std::future::poll_fn(|context| {
-        let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
+        let mut buffer = [MaybeUninit::uninit(); READ_BUFFER_BYTES];
         let mut buffer = ReadBuf::uninit(&mut buffer);
         ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer))?;
         received.extend_from_slice(buffer.filled());
@@ -141,15 +145,15 @@ async fn read<S: AsyncRead + Unpin>(stream: &mut S, received: &mut BytesMut) -> 
     .await
 }
 
-/// Waits until the client no longer waits for the response. A client that has pipelined another
+/// Completes when the client has given up on the response. A client that has pipelined another
 /// request counts as still waiting.
-async fn client_gone<S: AsyncRead + Unpin>(stream: &mut S, received: &mut BytesMut) {
+async fn wait_for_client_to_leave<S: AsyncRead + Unpin>(stream: &mut S, received: &mut BytesMut) {
     if !received.is_empty() {
         return std::future::pending().await;
     }
 
     let wait_started = Instant::now();
-    match read(stream, received).await {
+    match read_more(stream, received).await {
         Ok(0) => {
             if let Some(grace) = half_close::grace_period(wait_started.elapsed()) {
                 sleep(grace).await;
@@ -171,10 +175,10 @@ where
 {
     let (parts, mut body) = response.into_parts();
     let length = body.size_hint().exact();
-    let small_length = length
+    let small_body_length = length
         .and_then(|length| usize::try_from(length).ok())
         .filter(|length| *length <= SMALL_BODY_BYTES_MAX);
-    let mut buffer = Vec::with_capacity(HEAD_BYTES_USUAL + small_length.unwrap_or(0));
+    let mut buffer = Vec::with_capacity(RESPONSE_HEAD_CAPACITY + small_body_length.unwrap_or(0));
 
     let mut append = |text: &[u8]| buffer.extend_from_slice(text);
     append(b"HTTP/1.1 ");
@@ -231,7 +235,7 @@ where
         let Ok(chunk) = frame.map_err(io::Error::other)?.into_data() else {
             continue;
         };
-        if small_length.is_some() {
+        if small_body_length.is_some() {
             buffer.extend_from_slice(&chunk);
         } else {
             stream
@@ -260,9 +264,9 @@ where
         let frame = tokio::select! {
             biased;
             frame = body.frame() => frame,
-            // Without this check, an event stream with no events would hold its permit until a
-            // write fails.
-            () = client_gone(stream, received), if is_chunked => return Err(io::ErrorKind::ConnectionAborted.into()),
+            // Without this check, an event stream with no events would hold its permit for open
+            // streams until a write fails.
+            () = wait_for_client_to_leave(stream, received), if is_chunked => return Err(io::ErrorKind::ConnectionAborted.into()),
         };
 
         let Some(frame) = frame else { break };

@@ -1,6 +1,6 @@
 //! Decides which bytes a `GET` with `Range` and `If-Range` gets (RFC 9110 §13.1.5 and §14). A
-//! server may ignore a range, and this server does so for several ranges, other units and invalid
-//! syntax.
+//! server may ignore a range, and this server does so for requests with several ranges, with a unit
+//! other than bytes, or with invalid syntax.
 
 use std::ops::Range;
 
@@ -19,7 +19,7 @@ pub enum RequestedRange {
 
 /// Decides which bytes of a value with this ETag and size the request gets. The access middleware
 /// has already removed `Range` from a `HEAD` request.
-pub fn requested(headers: &HeaderMap, etag: &[u8], size: u64) -> RequestedRange {
+pub fn requested_range(headers: &HeaderMap, etag: &[u8], size: u64) -> RequestedRange {
     let mut ranges = headers.get_all(header::RANGE).iter();
     let (Some(range), None) = (ranges.next(), ranges.next()) else {
         return RequestedRange::Whole;
@@ -55,7 +55,8 @@ fn parse(text: &str, size: u64) -> Option<RequestedRange> {
     };
 
     let bytes = match range.split_once('-')? {
-        // A suffix range of an empty value is satisfiable, but no `Content-Range` can describe it.
+        // A suffix range of an empty value is satisfiable, but no `Content-Range` can describe it,
+        // so the range is ignored.
         ("", length) if size == 0 && parse_position(length)? > 0 => return None,
         ("", length) => size.saturating_sub(parse_position(length)?)..size,
         (first, "") => parse_position(first)?..size,
@@ -91,7 +92,7 @@ pub fn mark_partial(response: &mut Response, bytes: &Range<u64>, size: u64) {
         .extend(range.map(|range| (header::CONTENT_RANGE, range)));
 }
 
-pub fn unsatisfiable(size: u64) -> Response {
+pub fn unsatisfiable_response(size: u64) -> Response {
     let detail = format!("the range has none of the {size} bytes that are stored");
     let problem = Problem::new(
         StatusCode::RANGE_NOT_SATISFIABLE,

@@ -1,9 +1,9 @@
-//! Enforces tokens that are limited to part of the data. Each route declares which data it
-//! accesses. The check runs before the body is read and the handler starts. A route that declares
-//! nothing is closed to limited tokens.
+//! Enforces the limits of tokens that may access only part of the data, such as one bucket or key
+//! prefix. Each route declares which data it accesses. The check runs before the body is read and
+//! the handler starts. A route that declares nothing is closed to limited tokens.
 
 use axum::http::Uri;
-use ringfort_proto::access::fleet::Target;
+use ringfort_proto::access::fleet::AccessTarget;
 use ringfort_proto::access::rights;
 use ringfort_proto::access::scope::Need;
 
@@ -18,82 +18,96 @@ use ringfort_runtime::error::NodeError;
 
 /// Which data a request touches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Touches {
+pub enum AccessedData {
     /// Potentially any data.
     Everything,
     Nothing,
     /// The key in the path.
     Key,
-    /// The id of a register, which is one segment of the path.
-    Id,
-    /// Those keys of the bucket in the path that begin with `?prefix=`.
-    Keys,
+    /// One id in a register bucket. The id is one segment of the path.
+    RegisterId,
+    /// The keys that begin with `?prefix=`, in the bucket that the path names.
+    KeysUnderPrefix,
     /// All keys of the bucket in the path.
     Bucket,
     /// The definition of the bucket in the path.
-    Definition,
+    BucketDefinition,
     /// The document in the path.
     Document,
-    /// The sink in the path.
+    /// The sink (a consumer of the change log) in the path.
     Sink,
     /// Several resources that the URL does not name. The handler checks each against the
     /// [`Caller`]. A token that is limited to sinks may access none of them.
     CheckedByHandler,
 }
 
-/// Refuses a request for data outside the caller's permitted areas with a 403. A URL with an
-/// invalid bucket or key gets a 400 or 414.
-pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result<(), Problem> {
+/// Refuses a request for data outside the caller's permitted buckets and prefixes with a 403. A URL
+/// with an invalid bucket or key gets a 400 or 414.
+pub fn check_data_limits(
+    caller: &Caller,
+    need: Need,
+    accessed_data: AccessedData,
+    uri: &Uri,
+) -> Result<(), Problem> {
     if !caller.is_limited() {
         return Ok(());
     }
 
-    let bucket = || path::RESOURCE.extract(uri);
+    let bucket = || path::RESOURCE_PARAM.extract(uri);
     let may_access_resource = |kind: &str| {
-        bucket().map(|name| caller.may_access(need, &format!("{kind}{name}"), Target::Prefix(b"")))
+        bucket().map(|name| {
+            caller.may_access(need, &format!("{kind}{name}"), AccessTarget::Prefix(b""))
+        })
     };
 
-    let (may_access, explanation) = match touches {
-        Touches::Nothing => (true, ""),
-        Touches::CheckedByHandler => (!caller.may_only_pull_sinks(), "it can only pull"),
-        Touches::Document => (
-            may_access_resource(rights::DOCUMENT)?,
+    let (may_access, explanation) = match accessed_data {
+        AccessedData::Nothing => (true, ""),
+        AccessedData::CheckedByHandler => (!caller.may_only_pull_sinks(), "it can only pull"),
+        AccessedData::Document => (
+            may_access_resource(rights::DOCUMENT_PREFIX)?,
             "this document is outside",
         ),
-        Touches::Sink => (may_access_resource(rights::SINK)?, "this sink is outside"),
-        Touches::Everything => (false, "what was asked for is about the whole cluster"),
-        Touches::Key => {
-            let (bucket, key) = path::bucket_and_id(uri.path())?;
+        AccessedData::Sink => (
+            may_access_resource(rights::SINK_PREFIX)?,
+            "this sink is outside",
+        ),
+        AccessedData::Everything => (false, "what was asked for is about the whole cluster"),
+        AccessedData::Key => {
+            let (bucket, key) = path::any_bucket_and_key(uri.path())?;
             (
-                caller.may_access(need, &bucket, Target::Key(key.as_bytes())),
+                caller.may_access(need, &bucket, AccessTarget::Key(key.as_bytes())),
                 "this key is outside",
             )
         }
-        Touches::Id => {
+        AccessedData::RegisterId => {
             let (bucket, id) = path::register_and_id(uri.path())?;
             (
-                caller.may_access(need, &bucket, Target::Key(id.as_bytes())),
+                caller.may_access(need, &bucket, AccessTarget::Key(id.as_bytes())),
                 "this id is outside",
             )
         }
-        Touches::Keys => {
-            let prefix = query::bytes_of(uri, "prefix")?.unwrap_or_default();
+        AccessedData::KeysUnderPrefix => {
+            let prefix = query::parameter_bytes(uri, "prefix")?.unwrap_or_default();
             (
-                caller.may_access(need, &bucket()?, Target::Prefix(&prefix)),
+                caller.may_access(need, &bucket()?, AccessTarget::Prefix(&prefix)),
                 "ask for keys within that: `--prefix`, in the API `?prefix=`",
             )
         }
-        Touches::Bucket => (
-            caller.may_access(need, &bucket()?, Target::Prefix(b"")),
+        AccessedData::Bucket => (
+            caller.may_access(need, &bucket()?, AccessTarget::Prefix(b"")),
             "this needs the whole bucket",
         ),
-        Touches::Definition => (
+        AccessedData::BucketDefinition => (
             caller.may_access_any_of(&bucket()?),
             "this bucket is outside",
         ),
     };
 
-    let explanation = if caller.is_app() && matches!(touches, Touches::Key | Touches::Keys) {
+    let explanation = if caller.is_app()
+        && matches!(
+            accessed_data,
+            AccessedData::Key | AccessedData::KeysUnderPrefix
+        ) {
         "this bucket is outside"
     } else {
         explanation
@@ -104,30 +118,32 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
 
     let reason = format!("the token is limited to a part of the data; {explanation}");
     Err(Problem {
-        reason: Some(reason.into()),
+        support_detail: Some(reason.into()),
         ..caller.outside_areas_error(explanation).into()
     })
 }
 
 /// Runs [`check_raw_access`] for the bucket that a route names. Presence routes are exempt, because
-/// presence is kept apart from a bucket's values.
-pub(super) fn check_rows_in_path(
+/// presence (who is online) is stored separately from a bucket's values.
+pub(super) fn check_raw_access_in_path(
     node: &Node,
     caller: &Caller,
     need: Need,
-    touches: Touches,
+    accessed_data: AccessedData,
     uri: &Uri,
 ) -> Result<(), Problem> {
-    let accesses_values =
-        matches!(touches, Touches::Key | Touches::Keys) && !uri.path().starts_with("/v1/presence/");
+    let accesses_values = matches!(
+        accessed_data,
+        AccessedData::Key | AccessedData::KeysUnderPrefix
+    ) && !uri.path().starts_with("/v1/presence/");
     if !accesses_values || caller.may(Need::Data) {
         return Ok(());
     }
-    check_raw_access(node, caller, need, &path::RESOURCE.extract(uri)?)
+    check_raw_access(node, caller, need, &path::RESOURCE_PARAM.extract(uri)?)
 }
 
-/// Restricts direct access to the buckets in which objects and jobs are stored as values. Otherwise
-/// a device could bypass the app's handler, or read delayed jobs.
+/// Restricts direct access to the buckets whose values are the deployed app's objects or a queue's
+/// jobs. Otherwise a device could bypass the app's handler, or read delayed jobs.
 pub fn check_raw_access(
     node: &Node,
     caller: &Caller,
@@ -140,8 +156,8 @@ pub fn check_raw_access(
     };
 
     let has_index = |index| state.schema(bucket.id).indexes.contains_key(index);
-    // The indexes identify a bucket of objects even before this node has loaded the app, and after
-    // the app's removal.
+    // Besides the app's manifest, check for the two indexes that a bucket of objects has. They
+    // identify the bucket even before this node has loaded the app, and after the app's removal.
     let holds_objects = || {
         let is_declared = node.app.package().is_some_and(|package| {
             package
@@ -156,8 +172,8 @@ pub fn check_raw_access(
         (Need::WriteValues, Kind::Strong) if !caller.may(Need::Data) && holds_objects() => {
             "this bucket holds the app's objects; change them through the app, or with the scope data"
         }
-        // An object's stored row contains the results of other callers' calls. A limited token is
-        // exempt, because it names the bucket and so was meant to read it.
+        // An object's stored row contains the results of method calls by other clients. A limited
+        // token is exempt, because it names the bucket and so was meant to read it.
         (Need::ReadValues, Kind::Strong)
             if !caller.may(Need::ReadData) && !caller.is_limited() && holds_objects() =>
         {
@@ -173,11 +189,11 @@ pub fn check_raw_access(
 
 #[cfg(test)]
 mod tests {
-    use super::{Touches, check};
+    use super::{AccessedData, check_data_limits};
     use ringfort_proto::access::rights::Area;
     use ringfort_runtime::caller::Caller;
 
-    fn status(areas: &[&str], touches: Touches, uri: &str) -> u16 {
+    fn response_status(areas: &[&str], accessed_data: AccessedData, uri: &str) -> u16 {
         let areas = areas
             .iter()
             .map(|text| Area::parse(text).unwrap())
@@ -186,10 +202,10 @@ mod tests {
             allowed_areas: areas,
             ..Caller::anonymous(None)
         };
-        check(
+        check_data_limits(
             &caller,
             super::Need::ReadValues,
-            touches,
+            accessed_data,
             &uri.parse().unwrap(),
         )
         .map_or_else(|problem| problem.status.as_u16(), |()| 200)
@@ -197,8 +213,9 @@ mod tests {
 
     #[test]
     fn url_is_checked_after_the_same_decoding_as_in_its_handler() {
-        let limited_status =
-            |touches, uri: &str| status(&["readings/site-7/", "logs"], touches, uri);
+        let limited_status = |accessed_data, uri: &str| {
+            response_status(&["readings/site-7/", "logs"], accessed_data, uri)
+        };
         for (uri, expected) in [
             ("/v1/kv/readings/site-7/a", 200),
             ("/v1/kv/readings/site%2d7%2Fa", 200),
@@ -212,7 +229,7 @@ mod tests {
             ("/v1/kv/other/site-7/a", 403),
             ("/v1/kv/readings/", 400),
         ] {
-            assert_eq!(limited_status(Touches::Key, uri), expected, "{uri}");
+            assert_eq!(limited_status(AccessedData::Key, uri), expected, "{uri}");
         }
         for (uri, expected) in [
             ("/v1/kv/readings?prefix=site-7/", 200),
@@ -227,7 +244,11 @@ mod tests {
             ("/v1/kv/readings?after=site-7/", 403),
             ("/v1/kv/other?prefix=site-7/", 403),
         ] {
-            assert_eq!(limited_status(Touches::Keys, uri), expected, "{uri}");
+            assert_eq!(
+                limited_status(AccessedData::KeysUnderPrefix, uri),
+                expected,
+                "{uri}"
+            );
         }
         for (bucket, bucket_status, definition_status) in [
             ("logs", 200, 200),
@@ -235,12 +256,18 @@ mod tests {
             ("other", 403, 403),
         ] {
             assert_eq!(
-                limited_status(Touches::Bucket, &format!("/v1/buckets/{bucket}/import")),
+                limited_status(
+                    AccessedData::Bucket,
+                    &format!("/v1/buckets/{bucket}/import")
+                ),
                 bucket_status,
                 "{bucket}"
             );
             assert_eq!(
-                limited_status(Touches::Definition, &format!("/v1/buckets/{bucket}")),
+                limited_status(
+                    AccessedData::BucketDefinition,
+                    &format!("/v1/buckets/{bucket}")
+                ),
                 definition_status,
                 "{bucket}"
             );
@@ -248,9 +275,18 @@ mod tests {
     }
 
     #[test]
-    fn a_route_that_does_not_declare_what_it_touches_is_closed_to_limited_callers_only() {
-        assert_eq!(status(&["logs"], Touches::Everything, "/v1/status"), 403);
-        assert_eq!(status(&[], Touches::Everything, "/v1/status"), 200);
-        assert_eq!(status(&["logs"], Touches::Nothing, "/v1/nodes"), 200);
+    fn route_that_declares_no_data_is_closed_only_to_limited_callers() {
+        assert_eq!(
+            response_status(&["logs"], AccessedData::Everything, "/v1/status"),
+            403
+        );
+        assert_eq!(
+            response_status(&[], AccessedData::Everything, "/v1/status"),
+            200
+        );
+        assert_eq!(
+            response_status(&["logs"], AccessedData::Nothing, "/v1/nodes"),
+            200
+        );
     }
 }

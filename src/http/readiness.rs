@@ -11,7 +11,7 @@ use ringfort_proto::privacy::mark_private;
 pub const READY_BODY: &str = "ready\n";
 
 /// Fails with a 503 that gives the reason, if this node should get no requests.
-pub fn check(node: &Node) -> Result<(), Problem> {
+pub fn check_ready(node: &Node) -> Result<(), Problem> {
     let unavailable =
         |code, detail: String| Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail));
 
@@ -28,8 +28,8 @@ pub fn check(node: &Node) -> Result<(), Problem> {
     } else if !node.cluster.is_serving() || !node.cluster.has_seen_majority() {
         let detail = match node
             .durability
-            .loss()
-            .map(|loss| (loss.why, loss.merged, loss.partitions))
+            .loss_view()
+            .map(|loss| (loss.cause, loss.refilled_partitions, loss.total_partitions))
         {
             Some((Some(cause), merged, partitions)) => format!(
                 "this node gets back what it lost ({cause}): {merged} of {partitions} partitions are merged; use another"

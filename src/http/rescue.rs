@@ -1,7 +1,7 @@
-//! The access middleware ("gate") of the rescue console, which a node serves when it has failed at
-//! every start. It uses the same listeners as a running node, and makes the same checks of host,
-//! caller and rights, but only operators can sign in. All other routes are refused with a message
-//! that explains where to go instead.
+//! The access middleware (`gate` in the code) of the rescue console: the diagnostics pages that a
+//! node serves when every attempt to start it has failed. It uses the same listeners as a running
+//! node, and makes the same checks of host, caller and rights, but only operators can sign in. All
+//! other routes are refused with a message that explains where to go instead.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Router, middleware};
 
 use crate::peer::Peer;
-use crate::problem::{IN_RESCUE, Problem};
+use crate::problem::{Problem, RESCUE_MODE_CODE};
 use crate::route::{RefusedRequest, Route};
 use crate::{cookie, gate, host, route};
 use ringfort_diagnostics::rescue::Rescue;
@@ -27,44 +27,44 @@ pub type RescueRefusalRenderer = fn(&Rescue, Problem, &RefusedRequest) -> Respon
 
 /// The routes of the rescue console for one audience, such as the API or browsers.
 pub struct RouteSet {
-    pub rows: &'static [Route<Rescue>],
+    pub routes: &'static [Route<Rescue>],
     /// Adds the middleware that all handlers of this set share.
-    pub layers: fn(&Rescue, Router<Rescue>) -> Router<Rescue>,
-    pub refuse: RescueRefusalRenderer,
+    pub add_layers: fn(&Rescue, Router<Rescue>) -> Router<Rescue>,
+    pub render_refusal: RescueRefusalRenderer,
 }
 
 type RescueEntry = (&'static Route<Rescue>, RescueRefusalRenderer);
 
 #[derive(Clone)]
-struct RescueGate {
+struct RescueMiddleware {
     rescue: Rescue,
-    rows: Arc<[RescueEntry]>,
+    entries: Arc<[RescueEntry]>,
     /// Renders the refusal for a browser that asks for an unknown route.
-    refuse_unknown: RescueRefusalRenderer,
+    render_unknown_route: RescueRefusalRenderer,
 }
 
 /// Joins the route sets into one router behind the access middleware. The last set renders the
 /// error page for unknown routes.
-pub fn assemble(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
-    let rows = sets
+pub fn assemble_routes(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
+    let entries = sets
         .iter()
-        .flat_map(|set| set.rows.iter().map(|route| (route, set.refuse)));
-    let refuse_unknown = sets
+        .flat_map(|set| set.routes.iter().map(|route| (route, set.render_refusal)));
+    let render_unknown_route = sets
         .last()
         .map_or(refuse_as_document as RescueRefusalRenderer, |set| {
-            set.refuse
+            set.render_refusal
         });
-    let gate = RescueGate {
+    let gate = RescueMiddleware {
         rescue: rescue.clone(),
-        rows: rows.collect(),
-        refuse_unknown,
+        entries: entries.collect(),
+        render_unknown_route,
     };
 
     let router = sets.into_iter().fold(Router::new(), |router, set| {
-        router.merge((set.layers)(&rescue, route::router_of(set.rows)))
+        router.merge((set.add_layers)(&rescue, route::router_of(set.routes)))
     });
     let router = router
-        .route_layer(middleware::from_fn_with_state(gate.clone(), enter))
+        .route_layer(middleware::from_fn_with_state(gate.clone(), handle_request))
         .with_state(rescue);
     router.merge(
         Router::new()
@@ -82,7 +82,11 @@ pub fn refuse_as_document(
     problem.into_response()
 }
 
-async fn enter(State(gate): State<RescueGate>, mut request: Request, next: Next) -> Response {
+async fn handle_request(
+    State(gate): State<RescueMiddleware>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     if let Err(problem) = host::check_with_names(&request, |name| gate.rescue.has_name(name)) {
         return gate::wrong_host_response(problem);
     }
@@ -99,17 +103,18 @@ async fn enter(State(gate): State<RescueGate>, mut request: Request, next: Next)
     let is_match = |(route, _): &&RescueEntry| {
         route.method == method && Some(route.path) == matched_path.as_deref()
     };
-    let Some((route, refuse)) = gate.rows.iter().find(is_match).copied() else {
+    let Some((route, refuse)) = gate.entries.iter().find(is_match).copied() else {
         return refuse_unserved(&gate, &request);
     };
 
-    let mut response = match admit(&gate.rescue, &mut request, route.need) {
+    let mut response = match admit(&gate.rescue, &mut request, route.required_rights) {
         Ok(()) => next.run(request).await,
         Err(problem) => refuse(&gate.rescue, problem, &RefusedRequest::of(&request)),
     };
     gate::add_security_headers(
         &mut response,
-        (route.need != Need::Nothing).then_some(axum::http::HeaderValue::from_static("no-store")),
+        (route.required_rights != Need::Nothing)
+            .then_some(axum::http::HeaderValue::from_static("no-store")),
     );
     response
 }
@@ -117,7 +122,7 @@ async fn enter(State(gate): State<RescueGate>, mut request: Request, next: Next)
 /// Checks the caller's rights. The caller is attached to the request even on a refusal, for the
 /// error page.
 fn admit(rescue: &Rescue, request: &mut Request, need: Need) -> Result<(), Problem> {
-    let caller = identify(rescue, request, need)?;
+    let caller = authenticate(rescue, request, need)?;
     let is_allowed = caller.may(need);
     request.extensions_mut().insert(caller);
     if is_allowed {
@@ -128,29 +133,29 @@ fn admit(rescue: &Rescue, request: &mut Request, need: Need) -> Result<(), Probl
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
-fn identify(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Problem> {
+fn authenticate(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
-    if peer == Some(Peer::Local) {
+    if peer == Some(Peer::ControlSocket) {
         return Ok(Caller::local());
     }
 
-    let from = peer.and_then(Peer::ip);
-    let secure = crate::peer::is_secure(peer, request.headers());
+    let peer_ip = peer.and_then(Peer::ip);
+    let is_https = crate::peer::uses_https(peer, request.headers());
     if !request.method().is_safe() {
-        gate::check_origin(request, secure)?;
+        gate::check_origin(request, is_https)?;
     }
     if need == Need::Nothing {
-        return Ok(Caller::anonymous(from));
+        return Ok(Caller::anonymous(peer_ip));
     }
 
     let sign_in_hint = "a rescue console takes no tokens; sign in as an operator at / in a browser, or use `ringfort rescue` on \
                       this machine";
-    let secret = cookie::read_rescue(request.headers(), secure, rescue.cluster());
-    let caller = secret.and_then(|secret| rescue.caller_of_session(secret, from));
+    let secret = cookie::read_rescue_session(request.headers(), is_https, rescue.cluster());
+    let caller = secret.and_then(|secret| rescue.caller_of_session(secret, peer_ip));
     caller.ok_or_else(|| gate::unauthorized(sign_in_hint))
 }
 
-async fn unknown_path_fallback(State(gate): State<RescueGate>, request: Request) -> Response {
+async fn unknown_path_fallback(State(gate): State<RescueMiddleware>, request: Request) -> Response {
     match host::check_with_names(&request, |name| gate.rescue.has_name(name)) {
         Ok(()) => refuse_unserved(&gate, &request),
         Err(problem) => gate::wrong_host_response(problem),
@@ -158,7 +163,7 @@ async fn unknown_path_fallback(State(gate): State<RescueGate>, request: Request)
 }
 
 /// Refuses every route that the rescue console does not serve.
-fn refuse_unserved(gate: &RescueGate, request: &Request) -> Response {
+fn refuse_unserved(gate: &RescueMiddleware, request: &Request) -> Response {
     let refused_request = RefusedRequest::of(request);
     let is_for_programs = ["/v1/", "/d/", "/metrics"]
         .iter()
@@ -166,20 +171,20 @@ fn refuse_unserved(gate: &RescueGate, request: &Request) -> Response {
     let refuse = if is_for_programs || !refused_request.accepts_html {
         refuse_as_document
     } else {
-        gate.refuse_unknown
+        gate.render_unknown_route
     };
 
-    let mut response = refuse(&gate.rescue, in_rescue(), &refused_request);
+    let mut response = refuse(&gate.rescue, rescue_mode_error(), &refused_request);
     gate::add_security_headers(&mut response, None);
     response
 }
 
 /// Returns the 503 of a node in rescue mode. Unauthenticated clients get it too, so it omits the
 /// cause of the failure.
-pub fn in_rescue() -> Problem {
+pub fn rescue_mode_error() -> Problem {
     let detail = "this machine failed at every start and serves nothing but its rescue console; nothing was stored or changed by \
                   this request; use another machine; operators find the reason at / in a browser, or with `ringfort rescue`";
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, IN_RESCUE, detail)
-        .outcome("failed")
-        .retry_after(RESCUE_RETRY_AFTER_S)
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, RESCUE_MODE_CODE, detail)
+        .with_outcome("failed")
+        .with_retry_after(RESCUE_RETRY_AFTER_S)
 }

@@ -15,14 +15,14 @@ use crate::activity::Activity;
 use crate::erased::ErasedHandler;
 use crate::path;
 use crate::problem::Problem;
-use crate::reach::Touches;
+use crate::reach::AccessedData;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
 /// One route of the table. `S` is the state that its handler receives: a node, or the state of the
-/// rescue console.
+/// rescue console, which a node serves when it cannot start.
 #[derive(Clone)]
 pub struct Route<S: 'static = Node> {
     /// `GET` also serves `HEAD`.
@@ -30,14 +30,15 @@ pub struct Route<S: 'static = Node> {
     /// The path with its parameters in braces, as axum matches it.
     pub path: &'static str,
     /// The rights that the caller must have.
-    pub need: Need,
-    /// The data that the route accesses; see [`Self::touching`].
-    pub touches: Touches,
+    pub required_rights: Need,
+    /// The data that the route accesses; see [`Self::accessing`].
+    pub accessed_data: AccessedData,
+    /// The operation under which the latency metrics count the route's requests.
     pub operation: Operation,
     /// Whether a request counts against the device's write quota.
     pub uses_write_quota: bool,
-    /// The body is a file. The handler limits it and charges it to the quota, and the request takes
-    /// none of the node's request slots.
+    /// Whether the body is a file. If so, the handler limits it and charges it to the quota, and
+    /// the request takes none of the node's request slots.
     pub has_file_body: bool,
     /// A one-line description, which appears in the OpenAPI document.
     pub summary: &'static str,
@@ -108,20 +109,20 @@ impl<S: Clone + Send + Sync> Route<S> {
     fn new(
         method: &'static str,
         path: &'static str,
-        need: Need,
+        required_rights: Need,
         summary: &'static str,
         handler: MethodRouter<S>,
     ) -> Self {
-        let touches = Touches::Everything;
+        let accessed_data = AccessedData::Everything;
         let operation = Operation::Other;
-        let stores = matches!(need, Need::WriteValues);
+        let uses_write_quota = matches!(required_rights, Need::WriteValues);
         Self {
             method,
             path,
-            need,
-            touches,
+            required_rights,
+            accessed_data,
             operation,
-            uses_write_quota: stores,
+            uses_write_quota,
             has_file_body: false,
             summary,
             handler,
@@ -129,7 +130,8 @@ impl<S: Clone + Send + Sync> Route<S> {
         }
     }
 
-    /// Exempts the route from the device's write quota, because it leaves nothing on disk for long.
+    /// Exempts the route from the device's write quota, because what the route writes does not stay
+    /// on disk for long.
     #[must_use]
     pub fn without_write_quota(self) -> Self {
         Self {
@@ -155,24 +157,27 @@ impl<S: Clone + Send + Sync> Route<S> {
 
     /// Adds a handler that bypasses the router.
     #[must_use]
-    pub fn with_direct_handler(self, direct: DirectHandler) -> Self {
+    pub fn with_direct_handler(self, handler: DirectHandler) -> Self {
         Self {
-            direct_handler: Some(direct),
+            direct_handler: Some(handler),
             ..self
         }
     }
 
-    /// Declares which data the route touches, which opens it to callers that are limited to part of
-    /// the data.
+    /// Declares which data the route accesses. Without this declaration, the route refuses callers
+    /// that are limited to part of the data.
     #[must_use]
-    pub fn touching(self, touches: Touches) -> Self {
-        Self { touches, ..self }
+    pub fn accessing(self, accessed_data: AccessedData) -> Self {
+        Self {
+            accessed_data,
+            ..self
+        }
     }
 }
 
-pub fn router_of<S: Clone + Send + Sync + 'static>(rows: &[Route<S>]) -> Router<S> {
-    rows.iter().fold(Router::new(), |router, row| {
-        router.route(row.path, row.handler.clone())
+pub fn router_of<S: Clone + Send + Sync + 'static>(routes: &[Route<S>]) -> Router<S> {
+    routes.iter().fold(Router::new(), |router, route| {
+        router.route(route.path, route.handler.clone())
     })
 }
 
@@ -227,49 +232,50 @@ pub fn refuse_as_json(_node: &Node, problem: Problem, _request: &RefusedRequest)
 pub struct RouteSet {
     pub routes: &'static [Route],
     /// Adds the middleware that all handlers of this set share.
-    pub layers: fn(&Node, Router<Node>) -> Router<Node>,
-    pub refuse: RefusalRenderer,
+    pub add_layers: fn(&Node, Router<Node>) -> Router<Node>,
+    pub render_refusal: RefusalRenderer,
     /// This set renders the 404 for unknown paths below this prefix. The set with the longest
     /// matching prefix wins.
     pub path_prefix: &'static str,
 }
 
-/// A route, with the error format of its set and the activity under which its requests are counted.
+/// A route, with the error format of its set and the activity label (such as "reads") under which
+/// its requests are counted.
 #[derive(Clone, Copy)]
 pub struct RouteEntry {
     pub route: &'static Route,
-    pub refuse: RefusalRenderer,
+    pub render_refusal: RefusalRenderer,
     pub activity: Option<Activity>,
 }
 
 /// The routes of all route sets.
 #[derive(Clone)]
-pub struct Table {
-    rows: Arc<[RouteEntry]>,
-    direct: Arc<[(RouteEntry, DirectHandler)]>,
+pub struct RouteTable {
+    entries: Arc<[RouteEntry]>,
+    direct_entries: Arc<[(RouteEntry, DirectHandler)]>,
     renderers_by_prefix: Arc<[(&'static str, RefusalRenderer)]>,
 }
 
-impl Table {
+impl RouteTable {
     pub(crate) fn of(sets: &[RouteSet]) -> Self {
         let entries_of = |set: &RouteSet| {
-            let refuse = set.refuse;
+            let render_refusal = set.render_refusal;
             set.routes.iter().map(move |route| RouteEntry {
                 route,
-                refuse,
-                activity: Activity::for_route(route.method, route.path, route.need),
+                render_refusal,
+                activity: Activity::for_route(route.method, route.path, route.required_rights),
             })
         };
 
-        let renderers = sets.iter().map(|set| (set.path_prefix, set.refuse));
-        let rows: Arc<[RouteEntry]> = sets.iter().flat_map(entries_of).collect();
-        let direct = rows
+        let renderers = sets.iter().map(|set| (set.path_prefix, set.render_refusal));
+        let entries: Arc<[RouteEntry]> = sets.iter().flat_map(entries_of).collect();
+        let direct_entries = entries
             .iter()
-            .filter_map(|row| Some((*row, row.route.direct_handler?)))
+            .filter_map(|entry| Some((*entry, entry.route.direct_handler?)))
             .collect();
         Self {
-            rows,
-            direct,
+            entries,
+            direct_entries,
             renderers_by_prefix: renderers.collect(),
         }
     }
@@ -281,9 +287,9 @@ impl Table {
         } else {
             method.as_str()
         };
-        self.rows
+        self.entries
             .iter()
-            .find(|row| row.route.method == method && row.route.path == path)
+            .find(|entry| entry.route.method == method && entry.route.path == path)
     }
 
     /// Returns the route and direct handler for a request that can bypass the router.
@@ -291,48 +297,49 @@ impl Table {
         let path = request.uri().path();
         let method = request.method().as_str();
         if let Some(action) = queue_action(path) {
-            return self.direct.iter().find(|(row, _)| {
-                row.route.method == method && queue_action(row.route.path) == Some(action)
+            return self.direct_entries.iter().find(|(entry, _)| {
+                entry.route.method == method && queue_action(entry.route.path) == Some(action)
             });
         }
 
         let prefix = match path {
-            path::OBJECT_CALL => path::OBJECT_CALL,
+            path::OBJECT_CALL_PATH => path::OBJECT_CALL_PATH,
             _ if path.starts_with(path::APP_PREFIX) => path::APP_PREFIX,
             _ => direct_prefix(path)?,
         };
-        self.direct
+        self.direct_entries
             .iter()
-            .find(|(row, _)| row.route.method == method && row.route.path.starts_with(prefix))
+            .find(|(entry, _)| entry.route.method == method && entry.route.path.starts_with(prefix))
     }
 
     /// The methods that a path accepts.
     pub fn methods(&self, path: &str) -> Vec<&'static str> {
-        let rows = self
-            .rows
+        let routes = self
+            .entries
             .iter()
-            .map(|row| row.route)
+            .map(|entry| entry.route)
             .filter(|route| route.path == path);
-        rows.flat_map(|route| {
-            if route.method == "GET" {
-                vec!["GET", "HEAD"]
-            } else {
-                vec![route.method]
-            }
-        })
-        .collect()
+        routes
+            .flat_map(|route| {
+                if route.method == "GET" {
+                    vec!["GET", "HEAD"]
+                } else {
+                    vec![route.method]
+                }
+            })
+            .collect()
     }
 
-    /// The refusal format of the route set that has this path.
-    pub fn refusal_for_route(&self, path: &str) -> RefusalRenderer {
-        self.rows
+    /// The error renderer of the route set that has this path.
+    pub fn renderer_for_route(&self, path: &str) -> RefusalRenderer {
+        self.entries
             .iter()
-            .find(|row| row.route.path == path)
-            .map_or(refuse_as_json, |row| row.refuse)
+            .find(|entry| entry.route.path == path)
+            .map_or(refuse_as_json, |entry| entry.render_refusal)
     }
 
-    /// The refusal format for an unknown path.
-    pub fn refusal_for_unknown_path(&self, path: &str) -> RefusalRenderer {
+    /// The error renderer for an unknown path.
+    pub fn renderer_for_unknown_path(&self, path: &str) -> RefusalRenderer {
         let matching = self
             .renderers_by_prefix
             .iter()

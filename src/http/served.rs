@@ -1,4 +1,4 @@
-//! Joins the route sets into one router behind the access middleware ([`Gate`]).
+//! Joins the routes of the API and the console into one router, behind the access middleware.
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -6,8 +6,8 @@ use axum::{Router, middleware};
 use futures_util::future::{BoxFuture, FutureExt};
 use tower_service::Service;
 
-use crate::gate::Gate;
-use crate::route::{RouteSet, Table, router_of};
+use crate::gate::AccessMiddleware;
+use crate::route::{RouteSet, RouteTable, router_of};
 use crate::{gate, web};
 use ringfort_node::Node;
 
@@ -15,9 +15,11 @@ use ringfort_node::Node;
 #[derive(Clone)]
 pub struct ServedRoutes {
     router: Router,
-    /// This is `None` for the rescue console, whose router has its own access middleware.
-    gate: Option<Gate>,
-    /// Whether the listener serves the app's pages, instead of the API and the console.
+    /// This is `None` for the rescue console, which a node serves when it cannot start. Its router
+    /// has its own access middleware.
+    gate: Option<AccessMiddleware>,
+    /// Whether the listener serves the web pages of the deployed app, instead of the API and the
+    /// console.
     pub(super) is_web_port: bool,
 }
 
@@ -53,12 +55,12 @@ impl ServedRoutes {
             return Box::pin(web::respond(gate, request));
         }
 
-        let direct = self
+        let direct_route = self
             .gate
             .as_ref()
-            .and_then(|gate| Some((gate, gate.table.find_direct(&request)?)));
-        match direct {
-            Some((gate, (entry, handler))) => gate.enter_directly(entry, request, *handler),
+            .and_then(|gate| Some((gate, gate.route_table.find_direct(&request)?)));
+        match direct_route {
+            Some((gate, (entry, handler))) => gate.handle_without_router(entry, request, *handler),
             None => Box::pin(
                 self.router
                     .clone()
@@ -69,17 +71,20 @@ impl ServedRoutes {
     }
 }
 
-pub fn assemble(node: Node, sets: Vec<RouteSet>) -> ServedRoutes {
-    let gate = Gate {
+pub fn assemble_routes(node: Node, sets: Vec<RouteSet>) -> ServedRoutes {
+    let gate = AccessMiddleware {
         node: node.clone(),
-        table: Table::of(&sets),
+        route_table: RouteTable::of(&sets),
     };
 
     let router = sets.into_iter().fold(Router::new(), |router, set| {
-        router.merge((set.layers)(&node, router_of(set.routes)))
+        router.merge((set.add_layers)(&node, router_of(set.routes)))
     });
     let router = router
-        .route_layer(middleware::from_fn_with_state(gate.clone(), gate::enter))
+        .route_layer(middleware::from_fn_with_state(
+            gate.clone(),
+            gate::handle_request,
+        ))
         .with_state(node);
     let router = router.merge(
         Router::new()

@@ -1,6 +1,6 @@
 //! Binds the listeners, serves their connections within limits, and stops gracefully. It speaks
-//! HTTP/1.1 and HTTP/2 over TLS, and without TLS on loopback addresses and the local control
-//! socket.
+//! HTTP/1.1 and HTTP/2 over TLS, and without TLS on loopback addresses and the local control socket
+//! (a Unix socket for operators).
 
 mod web_port;
 
@@ -26,11 +26,11 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::sync::watch;
 
-use self::web_port::{OpenSockets, WebPort};
+use self::web_port::{WebPort, WebPortListeners};
 use crate::connection::CloseReason;
 use crate::connections::{ConnectionSlot, ConnectionTable};
-use crate::conversation::{ConnectionContext, stop_requested};
-use crate::cork::{Cork, Corked, CorkingExecutor};
+use crate::conversation::{ConnectionContext, wait_for_stop};
+use crate::cork::{Cork, CorkedStream, CorkingExecutor};
 use crate::draining_body::DrainingBody;
 use crate::lingering_close::LingeringStream;
 use crate::peer::Peer;
@@ -38,8 +38,8 @@ use crate::served::ServedRoutes;
 use crate::tls::{HandshakeError, Tls};
 use crate::{handover, quick};
 use ringfort_base::limits::{
-    H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT, KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT,
-    OWNER_CONNECTIONS_MAX, RESPONSE_STALL_TIMEOUT,
+    CONTROL_SOCKET_CONNECTIONS_MAX, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT,
+    KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT, RESPONSE_STALL_TIMEOUT,
 };
 use ringfort_base::listen::Listen;
 use ringfort_base::socket_path::SocketPath;
@@ -50,9 +50,9 @@ use ringfort_runtime::worker;
 /// How long a stop waits for requests in flight.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// The limit on unsent bytes that the kernel buffers for one connection (`TCP_NOTSENT_LOWAT`). The
-/// kernel may exceed it by one packet of the same size. A thousand stalled readers then hold 128
-/// MiB instead of the default 4 GiB. A small send buffer would save memory too, but would slow fast
-/// readers.
+/// kernel may exceed the limit by one packet, which can be as large again. So a thousand stalled
+/// readers hold 128 MiB instead of the default 4 GiB. A small send buffer would save memory too,
+/// but would slow fast readers.
 const UNSENT_BYTES_MAX: u32 = 64 * 1024;
 /// The accept backlog, sized for the connections that arrive while a burst is handled.
 const LISTEN_BACKLOG: u32 = 4096;
@@ -61,11 +61,12 @@ const LISTEN_BACKLOG: u32 = 4096;
 const H2_STREAMS_MAX: u32 = 128;
 /// The most HTTP/2 streams that a client may open and reset before they are served. Beyond that its
 /// connection is closed. A normal client resets only a few.
-const H2_RESETS_MAX: usize = 16;
+const H2_CLIENT_RESETS_MAX: usize = 16;
 /// The most HTTP/2 streams that the server resets for a client's errors before it closes the
-/// connection. Frames that arrive after an upload was refused count too, so a normal connection
-/// reaches hundreds over days. Each reset costs an attacker as much as a request.
-const H2_ERRORS_MAX: usize = 1024;
+/// connection. The limit is high, because frames that arrive after a refused upload count too, so a
+/// normal connection reaches hundreds over days. That is safe, because each reset costs an attacker
+/// as much as a request.
+const H2_SERVER_RESETS_MAX: usize = 1024;
 /// The HTTP/2 flow-control window of one stream: the bytes that a client may send before the server
 /// reads them.
 const H2_STREAM_WINDOW_BYTES: u32 = 128 * 1024;
@@ -74,30 +75,31 @@ const H2_CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
 
 /// The pause after a failed `accept`, for example with too many open files. Retrying at once would
 /// only spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(50);
 
 /// Listeners that are bound, but do not accept connections yet.
 pub struct Listeners {
-    tcp: Vec<(TcpListener, Option<Tls>)>,
-    control: Option<(UnixListener, PathBuf)>,
+    tcp_listeners: Vec<(TcpListener, Option<Tls>)>,
+    control_socket: Option<(UnixListener, PathBuf)>,
     /// Why the control socket is missing, if one was requested.
     control_socket_error: Option<String>,
     /// Listeners from the previous process that match no configured address. They may belong to the
-    /// app's web port.
+    /// web port, which serves the pages of the deployed app.
     inherited: Vec<std::net::TcpListener>,
-    web: OpenSockets,
+    web_sockets: WebPortListeners,
 }
 
-/// Duplicates of the listening sockets, for the process that serves next.
+/// Duplicates of the listening sockets, for the process that replaces this one, for example in an
+/// update.
 pub struct DuplicatedListeners {
     configured_sockets: Vec<OwnedFd>,
-    web: OpenSockets,
+    web_sockets: WebPortListeners,
 }
 
 impl DuplicatedListeners {
     pub fn hand_over(&mut self) {
         self.configured_sockets.extend(
-            self.web
+            self.web_sockets
                 .lock()
                 .iter()
                 .filter_map(|listener| listener.as_fd().try_clone_to_owned().ok()),
@@ -119,9 +121,9 @@ pub struct BindError {
 pub async fn bind(
     addresses: &[Listen],
     tls: Option<&Tls>,
-    control: Option<&Path>,
+    control_socket_path: Option<&Path>,
 ) -> Result<Listeners, BindError> {
-    let mut tcp = Vec::with_capacity(addresses.len());
+    let mut tcp_listeners = Vec::with_capacity(addresses.len());
     let mut inherited = handover::take_listeners();
     for listen in addresses {
         let to_bind_error = |source| BindError {
@@ -133,14 +135,14 @@ pub async fn bind(
             (true, None) => return Err(to_bind_error(io::Error::other("there is no certificate"))),
             (false, _) => None,
         };
-        tcp.push((
+        tcp_listeners.push((
             inherit_or_bind(listen.address, &mut inherited).map_err(to_bind_error)?,
             tls,
         ));
     }
 
     let mut control_socket_error = None;
-    let control = control.and_then(|path| match bind_control(path) {
+    let control_socket = control_socket_path.and_then(|path| match bind_control_socket(path) {
         Ok(listener) => Some((listener, path.to_owned())),
         Err(error) => {
             tracing::warn!(%error, path = %path.display(), "there is no local control socket");
@@ -150,11 +152,11 @@ pub async fn bind(
     });
 
     std::future::ready(Ok(Listeners {
-        tcp,
-        control,
+        tcp_listeners,
+        control_socket,
         control_socket_error,
         inherited,
-        web: OpenSockets::default(),
+        web_sockets: WebPortListeners::default(),
     }))
     .await
 }
@@ -168,7 +170,7 @@ fn inherit_or_bind(
     let match_index = inherited.iter().position(|listener| {
         listener
             .local_addr()
-            .is_ok_and(|at| matches_address(address, at))
+            .is_ok_and(|bound| matches_address(address, bound))
     });
     let listener = match match_index.map(|at| inherited.remove(at)) {
         Some(listener) => listener
@@ -201,7 +203,7 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)
 }
 
-fn bind_control(path: &Path) -> io::Result<UnixListener> {
+fn bind_control_socket(path: &Path) -> io::Result<UnixListener> {
     if let Some(dir) = path
         .parent()
         .filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
@@ -251,20 +253,20 @@ impl Listeners {
 
     pub fn duplicate_sockets(&self) -> DuplicatedListeners {
         let configured_sockets = self
-            .tcp
+            .tcp_listeners
             .iter()
             .filter_map(|(listener, _)| listener.as_fd().try_clone_to_owned().ok())
             .collect();
         DuplicatedListeners {
             configured_sockets,
-            web: Arc::clone(&self.web),
+            web_sockets: Arc::clone(&self.web_sockets),
         }
     }
 
     /// The TCP addresses, with the ports the system chose.
     pub fn addresses(&self) -> Vec<Listen> {
         let bound = self
-            .tcp
+            .tcp_listeners
             .iter()
             .filter_map(|(listener, tls)| Some((listener.local_addr().ok()?, tls.is_some())));
         bound
@@ -282,7 +284,7 @@ impl Listeners {
     ) {
         let connections = node.as_ref().map_or_else(
             || ConnectionTable::new(ConnectionLimits::of_machine(None)),
-            ConnectionTable::of_node,
+            ConnectionTable::for_node,
         );
         let server = Server {
             served: Arc::new(served.into()),
@@ -294,17 +296,24 @@ impl Listeners {
         // The control socket has its own table, so that a local operator can connect even when all
         // other connection slots are taken.
         let control_server = Server {
-            connections: ConnectionTable::new(ConnectionLimits::with_total(OWNER_CONNECTIONS_MAX)),
+            connections: ConnectionTable::new(ConnectionLimits::with_total(
+                CONTROL_SOCKET_CONNECTIONS_MAX,
+            )),
             ..server.clone()
         };
 
         // The web port opens before the other listeners, so that a node which reports that it is
         // ready also serves the app's pages.
-        let web_port = WebPort::open(&server, &self.tcp, self.web, self.inherited);
+        let web_port = WebPort::open(
+            &server,
+            &self.tcp_listeners,
+            self.web_sockets,
+            self.inherited,
+        );
         let mut accept_tasks =
             Vec::from_iter(web_port.map(|port| worker::spawn_vital("web port", port.run())));
 
-        for (listener, tls) in self.tcp {
+        for (listener, tls) in self.tcp_listeners {
             let server = server.clone();
             let listener = Arc::new(listener);
             let accept = move || {
@@ -314,13 +323,13 @@ impl Listeners {
             };
             accept_tasks.push(worker::spawn_supervised("accept", accept));
         }
-        if let Some((listener, path)) = self.control {
+        if let Some((listener, path)) = self.control_socket {
             let control_server = control_server.clone();
             let listener = Arc::new(listener);
             let accept = move || {
                 control_server
                     .clone()
-                    .accept_control(Arc::clone(&listener), path.clone())
+                    .accept_on_control_socket(Arc::clone(&listener), path.clone())
             };
             accept_tasks.push(worker::spawn_supervised("accept-control", accept));
         }
@@ -344,7 +353,7 @@ impl Listeners {
 #[derive(Clone)]
 struct Server {
     served: Arc<ServedRoutes>,
-    /// This is `None` for the rescue console.
+    /// This is `None` for the rescue console, which is served when the node cannot start.
     node: Option<Node>,
     connections: ConnectionTable,
     stop: watch::Receiver<bool>,
@@ -355,18 +364,18 @@ impl Server {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
-                () = stop_requested(&mut self.stop) => return,
+                () = wait_for_stop(&mut self.stop) => return,
             };
 
             match accepted {
-                // A client that connected while this process was paused has probably moved to
+                // A client that connected while this process was suspended has probably moved to
                 // another node, so drop the connection.
                 Ok(_) if pulse::has_just_resumed() => {}
                 Ok((stream, address)) => {
                     let accepted_at = time::mono();
                     let slot = tokio::select! {
                         slot = self.connections.admit(address.ip()) => slot,
-                        () = stop_requested(&mut self.stop) => return,
+                        () = wait_for_stop(&mut self.stop) => return,
                     };
                     let Some(slot) = slot else {
                         self.record_refusal(
@@ -392,7 +401,7 @@ impl Server {
                         ),
                         None => worker::spawn_for_request(
                             "connection",
-                            server.serve_connection(stream, Peer::Tcp(address), slot),
+                            server.serve_connection(stream, Peer::PlainTcp(address), slot),
                         ),
                     };
                 }
@@ -401,11 +410,11 @@ impl Server {
         }
     }
 
-    async fn accept_control(mut self, listener: Arc<UnixListener>, path: PathBuf) {
+    async fn accept_on_control_socket(mut self, listener: Arc<UnixListener>, path: PathBuf) {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
-                () = stop_requested(&mut self.stop) => {
+                () = wait_for_stop(&mut self.stop) => {
                     let _ignored = std::fs::remove_file(&path);
                     return;
                 }
@@ -423,7 +432,8 @@ impl Server {
                     {
                         worker::spawn(
                             "connection",
-                            self.clone().serve_connection(stream, Peer::Local, slot),
+                            self.clone()
+                                .serve_connection(stream, Peer::ControlSocket, slot),
                         );
                     }
                 }
@@ -432,9 +442,10 @@ impl Server {
         }
     }
 
-    fn record_refusal(&self, code: &'static str, text: &str, from: IpAddr) {
+    fn record_refusal(&self, code: &'static str, text: &str, peer_ip: IpAddr) {
         if let Some(node) = &self.node {
-            node.refusals.record_connection(code, text, Some(from));
+            node.refusals
+                .record_connection_refusal(code, text, Some(peer_ip));
         }
     }
 
@@ -449,7 +460,7 @@ impl Server {
     ) {
         let stream = tokio::select! {
             stream = Box::pin(tls.handshake(stream, Arc::clone(&slot.connection), self.stop.clone())) => stream.map(Box::new),
-            _reason = slot.connection.timed_out() => return,
+            _reason = slot.connection.wait_for_close_reason() => return,
         };
         match stream {
             Ok(stream) => Box::pin(self.serve_connection(stream, Peer::Tls(address), slot)).await,
@@ -463,23 +474,23 @@ impl Server {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let Self {
-            served,
-            connections,
+            served: routes,
+            connections: connection_table,
             stop,
             ..
         } = self;
         let connection = Arc::clone(&slot.connection);
         let connection_context = ConnectionContext {
-            served,
-            connections,
+            routes,
+            connection_table,
             connection,
             peer,
             pauses_at_accept: pulse::pause_count(),
         };
 
         let mut stream = stream;
-        // Everything after the fast path is boxed, so that it takes no memory while the connection
-        // is idle.
+        // The fast path (`quick`) serves simple requests without hyper. The futures that follow it
+        // are boxed, so that they take no memory while the connection idles in the fast path.
         match quick::serve(&mut stream, &connection_context, stop.clone()).await {
             quick::FastPathEnd::NeedsHyper(buffered) => {
                 Box::pin(Self::serve_with_hyper(
@@ -500,7 +511,7 @@ impl Server {
                 .shutdown()
                 .await;
             }
-            quick::FastPathEnd::Cut => {}
+            quick::FastPathEnd::Abort => {}
         }
     }
 
@@ -511,9 +522,9 @@ impl Server {
         slot: &ConnectionSlot,
         mut stop: watch::Receiver<bool>,
     ) {
-        let header_spellings = crate::header_case::extension().await;
+        let header_spellings = crate::header_case::spelling_extension().await;
         let cork = Cork::default();
-        let stream = Corked {
+        let stream = CorkedStream {
             stream,
             cork: cork.clone(),
         };
@@ -533,8 +544,9 @@ impl Server {
             connection_context
                 .respond(request)
                 .map_ok(move |mut response| {
-                    // hyper closes the connection after an unread body, but may decide that after it
-                    // has sent the head. The client would then lose its next request.
+                    // hyper closes the connection after an unread body, but may decide so only
+                    // after it has sent the response head. Announce the close here, or the client
+                    // would send its next request on this connection and lose it.
                     if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
                         response
                             .headers_mut()
@@ -550,7 +562,7 @@ impl Server {
                 })
         });
 
-        let builder = builder();
+        let builder = connection_builder();
         let stream = TokioIo::new(
             LingeringStream::new(stream, Arc::clone(&slot.connection), stop.clone())
                 .with_buffered(buffered),
@@ -558,11 +570,11 @@ impl Server {
         let mut connection = pin!(builder.serve_connection(stream, service));
         let connection_result = tokio::select! {
             connection_result = connection.as_mut() => connection_result,
-            () = stop_requested(&mut stop) => {
+            () = wait_for_stop(&mut stop) => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
-            reason = slot.connection.timed_out() => {
+            reason = slot.connection.wait_for_close_reason() => {
                 if reason == CloseReason::Idle {
                     connection.as_mut().graceful_shutdown();
                     let _closed = tokio::time::timeout(LINGER_TIMEOUT, connection).await;
@@ -582,13 +594,14 @@ trait AnyStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> AnyStream for S {}
 
-fn builder() -> auto::Builder<CorkingExecutor> {
+fn connection_builder() -> auto::Builder<CorkingExecutor> {
     let mut builder = auto::Builder::new(CorkingExecutor);
     builder
         .http1()
         .timer(TokioTimer::new())
-        // Our timeouts are stricter (`lingering_close`, `connection`). hyper's timeout counts idle
-        // time between requests as part of a head.
+        // This timeout is only a backstop for the stricter ones in `lingering_close` and
+        // `connection`. It must be this long, because hyper counts the idle time between requests
+        // as part of reading a head.
         .header_read_timeout(KEEP_ALIVE_TIMEOUT + HEAD_READ_TIMEOUT)
         // `pipeline_flush` stays off, because with it hyper 1.12 never sends the 400 or 431 for a
         // head that it cannot read.
@@ -598,8 +611,8 @@ fn builder() -> auto::Builder<CorkingExecutor> {
         .timer(TokioTimer::new())
         .max_header_list_size(u32::try_from(HEAD_BYTES_MAX).unwrap_or(u32::MAX))
         .max_concurrent_streams(H2_STREAMS_MAX)
-        .max_pending_accept_reset_streams(H2_RESETS_MAX)
-        .max_local_error_reset_streams(H2_ERRORS_MAX)
+        .max_pending_accept_reset_streams(H2_CLIENT_RESETS_MAX)
+        .max_local_error_reset_streams(H2_SERVER_RESETS_MAX)
         .initial_stream_window_size(H2_STREAM_WINDOW_BYTES)
         .initial_connection_window_size(H2_CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(H2_PIECE_BYTES)
@@ -610,7 +623,7 @@ fn builder() -> auto::Builder<CorkingExecutor> {
 async fn pause_after_accept_error(error: &io::Error) {
     open_files::record_if_limit_hit(error);
     tracing::warn!(%error, "a connection could not be accepted");
-    tokio::time::sleep(ACCEPT_PAUSE).await;
+    tokio::time::sleep(ACCEPT_ERROR_PAUSE).await;
 }
 
 #[cfg(test)]
@@ -626,22 +639,22 @@ mod tests {
     use tokio::sync::watch;
     use tokio::time::{Instant, sleep};
 
-    use super::{ConnectionTable, LINGER_TIMEOUT, Peer, Server, bind_control};
+    use super::{ConnectionTable, LINGER_TIMEOUT, Peer, Server, bind_control_socket};
 
     #[tokio::test]
     async fn control_socket_replaces_only_a_stale_socket() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/ctl.sock");
-        assert!(bind_control(&path).is_ok(), "its directory is made");
+        assert!(bind_control_socket(&path).is_ok(), "its directory is made");
         std::fs::remove_file(&path).unwrap();
         std::fs::write(&path, "somebody's work").unwrap();
-        assert!(bind_control(&path).is_err());
+        assert!(bind_control_socket(&path).is_err());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "somebody's work");
         std::fs::remove_file(&path).unwrap();
         let other_listener = UnixListener::bind(&path).unwrap();
-        assert!(bind_control(&path).is_err());
+        assert!(bind_control_socket(&path).is_err());
         drop(other_listener);
-        assert!(bind_control(&path).is_ok());
+        assert!(bind_control_socket(&path).is_ok());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -675,7 +688,7 @@ mod tests {
         let (mut client, stream) = tokio::io::duplex(4096);
         ringfort_runtime::worker::spawn(
             "connection",
-            server.serve_connection(stream, Peer::Local, slot),
+            server.serve_connection(stream, Peer::ControlSocket, slot),
         );
 
         // The preface, empty SETTINGS, and HEADERS for `POST http://a/` without END_STREAM.
@@ -694,7 +707,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn both_paths_drop_a_request_when_its_client_gives_up_and_wait_after_a_half_close() {
+    async fn fast_path_and_hyper_cancel_an_abandoned_request_but_wait_after_a_half_close() {
         let (_stop, stop) = watch::channel(false);
         let served = Arc::new(Router::new().fallback(std::future::pending::<()>).into());
         let server = Server {
@@ -722,7 +735,11 @@ mod tests {
                     drop(client);
                 };
                 tokio::join!(
-                    Box::pin(server.clone().serve_connection(stream, Peer::Local, slot)),
+                    Box::pin(
+                        server
+                            .clone()
+                            .serve_connection(stream, Peer::ControlSocket, slot)
+                    ),
                     closing
                 );
                 assert_eq!(started.elapsed().as_secs(), ends_after.as_secs(), "{path}");

@@ -1,6 +1,7 @@
-//! Parses the simple requests of the fast path. A simple request is HTTP/1.1, concerns one value, a
-//! queue or the app, has arrived in full, and has no header that affects the connection or the
-//! body's framing. Everything else is left to hyper, which also refuses malformed requests.
+//! Parses requests for the fast path, which serves simple requests without hyper. A simple request
+//! is HTTP/1.1, concerns one value, a queue or the deployed app, has arrived in full, and has no
+//! header that affects the connection or the body's framing. Everything else is left to hyper,
+//! which also refuses malformed requests.
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -8,7 +9,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use bytes::{Buf, BytesMut};
 use httparse::EMPTY_HEADER;
 
-use crate::framing::LINE_BYTES;
+use crate::framing::STORED_LINE_BYTES_MAX;
 use ringfort_base::limits::HEAD_BYTES_MAX;
 
 const REQUEST_PREFIXES: [&[u8]; 10] = [
@@ -28,7 +29,7 @@ const HEAD_END: u32 = u32::from_be_bytes(*b"\r\n\r\n");
 const FIELDS_MAX: usize = 24;
 
 /// Takes the first request from the buffer if it is simple. Otherwise the buffer stays unchanged.
-pub fn take(received: &mut BytesMut) -> Option<Request> {
+pub fn take_request(received: &mut BytesMut) -> Option<Request> {
     if !REQUEST_PREFIXES
         .iter()
         .any(|prefix| received.starts_with(prefix))
@@ -38,17 +39,18 @@ pub fn take(received: &mut BytesMut) -> Option<Request> {
     take_any_path(received)
 }
 
-/// Takes a request like [`take`] on the port of the app's pages, where a `GET` may have any path.
-pub(super) fn take_for_web(received: &mut BytesMut) -> Option<Request> {
+/// Takes a request like [`take_request`] on the port of the app's pages, where a `GET` may have any
+/// path.
+pub(super) fn take_web_port_request(received: &mut BytesMut) -> Option<Request> {
     if received.starts_with(b"GET /") {
         take_any_path(received)
     } else {
-        take(received)
+        take_request(received)
     }
 }
 
 fn take_any_path(received: &mut BytesMut) -> Option<Request> {
-    let head_bytes = head_bytes(received).filter(|bytes| *bytes < HEAD_BYTES_MAX)?;
+    let head_bytes = head_length(received).filter(|bytes| *bytes < HEAD_BYTES_MAX)?;
     let head = Bytes::copy_from_slice(received.get(..head_bytes)?);
     let (mut request, body_bytes) = parse_head(&head)?;
 
@@ -61,16 +63,16 @@ fn take_any_path(received: &mut BytesMut) -> Option<Request> {
 }
 
 /// Returns the length of the head. Returns `None` if the head is incomplete, or has a bare line
-/// feed, which the parser would take for a line end.
-fn head_bytes(received: &[u8]) -> Option<usize> {
-    let mut last_four = 0_u32;
+/// feed, which `httparse` would take for a line end.
+fn head_length(received: &[u8]) -> Option<usize> {
+    let mut last_four_bytes = 0_u32;
     let mut rest = received;
     while let [byte, after @ ..] = rest {
-        (last_four, rest) = (last_four << 8 | u32::from(*byte), after);
-        if last_four == HEAD_END {
+        (last_four_bytes, rest) = (last_four_bytes << 8 | u32::from(*byte), after);
+        if last_four_bytes == HEAD_END {
             return Some(received.len() - rest.len());
         }
-        if *byte == b'\n' && last_four & 0xffff != HEAD_END & 0xffff {
+        if *byte == b'\n' && last_four_bytes & 0xffff != HEAD_END & 0xffff {
             return None;
         }
     }
@@ -102,7 +104,10 @@ fn parse_head(head: &Bytes) -> Option<(Request, usize)> {
 
             // An overlong `Content-Length` line is left to the `framing` module, which refuses it.
             let line = head.get(field.name.as_ptr().addr() - head.as_ptr().addr()..)?;
-            let is_short = line.iter().take(LINE_BYTES).any(|byte| *byte == b'\n');
+            let is_short = line
+                .iter()
+                .take(STORED_LINE_BYTES_MAX)
+                .any(|byte| *byte == b'\n');
             if !is_short || body_bytes.replace(length).is_some() {
                 return None;
             }
@@ -139,56 +144,65 @@ mod tests {
     use axum::body::HttpBody;
     use bytes::BytesMut;
 
-    use super::take;
+    use super::take_request;
 
-    const GET: &str = "GET /v1/kv/b/k?r=2 HTTP/1.1\r\nHost: a\r\nConnection: keep-alive\r\n\r\n";
-    const PUT: &str = "PUT /v1/kv/b/k HTTP/1.1\r\nhost: a\r\ncontent-length: 3\r\n\r\nabc";
+    const GET_REQUEST: &str =
+        "GET /v1/kv/b/k?r=2 HTTP/1.1\r\nHost: a\r\nConnection: keep-alive\r\n\r\n";
+    const PUT_REQUEST: &str = "PUT /v1/kv/b/k HTTP/1.1\r\nhost: a\r\ncontent-length: 3\r\n\r\nabc";
 
     #[test]
     fn simple_requests_are_taken_one_after_another() {
-        let mut received = BytesMut::from(format!("{GET}{PUT}GET /v1").as_str());
-        let get = take(&mut received).unwrap();
+        let mut received = BytesMut::from(format!("{GET_REQUEST}{PUT_REQUEST}GET /v1").as_str());
+        let get_request = take_request(&mut received).unwrap();
         assert_eq!(
-            (get.method().as_str(), get.uri().path(), get.uri().query()),
+            (
+                get_request.method().as_str(),
+                get_request.uri().path(),
+                get_request.uri().query()
+            ),
             ("GET", "/v1/kv/b/k", Some("r=2"))
         );
         assert_eq!(
             (
-                get.headers()["host"].as_bytes(),
-                get.body().size_hint().exact()
+                get_request.headers()["host"].as_bytes(),
+                get_request.body().size_hint().exact()
             ),
             (&b"a"[..], Some(0))
         );
         assert_eq!(
-            take(&mut received).unwrap().body().size_hint().exact(),
+            take_request(&mut received)
+                .unwrap()
+                .body()
+                .size_hint()
+                .exact(),
             Some(3)
         );
-        assert!(take(&mut received).is_none());
+        assert!(take_request(&mut received).is_none());
         assert!(received == "GET /v1");
     }
 
     #[test]
     fn other_requests_leave_the_buffer_unchanged() {
         for request_text in [
-            PUT.trim_end_matches('c').to_owned(),
-            GET.replace("/v1/kv", "/v1/kw"),
-            GET.replace("HTTP/1.1", "HTTP/1.0"),
-            GET.replace("Host: a\r\n", "Host: a\n"),
-            GET.replace("Host: a", "Host : a"),
-            GET.replace("Host: a", " Host: a"),
-            GET.replace("keep-alive", "close"),
-            GET.replace("Connection: keep-alive", "Transfer-Encoding: chunked"),
-            GET.replace("Connection: keep-alive", "Transfer-Encoding: keep-alive"),
-            GET.replace("Connection: keep-alive", "Expect: 100-continue"),
-            GET.replace("/b/k", "/b/\u{1}"),
-            PUT.replace("length: 3", "length: +3"),
-            PUT.replace("host: a", "content-length: 3"),
-            format!("\r\n{GET}"),
-            GET.replace("Host: a", &"x: y\r\n".repeat(100)),
+            PUT_REQUEST.trim_end_matches('c').to_owned(),
+            GET_REQUEST.replace("/v1/kv", "/v1/kw"),
+            GET_REQUEST.replace("HTTP/1.1", "HTTP/1.0"),
+            GET_REQUEST.replace("Host: a\r\n", "Host: a\n"),
+            GET_REQUEST.replace("Host: a", "Host : a"),
+            GET_REQUEST.replace("Host: a", " Host: a"),
+            GET_REQUEST.replace("keep-alive", "close"),
+            GET_REQUEST.replace("Connection: keep-alive", "Transfer-Encoding: chunked"),
+            GET_REQUEST.replace("Connection: keep-alive", "Transfer-Encoding: keep-alive"),
+            GET_REQUEST.replace("Connection: keep-alive", "Expect: 100-continue"),
+            GET_REQUEST.replace("/b/k", "/b/\u{1}"),
+            PUT_REQUEST.replace("length: 3", "length: +3"),
+            PUT_REQUEST.replace("host: a", "content-length: 3"),
+            format!("\r\n{GET_REQUEST}"),
+            GET_REQUEST.replace("Host: a", &"x: y\r\n".repeat(100)),
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_owned(),
         ] {
             let mut received = BytesMut::from(request_text.as_str());
-            assert!(take(&mut received).is_none(), "{request_text:?}");
+            assert!(take_request(&mut received).is_none(), "{request_text:?}");
             assert!(received == request_text.as_str(), "{request_text:?}");
         }
     }

@@ -1,4 +1,5 @@
-//! Parses and checks requests about sinks, for both the API and the console.
+//! Parses and checks requests about sinks, for both the API and the console. A sink delivers the
+//! changes of buckets to an external system.
 
 use axum::http::Uri;
 
@@ -7,7 +8,7 @@ use crate::problem::Problem;
 use ringfort_features::sinks;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::typed_time::{FORMS, Period};
+use ringfort_proto::typed_time::{ACCEPTED_FORMS, Period};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -16,14 +17,15 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// Returns the sink name in this path parameter. Fails if it is not a valid name for a user-defined
 /// sink.
-pub fn name(uri: &Uri, param: path::Param) -> Result<String, Problem> {
+pub fn sink_name_from_path(uri: &Uri, param: path::Param) -> Result<String, Problem> {
     let name = param.extract(uri)?;
-    sinks::check_name(&name)?;
+    sinks::check_not_internal(&name)?;
     Ok(name)
 }
 
-/// Checks the `data` scope, for actions that need it besides the `operate` scope of their route.
-/// Fails with a 403, or with a 404 if there is no such sink.
+/// Checks that the caller has the access scope `data`. Some actions need it in addition to the
+/// scope `operate` that their route requires. Fails with a 403, or with a 404 if there is no such
+/// sink.
 pub async fn check_data_scope(node: &Node, caller: &Caller, name: &str) -> Result<(), NodeError> {
     if !caller.may(Need::Data) {
         node.sinks.view(name, false).await?;
@@ -31,10 +33,10 @@ pub async fn check_data_scope(node: &Node, caller: &Caller, name: &str) -> Resul
     caller.check(Need::Data)
 }
 
-fn period(field: &str, text: &str) -> Result<Period, Problem> {
+fn parse_period(field: &str, text: &str) -> Result<Period, Problem> {
     let invalid = || {
         format!(
-            "{field}: `{}` is no time; write {FORMS}",
+            "{field}: `{}` is no time; write {ACCEPTED_FORMS}",
             text.escape_debug()
         )
     };
@@ -45,16 +47,20 @@ fn period(field: &str, text: &str) -> Result<Period, Problem> {
 /// Parses a time span that includes both ends. Without `to` it ends an hour from now. Without
 /// `from` it starts 24 hours before `to`, or before now if `to` is missing too. Fails with a 422
 /// for an invalid time, or for ends in the wrong order.
-pub fn span(from: Option<&str>, to: Option<&str>, now_ms: u64) -> Result<(u64, u64), Problem> {
+pub fn parse_time_span(
+    from: Option<&str>,
+    to: Option<&str>,
+    now_ms: u64,
+) -> Result<(u64, u64), Problem> {
     let to_ms = to
-        .map(|to| period("to", to))
+        .map(|to| parse_period("to", to))
         .transpose()?
         .map(|to| to.last_ms);
     let default_from_ms = to_ms
         .map_or(now_ms, |last_ms| last_ms + 1)
         .saturating_sub(DAY_MS);
     let from_ms = from
-        .map(|from| period("from", from))
+        .map(|from| parse_period("from", from))
         .transpose()?
         .map_or(default_from_ms, |from| from.first_ms);
 
@@ -71,11 +77,11 @@ pub fn span(from: Option<&str>, to: Option<&str>, now_ms: u64) -> Result<(u64, u
 
 #[cfg(test)]
 mod tests {
-    use super::{DAY_MS, HOUR_MS, span};
+    use super::{DAY_MS, HOUR_MS, parse_time_span};
 
     #[test]
     fn span_includes_the_whole_of_a_date_or_hour() {
-        let span_of = |from, to| span(from, to, 9 * DAY_MS).ok();
+        let span_of = |from, to| parse_time_span(from, to, 9 * DAY_MS).ok();
         assert_eq!(
             span_of(Some("1970-01-02"), Some("1970-01-02")),
             Some((DAY_MS, 2 * DAY_MS - 1))

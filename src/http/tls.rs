@@ -32,10 +32,10 @@ const HANDSHAKE_RECORD: u8 = 0x16;
 const RECORD_HEADER_BYTES: usize = 5;
 
 /// The HSTS header value, which tells a browser to use only TLS for a year.
-pub const STRICT_TRANSPORT: HeaderValue = HeaderValue::from_static("max-age=31536000");
+pub const HSTS_HEADER_VALUE: HeaderValue = HeaderValue::from_static("max-age=31536000");
 
-/// The response to plain HTTP on a TLS port. The client may already have exposed its token, and a
-/// redirect would only hide that.
+/// The response to plain HTTP on a TLS port. It is an error and not a redirect, because the client
+/// may already have sent its token unencrypted, and a redirect would hide that mistake.
 const PLAIN_HTTP_MESSAGE: &str = "This port speaks HTTPS: ask again with https:// in front. Nothing was done. \
     If a token was sent along, it was readable on the way: make a new one.\n";
 
@@ -55,10 +55,11 @@ pub(super) enum HandshakeError {
 #[derive(Clone)]
 pub struct Tls(Arc<RwLock<ServerConfigs>>);
 
-/// Two server configurations that differ only in whose cipher order wins.
+/// Two server configurations that differ only in whether the client's or the server's order of
+/// preference selects the cipher suite.
 struct ServerConfigs {
-    client_order: Arc<ServerConfig>,
-    server_order: Arc<ServerConfig>,
+    with_client_preference: Arc<ServerConfig>,
+    with_server_preference: Arc<ServerConfig>,
 }
 
 impl ServerConfigs {
@@ -67,7 +68,7 @@ impl ServerConfigs {
     /// compute in hardware. A client that prefers ChaCha20 has no AES hardware, and keeps its
     /// choice.
     fn for_client(&self, offered_suites: &[CipherSuite]) -> Arc<ServerConfig> {
-        let supported_suites = &self.client_order.crypto_provider().cipher_suites;
+        let supported_suites = &self.with_client_preference.crypto_provider().cipher_suites;
         let preferred_suite = offered_suites.iter().find(|suite| {
             supported_suites
                 .iter()
@@ -75,9 +76,9 @@ impl ServerConfigs {
         });
         Arc::clone(
             if preferred_suite == Some(&CipherSuite::TLS13_AES_256_GCM_SHA384) {
-                &self.server_order
+                &self.with_server_preference
             } else {
-                &self.client_order
+                &self.with_client_preference
             },
         )
     }
@@ -91,7 +92,7 @@ impl Tls {
         record_bytes: Option<usize>,
     ) -> Result<Self, rustls::Error> {
         let fragment_bytes = record_bytes.map(|bytes| bytes + RECORD_HEADER_BYTES);
-        Ok(Self(Arc::new(RwLock::new(configure(
+        Ok(Self(Arc::new(RwLock::new(build_server_configs(
             certificate,
             fragment_bytes,
         )?))))
@@ -100,8 +101,8 @@ impl Tls {
     /// Presents this certificate from the next handshake on. Earlier sessions are not resumed.
     /// After an error the previous certificate stays.
     pub fn set_certificate(&self, certificate: Arc<CertifiedKey>) -> Result<(), rustls::Error> {
-        let fragment_bytes = self.0.read().client_order.max_fragment_size;
-        let config = configure(certificate, fragment_bytes)?;
+        let fragment_bytes = self.0.read().with_client_preference.max_fragment_size;
+        let config = build_server_configs(certificate, fragment_bytes)?;
         *self.0.write() = config;
         Ok(())
     }
@@ -131,23 +132,24 @@ impl Tls {
             return Err(HandshakeError::Aborted);
         }
         if first_byte != [HANDSHAKE_RECORD] {
-            refuse_plain(stream, connection, stop).await;
+            refuse_plain_http(stream, connection, stop).await;
             return Err(HandshakeError::PlainHttp);
         }
 
         let result = async {
-            let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+            let handshake_start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
             let config = self
                 .0
                 .read()
-                .for_client(start.client_hello().cipher_suites());
-            start.into_stream(config).await
+                .for_client(handshake_start.client_hello().cipher_suites());
+            handshake_start.into_stream(config).await
         }
         .await;
 
         result.map_err(|error| {
             tracing::debug!(%error, "a TLS handshake failed");
-            // Report only TLS errors. A disconnect does not reveal why the client left.
+            // Report only TLS errors to operators. A plain disconnect does not reveal why the
+            // client left.
             let is_tls_error = error
                 .get_ref()
                 .is_some_and(|inner| inner.is::<rustls::Error>());
@@ -160,9 +162,9 @@ impl Tls {
     }
 }
 
-/// TLS 1.3 and 1.2 with rustls' default ciphers, and HTTP/2 before HTTP/1.1. Sessions resume by
-/// ticket, so that millions of returning devices cost no memory here.
-fn configure(
+/// Configures TLS 1.3 and 1.2 with rustls' default ciphers, and prefers HTTP/2 to HTTP/1.1.
+/// Sessions resume by ticket, so that millions of returning devices cost no memory here.
+fn build_server_configs(
     certificate: Arc<CertifiedKey>,
     fragment_bytes: Option<usize>,
 ) -> Result<ServerConfigs, rustls::Error> {
@@ -186,17 +188,17 @@ fn configure(
     // One ticket is enough, because a device has one connection at a time.
     config.send_tls13_tickets = 1;
 
-    let client_order = Arc::new(config.clone());
+    let with_client_preference = Arc::new(config.clone());
     config.ignore_client_order = true;
     Ok(ServerConfigs {
-        client_order,
-        server_order: Arc::new(config),
+        with_client_preference,
+        with_server_preference: Arc::new(config),
     })
 }
 
 /// Sends a short refusal to a client that speaks plain HTTP on this port, and closes the
 /// connection.
-async fn refuse_plain(
+async fn refuse_plain_http(
     stream: TcpStream,
     connection: Arc<OpenConnection>,
     stop: watch::Receiver<bool>,

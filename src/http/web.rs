@@ -1,6 +1,6 @@
-//! Serves the app's web port: static files, the `/app/` handlers, and the redirect to the console's
-//! sign-in. The port is a separate browser origin, and serves neither the console nor `/v1` (ADR
-//! 51).
+//! Serves the web port, on which browsers reach the app (the JavaScript package deployed on the
+//! cluster): its static files, the `/app/` handlers, and the redirect to the console's sign-in. The
+//! port is a separate browser origin, and serves neither the console nor `/v1` (ADR 51).
 
 mod files;
 pub mod sign_in;
@@ -13,8 +13,8 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
-use crate::gate::{self, Gate};
-use crate::problem::{Problem, ProblemNote};
+use crate::gate::{self, AccessMiddleware};
+use crate::problem::{Problem, ProblemSummary};
 use crate::route::accepts_html;
 use crate::{cors, host, path, peer, readiness};
 use ringfort_apps::call::{CallError, WebCaller};
@@ -23,7 +23,7 @@ use ringfort_apps::pages::{Pages, Target};
 use ringfort_features::fleets;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::APP_CALLS;
-use ringfort_proto::resource::{USERS, VISITORS};
+use ringfort_proto::resource::{USERS_LABEL, VISITORS_LABEL};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::outcomes::Outcome;
 
@@ -35,7 +35,7 @@ const READY_PATH: &str = "/_ringfort/ready";
 #[derive(Clone)]
 pub struct PageCsp(pub HeaderValue);
 
-pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
+pub(super) async fn respond(gate: &AccessMiddleware, mut request: Request) -> Response {
     let node = &gate.node;
     if let Err(problem) = host::check(node, &request) {
         return gate::wrong_host_response(problem);
@@ -50,7 +50,7 @@ pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
         .await
         .unwrap_or_else(|problem| {
             count_refusal(node, &request, &problem);
-            sign_in::refuse(node, &request, problem)
+            sign_in::render_refusal(node, &request, problem)
         });
 
     gate::add_security_headers(&mut response, None);
@@ -80,9 +80,9 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
         && !is_shown_in_browser(request);
     if problem.status.is_server_error() || is_api_client_unauthorized {
         let caller_label = if sign_in::authorize(node, request).is_ok() {
-            USERS
+            USERS_LABEL
         } else {
-            VISITORS
+            VISITORS_LABEL
         };
         node.request_outcomes.add(
             &Outcome {
@@ -94,16 +94,16 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     }
 }
 
-async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Problem> {
+async fn dispatch(gate: &AccessMiddleware, request: &mut Request) -> Result<Response, Problem> {
     let node = &gate.node;
     node.control.check_membership()?;
     normalize_path(request)?;
 
     let path = request.uri().path();
     if path == READY_PATH {
-        readiness::check(node)?;
+        readiness::check_ready(node)?;
         if node.web.pages().is_none() {
-            return Err(app_unavailable());
+            return Err(app_unavailable_error());
         }
         return Ok(readiness::READY_BODY.into_response());
     }
@@ -111,8 +111,8 @@ async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Proble
         return Box::pin(sign_in::respond(node, request)).await;
     }
 
-    // For an unknown path, check for a newer app version. The browser may have loaded its page from
-    // a node that switched to that version a moment earlier.
+    // If this node's version of the app lacks the path, check for a newer version. The browser may
+    // have loaded its page from a node that switched to that version a moment earlier.
     let is_navigation = is_navigation(request);
     let has_path = |pages: &Pages| {
         is_handler_path(path) || !matches!(pages.find(path, is_navigation).target, Target::Missing)
@@ -133,23 +133,24 @@ async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Proble
         sign_in::authorize(node, request)?;
     }
     files::respond(request, &lookup, pages.content_security_policy())
-        .inspect(|_| node.web.count_file())
+        .inspect(|_| node.web.count_served_file())
 }
 
 async fn call_handler(
-    gate: &Gate,
+    gate: &AccessMiddleware,
     pages: &Pages,
     request: &mut Request,
 ) -> Result<Response, Problem> {
     let node = &gate.node;
-    let entry = gate.table.find(request.method(), path::APP_PREFIX);
+    let entry = gate.route_table.find(request.method(), path::APP_PREFIX);
     let Some((entry, handler)) = entry.and_then(|entry| Some((entry, entry.route.direct_handler?)))
     else {
-        return Ok(cors::preflight(node, request, HANDLER_METHODS)
-            .unwrap_or_else(|| wrong_method(HANDLER_METHODS)));
+        return Ok(cors::preflight_response(node, request, HANDLER_METHODS)
+            .unwrap_or_else(|| wrong_method_response(HANDLER_METHODS)));
     };
 
-    // The access middleware checks an API token as on any other port.
+    // A request with a token goes to the access middleware, which checks the token as on any other
+    // port. Only device tokens are refused here.
     let token = peer::token(request.headers());
     if token.as_deref().is_some_and(fleets::is_device_token) {
         let detail =
@@ -157,12 +158,12 @@ async fn call_handler(
         return Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail));
     }
     if token.is_none() {
-        let (mut caller, web_caller) = identify(node, pages, request)?;
+        let (mut caller, web_caller) = identify_web_caller(node, pages, request)?;
         match node.web.admit_call(&web_caller).await {
             Ok(caller_quota) => caller.share = Some(caller_quota),
             Err(wait_s) => {
                 Box::pin(tokio::time::sleep(gate::RATE_LIMIT_DELAY)).await;
-                return Err(too_many_calls(wait_s));
+                return Err(too_many_calls_error(wait_s));
             }
         }
         request.extensions_mut().insert(caller);
@@ -175,15 +176,16 @@ async fn call_handler(
     let needs_error_page =
         is_shown_in_browser(request) && !request.headers().contains_key(header::AUTHORIZATION);
     let mut response = gate
-        .enter_directly(entry, std::mem::take(request), handler)
+        .handle_without_router(entry, std::mem::take(request), handler)
         .await;
 
-    if needs_error_page && let Some(ProblemNote { code, detail, .. }) = response.extensions().get()
+    if needs_error_page
+        && let Some(ProblemSummary { code, detail, .. }) = response.extensions().get()
     {
-        let (page, body) =
+        let (page_head, body) =
             sign_in::render_notice(&Problem::new(response.status(), code, detail.clone()), None)
                 .into_parts();
-        response.headers_mut().extend(page.headers);
+        response.headers_mut().extend(page_head.headers);
         *response.body_mut() = body;
     }
     Ok(response)
@@ -191,11 +193,15 @@ async fn call_handler(
 
 /// Identifies the signed-in user. On a public path, a request that is not authorized as a user,
 /// such as a webhook or a cross-site form post, counts as an anonymous visitor.
-fn identify(node: &Node, pages: &Pages, request: &Request) -> Result<(Caller, WebCaller), Problem> {
+fn identify_web_caller(
+    node: &Node,
+    pages: &Pages,
+    request: &Request,
+) -> Result<(Caller, WebCaller), Problem> {
     match sign_in::authorize(node, request) {
         Ok(caller) => {
             let user = WebCaller::user(&node.control.state(), &caller.name)
-                .ok_or_else(sign_in::sign_in_required)?;
+                .ok_or_else(sign_in::sign_in_required_error)?;
             Ok((caller, user))
         }
         Err(_) if pages.is_public(request.uri().path()) => {
@@ -212,12 +218,12 @@ fn identify(node: &Node, pages: &Pages, request: &Request) -> Result<(Caller, We
 }
 
 fn normalize_path(request: &mut Request) -> Result<(), Problem> {
-    let invalid = || {
+    let invalid_path_error = || {
         let detail =
             "this path has `.`, `..`, `//`, a backslash, a control character or an invalid escape";
         Problem::bad_request("bad_path", detail)
     };
-    let Cow::Owned(path) = normalize(request.uri().path()).ok_or_else(invalid)? else {
+    let Cow::Owned(path) = normalize(request.uri().path()).ok_or_else(invalid_path_error)? else {
         return Ok(());
     };
 
@@ -225,9 +231,9 @@ fn normalize_path(request: &mut Request) -> Result<(), Problem> {
     parts.path_and_query = Some(
         with_query(path, request.uri())
             .parse()
-            .map_err(|_too_long| invalid())?,
+            .map_err(|_too_long| invalid_path_error())?,
     );
-    *request.uri_mut() = Uri::from_parts(parts).map_err(|_incomplete| invalid())?;
+    *request.uri_mut() = Uri::from_parts(parts).map_err(|_incomplete| invalid_path_error())?;
     Ok(())
 }
 
@@ -266,7 +272,7 @@ fn remove_body(response: &mut Response) {
     }
 }
 
-fn wrong_method(allowed_methods: &'static str) -> Response {
+fn wrong_method_response(allowed_methods: &'static str) -> Response {
     let detail = format!("this path takes {allowed_methods}; nothing was changed");
     (
         [(header::ALLOW, allowed_methods)],
@@ -275,7 +281,7 @@ fn wrong_method(allowed_methods: &'static str) -> Response {
         .into_response()
 }
 
-fn too_many_calls(wait_s: u64) -> Problem {
+fn too_many_calls_error(wait_s: u64) -> Problem {
     let detail = format!(
         "a user or visitor may make {} calls a second; nothing was changed",
         ringfort_apps::web::CALLS_PER_SECOND
@@ -295,12 +301,12 @@ fn pages_error_to_problem(error: &CallError) -> Problem {
             "this cluster has no app with web pages",
         );
     }
-    app_unavailable()
+    app_unavailable_error()
 }
 
-fn app_unavailable() -> Problem {
+fn app_unavailable_error() -> Problem {
     let detail = "the app does not run on this machine yet; nothing was changed; try again";
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, "app_unavailable", detail)
-        .outcome("failed")
-        .retry_after(1)
+        .with_outcome("failed")
+        .with_retry_after(1)
 }

@@ -1,20 +1,21 @@
-//! Periodically checks in with the vendor: sends a summary of the cluster's health by HTTP or mail,
-//! or reads the vendor's list of releases. One machine does this for the whole cluster.
+//! Periodically checks in with the vendor. A check-in sends a summary of the cluster's health to
+//! the vendor's monitoring server (the hub) or by mail. A cluster without a hub reads the vendor's
+//! list of releases instead. One machine does this for the whole cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::ledger::{Route, has_vendor_route};
+use crate::ledger::{CheckInChannel, has_check_in_channel};
 use crate::{Hub, ledger};
 use ringfort_base::{release, time};
 use ringfort_diagnostics::summary::{CheckInDetails, RequestOutcome, Summary};
 use ringfort_diagnostics::verdict;
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::hub::schedule::{Pace, Schedule};
+use ringfort_proto::hub::schedule::{Intervals, Schedule};
 use ringfort_proto::hub::{
-    BundleRequest, Consent, HubCommand, HubResponse, News, Offer, OfferKind, VersionId,
+    Announcements, BundleRequest, Consent, HubCommand, HubResponse, Offer, OfferKind, VersionId,
 };
 use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::caller::Caller;
@@ -25,15 +26,15 @@ use ringfort_runtime::vendor::error::VendorError;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Wake, Worker};
 
-const TICK: Duration = Duration::from_secs(2);
+const TICK_INTERVAL: Duration = Duration::from_secs(2);
 /// A starting machine waits this long for its peers, or it would report them as down.
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// The least time before a change causes an early check-in with the server.
+/// A change triggers a check-in with the server ahead of schedule, but at most this often.
 const SERVER_INTERVAL_MIN_MS: u64 = 60_000;
-/// The least time before a new alarm causes an early mail.
+/// A new alarm triggers a mail ahead of schedule, but at most this often.
 const MAIL_INTERVAL_MIN_MS: u64 = 3_600_000;
-/// The delay after a start before the first mail and the first read of the release list, so that
-/// frequent restarts do not multiply them.
+/// The delay after a start before the first mail and the first read of the release list, so that a
+/// machine that restarts often does not repeat them each time.
 const STARTUP_DELAY_MS: u64 = 10 * 60_000;
 
 /// Why a check-in has failed.
@@ -49,12 +50,12 @@ pub(crate) enum CheckInError {
 
 /// The values that trigger an early check-in when they change.
 #[derive(PartialEq, Eq)]
-struct WatchedState {
+struct CheckInTriggers {
     alarms: BTreeSet<Code>,
     machines_up: usize,
     app_revision: u64,
     release: Option<String>,
-    rolled_back: Vec<VersionId>,
+    rolled_back_versions: Vec<VersionId>,
     details: CheckInDetails,
 }
 
@@ -64,7 +65,7 @@ pub struct CheckInLoopState {
     started_at: Instant,
     /// The schedule for contacting the hub, or else for reading the list of releases.
     server_schedule: Schedule,
-    last_reported: Option<WatchedState>,
+    last_reported_triggers: Option<CheckInTriggers>,
     mail_schedule: Schedule,
     mailed_alarms: BTreeSet<Code>,
     /// The delay of the first mail, and of the first read of the release list.
@@ -75,7 +76,7 @@ impl Hub {
     /// The summary as a check-in would send it now.
     pub async fn summary(&self) -> Summary {
         Summary {
-            check_in: Some(self.details()),
+            check_in: Some(self.check_in_details()),
             ..self.summaries.collect().await
         }
     }
@@ -84,52 +85,56 @@ impl Hub {
     /// [`Self::view`] has the result.
     pub async fn check_in_now(&self) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
-        self.control.state().check_not_copy()?;
-        self.configuration.change_machine(|_| {});
+        self.control.state().check_not_restored_copy()?;
+        // The empty change recomputes the settings from the cluster's latest state.
+        self.configuration.change_machine_config(|_| {});
         let settings = self.configuration.current();
-        if !has_vendor_route(&settings) {
+        if !has_check_in_channel(&settings) {
             return Err(NodeError::conflict(
                 "neither `hub_url` nor `update_url` is set",
             ));
         }
 
         let mail_result = self.mail_summary(&settings).await;
-        let result = mail_result.and(self.refresh(&settings).await);
-        result.map_err(|why| NodeError::Unsuitable(format!("the check-in failed: {why}")))
+        let result = mail_result.and(self.refresh_from_vendor(&settings).await);
+        result.map_err(|error| NodeError::Unprocessable(format!("the check-in failed: {error}")))
     }
 
     /// Fetches the current bundle request and offers from the hub, or else from the list of
-    /// releases. `installs_now` is false, so that the hub does not choose this site as the canary
-    /// for a new version.
-    pub(crate) async fn refresh(&self, settings: &Settings) -> Result<(), CheckInError> {
+    /// releases. The check-in reports that this cluster will not install anything now, so that the
+    /// hub does not choose it as the canary (the first installer) of a new version.
+    pub(crate) async fn refresh_from_vendor(
+        &self,
+        settings: &Settings,
+    ) -> Result<(), CheckInError> {
         let details = CheckInDetails {
             installs_now: false,
-            ..self.details()
+            ..self.check_in_details()
         };
         let result = self.contact_server(settings, details).await;
-        if settings.hub.client.is_some() || settings.vendor.is_some() {
-            self.ledger.record_check_in(Route::Server, &result);
+        if settings.hub.client.is_some() || settings.update_server.is_some() {
+            self.ledger.record_check_in(CheckInChannel::Server, &result);
         }
         result.map(drop)
     }
 
-    /// Fetches the offers that may be installed automatically in the update window. Without
-    /// `installs_now`, the hub could also offer a version that another site is still testing as the
-    /// canary.
-    pub(crate) async fn refresh_for_window(&self) -> Result<Vec<Offer>, CheckInError> {
+    /// Fetches the offers that may be installed automatically in the update window (the configured
+    /// maintenance hours). The check-in reports `installs_now`, so that the hub holds back a
+    /// version that another cluster is still testing as the canary.
+    pub(crate) async fn fetch_installable_offers(&self) -> Result<Vec<Offer>, CheckInError> {
         let settings = self.configuration.current();
         let details = CheckInDetails {
             installs_now: true,
-            ..self.details()
+            ..self.check_in_details()
         };
         self.contact_server(&settings, details).await
     }
 
     /// Saves the commands and audit entries that were held locally while the cluster had no
     /// majority.
-    async fn save(&self) {
-        self.ledger.save().await;
-        self.bundles.audit_earlier_steps().await;
+    async fn save_uncommitted(&self) {
+        self.ledger.commit_unsaved_commands().await;
+        self.bundles.audit_oldest_pending_step().await;
     }
 
     /// Whether this machine checks in for the cluster. The first live member does. While its
@@ -137,7 +142,7 @@ impl Hub {
     fn checks_in_for_cluster(&self) -> bool {
         let live_members = self.cluster.live_members();
         let state = self.control.state();
-        let has_reached_all = state
+        let are_all_members_up = state
             .members
             .keys()
             .all(|node| state.member(*node).is_none() || live_members.contains(node));
@@ -145,91 +150,100 @@ impl Hub {
         let mut earlier_members = live_members
             .iter()
             .take_while(|node| **node != self.cluster.identity.node);
-        (has_reached_all || self.cluster.started_at.elapsed() >= PEER_WAIT_TIMEOUT)
+        (are_all_members_up || self.cluster.started_at.elapsed() >= PEER_WAIT_TIMEOUT)
             && self.control.check_membership().is_ok()
             && earlier_members.all(|node| self.cluster.has_alarm(*node, Code::CheckInFailing))
     }
 
     /// Mails the summary and contacts the server, each if its schedule is due.
-    async fn check_in_if_due(self: &Arc<Self>, timers: &mut CheckInLoopState, started_at: Instant) {
+    async fn check_in_if_due(
+        self: &Arc<Self>,
+        loop_state: &mut CheckInLoopState,
+        started_at: Instant,
+    ) {
         let now_ms = || time::millis(started_at.elapsed());
         let settings = self.configuration.current();
         let every_ms = time::millis(settings.hub.check_in_interval);
-        let current_state = self.watched_state();
+        let triggers = self.current_triggers();
 
         // A manual check-in by an admin may have failed or succeeded since the last tick, so bring
         // the retry schedule up to date.
         let mail_failure = self.ledger.last_check_in().mail_failure;
-        if mail_failure.is_some() != timers.mail_schedule.is_failing() {
-            timers
+        if mail_failure.is_some() != loop_state.mail_schedule.is_failing() {
+            loop_state
                 .mail_schedule
-                .record(&mail_failure.map_or(Ok(()), Err), now_ms());
+                .record_contact(&mail_failure.map_or(Ok(()), Err), now_ms());
         }
 
-        let pace = Pace {
+        let pace = Intervals {
             every_ms,
-            initial_delay_ms: timers.startup_delay_ms,
+            initial_delay_ms: loop_state.startup_delay_ms,
             min_gap_ms: MAIL_INTERVAL_MIN_MS,
         };
-        let has_new_alarm = !current_state.alarms.is_subset(&timers.mailed_alarms);
+        let has_new_alarm = !triggers.alarms.is_subset(&loop_state.mailed_alarms);
         if settings.hub.mail_to.is_some()
-            && timers.mail_schedule.is_due(pace, has_new_alarm, now_ms())
+            && loop_state
+                .mail_schedule
+                .is_due(pace, has_new_alarm, now_ms())
         {
             let result = self.mail_summary(&settings).await;
-            timers.mail_schedule.record(&result, now_ms());
-            timers.mailed_alarms.clone_from(&current_state.alarms);
+            loop_state.mail_schedule.record_contact(&result, now_ms());
+            loop_state.mailed_alarms.clone_from(&triggers.alarms);
         }
 
         // The hub gets an early check-in after any change. The release list is read early only when
         // the update window opens.
-        let installs_now = current_state.details.installs_now;
-        let (first_ms, has_changed) = match (&settings.hub.client, &settings.vendor) {
-            (Some(_), _) => (
-                0,
-                timers.last_reported.as_ref() != Some(&current_state)
-                    || self.has_reported_failing.load(Ordering::Relaxed),
-            ),
-            (None, Some(_)) => (
-                timers.startup_delay_ms,
-                installs_now
-                    && timers
-                        .last_reported
-                        .as_ref()
-                        .is_none_or(|reported_state| !reported_state.details.installs_now),
-            ),
-            (None, None) => return,
-        };
-        let pace = Pace {
+        let installs_now = triggers.details.installs_now;
+        let (initial_delay_ms, has_changed) =
+            match (&settings.hub.client, &settings.update_server) {
+                (Some(_), _) => (
+                    0,
+                    loop_state.last_reported_triggers.as_ref() != Some(&triggers)
+                        || self.has_reported_failing.load(Ordering::Relaxed),
+                ),
+                (None, Some(_)) => (
+                    loop_state.startup_delay_ms,
+                    installs_now
+                        && loop_state.last_reported_triggers.as_ref().is_none_or(
+                            |reported_triggers| !reported_triggers.details.installs_now,
+                        ),
+                ),
+                (None, None) => return,
+            };
+        let pace = Intervals {
             every_ms,
-            initial_delay_ms: first_ms,
+            initial_delay_ms,
             min_gap_ms: SERVER_INTERVAL_MIN_MS,
         };
-        if !timers.server_schedule.is_due(pace, has_changed, now_ms()) {
+        if !loop_state
+            .server_schedule
+            .is_due(pace, has_changed, now_ms())
+        {
             if settings.hub.client.is_none() && !installs_now {
-                timers.last_reported = None;
+                loop_state.last_reported_triggers = None;
             }
             return;
         }
 
         let result = self
-            .contact_server(&settings, current_state.details.clone())
+            .contact_server(&settings, triggers.details.clone())
             .await;
-        timers.server_schedule.record(&result, now_ms());
-        let skipped_offers = current_state.details.skipped.clone();
-        timers.last_reported = Some(current_state);
-        self.ledger.record_check_in(Route::Server, &result);
+        loop_state.server_schedule.record_contact(&result, now_ms());
+        let skipped_offers = triggers.details.skipped.clone();
+        loop_state.last_reported_triggers = Some(triggers);
+        self.ledger.record_check_in(CheckInChannel::Server, &result);
 
         if let Ok(mut offers) = result {
-            // The hub sends an offer that this site has skipped only so that the console can
-            // display it. It has not chosen this site as the canary, so do not install the offer.
+            // Drop the offers that this cluster has reported as skipped. The hub returns them only
+            // for display in the console, and has not cleared them for installation here.
             offers.retain(|offer| installs_now && !skipped_offers.contains(&offer.id));
-            self.act_in_background(offers);
+            self.spawn_automatic_actions(offers);
         }
     }
 
     /// Installs offers and answers bundle requests in a separate task, because a transfer can take
     /// an hour and the check-ins must continue meanwhile.
-    fn act_in_background(self: &Arc<Self>, offers: Vec<Offer>) {
+    fn spawn_automatic_actions(self: &Arc<Self>, offers: Vec<Offer>) {
         let Ok(acting_guard) = Arc::clone(&self.automatic_action_lock).try_lock_owned() else {
             return;
         };
@@ -239,24 +253,24 @@ impl Hub {
             let _acting_guard = acting_guard;
             // Install first, because the vendor may withdraw an offer soon after its response.
             Box::pin(this.install_automatically(&offers)).await;
-            Box::pin(this.decide_automatically()).await;
+            Box::pin(this.answer_request_automatically()).await;
         });
     }
 
-    fn watched_state(&self) -> WatchedState {
+    fn current_triggers(&self) -> CheckInTriggers {
         let state = self.control.state();
-        WatchedState {
+        CheckInTriggers {
             alarms: self.alarms.list().iter().map(|alarm| alarm.code).collect(),
             machines_up: self.cluster.reachable_nodes().len(),
             app_revision: state.sections.app.revision,
             release: state.running_version(OfferKind::Release).map(str::to_owned),
-            rolled_back: state.rolled_back_versions(),
-            details: self.details(),
+            rolled_back_versions: state.rolled_back_versions(),
+            details: self.check_in_details(),
         }
     }
 
-    fn details(&self) -> CheckInDetails {
-        let now_ms = self.cluster.time_ms();
+    fn check_in_details(&self) -> CheckInDetails {
+        let now_ms = self.cluster.earliest_time_ms();
         let state = self.ledger.state();
         let requests = state.requests.iter().map(|record| RequestOutcome {
             id: record.request.id.clone(),
@@ -264,9 +278,9 @@ impl Hub {
         });
 
         CheckInDetails {
-            consent: self.configuration.current().hub.consent,
+            consent: self.configuration.current().hub.bundle_consent,
             requests: requests.collect(),
-            installs_now: self.window_obstacle().is_none() && self.may_try_install(),
+            installs_now: self.automatic_install_blocker().is_none() && self.may_try_install(),
             skipped: state
                 .offers
                 .iter()
@@ -292,13 +306,13 @@ impl Hub {
         let Some(recipient) = &settings.hub.mail_to else {
             return Ok(());
         };
-        let sending = async {
-            let summary = self.encode_summary(self.details()).await?;
+        let send_mail = async {
+            let summary = self.encode_summary(self.check_in_details()).await?;
             self.mailer.mail_summary(recipient, summary).await
         };
 
-        let result = sending.await.map_err(CheckInError::Node);
-        self.ledger.record_check_in(Route::Mail, &result);
+        let result = send_mail.await.map_err(CheckInError::Node);
+        self.ledger.record_check_in(CheckInChannel::Mail, &result);
         result
     }
 
@@ -309,11 +323,11 @@ impl Hub {
         settings: &Settings,
         details: CheckInDetails,
     ) -> Result<Vec<Offer>, CheckInError> {
-        let _checking_in = self.check_in_lock.lock().await;
-        let origin = ledger::origin(settings);
+        let _check_in_guard = self.check_in_lock.lock().await;
+        let origin = ledger::vendor_server_origin(settings);
 
         let request: Box<dyn FnOnce() -> Result<HubResponse, CheckInError> + Send> =
-            match (settings.hub.client.clone(), settings.vendor.clone()) {
+            match (settings.hub.client.clone(), settings.update_server.clone()) {
                 (Some(client), _) => {
                     let summary = self.encode_summary(details).await?;
                     Box::new(move || Ok(client.check_in(summary)?))
@@ -346,14 +360,20 @@ impl Hub {
             .ledger
             .apply(HubCommand::Receive {
                 response,
-                at_ms: self.cluster.time_ms(),
+                at_ms: self.cluster.earliest_time_ms(),
             })
             .await;
-        self.announce(news, settings).await;
+        self.notify_admins(news, settings).await;
         Ok(offers)
     }
 
-    async fn announce(&self, News { request, offers }: News, settings: &Settings) {
+    /// Mails the admins about a new bundle request and about new offers. The request is also
+    /// written to the audit log.
+    async fn notify_admins(
+        &self,
+        Announcements { request, offers }: Announcements,
+        settings: &Settings,
+    ) {
         let mut notices = Vec::new();
         if let Some(BundleRequest { id, reason }) = request {
             let audit_text = format!(
@@ -361,10 +381,10 @@ impl Hub {
                 mark_private(&reason)
             );
             self.bundles
-                .note_bundle(&Caller::local_named("the vendor's hub"), audit_text)
+                .audit_step(&Caller::local_named("the vendor's hub"), audit_text)
                 .await;
 
-            let next_step = match (settings.hub.consent, &settings.support.key) {
+            let next_step = match (settings.hub.bundle_consent, &settings.support.key) {
                 (Consent::Never, _) => "It is declined, because `hub_bundles` is `never`.",
                 (Consent::Always, Some(_)) => {
                     "`hub_bundles` is `always`, so up to four a day are sent without you."
@@ -402,17 +422,18 @@ impl Hub {
     }
 }
 
-/// Whether both settings send check-ins by the same route. If not, the schedules are reset, so that
-/// the check-in after an admin's fix does not wait for a backoff.
-fn is_same_route(old_settings: &Settings, new_settings: &Settings) -> bool {
+/// Whether the old and the new settings send check-ins to the same destinations in the same way. If
+/// not, the schedules are reset, so that the check-in after an admin's fix does not wait for a
+/// backoff.
+fn has_same_destinations(old_settings: &Settings, new_settings: &Settings) -> bool {
     (
         &old_settings.hub.client,
         &old_settings.hub.mail_to,
-        &old_settings.vendor,
+        &old_settings.update_server,
     ) == (
         &new_settings.hub.client,
         &new_settings.hub.mail_to,
-        &new_settings.vendor,
+        &new_settings.update_server,
     ) && (old_settings.hub.mail_to.is_none() || old_settings.mail == new_settings.mail)
 }
 
@@ -423,30 +444,30 @@ impl Worker<Option<CheckInLoopState>> for Hub {
         let settings = self.configuration.current();
         if loop_state.is_none() {
             self.ledger.clear_alarm();
-            if !has_vendor_route(&settings) {
+            if !has_check_in_channel(&settings) {
                 return Wake::SettingsChange;
             }
         }
-        let timers = loop_state.get_or_insert_with(|| CheckInLoopState {
+        let current_loop = loop_state.get_or_insert_with(|| CheckInLoopState {
             settings,
             started_at: time::mono(),
             server_schedule: Schedule::new(0),
-            last_reported: None,
+            last_reported_triggers: None,
             mail_schedule: Schedule::new(0),
             mailed_alarms: [].into(),
             startup_delay_ms: STARTUP_DELAY_MS
                 .saturating_sub(time::millis(self.cluster.started_at.elapsed())),
         });
 
-        self.save().await;
+        self.save_uncommitted().await;
         if self.checks_in_for_cluster()
-            && is_same_route(&timers.settings, &self.configuration.current())
+            && has_same_destinations(&current_loop.settings, &self.configuration.current())
         {
-            let started_at = timers.started_at;
-            Box::pin(self.check_in_if_due(timers, started_at)).await;
+            let started_at = current_loop.started_at;
+            Box::pin(self.check_in_if_due(current_loop, started_at)).await;
         } else {
             *loop_state = None;
         }
-        Wake::Tick(TICK)
+        Wake::Tick(TICK_INTERVAL)
     }
 }

@@ -1,6 +1,7 @@
-//! Holds the vendor's bundle requests and update offers, and the result of this machine's last
-//! check-in. Support is needed most when the cluster has no majority, so a change that the control
-//! group (Raft) cannot commit stays in memory until it can be committed.
+//! Holds the vendor's requests for diagnostics bundles, its update offers, and the result of this
+//! machine's last check-in (the periodic contact with the vendor). Requests and offers are
+//! replicated by Raft. But support is needed most when the cluster has no majority, so a change
+//! that Raft cannot commit takes effect locally, and stays in memory until it can be committed.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::Command;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
-use ringfort_proto::hub::{HubCommand, HubState, News, Offer};
+use ringfort_proto::hub::{Announcements, HubCommand, HubState, Offer};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
@@ -28,12 +29,12 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The limit on unsaved commands. It is twice what a day of bundle requests and their decisions
-/// needs.
-const UNSAVED_MAX: usize = 64;
+/// The most commands that may wait in memory for a Raft commit. It is twice what a day of bundle
+/// requests and their decisions needs.
+const UNSAVED_COMMANDS_MAX: usize = 64;
 /// Check-ins must fail for this many intervals to raise the alarm. A brief outage at the vendor
 /// should not alarm the site's operators.
-const ALARM_INTERVALS: u32 = 4;
+const FAILED_INTERVALS_BEFORE_ALARM: u32 = 4;
 
 /// A machine's last check-in. It travels between nodes as JSON.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -42,12 +43,14 @@ pub struct LastCheckIn {
     pub(crate) machine: String,
     /// The server and the mail address to which this record applies.
     origin: String,
+    /// The time of the last attempt.
     pub(crate) at_ms: Option<u64>,
+    /// The time of the last success.
     pub(crate) succeeded_ms: Option<u64>,
     /// The error of the last check-in with the server, or else the error of the last mail.
     pub(crate) failure: Option<String>,
     /// The error of the last mail. It is separate from `server_failure`, because a site may use
-    /// both routes, and the success of one must not hide the failure of the other.
+    /// both the server and mail, and the success of one must not hide the failure of the other.
     #[serde(skip)]
     pub(crate) mail_failure: Option<String>,
     #[serde(skip)]
@@ -58,10 +61,10 @@ pub struct LastCheckIn {
     pub(crate) refusals: Vec<OfferRefusal>,
 }
 
-/// How a site contacts its vendor.
+/// How a site (a customer's cluster) contacts its vendor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Route {
-    /// The hub, or the list of releases.
+pub(crate) enum CheckInChannel {
+    /// By HTTP, to the hub (the vendor's monitoring server) or to the vendor's list of releases.
     Server,
     Mail,
 }
@@ -85,22 +88,22 @@ pub struct Ledger {
     save_lock: tokio::sync::Mutex<()>,
     last_record: Mutex<LastCheckIn>,
     failing_since: Mutex<Option<Instant>>,
-    check_ins: AtomicU64,
-    failures: AtomicU64,
+    check_in_count: AtomicU64,
+    failure_count: AtomicU64,
 }
 
-/// Whether the site checks in with its vendor by any route.
-pub(crate) fn has_vendor_route(settings: &Settings) -> bool {
-    settings.hub.sends_summaries() || settings.vendor.is_some()
+/// Whether the site checks in with its vendor at all, by HTTP or by mail.
+pub(crate) fn has_check_in_channel(settings: &Settings) -> bool {
+    settings.hub.sends_summaries() || settings.update_server.is_some()
 }
 
 /// Identifies the server from which bundle requests and offers come. Empty if the site has none.
-pub(crate) fn origin(settings: &Settings) -> String {
+pub(crate) fn vendor_server_origin(settings: &Settings) -> String {
     let release_list_origin = || {
         settings
-            .vendor
+            .update_server
             .as_ref()
-            .map(|list| ringfort_base::redact::addresses(&list.url))
+            .map(|list| ringfort_base::redact::without_credentials(&list.url))
     };
     settings
         .hub
@@ -121,16 +124,16 @@ impl Ledger {
             save_lock: tokio::sync::Mutex::default(),
             last_record: Mutex::default(),
             failing_since: Mutex::default(),
-            check_ins: AtomicU64::new(0),
-            failures: AtomicU64::new(0),
+            check_in_count: AtomicU64::new(0),
+            failure_count: AtomicU64::new(0),
         }
     }
 
-    /// The state with this machine's unsaved changes. Requests and offers from a server that is no
-    /// longer configured have no effect.
+    /// Returns the replicated state with this machine's unsaved changes applied. If its requests
+    /// and offers came from a server that is no longer configured, they are treated as withdrawn.
     pub(crate) fn state(&self) -> HubState {
-        let mut state = self.stored_and_unsaved();
-        if state.origin != origin(&self.configuration.current()) {
+        let mut state = self.state_with_unsaved_commands();
+        if state.origin != vendor_server_origin(&self.configuration.current()) {
             state.apply(HubCommand::Receive {
                 response: Default::default(),
                 at_ms: 0,
@@ -140,24 +143,24 @@ impl Ledger {
     }
 
     /// Applies a command at once on this machine, and on all others as soon as possible.
-    pub(crate) async fn apply(&self, command: HubCommand) -> News {
-        let before = self.stored_and_unsaved();
-        let mut after = before.clone();
-        let news = after.apply(command.clone());
+    pub(crate) async fn apply(&self, command: HubCommand) -> Announcements {
+        let state_before = self.state_with_unsaved_commands();
+        let mut state_after = state_before.clone();
+        let news = state_after.apply(command.clone());
 
-        if after != before {
+        if state_after != state_before {
             let mut unsaved_commands = self.unsaved_commands.lock();
-            if unsaved_commands.len() == UNSAVED_MAX {
+            if unsaved_commands.len() == UNSAVED_COMMANDS_MAX {
                 unsaved_commands.remove(0);
             }
             unsaved_commands.push(command);
         }
-        self.save().await;
+        self.commit_unsaved_commands().await;
         news
     }
 
-    /// Proposes the unsaved commands to the control group in order, and stops at the first failure.
-    pub(crate) async fn save(&self) {
+    /// Proposes the unsaved commands to Raft in order, and stops at the first failure.
+    pub(crate) async fn commit_unsaved_commands(&self) {
         let _save_guard = self.save_lock.lock().await;
         loop {
             let Some(command) = self.unsaved_commands.lock().first().cloned() else {
@@ -165,7 +168,7 @@ impl Ledger {
             };
             let proposal = tokio::time::timeout(
                 SAVE_TIMEOUT,
-                self.control.group.propose(Command::Hub(command.clone())),
+                self.control.raft.propose(Command::Hub(command.clone())),
             );
             if !matches!(proposal.await, Ok(Ok(_))) {
                 return;
@@ -183,25 +186,29 @@ impl Ledger {
     }
 
     /// Collects the last check-in of each machine that responds, beginning with this one.
-    pub(crate) async fn last_check_ins(&self) -> (Vec<LastCheckIn>, Vec<Unanswered>) {
+    pub(crate) async fn collect_last_check_ins(&self) -> (Vec<LastCheckIn>, Vec<Unanswered>) {
         self.cluster
-            .ask_all(DiagnosisQuery::CheckIn, DIAGNOSIS_TIMEOUT, async {
+            .ask_all(DiagnosisQuery::LastCheckIn, DIAGNOSIS_TIMEOUT, async {
                 self.last_check_in()
             })
             .await
     }
 
-    pub(crate) fn record_check_in<T>(&self, route: Route, result: &Result<T, impl Display>) {
+    pub(crate) fn record_check_in<T>(
+        &self,
+        channel: CheckInChannel,
+        result: &Result<T, impl Display>,
+    ) {
         let failure = result.as_ref().err().map(ToString::to_string);
         let now_ms = WallTime::now().as_millis();
-        self.check_ins.fetch_add(1, Ordering::Relaxed);
-        self.failures
+        self.check_in_count.fetch_add(1, Ordering::Relaxed);
+        self.failure_count
             .fetch_add(failure.is_some().into(), Ordering::Relaxed);
 
         let has_failed = self.update_last_check_in(|last_record| {
-            let recorded_failure = match route {
-                Route::Server => &mut last_record.server_failure,
-                Route::Mail => &mut last_record.mail_failure,
+            let recorded_failure = match channel {
+                CheckInChannel::Server => &mut last_record.server_failure,
+                CheckInChannel::Mail => &mut last_record.mail_failure,
             };
             if let Some(why) = &failure {
                 worker::record_error(why);
@@ -226,18 +233,19 @@ impl Ledger {
         *since = has_failed.then(|| since.unwrap_or_else(time::mono));
     }
 
-    /// Ends the alarm of a machine that no longer checks in.
+    /// Clears the alarm about failing check-ins. It is called when this machine's check-in loop
+    /// stops or starts over.
     pub(crate) fn clear_alarm(&self) {
         *self.failing_since.lock() = None;
     }
 
-    /// Changes this machine's record. The record is reset first if the server or the mail address
-    /// has changed.
+    /// Changes the record of this machine's last check-in. The record is reset first if the server
+    /// or the mail address has changed.
     pub(crate) fn update_last_check_in<T>(&self, change: impl FnOnce(&mut LastCheckIn) -> T) -> T {
         let settings = self.configuration.current();
         let origin = format!(
             "{} {}",
-            origin(&settings),
+            vendor_server_origin(&settings),
             settings.hub.mail_to.as_deref().unwrap_or_default()
         );
 
@@ -252,7 +260,7 @@ impl Ledger {
         change(&mut last_record)
     }
 
-    fn stored_and_unsaved(&self) -> HubState {
+    fn state_with_unsaved_commands(&self) -> HubState {
         // Read the unsaved commands before the stored state, so that a command that is being saved
         // is in at least one of the two.
         let unsaved_commands = self.unsaved_commands.lock().clone();
@@ -270,12 +278,12 @@ impl Subsystem for Ledger {
             (
                 "ringfort_check_ins_total",
                 "Check-ins with the vendor that this machine has tried.",
-                &self.check_ins,
+                &self.check_in_count,
             ),
             (
                 "ringfort_check_in_failures_total",
                 "Those that failed.",
-                &self.failures,
+                &self.failure_count,
             ),
         ]
         .map(|(name, help, value)| Gauge {
@@ -290,8 +298,8 @@ impl Subsystem for Ledger {
         let Some(since) = *self.failing_since.lock() else {
             return Vec::new();
         };
-        let has_failed_long_enough =
-            since.elapsed() >= self.configuration.current().hub.check_in_interval * ALARM_INTERVALS;
+        let has_failed_long_enough = since.elapsed()
+            >= self.configuration.current().hub.check_in_interval * FAILED_INTERVALS_BEFORE_ALARM;
 
         let remedy = "Devices and data are not affected. Fix the cause or tell your vendor, then run `ringfort hub check-in`.";
         let finding = |why| {
@@ -318,8 +326,8 @@ impl Subsystem for Ledger {
                 json!({ "machine": last_record.machine, "at": last_record.at_ms.map(time::rfc3339), "failure": last_record.failure,
                     "problem": last_record.upload_failure, "refused": Vec::from_iter(refused_offers) })
             };
-            json!({ "machines": Vec::from_iter(self.last_check_ins().await.0.into_iter().map(describe)) })
+            json!({ "machines": Vec::from_iter(self.collect_last_check_ins().await.0.into_iter().map(describe)) })
         };
-        has_vendor_route(&settings).then(|| BundlePart::of_all_machines("check-ins", document))
+        has_check_in_channel(&settings).then(|| BundlePart::of_all_machines("check-ins", document))
     }
 }

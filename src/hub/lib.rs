@@ -1,6 +1,7 @@
-//! The client for the hub, a server with which a vendor monitors its customers' clusters (sites).
-//! A site checks in with a summary of its health, and receives requests for diagnostics bundles and
-//! offers of new versions (ADR 52). `proto::hub` has the rules, and `runtime::hub` the HTTP client.
+//! The client for the hub, a server with which a vendor monitors its customers' clusters (sites). A
+//! site checks in with a summary of its health, and receives requests for diagnostics bundles and
+//! offers of new versions (ADR 52). `proto::hub` has the replicated state and its transitions, and
+//! `runtime::hub` the HTTP client.
 //!
 //! Invariants:
 //! - A bundle is sent only after an admin's decision, or with the setting `hub_bundles = always`.
@@ -25,22 +26,25 @@ use ringfort_apps::deploy::Deployments;
 use ringfort_diagnostics::alarms::Alarms;
 use ringfort_diagnostics::bundle::Bundles;
 use ringfort_diagnostics::notifications::mail::Mailer;
-use ringfort_diagnostics::summary::Summaries;
+use ringfort_diagnostics::summary::SummaryCollector;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Configuration;
 
-/// Checks in with the vendor, and acts on its requests and offers.
+/// The site's client for the hub. It checks in with the vendor, and acts on the vendor's requests
+/// and offers.
 pub struct Hub {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
+    /// Holds the vendor's requests and offers, and the result of the last check-in.
     pub ledger: Arc<Ledger>,
     alarms: Arc<Alarms>,
-    summaries: Arc<Summaries>,
+    /// Collects the health summaries that check-ins send.
+    summaries: Arc<SummaryCollector>,
     bundles: Arc<Bundles>,
     mailer: Arc<Mailer>,
     updates: Arc<Updates>,
@@ -49,17 +53,18 @@ pub struct Hub {
     check_in_lock: tokio::sync::Mutex<()>,
     /// Held while a bundle is uploaded for a request, so that a double click does not send two
     /// bundles.
-    decision_lock: tokio::sync::Mutex<()>,
+    bundle_decision_lock: tokio::sync::Mutex<()>,
     /// Held while this machine installs an offer or answers a bundle request automatically.
     automatic_action_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The times of this machine's automatic uploads. A failed upload counts, because the hub may
-    /// still have received the bundle.
-    automatic_uploads: Mutex<Vec<Instant>>,
-    /// Whether the last summary reported the cluster as `failing`. The cluster can recover without
-    /// any alarm changing, so early check-ins continue while this is set.
+    /// The times of this machine's automatic bundle uploads. They enforce a daily limit. A failed
+    /// upload counts too, because the hub may still have received the bundle.
+    automatic_upload_times: Mutex<Vec<Instant>>,
+    /// Whether the last summary reported the cluster as `failing`. While this is set, the site
+    /// checks in more often than its normal interval. Otherwise a recovery could be reported late,
+    /// because it may change no alarm.
     has_reported_failing: AtomicBool,
     /// When this machine last attempted an automatic installation.
-    last_install_attempt: Mutex<Option<Instant>>,
+    last_install_attempt_at: Mutex<Option<Instant>>,
 }
 
 impl Hub {
@@ -71,7 +76,7 @@ impl Hub {
         runtime: &Runtime,
         ledger: Arc<Ledger>,
         alarms: Arc<Alarms>,
-        summaries: Arc<Summaries>,
+        summaries: Arc<SummaryCollector>,
         bundles: Arc<Bundles>,
         mailer: Arc<Mailer>,
         updates: Arc<Updates>,
@@ -90,11 +95,11 @@ impl Hub {
             updates,
             deployments,
             check_in_lock: tokio::sync::Mutex::default(),
-            decision_lock: tokio::sync::Mutex::default(),
+            bundle_decision_lock: tokio::sync::Mutex::default(),
             automatic_action_lock: Arc::default(),
-            automatic_uploads: Mutex::default(),
+            automatic_upload_times: Mutex::default(),
             has_reported_failing: AtomicBool::new(false),
-            last_install_attempt: Mutex::default(),
+            last_install_attempt_at: Mutex::default(),
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Downloads and installs the versions that the vendor offers, either at an admin's request or
-//! automatically during the update window (the configured maintenance hours). The update and
-//! deployment services verify the signatures, and roll back as they do for an uploaded file.
+//! automatically during the update window (the configured maintenance hours). A version is a
+//! Ringfort release or an app package, and is offered by the hub (the vendor's monitoring server)
+//! or in a list of releases. The update and deployment services verify the signatures, and roll
+//! back as they do for an uploaded file.
 
 use std::io::Read;
 use std::path::Path;
@@ -13,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::Hub;
 use crate::ledger::OfferRefusal;
 use ringfort_admin::update::view::UpdateView;
-use ringfort_admin::update::{Download, ExpectedRelease, OperatorCommand};
+use ringfort_admin::update::{DownloadFn, ExpectedRelease, OperatorCommand};
 use ringfort_apps::deploy::{ApplyOptions, OfferReview, Plan};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::message::without_outcome;
@@ -21,19 +23,19 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec, release};
 use ringfort_proto::alarm_code::Severity;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
-use ringfort_proto::control::update::preview::Origin;
+use ringfort_proto::control::update::preview::ReleaseOrigin;
 use ringfort_proto::hub::{Offer, OfferKind, VersionId};
 use ringfort_proto::refusal::Reason;
-use ringfort_proto::release_file::Preview;
+use ringfort_proto::release_file::PendingRelease;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::status::is_synced;
+use ringfort_runtime::cluster::status::are_all_partitions_synced;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::vendor::Channel;
+use ringfort_runtime::vendor::ReleaseChannel;
 use ringfort_runtime::worker;
 
 /// An automatic installation that failed is retried after this many check-in intervals, because a
 /// signing key or the network may have been fixed.
-const RETRY_INTERVALS: u32 = 4;
+const RETRY_AFTER_INTERVALS: u32 = 4;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// What an admin does with an offer.
@@ -95,7 +97,7 @@ impl Hub {
     ) -> Result<TakenOffer, NodeError> {
         let result = match offer.id.kind {
             OfferKind::Release => {
-                let update = self.take_release(caller, &offer, action).await;
+                let update = self.check_or_install_release(caller, &offer, action).await;
                 update.map(|update| TakenOffer {
                     plan: None,
                     update: Some(update),
@@ -103,7 +105,7 @@ impl Hub {
                 })
             }
             OfferKind::App => {
-                let plan = self.take_package(caller, &offer, action).await;
+                let plan = self.check_or_install_package(caller, &offer, action).await;
                 plan.map(|plan| TakenOffer {
                     plan: Some(plan),
                     update: None,
@@ -149,17 +151,18 @@ impl Hub {
         Err(NodeError::conflict(why))
     }
 
-    /// Runs an update command like `Updates::order`. Before it resumes a downloaded release from
-    /// the vendor, it checks that the vendor still offers that release.
+    /// Passes an operator's command on to `Updates`. If the command resumes the update to a release
+    /// that was downloaded from the vendor, this first checks that the vendor still offers that
+    /// release.
     pub async fn run_update_command(
         &self,
         caller: &Caller,
-        order: OperatorCommand,
+        command: OperatorCommand,
     ) -> Result<UpdateView, NodeError> {
-        if order == OperatorCommand::Resume {
-            self.control.group.catch_up().await?;
-            match self.control.state().waiting_origin() {
-                Some((version, Origin::Hub(sha256))) => {
+        if command == OperatorCommand::Resume {
+            self.control.raft.catch_up().await?;
+            match self.control.state().waiting_release_origin() {
+                Some((version, ReleaseOrigin::Hub(sha256))) => {
                     Box::pin(self.confirm_offer(
                         OfferKind::Release,
                         &version,
@@ -167,26 +170,28 @@ impl Hub {
                     ))
                     .await?;
                 }
-                Some((version, Origin::List)) => self.confirm_listed(version).await?,
-                Some((_, Origin::Upload)) | None => {}
+                Some((version, ReleaseOrigin::List)) => {
+                    self.confirm_release_is_listed(version).await?
+                }
+                Some((_, ReleaseOrigin::Upload)) | None => {}
             }
         }
-        self.updates.run_operator_command(caller, order).await
+        self.updates.run_operator_command(caller, command).await
     }
 
-    async fn confirm_listed(&self, version: String) -> Result<(), NodeError> {
-        self.control.state().check_not_copy()?;
+    async fn confirm_release_is_listed(&self, version: String) -> Result<(), NodeError> {
+        self.control.state().check_not_restored_copy()?;
         let withdrawn_message = format!(
             "the list at `update_url` no longer has release {version}, so cancel the update"
         );
 
-        let Some(release_list) = self.configuration.current().vendor.clone() else {
+        let Some(release_list) = self.configuration.current().update_server.clone() else {
             let why = "`update_url` is not set on this machine; begin the update where it was checked, or cancel it";
             return Err(NodeError::conflict(why));
         };
         let is_listed = worker::block("reading the list of releases", move || {
             release_list.is_listed(&version).map_err(|why| {
-                NodeError::Unsuitable(format!(
+                NodeError::Unprocessable(format!(
                     "{why}; nothing was changed; an uploaded file needs no list"
                 ))
             })
@@ -201,8 +206,8 @@ impl Hub {
     /// Fetches the current offer from the vendor, because it may have been withdrawn since the last
     /// check-in, for example after a rollback at another site.
     async fn current_offer(&self, kind: OfferKind) -> Result<Option<Offer>, NodeError> {
-        self.refresh(&self.configuration.current()).await.map_err(|why| {
-            NodeError::Unsuitable(format!(
+        self.refresh_from_vendor(&self.configuration.current()).await.map_err(|why| {
+            NodeError::Unprocessable(format!(
                 "the check-in failed: {why}; nothing was changed; an uploaded file needs no check-in"
             ))
         })?;
@@ -211,13 +216,13 @@ impl Hub {
 
     /// Returns what prevents an automatic installation now, as a phrase that completes "waits for".
     /// Returns `None` if nothing does.
-    pub(crate) fn window_obstacle(&self) -> Option<&'static str> {
-        let now_ms = self.cluster.time_ms();
+    pub(crate) fn automatic_install_blocker(&self) -> Option<&'static str> {
+        let now_ms = self.cluster.earliest_time_ms();
         if !self
             .configuration
             .current()
             .hub
-            .window
+            .update_window
             .as_ref()
             .is_some_and(|(window, _)| window.is_open_at(now_ms))
         {
@@ -233,7 +238,7 @@ impl Hub {
         {
             return Some("all machines to be up");
         }
-        if !is_synced(&state) {
+        if !are_all_partitions_synced(&state) {
             return Some("data that is being copied");
         }
         if self
@@ -244,22 +249,23 @@ impl Hub {
         {
             return Some("the end of a critical alarm");
         }
-        state.install_obstacle(now_ms)
+        state.auto_install_blocker(now_ms)
     }
 
     /// Whether an automatic installation may be attempted now. There is one attempt per check-in
     /// interval, so that a hub that keeps changing its offers cannot cause endless downloads.
     pub(crate) fn may_try_install(&self) -> bool {
-        self.last_install_attempt
+        self.last_install_attempt_at
             .lock()
             .is_none_or(|at| at.elapsed() >= self.configuration.current().hub.check_in_interval)
     }
 
-    /// Whether automatic installation skips this offer.
+    /// Whether automatic installation skips this offer: it is not an upgrade, was rolled back here,
+    /// needs an admin, or has failed recently.
     pub(crate) fn skips_offer(&self, offer: &Offer) -> bool {
         let state = self.control.state();
         let retry_ms = time::millis(
-            (self.configuration.current().hub.check_in_interval * RETRY_INTERVALS)
+            (self.configuration.current().hub.check_in_interval * RETRY_AFTER_INTERVALS)
                 .min(RETRY_DELAY_MAX),
         );
         let still_applies = |refusal: &OfferRefusal| match refusal.needs_admin_at {
@@ -284,7 +290,7 @@ impl Hub {
         let Some(offer) = candidates.min_by_key(|offer| offer.id.kind) else {
             return;
         };
-        *self.last_install_attempt.lock() = Some(time::mono());
+        *self.last_install_attempt_at.lock() = Some(time::mono());
 
         let caller = Caller::local_named("update window");
         let result = match offer.id.kind {
@@ -304,14 +310,14 @@ impl Hub {
     ) -> Result<(), NodeError> {
         let preview = self.download_release(offer).await?;
         self.recheck_offer_and_window(offer).await?;
-        self.updates.begin(caller, preview).await?;
+        self.updates.begin_rollout(caller, preview).await?;
         self.record_result(offer, None);
         Ok(())
     }
 
     async fn deploy_in_window(&self, caller: &Caller, offer: &Offer) -> Result<(), NodeError> {
         let review = self.download_package(offer).await?;
-        if let Some(why) = review.reason_for_approval() {
+        if let Some(why) = review.why_approval_is_needed() {
             self.record_refusal(offer, why.to_owned(), Some(review.plan.revision));
             return Ok(());
         }
@@ -326,9 +332,9 @@ impl Hub {
     /// withdrawn, the window can close, or the cluster can become unhealthy.
     async fn recheck_offer_and_window(&self, offer: &Offer) -> Result<(), NodeError> {
         let offers = self
-            .refresh_for_window()
+            .fetch_installable_offers()
             .await
-            .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
+            .map_err(|error| NodeError::Unprocessable(error.to_string()))?;
         if !offers
             .iter()
             .any(|current_offer| is_same_offer(current_offer, offer))
@@ -336,15 +342,15 @@ impl Hub {
             return Err(withdrawn_error());
         }
 
-        match self.window_obstacle() {
-            Some(obstacle) => Err(NodeError::Unsuitable(format!(
-                "after the download, the update window waits for {obstacle}"
+        match self.automatic_install_blocker() {
+            Some(blocker) => Err(NodeError::Unprocessable(format!(
+                "after the download, the update window waits for {blocker}"
             ))),
             None => Ok(()),
         }
     }
 
-    async fn take_release(
+    async fn check_or_install_release(
         &self,
         caller: &Caller,
         offer: &Offer,
@@ -356,19 +362,19 @@ impl Hub {
                 let origin = offer
                     .file
                     .as_ref()
-                    .map_or(Origin::List, |file| Origin::Hub(file.sha256));
+                    .map_or(ReleaseOrigin::List, |file| ReleaseOrigin::Hub(file.sha256));
                 self.updates
-                    .await_confirmation(caller, preview, origin)
+                    .hold_for_confirmation(caller, preview, origin)
                     .await
             }
             OfferAction::Install => {
                 self.confirm_after_download(offer).await?;
-                self.updates.begin(caller, preview).await
+                self.updates.begin_rollout(caller, preview).await
             }
         }
     }
 
-    async fn take_package(
+    async fn check_or_install_package(
         &self,
         caller: &Caller,
         offer: &Offer,
@@ -405,13 +411,13 @@ impl Hub {
         Box::pin(self.deployments.apply(caller, package, options)).await
     }
 
-    async fn download_release(&self, offer: &Offer) -> Result<Preview, NodeError> {
-        self.check_upgrade(offer)?;
+    async fn download_release(&self, offer: &Offer) -> Result<PendingRelease, NodeError> {
+        self.check_is_upgrade(offer)?;
         let settings = self.configuration.current();
-        let download: Download = match (
+        let download: DownloadFn = match (
             offer.file.clone(),
             settings.hub.client.clone(),
-            settings.vendor.clone(),
+            settings.update_server.clone(),
         ) {
             (Some(file), Some(client), _) => Box::new(move |data_dir: &Path| {
                 client
@@ -421,7 +427,7 @@ impl Hub {
             }),
             (None, None, Some(release_list)) => Box::new(move |data_dir: &Path| {
                 release_list
-                    .fetch_newest_release(release::own(), Channel::Stable, Some(data_dir))
+                    .fetch_newest_release(release::own(), ReleaseChannel::Stable, Some(data_dir))
                     .map_err(Into::into)
             }),
             _ => return Err(withdrawn_error()),
@@ -432,13 +438,13 @@ impl Hub {
             sha256: offer.file.as_ref().map(|offered_file| offered_file.sha256),
         };
         self.updates
-            .download(download, Some(expected))
+            .download_release(download, Some(expected))
             .await?
             .ok_or_else(withdrawn_error)
     }
 
     async fn download_package(&self, offer: &Offer) -> Result<OfferReview, NodeError> {
-        self.check_upgrade(offer)?;
+        self.check_is_upgrade(offer)?;
         let (file, client) = offer
             .file
             .clone()
@@ -451,12 +457,12 @@ impl Hub {
                 client.download(OfferKind::App, &file, PACKAGE_BYTES_MAX as u64, &data_dir);
             let mut bytes = Vec::new();
             let read_result = downloaded
-                .map_err(|error| NodeError::Unsuitable(error.to_string()))?
+                .map_err(|error| NodeError::Unprocessable(error.to_string()))?
                 .read_to_end(&mut bytes);
             read_result.map_err(NodeError::io("reading a package"))?;
 
             if checksum::sha256(&[&bytes]) != file.sha256 {
-                return Err(NodeError::Unsuitable(
+                return Err(NodeError::Unprocessable(
                     "the file does not have the SHA-256 of the offer".to_owned(),
                 ));
             }
@@ -464,17 +470,18 @@ impl Hub {
         };
         let bytes = worker::block("downloading a package", download).await?;
 
-        // Check the version again after the review. The review fixes the revision that the
-        // deployment replaces, so no other deployment can slip in after this check.
+        // Check the version again after the review. The review records the app's current revision,
+        // and the deployment fails if that has changed. So no other deployment can slip in after
+        // this check.
         let review = Box::pin(
             self.deployments
                 .review_offer(bytes.into(), &offer.id.version),
         )
         .await?;
-        self.check_upgrade(offer).map(|()| review)
+        self.check_is_upgrade(offer).map(|()| review)
     }
 
-    fn check_upgrade(&self, offer: &Offer) -> Result<(), NodeError> {
+    fn check_is_upgrade(&self, offer: &Offer) -> Result<(), NodeError> {
         let state = self.control.state();
         if state.is_upgrade(&offer.id) {
             return Ok(());
@@ -487,14 +494,15 @@ impl Hub {
         )))
     }
 
-    /// Records why an offer was not installed, or clears that record after a success. A record that
-    /// requires an admin stays, because an admin's successful check does not permit an automatic
-    /// installation.
+    /// Records why an offer was not installed, or clears that record after a success. A record
+    /// stating that only an admin may install the offer is not cleared, because an admin's
+    /// successful check does not permit an automatic installation.
     fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
         match error {
             Some(error) => self.record_refusal(offer, without_outcome(error), None),
-            None => self.ledger.update_last_check_in(|last| {
-                last.refusals
+            None => self.ledger.update_last_check_in(|last_check_in| {
+                last_check_in
+                    .refusals
                     .retain(|refusal| !refusal.is_about(offer) || refusal.needs_admin_at.is_some())
             }),
         }
@@ -507,10 +515,11 @@ impl Hub {
             why,
             needs_admin_at,
         };
-        self.ledger.update_last_check_in(|last| {
-            last.refusals
+        self.ledger.update_last_check_in(|last_check_in| {
+            last_check_in
+                .refusals
                 .retain(|earlier_refusal| earlier_refusal.offer.id.kind != offer.id.kind);
-            last.refusals.push(refusal);
+            last_check_in.refusals.push(refusal);
         });
     }
 }

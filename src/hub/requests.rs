@@ -1,5 +1,5 @@
-//! Answers the hub's requests for diagnostics bundles, by sending a bundle or declining. Each step
-//! is recorded in the audit log.
+//! Answers the requests for diagnostics bundles that come from the hub (the vendor's monitoring
+//! server), by sending a bundle or declining. Each step is recorded in the audit log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +24,10 @@ impl Hub {
         bundle_id: &str,
     ) -> Result<(), NodeError> {
         let bundle = self.bundles.get(bundle_id)?;
-        // The vendor may have withdrawn the request since the last check-in. If the hub is down,
-        // the upload reports that.
-        let _unreachable = Box::pin(self.refresh(&self.configuration.current())).await;
+        // Check in first, because the vendor may have withdrawn the request. Ignore an error here:
+        // if the hub is down, the upload fails and reports it.
+        let _refresh_result =
+            Box::pin(self.refresh_from_vendor(&self.configuration.current())).await;
 
         self.upload(caller, request_id, bundle, RequestStatus::Sent)
             .await?;
@@ -46,13 +47,16 @@ impl Hub {
 
     /// Answers the open request without an admin, if the setting `hub_bundles` is `always` or
     /// `never`.
-    pub(crate) async fn decide_automatically(&self) {
+    pub(crate) async fn answer_request_automatically(&self) {
         let open_request_id = self
             .ledger
             .state()
-            .open_request(self.cluster.time_ms())
+            .open_request(self.cluster.earliest_time_ms())
             .map(|record| record.request.id.clone());
-        let result = match (open_request_id, self.configuration.current().hub.consent) {
+        let result = match (
+            open_request_id,
+            self.configuration.current().hub.bundle_consent,
+        ) {
             (None, _) | (_, Consent::Ask) => Ok(()),
             (Some(id), Consent::Never) => {
                 self.record_decline(&Caller::local_named("hub_bundles = never"), &id)
@@ -70,29 +74,32 @@ impl Hub {
             return Ok(());
         }
         if self.configuration.current().support.key.is_none() {
-            let why =
+            let message =
                 "`hub_bundles = always` sends only encrypted bundles, and `support_key` is not set";
-            return Err(NodeError::Unsuitable(why.to_owned()));
+            return Err(NodeError::Unprocessable(message.to_owned()));
         }
 
         let recorded_uploads = self
             .ledger
             .state()
-            .automatic_bundles_today(self.cluster.time_ms());
+            .automatic_bundles_today(self.cluster.earliest_time_ms());
         {
-            let mut uploads = self.automatic_uploads.lock();
+            let mut uploads = self.automatic_upload_times.lock();
             uploads.retain(|at| at.elapsed() < DAY);
             if uploads.len().max(recorded_uploads) >= AUTOMATIC_BUNDLES_MAX {
-                let why = format!(
+                let message = format!(
                     "the site has sent or tried its {AUTOMATIC_BUNDLES_MAX} automatic bundles of a day"
                 );
-                return Err(NodeError::Unsuitable(why));
+                return Err(NodeError::Unprocessable(message));
             }
             uploads.push(time::mono());
         }
 
         let caller = Caller::local_named("hub_bundles = always");
-        let bundle = self.bundles.make(&caller, BundleOptions::default()).await?;
+        let bundle = self
+            .bundles
+            .create(&caller, BundleOptions::default())
+            .await?;
         // Making the bundle takes a while, in which an admin may have changed the settings.
         if !bundle.view.encrypted || !self.has_current_consent().await? {
             return Ok(());
@@ -109,16 +116,17 @@ impl Hub {
     /// Whether `hub_bundles` is still `always`. The check needs a majority of the machines, because
     /// an admin may have withdrawn the consent while this machine was unreachable.
     async fn has_current_consent(&self) -> Result<bool, NodeError> {
-        let why =
+        let message =
             "`hub_bundles = always` needs a majority of the machines; an admin can send the bundle";
         self.control
-            .group
+            .raft
             .catch_up()
             .await
-            .map_err(|_no_majority| NodeError::Unsuitable(why.to_owned()))?;
+            .map_err(|_no_majority| NodeError::Unprocessable(message.to_owned()))?;
 
-        self.configuration.change_machine(|_| {});
-        Ok(self.configuration.current().hub.consent == Consent::Always)
+        // The empty change recomputes the settings from the cluster's latest state.
+        self.configuration.change_machine_config(|_| {});
+        Ok(self.configuration.current().hub.bundle_consent == Consent::Always)
     }
 
     async fn upload(
@@ -128,9 +136,9 @@ impl Hub {
         bundle: Arc<Bundle>,
         status: RequestStatus,
     ) -> Result<(), NodeError> {
-        let _decision_guard = self.decision_lock.lock().await;
+        let _decision_guard = self.bundle_decision_lock.lock().await;
         let client = self.configuration.current().hub.client.clone();
-        self.check_open(request_id).await?;
+        self.check_request_is_open(request_id).await?;
         let client = client.ok_or_else(|| NodeError::conflict("`hub_url` names no server"))?;
 
         // The file is named after the request's id, so that the hub can match it to the request.
@@ -147,20 +155,20 @@ impl Hub {
             bundle.view.id,
             mark_private(&client.address())
         );
-        let to_node_error = |why| {
-            NodeError::Unsuitable(format!(
-                "{why}; `ringfort config test hub` may name the cause"
+        let to_node_error = |error| {
+            NodeError::Unprocessable(format!(
+                "{error}; `ringfort config test hub` may name the cause"
             ))
         };
         let upload = move || {
             client
-                .inbox()
+                .bundle_inbox()
                 .upload(&file_name, &bundle.bytes)
                 .map_err(to_node_error)
         };
         if let Err(error) = worker::block("sending a bundle", upload).await {
             self.bundles
-                .note_bundle(
+                .audit_step(
                     caller,
                     format!("tries to send {audit_text}; the hub has not confirmed it"),
                 )
@@ -169,7 +177,7 @@ impl Hub {
         }
 
         self.bundles
-            .note_bundle(caller, format!("sends {audit_text}"))
+            .audit_step(caller, format!("sends {audit_text}"))
             .await;
         self.ledger
             .apply(HubCommand::Decide {
@@ -181,8 +189,8 @@ impl Hub {
     }
 
     async fn record_decline(&self, caller: &Caller, request_id: &str) -> Result<(), NodeError> {
-        let _decision_guard = self.decision_lock.lock().await;
-        self.check_open(request_id).await?;
+        let _decision_guard = self.bundle_decision_lock.lock().await;
+        self.check_request_is_open(request_id).await?;
 
         self.ledger
             .apply(HubCommand::Decide {
@@ -191,7 +199,7 @@ impl Hub {
             })
             .await;
         self.bundles
-            .note_bundle(
+            .audit_step(
                 caller,
                 format!("declines to send a diagnostics bundle (request {request_id})"),
             )
@@ -199,7 +207,7 @@ impl Hub {
         Ok(())
     }
 
-    async fn check_open(&self, request_id: &str) -> Result<(), NodeError> {
+    async fn check_request_is_open(&self, request_id: &str) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
         let state = self.ledger.state();
         let record = state
@@ -208,7 +216,7 @@ impl Hub {
             .find(|record| record.request.id == request_id);
         let record = record.ok_or_else(|| NodeError::not_found("request", request_id))?;
 
-        match record.status_at(self.cluster.time_ms()) {
+        match record.status_at(self.cluster.earliest_time_ms()) {
             RequestStatus::Open => Ok(()),
             status @ (RequestStatus::Sent
             | RequestStatus::SentAutomatically
@@ -225,7 +233,10 @@ impl Hub {
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {
-            let _already_recorded = this.refresh(&this.configuration.current()).await;
+            // A failure is already recorded as the result of the last check-in.
+            let _refresh_result = this
+                .refresh_from_vendor(&this.configuration.current())
+                .await;
         });
     }
 }

@@ -1,4 +1,5 @@
-//! The state of check-ins, requests and offers, for the API and the console.
+//! Describes this cluster's contact with the hub (the vendor's monitoring server) for the API and
+//! the console: its check-ins, the requests for diagnostics bundles, and the offered updates.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -79,7 +80,8 @@ pub struct OfferView {
 /// The bundle request and offers that wait for an admin. They come from this machine's memory, so a
 /// page can show them at no cost.
 #[derive(Debug, Clone, Default)]
-pub struct Pending {
+pub struct PendingDecisions {
+    /// Whether a request for a diagnostics bundle is open.
     pub has_request: bool,
     pub offers: Vec<VersionId>,
 }
@@ -102,16 +104,16 @@ impl HubView {
 
 impl Hub {
     pub async fn view(&self) -> HubView {
-        let (check_ins, unanswered) = self.ledger.last_check_ins().await;
+        let (check_ins, unanswered) = self.ledger.collect_last_check_ins().await;
         let settings = self.configuration.current();
-        let (hub_state, state, now_ms) = (
+        let (hub_state, control_state, now_ms) = (
             self.ledger.state(),
             self.control.state(),
-            self.cluster.time_ms(),
+            self.cluster.earliest_time_ms(),
         );
 
-        let latest = check_ins.iter().max_by_key(|check_in| check_in.at_ms);
-        let last_check_in = latest.and_then(|check_in| {
+        let latest_check_in = check_ins.iter().max_by_key(|check_in| check_in.at_ms);
+        let last_check_in = latest_check_in.and_then(|check_in| {
             Some(CheckInView {
                 machine: check_in.machine.clone(),
                 at: time::rfc3339(check_in.at_ms?),
@@ -135,12 +137,11 @@ impl Hub {
         };
 
         let refusals = Vec::from_iter(check_ins.iter().flat_map(|check_in| &check_in.refusals));
-        let offers = hub_state
-            .offers
-            .iter()
-            .filter(|offer| state.running_version(offer.id.kind) != Some(&offer.id.version));
+        let offers = hub_state.offers.iter().filter(|offer| {
+            control_state.running_version(offer.id.kind) != Some(&offer.id.version)
+        });
 
-        let window = settings.hub.window.as_ref();
+        let window = settings.hub.update_window.as_ref();
         HubView {
             address: settings
                 .hub
@@ -153,12 +154,12 @@ impl Hub {
                 .client
                 .as_ref()
                 .map(|client| client.site.clone()),
-            reads_list: settings.hub.client.is_none() && settings.vendor.is_some(),
+            reads_list: settings.hub.client.is_none() && settings.update_server.is_some(),
             every_s: settings.hub.check_in_interval.as_secs(),
-            consent: settings.hub.consent,
+            consent: settings.hub.bundle_consent,
             update_window: window.map(|(_, text)| text.clone()),
             window_waits_for: if window.is_some() {
-                self.window_obstacle().map(str::to_owned)
+                self.automatic_install_blocker().map(str::to_owned)
             } else {
                 None
             },
@@ -175,28 +176,32 @@ impl Hub {
                 .map(describe_request)
                 .collect(),
             offers: offers
-                .map(|offer| describe_offer(offer, &state, &refusals))
+                .map(|offer| describe_offer(offer, &control_state, &refusals))
                 .collect(),
             unanswered,
         }
     }
 
-    pub fn pending(&self) -> Pending {
-        let (hub_state, state) = (self.ledger.state(), self.control.state());
+    pub fn pending_decisions(&self) -> PendingDecisions {
+        let (hub_state, control_state) = (self.ledger.state(), self.control.state());
         let is_being_installed = |id: &VersionId| {
             id.kind == OfferKind::Release
-                && state
+                && control_state
                     .update
                     .rollout
                     .as_ref()
                     .is_some_and(|rollout| rollout.release == id.version)
         };
         let awaits_admin = |id: &VersionId| {
-            state.is_upgrade(id) && !hub_state.rolled_back.contains(id) && !is_being_installed(id)
+            control_state.is_upgrade(id)
+                && !hub_state.rolled_back.contains(id)
+                && !is_being_installed(id)
         };
 
-        Pending {
-            has_request: hub_state.open_request(self.cluster.time_ms()).is_some(),
+        PendingDecisions {
+            has_request: hub_state
+                .open_request(self.cluster.earliest_time_ms())
+                .is_some(),
             offers: hub_state
                 .offers
                 .iter()
@@ -207,8 +212,8 @@ impl Hub {
     }
 }
 
-fn describe_offer(offer: &Offer, state: &State, refusals: &[&OfferRefusal]) -> OfferView {
-    let is_upgrade = state.is_upgrade(&offer.id);
+fn describe_offer(offer: &Offer, control_state: &State, refusals: &[&OfferRefusal]) -> OfferView {
+    let is_upgrade = control_state.is_upgrade(&offer.id);
     let refusal = refusals
         .iter()
         .filter(|refusal| refusal.is_about(offer))
@@ -219,7 +224,7 @@ fn describe_offer(offer: &Offer, state: &State, refusals: &[&OfferRefusal]) -> O
             "it is not higher than the version that runs here, so it cannot be installed"
                 .to_owned(),
         )
-    } else if state.sections.hub.rolled_back.contains(&offer.id) {
+    } else if control_state.sections.hub.rolled_back.contains(&offer.id) {
         Some("it has failed or was rolled back here, so only an admin installs it again".to_owned())
     } else {
         refusal.map(|refusal| match refusal.needs_admin_at {
@@ -230,7 +235,9 @@ fn describe_offer(offer: &Offer, state: &State, refusals: &[&OfferRefusal]) -> O
 
     OfferView {
         id: offer.id.clone(),
-        running: state.running_version(offer.id.kind).map(str::to_owned),
+        running: control_state
+            .running_version(offer.id.kind)
+            .map(str::to_owned),
         notes: offer.notes.clone(),
         sha256: offer.file.as_ref().map(|file| codec::hex(&file.sha256)),
         is_upgrade,

@@ -1,5 +1,5 @@
-//! Long polls for changed keys, which feed watches. This file serves the polls of other nodes, and
-//! sends the polls of this node.
+//! Long polls for the keys that have changed in a bucket. A client's watch on keys is built on
+//! these polls. This file serves the polls of other nodes, and sends the polls of this node.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::message::{RefusalReason, Request, Response};
-use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS, Page};
+use ringfort_proto::watch::feed::{Cursor, FeedPage, POLL_WAIT_MS};
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_store::partition::StoreError;
-use ringfort_store::partition::feeds::Polled;
+use ringfort_store::partition::feeds::PollResult;
 
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
 
@@ -26,9 +26,9 @@ impl Keys {
         poller: NodeId,
         bucket: BucketId,
         after: Option<Cursor>,
-    ) -> Option<Page> {
+    ) -> Option<FeedPage> {
         let poll = || {
-            let polled = self.0.store.feeds().poll(bucket, poller, after)?;
+            let polled = self.0.store.change_feeds().poll(bucket, poller, after)?;
             self.0.cluster.is_serving().then_some(polled)
         };
 
@@ -37,17 +37,17 @@ impl Keys {
             let _timed_out = timeout(POLL_WAIT, polled.changed.changed()).await;
             polled = poll()?;
         }
-        let Polled {
+        let PollResult {
             keys,
-            next,
+            next_cursor,
             has_gap,
             ..
         } = polled;
 
-        let is_strong = self.view().bucket(bucket)?.kind.is_strong();
-        let mut page = Page {
+        let is_strong = self.view().bucket_info(bucket)?.kind.is_strong();
+        let mut page = FeedPage {
             changes: Vec::with_capacity(keys.len()),
-            next,
+            next_cursor,
             has_gap,
             layout_version: 0,
         };
@@ -60,14 +60,14 @@ impl Keys {
                     .changes
                     .extend(cell::watch_context(&object).map(|context| (key, context))),
                 Ok(object) => page.add(key, object.map(|object| object.context.clone())),
-                // A damaged key is skipped, because the other owners report the same write.
+                // A damaged key is skipped, because the key's other replicas report the same write.
                 Err(StoreError::Corrupt { .. }) => {}
                 // The cursor moves past this unreadable change, so the poller must resynchronize.
                 Err(_) => page.has_gap = true,
             }
         }
 
-        Some(Page {
+        Some(FeedPage {
             layout_version: self.view().state.layout.version,
             ..page
         })
@@ -82,7 +82,7 @@ impl Keys {
     ) -> Response {
         match self.poll_local_changes(poller, bucket, after).await {
             Some(page) => Response::Changes(Box::new(page)),
-            None => Response::Refused(RefusalReason::NotYet),
+            None => Response::Refused(RefusalReason::Unavailable),
         }
     }
 
@@ -93,7 +93,7 @@ impl Keys {
         node: NodeId,
         bucket: BucketId,
         after: Option<Cursor>,
-    ) -> Option<Page> {
+    ) -> Option<FeedPage> {
         if node == self.me() {
             return self.poll_local_changes(node, bucket, after).await;
         }

@@ -1,6 +1,6 @@
-//! Coordinates client requests across the owners of a key, by driving the state machines of
-//! `proto::kv::quorum` and `proto::kv::forward`. This file holds the types that [`mod@write`],
-//! [`read`] and [`forward`] share.
+//! Coordinates client requests across the owners of a key (the nodes that replicate it), by driving
+//! the state machines of `proto::kv::quorum` and `proto::kv::forward`. This file holds the types
+//! that [`mod@write`], [`read`] and [`forward`] share.
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
@@ -9,7 +9,7 @@ use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Stamp, Update};
 use ringfort_proto::kv::quorum::Quorum;
-use ringfort_proto::message::{Ended, ForwardFailure};
+use ringfort_proto::message::{ForwardFailure, WriteOutcome};
 use ringfort_runtime::control::view::{View, to_owned_quorum};
 use ringfort_runtime::error::NodeError;
 
@@ -28,24 +28,24 @@ pub struct WriteRequest {
     pub key: IndexKey,
     pub update: Update,
     /// The number of acknowledgements that the client requires (`?w=`), already validated.
-    pub w: Option<u8>,
+    pub required_acks: Option<u8>,
     pub deadline: SteadyTime,
-    /// Whether the caller may retry the same operation again, as imports and nodes that forward a
-    /// write do.
-    pub(crate) may_repeat: bool,
+    /// Whether the same operation may be applied again by a retry, as for imports and forwarded
+    /// writes. If not, the stored object needs no deduplication record for it.
+    pub(crate) may_be_retried: bool,
     /// Whether another node forwarded the write. That node may have sent it to a second owner too.
     pub(crate) is_forwarded: bool,
 }
 
 impl WriteRequest {
     /// A request whose deadline is the full [`OPERATION_BUDGET`].
-    pub fn new(key: IndexKey, update: Update, w: Option<u8>) -> Self {
+    pub fn new(key: IndexKey, update: Update, required_acks: Option<u8>) -> Self {
         Self {
             key,
             update,
-            w,
+            required_acks,
             deadline: SteadyTime::now() + OPERATION_BUDGET,
-            may_repeat: true,
+            may_be_retried: true,
             is_forwarded: false,
         }
     }
@@ -54,7 +54,10 @@ impl WriteRequest {
 /// A write that is durable on a quorum.
 #[derive(Debug, Clone)]
 pub struct CompletedWrite {
+    /// The causal context (the set of writes seen) that the client sends back to replace this
+    /// version.
     pub context: Context,
+    /// The version's hybrid logical clock timestamp.
     pub stamp: Stamp,
     pub acked_by: Vec<NodeId>,
 }
@@ -62,41 +65,44 @@ pub struct CompletedWrite {
 /// Returns the quorums that a write to this key needs, raised to `w` if the client requires more.
 /// Returns `None` if the bucket is gone.
 fn write_quorums(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>> {
-    let bucket_info = view.bucket(key.bucket())?;
-    let raise = |quorum: Quorum| {
-        let need = quorum
-            .need
+    let bucket_info = view.bucket_info(key.bucket())?;
+    let raise_to_w = |quorum: Quorum| {
+        let needed_count = quorum
+            .needed_count
             .max(w.map_or(0, usize::from))
             .min(quorum.owners.len());
-        Quorum { need, ..quorum }
+        Quorum {
+            needed_count,
+            ..quorum
+        }
     };
 
     Some(
         view.assignment(key.partition())
-            .write_quorums(bucket_info.numbers)
+            .write_quorums(bucket_info.replication)
             .map(to_owned_quorum)
-            .map(raise)
+            .map(raise_to_w)
             .collect(),
     )
 }
 
 /// Converts the result of a write into the message for the node that forwarded it.
-pub fn to_forwarded_result(result: Result<CompletedWrite, NodeError>) -> Ended {
+pub fn to_forwarded_result(result: Result<CompletedWrite, NodeError>) -> WriteOutcome {
     match result {
         Ok(CompletedWrite {
             context,
             stamp,
             acked_by,
-        }) => Ended::Ok {
+        }) => WriteOutcome::Ok {
             context,
             stamp,
             acked_by,
         },
-        Err(NodeError::OutcomeUnknown { acked_by }) => Ended::Unknown { acked_by },
-        Err(NodeError::Unknown) => Ended::Unknown {
+        Err(NodeError::OutcomeUnknown { acked_by }) => WriteOutcome::Unknown { acked_by },
+        Err(NodeError::Unknown) => WriteOutcome::Unknown {
             acked_by: Vec::new(),
         },
-        Err(error) => Ended::Failed(to_failure(error)),
+        Err(error) => WriteOutcome::Failed(to_failure(error)),
     }
 }
 
@@ -113,7 +119,7 @@ fn to_failure(error: NodeError) -> ForwardFailure {
             ForwardFailure::DiskFull { reserve_mib: 0 }
         }
         NodeError::TooLarge { len } => ForwardFailure::TooLarge { len: len as u64 },
-        NodeError::LogFull => ForwardFailure::LogFull,
+        NodeError::ChangeLogFull => ForwardFailure::LogFull,
         NodeError::Corrupt { detail } => ForwardFailure::Corrupt(detail),
         NodeError::TooFewOwners { answered, need } => ForwardFailure::NoQuorum {
             answered: to_u8(answered),

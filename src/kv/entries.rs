@@ -1,5 +1,6 @@
-//! Creates the entries of change logs, and tracks which logs are full. `features::sinks` delivers
-//! the entries to external systems (sinks).
+//! Creates the entries of change logs, and tracks which logs are full. A change log is an internal
+//! bucket that records the writes to a user's bucket. `features::sinks` delivers its entries to
+//! external systems (sinks).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,15 +17,15 @@ use ringfort_proto::kv::object::{Content, Object, Sibling};
 use ringfort_runtime::error::NodeError;
 
 #[derive(Default)]
-pub struct Entries {
+pub struct LogEntryState {
     /// The number of entries that this process has created for each log, partition and set of
     /// sinks.
-    counts: Mutex<BTreeMap<(BucketId, PartitionId, Addressees), u64>>,
+    entry_counts: Mutex<BTreeMap<(BucketId, PartitionId, Addressees), u64>>,
     /// The logs that accept no more entries on this node.
     full_logs: RwLock<BTreeSet<BucketId>>,
 }
 
-/// A log entry that is sent together with its write.
+/// A log entry that is replicated together with the write that it describes.
 #[derive(Clone)]
 pub(crate) struct LogEntry {
     /// The bucket that stores the log, and the sinks that must get the entry.
@@ -36,12 +37,12 @@ pub(crate) struct LogEntry {
 impl Keys {
     /// Sets the logs that accept no more entries on this node.
     pub fn set_full_logs(&self, full_logs: BTreeSet<BucketId>) {
-        *self.0.entries.full_logs.write() = full_logs;
+        *self.0.log_entries.full_logs.write() = full_logs;
     }
 
     pub fn check_log_room(&self, log: BucketId) -> Result<(), NodeError> {
-        if self.0.entries.full_logs.read().contains(&log) {
-            Err(NodeError::LogFull)
+        if self.0.log_entries.full_logs.read().contains(&log) {
+            Err(NodeError::ChangeLogFull)
         } else {
             Ok(())
         }
@@ -49,7 +50,7 @@ impl Keys {
 
     /// Fails if the key's bucket has a change log that is full.
     pub fn check_log_room_for_key(&self, key: &IndexKey) -> Result<(), NodeError> {
-        match self.view().log_of(key.bucket()) {
+        match self.view().change_log_of(key.bucket()) {
             Some((log, _)) => self.check_log_room(log),
             None => Ok(()),
         }
@@ -63,8 +64,8 @@ impl Keys {
     ) -> EntryId {
         let count = *self
             .0
-            .entries
-            .counts
+            .log_entries
+            .entry_counts
             .lock()
             .entry((log, partition, addressees))
             .and_modify(|count| *count += 1)
@@ -72,7 +73,7 @@ impl Keys {
 
         EntryId {
             segment: Segment::at(log, partition, wall_ms),
-            number: addressees.number(self.0.store.actor(), count),
+            number: addressees.entry_number(self.0.store.actor(), count),
         }
     }
 
@@ -110,7 +111,7 @@ impl Keys {
 }
 
 /// The keys of one partition, by bucket, whose tombstones may not have been replicated to the
-/// second site yet. `None` stands for all keys of a bucket.
+/// second site (a linked cluster) yet. `None` stands for all keys of a bucket.
 pub struct UnsentKeys(pub BTreeMap<BucketId, Option<BTreeSet<Vec<u8>>>>);
 
 impl UnsentKeys {

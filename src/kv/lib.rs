@@ -53,16 +53,18 @@ struct Inner {
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
+    /// The key that signs the causal context tokens given to clients.
     context_secret: Redacted<HmacKey>,
     op_ids: OpIds,
-    entries: entries::Entries,
+    log_entries: entries::LogEntryState,
     recent_responses: RecentResponses,
     write_batcher: Batcher<Box<coordinator::write::CoordinatedWrite>>,
     read_batcher: Batcher<Option<Box<coordinator::read::CoordinatedRead>>>,
     read_sampler: Mutex<Sampler>,
     strong: Arc<Strong>,
     snapshots: Arc<snapshot::local::LocalSnapshots>,
-    /// Limits the strong writes that are not in their change log yet.
+    /// Limits how many acknowledged writes of strong (linearizable) keys may be waiting to be
+    /// copied to their bucket's change log.
     unlogged_permits: Arc<tokio::sync::Semaphore>,
 }
 
@@ -76,14 +78,14 @@ impl Keys {
             permits: runtime.permits.clone(),
             context_secret,
             op_ids: OpIds::new()?,
-            entries: entries::Entries::default(),
+            log_entries: entries::LogEntryState::default(),
             recent_responses: RecentResponses::default(),
             write_batcher: Batcher::default(),
             read_batcher: Batcher::default(),
             read_sampler: Mutex::default(),
             strong: Arc::new(Strong::new(runtime)),
             snapshots: Arc::new(snapshot::local::LocalSnapshots::new(runtime)),
-            unlogged_permits: Arc::new(tokio::sync::Semaphore::new(outbox::UNLOGGED_PERMITS)),
+            unlogged_permits: Arc::new(tokio::sync::Semaphore::new(outbox::UNLOGGED_WRITE_PERMITS)),
         })))
     }
 
@@ -91,6 +93,7 @@ impl Keys {
         self.0.cluster.identity.node
     }
 
+    /// Returns this node's current copy of the cluster's configuration.
     pub fn view(&self) -> Arc<View> {
         self.0.control.view()
     }
@@ -101,24 +104,25 @@ impl Keys {
 
     fn is_strong(&self, key: &IndexKey) -> bool {
         self.view()
-            .bucket(key.bucket())
+            .bucket_info(key.bucket())
             .is_some_and(|bucket_info| bucket_info.kind.is_strong())
     }
 
-    /// Encodes a request about a partition, with this view's epoch and the partition's current
-    /// purge floor. `left_ms` is the time until the request's deadline.
+    /// Encodes a request to a peer about a partition. The request carries the partition's epoch
+    /// (the version of its owner assignment) in `view`, and its purge floor (a number that rises
+    /// when tombstones are purged). `time_left_ms` is the time until the request's deadline.
     pub fn encode_request(
         &self,
         view: &View,
         partition: PartitionId,
-        left_ms: u64,
+        time_left_ms: u64,
         request: Request,
     ) -> Vec<u8> {
         self.0.cluster.encode_request(
             view,
             partition,
             self.0.store.purge_floor(partition),
-            left_ms,
+            time_left_ms,
             request,
         )
     }
@@ -126,11 +130,11 @@ impl Keys {
     /// Blocks until the storage index has applied every record that is durable in the journal now.
     pub fn wait_for_index_to_catch_up(&self) -> Result<(), NodeError> {
         let store = &self.0.store;
-        let caught_up = store.progress().wait_for(
+        let wait_result = store.index_progress().wait_for(
             store.journal().durable_sequence(),
             time::mono() + OPERATION_BUDGET,
         );
-        caught_up.map_err(|_stalled| NodeError::TooSlow {
+        wait_result.map_err(|_stalled| NodeError::TooSlow {
             budget: OPERATION_BUDGET,
         })
     }

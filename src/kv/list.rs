@@ -1,7 +1,7 @@
 //! Lists the keys of a bucket across all partitions, page by page, in ascending or descending byte
 //! order. A request fails rather than return a page with keys missing. A page may be short or
 //! empty, and names the key at which to resume. [`here`] scans this node's data, and [`walk`]
-//! merges the scans of a quorum.
+//! merges the scans of a quorum of nodes into one ordered iteration, called a *walk*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,23 +31,23 @@ const SHORT_VALUE_BYTES_MAX: usize = 4096;
 const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A page accepts no more values once their total size reaches this limit.
-pub const PAGE_VALUE_BYTES: u64 = 4 * 1024 * 1024;
+pub const PAGE_VALUE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A live key in a list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListedKey {
     pub key: Vec<u8>,
-    /// The total bytes of all siblings.
+    /// The total bytes of the key's value, or of all its concurrent values (siblings).
     pub size: u64,
     /// The wall-clock time of the last write.
-    pub at_ms: u64,
+    pub modified_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
     pub keys: Vec<ListedKey>,
     /// Where to resume, if more may follow: the last key, or a deleted or expired key after it.
-    pub next: Option<Vec<u8>>,
+    pub resume_after: Option<Vec<u8>>,
 }
 
 #[derive(Debug, Clone)]
@@ -72,7 +72,7 @@ impl Range {
     fn narrow_prefix(&mut self, Bounds { from, before }: &Bounds) {
         let (lower, upper) = match self.direction {
             ScanOrder::Forward => (from.iter().chain([&self.after]).max(), before.as_ref()),
-            ScanOrder::Back => (from.as_ref(), before.iter().chain([&self.after]).min()),
+            ScanOrder::Backward => (from.as_ref(), before.iter().chain([&self.after]).min()),
         };
         let Some((lower, upper)) = lower.zip(upper) else {
             return;
@@ -81,7 +81,7 @@ impl Range {
         let common_prefix: Vec<u8> = lower
             .iter()
             .zip(upper)
-            .take_while(|(a, b)| a == b)
+            .take_while(|(lower_byte, upper_byte)| lower_byte == upper_byte)
             .map(|(byte, _)| *byte)
             .collect();
         if common_prefix.starts_with(&self.prefix) {
@@ -100,7 +100,7 @@ impl Range {
                 }
                 before
             }
-            ScanOrder::Back => {
+            ScanOrder::Backward => {
                 if let Some(start) = before
                     && start < self.after
                 {
@@ -118,7 +118,7 @@ pub struct ResultPage {
     /// The keys, each with its object if values were requested.
     pub rows: Vec<(ListedKey, Option<Arc<Object>>)>,
     /// Where to resume, if more may follow.
-    pub next: Option<Vec<u8>>,
+    pub resume_after: Option<Vec<u8>>,
     limit: usize,
     /// The bytes of the values so far. `None` for a page without values.
     value_bytes: Option<u64>,
@@ -128,20 +128,21 @@ impl ResultPage {
     pub fn new(limit: usize, with_values: bool) -> Self {
         Self {
             rows: Vec::new(),
-            next: None,
+            resume_after: None,
             limit: limit.clamp(1, LIST_PAGE_MAX),
             value_bytes: with_values.then_some(0),
         }
     }
 
     /// Adds a row. Returns `false`, and adds nothing, if the page is full.
-    pub fn push(&mut self, listed: ListedKey, object: Arc<Object>) -> bool {
-        if self.rows.len() >= self.limit || self.value_bytes >= Some(PAGE_VALUE_BYTES) {
+    pub fn push(&mut self, listed_key: ListedKey, object: Arc<Object>) -> bool {
+        if self.rows.len() >= self.limit || self.value_bytes >= Some(PAGE_VALUE_BYTES_MAX) {
             return false;
         }
 
-        self.value_bytes = self.value_bytes.map(|bytes| bytes + listed.size);
-        self.rows.push((listed, self.value_bytes.map(|_| object)));
+        self.value_bytes = self.value_bytes.map(|bytes| bytes + listed_key.size);
+        self.rows
+            .push((listed_key, self.value_bytes.map(|_| object)));
         true
     }
 }
@@ -162,8 +163,9 @@ impl Keys {
             .map(|(page, _)| page)
     }
 
-    /// Visits whole objects in order, including tombstones, until `visit` returns false. Fetches
-    /// `batch_len` objects at first, and larger batches afterwards.
+    /// Visits the stored objects (each key's values and causal history) in key order, including
+    /// tombstones, until `visit` returns false. Fetches `batch_len` objects at first, and larger
+    /// batches afterwards.
     pub async fn visit_objects(
         &self,
         bucket: BucketId,
@@ -171,12 +173,13 @@ impl Keys {
         batch_len: usize,
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
-        self.visit_objects_at(None, bucket, range, batch_len, visit)
+        self.visit_objects_in_snapshot(None, bucket, range, batch_len, visit)
             .await
     }
 
-    /// Like [`Self::visit_objects`], in this snapshot if one is given.
-    pub async fn visit_objects_at(
+    /// Like [`Self::visit_objects`], but reads `snapshot` instead of the current data, if one is
+    /// given.
+    pub async fn visit_objects_in_snapshot(
         &self,
         snapshot: Option<&Arc<Snapshot>>,
         bucket: BucketId,
@@ -193,8 +196,9 @@ impl Keys {
         .await
     }
 
-    /// Like [`Self::visit_objects`], but first decides any write of a strong key that is still in
-    /// progress, so that the write cannot take effect after the key was visited.
+    /// Like [`Self::visit_objects`], but first runs Paxos to settle any write of a strong
+    /// (linearizable) key that is still in progress, so that the write cannot take effect after the
+    /// key was visited.
     pub async fn visit_settled_objects(
         &self,
         bucket: BucketId,
@@ -221,7 +225,7 @@ impl Keys {
                 WalkStep::Entry(_) | WalkStep::End => return Ok(()),
                 WalkStep::NeedsFill => {
                     walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?;
-                    walk.grow_limit();
+                    walk.grow_fetch_len();
                 }
             }
         }
@@ -234,32 +238,32 @@ impl Keys {
         bucket: BucketId,
         range: Range,
         limit: usize,
-        depth: RowDetail,
+        detail: RowDetail,
     ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
         let limit = limit.clamp(1, LIST_PAGE_MAX);
         let mut keys = Vec::new();
         let mut values = Vec::new();
         let wall_ms = WallTime::now().as_millis();
 
-        let add_to_page = |entry: KeyedObject, listed| {
+        let add_to_page = |entry: KeyedObject, listed_key| {
             if keys.len() == limit {
                 return OfferOutcome::PageFull;
             }
-            keys.push(listed);
-            if depth == RowDetail::Whole {
+            keys.push(listed_key);
+            if detail == RowDetail::Whole {
                 values.push(short_value(&entry.object, wall_ms));
             }
             OfferOutcome::Taken
         };
 
-        let next = self
-            .walk_page(bucket, (range, None), (depth, limit), add_to_page)
+        let resume_after = self
+            .walk_page(bucket, (range, None), (detail, limit), add_to_page)
             .await?;
-        Ok((Page { keys, next }, values))
+        Ok((Page { keys, resume_after }, values))
     }
 
     /// Returns a page of the keys within a range and its bounds. A page with values ends when they
-    /// reach [`PAGE_VALUE_BYTES`].
+    /// reach the page's size limit.
     pub async fn list_between(
         &self,
         bucket: &str,
@@ -273,28 +277,28 @@ impl Keys {
         let end = range.apply_bounds(bounds);
 
         let mut page = ResultPage::new(limit, with_values);
-        let depth = if with_values {
+        let detail = if with_values {
             RowDetail::Whole
         } else {
             RowDetail::Brief
         };
-        let add_to_page = |entry: KeyedObject, listed| {
-            if page.push(listed, Arc::new(entry.object)) {
+        let add_to_page = |entry: KeyedObject, listed_key| {
+            if page.push(listed_key, Arc::new(entry.object)) {
                 OfferOutcome::Taken
             } else {
                 OfferOutcome::PageFull
             }
         };
 
-        page.next = self
-            .walk_page(bucket, (range, end), (depth, limit), add_to_page)
+        page.resume_after = self
+            .walk_page(bucket, (range, end), (detail, limit), add_to_page)
             .await?;
         Ok(page)
     }
 
     /// Reads values in key order for a few seconds, and keeps those that pass `filter`. Also
     /// returns the number of values read.
-    pub async fn scan(
+    pub async fn scan_values(
         &self,
         bucket: &str,
         range: Range,
@@ -305,9 +309,9 @@ impl Keys {
 
         let mut page = ResultPage::new(limit, true);
         let mut read_count = 0;
-        let add_to_page = |entry: KeyedObject, listed| {
+        let add_to_page = |entry: KeyedObject, listed_key| {
             let is_match = filter(entry.key(), &entry.object);
-            if is_match && !page.push(listed, Arc::new(entry.object)) {
+            if is_match && !page.push(listed_key, Arc::new(entry.object)) {
                 return OfferOutcome::PageFull;
             }
             read_count += 1;
@@ -318,7 +322,7 @@ impl Keys {
             }
         };
 
-        page.next = self
+        page.resume_after = self
             .walk_page(
                 bucket,
                 (range, None),
@@ -340,7 +344,7 @@ impl Keys {
         &self,
         bucket: BucketId,
         (range, end): (Range, Option<Vec<u8>>),
-        (depth, limit): (RowDetail, usize),
+        (detail, limit): (RowDetail, usize),
         mut add_to_page: impl FnMut(KeyedObject, ListedKey) -> OfferOutcome,
     ) -> Result<Option<Vec<u8>>, NodeError> {
         let permit = Arc::new(self.0.permits.wait_for_list_permit().await?);
@@ -354,7 +358,7 @@ impl Keys {
         let user_key = |key: &IndexKey| key.user_key().to_vec();
 
         // One extra row shows whether more follow.
-        let mut walk = JoinedWalk::new(self, bucket, range, depth, limit + 1, permit);
+        let mut walk = JoinedWalk::new(self, bucket, range, detail, limit + 1, permit);
         loop {
             match walk.try_next() {
                 WalkStep::Entry(entry)
@@ -363,16 +367,17 @@ impl Keys {
                         .is_none_or(|end| direction.is_before(entry.key(), end)) =>
                 {
                     let key = entry.key.clone();
-                    let listed = entry
-                        .live_size_and_time(wall_ms)
-                        .map(|(size, at_ms)| ListedKey {
-                            key: user_key(&key),
-                            size,
-                            at_ms,
-                        });
+                    let listed_key =
+                        entry
+                            .size_and_modified_ms(wall_ms)
+                            .map(|(size, modified_ms)| ListedKey {
+                                key: user_key(&key),
+                                size,
+                                modified_ms,
+                            });
 
-                    let outcome = match listed {
-                        Some(listed) => add_to_page(*entry, listed),
+                    let outcome = match listed_key {
+                        Some(listed_key) => add_to_page(*entry, listed_key),
                         None => OfferOutcome::Skipped,
                     };
                     match outcome {
@@ -388,14 +393,14 @@ impl Keys {
                 }
                 WalkStep::NeedsFill => {
                     if has_skipped {
-                        walk.grow_limit();
+                        walk.grow_fetch_len();
                     }
                     match walk.fill(deadline).await {
                         // The page is complete up to the last visited key, so return a short page.
                         Err(NodeError::TooSlow { .. }) if last_visited.is_some() => {
                             return Ok(last_visited.as_ref().map(user_key));
                         }
-                        filled => filled?,
+                        fill_result => fill_result?,
                     }
                 }
             }
@@ -409,7 +414,7 @@ pub fn short_value(object: &Object, wall_ms: u64) -> Option<Blob> {
     let mut bodies = object
         .siblings
         .iter()
-        .filter_map(|sibling| Some(sibling.live(wall_ms)?.1));
+        .filter_map(|sibling| Some(sibling.live_value(wall_ms)?.1));
 
     let body = bodies.next()?;
     if body.0.len() <= SHORT_VALUE_BYTES_MAX && bodies.next().is_none() {

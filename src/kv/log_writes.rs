@@ -1,5 +1,7 @@
-//! Writes the objects of a change log that are not replicated together with a value: standalone
-//! entries, and the records of each sink's delivery progress.
+//! Writes to a change log, the internal bucket from which a bucket's changes are delivered to
+//! external systems (sinks). Most log entries are replicated together with the write that they
+//! describe. This file writes the rest: standalone entries, and the records of each sink's delivery
+//! progress.
 
 use crate::Keys;
 use crate::coordinator::WriteRequest;
@@ -40,14 +42,15 @@ impl Keys {
             .await
     }
 
-    /// Calls [`Self::write_log_entry`] for all sinks of a bucket, if it has any. Fails if the log is full.
+    /// Calls [`Self::write_log_entry`] for all sinks of a bucket, if it has any. Fails if the log
+    /// is full.
     pub async fn log_for_all_sinks(
         &self,
         view: &View,
         bucket: BucketId,
         change: LoggedChange,
     ) -> Result<(), NodeError> {
-        let Some(log_target) = view.log_of(bucket) else {
+        let Some(log_target) = view.change_log_of(bucket) else {
             return Ok(());
         };
 
@@ -55,19 +58,19 @@ impl Keys {
         self.write_log_entry(log_target, bucket, change).await
     }
 
-    /// Writes a progress record. It replaces the siblings that `replaced` covers, so `progress`
-    /// must include their content.
-    pub async fn save_progress(
+    /// Writes the progress record of one log segment. It replaces the concurrent records (siblings)
+    /// that `replaced_context` covers, so `progress` must already include their content.
+    pub async fn save_delivery_progress(
         &self,
         segment: Segment,
         progress: &DeliveryProgress,
-        replaced: Context,
+        replaced_context: Context,
     ) -> Result<(), NodeError> {
         self.write_to_log(
             segment.index_key(),
             progress.encode(),
             Some(PROGRESS_TTL_MS),
-            replaced,
+            replaced_context,
         )
         .await
     }
@@ -77,7 +80,7 @@ impl Keys {
         key: IndexKey,
         body: Blob,
         ttl_ms: Option<u64>,
-        replaced: Context,
+        replaced_context: Context,
     ) -> Result<(), NodeError> {
         let update = Update {
             kind: Kind::Siblings,
@@ -86,15 +89,15 @@ impl Keys {
                 body,
                 ttl_ms,
             },
-            basis: Basis::Read(Some(replaced)),
+            basis: Basis::ReadContext(Some(replaced_context)),
             condition: Condition::None,
-            op: self.0.op_ids.next(),
+            op_id: self.0.op_ids.next(),
             has_idempotency_key: false,
-            op_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
+            dedup_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
         };
 
         let request = WriteRequest {
-            may_repeat: false,
+            may_be_retried: false,
             ..WriteRequest::new(key, update, None)
         };
         self.write(&self.view(), request).await.map(drop)

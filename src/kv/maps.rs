@@ -1,6 +1,7 @@
-//! Reads and writes the records of `map` buckets. A record has two parts. Its merged fields, whose
-//! concurrent changes are merged, are one ordinary object. Its strong (linearizable) fields are one
-//! value under the same key in an internal strong bucket.
+//! Reads and writes the records (JSON objects) of `map` buckets. A record is stored in two parts.
+//! Its *merged fields*, whose concurrent changes are merged, are stored like any other value. Its
+//! *strong fields*, which are linearizable, are one value under the same key in an internal
+//! Paxos-replicated bucket.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use ringfort_runtime::error::NodeError;
 pub(super) const OPTIONAL_QUORUM_BUDGET: Duration = Duration::from_millis(500);
 
 /// Whether a patch changes strong fields. Fails if it mixes strong and merged fields, or sets
-/// bounds on a merged field.
+/// bounds (`least` or `most`) on an increment of a merged field.
 fn changes_strong_fields(
     patch: &Patch,
     strong_field_names: Option<&BTreeSet<String>>,
@@ -40,19 +41,19 @@ fn changes_strong_fields(
                 strong_field_names.contains(top_level_field)
             })
     };
-    let (strong, merged): (Vec<_>, Vec<_>) = patch
+    let (strong_edits, merged_edits): (Vec<_>, Vec<_>) = patch
         .edits
         .iter()
         .partition(|(path, _)| is_strong_field(path));
 
-    if let Some(((strong, _), (merged, _))) = strong.first().zip(merged.first()) {
+    if let Some(((strong, _), (merged, _))) = strong_edits.first().zip(merged_edits.first()) {
         let [strong, merged] = [strong, merged].map(|path| patch::named(path));
         return Err(NodeError::BadPatch(format!(
             "{strong} is strong and {merged} is not, so they cannot change together; send two requests"
         )));
     }
 
-    match merged
+    match merged_edits
         .iter()
         .find(|(_, change)| matches!(change, FieldChange::Add { least, most, .. } if least.or(*most).is_some()))
     {
@@ -60,7 +61,7 @@ fn changes_strong_fields(
             "{} is not strong, so no machine could keep `least` or `most`; create the bucket with `--field NAME=strong`",
             patch::named(path)
         ))),
-        None => Ok(!strong.is_empty()),
+        None => Ok(!strong_edits.is_empty()),
     }
 }
 
@@ -84,7 +85,7 @@ impl Keys {
             return Err(Refusal::ConditionOnMap.into());
         }
 
-        let strong = view.state.strong_fields(bucket.id);
+        let strong_fields = view.state.strong_fields(bucket.id);
         if options.ttl_ms.is_some()
             && let Some(reason) = view.state.why_no_ttl(bucket.id)
         {
@@ -95,17 +96,17 @@ impl Keys {
         }
 
         let strong_options = WriteOptions {
-            idempotency: options.idempotency.clone(),
+            idempotency_key: options.idempotency_key.clone(),
             ..WriteOptions::default()
         };
-        match (&action, strong) {
+        match (&action, strong_fields) {
             (Action::Patch(patch), _) => {
                 let is_strong = changes_strong_fields(
                     patch,
-                    strong.map(|(strong_field_names, _)| strong_field_names),
+                    strong_fields.map(|(strong_field_names, _)| strong_field_names),
                 )?;
-                let written = if is_strong && let Some((_, strong)) = strong {
-                    self.put_into(view, strong, key, action.clone(), strong_options)
+                let written = if is_strong && let Some((_, strong_bucket)) = strong_fields {
+                    self.put_into_bucket(view, strong_bucket, key, action.clone(), strong_options)
                         .await
                         .map(|receipt| {
                             let context = token::encode(
@@ -120,48 +121,55 @@ impl Keys {
                             }
                         })
                 } else {
-                    self.put_into(view, bucket, key, action.clone(), options)
+                    self.put_into_bucket(view, bucket, key, action.clone(), options)
                         .await
                 };
                 written.map_err(|error| add_field_name(error, patch))
             }
             (Action::Put { body, .. }, Some((strong_field_names, _))) => {
-                if let Some((path, _)) = map::split(&map::normalize(&body.0)?, strong_field_names)
-                    .1
-                    .edits
-                    .first()
+                if let Some((path, _)) =
+                    map::split_strong_fields(&map::normalize(&body.0)?, strong_field_names)
+                        .1
+                        .edits
+                        .first()
                 {
                     let field = patch::named(path);
                     return Err(NodeError::BadPatch(format!(
                         "{field} is strong, and a PUT replaces only the other fields; PATCH it"
                     )));
                 }
-                self.put_into(view, bucket, key, action, options).await
+                self.put_into_bucket(view, bucket, key, action, options)
+                    .await
             }
-            (Action::Delete, Some((_, strong))) => {
+            (Action::Delete, Some((_, strong_bucket))) => {
                 // The merged fields are deleted first, because that delete can fail for many
                 // reasons, such as a full change log. Deleting the strong fields needs only a
-                // majority, and this read checks that a majority is reachable.
-                self.read_strong(&IndexKey::new(strong.id, key)).await?;
-                let receipt = self.put_into(view, bucket, key, action, options).await?;
+                // majority of the replicas. To avoid a half-deleted record, this read first checks
+                // that a majority is reachable.
+                self.read_strong(&IndexKey::new(strong_bucket.id, key))
+                    .await?;
+                let receipt = self
+                    .put_into_bucket(view, bucket, key, action, options)
+                    .await?;
 
                 let strong_result = self
-                    .put_into(view, strong, key, Action::Delete, strong_options)
+                    .put_into_bucket(view, strong_bucket, key, Action::Delete, strong_options)
                     .await;
                 strong_result
                     .map(|_| receipt)
-                    .map_err(|_half_done| NodeError::OutcomeUnknown {
+                    .map_err(|_strong_delete_error| NodeError::OutcomeUnknown {
                         acked_by: Vec::new(),
                     })
             }
             (Action::Put { .. } | Action::Delete, None) => {
-                self.put_into(view, bucket, key, action, options).await
+                self.put_into_bucket(view, bucket, key, action, options)
+                    .await
             }
         }
     }
 
-    /// Reads a record with its strong fields. Without a majority, it returns only the merged fields
-    /// and lists the strong fields as unavailable.
+    /// Reads a record with its strong fields. If no majority of the replicas responds, it returns
+    /// only the merged fields and lists the strong fields as unavailable.
     pub(super) async fn get_record(
         &self,
         view: &View,
@@ -170,16 +178,22 @@ impl Keys {
         options: ReadOptions,
     ) -> Result<Option<Value>, NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
-        let merged = self.get_from(view, bucket, key, options);
-        let Some((strong_field_names, strong)) = view.state.strong_fields(bucket.id) else {
+        let merged = self.get_from_bucket(view, bucket, key, options);
+        let Some((strong_field_names, strong_bucket)) = view.state.strong_fields(bucket.id) else {
             return merged.await;
         };
 
-        let (merged, strong) = join(merged, self.read_strong(&IndexKey::new(strong.id, key))).await;
+        let (merged, strong) = join(
+            merged,
+            self.read_strong(&IndexKey::new(strong_bucket.id, key)),
+        )
+        .await;
         let merged = merged?.unwrap_or_else(|| self.to_read_result(&index_key, Arc::default()));
-        let (strong, unavailable) = match strong {
+        let (strong, unavailable_fields) = match strong {
             Ok(strong) => (strong, Vec::new()),
-            Err(error) if merged.object.live(merged.now_ms).next().is_none() => return Err(error),
+            Err(error) if merged.object.live_siblings(merged.now_ms).next().is_none() => {
+                return Err(error);
+            }
             Err(_) => (None, strong_field_names.iter().cloned().collect()),
         };
 
@@ -191,21 +205,22 @@ impl Keys {
         );
         Ok(Some(Value {
             object: Arc::new(object),
-            unavailable,
+            unavailable_fields,
             ..merged
         }))
     }
 
-    /// Whether so many owners are known to be down that a quorum read would only time out.
+    /// Whether so many of the key's owners (replicas) are known to be down that a quorum read would
+    /// only time out.
     pub(super) fn lacks_read_quorum(&self, key: &IndexKey) -> bool {
         let view = self.view();
-        let Some(bucket_info) = view.bucket(key.bucket()) else {
+        let Some(bucket_info) = view.bucket_info(key.bucket()) else {
             return false;
         };
 
         let quorum = view
             .assignment(key.partition())
-            .read_quorum(bucket_info.numbers);
+            .read_quorum(bucket_info.replication);
         let live_owners = quorum
             .owners
             .iter()
@@ -213,9 +228,9 @@ impl Keys {
         live_owners.count() < quorum.required
     }
 
-    /// Reads from a bucket with R + W <= N, whose reads may miss a write anyway. Without a quorum
-    /// it reads one owner, so that the minority side of a network partition can read its own
-    /// writes.
+    /// Reads from a weakly consistent bucket: its read and write quorums need not overlap (R + W <=
+    /// N), so its reads may miss a write anyway. Without a quorum it reads one owner, so that the
+    /// minority side of a network partition can read its own writes.
     pub(super) async fn read_weak_record(
         &self,
         key: &IndexKey,
@@ -229,7 +244,7 @@ impl Keys {
                 )
                 .await
             {
-                Err(NodeError::TooFewOwners { .. } | NodeError::NotSettled) => {}
+                Err(NodeError::TooFewOwners { .. } | NodeError::ReadRepairFailed) => {}
                 result => return result,
             }
         }
@@ -237,19 +252,22 @@ impl Keys {
             .await
     }
 
-    /// Reads a key so that it sees every acknowledged write, even in a bucket whose normal reads
-    /// may miss one. If the first result lacks one of `writes`, all live owners are read, because a
-    /// sink can get a change log entry before the write has reached a quorum.
+    /// Reads a key so that the result includes every acknowledged write, even in a bucket whose
+    /// normal reads may miss one.
+    ///
+    /// `expected_writes` are the ids of writes that the caller has seen in the change log. A log
+    /// entry can be visible before its write has reached a quorum, so all live owners are read if
+    /// the first result lacks one of these writes.
     pub async fn read_acknowledged(
         &self,
         bucket: &Bucket,
         key: &IndexKey,
-        writes: &[Dot],
+        expected_writes: &[Dot],
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let owner_count = self
             .view()
             .assignment(key.partition())
-            .read_quorum(bucket.numbers)
+            .read_quorum(bucket.replication)
             .owners
             .len();
 
@@ -257,14 +275,17 @@ impl Keys {
         let overlapping_count = (owner_count + 1).saturating_sub(bucket.definition.w.into());
         let read = |owners_min: usize| {
             let level = ReadLevel {
-                r: u8::try_from(overlapping_count.max(owners_min).min(owner_count)).ok(),
+                required_responses: u8::try_from(
+                    overlapping_count.max(owners_min).min(owner_count),
+                )
+                .ok(),
                 ..ReadLevel::default()
             };
             self.read_object(key, level, SteadyTime::now() + OPERATION_BUDGET)
         };
 
         let first_result = read(0).await?;
-        if writes.iter().all(|dot| {
+        if expected_writes.iter().all(|dot| {
             first_result
                 .as_ref()
                 .is_some_and(|object| object.context.covers(*dot))

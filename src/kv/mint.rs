@@ -1,5 +1,9 @@
 //! Creates ("mints") every new version of a key. Single-node writes, coordinated writes, their
 //! retries with a higher timestamp, and imported rows all go through `Keys::mint`.
+//!
+//! An *object* is the stored state of a key: its concurrent values (*siblings*) and its causal
+//! history. A *dot* is the unique id of one write, and a *stamp* is its hybrid logical clock
+//! timestamp. A *sink* is an external system that receives a bucket's *change log*.
 
 use std::sync::Arc;
 
@@ -16,7 +20,7 @@ use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Context, Dot};
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::map::KeyedAdds;
+use ringfort_proto::kv::map::AddNotePolicy;
 use ringfort_proto::kv::object::apply::ApplyOutcome;
 use ringfort_proto::kv::object::{
     Action, DedupClock, NewVersion, Object, Stamp, Update, apply, restored,
@@ -24,21 +28,22 @@ use ringfort_proto::kv::object::{
 use ringfort_proto::level::Level;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
-use ringfort_store::partition::{Decision, NextVersion, Pending};
+use ringfort_store::partition::{Decision, NextVersion, PendingCommit};
 
 /// How an update is applied.
 #[derive(Clone, Copy)]
 pub enum MintRule<'a> {
+    /// Apply the update with a fresh timestamp.
     Always,
     /// Apply the update with this timestamp, even if the stored version has a higher one.
-    At(Stamp),
+    WithTimestamp(Stamp),
     /// Skip the update if the stored object passes this test.
-    Unless(&'a dyn Fn(&Object) -> bool),
-    /// Apply the update again, with a timestamp above `stamp`, which another owner holds. If the
-    /// write is a retry, `repeats` is the version that its earlier attempt created.
-    Above {
+    SkipIf(&'a dyn Fn(&Object) -> bool),
+    /// Apply the update again, with a timestamp above `stamp`, which another replica holds.
+    AboveTimestamp {
         stamp: Stamp,
-        repeats: Option<Dot>,
+        /// If the write is a retry, the version that its earlier attempt created.
+        earlier_attempt: Option<Dot>,
     },
 }
 
@@ -47,15 +52,16 @@ pub struct Version {
     /// The whole object with this version in it.
     pub object: Arc<Object>,
     pub dot: Dot,
+    /// The causal context that a client sends back to replace this version.
     pub context: Context,
     pub stamp: Stamp,
     /// Whether an earlier attempt of the same operation created the version.
-    pub is_repeat: bool,
+    pub is_retry: bool,
     /// The siblings that the version replaced. They are recorded only for the change log of a
     /// `siblings` bucket.
     pub replaces: Vec<(Stamp, Dot)>,
     /// The entry for the change log. `None` if the bucket has no sink.
-    pub(crate) entry: Option<Box<LogEntry>>,
+    pub(crate) log_entry: Option<Box<LogEntry>>,
 }
 
 impl Version {
@@ -66,7 +72,7 @@ impl Version {
             return LoggedChange::for_map_write(
                 key,
                 (self.stamp, self.dot),
-                Cause::Write(update.op),
+                Cause::Write(update.op_id),
                 WallTime::now().as_millis(),
             );
         }
@@ -82,8 +88,8 @@ impl Version {
             version: stored_sibling.unwrap_or_else(|| {
                 apply::new_sibling(update, self.dot, self.stamp, self.stamp.0 >> 16)
             }),
-            replaces: self.replaces.clone(),
-            cause: Cause::Write(update.op),
+            replaced_versions: self.replaces.clone(),
+            cause: Cause::Write(update.op_id),
             logged_ms: WallTime::now().as_millis(),
         }
     }
@@ -105,13 +111,13 @@ pub(super) struct Minted {
     /// `None` if the [`MintRule`] left the key as it is.
     pub version: Option<Version>,
     /// The journal's pending sync. `None` if there is nothing to wait for.
-    pub pending: Option<Pending>,
+    pub pending: Option<PendingCommit>,
 }
 
 impl Keys {
     /// Reads the key, applies the update and queues the result for the journal, all under the
-    /// partition's lock. The change log entry is addressed to the sinks in `view`, so the write
-    /// must reach its quorum in that view's epoch.
+    /// partition's lock. The change log entry is addressed to the sinks in `view` (the cluster's
+    /// configuration), so the write must reach its quorum under that view's owner assignment.
     pub(crate) fn mint(
         &self,
         view: &View,
@@ -119,46 +125,50 @@ impl Keys {
         update: &Update,
         rule: MintRule<'_>,
     ) -> Result<Minted, NodeError> {
-        let log = view.log_of(key.bucket());
-        let space_check = self.check_space_for_write(key, update, rule, log.map(|(log, _)| log));
+        let log_target = view.change_log_of(key.bucket());
+        let space_check =
+            self.check_space_for_write(key, update, rule, log_target.map(|(log, _)| log));
 
         let (pending, version) = self.0.store.update(key, |old, next| {
-            let above = next
+            let stamp_lower_bound = next
                 .highest_purged
-                .max(view.state.stamp_floor(key.bucket()));
+                .max(view.state.timestamp_floor(key.bucket()));
             let fixed_stamp = match rule {
-                MintRule::At(stamp) => Some(stamp),
-                MintRule::Always | MintRule::Unless(_) | MintRule::Above { .. } => None,
+                MintRule::WithTimestamp(stamp) => Some(stamp),
+                MintRule::Always | MintRule::SkipIf(_) | MintRule::AboveTimestamp { .. } => None,
             };
             let next = NextVersion {
-                highest_purged: above,
+                highest_purged: stamp_lower_bound,
                 ..next
             };
-            let new = NewVersion {
+            let new_version = NewVersion {
                 fixed_stamp,
                 ..self.next_version(view, key, update, next)
             };
             let dot = Dot {
-                actor: new.actor,
-                counter: new.counter,
+                actor: new_version.actor,
+                counter: new_version.counter,
             };
 
             let outcome = match rule {
-                MintRule::Unless(should_skip) if old.is_some_and(should_skip) => {
+                MintRule::SkipIf(should_skip) if old.is_some_and(should_skip) => {
                     return Decision::AwaitDurable(Ok(None));
                 }
-                MintRule::Always | MintRule::At(_) | MintRule::Unless(_) => {
-                    apply::apply(old, update, new)
+                MintRule::Always | MintRule::WithTimestamp(_) | MintRule::SkipIf(_) => {
+                    apply::apply(old, update, new_version)
                 }
-                MintRule::Above { stamp, repeats } => {
+                MintRule::AboveTimestamp {
+                    stamp,
+                    earlier_attempt,
+                } => {
                     let empty = Object::default();
                     let old = old.unwrap_or(&empty);
-                    if repeats.is_some_and(|earlier_dot| {
+                    if earlier_attempt.is_some_and(|earlier_dot| {
                         !apply::may_remint_repeat(old, update, earlier_dot)
                     }) {
                         return Decision::Keep(Ok(None));
                     }
-                    let (object, context, stamp) = apply::remint(old, update, stamp, new);
+                    let (object, context, stamp) = apply::remint(old, update, stamp, new_version);
                     ApplyOutcome::Applied {
                         object,
                         context,
@@ -181,7 +191,7 @@ impl Keys {
                 ) => {
                     let object = Arc::new(object);
                     let replaces = match old {
-                        Some(old) if log.is_some() && update.kind == Kind::Siblings => {
+                        Some(old) if log_target.is_some() && update.kind == Kind::Siblings => {
                             replaced_siblings(old, &object)
                         }
                         Some(_) | None => Vec::new(),
@@ -191,11 +201,11 @@ impl Keys {
                         dot,
                         context,
                         stamp,
-                        is_repeat: false,
+                        is_retry: false,
                         replaces,
-                        entry: None,
+                        log_entry: None,
                     };
-                    self.store_decision(key, update, log, version)
+                    self.store_decision(key, update, log_target, version)
                 }
                 (ApplyOutcome::Duplicate { context, stamp }, _) => {
                     let Some((object, dot)) = old.and_then(|old| earlier_write(old, update)) else {
@@ -206,18 +216,19 @@ impl Keys {
                         dot,
                         context,
                         stamp,
-                        is_repeat: true,
+                        is_retry: true,
                         replaces: Vec::new(),
-                        entry: None,
+                        log_entry: None,
                     };
 
-                    // An attempt that got a response has its log entry already.
-                    let op = (key.bucket(), update.op);
-                    let log = match log {
+                    // If this node responded to an earlier attempt, that attempt has logged the
+                    // write.
+                    let op = (key.bucket(), update.op_id);
+                    let log_target = match log_target {
                         Some(_) if self.0.recent_responses.find(op).is_some() => None,
-                        log => log,
+                        log_target => log_target,
                     };
-                    self.store_decision(key, update, log, version)
+                    self.store_decision(key, update, log_target, version)
                 }
                 (ApplyOutcome::Refused(refusal), _) => Decision::Keep(Err(refusal.into())),
             }
@@ -236,8 +247,9 @@ impl Keys {
         rule: MintRule<'_>,
         log: Option<BucketId>,
     ) -> Result<(), NodeError> {
-        // A write whose first version is already stored must finish, even without space.
-        if matches!(rule, MintRule::Above { .. }) {
+        // This rule only gives a stored write a higher timestamp. That must succeed even without
+        // space.
+        if matches!(rule, MintRule::AboveTimestamp { .. }) {
             return Ok(());
         }
 
@@ -245,9 +257,9 @@ impl Keys {
             self.check_log_room(log)?;
         }
 
-        // Deletes and progress records free space, so a full disk accepts them.
-        let is_progress =
-            entry::is_log(key.bucket()) && key.user_key().first() == Some(&entry::PROGRESS);
+        // Deletes and the sinks' progress records lead to freed space, so a full disk accepts them.
+        let is_progress = entry::is_log_bucket(key.bucket())
+            && key.user_key().first() == Some(&entry::PROGRESS_KEY_TAG);
         if update.action == Action::Delete || is_progress {
             Ok(())
         } else {
@@ -256,17 +268,17 @@ impl Keys {
     }
 
     /// Decides what the store writes: the object, unless an earlier attempt stored it, and a change
-    /// log entry if `log` is given. A retry gets an entry too unless this node responded to an
-    /// earlier attempt, because the value may have arrived by repair, which carries no entry.
+    /// log entry if `log_target` is given. A retry may need an entry although its object is stored,
+    /// because the object may have arrived by replica repair, which carries no entry.
     fn store_decision(
         &self,
         key: &IndexKey,
         update: &Update,
-        log: Option<(BucketId, Addressees)>,
+        log_target: Option<(BucketId, Addressees)>,
         mut version: Version,
     ) -> Decision<Result<Option<Version>, NodeError>> {
-        let object = (!version.is_repeat).then(|| Arc::clone(&version.object));
-        let Some(log_target) = log else {
+        let object = (!version.is_retry).then(|| Arc::clone(&version.object));
+        let Some(log_target) = log_target else {
             return match object {
                 Some(object) => Decision::Store(object, Ok(Some(version))),
                 None => Decision::AwaitDurable(Ok(Some(version))),
@@ -279,18 +291,18 @@ impl Keys {
             &version.to_logged_change(key, update),
         );
         let entry = Box::new((log_entry.key.clone(), Arc::clone(&log_entry.object)));
-        version.entry = Some(Box::new(log_entry));
+        version.log_entry = Some(Box::new(log_entry));
         Decision::Log(entry, object, Ok(Some(version)))
     }
 
     /// Gives a version a new log entry, for sinks that were added after it was created.
-    pub(super) fn log_again(
+    pub(super) fn recreate_log_entry(
         &self,
         log_target: (BucketId, Addressees),
         key: &IndexKey,
         update: &Update,
         version: &mut Version,
-    ) -> Result<Option<Pending>, NodeError> {
+    ) -> Result<Option<PendingCommit>, NodeError> {
         let log_entry = self.new_entry(
             log_target,
             key.partition(),
@@ -299,7 +311,7 @@ impl Keys {
         let (pending, ()) = self.0.store.update(&log_entry.key, |_, _| {
             Decision::Store(Arc::clone(&log_entry.object), ())
         })?;
-        version.entry = Some(Box::new(log_entry));
+        version.log_entry = Some(Box::new(log_entry));
         Ok(pending)
     }
 
@@ -319,15 +331,15 @@ impl Keys {
 
         let now_ms = WallTime::now().as_millis();
         let view = self.view();
-        let stamp_floor = view.state.stamp_floor(key.bucket());
+        let stamp_floor = view.state.timestamp_floor(key.bucket());
         let stamp = Stamp::after(
-            self.stamp_ms(&view, key.bucket()),
+            self.version_clock_ms(&view, key.bucket()),
             self.0
                 .store
                 .highest_purged(key.partition())
                 .max(stamp_floor),
         );
-        Ok(restored::object(kind, values, actor, stamp, now_ms)?)
+        Ok(restored::build_object(kind, values, actor, stamp, now_ms)?)
     }
 
     fn next_version(
@@ -337,13 +349,13 @@ impl Keys {
         update: &Update,
         NextVersion {
             counter,
-            highest_purged: above,
+            highest_purged,
         }: NextVersion,
     ) -> NewVersion {
         NewVersion {
             actor: self.0.store.actor().in_bucket(key.bucket()),
             counter,
-            stamp_ms: self.stamp_ms(view, key.bucket()),
+            stamp_ms: self.version_clock_ms(view, key.bucket()),
             fixed_stamp: None,
             now_ms: WallTime::now().as_millis(),
             clock_lag_ms: if update.action.ttl_ms().is_some() {
@@ -351,34 +363,39 @@ impl Keys {
             } else {
                 0
             },
-            highest_purged: above,
+            highest_purged,
             dedup_clock: op_expiry_clock(),
-            keyed_adds: if update.kind == Kind::Map {
+            add_notes: if update.kind == Kind::Map {
                 self.keyed_adds(view, key)
             } else {
-                KeyedAdds::Unnoted
+                AddNotePolicy::Unnoted
             },
         }
     }
 
-    /// Returns the time from which the timestamps of new versions in a bucket are made.
-    pub fn stamp_ms(&self, view: &View, bucket: BucketId) -> u64 {
+    /// Returns the wall-clock time on which the timestamps of a bucket's new versions are based.
+    /// For a bucket that is shared with a second site, it includes the clock offset between the
+    /// sites.
+    pub fn version_clock_ms(&self, view: &View, bucket: BucketId) -> u64 {
         let offset_ms = if view.is_linked(bucket) {
             view.state.sections.site.clock_offset_ms
         } else {
             0
         };
-        self.0.cluster.stamp_ms().saturating_add_signed(offset_ms)
+        self.0
+            .cluster
+            .version_time_ms()
+            .saturating_add_signed(offset_ms)
     }
 
-    /// Decides how long a record tracks the adds that have an idempotency key, so that a retry
-    /// counts only once.
-    fn keyed_adds(&self, view: &View, key: &IndexKey) -> KeyedAdds {
-        let Some(bucket_info) = view.bucket(key.bucket()) else {
-            return KeyedAdds::Unnoted;
+    /// Decides how long a record of a `map` bucket tracks the counter increments ("adds") that have
+    /// an idempotency key, so that a retry counts only once.
+    fn keyed_adds(&self, view: &View, key: &IndexKey) -> AddNotePolicy {
+        let Some(bucket_info) = view.bucket_info(key.bucket()) else {
+            return AddNotePolicy::Unnoted;
         };
         if view.state.level() < Level::FOUR {
-            return KeyedAdds::Unnoted;
+            return AddNotePolicy::Unnoted;
         }
 
         // An owner that has been up for this long has replicated any writes that it alone held.
@@ -395,18 +412,18 @@ impl Keys {
 
         let are_all_stable = view
             .assignment(key.partition())
-            .write_owners(bucket_info.numbers)
+            .write_owners(bucket_info.replication)
             .all(is_stable);
         if are_all_stable && !view.is_linked(key.bucket()) {
-            KeyedAdds::Noted
+            AddNotePolicy::Noted
         } else {
-            KeyedAdds::Retained
+            AddNotePolicy::Retained
         }
     }
 }
 
-/// Returns what decides whether stored operation ids have expired: the current steady time, and
-/// whether this process has only just started.
+/// Returns the clock by which stored operation ids, which deduplicate retries, expire: the current
+/// steady (monotonic) time, and whether this process has only just started.
 pub fn op_expiry_clock() -> DedupClock {
     let now = SteadyTime::now();
     DedupClock {
@@ -417,6 +434,6 @@ pub fn op_expiry_clock() -> DedupClock {
 
 /// Returns the stored object and the dot of the write that `update` repeats.
 fn earlier_write(stored: &Object, update: &Update) -> Option<(Arc<Object>, Dot)> {
-    let earlier_op = stored.ops.iter().find(|op| op.id == update.op)?;
+    let earlier_op = stored.ops.iter().find(|op| op.id == update.op_id)?;
     Some((Arc::new(stored.clone()), earlier_op.dot))
 }

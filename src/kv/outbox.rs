@@ -1,7 +1,8 @@
-//! Writes the strong keys of a bucket that has a sink. Each new version is stored in the key's
-//! outbox, and then moved to the bucket's change log. [`ringfort_proto::kv::strong::outbox`]
-//! explains the steps. `features/sinks/outboxes.rs` logs the versions that their writer failed to
-//! move.
+//! Writes the strong (linearizable) keys of a bucket that has a sink, an external system that
+//! receives the bucket's changes. Each new version is first stored in the key's *outbox*, a list in
+//! the key's Paxos state, and then moved to the bucket's change log.
+//! [`ringfort_proto::kv::strong::outbox`] explains the steps. If the writer fails to move a
+//! version, `features/sinks/outboxes.rs` does so later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +24,12 @@ use ringfort_proto::paxos::operation::Operation;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// A write holds one permit, and one more for each [`BYTES_PER_PERMIT`] of its value, until its
-/// version is logged. Writers therefore cannot outrun the log.
-pub(crate) const UNLOGGED_PERMITS: usize = 1024;
+/// The size of the semaphore that keeps writers from outrunning the log. A write holds one permit,
+/// and one more for each [`BYTES_PER_PERMIT`] of its value, until its version is logged.
+pub(crate) const UNLOGGED_WRITE_PERMITS: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
-/// The delays between the attempts of a write that finds the key's outbox full. The earlier writers
-/// empty the outbox within a few syncs.
+/// The delays between the attempts of a write that finds the key's outbox full. Earlier writers
+/// empty the outbox within a few disk syncs.
 const RETRY_DELAYS_MS: [u64; 7] = [10, 20, 50, 100, 250, 500, 1000];
 
 impl Keys {
@@ -38,7 +39,7 @@ impl Keys {
         key: &IndexKey,
         write: Operation,
     ) -> Result<StrongWrite, NodeError> {
-        let (bytes, content) = match &write {
+        let (value_bytes, content) = match &write {
             Operation::Write {
                 action: Action::Put {
                     content_type, body, ..
@@ -55,7 +56,8 @@ impl Keys {
                 action: Action::Delete,
                 ..
             } => (0, Content::Tombstone),
-            // Only the owners know the value that results from these operations, so they log it.
+            // This node does not know the value that results from these operations, so it leaves
+            // the logging to the key's replicas.
             Operation::Write { .. }
             | Operation::Read
             | Operation::Trim(_)
@@ -65,7 +67,7 @@ impl Keys {
         };
 
         let permits = Arc::clone(&self.0.unlogged_permits)
-            .acquire_many_owned((1 + bytes / BYTES_PER_PERMIT).try_into().unwrap_or(1));
+            .acquire_many_owned((1 + value_bytes / BYTES_PER_PERMIT).try_into().unwrap_or(1));
         let permits = timeout(REPLICA_RESPONSE_TIMEOUT, permits)
             .await
             .ok()
@@ -98,7 +100,8 @@ impl Keys {
 
     fn log_in_background(self, key: IndexKey, version: Sibling, permits: OwnedSemaphorePermit) {
         worker::spawn_for_request("outbox", async move {
-            let _owners_retry_on_failure = Box::pin(self.log_versions(&key, vec![version])).await;
+            // After a failure, the key's replicas log the version later.
+            let _log_result = Box::pin(self.log_versions(&key, vec![version])).await;
             drop(permits);
         });
     }
@@ -112,12 +115,12 @@ impl Keys {
     ) -> Result<(), NodeError> {
         let log_and_last_sink = self
             .view()
-            .logs
+            .change_logs
             .get(&key.bucket())
-            .and_then(|log| Some((log.id, log.sinks.last()?)));
+            .and_then(|log| Some((log.id, log.sinks.newest_present()?)));
         let trim = Trim {
-            logged: versions.iter().map(|version| version.dot).collect(),
-            sink: log_and_last_sink.map(|(_, sink)| sink),
+            logged_dots: versions.iter().map(|version| version.dot).collect(),
+            newest_sink: log_and_last_sink.map(|(_, sink)| sink),
         };
 
         if let Some((log, sink)) = log_and_last_sink {

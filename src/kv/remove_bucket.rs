@@ -11,17 +11,21 @@ use ringfort_runtime::error::NodeError;
 
 impl Keys {
     /// Removes a bucket and all its data, and cancels an unfinished restore of it. Refuses to
-    /// remove a bucket that the app declares. The caller passes those as `declared`, because the
-    /// control state records them only from format level 4 on.
+    /// remove a bucket that the deployed app declares. The caller passes those buckets as
+    /// `app_buckets`, because the cluster's replicated state records them only from data format
+    /// level 4 on.
     pub async fn remove_bucket(
         &self,
         caller: &Caller,
         name: &str,
-        declared: &DeclaredBuckets,
+        app_buckets: &DeclaredBuckets,
     ) -> Result<(), NodeError> {
         match self.0.control.find_bucket(name).await {
             Ok(_) => {
-                self.0.control.state().check_not_declared(declared, name)?;
+                self.0
+                    .control
+                    .state()
+                    .check_not_declared_by_app(app_buckets, name)?;
                 self.0
                     .control
                     .submit(
@@ -42,9 +46,9 @@ impl Keys {
             .control
             .state()
             .unfinished_restores()
-            .find(|restore| restore.closed.contains(name));
+            .find(|restore| restore.closed_buckets.contains(name));
         if let Some(restore) = restore {
-            let cancel_restore = restore.retaining(|closed| closed != name);
+            let cancel_restore = restore.open_buckets_command(|bucket_name| bucket_name != name);
             self.0
                 .control
                 .submit_with_record(

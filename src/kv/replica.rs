@@ -1,5 +1,6 @@
-//! Handles requests of other nodes about partitions that this node owns. It merges what they send,
-//! serves only durable data, and refuses requests from an older epoch.
+//! Handles requests of other nodes about the partitions that this node owns (is a replica of). It
+//! merges the objects that they send, and serves only durable data. It refuses requests from an
+//! older epoch, which is the version of a partition's owner assignment.
 
 use std::sync::Arc;
 
@@ -13,9 +14,9 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Update;
-use ringfort_proto::kv::wire::{Sealed, WireKey};
+use ringfort_proto::kv::wire::{SealedObject, WireKey};
 use ringfort_proto::message::{
-    ForwardedWrite, Holding, Merge, MergeResult, Notice, RefusalReason, Response,
+    ForwardedWrite, Merge, MergeResult, Notice, RefusalReason, ReplicaSummary, Response,
 };
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -30,7 +31,7 @@ use ringfort_store::partition::open::DiskStore;
 struct PendingMerge {
     partition: PartitionId,
     epoch: u64,
-    merging: MergeOutcome,
+    outcome: MergeOutcome,
 }
 
 /// Serves the requests that this node gets as an owner of keys.
@@ -52,47 +53,48 @@ impl Replica {
     }
 
     /// Summarizes what this node holds durably for a key.
-    pub fn holding(&self, key: &IndexKey) -> Holding {
+    pub fn summarize_key(&self, key: &IndexKey) -> ReplicaSummary {
         let object = match self.store.read(key) {
             Ok(Some(object)) => object,
-            Ok(None) => return Holding::Nothing,
-            Err(_damaged) => return Holding::Damaged,
+            Ok(None) => return ReplicaSummary::Nothing,
+            Err(_damaged) => return ReplicaSummary::Damaged,
         };
 
         let now_ms = WallTime::now().as_millis();
         let bodies = object
-            .live(now_ms)
-            .filter_map(|sibling| sibling.live(now_ms));
-        let (mut value_count, mut size) = (0, 0);
+            .live_siblings(now_ms)
+            .filter_map(|sibling| sibling.live_value(now_ms));
+        let (mut value_count, mut value_bytes) = (0, 0);
         for (_, body) in bodies {
             value_count += 1;
-            size += body.0.len() as u64;
+            value_bytes += body.0.len() as u64;
         }
 
-        Holding::Object {
-            digest: object.fingerprint(),
-            size,
-            values: value_count,
+        ReplicaSummary::Object {
+            fingerprint: object.fingerprint(),
+            value_bytes,
+            value_count,
         }
     }
 
-    /// Reports [`Self::holding`] for diagnostics. A node that does not own the key refuses, so that
+    /// Reports a key's summary for diagnostics. A node that does not own the key refuses, so that
     /// leftover data of a moved partition is not mistaken for a replica.
-    pub fn report_holding(&self, view: &View, key: &WireKey) -> Response {
+    pub fn report_key_summary(&self, view: &View, key: &WireKey) -> Response {
         match self.owned_key(view, key) {
-            Ok((key, _)) => Response::ReplicaSummary(self.holding(&key)),
+            Ok((key, _)) => Response::ReplicaSummary(self.summarize_key(&key)),
             Err(reason) => Response::Refused(reason),
         }
     }
 
     /// Decodes a key and finds its bucket's kind. Refuses a key that this node does not own.
     fn owned_key(&self, view: &View, key: &WireKey) -> Result<(IndexKey, Kind), RefusalReason> {
-        let key = key.get().ok_or(RefusalReason::NotYet)?;
-        let BucketInfo { kind, numbers } =
-            view.bucket(key.bucket()).ok_or(RefusalReason::NotYet)?;
+        let key = key.to_index_key().ok_or(RefusalReason::Unavailable)?;
+        let BucketInfo { kind, replication } = view
+            .bucket_info(key.bucket())
+            .ok_or(RefusalReason::Unavailable)?;
 
         let assignment = view.assignment(key.partition());
-        if !assignment.is_owner(self.cluster.identity.node, numbers) {
+        if !assignment.is_owner(self.cluster.identity.node, replication) {
             return Err(RefusalReason::NotOwner);
         }
         Ok((key, kind))
@@ -100,31 +102,33 @@ impl Replica {
 
     /// Returns the durable object of a key. Refuses the request if the object is damaged, because
     /// other owners can serve it.
-    pub fn object(&self, key: &WireKey) -> Result<Option<Sealed>, RefusalReason> {
+    pub fn read_object(&self, key: &WireKey) -> Result<Option<SealedObject>, RefusalReason> {
         let key = key
-            .get()
+            .to_index_key()
             .ok_or_else(|| refusal_reason(PeerError::MalformedKey))?;
         self.store.read_sealed(&key).map_err(refusal_reason)
     }
 
-    /// Returns the context of the durable object, for a reader in this epoch.
-    pub fn context(
+    /// Returns the causal context of a key's durable object. Refuses the request if the reader's
+    /// `epoch` is outdated.
+    pub fn read_context(
         &self,
         view: &View,
         key: &WireKey,
         epoch: u64,
     ) -> Result<Option<Context>, RefusalReason> {
         let key = key
-            .get()
+            .to_index_key()
             .ok_or_else(|| refusal_reason(PeerError::MalformedKey))?;
         if view.assignment(key.partition()).is_stale_epoch(epoch) {
-            return Err(RefusalReason::Stale);
+            return Err(RefusalReason::StaleEpoch);
         }
 
         self.store.read_context(&key).map_err(refusal_reason)
     }
 
-    /// Merges objects and returns when all are durable. `sent_ms` is on the sender's steady clock.
+    /// Merges objects and returns when all are durable. `sent_ms` is the time of sending on the
+    /// sender's steady (monotonic) clock.
     pub async fn merge(&self, view: &View, merges: Vec<Merge>, sent_ms: u64) -> Vec<MergeResult> {
         let clocks = (sent_ms, SteadyTime::now());
         let start_one = |merge| self.start_merge(view, &merge, clocks);
@@ -138,27 +142,26 @@ impl Replica {
             if let Some(pending) = result
                 .as_mut()
                 .ok()
-                .and_then(|pending_merge| pending_merge.merging.pending.take())
+                .and_then(|pending_merge| pending_merge.outcome.pending.take())
                 && pending.durable().await.is_err()
             {
                 *result = Err(MergeResult::Refused);
             }
         }
 
-        // Meanwhile this node may have adopted a newer layout and handed the partition to its new
-        // owners without this object. The merge must then not count towards a quorum of the old
-        // layout.
+        // During the wait, this node may have handed the partition to new owners without this
+        // object. The merge must then not count towards a quorum of the old owners.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
-        let to_merged = |result| match result {
+        let to_merge_result = |result| match result {
             Ok(PendingMerge {
                 partition, epoch, ..
-            }) if view.assignment(partition).is_too_late_to_ack(epoch) => MergeResult::Stale,
+            }) if view.assignment(partition).is_too_late_to_ack(epoch) => MergeResult::StaleEpoch,
             _ if !is_serving => MergeResult::Refused,
-            Ok(PendingMerge { merging, .. }) => MergeResult::Held(merging.highest_version),
-            Err(refused) => refused,
+            Ok(PendingMerge { outcome, .. }) => MergeResult::Stored(outcome.highest_version),
+            Err(refusal) => refusal,
         };
-        results.into_iter().map(to_merged).collect()
+        results.into_iter().map(to_merge_result).collect()
     }
 
     fn start_merge(
@@ -167,21 +170,21 @@ impl Replica {
         merge: &Merge,
         (sent_ms, now): (u64, SteadyTime),
     ) -> Result<PendingMerge, MergeResult> {
-        let key = merge.key.get().ok_or(MergeResult::Refused)?;
+        let key = merge.key.to_index_key().ok_or(MergeResult::Refused)?;
         if view.assignment(key.partition()).is_stale_epoch(merge.epoch) {
-            return Err(MergeResult::Stale);
+            return Err(MergeResult::StaleEpoch);
         }
 
-        let BucketInfo { kind, .. } = view.bucket(key.bucket()).ok_or(MergeResult::Refused)?;
+        let BucketInfo { kind, .. } = view.bucket_info(key.bucket()).ok_or(MergeResult::Refused)?;
         let mut object = merge
             .object
             .open(&key)
             .map_err(|_damaged| MergeResult::Refused)?;
         object.convert_op_expiry(sent_ms, now.as_millis());
 
-        // Rebasing converts the expiry times of the object's operation ids to this node's clock. If
-        // there are no such ids, the object is unchanged and the store can reuse the sender's
-        // encoding.
+        // The call above converts the expiry times of the object's operation ids to this node's
+        // clock. If there are no such ids, the object is unchanged and the store can reuse the
+        // sender's encoding.
         let sealed = object.ops.is_empty().then_some(&merge.object);
         match self
             .store
@@ -191,25 +194,26 @@ impl Replica {
                 pending,
                 highest_version: lww_winner,
             }) => {
-                let merging = MergeOutcome {
+                let outcome = MergeOutcome {
                     pending,
                     highest_version: if kind == Kind::Lww { lww_winner } else { None },
                 };
                 Ok(PendingMerge {
                     partition: key.partition(),
                     epoch: merge.epoch,
-                    merging,
+                    outcome,
                 })
             }
-            Err(StoreError::BelowPurgeFloor) => Err(MergeResult::BelowFloor(
+            Err(StoreError::BelowPurgeFloor) => Err(MergeResult::BelowPurgeFloor(
                 self.store.purge_floor(key.partition()),
             )),
             Err(_) => Err(MergeResult::Refused),
         }
     }
 
-    /// Coordinates a write that another node forwarded, and sends the result later as a notice.
-    /// Only an owner may do so, and it never forwards the write again.
+    /// Coordinates a write that another node forwarded, and sends the result later in a one-way
+    /// message (a notice). Refuses unless this node is an owner, and never forwards the write
+    /// again.
     pub fn handle_forwarded_write(
         &self,
         from: NodeId,
@@ -217,10 +221,10 @@ impl Replica {
         forwarded: ForwardedWrite,
         deadline: SteadyTime,
     ) -> Response {
-        // The request may have waited while this process was paused, and its sender may have tried
-        // another owner since.
+        // The request may have waited while this process was suspended or stalled, and its sender
+        // may have tried another owner since.
         if pulse::has_just_resumed() {
-            return Response::Refused(RefusalReason::NotYet);
+            return Response::Refused(RefusalReason::Unavailable);
         }
 
         let ForwardedWrite {
@@ -229,9 +233,9 @@ impl Replica {
             action,
             basis,
             condition,
-            op,
+            op_id,
             has_idempotency_key,
-            w,
+            write_quorum,
         } = forwarded;
         let (key, kind) = match self.owned_key(view, &key) {
             Ok(owned) => owned,
@@ -243,22 +247,22 @@ impl Replica {
         } else {
             OPERATION_BUDGET
         };
-        let op_until_ms = Some((SteadyTime::now() + op_ttl).as_millis());
+        let dedup_until_ms = Some((SteadyTime::now() + op_ttl).as_millis());
         let update = Update {
             kind,
             action,
             basis,
             condition,
-            op,
+            op_id,
             has_idempotency_key,
-            op_until_ms,
+            dedup_until_ms,
         };
         let request = WriteRequest {
             key,
             update,
-            w,
+            required_acks: write_quorum,
             deadline,
-            may_repeat: true,
+            may_be_retried: true,
             is_forwarded: true,
         };
 
@@ -268,9 +272,9 @@ impl Replica {
             let write_result = coordinator::to_forwarded_result(kv.coordinate(request).await);
             cluster.send_notice(
                 from,
-                &Notice::Ended {
+                &Notice::WriteEnded {
                     write_id,
-                    ended: write_result,
+                    outcome: write_result,
                 },
             );
         });

@@ -1,6 +1,7 @@
 //! Reads and writes one key: turns the client's options into an update, applies it to the key's
-//! partition, and returns a receipt. This file handles a key that only this node owns, and
-//! [`coordinator`](super::coordinator) handles keys with several owners.
+//! partition, and returns a receipt. A key's *owners* are the nodes that replicate it. This file
+//! handles a key that only this node owns, and [`coordinator`](super::coordinator) handles keys
+//! with several owners. A *strong* key is linearizable, and goes through Paxos instead.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -37,33 +38,34 @@ use ringfort_runtime::error::NodeError;
 
 /// Generates unique operation ids from a random start and a counter.
 pub struct OpIds {
-    start: u128,
+    first_id: u128,
     count: AtomicU64,
 }
 
 impl OpIds {
     pub fn new() -> std::io::Result<Self> {
         Ok(Self {
-            start: rng::u128()?,
+            first_id: rng::u128()?,
             count: AtomicU64::new(0),
         })
     }
 
     pub fn next(&self) -> OpId {
         OpId(
-            self.start
+            self.first_id
                 .wrapping_add(u128::from(self.count.fetch_add(1, Ordering::Relaxed))),
         )
     }
 }
 
-/// How long a write's response may be delayed to count the key's siblings.
+/// How long a write's response may be delayed to count the key's siblings (concurrent values).
 const SIBLING_COUNT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The options of a write, from the headers and the query of its request.
 #[derive(Debug, Clone, Default)]
 pub struct WriteOptions {
-    /// The header `Ringfort-Context`.
+    /// The header `Ringfort-Context`: the causal context from the client's read, which names the
+    /// versions that the write replaces.
     pub context: Option<String>,
     /// Whether the request has `If-None-Match: *`.
     pub if_absent: bool,
@@ -73,11 +75,11 @@ pub struct WriteOptions {
     pub if_older_than: Option<Stamp>,
     /// The header `Idempotency-Key`, combined with the caller's identity so that the keys of
     /// different callers do not collide.
-    pub idempotency: Option<Vec<u8>>,
+    pub idempotency_key: Option<Vec<u8>>,
     /// The parameter `?ttl=`.
     pub ttl_ms: Option<u64>,
-    /// The parameter `?w=`.
-    pub w: Option<u8>,
+    /// The parameter `?w=`: how many owners must acknowledge the write.
+    pub required_acks: Option<u8>,
 }
 
 /// How many owners must respond to a read.
@@ -85,7 +87,7 @@ pub struct WriteOptions {
 pub enum Consistency {
     /// Only the nearest owner with a complete copy is read, which is fast but may be stale.
     Local,
-    /// As many owners as the bucket's R must respond.
+    /// A read quorum, whose size R the bucket defines, must respond.
     #[default]
     Quorum,
     All,
@@ -93,8 +95,8 @@ pub enum Consistency {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadOptions {
-    /// The parameter `?r=`.
-    pub r: Option<u8>,
+    /// The parameter `?r=`: how many owners must respond.
+    pub required_responses: Option<u8>,
     /// The parameter `?consistency=`.
     pub consistency: Consistency,
 }
@@ -133,8 +135,9 @@ pub struct Value {
     pub context: String,
     /// The wall-clock time that the read uses for expiry.
     pub now_ms: u64,
-    /// The strong fields of a record that are missing from this read.
-    pub unavailable: Vec<String>,
+    /// The names of the strong fields of a record (a value in a `map` bucket) that this read does
+    /// not include.
+    pub unavailable_fields: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -159,10 +162,11 @@ impl Keys {
         if bucket.definition.kind == Kind::Map || matches!(action, Action::Patch(_)) {
             return Box::pin(self.put_record(&view, bucket, &key, action, options)).await;
         }
-        self.put_into(&view, bucket, &key, action, options).await
+        self.put_into_bucket(&view, bucket, &key, action, options)
+            .await
     }
 
-    /// Checks `?w=`, and returns the owners.
+    /// Checks the requested write quorum (`?w=`), and returns the key's owners.
     pub(super) fn check_write(
         view: &View,
         bucket: &Bucket,
@@ -170,7 +174,10 @@ impl Keys {
         options: &WriteOptions,
     ) -> Result<Vec<NodeId>, NodeError> {
         let owners = owners_of(view, bucket, key);
-        if bucket.definition.kind.is_strong() && options.w.is_some_and(|w| w != bucket.definition.w)
+        if bucket.definition.kind.is_strong()
+            && options
+                .required_acks
+                .is_some_and(|w| w != bucket.definition.w)
         {
             let reason =
                 "a write to a strong bucket always waits for a majority; leave `w` out".to_owned();
@@ -179,7 +186,7 @@ impl Keys {
 
         check_requested_quorum(
             "w",
-            options.w,
+            options.required_acks,
             bucket.definition.w,
             bucket.definition.n,
             owners.len(),
@@ -187,9 +194,9 @@ impl Keys {
         Ok(owners)
     }
 
-    /// Writes one key of `bucket`. For a record of a `map` bucket, one call writes either the
-    /// merged fields or the strong fields.
-    pub(super) async fn put_into(
+    /// Writes one key of `bucket`. A record of a `map` bucket keeps its strong fields in a separate
+    /// bucket, so one call writes either those or the other fields.
+    pub(super) async fn put_into_bucket(
         &self,
         view: &View,
         bucket: &Bucket,
@@ -200,7 +207,7 @@ impl Keys {
         let index_key = IndexKey::new(bucket.id, key);
         let owners = Self::check_write(view, bucket, &index_key, &options)?;
 
-        let w = options.w;
+        let w = options.required_acks;
         let update = self.build_update(bucket, &index_key, action, options)?;
 
         let (
@@ -217,7 +224,7 @@ impl Keys {
             (completed, stores_value.then_some(etag), None)
         } else {
             let request = WriteRequest {
-                may_repeat: false,
+                may_be_retried: false,
                 ..WriteRequest::new(index_key.clone(), update, w)
             };
             let deadline = request.deadline;
@@ -240,7 +247,7 @@ impl Keys {
             synced: true,
             at: time::rfc3339(stamp.0 >> 16),
             siblings,
-            weak: bucket.definition.is_weak(),
+            weak: bucket.definition.has_weak_quorums(),
             etag,
         })
     }
@@ -265,7 +272,7 @@ impl Keys {
         let Update {
             action,
             condition,
-            op,
+            op_id,
             has_idempotency_key,
             ..
         } = update;
@@ -292,10 +299,10 @@ impl Keys {
         let operation = Operation::Write {
             action,
             condition,
-            idempotency_key: has_idempotency_key.then_some(op),
+            idempotency_key: has_idempotency_key.then_some(op_id),
         };
 
-        let log = self.view().log_of(key.bucket());
+        let log = self.view().change_log_of(key.bucket());
         let StrongWrite {
             dot,
             stamp,
@@ -323,13 +330,19 @@ impl Keys {
         ))
     }
 
-    /// Returns the key and the ETag of the archive of an app's object, if one is stored. The
-    /// archive holds the results of past method calls on that object.
+    /// If `row` stores one of an app's stateful objects, returns the key and the ETag of that
+    /// object's archive, if it has one. The archive holds the results of past method calls on the
+    /// object.
     async fn stored_archive(
         &self,
         row: &IndexKey,
     ) -> Result<Option<(IndexKey, String)>, NodeError> {
-        let Some(key) = self.view().state.archive_of(row).map(|(_, key)| key) else {
+        let Some(key) = self
+            .view()
+            .state
+            .archive_location_of(row)
+            .map(|(_, key)| key)
+        else {
             return Ok(None);
         };
 
@@ -346,7 +359,7 @@ impl Keys {
     ) -> Result<(), NodeError> {
         let mut next_archive = Some(archive);
         while let Some((key, etag)) = next_archive {
-            let condition = Condition::Matches(vec![etag]);
+            let condition = Condition::MatchesEtag(vec![etag]);
             let delete = Operation::Write {
                 action: Action::Delete,
                 condition,
@@ -392,13 +405,14 @@ impl Keys {
             .map(drop)
     }
 
-    /// Replaces the siblings that `replaced` covers, in a key of an internal bucket.
+    /// Writes a key of an internal bucket, and replaces the siblings that `replaced_context`
+    /// covers.
     pub async fn replace_internal(
         &self,
         bucket: &str,
         key: &IndexKey,
         action: Action,
-        replaced: Context,
+        replaced_context: Context,
     ) -> Result<(), NodeError> {
         let view = self.view();
         let bucket = view
@@ -408,14 +422,14 @@ impl Keys {
             .ok_or(NodeError::BucketGone)?;
 
         let update = Update {
-            basis: Basis::Read(Some(replaced)),
+            basis: Basis::ReadContext(Some(replaced_context)),
             ..self.build_update(bucket, key, action, WriteOptions::default())?
         };
 
         self.write(
             &view,
             WriteRequest {
-                may_repeat: false,
+                may_be_retried: false,
                 ..WriteRequest::new(key.clone(), update, None)
             },
         )
@@ -437,7 +451,16 @@ impl Keys {
 
         let object = self.read_key(&IndexKey::new(id, key), None).await?;
         let wall_ms = WallTime::now().as_millis();
-        Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
+        Ok(object.and_then(|object| {
+            Some(
+                object
+                    .live_siblings(wall_ms)
+                    .next()?
+                    .live_value(wall_ms)?
+                    .1
+                    .clone(),
+            )
+        }))
     }
 
     /// Reads a key from a read quorum, which includes the owner `required_owner` if one is given.
@@ -478,7 +501,7 @@ impl Keys {
         .ok()?
         .ok()??;
 
-        let count = object.live(WallTime::now().as_millis()).count();
+        let count = object.live_siblings(WallTime::now().as_millis()).count();
         (count > 1).then_some(count)
     }
 
@@ -490,7 +513,7 @@ impl Keys {
     ) -> Result<CompletedWrite, NodeError> {
         let key = &request.key;
         let assignment = view.assignment(key.partition());
-        let Some(bucket_info) = view.bucket(key.bucket()) else {
+        let Some(bucket_info) = view.bucket_info(key.bucket()) else {
             return Err(NodeError::BucketGone);
         };
 
@@ -503,7 +526,7 @@ impl Keys {
         let me = self.me();
         let is_only_owner = self.is_sole_owner(assignment);
         // A frequently written record may have dropped the operation id before a second attempt
-        // arrives, and an add would then count twice.
+        // arrives. A counter increment in the patch would then count twice.
         let must_not_repeat = matches!(request.update.action, Action::Patch(_))
             && !request.update.has_idempotency_key;
 
@@ -533,28 +556,29 @@ impl Keys {
         }
 
         let can_coordinate =
-            self.0.cluster.is_serving() && assignment.is_owner(me, bucket_info.numbers);
+            self.0.cluster.is_serving() && assignment.is_owner(me, bucket_info.replication);
         let has_other_owner = || {
             assignment
-                .write_owners(bucket_info.numbers)
+                .write_owners(bucket_info.replication)
                 .any(|owner| owner != me)
         };
         let result = if can_coordinate {
-            let op_until_ms = request.update.op_until_ms;
-            if !request.may_repeat && !is_only_owner {
+            let op_until_ms = request.update.dedup_until_ms;
+            if !request.may_be_retried && !is_only_owner {
                 request.update.mark_as_never_repeated();
             }
             match self.write_locally(&request).await {
                 Ok(local_write) => self.finish_write(request, local_write).await,
                 Err(NodeError::Corrupt { .. }) if has_other_owner() => {
-                    // A forwarded write may be repeated.
-                    request.update.op_until_ms = op_until_ms;
-                    Box::pin(self.forward(&request)).await
+                    // Forwarding may try several owners, so the write needs its deduplication
+                    // record after all.
+                    request.update.dedup_until_ms = op_until_ms;
+                    Box::pin(self.forward_write(&request)).await
                 }
                 Err(error) => Err(error),
             }
         } else {
-            Box::pin(self.forward(&request)).await
+            Box::pin(self.forward_write(&request)).await
         };
 
         match result {
@@ -568,15 +592,15 @@ impl Keys {
     /// Whether this node is an owner of the key in the current view.
     pub fn owns(&self, key: &IndexKey) -> bool {
         let view = self.view();
-        let bucket_info = view.bucket(key.bucket());
+        let bucket_info = view.bucket_info(key.bucket());
         bucket_info.is_some_and(|bucket_info| {
             view.assignment(key.partition())
-                .is_owner(self.me(), bucket_info.numbers)
+                .is_owner(self.me(), bucket_info.replication)
         })
     }
 
-    /// Whether this node is the partition's only owner, has a complete copy and is serving, and no
-    /// move of the partition is planned.
+    /// Whether this node is the partition's only owner, has a complete copy and is ready to serve
+    /// it, and no move of the partition is planned.
     pub fn is_sole_owner(&self, assignment: &Assignment) -> bool {
         let me = self.me();
         assignment.next.is_none()
@@ -585,22 +609,22 @@ impl Keys {
             && self.0.cluster.is_serving()
     }
 
-    /// Returns a tag that identifies the live values of a key, for [`Keys::put_unchanged`]. The tag
-    /// is empty if there are none.
+    /// Returns a tag that identifies the live values of a key, for a later conditional write. The
+    /// tag is empty if there are none.
     pub fn state_tag(value: Option<&Value>) -> String {
         match value {
-            Some(value) if value.object.live(value.now_ms).next().is_some() => {
+            Some(value) if value.object.live_siblings(value.now_ms).next().is_some() => {
                 value.object.etag(value.now_ms)
             }
             Some(_) | None => String::new(),
         }
     }
 
-    /// Stores or deletes only if the key's live values still match the tag `expected_tag` from
-    /// [`Keys::state_tag`]. Otherwise it fails with [`Refusal::ConditionFailed`]. An `lww` or `map`
-    /// bucket has no conditional writes, so the state is checked just before the write, and the
-    /// later of two concurrent writes wins.
-    pub async fn put_unchanged(
+    /// Stores or deletes only if the key's live values still have the tag `expected_tag`. Otherwise
+    /// it fails with [`Refusal::ConditionFailed`]. A last-write-wins (`lww`) or `map` bucket has no
+    /// conditional writes, so there the tag is checked just before the write, and the later of two
+    /// concurrent writes wins.
+    pub async fn put_if_unchanged(
         &self,
         bucket: &str,
         key: Key,
@@ -663,17 +687,17 @@ impl Keys {
 
         let condition = match (options.if_absent, options.if_match) {
             (true, _) => Condition::Absent,
-            (false, Some(etags)) => Condition::Matches(etags),
+            (false, Some(etags)) => Condition::MatchesEtag(etags),
             (false, None) => options
                 .if_older_than
                 .map_or(Condition::None, Condition::OlderThan),
         };
 
         let action = action.with_ttl(options.ttl_ms.or(bucket.definition.ttl_ms));
-        let (op, has_idempotency_key, op_ttl) = match options.idempotency {
+        let (op_id, has_idempotency_key, op_ttl) = match options.idempotency_key {
             Some(idempotency_key) => {
                 let id = checksum::sha256_16(&[
-                    &self.view().operation_scope(key),
+                    &self.view().idempotency_scope(key),
                     b"\0",
                     &idempotency_key,
                 ]);
@@ -681,17 +705,17 @@ impl Keys {
             }
             None => (self.0.op_ids.next(), false, OPERATION_BUDGET),
         };
-        let op_until_ms = Some((SteadyTime::now() + op_ttl).as_millis());
-        let basis = context.map_or(Basis::Current, |context| Basis::Read(Some(context)));
+        let dedup_until_ms = Some((SteadyTime::now() + op_ttl).as_millis());
+        let basis = context.map_or(Basis::Current, |context| Basis::ReadContext(Some(context)));
 
         Ok(Update {
             kind: bucket.definition.kind,
             action,
             basis,
             condition,
-            op,
+            op_id,
             has_idempotency_key,
-            op_until_ms,
+            dedup_until_ms,
         })
     }
 
@@ -709,14 +733,15 @@ impl Keys {
         if bucket.definition.kind == Kind::Map {
             return Box::pin(self.get_record(&view, bucket, key, options)).await;
         }
-        self.get_from(&view, bucket, key, options).await
+        self.get_from_bucket(&view, bucket, key, options).await
     }
 
-    /// Like [`Self::get`], but without the strong fields of a record, which a watch does not see.
-    /// For a file, it reads the file's row.
-    pub async fn get_watched(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
+    /// Reads a key for a client that watches it. Unlike [`Self::get`], it omits the strong fields
+    /// of a record, because watches do not cover them. In a file bucket, it reads the row that
+    /// describes the file.
+    pub async fn get_for_watch(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with_bucket(bucket).await?;
-        self.get_from(
+        self.get_from_bucket(
             &view,
             view.bucket_of_any_kind(bucket)?,
             key,
@@ -725,7 +750,7 @@ impl Keys {
         .await
     }
 
-    pub(super) async fn get_from(
+    pub(super) async fn get_from_bucket(
         &self,
         view: &View,
         bucket: &Bucket,
@@ -733,17 +758,17 @@ impl Keys {
         options: ReadOptions,
     ) -> Result<Option<Value>, NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
-        if options.r.is_some() && !bucket.definition.kind.is_strong() {
-            let owners = view
+        if options.required_responses.is_some() && !bucket.definition.kind.is_strong() {
+            let owner_count = view
                 .assignment(index_key.partition())
-                .write_owners(bucket.numbers)
+                .write_owners(bucket.replication)
                 .count();
             check_requested_quorum(
                 "r",
-                options.r,
+                options.required_responses,
                 bucket.definition.r,
                 bucket.definition.n,
-                owners,
+                owner_count,
             )?;
         }
 
@@ -752,13 +777,13 @@ impl Keys {
         } else if self.is_sole_owner(view.assignment(index_key.partition())) {
             self.0.store.read(&index_key)?
         } else if bucket.definition.kind == Kind::Map
-            && bucket.definition.is_weak()
+            && bucket.definition.has_weak_quorums()
             && options == ReadOptions::default()
         {
             Box::pin(self.read_weak_record(&index_key)).await?
         } else {
             let level = ReadLevel {
-                r: options.r,
+                required_responses: options.required_responses,
                 needs_all_owners: options.consistency == Consistency::All,
                 required_owner: None,
             };
@@ -794,16 +819,16 @@ impl Keys {
     }
 
     /// Wraps an object as the result of a read. All strong fields of a record count as unavailable,
-    /// because the object holds only the merged fields.
+    /// because they are stored in another bucket and the object lacks them.
     pub fn to_read_result(&self, key: &IndexKey, object: Arc<Object>) -> Value {
         let encode = |context| token::encode(&self.0.context_secret, key, context);
-        let (context, unavailable) = if map::latest_write(&object).is_some() {
+        let (context, unavailable_fields) = if map::latest_write(&object).is_some() {
             (
                 encode(&map::client_context(&object)),
                 self.view()
                     .state
                     .schema(key.bucket())
-                    .strong
+                    .strong_fields
                     .iter()
                     .cloned()
                     .collect(),
@@ -816,7 +841,7 @@ impl Keys {
             object,
             context,
             now_ms: WallTime::now().as_millis(),
-            unavailable,
+            unavailable_fields,
         }
     }
 
@@ -833,7 +858,7 @@ impl Keys {
 
 fn owners_of(view: &View, bucket: &Bucket, key: &IndexKey) -> Vec<NodeId> {
     view.assignment(key.partition())
-        .write_owners(bucket.numbers)
+        .write_owners(bucket.replication)
         .collect()
 }
 

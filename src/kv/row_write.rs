@@ -1,5 +1,5 @@
-//! Writes one row of an import or a restore. The importing thread starts many rows, and waits for
-//! each of them later.
+//! Writes one row (a key and its value) of an import or a restore. The importing thread starts many
+//! rows, and waits for each of them later. A key's *owners* are the nodes that replicate it.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
-use ringfort_store::partition::Pending;
+use ringfort_store::partition::PendingCommit;
 
 /// The overhead that each row adds to an import's bytes in flight, on top of its value.
 const ROW_OVERHEAD_BYTES: usize = 1024;
@@ -37,8 +37,7 @@ const ROW_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Expiry times that differ by at most this much count as equal, because a row's TTL starts only
 /// when the row is written.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
-/// How long to retry a row that can only be written as a merge. Such a row may be dozens of MiB in
-/// size.
+/// How long to retry a row of [`Keys::put_merged_row`]. Such a row may be dozens of MiB in size.
 const MERGED_ROW_BUDGET: Duration = Duration::from_secs(60);
 
 /// What a row did to its key.
@@ -59,10 +58,12 @@ struct Comparison {
 }
 
 impl Comparison {
-    fn of(old: Option<&Object>, row: &Action, existing: ExistingRow) -> Self {
+    fn of(old: Option<&Object>, row: &Action, on_existing: ExistingValuePolicy) -> Self {
         let now_ms = WallTime::now().as_millis();
-        let live_siblings: Vec<&Sibling> =
-            old.into_iter().flat_map(|old| old.live(now_ms)).collect();
+        let live_siblings: Vec<&Sibling> = old
+            .into_iter()
+            .flat_map(|old| old.live_siblings(now_ms))
+            .collect();
 
         let has_content = |sibling: &&&Sibling| match (&sibling.content, row) {
             (
@@ -83,15 +84,17 @@ impl Comparison {
             (old_ms, ttl_ms) => old_ms == ttl_ms,
         };
 
-        let (effect, must_write) = match (existing, live_siblings.iter().find(has_content)) {
+        let (effect, must_write) = match (on_existing, live_siblings.iter().find(has_content)) {
             _ if live_siblings.is_empty() => (RowEffect::Added, true),
-            (ExistingRow::Keep, _) | (ExistingRow::AddSibling, Some(_)) => {
+            (ExistingValuePolicy::Keep, _) | (ExistingValuePolicy::AddSibling, Some(_)) => {
                 (RowEffect::Unchanged, false)
             }
-            (ExistingRow::Replace, Some(matching_sibling)) if live_siblings.len() == 1 => {
+            (ExistingValuePolicy::Replace, Some(matching_sibling)) if live_siblings.len() == 1 => {
                 (RowEffect::Unchanged, !has_same_expiry(matching_sibling))
             }
-            (ExistingRow::Replace | ExistingRow::AddSibling, _) => (RowEffect::Changed, true),
+            (ExistingValuePolicy::Replace | ExistingValuePolicy::AddSibling, _) => {
+                (RowEffect::Changed, true)
+            }
         };
         Self { effect, must_write }
     }
@@ -101,12 +104,14 @@ impl Comparison {
 #[derive(Clone, Copy)]
 enum RowCheck {
     /// The row must be written, and has this effect.
-    Known(RowEffect),
-    /// The row must first be compared with the owners' value, by this rule.
-    ReadOwners(ExistingRow),
+    MustWrite(RowEffect),
+    /// The row must first be compared with the owners' value. The policy decides what happens if
+    /// there is one.
+    CompareFirst(ExistingValuePolicy),
 }
 
-/// The strong fields of a record, and their key in the internal bucket.
+/// The strong (linearizable) fields of a record in a `map` bucket, and their key in the internal
+/// bucket that stores them.
 struct StrongFields {
     key: IndexKey,
     patch: Patch,
@@ -116,10 +121,11 @@ struct StrongFields {
 pub enum RowWrite {
     /// The write has completed, and there is nothing to wait for.
     Stored(RowEffect),
-    /// The row is queued for the journal of this node, which was the only owner in `epoch`.
-    Alone {
+    /// The row is queued for the journal of this node, which was the only owner in `epoch` (a
+    /// version of the partition's owner assignment).
+    OnSoleOwner {
         effect: RowEffect,
-        pending: Pending,
+        pending: PendingCommit,
         epoch: u64,
         request: WriteRequest,
     },
@@ -147,11 +153,12 @@ impl RowWrite {
             ROW_OVERHEAD_BYTES
         };
 
-        // The cap lets even the largest rows share a sync with some others.
+        // The cap leaves room for several of even the largest rows, so that they share a disk sync.
         value_bytes.min(IMPORT_BYTES_IN_FLIGHT / 8) + overhead
     }
 
-    /// Blocks until the row's batch ends, and starts a retry after a transient failure.
+    /// If the row is in a write batch, blocks until its first attempt ends, and starts a retry
+    /// after a transient failure.
     pub fn wait_for_first_attempt(self, kv: &Keys) -> Result<Self, NodeError> {
         let Self::Batched {
             effect,
@@ -164,17 +171,17 @@ impl RowWrite {
 
         match pending.blocking_recv().unwrap_or(Err(NodeError::Unknown)) {
             Err(error) if is_transient(&error) => {
-                Ok(kv.write_row_in_task(request, RowCheck::Known(effect)))
+                Ok(kv.write_row_in_task(request, RowCheck::MustWrite(effect)))
             }
             written => written.map(|_done| Self::Stored(effect)),
         }
     }
 
     /// Blocks until the row is durable on a quorum.
-    pub fn durable_blocking(self, kv: &Keys) -> Result<RowEffect, NodeError> {
+    pub fn block_until_durable(self, kv: &Keys) -> Result<RowEffect, NodeError> {
         match self {
             Self::Stored(effect) => Ok(effect),
-            Self::Alone {
+            Self::OnSoleOwner {
                 effect,
                 pending,
                 epoch,
@@ -184,12 +191,12 @@ impl RowWrite {
 
                 // Nodes that became owners before the row was durable need it too.
                 if kv.view().assignment(request.key.partition()).epoch != epoch {
-                    kv.write_row_in_task(request, RowCheck::Known(effect))
-                        .durable_blocking(kv)?;
+                    kv.write_row_in_task(request, RowCheck::MustWrite(effect))
+                        .block_until_durable(kv)?;
                 }
                 Ok(effect)
             }
-            Self::Batched { .. } => self.wait_for_first_attempt(kv)?.durable_blocking(kv),
+            Self::Batched { .. } => self.wait_for_first_attempt(kv)?.block_until_durable(kv),
             Self::InTask(receiver) => receiver.blocking_recv().unwrap_or(Err(NodeError::Unknown)),
         }
     }
@@ -197,34 +204,34 @@ impl RowWrite {
 
 impl Keys {
     /// Blocks for up to `timeout`, until the storage index has applied another record.
-    pub fn wait_for_index(&self, timeout: Duration) {
-        let progress = self.0.store.progress();
+    pub fn wait_for_index_progress(&self, timeout: Duration) {
+        let progress = self.0.store.index_progress();
         // On a timeout or failure the caller checks again, with its own deadline.
-        let _timed_out = progress.wait_for(progress.applied() + 1, time::mono() + timeout);
+        let _timed_out = progress.wait_for(progress.applied_sequence() + 1, time::mono() + timeout);
     }
 
-    /// Starts to write one row of an import. `existing` decides what happens to a current value.
+    /// Starts to write one row of an import. `on_existing` decides what happens to a current value.
     pub fn put_row(
         &self,
         bucket: &Bucket,
         key: &Key,
         action: Action,
-        existing: ExistingRow,
+        on_existing: ExistingValuePolicy,
     ) -> Result<RowWrite, NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
         let ttl_ms = action.ttl_ms().or(bucket.definition.ttl_ms);
-        let update = self.row_update(bucket.definition.kind, action.with_ttl(ttl_ms), existing);
+        let update = self.row_update(bucket.definition.kind, action.with_ttl(ttl_ms), on_existing);
         let view = self.view();
         let assignment = view.assignment(index_key.partition());
 
         if view.state.strong_fields(bucket.id).is_some() {
             return Ok(
-                self.write_record_in_task(WriteRequest::new(index_key, update, None), existing)
+                self.write_record_in_task(WriteRequest::new(index_key, update, None), on_existing)
             );
         }
 
         if update.kind.is_strong() {
-            let condition = if existing == ExistingRow::Keep {
+            let condition = if on_existing == ExistingValuePolicy::Keep {
                 Condition::Absent
             } else {
                 Condition::None
@@ -237,23 +244,23 @@ impl Keys {
                 },
                 None,
             );
-            return Ok(self.write_row_in_task(request, RowCheck::ReadOwners(existing)));
+            return Ok(self.write_row_in_task(request, RowCheck::CompareFirst(on_existing)));
         }
 
         if !self.is_sole_owner(assignment) {
-            return Ok(self.replicate_row(WriteRequest::new(index_key, update, None), existing));
+            return Ok(self.replicate_row(WriteRequest::new(index_key, update, None), on_existing));
         }
 
         // This node is the only owner, so it compares and writes under the partition's lock.
         let observed_effect = Cell::new(RowEffect::Added);
         let should_skip = |old: &Object| {
-            let comparison = Comparison::of(Some(old), &update.action, existing);
+            let comparison = Comparison::of(Some(old), &update.action, on_existing);
             observed_effect.set(comparison.effect);
             !comparison.must_write
         };
         let Minted { version, pending } =
-            self.mint(&view, &index_key, &update, MintRule::Unless(&should_skip))?;
-        let effect = if version.is_some_and(|version| !version.is_repeat) {
+            self.mint(&view, &index_key, &update, MintRule::SkipIf(&should_skip))?;
+        let effect = if version.is_some_and(|version| !version.is_retry) {
             observed_effect.get()
         } else {
             RowEffect::Unchanged
@@ -262,7 +269,7 @@ impl Keys {
         let epoch = assignment.epoch;
         let request = WriteRequest::new(index_key, update, None);
         Ok(match pending {
-            Some(pending) => RowWrite::Alone {
+            Some(pending) => RowWrite::OnSoleOwner {
                 effect,
                 pending,
                 epoch,
@@ -272,28 +279,29 @@ impl Keys {
         })
     }
 
-    fn row_update(&self, kind: Kind, action: Action, existing: ExistingRow) -> Update {
+    fn row_update(&self, kind: Kind, action: Action, on_existing: ExistingValuePolicy) -> Update {
         Update {
             kind,
             action,
-            basis: match existing {
-                ExistingRow::Replace | ExistingRow::Keep => Basis::Current,
-                ExistingRow::AddSibling => Basis::Read(Some(Context::default())),
+            basis: match on_existing {
+                ExistingValuePolicy::Replace | ExistingValuePolicy::Keep => Basis::Current,
+                ExistingValuePolicy::AddSibling => Basis::ReadContext(Some(Context::default())),
             },
             condition: Condition::None,
-            op: self.0.op_ids.next(),
+            op_id: self.0.op_ids.next(),
             has_idempotency_key: false,
-            op_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
+            dedup_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
         }
     }
 
     /// Implements [`Self::put_row`] for a key with several owners.
-    fn replicate_row(&self, request: WriteRequest, existing: ExistingRow) -> RowWrite {
+    fn replicate_row(&self, request: WriteRequest, on_existing: ExistingValuePolicy) -> RowWrite {
         // A row that replaces a different local value must be written whatever the other owners
         // hold, so they need not be read.
-        let trusts_local_copy = existing == ExistingRow::Replace && self.owns(&request.key);
+        let trusts_local_copy =
+            on_existing == ExistingValuePolicy::Replace && self.owns(&request.key);
         let compare =
-            |local: Option<&Object>| Comparison::of(local, &request.update.action, existing);
+            |local: Option<&Object>| Comparison::of(local, &request.update.action, on_existing);
 
         // Only a last-write-wins (`lww`) row can be written without a task, because a write to a
         // `siblings` bucket must first read the versions that it replaces.
@@ -305,7 +313,7 @@ impl Keys {
                 !comparison.must_write
             };
 
-            match self.start_write(request.clone(), MintRule::Unless(&should_skip)) {
+            match self.start_write(request.clone(), MintRule::SkipIf(&should_skip)) {
                 Ok(Some(pending)) => {
                     return RowWrite::Batched {
                         effect: effect.get(),
@@ -313,16 +321,18 @@ impl Keys {
                         request,
                     };
                 }
-                Ok(None) => return self.write_row_in_task(request, RowCheck::ReadOwners(existing)),
+                Ok(None) => {
+                    return self.write_row_in_task(request, RowCheck::CompareFirst(on_existing));
+                }
                 Err(_retried_in_task) => {}
             }
         }
 
-        let mut check = RowCheck::ReadOwners(existing);
-        if trusts_local_copy && let Ok(local) = self.0.store.newest(&request.key) {
+        let mut check = RowCheck::CompareFirst(on_existing);
+        if trusts_local_copy && let Ok(local) = self.0.store.read_newest(&request.key) {
             let comparison = compare(local.as_deref());
             if comparison.must_write {
-                check = RowCheck::Known(comparison.effect);
+                check = RowCheck::MustWrite(comparison.effect);
             }
         }
         self.write_row_in_task(request, check)
@@ -334,24 +344,29 @@ impl Keys {
     }
 
     /// Writes a record and its strong fields, one after the other.
-    fn write_record_in_task(&self, mut request: WriteRequest, existing: ExistingRow) -> RowWrite {
+    fn write_record_in_task(
+        &self,
+        mut request: WriteRequest,
+        on_existing: ExistingValuePolicy,
+    ) -> RowWrite {
         let kv = self.clone();
         spawn_row_task(async move {
             let strong = kv.take_strong_fields(&request.key, &mut request.update.action)?;
             let effect = kv
-                .write_row(&request, RowCheck::ReadOwners(existing))
+                .write_row(&request, RowCheck::CompareFirst(on_existing))
                 .await?;
-            kv.write_strong_fields(strong, existing, effect).await
+            kv.write_strong_fields(strong, on_existing, effect).await
         })
     }
 
-    /// Restores a key that has more or larger values than an ordinary write allows.
+    /// Restores a key that has more or larger values than an ordinary write allows. It builds the
+    /// key's whole stored state, and merges that into the owners' copies.
     pub fn put_merged_row(
         &self,
         bucket: &Bucket,
         key: &Key,
         mut values: Vec<Action>,
-        existing: ExistingRow,
+        on_existing: ExistingValuePolicy,
     ) -> RowWrite {
         let kv = self.clone();
         let index_key = IndexKey::new(bucket.id, key);
@@ -362,11 +377,12 @@ impl Keys {
                 None => None,
             };
 
-            let keeps_existing = existing == ExistingRow::Keep
-                && kv
-                    .read_key(&index_key, None)
-                    .await?
-                    .is_some_and(|old| old.live(WallTime::now().as_millis()).next().is_some());
+            let keeps_existing = on_existing == ExistingValuePolicy::Keep
+                && kv.read_key(&index_key, None).await?.is_some_and(|old| {
+                    old.live_siblings(WallTime::now().as_millis())
+                        .next()
+                        .is_some()
+                });
             if !keeps_existing {
                 kv.merge_row(
                     index_key.clone(),
@@ -380,7 +396,7 @@ impl Keys {
             } else {
                 RowEffect::Added
             };
-            kv.write_strong_fields(strong, existing, effect).await
+            kv.write_strong_fields(strong, on_existing, effect).await
         })
     }
 
@@ -389,11 +405,11 @@ impl Keys {
         let mut row = [ForeignObject {
             key,
             object,
-            floor: 0,
+            purge_floor: 0,
         }];
         loop {
             self.0.disk.check_space()?;
-            row[0].floor = self.0.store.purge_floor(row[0].key.partition());
+            row[0].purge_floor = self.0.store.purge_floor(row[0].key.partition());
             match self.merge_foreign_objects(&self.view(), &row).await.pop() {
                 Some(Ok(true)) => return Ok(()),
                 _ if SteadyTime::now() < deadline => tokio::time::sleep(ROW_RETRY_DELAY).await,
@@ -416,19 +432,20 @@ impl Keys {
             return Ok(None);
         };
 
-        let (merged, patch) = map::split(&String::from_utf8_lossy(&body.0), strong_field_names);
-        *body = Blob(merged.into_bytes().into());
+        let (other_fields, patch) =
+            map::split_strong_fields(&String::from_utf8_lossy(&body.0), strong_field_names);
+        *body = Blob(other_fields.into_bytes().into());
         let key = IndexKey::new(strong_bucket.id, &Key::new(key.user_key().to_vec())?);
         Ok((!patch.edits.is_empty()).then_some(StrongFields { key, patch }))
     }
 
     /// Writes the strong fields of a row, and leaves stored fields that the row lacks unchanged.
-    /// `effect` is the row's effect on the merged fields, and the result is its effect on the whole
-    /// record.
+    /// `effect` is the row's effect on the record's other fields, and the result is its effect on
+    /// the whole record.
     async fn write_strong_fields(
         &self,
         fields: Option<StrongFields>,
-        existing: ExistingRow,
+        on_existing: ExistingValuePolicy,
         effect: RowEffect,
     ) -> Result<RowEffect, NodeError> {
         let Some(StrongFields { key, patch }) = fields else {
@@ -438,10 +455,10 @@ impl Keys {
         let stored = self.read_key(&key, None).await?;
         let old_body = stored
             .as_ref()
-            .and_then(|stored| Some(&*stored.siblings.first()?.live(0)?.1.0));
+            .and_then(|stored| Some(&*stored.siblings.first()?.live_value(0)?.1.0));
         if old_body.is_some()
-            && (existing == ExistingRow::Keep
-                || map::patch_plain(old_body, &patch)?
+            && (on_existing == ExistingValuePolicy::Keep
+                || map::patch_plain_json(old_body, &patch)?
                     .as_deref()
                     .map(str::as_bytes)
                     == old_body)
@@ -449,7 +466,7 @@ impl Keys {
             return Ok(effect);
         }
 
-        let update = self.row_update(Kind::Strong, Action::Patch(patch), existing);
+        let update = self.row_update(Kind::Strong, Action::Patch(patch), on_existing);
         let effect = if effect == RowEffect::Unchanged {
             RowEffect::Changed
         } else {
@@ -457,7 +474,7 @@ impl Keys {
         };
         self.write_row(
             &WriteRequest::new(key, update, None),
-            RowCheck::Known(effect),
+            RowCheck::MustWrite(effect),
         )
         .await
     }
@@ -468,11 +485,11 @@ impl Keys {
         check: RowCheck,
     ) -> Result<RowEffect, NodeError> {
         let effect = match check {
-            RowCheck::Known(effect) => effect,
-            RowCheck::ReadOwners(existing) => {
+            RowCheck::MustWrite(effect) => effect,
+            RowCheck::CompareFirst(on_existing) => {
                 let stored = self.read_key(&request.key, None).await?;
                 let comparison =
-                    Comparison::of(stored.as_deref(), &request.update.action, existing);
+                    Comparison::of(stored.as_deref(), &request.update.action, on_existing);
                 if !comparison.must_write {
                     return Ok(RowEffect::Unchanged);
                 }
@@ -485,7 +502,7 @@ impl Keys {
         // once.
         let deadline = SteadyTime::now() + OPERATION_BUDGET;
         let update = Update {
-            op_until_ms: Some(deadline.as_millis()),
+            dedup_until_ms: Some(deadline.as_millis()),
             ..request.update.clone()
         };
 
@@ -534,13 +551,13 @@ fn is_transient(error: &NodeError) -> bool {
 
 /// What an import does with a key that has a value already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExistingRow {
+pub enum ExistingValuePolicy {
     /// Replaces the existing value, unless the new value and its expiry are the same.
     Replace,
     /// Keeps the existing value, so that a resumed import preserves what other clients changed
     /// meanwhile.
     Keep,
-    /// Adds the new value as a sibling, unless it is already there. This is for values that were
-    /// siblings at their source.
+    /// Adds the new value as a sibling (a concurrent value), unless it is already there. This is
+    /// for values that were siblings at their source.
     AddSibling,
 }

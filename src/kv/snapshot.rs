@@ -1,4 +1,5 @@
-//! A snapshot is the cluster's data as a power cut at one moment would leave it (ADR 43).
+//! Takes consistent snapshots of the whole cluster. A snapshot is the data as a power cut at one
+//! moment would leave it (ADR 43 in `docs/internals/adr`).
 //!
 //! 1. Each node stops acknowledging writes, and freezes its durable data.
 //! 2. Once the nodes have responded, the coordinator lets them resume. The snapshot includes only
@@ -29,10 +30,11 @@ use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::worker;
 
-/// A node resumes by itself after this time. It is below [`REPLICA_RESPONSE_TIMEOUT`], so that no write fails.
+/// A paused node resumes by itself after this time. It is below [`REPLICA_RESPONSE_TIMEOUT`], so
+/// that no write fails.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A node that takes longer to freeze its data is left out of the snapshot.
 const FREEZE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -42,15 +44,16 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// A handle to a snapshot. Dropping it releases the data on all nodes.
 pub struct Snapshot {
     pub(crate) id: u64,
-    /// The control state that belongs to the data.
+    /// The cluster's configuration (buckets and partition owners) at the time of the snapshot.
     pub view: Arc<View>,
     /// The nodes that hold frozen data.
     pub(crate) nodes: Vec<NodeId>,
-    _in_use: oneshot::Sender<()>,
+    /// Dropping this sender makes the keep-alive task release the snapshot.
+    _drop_signal: oneshot::Sender<()>,
 }
 
-/// Whether both control states have the same layout, buckets and app. Data that was frozen between
-/// them can then be read and restored with either.
+/// Whether both states of the cluster's configuration have the same partition layout, buckets and
+/// deployed app. Data that was frozen between the two can then be read and restored with either.
 fn is_same_setup(before: &State, after: &State) -> bool {
     before.layout.version == after.layout.version
         && before.buckets == after.buckets
@@ -66,7 +69,7 @@ fn check_quorums(view: &View, nodes: &[NodeId]) -> Result<(), NodeError> {
 impl Keys {
     /// Takes a snapshot. Fails at once if the live nodes do not form a read quorum, and retries
     /// other failures for [`OPERATION_BUDGET`].
-    pub async fn snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
+    pub async fn take_snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
         let started_at = time::mono();
         loop {
             let view = self.view();
@@ -91,8 +94,8 @@ impl Keys {
         initial_view: &View,
         candidates: Vec<NodeId>,
     ) -> Result<Snapshot, NodeError> {
-        let id = draw();
-        let (in_use, dropped) = oneshot::channel();
+        let id = random_u64();
+        let (drop_signal, dropped) = oneshot::channel();
         worker::spawn_for_request(
             "snapshot",
             self.clone().keep_alive(id, candidates.clone(), dropped),
@@ -118,11 +121,11 @@ impl Keys {
         });
         check_quorums(initial_view, &nodes)?;
 
-        // Another node may already have acted on a change of the control state that this node has
-        // not seen.
+        // Another node may already have acted on a configuration change that this node has not
+        // seen.
         let newest_view_index = frozen_nodes
             .iter()
-            .map(|(_, view)| *view)
+            .map(|(_, view_index)| *view_index)
             .max()
             .unwrap_or(0);
         let has_caught_up = self
@@ -142,7 +145,7 @@ impl Keys {
             id,
             view,
             nodes,
-            _in_use: in_use,
+            _drop_signal: drop_signal,
         })
     }
 
@@ -166,8 +169,8 @@ impl Keys {
         .await;
     }
 
-    /// Sends `request` to the nodes. Returns those that carried it out, each with the log index of
-    /// its view.
+    /// Sends `request` to the nodes. Returns those that carried it out, each with the Raft log
+    /// index of its copy of the cluster's configuration.
     async fn broadcast(
         &self,
         nodes: &[NodeId],
@@ -209,23 +212,23 @@ impl Keys {
     }
 
     pub async fn handle_snapshot_request(&self, id: u64, request: SnapshotRequest) -> Response {
-        let local = &self.0.snapshots;
+        let local_snapshots = &self.0.snapshots;
         let is_done = match request {
             // If this process was just suspended or stalled, the coordinator has already continued
             // without this node.
             SnapshotRequest::Freeze => {
                 self.0.cluster.is_serving()
                     && !pulse::has_just_resumed()
-                    && local.freeze(id).await.is_ok()
+                    && local_snapshots.freeze(id).await.is_ok()
             }
             SnapshotRequest::Resume => self.0.store.journal().resume(id),
-            SnapshotRequest::Rows(request) => match local.get(id) {
+            SnapshotRequest::Rows(request) => match local_snapshots.get(id) {
                 Some(snapshot) => return self.scan_rows(&snapshot.view, *request, Some(id)).await,
                 None => false,
             },
-            SnapshotRequest::KeepAlive => local.get(id).is_some(),
+            SnapshotRequest::KeepAlive => local_snapshots.get(id).is_some(),
             SnapshotRequest::Release => {
-                local.release(id).await;
+                local_snapshots.release(id).await;
                 true
             }
         };
@@ -233,7 +236,7 @@ impl Keys {
         if is_done {
             Response::Received
         } else {
-            Response::Refused(RefusalReason::NotYet)
+            Response::Refused(RefusalReason::Unavailable)
         }
     }
 }

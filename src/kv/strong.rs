@@ -1,7 +1,9 @@
 //! Reads and writes strong (linearizable) keys with the Paxos state machines of
 //! [`ringfort_proto::paxos`]. Each key with requests on this node has a queue in `proposer`, which
-//! proposes those requests. `batcher` sends the messages of all keys to their owners, where
-//! `acceptor` votes. A *cell* is the stored Paxos state of one key: its ballots and its value.
+//! proposes those requests. `batcher` sends the messages of all keys to their owners (replicas),
+//! where `acceptor` votes. A *cell* is the stored Paxos state of one key: its ballots and its
+//! value. When several nodes compete for a key, they forward its requests to its *first owner* (see
+//! [`Strong::first_owner`]).
 
 mod acceptor;
 mod batcher;
@@ -23,7 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use acceptor::Acceptor;
 use batcher::{OwnerVote, VoteBatcher, VoteReply, VoteRequest};
-use promises::{CachedPromise, Promises};
+use promises::{CachedPromise, PromiseCache};
 use proposer::{NewRequest, ProposerMessage, RequestResult, Ticket};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
@@ -43,7 +45,7 @@ use ringfort_proto::paxos::operation::{Operation, OperationOutcome, Request};
 use ringfort_proto::paxos::promise::Promise;
 use ringfort_proto::paxos::proposer::ProposalOutcome;
 use ringfort_proto::paxos::read::{FastRead, ReadVerdict};
-use ringfort_proto::paxos::wire::{Decided, PaxosStep, StrongRequest};
+use ringfort_proto::paxos::wire::{ForwardedResult, PaxosStep, StrongRequest};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::transport::{Lane, NoResponse};
@@ -54,10 +56,10 @@ use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_store::partition::open::DiskStore;
 
-/// How long a request waits for an unreachable majority.
+/// How long a request waits while no majority of the owners is reachable.
 const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
-/// How long a request waits for a slow majority. A node that forwarded the request here waits a
-/// little longer, so that it still gets the result.
+/// How long a request waits for a majority that is reachable but slow. A node that forwarded the
+/// request here waits a little longer, so that it still gets the result.
 const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
 /// The bytes of large values that a node proposes at a time. With more, the proposals would slow
 /// each other down until all of them time out.
@@ -67,8 +69,9 @@ const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// After a node detects a competing proposer for a key, it forwards the key's requests to the first
 /// owner for this long, without proposing them.
 const CONTENTION_TTL: Duration = Duration::from_secs(1);
-/// A node that has sent nothing for this long is unreachable. Connections ping twice as often.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// A node that has sent nothing for this long counts as unreachable. Connections send a ping at
+/// half this interval.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// How often a waiting request checks that the nodes that it waits for are reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// An inconclusive read usually means that a write is in progress. The read retries after this
@@ -82,16 +85,16 @@ pub struct Strong {
     cluster: Arc<Cluster>,
     acceptor: Arc<Acceptor>,
     batcher: VoteBatcher,
-    promises: Arc<Promises>,
+    promises: Arc<PromiseCache>,
     /// The mailbox of each key that has requests on this node.
     queues: Mutex<HashMap<IndexKey, mpsc::Sender<ProposerMessage>>>,
     /// The time until which the requests of a key are forwarded to its first owner (see
     /// [`Self::first_owner`]).
     contended_until: Mutex<HashMap<IndexKey, SteadyTime>>,
-    /// The highest dot counter (write id) that a proposal of this process has reserved.
-    last_dot: AtomicU64,
+    /// The highest counter that a proposal of this process has reserved for its dots (write ids).
+    last_dot_counter: AtomicU64,
     /// Limits the large values in flight, with one permit for each byte.
-    large_value_bytes: Semaphore,
+    large_value_permits: Semaphore,
     counts: Counts,
 }
 
@@ -100,7 +103,7 @@ struct Counts {
     proposals: AtomicU64,
     prepares: AtomicU64,
     rejections: AtomicU64,
-    hand_overs: AtomicU64,
+    forwarded_requests: AtomicU64,
     failures: AtomicU64,
 }
 
@@ -115,18 +118,19 @@ pub struct StrongWrite {
     pub(crate) accepted_by: Vec<NodeId>,
 }
 
-/// Returns the quorum rules and the epoch of a key, or `None` if its bucket is gone.
+/// Returns the quorums of a key and its partition's epoch (the version of the owner assignment), or
+/// `None` if its bucket is gone.
 fn quorums_and_epoch(view: &View, key: &IndexKey) -> Option<(PaxosQuorums, u64)> {
-    let numbers = view.bucket(key.bucket())?.numbers;
+    let replication = view.bucket_info(key.bucket())?.replication;
     let assignment = view.assignment(key.partition());
-    let rules = PaxosQuorums {
-        writes: assignment
-            .write_quorums(numbers)
+    let quorums = PaxosQuorums {
+        write_quorums: assignment
+            .write_quorums(replication)
             .map(to_owned_quorum)
             .collect(),
-        reads: to_owned_quorum(assignment.read_quorum(numbers)),
+        read_quorum: to_owned_quorum(assignment.read_quorum(replication)),
     };
-    Some((rules, assignment.epoch))
+    Some((quorums, assignment.epoch))
 }
 
 impl Strong {
@@ -136,7 +140,7 @@ impl Strong {
             Arc::clone(&runtime.control),
             Arc::clone(&runtime.cluster),
         ));
-        let promises = Arc::new(Promises::new());
+        let promises = Arc::new(PromiseCache::new());
         let batcher = VoteBatcher::new(Arc::clone(&acceptor), Arc::clone(&promises));
 
         Self {
@@ -148,8 +152,8 @@ impl Strong {
             promises,
             queues: Default::default(),
             contended_until: Default::default(),
-            last_dot: Default::default(),
-            large_value_bytes: Semaphore::new(LARGE_BYTES_IN_FLIGHT_MAX),
+            last_dot_counter: Default::default(),
+            large_value_permits: Semaphore::new(LARGE_BYTES_IN_FLIGHT_MAX),
             counts: Default::default(),
         }
     }
@@ -159,7 +163,7 @@ impl Strong {
         self.read_including(key, &[]).await
     }
 
-    /// Like [`Self::read`], but also decides every earlier proposal, so that none takes effect
+    /// Like [`Self::read`], but also settles every earlier proposal, so that none takes effect
     /// later. This needs a proposal of its own, because a single-round read misses a write that is
     /// still in the network or waiting for a disk.
     pub async fn read_settled(
@@ -203,15 +207,15 @@ impl Strong {
 
     fn local_cell(&self, key: &IndexKey) -> Option<Option<Arc<Object>>> {
         let view = self.control.view();
-        let numbers = view.bucket(key.bucket())?.numbers;
+        let replication = view.bucket_info(key.bucket())?.replication;
         if !self.cluster.is_serving()
             || !view
                 .assignment(key.partition())
-                .is_owner(self.cluster.identity.node, numbers)
+                .is_owner(self.cluster.identity.node, replication)
         {
             return None;
         }
-        self.store.newest(key).ok()
+        self.store.read_newest(key).ok()
     }
 
     /// Like [`Self::read`], but also decides the outcome of any proposal that these owners have
@@ -282,10 +286,11 @@ impl Strong {
         let view = self.control.view();
         let assignment = view.assignment(key.partition());
 
-        // Only a serving owner knows the timestamps of purged tombstones. With a ballot below them,
-        // the outcome of a retry could not be determined.
-        let is_owner = view.bucket(key.bucket()).is_some_and(|bucket_info| {
-            assignment.is_owner(self.cluster.identity.node, bucket_info.numbers)
+        // The promise is cached only on an owner that is ready to serve, because only such a node
+        // knows the timestamps of purged tombstones. If the ballot were below those timestamps, the
+        // outcome of a retry could not be determined.
+        let is_owner = view.bucket_info(key.bucket()).is_some_and(|bucket_info| {
+            assignment.is_owner(self.cluster.identity.node, bucket_info.replication)
         });
 
         if is_owner && self.cluster.is_serving() {
@@ -315,10 +320,10 @@ impl Strong {
         }
     }
 
-    /// Returns the chosen versions of a key that may not be in the log yet.
+    /// Returns a key's outbox: the chosen versions that may not be in the change log yet.
     pub async fn read_outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
-        // Include this node's replica in the read. An owner calls this function for versions that
-        // it found there, and they stay there until their proposal is decided.
+        // Include this node's replica in the read. An owner calls this function because it found
+        // versions in its own replica, and they stay there until their proposal is decided.
         let local_owner = self.read_local(key).map(|_| self.cluster.identity.node);
         match self.fast_read(key, local_owner.as_slice()).await? {
             ReadVerdict::Chosen(object) => Ok(Cell::of(object.as_deref()).state.outbox.0),
@@ -326,7 +331,8 @@ impl Strong {
         }
     }
 
-    /// Removes logged versions from a key's outbox.
+    /// Removes the versions that are now in the change log from a key's outbox. An empty `trim`
+    /// only reads the outbox, and only then are its versions returned.
     pub(crate) async fn trim_outbox(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -350,7 +356,7 @@ impl Strong {
         started_at: SteadyTime,
     ) -> Result<SemaphorePermit<'_>, NodeError> {
         let mut acquire = pin!(
-            self.large_value_bytes
+            self.large_value_permits
                 .acquire_many(u32::try_from(bytes.min(LARGE_BYTES_IN_FLIGHT_MAX)).unwrap_or(0))
         );
         loop {
@@ -368,19 +374,19 @@ impl Strong {
         }
     }
 
-    /// Reads in one round, without a proposal. The verdict is `Doubt` if the responses do not prove
-    /// that a value is chosen.
+    /// Reads in one round, without a proposal. The verdict is `Uncertain` if the responses do not
+    /// prove that a value is chosen.
     async fn fast_read(
         &self,
         key: &IndexKey,
         required_owners: &[NodeId],
     ) -> Result<ReadVerdict, NodeError> {
-        let (rules, epoch) =
+        let (quorums, epoch) =
             quorums_and_epoch(&self.control.view(), key).ok_or(NodeError::BucketGone)?;
         let me = self.cluster.identity.node;
-        let owners = rules.owners();
-        let mut state_machine =
-            FastRead::new(rules, SteadyTime::now().as_millis()).including(required_owners.into());
+        let owners = quorums.owners();
+        let mut state_machine = FastRead::new(quorums, SteadyTime::now().as_millis())
+            .with_required_owners(required_owners.into());
         let mut known_cell = None;
 
         if owners.contains(&me) {
@@ -449,7 +455,7 @@ impl Strong {
         started_at: SteadyTime,
     ) -> Result<(OperationOutcome, Vec<NodeId>), NodeError> {
         let mut result = self.enqueue(key, operation.into(), started_at, false).await;
-        if let Some(RequestResult::HandOver(to, request)) = result {
+        if let Some(RequestResult::ForwardTo(to, request)) = result {
             result = match Box::pin(self.forward_to_owner(to, key, &request)).await {
                 Ok(decided) => Some(RequestResult::Decided(decided)),
                 // The owner did not respond but may have applied the write, so the outcome is
@@ -460,18 +466,18 @@ impl Strong {
         }
 
         let error = match result {
-            Some(RequestResult::Decided(Decided {
+            Some(RequestResult::Decided(ForwardedResult {
                 outcome: ProposalOutcome::Done(outcome),
                 accepted_by,
                 ..
             })) => {
                 return Ok((outcome, accepted_by));
             }
-            Some(RequestResult::Decided(Decided {
+            Some(RequestResult::Decided(ForwardedResult {
                 outcome: ProposalOutcome::Failed,
                 ..
             })) => self.failure_reason(key),
-            _ if self.control.view().bucket(key.bucket()).is_none() => NodeError::BucketGone,
+            _ if self.control.view().bucket_info(key.bucket()).is_none() => NodeError::BucketGone,
             Some(_) | None => NodeError::OutcomeUnknown {
                 acked_by: Vec::new(),
             },
@@ -482,20 +488,22 @@ impl Strong {
     }
 
     fn failure_reason(&self, key: &IndexKey) -> NodeError {
-        let Some((rules, _)) = quorums_and_epoch(&self.control.view(), key) else {
+        let Some((quorums, _)) = quorums_and_epoch(&self.control.view(), key) else {
             return NodeError::BucketGone;
         };
 
-        let need = rules.reads.need;
-        let reachable_count = rules
-            .reads
+        let need = quorums.read_quorum.needed_count;
+        let reachable_count = quorums
+            .read_quorum
             .owners
             .iter()
             .filter(|owner| self.is_reachable(**owner))
             .count();
 
         match self.store.read(key) {
-            Err(damaged) if rules.reads.owners == [self.cluster.identity.node] => damaged.into(),
+            Err(damaged) if quorums.read_quorum.owners == [self.cluster.identity.node] => {
+                damaged.into()
+            }
             // An owner may be reachable and still have refused, so report at most `need - 1`
             // responses.
             Ok(_) | Err(_) => NodeError::TooFewOwners {
@@ -520,7 +528,7 @@ impl Strong {
             started_at,
             is_write: request.operation != Operation::Read,
         };
-        proposer::push(
+        proposer::push_request(
             self,
             key,
             NewRequest {
@@ -538,8 +546,8 @@ impl Strong {
         to: NodeId,
         key: &IndexKey,
         request: &Request,
-    ) -> Result<Decided, NoResponse> {
-        increment(&self.counts.hand_overs);
+    ) -> Result<ForwardedResult, NoResponse> {
+        increment(&self.counts.forwarded_requests);
         let request = message::Request::ForwardProposal {
             key: WireKey::from(key),
             request: Box::new(request.clone()),
@@ -583,19 +591,19 @@ impl Strong {
     ) -> Response {
         let lacks_cluster_time =
             matches!(request.operation, Operation::Queue(_)) && self.cluster.time().is_none();
-        let Some(key) = key.get() else {
-            return Response::Refused(RefusalReason::NotYet);
+        let Some(key) = key.to_index_key() else {
+            return Response::Refused(RefusalReason::Unavailable);
         };
 
         // If this process was just suspended or stalled, the sender has given up, and its client
         // may have written again.
         if pulse::has_just_resumed() || lacks_cluster_time {
-            return Response::Refused(RefusalReason::NotYet);
+            return Response::Refused(RefusalReason::Unavailable);
         }
 
         let decided = match self.enqueue(&key, request, SteadyTime::now(), true).await {
             Some(RequestResult::Decided(decided)) => decided,
-            Some(RequestResult::HandOver(..)) | None => Decided {
+            Some(RequestResult::ForwardTo(..)) | None => ForwardedResult {
                 outcome: ProposalOutcome::Unknown,
                 accepted_by: Vec::new(),
                 was_contended: false,
@@ -604,7 +612,8 @@ impl Strong {
         Response::Decided(Box::new(decided))
     }
 
-    /// Votes on another node's requests. `sent_ms` is on the sender's steady clock.
+    /// Votes on another node's requests. `sent_ms` is the time of sending on the sender's steady
+    /// (monotonic) clock.
     pub async fn handle_vote_requests(
         &self,
         mut requests: Vec<StrongRequest>,
@@ -615,40 +624,40 @@ impl Strong {
                 proposal.convert_op_expiry(sent_ms, SteadyTime::now().as_millis());
             }
         }
-        Response::Votes(self.acceptor.handle_requests(requests).await)
+        Response::Paxos(self.acceptor.handle_requests(requests).await)
     }
 
-    /// Whether `node` is this node, or has sent something within `SILENCE_MAX`.
+    /// Whether `node` is this node, or has sent something within `UNREACHABLE_AFTER`.
     pub fn is_reachable(&self, node: NodeId) -> bool {
         node == self.cluster.identity.node
             || self
                 .cluster
                 .transport()
-                .and_then(|wire| wire.time_since_received(node))
-                .is_some_and(|silence| silence < SILENCE_MAX)
+                .and_then(|transport| transport.time_since_received(node))
+                .is_some_and(|silence| silence < UNREACHABLE_AFTER)
     }
 
     fn reaches_majority(&self, key: &IndexKey, excluded: &[NodeId]) -> bool {
         quorums_and_epoch(&self.control.view(), key)
-            .is_some_and(|(rules, _)| self.reaches_quorums(&rules, excluded))
+            .is_some_and(|(quorums, _)| self.reaches_quorums(&quorums, excluded))
     }
 
-    fn reaches_quorums(&self, rules: &PaxosQuorums, excluded: &[NodeId]) -> bool {
-        // An owner that sends to this node but cannot be called, as behind a firewall that blocks
-        // one direction, counts as unreachable and not as slow.
+    fn reaches_quorums(&self, quorums: &PaxosQuorums, excluded: &[NodeId]) -> bool {
+        // An owner may send to this node although this node cannot reach it, as behind a firewall
+        // that blocks one direction. Such an owner counts as unreachable, not as slow.
         let is_down = |node| {
             node != self.cluster.identity.node
                 && self
                     .cluster
                     .transport()
-                    .is_none_or(|wire| wire.is_down(node))
+                    .is_none_or(|transport| transport.is_down(node))
         };
 
-        let mut owners = rules.owners();
+        let mut owners = quorums.owners();
         owners.retain(|owner| {
             self.is_reachable(*owner) && !is_down(*owner) && !excluded.contains(owner)
         });
-        rules.can_read(&owners)
+        quorums.can_read(&owners)
     }
 
     /// Returns the key's first responsive owner. That node proposes for the key when it is
@@ -659,12 +668,12 @@ impl Strong {
         self.responsive_owners(key)
             .first()
             .copied()
-            .filter(|first| *first != me)
+            .filter(|owner| *owner != me)
     }
 
     /// Returns the owners that would respond to this node at once, with the preferred owner first.
     pub fn responsive_owners(&self, key: &IndexKey) -> Vec<NodeId> {
-        let Some((rules, _)) = quorums_and_epoch(&self.control.view(), key) else {
+        let Some((quorums, _)) = quorums_and_epoch(&self.control.view(), key) else {
             return Vec::new();
         };
         let peer_status = self.cluster.peer_status();
@@ -675,7 +684,7 @@ impl Strong {
                 .is_some_and(|peer| peer.status == Status::Up)
         };
 
-        let mut owners = rules.reads.owners;
+        let mut owners = quorums.read_quorum.owners;
         owners.retain(|node| {
             *node == me
                 || (is_up(*node)
@@ -711,7 +720,7 @@ impl Subsystem for Strong {
             proposals,
             prepares,
             rejections,
-            hand_overs,
+            forwarded_requests,
             failures,
         } = &self.counts;
         [
@@ -733,7 +742,7 @@ impl Subsystem for Strong {
             (
                 "ringfort_strong_hand_overs_total",
                 "Requests that went to the first owner of a contended key.",
-                hand_overs,
+                forwarded_requests,
             ),
             (
                 "ringfort_strong_failures_total",

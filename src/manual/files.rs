@@ -56,8 +56,8 @@ static OTHER_PAGES: [(&str, &str); 7] = [
     ("CHANGELOG.md", include_str!("../../CHANGELOG.md")),
 ];
 
-/// The examples that pages link to, by address. They are listed one by one because running an
-/// example creates files in its folder, and those must not be embedded.
+/// The example files that pages link to, each as its address and its source. They are listed one by
+/// one because running an example creates files in its folder, and those must not be embedded.
 static EXAMPLES: [(&str, &str); 17] = [
     (
         "examples/gateway.py",
@@ -131,8 +131,9 @@ static EXAMPLES: [(&str, &str); 17] = [
 
 /// Where a link in a page leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Target {
-    /// A page or an example: its path from `/manual/` on, with the link's anchor.
+pub enum LinkTarget {
+    /// A page or an example that the manual serves. Holds its URL path, which starts with
+    /// `/manual/`, and the link's anchor.
     Served(String),
     /// An external web site.
     Web(String),
@@ -166,7 +167,7 @@ fn read_markdown(file: &str) -> Option<Cow<'static, [u8]>> {
 }
 
 /// The source of the example at an address.
-pub fn example(address: &str) -> Option<&'static str> {
+pub fn example_source(address: &str) -> Option<&'static str> {
     EXAMPLES
         .iter()
         .find(|(example_address, _)| *example_address == address)
@@ -174,7 +175,7 @@ pub fn example(address: &str) -> Option<&'static str> {
 }
 
 /// Returns the address of a file. A `README.md` has the address of its folder.
-pub fn address(file: &str) -> String {
+pub fn address_of(file: &str) -> String {
     let name = file.strip_prefix("docs/").unwrap_or(file);
     let name = name
         .strip_suffix("README.md")
@@ -184,28 +185,28 @@ pub fn address(file: &str) -> String {
 }
 
 /// Resolves a link in the file `linking_file`.
-pub fn resolve_link(linking_file: &str, link: &str) -> Target {
+pub fn resolve_link(linking_file: &str, link: &str) -> LinkTarget {
     if link.starts_with("https://") || link.starts_with("http://") {
-        return Target::Web(link.to_owned());
+        return LinkTarget::Web(link.to_owned());
     }
 
     let (path, anchor) = link.split_at(link.find('#').unwrap_or(link.len()));
     let file = if path.is_empty() {
         linking_file.to_owned()
     } else {
-        resolve(linking_file, path)
+        resolve_relative_path(linking_file, path)
     };
 
-    let address = address(&file);
-    if read_markdown(&file).is_some() || example(&address).is_some() {
-        Target::Served(format!("{HOME}{address}{anchor}"))
+    let address = address_of(&file);
+    if read_markdown(&file).is_some() || example_source(&address).is_some() {
+        LinkTarget::Served(format!("{HOME}{address}{anchor}"))
     } else {
-        Target::Unserved(file)
+        LinkTarget::Unserved(file)
     }
 }
 
 /// Resolves `path` relative to the file `linking_file`.
-fn resolve(linking_file: &str, path: &str) -> String {
+fn resolve_relative_path(linking_file: &str, path: &str) -> String {
     let mut parts: Vec<&str> = linking_file.split('/').collect();
     parts.pop();
     for part in path.split('/') {

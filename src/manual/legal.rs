@@ -1,5 +1,5 @@
-//! The bill of materials and the licence notices, which are embedded only if
-//! `installer/bill-of-materials` ran before the build.
+//! The software bill of materials (SBOM) and the licence notices of the dependencies. They are
+//! embedded only if `installer/bill-of-materials` ran before the build.
 
 use std::borrow::Cow;
 
@@ -18,6 +18,6 @@ pub fn bill_of_materials(target: &str) -> Option<Cow<'static, [u8]>> {
     Some(Files::get(&format!("{target}.cdx.json"))?.data)
 }
 
-pub fn notices(target: &str) -> Option<Cow<'static, [u8]>> {
+pub fn licence_notices(target: &str) -> Option<Cow<'static, [u8]>> {
     Some(Files::get(&format!("{target}.notices.txt"))?.data)
 }

@@ -1,10 +1,11 @@
 //! The manual as web pages: the Markdown of `docs`, compiled into the binary, with navigation and a
 //! search.
 //!
-//! The crate depends on neither HTTP nor the node, so the console and the rescue console can serve
-//! the same pages. Anybody may request them without signing in, so requests must be cheap: the
-//! first request renders all pages, and later requests only add the header and navigation. Before
-//! the first request the manual uses no memory or time.
+//! The crate depends on neither HTTP nor the node, so both the web console and the rescue console
+//! (which runs when the node cannot start) can serve the same pages. Anybody may request them
+//! without signing in, so requests must be cheap: the first request renders all pages, and later
+//! requests only add the header and navigation. Before the first request the manual uses no memory
+//! or time.
 
 use std::sync::LazyLock;
 
@@ -19,10 +20,10 @@ mod search;
 mod tests;
 mod view;
 
-/// The path of the index. All other pages are below it.
+/// The URL path of the index page. All other pages are below it.
 pub const HOME: &str = "/manual/";
 
-/// All pages in the order of their addresses, so the index is the first.
+/// All pages, sorted by address (the path below `/manual/`), so the index page comes first.
 static PAGES: LazyLock<Vec<Page>> = LazyLock::new(|| {
     let mut pages: Vec<Page> = files::pages()
         .map(|(file, text)| markdown::render(&file, &text))
@@ -33,12 +34,12 @@ static PAGES: LazyLock<Vec<Page>> = LazyLock::new(|| {
 
 /// A request for a manual page, with the values that the console supplies for the page's header.
 #[derive(Debug, Clone, Copy)]
-pub struct Visit<'v> {
+pub struct PageRequest<'v> {
     /// The requested path, such as `/manual/guides/start`.
     pub path: &'v str,
     /// The search text, which is empty for no search. Only the index page searches.
     pub query: &'v str,
-    /// The raw path and query, to come back to after a change of the theme.
+    /// The raw path and query, to which the browser returns after the user changes the theme.
     pub current_url: &'v str,
     /// The colour theme: `auto`, `light` or `dark`.
     pub theme: &'v str,
@@ -61,19 +62,20 @@ pub enum Content {
 ///
 /// # Errors
 /// Fails if a template cannot be rendered, which is a bug.
-pub fn content(visit: Visit<'_>) -> Result<Content, askama::Error> {
-    let Some(address) = visit.path.strip_prefix(HOME) else {
-        return view::not_found(visit).map(Content::NotFound);
+pub fn content_for(request: PageRequest<'_>) -> Result<Content, askama::Error> {
+    let Some(address) = request.path.strip_prefix(HOME) else {
+        return view::render_not_found(request).map(Content::NotFound);
     };
-    if address.is_empty() && !visit.query.trim().is_empty() {
-        return view::results(visit, &search::find(&PAGES, visit.query)).map(Content::Page);
+    if address.is_empty() && !request.query.trim().is_empty() {
+        return view::render_results(request, &search::search_pages(&PAGES, request.query))
+            .map(Content::Page);
     }
-    if let Some(source) = files::example(address) {
+    if let Some(source) = files::example_source(address) {
         return Ok(Content::Example(source));
     }
     match page_at(address) {
-        Some(page) => view::page(visit, page).map(Content::Page),
-        None => view::not_found(visit).map(Content::NotFound),
+        Some(page) => view::render_page(request, page).map(Content::Page),
+        None => view::render_not_found(request).map(Content::NotFound),
     }
 }
 

@@ -1,27 +1,29 @@
 //! Renders one Markdown file as HTML that obeys the console's content security policy.
 //!
 //! The output loads nothing and has no inline style. Raw HTML becomes text, an image becomes its
-//! description, and a link to a file that is not served becomes its link text.
+//! alt text, and a link to a file that is not served becomes its link text.
 
 use pulldown_cmark::{Alignment, Event, HeadingLevel, Options, Parser, Tag, TagEnd, html};
 
-use crate::files::{self, Target};
+use crate::files::{self, LinkTarget};
 use crate::page::{Link, Page, Section};
 
 /// Renders the Markdown of a file.
 pub fn render(file: &str, markdown: &str) -> Page {
     let events: Vec<Event<'_>> = Parser::new_ext(markdown, Options::ENABLE_TABLES).collect();
     let mut page = Page {
-        address: files::address(file),
+        address: files::address_of(file),
         html: String::new(),
         sections: Vec::new(),
     };
 
-    for events in events.chunk_by(|_, next| !matches!(next, Event::Start(Tag::Heading { .. }))) {
-        let section = section(file, events, &page.sections);
+    for section_events in
+        events.chunk_by(|_, next| !matches!(next, Event::Start(Tag::Heading { .. })))
+    {
+        let section = parse_section(file, section_events, &page.sections);
         html::push_html(
             &mut page.html,
-            rewrite(file, &section.anchor, events).into_iter(),
+            rewrite_events(file, &section.anchor, section_events).into_iter(),
         );
         page.sections.push(section);
     }
@@ -30,7 +32,7 @@ pub fn render(file: &str, markdown: &str) -> Page {
     page
 }
 
-fn section(file: &str, events: &[Event<'_>], earlier_sections: &[Section]) -> Section {
+fn parse_section(file: &str, events: &[Event<'_>], earlier_sections: &[Section]) -> Section {
     let level = if let Some(Event::Start(Tag::Heading { level, .. })) = events.first() {
         *level
     } else {
@@ -41,22 +43,23 @@ fn section(file: &str, events: &[Event<'_>], earlier_sections: &[Section]) -> Se
             .iter()
             .take_while(|event| !matches!(event, Event::End(TagEnd::Heading(_)))),
     );
-    let anchor = anchor(&heading, earlier_sections);
+    let anchor = unique_anchor(&heading, earlier_sections);
 
     let text = plain_text(events.iter());
-    let lowercase = text.to_ascii_lowercase();
+    let lowercase_text = text.to_ascii_lowercase();
     Section {
         level,
         heading,
         anchor,
         text,
-        lowercase,
-        links: links(file, events),
+        lowercase_text,
+        links: collect_links(file, events),
     }
 }
 
-/// The anchor that GitHub gives a heading, so that one link works in the repository and here.
-fn anchor(heading: &str, earlier_sections: &[Section]) -> String {
+/// Returns the anchor that GitHub gives a heading, so that the same link works on GitHub and in the
+/// served manual.
+fn unique_anchor(heading: &str, earlier_sections: &[Section]) -> String {
     let allowed_chars = heading
         .chars()
         .filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
@@ -77,13 +80,14 @@ fn anchor(heading: &str, earlier_sections: &[Section]) -> String {
     anchor
 }
 
-fn links(file: &str, events: &[Event<'_>]) -> Vec<Link> {
+fn collect_links(file: &str, events: &[Event<'_>]) -> Vec<Link> {
     let mut links = Vec::new();
-    let mut rest = events.iter();
-    while let Some(event) = rest.next() {
+    let mut remaining_events = events.iter();
+    while let Some(event) = remaining_events.next() {
         if let Event::Start(Tag::Link { dest_url, .. }) = event {
             let text = plain_text(
-                rest.by_ref()
+                remaining_events
+                    .by_ref()
                     .take_while(|event| !matches!(event, Event::End(TagEnd::Link))),
             );
             links.push(Link {
@@ -128,10 +132,10 @@ fn is_inline_markup(event: &Event<'_>) -> bool {
     clippy::wildcard_enum_match_arm,
     reason = "the library renders all other events"
 )]
-fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>> {
+fn rewrite_events<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>> {
     let raw_html = |html: String| Event::InlineHtml(html.into());
     let mut rewritten = Vec::with_capacity(events.len());
-    let mut link_end = "";
+    let mut link_closing_tag = "";
     for event in events {
         match event {
             Event::Text(text) | Event::Html(text) | Event::InlineHtml(text) => {
@@ -142,13 +146,13 @@ fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>>
                 rewritten.push(raw_html(format!("<{level} id=\"{anchor}\">")))
             }
             Event::Start(Tag::Link { dest_url, .. }) => match files::resolve_link(file, dest_url) {
-                Target::Served(url) | Target::Web(url) => {
+                LinkTarget::Served(url) | LinkTarget::Web(url) => {
                     rewritten.push(raw_html(format!("<a href=\"{}\">", escape(&url))));
-                    link_end = "</a>";
+                    link_closing_tag = "</a>";
                 }
-                Target::Unserved(_) => link_end = "",
+                LinkTarget::Unserved(_) => link_closing_tag = "",
             },
-            Event::End(TagEnd::Link) => rewritten.push(raw_html(link_end.to_owned())),
+            Event::End(TagEnd::Link) => rewritten.push(raw_html(link_closing_tag.to_owned())),
             Event::Start(Tag::Image { .. }) | Event::End(TagEnd::Image) => {}
             // An element that scrolls sideways must be focusable, or a keyboard cannot scroll it.
             Event::Start(Tag::CodeBlock(_)) => {
@@ -171,9 +175,9 @@ fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>>
     rewritten
 }
 
-/// Escapes text for HTML, including quotes, which pulldown-cmark leaves as they are. Behind a
-/// proxy, the console treats each `="/` as the start of a URL and rewrites it, which would change
-/// the code examples.
+/// Escapes text for HTML, including quotes, which pulldown-cmark leaves as they are. Quotes matter
+/// because, behind a reverse proxy, the console treats each `="/` in a page as the start of a URL
+/// and rewrites it. That would change the code examples.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")

@@ -2,7 +2,7 @@
 
 use pulldown_cmark::HeadingLevel;
 
-use crate::files::Target;
+use crate::files::LinkTarget;
 
 #[derive(Debug)]
 pub struct Page {
@@ -22,14 +22,14 @@ pub struct Section {
     /// The heading and the content, without markup.
     pub text: String,
     /// `text` with ASCII letters in lower case. Both have the same byte offsets.
-    pub lowercase: String,
+    pub lowercase_text: String,
     pub links: Vec<Link>,
 }
 
 #[derive(Debug)]
 pub struct Link {
     pub text: String,
-    pub target: Target,
+    pub target: LinkTarget,
 }
 
 impl Page {

@@ -11,7 +11,7 @@ use crate::page::{Page, Section};
 pub const QUERY_CHARS_MAX: usize = 100;
 /// Only this many words of a query count. Each costs at most one scan of the manual.
 const WORDS_MAX: usize = 8;
-/// Common words that are dropped from a query, because people type whole questions.
+/// Common words that are dropped from a query, because people type whole sentences.
 const STOP_WORDS: [&str; 12] = [
     "a", "an", "can", "do", "does", "how", "i", "is", "my", "the", "to", "which",
 ];
@@ -20,8 +20,8 @@ const HITS_MAX: usize = 30;
 /// At most this many occurrences of a word raise a section's rank, so that long sections do not
 /// always win.
 const OCCURRENCES_MAX: usize = 4;
-/// The rank added for a word that is in a heading, or in an exact match of the whole query. It
-/// outweighs any number of occurrences.
+/// The rank that a query word adds if it is in a heading, and again if the section contains the
+/// whole query as a phrase. The bonus outweighs any number of occurrences.
 const RANK_BONUS: usize = 2 * OCCURRENCES_MAX;
 /// The bytes of an excerpt that precede the first match.
 const EXCERPT_LEAD_BYTES: usize = 60;
@@ -53,7 +53,7 @@ pub struct ExcerptPart<'m> {
 }
 
 /// Searches the pages.
-pub fn find<'m>(pages: &'m [Page], query: &str) -> SearchResults<'m> {
+pub fn search_pages<'m>(pages: &'m [Page], query: &str) -> SearchResults<'m> {
     let query: String = query.trim_start().chars().take(QUERY_CHARS_MAX).collect();
     let query = query
         .split_whitespace()
@@ -79,8 +79,8 @@ pub fn find<'m>(pages: &'m [Page], query: &str) -> SearchResults<'m> {
         .collect();
     ranked.sort_by_key(|(rank, page, _)| (ranks_last(page), Reverse(*rank)));
 
-    let best = ranked.iter().take(HITS_MAX);
-    let hits = best
+    let best_matches = ranked.iter().take(HITS_MAX);
+    let hits = best_matches
         .map(|(_, page, section)| Hit {
             page,
             section,
@@ -104,7 +104,7 @@ fn ranks_last(page: &Page) -> bool {
 fn rank(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<usize> {
     let mut rank = 0;
     for word in words {
-        let occurrences = match_offsets(&section.lowercase, word)
+        let occurrences = match_offsets(&section.lowercase_text, word)
             .take(OCCURRENCES_MAX)
             .count();
         if occurrences == 0 {
@@ -121,7 +121,7 @@ fn rank(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<
         rank += occurrences + RANK_BONUS * heading_matches;
     }
 
-    if words.len() > 1 && section.lowercase.contains(phrase) {
+    if words.len() > 1 && section.lowercase_text.contains(phrase) {
         rank += RANK_BONUS * words.len();
     }
     (rank > 0).then_some(rank)
@@ -146,7 +146,7 @@ fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<ExcerptPart<'m>> {
         .unwrap_or(&section.text)
         .trim_start();
     let lowercase = section
-        .lowercase
+        .lowercase_text
         .split_at(section.text.len() - text.len())
         .1;
 
@@ -158,12 +158,12 @@ fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<ExcerptPart<'m>> {
         .map_or(0, |space| space + 1);
     let end = space_after(text, start + EXCERPT_BYTES).unwrap_or(text.len());
 
-    let plain = |text| ExcerptPart {
+    let unhighlighted = |text| ExcerptPart {
         text,
         is_match: false,
     };
-    let mut pieces = Vec::from_iter((start > 0).then(|| plain("… ")));
-    let mut copied_to = start;
+    let mut parts = Vec::from_iter((start > 0).then(|| unhighlighted("… ")));
+    let mut consumed_offset = start;
     for offset in
         (start..end).filter(|offset| text.is_char_boundary(*offset) && begins_word(text, *offset))
     {
@@ -173,22 +173,22 @@ fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<ExcerptPart<'m>> {
             .map(|word| word.len())
             .max();
         if let Some(length) = match_len
-            && offset >= copied_to
+            && offset >= consumed_offset
         {
-            pieces.extend([
-                plain(&text[copied_to..offset]),
+            parts.extend([
+                unhighlighted(&text[consumed_offset..offset]),
                 ExcerptPart {
                     text: &text[offset..offset + length],
                     is_match: true,
                 },
             ]);
-            copied_to = offset + length;
+            consumed_offset = offset + length;
         }
     }
 
-    pieces.push(plain(&text[copied_to..end]));
-    pieces.extend((end < text.len()).then(|| plain(" …")));
-    pieces
+    parts.push(unhighlighted(&text[consumed_offset..end]));
+    parts.extend((end < text.len()).then(|| unhighlighted(" …")));
+    parts
 }
 
 fn space_before(text: &str, offset: usize) -> Option<usize> {

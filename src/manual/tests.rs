@@ -1,14 +1,17 @@
-//! Checks the manual itself (links, index, what pages load), then the renderer and the search.
+//! Tests the manual's content (its links resolve, its index is complete, its pages load nothing
+//! external), then the renderer and the search.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::files::Target;
+use crate::files::LinkTarget;
 use crate::page::Page;
-use crate::{Content, HOME, PAGES, Visit, content, files, markdown, page_at, search, section_text};
+use crate::{
+    Content, HOME, PAGES, PageRequest, content_for, files, markdown, page_at, search, section_text,
+};
 
 fn request(path: &str, query: &str) -> Content {
-    content(Visit {
+    content_for(PageRequest {
         path,
         query,
         current_url: path,
@@ -25,27 +28,27 @@ fn html(path: &str, query: &str) -> String {
     html
 }
 
-fn targets(page: &Page) -> impl Iterator<Item = &Target> {
+fn link_targets(page: &Page) -> impl Iterator<Item = &LinkTarget> {
     page.sections
         .iter()
         .flat_map(|section| &section.links)
         .map(|link| &link.target)
 }
 
-fn repository() -> &'static Path {
+fn repository_root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
 }
 
-fn is_dead(target: &Target) -> bool {
+fn is_dead(target: &LinkTarget) -> bool {
     match target {
-        Target::Served(link) => link.contains('#') && section_text(link).is_none(),
-        Target::Unserved(file) => !repository().join(file).exists(),
-        Target::Web(_) => false,
+        LinkTarget::Served(link) => link.contains('#') && section_text(link).is_none(),
+        LinkTarget::Unserved(file) => !repository_root().join(file).exists(),
+        LinkTarget::Web(_) => false,
     }
 }
 
 /// The values of one attribute in a document.
-fn attributes<'h>(html: &'h str, name: &str) -> Vec<&'h str> {
+fn attribute_values<'h>(html: &'h str, name: &str) -> Vec<&'h str> {
     html.split(&format!(" {name}=\""))
         .skip(1)
         .map(|rest| rest.split('"').next().unwrap())
@@ -57,33 +60,41 @@ fn every_link_and_anchor_resolves() {
     let render_file = |file| {
         markdown::render(
             file,
-            &std::fs::read_to_string(repository().join(file)).unwrap(),
+            &std::fs::read_to_string(repository_root().join(file)).unwrap(),
         )
     };
     let unserved_pages = ["README.md", "ARCHITECTURE.md", "installer/README.md"].map(render_file);
     let links = PAGES
         .iter()
         .chain(&unserved_pages)
-        .flat_map(|page| targets(page).map(|target| (page.title(), target)));
+        .flat_map(|page| link_targets(page).map(|target| (page.title(), target)));
     let dead_links: Vec<_> = links.filter(|(_, target)| is_dead(target)).collect();
     assert!(dead_links.is_empty(), "{dead_links:#?}");
 }
 
 #[test]
-fn a_dead_link_would_be_noticed() {
+fn links_to_missing_files_and_anchors_count_as_dead() {
     let page = markdown::render(
         "docs/guides/new.md",
         "# New\n[a](none.md) [b](start.md#none) [c](../../start.md)",
     );
-    assert_eq!(targets(&page).map(is_dead).collect::<Vec<_>>(), [true; 3]);
+    assert_eq!(
+        link_targets(&page).map(is_dead).collect::<Vec<_>>(),
+        [true; 3]
+    );
 }
 
 #[test]
 fn every_linked_file_in_docs_is_served() {
     for page in PAGES.iter() {
-        for target in targets(page) {
-            let is_left_out = matches!(target, Target::Unserved(file) if file.starts_with("docs/"));
-            assert!(!is_left_out, "{}: add {target:?} to files.rs", page.address);
+        for target in link_targets(page) {
+            let is_unserved_doc =
+                matches!(target, LinkTarget::Unserved(file) if file.starts_with("docs/"));
+            assert!(
+                !is_unserved_doc,
+                "{}: add {target:?} to files.rs",
+                page.address
+            );
         }
     }
 }
@@ -92,11 +103,11 @@ fn every_linked_file_in_docs_is_served() {
 fn every_page_is_in_the_index() {
     let indexes = ["", "internals/adr"].map(|address| page_at(address).unwrap());
     for page in PAGES.iter().filter(|page| !page.address.is_empty()) {
-        let page_link = Target::Served(format!("{HOME}{}", page.address));
+        let page_link = LinkTarget::Served(format!("{HOME}{}", page.address));
         assert!(
             indexes
                 .iter()
-                .any(|index| targets(index).any(|target| *target == page_link)),
+                .any(|index| link_targets(index).any(|target| *target == page_link)),
             "{page_link:?}"
         );
     }
@@ -104,7 +115,7 @@ fn every_page_is_in_the_index() {
 
 #[test]
 fn docs_contains_only_the_expected_folders_and_files() {
-    let entries = std::fs::read_dir(repository().join("docs")).unwrap();
+    let entries = std::fs::read_dir(repository_root().join("docs")).unwrap();
     let names: BTreeSet<_> = entries
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
@@ -129,7 +140,7 @@ fn every_page_has_one_title_and_unique_ids_and_loads_nothing_from_outside() {
         let html = html(&format!("{HOME}{}", page.address), "");
         assert!(page.html.starts_with("<h1 "), "{}", page.address);
         assert!(html.matches("<h1").count() == 1, "{}", page.address);
-        let ids = attributes(&html, "id");
+        let ids = attribute_values(&html, "id");
         assert_eq!(
             ids.iter().collect::<BTreeSet<_>>().len(),
             ids.len(),
@@ -144,7 +155,7 @@ fn every_page_has_one_title_and_unique_ids_and_loads_nothing_from_outside() {
             assert!(!tag.starts_with("script"), "<{tag}>");
             assert!(!tag.contains(" src="), "<{tag}>");
             assert!(!tag.contains(" style="), "<{tag}>");
-            let loads_only_static_files = attributes(tag, "href")
+            let loads_only_static_files = attribute_values(tag, "href")
                 .iter()
                 .all(|address| address.starts_with("/static/"));
             assert!(tag.starts_with("a ") || loads_only_static_files, "<{tag}>");
@@ -194,7 +205,7 @@ fn a_path_resolves_to_a_page_an_example_or_not_found() {
     assert!(start_page.contains("value=\"dark\" aria-pressed=\"true\""));
     assert_eq!(
         request("/manual/examples/gateway.py", ""),
-        Content::Example(files::example("examples/gateway.py").unwrap())
+        Content::Example(files::example_source("examples/gateway.py").unwrap())
     );
     for path in [
         "/manual/guides",
@@ -225,7 +236,7 @@ fn the_search_puts_the_section_about_a_subject_first() {
         ("DRAIN", "operation/cluster#draining-a-machine"),
         ("`link_flaps`.", "operation/alarms#network"),
     ] {
-        let results = search::find(&PAGES, query);
+        let results = search::search_pages(&PAGES, query);
         let best = &results.hits[0];
         assert_eq!(
             format!("{}#{}", best.page.address, best.section.anchor),
@@ -242,7 +253,7 @@ fn every_query_word_must_match_the_start_of_a_word() {
         "docs/guides/new.md",
         "# One\nA **re**store.\n## Two\nA store, größer als ä.",
     )];
-    let count = |query| search::find(&pages, query).count;
+    let count = |query| search::search_pages(&pages, query).count;
     assert_eq!(
         ["a", "store", "rest", "restore größer", "größ ä", "?!", ""].map(count),
         [2, 1, 1, 0, 1, 0, 0]
@@ -270,14 +281,14 @@ fn the_search_escapes_the_query_and_the_excerpts() {
 #[test]
 fn a_long_query_and_a_frequent_word_give_a_short_page() {
     assert_eq!(
-        search::find(&PAGES, &"ä".repeat(50_000))
+        search::search_pages(&PAGES, &"ä".repeat(50_000))
             .query
             .chars()
             .count(),
         search::QUERY_CHARS_MAX
     );
     assert_eq!(
-        search::find(&PAGES, &"a ".repeat(50_000)).query,
+        search::search_pages(&PAGES, &"a ".repeat(50_000)).query,
         "a a a a a a a a"
     );
     // Some queries have multi-byte characters, which an excerpt must not split.

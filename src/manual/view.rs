@@ -1,19 +1,19 @@
 //! Wraps a page or the search results in the common frame: the header and the navigation. The
-//! navigation is built from the chapters and links of the index page.
+//! navigation is built from the chapters (second-level sections) and links of the index page.
 
 use askama::Template;
 
-use crate::files::Target;
+use crate::files::LinkTarget;
 use crate::page::{Link, Page, Section};
 use crate::search::SearchResults;
-use crate::{HOME, Visit};
+use crate::{HOME, PageRequest};
 
 /// The value and the label of each button of the console's theme form.
 const THEMES: [(&str, &str); 3] = [("auto", "Auto"), ("light", "Light"), ("dark", "Dark")];
 
 /// The values for `templates/manual/frame.html`, which surrounds every page.
 struct ManualFrame<'f> {
-    visit: Visit<'f>,
+    visit: PageRequest<'f>,
     title: &'f str,
     /// What the search field shows.
     query: &'f str,
@@ -53,7 +53,7 @@ struct NotFoundView<'v> {
     frame: ManualFrame<'v>,
 }
 
-pub fn page(visit: Visit<'_>, page: &Page) -> askama::Result<String> {
+pub fn render_page(visit: PageRequest<'_>, page: &Page) -> askama::Result<String> {
     PageView {
         frame: ManualFrame::new(visit, page.title()),
         html: &page.html,
@@ -62,7 +62,10 @@ pub fn page(visit: Visit<'_>, page: &Page) -> askama::Result<String> {
     .render()
 }
 
-pub fn results(visit: Visit<'_>, results: &SearchResults<'_>) -> askama::Result<String> {
+pub fn render_results(
+    visit: PageRequest<'_>,
+    results: &SearchResults<'_>,
+) -> askama::Result<String> {
     ResultsView {
         frame: ManualFrame {
             query: &results.query,
@@ -73,7 +76,7 @@ pub fn results(visit: Visit<'_>, results: &SearchResults<'_>) -> askama::Result<
     .render()
 }
 
-pub fn not_found(visit: Visit<'_>) -> askama::Result<String> {
+pub fn render_not_found(visit: PageRequest<'_>) -> askama::Result<String> {
     NotFoundView {
         frame: ManualFrame::new(visit, "No such page"),
     }
@@ -81,7 +84,7 @@ pub fn not_found(visit: Visit<'_>) -> askama::Result<String> {
 }
 
 impl<'f> ManualFrame<'f> {
-    fn new(visit: Visit<'f>, title: &'f str) -> Self {
+    fn new(visit: PageRequest<'f>, title: &'f str) -> Self {
         let chapters = crate::page_at("").into_iter().flat_map(Page::chapters);
         Self {
             visit,
@@ -119,7 +122,7 @@ impl NavigationEntry {
     /// Returns an entry if the link leads to a whole page other than the index. The entry is marked
     /// as current on that page and on the pages below it.
     fn new(link: &'static Link, current_path: &str) -> Option<Self> {
-        let Target::Served(path) = &link.target else {
+        let LinkTarget::Served(path) = &link.target else {
             return None;
         };
         let is_current = current_path

@@ -1,6 +1,6 @@
-//! Sends a node's HTTP requests to other servers. Users configure the URLs, which must not give
-//! them access to this machine's network (server-side request forgery). A request therefore goes
-//! only to loopback or to a host that the configuration names. Only scheduled imports (sources) and
+//! Sends a node's HTTP requests to other servers. Users configure the URLs, and must not be able to
+//! reach this machine's network through them (server-side request forgery). A request therefore
+//! goes only to loopback or to a host that the configuration names. Only scheduled imports and
 //! release downloads follow redirects.
 
 mod pinned;
@@ -31,8 +31,8 @@ use ringfort_base::time::WallTime;
 /// The longest `Retry-After` that is honoured. A wrong header must not stop a sender for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// Parses `Retry-After` (RFC 9110, 10.2.3). A date is relative to the response's `Date` header, if
-/// there is one.
+/// Parses `Retry-After` (RFC 9110, 10.2.3) into a delay. If it holds a date, the delay is measured
+/// from the response's `Date` header, or from now if there is none.
 pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let header_text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
     let header_date = |name| httpdate::parse_http_date(header_text(name)?).ok();
@@ -51,7 +51,7 @@ pub fn is_redirect(response: &Response) -> bool {
 }
 
 /// Resolves the `Location` of a response to a request for `request_url`.
-pub fn location(request_url: &str, response: &Response) -> Option<String> {
+pub fn redirect_location(request_url: &str, response: &Response) -> Option<String> {
     let location =
         std::str::from_utf8(response.head.headers.get(header::LOCATION)?.as_bytes()).ok()?;
     let mut url = Url::parse(request_url).ok()?.join(location).ok()?;
@@ -222,7 +222,7 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// `HOST:PORT`, as `may_call` lists it.
+    /// Returns `HOST:PORT`, in the form that the allowlist `may_call` uses.
     pub fn address(&self) -> String {
         format!("{}:{}", self.uri.host().unwrap_or_default(), self.port)
     }
@@ -245,7 +245,7 @@ impl Endpoint {
         Ok(target)
     }
 
-    pub fn has_origin_of(&self, other: &Self) -> bool {
+    pub fn has_same_origin(&self, other: &Self) -> bool {
         (self.is_tls, &self.host, self.port) == (other.is_tls, &other.host, other.port)
     }
 
@@ -255,8 +255,8 @@ impl Endpoint {
         !is_link_local(address) || self.host.parse::<IpAddr>().is_ok()
     }
 
-    /// Connects, and verifies HTTPS against `authorities`. After an error the server has received
-    /// no request.
+    /// Connects, and verifies an HTTPS server against the certificate authorities in `authorities`.
+    /// After an error the server has received no request.
     pub async fn connect(
         &self,
         authorities: Arc<RootCertStore>,
@@ -274,8 +274,8 @@ impl Endpoint {
             .await
     }
 
-    /// Like [`Self::connect`], through a tunnel on `stream`, which is connected to `proxy`. It
-    /// tunnels plain HTTP too.
+    /// Like [`Self::connect`], but through a CONNECT tunnel on `stream`, which is already connected
+    /// to `proxy`. The tunnel is used even for plain HTTP.
     pub async fn connect_via_proxy(
         &self,
         mut stream: Box<dyn Stream>,
@@ -402,12 +402,12 @@ impl Endpoint {
             .map_or("", |authority| authority.as_str());
         // Proxies usually allow CONNECT only to TLS ports, so a plain HTTP request is sent to the
         // proxy itself, with an absolute URL.
-        let proxy = if self.is_tls {
+        let plain_http_proxy = if self.is_tls {
             None
         } else {
             self.proxy.as_ref()
         };
-        let origin = if proxy.is_some() {
+        let origin = if plain_http_proxy.is_some() {
             format!("http://{host}")
         } else {
             String::new()
@@ -420,7 +420,7 @@ impl Endpoint {
         if self.proxy.is_some() {
             request = request.header(header::CACHE_CONTROL, "no-cache");
         }
-        if let Some(login) = proxy.and_then(|proxy| proxy.authorization.as_ref()) {
+        if let Some(login) = plain_http_proxy.and_then(|proxy| proxy.authorization.as_ref()) {
             request = request.header(header::PROXY_AUTHORIZATION, login.reveal());
         }
         // Many servers require the length of a POST even if it is 0.
@@ -449,7 +449,7 @@ impl Endpoint {
                     proxy: proxy.to_string(),
                 })
             }
-            _ if proxy.is_some() || head.headers.contains_key("x-squid-error") => {
+            _ if plain_http_proxy.is_some() || head.headers.contains_key("x-squid-error") => {
                 match proxy_error::from_headers(head.status.as_u16(), &head.headers) {
                     Some(error) => Err(error),
                     None => Ok(response),
@@ -467,8 +467,8 @@ impl Endpoint {
         Ok(response.head.status.as_u16())
     }
 
-    /// Sends a POST without a body. Returns the status, the beginning of the response and its
-    /// [`retry_after`]. After an error the server may have received the request.
+    /// Sends a POST without a body. Returns the status, the beginning of the response body, and the
+    /// [`retry_after`] delay. After an error the server may have received the request.
     pub async fn post(
         &self,
         stream: Box<dyn Stream>,
@@ -478,16 +478,16 @@ impl Endpoint {
             .request(stream, Method::POST, headers, Bytes::new())
             .await?;
 
-        let mut text = Vec::new();
-        // Read to the end even when `text` is full, because the called program may stream progress
-        // output until it has finished.
+        let mut body_start = Vec::new();
+        // Read to the end even when `body_start` is full, because the called program may stream
+        // progress output until it has finished.
         while let Some(chunk) = response.next_chunk().await? {
-            text.extend(chunk.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
+            body_start.extend(chunk.iter().take(TASK_TEXT_BYTES_MAX - body_start.len()));
         }
 
         Ok((
             response.head.status,
-            String::from_utf8_lossy(&text).trim().to_owned(),
+            String::from_utf8_lossy(&body_start).trim().to_owned(),
             retry_after(&response.head.headers),
         ))
     }
@@ -518,7 +518,7 @@ mod tests {
             let (post_result, ()) = tokio::join!(
                 endpoint.post(
                     endpoint
-                        .connect(crate::roots::store(Vec::new()))
+                        .connect(crate::roots::build_store(Vec::new()))
                         .await
                         .unwrap(),
                     &[]
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_is_seconds_or_a_date_by_the_clock_of_the_server() {
+    fn retry_after_accepts_seconds_or_a_date_relative_to_the_date_header() {
         let wait_s = |value: &str| {
             let headers = [
                 (DATE, "Sun, 06 Nov 1994 08:49:37 GMT"),

@@ -66,8 +66,8 @@ pub async fn tls_handshake(
     Ok(Box::new(stream))
 }
 
-/// The task that reads and writes a connection. It ends when the connection and its last response
-/// are dropped.
+/// The task that reads and writes a connection. It is aborted once both the connection and its last
+/// response have been dropped.
 struct Driver(JoinHandle<()>);
 
 impl Drop for Driver {

@@ -1,5 +1,6 @@
-//! Finds half-open TCP connections to this machine. Such a connection reveals a peer whose packets
-//! arrive here, but which does not receive this machine's replies.
+//! Finds half-open TCP connections to this machine (a SYN has arrived, but no final ACK). Such a
+//! connection reveals a peer whose packets arrive here, but which does not receive this machine's
+//! replies.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -18,29 +19,31 @@ const SYN_RECEIVED: &str = "03";
 pub fn remote_addresses() -> BTreeSet<IpAddr> {
     let lists = CONNECTION_LIST_PATHS
         .into_iter()
-        .filter_map(|list| File::open(list).ok());
+        .filter_map(|path| File::open(path).ok());
     let lines = lists.flat_map(|list| {
         BufReader::new(list.take(CONNECTIONS_LIST_BYTES_MAX))
             .lines()
             .map_while(Result::ok)
     });
-    lines.filter_map(|line| parse_caller(&line)).collect()
+    lines
+        .filter_map(|line| parse_remote_address(&line))
+        .collect()
 }
 
 /// Parses the remote address of a half-open connection. The columns are number, local address,
 /// remote address and state. An address consists of 32-bit words in native byte order.
-fn parse_caller(line: &str) -> Option<IpAddr> {
+fn parse_remote_address(line: &str) -> Option<IpAddr> {
     let mut columns = line.split_whitespace().skip(2);
-    let (hex, _port) = columns.next()?.split_once(':')?;
+    let (address_hex, _port) = columns.next()?.split_once(':')?;
     if columns.next()? != SYN_RECEIVED {
         return None;
     }
 
     let word = |index: usize| {
-        let digits = hex.get(index * 8..index * 8 + 8)?;
+        let digits = address_hex.get(index * 8..index * 8 + 8)?;
         u32::from_str_radix(digits, 16).ok().map(u32::to_ne_bytes)
     };
-    if hex.len() == 8 {
+    if address_hex.len() == 8 {
         return word(0).map(IpAddr::from);
     }
 
@@ -53,23 +56,26 @@ fn parse_caller(line: &str) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_caller;
+    use super::parse_remote_address;
 
     #[test]
     fn only_half_open_connections_yield_a_remote_address() {
         let address = Some([10, 77, 0, 2].into());
         assert_eq!(
-            parse_caller("  1: 01004D0A:1CE8 02004D0A:9C40 03 00000000:00000000"),
+            parse_remote_address("  1: 01004D0A:1CE8 02004D0A:9C40 03 00000000:00000000"),
             address
         );
         assert_eq!(
-            parse_caller("  1: 0:1CE8 0000000000000000FFFF000002004D0A:9C40 03 0"),
+            parse_remote_address("  1: 0:1CE8 0000000000000000FFFF000002004D0A:9C40 03 0"),
             address
         );
         assert_eq!(
-            parse_caller("  1: 01004D0A:1CE8 02004D0A:9C40 01 00000000:00000000"),
+            parse_remote_address("  1: 01004D0A:1CE8 02004D0A:9C40 01 00000000:00000000"),
             None
         );
-        assert_eq!(parse_caller("  sl  local_address rem_address   st"), None);
+        assert_eq!(
+            parse_remote_address("  sl  local_address rem_address   st"),
+            None
+        );
     }
 }

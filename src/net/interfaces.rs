@@ -4,18 +4,19 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// The IPv6 flags temporary, deprecated and tentative (`linux/if_addr.h`). Peers should not use
-/// such an address.
+/// The IPv6 address flags "temporary", "deprecated" and "tentative" (`linux/if_addr.h`). Peers
+/// should not use an address that has one of them.
 const UNSTABLE_FLAGS: u32 = 0x01 | 0x20 | 0x40;
 
 /// The name prefixes of container bridges. Many machines have the same address on such a bridge, so
-/// it should not be announced. Without a default route, only the name identifies a bridge.
-const CONTAINER_BRIDGES: [&str; 7] = [
+/// that address should not be announced to peers. On a machine without a default route, the name is
+/// the only way to recognise such a bridge.
+const CONTAINER_BRIDGE_PREFIXES: [&str; 7] = [
     "cni", "docker", "incusbr", "lxcbr", "lxdbr", "podman", "virbr",
 ];
 
-/// Remote addresses for finding the source address. They are reserved for documentation (RFC 5737,
-/// RFC 3849).
+/// Arbitrary remote addresses, used to ask the kernel for the source address of the default route.
+/// They are reserved for documentation (RFC 5737, RFC 3849), and no packet is sent to them.
 const REMOTE_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 const REMOTE_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
 
@@ -39,8 +40,8 @@ pub fn addresses() -> Vec<IpAddr> {
 }
 
 /// The addresses that this machine announces to its peers, starting with the source address of the
-/// default route. `shared` lists addresses that any node of the cluster may hold.
-pub fn announced(shared: &[IpAddr]) -> Vec<IpAddr> {
+/// default route. `floating_ips` lists addresses that any node of the cluster may hold.
+pub fn addresses_to_announce(floating_ips: &[IpAddr]) -> Vec<IpAddr> {
     let default_route_ips = Vec::from_iter(
         [REMOTE_IPV4, REMOTE_IPV6]
             .into_iter()
@@ -48,21 +49,21 @@ pub fn announced(shared: &[IpAddr]) -> Vec<IpAddr> {
     );
     let all_ips = addresses();
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    select_announced(all_ips, &default_route_ips, shared, &routes)
+    select_announced(all_ips, &default_route_ips, floating_ips, &routes)
 }
 
-/// Selects the addresses to announce. An address that is on a container bridge or in `shared` is
-/// selected only if the machine has no better address.
+/// Selects the addresses to announce. An address that is on a container bridge or in `floating_ips`
+/// is selected only if the machine has no better address.
 fn select_announced(
     mut all_ips: Vec<IpAddr>,
     default_route_ips: &[IpAddr],
-    shared: &[IpAddr],
+    floating_ips: &[IpAddr],
     routes: &str,
 ) -> Vec<IpAddr> {
     let penalty = |ip: &IpAddr| {
         (
             !default_route_ips.contains(ip) && is_on_container_bridge(*ip, routes),
-            shared.contains(ip),
+            floating_ips.contains(ip),
         )
     };
     let penalty_min = all_ips.iter().map(penalty).min();
@@ -81,7 +82,7 @@ fn is_on_container_bridge(ip: IpAddr, routes: &str) -> bool {
             .strip_prefix("br-")
             .is_some_and(|id| id.len() == 12 && u64::from_str_radix(id, 16).is_ok());
         is_docker_network
-            || CONTAINER_BRIDGES
+            || CONTAINER_BRIDGE_PREFIXES
                 .iter()
                 .any(|name| device.starts_with(name))
     };
@@ -98,8 +99,8 @@ fn is_on_container_bridge(ip: IpAddr, routes: &str) -> bool {
     routes.lines().any(|route| covers(route) == Some(true))
 }
 
-/// The source address for packets to `destination`. Connecting a UDP socket selects it and sends
-/// nothing (udp(7)).
+/// The source address for packets to `destination`. Connecting a UDP socket makes the kernel select
+/// that address, and sends nothing (udp(7)).
 fn source_address(destination: IpAddr) -> Option<IpAddr> {
     let unspecified = if destination.is_ipv4() {
         IpAddr::from(Ipv4Addr::UNSPECIFIED)
@@ -150,27 +151,27 @@ mod tests {
     use super::{parse_ipv4, parse_ipv6, select_announced, source_address};
 
     #[test]
-    fn default_route_address_comes_first_and_bridge_and_shared_addresses_are_omitted() {
+    fn default_route_address_comes_first_and_bridge_and_floating_addresses_are_omitted() {
         let all = ["10.0.0.5", "172.17.0.1", "192.168.7.10", "192.168.7.11"]
             .map(|ip| ip.parse().unwrap());
-        let [other, docker, shared, own] = all;
+        let [secondary, docker, floating, primary] = all;
         let routes = "Iface Destination\ndocker0 000011AC 00000000 0001 0 0 0 0000FFFF 0 0 0\n";
 
         assert_eq!(
-            select_announced(all.to_vec(), &[own], &[shared], routes),
-            [own, other]
+            select_announced(all.to_vec(), &[primary], &[floating], routes),
+            [primary, secondary]
         );
         assert_eq!(
-            select_announced(vec![docker, shared, own], &[], &[shared], routes),
-            [own]
+            select_announced(vec![docker, floating, primary], &[], &[floating], routes),
+            [primary]
         );
         assert_eq!(
-            select_announced(vec![shared, own], &[shared], &[shared], routes),
-            [own]
+            select_announced(vec![floating, primary], &[floating], &[floating], routes),
+            [primary]
         );
         assert_eq!(
-            select_announced(vec![docker, own], &[], &[own], routes),
-            [own]
+            select_announced(vec![docker, primary], &[], &[primary], routes),
+            [primary]
         );
     }
 

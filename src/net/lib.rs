@@ -1,5 +1,5 @@
-//! The network layer connects nodes to each other and resolves names. No other layer opens sockets
-//! to peers.
+//! The network layer: the transport between the nodes of a cluster, the HTTP client for outgoing
+//! requests, TLS and name resolution. No other layer opens sockets to peers.
 
 pub mod call;
 pub mod client;

@@ -29,8 +29,8 @@ fn read_table() -> String {
     }
 }
 
-/// After a header line, the columns are address, type, flags and more. Flags of 0 mean that there
-/// was no reply.
+/// Whether the table has an entry for `address` that got no ARP reply, which its flags of 0
+/// indicate. After a header line, the columns are address, type, flags and more.
 fn is_unanswered(table: &str, address: IpAddr) -> bool {
     table.lines().skip(1).any(|line| {
         let mut columns = line.split_whitespace();

@@ -1,6 +1,7 @@
-//! The peer transport has one listener, and one connection to each known node for each lane (class
-//! of traffic). The sender dials, and a response returns on the connection of its request. Unknown
-//! nodes are refused. A caller without a certificate (a *guest*) can only ask to join, through
+//! The transport between the nodes of a cluster. It has one listener, and one connection to each
+//! known node for each *lane* (class of traffic: gossip, Raft control, requests or bulk data). The
+//! sender dials, and a response returns on the connection of its request. Unknown nodes are
+//! refused. A caller without a certificate (a *guest*) can only ask to join, through
 //! [`Inbox::guest`].
 //!
 //! The transport never retries or stores a message. It drops what it cannot send and reports that
@@ -24,13 +25,13 @@ use crate::peer::call::PendingCall;
 use crate::peer::count::{Counters, TransportEvent};
 use crate::peer::cut::Cuts;
 use crate::peer::incarnations::Incarnations;
-use crate::peer::lane::{OutLane, PerLane};
-use crate::peer::serve::InLane;
+use crate::peer::lane::{OutgoingLane, PerLane};
+use crate::peer::serve::IncomingLane;
 use crate::peer::stream::Disconnect;
-use crate::peer::trouble::Trouble;
+use crate::peer::trouble::ConnectionFailure;
 use crate::peer::twins::DuplicateNode;
 use crate::task::Tasks;
-use crate::tls::pins::Proof;
+use crate::tls::pins::PresentedCertificates;
 use crate::tls::{PeerIdentity, PeerTls};
 use crate::wire::Lane;
 use crate::wire::hello::{Incarnation, VERSIONS, Versions};
@@ -62,15 +63,15 @@ mod tests;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on concurrent join requests, each of which costs a Raft command.
 const JOIN_REQUESTS_MAX: usize = 8;
-/// If two processes run with the same node id, only the later one is admitted. The earlier one is
-/// admitted again once the later one has been silent for this long. The time exceeds any restart,
-/// so that the two do not alternate.
+/// If two processes run with the same node id, only the one that started later is admitted. The
+/// earlier process is admitted again once the later has been silent for this long. The time is
+/// longer than any restart, so that the two do not alternate.
 const DUPLICATE_NODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on crash reports that are received concurrently. Each is written to a file and synced.
-const CRASH_SENDERS_MAX: usize = 4;
+const CRASH_REPORTS_MAX: usize = 4;
 
 #[derive(Debug)]
-pub struct Settings {
+pub struct TransportSettings {
     pub listener: std::net::TcpListener,
     /// The supported protocol versions. Only tests override the default, [`VERSIONS`].
     pub versions: Versions,
@@ -79,10 +80,12 @@ pub struct Settings {
     /// How long the later of two processes with one node id must be silent before the earlier one
     /// is admitted again. Only tests override the default, `DUPLICATE_NODE_TIMEOUT`.
     pub duplicate_node_timeout: Duration,
+    /// Identifies this run of the node's process, so that peers can detect two processes with the
+    /// same node id.
     pub incarnation: Option<Incarnation>,
 }
 
-impl Settings {
+impl TransportSettings {
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(address)?;
         Ok(Self {
@@ -114,20 +117,20 @@ pub trait Inbox: Send + Sync + 'static {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// Whether a peer with a valid certificate also has the key that is trusted for the node named
-    /// in the certificate.
-    fn is_key_trusted(&self, proof: &Proof) -> bool;
+    /// Whether a peer with a valid certificate also presents the public key that is pinned for the
+    /// node named in the certificate.
+    fn is_key_trusted(&self, proof: &PresentedCertificates) -> bool;
 
-    /// Whether an unknown node may use the control lane. The local member list may be stale, and
-    /// its updates arrive on that lane. Returns false for a node that is known to be removed and is
-    /// no longer a Raft voter.
+    /// Whether a node that is not in the local member list may use the control lane. That list may
+    /// be stale, and its updates arrive on that lane. Returns false for a node that is known to be
+    /// removed and is no longer a Raft voter.
     fn may_use_control_lane(&self, node: NodeId) -> bool;
 
-    /// Reports two machines with one node id, which may be this node's.
+    /// Handles the discovery that two machines have the same node id, which may be this node's own.
     fn twin(&self, twin: DuplicateNode);
 
-    /// Why an unknown node is refused permanently, as a message for that node. `None` if it may be
-    /// admitted later.
+    /// If `_node` was removed from the cluster, returns the message with which it is refused
+    /// permanently. `None` if it may be admitted later.
     fn removed(&self, _node: NodeId) -> Option<String> {
         None
     }
@@ -140,15 +143,15 @@ pub trait Inbox: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotSent {
     #[error("the node is not known")]
-    Unknown,
+    UnknownNode,
     #[error("too much waits for the node already")]
-    Full,
+    QueueFull,
     /// There is no connection, and the last dial failed.
     #[error("the node cannot be reached")]
     Down,
     #[error("it is longer than a message may be")]
     TooLarge,
-    /// This node is stopping, or the peer was forgotten.
+    /// This node is stopping, or the peer was removed with [`Peers::forget`].
     #[error("the connections to the node are closed")]
     Closed,
 }
@@ -162,7 +165,7 @@ pub enum CallError {
     Busy,
     /// The connection ended. The outcome is unknown.
     #[error("the connection ended before the answer")]
-    Lost,
+    ConnectionLost,
     /// The outcome is unknown.
     #[error("no answer in time")]
     TimedOut,
@@ -181,6 +184,7 @@ pub enum LaneState {
     Down,
 }
 
+/// The status of one lane to a peer, for diagnostics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaneView {
     pub lane: Lane,
@@ -190,11 +194,12 @@ pub struct LaneView {
     /// The remote address while connected.
     pub address: Option<SocketAddr>,
     /// Whether the peer has an incoming connection to this node on this lane.
-    pub inbound: bool,
+    pub has_inbound: bool,
     /// The last failure while disconnected.
-    pub last_failure: Option<Trouble>,
+    pub last_failure: Option<ConnectionFailure>,
 }
 
+/// The status of all lanes to one peer, for diagnostics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkView {
     pub node: NodeId,
@@ -219,32 +224,36 @@ struct Shared {
     inbox: Arc<dyn Inbox>,
     counters: Counters,
     peers: RwLock<PeerMap>,
+    /// The links that fault injection has cut. See [`Peers::set_cut`].
     cuts: Mutex<Cuts>,
-    /// The percentage of incoming frames that a test or a failure drill drops. See [`Peers::set_loss_percent`].
+    /// The percentage of incoming frames that fault injection drops. See
+    /// [`Peers::set_loss_percent`].
     loss_percent: AtomicU8,
-    /// This node's former addresses. A peer that moved may have been given one of them.
+    /// This node's former addresses. A peer whose address changed may have been given one of them.
     former_addresses: Mutex<Vec<String>>,
+    /// The incoming connections whose caller is not identified yet.
     arrivals: Arrivals,
     join_permits: Arc<Semaphore>,
     crash_report_permits: Arc<Semaphore>,
     tasks: Tasks,
-    address: SocketAddr,
-    changes: watch::Sender<u64>,
+    listen_address: SocketAddr,
+    connection_changes: watch::Sender<u64>,
 }
 
 struct Peer {
     node: NodeId,
-    /// Whether [`Peers::add_member`] declared the peer a member. A non-member may use only the control
-    /// lane.
+    /// Whether [`Peers::add_member`] declared the peer a member. A non-member may use only the
+    /// control lane.
     is_member: AtomicBool,
     addresses: Mutex<Vec<String>>,
-    /// An address to dial first. It comes from [`Peers::add_address_hint`], or from a dial that was meant for
-    /// another node but reached this peer.
+    /// An address to dial first. It comes from [`Peers::add_address_hint`], or from a dial that was
+    /// meant for another node but reached this peer.
     address_hint: Mutex<Option<String>>,
-    outbound: PerLane<OutLane>,
-    inbound: PerLane<InLane>,
+    outbound: PerLane<OutgoingLane>,
+    inbound: PerLane<IncomingLane>,
     /// Becomes true in [`Peers::forget`], which ends the tasks of this peer's lanes.
     forgotten: watch::Sender<bool>,
+    /// Tracks which run of the peer's process is the current one.
     incarnations: Incarnations,
     /// The address at which the peer listened before its last restart.
     previous_address: Mutex<Option<SocketAddr>>,
@@ -253,7 +262,7 @@ struct Peer {
 impl Peers {
     /// Starts listening, with no known peers. It must be called within a tokio runtime.
     pub fn start(
-        settings: Settings,
+        settings: TransportSettings,
         identity: &PeerIdentity,
         inbox: Arc<dyn Inbox>,
     ) -> io::Result<Self> {
@@ -276,10 +285,10 @@ impl Peers {
             former_addresses: Mutex::default(),
             arrivals: Arrivals::default(),
             join_permits: Arc::new(Semaphore::new(JOIN_REQUESTS_MAX)),
-            crash_report_permits: Arc::new(Semaphore::new(CRASH_SENDERS_MAX)),
+            crash_report_permits: Arc::new(Semaphore::new(CRASH_REPORTS_MAX)),
             tasks: Tasks::new(),
-            address: listener.local_addr()?,
-            changes: watch::Sender::new(0),
+            listen_address: listener.local_addr()?,
+            connection_changes: watch::Sender::new(0),
         });
 
         shared
@@ -288,15 +297,15 @@ impl Peers {
         Ok(Self(shared))
     }
 
-    /// Uses these certificates for new connections. Open connections stay, because their keys are
-    /// pinned.
+    /// Uses these certificates for new connections. Open connections stay open, because peers are
+    /// trusted by their pinned keys.
     pub fn renew_certificates(&self, identity: &PeerIdentity) -> io::Result<()> {
         *self.0.tls.write() = PeerTls::new(identity).map_err(io::Error::other)?;
         Ok(())
     }
 
-    pub fn address(&self) -> SocketAddr {
-        self.0.address
+    pub fn listen_address(&self) -> SocketAddr {
+        self.0.listen_address
     }
 
     /// Admits a node and keeps dialling it at `addresses` (`host:port`, the most likely first). A
@@ -314,7 +323,7 @@ impl Peers {
             if *current_addresses != addresses {
                 *current_addresses = addresses;
                 for lane in Lane::ALL {
-                    peer.outbound.of(lane).redial.notify_one();
+                    peer.outbound.for_lane(lane).redial.notify_one();
                 }
             }
             return true;
@@ -328,7 +337,8 @@ impl Peers {
         self.0.add_address_hint(node, address);
     }
 
-    /// Sets this node's former addresses, where unreachable peers are dialled as a last resort.
+    /// Sets this node's former addresses. An unreachable peer is dialled there as a last resort,
+    /// because it may have been given one of them.
     pub fn set_former_addresses(&self, addresses: Vec<String>) {
         *self.0.former_addresses.lock() = addresses;
     }
@@ -344,14 +354,14 @@ impl Peers {
         if let Some(peer) = peer {
             peer.forgotten.send_replace(true);
             for lane in Lane::ALL {
-                peer.outbound.of(lane).close_and_discard();
+                peer.outbound.for_lane(lane).close_and_discard();
             }
             self.0.notify_connection_change();
         }
     }
 
-    /// Forgets the peers that [`Peers::add_member`] has not declared members, so that they must pass
-    /// admission again.
+    /// Forgets the peers that [`Peers::add_member`] has not declared members, so that they must
+    /// pass admission again.
     pub fn forget_non_members(&self) {
         for node in self.peer_ids() {
             let is_non_member = self
@@ -371,13 +381,13 @@ impl Peers {
 
     /// Queues a message. Delivery is not confirmed.
     pub fn send(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<(), NotSent> {
-        let peer = self.0.peer(to).ok_or(NotSent::Unknown)?;
-        let dropped = peer
+        let peer = self.0.peer(to).ok_or(NotSent::UnknownNode)?;
+        let dropped_count = peer
             .outbound
-            .of(lane)
+            .for_lane(lane)
             .send_message(body)
             .inspect_err(|error| self.0.count_unsent(*error))?;
-        self.0.count_dropped(dropped);
+        self.0.count_dropped(dropped_count);
         Ok(())
     }
 
@@ -403,13 +413,13 @@ impl Peers {
     }
 
     fn queue_request(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<PendingCall, NotSent> {
-        let peer = self.0.peer(to).ok_or(NotSent::Unknown)?;
-        let (id, receiver, dropped) = peer
+        let peer = self.0.peer(to).ok_or(NotSent::UnknownNode)?;
+        let (id, receiver, dropped_count) = peer
             .outbound
-            .of(lane)
+            .for_lane(lane)
             .send_request(body)
             .inspect_err(|error| self.0.count_unsent(*error))?;
-        self.0.count_dropped(dropped);
+        self.0.count_dropped(dropped_count);
         Ok(PendingCall::new(peer, lane, id, receiver))
     }
 
@@ -421,17 +431,21 @@ impl Peers {
 
     /// The median of the recent round trips to a peer. `None` until the connection has enough
     /// samples.
-    pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
+    pub fn median_round_trip(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
-        peers.get(&node)?.outbound.of(dial::TIMED_LANE).round_trip()
+        peers
+            .get(&node)?
+            .outbound
+            .for_lane(dial::TIMED_LANE)
+            .median_round_trip()
     }
 
-    pub fn pings(&self, node: NodeId) -> round_trips::Pings {
+    pub fn pings(&self, node: NodeId) -> round_trips::PingCounts {
         self.0
             .peers
             .read()
             .get(&node)
-            .map(|peer| peer.outbound.of(dial::TIMED_LANE).pings())
+            .map(|peer| peer.outbound.for_lane(dial::TIMED_LANE).ping_counts())
             .unwrap_or_default()
     }
 
@@ -445,46 +459,47 @@ impl Peers {
     pub fn is_down(&self, node: NodeId, lane: Lane) -> bool {
         self.0
             .peer(node)
-            .is_none_or(|peer| peer.outbound.of(lane).status().state == LaneState::Down)
+            .is_none_or(|peer| peer.outbound.for_lane(lane).status().state == LaneState::Down)
     }
 
     /// The number of bytes that are queued on all outgoing lanes.
-    pub fn waiting_bytes(&self) -> usize {
+    pub fn queued_bytes(&self) -> usize {
         let peers = self.0.peers.read();
         peers
             .values()
-            .flat_map(|peer| Lane::ALL.map(|lane| peer.outbound.of(lane).queued_bytes()))
+            .flat_map(|peer| Lane::ALL.map(|lane| peer.outbound.for_lane(lane).queued_bytes()))
             .sum()
     }
 
     /// Subscribes to a counter that changes whenever a connection opens or closes.
-    pub fn changes(&self) -> watch::Receiver<u64> {
-        self.0.changes.subscribe()
+    pub fn watch_connection_changes(&self) -> watch::Receiver<u64> {
+        self.0.connection_changes.subscribe()
     }
 
     pub fn counters(&self) -> &Counters {
         &self.0.counters
     }
 
-    /// For tests and drills: starts or stops silently dropping the traffic with `node` on `lane`,
-    /// in both directions. `None` means all nodes or all lanes.
+    /// For fault injection: starts or stops silently dropping the traffic with `node` on `lane`, in
+    /// both directions. `None` means all nodes or all lanes.
     pub fn set_cut(&self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
-        // Lock in the same order as `know`, to avoid a deadlock.
+        // Lock in the same order as `add_member` and `add_peer`, to avoid a deadlock.
         let peers = self.0.peers.read();
         let mut cuts = self.0.cuts.lock();
         cuts.set(lane, node, cut);
 
         for peer in peers.values() {
             for lane in Lane::ALL {
-                let out = peer.outbound.of(lane);
-                out.cut
+                let out_lane = peer.outbound.for_lane(lane);
+                out_lane
+                    .is_cut
                     .store(cuts.is_cut(lane, peer.node), Ordering::Relaxed);
-                out.redial.notify_one();
+                out_lane.redial.notify_one();
             }
         }
     }
 
-    /// For tests and drills: drops each incoming request, response and message with this
+    /// For fault injection: drops each incoming request, response and message with this
     /// probability.
     pub fn set_loss_percent(&self, percent: u8) {
         self.0
@@ -502,7 +517,7 @@ impl Peers {
 type PeerMap = BTreeMap<NodeId, Arc<Peer>>;
 
 impl Shared {
-    /// Whether to drop the frame that just arrived.
+    /// Whether fault injection drops the frame that just arrived.
     fn should_drop_frame(&self) -> bool {
         let percent = self.loss_percent.load(Ordering::Relaxed);
         // If the random source fails, the frame is kept.
@@ -537,8 +552,8 @@ impl Shared {
             is_member: AtomicBool::new(is_member),
             addresses: Mutex::new(addresses),
             address_hint: Mutex::default(),
-            outbound: PerLane::new(|lane| OutLane::new(lane, cuts.is_cut(lane, node))),
-            inbound: PerLane::new(|_| InLane::default()),
+            outbound: PerLane::new(|lane| OutgoingLane::new(lane, cuts.is_cut(lane, node))),
+            inbound: PerLane::new(|_| IncomingLane::default()),
             forgotten: watch::Sender::new(false),
             incarnations: Incarnations::default(),
             previous_address: Mutex::default(),
@@ -580,36 +595,36 @@ impl Shared {
     }
 
     /// Returns when the peer is forgotten or the transport stops.
-    async fn peer_closed(&self, peer: &Peer) {
+    async fn wait_until_peer_closed(&self, peer: &Peer) {
         let mut forgotten = peer.forgotten.subscribe();
         tokio::select! {
             _ = forgotten.wait_for(|forgotten| *forgotten) => {}
-            () = self.tasks.stopped() => {}
+            () = self.tasks.wait_for_stop() => {}
         }
     }
 
     fn notify_connection_change(&self) {
-        self.changes.send_modify(|changes| *changes += 1);
+        self.connection_changes.send_modify(|changes| *changes += 1);
     }
 
     fn count_unsent(&self, error: NotSent) {
-        if error == NotSent::Full {
+        if error == NotSent::QueueFull {
             self.counters.add(TransportEvent::QueueFull);
         }
     }
 
-    fn count_dropped(&self, dropped: usize) {
-        if dropped > 0 {
+    fn count_dropped(&self, dropped_count: usize) {
+        if dropped_count > 0 {
             self.counters
-                .add_many(TransportEvent::GossipDropped, dropped);
+                .add_many(TransportEvent::GossipDropped, dropped_count);
         }
     }
 
     fn count_disconnect(&self, disconnect: &Disconnect) {
         match disconnect {
-            Disconnect::Frame(error) => self.counters.add(TransportEvent::from(*error)),
+            Disconnect::InvalidFrame(error) => self.counters.add(TransportEvent::from(*error)),
             Disconnect::Silent => self.counters.add(TransportEvent::IdleTimedOut),
-            Disconnect::Closed
+            Disconnect::ClosedByPeer
             | Disconnect::Io(_)
             | Disconnect::Replaced
             | Disconnect::ClosedLocally => {}
@@ -631,24 +646,26 @@ impl Peer {
     }
 
     /// Drops the address hint unless the peer was just reached at that address.
-    fn clear_stale_hint(&self, reached_at: &str) {
-        self.address_hint.lock().take_if(|hint| *hint != reached_at);
+    fn clear_stale_hint(&self, reached_address: &str) {
+        self.address_hint
+            .lock()
+            .take_if(|hint| *hint != reached_address);
     }
 
     /// Makes every lane that is down redial at once.
     fn redial_down_lanes(&self) {
         for lane in Lane::ALL {
-            let out = self.outbound.of(lane);
-            if out.status().state == LaneState::Down {
-                out.redial.notify_one();
+            let out_lane = self.outbound.for_lane(lane);
+            if out_lane.status().state == LaneState::Down {
+                out_lane.redial.notify_one();
             }
         }
     }
 
     fn last_received(&self) -> Option<Instant> {
         let per_lane = Lane::ALL.map(|lane| {
-            let outgoing = self.outbound.of(lane).last_received.last();
-            let incoming = self.inbound.of(lane).last_received.last();
+            let outgoing = self.outbound.for_lane(lane).last_received.last_arrival();
+            let incoming = self.inbound.for_lane(lane).last_received.last_arrival();
             outgoing.max(incoming)
         });
         per_lane.into_iter().flatten().max()
@@ -656,15 +673,15 @@ impl Peer {
 
     fn view(&self) -> LinkView {
         let lanes = Lane::ALL.map(|lane| {
-            let status = self.outbound.of(lane).status();
-            let inbound = self.inbound.of(lane).is_connected();
+            let status = self.outbound.for_lane(lane).status();
+            let has_inbound = self.inbound.for_lane(lane).is_connected();
             LaneView {
                 lane,
                 state: status.state,
                 since: status.since,
                 address: status.address,
-                inbound,
-                last_failure: status.trouble,
+                has_inbound,
+                last_failure: status.last_failure,
             }
         });
 

@@ -1,6 +1,6 @@
-//! Resolves names without libc, which in a static binary would load the host's name service
-//! modules. IP addresses, `localhost` and names in `/etc/hosts` need no DNS server, which may be
-//! down or not configured.
+//! Resolves host names. It does not use libc's resolver, which even in a static binary loads the
+//! host's name service (NSS) modules. IP addresses, `localhost` and names in `/etc/hosts` are
+//! resolved without DNS, because the DNS server may be down or not configured.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -69,7 +69,7 @@ pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveEr
 
 /// The DNS servers that [`resolve`] queries. The list is empty if the system's resolver
 /// configuration cannot be read. This function blocks.
-pub fn servers() -> Vec<SocketAddr> {
+pub fn dns_servers() -> Vec<SocketAddr> {
     let Ok((config, _)) = hickory_resolver::system_conf::read_system_conf() else {
         return Vec::new();
     };
@@ -89,7 +89,7 @@ fn lookup_in_hosts(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
     };
 
     let lookups = [RecordType::A, RecordType::AAAA]
-        .map(|kind| hosts.lookup_static_host(&Query::query(name.clone(), kind)));
+        .map(|record_type| hosts.lookup_static_host(&Query::query(name.clone(), record_type)));
     lookups
         .iter()
         .flatten()

@@ -1,4 +1,5 @@
-//! Loads the certificate authorities that verify servers outside the cluster.
+//! Loads the root certificate authorities with which this node verifies TLS servers outside the
+//! cluster.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,15 +12,15 @@ use rustls::pki_types::pem::PemObject;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RootsError {
     #[error("the PEM text has no whole certificate")]
-    Pem,
+    InvalidPem,
     #[error("no certificate authority can be read from {}", path.display())]
-    File { path: PathBuf },
+    UnreadableFile { path: PathBuf },
     #[error("this machine has no list of certificate authorities (the package `ca-certificates`)")]
-    System,
+    NoSystemRoots,
 }
 
 /// Builds a root store from `certificates`, and skips those that cannot be parsed.
-pub fn store(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertStore> {
+pub fn build_store(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates);
     Arc::new(roots)
@@ -34,7 +35,7 @@ pub fn load(pem_or_path: Option<&str>) -> Result<Vec<CertificateDer<'static>>, R
             .collect::<Result<Vec<_>, _>>()
             .unwrap_or_default();
         return if certificates.is_empty() {
-            Err(RootsError::Pem)
+            Err(RootsError::InvalidPem)
         } else {
             Ok(certificates)
         };
@@ -50,9 +51,9 @@ pub fn load(pem_or_path: Option<&str>) -> Result<Vec<CertificateDer<'static>>, R
     }
 
     match file {
-        Some(file) => Err(RootsError::File {
+        Some(file) => Err(RootsError::UnreadableFile {
             path: file.to_owned(),
         }),
-        None => Err(RootsError::System),
+        None => Err(RootsError::NoSystemRoots),
     }
 }

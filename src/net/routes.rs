@@ -1,5 +1,5 @@
-//! Finds the interface that leads to an address. This reveals a VPN or a route that diverts the
-//! traffic.
+//! Finds the network interface through which the kernel routes packets to an address. Naming it in
+//! an error helps an operator to notice that a VPN or a wrong route diverts the traffic.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -13,8 +13,8 @@ const ROUTE_TABLE_PATH: &str = "/proc/net/route";
 /// `RTF_UP` in `linux/route.h`.
 const FLAG_UP: u32 = 1;
 
-/// The interface that leads to an IPv4 address. Only the main table is consulted, so policy rules
-/// for particular sources or users are ignored.
+/// The network interface through which an IPv4 address is routed. Only the main routing table is
+/// consulted, so policy rules for particular sources or users are ignored.
 pub fn interface_to(address: IpAddr) -> Option<String> {
     let IpAddr::V4(address) = address.to_canonical() else {
         return None;

@@ -12,10 +12,11 @@ use ringfort_base::{exit, tasks};
 
 use crate::wire::Lane;
 
+/// A group of tasks that are stopped and awaited together.
 #[derive(Clone)]
 pub(super) struct Tasks {
-    stop: Arc<watch::Sender<bool>>,
-    running: Arc<watch::Sender<usize>>,
+    stop_signal: Arc<watch::Sender<bool>>,
+    running_count: Arc<watch::Sender<usize>>,
 }
 
 /// Decrements the number of running tasks on drop, even if its task is aborted.
@@ -23,39 +24,40 @@ struct RunningGuard(Arc<watch::Sender<usize>>);
 
 impl Drop for RunningGuard {
     fn drop(&mut self) {
-        self.0.send_modify(|running| *running -= 1);
+        self.0.send_modify(|running_count| *running_count -= 1);
     }
 }
 
 impl Tasks {
     pub(super) fn new() -> Self {
         Self {
-            stop: Arc::new(watch::Sender::new(false)),
-            running: Arc::new(watch::Sender::new(0)),
+            stop_signal: Arc::new(watch::Sender::new(false)),
+            running_count: Arc::new(watch::Sender::new(0)),
         }
     }
 
     /// Spawns a task that [`Tasks::close`] waits for. The task must end by itself when
-    /// [`Tasks::stopped`] returns.
+    /// [`Tasks::wait_for_stop`] returns.
     pub(super) fn spawn(
         &self,
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> JoinHandle<()> {
-        spawn_on_runtime(self.track_running(tasks::once(name, task)))
+        spawn_on_runtime(self.track_running(tasks::track_short_lived(name, task)))
     }
 
-    /// Like [`Tasks::spawn`], for a task that this node needs to reach a peer. A panic in the task
-    /// restarts the process.
+    /// Like [`Tasks::spawn`], for a task without which this node cannot communicate with its peers.
+    /// A panic in the task restarts the process.
     pub(super) fn spawn_vital(
         &self,
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> JoinHandle<()> {
-        spawn_on_runtime(self.track_running(tasks::vital(name, task, exit_after_failure)))
+        spawn_on_runtime(self.track_running(tasks::track_vital(name, task, exit_after_failure)))
     }
 
-    /// Like [`Tasks::spawn_vital`], for the task of an outgoing lane.
+    /// Like [`Tasks::spawn_vital`], for the task of an outgoing lane (the connection to a peer for
+    /// one class of traffic).
     pub(super) fn spawn_outgoing_lane(
         &self,
         lane: Lane,
@@ -63,7 +65,11 @@ impl Tasks {
     ) {
         spawn_for_lane(
             lane,
-            self.track_running(tasks::vital("lane to a peer", task, exit_after_failure)),
+            self.track_running(tasks::track_vital(
+                "lane to a peer",
+                task,
+                exit_after_failure,
+            )),
         );
     }
 
@@ -75,14 +81,15 @@ impl Tasks {
     ) {
         spawn_for_lane(
             lane,
-            self.track_running(tasks::once("lane from a peer", task)),
+            self.track_running(tasks::track_short_lived("lane from a peer", task)),
         );
     }
 
     /// Wraps `task` so that it counts as running until it ends or is aborted.
     fn track_running(&self, task: Metered<()>) -> impl Future<Output = ()> + Send + 'static {
-        self.running.send_modify(|running| *running += 1);
-        let guard = RunningGuard(Arc::clone(&self.running));
+        self.running_count
+            .send_modify(|running_count| *running_count += 1);
+        let guard = RunningGuard(Arc::clone(&self.running_count));
         async move {
             let _guard = guard;
             task.await;
@@ -90,21 +97,23 @@ impl Tasks {
     }
 
     /// Returns once [`Tasks::close`] is called.
-    pub(super) async fn stopped(&self) {
-        let mut stop = self.stop.subscribe();
+    pub(super) async fn wait_for_stop(&self) {
+        let mut stop_rx = self.stop_signal.subscribe();
         // This cannot fail, because `self` holds the sender.
-        let _stopped = stop.wait_for(|stop| *stop).await;
+        let _wait_result = stop_rx.wait_for(|is_stopped| *is_stopped).await;
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        *self.stop.borrow()
+        *self.stop_signal.borrow()
     }
 
     /// Signals all tasks to stop and waits for them.
     pub(super) async fn close(&self) {
-        self.stop.send_replace(true);
-        let mut running = self.running.subscribe();
-        let _ended = running.wait_for(|running| *running == 0).await;
+        self.stop_signal.send_replace(true);
+        let mut running_count = self.running_count.subscribe();
+        let _wait_result = running_count
+            .wait_for(|running_count| *running_count == 0)
+            .await;
     }
 }
 
@@ -113,16 +122,16 @@ pub(super) fn spawn(
     name: &'static str,
     task: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
-    spawn_on_runtime(tasks::once(name, task))
+    spawn_on_runtime(tasks::track_short_lived(name, task))
 }
 
 /// Spawns the handler of a request. Nothing waits for it.
 pub(super) fn spawn_handler(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
-    spawn_for_lane(lane, tasks::once("answer to a peer", task));
+    spawn_for_lane(lane, tasks::track_short_lived("answer to a peer", task));
 }
 
 /// Spawns a task for `lane`. Only tasks of the request lane share the run queue of client requests,
-/// because gossip and the control group must not wait behind those requests.
+/// because gossip and Raft messages must not wait behind those requests.
 fn spawn_for_lane(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
     match lane {
         Lane::Requests => tasks::request_queue::spawn(task),

@@ -31,7 +31,7 @@ pub mod pins;
 pub mod verify;
 
 /// The ALPN name. It keeps out connections that were meant for another protocol.
-const PROTOCOL: &[u8] = b"ringfort-peer";
+const ALPN_PROTOCOL: &[u8] = b"ringfort-peer";
 
 /// This node's identity and credentials. The strings are PEM.
 #[derive(Debug, Clone)]
@@ -42,11 +42,12 @@ pub struct PeerIdentity {
     /// certificate of the second trusted authority follows it.
     pub authority: String,
     /// The certificate that names the cluster and the node, followed by its vouchers: certificates
-    /// in which the member that admitted a node has signed that node's key.
+    /// for a node's key, each signed by the member that admitted that node.
     pub certificate: String,
     pub key: Redacted<String>,
 }
 
+/// The TLS configuration for both accepting and dialling peers.
 #[derive(Clone)]
 pub struct PeerTls {
     acceptor: TlsAcceptor,
@@ -66,7 +67,7 @@ impl PeerTls {
 
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone())?;
-        for other_authority in remaining_certificates(&identity.authority)? {
+        for other_authority in certificates_after_first(&identity.authority)? {
             roots.add(other_authority)?;
         }
         let node_verifier = Arc::new(NodeVerifier {
@@ -74,35 +75,36 @@ impl PeerTls {
             chain_verifier: chain_verifier(roots)?,
         });
 
-        // Include the authority, because a joining machine knows only the authority's fingerprint.
+        // Include the authority's certificate, because a joining machine knows only the authority's
+        // fingerprint.
         let chain = [
             vec![own_certificate, authority],
-            remaining_certificates(&identity.certificate)?,
+            certificates_after_first(&identity.certificate)?,
         ]
         .concat();
 
-        let server =
+        let server_config =
             ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
         let client_verifier = Arc::<NodeVerifier>::clone(&node_verifier);
-        let mut server = server
+        let mut server_config = server_config
             .with_client_cert_verifier(client_verifier)
             .with_single_cert(chain.clone(), key.clone_key())?;
-        server.alpn_protocols = vec![PROTOCOL.to_vec()];
-        server.send_tls13_tickets = 0;
-        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server_config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+        server_config.send_tls13_tickets = 0;
+        server_config.session_storage = Arc::new(NoServerSessionStorage {});
 
-        let client =
+        let client_config =
             ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
-        let client = client
+        let client_config = client_config
             .dangerous()
-            .with_custom_certificate_verifier(verify::server_verifier(move |presented| {
-                node_verifier.check_server(presented)
+            .with_custom_certificate_verifier(verify::server_verifier(move |server_chain| {
+                node_verifier.check_server(server_chain)
             }))
             .with_client_auth_cert(chain, key)?;
 
         Ok(Self {
-            acceptor: TlsAcceptor::from(Arc::new(server)),
-            connector: TlsConnector::from(Arc::new(configure_client(client))),
+            acceptor: TlsAcceptor::from(Arc::new(server_config)),
+            connector: TlsConnector::from(Arc::new(configure_client(client_config))),
             cluster: identity.cluster,
         })
     }
@@ -115,14 +117,14 @@ impl PeerTls {
     ) -> io::Result<(server::TlsStream<TcpStream>, Option<NodeId>)> {
         let stream = self.acceptor.accept(tcp).await?;
         let (_, session) = stream.get_ref();
-        if session.alpn_protocol() != Some(PROTOCOL) {
+        if session.alpn_protocol() != Some(ALPN_PROTOCOL) {
             return Err(io::Error::other(Error::NoApplicationProtocol));
         }
 
-        let Some(presented) = session.peer_certificates().and_then(<[_]>::first) else {
+        let Some(client_certificate) = session.peer_certificates().and_then(<[_]>::first) else {
             return Ok((stream, None));
         };
-        match node_identity(presented) {
+        match node_identity(client_certificate) {
             Some((cluster, node)) if cluster == self.cluster => Ok((stream, Some(node))),
             _ => Err(io::Error::other(Error::InvalidCertificate(
                 CertificateError::NotValidForName,
@@ -148,22 +150,23 @@ pub(super) async fn dial_as_guest(
     tcp: TcpStream,
     sha256: [u8; 32],
 ) -> io::Result<client::TlsStream<TcpStream>> {
-    let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-    let client = client.map_err(io::Error::other)?.dangerous();
-    let pinned_verifier = verify::server_verifier(move |presented| {
+    let client_config =
+        ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
+    let client_config = client_config.map_err(io::Error::other)?.dangerous();
+    let pinned_verifier = verify::server_verifier(move |server_chain| {
         let node_verifier = NodeVerifier {
             cluster: None,
-            chain_verifier: chain_verifier(presented.pinned_root_store(sha256)?)?,
+            chain_verifier: chain_verifier(server_chain.pinned_root_store(sha256)?)?,
         };
-        node_verifier.check_server(presented)
+        node_verifier.check_server(server_chain)
     });
-    let client = client
+    let client_config = client_config
         .with_custom_certificate_verifier(pinned_verifier)
         .with_no_client_auth();
 
     let name = ServerName::try_from("join.peer.ringfort").map_err(io::Error::other)?;
     connect(
-        &TlsConnector::from(Arc::new(configure_client(client))),
+        &TlsConnector::from(Arc::new(configure_client(client_config))),
         name,
         tcp,
     )
@@ -172,11 +175,11 @@ pub(super) async fn dial_as_guest(
 
 /// The node that a failed dial reached instead, according to its certificate. The result is
 /// unverified, because the handshake ended before that node proved that it holds the private key.
-pub(super) fn other_node(error: &io::Error) -> Option<NodeId> {
+pub(super) fn node_reached_instead(error: &io::Error) -> Option<NodeId> {
     match tls_error(error) {
         Some(Error::InvalidCertificate(CertificateError::Other(OtherError(inner_error)))) => {
             inner_error
-                .downcast_ref::<OtherNode>()
+                .downcast_ref::<WrongNodeError>()
                 .map(|reached| reached.0)
         }
         _ => None,
@@ -184,7 +187,7 @@ pub(super) fn other_node(error: &io::Error) -> Option<NodeId> {
 }
 
 /// The id of the authenticated node at the other end of `stream`.
-pub(super) fn node_of(stream: &client::TlsStream<TcpStream>) -> Option<NodeId> {
+pub(super) fn peer_node_id(stream: &client::TlsStream<TcpStream>) -> Option<NodeId> {
     let (_, session) = stream.get_ref();
     session
         .peer_certificates()
@@ -195,18 +198,18 @@ pub(super) fn node_of(stream: &client::TlsStream<TcpStream>) -> Option<NodeId> {
 
 #[derive(Debug, thiserror::Error)]
 #[error("machine {0} is there")]
-struct OtherNode(NodeId);
+struct WrongNodeError(NodeId);
 
 #[derive(Debug, thiserror::Error)]
 #[error("another authority")]
-struct OtherAuthority;
+struct UnknownAuthorityError;
 
-/// Whether a failed dial reached a machine that names this cluster, but whose certificate is from
+/// Whether a failed dial reached a machine whose certificate names this cluster but was issued by
 /// an unknown authority.
-pub(super) fn has_other_authority(error: &io::Error) -> bool {
+pub(super) fn is_unknown_authority(error: &io::Error) -> bool {
     match tls_error(error) {
         Some(Error::InvalidCertificate(CertificateError::Other(OtherError(inner_error)))) => {
-            inner_error.is::<OtherAuthority>()
+            inner_error.is::<UnknownAuthorityError>()
         }
         _ => false,
     }
@@ -226,7 +229,7 @@ async fn connect(
     tcp: TcpStream,
 ) -> io::Result<client::TlsStream<TcpStream>> {
     let stream = connector.connect(name, tcp).await?;
-    if stream.get_ref().1.alpn_protocol() != Some(PROTOCOL) {
+    if stream.get_ref().1.alpn_protocol() != Some(ALPN_PROTOCOL) {
         return Err(io::Error::other(Error::NoApplicationProtocol));
     }
     Ok(stream)
@@ -241,12 +244,12 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn configure_client(mut client: ClientConfig) -> ClientConfig {
-    client.alpn_protocols = vec![PROTOCOL.to_vec()];
-    client.resumption = Resumption::disabled();
+fn configure_client(mut client_config: ClientConfig) -> ClientConfig {
+    client_config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+    client_config.resumption = Resumption::disabled();
     // Do not reveal to the network which node is dialled.
-    client.enable_sni = false;
-    client
+    client_config.enable_sni = false;
+    client_config
 }
 
 fn parse_certificate(pem: &str) -> Result<CertificateDer<'static>, Error> {
@@ -255,7 +258,7 @@ fn parse_certificate(pem: &str) -> Result<CertificateDer<'static>, Error> {
 }
 
 /// Parses all certificates but the first.
-fn remaining_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+fn certificates_after_first(pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
     let certificates = CertificateDer::pem_slice_iter(pem.as_bytes())
         .skip(1)
         .collect::<Result<_, _>>();
@@ -264,12 +267,12 @@ fn remaining_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Err
 
 /// The cluster and the node that a certificate names.
 fn node_identity(der: &CertificateDer<'_>) -> Option<(ClusterId, NodeId)> {
-    certificate::read(der).and_then(|facts| certificate::peer_identity(&facts))
+    certificate::parse_fields(der).and_then(|facts| certificate::peer_identity(&facts))
 }
 
 /// Builds a verifier that checks the chain, the validity period and the key usage. Peer
-/// certificates have the client-authentication usage, so this client verifier checks both ends of a
-/// connection.
+/// certificates are issued for client authentication, even where a node acts as the server, so
+/// rustls's client verifier is used at both ends of a connection.
 fn chain_verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     builder
@@ -278,8 +281,8 @@ fn chain_verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, E
         .map_err(|error| Error::General(error.to_string()))
 }
 
-/// Accepts node certificates from the authority: those of `cluster`, or of any cluster if that is
-/// `None`.
+/// Accepts a node certificate that the trusted authority has issued, if it names `cluster`. If
+/// `cluster` is `None`, the certificate may name any cluster.
 #[derive(Debug)]
 struct NodeVerifier {
     cluster: Option<ClusterId>,
@@ -310,20 +313,20 @@ impl NodeVerifier {
         }
     }
 
-    fn check_server(&self, presented: &ServerChain<'_>) -> Result<ServerCertVerified, Error> {
+    fn check_server(&self, server_chain: &ServerChain<'_>) -> Result<ServerCertVerified, Error> {
         let (cluster, node) = self
             .check(
-                presented.certificate,
-                presented.intermediates,
-                presented.now,
+                server_chain.certificate,
+                server_chain.intermediates,
+                server_chain.now,
             )
             .map_err(|error| {
-                let names_this_cluster = node_identity(presented.certificate)
+                let names_this_cluster = node_identity(server_chain.certificate)
                     .is_some_and(|(cluster, _)| Some(cluster) == self.cluster);
                 let is_from_other_authority =
                     names_this_cluster && error == CertificateError::UnknownIssuer.into();
                 if is_from_other_authority {
-                    CertificateError::Other(OtherError(Arc::new(OtherAuthority))).into()
+                    CertificateError::Other(OtherError(Arc::new(UnknownAuthorityError))).into()
                 } else {
                     error
                 }
@@ -331,9 +334,9 @@ impl NodeVerifier {
 
         // A guest accepts any node, but a member must reach the node that it dialled.
         if self.cluster.is_some()
-            && presented.name.to_str() != certificate::peer_name(cluster, node)
+            && server_chain.expected_name.to_str() != certificate::peer_name(cluster, node)
         {
-            let wrong_node = OtherError(Arc::new(OtherNode(node)));
+            let wrong_node = OtherError(Arc::new(WrongNodeError(node)));
             return Err(Error::InvalidCertificate(CertificateError::Other(
                 wrong_node,
             )));

@@ -14,8 +14,8 @@
 //! frames have the kind `Part`.
 //!
 //! The checksum detects corruption that happens before encryption, which TLS cannot detect. This
-//! layout never changes for Hello and Refusal, so any two releases can report to each other why
-//! they are incompatible.
+//! layout never changes for the handshake frames (Hello and Refusal), so any two releases can
+//! report to each other why they are incompatible.
 
 use ringfort_base::checksum;
 use ringfort_base::limits::{PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
@@ -30,19 +30,23 @@ mod tests;
 pub const LAYOUT_VERSION: u8 = 1;
 const LENGTH_BYTES: usize = 4;
 /// The size of a frame header without a request id: length, version, kind and checksum.
-const SHORT_HEAD_BYTES: usize = 10;
+const SHORT_HEADER_BYTES: usize = 10;
 /// The size of a frame header with a request id.
-const LONG_HEAD_BYTES: usize = 18;
+const LONG_HEADER_BYTES: usize = 18;
 /// The longest body that fits in one frame of any kind.
-pub const BODY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX + LENGTH_BYTES - LONG_HEAD_BYTES;
+pub const BODY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX + LENGTH_BYTES - LONG_HEADER_BYTES;
 
 /// A class of traffic between two nodes. Each lane has its own connection, so that slow traffic
 /// does not delay urgent traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
+    /// Membership gossip and failure detection.
     Gossip,
+    /// The Raft messages that replicate the cluster's metadata.
     Control,
+    /// Reads, writes and other small requests.
     Requests,
+    /// Large transfers, such as repair and the moving of partitions.
     Bulk,
 }
 
@@ -59,12 +63,14 @@ impl Lane {
     }
 }
 
+/// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The first frame from either side.
     Hello,
-    /// The listener sends this instead of its Hello, and ends the connection.
+    /// Rejects the connection. The listener sends this frame instead of its Hello, and then closes.
     Refusal,
+    /// A one-way message, which gets no response.
     Message,
     /// A request. Its response carries the same id.
     Request,
@@ -113,16 +119,16 @@ impl Kind {
     }
 
     /// Whether a body of this kind may span several frames.
-    fn may_be_long(self) -> bool {
+    fn may_span_frames(self) -> bool {
         matches!(self, Self::Message | Self::Request | Self::Response)
     }
 
     /// The number of bytes before the body.
-    fn head_len(self) -> usize {
+    fn header_len(self) -> usize {
         if self.has_id() {
-            LONG_HEAD_BYTES
+            LONG_HEADER_BYTES
         } else {
-            SHORT_HEAD_BYTES
+            SHORT_HEADER_BYTES
         }
     }
 }
@@ -179,34 +185,35 @@ pub enum FrameError {
     #[error("a frame of kind {0}")]
     UnknownKind(u8),
     #[error("a frame whose checksum does not fit")]
-    Checksum,
+    ChecksumMismatch,
     #[error("a frame that breaks off")]
     Truncated,
     #[error("a frame of a kind that is not expected here")]
-    Unexpected,
+    UnexpectedKind,
     /// A malformed Hello or Refusal.
     #[error("first words that cannot be understood")]
-    Hello,
+    MalformedHandshake,
 }
 
-/// One frame: `head[..head_len]`, then the body.
+/// One frame: `header[..header_len]`, then the body.
 struct EncodedFrame<'a> {
-    head: [u8; LONG_HEAD_BYTES],
-    head_len: usize,
+    header: [u8; LONG_HEADER_BYTES],
+    header_len: usize,
     body: &'a [u8],
 }
 
 impl<'a> EncodedFrame<'a> {
     /// Builds the header. `None` if the body is longer than [`BODY_BYTES_MAX`].
     fn new(kind: Kind, id: u64, body: &'a [u8]) -> Option<Self> {
-        let head_len = kind.head_len();
+        let header_len = kind.header_len();
         if body.len() > BODY_BYTES_MAX {
             return None;
         }
 
-        let length = u32::try_from(head_len - LENGTH_BYTES + body.len()).ok()?;
-        let mut head = [0; LONG_HEAD_BYTES];
-        let (head_fields, checksum) = head.get_mut(..head_len)?.split_last_chunk_mut::<4>()?;
+        let length = u32::try_from(header_len - LENGTH_BYTES + body.len()).ok()?;
+        let mut header = [0; LONG_HEADER_BYTES];
+        let (header_fields, checksum) =
+            header.get_mut(..header_len)?.split_last_chunk_mut::<4>()?;
 
         // A short header has no room for the id, so `zip` stops before the id's bytes.
         let fields = length
@@ -214,34 +221,35 @@ impl<'a> EncodedFrame<'a> {
             .into_iter()
             .chain([LAYOUT_VERSION, kind.code()])
             .chain(id.to_le_bytes());
-        for (slot, byte) in head_fields.iter_mut().zip(fields) {
+        for (slot, byte) in header_fields.iter_mut().zip(fields) {
             *slot = byte;
         }
-        *checksum = checksum::crc32c(&[head_fields, body]).to_le_bytes();
+        *checksum = checksum::crc32c(&[header_fields, body]).to_le_bytes();
 
         Some(Self {
-            head,
-            head_len,
+            header,
+            header_len,
             body,
         })
     }
 
     fn len(&self) -> usize {
-        self.head_len + self.body.len()
+        self.header_len + self.body.len()
     }
 
-    fn append(&self, buffer: &mut Vec<u8>) {
-        buffer.extend_from_slice(self.head.get(..self.head_len).unwrap_or_default());
+    fn append_to(&self, buffer: &mut Vec<u8>) {
+        buffer.extend_from_slice(self.header.get(..self.header_len).unwrap_or_default());
         buffer.extend_from_slice(self.body);
     }
 }
 
-/// A message split into frames, ready to be queued. The headers are built outside the queue's lock,
-/// and the body is copied once.
+/// A message split into frames, ready to be queued. Only the headers are built here, so that this
+/// work is done before the send queue is locked. The body is borrowed, and is copied once, into the
+/// queue.
 pub struct EncodedMessage<'a> {
     /// The leading `Part` frames. Empty if the body fits in one frame.
     parts: Vec<EncodedFrame<'a>>,
-    last: EncodedFrame<'a>,
+    last_frame: EncodedFrame<'a>,
 }
 
 impl<'a> EncodedMessage<'a> {
@@ -252,7 +260,7 @@ impl<'a> EncodedMessage<'a> {
         }
 
         let mut parts = Vec::new();
-        while body.len() > BODY_BYTES_MAX && kind.may_be_long() {
+        while body.len() > BODY_BYTES_MAX && kind.may_span_frames() {
             let (part, rest) = body.split_at_checked(BODY_BYTES_MAX)?;
             parts.push(EncodedFrame::new(Kind::Part, 0, part)?);
             body = rest;
@@ -260,13 +268,13 @@ impl<'a> EncodedMessage<'a> {
 
         Some(Self {
             parts,
-            last: EncodedFrame::new(kind, id, body)?,
+            last_frame: EncodedFrame::new(kind, id, body)?,
         })
     }
 
     /// The total size of the frames in bytes.
     pub fn len(&self) -> usize {
-        self.parts.iter().map(EncodedFrame::len).sum::<usize>() + self.last.len()
+        self.parts.iter().map(EncodedFrame::len).sum::<usize>() + self.last_frame.len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -274,15 +282,15 @@ impl<'a> EncodedMessage<'a> {
     }
 
     /// Whether the message spans several frames.
-    pub fn is_long(&self) -> bool {
+    pub fn spans_frames(&self) -> bool {
         !self.parts.is_empty()
     }
 
-    pub fn append(&self, buffer: &mut Vec<u8>) {
+    pub fn append_to(&self, buffer: &mut Vec<u8>) {
         for part in &self.parts {
-            part.append(buffer);
+            part.append_to(buffer);
         }
-        self.last.append(buffer);
+        self.last_frame.append_to(buffer);
     }
 }
 
@@ -290,12 +298,12 @@ impl<'a> EncodedMessage<'a> {
 pub fn encode(kind: Kind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
     let message = EncodedMessage::new(kind, id, body)?;
     let mut bytes = Vec::with_capacity(message.len());
-    message.append(&mut bytes);
+    message.append_to(&mut bytes);
     Some(bytes)
 }
 
 /// The total length of the first frame in `frames`, or `None` if there is no frame. The length is
-/// not validated, so this node must have encoded the frames.
+/// not validated, so use this function only on frames that this node has encoded.
 pub fn first_frame_len(frames: &[u8]) -> Option<usize> {
     let length = frames
         .first_chunk::<LENGTH_BYTES>()

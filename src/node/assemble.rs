@@ -2,9 +2,9 @@
 
 use crate::error::NodeOpenError;
 use crate::options::NodeOptions;
-use crate::{Node, Parts};
+use crate::{Node, NodeSubsystems};
 use ringfort_admin::access::certificate::Certificates;
-use ringfort_admin::access::certificate::uploaded::Uploads;
+use ringfort_admin::access::certificate::uploaded::CertificateUploads;
 use ringfort_admin::access::form_results::FormResults;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
@@ -16,7 +16,7 @@ use ringfort_apps::deploy::Deployments;
 use ringfort_apps::devices::Devices;
 use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
-use ringfort_apps::servers::Servers;
+use ringfort_apps::servers::ExternalServers;
 use ringfort_apps::store::PackageStore;
 use ringfort_apps::web::Web;
 use ringfort_apps::workers::Workers;
@@ -26,15 +26,15 @@ use ringfort_base::checksum::HmacKey;
 use ringfort_base::redact::Redacted;
 use ringfort_cluster::durability::{Durability, StartPositions};
 use ringfort_cluster::handoff::Handoff;
-use ringfort_cluster::join::Joins;
+use ringfort_cluster::join::JoinService;
 use ringfort_cluster::last_words::PeerExits;
 use ringfort_cluster::members::Membership;
-use ringfort_cluster::repair::rebuild::Rebuilder;
-use ringfort_cluster::repair::{FindUnsent, Repair};
+use ringfort_cluster::repair::rebuild::MissingFilesRecovery;
+use ringfort_cluster::repair::{FindUnsentTombstones, Repair};
 use ringfort_cluster::restart::Restarts;
-use ringfort_cluster::ring::{FindLastLogged, Ring};
+use ringfort_cluster::ring::{FindLastLogTime, Ring};
 use ringfort_control::group::Group;
-use ringfort_diagnostics::activity::Activities;
+use ringfort_diagnostics::activity::ActivityCollector;
 use ringfort_diagnostics::alarms::Alarms;
 use ringfort_diagnostics::blackbox::{self, BlackBox};
 use ringfort_diagnostics::bundle::Bundles;
@@ -57,7 +57,7 @@ use ringfort_diagnostics::reload::ConfigReloader;
 use ringfort_diagnostics::shared::SharedState;
 use ringfort_diagnostics::skew::Skew;
 use ringfort_diagnostics::status::StatusReporter;
-use ringfort_diagnostics::summary::Summaries;
+use ringfort_diagnostics::summary::SummaryCollector;
 use ringfort_diagnostics::timeline::Timeline;
 use ringfort_diagnostics::timeline::files::FileChanges;
 use ringfort_diagnostics::top_clients::ClientCounter;
@@ -108,16 +108,19 @@ use tokio::sync::watch;
 /// The state that [`open`](crate::open::open) has loaded from the data directory.
 pub(crate) struct OpenedStorage {
     pub(crate) store: DiskStore,
-    pub(crate) group: Group,
-    /// This node's persistent state in the ring, such as its synced partitions and purge
-    /// watermarks.
-    pub(crate) marks: MarksFile,
+    /// The Raft group that replicates the cluster's metadata.
+    pub(crate) raft_group: Group,
+    /// This node's persistent state as an owner of partitions, such as which partitions it has
+    /// fully copied, and up to which point it has purged tombstones.
+    pub(crate) marks_file: MarksFile,
     /// The persistent state of the check that detects lost writes.
-    pub(crate) memory: DurabilityFile,
-    /// The incarnation number and the journal positions at this start.
-    pub(crate) opened: StartPositions,
+    pub(crate) durability_file: DurabilityFile,
+    /// The positions of the journals at this start, and the incarnation number (which rises with
+    /// every start).
+    pub(crate) start_positions: StartPositions,
     pub(crate) clock: WallClock,
-    /// The key that authenticates the causal contexts given to clients.
+    /// The key that authenticates the causal contexts (version information that a client returns
+    /// with its next write).
     pub(crate) context_secret: Redacted<HmacKey>,
 }
 
@@ -134,10 +137,10 @@ pub(crate) fn assemble(
 ) -> Result<Node, NodeOpenError> {
     let OpenedStorage {
         store,
-        group,
-        marks,
-        memory,
-        opened,
+        raft_group,
+        marks_file,
+        durability_file,
+        start_positions,
         clock,
         context_secret,
     } = storage;
@@ -154,7 +157,7 @@ pub(crate) fn assemble(
     let stopping = Stopping::default();
     let peer_status = watch::Sender::default();
     let control = Arc::new(Control::new(
-        group,
+        raft_group,
         departure::recorded_reason(&options.data_dir),
         peer_status.subscribe(),
     ));
@@ -163,9 +166,9 @@ pub(crate) fn assemble(
         node_identity,
         control.clone(),
         stopping.clone(),
-        marks,
+        marks_file,
         hints,
-        memory,
+        durability_file,
         peer_status,
     )
     .map_err(rng_error)?;
@@ -209,7 +212,7 @@ pub(crate) fn assemble(
 
     let files = Arc::new(Files::new(runtime, kv.clone()));
     let packages = Arc::new(PackageStore::new(runtime, files.clone()));
-    let app_servers = Arc::new(Servers::new(runtime));
+    let app_servers = Arc::new(ExternalServers::new(runtime));
     let app = Arc::new(Host::new(runtime, packages.clone(), app_servers.clone()));
     let web = Arc::new(Web::new(runtime, app.clone()));
 
@@ -237,7 +240,10 @@ pub(crate) fn assemble(
     let presence = Arc::new(Presence::new(runtime, kv.clone(), watches.clone()));
     let last_seen = Arc::new(LastSeen::new(
         runtime,
-        options.data_dir.join(blackbox::DIR).join("devices"),
+        options
+            .data_dir
+            .join(blackbox::BLACKBOX_DIR)
+            .join("devices"),
     ));
     let fleets = Arc::new(Fleets::new(
         runtime,
@@ -266,11 +272,12 @@ pub(crate) fn assemble(
     let registers = Arc::new(Registers::new(runtime, kv.clone(), tasks.clone()));
     let cache = Arc::new(Cache::new(runtime, kv.clone()));
 
-    let durability =
-        Durability::open(runtime, opened, &identity).map_err(|source| NodeOpenError::Io {
+    let durability = Durability::open(runtime, start_positions, &identity).map_err(|source| {
+        NodeOpenError::Io {
             doing: "saving this node's standing",
             source,
-        })?;
+        }
+    })?;
     let durability = Arc::new(durability);
     let black_box = Arc::new(BlackBox::new(runtime));
 
@@ -284,7 +291,7 @@ pub(crate) fn assemble(
         runtime,
         kv.clone(),
         handoff.clone(),
-        unsent_finder(second_site.clone()),
+        unsent_changes_callback(second_site.clone()),
     ));
     let peer_exits = Arc::new(PeerExits::new(runtime));
     let membership = Arc::new(Membership::new(
@@ -297,25 +304,26 @@ pub(crate) fn assemble(
         kv.clone(),
         replica.clone(),
         handoff.clone(),
-        last_logged_finder(black_box.clone()),
+        last_logged_callback(black_box.clone()),
     ));
 
     let refusals = Arc::new(Refusals::new(runtime, fleets.clone()));
     let updates = Arc::new(Updates::new(runtime));
     let restarts = Arc::new(Restarts::new(runtime, updates.restart_requested.clone()));
-    let rebuilder = Arc::new(Rebuilder::new(runtime, restarts.clone()));
+    let rebuilder = Arc::new(MissingFilesRecovery::new(runtime, restarts.clone()));
     let trust = Arc::new(TrustService::new(runtime, identity.clone()));
-    let access = Arc::new(Access::new(runtime).map_err(NodeOpenError::SignIns)?);
+    let access = Arc::new(Access::new(runtime).map_err(NodeOpenError::SignInSetup)?);
     let sign_on = Arc::new(SignOn::new(runtime, access.clone()));
 
     let availability = Arc::new(Availability::open(runtime, sinks.clone()));
     let outbox = Arc::new(Outbox::new(&options.data_dir, runtime.stopping.clone()));
     let snmp_failure = Arc::new(SnmpFailure::default());
     let syslog = Arc::new(Syslog::new(runtime));
-    let contacts = Arc::new(Contacts::new(runtime, sign_on.clone()));
+    let contacted_addresses = Arc::new(Contacts::new(runtime, sign_on.clone()));
     let hub_ledger = Arc::new(Ledger::new(runtime));
 
-    // Metrics, alarms and bundles read this list.
+    // Each subsystem in this list contributes to the metrics, the alarms and the diagnostic
+    // bundles.
     let subsystems: [Arc<dyn Subsystem>; _] = [
         documents.clone(),
         sources.clone(),
@@ -386,7 +394,7 @@ pub(crate) fn assemble(
         crash_reports.clone(),
         introspection.clone(),
     ));
-    let activities = Arc::new(Activities::new(
+    let activities = Arc::new(ActivityCollector::new(
         runtime,
         repair.clone(),
         timeline.clone(),
@@ -407,8 +415,8 @@ pub(crate) fn assemble(
         timeline.clone(),
         crash_reports.clone(),
     ));
-    let verdicts = Arc::new(HealthAssessor::new(runtime, alarms.clone(), trends.clone()));
-    let summaries = Arc::new(Summaries::new(
+    let health_assessor = Arc::new(HealthAssessor::new(runtime, alarms.clone(), trends.clone()));
+    let summaries = Arc::new(SummaryCollector::new(
         runtime,
         membership.clone(),
         ring.clone(),
@@ -418,7 +426,7 @@ pub(crate) fn assemble(
         availability.clone(),
         crash_reports.clone(),
         alarms.clone(),
-        verdicts.clone(),
+        health_assessor.clone(),
     ));
     let bundles = Arc::new(Bundles::new(
         runtime,
@@ -449,7 +457,7 @@ pub(crate) fn assemble(
         sources.clone(),
         sinks.clone(),
     ));
-    let hub = Arc::new(Hub::new(
+    let vendor_hub = Arc::new(Hub::new(
         runtime,
         hub_ledger,
         alarms.clone(),
@@ -461,7 +469,7 @@ pub(crate) fn assemble(
     ));
 
     // Subsystems that no other subsystem depends on are built inline here.
-    Ok(Node(Arc::new(Parts {
+    Ok(Node(Arc::new(NodeSubsystems {
         store: runtime.store.clone(),
         clock: runtime.clock.clone(),
         addresses: runtime.addresses.clone(),
@@ -474,14 +482,14 @@ pub(crate) fn assemble(
         telemetry: runtime.telemetry.clone(),
         request_outcomes: runtime.request_outcomes.clone(),
         trends,
-        health_verdicts: verdicts,
+        health_verdicts: health_assessor,
         stopping: runtime.stopping.clone(),
         closing: runtime.closing.clone(),
         topics: Topics::open(runtime),
         exports: Exports::new(runtime, kv.clone()),
         restarts,
         rebuilder,
-        certificate_uploads: Uploads::new(runtime),
+        certificate_uploads: CertificateUploads::new(runtime),
         access,
         certificates: Arc::new(Certificates::new(runtime, identity)),
         snmp: Arc::new(SnmpAgent::new(
@@ -491,7 +499,7 @@ pub(crate) fn assemble(
             alarms.clone(),
             status.clone(),
         )),
-        joins: Arc::new(Joins::new(runtime, ring.clone())),
+        joins: Arc::new(JoinService::new(runtime, ring.clone())),
         identity_files: Arc::new(IdentityFiles::new(runtime)),
         disk_monitor: Arc::new(DiskMonitor::new(runtime)),
         event_watcher: Arc::new(EventWatcher::new(
@@ -509,7 +517,7 @@ pub(crate) fn assemble(
             alarms.clone(),
         )),
         mailer,
-        vendor_hub: hub,
+        vendor_hub,
         doctor: Arc::new(Doctor::new(runtime, kv.clone(), alarms.clone())),
         key_skew: Arc::new(Skew::new(runtime)),
         settings_tests: Arc::new(SettingsTester::new(
@@ -518,7 +526,7 @@ pub(crate) fn assemble(
             backups.clone(),
             s3_backups.clone(),
             sign_on.clone(),
-            contacts.clone(),
+            contacted_addresses.clone(),
             objects.clone(),
         )),
         config_reloads: Arc::new(ConfigReloader::new(runtime, timeline.clone())),
@@ -561,7 +569,7 @@ pub(crate) fn assemble(
         outbox,
         syslog,
         trust,
-        contacted_addresses: contacts,
+        contacted_addresses,
         sign_on,
         black_box,
         log_search,
@@ -578,17 +586,18 @@ pub(crate) fn assemble(
     })))
 }
 
-/// Lets `Repair` ask which changes have not yet been replicated to the second site. A callback is
-/// needed because the crate of `Repair` cannot depend on `features`.
-fn unsent_finder(second_site: Arc<SiteService>) -> FindUnsent {
-    Box::new(move |partition| second_site.unsent(partition))
+/// Lets `Repair` ask which changes have not yet been replicated to the second site (another
+/// cluster). A callback is needed because the crate of `Repair` cannot depend on the crate
+/// `features`.
+fn unsent_changes_callback(second_site: Arc<SiteService>) -> FindUnsentTombstones {
+    Box::new(move |partition| second_site.unsent_keys(partition))
 }
 
 /// Lets `Ring` ask the black box (the store of other nodes' logs) when a node last logged. A
 /// callback is needed because the crate of `Ring` cannot depend on `diagnostics`.
-fn last_logged_finder(black_box: Arc<BlackBox>) -> FindLastLogged {
+fn last_logged_callback(black_box: Arc<BlackBox>) -> FindLastLogTime {
     Box::new(move |node| {
         let black_box = black_box.clone();
-        Box::pin(async move { black_box.last_logged(node).await })
+        Box::pin(async move { black_box.last_log_time(node).await })
     })
 }

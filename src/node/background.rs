@@ -6,16 +6,16 @@ use tokio::sync::watch;
 
 use crate::Node;
 use futures_util::future::OptionFuture;
-use ringfort_admin::access::departure::Departure;
-use ringfort_apps::host::{HealthPeriod, Host};
+use ringfort_admin::access::departure::DepartureProgress;
+use ringfort_apps::host::{AlarmPeriodStart, Host};
 use ringfort_backup::scheduler::{AttemptHistory, LastCleanup};
 use ringfort_base::tasks::{self, Kind, WorkerState};
 use ringfort_base::tick;
 use ringfort_cluster::handoff::HandoffDriver;
-use ringfort_cluster::handoff::gaps::Refiller;
+use ringfort_cluster::handoff::gaps::GapRefiller;
 use ringfort_cluster::handoff::removal::FinishedRemovals;
 use ringfort_cluster::repair::RepairRounds;
-use ringfort_cluster::repair::tombstones::Purges;
+use ringfort_cluster::repair::tombstones::PurgeTaskState;
 use ringfort_diagnostics::blackbox::figures::FigureSampling;
 use ringfort_diagnostics::crashes::CrashReports;
 use ringfort_diagnostics::crashes::stacks::StackCopy;
@@ -25,7 +25,8 @@ use ringfort_features::files::sweeper::SweepProgress;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::worker::{self, Stop, Wake, Worker};
 
-/// Starts the workers that this node needs in order to follow the control group and to vote in it.
+/// Starts the workers that this node needs in order to follow the log of the Raft group, which
+/// replicates the cluster's metadata, and to vote in that group.
 pub fn start_membership_workers(node: &Node) {
     spawn(node, &node.control);
     spawn(node, &node.durability);
@@ -47,11 +48,11 @@ pub fn start_service_workers(node: &Node) {
     spawn(node, &node.availability);
     spawn::<FinishedRemovals>(node, &node.handoff);
     spawn(node, &node.repair.scrubber);
-    spawn::<Option<Refiller>>(node, &node.handoff);
+    spawn::<Option<GapRefiller>>(node, &node.handoff);
     spawn(node, &node.rebuilder);
     spawn::<Option<RepairRounds>>(node, &node.repair);
     spawn(node, &node.event_watcher);
-    spawn::<Purges>(node, &node.repair);
+    spawn::<PurgeTaskState>(node, &node.repair);
     spawn(node, &node.clock);
 
     spawn::<Option<AttemptHistory>>(node, &node.backups);
@@ -61,7 +62,7 @@ pub fn start_service_workers(node: &Node) {
     spawn::<Option<_>>(node, &node.black_box);
 
     spawn::<Option<_>>(node, &node.identity_files);
-    spawn::<Departure>(node, &node.identity_files);
+    spawn::<DepartureProgress>(node, &node.identity_files);
     spawn(node, &node.trust);
     spawn(node, &node.updates);
 
@@ -73,7 +74,7 @@ pub fn start_service_workers(node: &Node) {
     spawn::<CollectorState>(node, &node.files);
 
     spawn::<Option<_>>(node, &node.app);
-    spawn::<HealthPeriod>(node, &node.app);
+    spawn::<AlarmPeriodStart>(node, &node.app);
     spawn(node, &node.objects);
     spawn(node, &node.queues);
     spawn(node, &node.app_workers);
@@ -110,8 +111,8 @@ pub fn start_service_workers(node: &Node) {
     );
 }
 
-/// Starts a worker of `subsystem`. The progress type `P` selects the worker if the subsystem has
-/// several.
+/// Starts a worker of `subsystem`. `P` is the type of the state that the worker carries from one
+/// round to the next. If the subsystem has several workers, `P` selects one of them.
 fn spawn<P: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<P>>) {
     fn name_of<P: Default + Send, W: Worker<P>>(_: &W) -> &'static str {
         W::NAME
@@ -119,40 +120,40 @@ fn spawn<P: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<P
 
     let (node, subsystem) = (node.clone(), subsystem.clone());
     worker::spawn_supervised(name_of(&*subsystem), move || {
-        run(node.clone(), subsystem.clone())
+        run_worker(node.clone(), subsystem.clone())
     });
 }
 
 /// Runs a worker's loop until the node stops. Each round waits for a reason to wake up, and then
 /// calls `work`.
-async fn run<P: Default + Send, W: Worker<P>>(node: Node, subsystem: Arc<W>) {
+async fn run_worker<P: Default + Send, W: Worker<P>>(node: Node, subsystem: Arc<W>) {
     let task_group = tasks::group_named(W::NAME, Kind::Kept);
-    let mut changes = Changes {
+    let mut changes = ChangeReceivers {
         control: node.control.watch_index(),
         settings: node.configuration.watch(),
     };
     let mut stop_signal = std::pin::pin!(wait_for_stop(&node, W::STOP));
     let mut progress = P::default();
-    let mut wake = W::START;
+    let mut wake_condition = W::START;
 
-    while wake != Wake::Never {
-        if wake != Wake::Now {
+    while wake_condition != Wake::Never {
+        if wake_condition != Wake::Now {
             task_group.set_state(WorkerState::Idle);
         }
         tokio::select! {
             biased;
             () = &mut stop_signal => break,
-            () = changes.wait(wake) => {}
+            () = changes.wait(wake_condition) => {}
             () = subsystem.signal(&mut progress) => {}
         }
 
         task_group.set_state(WorkerState::Active);
         changes.control.mark_unchanged();
         changes.settings.mark_unchanged();
-        wake = tokio::select! {
+        wake_condition = tokio::select! {
             biased;
             () = &mut stop_signal, if W::STOP != Stop::AfterRound => break,
-            next_wake = subsystem.work(&mut progress) => next_wake,
+            next_condition = subsystem.work(&mut progress) => next_condition,
         };
     }
 
@@ -164,20 +165,22 @@ async fn run<P: Default + Send, W: Worker<P>>(node: Node, subsystem: Arc<W>) {
 async fn wait_for_stop(node: &Node, policy: Stop) {
     match policy {
         Stop::AfterRound | Stop::Cancel => node.stopping.wait_until_begun().await,
-        Stop::AtClose => node.closing.wait_until_begun().await,
+        Stop::CancelAfterLastRequest => node.closing.wait_until_begun().await,
         Stop::Never => std::future::pending().await,
     }
 }
 
-/// The changes that a worker has not seen yet.
-struct Changes {
+/// Notifies a worker of changes to the control state (the cluster's metadata) and to the settings.
+struct ChangeReceivers {
     control: watch::Receiver<u64>,
     settings: watch::Receiver<Arc<Settings>>,
 }
 
-impl Changes {
-    async fn wait(&mut self, wake: Wake) {
-        let timer = match wake {
+impl ChangeReceivers {
+    /// Waits for the timer or the change that `wake_condition` names. Never returns if it names
+    /// neither.
+    async fn wait(&mut self, wake_condition: Wake) {
+        let timer = match wake_condition {
             Wake::Now => return,
             Wake::After(delay) => Some(tokio::time::sleep(delay)),
             Wake::Tick(period)
@@ -185,9 +188,14 @@ impl Changes {
             | Wake::SettingsChangeOrTick(period) => Some(tick::next(period)),
             Wake::ControlChange | Wake::SettingsChange | Wake::Signal | Wake::Never => None,
         };
-        let wakes_on_control = matches!(wake, Wake::ControlChange | Wake::ControlChangeOrTick(_));
-        let wakes_on_settings =
-            matches!(wake, Wake::SettingsChange | Wake::SettingsChangeOrTick(_));
+        let wakes_on_control = matches!(
+            wake_condition,
+            Wake::ControlChange | Wake::ControlChangeOrTick(_)
+        );
+        let wakes_on_settings = matches!(
+            wake_condition,
+            Wake::SettingsChange | Wake::SettingsChangeOrTick(_)
+        );
 
         tokio::select! {
             Some(()) = OptionFuture::from(timer) => {}
@@ -198,21 +206,22 @@ impl Changes {
     }
 }
 
+/// Turns each failure of the deployed app into a crash report.
 async fn report_app_failures(app: Arc<Host>, reports: Arc<CrashReports>) {
     while let Some((failure, stack)) = app.next_failure().await {
         let stack = stack.map(|stack| {
             StackCopy::new(
                 stack.snapshot.registers,
-                stack.snapshot.start,
+                stack.snapshot.stack_address,
                 stack.memory.into(),
             )
         });
         reports
-            .report_app(
+            .report_app_failure(
                 failure.version,
                 failure.reason,
                 failure.backtrace,
-                failure.log,
+                failure.log_lines,
                 stack,
                 failure.repeats,
             )

@@ -20,21 +20,22 @@ fn spans_partitions(request: &Request) -> bool {
     matches!(
         request,
         Request::Rows(_)
-            | Request::Roots { .. }
+            | Request::MerkleRoots { .. }
             | Request::Merges(_)
             | Request::Changes { .. }
-            | Request::Votes(_)
+            | Request::Paxos(_)
             | Request::ForwardProposal { .. }
             | Request::Index(_)
             | Request::Contexts(_)
-            | Request::Call(..)
+            | Request::CallObject(..)
             | Request::ScopedCall(..)
             | Request::Queue(..)
             | Request::Snapshot(..)
     )
 }
 
-/// Whether a node handles this request even when it is not serving.
+/// Whether a node handles this request even while it does not serve data, as during startup or
+/// recovery.
 fn is_served_in_any_state(request: &Request) -> bool {
     matches!(
         request,
@@ -47,8 +48,9 @@ fn is_served_in_any_state(request: &Request) -> bool {
     )
 }
 
-/// Whether a request copies data for a handoff. Such a request is dispatched even while this node
-/// is not serving, and `Handoff` decides whether to answer it.
+/// Whether a request copies data for a handoff (the move of a partition to a new owner). Such a
+/// request is dispatched even while this node is not serving, and `Handoff` decides whether to
+/// answer it.
 fn is_for_handoff(request: &Request) -> bool {
     matches!(
         request,
@@ -58,8 +60,8 @@ fn is_for_handoff(request: &Request) -> bool {
     )
 }
 
-/// The deadline for handling a request: the sender's remaining time budget from now, but at most
-/// [`OPERATION_BUDGET`].
+/// The deadline for handling a request: now plus the time that the sender has left, which is capped
+/// at [`OPERATION_BUDGET`].
 fn request_deadline(frame: &RequestFrame) -> SteadyTime {
     SteadyTime::now() + Duration::from_millis(frame.time_left_ms).min(OPERATION_BUDGET)
 }
@@ -69,7 +71,7 @@ fn refusal_for(request: &Request) -> Response {
     if let Request::Merges(merges) = request {
         return Response::Merged(vec![MergeResult::Refused; merges.len()]);
     }
-    Response::Refused(RefusalReason::NotYet)
+    Response::Refused(RefusalReason::Unavailable)
 }
 
 /// The response of a node that is still opening its data. It tells the sender that the request had
@@ -78,7 +80,7 @@ fn refusal_while_starting(bytes: &[u8]) -> Vec<u8> {
     let request = RequestFrame::decode(HistoryMark::split(bytes).1);
     let response = match request {
         Ok(frame) => refusal_for(&frame.request),
-        Err(_) => Response::Refused(RefusalReason::NotYet),
+        Err(_) => Response::Refused(RefusalReason::Unavailable),
     };
 
     let steady_ms = SteadyTime::now().as_millis();
@@ -100,7 +102,7 @@ impl Node {
         let (history_mark, bytes) = HistoryMark::split(bytes);
         let (partition, purge_floor, response) = match RequestFrame::decode(bytes) {
             Ok(frame)
-                if self.cluster.is_unsupported(from)
+                if self.cluster.runs_unsupported_release(from)
                     || !self.shares_history(history_mark, &frame).await =>
             {
                 (None, 0, refusal_for(&frame.request))
@@ -108,58 +110,64 @@ impl Node {
             Ok(frame) => {
                 self.cluster.observe_log_timestamp(frame.log_stamp);
 
-                // Read the purge floor (the watermark of tombstone purging) before any data, so
-                // that the data in the response is at least as new as the floor that it reports.
+                // Read the purge floor (the watermark up to which tombstones were purged) before
+                // any data, so that the response never reports a floor that is newer than its data.
                 let partition = frame.partition();
-                let purge_floor =
-                    partition.map_or(0, |partition| self.purge_floor_for(partition, &frame));
+                let purge_floor = partition.map_or(0, |partition| {
+                    self.raise_and_get_purge_floor(partition, &frame)
+                });
                 (partition, purge_floor, self.dispatch(from, frame).await)
             }
             Err(error) => {
                 tracing::debug!(%from, %error, "a request of another node is not understood");
-                (None, 0, Response::Refused(RefusalReason::NotYet))
+                (None, 0, Response::Refused(RefusalReason::Unavailable))
             }
         };
 
         let view_index = self.control.view().index;
         let steady_ms = SteadyTime::now().as_millis();
         let durable_positions = self.durability.durable_positions();
-        let purged = partition.and_then(|partition| self.store.highest_purged(partition));
+        let highest_purged = partition.and_then(|partition| self.store.highest_purged(partition));
         ResponseFrame {
             view_index,
             steady_ms,
             durable_positions,
             purge_floor,
-            highest_purged: purged,
+            highest_purged,
             log_stamp: self.cluster.log_timestamp(),
             response,
         }
         .encode()
     }
 
-    /// Whether this node and the sender have the same history of the control state, so that ids in
-    /// the request, such as bucket ids, mean the same on both. For a request about data, this node
-    /// first waits until it has applied enough of the control log to compare the histories. Returns
-    /// false if that wait fails.
+    /// Whether this node and the sender have the same history of the control state (the metadata
+    /// that Raft replicates). Histories can diverge after a recovery, and then an id in the
+    /// request, such as a bucket id, may mean different things on the two nodes. For a request
+    /// about data, this node first waits until it has applied enough of the control log to compare
+    /// the histories. Returns false if that wait fails.
     async fn shares_history(
         &self,
         history_mark: Option<HistoryMark>,
         frame: &RequestFrame,
     ) -> bool {
-        let has_ids = !matches!(
+        let may_contain_ids = !matches!(
             frame.request,
             Request::LastSeenPositions | Request::Diagnosis(_)
         );
         let history_mark = match history_mark {
-            Some(history_mark) if has_ids => history_mark,
+            Some(history_mark) if may_contain_ids => history_mark,
             _ => return true,
         };
 
         let mut view = self.control.view();
-        if view.index < history_mark.next && !is_served_in_any_state(&frame.request) {
+        if view.index < history_mark.end_index && !is_served_in_any_state(&frame.request) {
             let deadline = request_deadline(frame);
             if !self.cluster.is_serving()
-                || !Box::pin(self.control.wait_for_index(history_mark.next, deadline)).await
+                || !Box::pin(
+                    self.control
+                        .wait_for_index(history_mark.end_index, deadline),
+                )
+                .await
             {
                 return false;
             }
@@ -169,15 +177,15 @@ impl Node {
         !history_mark.contradicts(&view.state.sections.history, view.index)
     }
 
-    /// Returns this node's purge floor (the watermark of tombstone purging) for a partition. A
-    /// request for objects first raises it to the sender's floor, because the sender discards
-    /// objects that were read under a lower floor than its own.
-    fn purge_floor_for(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
+    /// Returns this node's purge floor (the watermark of tombstone purging) for a partition. If the
+    /// request asks for objects, this function first raises the floor to that of the sender,
+    /// because the sender discards objects that were read under a lower floor than its own.
+    fn raise_and_get_purge_floor(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
         if matches!(
             frame.request,
             Request::ObjectsByKey { .. } | Request::PageOfObjects { .. }
         ) {
-            self.store.raise_floor(partition, frame.purge_floor);
+            self.store.raise_purge_floor(partition, frame.purge_floor);
         }
         self.store.purge_floor(partition)
     }
@@ -194,11 +202,15 @@ impl Node {
         } else if let Request::Sink(request) = request {
             Response::Sink(Box::new(self.sinks.handle_request(*request).await))
         } else if let Request::Lease {
-            computation_id: job,
-            lease_action: ask,
+            computation_id,
+            lease_action,
         } = request
         {
-            Response::Lease(self.cache.handle_lease_request(job, ask).await)
+            Response::Lease(
+                self.cache
+                    .handle_lease_request(computation_id, lease_action)
+                    .await,
+            )
         } else if let Request::PresenceRemoved { bucket, id } = request {
             self.presence.record_sign_off(bucket, &id);
             Response::Received
@@ -220,7 +232,7 @@ impl Node {
 
         let partition = frame.partition();
         if partition.is_none() && !spans_partitions(&frame.request) {
-            return Response::Refused(RefusalReason::NotYet);
+            return Response::Refused(RefusalReason::Unavailable);
         }
 
         let deadline = request_deadline(&frame);
@@ -239,7 +251,7 @@ impl Node {
         let view = self.control.view();
         if partition.is_some_and(|partition| view.assignment(partition).is_stale_epoch(frame.epoch))
         {
-            return Response::Refused(RefusalReason::Stale);
+            return Response::Refused(RefusalReason::StaleEpoch);
         }
 
         match frame.request {
@@ -250,12 +262,14 @@ impl Node {
                     epoch: frame.epoch,
                     purge_floor: frame.purge_floor,
                 }];
-                let merged = self
+                let merge_result = self
                     .replica
                     .merge(&view, merges, frame.steady_ms)
                     .await
                     .pop();
-                merged.unwrap_or(MergeResult::Refused).response(round)
+                merge_result
+                    .unwrap_or(MergeResult::Refused)
+                    .into_response(round)
             }
             Request::Index(request) => {
                 Box::pin(self.indexes.handle_request(frame.epoch, *request)).await
@@ -268,10 +282,10 @@ impl Node {
             }
             Request::Contexts(keys) => Response::Contexts(
                 keys.iter()
-                    .map(|(key, epoch)| self.replica.context(&view, key, *epoch))
+                    .map(|(key, epoch)| self.replica.read_context(&view, key, *epoch))
                     .collect(),
             ),
-            Request::Object { key } => match self.replica.object(&key) {
+            Request::Object { key } => match self.replica.read_object(&key) {
                 Ok(object) => Response::Object(object),
                 Err(reason) => Response::Refused(reason),
             },
@@ -281,40 +295,40 @@ impl Node {
             Request::PageOfObjects { partition, after } => {
                 Box::pin(
                     self.handoff
-                        .handle_page(&view, from, partition, after, true),
+                        .handle_page_request(&view, from, partition, after, true),
                 )
                 .await
             }
             Request::PageOfDigests { partition, after } => {
                 Box::pin(
                     self.handoff
-                        .handle_page(&view, from, partition, after, false),
+                        .handle_page_request(&view, from, partition, after, false),
                 )
                 .await
             }
             Request::ObjectsByKey { partition, keys } => {
                 Box::pin(self.handoff.handle_objects_by_key(&view, partition, keys)).await
             }
-            Request::ReplicaSummary { key } => self.replica.report_holding(&view, &key),
+            Request::ReplicaSummary { key } => self.replica.report_key_summary(&view, &key),
             Request::Rows(request) => {
                 Box::pin(self.kv.handle_rows_request(&view, frame.epoch, *request)).await
             }
-            Request::Roots { partitions } => {
+            Request::MerkleRoots { partitions } => {
                 Box::pin(self.repair.handle_roots(&view, from, &partitions)).await
             }
-            Request::Trees { partition } => {
+            Request::MerkleTrees { partition } => {
                 Box::pin(self.repair.handle_trees(&view, from, partition)).await
             }
-            Request::Range { partition, range } => {
+            Request::CompareRange { partition, range } => {
                 Box::pin(self.repair.handle_range(&view, from, partition, *range)).await
             }
-            Request::DigestsOf { partition, keys } => {
+            Request::DigestsByKey { partition, keys } => {
                 Box::pin(self.repair.handle_digests_by_key(&view, partition, keys)).await
             }
             Request::Changes { bucket, after } => {
                 Box::pin(self.kv.handle_changes_request(from, bucket, after)).await
             }
-            Request::Call(revision, call) => {
+            Request::CallObject(revision, call) => {
                 Box::pin(self.objects.handle_forwarded_call(revision, *call)).await
             }
             Request::ScopedCall(revision, mut call, scope) => {
@@ -324,10 +338,10 @@ impl Node {
             Request::Queue(id, request) => Response::Queue(Box::new(
                 Box::pin(self.queues.handle_request(id, request)).await,
             )),
-            Request::Snapshot(id, request) => {
-                Box::pin(self.kv.handle_snapshot_request(id, request)).await
+            Request::Snapshot(snapshot_id, request) => {
+                Box::pin(self.kv.handle_snapshot_request(snapshot_id, request)).await
             }
-            Request::Votes(request) => {
+            Request::Paxos(request) => {
                 Box::pin(
                     self.kv
                         .strong()
@@ -344,8 +358,8 @@ impl Node {
             | Request::Task(_)
             | Request::Lease { .. }
             | Request::PresenceRemoved { .. }
-            | Request::Sink(_) => Response::Refused(RefusalReason::NotYet),
-            Request::Tombstones {
+            | Request::Sink(_) => Response::Refused(RefusalReason::Unavailable),
+            Request::CheckTombstones {
                 partition,
                 floor,
                 tombstones,
@@ -372,24 +386,23 @@ impl Node {
 
     /// Handles a one-way message from another node.
     pub fn handle_notice(&self, from: NodeId, bytes: &[u8]) {
-        if self.cluster.is_unsupported(from) {
+        if self.cluster.runs_unsupported_release(from) {
             return;
         }
 
         match Notice::decode(bytes) {
-            Ok(Notice::Ended {
-                write_id: job,
-                ended,
-            }) => self.cluster.deliver_forward_result(job, from, ended),
-            Ok(Notice::IAmHere { addresses }) => {
+            Ok(Notice::WriteEnded { write_id, outcome }) => {
+                self.cluster.deliver_forward_result(write_id, from, outcome)
+            }
+            Ok(Notice::AnnounceAddresses { addresses }) => {
                 self.membership.handle_address_notice(from, addresses)
             }
-            Ok(Notice::TheyAreHere { nodes }) => {
+            Ok(Notice::KnownAddresses { nodes }) => {
                 for (node, addresses) in nodes.into_iter().take(PEERS_MAX) {
                     self.membership.dial_at(node, addresses);
                 }
             }
-            Ok(Notice::Site(news)) => self.second_site.handle_news(*news),
+            Ok(Notice::Site(news)) => self.second_site.handle_broadcast(*news),
             Ok(Notice::DataLossDetected(positions)) => {
                 self.durability.handle_loss_notice(from, positions)
             }
@@ -403,16 +416,16 @@ impl Node {
         }
     }
 
-    /// Handles a diagnostic request. These are answered even while the node is not serving, because
-    /// they are sent when something is wrong.
+    /// Handles a diagnostic request. Such requests are answered even while the node is not serving,
+    /// because they are sent when something is wrong.
     async fn handle_diagnosis_request(
         &self,
         from: NodeId,
         request: DiagnosisRequest,
     ) -> DiagnosisResponse {
         match request {
-            DiagnosisRequest::Crashes => self.crash_reports.find_crashes().await,
-            DiagnosisRequest::Crash { id } => self.crash_reports.find_crash(&id).await,
+            DiagnosisRequest::ListCrashes => self.crash_reports.local_crash_summaries().await,
+            DiagnosisRequest::Crash { id } => self.crash_reports.local_crash_report(&id).await,
             DiagnosisRequest::StoreCrash(report) => {
                 self.crash_reports.store_peer_report(from, &report.0).await
             }
@@ -420,19 +433,19 @@ impl Node {
             DiagnosisRequest::Lines(request) => self.log_search.find_lines(*request).await,
             DiagnosisRequest::LogEnd { log } => self.black_box.handle_log_end(from, log).await,
             DiagnosisRequest::StoreLines { log, lines } => {
-                self.black_box.handle_keep_lines(from, log, lines).await
+                self.black_box.handle_store_lines(from, log, lines).await
             }
             DiagnosisRequest::SetLevel {
                 target,
                 level,
-                for_ms,
-            } => self.log_search.set_local_level(&target, level, for_ms),
+                duration_ms,
+            } => self.log_search.set_local_level(&target, level, duration_ms),
             DiagnosisRequest::Alarms => self.alarms.alarms_response(),
             DiagnosisRequest::LogTail {
-                of_node: of,
+                source_node,
                 log,
                 lines_max,
-            } => self.black_box.log_tail(of, &log, lines_max).await,
+            } => self.black_box.log_tail(source_node, &log, lines_max).await,
             DiagnosisRequest::FindCrashes(search) => {
                 self.crash_reports.search_crashes(&search).await
             }
@@ -441,15 +454,15 @@ impl Node {
             }
             DiagnosisRequest::BlackBoxes => self.black_box.boxes_response().await,
             DiagnosisRequest::ReleasePiece { release, offset } => {
-                self.updates.release_piece(release, offset).await
+                self.updates.read_release_piece(release, offset).await
             }
             DiagnosisRequest::Timeline {
-                of_node: of,
+                source_node,
                 since_ms,
                 until_ms,
             } => {
                 self.timeline
-                    .timeline_response(of, since_ms, until_ms)
+                    .timeline_response(source_node, since_ms, until_ms)
                     .await
             }
             DiagnosisRequest::Query(query) => {
@@ -483,8 +496,12 @@ impl Node {
                 json_response(&self.key_skew.local_key_counts(bucket))
             }
             DiagnosisQuery::S3Upload => json_response(&self.s3_backups.announcement()),
-            DiagnosisQuery::Locks => json_response(&self.configuration.local_overrides()),
-            DiagnosisQuery::Outcomes(part) => json_response(&self.trends.part(part)),
+            DiagnosisQuery::SettingOverrides => {
+                json_response(&self.configuration.local_overrides())
+            }
+            DiagnosisQuery::OutcomeHistoryPart(part) => {
+                json_response(&self.trends.history_part(part))
+            }
             DiagnosisQuery::TrustedTime => json_response(&self.clock.trusted_ms()),
             DiagnosisQuery::TablesIntact { max_age_ms } => {
                 json_response(&self.repair.scrubber.are_tables_intact(max_age_ms))
@@ -494,11 +511,11 @@ impl Node {
                 self.fleets.last_seen.handle_peer_request(request).await
             }
             DiagnosisQuery::Load => json_response(&self.trends.local_load()),
-            DiagnosisQuery::CheckIn => json_response(&self.vendor_hub.ledger.last_check_in()),
-            DiagnosisQuery::Contacts => {
+            DiagnosisQuery::LastCheckIn => json_response(&self.vendor_hub.ledger.last_check_in()),
+            DiagnosisQuery::OutboundAddresses => {
                 json_response(&self.contacted_addresses.local_contacts().await)
             }
-            DiagnosisQuery::NewAuthority(sha256) => {
+            DiagnosisQuery::NewCa(sha256) => {
                 self.trust.handle_new_authority_request(from, sha256).await
             }
             DiagnosisQuery::App(request) => self.app.handle_peer_request(request).await,

@@ -21,8 +21,9 @@ pub enum NodeOpenError {
     DataDir(#[from] DataDirError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    /// The journal of the Raft group, which replicates the cluster's metadata, could not be opened.
     #[error("control group: {0}")]
-    Control(JournalError),
+    ControlJournal(JournalError),
     #[error(transparent)]
     Store(#[from] OpenError),
     #[error(transparent)]
@@ -43,7 +44,7 @@ pub enum NodeOpenError {
          machine with an empty --data to have it join as a new node, or stop the other one first if that is the copy"
     )]
     DuplicateNode { node: NodeId, at: String },
-    /// The directory was copied before the other nodes of its cluster joined.
+    /// The data directory is a copy that was made before the other nodes joined its cluster.
     #[error(
         "this directory knows of no other node, and its cluster has some, such as machine {0}: it is a copy from before they \
          joined; it was not started; start this machine with an empty --data to have it join as a new node"
@@ -62,15 +63,16 @@ pub enum NodeOpenError {
         address: SocketAddr,
         source: std::io::Error,
     },
-    /// The file with this node's persistent state in the ring could not be opened.
+    /// The marks file, which holds this node's persistent state as an owner of partitions, could
+    /// not be opened.
     #[error(transparent)]
-    Marks(#[from] MarksError),
-    /// The control group's first command failed.
+    MarksFile(#[from] MarksError),
+    /// The first Raft command of a new cluster failed.
     #[error("the cluster could not begin: {0}")]
     Bootstrap(ProposeError),
     /// The sign-in service could not be set up.
     #[error("signing in: {0}")]
-    SignIns(NodeError),
+    SignInSetup(NodeError),
     /// An I/O error. `doing` describes the step that failed.
     #[error("{doing}: {source}")]
     Io {
@@ -88,21 +90,21 @@ impl NodeOpenError {
     /// The exit code, which says whether another start may help and, if not, what must be fixed.
     pub fn exit_code(&self) -> Exit {
         match self {
-            // `lock_data_dir` has already waited for the lock, so another process holds it for the
-            // long term.
+            // `lock_data_dir` has already waited for the lock, so its holder is a running process,
+            // not one that is just exiting.
             Self::DataDir(DataDirError::InUse { .. }) => Exit::Unavailable,
             Self::DataDir(DataDirError::NotOurs { .. }) => Exit::Denied,
             Self::DataDir(DataDirError::Io { source, .. })
             | Self::Identity(IdentityError::Io { source, .. })
-            | Self::Control(JournalError::Io { source, .. })
+            | Self::ControlJournal(JournalError::Io { source, .. })
             | Self::Store(OpenError::Journal(JournalError::Io { source, .. }))
-                if is_denied(source) =>
+                if is_access_denied(source) =>
             {
                 Exit::Denied
             }
             Self::Identity(IdentityError::Damaged { .. } | IdentityError::File(_))
-            | Self::Marks(MarksError::Damaged { .. })
-            | Self::Control(JournalError::Corrupt { .. })
+            | Self::MarksFile(MarksError::Damaged { .. })
+            | Self::ControlJournal(JournalError::Corrupt { .. })
             | Self::Store(
                 OpenError::Journal(JournalError::Corrupt { .. })
                 | OpenError::WrongOwner { .. }
@@ -120,18 +122,18 @@ impl NodeOpenError {
             Self::Join(_) | Self::NoPeerListener { .. } => Exit::Unavailable,
             Self::DataDir(DataDirError::Io { .. })
             | Self::Identity(_)
-            | Self::Control(_)
+            | Self::ControlJournal(_)
             | Self::Store(_)
-            | Self::Marks(_)
+            | Self::MarksFile(_)
             | Self::Bootstrap(_)
             | Self::PeerListen { .. }
-            | Self::SignIns(_)
+            | Self::SignInSetup(_)
             | Self::Io { .. } => Exit::TryAgain,
         }
     }
 }
 
-fn is_denied(error: &std::io::Error) -> bool {
+fn is_access_denied(error: &std::io::Error) -> bool {
     matches!(
         error.kind(),
         std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::ReadOnlyFilesystem

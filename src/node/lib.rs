@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ringfort_admin::access::Access;
 use ringfort_admin::access::certificate::Certificates;
-use ringfort_admin::access::certificate::uploaded::Uploads;
+use ringfort_admin::access::certificate::uploaded::CertificateUploads;
 use ringfort_admin::access::form_results::FormResults;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
@@ -18,22 +18,22 @@ use ringfort_apps::deploy::Deployments;
 use ringfort_apps::devices::Devices;
 use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
-use ringfort_apps::servers::Servers;
+use ringfort_apps::servers::ExternalServers;
 use ringfort_apps::web::Web;
 use ringfort_apps::workers::Workers;
 use ringfort_backup::Backups;
 use ringfort_backup::s3::S3Backups;
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
-use ringfort_cluster::join::Joins;
+use ringfort_cluster::join::JoinService;
 use ringfort_cluster::last_words::PeerExits;
 use ringfort_cluster::members::Membership;
 use ringfort_cluster::repair::Repair;
-use ringfort_cluster::repair::rebuild::Rebuilder;
+use ringfort_cluster::repair::rebuild::MissingFilesRecovery;
 use ringfort_cluster::restart::Restarts;
 use ringfort_cluster::ring::Ring;
 use ringfort_control::consensus::Consensus;
-use ringfort_diagnostics::activity::Activities;
+use ringfort_diagnostics::activity::ActivityCollector;
 use ringfort_diagnostics::alarms::Alarms;
 use ringfort_diagnostics::blackbox::BlackBox;
 use ringfort_diagnostics::bundle::Bundles;
@@ -102,30 +102,32 @@ pub mod open;
 pub mod options;
 
 /// Holds the subsystems of one node. To add a subsystem, define a struct for it, like [`Backups`],
-/// and add a field to [`Parts`].
+/// and add a field to [`NodeSubsystems`].
 ///
 /// The trait object hides the subsystems' types from the compiler. Otherwise the compiler would
 /// inspect all of them to prove that each handler is `Send`, and would instantiate their
 /// destructors in each crate that drops a `Node`.
 #[derive(Clone)]
-pub struct Node(Arc<dyn Borrow<Parts> + Send + Sync>);
+pub struct Node(Arc<dyn Borrow<NodeSubsystems> + Send + Sync>);
 
 impl Deref for Node {
-    type Target = Parts;
+    type Target = NodeSubsystems;
 
-    fn deref(&self) -> &Parts {
+    fn deref(&self) -> &NodeSubsystems {
         (*self.0).borrow()
     }
 }
 
 /// The subsystems of a [`Node`].
-pub struct Parts {
+pub struct NodeSubsystems {
     store: Arc<DiskStore>,
     clock: Arc<WallClock>,
     pub addresses: Arc<Addresses>,
+    /// The cluster's certificate authority.
     pub authority: Arc<CurrentAuthority>,
     pub cluster: Arc<Cluster>,
     pub configuration: Arc<Configuration>,
+    /// The control state: the cluster's metadata, which Raft replicates.
     pub control: Arc<Control>,
     pub disk: Arc<DataDisk>,
     /// The limits on concurrent client requests and connections.
@@ -142,26 +144,35 @@ pub struct Parts {
     replica: Arc<Replica>,
     pub imports: Imports,
     pub exports: Exports,
+    /// Imports files into buckets on a schedule.
     pub sources: Arc<Sources>,
+    /// Schedules the runs of recurring tasks.
     pub tasks: Arc<TaskService>,
+    /// Serves configuration whose versions each take effect at a given time.
     pub documents: Arc<DocumentService>,
     pub watches: Arc<Watches>,
     pub topics: Topics,
+    /// Delivers the changes of buckets to other systems.
     pub sinks: Arc<SinkService>,
     pub backups: Arc<Backups>,
     pub s3_backups: Arc<S3Backups>,
+    /// Tracks which devices are online.
     pub presence: Arc<Presence>,
+    /// Authenticates and rate-limits groups of devices.
     pub fleets: Arc<Fleets>,
     pub devices: Devices,
     pub file_changes: FileChanges,
     /// Replicates buckets to another cluster.
     pub second_site: Arc<SiteService>,
     pub indexes: Arc<Indexes>,
+    /// Lets a program acquire an id exclusively and save state under it.
     pub registers: Arc<Registers>,
     pub files: Arc<Files>,
     pub cache: Arc<Cache>,
+    /// Runs the app: the JavaScript code that is deployed to the cluster.
     pub app: Arc<Host>,
-    pub app_servers: Arc<Servers>,
+    /// Sends the app's requests to external servers.
+    pub app_servers: Arc<ExternalServers>,
     pub web: Arc<Web>,
     /// The app's stateful objects.
     pub objects: Arc<Objects>,
@@ -171,19 +182,21 @@ pub struct Parts {
     /// The client for the vendor's monitoring server.
     pub vendor_hub: Arc<Hub>,
 
+    /// Checks that this node still has all writes that it acknowledged.
     pub durability: Arc<Durability>,
+    /// Moves partitions between nodes.
     pub handoff: Arc<Handoff>,
     pub repair: Arc<Repair>,
     pub peer_exits: Arc<PeerExits>,
     pub membership: Arc<Membership>,
     pub ring: Arc<Ring>,
-    pub joins: Arc<Joins>,
+    pub joins: Arc<JoinService>,
     pub restarts: Arc<Restarts>,
-    pub(crate) rebuilder: Arc<Rebuilder>,
+    pub(crate) rebuilder: Arc<MissingFilesRecovery>,
 
     pub access: Arc<Access>,
     pub certificates: Arc<Certificates>,
-    pub certificate_uploads: Uploads,
+    pub certificate_uploads: CertificateUploads,
     identity_files: Arc<IdentityFiles>,
     pub form_results: FormResults,
     /// Records the requests that this node has refused.
@@ -191,7 +204,7 @@ pub struct Parts {
     pub updates: Arc<Updates>,
 
     pub availability: Arc<Availability>,
-    /// The mail that waits to be sent.
+    /// The notification emails that wait to be sent.
     pub outbox: Arc<Outbox>,
     /// Copies this node's logs to other nodes, and stores copies of theirs.
     pub black_box: Arc<BlackBox>,
@@ -208,9 +221,9 @@ pub struct Parts {
     /// Reconstructs the last minutes of an unresponsive node from the copies of its logs.
     pub last_minutes: Arc<LastMinutes>,
     /// Collects request rates and bucket sizes from all nodes.
-    pub activities: Arc<Activities>,
+    pub activities: Arc<ActivityCollector>,
     pub status: Arc<StatusReporter>,
-    /// Lists, for operators, the state that nodes share.
+    /// Reports to operators which state the nodes share.
     pub shared_state_report: Arc<SharedState>,
     /// Creates diagnostic bundles for support.
     pub bundles: Arc<Bundles>,
@@ -222,9 +235,11 @@ pub struct Parts {
     pub key_skew: Arc<Skew>,
     /// Tests groups of settings, such as those for mail or backups.
     pub settings_tests: Arc<SettingsTester>,
+    /// Records the outcomes of client requests over time, and finds lasting changes.
     pub trends: Arc<Trends>,
     /// Computes the overall health of the cluster.
     pub health_verdicts: Arc<HealthAssessor>,
+    /// Pins this node's public key, and replaces the certificate authority.
     pub trust: Arc<TrustService>,
     /// Lists and tests the addresses that the machines may connect to.
     pub contacted_addresses: Arc<Contacts>,
@@ -235,11 +250,11 @@ pub struct Parts {
 
 impl Node {
     /// Flushes queued writes, checkpoints the index, and closes the store, the hinted-handoff files
-    /// and then the control group. This blocks the thread. Call it after the last request has
+    /// and then the Raft group. This blocks the thread. Call it after the last request has
     /// finished.
     pub fn close(&self) {
         self.store.close();
         self.cluster.hints.close();
-        self.control.group.close();
+        self.control.raft.close();
     }
 }

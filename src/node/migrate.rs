@@ -39,10 +39,11 @@ pub struct OlderPeer {
     release: String,
 }
 
-/// Returns when the cluster has a format level at which this node serves. The caller must have
-/// started the membership workers of [`background`](crate::background), gossip and this node's
-/// announcement.
-pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
+/// Raises the format level step by step, and returns once it is high enough for this node to serve.
+/// The caller must have started three things: the membership workers of
+/// [`background`](crate::background), gossip, and the task that announces this node's release to
+/// the cluster.
+pub async fn raise_format_level(node: &Node) -> Result<(), OlderPeer> {
     // Whether each member is up, and since when.
     let mut peer_states = BTreeMap::<NodeId, (bool, Instant)>::new();
     let mut remind_at = time::mono() + FIRST_REMINDER_AFTER;
@@ -66,7 +67,7 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
         {
             Some((true, _)) => Liveness::Up,
             Some((false, _)) => Liveness::Absent,
-            None => Liveness::Unsettled,
+            None => Liveness::Undetermined,
         };
 
         let obstacle = take_step(node, liveness)
@@ -75,8 +76,9 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
         if let Some(obstacle) = obstacle
             && time::mono() >= remind_at
         {
-            // Report readiness to systemd now. Otherwise `systemctl start` would block until the
-            // operator has started the next machine.
+            // Report readiness to systemd although the node does not serve yet. The migration waits
+            // for the other machines, and an operator who starts them one after another would be
+            // stuck in `systemctl start`.
             service::notify_ready();
             remind_at = time::mono() + REMINDER_INTERVAL;
             tracing::warn!(
@@ -90,17 +92,17 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
     Ok(())
 }
 
-/// Fails if a peer runs an unsupported release. The check uses the peer's own report, because the
-/// control state on this node may be outdated.
+/// Fails if a peer runs an unsupported release. The check uses the peer's own report, because this
+/// node's copy of the cluster's metadata may be outdated.
 fn refuse_older_peers(node: &Node) -> Result<(), OlderPeer> {
     let state = node.control.state();
     for (peer, status) in node.cluster.peer_status().iter() {
-        if let Some((news, member)) = status.news.as_ref().zip(state.member(*peer))
-            && news.is_unsupported()
+        if let Some((peer_report, member)) = status.report.as_ref().zip(state.member(*peer))
+            && peer_report.is_unsupported()
         {
             return Err(OlderPeer {
                 name: member.name.clone(),
-                release: news.release.clone(),
+                release: peer_report.release.clone(),
             });
         }
     }
@@ -114,7 +116,7 @@ async fn take_step(
     liveness: impl Fn(NodeId) -> Liveness,
 ) -> Result<Option<String>, NodeError> {
     let control = &node.control;
-    if let Err(error) = control.group.catch_up().await {
+    if let Err(error) = control.raft.catch_up().await {
         tracing::debug!(%error, "the control group cannot be reached");
         let obstacle = "most machines of the cluster must run this release; start them, or if they are gone, stop this \
                         one and run `ringfort recover control`";
@@ -136,10 +138,10 @@ async fn take_step(
         RaiseStep::Propose(command) => command,
     };
 
-    let applied = control.group.propose(command.clone()).await?;
-    if matches!(command, Command::RaiseLevel(_)) && applied == Applied::Changed {
-        // The audit record is written separately, because auditing a command requires the level
-        // that this command has just set.
+    let applied = control.raft.propose(command.clone()).await?;
+    if matches!(command, Command::RaiseFormatLevel(_)) && applied == Applied::Changed {
+        // The audit record is written separately, because a command can carry its own audit record
+        // only at the format level that this command has just set.
         control
             .record_audit(
                 &Caller::local(),

@@ -1,5 +1,6 @@
-//! Opens a node from its data directory: identity, control state and store. A new directory becomes
-//! a cluster of one. An interrupted first start resumes.
+//! Opens a node from its data directory: its identity, the control state (the cluster's metadata,
+//! which a Raft group replicates) and the store. A new directory becomes a cluster of one. An
+//! interrupted first start resumes.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,16 +17,16 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::NODE_WEIGHT_DEFAULT;
 use ringfort_base::listen::with_port;
 use ringfort_base::{flight, rng, time};
-use ringfort_cluster::announce::{AdvertisedAddresses, Declaration};
+use ringfort_cluster::announce::{AdvertisedAddresses, NodeDeclaration};
 use ringfort_cluster::durability::StartPositions;
 use ringfort_cluster::join;
-use ringfort_cluster::join::Applicant;
-use ringfort_cluster::peers::{GossipTransport, Lanes};
+use ringfort_cluster::join::JoiningMachine;
+use ringfort_cluster::peers::{GossipTransport, PeerLanes};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group;
 use ringfort_control::group::Group;
 use ringfort_control::lane::RaftLane;
-use ringfort_net::peer::{Inbox, Peers, Settings};
+use ringfort_net::peer::{Inbox, Peers, TransportSettings};
 use ringfort_net::tls::PeerIdentity;
 use ringfort_net::wire::hello::Incarnation;
 use ringfort_proto::cluster::durability::VoteGuard;
@@ -38,13 +39,13 @@ use ringfort_runtime::drill;
 use ringfort_runtime::telemetry::OPERATIONS;
 use ringfort_store::data_dir::{DataDir, DataDirError};
 use ringfort_store::identity;
-use ringfort_store::identity::peer::PeerFiles;
+use ringfort_store::identity::peer::PeerCredentials;
 use ringfort_store::identity::{Identity, IdentityError, peer};
 use ringfort_store::journal::writer::OnPoison;
-use ringfort_store::journal::{Report, recovery};
+use ringfort_store::journal::{RecoveryReport, recovery};
 use ringfort_store::marks::MarksFile;
 use ringfort_store::memory::DurabilityFile;
-use ringfort_store::partition::open::{DiskStore, Owner, check_owner};
+use ringfort_store::partition::open::{DiskStore, StoreOwner, check_owner};
 
 mod control_files;
 mod copies;
@@ -65,37 +66,38 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct OpenNode {
     pub node: Node,
     /// The lock on the directory. The caller must keep it until the process exits.
-    pub dir: DataDir,
+    pub data_dir_lock: DataDir,
     /// The connections to other nodes, for `Membership::run`.
     pub transport: GossipTransport,
     /// This node's addresses, zone and weight, for `Membership::announce`.
-    pub declaration: Declaration,
+    pub declaration: NodeDeclaration,
 }
 
-/// Opens or creates a node. Returns when every acknowledged write is readable.
+/// Opens or creates a node. Returns when every acknowledged write is readable. `on_poison` makes
+/// the callback that a journal calls after a fatal write error.
 pub async fn open(
     options: NodeOptions,
     on_poison: impl Fn() -> OnPoison,
 ) -> Result<OpenNode, NodeOpenError> {
-    let dir = lock_data_dir(&options.data_dir).await?;
-    unused::finish_cluster_change(&dir)?;
+    let data_dir_lock = lock_data_dir(&options.data_dir).await?;
+    unused::finish_cluster_change(&data_dir_lock)?;
 
-    let identity_dir = dir.subdir("identity");
+    let identity_dir = data_dir_lock.subdir("identity");
     // A copied directory would act under another machine's identity, so check for a copy before any
-    // peer connection. The check must also precede the stage recorded below: from that stage on,
-    // the supervisor treats the directory as this node's and reports an exit to the peers.
-    let other_nodes = check_not_copied(&options, &dir, &identity_dir).await?;
+    // peer connection. The check must also precede `note_stage` below: after that call, the
+    // supervisor process treats the directory as this node's and reports an exit to the peers.
+    let other_nodes = check_not_copied(&options, &data_dir_lock, &identity_dir).await?;
     flight::note_stage(Stage::HoldsDataDir);
 
     let ResolvedIdentity {
         identity,
         neighbours,
         listener,
-        reached,
+        reachable_at,
         advertised,
-    } = resolve_identity(&options, &dir, &identity_dir).await?;
+    } = resolve_identity(&options, &data_dir_lock, &identity_dir).await?;
     record_worker_identity(&identity);
-    let declaration = declaration(&options, reached, advertised);
+    let declaration = declaration(&options, reachable_at, advertised);
 
     restrict_identity_files(&identity_dir)?;
     let authority = Authority::read(&identity_dir)?;
@@ -107,15 +109,16 @@ pub async fn open(
         generation: 0,
         tag: rng::nonzero_u64().map_err(io_error("asking for randomness"))?,
     };
-    control_files::prepare(&dir, &identity, journal_identity)?;
-    let (memory, marks) = damaged_files::open_memory_and_marks(&dir, &identity)?;
+    control_files::prepare(&data_dir_lock, &identity, journal_identity)?;
+    let (durability_file, marks_file) =
+        damaged_files::open_durability_and_marks_files(&data_dir_lock, &identity)?;
 
     let last_start_ms = identity
         .is_initialized
-        .then(|| marks.read(|marks| marks.last_incarnation));
-    let incarnation_number = incarnation::next_number(&marks);
+        .then(|| marks_file.read(|marks_file| marks_file.last_incarnation));
+    let incarnation_number = incarnation::next_number(&marks_file);
     if identity.is_initialized {
-        incarnation::save_number(&marks, incarnation_number);
+        incarnation::save_number(&marks_file, incarnation_number);
     }
     let incarnation = Incarnation {
         number: incarnation_number,
@@ -123,61 +126,78 @@ pub async fn open(
     };
 
     let (transport, inbox) = start_transport(&identity_dir, &identity, listener, incarnation)?;
-    let lanes = Arc::new(Lanes::new(transport.peers.clone()));
-    let (group, control_report) =
-        open_group(&dir, &identity, journal_identity, &lanes, on_poison()).await?;
-    let opened = StartPositions {
-        start: incarnation_number,
-        data: 0,
-        control: control_report.last_group,
-        has_other_voters: hold_vote_guard(&group, &identity, &memory),
+    let lanes = Arc::new(PeerLanes::new(transport.peers.clone()));
+    let (raft_group, control_report) = open_raft_group(
+        &data_dir_lock,
+        &identity,
+        journal_identity,
+        &lanes,
+        on_poison(),
+    )
+    .await?;
+    let start_positions = StartPositions {
+        incarnation: incarnation_number,
+        data_position: 0,
+        control_position: control_report.last_group,
+        has_other_voters: suspend_voting(&raft_group, &identity, &durability_file),
     };
 
-    require_peer_listener(&options, &transport, &group.state())?;
-    copies::refuse_outdated_copy(identity.node, &other_nodes, &group.state())?;
+    require_peer_listener(&options, &transport, &raft_group.state())?;
+    copies::refuse_outdated_copy(identity.node, &other_nodes, &raft_group.state())?;
 
-    inbox.set_group(group.clone());
+    inbox.set_group(raft_group.clone());
     if let Some(peers) = &transport.peers {
-        register_peers(peers, neighbours, &group.state());
-        drill::begin(peers, identity.node);
+        register_peers(peers, neighbours, &raft_group.state());
+        drill::start_fault_injection(peers, identity.node);
     }
-    drill::kept::begin();
+    // The `drill` calls start fault injection, if an environment variable enables it.
+    drill::kept::spawn_panic_injector();
     log_replay("control", &control_report);
 
-    let owner = Owner {
+    let owner = StoreOwner {
         cluster: identity.cluster,
         node: identity.node,
         is_first_start: !identity.is_initialized,
     };
-    let state = group.state();
-    let open_store =
-        || damaged_files::open_store(&dir, &identity, owner, &state, &memory, &on_poison);
-    control_files::drop_disputed_buckets(&dir, &state, owner, || Ok(open_store()?.0))?;
+    let state = raft_group.state();
+    let open_store = || {
+        damaged_files::open_store(
+            &data_dir_lock,
+            &identity,
+            owner,
+            &state,
+            &durability_file,
+            &on_poison,
+        )
+    };
+    control_files::drop_disputed_buckets(&data_dir_lock, &state, owner, || Ok(open_store()?.0))?;
     let (store, store_report) = open_store()?;
     log_replay("store", &store_report);
-    control_files::refuse_older_state(&dir, &group.state(), &store)?;
+    control_files::refuse_outdated_control_state(&data_dir_lock, &raft_group.state(), &store)?;
 
-    // This writes to the journal's directory, which at the first start must stay empty until the
-    // store has been opened.
-    begin_incarnation(&marks, incarnation_number, &store);
+    // `begin_incarnation` must come after the store is opened: it writes to the journal's
+    // directory, which has to be empty when the first start opens the store.
+    begin_incarnation(&marks_file, incarnation_number, &store);
 
-    // The time of the previous start. A node that has just joined uses 0, because it receives
-    // values that were written before its first start.
-    let previous_start_ms = last_start_ms.or(identity.joined.then_some(0));
-    let clock = WallClock::open(&dir.subdir("journal"), previous_start_ms)
+    // The time of the previous start (an incarnation number is also a timestamp). A node that has
+    // just joined uses 0, because it receives values that were written before its first start.
+    let previous_start_ms = last_start_ms.or(identity.has_joined.then_some(0));
+    let clock = WallClock::open(&data_dir_lock.subdir("journal"), previous_start_ms)
         .map_err(io_error("reading what is known of the clock"))?;
 
-    let context_secret = first::initialize(&group, &identity).await?.context_secret();
+    let context_secret = first::initialize_control_state(&raft_group, &identity)
+        .await?
+        .context_secret();
     confirm_first_start(&identity_dir, &identity)?;
 
     let storage = OpenedStorage {
         store,
-        group,
-        marks,
-        memory,
-        opened: StartPositions {
-            data: store_report.last_group,
-            ..opened
+        raft_group,
+        marks_file,
+        durability_file,
+        start_positions: StartPositions {
+            data_position: store_report.last_group,
+            ..start_positions
         },
         clock,
         context_secret,
@@ -192,7 +212,7 @@ pub async fn open(
     inbox.set_node(node.clone());
     Ok(OpenNode {
         node,
-        dir,
+        data_dir_lock,
         transport,
         declaration,
     })
@@ -219,8 +239,8 @@ async fn check_not_copied(
     copies::probe_other_nodes(&identity, identity_dir, options.join_token.as_ref()).await
 }
 
-/// Writes this node's id and name, and the names of the counted operations, to the buffer from
-/// which crash reports are made.
+/// Writes this node's id and name, and the names of the operations whose counts appear in crash
+/// reports, to the flight recorder: the buffer from which those reports are made.
 fn record_worker_identity(identity: &Identity) {
     let operations = OPERATIONS
         .iter()
@@ -229,7 +249,7 @@ fn record_worker_identity(identity: &Identity) {
     flight::note_identity(&WorkerIdentity {
         node: identity.node.0,
         name: identity.name.clone(),
-        work: operations,
+        operation_names: operations,
     });
 }
 
@@ -246,8 +266,8 @@ fn restrict_identity_files(identity_dir: &Path) -> Result<(), NodeOpenError> {
 struct ResolvedIdentity {
     identity: Identity,
     neighbours: Vec<Neighbour>,
-    listener: Option<Settings>,
-    reached: AdvertisedAddresses,
+    listener: Option<TransportSettings>,
+    reachable_at: AdvertisedAddresses,
     advertised: Vec<String>,
 }
 
@@ -259,25 +279,28 @@ async fn resolve_identity(
 ) -> Result<ResolvedIdentity, NodeOpenError> {
     let stored_identity = identity::read(identity_dir)?;
 
-    // Bind before anything is created or requested, because a port in use is the most common
-    // mistake.
+    // Bind before an identity is created or a join request is sent, because a port in use is the
+    // most common mistake.
     let listener = bind_peer_listener(options, stored_identity.as_ref())?;
-    let reached = reachability(options, listener.as_ref());
-    let advertised = advertised_addresses(&reached);
+    let reachable_at = reachability(options, listener.as_ref());
+    let advertised = advertised_addresses(&reachable_at);
 
     let (identity, neighbours) = match (stored_identity, &options.join_token) {
         (Some(identity), Some(token))
-            if !identity::replacement::is_current_or_former(identity_dir, token.authority)? =>
+            if !identity::replacement::is_current_or_former(
+                identity_dir,
+                token.authority_hash,
+            )? =>
         {
-            unused::join_instead(dir, &identity, token, &applicant(options, &advertised)).await?
+            unused::switch_cluster(dir, &identity, token, &applicant(options, &advertised)).await?
         }
-        // The node was admitted, but exited before the cluster's state arrived. Join again, because
-        // its advertised address may have been wrong.
-        (Some(identity), Some(token)) if identity.joined && !identity.is_initialized => {
+        // The node was admitted, but exited before the cluster's state arrived. The cause may have
+        // been a wrong advertised address, so join again with the current addresses.
+        (Some(identity), Some(token)) if identity.has_joined && !identity.is_initialized => {
             join::join(identity_dir, token, &applicant(options, &advertised)).await?
         }
-        (Some(identity), join) => {
-            if join.is_some() {
+        (Some(identity), join_token) => {
+            if join_token.is_some() {
                 tracing::info!(cluster = %identity.cluster, "this node is in that cluster already; the join token is not used");
             }
             (identity, Vec::new())
@@ -296,13 +319,13 @@ async fn resolve_identity(
         identity,
         neighbours,
         listener,
-        reached,
+        reachable_at,
         advertised,
     })
 }
 
-fn applicant(options: &NodeOptions, advertised: &[String]) -> Applicant {
-    Applicant {
+fn applicant(options: &NodeOptions, advertised: &[String]) -> JoiningMachine {
+    JoiningMachine {
         name: options.name.clone(),
         zone: options
             .zone
@@ -319,14 +342,14 @@ fn applicant(options: &NodeOptions, advertised: &[String]) -> Applicant {
 fn bind_peer_listener(
     options: &NodeOptions,
     stored_identity: Option<&Identity>,
-) -> Result<Option<Settings>, NodeOpenError> {
+) -> Result<Option<TransportSettings>, NodeOpenError> {
     let Some(address) = options.peer_listen else {
         return Ok(None);
     };
 
     let needs_peers =
-        options.join_token.is_some() || stored_identity.is_some_and(|identity| identity.joined);
-    match Settings::bind(address) {
+        options.join_token.is_some() || stored_identity.is_some_and(|identity| identity.has_joined);
+    match TransportSettings::bind(address) {
         Ok(settings) => Ok(Some(settings)),
         Err(source) if needs_peers => Err(NodeOpenError::PeerListen { address, source }),
         Err(source) => {
@@ -342,10 +365,10 @@ fn confirm_first_start(identity_dir: &Path, identity: &Identity) -> Result<(), I
         return Ok(());
     }
 
-    identity::confirm(identity_dir, identity)?;
+    identity::mark_initialized(identity_dir, identity)?;
     join::forget_join_request(identity_dir);
 
-    let message = if identity.joined {
+    let message = if identity.has_joined {
         "this node is one of a cluster now"
     } else {
         "a new cluster of one begins"
@@ -375,8 +398,9 @@ fn require_peer_listener(
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
     };
-    // A configured address may be assigned only some time after a boot. So report that case as
-    // transient, because systemd does not restart the service after a configuration error.
+    // The machine may get the configured address only some time after a boot, so a failed bind is
+    // transient. It must not be reported as a configuration error, after which systemd does not
+    // restart the service.
     Err(NodeOpenError::NoPeerListener {
         why,
         is_transient: options.peer_listen.is_some(),
@@ -386,17 +410,17 @@ fn require_peer_listener(
 /// Collects what this node announces about itself to the cluster.
 fn declaration(
     options: &NodeOptions,
-    reached: AdvertisedAddresses,
+    reachable_at: AdvertisedAddresses,
     addresses: Vec<String>,
-) -> Declaration {
+) -> NodeDeclaration {
     let layout_commit = match options.is_layout_commit_manual {
         Some(true) => Some(LayoutCommit::Manual),
         Some(false) => Some(LayoutCommit::Auto),
         None => None,
     };
 
-    Declaration {
-        reached,
+    NodeDeclaration {
+        advertised: reachable_at,
         addresses,
         zone: options.zone.clone(),
         weight: options.weight,
@@ -406,16 +430,19 @@ fn declaration(
 
 /// Where other nodes reach this node: at the configured `advertise` addresses, or else at the
 /// listener's address. A wildcard listener stands for all addresses of this machine.
-fn reachability(options: &NodeOptions, listener: Option<&Settings>) -> AdvertisedAddresses {
+fn reachability(
+    options: &NodeOptions,
+    listener: Option<&TransportSettings>,
+) -> AdvertisedAddresses {
     let bound_address = listener.and_then(|settings| settings.listener.local_addr().ok());
     let Some(bound_address) = bound_address else {
-        return AdvertisedAddresses::At(Vec::new());
+        return AdvertisedAddresses::Fixed(Vec::new());
     };
 
-    if !options.advertise.is_empty() {
-        return AdvertisedAddresses::At(
+    if !options.advertised_addresses.is_empty() {
+        return AdvertisedAddresses::Fixed(
             options
-                .advertise
+                .advertised_addresses
                 .iter()
                 .map(|name| with_port(name, bound_address.port()))
                 .collect(),
@@ -423,34 +450,37 @@ fn reachability(options: &NodeOptions, listener: Option<&Settings>) -> Advertise
     }
 
     if bound_address.ip().is_unspecified() {
-        AdvertisedAddresses::Anywhere {
+        AdvertisedAddresses::AllInterfaces {
             port: bound_address.port(),
         }
     } else {
-        AdvertisedAddresses::At(vec![bound_address.to_string()])
+        AdvertisedAddresses::Fixed(vec![bound_address.to_string()])
     }
 }
 
 /// The addresses that this node gives to its peers.
-fn advertised_addresses(reached: &AdvertisedAddresses) -> Vec<String> {
-    match reached {
+fn advertised_addresses(reachable_at: &AdvertisedAddresses) -> Vec<String> {
+    match reachable_at {
         // The network may come up later. Until then only nodes on this machine can reach this node.
-        AdvertisedAddresses::Anywhere { port } if reached.addresses(&[]).is_empty() => {
+        AdvertisedAddresses::AllInterfaces { port } if reachable_at.addresses(&[]).is_empty() => {
             vec![format!("127.0.0.1:{port}")]
         }
-        AdvertisedAddresses::Anywhere { .. } | AdvertisedAddresses::At(_) => reached.addresses(&[]),
+        AdvertisedAddresses::AllInterfaces { .. } | AdvertisedAddresses::Fixed(_) => {
+            reachable_at.addresses(&[])
+        }
     }
 }
 
-/// Saves the incarnation number, and restores the purge floors (the watermarks of tombstone
-/// purging) before any merge can resurrect purged data.
+/// Saves the incarnation number, which identifies this run of the node. Also restores the purge
+/// floors (the watermarks up to which tombstones were purged) from the marks file, before a
+/// replicated write can resurrect deleted data.
 fn begin_incarnation(marks: &MarksFile, incarnation_number: u64, store: &DiskStore) {
     incarnation::save_number(marks, incarnation_number);
     marks.read(|marks| {
         for (partition, floor) in &marks.purge_floors {
-            store.raise_floor(*partition, *floor);
+            store.raise_purge_floor(*partition, *floor);
         }
-        for (partition, purged_timestamp) in &marks.highest_purged {
+        for (partition, purged_timestamp) in &marks.highest_purged_timestamps {
             store.raise_highest_purged(*partition, Some(*purged_timestamp));
         }
     });
@@ -460,7 +490,7 @@ fn begin_incarnation(marks: &MarksFile, incarnation_number: u64, store: &DiskSto
 fn start_transport(
     identity_dir: &Path,
     identity: &Identity,
-    listener: Option<Settings>,
+    listener: Option<TransportSettings>,
     incarnation: Incarnation,
 ) -> Result<(GossipTransport, Arc<NodeInbox>), NodeOpenError> {
     let (inbox, gossip) = NodeInbox::new();
@@ -475,7 +505,7 @@ fn start_transport(
         ));
     };
 
-    let PeerFiles {
+    let PeerCredentials {
         authority,
         certificate,
         key,
@@ -488,14 +518,14 @@ fn start_transport(
         key,
     };
 
-    let receiver = Arc::clone(&inbox) as Arc<dyn Inbox>;
+    let dyn_inbox = Arc::clone(&inbox) as Arc<dyn Inbox>;
     let start_result = Peers::start(
-        Settings {
+        TransportSettings {
             incarnation: Some(incarnation),
             ..listener
         },
         &peer_identity,
-        receiver,
+        dyn_inbox,
     );
     let peers = start_result.map_err(|source| NodeOpenError::Io {
         doing: "listening to other nodes",
@@ -511,46 +541,46 @@ fn start_transport(
     ))
 }
 
-/// Opens the control group, or creates its journal at the first start.
-async fn open_group(
+/// Opens the Raft group, or creates its journal at the first start.
+async fn open_raft_group(
     dir: &DataDir,
     identity: &Identity,
     journal_identity: recovery::JournalIdentity,
-    lanes: &Arc<Lanes>,
+    lanes: &Arc<PeerLanes>,
     on_poison: OnPoison,
-) -> Result<(Group, Report), NodeOpenError> {
-    let start_mode = match (identity.is_initialized, identity.joined) {
+) -> Result<(Group, RecoveryReport), NodeOpenError> {
+    let start_mode = match (identity.is_initialized, identity.has_joined) {
         (true, _) => group::StartMode::Existing,
         (false, false) => group::StartMode::Bootstrap(journal_identity),
         (false, true) => group::StartMode::Join(journal_identity),
     };
 
-    let lane = Arc::clone(lanes) as Arc<dyn RaftLane>;
+    let raft_lane = Arc::clone(lanes) as Arc<dyn RaftLane>;
     let open_result = Group::open(
         &dir.subdir("control"),
         identity.node,
         start_mode,
-        lane,
+        raft_lane,
         on_poison,
     )
     .await;
-    let (group, report) = open_result.map_err(NodeOpenError::Control)?;
+    let (group, report) = open_result.map_err(NodeOpenError::ControlJournal)?;
 
-    group.keep_copy(&dir.subdir("control"), identity.cluster);
+    group.maintain_state_copy(&dir.subdir("control"), identity.cluster);
     let identity_dir = dir.subdir("identity");
-    group.format_level_hook().set(Box::new(move |format| {
-        identity::record_format_level(&identity_dir, format).map_err(std::io::Error::other)
+    group.format_level_hook().set(Box::new(move |format_level| {
+        identity::record_format_level(&identity_dir, format_level).map_err(std::io::Error::other)
     }));
     Ok((group, report))
 }
 
-/// Keeps a voter from voting until `cluster::durability` has confirmed that the node has lost no
-/// earlier vote or log entry. Call this function before the group handles messages. Returns whether
-/// there are other voters.
-fn hold_vote_guard(group: &Group, identity: &Identity, memory: &DurabilityFile) -> bool {
+/// Keeps this node from voting in Raft elections until `cluster::durability` has confirmed that it
+/// has lost no earlier vote or log entry. Call this function before the Raft group handles
+/// messages. Returns whether there are other voters.
+fn suspend_voting(group: &Group, identity: &Identity, durability_file: &DurabilityFile) -> bool {
     let has_other_voters = identity.is_initialized && group.has_other_voters();
     if has_other_voters {
-        let has_lost_vote_state = memory.read(|memory| memory.has_lost_raft_state);
+        let has_lost_vote_state = durability_file.read(|state| state.has_lost_raft_state);
         group.set_vote_guard(if has_lost_vote_state {
             VoteGuard::CollectingTerms
         } else {
@@ -588,7 +618,7 @@ async fn lock_data_dir(path: &Path) -> Result<DataDir, DataDirError> {
 }
 
 /// Refuses to create a new node in a directory that holds data but has lost its identity file,
-/// because a first start would recreate the index.
+/// because a first start would replace the existing storage index with an empty one.
 fn check_has_no_data(dir: &DataDir) -> Result<(), IdentityError> {
     let path = dir.subdir("identity").join("node.json");
     for name in ["journal", "control", "index"] {
@@ -608,13 +638,13 @@ fn check_has_no_data(dir: &DataDir) -> Result<(), IdentityError> {
 }
 
 /// Logs what the replay of a journal has read, cut off and repaired.
-fn log_replay(journal: &'static str, report: &Report) {
-    if let Some(cut) = &report.truncated {
+fn log_replay(journal: &'static str, report: &RecoveryReport) {
+    if let Some(truncation) = &report.truncated_group {
         tracing::warn!(
             journal,
-            group = cut.group,
-            bytes = cut.bytes,
-            records = cut.records,
+            group = truncation.group,
+            bytes = truncation.bytes,
+            records = truncation.record_count,
             "an unfinished last write was cut off; it was never acked"
         );
     }
@@ -623,8 +653,8 @@ fn log_replay(journal: &'static str, report: &Report) {
     }
     tracing::info!(
         journal,
-        groups = report.groups,
-        records = report.records,
+        groups = report.replayed_groups,
+        records = report.replayed_records,
         "journal replayed"
     );
 }

@@ -18,7 +18,7 @@ pub struct NodeOptions {
     /// The address on which the node listens for other nodes. With `None`, it does not listen.
     pub peer_listen: Option<SocketAddr>,
     /// The addresses at which other nodes reach this node, if they differ from `peer_listen`.
-    pub advertise: Vec<String>,
+    pub advertised_addresses: Vec<String>,
     /// The node's zone (failure domain). `None` keeps the zone that the cluster has recorded.
     pub zone: Option<String>,
     /// The node's relative share of the data. `None` keeps the recorded weight.
@@ -28,7 +28,7 @@ pub struct NodeOptions {
     pub is_layout_commit_manual: Option<bool>,
     /// The rest of the machine's own configuration.
     pub config: Config,
-    /// The token of a cluster to join. If the node is in that cluster already, the token serves
-    /// only to detect a copied directory.
+    /// The token of a cluster to join. If the node is already a member, it only contacts the
+    /// addresses in the token, to detect that its data directory was cloned from a running node.
     pub join_token: Option<JoinToken>,
 }

@@ -1,15 +1,16 @@
-//! Compares the digests of control state that nodes report. A node that is a few commands behind is
-//! merely lagging. Two nodes with different state after the same commands have diverged, which must
-//! never happen.
+//! Checks that all nodes agree on the control state: the cluster's metadata, which Raft replicates
+//! as a log of commands. Each node reports digests (hashes) of its state. A node that is a few
+//! commands behind is merely lagging. Two nodes with different state after the same commands have
+//! diverged, which must never happen.
 //!
-//! Digests are comparable only within one release and at one log index. Stored values are not
-//! compared here but by anti-entropy, because nodes own different partitions.
+//! Digests are comparable only within one release and at one log index. Stored values cannot be
+//! compared in this way, because nodes own different partitions. Anti-entropy compares those.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::checksum;
-use ringfort_proto::cluster::member::message::Digests;
+use ringfort_proto::cluster::member::message::StateDigests;
 
 /// How a node compares with the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -34,8 +35,9 @@ impl AgreementVerdict {
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "StatePart")]
 pub enum Part {
-    /// The control state differs, so the histories have diverged.
+    /// The cluster's metadata differs, so the nodes' Raft logs have diverged.
     Control,
+    /// The assignment of partitions to nodes differs.
     Layout,
     /// The nodes disagree on which members are up. This is transient, unless the network connects
     /// only some pairs of nodes.
@@ -51,14 +53,14 @@ impl Part {
 
 /// What a node reports about its own state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NodeClaim<'a> {
+pub struct NodeStateReport<'a> {
     /// The node's release. Another release may store the same state in another form.
     pub release: &'a str,
     /// The index of the last control command that the node has applied.
-    pub applied: u64,
-    /// The digests of the node's state. They may have been computed at a slightly lower index than
-    /// `applied`.
-    pub digests: Digests,
+    pub applied_index: u64,
+    /// The digests of the node's state. They may have been computed a few commands before the last
+    /// applied command.
+    pub digests: StateDigests,
 }
 
 /// The result of comparing one node with the others.
@@ -67,53 +69,56 @@ pub struct Comparison {
     pub verdict: AgreementVerdict,
     pub differs_in: Vec<Part>,
     /// The number of commands that another node has applied and this node has not.
-    pub behind: u64,
+    pub commands_behind: u64,
 }
 
 /// Hashes `value`, which must serialize to the same bytes on every node.
 pub fn digest(value: &impl Serialize) -> u64 {
     let bytes = postcard::to_vec(value).unwrap_or_else(|error| {
-        // Only a type that postcard cannot represent fails here, and any test would find that bug.
+        // Serialization fails only for a type that postcard cannot represent. Such a type would
+        // fail in every test, so it cannot reach a release.
         unreachable!("what is digested must be representable: {error}")
     });
     checksum::sha256_u64(&[&bytes])
 }
 
-/// Compares each node with the others. An element of `claims` is `None` if the node has not
+/// Compares each node with the others. An element of `reports` is `None` if the node has not
 /// reported recently.
-pub fn classify(claims: &[Option<NodeClaim<'_>>]) -> Vec<Comparison> {
-    let applied_max = claims
+pub fn compare_nodes(reports: &[Option<NodeStateReport<'_>>]) -> Vec<Comparison> {
+    let highest_applied_index = reports
         .iter()
         .flatten()
-        .map(|claim| claim.applied)
+        .map(|report| report.applied_index)
         .max()
         .unwrap_or(0);
 
-    claims
+    reports
         .iter()
-        .map(|claim| match claim {
+        .map(|report| match report {
             None => Comparison {
                 verdict: AgreementVerdict::Silent,
                 differs_in: Vec::new(),
-                behind: 0,
+                commands_behind: 0,
             },
-            Some(claim) => {
-                compare_with_peers(claim, claims, applied_max.saturating_sub(claim.applied))
-            }
+            Some(report) => compare_with_peers(
+                report,
+                reports,
+                highest_applied_index.saturating_sub(report.applied_index),
+            ),
         })
         .collect()
 }
 
 fn compare_with_peers(
-    claim: &NodeClaim<'_>,
-    claims: &[Option<NodeClaim<'_>>],
-    behind: u64,
+    report: &NodeStateReport<'_>,
+    reports: &[Option<NodeStateReport<'_>>],
+    commands_behind: u64,
 ) -> Comparison {
     let is_different = |part: Part| match part {
-        Part::Control => lacks_majority(claim, claims, |digests| digests.control),
-        Part::Layout => lacks_majority(claim, claims, |digests| digests.layout),
-        Part::Members => lacks_majority(claim, claims, |digests| digests.members),
-        Part::Data => claim.digests.differing > 0,
+        Part::Control => lacks_majority(report, reports, |digests| digests.control),
+        Part::Layout => lacks_majority(report, reports, |digests| digests.layout),
+        Part::Members => lacks_majority(report, reports, |digests| digests.members),
+        Part::Data => report.digests.differing_copies > 0,
     };
     let differs_in: Vec<Part> = Part::ALL
         .into_iter()
@@ -123,7 +128,7 @@ fn compare_with_peers(
     let has_diverged = differs_in
         .iter()
         .any(|part| matches!(part, Part::Control | Part::Layout));
-    let verdict = match (has_diverged, behind, differs_in.is_empty()) {
+    let verdict = match (has_diverged, commands_behind, differs_in.is_empty()) {
         (true, ..) => AgreementVerdict::Differs,
         (false, 1.., _) => AgreementVerdict::Behind,
         (false, 0, false) => AgreementVerdict::Differs,
@@ -132,53 +137,54 @@ fn compare_with_peers(
     Comparison {
         verdict,
         differs_in,
-        behind,
+        commands_behind,
     }
 }
 
-/// Whether at most half of the comparable nodes share the digest of `claim`. If there are only two
-/// nodes and they differ, both lack a majority.
+/// Whether at most half of the comparable nodes (those with the same release and log index) share
+/// the digest of `report`. If there are only two nodes and they differ, both lack a majority.
 fn lacks_majority(
-    claim: &NodeClaim<'_>,
-    claims: &[Option<NodeClaim<'_>>],
-    select_digest: impl Fn(&Digests) -> u64,
+    report: &NodeStateReport<'_>,
+    reports: &[Option<NodeStateReport<'_>>],
+    select_digest: impl Fn(&StateDigests) -> u64,
 ) -> bool {
-    let is_comparable = |other: &&NodeClaim<'_>| {
-        other.release == claim.release && other.digests.applied == claim.digests.applied
+    let is_comparable = |other: &&NodeStateReport<'_>| {
+        other.release == report.release
+            && other.digests.applied_index == report.digests.applied_index
     };
-    let peers = claims.iter().flatten().filter(is_comparable);
+    let peers = reports.iter().flatten().filter(is_comparable);
 
     let mut agreeing_count = 0;
     let mut compared_count = 0;
     for other in peers {
         compared_count += 1;
         agreeing_count +=
-            usize::from(select_digest(&other.digests) == select_digest(&claim.digests));
+            usize::from(select_digest(&other.digests) == select_digest(&report.digests));
     }
     agreeing_count < compared_count && agreeing_count * 2 <= compared_count
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{AgreementVerdict, NodeClaim, Part, classify, digest};
-    use ringfort_proto::cluster::member::message::Digests;
+    use super::{AgreementVerdict, NodeStateReport, Part, compare_nodes, digest};
+    use ringfort_proto::cluster::member::message::StateDigests;
 
-    fn claim(applied: u64, control: u64) -> NodeClaim<'static> {
-        let digests = Digests {
-            applied,
-            control,
-            layout: control,
-            ..Digests::default()
+    fn report(applied_index: u64, control_digest: u64) -> NodeStateReport<'static> {
+        let digests = StateDigests {
+            applied_index,
+            control: control_digest,
+            layout: control_digest,
+            ..StateDigests::default()
         };
-        NodeClaim {
+        NodeStateReport {
             release: "1.1.0",
-            applied,
+            applied_index,
             digests,
         }
     }
 
-    fn verdicts(claims: &[Option<NodeClaim<'_>>]) -> Vec<AgreementVerdict> {
-        classify(claims)
+    fn verdicts(reports: &[Option<NodeStateReport<'_>>]) -> Vec<AgreementVerdict> {
+        compare_nodes(reports)
             .into_iter()
             .map(|comparison| comparison.verdict)
             .collect()
@@ -187,20 +193,21 @@ mod tests {
     #[test]
     fn nodes_with_equal_digests_at_the_same_index_agree() {
         assert_eq!(
-            verdicts(&[Some(claim(7, 1)), Some(claim(7, 1)), Some(claim(7, 1))]),
+            verdicts(&[Some(report(7, 1)), Some(report(7, 1)), Some(report(7, 1))]),
             [AgreementVerdict::Same; 3]
         );
         assert_eq!(
-            verdicts(&[Some(claim(7, 1))]),
+            verdicts(&[Some(report(7, 1))]),
             [AgreementVerdict::Same],
             "alone"
         );
-        assert!(classify(&[]).is_empty());
+        assert!(compare_nodes(&[]).is_empty());
     }
 
     #[test]
     fn a_node_with_another_digest_at_the_same_index_differs() {
-        let comparisons = classify(&[Some(claim(7, 1)), Some(claim(7, 2)), Some(claim(7, 1))]);
+        let comparisons =
+            compare_nodes(&[Some(report(7, 1)), Some(report(7, 2)), Some(report(7, 1))]);
         let differs_in: Vec<_> = comparisons
             .iter()
             .map(|comparison| comparison.differs_in.as_slice())
@@ -212,7 +219,7 @@ mod tests {
         );
         assert_eq!(comparisons[1].verdict, AgreementVerdict::Differs);
         assert_eq!(
-            verdicts(&[Some(claim(7, 1)), Some(claim(7, 2))]),
+            verdicts(&[Some(report(7, 1)), Some(report(7, 2))]),
             [AgreementVerdict::Differs; 2],
             "nobody knows which is right"
         );
@@ -220,22 +227,22 @@ mod tests {
 
     #[test]
     fn a_node_at_a_lower_index_is_behind_and_not_compared() {
-        let comparisons = classify(&[Some(claim(7, 1)), Some(claim(4, 2)), None]);
+        let comparisons = compare_nodes(&[Some(report(7, 1)), Some(report(4, 2)), None]);
         assert_eq!(
             comparisons
                 .iter()
-                .map(|comparison| comparison.behind)
+                .map(|comparison| comparison.commands_behind)
                 .collect::<Vec<_>>(),
             [0, 3, 0]
         );
         assert_eq!(comparisons[1].verdict, AgreementVerdict::Behind);
         // This node has applied command 7, but its digests are still those of command 4.
-        let with_stale_digests = NodeClaim {
-            applied: 7,
-            ..claim(4, 2)
+        let with_stale_digests = NodeStateReport {
+            applied_index: 7,
+            ..report(4, 2)
         };
         assert_eq!(
-            verdicts(&[Some(claim(7, 1)), Some(with_stale_digests)]),
+            verdicts(&[Some(report(7, 1)), Some(with_stale_digests)]),
             [AgreementVerdict::Same; 2]
         );
     }
@@ -243,39 +250,43 @@ mod tests {
     #[test]
     fn a_node_without_a_recent_report_is_silent() {
         assert_eq!(
-            verdicts(&[Some(claim(7, 1)), None]),
+            verdicts(&[Some(report(7, 1)), None]),
             [AgreementVerdict::Same, AgreementVerdict::Silent]
         );
     }
 
     #[test]
     fn digests_of_different_releases_are_not_compared() {
-        let newer_release = NodeClaim {
+        let newer_release = NodeStateReport {
             release: "1.2.0",
-            ..claim(7, 2)
+            ..report(7, 2)
         };
         assert_eq!(
-            verdicts(&[Some(claim(7, 1)), Some(newer_release)]),
+            verdicts(&[Some(report(7, 1)), Some(newer_release)]),
             [AgreementVerdict::Same; 2]
         );
     }
 
     #[test]
     fn differences_in_members_and_in_data_are_reported_separately() {
-        let mut first_claim = claim(7, 1);
-        let mut second_claim = claim(7, 1);
-        (first_claim.digests.members, second_claim.digests.differing) = (9, 1);
-        let comparisons = classify(&[Some(claim(7, 1)), Some(first_claim), Some(second_claim)]);
+        let mut first_report = report(7, 1);
+        let mut second_report = report(7, 1);
+        (
+            first_report.digests.members,
+            second_report.digests.differing_copies,
+        ) = (9, 1);
+        let comparisons =
+            compare_nodes(&[Some(report(7, 1)), Some(first_report), Some(second_report)]);
         assert_eq!(
             [&comparisons[1].differs_in[..], &comparisons[2].differs_in],
             [&[Part::Members][..], &[Part::Data]]
         );
         assert_eq!(comparisons[0].verdict, AgreementVerdict::Same);
         // Stored data is not compared, because the nodes own different partitions.
-        (first_claim, second_claim) = (claim(7, 1), claim(7, 1));
-        (first_claim.digests.data, second_claim.digests.data) = (Some(1), Some(2));
+        (first_report, second_report) = (report(7, 1), report(7, 1));
+        (first_report.digests.data, second_report.digests.data) = (Some(1), Some(2));
         assert_eq!(
-            verdicts(&[Some(first_claim), Some(second_claim)]),
+            verdicts(&[Some(first_report), Some(second_report)]),
             [AgreementVerdict::Same; 2]
         );
     }

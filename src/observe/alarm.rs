@@ -13,7 +13,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 use ringfort_base::{schema, sort, time};
-use ringfort_proto::alarm_code::{CODES, Code, Severity};
+use ringfort_proto::alarm_code::{ALL_CODES, Code, Severity};
 use ringfort_proto::diagnostics::facts::{self, AlarmFacts};
 use ringfort_proto::resource::{self, Resource};
 
@@ -22,9 +22,11 @@ pub mod remedy;
 #[cfg(test)]
 mod tests;
 
-/// The most resources that one alarm lists. Every timeline entry about the alarm repeats the list.
+/// The most resources (such as buckets) that one alarm lists. The list is short, because every
+/// entry about the alarm in the event history repeats it.
 const RESOURCES_MAX: usize = 12;
 
+/// What an alarm is about.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
@@ -32,7 +34,7 @@ pub enum Subject {
     Cluster,
     Node(NodeId),
     Partition(PartitionId),
-    /// An alarm that the app defines, identified by a hash of the alarm's name.
+    /// An alarm that the deployed app defines, identified by a hash of the alarm's name.
     App(u32),
 }
 
@@ -51,14 +53,14 @@ impl fmt::Display for Subject {
             Self::Cluster => f.write_str("cluster"),
             Self::Node(node) => write!(f, "node {node}"),
             Self::Partition(partition) => write!(f, "partition {partition}"),
-            Self::App(alarm) => write!(f, "app {alarm:08x}"),
+            Self::App(name_hash) => write!(f, "app {name_hash:08x}"),
         }
     }
 }
 
 /// Identifies an alarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key {
+pub struct AlarmKey {
     pub code: Code,
     pub subject: Subject,
 }
@@ -66,13 +68,15 @@ pub struct Key {
 /// A problem that one check found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    pub key: Key,
+    pub key: AlarmKey,
+    /// What is wrong, as text for the operator.
     pub cause: String,
-    /// What to do, in one sentence.
+    /// The advice for the operator, in one sentence.
     pub to_do: String,
     /// How long the finding must last to become an alarm. If the alarm code has a longer delay,
     /// that delay applies instead.
     pub raise_delay_ms: u64,
+    /// Structured details, such as the affected resources.
     pub facts: AlarmFacts,
 }
 
@@ -81,7 +85,7 @@ impl Finding {
         let app_resource =
             matches!(code, Code::AppFailing | Code::AppBehind).then_some(Resource::APP);
         Self {
-            key: Key { code, subject },
+            key: AlarmKey { code, subject },
             facts: AlarmFacts::from_cause(&cause),
             cause,
             to_do: to_do.into(),
@@ -122,7 +126,7 @@ pub struct Alarm {
     /// The full text: `cause` followed by `to_do`.
     pub text: String,
     pub cause: String,
-    /// What to do, in one sentence.
+    /// The advice for the operator, in one sentence.
     pub to_do: String,
     pub subject: Subject,
     pub node: Option<NodeId>,
@@ -139,15 +143,17 @@ pub struct Alarm {
     pub facts: AlarmFacts,
 }
 
-/// An active alarm. Alarm codes are strings, because a newer release may add codes.
+/// An active alarm, as the API returns it. Alarm codes are strings, because a newer release may add
+/// codes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Alarm")]
 pub struct AlarmDocument {
-    #[schemars(extend("enum" = CODES.iter().map(|code| code.name()).collect::<Vec<_>>()))]
+    #[schemars(extend("enum" = ALL_CODES.iter().map(|code| code.name()).collect::<Vec<_>>()))]
     pub code: String,
     pub severity: Severity,
     pub text: String,
     pub cause: String,
+    /// The advice for the operator.
     pub to_do: String,
     pub subject: String,
     pub node: Option<NodeId>,
@@ -203,8 +209,8 @@ impl From<&Alarm> for AlarmDocument {
 
 /// The recent findings and their alarms.
 #[derive(Debug, Clone, Default)]
-pub struct Board {
-    entries: BTreeMap<Key, BoardEntry>,
+pub struct AlarmBoard {
+    entries: BTreeMap<AlarmKey, BoardEntry>,
 }
 
 #[derive(Debug, Clone)]
@@ -214,7 +220,7 @@ struct BoardEntry {
     first_found_ms: u64,
     /// When the problem was last found, on the monotonic clock.
     last_found_ms: u64,
-    /// The wall time of the first finding, set once the alarm is raised.
+    /// When the problem was first found, on the wall clock. `None` until the alarm is raised.
     raised_since_ms: Option<u64>,
 }
 
@@ -225,7 +231,7 @@ pub struct Moment {
     pub wall_ms: u64,
 }
 
-impl Board {
+impl AlarmBoard {
     /// Raises and clears alarms according to the current findings. A second call at the same moment
     /// changes nothing.
     pub fn update(&mut self, findings: Vec<Finding>, now: Moment) {
@@ -257,8 +263,8 @@ impl Board {
 
         self.entries.retain(|key, entry| {
             let absent_ms = steady_ms.saturating_sub(entry.last_found_ms);
-            // A finding that is not an alarm yet is dropped as soon as a check misses it, so its
-            // delay starts over.
+            // A finding that is not an alarm yet is dropped as soon as one check no longer reports
+            // it, so its delay starts over.
             absent_ms == 0
                 || (entry.raised_since_ms.is_some() && absent_ms < key.code.delays().clear_ms)
         });
@@ -287,7 +293,7 @@ impl Alarm {
     /// Creates an alarm that is not yet linked to its cause. `since_ms` is wall time.
     pub fn new(finding: Finding, since_ms: u64) -> Self {
         let Finding {
-            key: Key { code, subject },
+            key: AlarmKey { code, subject },
             cause,
             to_do,
             facts,
@@ -310,8 +316,8 @@ impl Alarm {
         }
     }
 
-    pub fn key(&self) -> Key {
-        Key {
+    pub fn key(&self) -> AlarmKey {
+        AlarmKey {
             code: self.code,
             subject: self.subject,
         }
@@ -319,12 +325,13 @@ impl Alarm {
 
     /// Like [`Self::key`], but an alarm that several nodes raise for one cause gets the same key on
     /// all of them, so that only one SNMP trap is sent.
-    pub fn key_of_cause(&self) -> Key {
-        let is_merged = self.code.is_shared() && self.node.is_some() && self.follows_from.is_none();
+    pub fn deduplication_key(&self) -> AlarmKey {
+        let is_merged =
+            self.code.has_common_cause() && self.node.is_some() && self.follows_from.is_none();
 
         if is_merged {
             // No node has the id 0, so this key cannot collide with that of a real node.
-            Key {
+            AlarmKey {
                 code: self.code,
                 subject: Subject::Node(NodeId(0)),
             }
@@ -335,13 +342,14 @@ impl Alarm {
 
     /// Whether both alarms have the same cause, and should be shown as one.
     pub fn has_same_cause_as(&self, other: &Self) -> bool {
-        self.key_of_cause() == other.key_of_cause()
+        self.deduplication_key() == other.deduplication_key()
             && (self.lacks_details()
                 || other.lacks_details()
                 || is_same_cause(self.code, &self.facts, &other.facts))
     }
 
-    /// Whether only the alarm's code is known, because the alarm arrived by gossip.
+    /// Whether the alarm lacks details, as one that arrived by gossip does: gossip carries only the
+    /// alarm's code.
     fn lacks_details(&self) -> bool {
         self.facts.digest.is_none()
     }
@@ -352,15 +360,15 @@ impl Alarm {
     }
 
     /// The alarm among `active_alarms` that caused this one.
-    fn parent(&self, active_alarms: &[Self]) -> Option<Key> {
+    fn parent(&self, active_alarms: &[Self]) -> Option<AlarmKey> {
         let has_matching_subject = |other: &&Self| match (self.subject, other.subject) {
             (Subject::Node(own_node), Subject::Node(other_node)) => own_node == other_node,
             (Subject::Cluster | Subject::Partition(_) | Subject::App(_), _) => true,
             (Subject::Node(_), Subject::Cluster | Subject::Partition(_) | Subject::App(_)) => true,
         };
 
-        let causes = self.code.follows_from();
-        causes
+        let possible_causes = self.code.possible_causes();
+        possible_causes
             .iter()
             .find_map(|cause| {
                 active_alarms
@@ -373,7 +381,7 @@ impl Alarm {
 }
 
 /// Whether two nodes that raised an alarm with `code` did so for the same cause.
-pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
+pub fn is_same_cause(code: Code, facts: &AlarmFacts, other_facts: &AlarmFacts) -> bool {
     // These alarms have no resource (such as a sink or a bucket) to compare, so compare the digests
     // of their `cause` texts.
     if matches!(
@@ -384,10 +392,10 @@ pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
             | Code::SyslogFailing
             | Code::SignOnFailing
     ) {
-        return one.digest == other.digest;
+        return facts.digest == other_facts.digest;
     }
-    resource::contains_all(&one.resources, &other.resources)
-        || resource::contains_all(&other.resources, &one.resources)
+    resource::contains_all(&facts.resources, &other_facts.resources)
+        || resource::contains_all(&other_facts.resources, &facts.resources)
 }
 
 /// Merges the alarms that several nodes raise for one cause, and keeps the most detailed text.
@@ -415,8 +423,9 @@ pub fn merge_shared(alarms: Vec<Alarm>) -> Vec<Alarm> {
     merged
 }
 
-/// Splits the result of [`group_by_root_cause`] into groups, each with a root cause and its consequences.
-pub fn groups(alarms: &[Alarm]) -> Vec<&[Alarm]> {
+/// Splits the result of [`group_by_root_cause`] into groups, each with one root cause and its
+/// consequences.
+pub fn split_into_groups(alarms: &[Alarm]) -> Vec<&[Alarm]> {
     alarms
         .chunk_by(|_, next| next.follows_from.is_some())
         .collect()
@@ -426,21 +435,21 @@ pub fn groups(alarms: &[Alarm]) -> Vec<&[Alarm]> {
 /// their root cause. Each such group ranks by its worst severity.
 pub fn group_by_root_cause(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
     sort::by_key(&mut alarms, Alarm::key);
-    let parents: BTreeMap<Key, Key> = alarms
+    let parents: BTreeMap<AlarmKey, AlarmKey> = alarms
         .iter()
         .filter_map(|alarm| Some((alarm.key(), alarm.parent(&alarms)?)))
         .collect();
-    let root_of = |key: Key| {
+    let root_of = |key: AlarmKey| {
         // The cause relation has no cycle, so no chain is longer than the number of codes.
-        (0..CODES.len()).fold(key, |ancestor, _| {
+        (0..ALL_CODES.len()).fold(key, |ancestor, _| {
             parents.get(&ancestor).copied().unwrap_or(ancestor)
         })
     };
 
     // Find the worst severity and the size of each group.
-    let mut by_root: BTreeMap<Key, (Severity, usize)> = BTreeMap::new();
+    let mut groups_by_root: BTreeMap<AlarmKey, (Severity, usize)> = BTreeMap::new();
     for alarm in &alarms {
-        let (severity, group_size) = by_root
+        let (severity, group_size) = groups_by_root
             .entry(root_of(alarm.key()))
             .or_insert((alarm.severity, 0));
         *severity = (*severity).min(alarm.severity);
@@ -449,7 +458,7 @@ pub fn group_by_root_cause(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
 
     for alarm in &mut alarms {
         alarm.follows_from = parents.get(&alarm.key()).map(|parent| parent.code);
-        let group_size = by_root
+        let group_size = groups_by_root
             .get(&alarm.key())
             .map_or(0, |(_, group_size)| *group_size);
         alarm.consequence_count = group_size.saturating_sub(1);
@@ -457,7 +466,7 @@ pub fn group_by_root_cause(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
 
     sort::by_key(&mut alarms, |alarm| {
         let root = root_of(alarm.key());
-        let severity = by_root
+        let severity = groups_by_root
             .get(&root)
             .map_or(alarm.severity, |(severity, _)| *severity);
         (severity, root, root != alarm.key(), alarm.key())

@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 
 /// Availability is measured over the last 30 days.
 pub const WINDOW_MS: u64 = 30 * 86_400_000;
-/// The maximum number of spans in one machine's record. A full record takes about 200 KiB. With
-/// more changes than this in 30 days, the record covers less time.
+/// The maximum number of spans in one machine's record. A full record takes about 200 KiB. If the
+/// availability changes more often than this in 30 days, the oldest spans are dropped.
 const SPANS_MAX: usize = 2000;
-/// A machine checks each second, so a machine whose last check is older than this has stopped.
+/// A running machine checks the availability every second, so a machine whose last check is older
+/// than this has stopped.
 const CHECK_AGE_MS_MAX: u64 = 2000;
 const UNOBSERVED_CAUSE: &str =
     "no machine was running, or none that answers now has a record of this time";
@@ -50,7 +51,8 @@ pub struct Summary {
 }
 
 impl AvailabilityRecord {
-    /// Records the result of a check. Returns whether it begins a new span.
+    /// Records the result of an availability check. `cause` is why some data was unavailable, or
+    /// `None` if all was available. Returns whether the result begins a new span.
     pub fn observe(
         &mut self,
         now_ms: u64,
@@ -59,12 +61,12 @@ impl AvailabilityRecord {
     ) -> bool {
         // Extend the last span if the machine kept running, so that a forward jump of the clock
         // leaves no gap.
-        if let Some(last) = self.spans.last_mut()
+        if let Some(last_span) = self.spans.last_mut()
             && since_last_check == SinceLastCheck::Running
-            && last.from_ms <= now_ms
+            && last_span.from_ms <= now_ms
         {
-            last.to_ms = now_ms;
-            if last.cause == cause {
+            last_span.to_ms = now_ms;
+            if last_span.cause == cause {
                 return false;
             }
         }
@@ -84,7 +86,7 @@ impl AvailabilityRecord {
 impl Summary {
     /// Summarizes the last 30 days, or the time since a machine first saw the cluster up if that is
     /// shorter.
-    pub fn of(records: &[AvailabilityRecord], now_ms: u64) -> Self {
+    pub fn from_records(records: &[AvailabilityRecord], now_ms: u64) -> Self {
         let mut spans: Vec<&Span> = records
             .iter()
             .flat_map(|record| &record.spans)
@@ -93,18 +95,19 @@ impl Summary {
         sort::by_key(&mut spans, |span| span.from_ms);
         let up_spans = || spans.iter().filter(|span| span.cause.is_none());
 
-        // End the summary at a time that all running machines have checked, because the next check
-        // of any of them may show that the cluster was up afterwards.
+        // End the summary at the earliest of the running machines' last checks. Any later time
+        // might wrongly count as down, because a machine's next check can still show that the
+        // cluster was up.
         let latest_ms = spans
             .iter()
             .map(|span| span.to_ms)
             .max()
             .unwrap_or(now_ms)
             .min(now_ms);
-        let last_checks = records
+        let last_check_times = records
             .iter()
             .filter_map(|record| Some(record.spans.last()?.to_ms));
-        let to_ms = last_checks
+        let to_ms = last_check_times
             .filter(|at_ms| at_ms + CHECK_AGE_MS_MAX > latest_ms)
             .fold(latest_ms, u64::min);
 
@@ -113,7 +116,7 @@ impl Summary {
             .map_or(to_ms, |first| first.from_ms.min(to_ms))
             .max(to_ms.saturating_sub(WINDOW_MS));
 
-        // Every gap between the spans that were up is an outage.
+        // Every gap between the spans in which the cluster was up is an outage.
         let mut outages = Vec::new();
         let mut covered_until_ms = from_ms;
         for (begin_ms, end_ms) in up_spans()
@@ -148,15 +151,16 @@ impl Summary {
     /// outage gives less than 100.
     pub fn percent(&self) -> f64 {
         let total_ms = self.to_ms.saturating_sub(self.from_ms);
-        let thousandths = (total_ms.saturating_sub(self.down_ms()) * 100_000)
+        let thousandths_of_percent = (total_ms.saturating_sub(self.down_ms()) * 100_000)
             .checked_div(total_ms)
             .unwrap_or(100_000);
-        thousandths as f64 / 1000.0
+        thousandths_of_percent as f64 / 1000.0
     }
 }
 
-/// The cause of the span that overlaps the outage longest. Returns `UNOBSERVED_CAUSE` if more than
-/// half of the outage was not observed by any machine.
+/// The cause of the outage from `from_ms` to `to_ms`, taken from the span that overlaps it the
+/// most. Returns `UNOBSERVED_CAUSE` if more than half of the outage was not observed by any
+/// machine.
 fn outage_cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
     let overlap_ms = |span: &Span| {
         span.to_ms
@@ -176,8 +180,8 @@ fn outage_cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
         return UNOBSERVED_CAUSE.to_owned();
     }
 
-    let longest = spans.iter().max_by_key(|span| overlap_ms(span));
-    longest
+    let most_overlapping_span = spans.iter().max_by_key(|span| overlap_ms(span));
+    most_overlapping_span
         .and_then(|span| span.cause.clone())
         .unwrap_or_else(|| UNOBSERVED_CAUSE.to_owned())
 }
@@ -209,7 +213,7 @@ mod tests {
     }
 
     fn outages(timelines: &[&str]) -> Vec<(u64, u64, String)> {
-        let summary = Summary::of(
+        let summary = Summary::from_records(
             &timelines
                 .iter()
                 .map(|seconds| record(seconds))
@@ -236,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_until_the_next_check_of_a_serving_machine_is_no_outage() {
+    fn the_time_after_the_last_check_of_a_running_machine_is_not_an_outage() {
         assert_eq!(outages(&["uuu", "dddd"]), []);
     }
 
@@ -254,7 +258,7 @@ mod tests {
 
     #[test]
     fn the_measurement_begins_when_the_cluster_first_serves() {
-        let summary = Summary::of(&[record("dduuuudduuu")], 10_500);
+        let summary = Summary::from_records(&[record("dduuuudduuu")], 10_500);
         assert_eq!(
             (
                 summary.from_ms,
@@ -271,12 +275,12 @@ mod tests {
         let mut record = record("uudduu");
         record.observe(WINDOW_MS + 3000, SinceLastCheck::Running, None);
         assert_eq!(
-            Summary::of(&[record.clone()], WINDOW_MS + 3000).down_ms(),
+            Summary::from_records(&[record.clone()], WINDOW_MS + 3000).down_ms(),
             1000
         );
-        assert!(Summary::of(&[record.clone()], WINDOW_MS + 3000).percent() < 100.0);
+        assert!(Summary::from_records(&[record.clone()], WINDOW_MS + 3000).percent() < 100.0);
         record.observe(2 * WINDOW_MS, SinceLastCheck::Running, None);
-        assert_eq!(Summary::of(&[record], 2 * WINDOW_MS).outages, []);
+        assert_eq!(Summary::from_records(&[record], 2 * WINDOW_MS).outages, []);
     }
 
     #[test]

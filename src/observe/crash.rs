@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{WorkInProgress, truncate_text};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_LIST_ENTRIES_MAX};
+use ringfort_base::limits::{
+    CRASH_BACKTRACE_BYTES, CRASH_LIST_ENTRIES_MAX, CRASH_REPORT_BYTES_MAX,
+};
 use ringfort_base::{checksum, codec, module_name, schema};
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::facts::CrashCause;
@@ -26,14 +28,16 @@ const LINE_BYTES_MAX: usize = 2048;
 
 /// The version of the format. Later versions only add fields.
 pub const VERSION: u32 = 1;
-/// The number of digits of the timestamp in an id. They suffice until the year 2286.
+/// The number of digits of the timestamp in an id. Thirteen digits of milliseconds suffice until
+/// the year 2286.
 const TIME_DIGITS: usize = 13;
 /// The number of random hex digits in an id.
 const RANDOM_DIGITS: usize = 8;
-/// The number of stack frames from Ringfort's or the app's code that go into the fingerprint.
+/// The number of stack frames from Ringfort's or the app's code that go into the fingerprint, the
+/// hash that identifies a crash's cause.
 const FINGERPRINT_FRAMES: usize = 5;
-/// The prefix of `reason` when nothing recorded how the process ended, so that the rest of the
-/// reason is a guess.
+/// The prefix of a report's `reason` if nothing recorded how the process ended. The rest of the
+/// reason is then a guess.
 pub const UNRECORDED_EXIT_REASON: &str = "it ended without a note on its disk";
 const REPLACEMENT_CHAR: char = '\u{fffd}';
 
@@ -45,13 +49,13 @@ pub enum Kind {
     Signal,
     /// The kernel killed the process for lack of memory.
     Oom,
-    /// The process hung, and the supervisor killed it.
+    /// The process hung, and its supervisor process killed it.
     Watchdog,
     /// The process exited with a status.
     Exit,
-    /// The worker and its supervisor ended together, as in a power failure.
+    /// The server process and its supervisor process ended together, as in a power failure.
     Power,
-    /// The vendor's app failed. The node keeps running.
+    /// The app that is deployed to the cluster failed. The node keeps running.
     App,
 }
 
@@ -125,9 +129,9 @@ impl CrashId {
     }
 
     /// The key by which reports are sorted, the oldest first. A report that is dated more than a
-    /// day ahead comes from a wrong clock and counts as old. Otherwise it would remain the newest,
-    /// and evict reports that really are newer. The margin of a day tolerates a peer whose clock is
-    /// set to the wrong time zone.
+    /// day ahead comes from a wrong clock and counts as old. Otherwise it would always sort as the
+    /// newest, and reports that really are newer would be deleted before it. The margin of a day
+    /// tolerates a peer whose clock is set to the wrong time zone.
     pub fn sort_key(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (
@@ -224,7 +228,7 @@ pub struct Report {
     pub fatal: bool,
     /// A hash that is equal for crashes with the same cause.
     pub fingerprint: String,
-    /// Whether the node switched to its rescue console, after too many failed starts in a row.
+    /// Whether too many starts in a row failed, so that the node serves only a rescue console.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rescue: bool,
     /// The number of further failures with this cause that got no report of their own.
@@ -234,8 +238,10 @@ pub struct Report {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::time)]
     pub repeated_at: Option<String>,
+    /// The name of the thread that failed.
     #[serde(default)]
     pub thread: Option<String>,
+    /// The name of the async task that failed.
     #[serde(default)]
     pub task: Option<String>,
     /// Function names, innermost first.
@@ -247,7 +253,7 @@ pub struct Report {
     /// The last events, oldest first.
     #[serde(default)]
     pub events: Vec<String>,
-    /// The node's view of the members.
+    /// The cluster's members, as the node last saw them.
     #[serde(default)]
     pub members: Vec<String>,
     /// The node's work in progress, by kind of request.
@@ -299,7 +305,7 @@ pub struct Short {
     /// For a failure of the app, the app's version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub app_version: Option<String>,
-    /// Whether the node switched to its rescue console, after too many failed starts in a row.
+    /// Whether too many starts in a row failed, so that the node serves only a rescue console.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rescue: bool,
     #[serde(default)]
@@ -315,10 +321,10 @@ pub struct Short {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CrashError {
-    #[error("it has {0} bytes, and a report has at most {CRASH_BYTES_MAX}")]
+    #[error("it has {0} bytes, and a report has at most {CRASH_REPORT_BYTES_MAX}")]
     TooLarge(usize),
     #[error("it is not a crash report: {0}")]
-    Content(String),
+    Malformed(String),
     #[error("its id is of another node than it says")]
     NodeMismatch,
 }
@@ -396,19 +402,19 @@ impl Report {
     }
 
     /// Encodes the report as JSON. A report that was truncated to its limits takes at most
-    /// [`CRASH_BYTES_MAX`] bytes.
+    /// [`CRASH_REPORT_BYTES_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).unwrap_or_default()
     }
 
     /// Parses a report from an untrusted source, and truncates its fields to their limits.
     pub fn parse(bytes: &[u8]) -> Result<Self, CrashError> {
-        if bytes.len() > CRASH_BYTES_MAX {
+        if bytes.len() > CRASH_REPORT_BYTES_MAX {
             return Err(CrashError::TooLarge(bytes.len()));
         }
 
         let report: Self = serde_json::from_slice(bytes)
-            .map_err(|error| CrashError::Content(truncate_text(error.to_string(), 200)))?;
+            .map_err(|error| CrashError::Malformed(truncate_text(error.to_string(), 200)))?;
         if report.id.node() != report.node {
             return Err(CrashError::NodeMismatch);
         }
@@ -437,23 +443,26 @@ impl Report {
         }
     }
 
-    /// Makes all texts printable, cuts them to their limits, and notes in `cut` which rows and
-    /// frames were dropped.
+    /// Makes all texts printable, cuts them to their limits, and notes in the field `cut` how many
+    /// rows and stack frames were dropped.
     fn truncated_to_limits(mut self) -> Self {
-        let mut notes = std::mem::take(&mut self.cut);
-        notes.truncate(CRASH_LIST_ENTRIES_MAX);
+        let mut truncation_notes = std::mem::take(&mut self.cut);
+        truncation_notes.truncate(CRASH_LIST_ENTRIES_MAX);
 
         let mut limit_rows =
             |section_name: &str, rows: &mut Vec<String>, rows_max: usize, keep_newest: bool| {
-                let excess = rows.len().saturating_sub(rows_max);
-                if excess > 0 {
-                    notes.push(format!("{excess} of {} rows of {section_name}", rows.len()));
-                    let dropped = if keep_newest {
-                        0..excess
+                let excess_rows = rows.len().saturating_sub(rows_max);
+                if excess_rows > 0 {
+                    truncation_notes.push(format!(
+                        "{excess_rows} of {} rows of {section_name}",
+                        rows.len()
+                    ));
+                    let dropped_range = if keep_newest {
+                        0..excess_rows
                     } else {
                         rows_max..rows.len()
                     };
-                    drop(rows.drain(dropped));
+                    drop(rows.drain(dropped_range));
                 }
                 for row in rows {
                     *row = printable_line(std::mem::take(row), LINE_BYTES_MAX);
@@ -496,7 +505,7 @@ impl Report {
             })
             .collect();
         if self.backtrace.len() < frame_count {
-            notes.push(format!(
+            truncation_notes.push(format!(
                 "{} of {frame_count} frames of the backtrace",
                 frame_count - self.backtrace.len()
             ));
@@ -524,7 +533,7 @@ impl Report {
         self.app_version = self.app_version.map(|text| printable_line(text, 256));
         self.repeated_at = self.repeated_at.map(|text| printable_line(text, 256));
 
-        self.cut = notes
+        self.cut = truncation_notes
             .into_iter()
             .map(|text| printable_line(text, 256))
             .collect();
@@ -536,7 +545,8 @@ impl Report {
 impl Short {
     /// Parses a summary from another node, and truncates its fields to their limits.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        // This limit is derived from the limit on `reason`, which is the longest field.
+        // A valid summary is far smaller than this, because even its longest field, `reason`, has
+        // at most `LINE_BYTES_MAX` bytes.
         if bytes.len() > 8 * LINE_BYTES_MAX {
             return None;
         }
@@ -562,9 +572,10 @@ impl Short {
     }
 }
 
-/// Redacts the setup code, the secret with which the first user is created. The code appears on
-/// standard error, and reports are sent to the vendor's support. This also runs when a report is
-/// read, because older releases stored the code.
+/// Redacts the setup code, the secret with which the first user is created. The node prints the
+/// code to standard error, so it can end up in a report's log, and reports are sent to the vendor's
+/// support. Stored reports are redacted too when they are read, because older releases did not
+/// redact the code.
 fn redact_setup_code(log_line: &mut String) {
     if let Some((before, rest)) = log_line.split_once(" code=\"") {
         *log_line = format!(
@@ -604,9 +615,9 @@ pub fn printable_line(text: String, max_bytes: usize) -> String {
 /// Computes a hash that identifies the cause of a crash. It covers the kind, the reason without its
 /// numbers, and the innermost frames of Ringfort or the app.
 pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
-    let frames = own_frames(kind, backtrace).map(|frame| {
+    let frames = fingerprint_frames(kind, backtrace).map(|frame| {
         if kind == Kind::App {
-            without_position(frame)
+            without_line_and_column(frame)
         } else {
             frame
         }
@@ -623,8 +634,9 @@ pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
     codec::hex(digest.get(..8).unwrap_or_default())
 }
 
-/// The innermost stack frames in Ringfort's code, or in the app's code for a failure of the app.
-pub fn own_frames(kind: Kind, backtrace: &[String]) -> impl Iterator<Item = &str> {
+/// The stack frames that go into the fingerprint: the innermost frames in Ringfort's code or, for a
+/// failure of the app, in the app's code.
+pub fn fingerprint_frames(kind: Kind, backtrace: &[String]) -> impl Iterator<Item = &str> {
     let frames = backtrace
         .iter()
         .filter(move |frame| kind == Kind::App || frame.contains("ringfort::"));
@@ -645,9 +657,9 @@ fn is_panic_hook(frame: &str) -> bool {
     frame.contains("::crashes::panic_hook::")
 }
 
-/// Reduces `NAME (FILE:LINE:COLUMN)` to the function and the file, because any edit higher up in
-/// the file changes the line number.
-fn without_position(frame: &str) -> &str {
+/// Reduces a frame of the app, `NAME (FILE:LINE:COLUMN)`, to the function and the file. Otherwise
+/// any edit higher up in the file would change the fingerprint.
+fn without_line_and_column(frame: &str) -> &str {
     frame.rsplitn(3, ':').last().unwrap_or(frame)
 }
 
@@ -669,7 +681,7 @@ fn without_numbers(reason: &str) -> String {
     let mut normalized = String::new();
     for word in reason.split_inclusive(|c: char| !c.is_alphanumeric()) {
         let (word, separator) = match word.char_indices().last() {
-            Some((at, c)) if !c.is_alphanumeric() => word.split_at(at),
+            Some((separator_index, c)) if !c.is_alphanumeric() => word.split_at(separator_index),
             Some(_) | None => (word, ""),
         };
         let has_digit = word.bytes().any(|byte| byte.is_ascii_digit());
@@ -690,7 +702,7 @@ pub fn parse_backtrace(backtrace: &str) -> Vec<String> {
         .lines()
         .map(str::trim)
         .filter(is_frame)
-        .map(module_name::for_users)
+        .map(module_name::to_public_names)
         .collect()
 }
 

@@ -1,10 +1,11 @@
-//! Derives events from the difference between two snapshots of the cluster. [`RecentEvents`] holds
-//! the latest events under consecutive numbers. A subscriber that reconnects gets the events that
-//! it missed, or learns that some are gone.
+//! Derives events, such as a member going down, from the difference between two snapshots of the
+//! cluster. The timeline is the stored history of these events. [`RecentEvents`] holds the latest
+//! events under consecutive numbers. A subscriber that reconnects gets the events that it missed,
+//! or learns that some are gone.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::alarm::Key;
+use crate::alarm::AlarmKey;
 use ringfort_base::id::NodeId;
 use ringfort_base::units::two_unit_duration;
 use ringfort_proto::access::audit;
@@ -23,30 +24,32 @@ mod tests;
 /// The number of events that are kept for subscribers that reconnect: about a day's worth in a
 /// changing cluster, or 300 KiB.
 const EVENTS_KEPT: usize = 1000;
-/// Repairs are reported after this many consecutive checks without a new repair.
+/// Repairs (of keys whose replicas differed) are reported once this many consecutive calls of
+/// [`RepairAccumulator::observe`] have seen no new repair.
 const REPAIR_IDLE_CHECKS: u8 = 3;
 /// A node's repairs within this time become one timeline entry. That allows thirty entries an hour,
 /// so a page of the timeline spans hours even if all nodes repair constantly. The interval is still
-/// short enough for the timeline to link the entry to its cause (`TIMELINE_CAUSE_MS`).
+/// short enough for the timeline to link the entry to its cause (`TIMELINE_CAUSE_WINDOW_MS`).
 const REPAIR_REPORT_INTERVAL_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterSnapshot {
-    /// All nodes that were ever admitted and are not forgotten.
+    /// All nodes that the cluster has a record of, including removed nodes.
     pub members: BTreeMap<NodeId, MemberSnapshot>,
     pub layout: LayoutSnapshot,
-    /// The number of the layout plan that waits to be committed, if there is one.
+    /// The number of the staged plan, if there is one. Such a plan reassigns partitions, and waits
+    /// to be committed.
     pub staged_plan: Option<u64>,
-    pub alarms: BTreeMap<Key, AlarmSnapshot>,
+    pub alarms: BTreeMap<AlarmKey, AlarmSnapshot>,
     /// The wall time of the snapshot. It serves to report how long an alarm lasted.
     pub at_ms: u64,
-    /// The current or last known leader of the control group, and its term.
+    /// The current or last known Raft leader, and its term.
     pub leader: Option<(NodeId, u64)>,
-    /// The reason why handoff is paused, if it is.
+    /// The reason why handoff (the moving of partitions to new owners) is paused, if it is.
     pub handoff_pause_reason: Option<String>,
     /// While this node recovers lost data: its id, and why the data was lost.
-    pub recovering: Option<(NodeId, String)>,
+    pub data_recovery: Option<(NodeId, String)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,16 +60,17 @@ pub struct MemberSnapshot {
     pub status: Status,
     /// Explains `status`, as a verb phrase such as "gave no answer".
     pub status_reason: &'static str,
-    /// If the node is drained (it sends devices to other nodes), the reason.
+    /// Why the node is drained, if it is. A drained node redirects client devices to other nodes.
     pub drain_reason: Option<String>,
 }
 
+/// The progress of the layout, which assigns partitions to nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LayoutSnapshot {
     /// The layout version that last reassigned partitions.
     pub reassigned_version: u64,
     /// The number of partitions that are not moving.
-    pub settled: usize,
+    pub settled_partitions: usize,
     /// The number of partitions whose writes go to the old and the new owners, and whose reads go
     /// to the old owners.
     pub writing_to_both: usize,
@@ -74,25 +78,26 @@ pub struct LayoutSnapshot {
     pub reading_from_new: usize,
 }
 
+/// What an event reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The reporting node started.
     NodeStarted,
     MemberJoined,
     /// A node's addresses changed.
-    MemberMoved,
+    MemberAddressChanged,
     MemberUp,
-    /// A node missed a probe.
+    /// A node did not answer a probe of the failure detector.
     MemberSuspect,
     MemberDown,
     /// A node announced a stop or a restart.
     MemberStopping,
     /// A node stopped in an orderly way.
-    MemberGone,
-    /// A node hands its data to the others.
+    MemberStopped,
+    /// A node is leaving the cluster, and hands its data to the other nodes.
     MemberLeaving,
     MemberRemoved,
-    /// A node was drained, so it sends devices to other nodes.
+    /// A node was drained, so it redirects client devices to other nodes.
     MemberDrained,
     MemberUndrained,
     PlanStaged,
@@ -100,10 +105,10 @@ pub enum Kind {
     PlanCleared,
     /// The ownership of partitions was reassigned.
     LayoutCommitted,
-    /// Partitions entered another phase of a transition.
-    LayoutPhase,
+    /// Moving partitions entered another phase of their move to new owners.
+    LayoutPhaseChanged,
     /// All partitions have finished moving.
-    LayoutAtRest,
+    LayoutSettled,
     /// A node's process crashed.
     Crash,
     AlarmRaised,
@@ -118,25 +123,25 @@ pub enum Kind {
     ConfigReloaded,
     HandoffPaused,
     HandoffResumed,
-    /// Differing keys were repaired.
+    /// Keys whose replicas differed were repaired.
     Repaired,
     /// A node began to recover lost data.
     RecoveryBegun,
     RecoveryEnded,
     LeaderChanged,
-    /// A scheduled version of a document took effect, or an import from a source changed rows.
+    /// A scheduled version of a document took effect, or a recurring import changed rows.
     DataChanged,
 }
 
 pub const KINDS: [Kind; 31] = [
     Kind::NodeStarted,
     Kind::MemberJoined,
-    Kind::MemberMoved,
+    Kind::MemberAddressChanged,
     Kind::MemberUp,
     Kind::MemberSuspect,
     Kind::MemberDown,
     Kind::MemberStopping,
-    Kind::MemberGone,
+    Kind::MemberStopped,
     Kind::MemberLeaving,
     Kind::MemberRemoved,
     Kind::MemberDrained,
@@ -144,8 +149,8 @@ pub const KINDS: [Kind; 31] = [
     Kind::PlanStaged,
     Kind::PlanCleared,
     Kind::LayoutCommitted,
-    Kind::LayoutPhase,
-    Kind::LayoutAtRest,
+    Kind::LayoutPhaseChanged,
+    Kind::LayoutSettled,
     Kind::Crash,
     Kind::AlarmRaised,
     Kind::AlarmCleared,
@@ -167,12 +172,12 @@ impl Kind {
         match self {
             Self::NodeStarted => "node_started",
             Self::MemberJoined => "member_joined",
-            Self::MemberMoved => "member_moved",
+            Self::MemberAddressChanged => "member_moved",
             Self::MemberUp => "member_up",
             Self::MemberSuspect => "member_suspect",
             Self::MemberDown => "member_down",
             Self::MemberStopping => "member_stopping",
-            Self::MemberGone => "member_gone",
+            Self::MemberStopped => "member_gone",
             Self::MemberLeaving => "member_leaving",
             Self::MemberRemoved => "member_removed",
             Self::MemberDrained => "member_drained",
@@ -180,8 +185,8 @@ impl Kind {
             Self::PlanStaged => "plan_staged",
             Self::PlanCleared => "plan_cleared",
             Self::LayoutCommitted => "layout_committed",
-            Self::LayoutPhase => "layout_phase",
-            Self::LayoutAtRest => "layout_at_rest",
+            Self::LayoutPhaseChanged => "layout_phase",
+            Self::LayoutSettled => "layout_at_rest",
             Self::Crash => "crash",
             Self::AlarmRaised => "alarm_raised",
             Self::AlarmCleared => "alarm_cleared",
@@ -205,7 +210,7 @@ impl Kind {
 
     /// Whether events of this kind are stored on disk.
     pub fn is_persistent(self) -> bool {
-        !matches!(self, Self::LayoutPhase)
+        !matches!(self, Self::LayoutPhaseChanged)
     }
 }
 
@@ -213,13 +218,14 @@ impl Kind {
 pub struct Event {
     pub kind: Kind,
     pub node: Option<NodeId>,
+    /// The alarm's code, for an event about an alarm.
     pub code: Option<&'static str>,
     pub text: String,
     /// A number that identifies the change on all nodes, such as a Raft term or a plan's number, so
     /// that their reports can be merged. 0 if there is no such number.
-    pub epoch: u64,
+    pub change_id: u64,
     /// The user who requested the change.
-    pub by: Option<String>,
+    pub requested_by: Option<String>,
     pub facts: EventFacts,
 }
 
@@ -237,8 +243,8 @@ impl Event {
             node: None,
             code: None,
             text,
-            epoch: 0,
-            by: None,
+            change_id: 0,
+            requested_by: None,
             facts: EventFacts::default(),
         }
     }
@@ -250,52 +256,52 @@ impl Event {
             format!("{}: {}", entry.by.name, entry.what),
         );
         Self {
-            epoch: entry.seq,
-            by: Some(entry.by.name.clone()),
+            change_id: entry.seq,
+            requested_by: Some(entry.by.name.clone()),
             facts: entry.record.clone().into(),
             ..event
         }
     }
 
-    pub fn repaired(node: NodeId, name: &str, repaired: Repaired) -> Self {
-        let Repaired {
-            keys,
-            bursts: times,
-            duration_ms: over_ms,
+    pub fn repaired(node: NodeId, name: &str, repaired: RepairSummary) -> Self {
+        let RepairSummary {
+            key_count,
+            bursts,
+            duration_ms,
         } = repaired;
-        let keys = if keys == 1 {
+        let keys_text = if key_count == 1 {
             "1 key".to_owned()
         } else {
-            format!("{keys} keys")
+            format!("{key_count} keys")
         };
-        let times = if times > 1 {
-            format!(", {times} times in {}", two_unit_duration(over_ms))
+        let bursts_text = if bursts > 1 {
+            format!(", {bursts} times in {}", two_unit_duration(duration_ms))
         } else {
             String::new()
         };
         Self::of_node(
             Kind::Repaired,
             node,
-            format!("{keys} of machine `{name}` differed and were made the same{times}"),
+            format!("{keys_text} of machine `{name}` differed and were made the same{bursts_text}"),
         )
     }
 }
 
 /// The events between two snapshots. Member events come first, because they often cause the other
 /// events.
-pub fn between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> {
+pub fn events_between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> {
     let mut events = Vec::new();
     for (node, member) in &after.members {
-        member_events(*node, before.members.get(node), member, &mut events);
+        push_member_events(*node, before.members.get(node), member, &mut events);
     }
-    plan_events(before, after, &mut events);
-    layout_events(before.layout, after.layout, &mut events);
-    control_events(before, after, &mut events);
-    alarm_events(before, after, &mut events);
+    push_plan_events(before, after, &mut events);
+    push_layout_events(before.layout, after.layout, &mut events);
+    push_control_events(before, after, &mut events);
+    push_alarm_events(before, after, &mut events);
     events
 }
 
-fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
+fn push_control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     let label_of = |node: NodeId| {
         let member = after
             .members
@@ -317,7 +323,7 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
             ..EventFacts::default()
         };
         events.push(Event {
-            epoch: term,
+            change_id: term,
             facts,
             ..Event::of_node(Kind::LeaderChanged, current, text)
         });
@@ -339,7 +345,7 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
         (_, _) => {}
     }
 
-    match (&before.recovering, &after.recovering) {
+    match (&before.data_recovery, &after.data_recovery) {
         (None, Some((node, reason))) => {
             let text = format!(
                 "{} lost data and gets it back from the others: {reason}",
@@ -360,9 +366,9 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
 
 /// Repairs that are reported together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Repaired {
-    pub keys: u64,
-    /// The number of separate bursts.
+pub struct RepairSummary {
+    pub key_count: u64,
+    /// The number of bursts of repairs, which are separated by pauses.
     pub bursts: u64,
     /// The time from the first repair to the last.
     pub duration_ms: u64,
@@ -371,24 +377,26 @@ pub struct Repaired {
 /// Accumulates repaired keys until the repairs pause. Recurring repairs are reported together, so
 /// that they do not fill the timeline.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Repairs {
+pub struct RepairAccumulator {
     last_total: u64,
     idle_checks: u8,
     /// The unreported repairs, and when they began.
-    unreported: Option<(Repaired, u64)>,
+    unreported: Option<(RepairSummary, u64)>,
     /// When repairs were last reported, on the monotonic clock.
     reported_ms: Option<u64>,
 }
 
-impl Repairs {
+impl RepairAccumulator {
     /// Records the total number of repaired keys. Returns the unreported repairs once they pause,
     /// unless the last report was recent.
-    pub fn observe(&mut self, repaired_total: u64, now_ms: u64) -> Option<Repaired> {
+    pub fn observe(&mut self, repaired_total: u64, now_ms: u64) -> Option<RepairSummary> {
         let new_keys = repaired_total.saturating_sub(self.last_total);
         if new_keys > 0 {
             let is_new_burst = self.unreported.is_none() || self.idle_checks >= REPAIR_IDLE_CHECKS;
-            let (pending, since_ms) = self.unreported.get_or_insert((Repaired::default(), now_ms));
-            pending.keys += new_keys;
+            let (pending, since_ms) = self
+                .unreported
+                .get_or_insert((RepairSummary::default(), now_ms));
+            pending.key_count += new_keys;
             pending.bursts += u64::from(is_new_burst);
             pending.duration_ms = now_ms.saturating_sub(*since_ms);
         }
@@ -413,12 +421,12 @@ impl Repairs {
     }
 
     /// Takes the unreported repairs at once, as at shutdown.
-    pub fn take_unreported(&mut self) -> Option<Repaired> {
+    pub fn take_unreported(&mut self) -> Option<RepairSummary> {
         self.unreported.take().map(|(repaired, _)| repaired)
     }
 }
 
-fn member_events(
+fn push_member_events(
     node: NodeId,
     previous: Option<&MemberSnapshot>,
     current: &MemberSnapshot,
@@ -429,8 +437,8 @@ fn member_events(
         state,
         addresses,
         status,
-        status_reason: reason,
-        drain_reason: drained,
+        status_reason,
+        drain_reason,
     } = current;
     let mut emit = |kind, text: String| {
         events.push(Event::of_node(
@@ -472,7 +480,7 @@ fn member_events(
     {
         let join_addresses = |addresses: &[String]| addresses.join(", ");
         emit(
-            Kind::MemberMoved,
+            Kind::MemberAddressChanged,
             format!(
                 "has another address: {}, before {}",
                 join_addresses(addresses),
@@ -489,16 +497,16 @@ fn member_events(
             Status::Suspect => Kind::MemberSuspect,
             Status::Down => Kind::MemberDown,
             Status::Leaving => Kind::MemberStopping,
-            Status::Gone => Kind::MemberGone,
+            Status::Gone => Kind::MemberStopped,
         };
-        emit(kind, (*reason).to_owned());
+        emit(kind, (*status_reason).to_owned());
     }
 
     match (
         previous.and_then(|previous| previous.drain_reason.as_ref()),
-        drained,
+        drain_reason,
     ) {
-        (before, Some(reason)) if before != Some(reason) => {
+        (previous_reason, Some(reason)) if previous_reason != Some(reason) => {
             emit(Kind::MemberDrained, format!("sends devices away: {reason}"))
         }
         (Some(_), None) => emit(Kind::MemberUndrained, "takes devices again".to_owned()),
@@ -506,12 +514,12 @@ fn member_events(
     }
 }
 
-fn plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
+fn push_plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     match (before.staged_plan, after.staged_plan) {
         (previous, Some(number)) if previous != Some(number) => {
             let text = format!("plan {number} waits to be committed");
             events.push(Event {
-                epoch: number,
+                change_id: number,
                 ..Event::of_cluster(Kind::PlanStaged, text)
             });
         }
@@ -527,46 +535,46 @@ fn plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut V
     }
 }
 
-fn layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events: &mut Vec<Event>) {
+fn push_layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events: &mut Vec<Event>) {
     let LayoutSnapshot {
-        reassigned_version: planned,
-        settled,
-        writing_to_both: both,
-        reading_from_new: read_next,
+        reassigned_version,
+        settled_partitions,
+        writing_to_both,
+        reading_from_new,
     } = current;
-    if previous.reassigned_version != planned {
-        let text = format!("data is redistributed, in layout version {planned}");
+    if previous.reassigned_version != reassigned_version {
+        let text = format!("data is redistributed, in layout version {reassigned_version}");
         events.push(Event {
-            epoch: planned,
+            change_id: reassigned_version,
             ..Event::of_cluster(Kind::LayoutCommitted, text)
         });
     }
 
     let active_phases =
         |layout: LayoutSnapshot| (layout.writing_to_both > 0, layout.reading_from_new > 0);
-    let is_moving = both + read_next > 0;
+    let is_moving = writing_to_both + reading_from_new > 0;
     if is_moving && active_phases(previous) != active_phases(current) {
         let text = format!(
-            "{settled} of 256 parts of the data are in place, {both} are being copied, {read_next} are read from \
+            "{settled_partitions} of 256 parts of the data are in place, {writing_to_both} are being copied, {reading_from_new} are read from \
              their new machines already"
         );
-        events.push(Event::of_cluster(Kind::LayoutPhase, text));
+        events.push(Event::of_cluster(Kind::LayoutPhaseChanged, text));
     }
 
-    // This also reports a transition that began and ended between two snapshots.
+    // This condition also reports a move of partitions that began and ended between two snapshots.
     if !is_moving
         && (previous.writing_to_both + previous.reading_from_new > 0
-            || previous.reassigned_version != planned)
+            || previous.reassigned_version != reassigned_version)
     {
         events.push(Event::of_cluster(
-            Kind::LayoutAtRest,
+            Kind::LayoutSettled,
             "all parts of the data are read from their new machines".to_owned(),
         ));
     }
 }
 
-fn alarm_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
-    let alarm_event = |kind, key: &Key, alarm: &AlarmSnapshot, text: String| {
+fn push_alarm_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
+    let alarm_event = |kind, key: &AlarmKey, alarm: &AlarmSnapshot, text: String| {
         let facts = EventFacts {
             resources: alarm.resources.clone(),
             ..EventFacts::default()
@@ -625,8 +633,8 @@ pub struct NumberedEvent {
     pub at_ms: u64,
     /// The hybrid logical clock timestamp that orders the event in the timeline.
     pub stamp: Stamp,
-    /// How many entries directly before this event were dropped because the queue to the disk was
-    /// full.
+    /// How many timeline entries directly before this event were dropped because the queue of
+    /// entries to be written to disk was full.
     pub lost_before: u64,
     pub event: Event,
 }
@@ -643,13 +651,14 @@ pub struct RecentEvents {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EventReplay {
     /// Whether some of the requested events are no longer available.
-    pub missed: bool,
+    pub has_gap: bool,
     pub events: Vec<NumberedEvent>,
 }
 
 impl RecentEvents {
-    /// Adds the event that follows [`Self::last_seq`]. Transient events never evict persistent events,
-    /// which may not have reached the disk.
+    /// Adds the event that follows [`Self::last_seq`]. Transient events (those that are never
+    /// stored) do not evict persistent events, because a persistent event may still be waiting to
+    /// be written to disk.
     pub fn push(&mut self, event: NumberedEvent) {
         self.last_seq = event.seq;
         self.events.push_back(event);
@@ -657,13 +666,13 @@ impl RecentEvents {
         let expired_seq = self.newest_expired_seq();
         self.events
             .retain(|numbered| numbered.seq > expired_seq || numbered.event.kind.is_persistent());
-        if self.persistent().count() > EVENTS_KEPT {
+        if self.persistent_events().count() > EVENTS_KEPT {
             self.events.pop_front();
         }
     }
 
     /// The events of the kinds that are stored on disk, oldest first.
-    pub fn persistent(&self) -> impl Iterator<Item = &NumberedEvent> {
+    pub fn persistent_events(&self) -> impl Iterator<Item = &NumberedEvent> {
         self.events
             .iter()
             .filter(|numbered| numbered.event.kind.is_persistent())
@@ -679,17 +688,17 @@ impl RecentEvents {
         self.last_seq
     }
 
-    /// The events after `seq`. A number that was never issued comes from another node or an earlier
-    /// process, and is treated as if events were missed.
-    pub fn after(&self, seq: u64) -> EventReplay {
-        let missed = seq > self.last_seq || seq < self.newest_expired_seq();
-        let after_seq = if missed {
+    /// The events after `seq`. If `seq` is higher than any number issued here, the subscriber got
+    /// it from another node or an earlier process. It is then treated as if it had missed events.
+    pub fn replay_after(&self, seq: u64) -> EventReplay {
+        let has_gap = seq > self.last_seq || seq < self.newest_expired_seq();
+        let after_seq = if has_gap {
             self.newest_expired_seq()
         } else {
             seq
         };
         EventReplay {
-            missed,
+            has_gap,
             events: self
                 .events
                 .iter()

@@ -12,33 +12,33 @@ use ringfort_proto::diagnostics::stamp::Stamp;
 /// The log target of samples.
 pub const TARGET: &str = "figures";
 
-/// A measured quantity. Variants are appended, never reordered, because charts and tables follow
-/// their order.
+/// A measured quantity. Add new variants at the end, and never reorder them, because charts and
+/// tables follow their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Figure {
     /// The resident bytes of the process.
-    Memory,
+    ResidentBytes,
     /// The machine's free memory in bytes.
-    MachineFree,
+    MachineFreeBytes,
     /// Open file descriptors.
     OpenFiles,
     /// Free bytes of the disk.
-    DiskFree,
+    DiskFreeBytes,
     /// The change of the disk's free space, in bytes per second.
-    DiskRate,
+    DiskFreeChange,
     /// The load, as a percentage of the machine's processors.
-    Load,
+    LoadPercent,
     /// Reads per second. The next five variants are the rates of the other kinds of request.
-    Gets,
-    Puts,
-    Deletes,
-    Lists,
-    Batches,
-    OtherRequests,
+    GetRate,
+    PutRate,
+    DeleteRate,
+    ListRate,
+    BatchRate,
+    OtherRequestRate,
     /// 4xx responses per second.
-    Refused,
+    ClientErrorRate,
     /// 5xx responses per second.
-    Failed,
+    ServerErrorRate,
     /// The median latency of reads. This and the next three latencies are in microseconds.
     GetP50,
     GetP99,
@@ -53,27 +53,27 @@ pub enum Figure {
     /// Bytes that are queued for sending to other nodes.
     QueuedPeerBytes,
     /// The number of running async tasks.
-    Tasks,
+    RunningTasks,
     /// The longest scheduling delay of the async runtime, in milliseconds.
-    Lag,
+    SchedulingDelay,
 }
 
 /// Each figure with its name in records and in the API.
 pub const FIGURES: [(Figure, &str); 24] = [
-    (Figure::Memory, "memory_bytes"),
-    (Figure::MachineFree, "machine_free_bytes"),
+    (Figure::ResidentBytes, "memory_bytes"),
+    (Figure::MachineFreeBytes, "machine_free_bytes"),
     (Figure::OpenFiles, "open_files"),
-    (Figure::DiskFree, "disk_free_bytes"),
-    (Figure::DiskRate, "disk_free_bytes_per_s"),
-    (Figure::Load, "load_percent"),
-    (Figure::Gets, "get_per_s"),
-    (Figure::Puts, "put_per_s"),
-    (Figure::Deletes, "delete_per_s"),
-    (Figure::Lists, "list_per_s"),
-    (Figure::Batches, "batch_per_s"),
-    (Figure::OtherRequests, "other_per_s"),
-    (Figure::Refused, "refused_per_s"),
-    (Figure::Failed, "failed_per_s"),
+    (Figure::DiskFreeBytes, "disk_free_bytes"),
+    (Figure::DiskFreeChange, "disk_free_bytes_per_s"),
+    (Figure::LoadPercent, "load_percent"),
+    (Figure::GetRate, "get_per_s"),
+    (Figure::PutRate, "put_per_s"),
+    (Figure::DeleteRate, "delete_per_s"),
+    (Figure::ListRate, "list_per_s"),
+    (Figure::BatchRate, "batch_per_s"),
+    (Figure::OtherRequestRate, "other_per_s"),
+    (Figure::ClientErrorRate, "refused_per_s"),
+    (Figure::ServerErrorRate, "failed_per_s"),
     (Figure::GetP50, "get_p50_us"),
     (Figure::GetP99, "get_p99_us"),
     (Figure::PutP50, "put_p50_us"),
@@ -82,13 +82,14 @@ pub const FIGURES: [(Figure, &str); 24] = [
     (Figure::UnindexedBytes, "overlay_bytes"),
     (Figure::RequestsInProgress, "requests_inside"),
     (Figure::QueuedPeerBytes, "lanes_bytes"),
-    (Figure::Tasks, "tasks"),
-    (Figure::Lag, "lag_ms"),
+    (Figure::RunningTasks, "tasks"),
+    (Figure::SchedulingDelay, "lag_ms"),
 ];
 
 /// The values of a node's figures at one moment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FigureSample {
+    /// When the sample was taken, as a hybrid logical clock timestamp.
     pub stamp: Stamp,
     pub figures: BTreeMap<Figure, f64>,
 }
@@ -102,7 +103,8 @@ impl FigureSample {
         let values = FIGURES
             .iter()
             .map(|(figure, name)| (*name, self.value(*figure)));
-        let significant = values.filter(|(_, value)| value.is_finite() && value.abs() >= VALUE_MIN);
+        let significant_values =
+            values.filter(|(_, value)| value.is_finite() && value.abs() >= RECORDED_MAGNITUDE_MIN);
         LogRecord {
             stamp: self.stamp,
             node,
@@ -110,7 +112,7 @@ impl FigureSample {
             level: Level::Info,
             target: TARGET.to_owned(),
             message: String::new(),
-            fields: significant
+            fields: significant_values
                 .map(|(name, value)| (name.to_owned(), format_value(value)))
                 .collect(),
             spans: Vec::new(),
@@ -119,7 +121,7 @@ impl FigureSample {
 
     /// Reads a sample from a log record, or returns `None` if the record is not a sample. Unknown
     /// fields are ignored, because a later release may measure more.
-    pub fn of_record(record: &LogRecord) -> Option<Self> {
+    pub fn from_record(record: &LogRecord) -> Option<Self> {
         let parse_figure = |(figure, name): &(Figure, &str)| {
             let value: f64 = record.fields.get(*name)?.parse().ok()?;
             value.is_finite().then_some((*figure, value))
@@ -133,7 +135,7 @@ impl FigureSample {
 }
 
 /// A value of smaller magnitude is omitted from a record.
-const VALUE_MIN: f64 = 0.05;
+const RECORDED_MAGNITUDE_MIN: f64 = 0.05;
 
 /// Formats a value with one decimal, which is left out if it is 0.
 pub fn format_value(value: f64) -> String {
@@ -144,7 +146,7 @@ pub fn format_value(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::{FIGURES, Figure, FigureSample};
-    use crate::logline::{LOG_FIELDS_MAX, LogRecord, head};
+    use crate::logline::{LOG_FIELDS_MAX, LogRecord, parse_head};
     use ringfort_base::id::NodeId;
     use ringfort_proto::diagnostics::stamp::Stamp;
 
@@ -155,13 +157,19 @@ mod tests {
             .enumerate()
             .map(|(index, (figure, _))| (*figure, index as f64 * -1234.5 - 1.0));
         let sample = FigureSample {
-            stamp: Stamp::of_ms(1_790_000_000_000),
+            stamp: Stamp::start_of_ms(1_790_000_000_000),
             figures: values.collect(),
         };
         let line = sample.to_record(NodeId(3), 7).encode();
-        assert!(head(&line).is_some_and(|head| head.key.node == NodeId(3) && head.key.n == 7));
+        assert!(
+            parse_head(&line).is_some_and(|head| head.key.node == NodeId(3) && head.key.n == 7)
+        );
         let parsed = LogRecord::parse(&line).unwrap();
-        assert_eq!(FigureSample::of_record(&parsed), Some(sample), "{parsed:?}");
+        assert_eq!(
+            FigureSample::from_record(&parsed),
+            Some(sample),
+            "{parsed:?}"
+        );
         assert!(FIGURES.len() <= LOG_FIELDS_MAX, "{} bytes", line.len());
         assert!(line.len() < 1024, "{} bytes", line.len());
     }
@@ -169,13 +177,13 @@ mod tests {
     #[test]
     fn zero_values_are_not_written_and_invalid_fields_are_not_read() {
         let figures = [
-            (Figure::Gets, 0.0),
-            (Figure::Lag, f64::NAN),
-            (Figure::Puts, 0.04),
-            (Figure::Tasks, 60.0),
+            (Figure::GetRate, 0.0),
+            (Figure::SchedulingDelay, f64::NAN),
+            (Figure::PutRate, 0.04),
+            (Figure::RunningTasks, 60.0),
         ];
         let sample = FigureSample {
-            stamp: Stamp::of_ms(5),
+            stamp: Stamp::start_of_ms(5),
             figures: figures.into(),
         };
         let mut record = sample.to_record(NodeId(1), 1);
@@ -186,16 +194,16 @@ mod tests {
         for (name, value) in [("get_per_s", "many"), ("lag_ms", "inf"), ("of_later", "1")] {
             record.fields.insert(name.to_owned(), value.to_owned());
         }
-        let parsed = FigureSample::of_record(&record).unwrap();
+        let parsed = FigureSample::from_record(&record).unwrap();
         assert_eq!(
             (
                 parsed.figures.len(),
-                parsed.value(Figure::Tasks),
-                parsed.value(Figure::Lag)
+                parsed.value(Figure::RunningTasks),
+                parsed.value(Figure::SchedulingDelay)
             ),
             (1, 60.0, 0.0)
         );
         record.target = "timeline".to_owned();
-        assert_eq!(FigureSample::of_record(&record), None);
+        assert_eq!(FigureSample::from_record(&record), None);
     }
 }

@@ -1,6 +1,6 @@
-//! Limits the log rate of each call site with a token bucket, and counts the dropped lines. That
-//! count is reported periodically, along with a line that is let through, or on its own once the
-//! call site has gone quiet.
+//! Limits the log rate of each call site with a token bucket, and counts the dropped lines. While
+//! the call site keeps logging, that count is reported periodically together with a line that is
+//! allowed. Once the call site has gone quiet, the count is reported alone.
 
 use std::collections::BTreeMap;
 
@@ -11,18 +11,18 @@ const LOG_SITE_BURST: u32 = 500;
 const LOG_SITE_PER_SECOND: u32 = 50;
 /// The shortest interval between two reports of a call site's dropped lines. After a call site has
 /// been quiet for this long, its dropped lines are reported on their own.
-const LOG_SITE_REPORT_MS: u64 = 1000;
+const DROP_REPORT_INTERVAL_MS: u64 = 1000;
 
 const TOKENS_PER_LINE: u64 = 1000;
 
 #[derive(Debug, Clone, Copy)]
-struct Bucket {
+struct TokenBucket {
     /// The remaining budget, in thousandths of a line.
     tokens: u64,
     refilled_at_ms: u64,
-    dropped: u64,
+    unreported_drops: u64,
     /// When dropped lines were last reported.
-    reported_ms: Option<u64>,
+    last_report_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,31 +35,32 @@ pub enum FloodVerdict {
     Dropped,
 }
 
-/// The token buckets of all call sites, which `P` identifies. The map stays small, because the
-/// program has a fixed number of call sites.
+/// The token buckets of all call sites. A value of type `Site` identifies a call site. The map
+/// stays small, because the program has a fixed number of call sites.
 #[derive(Debug)]
-pub struct Flood<P> {
-    sites: BTreeMap<P, Bucket>,
-    dropped: u64,
+pub struct LogRateLimiter<Site> {
+    sites: BTreeMap<Site, TokenBucket>,
+    dropped_total: u64,
 }
 
-impl<P> Default for Flood<P> {
+impl<Site> Default for LogRateLimiter<Site> {
     fn default() -> Self {
         Self {
             sites: BTreeMap::new(),
-            dropped: 0,
+            dropped_total: 0,
         }
     }
 }
 
-impl<P: Ord + Copy> Flood<P> {
-    pub fn handle_line(&mut self, site: P, now_ms: u64) -> FloodVerdict {
+impl<Site: Ord + Copy> LogRateLimiter<Site> {
+    /// Decides whether `site` may log one more line.
+    pub fn handle_line(&mut self, site: Site, now_ms: u64) -> FloodVerdict {
         let capacity = u64::from(LOG_SITE_BURST) * TOKENS_PER_LINE;
-        let bucket = self.sites.entry(site).or_insert(Bucket {
+        let bucket = self.sites.entry(site).or_insert(TokenBucket {
             tokens: capacity,
             refilled_at_ms: now_ms,
-            dropped: 0,
-            reported_ms: None,
+            unreported_drops: 0,
+            last_report_ms: None,
         });
 
         let elapsed_ms = now_ms.saturating_sub(bucket.refilled_at_ms);
@@ -74,92 +75,95 @@ impl<P: Ord + Copy> Flood<P> {
             bucket.tokens = tokens;
             // Limit the reports too, because a report with every line that is let through would
             // double the volume.
-            let is_report_due = bucket
-                .reported_ms
-                .is_none_or(|reported_ms| now_ms.saturating_sub(reported_ms) >= LOG_SITE_REPORT_MS);
+            let is_report_due = bucket.last_report_ms.is_none_or(|last_report_ms| {
+                now_ms.saturating_sub(last_report_ms) >= DROP_REPORT_INTERVAL_MS
+            });
             let dropped = if is_report_due {
-                std::mem::take(&mut bucket.dropped)
+                std::mem::take(&mut bucket.unreported_drops)
             } else {
                 0
             };
             if dropped > 0 {
-                bucket.reported_ms = Some(now_ms);
+                bucket.last_report_ms = Some(now_ms);
             }
             return FloodVerdict::Allowed { dropped };
         }
 
-        bucket.dropped += 1;
-        self.dropped += 1;
+        bucket.unreported_drops += 1;
+        self.dropped_total += 1;
         FloodVerdict::Dropped
     }
 
     /// Returns the call sites that have gone quiet, each with its unreported number of dropped
     /// lines.
-    pub fn handle_timeout(&mut self, now_ms: u64) -> Vec<(P, u64)> {
+    pub fn take_quiet_site_drops(&mut self, now_ms: u64) -> Vec<(Site, u64)> {
         let mut reports = Vec::new();
         for (site, bucket) in &mut self.sites {
-            if bucket.dropped > 0
-                && now_ms.saturating_sub(bucket.refilled_at_ms) >= LOG_SITE_REPORT_MS
+            if bucket.unreported_drops > 0
+                && now_ms.saturating_sub(bucket.refilled_at_ms) >= DROP_REPORT_INTERVAL_MS
             {
-                reports.push((*site, std::mem::take(&mut bucket.dropped)));
+                reports.push((*site, std::mem::take(&mut bucket.unreported_drops)));
             }
         }
         reports
     }
 
-    pub fn dropped(&self) -> u64 {
-        self.dropped
+    pub fn dropped_total(&self) -> u64 {
+        self.dropped_total
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Flood, FloodVerdict, LOG_SITE_BURST, LOG_SITE_PER_SECOND};
+    use super::{FloodVerdict, LOG_SITE_BURST, LOG_SITE_PER_SECOND, LogRateLimiter};
 
     #[test]
     fn a_site_gets_its_burst_then_its_rate_and_drops_are_reported_once() {
-        let mut flood = Flood::default();
-        let is_logged = |flood: &mut Flood<u8>, site, now_ms| {
-            flood.handle_line(site, now_ms) != FloodVerdict::Dropped
+        let mut limiter = LogRateLimiter::default();
+        let is_logged = |limiter: &mut LogRateLimiter<u8>, site, now_ms| {
+            limiter.handle_line(site, now_ms) != FloodVerdict::Dropped
         };
-        let logged_of_1000 = |flood: &mut Flood<u8>, now_ms: u64| -> usize {
+        let logged_of_1000 = |limiter: &mut LogRateLimiter<u8>, now_ms: u64| -> usize {
             (0..1000)
-                .map(|_| usize::from(is_logged(flood, 1, now_ms)))
+                .map(|_| usize::from(is_logged(limiter, 1, now_ms)))
                 .sum()
         };
-        assert_eq!(logged_of_1000(&mut flood, 0), LOG_SITE_BURST as usize);
-        assert!(is_logged(&mut flood, 2, 0), "another place is not harmed");
+        assert_eq!(logged_of_1000(&mut limiter, 0), LOG_SITE_BURST as usize);
+        assert!(is_logged(&mut limiter, 2, 0), "another place is not harmed");
         assert_eq!(
-            flood.handle_line(1, 1000),
+            limiter.handle_line(1, 1000),
             FloodVerdict::Allowed { dropped: 500 }
         );
-        let logged_after_burst = logged_of_1000(&mut flood, 1000);
+        let logged_after_burst = logged_of_1000(&mut limiter, 1000);
         assert_eq!(logged_after_burst, LOG_SITE_PER_SECOND as usize - 1);
-        assert_eq!(flood.dropped(), 500 + 1000 - logged_after_burst as u64);
-        assert_eq!(flood.handle_timeout(1500), []);
         assert_eq!(
-            flood.handle_timeout(2000),
+            limiter.dropped_total(),
+            500 + 1000 - logged_after_burst as u64
+        );
+        assert_eq!(limiter.take_quiet_site_drops(1500), []);
+        assert_eq!(
+            limiter.take_quiet_site_drops(2000),
             [(1, 1000 - logged_after_burst as u64)]
         );
-        assert_eq!(flood.handle_timeout(9000), []);
+        assert_eq!(limiter.take_quiet_site_drops(9000), []);
     }
 
     #[test]
     fn a_sustained_flood_is_reported_once_a_second() {
-        let mut flood = Flood::default();
+        let mut limiter = LogRateLimiter::default();
         let lines = (0..5000).flat_map(|now_ms| std::iter::repeat_n(now_ms, 100));
         let mut logged_count = 0;
         let mut reports = Vec::new();
         for now_ms in lines {
-            if let FloodVerdict::Allowed { dropped } = flood.handle_line(1, now_ms) {
+            if let FloodVerdict::Allowed { dropped } = limiter.handle_line(1, now_ms) {
                 logged_count += 1;
                 reports.extend((dropped > 0).then_some(dropped));
             }
         }
         assert!((4..=6).contains(&reports.len()), "{reports:?}");
         reports.extend(
-            flood
-                .handle_timeout(9000)
+            limiter
+                .take_quiet_site_drops(9000)
                 .iter()
                 .map(|(_, dropped)| dropped),
         );
@@ -172,12 +176,12 @@ mod tests {
 
     #[test]
     fn a_backward_clock_jump_neither_adds_nor_removes_tokens() {
-        let mut flood = Flood::default();
-        while flood.handle_line(1, 5000) != FloodVerdict::Dropped {}
-        assert_eq!(flood.handle_line(1, 0), FloodVerdict::Dropped);
-        assert_eq!(flood.handle_line(1, 5000), FloodVerdict::Dropped);
+        let mut limiter = LogRateLimiter::default();
+        while limiter.handle_line(1, 5000) != FloodVerdict::Dropped {}
+        assert_eq!(limiter.handle_line(1, 0), FloodVerdict::Dropped);
+        assert_eq!(limiter.handle_line(1, 5000), FloodVerdict::Dropped);
         assert_eq!(
-            flood.handle_line(1, 5020),
+            limiter.handle_line(1, 5020),
             FloodVerdict::Allowed { dropped: 3 }
         );
     }

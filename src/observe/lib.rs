@@ -1,8 +1,9 @@
 //! Pure state machines that turn observations into alarms, events, timeline entries, crash reports
-//! and log records. The crate `diagnostics` drives them.
+//! and log records. The timeline is the stored history of events. The crate `diagnostics` supplies
+//! the observations and acts on the results.
 //!
-//! Like `proto`, this crate does no I/O and reads no clock. It is separate from `proto` because the
-//! simulator does not need it.
+//! Like the crate `proto`, which holds the protocols, this crate does no I/O and reads no clock. It
+//! is separate from `proto` because the simulator that tests the protocols does not need it.
 
 pub mod agree;
 pub mod alarm;

@@ -5,8 +5,8 @@
 //! {"stamp":"019ac2…0001","node":1,"n":12,"level":"info","target":"a::b","message":"…","fields":{"k":"v"},"spans":["s"]}
 //! ```
 //!
-//! The order of the JSON members is part of the format, because [`head`] reads the first five
-//! without a JSON parser. `fields` and `spans` are omitted if they are empty.
+//! The order of the JSON members is part of the format, because [`Head`] is read from the first
+//! five without a JSON parser. `fields` and `spans` are omitted if they are empty.
 
 use std::collections::BTreeMap;
 
@@ -25,10 +25,11 @@ pub mod merge;
 mod tests;
 pub mod text;
 
-/// The limit on a message. A longer message is truncated and marked as such. Twice this size still
-/// fits in a line, which leaves room for JSON escapes.
+/// The limit on a message. A longer message is truncated and marked as such. A line can hold twice
+/// this size, which leaves room for JSON escapes.
 const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
-/// The maximum number of fields in a record, and also of spans. No call site has half as many.
+/// The maximum number of fields in a record, and also of spans. No logging call in Ringfort uses
+/// even half of this number.
 pub(crate) const LOG_FIELDS_MAX: usize = 24;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -41,19 +42,20 @@ pub struct LogRecord {
     /// The sequence number that the node gave to this line.
     pub n: u64,
     pub level: Level,
-    /// The module path.
+    /// The path of the module that logged the line.
     pub target: String,
     pub message: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub fields: BTreeMap<String, String>,
-    /// The spans in which the line was logged, the outermost first.
+    /// The tracing spans in which the line was logged, the outermost first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub spans: Vec<String>,
 }
 
-/// The leading members of a line, which are read without a JSON parser.
+/// The leading JSON members of a line, which are read without a JSON parser.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
+    /// The sort key of the line: its timestamp, node and sequence number.
     pub key: Key,
     pub level: Level,
     /// The Bloom filter bits of the line's target. See [`target_bits`].
@@ -86,20 +88,20 @@ impl LogRecord {
         serde_json::to_vec(&record).unwrap_or_default()
     }
 
-    fn truncate(&mut self, message_max: usize, field_max: usize) {
+    fn truncate(&mut self, message_bytes_max: usize, field_bytes_max: usize) {
         text::truncate(&mut self.target, LOG_TARGET_BYTES_MAX);
-        text::truncate(&mut self.message, message_max);
+        text::truncate(&mut self.message, message_bytes_max);
 
         let fields = std::mem::take(&mut self.fields);
         for (mut name, mut value) in fields.into_iter().take(LOG_FIELDS_MAX) {
             text::truncate(&mut name, LOG_TARGET_BYTES_MAX / 2);
-            text::truncate(&mut value, field_max);
+            text::truncate(&mut value, field_bytes_max);
             self.fields.insert(name, value);
         }
 
         self.spans.truncate(LOG_FIELDS_MAX);
         for span in &mut self.spans {
-            text::truncate(span, field_max);
+            text::truncate(span, field_bytes_max);
         }
     }
 
@@ -113,7 +115,7 @@ impl LogRecord {
 }
 
 /// Reads only the leading JSON members of a line. `None` if the line is invalid.
-pub fn head(line: &[u8]) -> Option<Head> {
+pub fn parse_head(line: &[u8]) -> Option<Head> {
     let rest = line.strip_prefix(b"{\"stamp\":\"")?;
     let (stamp, rest) = rest.split_at_checked(16)?;
     let stamp = Stamp::parse(std::str::from_utf8(stamp).ok()?)?;
@@ -144,21 +146,22 @@ pub fn head(line: &[u8]) -> Option<Head> {
 }
 
 fn parse_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let digits = bytes
+    let digit_count = bytes
         .iter()
         .take(20)
         .take_while(|byte| byte.is_ascii_digit())
         .count();
-    let (number, rest) = bytes.split_at_checked(digits)?;
+    let (number, rest) = bytes.split_at_checked(digit_count)?;
     Some((std::str::from_utf8(number).ok()?.parse().ok()?, rest))
 }
 
 /// The Bloom filter bits of a log target: one bit for the target and one for each parent module
-/// path. A search for any of these paths can skip the blocks of lines that lack its bit.
+/// path. A search for a module path can skip any stored block of lines whose combined bits lack the
+/// bit of that path.
 pub fn target_bits(target: &str) -> u128 {
     let parents = target
         .match_indices("::")
-        .filter_map(|(at, _)| target.get(..at));
+        .filter_map(|(separator_index, _)| target.get(..separator_index));
     parents
         .chain([target])
         .map(path_bit)

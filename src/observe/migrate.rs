@@ -33,9 +33,9 @@ fn a_version_1_crash_report_stays_readable() {
         )
     };
     let report = report.finish();
-    let golden = include_str!("migrate/crash_report_v1.json");
-    assert_eq!(Report::parse(golden.as_bytes()).unwrap(), report);
-    let mut expected_json: Value = serde_json::from_str(golden).unwrap();
+    let golden_json = include_str!("migrate/crash_report_v1.json");
+    assert_eq!(Report::parse(golden_json.as_bytes()).unwrap(), report);
+    let mut expected_json: Value = serde_json::from_str(golden_json).unwrap();
     let obsolete_field = expected_json.as_object_mut().unwrap().remove("recorder");
     assert!(obsolete_field.is_some());
     assert_eq!(

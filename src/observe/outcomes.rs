@@ -1,8 +1,8 @@
 //! Time series of outcomes, which are the results that clients got for their requests. Each machine
-//! records a [`history`] of them. `shift` detects a lasting rise or fall in one cluster-wide
-//! series, and [`trends`] chooses which of those to report. [`faults`] finds calls that fail or
-//! have slowed down. [`causes`] groups trends and faults by root cause, using the graph of
-//! [`dependencies`].
+//! records a [`history`] of its outcomes. `shift` detects a lasting rise or fall in one
+//! cluster-wide series, and [`trends`] chooses which of those changes to report. [`faults`] finds
+//! calls that fail or have slowed down. [`causes`] groups trends and faults by root cause, using
+//! the graph of [`dependencies`].
 
 pub mod causes;
 pub mod dependencies;
@@ -17,48 +17,52 @@ pub mod trends;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use ringfort_proto::resource::{CallerName, Resource, ResourceKind, VISITORS};
+use ringfort_proto::resource::{CallerName, Resource, ResourceKind, VISITORS_LABEL};
 
-// The activity names that the analysis treats specially. They are stored in histories and matched
-// by external programs, so they must not change.
+// The values of `Series::activity` that the analysis treats specially. They are stored in histories
+// and matched by external programs, so they must not change.
 pub const APP_CALLS: &str = "calls of the app";
 pub const DELETES: &str = "deletes";
 pub const OTHER_REQUESTS: &str = "other requests for data";
+/// Requests with which devices delete their presence (online) entries.
 pub const SIGN_OFFS: &str = "sign-offs";
 pub const OBJECT_CALLS: &str = "calls of objects";
 pub const READS: &str = "reads";
 pub const WRITES: &str = "writes";
 pub const JOB_PUTS: &str = "puts of jobs";
 pub const JOB_TAKES: &str = "takes of jobs";
+/// Requests with which queue workers report on the jobs that they have taken.
 pub const JOB_REPORTS: &str = "reports of workers";
-pub const JOB_TRIES: &str = "tries of jobs";
+pub const JOB_ATTEMPTS: &str = "tries of jobs";
 pub const NEW_JOBS: &str = "new jobs";
 pub const METHOD_CALLS: &str = "method calls";
+/// Requests with which external programs poll for the next run of a scheduled task.
 pub const TASK_POLLS: &str = "requests for a run";
 
-/// The `kind` of a series about an export, which is a function that the app exports.
-pub const EXPORT: &str = "export";
+/// The `kind` of a series about an export: a function of the app (the user's code that the cluster
+/// runs) that the cluster can call.
+pub const KIND_EXPORT: &str = "export";
 /// The name of the export that handles HTTP requests to the app.
-pub const HANDLER: &str = "fetch";
+pub const HTTP_HANDLER_EXPORT: &str = "fetch";
 /// The `kind` of a series about an external server that the app calls.
-pub const SERVER: &str = "server";
+pub const KIND_SERVER: &str = "server";
 
 pub const OK: &str = "ok";
 /// The `result` of a list or a query that returned no rows.
 pub const EMPTY: &str = "empty";
-/// A client polled for work or waited for a change, and there was none.
+/// The `result` if a client polled for work or waited for a change, and there was none.
 pub const NOTHING_NEW: &str = "nothing_new";
-/// The client closed its connection before the end of the response.
+/// The `result` if the client closed its connection before the end of the response.
 pub const CLIENT_DISCONNECTED: &str = "broke_off";
-/// The app refused a visitor (a caller who is not signed in) because of the visitor's input or
-/// limits. Anybody can cause this result.
+/// The `result` if the app refused a visitor (a caller who is not signed in) because of the
+/// visitor's input or limits. Anybody can cause this result, so it is never reported.
 pub const VISITOR_REFUSED: &str = "visitor_refused";
-/// The `detail` of a call to a server whose address is missing, or is forbidden by the setting
-/// `may_call`.
+/// The `detail` of a call to an external server that has no configured address, or whose address
+/// the setting `may_call` forbids.
 pub const NO_ADDRESS: &str = "no_address";
-/// The `result` of a gauge that is reported when it falls, such as the number of present devices.
+/// The `result` of a gauge for which a fall is a problem, such as the number of online devices.
 pub const PRESENT: &str = "present";
-/// The `result` of a gauge that is reported when it rises, such as the number of waiting jobs.
+/// The `result` of a gauge for which a rise is a problem, such as the number of waiting jobs.
 pub const WAITING: &str = "waiting";
 
 /// Whether a series is a counter or a gauge. The value is stored in histories, so variants are
@@ -87,8 +91,9 @@ pub struct Series {
     pub activity: String,
     /// The kind of `object`, such as `bucket` or `sink`.
     pub kind: String,
+    /// The name of the bucket, sink or other component that the activity concerns.
     pub object: String,
-    /// A token's name, `fleet:NAME`, `app:NAME`, `web:users` or `web:visitors`.
+    /// The caller: a token's name, `fleet:NAME`, `app:NAME`, `web:users` or `web:visitors`.
     pub token: String,
     /// `ok`, an error code, or another word such as `empty`.
     pub result: String,
@@ -97,15 +102,18 @@ pub struct Series {
     pub measure: Measure,
 }
 
-/// What a result means for the client. Trends are sorted in this order, so the most informative
-/// variant comes first.
+/// What a result means for the client, and so whether a rise or a fall is worth reporting. The
+/// variants are declared with the most informative first, and trends are sorted in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Meaning {
+enum ResultCategory {
     Failed,
     /// The requested item does not exist, which may be normal.
     Missed,
+    /// A gauge of waiting work. Only a rise is reported.
     Backlog,
+    /// A gauge of online devices. Only a fall is reported.
     Present,
+    /// The request succeeded.
     Served,
     /// The series measures load on the cluster. Only a rise is reported.
     Load,
@@ -131,72 +139,80 @@ impl Series {
         }
     }
 
-    /// The catch-all series for outcomes that get no series of their own because the table is full.
+    /// The catch-all series for outcomes that get no series of their own because the history
+    /// already holds the maximum number of series.
     pub fn overflow() -> Self {
         Self::new("other outcomes", ("", ""), "uncounted", Measure::Count)
     }
 
-    /// The meaning of the result, and a verb phrase that describes it. An error code has no phrase.
-    fn interpret(&self) -> (Meaning, Option<&'static str>) {
+    /// The category of the result, and a verb phrase that describes the result. An error code has
+    /// no phrase.
+    fn interpret(&self) -> (ResultCategory, Option<&'static str>) {
         let (meaning, phrase) = match self.result.as_str() {
             // Tools and standby instances of a program poll at arbitrary rates, so a change of rate
             // means nothing.
-            OK if self.activity == OTHER_REQUESTS => (Meaning::Ignored, "succeed"),
-            // The `APP_CALLS` series show the same change, and also name the caller.
-            OK if self.kind == EXPORT && self.object == HANDLER => (Meaning::Ignored, "succeed"),
-            NOTHING_NEW if self.kind == "task" => (Meaning::Ignored, "find nothing new"),
-            OK if self.activity == SIGN_OFFS => (Meaning::Load, "succeed"),
-            OK => (Meaning::Served, "succeed"),
-            "not_modified" => (Meaning::Served, "send a current ETag (304)"),
-            "redirected" => (Meaning::Served, "get redirected"),
-            "stored" => (Meaning::Served, "are new or changed"),
-            PRESENT => (Meaning::Present, "are present"),
-            WAITING => (Meaning::Backlog, "wait"),
-            "delayed" => (Meaning::Load, "are delayed"),
-            "removed" => (Meaning::Load, "are removed"),
-            "opened" => (Meaning::Load, "are opened"),
-            "open" => (Meaning::Load, "are open"),
-            NOTHING_NEW => (Meaning::Load, "find nothing new"),
-            "uncounted" => (Meaning::Ignored, "find no room in the table"),
-            "no_token" => (Meaning::Ignored, "have no token of this cluster"),
+            OK if self.activity == OTHER_REQUESTS => (ResultCategory::Ignored, "succeed"),
+            // The `APP_CALLS` series count the same requests, and also name the caller.
+            OK if self.kind == KIND_EXPORT && self.object == HTTP_HANDLER_EXPORT => {
+                (ResultCategory::Ignored, "succeed")
+            }
+            NOTHING_NEW if self.kind == "task" => (ResultCategory::Ignored, "find nothing new"),
+            OK if self.activity == SIGN_OFFS => (ResultCategory::Load, "succeed"),
+            OK => (ResultCategory::Served, "succeed"),
+            "not_modified" => (ResultCategory::Served, "send a current ETag (304)"),
+            "redirected" => (ResultCategory::Served, "get redirected"),
+            "stored" => (ResultCategory::Served, "are new or changed"),
+            PRESENT => (ResultCategory::Present, "are present"),
+            WAITING => (ResultCategory::Backlog, "wait"),
+            "delayed" => (ResultCategory::Load, "are delayed"),
+            "removed" => (ResultCategory::Load, "are removed"),
+            "opened" => (ResultCategory::Load, "are opened"),
+            "open" => (ResultCategory::Load, "are open"),
+            NOTHING_NEW => (ResultCategory::Load, "find nothing new"),
+            "uncounted" => (ResultCategory::Ignored, "find no room in the table"),
+            "no_token" => (ResultCategory::Ignored, "have no token of this cluster"),
             VISITOR_REFUSED => (
-                Meaning::Ignored,
+                ResultCategory::Ignored,
                 "are refused for a visitor's input or limits",
             ),
-            "first" => (Meaning::Ignored, "are first tries"),
-            "free" => (Meaning::Load, "were free"),
-            "unchanged" => (Meaning::Ignored, "are unchanged"),
-            "no_such_key" => (Meaning::Missed, "find no such key"),
-            EMPTY => (Meaning::Missed, "come back empty"),
-            "cache_miss" => (Meaning::Missed, "find no cached result"),
-            "no_version" => (Meaning::Missed, "find no version in force"),
+            "first" => (ResultCategory::Ignored, "are first tries"),
+            "free" => (ResultCategory::Load, "were free"),
+            "unchanged" => (ResultCategory::Ignored, "are unchanged"),
+            "no_such_key" => (ResultCategory::Missed, "find no such key"),
+            EMPTY => (ResultCategory::Missed, "come back empty"),
+            "cache_miss" => (ResultCategory::Missed, "find no cached result"),
+            "no_version" => (ResultCategory::Missed, "find no version in force"),
             "not_present" | "no_state" | "held" | "still_computing" => {
-                return (Meaning::Missed, None);
+                return (ResultCategory::Missed, None);
             }
-            "condition_failed" => (Meaning::Failed, "fail their condition (412)"),
-            "siblings" => (Meaning::Failed, "find conflicting values (300)"),
-            CLIENT_DISCONNECTED => (Meaning::Failed, "get broken off by the client or a proxy"),
-            "no_room" => (Meaning::Failed, "get closed for lack of room"),
-            "failed" => (Meaning::Failed, "fail"),
-            "status" if self.detail == "404" => (Meaning::Missed, "get the status"),
-            "status" => (Meaning::Failed, "get the status"),
-            "unfinished" => (Meaning::Failed, "end before their last byte"),
-            "rejected" => (Meaning::Failed, "get rejected"),
-            "repeated" => (Meaning::Failed, "are retries"),
+            "condition_failed" => (ResultCategory::Failed, "fail their condition (412)"),
+            "siblings" => (ResultCategory::Failed, "find conflicting values (300)"),
+            CLIENT_DISCONNECTED => (
+                ResultCategory::Failed,
+                "get broken off by the client or a proxy",
+            ),
+            "no_room" => (ResultCategory::Failed, "get closed for lack of room"),
+            "failed" => (ResultCategory::Failed, "fail"),
+            "status" if self.detail == "404" => (ResultCategory::Missed, "get the status"),
+            "status" => (ResultCategory::Failed, "get the status"),
+            "unfinished" => (ResultCategory::Failed, "end before their last byte"),
+            "rejected" => (ResultCategory::Failed, "get rejected"),
+            "repeated" => (ResultCategory::Failed, "are retries"),
             "duplicate" => (
-                Meaning::Missed,
+                ResultCategory::Missed,
                 "are dropped as duplicates of an idempotency key",
             ),
-            "taken_over" => (Meaning::Failed, "are taken from a silent holder"),
-            _ => return (Meaning::Failed, None),
+            "taken_over" => (ResultCategory::Failed, "are taken from a silent holder"),
+            _ => return (ResultCategory::Failed, None),
         };
         (meaning, Some(phrase))
     }
 
     /// The resources that the series is about. The caller comes last.
     pub fn resources(&self) -> Vec<Resource> {
-        let app = (self.activity == APP_CALLS || self.kind == EXPORT || self.kind == SERVER)
-            .then_some(Resource::APP);
+        let app =
+            (self.activity == APP_CALLS || self.kind == KIND_EXPORT || self.kind == KIND_SERVER)
+                .then_some(Resource::APP);
         let object = ResourceKind::parse(&self.kind)
             .map(|kind| kind.named(&self.object))
             .filter(|object| !object.name.is_empty() || *object == Resource::SITE);
@@ -215,68 +231,70 @@ impl Series {
     }
 
     /// Whether the series counts requests that the app's code has sent to Ringfort.
-    pub fn is_nested(&self) -> bool {
+    pub fn is_sent_by_app(&self) -> bool {
         self.token.starts_with("app:")
     }
 
     /// Whether the series counts requests of devices or programs. A successful batch is excluded,
     /// because its operations are counted separately.
-    pub fn is_request(&self) -> bool {
+    pub fn is_client_request(&self) -> bool {
         let is_batch = self.activity == "batches" && self.result == OK;
-        !self.token.is_empty() && !self.is_nested() && !is_batch
+        !self.token.is_empty() && !self.is_sent_by_app() && !is_batch
     }
 
     /// The position of the counted work in the processing chain, from 0 for a client's request to 4
     /// for the most indirect work. When several rates fall together, the lowest stage is the
     /// origin.
-    fn stage(&self) -> u8 {
+    fn processing_stage(&self) -> u8 {
         match self.activity.as_str() {
-            JOB_TAKES | JOB_REPORTS | JOB_TRIES | "starts of jobs" | "job runs" => 3,
+            JOB_TAKES | JOB_REPORTS | JOB_ATTEMPTS | "starts of jobs" | "job runs" => 3,
             "pulls" | "deliveries" | "sink deliveries" => 3,
-            _ if self.is_request() || self.measure != Measure::Count => 0,
-            _ if self.kind == EXPORT || self.activity == OBJECT_CALLS => 1,
+            _ if self.is_client_request() || self.measure != Measure::Count => 0,
+            _ if self.kind == KIND_EXPORT || self.activity == OBJECT_CALLS => 1,
             NEW_JOBS => 2,
             _ => 4,
         }
     }
 
-    /// Whether the result is one that a healthy site does not produce. A failed condition, a
+    /// Whether the result is one that a healthy cluster does not produce. A failed condition, a
     /// missing key or a 4xx of the app can be routine, so they are reported only when their rate
     /// changes.
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
-            // Anybody can send bad requests as a visitor, so they do not show a fault of the site.
-            _ if self.token == VISITORS
+            // Anybody can send bad requests as a visitor, so they do not show a fault of the
+            // cluster.
+            _ if self.token == VISITORS_LABEL
                 && (self.is_client_error() || self.result == CLIENT_DISCONNECTED) =>
             {
                 false
             }
             "failed" => true,
-            // A source may reject some rows of every file.
+            // An import source may routinely reject some rows of each file, so only the rejections
+            // of a sink count.
             "rejected" => self.kind == "sink",
             "status" if self.detail.starts_with('5') => true,
             "status" => {
-                self.kind == SERVER
+                self.kind == KIND_SERVER
                     && ["401", "403", "407", "408", "429"].contains(&self.detail.as_str())
             }
             CLIENT_DISCONNECTED => {
                 [APP_CALLS, OBJECT_CALLS, READS, WRITES].contains(&self.activity.as_str())
             }
             "too_low" | "too_high" | "sources_changed" | "device_blocked" => false,
-            _ => self.is_refusal() && self.meaning() == Meaning::Failed,
+            _ => self.is_error_code() && self.result_category() == ResultCategory::Failed,
         }
     }
 
     /// Whether a device or program has sent a request that is invalid, or that exceeds the client's
     /// rights or limits.
     pub fn is_client_error(&self) -> bool {
-        self.has_client_error_code() && self.is_request()
+        self.has_client_error_code() && self.is_client_request()
     }
 
     /// Whether the series counts invalid requests of operators, such as mistyped commands. Their
     /// series have no token.
     pub fn is_operator_error(&self) -> bool {
-        self.has_client_error_code() && self.is_refusal() && self.token.is_empty()
+        self.has_client_error_code() && self.is_error_code() && self.token.is_empty()
     }
 
     fn has_client_error_code(&self) -> bool {
@@ -308,16 +326,16 @@ impl Series {
     }
 
     /// Whether the result is an error code of the API, such as `no_quorum`.
-    pub fn is_refusal(&self) -> bool {
+    pub fn is_error_code(&self) -> bool {
         self.interpret().1.is_none()
     }
 
     /// Whether the requested item does not exist.
     pub fn is_miss(&self) -> bool {
-        self.meaning() == Meaning::Missed
+        self.result_category() == ResultCategory::Missed
     }
 
-    fn meaning(&self) -> Meaning {
+    fn result_category(&self) -> ResultCategory {
         self.interpret().0
     }
 
@@ -333,7 +351,7 @@ impl Series {
             ("", _) => String::new(),
             (kind, "") => format!(" of a {kind} that does not exist"),
             (kind @ ("bucket" | "queue" | "register"), name) => format!(" in {kind} `{name}`"),
-            (SERVER, name) => format!(" to server `{name}`"),
+            (KIND_SERVER, name) => format!(" to server `{name}`"),
             (kind, name) => format!(" of {kind} `{name}`"),
         };
         let caller = if self.token.is_empty() {
@@ -351,11 +369,11 @@ impl Series {
                 .trim_end()
                 .to_owned();
         }
-        format!("{} that {}", self.subject(), self.predicate())
+        format!("{} that {}", self.subject(), self.result_phrase())
     }
 
     /// The result as a verb phrase, such as "find no such key".
-    fn predicate(&self) -> String {
+    fn result_phrase(&self) -> String {
         let result = self.interpret().1.map_or_else(
             || format!("get the answer `{}`", self.result),
             str::to_owned,
@@ -364,7 +382,7 @@ impl Series {
     }
 
     /// Whether both series count the same requests, and differ at most in their results.
-    fn is_sibling_of(&self, other: &Self) -> bool {
+    fn counts_same_calls_as(&self, other: &Self) -> bool {
         self.has_same_object(other) && self.token == other.token
     }
 

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::alarm::Moment;
-use crate::refusals::recent::{Fault, Recent};
+use crate::refusals::recent::{RecentRefusals, RefusalCause};
 
 pub mod recent;
 
@@ -22,7 +22,7 @@ pub const GROUPS_MAX: usize = 256;
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
 /// A streak ends after a quiet period of three times its longest pause, but at least this long.
 const QUIET_MS_MIN: u64 = 15_000;
-/// The minimum number of refusals and of milliseconds of a long streak. Such a streak comes from a
+/// The minimum count and duration in milliseconds of a long streak. Such a streak comes from a
 /// program, not from a person who mistypes.
 const LONG_STREAK: (u64, u64) = (20, 30_000);
 /// The same thresholds for requests with a token that the cluster has issued. A single device that
@@ -58,27 +58,31 @@ impl TokenState {
 #[derive(Debug, Clone, Default)]
 pub struct Refusal<'r> {
     pub code: &'static str,
-    /// What caused the refusal. With `None`, the refusal counts for its group, but not in
-    /// [`Recent`].
-    pub fault: Option<Fault>,
+    /// Who or what is at fault. With `None`, the refusal counts for its group, but not in
+    /// [`RecentRefusals`].
+    pub fault: Option<RefusalCause>,
     /// The response's message, which may quote the request.
     pub message: &'r str,
     /// The bucket that the request named, not validated.
     pub bucket: Option<&'r str>,
-    pub last: LastRefusal,
+    pub details: RefusalDetails,
 }
 
 impl<'r> Refusal<'r> {
     /// A refusal before routing, such as a failed TLS handshake. `message` must not contain data
     /// from the client.
-    pub fn of_connection(code: &'static str, message: &'r str, from: Option<IpAddr>) -> Self {
+    pub fn of_connection(
+        code: &'static str,
+        message: &'r str,
+        client_address: Option<IpAddr>,
+    ) -> Self {
         Self {
             code,
-            fault: Some(Fault::Client),
+            fault: Some(RefusalCause::Client),
             message,
             bucket: None,
-            last: LastRefusal {
-                from,
+            details: RefusalDetails {
+                client_address,
                 route: None,
                 reason: Some(message.to_owned().into()),
             },
@@ -88,7 +92,7 @@ impl<'r> Refusal<'r> {
 
 /// The properties by which refusals are grouped.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Group {
+pub struct GroupKey {
     pub code: &'static str,
     pub token_state: TokenState,
     /// The token's name.
@@ -102,15 +106,15 @@ pub struct GroupStats {
     /// The times of the first and the last refusal, in wall-clock milliseconds.
     pub first_ms: u64,
     pub last_ms: u64,
-    pub last: LastRefusal,
+    pub last_refusal: RefusalDetails,
     streak: Streak,
 }
 
-/// What is known of a group's last refusal.
+/// The details of one refusal. A group stores those of its latest refusal.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct LastRefusal {
+pub struct RefusalDetails {
     /// The client's address.
-    pub from: Option<IpAddr>,
+    pub client_address: Option<IpAddr>,
     /// The HTTP method, and the route's path template.
     pub route: Option<(&'static str, &'static str)>,
     /// Why the request was refused. The text contains no data from the request.
@@ -136,45 +140,54 @@ impl Streak {
         }
     }
 
-    fn is_long(self, group: &Group) -> bool {
+    fn is_long(self, group: &GroupKey) -> bool {
         let reaches =
             |(count, ms): (u64, u64)| self.count >= count && self.last_ms - self.began_ms >= ms;
         reaches(LONG_STREAK) || (group.token.is_some() && reaches(LONG_STREAK_WITH_TOKEN))
     }
 
-    fn is_over(self, group: &Group, now_ms: u64) -> bool {
+    fn is_over(self, group: &GroupKey, now_ms: u64) -> bool {
         // After many refusals the interval between retries is known. Until then, allow for a slow
         // device that waits minutes between attempts.
         let is_interval_known = self.is_long(group) || self.count >= LONG_STREAK.0;
-        let allowed_ms = if is_interval_known {
+        let quiet_ms_max = if is_interval_known {
             (3 * self.longest_pause_ms).clamp(QUIET_MS_MIN, PAUSE_MS_MAX)
         } else {
             PAUSE_MS_MAX
         };
-        now_ms.saturating_sub(self.last_ms) > allowed_ms
+        now_ms.saturating_sub(self.last_ms) > quiet_ms_max
     }
 }
 
 impl GroupStats {
-    pub fn keeps_failing(&self, group: &Group, steady_ms: u64) -> bool {
+    /// Whether the group is in a long streak that has not ended. `steady_ms` is the current time on
+    /// the monotonic clock.
+    pub fn keeps_failing(&self, group: &GroupKey, steady_ms: u64) -> bool {
         self.streak.is_long(group) && !self.streak.is_over(group, steady_ms)
     }
 }
 
 /// The refusals on one machine since it started.
 #[derive(Debug, Clone, Default)]
-pub struct Table {
-    pub rows: BTreeMap<Group, GroupStats>,
+pub struct RefusalTable {
+    pub rows: BTreeMap<GroupKey, GroupStats>,
     /// The number of refusals in groups that were evicted.
-    pub dropped: u64,
-    pub recent: Recent,
+    pub evicted_refusals: u64,
+    pub recent: RecentRefusals,
 }
 
-impl Table {
+impl RefusalTable {
     /// Counts a refusal. `total_requests` is the number of all requests since the node started.
-    pub fn count(&mut self, group: &Group, refusal: Refusal<'_>, total_requests: u64, now: Moment) {
+    pub fn record_refusal(
+        &mut self,
+        group: &GroupKey,
+        refusal: Refusal<'_>,
+        total_requests: u64,
+        now: Moment,
+    ) {
         let Moment { steady_ms, wall_ms } = now;
-        self.recent.count(&refusal, total_requests, steady_ms);
+        self.recent
+            .record_refusal(&refusal, total_requests, steady_ms);
 
         if !self.rows.contains_key(group) {
             self.make_room(steady_ms);
@@ -182,7 +195,7 @@ impl Table {
                 count: 0,
                 first_ms: wall_ms,
                 last_ms: wall_ms,
-                last: LastRefusal::default(),
+                last_refusal: RefusalDetails::default(),
                 streak: Streak::new(steady_ms),
             };
             self.rows.insert(group.clone(), row);
@@ -193,8 +206,11 @@ impl Table {
         };
         row.count += 1;
         row.last_ms = wall_ms;
-        row.last = refusal.last;
-        row.last.from = row.last.from.map(|from| from.to_canonical());
+        row.last_refusal = refusal.details;
+        row.last_refusal.client_address = row
+            .last_refusal
+            .client_address
+            .map(|from| from.to_canonical());
 
         let streak = &mut row.streak;
         if streak.is_over(group, steady_ms) {
@@ -208,13 +224,14 @@ impl Table {
     }
 
     /// If the table is full, evicts a group that has stopped failing, or else the group with the
-    /// fewest refusals. A client that sends ever new names therefore evicts only its own groups.
+    /// fewest refusals. A client that keeps inventing new bucket names therefore evicts only its
+    /// own groups.
     fn make_room(&mut self, steady_ms: u64) {
         if self.rows.len() < GROUPS_MAX {
             return;
         }
 
-        let retention_rank = |(group, row): &(&Group, &GroupStats)| {
+        let retention_rank = |(group, row): &(&GroupKey, &GroupStats)| {
             (
                 !row.streak.is_over(group, steady_ms),
                 row.count,
@@ -229,20 +246,20 @@ impl Table {
         if let Some(group) = evicted
             && let Some(row) = self.rows.remove(&group)
         {
-            self.dropped += row.count;
+            self.evicted_refusals += row.count;
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{GROUPS_MAX, Group, Refusal, Table, TokenState};
+    use super::{GROUPS_MAX, GroupKey, Refusal, RefusalTable, TokenState};
     use crate::alarm::Moment;
 
-    fn group(token: Option<&str>, bucket: &str) -> Group {
+    fn group(token: Option<&str>, bucket: &str) -> GroupKey {
         let token = token.map(Into::into);
         let bucket = Some(bucket.to_owned());
-        Group {
+        GroupKey {
             code: "no_such_bucket",
             token_state: TokenState::Valid,
             token,
@@ -257,16 +274,16 @@ mod tests {
         }
     }
 
-    fn is_failing(group: &Group, seconds: impl IntoIterator<Item = u64>, now_s: u64) -> bool {
-        let mut table = Table::default();
-        seconds
-            .into_iter()
-            .for_each(|second| table.count(group, Refusal::default(), 0, moment_at(second)));
+    fn is_failing(group: &GroupKey, seconds: impl IntoIterator<Item = u64>, now_s: u64) -> bool {
+        let mut table = RefusalTable::default();
+        seconds.into_iter().for_each(|second| {
+            table.record_refusal(group, Refusal::default(), 0, moment_at(second))
+        });
         table.rows[group].keeps_failing(group, now_s * 1000)
     }
 
     #[test]
-    fn a_group_fails_when_it_is_refused_again_and_again() {
+    fn a_group_keeps_failing_only_during_a_long_streak_of_refusals() {
         let with_token = group(Some("meters"), "b");
         let without_token = group(None, "b");
         assert!(is_failing(&without_token, 0..=30, 31));
@@ -296,12 +313,12 @@ mod tests {
 
     #[test]
     fn invented_names_do_not_evict_a_group_that_keeps_failing() {
-        let mut table = Table::default();
+        let mut table = RefusalTable::default();
         let failing_group = group(Some("meters"), "reedings");
         for second in 0..100 {
-            table.count(&failing_group, Refusal::default(), 0, moment_at(second));
+            table.record_refusal(&failing_group, Refusal::default(), 0, moment_at(second));
             (0..100).for_each(|number| {
-                table.count(
+                table.record_refusal(
                     &group(Some("fuzzer"), &format!("b{second}-{number}")),
                     Refusal::default(),
                     0,
@@ -315,7 +332,7 @@ mod tests {
             (GROUPS_MAX, 100, 1_000_000, 1_099_000)
         );
         assert_eq!(
-            table.dropped + table.rows.values().map(|row| row.count).sum::<u64>(),
+            table.evicted_refusals + table.rows.values().map(|row| row.count).sum::<u64>(),
             10_100
         );
     }

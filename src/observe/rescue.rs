@@ -1,6 +1,7 @@
-//! Decides when the supervisor stops restarting a worker process that fails at every start, and
-//! runs the rescue console instead. Also defines the data that the supervisor passes to that
-//! console, and the advice for each cause of failure.
+//! A node runs as a worker process under a supervisor process. This module decides when the
+//! supervisor stops restarting a worker that fails at every start, and runs the rescue console (a
+//! small diagnostic web console) instead. It also defines the data that the supervisor passes to
+//! that console, and the advice for each cause of failure.
 
 use std::time::Duration;
 
@@ -49,7 +50,7 @@ pub enum RestartDecision {
 #[derive(Debug, Clone, Default)]
 pub struct EarlyExits {
     count: u32,
-    since_ms: u64,
+    first_exit_ms: u64,
 }
 
 impl EarlyExits {
@@ -61,7 +62,7 @@ impl EarlyExits {
         }
 
         if self.count == 0 {
-            self.since_ms = now_ms;
+            self.first_exit_ms = now_ms;
         }
         let earlier_exits = self.count;
         self.count = self.count.saturating_add(1);
@@ -79,8 +80,8 @@ impl EarlyExits {
     }
 
     /// The wall time of the first of the consecutive early exits.
-    pub fn since_ms(&self) -> u64 {
-        self.since_ms
+    pub fn first_exit_ms(&self) -> u64 {
+        self.first_exit_ms
     }
 }
 
@@ -93,7 +94,7 @@ pub struct LastExit {
     pub reason: String,
     #[serde(default)]
     pub exit_status: Option<i32>,
-    /// When the worker ended, in wall milliseconds.
+    /// When the worker ended, in wall-clock milliseconds.
     pub at_ms: u64,
 }
 
@@ -103,7 +104,7 @@ pub struct LastExit {
 pub struct RescueHandover {
     /// The number of consecutive early exits.
     pub ends: u32,
-    /// The time of the first early exit.
+    /// The time of the first early exit, in wall-clock milliseconds.
     pub since_ms: u64,
     /// When the supervisor will next start a worker process, in wall-clock milliseconds.
     pub next_ms: u64,
@@ -131,15 +132,15 @@ impl RescueHandover {
 
 /// Why a node fails to start. Causes are distinguished only if they need different advice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
+pub enum StartFailureCause {
     DiskFull,
     OutOfMemory,
     /// Reading or writing the disk failed.
-    Store,
+    DiskIo,
     /// The node exited with the status for a temporary failure, and has logged the reason.
     TemporaryFailure,
-    /// The node exited with another status.
-    Exit,
+    /// The node exited with a status that has no advice of its own.
+    OtherExitStatus,
     Panic,
     Signal,
     /// The watchdog killed the process because it hung.
@@ -177,17 +178,17 @@ const RUN_DOCTOR: RescueStep = step(
 );
 const START_AGAIN: RescueStep = step("Then start it again at once.", "ringfort rescue --again");
 
-impl Cause {
+impl StartFailureCause {
     /// Derives the cause from the last exit. `is_disk_full` means that the free disk space is below
-    /// the reserve.
-    pub fn classify(last: Option<&LastExit>, is_disk_full: bool) -> Self {
+    /// the amount that the node keeps in reserve.
+    pub fn classify(last_exit: Option<&LastExit>, is_disk_full: bool) -> Self {
         if is_disk_full {
             return Self::DiskFull;
         }
 
         let Some(LastExit {
             kind, exit_status, ..
-        }) = last
+        }) = last_exit
         else {
             return Self::Unknown;
         };
@@ -199,9 +200,9 @@ impl Cause {
             Kind::Signal => Self::Signal,
             Kind::Watchdog => Self::Stuck,
             Kind::Power | Kind::App => Self::Unknown,
-            Kind::Exit if exit == Some(Exit::Io) => Self::Store,
+            Kind::Exit if exit == Some(Exit::Io) => Self::DiskIo,
             Kind::Exit if exit == Some(Exit::TryAgain) => Self::TemporaryFailure,
-            Kind::Exit => Self::Exit,
+            Kind::Exit => Self::OtherExitStatus,
         }
     }
 
@@ -209,11 +210,11 @@ impl Cause {
         match self {
             Self::DiskFull => "The disk is full, and a node that cannot write cannot start.",
             Self::OutOfMemory => "The kernel ends it because memory runs out.",
-            Self::Store => {
+            Self::DiskIo => {
                 "The disk takes a write and does not make it durable, or cannot be read."
             }
             Self::TemporaryFailure => "It cannot start as things are, and says why in its log.",
-            Self::Exit => "It ends itself with a status.",
+            Self::OtherExitStatus => "It ends itself with a status.",
             Self::Panic => "The program comes upon something that it was not made for.",
             Self::Signal => {
                 "A signal ends it: a bug in the program, damaged memory, or somebody on this machine."
@@ -224,7 +225,7 @@ impl Cause {
     }
 
     /// The steps that the operator should take, in order.
-    pub fn steps(self) -> &'static [RescueStep] {
+    pub fn advice(self) -> &'static [RescueStep] {
         const DISK_FULL: &[RescueStep] = &[
             step(
                 "Make room on the disk of the data directory; remove nothing under it by hand.",
@@ -243,7 +244,7 @@ impl Cause {
             ),
             START_AGAIN,
         ];
-        const STORE: &[RescueStep] = &[
+        const DISK_IO: &[RescueStep] = &[
             step(
                 "Look at the disk: the kernel says what it met.",
                 "dmesg --level=err,warn",
@@ -259,7 +260,7 @@ impl Cause {
             ),
             START_AGAIN,
         ];
-        const NOT_YET: &[RescueStep] = &[
+        const TEMPORARY_FAILURE: &[RescueStep] = &[
             step(
                 "Read the last lines of the log: they say what is missing.",
                 "ringfort rescue",
@@ -270,7 +271,7 @@ impl Cause {
             ),
             START_AGAIN,
         ];
-        const EXIT: &[RescueStep] = &[
+        const OTHER_EXIT_STATUS: &[RescueStep] = &[
             step(
                 "Read the last lines of the log and the report.",
                 "ringfort crashes show ID",
@@ -296,9 +297,9 @@ impl Cause {
         match self {
             Self::DiskFull => DISK_FULL,
             Self::OutOfMemory => OUT_OF_MEMORY,
-            Self::Store => STORE,
-            Self::TemporaryFailure => NOT_YET,
-            Self::Exit | Self::Unknown => EXIT,
+            Self::DiskIo => DISK_IO,
+            Self::TemporaryFailure => TEMPORARY_FAILURE,
+            Self::OtherExitStatus | Self::Unknown => OTHER_EXIT_STATUS,
             Self::Panic | Self::Signal => BUG,
             Self::Stuck => STUCK,
         }
@@ -310,8 +311,8 @@ mod tests {
     use std::time::Duration;
 
     use super::{
-        Cause, EarlyExits, HEALTHY_AFTER, LastExit, RESCUE_HANDOVER_BYTES_MAX, RescueHandover,
-        RestartDecision, restart_pause,
+        EarlyExits, HEALTHY_AFTER, LastExit, RESCUE_HANDOVER_BYTES_MAX, RescueHandover,
+        RestartDecision, StartFailureCause, restart_pause,
     };
     use crate::crash::Kind;
     use ringfort_base::limits::RESCUE_AFTER_EXITS;
@@ -335,7 +336,10 @@ mod tests {
             record_exits(&mut exits, &[SHORT_UPTIME]),
             [RestartDecision::Rescue]
         );
-        assert_eq!((exits.count(), exits.since_ms()), (RESCUE_AFTER_EXITS, 7));
+        assert_eq!(
+            (exits.count(), exits.first_exit_ms()),
+            (RESCUE_AFTER_EXITS, 7)
+        );
         let total_pause: Duration = (0..RESCUE_AFTER_EXITS).map(restart_pause).sum();
         assert!(total_pause < Duration::from_secs(60), "{total_pause:?}");
         assert!(
@@ -365,14 +369,14 @@ mod tests {
     }
 
     #[test]
-    fn after_the_rescue_console_an_early_exit_returns_to_it_and_a_long_run_does_not() {
+    fn an_early_exit_after_a_rescue_restarts_the_rescue_console_but_a_healthy_run_does_not() {
         let mut exits = EarlyExits::default();
         record_exits(&mut exits, &[SHORT_UPTIME; 5]);
         assert_eq!(
             record_exits(&mut exits, &[SHORT_UPTIME, Duration::ZERO]),
             [RestartDecision::Rescue; 2]
         );
-        assert_eq!((exits.count(), exits.since_ms()), (7, 7));
+        assert_eq!((exits.count(), exits.first_exit_ms()), (7, 7));
         assert_eq!(
             record_exits(&mut exits, &[HEALTHY_AFTER, SHORT_UPTIME]),
             [RestartDecision::RestartAfter(restart_pause(0)); 2]
@@ -422,25 +426,46 @@ mod tests {
                 reason: String::new(),
                 at_ms: 0,
             };
-            Cause::classify(Some(&last), is_disk_full)
+            StartFailureCause::classify(Some(&last), is_disk_full)
         };
         let cases = [
-            (classify_exit(Kind::Exit, Some(74), false), Cause::Store),
-            (classify_exit(Kind::Exit, Some(74), true), Cause::DiskFull),
+            (
+                classify_exit(Kind::Exit, Some(74), false),
+                StartFailureCause::DiskIo,
+            ),
+            (
+                classify_exit(Kind::Exit, Some(74), true),
+                StartFailureCause::DiskFull,
+            ),
             (
                 classify_exit(Kind::Exit, Some(75), false),
-                Cause::TemporaryFailure,
+                StartFailureCause::TemporaryFailure,
             ),
-            (classify_exit(Kind::Exit, Some(1), false), Cause::Exit),
-            (classify_exit(Kind::Oom, None, false), Cause::OutOfMemory),
-            (classify_exit(Kind::Panic, None, false), Cause::Panic),
-            (classify_exit(Kind::Watchdog, None, false), Cause::Stuck),
-            (Cause::classify(None, false), Cause::Unknown),
+            (
+                classify_exit(Kind::Exit, Some(1), false),
+                StartFailureCause::OtherExitStatus,
+            ),
+            (
+                classify_exit(Kind::Oom, None, false),
+                StartFailureCause::OutOfMemory,
+            ),
+            (
+                classify_exit(Kind::Panic, None, false),
+                StartFailureCause::Panic,
+            ),
+            (
+                classify_exit(Kind::Watchdog, None, false),
+                StartFailureCause::Stuck,
+            ),
+            (
+                StartFailureCause::classify(None, false),
+                StartFailureCause::Unknown,
+            ),
         ];
         for (classified, cause) in cases {
             assert_eq!(classified, cause);
             assert_eq!(
-                cause.steps().last().unwrap().command,
+                cause.advice().last().unwrap().command,
                 "ringfort rescue --again"
             );
         }

@@ -1,37 +1,37 @@
-//! Limits how often a task may fail before the whole process restarts. The first restart is
-//! immediate, and later ones back off. Frequent failures point to a cause that restarting the task
-//! cannot fix.
+//! Limits how often a background task may fail before the whole process restarts. The task's first
+//! restart is immediate, and later ones back off. Frequent failures point to a cause that
+//! restarting the task cannot fix.
 //!
-//! Source: the restart intensity of Erlang's supervisors.
+//! This follows the "restart intensity" limit of Erlang's supervisors.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use ringfort_base::time;
 
-/// How often a task may fail within [`RESTARTS_WITHIN`] before the process restarts. The pauses
+/// How often a task may fail within [`FAILURE_WINDOW`] before the process restarts. The pauses
 /// between these restarts add up to 1.5 s, which is enough for a transient fault to pass.
 const RESTARTS_MAX: usize = 5;
-const RESTARTS_WITHIN: Duration = Duration::from_secs(60);
+const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartVerdict {
     /// Restart the task after this pause.
     RestartAfter(Duration),
     /// The task failed too often, so the process must restart.
-    GiveUp,
+    RestartProcess,
 }
 
 /// The recent failures of one task.
 #[derive(Debug, Clone, Default)]
-pub struct Restarts {
+pub struct RestartLimiter {
     failure_times_ms: VecDeque<u64>,
 }
 
-impl Restarts {
+impl RestartLimiter {
     /// Records a failure, and decides whether the task is restarted.
     pub fn record_failure(&mut self, now_ms: u64) -> RestartVerdict {
-        let window_start_ms = now_ms.saturating_sub(time::millis(RESTARTS_WITHIN));
+        let window_start_ms = now_ms.saturating_sub(time::millis(FAILURE_WINDOW));
         while self
             .failure_times_ms
             .front()
@@ -43,7 +43,7 @@ impl Restarts {
 
         let failures = self.failure_times_ms.len();
         if failures > RESTARTS_MAX {
-            return RestartVerdict::GiveUp;
+            return RestartVerdict::RestartProcess;
         }
 
         // The first restart has no pause, and the next ones wait 100, 200, 400 and 800 ms.
@@ -58,12 +58,12 @@ impl Restarts {
 mod tests {
     use std::time::Duration;
 
-    use super::{RESTARTS_MAX, RESTARTS_WITHIN, RestartVerdict, Restarts};
+    use super::{FAILURE_WINDOW, RESTARTS_MAX, RestartLimiter, RestartVerdict};
     use ringfort_base::time;
 
     #[test]
-    fn the_first_restart_is_immediate_and_frequent_failures_give_up() {
-        let mut restarts = Restarts::default();
+    fn the_first_restart_is_immediate_and_frequent_failures_restart_the_process() {
+        let mut restarts = RestartLimiter::default();
         let verdicts: Vec<_> = (0..=RESTARTS_MAX as u64)
             .map(|now_ms| restarts.record_failure(now_ms))
             .collect();
@@ -71,13 +71,13 @@ mod tests {
         let pauses =
             [100, 200, 400, 800].map(|ms| RestartVerdict::RestartAfter(Duration::from_millis(ms)));
         assert_eq!(verdicts[1..5], pauses);
-        assert_eq!(verdicts[RESTARTS_MAX], RestartVerdict::GiveUp);
+        assert_eq!(verdicts[RESTARTS_MAX], RestartVerdict::RestartProcess);
     }
 
     #[test]
     fn failures_outside_the_window_do_not_count() {
-        let mut restarts = Restarts::default();
-        let interval_ms = time::millis(RESTARTS_WITHIN) + 1;
+        let mut restarts = RestartLimiter::default();
+        let interval_ms = time::millis(FAILURE_WINDOW) + 1;
         for attempt in 0..20 {
             assert_eq!(
                 restarts.record_failure(attempt * interval_ms),
@@ -86,13 +86,13 @@ mod tests {
             );
         }
         // Failures at the very edge of the window count.
-        let mut restarts = Restarts::default();
+        let mut restarts = RestartLimiter::default();
         for _ in 0..RESTARTS_MAX {
             restarts.record_failure(0);
         }
         assert_eq!(
-            restarts.record_failure(time::millis(RESTARTS_WITHIN)),
-            RestartVerdict::GiveUp
+            restarts.record_failure(time::millis(FAILURE_WINDOW)),
+            RestartVerdict::RestartProcess
         );
     }
 }

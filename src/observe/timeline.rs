@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use crate::event::Kind;
 use crate::logline::{LogRecord, text};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::TIMELINE_CAUSE_MS;
+use ringfort_base::limits::TIMELINE_CAUSE_WINDOW_MS;
 use ringfort_base::sort;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::facts::{CrashCause, EventFacts};
@@ -20,42 +20,45 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-/// Reports of the same change within this time become one entry. The last node sees a change a few
-/// seconds after the first.
+/// Reports of the same change within this time become one entry. Nodes may see the same change a
+/// few seconds apart.
 const TIMELINE_MERGE_MS: u64 = 10_000;
-/// A condition that ended more than this long before an event is not the event's cause. The margin
-/// is needed because an alarm is raised a few seconds after its cause.
+/// A condition, such as a machine being down, can still be the cause of an event up to this long
+/// after the condition has ended. The margin is needed because an alarm is raised a few seconds
+/// after its cause.
 const TIMELINE_END_MARGIN_MS: u64 = 5_000;
 /// How long after an alarm the machine failure that caused it may be recorded. Separate tasks
-/// record the two, and on a busy node either can be late.
+/// record the alarm and the failure, and on a busy node either task can be late.
 const TIMELINE_LAG_MS: u64 = 2_000;
 
 /// The log target under which timeline entries are stored.
-pub const TARGET: &str = "timeline";
+pub const LOG_TARGET: &str = "timeline";
 
 /// The id of an entry, in the form `NODE.RUN.NUMBER`: the reporting node, its incarnation number
 /// (which rises with each start), and a sequence number.
 pub type EntryId = String;
 
 /// A change as one node saw it. On disk and on the wire it is a [`LogRecord`] with the target
-/// [`TARGET`], so it is stored and replicated like any log line.
+/// [`LOG_TARGET`], so it is stored and replicated like any log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimelineEntry {
     pub id: EntryId,
     /// A hybrid logical clock (HLC) timestamp, so that causes sort before their effects.
-    pub stamp: Stamp,
+    pub timestamp: Stamp,
     pub reporter: NodeId,
     /// The name of a [`Kind`]. It is a string because a later release may report other kinds.
     pub kind: String,
     /// The node that the entry is about, or `None` for the whole cluster.
     pub node: Option<NodeId>,
-    pub code: Option<String>,
+    pub alarm_code: Option<String>,
     /// A number that identifies the change on all nodes, so that their reports can be merged, such
-    /// as a Raft term or the number of a plan. 0 if there is no such number.
-    pub epoch: u64,
+    /// as a Raft term or the number of a plan for a new cluster layout. 0 if there is no such
+    /// number.
+    pub change_number: u64,
     /// The user who requested the change.
-    pub by: Option<String>,
+    pub requested_by: Option<String>,
     pub text: String,
+    /// The typed details of the change. The cause rules use these instead of `text`.
     pub facts: EventFacts,
 }
 
@@ -73,19 +76,22 @@ pub struct LinkedEntry {
 
 impl TimelineEntry {
     pub fn at_ms(&self) -> u64 {
-        self.stamp.ms()
+        self.timestamp.ms()
     }
 
-    /// Converts the entry to a log record. `incarnation` and `n` are the `RUN` and the `NUMBER` of
-    /// its [`EntryId`].
-    pub fn to_record(&self, incarnation: u64, n: u64) -> LogRecord {
+    /// Converts the entry to a log record. `incarnation` and `sequence_number` are the `RUN` and
+    /// the `NUMBER` of its [`EntryId`].
+    pub fn to_record(&self, incarnation: u64, sequence_number: u64) -> LogRecord {
         let fields = [
             ("kind", Some(self.kind.clone())),
             ("life", Some(incarnation.to_string())),
             ("about", self.node.map(|node| node.to_string())),
-            ("code", self.code.clone()),
-            ("epoch", (self.epoch > 0).then(|| self.epoch.to_string())),
-            ("by", self.by.clone()),
+            ("code", self.alarm_code.clone()),
+            (
+                "epoch",
+                (self.change_number > 0).then(|| self.change_number.to_string()),
+            ),
+            ("by", self.requested_by.clone()),
             ("facts", serde_json::to_string(&self.facts).ok()),
         ];
         let level = match self.kind() {
@@ -100,11 +106,11 @@ impl TimelineEntry {
         };
 
         LogRecord {
-            stamp: self.stamp,
+            stamp: self.timestamp,
             node: self.reporter,
-            n,
+            n: sequence_number,
             level,
-            target: TARGET.to_owned(),
+            target: LOG_TARGET.to_owned(),
             message: self.text.clone(),
             fields: fields
                 .into_iter()
@@ -118,7 +124,7 @@ impl TimelineEntry {
     /// record is not a timeline entry.
     pub fn from_record(record: LogRecord) -> Option<Self> {
         let LogRecord {
-            stamp,
+            stamp: timestamp,
             node,
             n,
             target,
@@ -134,18 +140,18 @@ impl TimelineEntry {
             .and_then(|json| serde_json::from_str(&json).ok());
         let facts = facts.unwrap_or_else(|| migrate::texts::event_facts(&kind, &message));
 
-        (target == TARGET).then(|| Self {
+        (target == LOG_TARGET).then(|| Self {
             id: format!("{node}.{incarnation}.{n}"),
-            stamp,
+            timestamp,
             reporter: node,
             kind,
             node: fields.remove("about").and_then(parse_number).map(NodeId),
-            code: fields.remove("code"),
-            epoch: fields
+            alarm_code: fields.remove("code"),
+            change_number: fields
                 .remove("epoch")
                 .and_then(parse_number)
                 .unwrap_or_default(),
-            by: fields.remove("by"),
+            requested_by: fields.remove("by"),
             text: message,
             facts,
         })
@@ -156,7 +162,7 @@ impl TimelineEntry {
     }
 
     fn code(&self) -> Option<Code> {
-        self.code.as_deref().and_then(Code::from_name)
+        self.alarm_code.as_deref().and_then(Code::from_name)
     }
 
     /// Whether this is a crash that the node inferred at its next start, without knowing the cause.
@@ -166,16 +172,24 @@ impl TimelineEntry {
     }
 
     fn is_same_change(&self, other: &Self) -> bool {
-        (&self.kind, self.merge_node(), &self.code, self.epoch)
-            == (&other.kind, other.merge_node(), &other.code, other.epoch)
-            && (self.node == other.node
-                || resource::contains_all(&self.facts.resources, &other.facts.resources))
+        (
+            &self.kind,
+            self.merge_node(),
+            &self.alarm_code,
+            self.change_number,
+        ) == (
+            &other.kind,
+            other.merge_node(),
+            &other.alarm_code,
+            other.change_number,
+        ) && (self.node == other.node
+            || resource::contains_all(&self.facts.resources, &other.facts.resources))
     }
 
     /// The node that two reports must both be about in order to be merged. `None` for a shared
     /// alarm, which many nodes raise for the same cause.
     fn merge_node(&self) -> Option<NodeId> {
-        if self.code().is_some_and(Code::is_shared) {
+        if self.code().is_some_and(Code::has_common_cause) {
             None
         } else {
             self.node
@@ -183,15 +197,15 @@ impl TimelineEntry {
     }
 }
 
-/// The timestamp for a new entry: the `clock` reading, but at least `last` + 1.
-pub fn stamp_after(last: u64, clock: u64) -> u64 {
-    clock.max(last.saturating_add(1))
+/// The timestamp for a new entry: `clock_now`, but at least `previous` + 1.
+pub fn next_timestamp(previous: u64, clock_now: u64) -> u64 {
+    clock_now.max(previous.saturating_add(1))
 }
 
 /// Merges the entries of all nodes, oldest first, and links each to its cause.
-pub fn link(mut entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
+pub fn merge_and_link(mut entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
     sort::by(&mut entries, |left, right| {
-        (left.stamp, &left.id).cmp(&(right.stamp, &right.id))
+        (left.timestamp, &left.id).cmp(&(right.timestamp, &right.id))
     });
     entries.dedup_by(|left, right| left.id == right.id);
 
@@ -207,15 +221,15 @@ pub fn link(mut entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
 
 /// For a cleared alarm, the nearest earlier entry that raised it, however old.
 fn find_raise(linked: &[LinkedEntry], index: usize) -> Option<EntryId> {
-    let end = &linked.get(index)?.entry;
-    if end.kind() != Some(Kind::AlarmCleared) {
+    let clear_entry = &linked.get(index)?.entry;
+    if clear_entry.kind() != Some(Kind::AlarmCleared) {
         return None;
     }
 
     let is_raise = |entry: &TimelineEntry| {
         entry.kind() == Some(Kind::AlarmRaised)
-            && entry.code == end.code
-            && entry.merge_node() == end.merge_node()
+            && entry.alarm_code == clear_entry.alarm_code
+            && entry.merge_node() == clear_entry.merge_node()
     };
     let raise = linked
         .get(..index)?
@@ -235,8 +249,8 @@ fn merge_reports(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
         let key = (
             entry.kind.clone(),
             entry.merge_node(),
-            entry.code.clone(),
-            entry.epoch,
+            entry.alarm_code.clone(),
+            entry.change_number,
         );
         let existing = match latest_by_key.get(&key) {
             Some(&index) if is_duplicate(&linked, index, &entry) => linked.get_mut(index),
@@ -270,17 +284,19 @@ fn is_duplicate(linked: &[LinkedEntry], index: usize, entry: &TimelineEntry) -> 
     let Some(existing) = linked.get(index) else {
         return false;
     };
-    let apart_ms = |before: &LinkedEntry| entry.at_ms().saturating_sub(before.entry.at_ms());
-    let is_in_merge_window = entry.epoch > 0 || apart_ms(existing) <= TIMELINE_MERGE_MS;
+    let apart_ms = |earlier: &LinkedEntry| entry.at_ms().saturating_sub(earlier.entry.at_ms());
+    let is_in_merge_window = entry.change_number > 0 || apart_ms(existing) <= TIMELINE_MERGE_MS;
 
-    // A node reports a presumed crash at its next start. If the node also started between the two
-    // reports, the existing entry describes an earlier crash.
+    // A node reports a presumed crash only at its next start, possibly long after its peers have
+    // reported the crash. But if the node also started between the two reports, the existing entry
+    // describes an earlier crash.
     let is_restart = |link: &LinkedEntry| {
         let is_start = matches!(link.entry.kind(), Some(Kind::NodeStarted | Kind::MemberUp));
         is_start && link.entry.node == entry.node && apart_ms(link) > TIMELINE_END_MARGIN_MS
     };
     let is_latest_crash = || {
-        apart_ms(existing) <= TIMELINE_CAUSE_MS && !linked.iter().skip(index + 1).any(is_restart)
+        apart_ms(existing) <= TIMELINE_CAUSE_WINDOW_MS
+            && !linked.iter().skip(index + 1).any(is_restart)
     };
 
     (is_in_merge_window || entry.is_presumed_crash() && is_latest_crash())
@@ -299,7 +315,7 @@ struct CauseRule {
     /// The cause may be reported shortly after its effect. An entry from before the node was last
     /// suspected or down is not a candidate.
     may_follow_shortly: bool,
-    /// If set, only the entries within this time after the effect are searched.
+    /// If set, the cause is searched only among the entries up to this long after the effect.
     lag_ms: Option<u64>,
 }
 
@@ -386,8 +402,8 @@ fn cause_has_ended(linked: &[LinkedEntry], cause_index: usize, effect_index: usi
     let effect_ms = effect.map_or(0, TimelineEntry::at_ms);
     let is_arrival = effect.is_some_and(|effect| effect.kind() == Some(Kind::MemberUp));
 
-    // Ignore an end just before the effect, because the effect may have begun before it was
-    // recorded.
+    // Ignore an end of the cause that comes just before the effect, because the effect may have
+    // begun some seconds before it was recorded.
     let is_beyond_margin =
         |link: &&LinkedEntry| effect_ms.saturating_sub(link.entry.at_ms()) > TIMELINE_END_MARGIN_MS;
     let mut possible_ends = between
@@ -399,19 +415,20 @@ fn cause_has_ended(linked: &[LinkedEntry], cause_index: usize, effect_index: usi
         Some(
             Kind::Crash
             | Kind::MemberDown
-            | Kind::MemberGone
+            | Kind::MemberStopped
             | Kind::MemberStopping
             | Kind::NodeStopped,
         ) => possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node),
         Some(Kind::AlarmRaised) => possible_ends.any(|end| {
             let cleared = end.kind() == Some(Kind::AlarmCleared)
-                && end.code == cause.code
+                && end.alarm_code == cause.alarm_code
                 && end.node == cause.node;
             let restarted =
                 end.kind() == Some(Kind::NodeStarted) && end.node == Some(cause.reporter);
             cleared || restarted
         }),
-        // A node that restarts sees its peers come up again, long after their own start.
+        // After a restart, a node reports all its peers as up, though they started long ago. So a
+        // peer's start explains only the first reports that this peer is up.
         Some(Kind::NodeStarted) if is_arrival => {
             possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
         }
@@ -433,12 +450,13 @@ fn explains_crash(crash: &TimelineEntry, alarm: &TimelineEntry) -> bool {
 /// that is nearest in time.
 fn find_cause(linked: &[LinkedEntry], index: usize) -> Option<EntryId> {
     let effect = &linked.get(index)?.entry;
-    let mut candidates = rules::for_effect(effect)
+    let mut candidates = rules::possible_causes(effect)
         .into_iter()
         .filter_map(|rule| rule.find(linked, index, effect));
 
-    // A new layout is committed right after its cause, so take the latest candidate. For example, a
-    // join is the cause rather than a bucket that was defined before the join.
+    // A new layout (the assignment of partitions to nodes) is committed right after its cause, so
+    // take the latest candidate. For example, a join is the cause rather than a bucket that was
+    // defined before the join.
     let is_layout = effect.kind() == Some(Kind::LayoutCommitted);
     let cause = if is_layout {
         candidates.rev().max_by_key(|link| link.entry.at_ms())
@@ -469,12 +487,12 @@ impl CauseRule {
         }
 
         // Search backwards from the effect first.
-        let is_near = |link: &&LinkedEntry| apart_ms(link) <= TIMELINE_CAUSE_MS;
-        let is_failure = |link: &&LinkedEntry| {
+        let is_near = |link: &&LinkedEntry| apart_ms(link) <= TIMELINE_CAUSE_WINDOW_MS;
+        let is_node_failure = |link: &&LinkedEntry| {
             is_node_event(link, Kind::MemberDown) || is_node_event(link, Kind::MemberSuspect)
         };
-        let is_boundary = |link: &&LinkedEntry| self.may_follow_shortly && is_failure(link);
-        let earlier = linked
+        let is_boundary = |link: &&LinkedEntry| self.may_follow_shortly && is_node_failure(link);
+        let earlier_entries = linked
             .get(..index)?
             .iter()
             .enumerate()
@@ -483,7 +501,10 @@ impl CauseRule {
         let matches = |(cause_index, link): &(usize, &LinkedEntry)| {
             self.matches(effect, &link.entry) && !cause_has_ended(linked, *cause_index, index)
         };
-        let earlier_cause = earlier.into_iter().find(matches).map(|(_, link)| link);
+        let earlier_cause = earlier_entries
+            .into_iter()
+            .find(matches)
+            .map(|(_, link)| link);
         if earlier_cause.is_some() || !(self.may_follow_until_up || self.may_follow_shortly) {
             return earlier_cause;
         }
@@ -502,11 +523,11 @@ impl CauseRule {
                 link.entry.at_ms().saturating_sub(up_ms) > TIMELINE_END_MARGIN_MS
             })
         };
-        let following = linked
+        let later_entries = linked
             .get(index + 1..)?
             .iter()
             .take_while(|link| !is_too_late(link));
-        following
+        later_entries
             .into_iter()
             .find(|link| self.matches(effect, &link.entry))
     }

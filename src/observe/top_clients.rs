@@ -11,15 +11,16 @@ use ringfort_base::limits::TOP_CLIENTS_WINDOW;
 use ringfort_base::sort;
 use ringfort_base::time::millis;
 
-const STEP_DURATION: Duration = Duration::from_secs(10);
+/// The sliding window advances in steps of this length. Each step has its own counts.
+const WINDOW_STEP: Duration = Duration::from_secs(10);
 /// The maximum number of clients that are counted in one step. Any client that sends at least 2 %
 /// of the requests is among them.
 const TRACKED_CLIENTS_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Client {
-    /// The client's address, or `None` for the control socket.
-    pub from: Option<IpAddr>,
+    /// The client's address, or `None` for the node's local control socket.
+    pub address: Option<IpAddr>,
     /// The name of the token or user.
     pub name: Arc<str>,
 }
@@ -41,6 +42,7 @@ struct WindowStep {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopClients {
+    /// The number of requests from all clients.
     pub total: u64,
     /// The busiest clients first, each with a lower bound on its number of requests.
     pub busiest: Vec<(Client, u64)>,
@@ -50,7 +52,7 @@ impl ClientCounts {
     pub fn record(&mut self, client: Client, now_ms: u64) {
         self.drop_old_steps(now_ms);
         let has_ended =
-            |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(STEP_DURATION);
+            |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(WINDOW_STEP);
         if self.steps.back().is_none_or(has_ended) {
             self.steps.push_back(WindowStep {
                 began_ms: now_ms,
@@ -85,9 +87,9 @@ impl ClientCounts {
         }
     }
 
-    /// The `count` heaviest clients.
+    /// The clients with the most requests, at most `limit` of them.
     #[must_use]
-    pub fn top(&mut self, count: usize, now_ms: u64) -> TopClients {
+    pub fn busiest_clients(&mut self, limit: usize, now_ms: u64) -> TopClients {
         self.drop_old_steps(now_ms);
 
         let mut sums: BTreeMap<&Client, u64> = BTreeMap::new();
@@ -100,7 +102,7 @@ impl ClientCounts {
             .map(|(client, count)| (client.clone(), count))
             .collect();
         sort::by_key(&mut busiest, |(_, count)| std::cmp::Reverse(*count));
-        busiest.truncate(count);
+        busiest.truncate(limit);
         TopClients {
             total: self.steps.iter().map(|step| step.total).sum(),
             busiest,
@@ -114,7 +116,7 @@ mod tests {
 
     fn client(number: u32) -> Client {
         Client {
-            from: Some(core::net::Ipv4Addr::from(number).into()),
+            address: Some(core::net::Ipv4Addr::from(number).into()),
             name: "devices".into(),
         }
     }
@@ -122,8 +124,8 @@ mod tests {
     #[test]
     fn a_heavy_client_is_found_among_many_in_bounded_memory() {
         let mut counts = ClientCounts::default();
-        // One request in ten comes from the runaway device. Every other request comes from a device
-        // of its own.
+        // One request in ten comes from the runaway device. Each of the remaining requests comes
+        // from a different device.
         for request in 0..50_000_u32 {
             let device = if request % 10 == 0 {
                 7
@@ -138,7 +140,7 @@ mod tests {
                     .all(|step| step.by_client.len() <= TRACKED_CLIENTS_MAX)
             );
         }
-        let top = counts.top(3, 50_000);
+        let top = counts.busiest_clients(3, 50_000);
         let (top_client, count) = top.busiest.first().unwrap();
         assert_eq!((top.total, top_client), (50_000, &client(7)));
         assert!(
@@ -152,8 +154,11 @@ mod tests {
         let mut counts = ClientCounts::default();
         (0..100).for_each(|offset_ms| counts.record(client(1), offset_ms));
         (0..20).for_each(|offset_ms| counts.record(client(2), 30_000 + offset_ms));
-        assert_eq!(counts.top(1, 59_999).busiest, [(client(1), 100)]);
-        assert_eq!(counts.top(5, 60_000).busiest, [(client(2), 20)]);
-        assert_eq!(counts.top(5, 90_000).total, 0);
+        assert_eq!(
+            counts.busiest_clients(1, 59_999).busiest,
+            [(client(1), 100)]
+        );
+        assert_eq!(counts.busiest_clients(5, 60_000).busiest, [(client(2), 20)]);
+        assert_eq!(counts.busiest_clients(5, 90_000).total, 0);
     }
 }

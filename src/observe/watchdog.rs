@@ -1,10 +1,11 @@
-//! The watchdog detects a hung process: one whose heartbeat continues while its async runtime makes
-//! no progress. A process without a heartbeat is stopped or starved of CPU. The watchdog does not
-//! kill such a process, because it may only be slow.
+//! The supervisor process uses the watchdog to detect a hung worker process. The worker increments
+//! two heartbeat counters: one for the process, and one for its async runtime. It is hung if only
+//! the process counter advances. If neither advances, the worker is stopped or starved of CPU. The
+//! watchdog does not kill such a worker, because it may only be slow.
 
 use std::time::Duration;
 
-use ringfort_base::flight::Beats;
+use ringfort_base::flight::Heartbeats;
 use ringfort_base::limits::RUNTIME_SILENCE_MAX;
 use ringfort_base::time::millis;
 
@@ -14,21 +15,22 @@ const CHECK_GAP_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Default)]
 pub struct Watchdog {
-    last_check: Option<(u64, Beats)>,
-    /// How long the heartbeat has continued without progress of the runtime.
+    last_check: Option<(u64, Heartbeats)>,
+    /// How long the process counter has advanced while the runtime counter has not.
     hung_ms: u64,
 }
 
 impl Watchdog {
     /// Records the current heartbeats, and returns whether to kill the process.
-    pub fn observe(&mut self, now_ms: u64, beats: Beats) -> bool {
-        let Some((previous_ms, previous)) = self.last_check.replace((now_ms, beats)) else {
+    pub fn observe(&mut self, now_ms: u64, beats: Heartbeats) -> bool {
+        let Some((previous_ms, previous_beats)) = self.last_check.replace((now_ms, beats)) else {
             return false;
         };
 
         let elapsed_ms = now_ms.saturating_sub(previous_ms);
-        let is_progressing_or_starting = beats.runtime != previous.runtime || beats.runtime == 0;
-        let is_stopped = beats.process == previous.process;
+        let is_progressing_or_starting =
+            beats.runtime != previous_beats.runtime || beats.runtime == 0;
+        let is_stopped = beats.process == previous_beats.process;
         if is_progressing_or_starting || is_stopped || elapsed_ms > millis(CHECK_GAP_MAX) {
             self.hung_ms = 0;
         } else {
@@ -42,15 +44,15 @@ impl Watchdog {
 #[cfg(test)]
 mod tests {
     use super::Watchdog;
-    use ringfort_base::flight::Beats;
+    use ringfort_base::flight::Heartbeats;
 
-    fn beats(process: u64, runtime: u64) -> Beats {
-        Beats { process, runtime }
+    fn beats(process: u64, runtime: u64) -> Heartbeats {
+        Heartbeats { process, runtime }
     }
 
     /// Runs a check every 250 ms. Each item gives the numbers of process and runtime heartbeats
     /// since the previous check. Returns the index of the first check that would kill the process.
-    fn first_kill(checks: impl Iterator<Item = (u64, u64)>) -> Option<usize> {
+    fn first_killing_check(checks: impl Iterator<Item = (u64, u64)>) -> Option<usize> {
         let mut watchdog = Watchdog::default();
         let mut total = beats(1, 1);
         let kills = checks.enumerate().map(|(number, (process, runtime))| {
@@ -65,17 +67,21 @@ mod tests {
 
     #[test]
     fn a_process_with_a_heartbeat_but_a_stalled_runtime_is_killed_after_three_seconds() {
-        assert_eq!(first_kill(std::iter::repeat_n((2, 0), 100)), Some(12));
-        assert_eq!(first_kill(std::iter::repeat_n((2, 1), 100)), None);
+        assert_eq!(
+            first_killing_check(std::iter::repeat_n((2, 0), 100)),
+            Some(12)
+        );
+        assert_eq!(first_killing_check(std::iter::repeat_n((2, 1), 100)), None);
     }
 
     #[test]
     fn a_process_without_a_heartbeat_is_never_killed() {
-        assert_eq!(first_kill(std::iter::repeat_n((0, 0), 1000)), None);
+        assert_eq!(first_killing_check(std::iter::repeat_n((0, 0), 1000)), None);
         // The stalls before and after the process was frozen are not added together.
-        let frozen = std::iter::repeat_n((2, 0), 8).chain(std::iter::repeat_n((0, 0), 40));
+        let stall_then_freeze =
+            std::iter::repeat_n((2, 0), 8).chain(std::iter::repeat_n((0, 0), 40));
         assert_eq!(
-            first_kill(frozen.chain(std::iter::repeat_n((2, 0), 8))),
+            first_killing_check(stall_then_freeze.chain(std::iter::repeat_n((2, 0), 8))),
             None
         );
     }

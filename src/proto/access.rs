@@ -1,4 +1,5 @@
-//! The access rules cover scopes, rights, passwords, throttling, certificates and the audit log.
+//! Access control: scopes, rights, device fleets, passwords, throttling, certificates and the audit
+//! log.
 
 pub mod audit;
 pub mod certificate;

@@ -1,4 +1,5 @@
 //! Defines all alarm codes. A table gives each code's name, severity, delays and possible causes.
+//! The name of each variant mirrors the code's public name.
 
 use std::fmt;
 
@@ -14,7 +15,8 @@ pub enum Code {
     Removed,
     /// Two machines use the same node id.
     Twin,
-    /// The history of a node's control state differs from the cluster's.
+    /// The history of a node's control state (the configuration that Raft replicates) differs from
+    /// the cluster's.
     ControlDiverged,
     /// A node has lost acknowledged data, and is copying it back from other nodes.
     Recovering,
@@ -25,9 +27,9 @@ pub enum Code {
     IndexFailed,
     /// Too few replicas of a partition are available.
     NoQuorum,
-    /// The control group has no majority.
+    /// The Raft group that replicates the control state has no majority.
     NoControl,
-    /// A restore was interrupted, and its buckets are closed.
+    /// A restore was interrupted, so the buckets that it was restoring refuse requests.
     RestoreUnfinished,
     /// A node fails at every start.
     CrashLoop,
@@ -49,7 +51,7 @@ pub enum Code {
     CorruptRecord,
     /// One more failure would make requests fail.
     QuorumAtRisk,
-    /// A voter of the control group is down.
+    /// A voter of the Raft group is down.
     VoterLost,
     /// The disk will be full soon.
     DiskForecast,
@@ -64,9 +66,12 @@ pub enum Code {
     HandoffPaused,
     /// A node's clock is wrong, or has jumped.
     ClockSkew,
+    /// A node is up, but another node cannot reach it.
     LinkBroken,
+    /// A node loses its connections to other nodes repeatedly.
     LinkFlaps,
     LinkSlow,
+    /// A node responds only intermittently.
     MemberFlaps,
     /// A changed configuration file is invalid, so the old configuration stays in use.
     ConfigRefused,
@@ -79,24 +84,28 @@ pub enum Code {
     BackupMissing,
     /// The cluster was restored from a backup, and has not been promoted to replace the original.
     RestoredCopy,
-    /// The last run of a task did not succeed.
+    /// The last run of a scheduled task did not succeed.
     TaskFailing,
     MailFailing,
     SnmpFailing,
     /// A node cannot complete its step in replacing the certificate authority.
     AuthorityStuck,
+    /// Single sign-on does not work.
     SignOnFailing,
     SyslogFailing,
-    /// A source cannot import its file.
+    /// A source (a recurring import) cannot import its file.
     SourceFailed,
-    /// The link to the second site does not work.
+    /// The link to the second site (another cluster that replicates with this cluster) does not
+    /// work.
     SiteFailing,
     /// The clocks of the two sites differ.
     SiteClockSkew,
+    /// A sink cannot deliver a bucket's changes to its external receiver.
     SinkBehind,
     /// A sink's receiver has rejected changes, which are set aside (parked).
     SinkParked,
-    /// A register refused a program's save, because the program's fencing token was outdated.
+    /// A register (a store for the state of external programs) refused a program's save, because
+    /// the program's fencing token was outdated.
     SavesFenced,
     /// A machine cannot build or maintain its secondary indexes on JSON fields.
     IndexFailing,
@@ -127,14 +136,14 @@ pub enum Code {
     UpdateFailed,
     /// A node's launcher or installed executable is older than the release that the node runs.
     ProgramOutdated,
-    /// The vendor's hub or list of releases stays unreachable.
+    /// The vendor's support server (the hub) or list of releases stays unreachable.
     CheckInFailing,
     /// Log lines were dropped, or the records of when devices were last seen cannot be saved.
     LogDropped,
 }
 
 /// All codes, in the order of the enum.
-pub const CODES: [Code; 67] = [
+pub const ALL_CODES: [Code; 67] = [
     Code::Removed,
     Code::Twin,
     Code::ControlDiverged,
@@ -212,9 +221,9 @@ impl CodeSet {
     /// A flag rather than an alarm: the node asks other nodes to take over its work.
     const IMPAIRED: u128 = 1 << 63;
 
-    /// Removes the codes that gossip cannot carry at this format level. Below level 4, a peer may
-    /// decode the set as a `u64`, so only the low 64 bits may be set. Postcard encodes such a value
-    /// identically for both types.
+    /// Removes the codes that gossip cannot carry at the cluster's data format `level`. Below level
+    /// 4, a peer may decode the set as a `u64`, so only the low 64 bits may be set. Postcard
+    /// encodes such a value identically as `u64` and as `u128`.
     #[must_use]
     pub fn for_level(self, level: Level) -> Self {
         if level >= Level::FOUR {
@@ -235,7 +244,7 @@ impl CodeSet {
 
     /// The codes in the set. Bits that this release does not know are skipped.
     pub fn iter(self) -> impl Iterator<Item = Code> {
-        CODES
+        ALL_CODES
             .into_iter()
             .filter(move |code| self.0 & code.bit() != 0)
     }
@@ -272,7 +281,7 @@ struct CodeProperties {
     description: &'static str,
     severity: Severity,
     delays: AlarmDelays,
-    follows_from: &'static [Code],
+    possible_causes: &'static [Code],
 }
 
 fn warning(bit: u8, name: &'static str, description: &'static str) -> CodeProperties {
@@ -286,7 +295,7 @@ fn warning(bit: u8, name: &'static str, description: &'static str) -> CodeProper
         description,
         severity: Severity::Warning,
         delays,
-        follows_from: &[],
+        possible_causes: &[],
     }
 }
 
@@ -298,16 +307,16 @@ fn critical(bit: u8, name: &'static str, description: &'static str) -> CodePrope
 }
 
 impl CodeProperties {
-    fn delays_ms(self, raise_ms: u64, clear_ms: u64) -> Self {
+    fn with_delays_ms(self, raise_ms: u64, clear_ms: u64) -> Self {
         Self {
             delays: AlarmDelays { raise_ms, clear_ms },
             ..self
         }
     }
 
-    fn causes(self, follows_from: &'static [Code]) -> Self {
+    fn caused_by(self, possible_causes: &'static [Code]) -> Self {
         Self {
-            follows_from,
+            possible_causes,
             ..self
         }
     }
@@ -325,14 +334,14 @@ impl Code {
                 "removed",
                 "was removed from the cluster and cannot come back",
             ),
-            // The clear delay, here and below, makes a returning node respond once or twice before
-            // its alarm clears.
+            // Here and below, the clear delay keeps the alarm raised until a returning node has
+            // responded once or twice.
             Self::Twin => critical(
                 1,
                 "twin",
                 "runs twice: two machines have a copy of its data",
             )
-            .delays_ms(0, 2_000),
+            .with_delays_ms(0, 2_000),
             Self::ControlDiverged => critical(
                 64,
                 "control_diverged",
@@ -343,27 +352,26 @@ impl Code {
                 "recovering",
                 "lost data that it had confirmed, and gets it back from the others",
             )
-            .causes(&[Self::CorruptRecord]),
+            .caused_by(&[Self::CorruptRecord]),
             Self::FilesGone => critical(
                 3,
                 "files_gone",
                 "lost its files: they were removed or renamed while it runs",
             ),
-            Self::DiskFull => {
-                critical(4, "disk_full", "has no room for new data").causes(&[Self::DiskForecast])
-            }
+            Self::DiskFull => critical(4, "disk_full", "has no room for new data")
+                .caused_by(&[Self::DiskForecast]),
             Self::IndexFailed => {
-                critical(5, "index_failed", "cannot update its index").causes(&[Self::FilesGone])
+                critical(5, "index_failed", "cannot update its index").caused_by(&[Self::FilesGone])
             }
-            // The raise delay, here and for `NoControl`, covers a starting node that has not
-            // reached the others yet, and a change of voters or owners.
+            // The raise delay, here and for `NoControl`, avoids a false alarm while a starting node
+            // has not reached the others yet, or while voters or partition owners change.
             Self::NoQuorum => critical(
                 6,
                 "no_quorum",
                 "refuses some requests: too few machines with their data are up",
             )
-            .delays_ms(1_000, 2_000)
-            .causes(&[
+            .with_delays_ms(1_000, 2_000)
+            .caused_by(&[
                 Self::MemberDown,
                 Self::Recovering,
                 Self::Twin,
@@ -374,19 +382,21 @@ impl Code {
                 "no_control",
                 "cannot change settings: too few machines are up",
             )
-            .delays_ms(1_000, 2_000)
-            .causes(&[Self::MemberDown, Self::Recovering]),
-            Self::CrashLoop => warning(8, "crash_loop", "fails at every start").delays_ms(0, 2_000),
+            .with_delays_ms(1_000, 2_000)
+            .caused_by(&[Self::MemberDown, Self::Recovering]),
+            Self::CrashLoop => {
+                warning(8, "crash_loop", "fails at every start").with_delays_ms(0, 2_000)
+            }
             Self::MemberVanished => warning(9, "member_vanished", "fell silent without a word")
-                .delays_ms(0, 2_000)
-                .causes(&[Self::MemberFlaps]),
+                .with_delays_ms(0, 2_000)
+                .caused_by(&[Self::MemberFlaps]),
             Self::MemberDown => warning(10, "member_down", "is down")
-                .delays_ms(0, 2_000)
-                .causes(&[Self::CrashLoop, Self::MemberVanished, Self::MemberFlaps]),
+                .with_delays_ms(0, 2_000)
+                .caused_by(&[Self::CrashLoop, Self::MemberVanished, Self::MemberFlaps]),
             // The raise delay ignores a single burst of connections. A real shortage recurs.
             Self::FilesUsedUp => {
                 critical(11, "files_used_up", "can open no more files or connections")
-                    .delays_ms(2_000, 30_000)
+                    .with_delays_ms(2_000, 30_000)
             }
             // No raise delay, because the condition is already measured over a minute.
             Self::ThreadsUsedUp => critical(
@@ -395,24 +405,24 @@ impl Code {
                 "gets no more threads from the system",
             ),
             Self::MemoryShort => {
-                warning(34, "memory_short", "is short of memory").delays_ms(0, 30_000)
+                warning(34, "memory_short", "is short of memory").with_delays_ms(0, 30_000)
             }
             // The raise delay ignores brief load. `MemoryShort` is a possible cause, because a
             // process that waits for memory also runs late.
             Self::Starved => warning(12, "starved", "gets too little processor time")
-                .delays_ms(5_000, 30_000)
-                .causes(&[Self::MemoryShort]),
+                .with_delays_ms(5_000, 30_000)
+                .caused_by(&[Self::MemoryShort]),
             // No raise delay, because the refusals are already counted over a minute.
             Self::AccessRefused => warning(
                 13,
                 "access_refused",
                 "refuses requests because of their token",
             )
-            .delays_ms(0, 10_000),
+            .with_delays_ms(0, 10_000),
             // No raise delay, because the refusals are already counted over a minute.
             Self::RequestsRefused => warning(28, "requests_refused", "refuses many requests")
-                .delays_ms(0, 10_000)
-                .causes(&[
+                .with_delays_ms(0, 10_000)
+                .caused_by(&[
                     Self::FilesGone,
                     Self::DiskFull,
                     Self::IndexFailed,
@@ -431,15 +441,15 @@ impl Code {
                 "corrupt_record",
                 "found stored data that it cannot read",
             )
-            .delays_ms(0, 60_000)
-            .causes(&[Self::FilesGone]),
+            .with_delays_ms(0, 60_000)
+            .caused_by(&[Self::FilesGone]),
             Self::QuorumAtRisk => warning(
                 15,
                 "quorum_at_risk",
                 "would refuse some requests after one more failure",
             )
-            .delays_ms(1_500, 3_000)
-            .causes(&[
+            .with_delays_ms(1_500, 3_000)
+            .caused_by(&[
                 Self::MemberDown,
                 Self::Recovering,
                 Self::Twin,
@@ -447,73 +457,73 @@ impl Code {
             ]),
             Self::VoterLost => {
                 warning(16, "voter_lost", "lacks a machine that decides on settings")
-                    .delays_ms(1_500, 3_000)
-                    .causes(&[Self::MemberDown, Self::Recovering])
+                    .with_delays_ms(1_500, 3_000)
+                    .caused_by(&[Self::MemberDown, Self::Recovering])
             }
             Self::DiskForecast => {
                 warning(17, "disk_forecast", "will have no room for new data soon")
-                    .delays_ms(120_000, 600_000)
+                    .with_delays_ms(120_000, 600_000)
             }
             Self::SlowDisk => warning(18, "slow_disk", "has a slow disk")
-                .delays_ms(10_000, 60_000)
-                .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
+                .with_delays_ms(10_000, 60_000)
+                .caused_by(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
             Self::IndexSlow => warning(19, "index_slow", "is held up by its index")
-                .delays_ms(0, 5_000)
-                .causes(&[Self::IndexFailed, Self::DiskFull, Self::SlowDisk]),
+                .with_delays_ms(0, 5_000)
+                .caused_by(&[Self::IndexFailed, Self::DiskFull, Self::SlowDisk]),
             Self::IndexBehind => warning(
                 20,
                 "index_behind",
                 "gets writes faster than it can index them",
             )
-            .delays_ms(2_000, 10_000)
-            .causes(&[Self::IndexFailed, Self::DiskFull, Self::SlowDisk]),
+            .with_delays_ms(2_000, 10_000)
+            .caused_by(&[Self::IndexFailed, Self::DiskFull, Self::SlowDisk]),
             Self::TransferStuck => {
                 warning(21, "transfer_stuck", "waits for data that does not come")
-                    .delays_ms(0, 10_000)
-                    .causes(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
+                    .with_delays_ms(0, 10_000)
+                    .caused_by(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
             }
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
             // No raise delay, so that a clock jump is reported at once. The comparison of the
             // nodes' clocks has its own delay.
             Self::ClockSkew => warning(23, "clock_skew", "has a wrong clock, or one that was set")
-                .delays_ms(0, 15_000),
+                .with_delays_ms(0, 15_000),
             // The raise delay ignores a broken connection that is restored within a second or two.
             Self::LinkBroken => warning(
                 24,
                 "link_broken",
                 "is up, and another machine cannot reach it",
             )
-            .delays_ms(5_000, 5_000),
+            .with_delays_ms(5_000, 5_000),
             // No raise delay, because the disconnects are already counted over a minute.
             Self::LinkFlaps => warning(31, "link_flaps", "loses its connections again and again")
-                .delays_ms(0, 10_000)
-                .causes(&[Self::MemberFlaps]),
+                .with_delays_ms(0, 10_000)
+                .caused_by(&[Self::MemberFlaps]),
             Self::LinkSlow => warning(30, "link_slow", "has a slow connection")
-                .delays_ms(5_000, 15_000)
-                .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
+                .with_delays_ms(5_000, 15_000)
+                .caused_by(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
             // No raise delay, because the condition is already counted over a minute.
             Self::MemberFlaps => warning(25, "member_flaps", "answers only now and then")
-                .delays_ms(0, 10_000)
-                .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
+                .with_delays_ms(0, 10_000)
+                .caused_by(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
             Self::ConfigRefused => warning(
                 29,
                 "config_refused",
                 "did not accept its last configuration",
             ),
-            // The raise delay covers an update, which replaces the file and then restarts the node.
+            // The raise delay avoids a false alarm during an update, which replaces the file and
+            // then restarts the node.
             Self::ProgramReplaced => warning(
                 33,
                 "program_replaced",
                 "runs a program whose file was replaced or removed",
             )
-            .delays_ms(10_000, 0),
+            .with_delays_ms(10_000, 0),
             Self::CertificateEnds => {
                 warning(26, "certificate_ends", "has a certificate that ends soon")
             }
             Self::BackupFailed => warning(35, "backup_failed", "could not make its backup"),
-            Self::BackupMissing => {
-                warning(65, "backup_missing", "has no recent backup").causes(&[Self::BackupFailed])
-            }
+            Self::BackupMissing => warning(65, "backup_missing", "has no recent backup")
+                .caused_by(&[Self::BackupFailed]),
             Self::RestoredCopy => warning(
                 66,
                 "restored_copy",
@@ -521,25 +531,24 @@ impl Code {
             ),
             // The raise delay ignores a single failure of a task that runs every few seconds.
             Self::TaskFailing => {
-                warning(46, "task_failing", "has a task that fails").delays_ms(20_000, 0)
+                warning(46, "task_failing", "has a task that fails").with_delays_ms(20_000, 0)
             }
             Self::MailFailing => warning(47, "mail_failing", "cannot send mail"),
-            // The raise delay covers a restart of `snmpd`.
+            // The raise delay avoids a false alarm during a restart of `snmpd`.
             Self::SnmpFailing => {
-                warning(48, "snmp_failing", "cannot reach its snmpd").delays_ms(60_000, 0)
+                warning(48, "snmp_failing", "cannot reach its snmpd").with_delays_ms(60_000, 0)
             }
             Self::AuthorityStuck => warning(
                 57,
                 "authority_stuck",
                 "holds up the new certificate authority",
             )
-            .delays_ms(60_000, 0),
-            Self::SignOnFailing => {
-                warning(56, "sign_on_failing", "cannot offer single sign-on").delays_ms(60_000, 0)
-            }
+            .with_delays_ms(60_000, 0),
+            Self::SignOnFailing => warning(56, "sign_on_failing", "cannot offer single sign-on")
+                .with_delays_ms(60_000, 0),
             Self::SyslogFailing => {
                 warning(55, "syslog_failing", "cannot send to its syslog server")
-                    .delays_ms(60_000, 0)
+                    .with_delays_ms(60_000, 0)
             }
             Self::SourceFailed => warning(38, "source_failed", "cannot import from a source"),
             Self::SinkBehind => warning(39, "sink_behind", "cannot deliver changes"),
@@ -548,7 +557,7 @@ impl Code {
             }
             Self::IndexFailing => {
                 warning(45, "index_failing", "cannot build its indexes on fields")
-                    .delays_ms(15_000, 0)
+                    .with_delays_ms(15_000, 0)
             }
             Self::FileBucketFailing => warning(
                 49,
@@ -573,13 +582,13 @@ impl Code {
                 "copies_differ",
                 "has data that stays different from its other copies",
             )
-            .causes(&[Self::DiskFull, Self::CorruptRecord]),
+            .caused_by(&[Self::DiskFull, Self::CorruptRecord]),
             Self::ScrubFailed => {
                 warning(59, "scrub_failed", "has data that failed the daily scrub")
-                    .causes(&[Self::FilesGone, Self::DiskFull])
+                    .caused_by(&[Self::FilesGone, Self::DiskFull])
             }
             Self::CleanupFailing => {
-                warning(60, "cleanup_failing", "cannot free the space of old data").causes(&[
+                warning(60, "cleanup_failing", "cannot free the space of old data").caused_by(&[
                     Self::CorruptRecord,
                     Self::DiskFull,
                     Self::IndexFailed,
@@ -606,7 +615,7 @@ impl Code {
                 "site_clock_skew",
                 "has another time than its second site",
             )
-            .delays_ms(0, 15_000),
+            .with_delays_ms(0, 15_000),
             Self::RestoreUnfinished => {
                 critical(37, "restore_unfinished", "did not finish a restore")
             }
@@ -620,8 +629,8 @@ impl Code {
             // Dropped records are counted only periodically, so the alarm clears after a minute
             // without any.
             Self::LogDropped => warning(27, "log_dropped", "loses diagnostic records")
-                .delays_ms(0, 60_000)
-                .causes(&[Self::DiskFull, Self::SlowDisk]),
+                .with_delays_ms(0, 60_000)
+                .caused_by(&[Self::DiskFull, Self::SlowDisk]),
         }
     }
 
@@ -660,7 +669,7 @@ impl Code {
     }
 
     /// Whether the alarm concerns how the cluster is used, rather than a fault of a machine. The
-    /// code alone does not name the affected token, bucket or job; only the alarm's cause does.
+    /// affected token, bucket or job is named only in the alarm's cause, not by the code.
     pub fn is_about_usage(self) -> bool {
         matches!(
             self,
@@ -685,7 +694,7 @@ impl Code {
 
     /// Whether this alarm, when several machines raise it together, usually has one common cause
     /// outside those machines.
-    pub fn is_shared(self) -> bool {
+    pub fn has_common_cause(self) -> bool {
         (self.is_about_usage() && !matches!(self, Self::SnmpFailing | Self::AuthorityStuck))
             || matches!(
                 self,
@@ -699,7 +708,7 @@ impl Code {
     }
 
     pub fn from_name(name: &str) -> Option<Self> {
-        CODES.into_iter().find(|code| code.name() == name)
+        ALL_CODES.into_iter().find(|code| code.name() == name)
     }
 
     /// The code's bit in a [`CodeSet`]. A new code takes the next free bit, and no bit is reused.
@@ -718,8 +727,8 @@ impl Code {
     }
 
     /// The alarms that can cause this alarm, the likeliest first.
-    pub fn follows_from(self) -> &'static [Self] {
-        self.properties().follows_from
+    pub fn possible_causes(self) -> &'static [Self] {
+        self.properties().possible_causes
     }
 }
 
@@ -752,7 +761,7 @@ impl fmt::Display for Severity {
 
 #[cfg(test)]
 mod tests {
-    use super::{CODES, Code, CodeSet};
+    use super::{ALL_CODES, Code, CodeSet};
     use crate::level::Level;
 
     #[test]
@@ -766,17 +775,22 @@ mod tests {
 
     #[test]
     fn each_code_has_a_unique_bit_and_unknown_bits_are_skipped() {
-        for (index, code) in CODES.into_iter().enumerate() {
+        for (index, code) in ALL_CODES.into_iter().enumerate() {
             assert_eq!(
                 CodeSet::from_iter([code]).iter().collect::<Vec<_>>(),
                 [code]
             );
             assert!(
-                CODES[..index].iter().all(|other| other.bit() != code.bit()),
+                ALL_CODES[..index]
+                    .iter()
+                    .all(|other| other.bit() != code.bit()),
                 "{code}"
             );
         }
-        assert_eq!(CodeSet::from_iter(CODES).iter().collect::<Vec<_>>(), CODES);
+        assert_eq!(
+            CodeSet::from_iter(ALL_CODES).iter().collect::<Vec<_>>(),
+            ALL_CODES
+        );
         assert_eq!(
             CodeSet(1 << 63 | Code::DiskFull.bit())
                 .iter()

@@ -1,6 +1,7 @@
-//! The control state of the cluster's single app: the active package and its predecessors. The
-//! manifest is not stored here, because each node takes the app's permissions from a package whose
-//! signature it has verified itself.
+//! The Raft-replicated state (control state) of the app, which is the user's code that the cluster
+//! runs. A cluster has at most one app. The state lists the active package and its predecessors.
+//! The manifest is not stored here, because each node takes the app's permissions from a package
+//! whose signature the node has verified itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +21,7 @@ mod tests;
 pub mod turn;
 
 /// The internal file bucket that stores the packages. Each key is a package's SHA-256 in hex.
-pub const BUCKET: &str = "~app";
+pub const PACKAGES_BUCKET: &str = "~app";
 /// The maximum number of stored versions: the active one, and earlier ones for rollbacks.
 pub const VERSIONS_MAX: usize = 5;
 pub const PACKAGE_BYTES_MAX: usize = 8 << 20;
@@ -45,31 +46,32 @@ pub struct App {
     /// Increases whenever the active version changes. Commands carry the revision that their sender
     /// saw, so that concurrent changes are detected.
     pub revision: u64,
-    /// The kept versions, oldest first. The last one is active.
+    /// The retained versions, oldest first. The last one is active.
     pub versions: Vec<DeployedVersion>,
     /// Whether the active version may be rolled back automatically during its first [`TRIAL_MS`].
     pub is_on_trial: bool,
     /// The last rollback since the last deployment.
-    pub rolled_back: Option<Rollback>,
+    pub last_rollback: Option<Rollback>,
     /// The tasks, sources and sink consumers that are paused because the active version does not
     /// declare them.
-    pub paused: BTreeSet<String>,
+    pub paused_jobs: BTreeSet<String>,
     pub alarms: BTreeMap<String, AppAlarmState>,
-    /// The fleet keys that an app manifest has installed, as opposed to those that an admin has
-    /// added. A rollback changes neither the fleets' keys nor this record.
+    /// The public keys that an app manifest has added to fleets (groups of devices), as opposed to
+    /// those that an admin has added. A rollback changes neither the fleets' keys nor this record.
     pub fleet_keys: FleetKeys,
     pub servers: BTreeMap<String, Server>,
 }
 
-/// The part of the app state that is specific to this site. It is a separate type because the
+/// The part of the app's state that is specific to this cluster. It is a separate type because the
 /// stored encoding of [`App`] cannot be extended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppStateV3 {
-    /// Whether a restore has put the app on hold. No code of the app runs until an admin starts it.
-    pub is_held: bool,
-    /// Buckets that any version of the app could write through `me.put` or `me.enqueue`. The app's
-    /// stored objects may still hold undelivered writes for these buckets.
-    pub outputs: BTreeSet<String>,
+    /// Whether a restore from a backup has suspended the app. No code of the app runs until an
+    /// admin starts it.
+    pub is_suspended: bool,
+    /// Buckets that any version of the app was allowed to write through `me.put` or `me.enqueue`.
+    /// The app's stored objects may still hold undelivered writes for these buckets.
+    pub writable_buckets: BTreeSet<String>,
 }
 
 /// The buckets that a package's manifest declares. The control state records them only to refuse
@@ -77,8 +79,8 @@ pub struct AppStateV3 {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeclaredBuckets {
     pub all: BTreeSet<String>,
-    /// The declared buckets that hold the objects of a class.
-    pub of_objects: BTreeSet<String>,
+    /// The declared buckets that hold the app's stored objects, one bucket per class.
+    pub object_buckets: BTreeSet<String>,
 }
 
 /// The address and credentials of an external server that the app calls by name with `ctx.fetch`.
@@ -99,7 +101,7 @@ impl Server {
 
 /// Returns the name of the app's exported function, if a task's `call` or a sink's `to` has the
 /// form `app:EXPORT`. Returns `None` for other targets, such as URLs.
-pub fn export_of(target: &str) -> Option<&str> {
+pub fn export_name_of(target: &str) -> Option<&str> {
     target
         .strip_prefix("app:")
         .filter(|name| is_export_name(name))
@@ -114,7 +116,7 @@ pub fn is_export_name(name: &str) -> bool {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollback {
-    pub why: String,
+    pub reason: String,
     pub at_ms: u64,
     pub is_automatic: bool,
 }
@@ -125,7 +127,7 @@ pub struct DeployedVersion {
     pub name: String,
     pub version: String,
     pub package: PackageId,
-    pub at_ms: u64,
+    pub deployed_ms: u64,
     /// The names of this version's tasks, sources and sink consumers.
     pub jobs: BTreeSet<String>,
     pub alarms: BTreeSet<String>,
@@ -135,24 +137,23 @@ pub struct DeployedVersion {
 /// came from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppAlarmState {
-    pub is_on: bool,
+    pub is_raised: bool,
     pub at_ms: u64,
 }
 
-/// A change to the app's control state. It is stored in the control journal, so variants are
-/// appended, never reordered.
+/// A change to the app's control state. It is stored in the Raft log, so variants are appended,
+/// never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppCommand {
-    /// Creates [`BUCKET`].
-    Prepare,
+    /// Creates the internal bucket for packages.
+    CreatePackagesBucket,
     Activate {
         revision: u64,
         version: Box<DeployedVersion>,
         is_on_trial: bool,
         fleet_keys: FleetKeys,
-        /// The paused tasks, sources and sink consumers, if the app is restored from a backup; see
-        /// [`App::paused`].
-        paused: BTreeSet<String>,
+        /// Set only when the app is restored from a backup: the value for [`App::paused_jobs`].
+        paused_jobs: BTreeSet<String>,
     },
     RollBack {
         revision: u64,
@@ -169,21 +170,23 @@ pub enum AppCommand {
         name: String,
         server: Option<Server>,
     },
-    /// Sets [`AppStateV3::is_held`].
-    Hold(bool),
-    /// Adds to [`AppStateV3::outputs`].
-    AddOutputs(BTreeSet<String>),
+    /// Sets [`AppStateV3::is_suspended`].
+    SetSuspended(bool),
+    /// Adds to [`AppStateV3::writable_buckets`].
+    AddWritableBuckets(BTreeSet<String>),
     /// Sets or removes a secret that the app reads with `ctx.secret`.
     SetSecret {
         name: String,
         value: Option<Secret>,
     },
-    /// Records the buckets of a package that is active, or about to be. Needs format level 4.
-    Declare {
+    /// Records the buckets of a package that is active, or about to be. Needs the cluster's data
+    /// format level to be at least 4.
+    RecordDeclaredBuckets {
         package: PackageId,
         buckets: DeclaredBuckets,
     },
-    /// Adds the internal bucket for the [`archive`]s of a bucket's objects. Needs format level 4.
+    /// Adds the internal bucket in which the objects of this bucket [`archive`] their older
+    /// idempotency keys. Needs the cluster's data format level to be at least 4.
     StartArchives(BucketId),
 }
 
@@ -204,19 +207,19 @@ pub enum AppRequest {
 }
 
 impl App {
-    pub fn current(&self) -> Option<&DeployedVersion> {
+    pub fn active_version(&self) -> Option<&DeployedVersion> {
         self.versions.last()
     }
 
-    pub fn previous(&self) -> Option<&DeployedVersion> {
+    pub fn previous_version(&self) -> Option<&DeployedVersion> {
         self.versions.iter().nth_back(1)
     }
 
     pub fn is_on_trial_at(&self, now_ms: u64) -> bool {
         self.is_on_trial
             && self
-                .current()
-                .is_some_and(|current| current.at_ms.abs_diff(now_ms) < TRIAL_MS)
+                .active_version()
+                .is_some_and(|current| current.deployed_ms.abs_diff(now_ms) < TRIAL_MS)
     }
 
     /// Whether a node's `local` state of an alarm should replace the cluster's state: it differs
@@ -227,9 +230,9 @@ impl App {
         // A timestamp from a wrong clock becomes `None`, which sorts before every valid one.
         let precedence = |state: AppAlarmState| {
             let is_plausible = state.at_ms <= now_ms + CLOCK_SKEW_MS;
-            (is_plausible.then_some(state.at_ms), state.is_on)
+            (is_plausible.then_some(state.at_ms), state.is_raised)
         };
-        local.is_on != published.is_on && precedence(local) > precedence(published)
+        local.is_raised != published.is_raised && precedence(local) > precedence(published)
     }
 }
 
@@ -237,11 +240,11 @@ impl AppCommand {
     /// Describes the command for the audit log.
     pub fn describe(&self) -> String {
         match self {
-            Self::Prepare => "makes room for the packages of an app".to_owned(),
+            Self::CreatePackagesBucket => "makes room for the packages of an app".to_owned(),
             Self::Activate { version, .. } => {
                 format!("deploys app `{}` {}", version.name, version.version)
             }
-            Self::RollBack { rollback, .. } => format!("rolls the app back {}", rollback.why),
+            Self::RollBack { rollback, .. } => format!("rolls the app back {}", rollback.reason),
             Self::Remove { .. } => "removes the app; its data stays".to_owned(),
             Self::SetServer { name, server: None } => {
                 format!("removes the address of the app's server `{name}`")
@@ -265,10 +268,14 @@ impl AppCommand {
                 value: Some(_),
             } => format!("sets the app's secret `{name}`"),
             Self::SetSecret { name, value: None } => format!("removes the app's secret `{name}`"),
-            Self::Hold(true) => "holds the app".to_owned(),
-            Self::Hold(false) => "starts the app".to_owned(),
-            Self::AddOutputs(_) => "records the buckets that the app's objects fill".to_owned(),
-            Self::Declare { .. } => "records the buckets that the app declares".to_owned(),
+            Self::SetSuspended(true) => "holds the app".to_owned(),
+            Self::SetSuspended(false) => "starts the app".to_owned(),
+            Self::AddWritableBuckets(_) => {
+                "records the buckets that the app's objects fill".to_owned()
+            }
+            Self::RecordDeclaredBuckets { .. } => {
+                "records the buckets that the app declares".to_owned()
+            }
             Self::StartArchives(_) => {
                 "adds a bucket for the `once` keys of the app's objects".to_owned()
             }

@@ -1,4 +1,5 @@
-//! The result of a successful command on the control state, common to all kinds of commands.
+//! The result of a successful command on the control state (the cluster's configuration, which Raft
+//! replicates), common to all kinds of commands.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +9,7 @@ use ringfort_base::id::NodeId;
 /// reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
-    Made,
+    Created,
     Changed,
     Unchanged,
     Removed,
@@ -17,9 +18,9 @@ pub enum Applied {
     /// A node was admitted with this id.
     Admitted(NodeId),
     /// The node was already admitted with this id.
-    AdmittedBefore(NodeId),
+    AlreadyAdmitted(NodeId),
     /// Only the audit log changed.
-    Noted,
+    AuditOnly,
     /// A document has a new version with this number.
     VersionAdded(u64),
 }

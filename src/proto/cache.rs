@@ -13,19 +13,20 @@ use ringfort_base::checksum::{self, HmacKey, IncrementalSha256};
 use ringfort_base::codec;
 
 pub const SOURCES_MAX: usize = 8;
-/// The maximum length of a result's content type. The rest of the stored content type is needed for
-/// the [`SourcesDigest`].
+/// The maximum length of a result's content type. It leaves room for the [`SourcesDigest`], which
+/// is appended to the content type when the result is stored.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 200;
 /// How long a lease lasts. After that, the next caller gets a [`Ticket`] to compute the result.
 pub const LEASE_MS: u64 = 30_000;
 /// The maximum number of leases on one node. Beyond it, the oldest lease ends early, and its result
 /// may be computed twice.
 const LEASES_MAX: usize = 100_000;
-/// The internal bucket that has a marker key for each result that was dropped (explicitly removed
-/// from the cache).
-pub const DROPS_BUCKET: &str = "~cache-drops";
-/// How long the marker of a drop is retained. A computation that takes longer can miss the drop.
-pub const DROP_RETENTION_MS: u64 = 86_400_000;
+/// The internal bucket that has a marker key for each result that a client has explicitly
+/// invalidated.
+pub const INVALIDATIONS_BUCKET: &str = "~cache-drops";
+/// How long an invalidation marker is retained. A computation that takes longer can miss the
+/// invalidation.
+pub const INVALIDATION_RETENTION_MS: u64 = 86_400_000;
 const DIGEST_PARAMETER: &str = "; ringfort-sources=";
 
 /// A digest of the versions of all sources.
@@ -36,33 +37,33 @@ pub struct SourcesDigest([u8; 16]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ComputationId(pub u64);
 
-/// Identifies the latest drop of a result. The result's own tombstone cannot serve for this: a
-/// later result replaces the tombstone, and a purge removes it within seconds.
+/// Identifies the latest explicit invalidation of a result. The result's tombstone cannot do so: a
+/// later result overwrites it, and tombstone garbage collection removes it within seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LastDrop(u64);
+pub struct LastInvalidation(u64);
 
-impl LastDrop {
-    /// The key of a result's drop marker in [`DROPS_BUCKET`].
-    pub fn key_of(result: &IndexKey) -> Vec<u8> {
-        checksum::sha256_16(&[result.as_bytes()]).to_vec()
+impl LastInvalidation {
+    /// The key of a result's invalidation marker in [`INVALIDATIONS_BUCKET`].
+    pub fn marker_key(result_key: &IndexKey) -> Vec<u8> {
+        checksum::sha256_16(&[result_key.as_bytes()]).to_vec()
     }
 
-    /// Derives the value from the result's drop marker. The marker's expiry is ignored, so the
-    /// value does not depend on any clock.
+    /// Derives the id from the result's invalidation marker. The marker's expiry is ignored, so the
+    /// id does not depend on any clock.
     pub fn of(marker: Option<&Object>) -> Self {
         Self(marker.map_or(0, |marker| marker.fingerprint() | 1))
     }
 
-    /// Whether the result was dropped since `earlier` was read. A marker that has disappeared since
-    /// then has merely expired, and is not a new drop.
+    /// Whether the result was invalidated since `earlier` was read. A marker that has disappeared
+    /// since then has merely expired, and is not a new invalidation.
     pub fn is_after(self, earlier: Self) -> bool {
         self != earlier && self != Self::default()
     }
 }
 
 impl SourcesDigest {
-    /// Hashes the versions of the sources. ETags alone are not enough, because they repeat after a
-    /// value has been created and deleted.
+    /// Hashes the versions of the sources. ETags alone are not enough, because a key that is
+    /// created and then deleted has the same ETag as before (the ABA problem).
     pub fn of<'s>(
         sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>,
         now_ms: u64,
@@ -78,10 +79,14 @@ impl SourcesDigest {
         Self(checksum::sha256_16(&[&sum.sum()]))
     }
 
-    /// The id of the computation of `result` from these sources. A drop changes the id, so that the
-    /// next caller does not wait for a result that will be refused.
-    pub fn computation_id(self, result: &IndexKey, last_drop: LastDrop) -> ComputationId {
-        ComputationId(checksum::sha256_u64(&[&self.0, result.as_bytes()]) ^ last_drop.0)
+    /// The id of the computation of a result from these sources. An invalidation changes the id, so
+    /// that the next caller does not wait for a result that will be refused.
+    pub fn computation_id(
+        self,
+        result_key: &IndexKey,
+        last_invalidation: LastInvalidation,
+    ) -> ComputationId {
+        ComputationId(checksum::sha256_u64(&[&self.0, result_key.as_bytes()]) ^ last_invalidation.0)
     }
 
     /// Appends the digest to a result's content type as a parameter. The stored result thus stays
@@ -111,55 +116,58 @@ pub struct Ticket {
     /// The bucket and key of each source.
     pub sources: Vec<(String, Vec<u8>)>,
     pub sources_digest: SourcesDigest,
-    /// `None` if the cluster had no [`DROPS_BUCKET`] when it issued the ticket.
-    pub last_drop: Option<LastDrop>,
+    /// `None` if the cluster had no [`INVALIDATIONS_BUCKET`] when it issued the ticket.
+    pub last_invalidation: Option<LastInvalidation>,
 }
 
 impl Ticket {
-    fn signature(secret: &HmacKey, result: &IndexKey, body: &[u8]) -> [u8; 16] {
+    fn signature(secret: &HmacKey, result_key: &IndexKey, body: &[u8]) -> [u8; 16] {
         secret.mac_16(&[
             b"cache ticket",
-            &checksum::sha256(&[result.as_bytes()]),
+            &checksum::sha256(&[result_key.as_bytes()]),
             body,
         ])
     }
 
-    pub fn encode(&self, secret: &HmacKey, result: &IndexKey) -> String {
+    pub fn encode(&self, secret: &HmacKey, result_key: &IndexKey) -> String {
         let Self {
             sources,
-            sources_digest: state,
-            last_drop,
+            sources_digest,
+            last_invalidation,
         } = self;
-        let body = match last_drop {
-            Some(last_drop) => codec::seal(2, b"", &(sources, state, last_drop)),
-            None => codec::seal(1, b"", &(sources, state)),
+        let body = match last_invalidation {
+            Some(last_invalidation) => {
+                codec::seal(2, b"", &(sources, sources_digest, last_invalidation))
+            }
+            None => codec::seal(1, b"", &(sources, sources_digest)),
         };
-        codec::base64url(&[&body[..], &Self::signature(secret, result, &body)].concat())
+        codec::base64url(&[&body[..], &Self::signature(secret, result_key, &body)].concat())
     }
 
     /// Decodes a ticket. Returns `None` unless this cluster issued it for this result.
-    pub fn decode(text: &str, secret: &HmacKey, result: &IndexKey) -> Option<Self> {
+    pub fn decode(text: &str, secret: &HmacKey, result_key: &IndexKey) -> Option<Self> {
         let bytes = codec::from_base64url(text)?;
         let (body, signature) = bytes.split_last_chunk::<16>()?;
 
         // Compared as numbers, so that the timing does not reveal how many bytes match.
         let is_authentic = u128::from_le_bytes(*signature)
-            == u128::from_le_bytes(Self::signature(secret, result, body));
+            == u128::from_le_bytes(Self::signature(secret, result_key, body));
 
-        let ticket = if let Ok((sources, state, last_drop)) = codec::unseal(2, b"", body) {
-            Self {
-                sources,
-                sources_digest: state,
-                last_drop: Some(last_drop),
-            }
-        } else {
-            let (sources, state) = codec::unseal(1, b"", body).ok()?;
-            Self {
-                sources,
-                sources_digest: state,
-                last_drop: None,
-            }
-        };
+        let ticket =
+            if let Ok((sources, sources_digest, last_invalidation)) = codec::unseal(2, b"", body) {
+                Self {
+                    sources,
+                    sources_digest,
+                    last_invalidation: Some(last_invalidation),
+                }
+            } else {
+                let (sources, sources_digest) = codec::unseal(1, b"", body).ok()?;
+                Self {
+                    sources,
+                    sources_digest,
+                    last_invalidation: None,
+                }
+            };
         is_authentic.then_some(ticket)
     }
 }
@@ -177,11 +185,11 @@ pub enum LeaseAction {
     Release,
 }
 
-/// The leases for running computations. Each result's lease is managed by the first live owner of
-/// the result's key.
+/// The leases for running computations. Each result's lease is managed by the first live node among
+/// the replicas of the result's key.
 #[derive(Debug, Default)]
 pub struct Leases {
-    until_ms: BTreeMap<ComputationId, u64>,
+    expiry_ms_by_computation: BTreeMap<ComputationId, u64>,
     /// The leases in order of expiry, including those that were released.
     expiry_queue: VecDeque<(ComputationId, u64)>,
 }
@@ -193,19 +201,20 @@ impl Leases {
             && (until_ms <= now_ms || self.expiry_queue.len() > LEASES_MAX)
         {
             self.expiry_queue.pop_front();
-            if self.until_ms.get(&oldest) == Some(&until_ms) {
-                self.until_ms.remove(&oldest);
+            if self.expiry_ms_by_computation.get(&oldest) == Some(&until_ms) {
+                self.expiry_ms_by_computation.remove(&oldest);
             }
         }
 
-        let is_free = !self.until_ms.contains_key(&computation);
+        let is_free = !self.expiry_ms_by_computation.contains_key(&computation);
         match action {
             LeaseAction::Take if is_free => {
-                self.until_ms.insert(computation, now_ms + LEASE_MS);
+                self.expiry_ms_by_computation
+                    .insert(computation, now_ms + LEASE_MS);
                 self.expiry_queue
                     .push_back((computation, now_ms + LEASE_MS));
             }
-            LeaseAction::Release => drop(self.until_ms.remove(&computation)),
+            LeaseAction::Release => drop(self.expiry_ms_by_computation.remove(&computation)),
             LeaseAction::Take | LeaseAction::Peek | LeaseAction::Await => {}
         }
         is_free
@@ -303,7 +312,7 @@ mod tests {
         let version_1_ticket = Ticket {
             sources: vec![("b".into(), "k".into())],
             sources_digest: SourcesDigest([7; 16]),
-            last_drop: None,
+            last_invalidation: None,
         };
         assert_eq!(
             Ticket::decode(
@@ -315,7 +324,7 @@ mod tests {
             Some(&version_1_ticket)
         );
         let ticket = Ticket {
-            last_drop: Some(LastDrop(9)),
+            last_invalidation: Some(LastInvalidation(9)),
             ..version_1_ticket
         };
         let text = ticket.encode(&secret, &index_key("a"));
@@ -346,6 +355,6 @@ mod tests {
             "the end of the first lease is not that of the second"
         );
         assert!(leases.apply(computation, LeaseAction::Take, LEASE_MS + 5));
-        assert_eq!(leases.until_ms.len(), 1);
+        assert_eq!(leases.expiry_ms_by_computation.len(), 1);
     }
 }

@@ -1,6 +1,7 @@
-//! The control state is the replicated state machine of the cluster. It holds everything that must
+//! The control state is the cluster's Raft-replicated state machine. It holds everything that must
 //! be equal on all nodes: the cluster's identity, members, layout, buckets, tokens, users,
-//! sessions, tasks and the audit log. The crate `control` orders its commands with Raft.
+//! sessions, tasks and the audit log. The crate `control` runs the Raft group that orders its
+//! commands.
 //!
 //! The state validates a command when applying it, so every node reaches the same result.
 
@@ -10,17 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::audit::record::AuditAction;
 use crate::access::audit::record::AuditRecord;
-use crate::access::audit::{Attribution, AuditOutcome, Chain, Log, Via};
+use crate::access::audit::{Attribution, AuditChain, AuditLog, AuditOutcome, Via};
 use crate::access::rights::Rights;
 use crate::access::scope::Scope;
 use crate::app::AppCommand;
 use crate::applied::Applied;
 use crate::change_log::sink::SinkCommand;
 use crate::cluster::ring::layout::Layout;
-use crate::cluster::ring::numbers::BucketNumbers;
+use crate::cluster::ring::numbers::BucketReplication;
 use crate::control::layout::StagedPlan;
 use crate::control::members::{ClusterChange, Invite, LayoutCommit, Member};
-use crate::control::part::Pause;
+use crate::control::part::HandoffPause;
 use crate::control::stored::Sections;
 use crate::control::update::{Update, UpdateCommand};
 use crate::documents::DocumentCommand;
@@ -87,11 +88,11 @@ pub(crate) mod tests;
 pub struct Bucket {
     pub id: BucketId,
     pub definition: Definition,
-    /// The bucket's `n`, `r` and `w` as the ring uses them. During a change the previous values
-    /// apply too.
-    pub numbers: BucketNumbers,
+    /// The bucket's replica count `n` and its read and write quorums `r` and `w`. During a change
+    /// the previous values apply too.
+    pub replication: BucketReplication,
     /// The header of the last CSV import, which orders the columns of a CSV export.
-    pub columns: Vec<String>,
+    pub csv_columns: Vec<String>,
 }
 
 /// A stored token. Only the hash of its secret is kept.
@@ -132,16 +133,16 @@ pub const NO_PASSWORD: &str = "!";
 pub struct Session {
     /// Each request gets this user's current scopes.
     pub user: String,
-    /// The cluster's time when the session was created. Adding the session removes all sessions
-    /// that had expired by that time.
-    pub made_ms: u64,
+    /// The cluster's time when the session was created. Adding this session also removes all other
+    /// sessions that had expired by then.
+    pub created_ms: u64,
     /// The wall time after which the session is refused.
     pub expires_ms: u64,
 }
 
 impl Session {
-    /// Whether the session has not expired. A session that was created under a clock far ahead is
-    /// invalid too, because it would outlast its TTL by the clock's error.
+    /// Whether the session has not expired. A session that was created while the clock was far
+    /// ahead is invalid too, because it would outlast its TTL by the clock's error.
     pub fn is_valid_at(&self, now_ms: u64) -> bool {
         let remaining = std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
         !remaining.is_zero() && remaining <= 2 * ringfort_base::limits::SESSION_TTL
@@ -160,45 +161,47 @@ pub struct State {
     pub cluster_identity: Option<ClusterIdentity>,
     pub buckets: Shared<BTreeMap<String, Bucket>>,
     /// The next bucket id. Ids are never reused, so old data cannot appear in a new bucket.
-    pub next_bucket: u32,
+    pub next_bucket_id: u32,
     pub tokens: Shared<BTreeMap<u64, Token>>,
     /// Token ids by the hash of their secret, for the lookup in every request.
     pub tokens_by_hash: Shared<BTreeMap<[u8; 32], u64>>,
-    pub next_token: u64,
+    pub next_token_id: u64,
     pub users: Shared<BTreeMap<String, User>>,
     pub sessions: Shared<BTreeMap<SessionKey, Session>>,
-    pub audit: Log,
+    pub audit: AuditLog,
     /// A second copy of the audit entries about access. It has its own hash chain and size limit,
-    /// so only users who may grant access can cause its entries to be evicted.
-    pub access_audit: Log,
+    /// so other activity cannot evict its entries. Only further access changes can.
+    pub access_audit: AuditLog,
     /// Every node that was ever admitted, including removed nodes until they are forgotten.
     pub members: Shared<BTreeMap<NodeId, Member>>,
     /// The next node id. Ids are never reused.
-    pub next_node: u64,
-    /// Rises when the control group is rebuilt from a surviving voter. Nodes of an older generation
+    pub next_node_id: u64,
+    /// Rises when the Raft group is rebuilt from a surviving voter. Nodes of an older generation
     /// are refused.
     pub generation: u64,
     pub layout: Shared<Layout>,
     /// A layout plan that waits for an operator to commit it.
-    pub staged: Shared<Option<StagedPlan>>,
-    pub next_plan: u64,
+    pub staged_plan: Shared<Option<StagedPlan>>,
+    pub next_plan_id: u64,
+    /// Whether a layout plan is committed automatically or waits for an operator.
     pub layout_commit: LayoutCommit,
     /// Removed nodes that are still listed as owners of a partition, and whose data loss an
     /// operator has accepted.
-    pub gone: BTreeSet<NodeId>,
+    pub accepted_lost_nodes: BTreeSet<NodeId>,
     pub invites: Shared<BTreeMap<u64, Invite>>,
-    pub next_invite: u64,
-    /// Counts the commands that make a node leave, remove it or replace it, so that two concurrent
-    /// commands can be detected.
-    pub partings: u64,
+    pub next_invite_id: u64,
+    /// Counts the commands that make a node leave, remove it or replace it. Such a command carries
+    /// the count that its proposer saw, and is refused if another departure came first.
+    pub departure_count: u64,
     /// Set while the copying of partitions to new owners (handoff) is paused on all nodes.
-    pub pause: Option<Pause>,
-    /// This field and those below it are serialized by [`stored`]. A new part of the state goes
-    /// into `sections`.
+    pub handoff_pause: Option<HandoffPause>,
+    /// The progress of the rolling update to another release. This field and those below it are
+    /// serialized by [`stored`].
     #[serde(skip)]
     pub update: Update,
     #[serde(skip)]
     pub tasks: Shared<Tasks>,
+    /// The newer parts of the state, each stored under its own tag. Add any new part here.
     #[serde(skip)]
     pub sections: Sections,
 }
@@ -208,10 +211,11 @@ pub struct State {
 pub struct ClusterIdentity {
     pub cluster: ClusterId,
     /// The cluster's first node.
-    pub node: NodeId,
+    pub first_node: NodeId,
     /// The creation time, by the wall clock.
-    pub at_ms: u64,
-    /// Authenticates the causal contexts that clients carry.
+    pub created_ms: u64,
+    /// Authenticates the causal contexts (the versions that a client has seen) that clients send
+    /// with their writes.
     pub context_secret: [u8; 32],
 }
 
@@ -220,7 +224,7 @@ impl std::fmt::Debug for ClusterIdentity {
         write!(
             f,
             "ClusterIdentity {{ cluster: {}, node: {}, at_ms: {} }}",
-            self.cluster, self.node, self.at_ms
+            self.cluster, self.first_node, self.created_ms
         )
     }
 }
@@ -232,12 +236,12 @@ impl ClusterIdentity {
     }
 }
 
-/// A change of the control state. Commands are stored in the control journal, so variants are
-/// appended, never reordered.
+/// A change of the control state. Commands are stored in the Raft log, so variants are appended,
+/// never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Bootstraps the cluster. It is the first command.
-    Begin(ClusterIdentity),
+    Bootstrap(ClusterIdentity),
     /// Creates or changes a bucket. Repeating the same definition changes nothing.
     PutBucket {
         name: String,
@@ -286,15 +290,15 @@ pub enum Command {
         key: SessionKey,
     },
     /// Changes nothing, but leaves an audit entry.
-    Note,
-    /// A command with its author, from before [`Command::Audited`]. If the command changes
-    /// anything, it leaves an audit entry. Unless it comes through the local control socket, it may
-    /// not remove the last admin.
-    Ordered {
+    AuditOnly,
+    /// The legacy form of [`Command::Audited`], found only in old logs: a command with its author.
+    /// If the command changes anything, it leaves an audit entry. Unless it comes through the local
+    /// control socket, it may not remove the last admin.
+    LegacyAudited {
         by: Attribution,
         /// The audit text. It is part of the command, so that every release computes the same hash
         /// chain.
-        what: String,
+        audit_text: String,
         command: Box<Self>,
     },
     /// Replaces a user's password and ends its sessions. Its scopes stay.
@@ -318,16 +322,16 @@ pub enum Command {
         key: SessionKey,
         session: Session,
         /// The hash that the old password was checked against.
-        proved_hash: String,
+        verified_old_hash: String,
         /// argon2id in PHC text form.
         password_hash: String,
     },
-    /// Like [`Command::Note`], but the entry also goes into [`State::access_audit`].
-    NoteAccess,
+    /// Like [`Command::AuditOnly`], but the entry also goes into [`State::access_audit`].
+    AccessAuditOnly,
     /// Changes the members or the layout.
     Cluster(ClusterChange),
-    /// Records that the control group was rebuilt without voters that are gone for good.
-    Recovered {
+    /// Records that the Raft group was rebuilt without voters that are gone for good.
+    RaftGroupRebuilt {
         generation: u64,
     },
     /// Controls the rolling update to another release.
@@ -335,55 +339,57 @@ pub enum Command {
     Task(TaskCommand),
     /// Raises the format level, which lets the cluster use newer data formats. Every variant below
     /// this one requires a minimum level: see [`Command::level`].
-    RaiseLevel(Format),
+    RaiseFormatLevel(Format),
     Document(DocumentCommand),
     Source(SourceCommand),
-    /// Adds the internal bucket that stores the presence records of `bucket`.
+    /// Adds the internal bucket that stores the presence records of `bucket`, which show which
+    /// devices are online.
     StartPresence {
         bucket: String,
     },
     Sink(SinkCommand),
     Site(SiteCommand),
-    /// Invalidates all fencing tokens and program sessions of a register that was restored or has
-    /// lost rows. New fencing tokens start far above `floor`.
-    RaiseFences {
+    /// A register is a bucket that gives each id to one client program at a time. This invalidates
+    /// a register's fencing tokens and the sessions of those programs, after a restore or a loss of
+    /// rows. New fencing tokens start far above `floor`.
+    RaiseFencingTokens {
         register: String,
         floor: u64,
     },
     Schema(schemas::SchemaCommand),
     /// Changes the cluster's settings.
-    Set(settings::Changes),
+    ChangeSettings(settings::SettingChanges),
     Fleet(fleets::FleetCommand),
-    /// Records that a full backup was restored at `at_ms`, so that new fencing tokens and version
-    /// numbers exceed those of the lost cluster. See `floors`.
-    RaiseFloors {
+    /// Records that a full backup was restored at `at_ms`, so that new fencing tokens and document
+    /// version numbers exceed those of the lost cluster. See the module `floors`.
+    RecordFullRestore {
         at_ms: u64,
     },
     /// Adds the internal bucket that records invalidated cache entries.
-    StartCacheDrops,
-    /// Removes the internal bucket that [`Command::StartPresence`] added, to make room for another
-    /// bucket.
+    AddCacheInvalidationBucket,
+    /// Removes the internal bucket that [`Command::StartPresence`] added, to free a slot under the
+    /// limit on the number of buckets.
     StopPresence {
         bucket: String,
     },
     App(AppCommand),
     Trust(trust::TrustCommand),
     /// Makes the timestamps of new versions in a bucket exceed those of its restored versions. See
-    /// [`State::stamp_floor`].
-    RaiseStamps {
+    /// [`State::timestamp_floor`].
+    RaiseTimestampFloor {
         bucket: String,
         floor_ms: u64,
     },
     /// Updates the progress record of a restore by compare-and-set.
     UpdateRestore {
-        old: Box<restore::Unfinished>,
-        new: Box<restore::Unfinished>,
+        old: Box<restore::UnfinishedRestore>,
+        new: Box<restore::UnfinishedRestore>,
     },
-    /// A command with its audit entry. It has replaced [`Command::Ordered`], which only old logs
-    /// have.
+    /// A command with its author and its audit entry. It works like [`Command::LegacyAudited`], and
+    /// adds a structured record.
     Audited {
         by: Attribution,
-        what: String,
+        audit_text: String,
         record: Box<AuditRecord>,
         command: Box<Self>,
     },
@@ -396,12 +402,13 @@ pub enum Command {
     /// from that time.
     RestoreUserId {
         name: String,
-        made_ms: u64,
+        created_ms: u64,
     },
     Hub(HubCommand),
     Restore(restore::RestoreCommand),
-    /// The first log entry of a new leader. Its random id identifies this branch of the log's
-    /// [`history`]. It has an effect only in [`State::apply_entry`].
+    /// The first log entry of a new leader. Its random id lets nodes distinguish this leader's
+    /// entries from lost entries with the same term and index: see [`history`]. It has an effect
+    /// only in [`State::apply_entry`].
     BeginBranch {
         id: u64,
     },
@@ -416,7 +423,7 @@ pub enum Command {
 impl Command {
     /// Returns the wrapped command, if this command is a wrapper.
     pub fn inner(&self) -> Option<&Self> {
-        if let Self::Ordered { command, .. }
+        if let Self::LegacyAudited { command, .. }
         | Self::Audited { command, .. }
         | Self::IfUnchanged { command, .. } = self
         {
@@ -435,22 +442,22 @@ impl Command {
 impl Applied {
     fn audit_outcome(self) -> Option<AuditOutcome> {
         match self {
-            Self::Made
+            Self::Created
             | Self::TokenAdded(_)
             | Self::InviteAdded(_)
             | Self::Admitted(_)
             | Self::VersionAdded(_) => Some(AuditOutcome::Made),
             Self::Changed => Some(AuditOutcome::Changed),
-            Self::Unchanged | Self::AdmittedBefore(_) => None,
+            Self::Unchanged | Self::AlreadyAdmitted(_) => None,
             Self::Removed => Some(AuditOutcome::Removed),
-            Self::Noted => Some(AuditOutcome::Noted),
+            Self::AuditOnly => Some(AuditOutcome::Noted),
         }
     }
 }
 
 /// The audit text of a restricted token ends with this marker, followed by the token's buckets and
 /// key prefixes.
-pub const TOKEN_AREAS: &str = ", only in `";
+pub const TOKEN_AREAS_MARKER: &str = ", only in `";
 
 impl State {
     /// Validates and applies a command. An error leaves the state unchanged.
@@ -458,7 +465,7 @@ impl State {
         self.check_level(command.level())?;
 
         match command {
-            Command::Begin(identity) => self.bootstrap(identity),
+            Command::Bootstrap(identity) => self.bootstrap(identity),
             Command::PutBucket { name, definition } => self.put_bucket(name, definition),
             Command::RemoveBucket { name } => self.remove_bucket(name),
             Command::SetColumns { bucket, columns } => self.set_columns(bucket, columns),
@@ -475,7 +482,7 @@ impl State {
             }
             Command::SetScopes { name, scopes } => self.set_scopes(name, scopes),
             Command::SetGroups { name, groups } => self.set_groups(name, groups),
-            Command::RestoreUserId { name, made_ms } => self.restore_user_id(name, made_ms),
+            Command::RestoreUserId { name, created_ms } => self.restore_user_id(name, created_ms),
             Command::AddSession { key, session } => self.add_session(key, session),
             Command::SetPassword {
                 name,
@@ -492,10 +499,10 @@ impl State {
             Command::ChangePassword {
                 key,
                 session,
-                proved_hash,
+                verified_old_hash,
                 password_hash,
             } => {
-                self.check_password_unchanged(&session.user, &proved_hash)?;
+                self.check_password_unchanged(&session.user, &verified_old_hash)?;
                 self.set_password(session.user.clone(), password_hash)?;
                 self.add_session(key, session)?;
                 Ok(Applied::Changed)
@@ -504,42 +511,50 @@ impl State {
                 Some(_) => Ok(Applied::Removed),
                 None => Ok(Applied::Unchanged),
             },
-            Command::Note | Command::NoteAccess => Ok(Applied::Noted),
+            Command::AuditOnly | Command::AccessAuditOnly => Ok(Applied::AuditOnly),
             Command::Cluster(change) => self.apply_to_cluster(change),
-            Command::Recovered { generation } if generation > self.generation => {
+            Command::RaftGroupRebuilt { generation } if generation > self.generation => {
                 self.generation = generation;
                 Ok(Applied::Changed)
             }
-            Command::Recovered { .. } | Command::BeginBranch { .. } => Ok(Applied::Unchanged),
+            Command::RaftGroupRebuilt { .. } | Command::BeginBranch { .. } => {
+                Ok(Applied::Unchanged)
+            }
             Command::Update(command) => self.apply_to_update(command),
             Command::Task(command) => self.apply_to_tasks(command),
-            Command::RaiseLevel(format) => self.raise_level(format),
+            Command::RaiseFormatLevel(format) => self.raise_level(format),
             Command::Document(command) => self.apply_to_documents(command),
             Command::Site(command) => self.apply_to_site(command),
             Command::Source(command) => self.apply_to_sources(command),
             Command::Sink(command) => self.apply_to_sinks(command),
             Command::Schema(command) => self.apply_to_schemas(command),
             Command::Fleet(command) => self.apply_to_fleets(command),
-            Command::Set(changes) => self.change_settings(changes),
+            Command::ChangeSettings(changes) => self.change_settings(changes),
             Command::StartPresence { bucket } => self.start_presence(bucket),
-            Command::RaiseFences { register, floor } => self.raise_fences(register, floor),
-            Command::RaiseStamps { bucket, floor_ms } => self.raise_stamp_floor(bucket, floor_ms),
+            Command::RaiseFencingTokens { register, floor } => self.raise_fences(register, floor),
+            Command::RaiseTimestampFloor { bucket, floor_ms } => {
+                self.raise_timestamp_floor(bucket, floor_ms)
+            }
             Command::UpdateRestore { old, new } => self.update_restore(&old, &new),
-            Command::RaiseFloors { at_ms } => Ok(self.raise_floors(at_ms)),
+            Command::RecordFullRestore { at_ms } => Ok(self.record_full_restore(at_ms)),
             Command::StopPresence { bucket } => Ok(self.stop_presence(&bucket)),
-            Command::StartCacheDrops => Ok(self.start_cache_drops()),
+            Command::AddCacheInvalidationBucket => Ok(self.add_cache_invalidations_bucket()),
             Command::App(command) => self.apply_to_app(command),
             Command::Restore(command) => self.apply_to_restores(command),
             Command::Hub(command) => Ok(self.apply_to_hub(command)),
             Command::Trust(command) => self.apply_to_trust(command),
             Command::IfUnchanged { digest, command } => self.apply_if_unchanged(digest, *command),
-            Command::Ordered { by, what, command } => self.apply_audited(by, what, None, *command),
+            Command::LegacyAudited {
+                by,
+                audit_text,
+                command,
+            } => self.apply_audited(by, audit_text, None, *command),
             Command::Audited {
                 by,
-                what,
+                audit_text,
                 record,
                 command,
-            } => self.apply_audited(by, what, Some(*record), *command),
+            } => self.apply_audited(by, audit_text, Some(*record), *command),
         }
     }
 
@@ -552,7 +567,7 @@ impl State {
         command: Command,
     ) -> Result<Applied, Refused> {
         if by.via != Via::Local
-            && let Some(name) = self.last_admin_lost_by(&command)
+            && let Some(name) = self.last_admin_removed_by(&command)
         {
             return Err(Refused::LastAdmin(name.to_owned()));
         }
@@ -564,11 +579,11 @@ impl State {
             && (record
                 .as_ref()
                 .is_some_and(|record| record.action == AuditAction::Session)
-                || self.is_reader(&by));
+                || self.is_read_only_author(&by));
         let applied = self.apply(command)?;
 
         if is_audited && let Some(outcome) = applied.audit_outcome() {
-            let anchors = (self.audit.anchor(), self.access_audit.anchor());
+            let anchors_before = (self.audit.anchor(), self.access_audit.anchor());
             if concerns_access {
                 let entry =
                     self.access_audit
@@ -585,10 +600,10 @@ impl State {
             }
 
             // Below format level 4, a restarted node derives the pending admin operations from the
-            // audit logs. If entries were just evicted, derive them here too, so that all nodes
-            // agree.
+            // audit logs. If audit entries were just evicted, derive the operations again here, so
+            // that this node agrees with a restarted node.
             if self.level() < Level::FOUR
-                && anchors != (self.audit.anchor(), self.access_audit.anchor())
+                && anchors_before != (self.audit.anchor(), self.access_audit.anchor())
             {
                 self.derive_operations();
             }
@@ -598,7 +613,7 @@ impl State {
 
     /// Whether the author is a user or token without any scope that can change the cluster or all
     /// its data.
-    fn is_reader(&self, by: &Attribution) -> bool {
+    fn is_read_only_author(&self, by: &Attribution) -> bool {
         let scopes = match by.via {
             Via::Session => self.users.get(&by.name).map(|user| &user.scopes),
             Via::Token => self
@@ -625,17 +640,17 @@ impl State {
         self.cluster_identity = Some(identity);
         // Do not lower the counters: after a loss of the control state, they were set above every
         // id that the lost state may have issued.
-        self.next_bucket = self.next_bucket.max(1);
-        self.next_token = self.next_token.max(1);
+        self.next_bucket_id = self.next_bucket_id.max(1);
+        self.next_token_id = self.next_token_id.max(1);
         self.add_first_member();
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     }
 
-    pub fn audit_chain(&self, chain: Chain) -> &Log {
+    pub fn audit_chain(&self, chain: AuditChain) -> &AuditLog {
         match chain {
-            Chain::All => &self.audit,
-            Chain::Access => &self.access_audit,
-            Chain::Sessions => &self.sections.session_audit,
+            AuditChain::All => &self.audit,
+            AuditChain::Access => &self.access_audit,
+            AuditChain::Sessions => &self.sections.session_audit,
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Documents are configuration whose versions each apply from a given time.
+//! A document is a named piece of configuration, such as a tariff or the routing table. It has a
+//! history of versions, each of which applies from a given time.
 //!
 //! Each version has a start time, `from`. The version *in force* at a moment is the one that
 //! started last; on a tie, the higher version number wins. A version that starts in the future is
@@ -27,7 +28,7 @@ mod tests;
 /// The internal bucket that archives the bodies of versions that are neither in force nor staged,
 /// each under its SHA-256.
 pub const BUCKET: &str = "~documents";
-/// The maximum size of a body. A version must fit into one control command.
+/// The maximum size of a body. A version must fit into one command of the Raft log.
 pub const BODY_BYTES_MAX: usize = 192 * 1024;
 /// The maximum number of documents, not counting removed ones.
 pub const DOCUMENTS_MAX: usize = 64;
@@ -35,7 +36,7 @@ pub const DOCUMENTS_MAX: usize = 64;
 /// memory.
 const IN_MEMORY_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The maximum number of versions of all documents together: thirteen years of ten changes a day,
-/// in about 5 MB of control state.
+/// in about 5 MB of the control state, which Raft replicates to every node.
 const VERSIONS_MAX: usize = 50_000;
 /// A `from` that is at most this far in the past means "now", because a request takes time, and
 /// clocks differ.
@@ -46,15 +47,15 @@ pub struct Documents {
     /// The documents by name.
     pub all: BTreeMap<String, Shared<Document>>,
     /// The time up to which the history is sealed, in milliseconds since 1970.
-    pub sealed_ms: u64,
+    pub sealed_until_ms: u64,
     /// How often an admin has reset the seal.
-    pub resets: u64,
+    pub seal_reset_count: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Document {
-    /// The versions, sorted by number. The numbers begin at 1, and have a gap after a restore or a
-    /// recovery.
+    /// The versions, sorted by number. The numbers begin at 1, and skip ahead after a restore from
+    /// a backup or a recovery of the control state.
     pub versions: Vec<Version>,
 }
 
@@ -64,7 +65,7 @@ pub struct Version {
     /// When the version comes into force.
     pub from_ms: u64,
     /// When the version was created.
-    pub made_ms: u64,
+    pub created_ms: u64,
     pub author: String,
     /// Whether the author scheduled the version for a future time.
     pub was_staged: bool,
@@ -76,6 +77,7 @@ pub struct Version {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
     pub content_type: String,
+    /// The size of the body.
     pub bytes: u64,
     pub sha256: [u8; 32],
     /// The body, or `None` once it has moved to [`BUCKET`].
@@ -88,28 +90,33 @@ pub struct Draft {
     pub content: Option<Content>,
     /// When the version comes into force. `None` means at once.
     pub from_ms: Option<u64>,
-    /// The version that the author has seen; 0 if the document had none.
-    pub based_on: Option<u64>,
+    /// The number of the version that the author has seen (`If-Match`): 0 if the document had no
+    /// version, and `None` if the author named none.
+    pub base_version: Option<u64>,
     pub author: String,
     /// When the draft was submitted.
-    pub at_ms: u64,
+    pub submitted_ms: u64,
 }
 
-/// Stored in the control journal: variants are appended, never reordered.
+/// A change to the documents. It is stored in the Raft log, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DocumentCommand {
     Put {
         name: String,
         draft: Box<Draft>,
     },
+    /// Cancels a staged version.
     Cancel {
         name: String,
         number: u64,
         at_ms: u64,
     },
+    /// Seals the history up to `at_ms`.
     Seal {
         at_ms: u64,
     },
+    /// Moves the seal back to `at_ms`.
     ResetSeal {
         at_ms: u64,
     },
@@ -170,7 +177,7 @@ impl Content {
     }
 
     /// The body's key in [`BUCKET`].
-    pub fn key(&self) -> String {
+    pub fn archive_key(&self) -> String {
         codec::hex(&self.sha256)
     }
 }
@@ -182,7 +189,7 @@ impl Version {
     }
 
     /// Identifies the content, wherever the body is stored.
-    fn identity(content: Option<&Content>) -> Option<(&str, &[u8; 32])> {
+    fn content_identity(content: Option<&Content>) -> Option<(&str, &[u8; 32])> {
         content.map(|content| (content.content_type.as_str(), &content.sha256))
     }
 
@@ -190,12 +197,12 @@ impl Version {
     pub fn is_copy_of(&self, other: &Self) -> bool {
         (
             self.number,
-            self.made_ms,
-            Self::identity(self.content.as_ref()),
+            self.created_ms,
+            Self::content_identity(self.content.as_ref()),
         ) == (
             other.number,
-            other.made_ms,
-            Self::identity(other.content.as_ref()),
+            other.created_ms,
+            Self::content_identity(other.content.as_ref()),
         )
     }
 }
@@ -221,11 +228,11 @@ impl Document {
     }
 
     /// The number of the latest version, or 0 if there is none.
-    pub fn last_number(&self) -> u64 {
+    pub fn last_version_number(&self) -> u64 {
         self.versions.last().map_or(0, |version| version.number)
     }
 
-    pub fn in_force(&self, at_ms: u64) -> Option<&Version> {
+    pub fn version_in_force(&self, at_ms: u64) -> Option<&Version> {
         self.uncancelled_versions()
             .filter(|version| version.from_ms <= at_ms)
             .max_by_key(|version| (version.from_ms, version.number))
@@ -238,13 +245,13 @@ impl Document {
     }
 
     /// The version that comes into force next.
-    pub fn next(&self, at_ms: u64) -> Option<&Version> {
-        self.in_force(self.staged(at_ms).map(|version| version.from_ms).min()?)
+    pub fn next_in_force(&self, at_ms: u64) -> Option<&Version> {
+        self.version_in_force(self.staged(at_ms).map(|version| version.from_ms).min()?)
     }
 
     /// Whether the document has content at `at_ms`, or a staged version with content.
     pub fn is_in_use(&self, at_ms: u64) -> bool {
-        self.in_force(at_ms)
+        self.version_in_force(at_ms)
             .into_iter()
             .chain(self.staged(at_ms))
             .any(|version| version.content.is_some())
@@ -252,26 +259,26 @@ impl Document {
 
     /// The existing version that `draft` duplicates, if there is one.
     pub fn duplicate_of(&self, draft: &Draft, now_ms: u64) -> Option<&Version> {
-        let current = self.in_force(draft.from_ms.unwrap_or(0).max(now_ms))?;
+        let current = self.version_in_force(draft.from_ms.unwrap_or(0).max(now_ms))?;
         let has_same_start = draft
             .from_ms
             .is_none_or(|from_ms| from_ms <= now_ms || from_ms == current.from_ms);
         (has_same_start
-            && Version::identity(current.content.as_ref())
-                == Version::identity(draft.content.as_ref()))
+            && Version::content_identity(current.content.as_ref())
+                == Version::content_identity(draft.content.as_ref()))
         .then_some(current)
     }
 
     /// Checks `based_on`, the version that the author has seen. A staged version will override a
     /// change made before it starts, so the author must name a version whenever one is staged.
-    fn check_based_on(
+    fn check_base_version(
         &self,
         name: &str,
         based_on: Option<u64>,
         now_ms: u64,
     ) -> Result<(), Refused> {
         let current = self
-            .in_force(now_ms)
+            .version_in_force(now_ms)
             .filter(|version| version.content.is_some())
             .map_or(0, |version| version.number);
         let staged = self.staged(now_ms).max_by_key(|version| version.number);
@@ -308,24 +315,24 @@ impl Documents {
         self.all.values().flat_map(|document| &document.versions)
     }
 
-    /// The `from` of each version that is not sealed yet.
-    pub fn unsealed(&self) -> impl Iterator<Item = u64> {
+    /// The start time of each version that is not sealed yet.
+    pub fn unsealed_start_times(&self) -> impl Iterator<Item = u64> {
         self.all
             .values()
-            .flat_map(|document| document.staged(self.sealed_ms))
+            .flat_map(|document| document.staged(self.sealed_until_ms))
             .map(|version| version.from_ms)
     }
 
     /// The versions whose body is still in the control state although they will never be in force
     /// again.
-    pub fn to_archive(&self) -> impl Iterator<Item = (&String, &Version)> {
+    pub fn versions_to_archive(&self) -> impl Iterator<Item = (&String, &Version)> {
         self.all.iter().flat_map(move |(name, document)| {
             let current = document
-                .in_force(self.sealed_ms)
+                .version_in_force(self.sealed_until_ms)
                 .map(|version| version.number);
             let is_obsolete = move |version: &&Version| {
                 version.is_cancelled
-                    || (version.from_ms <= self.sealed_ms && Some(version.number) != current)
+                    || (version.from_ms <= self.sealed_until_ms && Some(version.number) != current)
             };
             document
                 .versions
@@ -336,7 +343,8 @@ impl Documents {
         })
     }
 
-    /// A new version gets a number above `version_floor`. An error leaves the state unchanged.
+    /// Applies a command. A new version gets a number above `version_floor`, so that numbers are
+    /// not reused after a restore. An error leaves the state unchanged.
     pub fn apply(
         &mut self,
         command: DocumentCommand,
@@ -349,17 +357,17 @@ impl Documents {
                 number,
                 at_ms,
             } => self.cancel(&name, number, at_ms),
-            DocumentCommand::Seal { at_ms } if self.is_used() && at_ms > self.sealed_ms => {
-                self.sealed_ms = at_ms;
+            DocumentCommand::Seal { at_ms } if self.is_used() && at_ms > self.sealed_until_ms => {
+                self.sealed_until_ms = at_ms;
                 Ok(Applied::Changed)
             }
             DocumentCommand::Seal { .. } => Ok(Applied::Unchanged),
             DocumentCommand::ResetSeal { at_ms } => Ok(self.reset_seal(at_ms)),
             DocumentCommand::Archive { name, number } => {
-                let is_due = self
-                    .to_archive()
+                let may_archive = self
+                    .versions_to_archive()
                     .any(|(document, version)| *document == name && version.number == number);
-                if !is_due {
+                if !may_archive {
                     return Ok(Applied::Unchanged);
                 }
 
@@ -382,7 +390,7 @@ impl Documents {
         check_name(&name)?;
 
         let empty = Document::default();
-        let now_ms = draft.at_ms.max(self.sealed_ms);
+        let now_ms = draft.submitted_ms.max(self.sealed_until_ms);
         let document = if draft.content.is_some() {
             self.by_name(&name).unwrap_or(&empty)
         } else {
@@ -392,35 +400,35 @@ impl Documents {
             return Ok(Applied::Unchanged);
         }
 
-        self.check_from(&draft)?;
-        document.check_based_on(&name, draft.based_on, now_ms)?;
+        self.check_start_time(&draft)?;
+        document.check_base_version(&name, draft.base_version, now_ms)?;
         if let Some(content) = &draft.content {
             self.check_limits(content, !document.is_in_use(now_ms), now_ms)?;
         }
 
-        let number = document.last_number().max(version_floor) + 1;
+        let number = document.last_version_number().max(version_floor) + 1;
         let from_ms = draft
             .from_ms
             .unwrap_or(0)
-            .max(draft.at_ms)
-            .max(self.sealed_ms.saturating_add(1));
+            .max(draft.submitted_ms)
+            .max(self.sealed_until_ms.saturating_add(1));
         let was_staged = draft
             .from_ms
             .is_some_and(|requested_ms| requested_ms > now_ms);
         // Sealing up to `from_ms` puts an immediate version in force even on a node whose clock is
         // behind.
-        self.sealed_ms = if was_staged { now_ms } else { from_ms };
+        self.sealed_until_ms = if was_staged { now_ms } else { from_ms };
 
         let Draft {
             content,
             author,
-            at_ms,
+            submitted_ms,
             ..
         } = draft;
         let version = Version {
             number,
             from_ms,
-            made_ms: at_ms,
+            created_ms: submitted_ms,
             author,
             was_staged,
             is_cancelled: false,
@@ -430,37 +438,44 @@ impl Documents {
         Ok(Applied::VersionAdded(number))
     }
 
-    fn check_from(&self, draft: &Draft) -> Result<(), Refused> {
+    fn check_start_time(&self, draft: &Draft) -> Result<(), Refused> {
         let Some(from_ms) = draft.from_ms else {
             return Ok(());
         };
 
         let from = tick_text(from_ms);
-        let now = tick_text(draft.at_ms);
-        if from_ms.saturating_add(LATE_MS_MAX) < draft.at_ms {
+        let now = tick_text(draft.submitted_ms);
+        if from_ms.saturating_add(LATE_MS_MAX) < draft.submitted_ms {
             return Err(invalid_field(
                 "from",
                 format!("{from} is in the past (it is {now}), and history does not change"),
             ));
         }
-        if (draft.at_ms.saturating_add(LATE_MS_MAX)..=self.sealed_ms).contains(&from_ms) {
+        if (draft.submitted_ms.saturating_add(LATE_MS_MAX)..=self.sealed_until_ms)
+            .contains(&from_ms)
+        {
             return Err(Reason::Conflict.because(format!(
                 "history is sealed up to {}, although it is {now}; correct the clocks, then run `ringfort document reset-seal`",
-                tick_text(self.sealed_ms)
+                tick_text(self.sealed_until_ms)
             )));
         }
 
         Ok(())
     }
 
-    fn check_limits(&self, content: &Content, is_new: bool, now_ms: u64) -> Result<(), Refused> {
+    fn check_limits(
+        &self,
+        content: &Content,
+        is_new_document: bool,
+        now_ms: u64,
+    ) -> Result<(), Refused> {
         let in_memory_bytes: u64 = self
             .versions()
             .filter_map(Version::body)
             .map(|body| body.0.len() as u64)
             .sum();
         let full_error = |text: String| Err(Reason::Full.because(text));
-        if is_new
+        if is_new_document
             && self
                 .all
                 .values()
@@ -495,7 +510,7 @@ impl Documents {
         if version.is_cancelled {
             return Ok(Applied::Unchanged);
         }
-        if version.from_ms <= at_ms.max(self.sealed_ms) {
+        if version.from_ms <= at_ms.max(self.sealed_until_ms) {
             let from = tick_text(version.from_ms);
             return Err(Reason::Conflict.because(format!(
                 "the time of version {number}, {from}, has come; replace it with a new version"
@@ -512,8 +527,9 @@ impl Documents {
         Ok(Applied::Removed)
     }
 
-    /// Moves the seal back to `at_ms`. Immediate versions that a wrong clock dated later start at
-    /// `at_ms` instead, so they stay in force. Staged versions wait for their start time again.
+    /// Moves the seal back to `at_ms`. If a wrong clock gave an immediate (not staged) version a
+    /// later start, that version now starts at `at_ms`, and so stays in force. Staged versions wait
+    /// for their start time again.
     fn reset_seal(&mut self, at_ms: u64) -> Applied {
         if !self.is_used() {
             return Applied::Unchanged;
@@ -527,8 +543,8 @@ impl Documents {
             }
         }
 
-        self.sealed_ms = self.sealed_ms.min(at_ms);
-        self.resets += 1;
+        self.sealed_until_ms = self.sealed_until_ms.min(at_ms);
+        self.seal_reset_count += 1;
         Applied::Changed
     }
 
@@ -539,12 +555,12 @@ impl Documents {
         sealed_ms: u64,
     ) -> Result<Applied, Refused> {
         check_name(&name)?;
-        if self.by_name(&name).map_or(0, Document::last_number) >= version.number {
+        if self.by_name(&name).map_or(0, Document::last_version_number) >= version.number {
             return Err(Reason::Conflict
                 .because(format!("document `{name}` was changed during the restore")));
         }
 
-        self.sealed_ms = self.sealed_ms.max(sealed_ms);
+        self.sealed_until_ms = self.sealed_until_ms.max(sealed_ms);
         self.all.entry(name).or_default().versions.push(version);
         Ok(Applied::Changed)
     }

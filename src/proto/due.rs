@@ -1,6 +1,7 @@
-//! Decides which time range a node searches for due rows, and which of them it handles. A row of a
-//! strong bucket is due from the time in its field `due`. Each node searches its local index of
-//! that field, so a hit is only a hint that a quorum must confirm.
+//! Schedules work on stored rows. A row (a JSON value in a strongly consistent bucket) is *due* for
+//! processing from the time in its field `due`. This file decides which time range a node searches
+//! for due rows, and which of those rows the node handles. Each node searches its local index of
+//! the field, which may be out of date, so a quorum must confirm each hit.
 
 use std::ops::RangeInclusive;
 
@@ -10,20 +11,20 @@ use crate::kv::index::{Definition, Type};
 pub const FIELD: &str = "due";
 /// A row's owners are the nodes that replicate it, and the first live owner normally handles it.
 /// The other owners take over once the row is overdue by this long, because the first owner may be
-/// frozen or may have missed the write.
+/// unresponsive or may have missed the write.
 const TAKE_OVER_AFTER_MS: u64 = 5_000;
 /// Searches overlap by this much, because a row reaches the index some time after its `due` was
 /// chosen.
 const OVERLAP_MS: u64 = 5_000;
-/// How often a search starts from time zero, because repair, handoff and imports add rows that were
-/// due long ago.
-const SWEEP_EVERY_MS: u64 = 60_000;
+/// How often a search starts from time zero, because repair, rebalancing and imports add rows that
+/// were due long ago.
+const FULL_SEARCH_EVERY_MS: u64 = 60_000;
 
-pub fn index() -> Definition {
+pub fn due_index() -> Definition {
     time_index(FIELD)
 }
 
-/// The index of any field that holds a time.
+/// The definition of an index on a field that holds a time.
 pub fn time_index(field: &str) -> Definition {
     Definition {
         field: format!("/{field}"),
@@ -39,22 +40,22 @@ pub fn should_handle(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
         .is_some_and(|late_ms| is_first_owner || late_ms >= TAKE_OVER_AFTER_MS)
 }
 
-/// Tracks where the next search starts, which lets most searches avoid the tombstones at the start
-/// of the index, which are slow to skip.
+/// Tracks where the next search starts. Most searches thereby avoid the start of the index, whose
+/// tombstones are slow to skip.
 #[derive(Debug, Default)]
 pub struct Cursor {
-    from_ms: u64,
-    last_sweep_ms: u64,
+    start_ms: u64,
+    last_full_search_ms: u64,
     last_search_ms: u64,
     /// The times before and after the clock last jumped forward.
-    jump_ms: Option<(u64, u64)>,
+    last_jump_ms: Option<(u64, u64)>,
 }
 
 impl Cursor {
     /// Returns the time range for the next search, and moves the cursor forward.
     pub fn advance(&mut self, now_ms: u64) -> RangeInclusive<u64> {
-        if now_ms.abs_diff(self.last_sweep_ms) >= SWEEP_EVERY_MS {
-            (self.from_ms, self.last_sweep_ms) = (0, now_ms);
+        if now_ms.abs_diff(self.last_full_search_ms) >= FULL_SEARCH_EVERY_MS {
+            (self.start_ms, self.last_full_search_ms) = (0, now_ms);
         }
 
         // After the clock jumps forward, a row that was written just before the jump is long
@@ -62,22 +63,22 @@ impl Cursor {
         // the jump. The very first search is treated the same way, because it may follow a jump
         // too.
         let before_ms = std::mem::replace(&mut self.last_search_ms, now_ms);
-        if now_ms >= before_ms + SWEEP_EVERY_MS {
-            self.jump_ms = Some((before_ms, now_ms));
+        if now_ms >= before_ms + FULL_SEARCH_EVERY_MS {
+            self.last_jump_ms = Some((before_ms, now_ms));
         }
-        if let Some((before_ms, after_ms)) = self.jump_ms
+        if let Some((before_ms, after_ms)) = self.last_jump_ms
             && now_ms.abs_diff(after_ms) < OVERLAP_MS
         {
             self.rewind_to(before_ms.saturating_sub(OVERLAP_MS));
         }
 
         let recent_ms = now_ms.saturating_sub(OVERLAP_MS);
-        std::mem::replace(&mut self.from_ms, recent_ms).min(recent_ms)..=now_ms
+        std::mem::replace(&mut self.start_ms, recent_ms).min(recent_ms)..=now_ms
     }
 
     /// Moves the cursor back, so that the next search covers `due_ms` again.
     pub fn rewind_to(&mut self, due_ms: u64) {
-        self.from_ms = self.from_ms.min(due_ms);
+        self.start_ms = self.start_ms.min(due_ms);
     }
 }
 

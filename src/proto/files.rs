@@ -1,15 +1,16 @@
-//! A file has two parts. Its *row* is a [`FileMetadata`] in a strongly consistent bucket, and
-//! refers to an upload. The chunks of that upload are in an internal last-write-wins bucket.
+//! Defines how large values (files) are stored in chunks. A file has two parts. Its *row* is a
+//! [`FileMetadata`] in a strongly consistent bucket, and refers to an upload. The chunks of that
+//! upload are in an internal last-write-wins bucket.
 //!
 //! 1. An uploader picks a random id and records it in the row ([`Edit::Begin`]). Each edit is a
 //!    compare-and-set.
 //! 2. The uploader writes the chunks. They never change, so no replica of a chunk can be stale.
-//! 3. [`Edit::Commit`] makes the upload current, if the row still names it. The old version is
+//! 3. [`Edit::Commit`] makes the upload current, if the row still refers to it. The old version is
 //!    retained, so that running downloads can finish.
 //! 4. [`Edit::Expire`] drops old versions and stalled uploads. Whoever drops an upload deletes its
 //!    chunks.
 //! 5. A sweeper finds the chunks that a crash orphaned: it lists chunks, **then** reads their row,
-//!    and deletes those that the row does not name.
+//!    and deletes those that the row does not refer to.
 //!
 //! An upload id is added to its row before its first chunk exists, and is never added again once it
 //! was dropped. So no chunk of a current file is deleted, even if clocks are wrong.
@@ -27,8 +28,8 @@ mod tests;
 
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
 /// The chunk size, which is part of the stored format. It is small because each slow download holds
-/// one chunk in memory, and a scan of a bucket that is stored next to the chunks reads one chunk
-/// too.
+/// one chunk in memory, and because a scan of a neighbouring bucket in the index also reads one
+/// chunk.
 pub const CHUNK_BYTES: usize = 64 * 1024;
 /// The longest file key. A chunk's key includes the file's key, and must fit into 1 KiB.
 pub const KEY_BYTES_MAX: usize = 1000;
@@ -67,12 +68,12 @@ pub struct Chunk {
 
 impl Chunk {
     /// `[upload: 16 bytes][number: 4 bytes][the file's key]`, with big-endian numbers.
-    pub fn key(self, file: &Key) -> Result<Key, KeyError> {
+    pub fn key(self, file_key: &Key) -> Result<Key, KeyError> {
         Key::new(
             [
                 &self.upload.0.to_be_bytes()[..],
                 &self.number.to_be_bytes(),
-                file.as_bytes(),
+                file_key.as_bytes(),
             ]
             .concat(),
         )
@@ -81,12 +82,12 @@ impl Chunk {
     /// The inverse of [`Self::key`].
     pub fn parse(key: &[u8]) -> Option<(Self, Key)> {
         let (upload, rest) = key.split_first_chunk()?;
-        let (number, file) = rest.split_first_chunk()?;
+        let (number, file_key) = rest.split_first_chunk()?;
         let chunk = Self {
             upload: UploadId(u128::from_be_bytes(*upload)),
             number: u32::from_be_bytes(*number),
         };
-        Some((chunk, Key::new(file.to_vec()).ok()?))
+        Some((chunk, Key::new(file_key.to_vec()).ok()?))
     }
 }
 
@@ -97,7 +98,7 @@ pub struct Version {
     pub size: u64,
     pub sha256: [u8; 32],
     pub content_type: String,
-    pub at_ms: u64,
+    pub uploaded_ms: u64,
 }
 
 impl Version {
@@ -108,7 +109,7 @@ impl Version {
     fn extent(&self) -> Extent {
         Extent {
             upload: self.upload,
-            chunks: chunk_count(self.size),
+            chunks_max: chunk_count(self.size),
         }
     }
 }
@@ -117,12 +118,12 @@ impl Version {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     pub upload: UploadId,
-    pub chunks: u32,
+    pub chunks_max: u32,
 }
 
 impl Extent {
     pub fn iter_chunks(self) -> impl Iterator<Item = Chunk> {
-        (0..self.chunks).map(move |number| Chunk {
+        (0..self.chunks_max).map(move |number| Chunk {
             upload: self.upload,
             number,
         })
@@ -152,7 +153,7 @@ enum RetentionReason {
     Pinned,
 }
 
-/// `If-Match` and `If-None-Match: *`.
+/// The HTTP conditions of a write: `If-Match` and `If-None-Match: *`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Precondition {
     pub if_match: Option<Vec<String>>,
@@ -175,6 +176,7 @@ impl Precondition {
     }
 }
 
+/// A change to a file's row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
     /// Registers an upload. It must not be retried after an unknown outcome, because a delayed
@@ -182,6 +184,7 @@ pub enum Edit {
     Begin(Extent, Precondition),
     /// A heartbeat that keeps a running upload from expiring.
     Renew(UploadId),
+    /// Makes a finished upload the current version.
     Commit(Version, Precondition),
     /// Drops an upload unless it was committed.
     Abort(UploadId),
@@ -189,6 +192,7 @@ pub enum Edit {
     Delete(Precondition),
     /// Keeps the current version for [`VERSION_RETENTION_MS`], however often the file changes.
     Pin,
+    /// Drops the retained uploads whose retention has ended.
     Expire,
 }
 
@@ -199,7 +203,7 @@ pub enum Refusal {
     #[error("this file has {UPLOADS_MAX} unfinished uploads, which is the most")]
     TooManyUploads,
     #[error("the cluster took this upload for a broken one and dropped it; send the file again")]
-    Dropped,
+    UploadDropped,
 }
 
 impl FileMetadata {
@@ -224,15 +228,15 @@ impl FileMetadata {
             .chain(self.retained.iter().map(|retained| retained.extent))
     }
 
-    /// The uploads whose chunks may be deleted once `next` has replaced this row.
-    pub fn uploads_dropped_by(&self, next: &Self) -> Vec<Extent> {
+    /// The uploads whose chunks may be deleted once `next_row` has replaced this row.
+    pub fn uploads_dropped_by(&self, next_row: &Self) -> Vec<Extent> {
         self.extents()
-            .filter(|extent| !next.refers_to(extent.upload))
+            .filter(|extent| !next_row.refers_to(extent.upload))
             .collect()
     }
 
     /// Whether [`Edit::Expire`] would change the row.
-    pub fn has_expired(&self, now_ms: u64) -> bool {
+    pub fn has_expired_uploads(&self, now_ms: u64) -> bool {
         self.retained
             .iter()
             .any(|retained| retained.has_expired(now_ms))
@@ -262,7 +266,7 @@ impl FileMetadata {
                     .push(retain_from_now(*extent, RetentionReason::Uploading));
             }
             Edit::Renew(upload) => {
-                let extent = row.take_unfinished(*upload).ok_or(Refusal::Dropped)?;
+                let extent = row.take_unfinished(*upload).ok_or(Refusal::UploadDropped)?;
                 row.retained
                     .push(retain_from_now(extent, RetentionReason::Uploading));
             }
@@ -270,7 +274,7 @@ impl FileMetadata {
                 if row.take_unfinished(version.upload).is_none()
                     && !Mutant::CommitADroppedUpload.is_on()
                 {
-                    return Err(Refusal::Dropped);
+                    return Err(Refusal::UploadDropped);
                 }
                 precondition.check(current)?;
                 row.current = Some(version.clone());

@@ -1,6 +1,7 @@
-//! The state that a site (a customer's cluster) keeps about its vendor's server, the hub: requests
-//! for support bundles, offered versions, and the versions that the site has rolled back (ADR 52).
-//! The crate `hub` applies these rules.
+//! The state that a site (a customer's cluster) keeps about its vendor's server, the hub: the hub's
+//! requests for support bundles (archives of diagnostic data), the software versions that the hub
+//! offers, and the versions that the site has rolled back (ADR 52). The crate `hub` applies these
+//! rules.
 //!
 //! The hub is not trusted. This module limits how much its responses can store or trigger, and the
 //! site treats no response as a command.
@@ -16,8 +17,8 @@ pub mod version;
 pub mod window;
 
 const DAY_MS: u64 = 24 * 3_600_000;
-/// The maximum number of entries in each list of [`HubState`], and of requests that a site accepts
-/// in a day.
+/// The maximum number of entries in each list of [`HubState`], and also the maximum number of
+/// requests that a site accepts in a day.
 pub const RECORDS_MAX: usize = 16;
 /// A request for a bundle that was neither granted nor declined expires after this time, even if
 /// the hub is no longer reachable.
@@ -50,7 +51,8 @@ pub struct VersionId {
 pub struct Offer {
     pub id: VersionId,
     pub notes: String,
-    /// The offered file, or `None` for a release from the release list at `update_url`.
+    /// The offered file, or `None` for a release that comes from the release list (the setting
+    /// `update_url`) and not from the hub.
     pub file: Option<OfferFile>,
 }
 
@@ -106,16 +108,16 @@ pub struct HubState {
     /// The requests for bundles, oldest first. At most one is open.
     pub requests: Vec<RequestRecord>,
     pub offers: Vec<Offer>,
-    /// When each of the latest versions was first offered, so that an offer that reappears is not
-    /// announced again.
-    pub seen: Vec<(VersionId, u64)>,
+    /// The most recently offered versions, each with the time of its first offer. An offer that
+    /// reappears is thus not announced again.
+    pub first_offered_ms: Vec<(VersionId, u64)>,
     /// The versions that have failed on this site or were rolled back, regardless of how they were
     /// installed.
     pub rolled_back: Vec<VersionId>,
 }
 
-/// An idempotent change to [`HubState`]. It is stored in the control journal, so variants are
-/// appended, never reordered.
+/// An idempotent change to [`HubState`]. It is stored in the Raft log, so variants are appended,
+/// never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubCommand {
     Receive { response: HubResponse, at_ms: u64 },
@@ -124,7 +126,7 @@ pub enum HubCommand {
 
 /// The request and the offers of a response that have not yet been reported to the admin.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct News {
+pub struct Announcements {
     pub request: Option<BundleRequest>,
     pub offers: Vec<Offer>,
 }
@@ -204,7 +206,7 @@ impl RequestRecord {
 }
 
 impl HubState {
-    pub fn apply(&mut self, command: HubCommand) -> News {
+    pub fn apply(&mut self, command: HubCommand) -> Announcements {
         match command {
             HubCommand::Receive { response, at_ms } => {
                 // If the hub has changed, forget the old hub's requests. The new hub must not learn
@@ -215,13 +217,14 @@ impl HubState {
                 self.origin = response.origin;
 
                 let request = self.receive_request(response.request, at_ms);
-                News {
+                Announcements {
                     request,
                     offers: self.receive_offers(response.offers, at_ms),
                 }
             }
             HubCommand::Decide { id, status } => {
-                // Two admins may decide at once. A bundle that has been sent must keep that status.
+                // Two admins may decide at once. Once a bundle has been sent, the other admin's
+                // decision must not change the status.
                 let is_sent = |record: &RequestRecord| {
                     matches!(
                         record.status,
@@ -235,7 +238,7 @@ impl HubState {
                 if let Some(record) = record {
                     record.status = status;
                 }
-                News::default()
+                Announcements::default()
             }
         }
     }
@@ -251,11 +254,11 @@ impl HubState {
     }
 
     pub fn automatic_bundles_today(&self, now_ms: u64) -> usize {
-        let is_counted = |record: &&RequestRecord| {
+        let is_automatic_today = |record: &&RequestRecord| {
             record.status == RequestStatus::SentAutomatically
                 && is_within_day(record.received_ms, now_ms)
         };
-        self.requests.iter().filter(is_counted).count()
+        self.requests.iter().filter(is_automatic_today).count()
     }
 
     /// Updates the records of requests, and returns the request if it is new and within the daily
@@ -267,9 +270,9 @@ impl HubState {
     ) -> Option<BundleRequest> {
         // A withdrawn request reopens if the hub repeats it, because the withdrawal may have come
         // from an older response that was stored late. The request keeps its original reason.
-        let undecided = [RequestStatus::Open, RequestStatus::Withdrawn];
+        let undecided_statuses = [RequestStatus::Open, RequestStatus::Withdrawn];
         for record in &mut self.requests {
-            if !undecided.contains(&record.status) {
+            if !undecided_statuses.contains(&record.status) {
                 continue;
             }
 
@@ -282,7 +285,8 @@ impl HubState {
                 RequestStatus::Withdrawn
             };
             // The hub expires its requests by its own clock, and this site's clock may have been
-            // wrong. So a request that the hub repeats is renewed if it has expired here.
+            // wrong. So if the hub repeats a request that has expired on this site, its lifetime
+            // starts again.
             if is_requested && record.status_at(at_ms) != RequestStatus::Open {
                 record.received_ms = at_ms;
             }
@@ -319,19 +323,19 @@ impl HubState {
     fn receive_offers(&mut self, offers: Vec<Offer>, at_ms: u64) -> Vec<Offer> {
         let mut to_announce = Vec::new();
         for offer in &offers {
-            if self.seen.iter().any(|(id, _)| *id == offer.id) {
+            if self.first_offered_ms.iter().any(|(id, _)| *id == offer.id) {
                 continue;
             }
 
             let offered_today = self
-                .seen
+                .first_offered_ms
                 .iter()
                 .filter(|(_, seen_ms)| is_within_day(*seen_ms, at_ms))
                 .count();
             if offered_today < OFFER_MAILS_MAX {
                 to_announce.push(offer.clone());
             }
-            push_bounded(&mut self.seen, (offer.id.clone(), at_ms));
+            push_bounded(&mut self.first_offered_ms, (offer.id.clone(), at_ms));
         }
 
         self.offers = offers;
@@ -345,6 +349,7 @@ fn is_within_day(at_ms: u64, now_ms: u64) -> bool {
     at_ms.abs_diff(now_ms) < DAY_MS
 }
 
+/// Appends `item`, and drops the oldest items beyond [`RECORDS_MAX`].
 pub(crate) fn push_bounded<T>(list: &mut Vec<T>, item: T) {
     list.push(item);
     list.drain(..list.len().saturating_sub(RECORDS_MAX));

@@ -1,10 +1,15 @@
-//! The peer protocol defines the requests, responses and notices about data. `net` carries them,
-//! and `node` acts on them.
+//! Defines the messages that nodes exchange about data: requests, responses and one-way notices.
+//! The crate `net` carries them, and the crate `node` acts on them.
 //!
-//! A request carries the partition's epoch, the control log index of the sender's view of the
-//! cluster, the sender's steady (monotonic) clock and the time left. The receiver uses that clock
-//! to convert the expiry times of deduplication records to its own clock. A response carries the
-//! responder's log index and clock. A version byte and a checksum wrap every message.
+//! A request carries the partition's *epoch* (the version of its ownership), the Raft log index of
+//! the sender's *view* (its copy of the cluster's configuration), the sender's steady (monotonic)
+//! clock and the time left. The receiver uses that clock to convert the expiry times of
+//! deduplication records to its own clock. A response carries the responder's log index and clock.
+//! A version byte and a checksum wrap every message.
+//!
+//! An *owner* is a node that holds a replica of a partition. A partition's *purge floor* is a
+//! number that rises whenever tombstones are purged. An object that was read under a lower floor is
+//! refused, because it could bring back deleted values.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -13,29 +18,29 @@ use crate::app::call::{ObjectCall, ObjectResponse};
 use crate::app::once::OnceScope;
 use crate::cache::{ComputationId, LeaseAction};
 use crate::change_log::request::{SinkRequest, SinkResponse};
-use crate::cluster::durability::{DurablePositions, Remembered};
-use crate::cluster::exchange::Root;
-use crate::cluster::merkle::{BucketTree, Scope};
+use crate::cluster::durability::{DurablePositions, RecordedPositions};
+use crate::cluster::exchange::MerkleRoot;
+use crate::cluster::merkle::{BucketTree, SearchScope};
 use crate::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::kv::causal::{Context, Dot};
 use crate::kv::index::{IndexRequest, IndexResponse};
 use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Basis, Condition, Stamp};
 use crate::kv::rows;
-use crate::kv::wire::{Sealed, WireKey};
+use crate::kv::wire::{SealedObject, WireKey};
 use crate::paxos::operation;
-use crate::paxos::wire::{Answer, Decided, StrongRequest};
+use crate::paxos::wire::{ForwardedResult, StrongRequest, StrongResponse};
 use crate::queue::request::{QueueRequest, QueueResponse};
 use crate::retired::Retired;
 use crate::site::exchange::SiteBroadcast;
 use crate::tasks::scheduler::{TaskRequest, TaskResponse};
-use crate::watch::feed::{Cursor, Page};
+use crate::watch::feed::{Cursor, FeedPage};
 use ringfort_base::codec;
 use ringfort_base::codec::{Blob, DecodeError};
 use ringfort_base::id::{BucketId, NodeId, OpId, PartitionId};
 
 /// The format version of requests and responses. Version 2 added the hybrid logical clock (HLC)
-/// timestamp.
+/// timestamp that orders log lines.
 const VERSION: u8 = 2;
 /// These tags are included in the checksum, so that one kind of message never decodes as another.
 const REQUEST_TAG: &[u8] = b"question";
@@ -47,25 +52,25 @@ const CONTROL_RESPONSE_TAG: &[u8] = b"vouched";
 /// new version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardedWrite {
-    /// The forwarding node's id for this write. [`Notice::Ended`] repeats it.
+    /// The forwarding node's id for this write. [`Notice::WriteEnded`] repeats it.
     pub write_id: u64,
     pub key: WireKey,
     pub action: Action,
     /// Which earlier values the write replaces.
     pub basis: Basis,
     pub condition: Condition,
-    pub op: OpId,
+    pub op_id: OpId,
     /// Whether `op` comes from an `Idempotency-Key`.
     pub has_idempotency_key: bool,
     /// The write quorum, if the client chose one with `?w=`.
-    pub w: Option<u8>,
+    pub write_quorum: Option<u8>,
 }
 
 /// One object of [`Request::Merges`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Merge {
     pub key: WireKey,
-    pub object: Sealed,
+    pub object: SealedObject,
     /// See [`RequestFrame::epoch`].
     pub epoch: u64,
     /// See [`RequestFrame::purge_floor`].
@@ -83,25 +88,22 @@ impl Merge {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MergeResult {
     /// The merge is durable. In a last-write-wins (`lww`) bucket, this carries the timestamp and
-    /// dot of the winning version.
-    Held(Option<(Stamp, Dot)>),
-    Stale,
-    /// See [`RefusalReason::BelowFloor`]. Carries the owner's purge floor.
-    BelowFloor(u64),
+    /// dot (write id) of the winning version.
+    Stored(Option<(Stamp, Dot)>),
+    StaleEpoch,
+    /// See [`RefusalReason::BelowPurgeFloor`]. Carries the owner's purge floor.
+    BelowPurgeFloor(u64),
     Refused,
 }
 
 impl MergeResult {
     /// Converts this result into the response to a single [`Request::Merge`].
-    pub fn response(self, round: u32) -> Response {
+    pub fn into_response(self, round: u32) -> Response {
         match self {
-            Self::Held(top) => Response::Held {
-                lww_winner: top,
-                round,
-            },
-            Self::Stale => Response::Refused(RefusalReason::Stale),
-            Self::BelowFloor(_) => Response::Refused(RefusalReason::BelowFloor),
-            Self::Refused => Response::Refused(RefusalReason::NotYet),
+            Self::Stored(lww_winner) => Response::Stored { lww_winner, round },
+            Self::StaleEpoch => Response::Refused(RefusalReason::StaleEpoch),
+            Self::BelowPurgeFloor(_) => Response::Refused(RefusalReason::BelowPurgeFloor),
+            Self::Refused => Response::Refused(RefusalReason::Unavailable),
         }
     }
 }
@@ -112,24 +114,26 @@ pub enum Request {
     /// Merges this object into the owner's copy.
     Merge {
         key: WireKey,
-        object: Sealed,
+        object: SealedObject,
         /// The response repeats this number, so that the sender can ignore responses to an earlier
         /// round.
         round: u32,
     },
     Retired1(Retired),
+    /// Asks for the owner's copy of this key.
     Object {
         key: WireKey,
     },
     /// Asks the owner to coordinate this write. The result comes as a [`Notice`].
     Forward(Box<ForwardedWrite>),
-    /// The next page of a partition's objects.
+    /// Asks for the next page of a partition's objects.
     PageOfObjects {
         partition: PartitionId,
         /// The last key of the previous page.
         after: Option<WireKey>,
     },
-    /// The next page of a partition's fingerprints.
+    /// Asks for the next page of a partition's keys, each with the fingerprint (digest) of its
+    /// object.
     PageOfDigests {
         partition: PartitionId,
         /// The last key of the previous page.
@@ -144,27 +148,29 @@ pub enum Request {
     ReplicaSummary {
         key: WireKey,
     },
-    /// Asks for the rows of many partitions, in key order. The frame's epoch is the sender's layout
-    /// version. A partition with a higher epoch has changed since that layout.
+    /// Asks for the rows of many partitions, in key order. Here the frame's epoch is the version of
+    /// the sender's whole partition layout. A partition whose epoch is higher has changed since
+    /// that layout.
     Rows(Box<rows::RowsRequest>),
     /// Asks for the Merkle roots of these partitions, over the buckets that both nodes own. Each
     /// partition comes with its epoch in the sender's view.
-    Roots {
+    MerkleRoots {
         partitions: Vec<(PartitionId, u64)>,
     },
     Retired2(Retired),
     Retired3(Retired),
-    /// The fingerprints of the newest objects under these keys.
-    DigestsOf {
+    /// Asks for the fingerprints of the newest objects under these keys.
+    DigestsByKey {
         partition: PartitionId,
         keys: Vec<WireKey>,
     },
-    /// Asks for the journal positions that the sender last reported to the receiver, by which the
-    /// sender detects its own data loss. A starting node serves this request before any other.
+    /// Asks for the journal positions that the sender last reported to the receiver. If they are
+    /// ahead of its journals, the sender has lost data. A starting node serves this request before
+    /// any other.
     LastSeenPositions,
-    /// Asks which of these tombstones may be purged. The receiver raises its purge floor to
-    /// `floor`, or refuses if its floor is already that high.
-    Tombstones {
+    /// Asks which of these tombstones, each given as a key and a fingerprint, may be purged. The
+    /// receiver raises its purge floor to `floor`, or refuses if its floor is already that high.
+    CheckTombstones {
         partition: PartitionId,
         floor: u64,
         tombstones: Vec<(WireKey, u64)>,
@@ -178,9 +184,9 @@ pub enum Request {
     },
     /// Requests diagnostic data. A node responds to this in every state.
     Diagnosis(Box<DiagnosisRequest>),
-    /// A request for the task scheduler, which runs on the leader of the control group.
+    /// A request for the task scheduler, which runs on the Raft leader.
     Task(Box<TaskRequest>),
-    /// Several merges, of any partitions. The response is always `Response::Merged`.
+    /// Several merges, of any partitions. The response is always [`Response::Merged`].
     Merges(Vec<Merge>),
     /// Asks which keys of this bucket became durable after this position, and waits briefly if
     /// there are none yet.
@@ -199,47 +205,49 @@ pub enum Request {
         id: String,
     },
     Sink(Box<SinkRequest>),
-    /// Paxos requests for strong keys of any partitions. The response is [`Response::Votes`].
-    Votes(Vec<StrongRequest>),
-    /// Asks the receiver to run Paxos for this operation. The response is [`Response::Decided`].
+    /// Paxos requests for strongly consistent keys of any partitions. The response is
+    /// [`Response::Paxos`].
+    Paxos(Vec<StrongRequest>),
+    /// Asks the receiver to run Paxos for this operation. The response is [`Response::ForwardedResult`].
     ForwardProposal {
         key: WireKey,
         request: Box<operation::Request>,
     },
-    /// A request for an index. Its epoch has the same meaning as in [`Request::Rows`].
+    /// A request about a secondary index. Its epoch has the same meaning as in [`Request::Rows`].
     Index(Box<IndexRequest>),
     /// Asks for the causal contexts of the owner's copies, for keys of any partitions, each with
     /// the sender's epoch.
     Contexts(Vec<(WireKey, u64)>),
-    /// Calls a method of one of the app's objects. The number is the app's revision at the sender.
-    Call(u64, Box<ObjectCall>),
+    /// Calls a method of a stateful object of the deployed app. The number is the app's revision at
+    /// the sender.
+    CallObject(u64, Box<ObjectCall>),
     Queue(BucketId, QueueRequest),
     /// A step of the snapshot with this id.
     Snapshot(u64, SnapshotRequest),
     /// Asks for the partition's Merkle tree of each bucket that both nodes own.
-    Trees {
+    MerkleTrees {
         partition: PartitionId,
     },
     /// Compares the checksum of a key range. The response is [`Response::Received`] on a match, and
     /// otherwise a page of [`Response::Digests`]. If more pages follow, the page's last key is the
     /// next cursor, and may lie outside the requested Merkle leaf.
-    Range {
+    CompareRange {
         partition: PartitionId,
-        range: Box<RangeSum>,
+        range: Box<RangeChecksum>,
     },
-    /// [`Self::Call`] with the scope of its deduplication key (`once`). Only for a node that
-    /// understands format level 4.
+    /// [`Self::CallObject`] with hashes of the caller and the argument to which its idempotency key is
+    /// bound. Needs a receiver of release 0.6.0 or later (format level 4).
     ScopedCall(u64, Box<ObjectCall>, OnceScope),
 }
 
 /// The checksum of a key range: the sum of the Merkle entries of the keys that are both in the
 /// range and in `scope`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RangeSum {
-    pub scope: Scope,
+pub struct RangeChecksum {
+    pub scope: SearchScope,
     pub after: Option<WireKey>,
     /// The last key of the range, inclusive. `None` is the end of the partition.
-    pub until: Option<WireKey>,
+    pub last_key: Option<WireKey>,
     pub sum: u64,
 }
 
@@ -251,7 +259,9 @@ pub enum SnapshotRequest {
     /// Acknowledge writes again. Refused if the pause has timed out.
     Resume,
     Rows(Box<rows::RowsRequest>),
+    /// Keep the snapshot from timing out.
     KeepAlive,
+    /// Discard the snapshot.
     Release,
 }
 
@@ -259,7 +269,7 @@ pub enum SnapshotRequest {
 pub struct RequestFrame {
     /// The partition's epoch in the sender's view.
     pub epoch: u64,
-    /// The control log index of the sender's view.
+    /// The Raft log index of the sender's view.
     pub view_index: u64,
     /// The sender's steady clock.
     pub steady_ms: u64,
@@ -277,30 +287,30 @@ pub struct RequestFrame {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefusalReason {
     /// The request's epoch is older than the partition's epoch at the receiver.
-    Stale,
+    StaleEpoch,
     NotOwner,
     /// The node cannot serve the request at the moment.
-    NotYet,
+    Unavailable,
     /// The sender read the object under a lower purge floor than the one in the response, so the
     /// object may contain values that were purged since.
-    BelowFloor,
+    BelowPurgeFloor,
     /// The request is malformed, or exceeds a limit.
     Invalid,
     /// The node could not read its data.
-    Failed,
+    ReadFailed,
 }
 
 /// What an owner holds of a key, without the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Holding {
+pub enum ReplicaSummary {
     Nothing,
     Object {
         /// [`Object::fingerprint`](crate::kv::object::Object::fingerprint).
-        digest: u64,
+        fingerprint: u64,
         /// Bytes of the readable values.
-        size: u64,
+        value_bytes: u64,
         /// The number of readable values.
-        values: u32,
+        value_count: u32,
     },
     Damaged,
 }
@@ -309,67 +319,69 @@ pub enum Holding {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// The merge is durable.
-    Held {
+    Stored {
         /// In an `lww` bucket, the timestamp and dot of the winning version after the merge.
         lww_winner: Option<(Stamp, Dot)>,
         round: u32,
     },
     Retired1(Retired),
-    Object(Option<Sealed>),
+    Object(Option<SealedObject>),
+    /// A plain acknowledgement.
     Received,
     Refused(RefusalReason),
     Objects {
         /// In key order.
-        objects: Vec<(WireKey, Sealed)>,
-        more: bool,
+        objects: Vec<(WireKey, SealedObject)>,
+        has_more: bool,
     },
     Digests {
         /// In key order.
         digests: Vec<(WireKey, u64)>,
-        more: bool,
+        has_more: bool,
     },
-    ReplicaSummary(Holding),
+    ReplicaSummary(ReplicaSummary),
     Rows {
         /// In the requested order.
         rows: Vec<rows::WireRow>,
-        more: bool,
+        has_more: bool,
         /// Partitions that this node cannot serve. If there are any, the rows must be ignored.
         unavailable_partitions: rows::Partitions,
     },
     /// In request order. `None` for a root that is not available at the moment.
-    Roots(Vec<Option<Root>>),
+    MerkleRoots(Vec<Option<MerkleRoot>>),
     Retired2(Retired),
     /// The journal positions that the requester last reported to this node.
-    LastSeenPositions(Remembered),
+    LastSeenPositions(RecordedPositions),
     /// The node has raised its purge floor. Holds one flag for each tombstone, in request order,
     /// which is true if the tombstone may be purged.
     Purgeable(Vec<bool>),
-    Removed,
+    Purged,
     Diagnosis(Box<DiagnosisResponse>),
     Task(Box<TaskResponse>),
     /// In the order of [`Request::Merges`].
     Merged(Vec<MergeResult>),
-    Changes(Box<Page>),
+    Changes(Box<FeedPage>),
     /// Whether the lease was free.
     Lease(bool),
     Sink(Box<SinkResponse>),
-    /// In the order of [`Request::Votes`].
-    Votes(Vec<Answer>),
-    Decided(Box<Decided>),
+    /// In the order of [`Request::Paxos`].
+    Paxos(Vec<StrongResponse>),
+    Decided(Box<ForwardedResult>),
     Index(Box<IndexResponse>),
     /// In the order of [`Request::Contexts`].
     Contexts(Vec<Result<Option<Context>, RefusalReason>>),
-    Called(Box<ObjectResponse>),
+    CallResult(Box<ObjectResponse>),
     Queue(Box<QueueResponse>),
-    Trees(Vec<BucketTree>),
+    MerkleTrees(Vec<BucketTree>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResponseFrame {
-    /// The control log index of this node's view.
+    /// The Raft log index of the responder's view.
     pub view_index: u64,
     pub steady_ms: u64,
-    /// `None` until the node has verified that its journals lost no durable writes.
+    /// How far the responder's journals are durable. `None` until the node has verified that its
+    /// journals lost no durable writes.
     pub durable_positions: Option<DurablePositions>,
     /// The node's purge floor for the partition before it read the data in the response.
     pub purge_floor: u64,
@@ -404,7 +416,7 @@ pub enum ForwardFailure {
 
 /// How a write ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ended {
+pub enum WriteOutcome {
     Ok {
         /// The context of a client that has seen only this write.
         context: Context,
@@ -422,28 +434,29 @@ pub enum Ended {
 /// A message without a response. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notice {
-    Ended {
+    WriteEnded {
         /// The id that the forwarding node gave the write.
         write_id: u64,
-        ended: Ended,
+        outcome: WriteOutcome,
     },
-    /// The sender cannot reach the leader, and its address or the leader's may have changed.
-    IAmHere {
+    /// Announces the sender's addresses. A node sends this when it cannot reach the Raft leader,
+    /// because its own address or the leader's may have changed.
+    AnnounceAddresses {
         /// The sender's addresses.
         addresses: Vec<String>,
     },
-    /// The reply to [`Notice::IAmHere`]: the addresses that the sender knows. A node at such an
+    /// The reply to [`Notice::AnnounceAddresses`]: the addresses that the sender knows. A node at such an
     /// address must still authenticate.
-    TheyAreHere { nodes: Vec<(NodeId, Vec<String>)> },
+    KnownAddresses { nodes: Vec<(NodeId, Vec<String>)> },
     /// The receiver has reported lower journal positions than it did before, so it has lost data.
     /// Carries the earlier positions.
-    DataLossDetected(Remembered),
+    DataLossDetected(RecordedPositions),
     /// The sender's process is about to exit.
     Exiting { reason: String },
-    /// An update on the link to a second site.
+    /// An update on the replication link to a second cluster (site).
     Site(Box<SiteBroadcast>),
-    /// The receiver once had this incarnation number, which is higher than its current one.
-    /// Releases before 0.6.0 do not know this variant.
+    /// The receiver once had this incarnation number (the number of a process run), which is higher
+    /// than its current one. Releases before 0.6.0 do not know this variant.
     EarlierIncarnation(u64),
 }
 
@@ -469,7 +482,7 @@ impl_codec!(
         object.len() + 64
     } else if let Request::Merges(merges) = &frame.request {
         merges.iter().map(Merge::approx_size).sum()
-    } else if let Request::Votes(requests) = &frame.request {
+    } else if let Request::Paxos(requests) = &frame.request {
         requests.iter().map(StrongRequest::approx_size).sum()
     } else if let Request::Contexts(keys) = &frame.request {
         keys.iter().map(|(key, _)| key.len() + 4).sum()
@@ -490,8 +503,8 @@ impl_codec!(
 );
 impl_codec!(Notice, NOTICE_TAG, |_| 0);
 
-/// Wraps a response of the control group with the node's journal positions, which the control layer
-/// itself does not know.
+/// Wraps a Raft response with the node's journal positions, which the Raft layer itself does not
+/// know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlResponseFrame {
     /// See [`ResponseFrame::durable_positions`].
@@ -509,23 +522,24 @@ fn decode_tagged<T: DeserializeOwned>(tag: &[u8], bytes: &[u8]) -> Result<T, Dec
 }
 
 impl RequestFrame {
-    /// `None` if the key is invalid or the request is not about a single partition.
+    /// The partition that the request is about. `None` if the key is invalid or the request is not
+    /// about a single partition.
     pub fn partition(&self) -> Option<PartitionId> {
         match &self.request {
             Request::Merge { key, .. }
             | Request::Object { key }
-            | Request::ReplicaSummary { key } => key.get().map(|key| key.partition()),
-            Request::Forward(forwarded) => forwarded.key.get().map(|key| key.partition()),
+            | Request::ReplicaSummary { key } => key.to_index_key().map(|key| key.partition()),
+            Request::Forward(forwarded) => forwarded.key.to_index_key().map(|key| key.partition()),
             Request::PageOfObjects { partition, .. }
             | Request::PageOfDigests { partition, .. }
             | Request::ObjectsByKey { partition, .. }
-            | Request::Trees { partition }
-            | Request::Range { partition, .. }
-            | Request::DigestsOf { partition, .. }
-            | Request::Tombstones { partition, .. }
+            | Request::MerkleTrees { partition }
+            | Request::CompareRange { partition, .. }
+            | Request::DigestsByKey { partition, .. }
+            | Request::CheckTombstones { partition, .. }
             | Request::Purge { partition, .. } => Some(*partition),
             Request::Rows(_)
-            | Request::Roots { .. }
+            | Request::MerkleRoots { .. }
             | Request::LastSeenPositions
             | Request::Diagnosis(_)
             | Request::Task(_)
@@ -533,11 +547,11 @@ impl RequestFrame {
             | Request::Lease { .. }
             | Request::PresenceRemoved { .. }
             | Request::Sink(_)
-            | Request::Votes(_)
+            | Request::Paxos(_)
             | Request::ForwardProposal { .. }
             | Request::Index(_)
             | Request::Contexts(_)
-            | Request::Call(..)
+            | Request::CallObject(..)
             | Request::ScopedCall(..)
             | Request::Queue(..)
             | Request::Snapshot(..)

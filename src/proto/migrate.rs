@@ -1,10 +1,10 @@
-//! The compatibility code for releases 0.1.0 to 0.4.0 and their format levels 0 to 2. A node serves
-//! requests only at [`Level::OLDEST`] or above, so no other module needs a code path for the older
-//! levels.
+//! The compatibility code for releases 0.1.0 to 0.4.0 and their format levels 0 to 2. (A cluster's
+//! format level is the version of the data formats that it may write.) A node serves requests only
+//! at [`Level::OLDEST`] or above, so no other module needs a code path for the older levels.
 //!
 //! - [`raise`] decides how a cluster that was stopped on such a release reaches that level.
-//! - `control::migrate` lets an old control log replay with the same results as under the release
-//!   that wrote it.
+//! - `control::migrate` lets an old control log (the Raft log of the cluster's metadata) replay
+//!   with the same results as under the release that wrote it.
 //! - [`crate::access::audit::migrate`], [`texts`] and [`quotes`] convert records that were stored
 //!   as sentences, when they are read.
 
@@ -25,8 +25,9 @@ pub fn is_pending(state: &State) -> bool {
     state.level() < Level::OLDEST
 }
 
-/// Like [`Command::with_audit`], but for a stopped node, whose data directory may have been written
-/// by any release.
+/// Wraps `command` in its audit record, like [`Command::with_audit`], but uses the legacy wrapper
+/// while the migration is pending. This is for commands on a stopped node, whose data directory may
+/// have been written by any release.
 pub fn with_audit(
     state: &State,
     command: Command,
@@ -35,9 +36,9 @@ pub fn with_audit(
     record: AuditRecord,
 ) -> Command {
     if is_pending(state) {
-        return Command::Ordered {
+        return Command::LegacyAudited {
             by: author,
-            what: description,
+            audit_text: description,
             command: Box::new(command),
         };
     }

@@ -3,7 +3,9 @@
 //! the switches are constants and compile away.
 
 /// Each variant's comment describes the faulty behaviour. An owner is a node that holds a replica
-/// of a key.
+/// of a key, and R and W are the sizes of the read and write quorums. A partition's epoch rises
+/// when its owners change. A sink delivers a bucket's change log to another system. A promise is a
+/// Paxos promise. An object is a stateful object of the deployed app, stored in one row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     /// A write is acked with one owner too few.
@@ -15,17 +17,18 @@ pub enum Mutant {
     ReuseAnIncarnation,
     /// A read is answered with one owner too few.
     ReadAtRMinusOne,
-    /// Reads ask the new owners before they are synced.
+    /// Reads ask a partition's new owners before those owners have copied its data.
     ReadOnlyTheNewLayout,
     /// A replica accepts requests from an older epoch.
     AcceptAStaleEpoch,
     /// A replica acks a write that became durable after it handed the partition to its new owners.
     CountWhatCameTooLate,
-    /// A partition counts as merged before its data is durable.
+    /// A new owner counts as having copied a partition before the copy is durable.
     SyncedBeforeItIsDurable,
-    /// An old owner forgets a partition before the new ones are durable.
+    /// An old owner deletes a partition before the new owners' copies are durable.
     ForgetBeforeTheReceiverIsDurable,
-    /// A value that fewer than R owners hold is answered without writing it back.
+    /// A read returns a value that fewer than R owners hold, without first writing it to more
+    /// owners.
     NoWriteBack,
     /// A merge keeps only one of two concurrent values.
     MergeDropsASibling,
@@ -44,20 +47,23 @@ pub enum Mutant {
     CollectATombstoneEarly,
     /// Anti-entropy overwrites instead of merging.
     RepairOverwrites,
-    /// A decision about a task counts although a later leader has announced itself.
+    /// A leader's decision about a scheduled task is applied although a later leader has announced
+    /// itself.
     ObeyADeposedLeader,
-    /// A decision about a task counts although the task has changed since.
+    /// A leader's decision about a scheduled task is applied although the task has changed since.
     DecideOnAnOldRevision,
     /// The lease of a task attempt is renewed while the command that revokes the attempt is in
     /// flight.
     RenewARevokedTry,
-    /// A lease counts from now, not from when a majority confirmed the leader.
+    /// A task's lease is measured from the current time, not from when a majority confirmed the
+    /// leader.
     LeaseWithoutAMajority,
-    /// A watch announces what one owner holds, before a quorum has it.
+    /// A watch notifies clients of a value that one owner holds, before a quorum has that value.
     AnnounceBeforeItIsSettled,
     /// An owner counts towards a write quorum although it was not sent the change log entry.
     AckWithoutTheEntry,
-    /// An owner that holds a later write of the key does not store the log entry.
+    /// An owner that holds a later write of the key does not store the change log entry of an
+    /// earlier write.
     SkipTheEntryOfAnOvertakenWrite,
     /// A change log entry is removed as soon as one sink has received it.
     TrimTooEarly,
@@ -65,7 +71,8 @@ pub enum Mutant {
     CopyInTheOldEpoch,
     /// A node that lost its disk serves after copying from only one other owner.
     RefillFromOneOwner,
-    /// A proposer counts an owner that has promised a higher ballot.
+    /// A Paxos proposer counts a rejection as an accept, although the owner has promised a higher
+    /// ballot.
     CountAnyAccept,
     /// A read in one round counts an owner that has promised a higher ballot.
     ReadIgnoresPromise,
@@ -76,7 +83,7 @@ pub enum Mutant {
     FloorOnlyWhereEmpty,
     /// The promise of a purged key is ignored.
     PurgeForgetsPromise,
-    /// A new or refilled owner copies values without their Paxos promises.
+    /// A new owner, or an owner that has lost its disk, copies values without their Paxos promises.
     RefillWithoutPromise,
     /// An owner answers with a promise that it has not synced.
     UnsyncedPromise,
@@ -89,15 +96,17 @@ pub enum Mutant {
     AnswerFromTheCache,
     /// A proposal without a first round reuses the previous proposal's ballot.
     ReuseABallot,
-    /// A node keeps its promise although a later proposal has timed out.
+    /// A node still uses the promise from its last chosen proposal to skip the first round,
+    /// although a later proposal has timed out.
     PromiseOutlivesATimeout,
     /// A restarted node builds on its own last proposal on disk.
     PromiseOutlivesARestart,
-    /// A node uses its promise with new or refilled owners.
+    /// A node uses its promise with owners that are new or have lost their disks.
     PromiseOutlivesItsEpoch,
     /// A node uses its promise under a higher purge floor.
     PromiseOutlivesAPurge,
-    /// A proposal with two rounds takes its version from its ballot alone.
+    /// A proposal with two rounds takes its version from its ballot alone, without raising it above
+    /// the earlier versions.
     VersionFromTheBallot,
     /// The merge of two records keeps an item that one side has removed.
     MergeRevivesAnItem,
@@ -107,16 +116,18 @@ pub enum Mutant {
     ForwardTwice,
     /// A strongly consistent counter field ignores its lower bound, `least`.
     IgnoreABound,
-    /// A node writes as the same actor in a bucket and in its successor of the same name.
+    /// A node writes as the same actor in a bucket and in a later bucket of the same name.
     OneActorForAllBuckets,
     /// The first link between two sites treats a bucket with only deleted keys as empty.
     LinkIgnoresDeletes,
     /// A site purges a deleted record while the other site may still increment the record's
     /// counter.
     PurgeARemovedCounter,
-    /// The sweeper of files reads a row before it lists the chunks.
+    /// The garbage collector of file chunks reads a file's metadata row before it lists the chunks,
+    /// instead of after.
     SweepReadsTheRowFirst,
-    /// An upload becomes current although its row has dropped it.
+    /// An upload becomes the file's current version although the file's metadata row no longer
+    /// lists it.
     CommitADroppedUpload,
     /// An uploader deletes its chunks although its commit may have taken effect.
     DeleteAfterAnUnknownCommit,
@@ -128,15 +139,17 @@ pub enum Mutant {
     ClearPutsEarly,
     /// An object's timer is cleared although its `wake` method has thrown.
     LoseAFailedTimer,
-    /// An object with undelivered puts refuses even the call that would make room for them.
+    /// An object with undelivered puts refuses every call, even a call that would let those puts be
+    /// delivered.
     BacklogRefusesEveryCall,
     /// A repeated call runs again despite its idempotency key (`once`).
     ForgetAOnceKey,
     /// A call that writes nothing is answered from the local replica alone.
     TrustTheLocalRow,
-    /// A node hands out a job from its own copy, without a proposal.
+    /// A node hands out a job from its own replica, without a Paxos proposal.
     TakeFromTheOwnCopy,
-    /// A receipt stays valid after its job was handed out again.
+    /// A worker's receipt (proof of its lease on a job) stays valid after its job was handed out
+    /// again.
     CountAStaleReceipt,
     /// A dequeue skips the first job of a group while that job is running or delayed.
     SkipTheFirstJob,
@@ -145,7 +158,7 @@ pub enum Mutant {
     /// An owner moves the outbox (versions waiting for the change log) of its own copy to the log,
     /// although Paxos may never choose that copy.
     LogWhatIsOnlyAccepted,
-    /// A trim empties the whole outbox, including versions that are not logged yet.
+    /// Trimming an outbox empties the whole outbox, including versions that are not logged yet.
     TrimWhatIsNotLogged,
     /// A deleted strong key is purged with its outbox.
     PurgeWithAnOutbox,
@@ -156,7 +169,7 @@ pub enum Mutant {
 
 #[cfg(not(feature = "mutants"))]
 impl Mutant {
-    /// Always false in the product.
+    /// Always false in production builds.
     #[inline]
     pub const fn is_on(self) -> bool {
         false
@@ -170,13 +183,13 @@ thread_local! {
 
 #[cfg(feature = "mutants")]
 impl Mutant {
-    /// Whether this rule is broken in this thread's simulation.
+    /// Whether this mutant is active in this thread's simulation.
     #[inline]
     pub fn is_on(self) -> bool {
         ACTIVE_MUTANT.with(|active| active.get() == Some(self))
     }
 
-    /// Activates a mutant in this thread, or none.
+    /// Sets the active mutant of this thread. `None` turns it off.
     pub fn set_active(mutant: Option<Self>) {
         ACTIVE_MUTANT.with(|active| active.set(mutant));
     }

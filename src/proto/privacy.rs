@@ -1,4 +1,4 @@
-//! Marks the private parts of texts in logs, alarms and the audit.
+//! Marks the private parts of texts in logs, alarms and the audit log.
 
 /// Marks text that may name a place or a person of the customer. A pseudonymized support bundle
 /// hides the marked text.

@@ -1,14 +1,16 @@
-//! A job queue is a strong bucket (ADR 40). These modules hold its pure logic, which both
-//! `features::queues` and `tests/sim/world/queues.rs` drive.
+//! A job queue is a strong (linearizable) bucket (ADR 40). These modules hold its pure logic, which
+//! both `features::queues` and `tests/sim/world/queues.rs` drive.
 //!
 //! 1. A group of jobs that run in order is stored under one key, whose value is the group's
 //!    [`row`]. A job without a group has a key of its own.
 //! 2. Each operation, or [`step`], is a pure function of the row and the cluster's time. It runs
 //!    inside a Paxos proposal, so steps never conflict.
-//! 3. Each replica keeps a [`window`] of the next ready rows, and offers them to workers. An offer
-//!    is only a hint, because the step checks the row again.
-//! 4. A row becomes due for maintenance ([`crate::due`]) when one of its jobs must be marked dead.
-//! 5. A row with too many dead jobs is also due, until the oldest have moved to the [`archive`].
+//! 3. Each replica keeps a [`window`] of the next rows that have a job ready to run, and offers
+//!    them to workers. An offer is only a hint, because the step checks the row again.
+//! 4. A row becomes due for maintenance ([`crate::due`]) when one of its jobs must be marked dead,
+//!    because the job has expired or has no attempts left.
+//! 5. A row with too many dead jobs is also due for maintenance, until the oldest have moved to the
+//!    [`archive`].
 
 pub mod archive;
 pub mod id;
@@ -26,7 +28,8 @@ use crate::kv::index::Definition;
 
 pub const JOB_BYTES_MAX: usize = 64 << 10;
 pub const GROUP_NAME_BYTES_MAX: usize = 256;
-/// The most live jobs in one group. The limit is small because each step rewrites the whole group.
+/// The most live (not dead) jobs in one group. The limit is small because each step rewrites the
+/// whole group.
 pub const GROUP_JOBS_MAX: usize = 256;
 pub const GROUP_BYTES_MAX: usize = 256 << 10;
 /// The most dead jobs that stay in the row of their group, where they have a separate budget of

@@ -1,5 +1,5 @@
-//! Why a control command was refused. Most refusals have a machine-readable [`Reason`] and a
-//! human-readable message.
+//! Why a control command (a change of the cluster's replicated metadata) was refused. Most refusals
+//! have a machine-readable [`Reason`] and a human-readable message.
 
 use serde::{Deserialize, Serialize};
 
@@ -59,7 +59,7 @@ pub enum Refused {
     )]
     NotInvited,
     #[error(transparent)]
-    Layout(#[from] transition::Refused),
+    Layout(#[from] transition::LayoutChangeError),
     #[error(
         "machine {0} is the last that owns data; nothing was changed; let another node join first"
     )]
@@ -81,7 +81,7 @@ pub enum Refused {
         staged.map_or_else(|| "nothing is".to_owned(), |staged| format!("plan {staged} is"))
     )]
     PlanNotStaged { given: u64, staged: Option<u64> },
-    /// Another node was ordered to leave meanwhile, so the operator must check again.
+    /// A concurrent command has made another node leave, so the operator must check again.
     #[error(
         "another node was ordered to leave concurrently; nothing was changed; check `ringfort members` and try again"
     )]
@@ -94,10 +94,12 @@ pub enum Refused {
         "the cluster is in generation {known} already, {given} is not above it; nothing was changed"
     )]
     OldGeneration { given: u64, known: u64 },
+    /// The command conflicts with the state of a rolling release update.
     #[error("{0}; nothing was changed")]
     Update(String),
     #[error(transparent)]
     Task(#[from] TaskError),
+    /// The cluster's data format level does not allow the command, or cannot be raised yet.
     #[error("{0}; nothing was changed")]
     Level(String),
     #[error("{text}; nothing was changed")]
@@ -120,7 +122,7 @@ pub enum Reason {
     /// The request conflicts with the current state.
     Conflict,
     Full,
-    /// `If-Match` names another version.
+    /// The request's `If-Match` header does not name the current version.
     VersionChanged,
     /// The request needs `If-Match`.
     VersionNeeded,
@@ -159,8 +161,8 @@ mod tests {
 
     #[test]
     fn not_found_keeps_its_resource_kind_through_serialization() {
-        for what in ["machine", "invite", "nodes", "weight"] {
-            let refused = Refused::not_found(what, "7");
+        for resource_kind in ["machine", "invite", "nodes", "weight"] {
+            let refused = Refused::not_found(resource_kind, "7");
             let bytes = postcard::to_vec(&refused).unwrap();
             assert_eq!(postcard::from_bytes::<Refused>(&bytes).unwrap(), refused);
         }

@@ -1,7 +1,8 @@
-//! A register lets one program at a time hold an id and save state under it. An id is a strong
-//! (linearizable) key whose value is a [`RegisterRow`], and every change is a compare-and-set on
-//! it. So only the holder of the latest fencing token can save, regardless of clocks and
-//! heartbeats, which only decide when another program may take the id over (`tasks::lives`).
+//! A register is a set of named locks with state: it lets one client program at a time hold an id
+//! and save state under it. An id is a strong (linearizable) key whose value is a [`RegisterRow`],
+//! and every change is a compare-and-set on it. So only the holder of the latest fencing token can
+//! save, whatever the clocks show. Clocks and heartbeats only decide when another program may take
+//! the id over (`tasks::lives`).
 //!
 //! Rows are never removed, so their fencing tokens only rise. When rows may have been rolled back,
 //! as after a restore, the register's *floor* is raised: tokens at or below the floor are invalid,
@@ -21,21 +22,21 @@ use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::BucketId;
 use ringfort_base::time;
 
-/// How long a state whose save was refused stays available for recovery.
-pub const REFUSED_TTL_MS: u64 = 30 * 86_400_000;
+/// How long a [`RefusedState`] stays available for recovery.
+pub const REFUSED_STATE_TTL_MS: u64 = 30 * 86_400_000;
 
 /// The most refused states of one id. Beyond this limit, a new state replaces the oldest.
-pub const REFUSED_MAX: usize = 16;
+pub const REFUSED_STATES_MAX: usize = 16;
 
-/// The internal bucket with the refused states of a register.
-pub fn refused_bucket(register: BucketId) -> String {
+/// The name of the internal bucket with the refused states of a register.
+pub fn refused_states_bucket(register: BucketId) -> String {
     format!("~refused.{}", register.0)
 }
 
-/// Returns the lowest safe fencing token floor for a restored register or task. The backup does not
-/// know which tokens were issued after an earlier restore of it, so the floor is derived from the
-/// clock, which advances faster than tokens are issued. Tokens stay below 2^53, so JavaScript
-/// represents them exactly.
+/// Returns the lowest safe fencing token floor for a restored register or task. Tokens may have
+/// been issued since the backup was made, also by an earlier restore of the same backup. So the
+/// floor is at least the current time in microseconds, which advances faster than tokens are
+/// issued. Tokens stay below 2^53, so JavaScript represents them exactly.
 pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
     saved_floor.max(wall_ms.saturating_mul(1000))
 }
@@ -44,7 +45,7 @@ pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FenceFloors {
     /// The floor of a new register, which is above all fencing tokens of removed registers.
-    pub first_floor: u64,
+    pub initial_floor: u64,
     pub floors: BTreeMap<BucketId, u64>,
 }
 
@@ -72,12 +73,14 @@ pub struct RegisterRow {
     pub content_type: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_encoding: Option<String>,
+    /// The state, if it is JSON that can be embedded unchanged.
     #[serde(
         default,
         deserialize_with = "null_as_state",
         skip_serializing_if = "Option::is_none"
     )]
     state: Option<Box<RawValue>>,
+    /// The state in base64, if it cannot be embedded as JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     state_b64: Option<String>,
 }
@@ -100,17 +103,18 @@ impl RegisterRow {
         }
     }
 
-    pub fn may_save(&self, fence: u64, floor: u64) -> bool {
-        fence == self.fence && self.holder(floor).is_some()
+    pub fn may_save(&self, fencing_token: u64, floor: u64) -> bool {
+        fencing_token == self.fence && self.holder(floor).is_some()
     }
 
+    /// Makes `session` the holder, with a new fencing token above `floor`.
     pub fn take(&mut self, session: &ProgramSession, floor: u64, wall_ms: u64) {
         self.fence = self.fence.max(floor) + 1;
         self.holder = Some(session.to_string());
         self.since = Some(time::rfc3339(wall_ms));
     }
 
-    pub fn free(&mut self) {
+    pub fn release(&mut self) {
         self.holder = None;
         self.since = None;
     }
@@ -154,18 +158,19 @@ impl RegisterRow {
 
         // Embed the state as JSON only if it round-trips byte for byte, even through a backup,
         // which stores each row on one line.
-        let is_exact = |json: &&RawValue| {
+        let round_trips = |json: &&RawValue| {
             json.get().len() == body.0.len() && !json.get().contains(['\n', '\r'])
         };
         self.state = serde_json::from_slice(&body.0)
             .ok()
-            .filter(is_exact)
+            .filter(round_trips)
             .map(RawValue::to_owned);
         self.state_b64 = self.state.is_none().then(|| codec::base64(&body.0));
     }
 }
 
-/// A state that could not be saved, or that a person has replaced.
+/// A state that is retained for recovery, because its save was refused or a user has replaced it
+/// manually.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RefusedState {
     pub id_b64: String,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Identifies the signed file that every machine must have.
+/// The size and hash of a release's signed file, which every machine must have before it updates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseFile {
     pub bytes: u64,
@@ -11,7 +11,7 @@ pub struct ReleaseFile {
 
 /// A verified release whose rollout begins when an admin resumes the update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Preview {
+pub struct PendingRelease {
     pub release: String,
     pub file: ReleaseFile,
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::change_log::sink::SITE;
+use crate::change_log::sink::SITE_SINK_NAME;
 
 /// The type of a resource. It is stored, so variants are appended, never reordered.
 #[derive(
@@ -19,15 +19,18 @@ pub enum ResourceKind {
     Index,
     Token,
     User,
+    /// A group of devices that share access rules.
     Fleet,
+    /// A receiver of the changes of buckets.
     Sink,
+    /// A file that is imported on a schedule.
     Source,
     Task,
     Document,
     App,
     /// A class of the app's objects.
     Class,
-    /// The second site.
+    /// The second site: another cluster that shares buckets with this cluster.
     Site,
     /// A server that the app calls.
     Server,
@@ -45,12 +48,12 @@ pub struct Resource {
 }
 
 impl ResourceKind {
-    /// The resource of this kind with this name. The internal sink that feeds the second site maps
-    /// to [`Resource::SITE`].
+    /// The resource of this kind with this name. The internal sink that sends changes to the second
+    /// site maps to [`Resource::SITE`].
     pub fn named(self, name: &str) -> Resource {
         if self == Self::App {
             Resource::APP
-        } else if self == Self::Sink && name == SITE {
+        } else if self == Self::Sink && name == SITE_SINK_NAME {
             Resource::SITE
         } else {
             Resource {
@@ -109,12 +112,12 @@ impl Resource {
         kind: ResourceKind::Site,
         name: String::new(),
     };
-    /// The objects of all classes.
+    /// The app's objects of all classes.
     pub const OBJECTS: Self = Self {
         kind: ResourceKind::Class,
         name: String::new(),
     };
-    /// The settings that apply to the calls to all servers.
+    /// The settings that apply to all of the app's outgoing calls to other servers.
     pub const CALL_SETTINGS: Self = Self {
         kind: ResourceKind::Server,
         name: String::new(),
@@ -133,27 +136,27 @@ impl fmt::Display for Resource {
     }
 }
 
-/// Labels the calls of all users who are signed in to the app's pages.
-pub const USERS: &str = "web:users";
-/// Labels the calls of the app's public paths without a sign-in.
-pub const VISITORS: &str = "web:visitors";
+/// The caller label of all users who are signed in to the app's pages.
+pub const USERS_LABEL: &str = "web:users";
+/// The caller label of everyone who requests the app's public paths without signing in.
+pub const VISITORS_LABEL: &str = "web:visitors";
 
-/// A caller's label in the request counters: `fleet:NAME`, `app:NAME`, [`USERS`], [`VISITORS`], or
+/// A caller's label in the request counters: `fleet:NAME`, `app:NAME`, [`USERS_LABEL`], [`VISITORS_LABEL`], or
 /// the name of a token.
 #[derive(Debug, Clone, Copy)]
 pub struct CallerName<'n>(pub &'n str);
 
 impl CallerName<'_> {
-    fn split(&self) -> (&str, &str) {
+    fn kind_and_name(&self) -> (&str, &str) {
         self.0.split_once(':').unwrap_or(("token", self.0))
     }
 
     pub fn resource(self) -> Resource {
-        if [USERS, VISITORS].contains(&self.0) {
+        if [USERS_LABEL, VISITORS_LABEL].contains(&self.0) {
             return ResourceKind::User.named("");
         }
 
-        let (kind, name) = self.split();
+        let (kind, name) = self.kind_and_name();
         ResourceKind::parse(kind)
             .unwrap_or(ResourceKind::Token)
             .named(name)
@@ -162,10 +165,10 @@ impl CallerName<'_> {
 
 impl fmt::Display for CallerName<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, name) = self.split();
+        let (kind, name) = self.kind_and_name();
         match self.0 {
-            USERS => f.write_str("signed-in users"),
-            VISITORS => f.write_str("visitors"),
+            USERS_LABEL => f.write_str("signed-in users"),
+            VISITORS_LABEL => f.write_str("visitors"),
             _ => write!(f, "{kind} `{name}`"),
         }
     }

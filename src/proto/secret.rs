@@ -6,8 +6,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A secret, such as a password or a signing key.
-// It is stored in the control state. Keep each new secret out of API responses, the audit log and
-// backups, and add it to the secrets for which support bundles are scanned.
+// Secrets are stored in the cluster's replicated control state. If you add a field of this type,
+// keep it out of API responses, the audit log and backups, and add it to the secrets for which
+// support bundles are scanned.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub struct Secret(String);

@@ -1,5 +1,5 @@
-//! The id of a sink (a receiver of a bucket's changes). Change log entries and the outboxes of
-//! strong keys both store it.
+//! The id of a sink (a receiver of a bucket's changes). Change log entries store this id, and so do
+//! the Paxos operations that move the changes of strong (linearizable) keys to that log.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,7 @@
 //! A second site is another cluster that shares chosen buckets with this one. This file defines the
-//! link between the sites, as stored in the control state. [`invite`] is the command line that
-//! creates a link, and [`exchange`] has the messages between the sites.
+//! link between the sites, as stored in the control state (the cluster's replicated metadata).
+//! [`invite`] has the invite code with which a link is created, and [`exchange`] has the messages
+//! between the sites.
 
 pub mod exchange;
 pub mod first_link;
@@ -19,7 +20,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::ClusterId;
 
 /// The error text that explains why a linked map bucket cannot have a TTL.
-pub const NO_TTL: &str =
+pub const NO_TTL_REASON: &str =
     "a linked map takes no ttl, because one site could end a record that the other still writes";
 
 /// The direction in which changes flow, from the point of view of one site.
@@ -67,16 +68,16 @@ impl Direction {
     }
 }
 
-/// What a link covers.
+/// The terms of a link: which buckets it replicates, and in which direction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct LinkTerms {
     pub buckets: BTreeSet<String>,
     pub direction: Direction,
     /// How long a change may stay undelivered, or the link may be down, before an alarm is raised.
     pub lag_alarm_ms: u64,
 }
 
-impl Terms {
+impl LinkTerms {
     pub fn reversed(&self) -> Self {
         Self {
             direction: self.direction.reversed(),
@@ -101,10 +102,10 @@ impl Terms {
 /// An invite that no cluster has used yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
-    /// SHA-256 of its secret.
-    pub hash: [u8; 32],
+    /// The SHA-256 of the invite's secret.
+    pub secret_hash: [u8; 32],
     pub expires_ms: u64,
-    pub terms: Terms,
+    pub terms: LinkTerms,
 }
 
 /// The addresses and credentials with which the calling site connects to the other site.
@@ -118,7 +119,8 @@ pub struct DialConfig {
     pub secret: Secret,
 }
 
-/// Only one site opens connections, so the other needs no open port.
+/// Whether this site is the calling site, which opens all connections, or the answering site. The
+/// calling site needs no open port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     Calls(DialConfig),
@@ -129,13 +131,13 @@ pub enum Role {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     pub remote_cluster: ClusterId,
-    pub terms: Terms,
+    pub terms: LinkTerms,
     pub role: Role,
     pub since_ms: u64,
 }
 
 impl Link {
-    pub fn dial(&self) -> Option<&DialConfig> {
+    pub fn dial_config(&self) -> Option<&DialConfig> {
         if let Role::Calls(dial) = &self.role {
             Some(dial)
         } else {
@@ -144,7 +146,7 @@ impl Link {
     }
 }
 
-/// The control state's section about the second site.
+/// What the control state stores about the second site.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Site {
     pub invite: Option<Invite>,
@@ -152,7 +154,7 @@ pub struct Site {
     /// The linked map buckets in which TTLs are forbidden. A map that an earlier release has linked
     /// is not in this set, and may keep its TTL.
     #[serde(skip)]
-    pub without_ttl: BTreeSet<String>,
+    pub buckets_without_ttl: BTreeSet<String>,
     /// How far the answering site's time is ahead of this site's. The calling site uses the
     /// answering site's time for the timestamps in linked buckets, so that the later write wins a
     /// conflict.
@@ -160,10 +162,11 @@ pub struct Site {
     pub clock_offset_ms: i64,
 }
 
-/// Stored in the control journal: variants are appended, never reordered.
+/// A change of the link or the invite. Stored in the Raft log: variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteCommand {
-    /// Replaces an open invite.
+    /// Stores an invite, replacing any unused invite.
     Invite(Invite),
     Link {
         link: Box<Link>,
@@ -176,7 +179,7 @@ pub enum SiteCommand {
         /// still linked to it.
         is_remote_unlinked: bool,
     },
-    /// Removes the link and an open invite.
+    /// Removes the link and any unused invite.
     Remove,
     /// Sets [`Site::clock_offset_ms`].
     SetClockOffset { offset_ms: i64 },

@@ -1,12 +1,13 @@
-//! Tasks: work that one machine does for the whole cluster.
+//! Tasks: scheduled work, like cron jobs, that one machine does for the whole cluster.
 //!
 //! A *tick* is a moment at which a task is due ([`schedule`]). A *run* is the work for one tick,
 //! and consists of one or more *attempts*. Each attempt has a *holder*, the node or [`program`]
 //! that executes it, and a fencing token, which rises with every attempt. Each tick ends in exactly
 //! one row of the [`ledger`], the task's history.
 //!
-//! [`state`] is the replicated part, changed by commands of the control group. The [`scheduler`]
-//! runs on the group's leader: it receives the heartbeats and proposes those commands.
+//! [`state`] is the replicated part, changed by commands in the cluster's Raft log. The
+//! [`scheduler`] runs on the Raft leader: it receives the holders' heartbeats and proposes those
+//! commands.
 
 pub mod definition;
 pub mod health;
@@ -22,8 +23,8 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a request about a task is refused; nothing changed. Sent between nodes: variants are
-/// appended, never reordered.
+/// Why a request about a task is refused. A refused request changes nothing. Sent between nodes:
+/// variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TaskError {
     #[error("there is no task `{0}`")]
@@ -35,6 +36,7 @@ pub enum TaskError {
     /// The request conflicts with the task's current state.
     #[error("task `{task}` {reason}")]
     Conflict { task: String, reason: String },
+    /// The attempt with the fencing token `given` is over. `latest` is the task's current token.
     #[error("the try with fence {given} is over, so stop its work; the latest fence is {latest}")]
     Fenced { given: u64, latest: u64 },
     #[error(
@@ -44,7 +46,7 @@ pub enum TaskError {
     /// The leader decided on a state that has changed since.
     #[error("the task changed at the same moment")]
     Stale,
-    /// Occurs only while the control log of an old release is replayed.
+    /// Occurs only while the Raft log of an old release is replayed.
     #[error("a machine runs release {0}, which has no tasks")]
     OldRelease(String),
     #[error(

@@ -1,14 +1,14 @@
-//! Reads every time that a user types: a day, an hour or an instant, with a `T` or a space before
-//! the time, and with or without an offset.
+//! Parses the dates and times that users type: a day, an hour or an instant. A `T` or a space may
+//! separate the date from the time, and the UTC offset is optional.
 
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
 use ringfort_base::units;
 
 /// Describes the accepted forms, for error messages.
-pub const FORMS: &str = "a day such as 2026-12-20, or a time such as 2026-12-20 14:05 (UTC) or 2026-12-20T15:05:00+01:00";
+pub const ACCEPTED_FORMS: &str = "a day such as 2026-12-20, or a time such as 2026-12-20 14:05 (UTC) or 2026-12-20T15:05:00+01:00";
 /// The forms that [`Period::parse_or_ago`] accepts.
-pub const FORMS_OR_AGO: &str = "a day such as 2026-12-20, a time such as 2026-12-20 14:05 (UTC) or \
+pub const ACCEPTED_FORMS_WITH_RELATIVE: &str = "a day such as 2026-12-20, a time such as 2026-12-20 14:05 (UTC) or \
                                 2026-12-20T15:05:00+01:00, or how long ago such as 10m";
 
 const HOUR_MS: u64 = 3_600_000;
@@ -24,21 +24,22 @@ pub struct Period {
 }
 
 impl Period {
-    /// Returns `None` for text in none of the [`FORMS`], and for a time before 1970.
+    /// Returns `None` for text in none of the [`ACCEPTED_FORMS`], and for a time before 1970.
     pub fn parse(text: &str) -> Option<Self> {
         let text = normalize_offset(text.trim());
         let pieces = Pieces::parse(text.as_str()).ok()?;
         let offset = pieces.to_numeric_offset();
-        // The name of a zone without its offset would be misread as UTC.
+        // Refuse a time zone name without a numeric offset, because the time would be misread as
+        // UTC.
         if offset.is_none() && pieces.time_zone_annotation().is_some() {
             return None;
         }
 
-        let civil = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+        let local_datetime = pieces.date().to_datetime(pieces.time().unwrap_or_default());
         let first_ms = u64::try_from(
             offset
                 .unwrap_or(Offset::UTC)
-                .to_timestamp(civil)
+                .to_timestamp(local_datetime)
                 .ok()?
                 .as_millisecond(),
         )

@@ -12,18 +12,19 @@ use ringfort_net::interfaces;
 pub struct Addresses {
     configuration: Arc<Configuration>,
     /// Empty until the listeners are bound.
-    listening: OnceLock<Vec<String>>,
+    listener_urls: OnceLock<Vec<String>>,
+    /// The listeners that serve the deployed app's web pages.
     pub web: watch::Sender<WebListeners>,
 }
 
 /// The state of the listeners for the app's pages.
 #[derive(Debug, Clone, Default)]
 pub struct WebListeners {
-    /// The value of `web_port` at the last attempt to bind.
+    /// The value of the setting `web_port` at the last attempt to bind.
     pub port: Option<u16>,
     pub bound: Vec<WebListener>,
     /// The reason why the listeners could not be bound.
-    pub problem: Option<String>,
+    pub bind_error: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -37,13 +38,13 @@ impl Addresses {
     pub fn new(configuration: Arc<Configuration>) -> Self {
         Self {
             configuration,
-            listening: OnceLock::new(),
+            listener_urls: OnceLock::new(),
             web: watch::Sender::default(),
         }
     }
 
-    /// The IP addresses in `cluster_names`. They can move between nodes, so no node announces them
-    /// as its own.
+    /// The IP addresses in the setting `cluster_names`. They can move between nodes, so no node
+    /// announces them as its own.
     pub fn floating_ips(&self) -> Vec<IpAddr> {
         self.configuration
             .current()
@@ -54,18 +55,18 @@ impl Addresses {
     }
 
     /// Records the URLs of the bound listeners. Only the first call has an effect.
-    pub fn set_listening(&self, urls: Vec<String>) {
-        let _already_set = self.listening.set(urls);
+    pub fn set_listener_urls(&self, urls: Vec<String>) {
+        let _set_result = self.listener_urls.set(urls);
     }
 
     /// The URLs of the listeners. Their host may be a wildcard address.
-    pub fn listening(&self) -> &[String] {
-        self.listening.get().map_or(&[], Vec::as_slice)
+    pub fn listener_urls(&self) -> &[String] {
+        self.listener_urls.get().map_or(&[], Vec::as_slice)
     }
 
     /// The listeners' URLs in a form that a client can open.
     pub fn client_urls(&self) -> Vec<String> {
-        self.replace_wildcard_hosts(self.listening())
+        self.replace_wildcard_hosts(self.listener_urls())
     }
 
     /// Where a browser finds the app's pages on this node.
@@ -81,12 +82,12 @@ impl Addresses {
 
     /// Replaces wildcard hosts with hosts that a client can connect to. The addresses in
     /// `cluster_names` sort last.
-    fn replace_wildcard_hosts(&self, listening: &[String]) -> Vec<String> {
+    fn replace_wildcard_hosts(&self, listener_urls: &[String]) -> Vec<String> {
         let settings = self.configuration.current();
         let floating_ips = self.floating_ips();
-        let announced = interfaces::announced(&floating_ips);
+        let announced_ips = interfaces::addresses_to_announce(&floating_ips);
 
-        let mut urls = Vec::from_iter(listening.iter().map(|url| {
+        let mut urls = Vec::from_iter(listener_urls.iter().map(|url| {
             match (Listen::parse(url), &settings.advertised_host) {
                 (Ok(Listen { address, .. }), Some(host))
                     if address.ip().is_unspecified()
@@ -94,7 +95,7 @@ impl Addresses {
                 {
                     format!("https://{}", listen::with_port(host, address.port()))
                 }
-                _ => listen::connectable_url(url, &announced),
+                _ => listen::connectable_url(url, &announced_ips),
             }
         }));
         urls.sort_by_key(|url| {

@@ -16,22 +16,22 @@ use crate::pool_sizes::{
     UPLOADS_MAX, downloads_max, waits_max,
 };
 use crate::share::{Pool, Share, SharePermit, Shares};
-use ringfort_base::limits::OWNER_CONNECTIONS_MAX;
+use ringfort_base::limits::CONTROL_SOCKET_CONNECTIONS_MAX;
 use ringfort_base::limits::{
-    LIVE_STREAMS_MAX, OPERATION_BUDGET, ROWS_BUDGET, SMALL_BODY_BYTES_MAX,
+    LIVE_STREAMS_MAX, OPERATION_BUDGET, PEER_ROWS_TIMEOUT, SMALL_BODY_BYTES_MAX,
 };
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
 
-/// The most concurrent event streams, enough for a few programs per operator. The console has its
-/// own pool, so neither starves the other.
+/// The most concurrent event streams, enough for a few programs per operator. The console's live
+/// streams have a separate pool, so neither kind of stream starves the other.
 pub const EVENT_STREAMS_MAX: usize = 64;
-/// Concurrent log searches. Each reads the disk and briefly uses a CPU core.
+/// The most concurrent log searches. Each reads the disk and briefly uses a CPU core.
 const LOG_SEARCHES_MAX: usize = 4;
 /// The most event and live-page streams on the local control socket, which the machine's owner
 /// uses. A stream occupies a connection for as long as it is open, so half of the connections are
 /// reserved for other requests, including long jobs.
-pub const OWNER_STREAMS_MAX: usize = OWNER_CONNECTIONS_MAX / 2;
+pub const OWNER_STREAMS_MAX: usize = CONTROL_SOCKET_CONNECTIONS_MAX / 2;
 /// How long a request is queued before it gets 503. A refusal costs about as much as a write, and
 /// many clients retry at once, so without the wait a node would do little but refuse.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -39,12 +39,14 @@ pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
 /// whole backlog after an outage.
 const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Concurrent lists. Each scans all partitions and occupies a thread. Further lists wait.
+/// The most concurrent key listings. Each scans all partitions and occupies a thread. Further lists
+/// wait.
 const LISTS_MAX: usize = 32;
-/// Concurrent row requests from other nodes. If they shared a pool with this node's own lists, two
-/// nodes full of lists would wait for each other.
+/// The most concurrent requests in which other nodes fetch rows for their key listings. If they
+/// shared a pool with this node's own listings, two nodes with full pools would deadlock.
 const PEER_ROW_REQUESTS_MAX: usize = 32;
-/// Concurrent exports, imports and integrity checks. Long jobs must leave threads for short work.
+/// The most concurrent exports, imports and integrity checks. Long jobs must leave threads for
+/// short work.
 const LONG_JOBS_MAX: usize = 16;
 
 pub type Permit = OwnedSemaphorePermit;
@@ -63,9 +65,10 @@ pub struct WaitPermit {
 }
 
 pub struct Permits {
-    pub connections: ConnectionLimits,
+    pub connection_limits: ConnectionLimits,
     /// One permit for each connection of a client.
     pub connection_permits: Arc<Semaphore>,
+    /// The quota of each device or token on this node.
     pub shares: Shares,
     requests: Arc<Semaphore>,
     queued_requests: Arc<Semaphore>,
@@ -84,13 +87,13 @@ pub struct Permits {
 }
 
 impl Permits {
-    pub fn new(connections: ConnectionLimits) -> Self {
+    pub fn new(connection_limits: ConnectionLimits) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
 
-        let waits = waits_max(connections.total);
+        let long_polls_max = waits_max(connection_limits.total);
         Self {
-            shares: Shares::new(connections.total, waits),
-            connection_permits: semaphore(connections.total),
+            shares: Shares::new(connection_limits.total, long_polls_max),
+            connection_permits: semaphore(connection_limits.total),
             requests: semaphore(REQUESTS_MAX),
             queued_requests: semaphore(REQUESTS_WAITING_MAX),
             small_bodies: semaphore(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
@@ -102,19 +105,20 @@ impl Permits {
             event_streams: semaphore(EVENT_STREAMS_MAX),
             owner_streams: semaphore(OWNER_STREAMS_MAX),
             log_searches: semaphore(LOG_SEARCHES_MAX),
-            long_polls: semaphore(waits),
-            downloads: semaphore(downloads_max(connections.total)),
+            long_polls: semaphore(long_polls_max),
+            downloads: semaphore(downloads_max(connection_limits.total)),
             uploads: semaphore(UPLOADS_MAX),
-            connections,
+            connection_limits,
         }
     }
 
     /// Waits in the common queue for a request permit.
     ///
-    /// `pause_count` returns how often the process has been paused. A request that waited through a
-    /// pause is refused, because its client may have written a newer value through another node.
+    /// `pause_count` returns how often the process has been frozen, for example by a suspend. A
+    /// request that waited through such a pause is refused, because its client may have given up
+    /// and written a newer value through another node.
     async fn wait_in_queue(&self, pause_count: impl Fn() -> u64) -> Result<Permit, NodeError> {
-        let _queue_permit = take(&self.queued_requests, 1)?;
+        let _queue_permit = try_acquire(&self.queued_requests, 1)?;
         let pauses_before = pause_count();
 
         match wait_for_permit(&self.requests, REQUEST_WAIT_MAX).await {
@@ -125,7 +129,7 @@ impl Permits {
 }
 
 /// Takes one permit from the caller's share, if it has one, and then one from the node's pool.
-fn take_wait_permit(
+fn try_acquire_wait_permit(
     semaphore: &Arc<Semaphore>,
     caller: &Caller,
     pool: Pool,
@@ -136,7 +140,7 @@ fn take_wait_permit(
     };
 
     Ok(WaitPermit {
-        _node_permit: take(semaphore, 1)?,
+        _node_permit: try_acquire(semaphore, 1)?,
         _share_permit: share_permit,
     })
 }
@@ -151,51 +155,51 @@ async fn wait_for_permit(
     }
 }
 
-fn take(semaphore: &Arc<Semaphore>, count: usize) -> Result<Permit, NodeError> {
+fn try_acquire(semaphore: &Arc<Semaphore>, count: usize) -> Result<Permit, NodeError> {
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     Arc::clone(semaphore)
         .try_acquire_many_owned(count)
-        .map_err(|_full| NodeError::Busy)
+        .map_err(|_no_permits| NodeError::Busy)
 }
 
 impl Permits {
     /// A permit for one live stream of the console.
     pub fn acquire_live_stream(&self, caller: &Caller) -> Result<Permit, NodeError> {
-        take(self.stream_pool(caller, &self.live_streams), 1)
+        try_acquire(self.stream_pool(caller, &self.live_streams), 1)
     }
 
     /// A permit for a long poll or a change stream. It also counts against the caller's share.
     pub fn acquire_long_poll(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
-        take_wait_permit(&self.long_polls, caller, Pool::Waits)
+        try_acquire_wait_permit(&self.long_polls, caller, Pool::Waits)
     }
 
     pub fn acquire_download(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
-        take_wait_permit(&self.downloads, caller, Pool::Downloads)
+        try_acquire_wait_permit(&self.downloads, caller, Pool::Downloads)
     }
 
     pub fn acquire_upload(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
-        take_wait_permit(&self.uploads, caller, Pool::Uploads)
+        try_acquire_wait_permit(&self.uploads, caller, Pool::Uploads)
     }
 
-    pub fn long_polls_now(&self) -> usize {
-        waits_max(self.connections.total) - self.long_polls.available_permits()
+    pub fn active_long_polls(&self) -> usize {
+        waits_max(self.connection_limits.total) - self.long_polls.available_permits()
     }
 
-    pub fn downloads_now(&self) -> usize {
-        downloads_max(self.connections.total) - self.downloads.available_permits()
+    pub fn active_downloads(&self) -> usize {
+        downloads_max(self.connection_limits.total) - self.downloads.available_permits()
     }
 
-    pub fn uploads_now(&self) -> usize {
+    pub fn active_uploads(&self) -> usize {
         UPLOADS_MAX - self.uploads.available_permits()
     }
 
     pub fn acquire_log_search(&self) -> Result<Permit, NodeError> {
-        take(&self.log_searches, 1)
+        try_acquire(&self.log_searches, 1)
     }
 
     /// A permit for one event stream.
     pub fn acquire_event_stream(&self, caller: &Caller) -> Result<Permit, NodeError> {
-        take(self.stream_pool(caller, &self.event_streams), 1)
+        try_acquire(self.stream_pool(caller, &self.event_streams), 1)
     }
 
     /// Selects the pool for a stream. Streams on the local control socket have their own pool,
@@ -213,35 +217,35 @@ impl Permits {
         }
     }
 
-    pub fn connections_now(&self) -> usize {
-        self.connections.total - self.connection_permits.available_permits()
+    pub fn active_connections(&self) -> usize {
+        self.connection_limits.total - self.connection_permits.available_permits()
     }
 
     /// The name, the current usage and the limit of each pool that clients can fill.
-    pub fn pools(&self) -> [(&'static str, usize, usize); 5] {
-        let connections_max = self.connections.total;
+    pub fn pool_usage(&self) -> [(&'static str, usize, usize); 5] {
+        let connections_max = self.connection_limits.total;
         [
             (
                 "Connections (`connections_max`)",
-                self.connections_now(),
+                self.active_connections(),
                 connections_max,
             ),
-            ("Requests at once", self.requests_now(), REQUESTS_MAX),
+            ("Requests at once", self.active_requests(), REQUESTS_MAX),
             (
                 "Waiting requests and streams",
-                self.long_polls_now(),
+                self.active_long_polls(),
                 waits_max(connections_max),
             ),
             (
                 "Downloads",
-                self.downloads_now(),
+                self.active_downloads(),
                 downloads_max(connections_max),
             ),
-            ("Uploads", self.uploads_now(), UPLOADS_MAX),
+            ("Uploads", self.active_uploads(), UPLOADS_MAX),
         ]
     }
 
-    pub fn requests_now(&self) -> usize {
+    pub fn active_requests(&self) -> usize {
         REQUESTS_MAX.saturating_sub(self.requests.available_permits())
     }
 
@@ -249,12 +253,12 @@ impl Permits {
     #[must_use]
     pub fn try_acquire_slot(&self, share: Option<&Share>) -> Option<Slot> {
         let share_permit = match share {
-            Some(share) => Some(take(&share.request_slots, 1).ok()?),
+            Some(share) => Some(try_acquire(&share.request_slots, 1).ok()?),
             None => None,
         };
 
         Some(Slot {
-            _node_permit: take(&self.requests, 1).ok()?,
+            _node_permit: try_acquire(&self.requests, 1).ok()?,
             _share_permit: share_permit,
         })
     }
@@ -292,7 +296,7 @@ impl Permits {
     }
 
     /// Whether the request queue is full.
-    pub fn is_full(&self) -> bool {
+    pub fn is_queue_full(&self) -> bool {
         self.queued_requests.available_permits() == 0
     }
 
@@ -303,7 +307,7 @@ impl Permits {
         } else {
             &self.bodies
         };
-        take(pool, extra_bytes)
+        try_acquire(pool, extra_bytes)
     }
 
     /// Waits for a permit to list keys.
@@ -313,12 +317,12 @@ impl Permits {
 
     /// Waits for a permit to send rows to another node, for as long as that node waits.
     pub async fn wait_for_rows_permit(&self) -> Result<Permit, NodeError> {
-        wait_for_permit(&self.peer_row_requests, ROWS_BUDGET).await
+        wait_for_permit(&self.peer_row_requests, PEER_ROWS_TIMEOUT).await
     }
 
     /// A permit for a long job, such as an export, an import or an integrity check.
     pub fn acquire_long_job(&self) -> Result<Permit, NodeError> {
-        take(&self.long_jobs, 1)
+        try_acquire(&self.long_jobs, 1)
     }
 }
 
@@ -329,30 +333,33 @@ mod tests {
 
     use futures_util::FutureExt;
 
-    use super::{Permits, REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, take, timeout};
+    use super::{
+        Permits, REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, timeout, try_acquire,
+    };
 
     #[tokio::test(start_paused = true)]
     async fn request_queue_is_ordered_bounded_and_times_out() {
         let permits = Permits::new(super::ConnectionLimits::with_total(1));
         let pauses = Cell::new(0);
         let wait = || permits.wait_in_queue(|| pauses.get());
-        let mut running = take(&permits.requests, REQUESTS_MAX).unwrap();
+        let mut running_permits = try_acquire(&permits.requests, REQUESTS_MAX).unwrap();
         let mut first = pin!(wait());
         let mut second = pin!(wait());
         assert!(first.as_mut().now_or_never().is_none());
         assert!(second.as_mut().now_or_never().is_none());
-        let other_queue_permits = take(&permits.queued_requests, REQUESTS_WAITING_MAX - 2).unwrap();
+        let other_queue_permits =
+            try_acquire(&permits.queued_requests, REQUESTS_WAITING_MAX - 2).unwrap();
         assert!(wait().now_or_never().unwrap().is_err(), "the line is full");
-        drop((other_queue_permits, running.split(1)));
+        drop((other_queue_permits, running_permits.split(1)));
         assert!(
-            take(&permits.requests, 1).is_err(),
+            try_acquire(&permits.requests, 1).is_err(),
             "a newcomer does not pass the line"
         );
         let first = first.await.unwrap();
         pauses.set(1);
         drop(first);
         assert!(second.await.is_err(), "it waited through a pause");
-        let _last = wait().await.unwrap();
+        let _last_permit = wait().await.unwrap();
         assert!(
             timeout(2 * REQUEST_WAIT_MAX, wait())
                 .await

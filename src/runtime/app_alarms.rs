@@ -1,5 +1,5 @@
-//! The interface through which alarm mails read the app's alarms. The code for mail and the code
-//! for apps are in separate crates, and both depend on this one.
+//! The interface through which the code that sends alarm mails reads the alarms of the deployed
+//! app. The mail code and the app code are in separate crates, which both depend on this crate.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -20,10 +20,11 @@ pub struct AppAlarm {
     pub subject: Subject,
 }
 
+/// One page of the ids of the app objects that have an alarm.
 pub struct IdPage {
     pub ids: Vec<String>,
     /// The cursor of the next page, or `None` on the last page.
-    pub next: Option<Vec<u8>>,
+    pub next_cursor: Option<Vec<u8>>,
 }
 
 pub trait AppAlarms: Send + Sync {

@@ -1,5 +1,6 @@
-//! One budget paces all background work that reads stored data. It charges the time that each step
-//! took, so the work slows down when requests keep the processor or the disk busy.
+//! One budget paces all background work that reads stored data. Each step of such work is charged
+//! the wall-clock time that it took, so the work slows down when requests keep the processor or the
+//! disk busy.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +12,10 @@ use ringfort_base::time;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
-    /// Repairs a copy or frees space.
+    /// Repairs a replica or frees disk space.
     Urgent,
-    /// Checks data that should be intact. Routine work waits while urgent work is near its own
-    /// limit.
+    /// Checks data that should be intact. Routine work waits while urgent work has used up much of
+    /// the urgent budget.
     Routine,
 }
 
@@ -23,7 +24,8 @@ const URGENT_TIME_DIVISOR: u32 = 3;
 const ROUTINE_TIME_DIVISOR: u32 = 50;
 /// A priority may run this far ahead of its budget, so that small jobs never wait.
 const BURST: Duration = Duration::from_secs(5);
-/// The most that one step is charged. A longer step points to a stalled disk or a suspend.
+/// The most that one step is charged. A longer step indicates a stalled disk or a suspended
+/// machine.
 const CHARGE_MAX: Duration = Duration::from_secs(1);
 
 /// For each priority, the time up to which its budget is already spent.
@@ -42,7 +44,7 @@ impl SpentUntil {
         *until = started.max(*until) + elapsed.min(CHARGE_MAX) * time_divisor;
     }
 
-    fn wait(&self, priority: Priority, now: Instant) -> Duration {
+    fn required_wait(&self, priority: Priority, now: Instant) -> Duration {
         let until = match priority {
             Priority::Urgent => self.urgent,
             Priority::Routine => self.routine.max(self.urgent + BURST / 2),
@@ -71,9 +73,9 @@ impl Budget {
         name: &'static str,
         step: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let wait = self.0.lock().wait(priority, time::mono());
-        if !wait.is_zero() {
-            tokio::time::sleep(wait).await;
+        let delay = self.0.lock().required_wait(priority, time::mono());
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
         self.run_now(priority, name, step).await
     }
@@ -102,7 +104,7 @@ mod tests {
 
     #[test]
     fn each_priority_keeps_to_its_time_share_and_only_urgent_work_delays_the_other() {
-        for (priority, other, seconds) in [
+        for (priority, other_priority, expected_seconds) in [
             (Priority::Urgent, Priority::Routine, 295),
             (Priority::Routine, Priority::Urgent, 4995),
         ] {
@@ -115,11 +117,14 @@ mod tests {
             for _ in 0..1000 {
                 spent.charge(priority, now, Duration::from_millis(100));
                 now += Duration::from_millis(100);
-                now += spent.wait(priority, now);
+                now += spent.required_wait(priority, now);
             }
 
-            assert_eq!((now - started).as_secs(), seconds);
-            assert_eq!(spent.wait(other, now).is_zero(), other == Priority::Urgent);
+            assert_eq!((now - started).as_secs(), expected_seconds);
+            assert_eq!(
+                spent.required_wait(other_priority, now).is_zero(),
+                other_priority == Priority::Urgent
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Embeds the commit, the target and the kind of linking in the binary. Static linking must be
-//! detected, because the flags in `.cargo/config.toml` do not apply to `cargo install`, or when
-//! `RUSTFLAGS` is set.
+//! Embeds the commit, the target and the kind of linking (static or dynamic) in the binary. Static
+//! linking cannot be assumed, because its flags in `.cargo/config.toml` do not apply to `cargo
+//! install`, or when `RUSTFLAGS` is set.
 
 use std::env;
 use std::process::Command;
@@ -10,7 +10,7 @@ fn main() {
     println!("cargo:rerun-if-env-changed=CARGO_ENCODED_RUSTFLAGS");
     println!("cargo:rerun-if-env-changed=RINGFORT_COMMIT");
     println!("cargo:rerun-if-changed=build.rs");
-    // A new key file in this directory is compiled into the binary.
+    // The key files in this directory are compiled into the binary, so a new file needs a rebuild.
     println!("cargo:rerun-if-changed=../../installer/keys");
 
     let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();

@@ -9,8 +9,8 @@ use crate::share::Share;
 use ringfort_base::rng;
 use ringfort_base::time::WallTime;
 use ringfort_proto::access::audit::{Attribution, Via};
-use ringfort_proto::access::fleet::{Device, Target};
-use ringfort_proto::access::rights::{Area, Subject};
+use ringfort_proto::access::fleet::{AccessTarget, Device};
+use ringfort_proto::access::rights::{Area, AreaResource};
 use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_proto::access::{rights, scope};
 use ringfort_proto::control::credential::Credential;
@@ -25,34 +25,39 @@ pub const APP_PREFIX: &str = "app:";
 /// The sender of a request. It must be cheap to create and to clone, because every request has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// Appears in logs and the audit. Together with `via`, it scopes idempotency keys.
+    /// The caller's name in logs and the audit log. Together with `via`, it keeps the idempotency
+    /// keys of different callers apart.
     pub name: Arc<str>,
+    /// The kinds of operation that the caller may perform.
     pub scopes: Arc<[Scope]>,
-    /// The data that the caller may access. Empty means all.
+    /// The buckets, key prefixes, documents and sinks that the caller may access. Empty means all.
     pub allowed_areas: Arc<[Area]>,
+    /// How the caller authenticated.
     pub via: Via,
     /// The client's address. `None` for the control socket.
     pub client_ip: Option<IpAddr>,
     pub session: Option<SessionKey>,
     /// The id of the token, if the caller sent one.
-    pub token: Option<u64>,
-    /// Set for a fleet token. The device's rules then decide what the caller may access, in place
-    /// of the list of areas.
+    pub token_id: Option<u64>,
+    /// Set if the caller is a device of a fleet (a group of devices with common access rules). The
+    /// device's rules then decide what the caller may access, in place of `allowed_areas`.
     pub device: Option<Arc<Device>>,
     /// The quota of a device or a device token on this node.
     pub share: Option<Arc<Share>>,
     /// For a request that an app's handler makes, the [identity](Self::token_identity) of the token
     /// that called the handler.
     pub outer_token: Option<u64>,
-    /// See [`Self::based_on`].
-    pub base: Option<Arc<BaseState>>,
+    /// The state against which the caller's commands are checked for conflicts. See
+    /// [`Self::based_on`].
+    pub base_state: Option<Arc<BaseState>>,
 }
 
-/// The control state from which a caller has derived its changes.
+/// The control state (the cluster's replicated metadata) from which a caller has derived its
+/// changes.
 pub struct BaseState {
     pub state: Arc<State>,
     /// Whether one of the caller's commands has changed something.
-    pub has_changed: AtomicBool,
+    pub has_caller_made_changes: AtomicBool,
 }
 
 impl PartialEq for BaseState {
@@ -94,11 +99,11 @@ impl Caller {
             via: Via::Anonymous,
             client_ip,
             session: None,
-            token: None,
+            token_id: None,
             device: None,
             share: None,
             outer_token: None,
-            base: None,
+            base_state: None,
         }
     }
 
@@ -108,9 +113,9 @@ impl Caller {
     #[must_use]
     pub fn based_on(&self, state: Arc<State>) -> Self {
         Self {
-            base: Some(Arc::new(BaseState {
+            base_state: Some(Arc::new(BaseState {
                 state,
-                has_changed: false.into(),
+                has_caller_made_changes: false.into(),
             })),
             ..self.clone()
         }
@@ -118,14 +123,14 @@ impl Caller {
 
     /// Whether this caller has changed the control state since [`Self::based_on`].
     pub fn has_changed_base(&self) -> bool {
-        self.base
+        self.base_state
             .as_ref()
-            .is_some_and(|base| base.has_changed.load(Ordering::Relaxed))
+            .is_some_and(|base| base.has_caller_made_changes.load(Ordering::Relaxed))
     }
 
     /// The token or session; `None` for the local owner and for anonymous callers.
     pub fn credential(&self) -> Option<Credential> {
-        if let Some(token) = self.token {
+        if let Some(token) = self.token_id {
             return Some(Credential::Token(token));
         }
         if let Some(device) = &self.device {
@@ -149,8 +154,9 @@ impl Caller {
         }
     }
 
+    /// Whether this caller has the permission `need`.
     pub fn may(&self, need: Need) -> bool {
-        (need == Need::Owner && self.via == Via::Local) || need.met_by(&self.scopes)
+        (need == Need::NodeOwner && self.via == Via::Local) || need.is_met_by(&self.scopes)
     }
 
     /// Fails with a [`NodeError::Forbidden`] that names the required scopes and the caller's own.
@@ -166,7 +172,7 @@ impl Caller {
         };
 
         Err(NodeError::Forbidden(match (need.scopes(), self.via) {
-            ([], _) if need == Need::Site => {
+            ([], _) if need == Need::SecondSite => {
                 "only the second site may, with the secret of its link".to_owned()
             }
             ([], _) => "only the node's owner may, on its own machine, through the control socket"
@@ -193,25 +199,25 @@ impl Caller {
     /// Identifies this caller's token in stored keys, by a hash of its name. The token's id is
     /// unsuitable, because a restore assigns new ids.
     pub fn token_identity(&self) -> Option<u64> {
-        self.token
+        self.token_id
             .map(|_| ringfort_base::checksum::sha256_u64(&[self.name.as_bytes()]))
     }
 
-    /// The bytes that keep the idempotency keys of different callers apart. In a request of the
-    /// app, they also identify whoever has called the app.
+    /// The bytes that keep the idempotency keys of different callers apart. In a request that the
+    /// deployed app makes, they also identify the client that has called the app.
     pub fn idempotency_scope(&self) -> Vec<u8> {
-        let device = match (&self.device, &self.share) {
+        let device_suffix = match (&self.device, &self.share) {
             (Some(device), _) => format!("/{}", device.id),
             // All anonymous visitors share one scope, because a webhook may be retried from another
             // IP address.
-            (None, Some(share)) if share.is_of_visitor() => "/visitors".to_owned(),
+            (None, Some(share)) if share.is_visitor() => "/visitors".to_owned(),
             (None, Some(share)) if self.is_app() && self.outer_token.is_none() => {
-                format!("/{}", share.number())
+                format!("/{}", share.owner_id())
             }
             (None, _) => String::new(),
         };
 
-        let token = match self.outer_token {
+        let token_suffix = match self.outer_token {
             Some(id) => format!("#{id}"),
             None => String::new(),
         };
@@ -221,8 +227,8 @@ impl Caller {
         [
             &[self.via as u8],
             self.name.as_bytes(),
-            device.as_bytes(),
-            token.as_bytes(),
+            device_suffix.as_bytes(),
+            token_suffix.as_bytes(),
         ]
         .concat()
     }
@@ -234,7 +240,7 @@ impl Caller {
 
     /// Whether this caller may access a key, or all keys with a prefix. A device has separate areas
     /// for reads and writes.
-    pub fn may_access(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
+    pub fn may_access(&self, need: Need, bucket: &str, target: AccessTarget<'_>) -> bool {
         match &self.device {
             Some(device) => device.may_access(need, bucket, target),
             None => {
@@ -248,8 +254,8 @@ impl Caller {
     }
 
     /// Whether this caller has the scope and may access the key.
-    pub fn may_at_key(&self, need: Need, bucket: &str, key: &Key) -> bool {
-        self.may(need) && self.may_access(need, bucket, Target::Key(key.as_bytes()))
+    pub fn is_allowed_on_key(&self, need: Need, bucket: &str, key: &Key) -> bool {
+        self.may(need) && self.may_access(need, bucket, AccessTarget::Key(key.as_bytes()))
     }
 
     /// Whether this caller may access anything in a bucket, and so may see its definition.
@@ -257,20 +263,21 @@ impl Caller {
         !self.is_limited() || self.allowed_areas.iter().any(|area| area.bucket == bucket)
     }
 
-    /// Whether this caller may do nothing but pull sinks.
+    /// Whether this caller may do nothing but fetch changes from sinks (the change streams of
+    /// buckets).
     pub fn may_only_pull_sinks(&self) -> bool {
         !self.allowed_areas.is_empty()
             && self
                 .allowed_areas
                 .iter()
-                .all(|area| matches!(area.subject(), Subject::Sink(_)))
+                .all(|area| matches!(area.resource(), AreaResource::Sink(_)))
     }
 
-    /// Refuses a patch whose bounds (`least` or `most`) would reveal a number that this caller may
-    /// not read.
+    /// Refuses a patch with bounds on a counter (`least` or `most`) if this caller may not read the
+    /// key. Whether such a patch succeeds would reveal the counter's value.
     pub fn check_bounds(&self, action: &Action, bucket: &str, key: &Key) -> Result<(), NodeError> {
         if matches!(action, Action::Patch(patch) if patch.has_bound())
-            && !self.may_at_key(Need::ReadValues, bucket, key)
+            && !self.is_allowed_on_key(Need::ReadValues, bucket, key)
         {
             let reason = "`least` and `most` need the right to read this key, because their response reveals its value";
             return Err(NodeError::Forbidden(format!(
@@ -298,7 +305,7 @@ impl Caller {
         NodeError::Forbidden(format!("{limits}; {reason}"))
     }
 
-    /// This caller as recorded in the audit, with the current time.
+    /// This caller as recorded in the audit log, with the current time.
     pub fn attribution(&self) -> Attribution {
         Attribution {
             name: self.name.to_string(),

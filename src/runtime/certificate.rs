@@ -20,9 +20,9 @@ const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 ringfort_base::api_enum! {
     pub enum CertificateOrigin {
-        /// The cluster's authority has issued it.
+        /// The cluster's certificate authority has issued the certificate.
         Own = "own",
-        /// A customer's certificate in the file `tls_cert`.
+        /// A customer's certificate in the file that the setting `tls_cert` names.
         File = "file",
         Uploaded = "uploaded",
     }
@@ -31,9 +31,10 @@ ringfort_base::api_enum! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Certificate")]
 pub struct CertificateView {
-    /// `own` if the cluster's authority has issued it. A customer's own is `file` or `uploaded`.
+    /// `own` if the cluster's certificate authority has issued the certificate. For a certificate
+    /// that the customer supplied, `file` or `uploaded`.
     pub origin: CertificateOrigin,
-    /// The names and addresses that it is issued for.
+    /// The host names and addresses for which the certificate is issued.
     pub names: Vec<String>,
     pub issuer: String,
     /// The start of its validity, in milliseconds since 1970.
@@ -51,12 +52,12 @@ impl CertificateView {
 
     /// A warning if a customer's certificate expires soon. The cluster renews its own certificates
     /// automatically.
-    pub fn warning(&self, now_ms: u64) -> Option<String> {
+    pub fn expiry_warning(&self, now_ms: u64) -> Option<String> {
         self.expiry_cause_and_remedy(now_ms)
             .map(|(cause, remedy)| format!("{cause}; {remedy}"))
     }
 
-    /// The two parts of [`Self::warning`]: the cause, and what to do.
+    /// The two parts of [`Self::expiry_warning`]: the cause, and what to do.
     pub fn expiry_cause_and_remedy(&self, now_ms: u64) -> Option<(String, &'static str)> {
         let time_left = Duration::from_millis(self.not_after_ms.saturating_sub(now_ms));
         if self.is_own() || time_left >= EXPIRY_WARNING_PERIOD {
@@ -108,7 +109,7 @@ impl CurrentAuthority {
         Self(RwLock::new(Arc::new(authority)))
     }
 
-    pub fn now(&self) -> Arc<Authority> {
+    pub fn get(&self) -> Arc<Authority> {
         Arc::clone(&self.0.read())
     }
 
@@ -121,7 +122,7 @@ impl Authority {
     pub fn read(identity_dir: &Path) -> Result<Self, IdentityError> {
         let _switch_guard = replacement::complete_switch_and_lock(identity_dir)?;
         let also_trusted_pem = replacement::second_authority(identity_dir)?;
-        let pem = server::authority(identity_dir)?;
+        let pem = server::authority_pem(identity_dir)?;
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| {
             IdentityError::Damaged {
                 path: identity_dir.join("ca.pem"),

@@ -1,4 +1,6 @@
-//! Drives `proto::cluster::clock`, which decides how far to trust this node's wall clock.
+//! Guards against a wrong wall clock, which could make this node remove values before they expire.
+//! This module reads the clocks and saves the state; `proto::cluster::clock` decides how far to
+//! trust them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +16,7 @@ use crate::cluster::queries::DIAGNOSIS_TIMEOUT;
 use crate::worker::{Wake, Worker};
 use crate::{drill, procfs, worker};
 use ringfort_base::checksum;
-use ringfort_proto::cluster::clock::{Clock, Reading, Time};
+use ringfort_proto::cluster::clock::{ClockHistory, ClockReading, ExpiryTime};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_store as store;
 use std::time::Instant;
@@ -24,7 +26,7 @@ const CLOCK_TICK: Duration = Duration::from_secs(1);
 /// that the machine was off.
 const SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 
-const ADOPT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const TRUSTED_TIME_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 const SAVE_TASK_NAME: &str = "keeping what is known of the clock";
 
@@ -32,7 +34,7 @@ pub struct WallClock {
     dir: PathBuf,
     /// Identifies the machine's current boot.
     boot: u64,
-    state: Mutex<Clock>,
+    state: Mutex<ClockHistory>,
 }
 
 impl WallClock {
@@ -49,8 +51,8 @@ impl WallClock {
         let now = read_clocks(boot);
         let state = match (store::clock::read(dir)?, last_start_ms) {
             (Some(clock), _) => clock,
-            (None, Some(last_start_ms)) => Clock::since_last_run(last_start_ms, now),
-            (None, None) => Clock::begin(now),
+            (None, Some(last_start_ms)) => ClockHistory::since_last_run(last_start_ms, now),
+            (None, None) => ClockHistory::for_new_node(now),
         };
 
         Ok(Self {
@@ -61,7 +63,7 @@ impl WallClock {
     }
 
     /// Reads the clocks, and returns the updated state.
-    fn refresh(&self) -> Clock {
+    fn refresh(&self) -> ClockHistory {
         let mut state = self.state.lock();
         // The clocks are read under the lock, so that readings are applied in order.
         let jumped_ms = state.record_reading(read_clocks(self.boot));
@@ -78,11 +80,12 @@ impl WallClock {
     }
 
     /// The time against which to check whether an expired value may be removed.
-    pub fn time_for_removal(&self) -> Time {
+    pub fn time_for_removal(&self) -> ExpiryTime {
         self.refresh().time()
     }
 
-    /// See [`Clock::trusted_ms`].
+    /// The time that is safe for removing expired values of any age. `None` on a node that has just
+    /// joined and cannot check its clock yet.
     pub fn trusted_ms(&self) -> Option<u64> {
         self.refresh().trusted_ms()
     }
@@ -92,35 +95,36 @@ impl WallClock {
     /// joined.
     pub async fn adopt_trusted_time(self: Arc<Self>, cluster: Arc<Cluster>) {
         while self.trusted_ms().is_none() {
-            tick::next(ADOPT_RETRY_INTERVAL).await;
+            tick::next(TRUSTED_TIME_POLL_INTERVAL).await;
             let (times, _) = cluster
                 .ask_all(DiagnosisQuery::TrustedTime, DIAGNOSIS_TIMEOUT, async {
                     None::<u64>
                 })
                 .await;
             if let Some(trusted_ms) = times.into_iter().flatten().min() {
-                self.state.lock().adopt(trusted_ms);
+                self.state.lock().adopt_trusted_time(trusted_ms);
             }
         }
     }
 
-    /// The size of a recent jump of this machine's clock.
+    /// How far this machine's clock has recently jumped. The result is negative for a backward
+    /// jump.
     pub fn jumped_ms(&self) -> Option<i64> {
-        self.refresh().jumped_ms()
+        self.refresh().recent_jump_ms()
     }
 }
 
-fn read_clocks(boot: u64) -> Reading {
+fn read_clocks(boot_id: u64) -> ClockReading {
     let (steady_ms, wall) = drill::age::read_clocks();
-    Reading {
-        boot,
+    ClockReading {
+        boot_id,
         steady_ms,
         wall_ms: wall.as_millis(),
     }
 }
 
-/// Checks the clock and saves its state. Between rounds, the worker retains the time of the last
-/// save, and whether the clock was trusted then.
+/// Checks the clock and saves its state. Between rounds, this background task remembers the time of
+/// the last save, and whether the clock was trusted then.
 impl Worker<Option<(Instant, bool)>> for WallClock {
     const NAME: &str = "clock";
 
@@ -131,9 +135,9 @@ impl Worker<Option<(Instant, bool)>> for WallClock {
             saved_at.elapsed() >= SAVE_INTERVAL || was_trusted != is_trusted
         }) {
             let dir = self.dir.clone();
-            let written =
+            let write_result =
                 worker::block_io(SAVE_TASK_NAME, move || store::clock::write(&dir, &clock));
-            if let Err(error) = written.await {
+            if let Err(error) = write_result.await {
                 tracing::warn!(%error, "after the next start expired values are removed later");
                 worker::record_error(&error);
             }

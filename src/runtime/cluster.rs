@@ -19,16 +19,18 @@ use crate::peer_status::PeerStatuses;
 use crate::stopping::Stopping;
 use crate::worker;
 use ringfort_base::id::{ClusterId, NodeId, PartitionId};
-use ringfort_base::limits::{RECENT_CONTACT, REPLICAS_MAX};
+use ringfort_base::limits::{RECENT_CONTACT_WINDOW, REPLICAS_MAX};
 use ringfort_base::rng;
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_net::peer::round_trips::Pings;
+use ringfort_net::peer::round_trips::PingCounts;
 use ringfort_proto::cluster::durability::DurablePositions;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::history::HistoryMark;
 use ringfort_proto::control::part::Drain;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::message::{Ended, Notice, Request, RequestFrame, Response, ResponseFrame};
+use ringfort_proto::message::{
+    Notice, Request, RequestFrame, Response, ResponseFrame, WriteOutcome,
+};
 use ringfort_proto::migrate;
 use ringfort_store::marks::{Marks, MarksFile};
 use ringfort_store::memory::DurabilityFile;
@@ -40,8 +42,8 @@ pub mod queries;
 pub mod status;
 pub mod transport;
 
-/// How long an unresponsive node is contacted only after the other owners. This is short, because
-/// the node may return at any moment.
+/// After a node has failed to respond, requests try the other owners of a key first for this long.
+/// This is short, because the node may return at any moment.
 const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(1);
 
 /// This node's identity.
@@ -70,8 +72,9 @@ pub struct Cluster {
     stopping: Stopping,
     transport: OnceLock<Arc<dyn Wire>>,
     log_clock: OnceLock<Arc<dyn LogClock>>,
-    /// This node's durable ring state: the adopted layout version, the merged partitions and the
-    /// purge watermarks.
+    /// This node's durable record of its part in the ring (the assignment of partitions to nodes):
+    /// the layout version that it has adopted, the partitions that it has copied from other owners,
+    /// and how far it has purged tombstones.
     pub ring_state: MarksFile,
     /// Held while the ring state is written. Without this lock, each waiting writer would occupy a
     /// thread.
@@ -82,7 +85,7 @@ pub struct Cluster {
     /// See [`Self::has_seen_majority`].
     seen_majority: AtomicBool,
     own_report: Mutex<OwnReport>,
-    /// The bits of [`fitness::Impairment`].
+    /// A bit set of this node's current [`fitness::Impairment`]s.
     impairments: AtomicU8,
     pub hints: Hints,
     peer_status: watch::Sender<Arc<PeerStatuses>>,
@@ -96,11 +99,13 @@ pub struct Cluster {
     /// The nodes that did not respond to a request, each with the end of its
     /// [`UNRESPONSIVE_PERIOD`].
     unresponsive_until: Mutex<BTreeMap<NodeId, Instant>>,
-    /// Set once the control state has caught up after the start. See [`Self::is_serving`].
+    /// Set once this node's copy of the control state has caught up after a start. See
+    /// [`Self::is_serving`].
     caught_up: AtomicBool,
 }
 
-/// A forwarded write that waits for its result. Dropping it unregisters the write.
+/// A write that this node has forwarded to an owner of its key, and whose result has not arrived.
+/// Dropping it unregisters the write.
 pub struct PendingForward {
     cluster: Arc<Cluster>,
     pub write_id: u64,
@@ -154,8 +159,8 @@ impl Cluster {
     }
 
     /// Whether this node may serve the partitions that it owns. The node must hold all data that it
-    /// has acknowledged, and its copy of the control state must have reached the layout version
-    /// that it last adopted.
+    /// has acknowledged, and its copy of the control state (the Raft-replicated metadata) must have
+    /// reached the version of the partition layout that the node last adopted.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         if self.control.departure_reason.get().is_some() || !self.has_all_acknowledged_data() {
@@ -179,13 +184,13 @@ impl Cluster {
 
     /// Sorts owners into the order in which to try them: this node first, and those that recently
     /// did not respond last.
-    pub fn in_contact_order(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
-        let me = self.identity.node;
+    pub fn sort_in_contact_order(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
+        let own_id = self.identity.node;
         let now = time::mono();
         let unresponsive_until = self.unresponsive_until.lock();
 
         owners.sort_by_key(|node| {
-            let is_remote = *node != me;
+            let is_remote = *node != own_id;
             let is_unresponsive = unresponsive_until
                 .get(node)
                 .is_some_and(|until| *until > now);
@@ -214,26 +219,27 @@ impl Cluster {
             .insert(node, time::mono() + UNRESPONSIVE_PERIOD);
     }
 
-    /// Encodes a request about a partition. `purge_floor` is the partition's purge watermark (see
-    /// `proto::cluster::purge`) from before the request's objects were read. `left_ms` is the time
+    /// Encodes a request about a partition. `purge_floor` tells how far the partition's tombstones
+    /// had been purged before the request's objects were read, so that the receiver can refuse
+    /// copies that predate a later purge (see `proto::cluster::purge`). `time_left_ms` is the time
     /// left until the request's deadline.
     pub fn encode_request(
         &self,
         view: &View,
         partition: PartitionId,
         purge_floor: u64,
-        left_ms: u64,
+        time_left_ms: u64,
         request: Request,
     ) -> Vec<u8> {
         let epoch = view.assignment(partition).epoch;
-        let stamp = self.log_timestamp();
+        let log_stamp = self.log_timestamp();
         RequestFrame {
             epoch,
             view_index: view.required_index,
             steady_ms: SteadyTime::now().as_millis(),
-            time_left_ms: left_ms,
+            time_left_ms,
             purge_floor,
-            log_stamp: stamp,
+            log_stamp,
             request,
         }
         .encode()
@@ -256,7 +262,7 @@ impl Cluster {
         let view = self.control.view();
         let body_with_history = HistoryMark::of(&view.state.sections.history, view.required_index)
             .map(|mark| mark.prepend_to(body.as_ref()));
-        let pending = transport.send_request(
+        let pending_response = transport.send_request(
             to,
             lane,
             body_with_history.as_deref().unwrap_or(body.as_ref()),
@@ -265,7 +271,7 @@ impl Cluster {
 
         let this = Arc::clone(self);
         Box::pin(async move {
-            match pending.await {
+            match pending_response.await {
                 Ok(bytes) => {
                     this.mark_responsive(to);
 
@@ -274,7 +280,8 @@ impl Cluster {
                         ResponseFrame::decode(&bytes).map_err(|_unreadable| NoResponse::Silent)?;
                     this.observe_log_timestamp(response.log_stamp);
 
-                    // This must happen before the response counts towards a quorum.
+                    // The peer's positions must be recorded before its response counts towards a
+                    // quorum.
                     if let Some(durable_positions) = response.durable_positions {
                         this.record_durable_positions(to, durable_positions);
                     }
@@ -288,16 +295,16 @@ impl Cluster {
         })
     }
 
-    /// The frame of a request that concerns no single partition.
+    /// Wraps a request that concerns no single partition in its frame (the header fields).
     pub fn request_frame(&self, request: Request, timeout: Duration) -> RequestFrame {
-        let view = self.control.view().required_index;
+        let view_index = self.control.view().required_index;
         let steady_ms = SteadyTime::now().as_millis();
-        let left_ms = time::millis(timeout);
+        let time_left_ms = time::millis(timeout);
         RequestFrame {
             epoch: 0,
-            view_index: view,
+            view_index,
             steady_ms,
-            time_left_ms: left_ms,
+            time_left_ms,
             purge_floor: 0,
             log_stamp: self.log_timestamp(),
             request,
@@ -341,21 +348,22 @@ impl Cluster {
         self.transport.get()?.round_trip(to)
     }
 
-    pub fn pings(&self, to: NodeId) -> Pings {
+    pub fn pings(&self, to: NodeId) -> PingCounts {
         self.transport
             .get()
             .map(|transport| transport.pings(to))
             .unwrap_or_default()
     }
 
-    /// Whether anything arrived from a node recently, on any connection. A node that receives
-    /// nothing sends little gossip, but still sends pings on its connections.
+    /// Whether anything arrived from a node recently, on any connection. This is a better sign of
+    /// life than gossip: a node that cannot receive sends little gossip, but still sends pings on
+    /// its connections.
     pub fn has_recent_traffic(&self, from: NodeId) -> bool {
         let silence = self
             .transport
             .get()
             .and_then(|transport| transport.time_since_received(from));
-        silence.is_some_and(|silence| silence < RECENT_CONTACT)
+        silence.is_some_and(|silence| silence < RECENT_CONTACT_WINDOW)
     }
 
     /// Bytes queued for all other nodes.
@@ -365,7 +373,7 @@ impl Cluster {
             .map_or(0, |transport| transport.waiting_bytes())
     }
 
-    /// Adds an address at which a member was found.
+    /// Adds an address at which to try to connect to a member.
     pub fn add_address(&self, node: NodeId, address: String) {
         if let Some(transport) = self.transport.get() {
             transport.add_address(node, address);
@@ -376,8 +384,8 @@ impl Cluster {
     /// that id.
     pub fn begin_forward(self: &Arc<Self>) -> PendingForward {
         let write_id = self.next_write_id.fetch_add(1, Ordering::Relaxed);
-        // The channel needs a slot for each owner that may be tried. A moving partition has two
-        // lists of owners.
+        // The channel needs a slot for each owner that may be tried. A partition that is moving
+        // between nodes has both its old and its new owners.
         let (sender, results) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
         self.forwarded_writes.lock().insert(write_id, sender);
 
@@ -392,15 +400,16 @@ impl Cluster {
         Arc::clone(&self.peer_status.borrow())
     }
 
-    /// Whether a peer runs a release that cannot follow the control state, and so checks requests
-    /// against outdated tokens and buckets.
-    pub fn is_unsupported(&self, node: NodeId) -> bool {
+    /// Whether a peer runs a release that is too old to apply the control state's log. Such a peer
+    /// checks requests against outdated tokens and buckets.
+    pub fn runs_unsupported_release(&self, node: NodeId) -> bool {
         self.peer_status.borrow().get(&node).is_some_and(|peer| {
-            peer.reason == ringfort_proto::cluster::member::view::Reason::Unsupported
+            peer.reason == ringfort_proto::cluster::member::view::StatusReason::Unsupported
         })
     }
 
-    /// Records a hint that `node` missed a write to `key`. The key is sent when the node returns.
+    /// Records a hint that `node` missed a write to `key`. The key's value is sent to that node
+    /// when it is reachable again.
     pub fn record_hint(&self, node: NodeId, key: &IndexKey) {
         // The background task of `Handoff` saves the hint to disk.
         self.hints.record(node, key);
@@ -466,7 +475,7 @@ impl Cluster {
             .store(has_all_data, Ordering::Release);
     }
 
-    /// The connections to the other nodes. `None` until the node is open.
+    /// The connections to the other nodes. `None` until startup has called [`Self::set_transport`].
     pub fn transport(&self) -> Option<&Arc<dyn Wire>> {
         self.transport.get()
     }
@@ -477,7 +486,7 @@ impl Cluster {
     }
 
     /// Delivers the result of a write that this node forwarded.
-    pub fn deliver_forward_result(&self, write_id: u64, from: NodeId, result: Ended) {
+    pub fn deliver_forward_result(&self, write_id: u64, from: NodeId, result: WriteOutcome) {
         let sender = self.forwarded_writes.lock().get(&write_id).cloned();
         if let Some(sender) = sender {
             let _full_or_gone = sender.try_send((from, result));

@@ -14,7 +14,8 @@ const MEMORY_DIVISOR: u64 = 3;
 /// connections even on a small machine.
 const MEMORY_BASED_CONNECTIONS_MIN: usize = 10_000;
 
-/// At either limit, the connection that has been idle longest is closed to make room.
+/// The most client connections, in total and from one IP address. At either limit, the connection
+/// that has been idle longest is closed to make room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionLimits {
     pub total: usize,
@@ -23,7 +24,7 @@ pub struct ConnectionLimits {
 
 impl ConnectionLimits {
     /// Raises the limit of open files as far as the system allows, and computes the connection
-    /// limits. `config` is `None` for the rescue console.
+    /// limits. `config` is `None` for the rescue console, which runs when the node cannot start.
     pub fn of_machine(config: Option<&Config>) -> Self {
         let open_files_max = open_files::raise_limit().unwrap_or_else(|error| {
             tracing::warn!(%error, "the limit of open files cannot be raised");
@@ -31,9 +32,9 @@ impl ConnectionLimits {
         });
 
         let configured_number = |key| config?.non_empty_value(key)?.parse().ok();
-        let configured = configured_number("connections_max");
-        let total = connections_max(configured, cgroup::memory_total(), open_files_max);
-        if total < configured.unwrap_or(MEMORY_BASED_CONNECTIONS_MIN) {
+        let configured_max = configured_number("connections_max");
+        let total = connections_max(configured_max, cgroup::memory_total(), open_files_max);
+        if total < configured_max.unwrap_or(MEMORY_BASED_CONNECTIONS_MIN) {
             tracing::warn!(
                 open_files = open_files_max,
                 connections = total,
@@ -57,7 +58,7 @@ impl ConnectionLimits {
 }
 
 fn connections_max(
-    configured: Option<usize>,
+    configured_max: Option<usize>,
     memory_bytes: Option<u64>,
     open_files_max: usize,
 ) -> usize {
@@ -68,7 +69,7 @@ fn connections_max(
     let limit_by_files = open_files_max
         .saturating_sub(OPEN_FILES_RESERVE)
         .max(open_files_max / 2);
-    configured
+    configured_max
         .unwrap_or(limit_by_memory.clamp(MEMORY_BASED_CONNECTIONS_MIN, CONNECTIONS_MAX))
         .min(limit_by_files)
 }

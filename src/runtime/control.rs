@@ -1,6 +1,7 @@
-//! Gives subsystems access to the control state, which the control group replicates by consensus.
-//! Subsystems read this node's copy, and submit changes on behalf of a caller. Each change adds an
-//! entry to the audit log.
+//! Gives subsystems access to the *control state*: the cluster's metadata, such as buckets, users,
+//! tokens and members. A Raft group, the *control group*, replicates it. Subsystems read this
+//! node's copy, and submit changes on behalf of a caller. Each change adds an entry to the audit
+//! log.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -13,13 +14,13 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::caller::{Caller, access_revoked_error};
-use crate::control::catch_ups::CatchUps;
+use crate::control::catch_ups::CatchUpCoalescer;
 use crate::control::view::View;
 use crate::error::NodeError;
 use crate::peer_status::PeerStatuses;
 use crate::worker::{Stop, Wake, Worker};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_TIMEOUT};
+use ringfort_base::limits::{CONTROL_HEARTBEAT_INTERVAL, CONTROL_LEADER_TIMEOUT};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
@@ -39,37 +40,37 @@ pub mod view;
 
 /// This node's access to the control group.
 pub struct Control {
-    pub group: Group,
+    pub raft: Group,
     /// Why this node is no longer a member, once it has left or was removed.
     pub departure_reason: OnceLock<String>,
     view: RwLock<Arc<View>>,
     /// Publishes the log index of `view` whenever it changes.
     index_changes: watch::Sender<u64>,
-    catch_ups: CatchUps,
+    catch_ups: CatchUpCoalescer,
     /// Held during [`Self::edit`]. Concurrent edits would conflict, and each conflict would be
     /// logged and retried.
     edit_lock: tokio::sync::Mutex<()>,
     peer_status: watch::Receiver<Arc<PeerStatuses>>,
     started_at: Instant,
-    /// The time, on the clock that counts from the machine's boot, until which the last contact
-    /// with the control group is recent enough. See [`Self::contact_age_if_stale`].
+    /// Until this time, the last contact with the control group counts as recent. It is in
+    /// milliseconds since the machine's boot. See [`Self::contact_age_if_stale`].
     contact_until_ms: AtomicU64,
 }
 
 impl Control {
     pub fn new(
-        group: Group,
+        raft: Group,
         departure_reason: OnceLock<String>,
         peer_status: watch::Receiver<Arc<PeerStatuses>>,
     ) -> Self {
-        let (index, state) = group.view();
+        let (index, state) = raft.view();
         let view = RwLock::new(Arc::new(View::new(index, state)));
         Self {
-            group,
+            raft,
             departure_reason,
             view,
             index_changes: watch::Sender::new(index),
-            catch_ups: CatchUps::default(),
+            catch_ups: CatchUpCoalescer::default(),
             edit_lock: tokio::sync::Mutex::default(),
             peer_status,
             started_at: time::mono(),
@@ -79,12 +80,12 @@ impl Control {
 
     /// This node's copy of the control state.
     pub fn state(&self) -> Arc<State> {
-        self.group.state()
+        self.raft.state()
     }
 
     /// This node's copy of the control state, with its lookup tables.
     pub fn view(&self) -> Arc<View> {
-        let (index, state) = self.group.view();
+        let (index, state) = self.raft.view();
         let cached = Arc::clone(&self.view.read());
         if cached.index >= index && Arc::ptr_eq(&cached.state, &state) {
             return cached;
@@ -92,7 +93,7 @@ impl Control {
 
         let new_view = Arc::new(cached.successor(index, state));
         let mut view = self.view.write();
-        // Two threads may arrive here in the opposite order of their reads.
+        // Another thread may have stored a newer view since this thread read the state.
         if index >= view.index {
             *view = Arc::clone(&new_view);
             self.index_changes
@@ -119,11 +120,11 @@ impl Control {
     /// Catches up with the leader, if there is one. Concurrent callers share one request.
     pub async fn catch_up_if_possible(&self) {
         let catch_up = async {
-            if let Err(error) = self.group.catch_up().await {
+            if let Err(error) = self.raft.catch_up().await {
                 tracing::debug!(%error, "catching up with the leader failed; using the local control state");
             }
         };
-        // The future is boxed, because otherwise its size would add to that of every request.
+        // The future is boxed, because otherwise it would enlarge the future of every request.
         Box::pin(self.catch_ups.wait_for_fresh_query(catch_up)).await;
     }
 
@@ -161,9 +162,10 @@ impl Control {
         }
     }
 
-    /// Runs `check` on the newest state, and then `change`. `change` gets a caller whose commands
-    /// are conditional on that state. If the first command is refused because of a concurrent
-    /// change, both steps are repeated.
+    /// Changes the control state with optimistic concurrency control. Runs `check` on the newest
+    /// state, and then `change`. `change` gets a copy of `caller` whose commands apply only if no
+    /// concurrent change conflicts with that state. If the first command is refused because of a
+    /// concurrent change, both steps are repeated.
     pub async fn edit<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,
@@ -175,7 +177,7 @@ impl Control {
         let mut lock = pin!(self.edit_lock.lock());
         let _guard = loop {
             self.catch_up_after_election().await?;
-            if let Ok(guard) = timeout(CONTROL_TIMEOUT, &mut lock).await {
+            if let Ok(guard) = timeout(CONTROL_LEADER_TIMEOUT, &mut lock).await {
                 break guard;
             }
         };
@@ -190,7 +192,7 @@ impl Control {
                 Err(error)
                     if error.is_concurrent_change() && !conditional_caller.has_changed_base() =>
                 {
-                    self.group.catch_up().await?;
+                    self.raft.catch_up().await?;
                 }
                 result => return result,
             }
@@ -200,10 +202,10 @@ impl Control {
     /// Catches up with the leader. If there is none, waits for an election as long as a proposal
     /// would.
     async fn catch_up_after_election(&self) -> Result<(), NodeError> {
-        let deadline = time::mono() + CONTROL_TIMEOUT;
+        let deadline = time::mono() + CONTROL_LEADER_TIMEOUT;
         loop {
-            match self.group.catch_up().await {
-                Err(_) if time::mono() < deadline => sleep(CONTROL_HEARTBEAT).await,
+            match self.raft.catch_up().await {
+                Err(_) if time::mono() < deadline => sleep(CONTROL_HEARTBEAT_INTERVAL).await,
                 result => return Ok(result?),
             }
         }
@@ -211,11 +213,11 @@ impl Control {
 
     /// Commits a command on behalf of a caller, with an audit entry if it changes something.
     pub async fn submit(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
-        let audit_text = command.describe_at(&self.state());
+        let audit_text = command.describe_with_old_values(&self.state());
         self.submit_with_text(caller, audit_text, command).await
     }
 
-    /// [`Self::submit`] with `audit_text` as the text of the audit entry.
+    /// Like [`Self::submit`], with `audit_text` as the text of the audit entry.
     pub async fn submit_with_text(
         &self,
         caller: &Caller,
@@ -248,32 +250,33 @@ impl Control {
         record: impl Into<AuditRecord>,
         audit_text: String,
     ) -> Result<(), NodeError> {
-        self.commit(caller, record.into(), audit_text, Command::Note)
+        self.commit(caller, record.into(), audit_text, Command::AuditOnly)
             .await
             .map(drop)
     }
 
-    /// Raises the cluster's format level to `level` if it is lower. Call this before a feature
-    /// stores or sends anything that the previous release cannot read. [`Self::submit`] does so for
-    /// commands. Fails with a 409 while a machine is down or runs an older release, or while a
-    /// rollback to an older release is still possible.
+    /// Raises the cluster's format level (the version of its stored and transmitted formats) to
+    /// `level` if it is lower. Call this before a feature stores or sends anything that the
+    /// previous release cannot read. [`Self::submit`] does so for commands. Fails with a 409 while
+    /// a machine is down or runs an older release, or while a rollback to an older release is still
+    /// possible.
     pub async fn require_level(&self, caller: &Caller, level: Level) -> Result<(), NodeError> {
-        let Some(format) = level.format() else {
+        let Some(format) = level.to_format() else {
             return Ok(());
         };
         if self.state().level() >= level {
             return Ok(());
         }
 
-        // The level is checked before the proposal too, because an older release cannot even decode
-        // the command.
-        self.group.catch_up().await?;
+        // Applying the command checks the raise too, but a node with an older release could not
+        // even decode the command. So the raise is checked before it is proposed.
+        self.raft.catch_up().await?;
         self.state()
-            .check_raise(&format)
+            .check_may_raise_level(&format)
             .map_err(NodeError::Control)?;
         self.check_all_are_up()?;
 
-        let command = Command::RaiseLevel(format);
+        let command = Command::RaiseFormatLevel(format);
         self.commit(
             caller,
             command.audit_record(&self.state()),
@@ -289,10 +292,10 @@ impl Control {
     fn check_all_are_up(&self) -> Result<(), NodeError> {
         let state = self.state();
         let peer_status = Arc::clone(&self.peer_status.borrow());
-        let mut down = peer_status
+        let mut down_peers = peer_status
             .iter()
             .filter(|(_, peer)| peer.status != Status::Up);
-        let Some(member) = down.find_map(|(node, _)| state.member(*node)) else {
+        let Some(member) = down_peers.find_map(|(node, _)| state.member(*node)) else {
             return Ok(());
         };
 
@@ -310,7 +313,7 @@ impl Control {
         audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
-        let command = match &caller.base {
+        let command = match &caller.base_state {
             // Conditional commands need format level four. Below that level the command is sent
             // without a condition, so that editing stays possible during an unfinished update.
             Some(base) if base.state.level() >= Level::FOUR => {
@@ -320,12 +323,12 @@ impl Control {
         };
 
         let audited_command = command.with_audit(caller.attribution(), audit_text, record);
-        let applied = self.group.propose(audited_command).await?;
+        let applied = self.raft.propose(audited_command).await?;
 
-        if let Some(base) = &caller.base
+        if let Some(base) = &caller.base_state
             && applied != Applied::Unchanged
         {
-            base.has_changed.store(true, Ordering::Relaxed);
+            base.has_caller_made_changes.store(true, Ordering::Relaxed);
         }
         Ok(applied)
     }
@@ -338,7 +341,7 @@ impl Control {
         }
     }
 
-    /// [`Self::recheck_access`] for a credential alone.
+    /// Like [`Self::recheck_access`], for a credential without its caller.
     pub fn check_credential(&self, credential: &Credential) -> Result<(), NodeError> {
         self.check_membership()?;
         if credential.is_valid(&self.state(), WallTime::now().as_millis()) {
@@ -422,8 +425,8 @@ impl Worker<Option<Arc<View>>> for Control {
     }
 
     async fn signal(&self, last_view: &mut Option<Arc<View>>) {
-        let mut changes = self.group.watch();
-        let (index, state) = self.group.view();
+        let mut changes = self.raft.watch();
+        let (index, state) = self.raft.view();
         if last_view
             .as_ref()
             .is_some_and(|view| view.index >= index && Arc::ptr_eq(&view.state, &state))

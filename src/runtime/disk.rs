@@ -16,42 +16,42 @@ use ringfort_store::data_dir;
 use ringfort_store::roots::LostFile;
 use ringfort_store::space::Space;
 
-/// The maximum number of pieces of a request body that one blocking call writes.
-const PIECES_PER_WRITE: usize = 16;
+/// The maximum number of chunks of a request body that one blocking call writes.
+const CHUNKS_PER_WRITE: usize = 16;
 
 /// The result of the last disk check.
 #[derive(Debug, Clone, Default)]
-pub struct Health {
+pub struct DiskHealth {
     pub space: Option<Space>,
     /// Describes a directory of this node that has disappeared. The text is the start of a
     /// sentence.
     pub missing_directory: Option<String>,
     /// A file that has disappeared although the next start needs it.
     pub missing_file: Option<LostFile>,
-    /// Free bytes or inodes are below the reserve.
+    /// Whether free bytes or inodes are below the reserve that the node keeps free.
     pub disk_full: bool,
-    /// The index is stuck on one step.
-    pub index_slow: bool,
-    /// The index failed while the disk was full.
+    /// Whether the storage index (the LSM tree) has been stuck on one operation for too long.
+    pub is_index_stuck: bool,
+    /// Whether the storage index failed while the disk was full.
     pub index_lacked_room: bool,
 }
 
-impl Health {
+impl DiskHealth {
     /// Whether new writes would be lost at the next start.
     pub fn would_lose_writes(&self) -> bool {
         self.missing_directory.is_some() || matches!(self.missing_file, Some(LostFile::Journal(_)))
     }
 }
 
-/// The pieces of a request body. An error ends the stream.
-pub type Pieces = mpsc::Receiver<io::Result<Bytes>>;
+/// The chunks of a request body. An error ends the stream.
+pub type BodyChunks = mpsc::Receiver<io::Result<Bytes>>;
 
 /// The data disk. The monitor in `diagnostics` measures it twice a second.
 pub struct DataDisk {
     dir: PathBuf,
     reserve_bytes: AtomicU64,
     reclaimable_bytes: AtomicU64,
-    pub health: RwLock<Health>,
+    pub health: RwLock<DiskHealth>,
 }
 
 impl DataDisk {
@@ -76,7 +76,7 @@ impl DataDisk {
             return Err(NodeError::FilesGone);
         }
 
-        let Health {
+        let DiskHealth {
             space, disk_full, ..
         } = health;
         if let Some(left) = space.and_then(|space| space.free_inodes_if_short()) {
@@ -90,7 +90,7 @@ impl DataDisk {
         Ok(())
     }
 
-    pub fn health(&self) -> Health {
+    pub fn health(&self) -> DiskHealth {
         self.health.read().clone()
     }
 
@@ -99,7 +99,8 @@ impl DataDisk {
         self.reserve_bytes.load(Ordering::Relaxed)
     }
 
-    /// Takes effect at the next disk check, within half a second.
+    /// Sets the free bytes below which writes are refused. It takes effect at the next disk check,
+    /// within half a second.
     pub fn set_reserve(&self, bytes: u64) {
         self.reserve_bytes.store(bytes, Ordering::Relaxed);
     }
@@ -120,26 +121,28 @@ impl DataDisk {
     }
 
     /// Writes a body to an unnamed file, which disappears when it is closed.
-    pub async fn spool_to_file(&self, mut body: Pieces) -> Result<File, NodeError> {
+    pub async fn spool_to_file(&self, mut body: BodyChunks) -> Result<File, NodeError> {
         let task_name = "keeping the upload";
 
         let dir = self.dir.clone();
         let mut file = worker::block_io(task_name, move || data_dir::anonymous_file(&dir)).await?;
 
-        while let Some(piece) = body.recv().await {
+        while let Some(chunk) = body.recv().await {
             let upload_error = |error| {
-                NodeError::Unsuitable(format!("the upload broke off: {error}; nothing was stored"))
+                NodeError::Unprocessable(format!(
+                    "the upload broke off: {error}; nothing was stored"
+                ))
             };
-            let mut pieces = vec![piece.map_err(upload_error)?];
-            while pieces.len() < PIECES_PER_WRITE
-                && let Ok(piece) = body.try_recv()
+            let mut chunks = vec![chunk.map_err(upload_error)?];
+            while chunks.len() < CHUNKS_PER_WRITE
+                && let Ok(chunk) = body.try_recv()
             {
-                pieces.push(piece.map_err(upload_error)?);
+                chunks.push(chunk.map_err(upload_error)?);
             }
 
             self.check_space()?;
             let write_result = worker::block_io(task_name, move || {
-                pieces.iter().try_for_each(|piece| file.write_all(piece))?;
+                chunks.iter().try_for_each(|chunk| file.write_all(chunk))?;
                 Ok(file)
             });
             file = write_result.await?;

@@ -1,7 +1,8 @@
-//! A drill injects faults into a running node, for tests and for operators. It is active only if an
-//! environment variable names a drill file. Lanes (channels to peers) stay cut and messages are
-//! dropped while the file has the matching keywords. A keyword that names a failure, such as
-//! `abort`, causes that failure once each time it is added to the file.
+//! Fault injection into a running node, for tests and for operators. It is called a *drill*, and is
+//! active only if an environment variable names a *drill file*, whose keywords select the faults.
+//! Lanes (channels to peers) stay cut and messages are dropped while the file has the matching
+//! keywords. A keyword that names a failure, such as `abort`, causes that failure once each time it
+//! is added to the file.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use crate::worker;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::CUT_FILE_EVERY;
+use ringfort_base::limits::FAULT_FILE_POLL_INTERVAL;
 use ringfort_base::time;
 use ringfort_net::peer::Peers;
 use ringfort_net::wire::Lane;
@@ -21,36 +22,37 @@ mod fail;
 pub mod kept;
 pub mod spare;
 
-pub use fail::{maybe_panic_in_body, maybe_panic_in_feed, maybe_panic_in_request};
+pub use fail::{maybe_panic_in_body, maybe_panic_in_body_producer, maybe_panic_in_request};
 
 const DRILL_FILE_BYTES_MAX: u64 = 1024;
 
 /// The environment variable that names the drill file.
-pub const CUT_FILE: &str = "RINGFORT_TEST_CUT_FILE";
+pub const DRILL_FILE_VAR: &str = "RINGFORT_TEST_CUT_FILE";
 
-/// The number of lines that a log storm writes between two readings of the clock. At the highest
-/// rate that tests use, that makes 100 readings a second.
+/// The number of lines that a log storm (the keyword `storm=`) writes between two readings of the
+/// clock. At the highest rate that tests use, that makes 100 readings a second.
 const STORM_BATCH_LINES: u32 = 1000;
 
-/// Starts to poll the drill file, if the environment names one. A missing file injects nothing. Its
-/// words are separated by whitespace:
+/// Starts to poll the drill file, if the environment names one. A missing file injects nothing. The
+/// file's keywords are separated by whitespace:
 ///
 /// - `control`, `gossip`, `requests` and `bulk` cut that lane to all other nodes.
 /// - `loss=50` drops half of the incoming messages.
 /// - `storm=1000` logs that many lines a second.
 /// - `clock=32400` moves the wall clock ahead by that many seconds.
 /// - `age=86400` moves the clock as if that many seconds had passed, without a jump (see `age`).
-/// - `no-box` and `no-seats` turn off the black box and voter changes (see `spare`).
+/// - `no-box` and `no-seats` turn off the copying of logs to peers, and changes to the set of Raft
+///   voters (see `spare`).
 /// - `abort` and similar words make the node fail (see `fail`).
 ///
-/// A suffix such as `@2` limits a word to that node.
-pub fn begin(peers: &Peers, node: NodeId) {
-    let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else {
+/// A suffix such as `@2` limits a keyword to the node with that id.
+pub fn start_fault_injection(peers: &Peers, node: NodeId) {
+    let Some(path) = std::env::var_os(DRILL_FILE_VAR).map(PathBuf::from) else {
         return;
     };
     tracing::error!(
         path = %path.display(),
-        "{CUT_FILE} is set: lanes to other nodes are cut and messages lost as this file says; unset it on a machine that \
+        "{DRILL_FILE_VAR} is set: lanes to other nodes are cut and messages lost as this file says; unset it on a machine that \
          is to serve"
     );
     let peers = peers.clone();
@@ -62,18 +64,18 @@ pub fn begin(peers: &Peers, node: NodeId) {
 async fn poll_file(peers: Peers, node: NodeId, path: PathBuf) {
     let mut cut_lanes = BTreeSet::new();
     let mut applied_loss_percent = 0;
-    let mut failures = fail::Failures::begin(&read(&path), node);
+    let mut failures = fail::FailureTrigger::new(&read_drill_file(&path), node);
 
     loop {
-        let text = read(&path);
+        let text = read_drill_file(&path);
         failures.trigger_new(&text);
         let text = keywords_for(node, &text);
-        spare::apply(&text);
-        age::set(number_of(&text, "age="), number_of(&text, "clock="));
-        let lines_per_s = number_of(&text, "storm=");
+        spare::apply_keywords(&text);
+        age::set_clock_offsets(number_after(&text, "age="), number_after(&text, "clock="));
+        let lines_per_s = number_after(&text, "storm=");
         let storm_task = tokio::task::spawn_blocking(move || log_storm(lines_per_s));
         let requested_lanes = named_lanes(&text);
-        let loss_percent: u8 = number_of(&text, "loss=");
+        let loss_percent: u8 = number_after(&text, "loss=");
 
         if loss_percent != applied_loss_percent {
             tracing::warn!(
@@ -97,12 +99,12 @@ async fn poll_file(peers: Peers, node: NodeId, path: PathBuf) {
         }
         cut_lanes = requested_lanes;
 
-        tokio::time::sleep(CUT_FILE_EVERY).await;
+        tokio::time::sleep(FAULT_FILE_POLL_INTERVAL).await;
         let _ended = storm_task.await;
     }
 }
 
-/// The words that apply to a node: those without a suffix, and those with its id.
+/// The keywords that apply to a node: those without a suffix, and those with its id.
 fn keywords_for(node: NodeId, text: &str) -> String {
     let keywords = text
         .split_whitespace()
@@ -130,8 +132,8 @@ fn log_storm(lines_per_s: u32) {
     for line in 0..lines_per_s / 10 {
         // Spread the lines evenly, like errors that occur on each request.
         if line % STORM_BATCH_LINES == 0 {
-            let due = Duration::from_secs(1) * line / lines_per_s;
-            std::thread::park_timeout(due.saturating_sub(started_at.elapsed()));
+            let scheduled_after = Duration::from_secs(1) * line / lines_per_s;
+            std::thread::park_timeout(scheduled_after.saturating_sub(started_at.elapsed()));
         }
         match line % 4 {
             0 => tracing::info!(line, "a storm of lines"),
@@ -143,7 +145,7 @@ fn log_storm(lines_per_s: u32) {
 }
 
 /// The number after a prefix, or 0 if the prefix is absent or the number does not fit.
-fn number_of<N: FromStr + Default>(text: &str, prefix: &str) -> N {
+fn number_after<N: FromStr + Default>(text: &str, prefix: &str) -> N {
     let value = text
         .split_whitespace()
         .find_map(|word| word.strip_prefix(prefix));
@@ -152,11 +154,11 @@ fn number_of<N: FromStr + Default>(text: &str, prefix: &str) -> N {
         .unwrap_or_default()
 }
 
-fn read(path: &Path) -> String {
+fn read_drill_file(path: &Path) -> String {
     let mut text = Vec::new();
     let file = std::fs::File::open(path);
     // An unreadable file counts as empty.
-    let _read = file.and_then(|file| file.take(DRILL_FILE_BYTES_MAX).read_to_end(&mut text));
+    let _read_result = file.and_then(|file| file.take(DRILL_FILE_BYTES_MAX).read_to_end(&mut text));
     String::from_utf8_lossy(&text).into_owned()
 }
 
@@ -164,7 +166,7 @@ fn read(path: &Path) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{keywords_for, named_lanes, number_of, read};
+    use super::{keywords_for, named_lanes, number_after, read_drill_file};
     use ringfort_base::id::NodeId;
 
     #[test]
@@ -175,22 +177,23 @@ mod tests {
             BTreeSet::from(["bulk", "control"])
         );
         assert_eq!(
-            ["", "loss=x", "bulk loss=50", "loss=300"].map(|text| number_of::<u8>(text, "loss=")),
+            ["", "loss=x", "bulk loss=50", "loss=300"]
+                .map(|text| number_after::<u8>(text, "loss=")),
             [0, 0, 50, 0]
         );
         assert_eq!(
             ["", "clock=x", "clock=32400", "bulk clock=-60"]
-                .map(|text| number_of::<i64>(text, "clock=")),
+                .map(|text| number_after::<i64>(text, "clock=")),
             [0, 0, 32_400, -60]
         );
         assert_eq!(
-            ["", "storm=x", "bulk storm=5 loss=1"].map(|text| number_of::<u32>(text, "storm=")),
+            ["", "storm=x", "bulk storm=5 loss=1"].map(|text| number_after::<u32>(text, "storm=")),
             [0, 0, 5]
         );
         assert_eq!(
             keywords_for(NodeId(2), "bulk loss=5@2 gossip@12 storm=3@1 control@2"),
             "bulk loss=5 control"
         );
-        assert_eq!(read(std::path::Path::new("/nothing/here")), "");
+        assert_eq!(read_drill_file(std::path::Path::new("/nothing/here")), "");
     }
 }

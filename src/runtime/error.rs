@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::share_owner::Owner;
+use crate::share_owner::ShareOwner;
 use ringfort_base::id::NodeId;
 use ringfort_base::message;
 use ringfort_base::units::two_unit_duration;
@@ -30,15 +30,15 @@ pub enum NodeError {
     /// A device or token has reached its share: the part of this node's capacity that one caller
     /// may use. `has` describes what the caller is using, such as "128 requests open".
     #[error("{} has {has} at this machine, which is its share; nothing was changed", owner.label())]
-    ShareUsedUp { owner: Owner, has: String },
-    /// A device or token has used up its volume: its quota of bytes written per hour.
+    ShareUsedUp { owner: ShareOwner, has: String },
+    /// A device or token has used up its `volume`: its quota of bytes written per hour.
     #[error(
         "{} has written the {volume} that it may write in an hour; nothing was changed{}",
         owner.label(),
         owner.volume_advice()
     )]
     VolumeUsedUp {
-        owner: Owner,
+        owner: ShareOwner,
         volume: String,
         wait_s: u64,
     },
@@ -63,13 +63,16 @@ pub enum NodeError {
         "the restore stopped ({}); once that is fixed, run the same command again to finish it",
         message::cause(.0)
     )]
+    /// A restore failed partway, and can be resumed.
     RestoreStopped(Box<NodeError>),
+    /// A restore that was to replace the content of an existing bucket failed.
     #[error("the restore stopped ({}); the bucket keeps its present content", message::cause(.0))]
     ReplaceStopped(Box<NodeError>),
     #[error("the deployment stopped halfway ({}); apply the same package again to finish it", message::cause(.0))]
     DeploymentStopped(Box<NodeError>),
+    /// A call of one of the deployed app's stateful objects failed.
     #[error(transparent)]
-    Object(#[from] ObjectError),
+    AppObject(#[from] ObjectError),
     /// `named` lists the first few keys that were left out, each with its reason.
     #[error(
         "the restore left out {count} of the backup's keys; all else is restored and open. Left out: {}",
@@ -81,18 +84,20 @@ pub enum NodeError {
     Forbidden(String),
     #[error("{0}; nothing was changed")]
     BadKey(#[from] KeyError),
+    /// The client's causal context (its record of the versions that it has seen) is invalid.
     #[error("{0}; nothing was changed")]
     BadContext(#[from] BadContext),
     #[error("{0}; nothing was changed")]
     BadContentType(#[from] BadContentType),
     #[error("{field}: {reason}; nothing was changed")]
     OutOfRange { field: &'static str, reason: String },
+    /// The write does not apply to the stored value, for example because its condition fails.
     #[error("{0}; nothing was changed")]
     Refused(#[from] Refusal),
     /// A patch cannot be read, or does not suit its bucket.
     #[error("{0}; nothing was changed")]
     BadPatch(String),
-    /// One field of a patch cannot be applied to the stored record.
+    /// One field of a patch cannot be applied to the stored record. `named` identifies the field.
     #[error("{named}: {fault}; nothing was changed")]
     Field { named: String, fault: Fault },
     #[error("index `{0}` is still being built; try again when `ringfort index ls` shows it ready")]
@@ -121,18 +126,20 @@ pub enum NodeError {
     /// confirmed.
     #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
     Unknown,
+    /// A command was refused by the control state, the cluster's Raft-replicated metadata.
     #[error("{}", describe_refusal(.0))]
     Control(Refused),
     #[error(
         "{answered} of the {need} owners that are needed answered; nothing was changed; try again, or another node"
     )]
+    /// Too few of the key's owners (the nodes that store it) responded for a quorum.
     TooFewOwners { answered: usize, need: usize },
     /// A read could not write its result back to enough owners (the nodes that store the key) in
     /// time.
     #[error(
         "the value is on too few machines to be safe, and could not be copied to more in time; try again"
     )]
-    NotSettled,
+    ReadRepairFailed,
     #[error(
         "too few owners (machines that store this key) confirmed the write in time ({}); it may or may not be \
          stored; repeat it with the same Idempotency-Key",
@@ -143,9 +150,10 @@ pub enum NodeError {
         "the control group, which keeps the settings, cannot change them now: {reason}; nothing was changed, and \
          values are read and written as before; try again when more machines are up (`ringfort members` shows them)"
     )]
+    /// The control group (the Raft group that replicates the cluster's metadata) is unavailable.
     NoControl { reason: String },
-    /// This node is cut off from the control group, so it cannot know whether the caller's rights
-    /// have been revoked.
+    /// This node is cut off from the Raft group, so it cannot know whether the caller's rights have
+    /// been revoked.
     #[error(
         "this machine has had no contact with the machines that decide on settings for {}, so it cannot check \
          whether you may still do this; nothing was changed, and values are read and written as before; use another \
@@ -156,25 +164,26 @@ pub enum NodeError {
         /// The time since the last contact. `None` if there was none since the start.
         age: Option<Duration>,
     },
-    /// The change could cost the control group its majority.
+    /// The change could cost the Raft group its majority.
     #[error("{0}")]
-    FewVoters(String),
-    /// A node that is up must leave instead of being removed.
+    TooFewVoters(String),
+    /// The node to remove is up. It must leave instead, which first copies its data to other nodes.
     #[error(
         "machine `{0}` is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
     )]
     StillUp(String),
-    /// A node that should be removed or replaced may return soon. A removed node can never rejoin,
-    /// and a replaced node would lose its data on its return.
+    /// The node to remove or replace may return soon. That matters because a removed node can never
+    /// rejoin, and a replaced node would lose its data on its return.
     #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why, *attempt))]
     MayReturn {
         name: String,
         why: MayReturn,
-        attempt: Retirement,
+        attempt: RetirementKind,
     },
     #[error(
         "{wanted} copies were requested, but only {owners} machine(s) store this key; nothing was changed"
     )]
+    /// The request asks for a quorum that is larger than the number of the key's replicas.
     NoQuorum { wanted: u8, owners: u8 },
     #[error(
         "less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on"
@@ -184,10 +193,11 @@ pub enum NodeError {
         "the change log of this bucket is full; nothing was changed; writes go on when its sinks have caught up \
          (`ringfort sink ls`)"
     )]
-    LogFull,
+    ChangeLogFull,
     #[error(
         "this key has too many changes that are not in its sinks' log yet; nothing was changed; try again"
     )]
+    /// A strongly consistent key has too many changes that still wait to enter the change log.
     OutboxFull,
     #[error(
         "the clocks of the machines disagree, and this needs the time; nothing was changed; correct the wrong clock"
@@ -196,11 +206,12 @@ pub enum NodeError {
     #[error(
         "this group has 256 jobs or 256 KiB of them; nothing was changed; wait until some are done"
     )]
-    GroupFull,
+    JobGroupFull,
     #[error(
         "this receipt is no longer valid: the job has failed, has ended, or has gone to another worker; nothing \
          was changed"
     )]
+    /// The receipt with which a worker reports on a queue's job is no longer valid.
     StaleReceipt,
     #[error(
         "there is no room for more files (inodes) on this node's disk, {left} are left; nothing was stored; reads \
@@ -243,9 +254,9 @@ pub enum NodeError {
     /// The chunks of a file's version were deleted during its download.
     #[error("the file was replaced or deleted during its download; try again")]
     FileChanged,
-    /// An import or export cannot be done as requested.
+    /// The operation cannot be done as requested (HTTP 422). The text says why.
     #[error("{0}")]
-    Unsuitable(String),
+    Unprocessable(String),
     #[error("line {line}: {source}; the rows before it are stored; repeat the import to continue")]
     Interrupted { line: u64, source: Box<NodeError> },
     #[error("the new configuration is not used: {0}; the old one stays in use")]
@@ -291,7 +302,7 @@ impl NodeError {
         clippy::wildcard_enum_match_arm,
         reason = "a new error must not reach bundles unnoticed"
     )]
-    pub fn reason_for_support(&self) -> Option<String> {
+    pub fn text_for_support_bundle(&self) -> Option<String> {
         Some(match self {
             Self::ShareUsedUp { .. }
             | Self::VolumeUsedUp { .. }
@@ -301,7 +312,7 @@ impl NodeError {
             | Self::TooFewOwners { .. }
             | Self::NoQuorum { .. }
             | Self::Refused(_)
-            | Self::GroupFull
+            | Self::JobGroupFull
             | Self::StaleReceipt
             | Self::FileTooLarge
             | Self::Control(Refused::Rejected {
@@ -357,10 +368,10 @@ fn describe_may_return(name: &str, reason: MayReturn) -> String {
                 two_unit_duration(ago_ms)
             )
         }
-        MayReturn::ObservedTooBriefly { watched_ms } => {
+        MayReturn::ObservedTooBriefly { observed_ms } => {
             format!(
                 "machine `{name}` may still come back: this machine has waited for it for only {}",
-                two_unit_duration(watched_ms)
+                two_unit_duration(observed_ms)
             )
         }
     }
@@ -368,33 +379,33 @@ fn describe_may_return(name: &str, reason: MayReturn) -> String {
 
 /// How a node that is down leaves the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Retirement {
+pub enum RetirementKind {
     Removal,
     Replacement,
 }
 
 /// The advice for a node that should not be removed or replaced yet.
-fn removal_advice(name: &str, reason: MayReturn, attempt: Retirement) -> String {
-    const IF_GONE: &str =
+fn removal_advice(name: &str, reason: MayReturn, attempt: RetirementKind) -> String {
+    const GONE_FOR_GOOD_ADVICE: &str =
         "it never comes back, add `--gone-for-good` (in the API, `\"gone_for_good\": true`)";
 
     match (reason, attempt) {
         (MayReturn::IsUp | MayReturn::IsLeaving, _) => {
             format!(
-                "wait until it is back; then `ringfort leave {name}` lets it go with nothing lost; if {IF_GONE}"
+                "wait until it is back; then `ringfort leave {name}` lets it go with nothing lost; if {GONE_FOR_GOOD_ADVICE}"
             )
         }
         (
             MayReturn::WasUpRecently { .. } | MayReturn::ObservedTooBriefly { .. },
-            Retirement::Removal,
+            RetirementKind::Removal,
         ) => format!(
-            "start it again, or let a new machine take its place (`ringfort replace {name}`); if you know that {IF_GONE}"
+            "start it again, or let a new machine take its place (`ringfort replace {name}`); if you know that {GONE_FOR_GOOD_ADVICE}"
         ),
         (
             MayReturn::WasUpRecently { .. } | MayReturn::ObservedTooBriefly { .. },
-            Retirement::Replacement,
+            RetirementKind::Replacement,
         ) => {
-            format!("start it again; if you know that {IF_GONE}")
+            format!("start it again; if you know that {GONE_FOR_GOOD_ADVICE}")
         }
     }
 }
@@ -472,7 +483,7 @@ impl From<ForwardFailure> for NodeError {
         match failure {
             ForwardFailure::Refused(refusal) => Self::Refused(refusal),
             ForwardFailure::Busy => Self::Busy,
-            ForwardFailure::LogFull => Self::LogFull,
+            ForwardFailure::LogFull => Self::ChangeLogFull,
             ForwardFailure::DiskFull { reserve_mib: 0 } => Self::NoSpace,
             ForwardFailure::DiskFull { reserve_mib } => Self::DiskFull { reserve_mib },
             ForwardFailure::TooLarge { len } => Self::TooLarge {

@@ -1,9 +1,10 @@
-//! The client of the vendor's hub: the server that receives this site's status summaries, and
-//! offers releases and apps. The client validates and bounds each response, reaches only paths
-//! below `hub_url`, and follows no redirect. All its requests block.
+//! The client of the *hub*: the software vendor's server, to which this site (a customer's cluster)
+//! sends periodic status summaries, called *check-ins*. The hub responds with offers of releases
+//! and apps. The client validates and bounds each response, reaches only paths below `hub_url`, and
+//! follows no redirect. All its requests block.
 //!
-//! No error quotes a response, because that would let an admin read from any server on the site's
-//! network.
+//! No error quotes a response. Otherwise an admin could point `hub_url` at any server on the site's
+//! network, and read that server's response in the error.
 
 use std::fs::File;
 use std::io;
@@ -16,8 +17,8 @@ use http::{Method, StatusCode, header};
 use serde::Deserialize;
 
 use crate::vendor::download::{Download, DownloadError, PartialDownload, SILENCE_MAX};
-use crate::vendor::error::{PartialError, TransferError, explain};
-use crate::vendor::{Redirects, Vendor};
+use crate::vendor::error::{PartialFileError, TransferError, describe_failure};
+use crate::vendor::{Redirects, VendorServer};
 use ringfort_base::codec;
 use ringfort_base::redact::{self, Redacted};
 use ringfort_observe::crash::printable_line;
@@ -26,10 +27,11 @@ use ringfort_proto::hub::{BundleRequest, HubResponse, Offer, OfferFile, OfferKin
 
 const CHECK_IN_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
-/// The size limit of a bundle request's reason, and of an offer's notes. Longer text is truncated.
+/// The size limit of the reason in a request for a support bundle, and of an offer's notes. Longer
+/// text is truncated.
 const TEXT_BYTES_MAX: usize = 1000;
 const ID_BYTES_MAX: usize = 64;
-const KEY_BYTES_MAX: usize = 200;
+const FILE_KEY_BYTES_MAX: usize = 200;
 const WRONG_PORT_ADVICE: &str =
     "check that `hub_url` has the port of the hub's API, not that of its pages";
 const BLOCKED_ADVICE: &str =
@@ -37,22 +39,23 @@ const BLOCKED_ADVICE: &str =
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubClient {
-    server: Vendor,
+    server: VendorServer,
     /// This site's name at the hub.
     pub site: String,
     pub token: Redacted<String>,
 }
 
-/// Why a request to the hub has failed. For `ignored`, see [`Vendor::ignored`].
+/// Why a request to the hub has failed. `ignored` names a cluster-wide proxy or CA setting that the
+/// request did not use.
 #[derive(Debug, thiserror::Error)]
 pub enum HubError {
-    #[error("{}", explain(&format!("{address}: {cause}"), *ignored))]
+    #[error("{}", describe_failure(&format!("{address}: {cause}"), *ignored))]
     Request {
         address: String,
         cause: Box<TransferError>,
         ignored: Option<&'static str>,
     },
-    #[error("{}", explain(&format!("{address}: {cause}"), *ignored))]
+    #[error("{}", describe_failure(&format!("{address}: {cause}"), *ignored))]
     Response {
         address: String,
         cause: InvalidResponse,
@@ -77,14 +80,14 @@ pub enum HubError {
         status: StatusCode,
         is_blocked: bool,
     },
-    #[error("{}", explain(&format!("{address}: the download failed: {cause}"), *ignored))]
+    #[error("{}", describe_failure(&format!("{address}: the download failed: {cause}"), *ignored))]
     Download {
         address: String,
         cause: Box<TransferError>,
         ignored: Option<&'static str>,
     },
     #[error(transparent)]
-    Partial(#[from] PartialError),
+    Partial(#[from] PartialFileError),
 }
 
 /// What is wrong with the response to a check-in.
@@ -101,7 +104,8 @@ pub enum InvalidResponse {
 /// Unknown fields are ignored, because a hub may be years newer than a site.
 #[derive(Deserialize)]
 struct WireResponse {
-    /// The field distinguishes a hub's response from that of any other server that sends JSON.
+    /// The version of the hub's protocol. Its presence distinguishes a hub's response from that of
+    /// any other server that sends JSON.
     hub: u32,
     request: Option<BundleRequest>,
     release: Option<WireOffer>,
@@ -117,7 +121,7 @@ struct WireOffer {
 }
 
 impl HubClient {
-    pub(crate) fn new(server: Vendor, site: &str, token: &str) -> Self {
+    pub(crate) fn new(server: VendorServer, site: &str, token: &str) -> Self {
         Self {
             server,
             site: site.to_owned(),
@@ -125,18 +129,18 @@ impl HubClient {
         }
     }
 
-    /// The hub's address without the login.
+    /// The hub's URL without its user name and token.
     pub fn address(&self) -> String {
-        redact::addresses(self.server.url.trim_end_matches('/')).replacen("…@", "", 1)
+        redact::without_credentials(self.server.url.trim_end_matches('/')).replacen("…@", "", 1)
     }
 
-    /// See [`HubResponse::origin`].
+    /// Identifies this site and its hub, as `SITE at ADDRESS`. See [`HubResponse::origin`].
     pub fn origin(&self) -> String {
         format!("{} at {}", self.site, self.address())
     }
 
     /// The hub's directory to which this site uploads support bundles.
-    pub fn inbox(&self) -> Vendor {
+    pub fn bundle_inbox(&self) -> VendorServer {
         self.server_at(&format!("v1/files/inbox/{}/", self.site))
     }
 
@@ -151,7 +155,7 @@ impl HubClient {
         // On a hub of release 0.5.0, the port for web pages accepts check-ins too, but serves no
         // files.
         let offers_endpoint = self.server_at("v1/files/offers?limit=1");
-        let head = offers_endpoint.exchange(
+        let head = offers_endpoint.request_once(
             Method::GET,
             Bytes::new(),
             CHECK_IN_TIMEOUT,
@@ -214,11 +218,11 @@ impl HubClient {
                 status: head.status,
                 is_blocked: is_block_page(&head),
             }),
-            Err(DownloadError::Broken(cause) | DownloadError::Failed(cause)) => {
+            Err(DownloadError::Retryable(cause) | DownloadError::Permanent(cause)) => {
                 Err(HubError::Download {
                     address: self.address(),
                     cause: Box::new(cause),
-                    ignored: self.server.ignored,
+                    ignored: self.server.ignored_setting,
                 })
             }
         }
@@ -227,7 +231,7 @@ impl HubClient {
     fn request_check_in(&self, method: Method, body: Bytes) -> Result<HubResponse, HubError> {
         let server = self.server_at(&format!("app/check-in?site={}", self.site));
         let mut response = Vec::new();
-        let head = server.exchange(
+        let head = server.request_once(
             method,
             body,
             CHECK_IN_TIMEOUT,
@@ -241,15 +245,15 @@ impl HubClient {
             StatusCode::OK => parse(&response, self.origin()).map_err(|cause| HubError::Response {
                 address,
                 cause,
-                ignored: self.server.ignored,
+                ignored: self.server.ignored_setting,
             }),
             status if is_block_page(&head) => Err(HubError::Blocked { address, status }),
             status => Err(HubError::Refused { address, status }),
         }
     }
 
-    fn server_at(&self, path: &str) -> Vendor {
-        Vendor {
+    fn server_at(&self, path: &str) -> VendorServer {
+        VendorServer {
             url: format!("{}/{path}", self.server.url.trim_end_matches('/')),
             ..self.server.clone()
         }
@@ -259,7 +263,7 @@ impl HubClient {
         HubError::Request {
             address: self.address(),
             cause: Box::new(cause),
-            ignored: self.server.ignored,
+            ignored: self.server.ignored_setting,
         }
     }
 }
@@ -309,7 +313,7 @@ fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, InvalidResponse> {
         _ => return Err(InvalidResponse::NotHub { bytes: bytes.len() }),
     };
 
-    let request = response.request.map(parse_request).transpose()?;
+    let request = response.request.map(parse_bundle_request).transpose()?;
     let offers = [
         (OfferKind::Release, response.release),
         (OfferKind::App, response.app),
@@ -325,7 +329,7 @@ fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, InvalidResponse> {
     })
 }
 
-fn parse_request(
+fn parse_bundle_request(
     BundleRequest { id, reason }: BundleRequest,
 ) -> Result<BundleRequest, InvalidResponse> {
     if id.len() > ID_BYTES_MAX || !is_plain_name(&id) {
@@ -351,7 +355,7 @@ fn parse_offer(
         |name: &str, bytes_max| name.len() <= bytes_max && is_plain_name(&name.replace('+', "-"));
     let sha256 = match codec::from_hex(&sha256) {
         Some(sha256)
-            if is_valid_name(&version, ID_BYTES_MAX) && is_valid_name(&key, KEY_BYTES_MAX) =>
+            if is_valid_name(&version, ID_BYTES_MAX) && is_valid_name(&key, FILE_KEY_BYTES_MAX) =>
         {
             sha256
         }

@@ -7,8 +7,8 @@ use futures_util::future::{self, BoxFuture};
 /// Polls all futures concurrently, and returns their outputs in the order of the input.
 ///
 /// `futures_util::future::join_all` instantiates a task set and a heap for each type of future.
-/// This function shares one instance among all callers, and pays one allocation for each future
-/// instead.
+/// This function erases the type, so that all callers share one instantiation. The cost is one
+/// allocation for each future.
 pub fn join_all<F>(futures: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>>
 where
     F: Future<Output: Send> + Send,

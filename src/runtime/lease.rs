@@ -1,5 +1,6 @@
-//! The lease that lets this node run one attempt of a task, as seen by a thread that writes data.
-//! The store checks no fencing tokens, so the thread checks the lease before each write.
+//! A scheduled task runs on one node at a time, under a lease. This module shows that lease to the
+//! thread that writes the task's data. The store checks no fencing tokens, so the thread checks the
+//! lease before each write.
 
 use std::time::Duration;
 
@@ -36,9 +37,9 @@ impl LeaseRenewer {
 }
 
 impl LeaseWatch {
-    /// Returns once the lease is valid. If the lease has expired, waits for a renewal, which a new
-    /// leader may still grant. Fails once the attempt has ended, that is, when the [`LeaseRenewer`]
-    /// is dropped.
+    /// Returns once the lease is valid. If the lease has expired, waits for a renewal, which a
+    /// newly elected Raft leader may still grant. Fails once the attempt has ended, that is, when
+    /// the [`LeaseRenewer`] is dropped.
     pub async fn wait_until_valid(&mut self) -> Result<(), NodeError> {
         while self.0.has_changed().is_ok() {
             if BootTime::now() < *self.0.borrow_and_update() {

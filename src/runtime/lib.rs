@@ -1,5 +1,6 @@
-//! What every subsystem of a node builds on: errors, background tasks, the control state, requests
-//! to other nodes, the data disk, admission and settings. [`Runtime`] holds one of each.
+//! What every subsystem of a node builds on: errors, background tasks, the control state (the
+//! Raft-replicated metadata), requests to other nodes, the data disk, admission of client requests,
+//! and settings. [`Runtime`] holds these services.
 
 use std::sync::Arc;
 
@@ -51,6 +52,7 @@ pub mod worker;
 /// The shared services of a node. The constructor of each subsystem takes those that it needs.
 pub struct Runtime {
     pub addresses: Arc<Addresses>,
+    /// The cluster's certificate authority.
     pub authority: Arc<CurrentAuthority>,
     pub budget: Arc<budget::Budget>,
     pub clock: Arc<WallClock>,

@@ -1,6 +1,6 @@
-//! Counts the outcomes of client requests. The diagnostics collect and reset the counts every ten
-//! seconds. Counting takes one lock, and allocates only for the first outcome of a series (a
-//! combination of labels) in each interval.
+//! Counts the outcomes of client requests. The diagnostics subsystem collects and resets the counts
+//! every ten seconds. Counting takes one lock, and allocates only for the first outcome of a series
+//! (a combination of labels) in each interval.
 
 pub mod extremes;
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use extremes::Extremes;
+use extremes::RequestExtremes;
 use ringfort_base::rng;
 use ringfort_observe::outcomes::history::SERIES_MAX;
 use ringfort_observe::outcomes::{Measure, Series};
@@ -18,35 +18,39 @@ use ringfort_observe::outcomes::{Measure, Series};
 /// One event to count: the labels of its [`Series`] in borrowed form, and its duration.
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome<'t> {
+    /// What is counted, such as `reads`.
     pub activity: &'static str,
+    /// The kind of `object`, such as `bucket`.
     pub kind: &'static str,
+    /// The name of the bucket or other resource.
     pub object: &'t str,
+    /// The name of the caller's token.
     pub token: &'t str,
     pub result: &'static str,
     pub detail: &'t str,
     /// Zero if the outcome has no duration.
-    pub took: Duration,
+    pub duration: Duration,
 }
 
 /// The outcomes of one series since the last collection.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Sum {
+pub struct OutcomeTotals {
     pub count: u64,
-    pub took: Duration,
+    pub total_duration: Duration,
 }
 
-impl Sum {
+impl OutcomeTotals {
     fn add(&mut self, count: u64, took: Duration) {
         self.count += count;
-        self.took = self.took.saturating_add(took);
+        self.total_duration = self.total_duration.saturating_add(took);
     }
 }
 
 pub struct Outcomes {
     /// The seed is random, so that a client cannot choose a name that collides with another series.
     seed: u64,
-    counts: Mutex<BTreeMap<u64, (Series, Sum)>>,
-    pub extremes: Extremes,
+    counts: Mutex<BTreeMap<u64, (Series, OutcomeTotals)>>,
+    pub extremes: RequestExtremes,
 }
 
 impl<'t> Outcome<'t> {
@@ -62,7 +66,7 @@ impl<'t> Outcome<'t> {
             token: "",
             result,
             detail: "",
-            took: Duration::ZERO,
+            duration: Duration::ZERO,
         }
     }
 
@@ -81,7 +85,7 @@ impl<'t> Outcome<'t> {
     }
 
     /// Hashes the static labels by address, for speed. If equal strings have different addresses,
-    /// their series gets two rows, which are added up when they enter the history.
+    /// their series gets two rows, which the diagnostics subsystem adds up when it collects them.
     fn hash(&self, seed: u64) -> u64 {
         let seed = seed
             ^ self.activity.as_ptr().addr() as u64
@@ -103,7 +107,7 @@ impl Default for Outcomes {
         Self {
             seed: rng::nonzero_u64().unwrap_or(1),
             counts: Mutex::default(),
-            extremes: Extremes::default(),
+            extremes: RequestExtremes::default(),
         }
     }
 }
@@ -124,13 +128,13 @@ impl Outcomes {
         let (_, sum) = if has_room {
             counts
                 .entry(hash)
-                .or_insert_with(|| (outcome.series(), Sum::default()))
+                .or_insert_with(|| (outcome.series(), OutcomeTotals::default()))
         } else {
             counts
                 .entry(0)
-                .or_insert_with(|| (Series::overflow(), Sum::default()))
+                .or_insert_with(|| (Series::overflow(), OutcomeTotals::default()))
         };
-        sum.add(count, outcome.took);
+        sum.add(count, outcome.duration);
     }
 
     /// Counts an outcome only if its series already exists, and returns whether it was counted. So
@@ -142,12 +146,12 @@ impl Outcomes {
             return false;
         };
 
-        sum.add(1, outcome.took);
+        sum.add(1, outcome.duration);
         true
     }
 
     /// Returns the counts since the last call, and resets them.
-    pub fn take(&self) -> impl Iterator<Item = (Series, Sum)> + use<> {
+    pub fn take(&self) -> impl Iterator<Item = (Series, OutcomeTotals)> + use<> {
         std::mem::take(&mut *self.counts.lock()).into_values()
     }
 }

@@ -30,10 +30,10 @@ impl PeerError {
             Self::NotReady
             | Self::Failed(NodeError::Busy | NodeError::Stopping | NodeError::TooSlow { .. }) => {
                 tracing::debug!(error = %self, "a peer's request is refused for now");
-                return RefusalReason::NotYet;
+                return RefusalReason::Unavailable;
             }
             Self::MalformedKey | Self::TooLarge => RefusalReason::Invalid,
-            Self::Failed(_) => RefusalReason::Failed,
+            Self::Failed(_) => RefusalReason::ReadFailed,
         };
 
         tracing::warn!(error = %self, "a peer's request failed");
@@ -51,7 +51,7 @@ mod tests {
     use super::{NodeError, PeerError, RefusalReason, StoreError};
 
     #[test]
-    fn a_failed_read_differs_from_a_busy_node() {
+    fn busy_invalid_and_failed_requests_get_different_refusals() {
         let errors = [
             NodeError::Busy.into(),
             PeerError::MalformedKey,
@@ -63,9 +63,9 @@ mod tests {
         assert_eq!(
             errors.map(PeerError::into_refusal),
             [
-                RefusalReason::NotYet,
+                RefusalReason::Unavailable,
                 RefusalReason::Invalid,
-                RefusalReason::Failed
+                RefusalReason::ReadFailed
             ]
         );
     }

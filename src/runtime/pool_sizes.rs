@@ -1,13 +1,14 @@
-//! The sizes of the pools that devices and other clients can fill. `admission` enforces them for
-//! the node, and `share` gives each caller a part of them.
+//! Limits on the resources that clients can occupy, such as request slots and body memory. The
+//! module `admission` enforces them for the whole node, and the module `share` gives each caller a
+//! part of them.
 
 /// The maximum number of requests that run at once. Further requests are queued.
 pub const REQUESTS_MAX: usize = 1024;
 /// The size of the request queue. Further requests get 503 at once, because they would time out.
 pub(crate) const REQUESTS_WAITING_MAX: usize = 10_000;
-/// Bytes of all small request bodies held in memory at once.
+/// The most bytes that all small request bodies together may hold in memory.
 pub(crate) const SMALL_BODY_BYTES_IN_FLIGHT_MAX: usize = 32 * 1024 * 1024;
-/// Bytes of all other request bodies held in memory at once.
+/// The most bytes that all larger request bodies together may hold in memory.
 pub(crate) const BODY_BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 
 /// The maximum number of concurrent file uploads. Each holds about 256 KiB.

@@ -9,7 +9,7 @@ use procfs::process::{LimitValue, Process, Status, Task};
 use procfs::{Current, Meminfo};
 use rustix::fs::OFlags;
 
-use ringfort_base::cgroup::{Group, read};
+use ringfort_base::cgroup::{MemoryCgroup, read_kernel_file};
 use ringfort_base::limits::CRASH_LIST_ENTRIES_MAX;
 use ringfort_observe::crash::Memory;
 
@@ -26,17 +26,17 @@ pub fn oom_kills() -> Option<u64> {
     procfs::vmstat().ok()?.remove("oom_kill")?.try_into().ok()
 }
 
-/// Whether [`oom_kills`] is available and still equals the earlier reading `before`.
-pub fn no_oom_kill_since(before: Option<u64>) -> bool {
-    before.is_some() && before == oom_kills()
+/// Whether [`oom_kills`] is available and still equals the earlier reading `earlier_count`.
+pub fn no_oom_kill_since(earlier_count: Option<u64>) -> bool {
+    earlier_count.is_some() && earlier_count == oom_kills()
 }
 
-pub fn memory(pid: u32, cgroup: Option<&Group>) -> Memory {
+pub fn memory_usage(pid: u32, cgroup: Option<&MemoryCgroup>) -> Memory {
     let status = process(pid).and_then(|process| process.status().ok());
     Memory {
         resident: status_bytes(status.as_ref(), |status| status.vmrss),
         peak: status_bytes(status.as_ref(), |status| status.vmhwm),
-        limit: cgroup.and_then(Group::limit),
+        limit: cgroup.and_then(MemoryCgroup::limit_bytes),
         machine_free: Meminfo::current().ok().and_then(|info| info.mem_available),
     }
 }
@@ -76,10 +76,10 @@ pub fn open_file_count(pid: u32) -> Option<u64> {
 }
 
 /// The standard `process_` metrics of Prometheus, without those that the kernel does not report.
-pub fn prometheus_metrics(started_s: u64) -> String {
+pub fn prometheus_metrics(start_time_s: u64) -> String {
     let status = Process::myself().and_then(|process| process.status()).ok();
-    // Since Linux 6.2 this directory's size is the number of open descriptors, which saves listing
-    // a million sockets.
+    // Since Linux 6.2 the size of `/proc/self/fd` is the number of open descriptors, which avoids
+    // listing a directory that may have a million entries.
     let fd_count = fs::metadata("/proc/self/fd")
         .ok()
         .map(|metadata| metadata.len())
@@ -113,7 +113,7 @@ pub fn prometheus_metrics(started_s: u64) -> String {
         (
             "start_time_seconds",
             "The start, in seconds since 1970.",
-            Some(started_s),
+            Some(start_time_s),
         ),
     ];
 
@@ -153,7 +153,7 @@ pub fn describe_threads(pid: u32) -> Vec<String> {
     let describe = |task: Task| {
         let Status { name, state, .. } = task.status().ok()?;
         Some(
-            match read(format!("/proc/{pid}/task/{}/wchan", task.tid)).trim() {
+            match read_kernel_file(format!("/proc/{pid}/task/{}/wchan", task.tid)).trim() {
                 "" | "0" => format!("{} {name}: {state}", task.tid),
                 function => format!("{} {name}: {state}, in {function}", task.tid),
             },
@@ -205,7 +205,7 @@ pub fn oom_kill_log_lines(pid: u32) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{describe_threads, is_stopped, memory, open_file_count};
+    use super::{describe_threads, is_stopped, memory_usage, open_file_count};
 
     #[test]
     fn the_address_limit_is_the_soft_limit_of_the_process() {
@@ -220,7 +220,7 @@ mod tests {
     fn the_kernel_reports_this_process() {
         let own_pid = std::process::id();
         assert!(
-            memory(own_pid, None)
+            memory_usage(own_pid, None)
                 .resident
                 .is_some_and(|bytes| bytes > 1024 * 1024)
         );

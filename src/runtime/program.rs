@@ -8,5 +8,6 @@ pub const TARGET: &str = env!("RINGFORT_TARGET");
 /// `static`, or `dynamic` for a build that needs the C library of its system.
 pub const LINKAGE: &str = env!("RINGFORT_LINKED");
 
-/// The environment variable that marks a process as the worker, and names its supervisor.
+/// The environment variable that marks a process as the worker (the process that serves requests),
+/// and names the supervisor process that started it.
 pub const WORKER_OF_VAR: &str = "RINGFORT_WORKER_OF";

@@ -1,6 +1,6 @@
-//! The configuration in force. The daemon reads this machine's own configuration from a file, and
-//! its values override the cluster's settings. Subsystems watch [`Settings`], so a change applies
-//! without a restart.
+//! The configuration in force. It combines the cluster-wide settings with this machine's own
+//! configuration file, whose values take precedence. Subsystems watch [`Settings`], so a change
+//! applies without a restart.
 
 pub mod calls;
 pub mod hub;
@@ -29,8 +29,8 @@ use crate::cluster::Cluster;
 use crate::control::Control;
 use crate::error::NodeError;
 use crate::settings::mail::MailOptions;
-use crate::settings::support::Support;
-use crate::vendor::Vendor;
+use crate::settings::support::SupportSettings;
+use crate::vendor::VendorServer;
 use crate::worker;
 use crate::worker::{Stop, Wake, Worker};
 use ringfort_base::listen;
@@ -38,7 +38,7 @@ use ringfort_base::shared::Shared;
 use ringfort_config::Config;
 use ringfort_config::age_key::AgeKey;
 use ringfort_config::disk_share::DiskShare;
-use ringfort_config::shared::{DEFAULT_BACKUPS, short};
+use ringfort_config::shared::{DEFAULT_BACKUP_DIR, short};
 use ringfort_proto::control::settings::{self, MAIL_PASSWORD};
 use ringfort_proto::kv::backup::Schedule;
 
@@ -63,20 +63,20 @@ pub struct ConfigEntry {
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
     /// Additional host names and addresses of this node.
-    pub names: Vec<String>,
+    pub host_names: Vec<String>,
     /// Names and addresses that all nodes share.
     pub cluster_names: Vec<String>,
     /// The first host in the `advertise` setting that is neither shared with other nodes nor a
     /// loopback address.
     pub advertised_host: Option<String>,
-    /// The `HOST:PORT` addresses that tasks may call besides this machine.
-    pub may_call: Vec<String>,
+    /// The `HOST:PORT` addresses, besides this machine, to which tasks may connect.
+    pub outbound_allowlist: Vec<String>,
     /// The proxy and the certificate authorities for outgoing connections.
-    pub calls: Arc<calls::Calls>,
-    /// The directory whose files sources may import.
+    pub outbound: Arc<calls::OutboundConnector>,
+    /// The directory from which sources (scheduled imports) may read files.
     pub import_dir: Option<PathBuf>,
     /// The size limit of change logs. `None` means a share of the disk.
-    pub log_bytes_max: Option<u64>,
+    pub change_log_bytes_max: Option<u64>,
     /// Origins of web pages that may use the data routes.
     pub cors_origins: Vec<String>,
     pub web: web::WebSettings,
@@ -85,7 +85,7 @@ pub struct Settings {
     /// The schedule of backups to a directory of this machine, which may be the default directory.
     pub backups: Option<Schedule>,
     /// The interval of automatic backups, even if this machine makes none.
-    pub backup_every: Duration,
+    pub backup_interval: Duration,
     /// The size limit of the default backup directory.
     pub backup_space: DiskShare,
     pub s3_backups: Option<Schedule<s3::S3Folder>>,
@@ -94,14 +94,16 @@ pub struct Settings {
     /// Buckets whose values automatic backups leave out.
     pub backup_excluded_buckets: BTreeSet<String>,
     pub mail: Option<MailOptions>,
-    pub support: Support,
-    pub vendor: Option<Vendor>,
+    pub support: SupportSettings,
+    /// The server from which releases are downloaded.
+    pub update_server: Option<VendorServer>,
+    /// The settings for status reports to the vendor's server, the hub.
     pub hub: hub::HubSettings,
-    /// Vendors' public keys, or files that contain one.
+    /// The public keys that verify releases. Each entry is a key, or the name of a file with a key.
     pub update_keys: Vec<String>,
     pub allows_unsigned_apps: bool,
     /// The socket of this machine's `snmpd`.
-    pub snmp: Option<PathBuf>,
+    pub snmp_socket: Option<PathBuf>,
     pub syslog: Option<SyslogServer>,
     pub sign_on: Option<sign_on::SignOnOptions>,
     /// All configuration entries, for display. Secrets are left out.
@@ -110,7 +112,9 @@ pub struct Settings {
     pub certificate: Option<CertificateView>,
     /// Why the last configuration was rejected.
     pub last_rejection: Option<String>,
-    /// On a restored copy of a cluster, the settings that apply once the copy is promoted.
+    /// Set on a *restored copy*: a cluster that was restored from another cluster's backup, and
+    /// must not contact that cluster's servers. Holds the settings that apply once an admin
+    /// promotes the copy to normal operation.
     pub after_promotion: Option<Arc<Settings>>,
 }
 
@@ -132,20 +136,20 @@ impl Settings {
                 .clone()
                 .filter(|schedule| schedule.dir.starts_with(data_dir)),
             s3_backups: None,
-            calls: Arc::new(calls::Calls::refusing()),
+            outbound: Arc::new(calls::OutboundConnector::refusing_all()),
             mail: None,
-            support: Support {
+            support: SupportSettings {
                 key: self.support.key.clone(),
-                ..Support::default()
+                ..SupportSettings::default()
             },
-            vendor: None,
+            update_server: None,
             hub: hub::HubSettings {
                 client: None,
                 mail_to: None,
-                window: None,
+                update_window: None,
                 ..self.hub.clone()
             },
-            snmp: None,
+            snmp_socket: None,
             syslog: None,
             after_promotion: Some(Arc::new(self.clone())),
             ..self
@@ -156,11 +160,11 @@ impl Settings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyslogServer {
     pub url: String,
-    /// The authorities that verify the server. `None` uses the system's trust store.
+    /// The certificate authorities that verify the server. `None` uses the system's trust store.
     pub authorities: Option<String>,
     /// Whether each message ends with a line feed, instead of beginning with its length.
     pub has_line_ends: bool,
-    /// The number of the audit entry from which to send again.
+    /// The sequence number of the audit entry from which the audit log is sent again.
     pub resend_from: Option<u64>,
 }
 
@@ -175,6 +179,7 @@ pub struct MachineConfig {
     pub last_rejection: Option<String>,
 }
 
+/// The result of reloading the configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reloaded {
     /// Keys with a new value in force.
@@ -191,7 +196,7 @@ pub struct Reloaded {
 
 /// The part of the configuration that the daemon should read again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reload {
+pub enum ReloadScope {
     All,
     Certificate,
     /// Reads everything and changes nothing, to check whether a start would succeed.
@@ -200,7 +205,7 @@ pub enum Reload {
 
 /// A request to the daemon, with the channel for its reply. The reply lists what changed, or
 /// explains why nothing did.
-pub type ReloadRequest = (Reload, oneshot::Sender<Result<Reloaded, String>>);
+pub type ReloadRequest = (ReloadScope, oneshot::Sender<Result<Reloaded, String>>);
 
 /// Combines this machine's configuration with the cluster's settings, and lets callers change the
 /// cluster's settings.
@@ -234,7 +239,7 @@ impl Configuration {
             in_force: watch::Sender::default(),
             reloads: OnceLock::new(),
         };
-        this.change_machine(|_| {});
+        this.change_machine_config(|_| {});
         this
     }
 
@@ -248,7 +253,7 @@ impl Configuration {
 
     /// Changes the machine's configuration, combines it with the cluster's latest settings, and
     /// publishes the result.
-    pub fn change_machine(&self, change: impl FnOnce(&mut MachineConfig)) {
+    pub fn change_machine_config(&self, change: impl FnOnce(&mut MachineConfig)) {
         // The lock is held until the result is published, so that an older result never replaces a
         // newer result.
         let mut machine = self.machine.lock();
@@ -277,9 +282,9 @@ impl Configuration {
         receiver
     }
 
-    /// Makes the daemon read the configuration again. After [`NodeError::BadConfig`] nothing has
-    /// changed.
-    pub async fn reload(&self, scope: Reload) -> Result<Reloaded, NodeError> {
+    /// Makes the daemon read the configuration again. If this fails with [`NodeError::BadConfig`],
+    /// nothing has changed.
+    pub async fn reload(&self, scope: ReloadScope) -> Result<Reloaded, NodeError> {
         let (reply_sender, reply) = oneshot::channel();
         let reloads = self.reloads.get().ok_or(NodeError::Stopping)?;
         reloads
@@ -293,12 +298,12 @@ impl Configuration {
     }
 
     /// Whether `name` is this node's own name, or one of its configured host names.
-    pub fn has_name(&self, name: &str) -> bool {
+    pub fn is_own_name(&self, name: &str) -> bool {
         let is_match = |own_name: &String| own_name.eq_ignore_ascii_case(name);
         let settings = self.current();
         is_match(&self.cluster.identity.name)
             || settings
-                .names
+                .host_names
                 .iter()
                 .chain(&settings.cluster_names)
                 .any(is_match)
@@ -311,7 +316,7 @@ impl Configuration {
 
 fn advertised_host(config: &Config) -> Option<String> {
     let cluster_names = config.list("cluster_names");
-    let is_own = |host: &String| {
+    let is_own_host = |host: &String| {
         let is_local = host == "localhost"
             || host
                 .parse::<IpAddr>()
@@ -327,7 +332,11 @@ fn advertised_host(config: &Config) -> Option<String> {
         let (host, _port) = with_port.rsplit_once(':')?;
         Some(host.trim_matches(['[', ']']).to_owned())
     };
-    config.advertise().iter().filter_map(host_of).find(is_own)
+    config
+        .advertised_addresses()
+        .iter()
+        .filter_map(host_of)
+        .find(is_own_host)
 }
 
 /// Computes the settings in force from the machine's configuration and the cluster's settings.
@@ -337,7 +346,7 @@ fn combine(
     data_dir: &Path,
     node_name: &str,
 ) -> Settings {
-    let config = machine.in_force.with_cluster(cluster_settings);
+    let config = machine.in_force.with_cluster_settings(cluster_settings);
     let vendor = |key, url: String| {
         // A URL from the machine's own file may contain a secret. An admin must not be able to read
         // that secret by setting a proxy or a certificate authority for the cluster.
@@ -345,26 +354,26 @@ fn combine(
         let is_ignored = |route_setting: &&str| {
             is_local_url
                 && config.is_set_by_cluster(route_setting)
-                && secrets::reveals(route_setting, &url)
+                && secrets::could_reveal_secret(route_setting, &url)
         };
-        let ignored = secrets::ROUTE_SETTINGS.into_iter().find(is_ignored);
+        let ignored_setting = secrets::ROUTE_SETTINGS.into_iter().find(is_ignored);
         let unless_ignored = |route_setting| {
-            if ignored == Some(route_setting) {
+            if ignored_setting == Some(route_setting) {
                 None
             } else {
                 config.non_empty_value(route_setting)
             }
         };
 
-        Vendor {
+        VendorServer {
             proxy: unless_ignored("update_proxy"),
             authorities: unless_ignored("update_ca"),
-            ignored,
+            ignored_setting,
             url,
         }
     };
 
-    let last_read = machine.last_read.with_cluster(cluster_settings);
+    let last_read = machine.last_read.with_cluster_settings(cluster_settings);
     let entries = config
         .rows()
         .zip(last_read.rows())
@@ -373,7 +382,7 @@ fn combine(
             value: short(row.value),
             source: row.source.to_string(),
             pending: (last_read_row.value != row.value).then(|| short(last_read_row.value)),
-            live: row.live,
+            live: row.is_reloadable,
             help: row.help.to_owned(),
         });
 
@@ -385,35 +394,35 @@ fn combine(
         Path::new("")
     };
     let backups = if config.has_default_backups() {
-        config.backup_schedule(data_dir.join(DEFAULT_BACKUPS))
+        config.backup_schedule(data_dir.join(DEFAULT_BACKUP_DIR))
     } else {
-        config.backups().map(|schedule| Schedule {
+        config.explicit_backup_schedule().map(|schedule| Schedule {
             dir: base_dir.join(schedule.dir),
             ..schedule
         })
     };
 
-    let hub = hub::HubSettings::of(&config, |url| vendor("hub_url", url));
-    let support = Support::of(&config, &hub, |url| vendor("support_url", url));
+    let hub = hub::HubSettings::from_config(&config, |url| vendor("hub_url", url));
+    let support = SupportSettings::from_config(&config, &hub, |url| vendor("support_url", url));
 
     Settings {
-        names: config.names(),
+        host_names: config.certificate_names(),
         cluster_names: config.list("cluster_names"),
         advertised_host: advertised_host(&config),
-        may_call: config.may_call(),
-        calls: Arc::new(calls::Calls::of(&config)),
+        outbound_allowlist: config.outbound_allowlist(),
+        outbound: Arc::new(calls::OutboundConnector::from_config(&config)),
         import_dir: config.import_dir(),
-        log_bytes_max: config.log_bytes_max(),
+        change_log_bytes_max: config.change_log_bytes_max(),
         cors_origins: config.cors_origins(),
-        web: web::WebSettings::of(&config),
+        web: web::WebSettings::from_config(&config),
         token_bytes_per_hour: config.token_bytes_per_hour(),
         backups,
-        backup_every: config
+        backup_interval: config
             .backup_schedule(())
-            .map(|schedule| schedule.every)
+            .map(|schedule| schedule.interval)
             .unwrap_or_default(),
         backup_space: config.backup_space(),
-        s3_backups: s3::S3Folder::of(&config, cluster_settings)
+        s3_backups: s3::S3Folder::from_config(&config, cluster_settings)
             .and_then(|folder| config.backup_schedule(folder)),
         backup_keys: config
             .list("backup_key")
@@ -421,16 +430,16 @@ fn combine(
             .filter_map(|key| key.parse().ok())
             .collect(),
         backup_excluded_buckets: config.list("backup_without").into_iter().collect(),
-        mail: MailOptions::of(&config, cluster_settings.get(MAIL_PASSWORD), node_name),
+        mail: MailOptions::from_config(&config, cluster_settings.get(MAIL_PASSWORD), node_name),
         support,
         hub,
-        vendor: config.update_url().map(|url| vendor("update_url", url)),
+        update_server: config.update_url().map(|url| vendor("update_url", url)),
         update_keys: config.list("update_keys"),
         allows_unsigned_apps: config
             .non_empty_value("app_unsigned")
             .is_some_and(|value| value == "true"),
-        snmp: config.non_empty_value("snmp_master").map(Into::into),
-        sign_on: sign_on::SignOnOptions::of(&config, cluster_settings),
+        snmp_socket: config.non_empty_value("snmp_master").map(Into::into),
+        sign_on: sign_on::SignOnOptions::from_config(&config, cluster_settings),
         syslog: syslog_server(&config),
         config: entries.collect(),
         certificate: machine.certificate.clone(),
@@ -453,15 +462,15 @@ impl Worker<Option<SettingsInputs>> for Configuration {
         if last_inputs.as_ref() == Some(&inputs) {
             return Wake::ControlChange;
         }
-        self.change_machine(|_| {});
+        self.change_machine_config(|_| {});
 
         let data_dir = self.data_dir.clone();
-        let key = inputs
+        let support_key = inputs
             .0
             .get("support_key")
-            .map(|key| key.reveal().to_owned());
+            .map(|support_key| support_key.reveal().to_owned());
         let save_result = worker::block("saving the vendor's key", move || {
-            support::save_key(&data_dir, key.as_deref())
+            support::save_key(&data_dir, support_key.as_deref())
         });
         if let Err(error) = save_result.await {
             tracing::warn!(%error, "a rescue console would not know the vendor's key");

@@ -1,10 +1,11 @@
-//! Limits each caller to a share of a node's pools, so that one device cannot starve the others.
+//! Limits each caller to a share of a node's resource pools (see [`Pool`]), so that one device
+//! cannot starve the others.
 //!
-//! A device of a fleet gets a small share. A token with only `device:` scopes may stand for a
-//! million devices, so it gets most of each pool, and leaves the rest to other callers. Programs
-//! and users of the console are not limited, because an admin has trusted them with more. A user or
-//! an anonymous visitor of the app's pages counts as a device, and all visitors together get a
-//! quarter of each pool.
+//! A device with its own token from a fleet (a managed group of devices) gets a small share. A
+//! token with only `device:` scopes may be shared by a million devices, so it gets most of each
+//! pool, and leaves the rest to other callers. Programs and users of the console are not limited,
+//! because an admin has given them wider rights. A user or an anonymous visitor of the app's pages
+//! counts as a device, and all visitors together get a quarter of each pool.
 //!
 //! A share also has a *volume*: the quota of bytes that its owner may write in an hour.
 
@@ -23,23 +24,23 @@ use crate::pool_sizes::{
     BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_BODY_BYTES_IN_FLIGHT_MAX,
     UPLOADS_MAX, downloads_max,
 };
-use crate::share_owner::Owner;
+use crate::share_owner::ShareOwner;
 use crate::telemetry::Gauge;
 use ringfort_base::limits::{RESPONSE_BYTES_IN_FLIGHT_MAX, SMALL_BODY_BYTES_MAX};
 use ringfort_base::size;
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::access::fleet::{RateLimiter, Volume};
+use ringfort_proto::access::fleet::{RateLimiter, VolumeLimiter};
 
 const MIB: usize = 1024 * 1024;
 /// Bytes that a write takes on disk in addition to its key and value.
 pub const WRITE_OVERHEAD_BYTES: usize = 256;
-/// The maximum number of heavy writers whose shares are retained while they are idle. Otherwise a
-/// pause would reset the volume that they have used.
+/// The maximum number of heavy writers whose shares are retained while they are idle. An idle share
+/// is otherwise dropped, which resets the volume that its owner has used.
 const HEAVY_WRITERS_MAX: usize = 16_384;
-/// A caller is a heavy writer once it has used 1/N of its volume.
+/// A caller is a heavy writer once it has used its volume divided by this number.
 const HEAVY_WRITER_DIVISOR: u64 = 64;
 /// The bytes that all visitors together may write through one node in an hour.
-const ALL_VISITORS_VOLUME: u64 = 1 << 30;
+const ALL_VISITORS_BYTES_PER_HOUR: u64 = 1 << 30;
 
 /// The resources that a share limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,9 +49,9 @@ pub enum Pool {
     Requests,
     /// Long polls and streams.
     Waits,
-    /// Bucket watches that the caller has started.
+    /// Subscriptions to the changes of a bucket that the caller has started.
     Watches,
-    /// Bytes of request bodies while they are still small.
+    /// Bytes of request bodies that have not grown beyond `SMALL_BODY_BYTES_MAX`.
     SmallBodies,
     /// Bytes of larger request bodies.
     Bodies,
@@ -92,7 +93,7 @@ impl Pool {
 struct ShareLimits {
     requests: usize,
     /// Requests that may run at once.
-    running: usize,
+    running_requests: usize,
     waits: usize,
     watches: usize,
     small_bodies: usize,
@@ -109,8 +110,9 @@ impl ShareLimits {
         let requests = 128;
         Self {
             requests,
-            // With this limit, one device can take at most half of the permits for listing keys.
-            running: 16,
+            // With this limit, one device can occupy at most half of the node's slots for listing
+            // keys.
+            running_requests: 16,
             waits: (node_waits_max / 4).clamp(1, 64),
             // Each key pattern of a device may need its own watch.
             watches: 16,
@@ -119,7 +121,7 @@ impl ShareLimits {
             // This is enough for the largest batch response.
             responses: RESPONSE_BYTES_IN_FLIGHT_MAX / 4,
             // This is twice the connections that a download manager opens, because a broken
-            // connection lingers.
+            // connection counts until the node notices the break.
             downloads: 32,
             uploads: 8,
             app_calls: 16,
@@ -151,7 +153,7 @@ impl ShareLimits {
             requests: REQUESTS_MAX.min(connections.div_ceil(4)),
             // This limit is unused, because a visitor's call of the app releases its request slot
             // as soon as the call is queued.
-            running: 0,
+            running_requests: 0,
             waits: node_waits_max.div_ceil(4),
             watches: 16,
             small_bodies: SMALL_BODY_BYTES_IN_FLIGHT_MAX / 4,
@@ -167,9 +169,9 @@ impl ShareLimits {
         let seven_eighths = |total: usize| total - total / 8;
         Self {
             requests: seven_eighths(connections).max(REQUESTS_WAITING_MAX),
-            running: seven_eighths(REQUESTS_MAX),
+            running_requests: seven_eighths(REQUESTS_MAX),
             waits: seven_eighths(node_waits_max),
-            // The node allows 64 watches, of which presence may need 16.
+            // The node allows 64 watches, of which the tracking of online devices may need 16.
             watches: 40,
             small_bodies: seven_eighths(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
             bodies: seven_eighths(BODY_BYTES_IN_FLIGHT_MAX),
@@ -200,7 +202,7 @@ impl ShareLimits {
 pub struct Shares {
     table: Arc<ShareTable>,
     /// Keeps the shares of heavy writers alive between their requests. See [`HEAVY_WRITERS_MAX`].
-    heavy_writers: Arc<OnceLock<Cache<Owner, Arc<Share>>>>,
+    heavy_writers: Arc<OnceLock<Cache<ShareOwner, Arc<Share>>>>,
 }
 
 struct ShareTable {
@@ -209,7 +211,7 @@ struct ShareTable {
     of_user: ShareLimits,
     of_visitor: ShareLimits,
     of_all_visitors: ShareLimits,
-    by_owner: Mutex<BTreeMap<Owner, Weak<Share>>>,
+    by_owner: Mutex<BTreeMap<ShareOwner, Weak<Share>>>,
     refusals: AtomicU64,
 }
 
@@ -231,13 +233,13 @@ impl Shares {
     }
 
     /// Returns the owner's share, and creates it if none is in use.
-    pub fn get_or_create(&self, owner: Owner) -> Arc<Share> {
+    pub fn get_or_create(&self, owner: ShareOwner) -> Arc<Share> {
         // The recursive call locks the table too, so it must happen before this call takes the
         // lock.
-        let group =
-            matches!(owner, Owner::Visitor(_)).then(|| self.get_or_create(Owner::AllVisitors));
-        if let Some(group) = &group {
-            group.set_volume(ALL_VISITORS_VOLUME);
+        let parent = matches!(owner, ShareOwner::Visitor(_))
+            .then(|| self.get_or_create(ShareOwner::AllVisitors));
+        if let Some(parent) = &parent {
+            parent.set_volume(ALL_VISITORS_BYTES_PER_HOUR);
         }
 
         let mut by_owner = self.table.by_owner.lock();
@@ -247,28 +249,29 @@ impl Shares {
 
         let share = Arc::new(Share {
             owner,
-            group,
+            parent,
             table: Arc::clone(&self.table),
             heavy_writers: Arc::downgrade(&self.heavy_writers),
             usage: PoolUsage::default(),
-            request_slots: Arc::new(Semaphore::new(self.table.limits(owner).running)),
+            request_slots: Arc::new(Semaphore::new(self.table.limits(owner).running_requests)),
             rates: Mutex::default(),
         });
         by_owner.insert(owner, Arc::downgrade(&share));
         share
     }
 
-    /// Finds a device by its [`Share::number`]. Returns `None` if it has not used this node lately.
+    /// Finds the share of a device, user or visitor by its [`Share::owner_id`]. Returns `None` if
+    /// that share is not in use.
     pub fn find_active_device(&self, number: u64) -> Option<Arc<Share>> {
         let number = number.checked_sub(1)?;
         let by_owner = self.table.by_owner.lock();
-        [Owner::Device, Owner::User, Owner::Visitor]
+        [ShareOwner::Device, ShareOwner::User, ShareOwner::Visitor]
             .iter()
             .find_map(|owner| by_owner.get(&owner(number)))?
             .upgrade()
     }
 
-    pub fn gauge(&self) -> Gauge {
+    pub fn refusals_gauge(&self) -> Gauge {
         Gauge {
             name: "ringfort_share_refusals_total",
             help: "Requests that were refused because one device or device token had used up its share.",
@@ -278,13 +281,13 @@ impl Shares {
 }
 
 impl ShareTable {
-    fn limits(&self, owner: Owner) -> &ShareLimits {
+    fn limits(&self, owner: ShareOwner) -> &ShareLimits {
         match owner {
-            Owner::Device(_) => &self.of_device,
-            Owner::User(_) => &self.of_user,
-            Owner::Visitor(_) => &self.of_visitor,
-            Owner::AllVisitors => &self.of_all_visitors,
-            Owner::Token(_) => &self.of_token,
+            ShareOwner::Device(_) => &self.of_device,
+            ShareOwner::User(_) => &self.of_user,
+            ShareOwner::Visitor(_) => &self.of_visitor,
+            ShareOwner::AllVisitors => &self.of_all_visitors,
+            ShareOwner::Token(_) => &self.of_token,
         }
     }
 }
@@ -292,11 +295,11 @@ impl ShareTable {
 /// The resources that one owner uses at this node. The share exists as long as a caller or a
 /// [`SharePermit`] refers to it.
 pub struct Share {
-    owner: Owner,
-    /// For a visitor, the share of all visitors, which is charged together with this one.
-    group: Option<Arc<Self>>,
+    owner: ShareOwner,
+    /// For a visitor, the share of all visitors, which is charged whenever this share is.
+    parent: Option<Arc<Self>>,
     table: Arc<ShareTable>,
-    heavy_writers: Weak<OnceLock<Cache<Owner, Arc<Share>>>>,
+    heavy_writers: Weak<OnceLock<Cache<ShareOwner, Arc<Share>>>>,
     usage: PoolUsage,
     /// Limits the owner's running requests. Further requests of this owner wait here, and not in
     /// the node's common queue.
@@ -324,7 +327,7 @@ struct Rates {
     request_rate: RateLimiter,
     /// 0 means no limit.
     bytes_per_hour: u64,
-    volume: Volume,
+    volume: VolumeLimiter,
 }
 
 impl Share {
@@ -332,22 +335,22 @@ impl Share {
     pub fn is_single_client(&self) -> bool {
         matches!(
             self.owner,
-            Owner::Device(_) | Owner::User(_) | Owner::Visitor(_)
+            ShareOwner::Device(_) | ShareOwner::User(_) | ShareOwner::Visitor(_)
         )
     }
 
-    pub fn is_of_visitor(&self) -> bool {
-        matches!(self.owner, Owner::Visitor(_))
+    pub fn is_visitor(&self) -> bool {
+        matches!(self.owner, ShareOwner::Visitor(_))
     }
 
-    /// A compact id of the owner, for large tables.
-    pub fn number(&self) -> NonZeroU64 {
+    /// A non-zero 64-bit id of the owner, which takes less room than the enum in large tables.
+    pub fn owner_id(&self) -> NonZeroU64 {
         NonZeroU64::MIN.saturating_add(match self.owner {
-            Owner::Device(number)
-            | Owner::Token(number)
-            | Owner::User(number)
-            | Owner::Visitor(number) => number,
-            Owner::AllVisitors => 0,
+            ShareOwner::Device(number)
+            | ShareOwner::Token(number)
+            | ShareOwner::User(number)
+            | ShareOwner::Visitor(number) => number,
+            ShareOwner::AllVisitors => 0,
         })
     }
 
@@ -365,7 +368,7 @@ impl Share {
         }
     }
 
-    fn try_hold(&self, pool: Pool, amount: usize) -> Result<(), NodeError> {
+    fn try_acquire(&self, pool: Pool, amount: usize) -> Result<(), NodeError> {
         let limit = self.table.limits(self.owner).limit_of(pool);
         let add_within_limit = |usage: usize| {
             let sum = usage + amount;
@@ -375,7 +378,7 @@ impl Share {
         let usage = self.usage(pool);
         match usage.try_update(Ordering::Relaxed, Ordering::Relaxed, add_within_limit) {
             Ok(_) => Ok(()),
-            Err(_) => Err(self.refuse(&pool.describe_limit(limit))),
+            Err(_) => Err(self.refusal_error(&pool.describe_limit(limit))),
         }
     }
 
@@ -395,8 +398,8 @@ impl Share {
     #[must_use]
     pub fn overdraw(self: &Arc<Self>, pool: Pool, amount: usize) -> SharePermit {
         self.usage(pool).fetch_add(amount, Ordering::Relaxed);
-        if let Some(group) = &self.group {
-            group.usage(pool).fetch_add(amount, Ordering::Relaxed);
+        if let Some(parent) = &self.parent {
+            parent.usage(pool).fetch_add(amount, Ordering::Relaxed);
         }
         SharePermit {
             share: Arc::clone(self),
@@ -410,7 +413,7 @@ impl Share {
     }
 
     /// Counts a refusal and returns its error. `usage` describes what the owner already holds.
-    pub fn refuse(&self, usage: &str) -> NodeError {
+    pub fn refusal_error(&self, usage: &str) -> NodeError {
         self.count_refusal();
         NodeError::ShareUsedUp {
             owner: self.owner,
@@ -419,9 +422,9 @@ impl Share {
     }
 
     pub(crate) fn refuse_queued_request(&self) -> NodeError {
-        self.refuse(&format!(
+        self.refusal_error(&format!(
             "{} requests at work",
-            self.table.limits(self.owner).running
+            self.table.limits(self.owner).running_requests
         ))
     }
 
@@ -443,8 +446,8 @@ impl Share {
         self.rates.lock().bytes_per_hour = bytes_per_hour;
     }
 
-    /// Counts an admitted request as this many operations instead of one. Fails like
-    /// [`Self::admit_request`].
+    /// Counts an already admitted request as `operations` requests against the rate limit, as for a
+    /// batch. Fails like [`Self::admit_request`].
     pub fn admit_operations(&self, operations: usize) -> Result<(), u64> {
         let mut rates = self.rates.lock();
         let rate = rates.requests_per_s;
@@ -505,14 +508,14 @@ impl Share {
         self.retain_if_heavy_writer();
         admission.map_err(|wait_s| self.refuse_volume(bytes_per_hour, wait_s))?;
 
-        match &self.group {
-            Some(group) => group.use_volume(bytes),
+        match &self.parent {
+            Some(parent) => parent.use_volume(bytes),
             None => Ok(()),
         }
     }
 
     /// Counts bytes that are already written, even beyond the volume. Later writes are refused
-    /// until the volume has recovered. Returns the seconds until then.
+    /// until enough time has passed to pay off the excess. Returns the seconds until then.
     pub fn overdraw_volume(self: &Arc<Self>, bytes: u64) -> u64 {
         let mut rates = self.rates.lock();
         let bytes_per_hour = rates.bytes_per_hour;
@@ -521,7 +524,9 @@ impl Share {
         }
 
         let now_ms = SteadyTime::now().as_millis();
-        rates.volume.overdraw(bytes, bytes_per_hour, now_ms);
+        rates
+            .volume
+            .charge_after_write(bytes, bytes_per_hour, now_ms);
         let wait_s = rates
             .volume
             .admit(0, bytes_per_hour, now_ms)
@@ -530,15 +535,15 @@ impl Share {
         drop(rates);
 
         self.retain_if_heavy_writer();
-        match &self.group {
-            Some(group) => wait_s.max(group.overdraw_volume(bytes)),
+        match &self.parent {
+            Some(parent) => wait_s.max(parent.overdraw_volume(bytes)),
             None => wait_s,
         }
     }
 
     fn retain_if_heavy_writer(self: &Arc<Self>) {
         let rates = self.rates.lock();
-        let is_heavy = rates.volume.bytes() >= rates.bytes_per_hour / HEAVY_WRITER_DIVISOR;
+        let is_heavy = rates.volume.counted_bytes() >= rates.bytes_per_hour / HEAVY_WRITER_DIVISOR;
         drop(rates);
 
         if is_heavy && let Some(heavy_writers) = self.heavy_writers.upgrade() {
@@ -599,23 +604,24 @@ pub struct SharePermit {
 }
 
 impl SharePermit {
-    /// Takes `more` from the share and its group. If either lacks that amount, nothing changes.
-    pub fn grow(&mut self, more: usize) -> Result<(), NodeError> {
+    /// Takes `extra_amount` from the share and from its parent, if it has one. If either lacks that
+    /// amount, nothing changes.
+    pub fn grow(&mut self, extra_amount: usize) -> Result<(), NodeError> {
         let Self {
             share,
             pool,
             amount,
         } = self;
 
-        share.try_hold(*pool, more)?;
-        if let Some(group) = &share.group
-            && let Err(error) = group.try_hold(*pool, more)
+        share.try_acquire(*pool, extra_amount)?;
+        if let Some(parent) = &share.parent
+            && let Err(error) = parent.try_acquire(*pool, extra_amount)
         {
-            share.release(*pool, more);
+            share.release(*pool, extra_amount);
             return Err(error);
         }
 
-        *amount += more;
+        *amount += extra_amount;
         Ok(())
     }
 }
@@ -623,8 +629,8 @@ impl SharePermit {
 impl Drop for SharePermit {
     fn drop(&mut self) {
         self.share.release(self.pool, self.amount);
-        if let Some(group) = &self.share.group {
-            group.release(self.pool, self.amount);
+        if let Some(parent) = &self.share.parent {
+            parent.release(self.pool, self.amount);
         }
     }
 }
@@ -632,21 +638,24 @@ impl Drop for SharePermit {
 #[cfg(test)]
 mod tests {
     use super::{MIB, Pool, Shares};
-    use crate::share_owner::{Owner, is_number_of_visitor};
+    use crate::share_owner::{ShareOwner, is_visitor_id};
 
     #[test]
     fn each_owner_has_its_own_limit_and_unused_shares_are_dropped() {
         let shares = Shares::new(1000, 800);
         let take_wait = |owner| shares.get_or_create(owner).take(Pool::Waits, 1).ok();
-        for (owner, limit) in [(Owner::device("meters", "a"), 64), (Owner::Token(1), 700)] {
+        for (owner, limit) in [
+            (ShareOwner::device("meters", "a"), 64),
+            (ShareOwner::Token(1), 700),
+        ] {
             let mut permits: Vec<_> = std::iter::from_fn(|| take_wait(owner)).collect();
             assert_eq!(permits.len(), limit);
-            assert!(take_wait(Owner::device("meters", "b")).is_some());
-            assert!(take_wait(Owner::Token(2)).is_some());
+            assert!(take_wait(ShareOwner::device("meters", "b")).is_some());
+            assert!(take_wait(ShareOwner::Token(2)).is_some());
             permits.pop();
             assert!(take_wait(owner).is_some());
         }
-        assert_eq!(shares.gauge().value, 2);
+        assert_eq!(shares.refusals_gauge().value, 2);
         assert!(shares.table.by_owner.lock().is_empty());
     }
 
@@ -654,7 +663,7 @@ mod tests {
     fn all_visitors_together_get_a_quarter() {
         let shares = Shares::new(1000, 800);
         let visitor =
-            |address: String| shares.get_or_create(Owner::visitor(address.parse().unwrap()));
+            |address: String| shares.get_or_create(ShareOwner::visitor(address.parse().unwrap()));
         let count_admitted_streams = |address: fn(u16) -> String| {
             Vec::from_iter(
                 (0..500).filter_map(|number| visitor(address(number)).take(Pool::Waits, 1).ok()),
@@ -670,8 +679,8 @@ mod tests {
             count_admitted_streams(|number| format!("2001:db8:{number}::1")),
             200
         );
-        assert!(is_number_of_visitor(
-            visitor("192.0.2.1".to_owned()).number().get()
+        assert!(is_visitor_id(
+            visitor("192.0.2.1".to_owned()).owner_id().get()
         ));
         assert!(shares.table.by_owner.lock().is_empty());
     }
@@ -679,12 +688,12 @@ mod tests {
     #[test]
     fn writes_beyond_the_volume_lock_a_device_out_for_up_to_an_hour() {
         let shares = Shares::new(1000, 800);
-        let share = shares.get_or_create(Owner::device("meters", "a"));
+        let share = shares.get_or_create(ShareOwner::device("meters", "a"));
         share.admit_request(100, 4 * MIB as u64).unwrap();
 
         let minutes = [5, 1, 100].map(|mib| {
             shares
-                .find_active_device(share.number().get())
+                .find_active_device(share.owner_id().get())
                 .unwrap()
                 .overdraw_volume(mib * MIB as u64);
             let Err(super::NodeError::VolumeUsedUp { wait_s, .. }) = share.check_volume() else {
@@ -699,7 +708,7 @@ mod tests {
     fn an_idle_period_does_not_reset_the_used_volume() {
         let shares = Shares::new(1000, 800);
         let write = || {
-            let share = shares.get_or_create(Owner::device("meters", "a"));
+            let share = shares.get_or_create(ShareOwner::device("meters", "a"));
             share.admit_request(100, MIB as u64).unwrap();
             share.admit_write(2 * MIB).is_ok()
         };

@@ -1,30 +1,32 @@
-//! Identifies the device, token, user or visitor that a share of the node's pools belongs to.
+//! Identifies the device, token, user or visitor that a share belongs to. A share is the part of a
+//! node's resources that one caller may use.
 
 use std::net::IpAddr;
 
 use ringfort_base::checksum;
 
-/// The leading 24 bits of a visitor's `Share::number`. They let other nodes recognise a visitor
-/// too.
+/// The leading 24 bits of a visitor's 64-bit owner id. With them, a node that gets only the id can
+/// still recognise a visitor.
 const VISITOR_PREFIX: u64 = 0x76_6973;
-/// The leading 24 bits of a user's `Share::number`.
+/// The leading 24 bits of a user's 64-bit owner id.
 const USER_PREFIX: u64 = 0x75_7372;
 const HASH_BITS: u32 = 40;
 
 /// The caller, or group of callers, that a share belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Owner {
+pub enum ShareOwner {
     /// The hash of the device's fleet and id, so that all tokens of a device have one share.
     Device(u64),
     Token(u64),
     /// A signed-in user of the app's pages.
     User(u64),
-    /// A network address that calls the app's public paths.
+    /// An anonymous caller of the app's public pages, identified by the hash of its network
+    /// address.
     Visitor(u64),
     AllVisitors,
 }
 
-impl Owner {
+impl ShareOwner {
     pub fn device(fleet: &str, id: &str) -> Self {
         Self::Device(checksum::sha256_u64(&[
             fleet.as_bytes(),
@@ -73,13 +75,13 @@ fn with_prefix(prefix: u64, hash: u64) -> u64 {
     prefix << HASH_BITS | hash >> (u64::BITS - HASH_BITS)
 }
 
-/// Whether a [`Share::number`](crate::share::Share::number) is a user's or a visitor's.
-pub fn is_number_of_browser(number: u64) -> bool {
-    [USER_PREFIX, VISITOR_PREFIX].contains(&(number.saturating_sub(1) >> HASH_BITS))
+/// Whether the 64-bit id of a share's owner belongs to a user or a visitor.
+pub fn is_browser_id(owner_id: u64) -> bool {
+    [USER_PREFIX, VISITOR_PREFIX].contains(&(owner_id.saturating_sub(1) >> HASH_BITS))
 }
 
-/// Whether a [`Share::number`](crate::share::Share::number) is a visitor's. One device in 16
-/// million is a false positive, because its hash begins with the same bits.
-pub fn is_number_of_visitor(number: u64) -> bool {
-    number.saturating_sub(1) >> HASH_BITS == VISITOR_PREFIX
+/// Whether the 64-bit id of a share's owner belongs to a visitor. One device in 16 million is a
+/// false positive, because its hash begins with the same bits.
+pub fn is_visitor_id(owner_id: u64) -> bool {
+    owner_id.saturating_sub(1) >> HASH_BITS == VISITOR_PREFIX
 }

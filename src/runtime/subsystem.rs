@@ -1,5 +1,6 @@
-//! The interface through which a subsystem reports to the diagnostics. `node/assemble.rs` lists the
-//! subsystems once, and metrics, alarms and support bundles read that list.
+//! The interface through which a subsystem reports its metrics, problems and diagnostic data.
+//! `node/assemble.rs` lists the subsystems once, and metrics, alarms and support bundles read that
+//! list.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ pub trait Subsystem: Send + Sync {
     }
 
     /// The subsystem's current counts, such as the number of present devices. The diagnostics
-    /// report lasting changes in these counts.
+    /// subsystem reports lasting changes in these counts.
     fn levels(&self) -> Vec<(Series, u64)> {
         Vec::new()
     }
@@ -32,14 +33,15 @@ pub trait Subsystem: Send + Sync {
         Dependencies::default()
     }
 
-    /// The subsystem's problems on this machine, which `this_machine` identifies. The alarm puts
-    /// the machine's name before each cause. This method is called every second, so it must not
-    /// block.
+    /// The subsystem's problems on this machine, which `this_machine` identifies. Each finding
+    /// raises an alarm, whose text is the machine's name followed by the finding's cause. This
+    /// method is called every second, so it must not block.
     fn own_findings(&self, _this_machine: Subject) -> Vec<Finding> {
         Vec::new()
     }
 
-    /// Like [`Self::own_findings`], for findings whose cause already names its subject.
+    /// Like [`Self::own_findings`], but the alarm's text does not begin with the machine's name.
+    /// Use it if the finding's cause already says what is affected.
     fn findings(&self) -> Vec<Finding> {
         Vec::new()
     }

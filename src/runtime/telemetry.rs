@@ -31,12 +31,12 @@ pub const OPERATIONS: [(Operation, &str); OPERATION_COUNT] = [
 const STATUS_CLASS_COUNT: usize = 5;
 
 /// The latency histogram reaches 2^23 microseconds (8.4 s).
-const LATENCY_POWERS: usize = 23;
+const LATENCY_POWERS_OF_TWO: usize = 23;
 /// The number of buckets per power of two. A quantile read from the histogram is off by an eighth
 /// at most.
 const BUCKETS_PER_POWER: usize = 4;
 /// The number of buckets in a histogram. The last bucket counts all latencies beyond the range.
-pub const LATENCY_BUCKETS: usize = (LATENCY_POWERS - 1) * BUCKETS_PER_POWER + 1;
+pub const LATENCY_BUCKETS: usize = (LATENCY_POWERS_OF_TWO - 1) * BUCKETS_PER_POWER + 1;
 
 struct OperationCounters {
     classes: [AtomicU64; STATUS_CLASS_COUNT],
@@ -68,7 +68,7 @@ fn bucket_of(latency_us: u64) -> usize {
 }
 
 /// The least latency of a bucket in microseconds: the inverse of `bucket_of`.
-pub fn bucket_floor_us(bucket: usize) -> u64 {
+pub fn bucket_min_us(bucket: usize) -> u64 {
     let power = bucket / BUCKETS_PER_POWER;
     let step = (bucket % BUCKETS_PER_POWER) as u64;
     if power == 0 {
@@ -80,36 +80,37 @@ pub fn bucket_floor_us(bucket: usize) -> u64 {
 
 /// The counts of one operation since the start.
 #[derive(Debug, Clone, Copy)]
-pub struct Counts {
-    /// Responses by class, 1xx to 5xx.
-    pub classes: [u64; STATUS_CLASS_COUNT],
-    /// Responses by latency bucket. See [`bucket_floor_us`].
+pub struct ResponseCounts {
+    /// Responses by HTTP status class, 1xx to 5xx.
+    pub status_classes: [u64; STATUS_CLASS_COUNT],
+    /// Responses by latency bucket. See [`bucket_min_us`].
     pub latency: [u64; LATENCY_BUCKETS],
 }
 
-impl Counts {
+impl ResponseCounts {
     /// The counts of the responses since the snapshot `earlier`.
     pub fn since(&self, earlier: &Self) -> Self {
         let mut counts = *self;
-        let current = counts.classes.iter_mut().chain(&mut counts.latency);
-        for (current, earlier) in current.zip(earlier.classes.iter().chain(&earlier.latency)) {
+        let current = counts.status_classes.iter_mut().chain(&mut counts.latency);
+        for (current, earlier) in current.zip(earlier.status_classes.iter().chain(&earlier.latency))
+        {
             *current = current.saturating_sub(*earlier);
         }
         counts
     }
 
     pub fn total(&self) -> u64 {
-        self.classes.iter().sum()
+        self.status_classes.iter().sum()
     }
 
     /// The responses with status 4xx.
-    pub fn refused(&self) -> u64 {
-        self.classes[3]
+    pub fn client_errors(&self) -> u64 {
+        self.status_classes[3]
     }
 
     /// The responses with status 5xx.
-    pub fn failed(&self) -> u64 {
-        self.classes[4]
+    pub fn server_errors(&self) -> u64 {
+        self.status_classes[4]
     }
 }
 
@@ -121,9 +122,9 @@ pub struct Telemetry {
     other_data_requests: AtomicU64,
 }
 
-/// A number with its name, for `/metrics`.
+/// One value of `/metrics`. It is exported as a counter if its name ends in `_total`.
 pub struct Gauge {
-    /// `ringfort_<noun>_<unit>[_total]`.
+    /// The metric's name, of the form `ringfort_<noun>_<unit>[_total]`.
     pub name: &'static str,
     pub help: &'static str,
     pub value: u64,
@@ -131,7 +132,7 @@ pub struct Gauge {
 
 impl Telemetry {
     /// Records the status and latency of one response.
-    pub fn record_response(&self, operation: Operation, status: u16, took: Duration) {
+    pub fn record_response(&self, operation: Operation, status: u16, latency: Duration) {
         let index = OPERATIONS
             .iter()
             .position(|(listed, _)| *listed == operation);
@@ -146,7 +147,7 @@ impl Telemetry {
             counter.fetch_add(1, Ordering::Relaxed);
         }
 
-        let latency_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        let latency_us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         if let Some(counter) = counters.latency.get(bucket_of(latency_us)) {
             counter.fetch_add(1, Ordering::Relaxed);
         }
@@ -155,7 +156,8 @@ impl Telemetry {
             .fetch_add(latency_us, Ordering::Relaxed);
     }
 
-    /// Marks a request of [`Operation::Other`] as a data request.
+    /// Counts a request of [`Operation::Other`] that concerns data, and not the console or the
+    /// management API.
     pub fn record_other_data_request(&self) {
         self.other_data_requests.fetch_add(1, Ordering::Relaxed);
     }
@@ -185,9 +187,9 @@ impl Telemetry {
     }
 
     /// The counts so far, in the order of [`OPERATIONS`].
-    pub fn counts(&self) -> [Counts; OPERATION_COUNT] {
-        self.operations.each_ref().map(|counters| Counts {
-            classes: counters
+    pub fn counts(&self) -> [ResponseCounts; OPERATION_COUNT] {
+        self.operations.each_ref().map(|counters| ResponseCounts {
+            status_classes: counters
                 .classes
                 .each_ref()
                 .map(|counter| counter.load(Ordering::Relaxed)),
@@ -232,11 +234,11 @@ impl Telemetry {
             let mut power = 0;
             for (bucket, counter) in counters.latency.iter().enumerate() {
                 // Export only the powers of two. Four times as many series would not help an alert.
-                while bucket_floor_us(bucket) >= 1 << power {
-                    let le = format_seconds(1 << power);
+                while bucket_min_us(bucket) >= 1 << power {
+                    let upper_bound_s = format_seconds(1 << power);
                     writeln!(
                         text,
-                        "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"{le}\"}} {cumulative_count}"
+                        "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"{upper_bound_s}\"}} {cumulative_count}"
                     )?;
                     power += 1;
                 }
@@ -281,20 +283,20 @@ fn format_seconds(us: u64) -> String {
 mod tests {
     use std::time::Duration;
 
-    use super::{LATENCY_BUCKETS, Operation, Telemetry, bucket_floor_us, bucket_of};
+    use super::{LATENCY_BUCKETS, Operation, Telemetry, bucket_min_us, bucket_of};
 
     #[test]
     fn every_latency_lies_within_the_bounds_of_its_bucket() {
         for us in (0..70_000).chain([1 << 22, (1 << 23) - 1, 1 << 23, u64::MAX]) {
             let bucket = bucket_of(us);
-            assert!(bucket_floor_us(bucket) <= us, "{us}");
+            assert!(bucket_min_us(bucket) <= us, "{us}");
             assert!(
-                bucket == LATENCY_BUCKETS - 1 || us < bucket_floor_us(bucket + 1),
+                bucket == LATENCY_BUCKETS - 1 || us < bucket_min_us(bucket + 1),
                 "{us}"
             );
         }
         assert_eq!(bucket_of(1 << 23), LATENCY_BUCKETS - 1);
-        assert_eq!(bucket_floor_us(LATENCY_BUCKETS - 1), 1 << 23);
+        assert_eq!(bucket_min_us(LATENCY_BUCKETS - 1), 1 << 23);
     }
 
     #[test]

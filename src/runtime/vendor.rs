@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::program::TARGET;
 use crate::vendor::download::{Download, DownloadError, PartialDownload, SILENCE_MAX};
-use crate::vendor::error::{NoFile, TransferError, VendorError};
+use crate::vendor::error::{NoFileForTarget, TransferError, VendorError};
 use ringfort_base::address;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::proxy::{self, Proxy};
@@ -44,7 +44,7 @@ const LIST_BYTES_MAX: usize = 4 << 20;
 
 /// Which releases in the vendor's list are candidates for an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Channel {
+pub enum ReleaseChannel {
     Stable,
     /// Includes versions such as `1.0.0-rc.1`.
     PreReleases,
@@ -58,45 +58,46 @@ pub(crate) enum Redirects {
 
 /// A server of the vendor, and how to reach it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Vendor {
+pub struct VendorServer {
     /// The address of the release list, or of the upload.
     pub url: String,
     pub proxy: Option<String>,
     /// The file of CA certificates that verify the server. `None` uses the system's trust store.
     pub authorities: Option<String>,
-    /// The name of a cluster-wide proxy or CA setting that is ignored for this server. That setting
-    /// could expose the secret in a URL from this machine's own configuration file.
-    pub ignored: Option<&'static str>,
+    /// The name of a cluster-wide proxy or CA setting that is ignored for this server. The URL
+    /// comes from this machine's own configuration file and holds a secret, which an admin could
+    /// intercept with that setting.
+    pub ignored_setting: Option<&'static str>,
 }
 
-impl Vendor {
-    /// Downloads the newest release above `current`. Returns `None` if there is none. After a
-    /// failure, the next call resumes from the partial file in `data_dir`, if that is given.
+impl VendorServer {
+    /// Downloads the newest release above `current_version`. Returns `None` if there is none. After
+    /// a failure, the next call resumes from the partial file in `data_dir`, if that is given.
     /// Blocks.
     pub fn fetch_newest_release(
         &self,
-        current: &str,
-        channel: Channel,
+        current_version: &str,
+        channel: ReleaseChannel,
         data_dir: Option<&Path>,
     ) -> Result<Option<File>, VendorError> {
         let fetch_error = |url: &str, cause: TransferError| VendorError::Fetch {
             url: Redacted::new(url.to_owned()),
             cause: Box::new(cause),
-            ignored: self.ignored,
+            ignored: self.ignored_setting,
         };
         let Some((version, url)) = self
-            .find_newest(current, channel)
+            .find_newest(current_version, channel)
             .map_err(|cause| fetch_error(&self.url, cause))?
         else {
             return Ok(None);
         };
 
-        // The query is left out of the download's identity, because that of a presigned URL differs
-        // each time.
-        let identity = format!("{version} {}", url.split('?').next().unwrap_or_default());
+        // This text decides whether a partial file can be resumed. It omits the URL's query,
+        // because the query of a presigned URL differs each time.
+        let content_id = format!("{version} {}", url.split('?').next().unwrap_or_default());
         let mut partial = match data_dir {
             Some(data_dir) => {
-                PartialDownload::open(data_dir, OfferKind::Release, identity.as_bytes())?
+                PartialDownload::open(data_dir, OfferKind::Release, content_id.as_bytes())?
             }
             None => PartialDownload::in_memory()?,
         };
@@ -119,7 +120,7 @@ impl Vendor {
                     },
                 ));
             }
-            Err(DownloadError::Broken(cause) | DownloadError::Failed(cause)) => {
+            Err(DownloadError::Retryable(cause) | DownloadError::Permanent(cause)) => {
                 return Err(fetch_error(&url, cause));
             }
         }
@@ -137,9 +138,9 @@ impl Vendor {
         Ok(releases.iter().any(|listed| listed.version() == version))
     }
 
-    /// The version of the newest stable release that is newer than `current`. Blocks.
-    pub fn newest_version(&self, current: &str) -> Result<Option<String>, VendorError> {
-        let newest = self.find_newest(current, Channel::Stable);
+    /// The version of the newest stable release that is newer than `current_version`. Blocks.
+    pub fn newest_version(&self, current_version: &str) -> Result<Option<String>, VendorError> {
+        let newest = self.find_newest(current_version, ReleaseChannel::Stable);
         let newest = newest.map_err(|cause| self.list_error(cause))?;
         Ok(newest.map(|(version, _url)| version))
     }
@@ -147,13 +148,13 @@ impl Vendor {
     fn list_error(&self, cause: TransferError) -> VendorError {
         VendorError::List {
             cause: Box::new(cause),
-            ignored: self.ignored,
+            ignored: self.ignored_setting,
         }
     }
 
     /// Sends one request, follows no redirect, and writes the body of a successful response to
     /// `writer`. It fails after `timeout`, or after a minute of silence. Blocks.
-    pub(crate) fn exchange(
+    pub(crate) fn request_once(
         &self,
         method: Method,
         body: Bytes,
@@ -177,7 +178,7 @@ impl Vendor {
     pub fn probe_release_list(&self) -> Result<String, VendorError> {
         let releases = self.releases().map_err(|cause| VendorError::ListProbe {
             cause: Box::new(cause),
-            ignored: self.ignored,
+            ignored: self.ignored_setting,
         })?;
         let Some(newest) = releases
             .iter()
@@ -196,13 +197,13 @@ impl Vendor {
     /// Tests the connection without an upload, because a presigned URL may accept only one file.
     /// Any response counts as success. Blocks.
     pub fn probe_upload_url(&self) -> Result<String, VendorError> {
-        let url = redact::addresses(&self.url);
+        let url = redact::without_credentials(&self.url);
         self.request(Method::HEAD, &self.url, Bytes::new())
             .map(|_| format!("it reaches {url}; nothing was uploaded"))
             .map_err(|cause| VendorError::UploadProbe {
                 url,
                 cause: Box::new(cause),
-                ignored: self.ignored,
+                ignored: self.ignored_setting,
             })
     }
 
@@ -222,21 +223,21 @@ impl Vendor {
             normalized_list.as_deref().unwrap_or(&list),
             final_url.split('?').next().unwrap_or_default(),
         );
-        // Drop the parser's error. It quotes the response, which would let an admin read from any
-        // server on the site's network.
+        // Drop the parser's error, because it quotes the response. An admin could otherwise point
+        // the URL at any server on the local network, and read that server's response in the error.
         releases.map_err(|_parse_error| TransferError::MalformedList { bytes: list.len() })
     }
 
-    /// The version of the newest release above `current`, and the URL of its file.
+    /// The version of the newest release above `current_version`, and the URL of its file.
     fn find_newest(
         &self,
-        current: &str,
-        channel: Channel,
+        current_version: &str,
+        channel: ReleaseChannel,
     ) -> Result<Option<(String, String)>, TransferError> {
         let releases = self.releases()?;
         let is_candidate = |version: &str| {
-            release::is_newer(version, current)
-                && (channel == Channel::PreReleases || !release::is_pre_release(version))
+            release::is_newer(version, current_version)
+                && (channel == ReleaseChannel::PreReleases || !release::is_pre_release(version))
         };
         let releases = releases
             .iter()
@@ -264,7 +265,7 @@ impl Vendor {
         } else {
             format!("{}/{name}{query}", path.trim_end_matches('/'))
         };
-        let url = redact::addresses(&target);
+        let url = redact::without_credentials(&target);
 
         // No redirects: the file must not go to another host.
         let response = self.request(Method::PUT, &target, Bytes::copy_from_slice(bytes));
@@ -320,7 +321,8 @@ impl Vendor {
         for _ in 0..=REDIRECTS_MAX {
             let response =
                 self.request_until(Method::GET, &url, range.clone(), Bytes::new(), deadline)?;
-            match absolute_location(&response).or_else(|| call::location(&url, &response)) {
+            match absolute_location(&response).or_else(|| call::redirect_location(&url, &response))
+            {
                 Some(next) if redirects == Redirects::Follow && call::is_redirect(&response) => {
                     url = next
                 }
@@ -383,7 +385,7 @@ impl Vendor {
         {
             authorities = roots::load(self.authorities.as_deref())?;
         }
-        let authorities = roots::store(authorities);
+        let authorities = roots::build_store(authorities);
 
         let Some((proxy_endpoint, login)) = proxy_endpoint else {
             return block_on(
@@ -433,13 +435,13 @@ fn without_version_prefixes(list: &str) -> Option<String> {
     Some(list.to_string())
 }
 
-/// The URL of a release's file for this kind of processor.
-fn file_url(release: &Release) -> Result<String, NoFile> {
+/// The URL of a release's file for this build's target triple.
+fn file_url(release: &Release) -> Result<String, NoFileForTarget> {
     let asset = release
         .assets()
         .iter()
         .find(|asset| asset.name().contains(TARGET));
-    let asset = asset.ok_or_else(|| NoFile {
+    let asset = asset.ok_or_else(|| NoFileForTarget {
         version: release.version().to_owned(),
     })?;
     Ok(asset.download_url().to_owned())
@@ -454,13 +456,13 @@ fn split_login(url: &str) -> Result<(Endpoint, Option<String>), EndpointError> {
         None => (None, authority),
     };
 
-    let basic = login.map(|login| {
+    let basic_credentials = login.map(|login| {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         proxy::basic_authorization(&format!("{user}:{password}"))
     });
     Ok((
         Endpoint::from_admin_url(&format!("{scheme}://{host}{path}"))?,
-        basic,
+        basic_credentials,
     ))
 }
 
@@ -515,7 +517,7 @@ mod tests {
     use std::io::{BufRead, BufReader, Write};
     use std::net::TcpListener;
 
-    use super::Vendor;
+    use super::VendorServer;
 
     #[test]
     fn a_login_in_a_url_becomes_basic_credentials() {
@@ -563,11 +565,11 @@ mod tests {
             })
         });
 
-        let vendor = Vendor {
+        let vendor = VendorServer {
             url,
             proxy: None,
             authorities: None,
-            ignored: None,
+            ignored_setting: None,
         };
         tokio::task::spawn_blocking(move || vendor.get(&vendor.url, 1, &mut Vec::new()))
             .await

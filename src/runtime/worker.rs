@@ -1,9 +1,10 @@
-//! Spawns named, counted and measured tasks. No other code on this layer or above spawns async
-//! tasks. A panic is logged with the task's name and harms no other task.
+//! Spawns named, counted and measured tasks. No other code in this crate, or in the crates that
+//! depend on it, spawns async tasks. A panic is logged with the task's name and harms no other
+//! task.
 //!
 //! [`spawn_supervised`] restarts a long-lived task after a panic. If restarts do not help, or the
-//! task cannot restart ([`spawn_vital`]), the process exits with a message and the supervisor
-//! restarts it. `base::tasks` holds the statistics.
+//! task cannot restart ([`spawn_vital`]), the process exits with a message and its supervisor
+//! process restarts it. `base::tasks` holds the statistics.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -19,7 +20,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::tasks::{CatchPanic, Kind, Metered};
 use ringfort_base::time::Uptime;
 use ringfort_base::{exit, tasks};
-use ringfort_observe::restarts::{RestartVerdict, Restarts};
+use ringfort_observe::restarts::{RestartLimiter, RestartVerdict};
 
 mod rounds;
 
@@ -48,7 +49,7 @@ pub fn with_name<T>(name: &'static str, task: impl Future<Output = T>) -> impl F
 }
 
 pub fn running_count() -> usize {
-    tasks::running()
+    tasks::running_count()
 }
 
 /// Runs a task that ends by itself. A panic in it is reported by the panic hook, and counted.
@@ -56,11 +57,11 @@ pub fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    start(name, tasks::once(name, task))
+    start(name, tasks::track_short_lived(name, task))
 }
 
-/// Runs a task to its end, even if the client that requested it disconnects, as a proxy does during
-/// a long download.
+/// Runs a task to its end, even if the client that requested it disconnects. A proxy may do that
+/// while the task downloads a large file.
 pub async fn run_to_completion<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = Result<T, NodeError>> + Send + 'static,
@@ -74,7 +75,7 @@ pub async fn run_to_completion<T: Send + 'static>(
 /// Like [`spawn`], for a task that clients wait for and whose polls are short. See
 /// [`tasks::request_queue`].
 pub fn spawn_for_request(name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-    tasks::request_queue::spawn(NAME.scope(name, tasks::once(name, task)));
+    tasks::request_queue::spawn(NAME.scope(name, tasks::track_short_lived(name, task)));
 }
 
 fn start<T: Send + 'static>(name: &'static str, task: Metered<T>) -> JoinHandle<T> {
@@ -119,7 +120,7 @@ where
     let stats = Arc::clone(&group);
 
     let supervised = async move {
-        let mut restarts = Restarts::default();
+        let mut restarts = RestartLimiter::default();
         while let Err(panic) = CatchPanic::new(make_task()).await {
             let panic_message = tasks::panic_message(panic.as_ref());
             stats.record_failure(&panic_message);
@@ -133,11 +134,13 @@ where
                     tokio::time::sleep(pause).await;
                     stats.record_restart();
                 }
-                RestartVerdict::GiveUp => exit_process(name, &panic_message, "failed too often"),
+                RestartVerdict::RestartProcess => {
+                    exit_process(name, &panic_message, "failed too often")
+                }
             }
         }
     };
-    start(name, Metered::new(tasks::enter(group), supervised))
+    start(name, Metered::new(tasks::track_running(group), supervised))
 }
 
 /// Runs a task that the node needs and cannot restart. A panic in it ends the process.
@@ -152,7 +155,7 @@ pub fn spawn_vital<T: Send + 'static>(
             "failed, and the node cannot be without it",
         )
     };
-    start(name, tasks::vital(name, task, on_panic))
+    start(name, tasks::track_vital(name, task, on_panic))
 }
 
 /// Ends the process, so that the supervisor restarts it.
@@ -189,7 +192,7 @@ pub fn block_io<T: Send + 'static>(
 
 /// The body of [`block`]. It is not generic, so that it is compiled only once.
 async fn run_blocking(name: &'static str, work: Box<dyn FnOnce() + Send>) -> Result<(), NodeError> {
-    let running_task = tasks::enter(tasks::group_named(name, Kind::Blocking));
+    let running_task = tasks::track_running(tasks::group_named(name, Kind::Blocking));
     let completion = tasks::blocking::run(move || {
         let measurement = running_task.start_poll();
         NAME.sync_scope(name, work);

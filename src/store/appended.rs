@@ -1,6 +1,6 @@
-//! The file `appended` in the data directory holds a time that is later than the timestamp in every
-//! key that this node has generated for an append. So generated keys still increase after a restart
-//! with a clock that was set back.
+//! An *append* is a write for which the node generates the key from a timestamp. The file
+//! `appended` in the data directory holds a time that is later than all such timestamps of this
+//! node. So generated keys still increase after a restart with a clock that was set back.
 
 use std::path::Path;
 use std::{fs, io};
@@ -12,7 +12,8 @@ const FILE_NAME: &str = "appended";
 const VERSION: u8 = 1;
 const CHECKSUM_CONTEXT: &[u8] = b"appended until";
 
-/// Returns 0 if the file is unreadable, in which case the node relies on its clock alone.
+/// Returns the stored time in milliseconds. Returns 0 if the file is unreadable, in which case the
+/// node relies on its clock alone.
 pub fn read(dir: &Path) -> u64 {
     fs::read(dir.join(FILE_NAME))
         .ok()

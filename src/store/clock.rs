@@ -1,19 +1,19 @@
-//! Stores the state of `proto::cluster::clock` in `journal/clock`. The file is replaced atomically
-//! and durably about once an hour.
+//! Stores how far this node trusts its wall clock (see `proto::cluster::clock`) in the file
+//! `journal/clock`. The file is replaced atomically and durably about once an hour.
 
 use std::path::Path;
 use std::{fs, io};
 
 use crate::data_dir;
 use ringfort_base::codec;
-use ringfort_proto::cluster::clock::Clock;
+use ringfort_proto::cluster::clock::ClockHistory;
 
 const FILE_NAME: &str = "clock";
 const VERSION: u8 = 1;
 const CHECKSUM_CONTEXT: &[u8] = b"clock";
 
 /// A damaged file counts as missing. The node then trusts its clock less, but loses no data.
-pub fn read(dir: &Path) -> io::Result<Option<Clock>> {
+pub fn read(dir: &Path) -> io::Result<Option<ClockHistory>> {
     match fs::read(dir.join(FILE_NAME)) {
         Ok(bytes) => Ok(codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -22,7 +22,7 @@ pub fn read(dir: &Path) -> io::Result<Option<Clock>> {
 }
 
 /// Replaces the file atomically and durably. Blocks.
-pub fn write(dir: &Path, clock: &Clock) -> io::Result<()> {
+pub fn write(dir: &Path, clock: &ClockHistory) -> io::Result<()> {
     data_dir::write_atomically(
         &dir.join(FILE_NAME),
         &codec::seal(VERSION, CHECKSUM_CONTEXT, clock),
@@ -33,19 +33,19 @@ pub fn write(dir: &Path, clock: &Clock) -> io::Result<()> {
 mod tests {
     use super::{FILE_NAME, read, write};
     use ringfort_base::codec;
-    use ringfort_proto::cluster::clock::{Clock, Reading};
+    use ringfort_proto::cluster::clock::{ClockHistory, ClockReading};
 
     #[test]
     fn the_file_format_is_stable_and_a_damaged_file_counts_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
-        let mut clock = Clock::begin(Reading {
-            boot: 1,
+        let mut clock = ClockHistory::for_new_node(ClockReading {
+            boot_id: 1,
             steady_ms: 200_002,
             wall_ms: 3,
         });
-        clock.record_reading(Reading {
-            boot: 1,
+        clock.record_reading(ClockReading {
+            boot_id: 1,
             steady_ms: 200_302,
             wall_ms: 1_000_000,
         });

@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use crate::data_dir;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_BYTES_PER_NODE_MAX};
+use ringfort_base::limits::{CRASH_BYTES_PER_NODE_MAX, CRASH_REPORT_BYTES_MAX};
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 
@@ -26,13 +26,13 @@ const TODO_EXTENSION: &str = "todo";
 
 /// The directory of reports. Several processes may use it at once.
 #[derive(Debug, Clone)]
-pub struct Crashes {
+pub struct CrashReportDir {
     dir: PathBuf,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Listing {
-    /// Reports, oldest first.
+pub struct CrashListing {
+    /// Summaries of the reports, oldest first.
     pub reports: Vec<Short>,
     /// Names of files that cannot be read as reports.
     pub damaged: Vec<String>,
@@ -40,7 +40,7 @@ pub struct Listing {
     pub is_truncated: bool,
 }
 
-impl Crashes {
+impl CrashReportDir {
     pub fn in_data_dir(data_path: &Path) -> Self {
         Self {
             dir: data_path.join("crashes"),
@@ -52,8 +52,8 @@ impl Crashes {
     }
 
     /// Stores a report, and removes that node's oldest reports to make room. A stored report is
-    /// replaced only by a version with more repeats. Fails with `QuotaExceeded` if too many nodes
-    /// have reports.
+    /// replaced only by a version that counts more repeats of the same crash. Fails with
+    /// `QuotaExceeded` if too many nodes have reports.
     pub fn store(&self, report: &Report) -> io::Result<()> {
         let path = self.path(&report.id, REPORT_EXTENSION);
         if path.exists() {
@@ -76,8 +76,8 @@ impl Crashes {
         data_dir::write_atomically(&path, &bytes)
     }
 
-    /// Limits the app's crashes to half of a node's reports, so that they cannot displace the
-    /// reports of the node itself.
+    /// Limits reports about the deployed app to half of a node's reports, so that they cannot
+    /// displace reports about Ringfort's own crashes.
     fn limit_reports_of_app(&self, node: NodeId) -> io::Result<()> {
         let is_of_app = |id: &CrashId| {
             id.node() == node
@@ -168,36 +168,37 @@ impl Crashes {
         };
 
         let mut bytes = Vec::new();
-        file.take(CRASH_BYTES_MAX as u64 + 1)
+        file.take(CRASH_REPORT_BYTES_MAX as u64 + 1)
             .read_to_end(&mut bytes)?;
         let report = Report::parse(&bytes)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         Ok(Some(report))
     }
 
-    pub fn list(&self) -> io::Result<Listing> {
+    pub fn list(&self) -> io::Result<CrashListing> {
         self.find(&|_any| true, None)
     }
 
     /// Returns the readable reports that were created since `since_ms`, without opening older
     /// files.
-    pub fn made_since(&self, since_ms: u64) -> io::Result<Vec<Short>> {
-        let recent = self
+    pub fn created_since(&self, since_ms: u64) -> io::Result<Vec<Short>> {
+        let recent_ids = self
             .sorted_ids(REPORT_EXTENSION)?
             .into_iter()
             .filter(|id| id.created_ms() >= since_ms);
-        Ok(recent
+        Ok(recent_ids
             .filter_map(|id| Some(self.read(&id).ok()??.summary()))
             .collect())
     }
 
-    /// The reports that `matches` accepts, searched from the newest until the deadline.
+    /// Returns the reports that `matches` accepts. The search begins with the newest report, and
+    /// stops at the deadline.
     pub fn find(
         &self,
         matches: &dyn Fn(&Report) -> bool,
         deadline: Option<Instant>,
-    ) -> io::Result<Listing> {
-        let mut listing = Listing::default();
+    ) -> io::Result<CrashListing> {
+        let mut listing = CrashListing::default();
         for id in self.sorted_ids(REPORT_EXTENSION)?.into_iter().rev() {
             if deadline.is_some_and(|deadline| time::mono() >= deadline) {
                 listing.is_truncated = true;
@@ -244,7 +245,7 @@ impl Crashes {
 mod tests {
     use std::fs;
 
-    use super::{CRASHES_PER_NODE_MAX, Crashes};
+    use super::{CRASHES_PER_NODE_MAX, CrashReportDir};
     use ringfort_base::id::NodeId;
     use ringfort_observe::crash::{CrashId, Kind, Report};
 
@@ -263,7 +264,7 @@ mod tests {
     #[test]
     fn reports_of_the_app_do_not_displace_those_of_the_node() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = Crashes::in_data_dir(dir.path());
+        let crashes = CrashReportDir::in_data_dir(dir.path());
         crashes.store(&report(1, 1)).unwrap();
         (2..60).for_each(|at_ms| {
             crashes
@@ -283,7 +284,7 @@ mod tests {
     #[test]
     fn a_report_is_stored_once_and_read_back_unchanged() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = Crashes::in_data_dir(dir.path());
+        let crashes = CrashReportDir::in_data_dir(dir.path());
         assert!(
             crashes.list().unwrap().reports.is_empty(),
             "before there is a directory"
@@ -304,7 +305,7 @@ mod tests {
     #[test]
     fn making_room_removes_only_the_oldest_reports_of_the_same_node() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = Crashes::in_data_dir(dir.path());
+        let crashes = CrashReportDir::in_data_dir(dir.path());
         crashes.store(&report(0, 2)).unwrap();
         let count = CRASHES_PER_NODE_MAX as u64 + 3;
         (1..=count).for_each(|at_ms| crashes.store(&report(at_ms, 1)).unwrap());
@@ -325,7 +326,7 @@ mod tests {
     #[test]
     fn a_damaged_file_is_listed_and_other_reports_stay_readable() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = Crashes::in_data_dir(dir.path());
+        let crashes = CrashReportDir::in_data_dir(dir.path());
         crashes.store(&report(1, 1)).unwrap();
         crashes.store(&report(2, 1)).unwrap();
         let name = format!("{}.json", report(1, 1).id.as_str());
@@ -339,7 +340,7 @@ mod tests {
     #[test]
     fn a_report_stays_undelivered_until_it_is_marked_delivered() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = Crashes::in_data_dir(dir.path());
+        let crashes = CrashReportDir::in_data_dir(dir.path());
         let stored_report = report(1, 1);
         crashes.store(&stored_report).unwrap();
         crashes.mark_undelivered(&stored_report.id).unwrap();

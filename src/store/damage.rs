@@ -9,7 +9,7 @@ use ringfort_base::id::PartitionId;
 
 /// The damage found since the process started.
 #[derive(Debug, Default)]
-pub struct Damage {
+pub struct DamageTracker {
     summary: Mutex<DamageSummary>,
     is_damaged: AtomicBool,
     repairs: AtomicU64,
@@ -19,17 +19,17 @@ pub struct Damage {
 pub struct DamageSummary {
     pub count: u64,
     /// The partition and description of the latest damage.
-    pub last: Option<(PartitionId, String)>,
+    pub latest_damage: Option<(PartitionId, String)>,
 }
 
-impl Damage {
+impl DamageTracker {
     /// Records a `Corrupt` error, and ignores all others.
     pub fn record(&self, partition: PartitionId, error: &StoreError) {
         if let StoreError::Corrupt { detail } = error {
             self.is_damaged.store(true, Ordering::Relaxed);
             let mut summary = self.summary.lock();
             summary.count += 1;
-            summary.last = Some((partition, detail.clone()));
+            summary.latest_damage = Some((partition, detail.clone()));
         }
     }
 
@@ -44,16 +44,16 @@ impl Damage {
 
     /// The number of repairs. A repair makes keys readable without notifying anyone, so a caller
     /// that has skipped damaged keys must scan again when the number rises.
-    pub fn repairs(&self) -> u64 {
+    pub fn repair_count(&self) -> u64 {
         self.repairs.load(Ordering::Acquire)
     }
 
     /// Records damage that no read has encountered yet, such as a deleted file.
-    pub fn anticipate(&self) {
+    pub fn mark_damaged(&self) {
         self.is_damaged.store(true, Ordering::Relaxed);
     }
 
-    /// Whether any damage was found or is anticipated.
+    /// Whether any damage has been recorded, even if no read has encountered it.
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }

@@ -33,8 +33,8 @@ pub struct DataDir {
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        // An empty lock file marks a clean stop. If this fails, `is_torn_copy` may later mistake a
-        // clean copy for a torn copy.
+        // An empty lock file marks a clean stop. If the truncation fails, `is_torn_copy` may later
+        // mistake a clean copy for a torn copy.
         let _best_effort = self.lock.set_len(0);
     }
 }
@@ -61,7 +61,8 @@ impl DataDir {
     /// The directory must belong to this user: another owner could not read what the node writes,
     /// and could replace its files. Root may own the directory too, because root can replace any
     /// file anyway, and Kubernetes mounts volumes as owned by root with group write access. The
-    /// node cannot change the mode of such a directory, so it restricts the subdirectories.
+    /// node cannot change the mode of a directory that root owns, so it restricts the
+    /// subdirectories instead.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         let io_error = |path: &Path| {
             let path = path.to_owned();
@@ -128,26 +129,26 @@ pub fn verify_and_restrict(dir: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Fails with `NotOurs` if this process is root and another user owns the data directory, a part of
-/// its layout or a release in it. That user could choose what root runs and where root writes.
-/// Changes nothing.
+/// Fails with `NotOurs` if this process is root and another user owns the data directory, one of
+/// its standard entries or an installed release in it. That user could choose what root runs and
+/// where root writes. Changes nothing.
 pub fn refuse_root_in_foreign_dir(dir: &Path) -> Result<(), DataDirError> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
 
-    let slots = fs::read_dir(dir.join("slots"))
+    let release_dirs = fs::read_dir(dir.join("slots"))
         .into_iter()
         .flatten()
         .flatten()
         .map(|entry| entry.path());
-    let layout = SUBDIRS.iter().chain(&["LOCK"]).map(|name| dir.join(name));
-    let releases = slots.flat_map(|slot| [slot.join("ringfort"), slot]);
+    let standard_entries = SUBDIRS.iter().chain(&["LOCK"]).map(|name| dir.join(name));
+    let releases = release_dirs.flat_map(|release_dir| [release_dir.join("ringfort"), release_dir]);
 
     // Strip a trailing slash, which would hide a symbolic link.
     for path in [dir.components().collect::<PathBuf>()]
         .into_iter()
-        .chain(layout)
+        .chain(standard_entries)
         .chain(releases)
     {
         let link_and_target = [fs::symlink_metadata(&path), fs::metadata(&path)];
@@ -308,7 +309,7 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
         .create(path)
 }
 
-/// An unused `.lost-N` name beside a file or directory.
+/// Returns `path` with the first extension `.lost-N` that is not in use.
 pub fn unused_lost_name(path: &Path) -> PathBuf {
     let name = |n: u32| path.with_extension(format!("lost-{n}"));
     (1..)
@@ -318,7 +319,7 @@ pub fn unused_lost_name(path: &Path) -> PathBuf {
 }
 
 /// Renames a file or directory to an unused `.lost-N` name, and returns that name.
-pub fn set_aside(path: &Path) -> io::Result<PathBuf> {
+pub fn rename_as_lost(path: &Path) -> io::Result<PathBuf> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let new_path = unused_lost_name(path);
     fs::rename(path, &new_path)?;
@@ -329,9 +330,9 @@ pub fn set_aside(path: &Path) -> io::Result<PathBuf> {
 /// Replaces a file atomically and durably, with mode 0600.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".new");
-    let temporary = PathBuf::from(temporary);
+    let mut temporary_path = path.as_os_str().to_owned();
+    temporary_path.push(".new");
+    let temporary_path = PathBuf::from(temporary_path);
 
     let mut options = fs::OpenOptions::new();
     options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
@@ -340,11 +341,11 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(&temporary)?;
+        .open(&temporary_path)?;
 
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&temporary, path)?;
+    fs::rename(&temporary_path, path)?;
     sync_dir(dir)
 }
 

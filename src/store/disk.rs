@@ -1,5 +1,6 @@
-//! The file operations that the journal needs from a directory. [`FsDisk`] uses the real file
-//! system. Tests implement the same trait to inject faults and crashes, and to simulate machines.
+//! The file operations that the journal (the write-ahead log) needs from a directory. [`FsDisk`]
+//! uses the real file system. Tests implement the same trait to inject faults and crashes, and to
+//! simulate machines.
 
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
@@ -35,7 +36,7 @@ pub trait DiskFile: Send + 'static {
     }
 }
 
-/// Retries short writes. After an error some of the bytes may be in the file.
+/// Writes all bytes, retrying short writes. After an error some of the bytes may be in the file.
 pub fn write_all_at<F: DiskFile>(file: &F, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
     while !bytes.is_empty() {
         match file.write_at(bytes, offset) {
@@ -110,8 +111,8 @@ impl Disk for FsDisk {
             .write(true)
             .open(self.dir.join(name))?;
 
-        // Readahead would cache the file in large folios, and each small write would then dirty up
-        // to 2 MiB.
+        // Readahead would cache the file in large folios (runs of pages), and each small write
+        // would then dirty up to 2 MiB.
         let _only_advice = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
         Ok(file)
     }
@@ -175,10 +176,10 @@ mod tests {
         const BYTES: usize = 32 << 20;
         let dir = tempfile::tempdir().unwrap();
         let disk = FsDisk::new(dir.path().to_owned());
-        let created = disk.create("segment").unwrap();
-        write_all_at(&created, &vec![0; BYTES], 0).unwrap();
-        created.sync_all().unwrap();
-        rustix::fs::fadvise(&created, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+        let created_file = disk.create("segment").unwrap();
+        write_all_at(&created_file, &vec![0; BYTES], 0).unwrap();
+        created_file.sync_all().unwrap();
+        rustix::fs::fadvise(&created_file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
 
         let file = disk.open("segment").unwrap();
         read_exact_at(&file, 0, BYTES).unwrap();

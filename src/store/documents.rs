@@ -1,6 +1,7 @@
-//! The file `documents` in the data directory records the time up to which this node has switched
-//! to staged versions of documents. It prevents an isolated node from serving an older version when
-//! its clock goes back.
+//! A *document* is configuration whose versions each take effect at a scheduled time. The file
+//! `documents` in the data directory records when the newest version that this node has served took
+//! effect. The file prevents an isolated node from serving an older version when its clock goes
+//! back.
 
 use std::path::Path;
 use std::{fs, io};
@@ -15,17 +16,17 @@ const VERSION: u8 = 1;
 const CHECKSUM_CONTEXT: &[u8] = b"served documents";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct Served {
-    /// How often the cluster had reset its seal: the time up to which the history of documents is
-    /// final. A later reset invalidates `from_ms`.
-    pub resets: u64,
+pub struct ServedWatermark {
+    /// How often the cluster had reset its *seal*, the time up to which the history of documents is
+    /// final. A later reset invalidates this record.
+    pub seal_resets: u64,
     /// The time at which the newest version that this node serves took effect.
-    pub from_ms: u64,
+    pub effective_from_ms: u64,
 }
 
-/// Returns zeros if the file is unreadable. The node then relies on the cluster's seal and its own
-/// clock.
-pub fn read(dir: &Path) -> Served {
+/// Returns zeros if the file is unreadable. The node then relies on the cluster's seal (the time up
+/// to which the history of documents is final) and its own clock.
+pub fn read(dir: &Path) -> ServedWatermark {
     fs::read(dir.join(FILE_NAME))
         .ok()
         .and_then(|bytes| codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).ok())
@@ -33,7 +34,7 @@ pub fn read(dir: &Path) -> Served {
 }
 
 /// Replaces the file atomically and durably. Blocks.
-pub fn write(dir: &Path, served: Served) -> io::Result<()> {
+pub fn write(dir: &Path, served: ServedWatermark) -> io::Result<()> {
     data_dir::write_atomically(
         &dir.join(FILE_NAME),
         &codec::seal(VERSION, CHECKSUM_CONTEXT, &served),
@@ -42,14 +43,14 @@ pub fn write(dir: &Path, served: Served) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{FILE_NAME, Served, codec, fs, read, write};
+    use super::{FILE_NAME, ServedWatermark, codec, fs, read, write};
 
     #[test]
     fn the_file_format_is_stable() {
         let dir = tempfile::tempdir().unwrap();
-        let served = Served {
-            resets: 1,
-            from_ms: 300,
+        let served = ServedWatermark {
+            seal_resets: 1,
+            effective_from_ms: 300,
         };
         write(dir.path(), served).unwrap();
         assert_eq!(

@@ -1,17 +1,19 @@
 //! Tracks *gaps*: the keys that the storage index may have lost. Reads of those keys fail with
-//! `corrupt` until other owners have refilled them, or an operator has accepted the loss. All other
-//! keys are served as usual.
+//! `corrupt` until they have been copied back from other replicas, or an operator has accepted the
+//! loss. All other keys are served as usual.
 //!
-//! The salvage of a damaged table knows only the key range of what was lost, so its gaps begin
-//! *unverified*. The partition's summary still describes what was written. The scrub compares the
-//! summary with the stored keys, and narrows the gaps to the buckets and Merkle leaves that differ.
+//! When a damaged table of the LSM tree is salvaged, only the key range of the lost data is known,
+//! so the resulting gaps are *unverified*. But each partition has a *summary* (Merkle trees and key
+//! counts) of what was written. The scrub, a background check of all stored data, compares the
+//! summary with the stored keys. It then narrows the gaps to the buckets and Merkle leaves that
+//! differ.
 //!
 //! ```text
 //! index/unreadable.json = {"ranges": [[from, to], …], "gaps": the sealed list of gaps}          all bytes in base64url
 //! ```
-//! Releases before 0.6.0 write and read only `ranges`, and would serve the outdated values in a gap
-//! that hides newer values. So a file with such a gap has no `ranges`, which makes those releases
-//! refuse it.
+//! Releases before 0.6.0 write and read only `ranges`, so they would serve outdated values from a
+//! gap whose lost data held newer versions. So a file with such a gap has no `ranges`, which makes
+//! those releases refuse it.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -28,8 +30,8 @@ use crate::index::salvage::LostRange;
 use crate::partition::scan::{end_of_bucket, end_of_partition};
 use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_proto::cluster::merkle::{Difference, Leaves};
-use ringfort_proto::cluster::summary::Summary;
+use ringfort_proto::cluster::merkle::{Difference, LeafSet};
+use ringfort_proto::cluster::summary::PartitionSummary;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::Partitions;
 
@@ -44,29 +46,29 @@ const CHECKSUM_CONTEXT: &[u8] = b"gaps";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
     keys: Range<Vec<u8>>,
-    pub leaves: Leaves,
+    pub leaves: LeafSet,
     /// Whether the lost data may have held newer versions, so that the remaining values may be
     /// outdated. Otherwise only absent and damaged keys are lost.
-    pub hides_newer: bool,
-    pub extent: Extent,
+    pub may_hide_newer: bool,
+    pub extent: GapExtent,
 }
 
 /// What is known about the size of a gap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Extent {
+pub enum GapExtent {
     /// The scrub has not yet compared the gap with the summary.
     Unverified,
     /// There was no summary to compare the gap with.
     Unknown,
     /// The gap's bucket lacks this many keys in the partition.
-    Missing(u64),
+    MissingKeys(u64),
     /// The gap is one damaged object.
     OneKey,
 }
 
 impl Gap {
     pub fn partition(&self) -> PartitionId {
-        IndexKey::of_record(&self.keys.start).partition()
+        IndexKey::from_validated(&self.keys.start).partition()
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
@@ -93,8 +95,8 @@ impl Gap {
         })
     }
 
-    /// The narrowest `after` and `until` bounds of a listing that covers all keys of the gap.
-    /// `after` is exclusive, so the listing may lack that one key. A bound is `None` if the gap's
+    /// Returns the narrowest bounds `[after, until]` for a key listing that covers the gap. `after`
+    /// is exclusive, so the listing may omit the gap's first key. A bound is `None` if the gap's
     /// bound is not a valid key.
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
@@ -113,14 +115,14 @@ impl Gap {
         *from < *self.keys.end && *self.keys.start < *to
     }
 
-    fn split_by_partition(lost: &LostRange, extent: Extent) -> impl Iterator<Item = Self> {
+    fn split_by_partition(lost: &LostRange, extent: GapExtent) -> impl Iterator<Item = Self> {
         PartitionId::all().filter_map(move |partition| {
             let keys = lost.keys.start.clone().max(vec![partition.0])
                 ..lost.keys.end.clone().min(end_of_partition(partition));
             (!keys.is_empty()).then_some(Self {
                 keys,
-                leaves: Leaves::ALL,
-                hides_newer: lost.may_be_outdated,
+                leaves: LeafSet::ALL,
+                may_hide_newer: lost.may_be_outdated,
                 extent,
             })
         })
@@ -152,7 +154,7 @@ impl Gaps {
         let all = match fs::read(&path) {
             Ok(bytes) => decode(&bytes).unwrap_or_else(|| {
                 tracing::error!(path = %path.display(), "the record of lost keys is damaged, so all keys are in doubt");
-                Gap::split_by_partition(&LostRange::everything(true), Extent::Unknown).collect()
+                Gap::split_by_partition(&LostRange::everything(true), GapExtent::Unknown).collect()
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(from_io(&error)),
@@ -175,27 +177,27 @@ impl Gaps {
     }
 
     /// The partitions with gaps that the scrub has not yet narrowed.
-    pub fn unverified(&self) -> Partitions {
+    pub fn unverified_partitions(&self) -> Partitions {
         self.all
             .read()
             .iter()
-            .filter(|gap| gap.extent == Extent::Unverified)
+            .filter(|gap| gap.extent == GapExtent::Unverified)
             .map(Gap::partition)
             .collect()
     }
 
-    /// Whether a key that is absent may have existed.
+    /// Whether a key lies in a gap. If such a key is absent, it may have been lost.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.any(|gap| gap.contains(key))
     }
 
     /// Whether the stored value of a key may be outdated.
-    pub fn hides_newer(&self, key: &[u8]) -> bool {
-        self.any(|gap| gap.hides_newer && gap.contains(key))
+    pub fn may_be_outdated(&self, key: &[u8]) -> bool {
+        self.any(|gap| gap.may_hide_newer && gap.contains(key))
     }
 
     pub(crate) fn is_unverified(&self, key: &[u8]) -> bool {
-        self.any(|gap| gap.extent == Extent::Unverified && gap.contains(key))
+        self.any(|gap| gap.extent == GapExtent::Unverified && gap.contains(key))
     }
 
     /// Whether a scan of `from..to` may be incomplete.
@@ -205,11 +207,11 @@ impl Gaps {
 
     /// Whether a listing of these leaves of a bucket may lack keys. Its bounds are as in
     /// [`Gap::listing_bounds`].
-    pub fn affects(
+    pub fn affects_listing(
         &self,
         partition: PartitionId,
         bucket: BucketId,
-        leaves: Leaves,
+        leaves: LeafSet,
         [after, until]: [Option<&IndexKey>; 2],
     ) -> bool {
         let successor = |key: &IndexKey| [key.as_bytes(), &[0]].concat();
@@ -229,12 +231,13 @@ impl Gaps {
         !self.is_empty() && self.all.read().iter().any(matches)
     }
 
-    /// Records what a salvage has lost.
+    /// Adds unverified gaps for the key ranges that the salvage of a damaged table could not
+    /// recover.
     pub(crate) fn add(&self, lost: &[LostRange]) -> Result<(), IndexError> {
         self.change(|all| {
             all.extend(
                 lost.iter()
-                    .flat_map(|lost| Gap::split_by_partition(lost, Extent::Unverified)),
+                    .flat_map(|lost| Gap::split_by_partition(lost, GapExtent::Unverified)),
             )
         })
     }
@@ -242,58 +245,59 @@ impl Gaps {
     pub(crate) fn add_damaged_objects(&self, keys: &[Vec<u8>]) -> Result<(), IndexError> {
         let gap_of = |key: &Vec<u8>| Gap {
             keys: key.clone()..[key, &[0][..]].concat(),
-            leaves: Leaves::ALL,
-            hides_newer: false,
-            extent: Extent::OneKey,
+            leaves: LeafSet::ALL,
+            may_hide_newer: false,
+            extent: GapExtent::OneKey,
         };
         self.change(|all| all.extend(keys.iter().map(gap_of)))
     }
 
-    /// Narrows the unverified gaps of a partition to where `stored` differs from `written`.
-    pub(crate) fn verify(
+    /// Narrows the unverified gaps of a partition to where two summaries differ: that of the keys
+    /// that were `written`, and that of the keys that are still `stored`.
+    pub(crate) fn narrow_unverified(
         &self,
         partition: PartitionId,
-        written: &Summary,
-        stored: &Summary,
+        written: &PartitionSummary,
+        stored: &PartitionSummary,
     ) -> Result<(), IndexError> {
         let differences = Difference::between(&written.trees(|_| true), &stored.trees(|_| true))
             .leaves_by_bucket();
 
         self.change(|all| {
             let is_unverified =
-                |gap: &mut Gap| gap.extent == Extent::Unverified && gap.partition() == partition;
+                |gap: &mut Gap| gap.extent == GapExtent::Unverified && gap.partition() == partition;
             let unverified: Vec<_> = all.extract_if(.., is_unverified).collect();
 
             for (bucket, leaves) in differences {
                 let missing_keys = written
-                    .bucket(bucket)
+                    .bucket_totals(bucket)
                     .keys
-                    .saturating_sub(stored.bucket(bucket).keys);
+                    .saturating_sub(stored.bucket_totals(bucket).keys);
                 let merged_gap = unverified
                     .iter()
                     .filter_map(|gap| gap.in_bucket(bucket))
                     .reduce(|left, right| Gap {
                         keys: left.keys.start.min(right.keys.start)
                             ..left.keys.end.max(right.keys.end),
-                        hides_newer: left.hides_newer || right.hides_newer,
+                        may_hide_newer: left.may_hide_newer || right.may_hide_newer,
                         ..left
                     });
                 all.extend(merged_gap.map(|gap| Gap {
                     leaves,
-                    extent: Extent::Missing(missing_keys),
+                    extent: GapExtent::MissingKeys(missing_keys),
                     ..gap
                 }));
             }
         })
     }
 
-    /// Marks the unverified gaps of these partitions as [`Extent::Unknown`], without narrowing
+    /// Marks the unverified gaps of these partitions as [`GapExtent::Unknown`], without narrowing
     /// them. A summary that is rebuilt from the remaining keys cannot show what was lost.
     pub(crate) fn give_up_verifying(&self, partitions: Partitions) -> Result<(), IndexError> {
         self.change(|all| {
             for gap in all {
-                if gap.extent == Extent::Unverified && partitions.contains(gap.partition()) {
-                    gap.extent = Extent::Unknown;
+                if gap.extent == GapExtent::Unverified && partitions.contains(gap.partition()) {
+                    gap.extent = GapExtent::Unknown;
                 }
             }
         })
@@ -301,10 +305,10 @@ impl Gaps {
 
     /// Closes the unverified gaps, because all their keys were written again.
     pub(crate) fn close_unverified(&self) -> Result<(), IndexError> {
-        self.change(|all| all.retain(|gap| gap.extent != Extent::Unverified))
+        self.change(|all| all.retain(|gap| gap.extent != GapExtent::Unverified))
     }
 
-    /// Closes each gap, except for its parts in the buckets that are listed with it.
+    /// Removes the listed gaps. Each gap is paired with the buckets in which it stays open.
     pub(crate) fn close(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), IndexError> {
         self.change(|all| {
             for (gap, open_buckets) in closed {
@@ -356,7 +360,7 @@ fn write(path: &Path, gaps: &[Gap]) -> io::Result<()> {
 
 fn encode(gaps: &[Gap]) -> io::Result<Vec<u8>> {
     // Older releases must refuse the file if a gap hides newer values, so it then has no ranges.
-    let ranges = if gaps.iter().any(|gap| gap.hides_newer) {
+    let ranges = if gaps.iter().any(|gap| gap.may_hide_newer) {
         None
     } else {
         let encode_range = |gap: &Gap| {
@@ -388,7 +392,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<Gap>> {
             keys: codec::from_base64url(from)?..codec::from_base64url(to)?,
             may_be_outdated: false,
         };
-        gaps.extend(Gap::split_by_partition(&lost, Extent::Unknown));
+        gaps.extend(Gap::split_by_partition(&lost, GapExtent::Unknown));
     }
     Some(gaps)
 }

@@ -1,11 +1,12 @@
-//! The files of hints: keys that other nodes have missed, without their values. The files are never
-//! synced, because anti-entropy repairs the key of a lost hint.
+//! The files for hinted handoff. A *hint* is a key whose write another node has missed; the value
+//! is not stored. Each node's hints are split into numbered segments, one per file. The files are
+//! never synced, because anti-entropy repairs the key of a lost hint.
 //!
 //! ```text
 //! NODE-SEGMENT = (length u16 little-endian · index key)…
 //! ```
-//! There is no checksum. A damaged key usually fails to match its partition and is skipped.
-//! Otherwise it costs one needless read.
+//! There is no checksum. A key begins with its partition number, which a damaged key usually fails
+//! to match, so that key is skipped. If the key does match, it costs one needless read.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -21,7 +22,7 @@ pub struct HintFiles {
 }
 
 /// The bytes that a hint takes in a file.
-pub fn bytes_of(key: &IndexKey) -> u64 {
+pub fn hint_bytes(key: &IndexKey) -> u64 {
     2 + key.as_bytes().len() as u64
 }
 
@@ -61,8 +62,8 @@ impl HintFiles {
             bytes.extend(key.as_bytes());
         }
 
-        // The parents are not created, because they are missing only if the node's files were
-        // removed.
+        // The parent directories are not created. They are missing only if the node's data
+        // directory was removed.
         if !self.dir.try_exists()? {
             fs::create_dir(&self.dir)?;
         }

@@ -4,9 +4,9 @@
 //! The files in `identity/` have mode 0600: `node.json` (the ids), `ca.pem` and `ca.key` (the
 //! authority), `node.pem` and `node.key` (the certificate for other nodes, see [`peer`]),
 //! `server.pem` (the certificate for clients, see [`server`]) and `operators` (logins for the
-//! rescue console, see [`operators`]). `born` in `node.json` records that the first start finished.
-//! Until then journals may be created. Afterwards a missing journal means data loss, and the node
-//! refuses to start.
+//! rescue console, see [`operators`]). The flag `born` in `node.json` records that the first start
+//! finished. Until then the journals (write-ahead logs) may be created. Afterwards a missing
+//! journal means data loss, and the node refuses to start.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -40,8 +40,8 @@ pub struct Identity {
     pub name: String,
     /// The first start has finished, so the journals must exist.
     pub is_initialized: bool,
-    /// The node joined an existing cluster.
-    pub joined: bool,
+    /// Whether the node joined an existing cluster, rather than creating its own.
+    pub has_joined: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +62,7 @@ pub enum IdentityError {
     File(#[from] FileError),
 }
 
-/// `node.json`. It is text so that it can be read out during a support call.
+/// The content of `node.json`. It is text so that it can be read out during a support call.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NodeFile {
@@ -70,10 +70,12 @@ struct NodeFile {
     cluster: String,
     node: u64,
     name: String,
+    /// Whether the node's first start has finished.
     born: bool,
     #[serde(default)]
     joined: bool,
-    /// The highest format level that anything in the data directory may have.
+    /// The highest format level (version of the stored formats) that anything in the data directory
+    /// may have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     format: Option<Format>,
 }
@@ -96,8 +98,8 @@ struct FormatMarker {
 
 const VERSION: u8 = 1;
 
-/// Serializes writes, because the control group may call [`record_format_level`] while startup
-/// calls [`confirm`].
+/// Serializes writes of `node.json`, because applying a Raft command may call
+/// [`record_format_level`] while startup is recording that the node is initialized.
 static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 const AUTHORITY_FILE: &str = "ca.pem";
@@ -143,20 +145,20 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
     let NodeFile {
         node,
         name,
-        born,
-        joined,
+        born: is_initialized,
+        joined: has_joined,
         ..
     } = file;
     Ok(Some(Identity {
         cluster: ClusterId(cluster),
         node: NodeId(node),
         name,
-        is_initialized: born,
-        joined,
+        is_initialized,
+        has_joined,
     }))
 }
 
-/// Creates the ids, authority and certificate of a new cluster's first node. [`confirm`] completes
+/// Creates the ids, authority and certificate of a new cluster's first node. [`mark_initialized`] completes
 /// the identity. After an error the next attempt starts over.
 pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
     let io_error = |path: &Path| {
@@ -169,7 +171,7 @@ pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
         node: NodeId(1),
         name: name.to_owned(),
         is_initialized: false,
-        joined: false,
+        has_joined: false,
     };
 
     for (file, content) in make_certificates(&identity)? {
@@ -190,7 +192,7 @@ pub struct IssuedIdentity {
     pub key: Redacted<String>,
 }
 
-/// Stores the identity of a node that joins a cluster. [`confirm`] completes the identity. After an
+/// Stores the identity of a node that joins a cluster. [`mark_initialized`] completes the identity. After an
 /// error the next attempt starts over.
 pub fn join(
     dir: &Path,
@@ -204,19 +206,19 @@ pub fn join(
         node,
         name: name.to_owned(),
         is_initialized: false,
-        joined: true,
+        has_joined: true,
     };
 
     // While the authority is being replaced, the old authority's certificate follows that of the
     // new authority.
-    let second_start = issued
+    let second_pem_offset = issued
         .authority
         .match_indices("-----BEGIN")
         .nth(1)
         .map_or(issued.authority.len(), |(offset, _)| offset);
-    let (authority, old_authority) = issued.authority.split_at(second_start);
+    let (authority, old_authority) = issued.authority.split_at(second_pem_offset);
     if !old_authority.is_empty() {
-        write_text(dir.join(replacement::OLD_FILE), old_authority)?;
+        write_text(dir.join(replacement::OLD_AUTHORITY_FILE), old_authority)?;
     }
 
     for (file, content) in [
@@ -243,7 +245,7 @@ pub fn issue_credentials(
     node: NodeId,
 ) -> Result<IssuedIdentity, IdentityError> {
     let _switch_guard = replacement::complete_switch_and_lock(dir)?;
-    let peer::PeerFiles {
+    let peer::PeerCredentials {
         authority,
         certificate,
         key,
@@ -251,7 +253,8 @@ pub fn issue_credentials(
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
     // The old authority is included, because a member that was down during the switch to the new
     // authority still presents a certificate from the old authority.
-    let authority = authority + &replacement::read(dir, replacement::OLD_FILE)?.unwrap_or_default();
+    let authority =
+        authority + &replacement::read(dir, replacement::OLD_AUTHORITY_FILE)?.unwrap_or_default();
     Ok(IssuedIdentity {
         authority,
         authority_key,
@@ -262,7 +265,7 @@ pub fn issue_credentials(
 
 /// Records that the node's journals exist. After an error the next start resumes the
 /// initialization.
-pub fn confirm(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
+pub fn mark_initialized(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     write(
         dir,
         &Identity {
@@ -273,7 +276,7 @@ pub fn confirm(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
 }
 
 /// The highest format level that anything in the data directory may have.
-pub fn level(dir: &Path) -> Level {
+pub fn format_level(dir: &Path) -> Level {
     format_marker(dir)
         .and_then(|marker| marker.format)
         .map(|format| format.level)
@@ -285,7 +288,7 @@ pub fn level(dir: &Path) -> Level {
 pub fn record_format_level(dir: &Path, format: &Format) -> Result<(), IdentityError> {
     let _guard = WRITE_LOCK.lock();
     if let Some(identity) = read(dir)?
-        && level(dir) < format.level
+        && format_level(dir) < format.level
     {
         write_with_format(dir, &identity, Some(format.clone()))?;
     }
@@ -329,7 +332,7 @@ fn write_with_format(
         node: identity.node.0,
         name: identity.name.clone(),
         born: identity.is_initialized,
-        joined: identity.joined,
+        joined: identity.has_joined,
     };
 
     let text = serde_json::to_string_pretty(&file).map_err(io::Error::other);
@@ -345,7 +348,7 @@ fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4],
     let node_key = new_key()?;
     let issuer = Issuer::from_params(&ca, &ca_key);
     let node_certificate =
-        peer::params(identity.cluster, identity.node)?.signed_by(&node_key, &issuer)?;
+        peer::certificate_params(identity.cluster, identity.node)?.signed_by(&node_key, &issuer)?;
     Ok([
         (AUTHORITY_KEY_FILE, ca_key.serialize_pem()),
         (AUTHORITY_FILE, ca_certificate.pem()),
@@ -368,24 +371,25 @@ fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
 fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError> {
     issuer(
         &read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?,
-        &server::authority(dir)?,
+        &server::authority_pem(dir)?,
     )
 }
 
-/// Always generates a P-256 key, whatever rcgen's default is. The pinning of peers' keys and the
-/// search for secrets in support bundles know only this curve, and small devices verify it fastest.
+/// Always generates a P-256 key, whatever rcgen's default is. The code that pins peers' keys and
+/// the code that finds secrets in support bundles support only this curve, and small devices verify
+/// it fastest.
 fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn issuer(key: &str, pem: &str) -> Result<Issuer<'static, KeyPair>, IdentityError> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes());
-    let facts = der
+    let certificate_facts = der
         .ok()
-        .and_then(|der| certificate::read(&der))
+        .and_then(|der| certificate::parse_fields(&der))
         .ok_or(rcgen::Error::CouldNotParseCertificate)?;
     Ok(Issuer::new(
-        authority_params(facts.issuer)?,
+        authority_params(certificate_facts.issuer)?,
         KeyPair::from_pem(key)?,
     ))
 }

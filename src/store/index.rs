@@ -1,6 +1,7 @@
-//! The index maps sorted keys to sealed (checksummed) objects. Changes reach it after the journal,
-//! and only a checkpoint waits for its disk writes. [`fjall`] is the LSM tree, [`chunks`] stores
-//! the chunks of files outside that tree, and [`memory`] replaces both in tests.
+//! The storage index maps sorted keys to objects (the encoded values of a key, with a checksum). A
+//! change is first made durable in the journal (the write-ahead log), so only a checkpoint waits
+//! for the index's own disk writes. [`fjall`] is the LSM tree, [`chunks`] stores the chunks of
+//! files outside that tree, and [`memory`] replaces both in tests.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -51,7 +52,7 @@ pub enum IndexError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IndexChange<'a> {
     pub key: &'a [u8],
-    /// The sealed object, or `None` to remove the key.
+    /// The checksummed object, or `None` to remove the key.
     pub object: Option<&'a [u8]>,
 }
 
@@ -68,11 +69,11 @@ impl<'a> IndexChange<'a> {
 }
 
 /// Called with each key and object of a scan.
-pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+pub type ScanVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// Works like [`Index::scan`], but on a snapshot of the index.
-pub type FrozenScan =
-    Box<dyn Fn(&[u8], &[u8], &mut Visit<'_>) -> Result<(), IndexError> + Send + Sync>;
+pub type SnapshotScan =
+    Box<dyn Fn(&[u8], &[u8], &mut ScanVisitor<'_>) -> Result<(), IndexError> + Send + Sync>;
 
 /// A sorted map on disk. Any thread may read, but only one thread at a time may write.
 pub trait Index: Send + Sync + 'static {
@@ -88,7 +89,7 @@ pub trait Index: Send + Sync + 'static {
     }
     /// Applies changes in order. They are visible at once and become durable later.
     fn apply(&self, changes: &[IndexChange<'_>]) -> Result<(), IndexError>;
-    /// Stores one sealed object, or removes the key if `object` is `None`.
+    /// Stores one checksummed object, or removes the key if `object` is `None`.
     fn apply_one(&self, key: &[u8], object: Option<&[u8]>) -> Result<(), IndexError> {
         self.apply(&[IndexChange { key, object }])
     }
@@ -99,12 +100,17 @@ pub trait Index: Send + Sync + 'static {
         self.apply(&IndexChange::borrow_all(changes))
     }
     /// Visits the keys in `from..to` in order until `visit` breaks.
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), IndexError>;
     /// Like [`Self::scan`], in reverse order.
-    fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
+    fn scan_back(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut ScanVisitor<'_>,
+    ) -> Result<(), IndexError>;
     /// Takes a snapshot of the index with `pending` applied on top. The snapshot's files stay on
     /// disk until the result is dropped.
-    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan;
+    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan;
     /// Whether the changes in memory are enough for a flush.
     fn is_full(&self) -> bool;
     /// Whether there are changes since the last call of [`Self::seal`].
@@ -112,8 +118,8 @@ pub trait Index: Send + Sync + 'static {
     /// Stores the journal position that the index has reached, as one more change. The caller must
     /// call [`Self::seal`] next.
     fn record_position(&self, position: IndexPosition);
-    /// The recorded position. Also `None` if later changes were made without recording a position,
-    /// as releases before 0.6.0 did.
+    /// The recorded journal position. `None` if there is none, or if later changes were made
+    /// without recording a position, as releases before 0.6.0 did.
     fn position(&self) -> Result<Option<IndexPosition>, IndexError>;
     /// Seals all changes so far: closes the memtable, and starts to flush it.
     fn seal(&self);
@@ -134,9 +140,10 @@ pub trait Index: Send + Sync + 'static {
     /// The garbage that was added since the index last reclaimed space.
     fn garbage_bytes(&self) -> u64;
     /// Restores the [`Self::garbage_bytes`] of the previous process. Without this call, the index
-    /// measures all tables at startup if any table contains a deletion.
+    /// must measure the garbage in all tables at startup, if any table contains a deletion.
     fn restore_garbage(&self, bytes: u64);
-    /// While disk space is short, the index reclaims even small amounts of garbage.
+    /// Tells the index whether disk space is short. If it is, the index reclaims even small amounts
+    /// of garbage.
     fn set_short_of_space(&self, is_short: bool);
     /// Bytes on disk.
     fn bytes(&self) -> u64;

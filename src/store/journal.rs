@@ -1,12 +1,12 @@
-//! The journal is a node's durable source of truth: append-only, preallocated segments of
-//! hash-chained commit groups. A commit group (or just group) is a batch of records that is written
-//! and synced together. One group is in flight at a time, and it is acked after the fdatasync that
-//! covers it. The caller defines what records mean.
+//! The journal is a node's write-ahead log and its durable source of truth: append-only,
+//! preallocated segment files of hash-chained commit groups. A commit group (or just group) is a
+//! batch of records that is written and synced together. One group is in flight at a time, and it
+//! is acked after the fdatasync that covers it. The caller defines what records mean.
 //!
 //! - [`mod@format`]: the byte layout of segments and groups.
-//! - [`superblock`]: the journal's owner and the checkpoint where replay starts.
-//! - [`log`]: append, sync, rotate, purge.
-//! - [`recovery`]: opens a log from its files, or refuses them.
+//! - [`superblock`]: the node that owns the journal, and the checkpoint where replay starts.
+//! - [`log`]: appends and syncs groups, and starts and removes segments.
+//! - [`recovery`]: opens a log from its files, or rejects them as corrupt.
 //! - [`writer`]: the thread that owns a log and commits the submitted records.
 //! - [`needed`]: the segments that the next open needs.
 //! - [`salvage`]: reads what is intact, for a repair.
@@ -34,7 +34,7 @@ pub struct Position {
     pub offset: u64,
     /// The number of the group that begins here, from 1.
     pub group: u64,
-    /// The hash chain value that this group must carry.
+    /// The hash over all earlier groups, which the group that begins here must carry in its header.
     pub chain: [u8; 16],
 }
 
@@ -74,14 +74,14 @@ impl JournalError {
 
 /// What recovery found and repaired when it opened a journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Report {
-    pub groups: u64,
-    pub records: u64,
+pub struct RecoveryReport {
+    pub replayed_groups: u64,
+    pub replayed_records: u64,
     /// The number of the last complete group.
     pub last_group: u64,
     /// An unfinished last group that recovery truncated. This is normal after a power cut during a
     /// write.
-    pub truncated: Option<TruncatedGroup>,
+    pub truncated_group: Option<TruncatedGroup>,
     /// Descriptions of repairs that a power cut does not explain.
     pub repairs: Vec<String>,
 }
@@ -93,10 +93,10 @@ pub struct TruncatedGroup {
     /// The number of bytes that were zeroed.
     pub bytes: u64,
     /// The record count, if the header is readable. None of these records was acked.
-    pub records: Option<u32>,
+    pub record_count: Option<u32>,
 }
 
-/// Segment sizes in bytes.
+/// The sizes of a journal's first segment and of all later segments.
 #[derive(Debug, Clone, Copy)]
 pub struct SegmentSizes {
     pub first_bytes: u64,

@@ -1,5 +1,5 @@
-//! The storage layer owns the data files. The journal is the source of truth, and the index follows
-//! it.
+//! The storage layer owns the data files. The journal (a write-ahead log) is the source of truth.
+//! Its durable records are applied afterwards to the index (an LSM tree), which serves reads.
 
 pub mod appended;
 pub mod cache_size;

@@ -1,5 +1,6 @@
-//! A log of lines in bounded segments. An index records the time range, levels and search bits of
-//! each block of lines. One [`Writer`] appends. A [`Reader`] works from any process, with or
+//! A searchable log of text lines, stored in segment files of limited size. For each block of
+//! lines, an index records the time range, the severity levels and the search bits (see
+//! [`LineProperties`]). One [`Writer`] appends. A [`Reader`] works from any process, with or
 //! without a writer. The caller defines what lines mean, and supplies the indexed properties of
 //! each line as a [`LineProperties`].
 //!
@@ -34,12 +35,12 @@ use read::Reader;
 /// The indexed properties of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LineProperties {
-    /// The line's timestamp, which only needs to order lines in time.
+    /// The line's timestamp, in any unit that orders lines by time.
     pub timestamp: u64,
     /// The severity, where 0 is the most severe. The index treats levels above 7 as 7.
     pub level: u8,
-    /// Bits to search by, such as a Bloom filter. A search skips a block that lacks any of the
-    /// requested bits.
+    /// Bits that the caller derives from the line, such as a Bloom filter of its fields. A search
+    /// skips a block that lacks any of the requested bits.
     pub search_bits: u128,
 }
 
@@ -55,9 +56,9 @@ pub struct SizeLimits {
 #[derive(Debug)]
 pub struct Writer {
     dir: PathBuf,
-    bounds: SizeLimits,
+    limits: SizeLimits,
     parse_line: ParseLine,
-    /// The position of the current segment's first line.
+    /// The base of the current segment: the position of its first line.
     base: u64,
     log: File,
     index: File,
@@ -69,22 +70,22 @@ pub struct Writer {
 
 impl Writer {
     /// Opens or creates a log. Cuts off a torn last line and completes the index.
-    pub fn open(dir: &Path, bounds: SizeLimits, parse_line: ParseLine) -> io::Result<Self> {
+    pub fn open(dir: &Path, limits: SizeLimits, parse_line: ParseLine) -> io::Result<Self> {
         data_dir::create_private_dir(dir)?;
         let bases = read::segment_positions(dir)?;
-        let (last_base, full_bases) = bases
+        let (last_base, older_bases) = bases
             .split_last()
-            .map_or((0, [].as_slice()), |(last_base, full_bases)| {
-                (*last_base, full_bases)
+            .map_or((0, [].as_slice()), |(last_base, older_bases)| {
+                (*last_base, older_bases)
             });
-        for base in full_bases {
+        for base in older_bases {
             complete_index(dir, *base, parse_line)?;
         }
 
         let (log, index, open_block) = open_segment(dir, last_base, parse_line)?;
         let mut writer = Self {
             dir: dir.to_owned(),
-            bounds,
+            limits,
             parse_line,
             base: last_base,
             log,
@@ -92,20 +93,20 @@ impl Writer {
             buffer: Vec::new(),
             open_block,
         };
-        writer.make_room()?;
+        writer.remove_oldest_segments()?;
         Ok(writer)
     }
 
     /// Adds a line and returns its position. Readers see it after [`Self::flush`]. Fails with
     /// `InvalidInput` if the line is too long, empty or contains a newline. After another error the
     /// lines since the last flush may be lost.
-    pub fn append(&mut self, mark: &LineProperties, line: &[u8]) -> io::Result<u64> {
+    pub fn append(&mut self, properties: &LineProperties, line: &[u8]) -> io::Result<u64> {
         if line.is_empty() || line.len() > LOG_LINE_BYTES_MAX || line.contains(&b'\n') {
             return Err(io::ErrorKind::InvalidInput.into());
         }
 
         let length = line.len() + 1;
-        if self.segment_bytes() + length as u64 > self.bounds.segment_bytes
+        if self.segment_bytes() + length as u64 > self.limits.segment_bytes
             && self.open_block.end() > 0
         {
             self.rotate()?;
@@ -117,7 +118,7 @@ impl Writer {
         let position = self.position();
         self.buffer.extend_from_slice(line);
         self.buffer.push(b'\n');
-        self.open_block.add_line(length, Some(mark));
+        self.open_block.add_line(length, Some(properties));
         Ok(position)
     }
 
@@ -126,14 +127,14 @@ impl Writer {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let written = self.log.write_all(&self.buffer);
+        let write_result = self.log.write_all(&self.buffer);
         self.buffer.clear();
 
-        if written.is_err() {
+        if write_result.is_err() {
             // The file may hold a partial line, and the block counts lines that were not written.
             self.recover()?;
         }
-        written
+        write_result
     }
 
     pub fn sync(&mut self) -> io::Result<()> {
@@ -168,22 +169,22 @@ impl Writer {
         let base = self.position();
         let (log, index, open_block) = open_segment(&self.dir, base, self.parse_line)?;
         (self.base, self.log, self.index, self.open_block) = (base, log, index, open_block);
-        self.make_room()
+        self.remove_oldest_segments()
     }
 
     /// Removes the oldest segments until a full new segment fits within the total size limit.
-    fn make_room(&mut self) -> io::Result<()> {
-        let full_bases: Vec<u64> = read::segment_positions(&self.dir)?
+    fn remove_oldest_segments(&mut self) -> io::Result<()> {
+        let older_bases: Vec<u64> = read::segment_positions(&self.dir)?
             .into_iter()
             .filter(|base| *base < self.base)
             .collect();
 
-        let limit = self
-            .bounds
+        let older_bytes_max = self
+            .limits
             .total_bytes
-            .saturating_sub(self.bounds.segment_bytes);
-        for base in full_bases {
-            if self.base.saturating_sub(base) <= limit {
+            .saturating_sub(self.limits.segment_bytes);
+        for base in older_bases {
+            if self.base.saturating_sub(base) <= older_bytes_max {
                 break;
             }
             fs::remove_file(log_path(&self.dir, base))?;
@@ -209,8 +210,8 @@ impl Drop for Writer {
 /// Opens a segment for appending, cuts off a torn line and completes its index. A last block that
 /// is less than half full is returned, so that the writer continues to fill it.
 fn open_segment(dir: &Path, base: u64, parse_line: ParseLine) -> io::Result<(File, File, Block)> {
-    let log = options().read(true).open(log_path(dir, base))?;
-    let mut blocks = read::blocks(dir, base, &log, parse_line)?;
+    let log = open_options().read(true).open(log_path(dir, base))?;
+    let mut blocks = read::summarized_blocks(dir, base, &log, parse_line)?;
     let end = blocks.last().map_or(0, Block::end);
     if log.metadata()?.len() > u64::from(end) {
         log.set_len(u64::from(end))?;
@@ -231,18 +232,22 @@ fn open_segment(dir: &Path, base: u64, parse_line: ParseLine) -> io::Result<(Fil
 /// Rebuilds the index of a full segment if it is incomplete.
 fn complete_index(dir: &Path, base: u64, parse_line: ParseLine) -> io::Result<()> {
     let log = File::open(log_path(dir, base))?;
-    let indexed = read::indexed_blocks(dir, base, log.metadata()?.len());
-    if indexed.last().map_or(0, |last| u64::from(last.end())) == log.metadata()?.len() {
+    let indexed_blocks = read::indexed_blocks(dir, base, log.metadata()?.len());
+    if indexed_blocks
+        .last()
+        .map_or(0, |last| u64::from(last.end()))
+        == log.metadata()?.len()
+    {
         return Ok(());
     }
-    let blocks = read::blocks(dir, base, &log, parse_line)?;
+    let blocks = read::summarized_blocks(dir, base, &log, parse_line)?;
     write_index(dir, base, &blocks).map(|_index| ())
 }
 
 fn write_index(dir: &Path, base: u64, blocks: &[Block]) -> io::Result<File> {
     let path = index_path(dir, base);
     let bytes: Vec<u8> = blocks.iter().flat_map(Block::encode).collect();
-    let mut index = options().read(true).open(&path)?;
+    let mut index = open_options().read(true).open(&path)?;
     if fs::read(&path)? != bytes {
         index.set_len(0)?;
         index.write_all(&bytes)?;
@@ -250,10 +255,10 @@ fn write_index(dir: &Path, base: u64, blocks: &[Block]) -> io::Result<File> {
     Ok(index)
 }
 
-fn options() -> fs::OpenOptions {
-    let mut options = fs::OpenOptions::new();
-    options.create(true).append(true).mode(0o600);
-    options
+fn open_options() -> fs::OpenOptions {
+    let mut open_options = fs::OpenOptions::new();
+    open_options.create(true).append(true).mode(0o600);
+    open_options
 }
 
 fn log_path(dir: &Path, base: u64) -> PathBuf {

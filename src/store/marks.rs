@@ -1,7 +1,7 @@
-//! The file `journal/marks` stores this node's own state in the partition ring: the layout
-//! (assignment of partitions to owners) that it has adopted, the partitions whose data it has
-//! merged from other owners, and its purge watermarks. The small file is replaced atomically and
-//! durably.
+//! The file `journal/marks` stores this node's own state in the partition ring (its "marks"): the
+//! layout (assignment of partitions to owners) that it has adopted, the partitions whose data it
+//! has merged from other owners, and how far tombstones have been purged (permanently removed). The
+//! small file is replaced atomically and durably.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -17,11 +17,11 @@ use ringfort_base::codec;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::kv::object::Stamp;
 
-pub const NAME: &str = "marks";
+pub const FILE_NAME: &str = "marks";
 /// The temporary name during a write.
 const TEMPORARY_NAME: &str = "marks.next";
 const VERSION: u8 = 2;
-const CONTEXT: &[u8] = b"marks";
+const CHECKSUM_CONTEXT: &[u8] = b"marks";
 
 /// The content of the file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -29,19 +29,20 @@ pub struct Marks {
     /// The layout version below which this node refuses requests.
     pub adopted_layout_version: u64,
     /// The partitions whose data this node has merged from other owners. Each maps to the layout
-    /// version that introduced the owner list for which the merge was done.
-    pub synced: BTreeMap<PartitionId, u64>,
-    /// The incarnation number of the node's last start. It always increases: it is the wall clock's
-    /// milliseconds, or the previous value plus one.
+    /// version in which the partition got the owners that this merge was for.
+    pub merged_partitions: BTreeMap<PartitionId, u64>,
+    /// The number that identifies the node's latest run. It rises with every start: it is the wall
+    /// clock's milliseconds, or the previous value plus one if that is higher.
     pub last_incarnation: u64,
-    /// For each owner, the partitions in which it missed writes. Only releases before 0.5.0
-    /// recorded these hints. Anti-entropy repairs those partitions.
+    /// For each other node, the partitions in which it missed writes. Only releases before 0.5.0
+    /// recorded these hints here. Anti-entropy repairs those partitions.
     pub legacy_hints: BTreeMap<NodeId, BTreeSet<PartitionId>>,
-    /// The purge floor (watermark) that this node has agreed to for each partition. See
-    /// `proto::cluster::purge`.
+    /// The purge floor of each partition: a number that rises with each purge of tombstones. Data
+    /// that another node read under a lower floor is refused, because it may have been deleted
+    /// since. See `proto::cluster::purge`.
     pub purge_floors: BTreeMap<PartitionId, u64>,
     /// The highest timestamp among the purged tombstones of each partition.
-    pub highest_purged: BTreeMap<PartitionId, Stamp>,
+    pub highest_purged_timestamps: BTreeMap<PartitionId, Stamp>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -54,32 +55,33 @@ pub enum MarksError {
     Damaged { path: PathBuf },
 }
 
-/// Format 1, from releases without purging.
+/// Format 1, from releases that did not purge tombstones. Its fields are the first four of
+/// [`Marks`].
 #[derive(Serialize, Deserialize)]
 struct MarksV1 {
-    adopted: u64,
+    adopted_layout_version: u64,
     synced: BTreeMap<PartitionId, u64>,
-    starts: u64,
-    missed: BTreeMap<NodeId, BTreeSet<PartitionId>>,
+    last_incarnation: u64,
+    legacy_hints: BTreeMap<NodeId, BTreeSet<PartitionId>>,
 }
 
 const VERSION_1: u8 = 1;
 
-fn unseal(bytes: &[u8]) -> Option<Marks> {
-    if let Ok(marks) = codec::unseal(VERSION, CONTEXT, bytes) {
+fn decode_marks(bytes: &[u8]) -> Option<Marks> {
+    if let Ok(marks) = codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes) {
         return Some(marks);
     }
     let MarksV1 {
-        adopted,
-        synced,
-        starts,
-        missed,
-    } = codec::unseal(VERSION_1, CONTEXT, bytes).ok()?;
+        adopted_layout_version,
+        synced: merged_partitions,
+        last_incarnation,
+        legacy_hints,
+    } = codec::unseal(VERSION_1, CHECKSUM_CONTEXT, bytes).ok()?;
     Some(Marks {
-        adopted_layout_version: adopted,
-        synced,
-        last_incarnation: starts,
-        legacy_hints: missed,
+        adopted_layout_version,
+        merged_partitions,
+        last_incarnation,
+        legacy_hints,
         ..Marks::default()
     })
 }
@@ -94,9 +96,9 @@ pub struct MarksFile {
 impl MarksFile {
     /// A missing file gives empty marks.
     pub fn open(dir: &Path) -> Result<Self, MarksError> {
-        let path = dir.join(NAME);
+        let path = dir.join(FILE_NAME);
         let marks = match fs::read(&path) {
-            Ok(bytes) => unseal(&bytes).ok_or(MarksError::Damaged { path })?,
+            Ok(bytes) => decode_marks(&bytes).ok_or(MarksError::Damaged { path })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Marks::default(),
             Err(source) => return Err(MarksError::Io { path, source }),
         };
@@ -109,8 +111,8 @@ impl MarksFile {
 
     /// Renames a damaged file so that the node starts with empty marks. Returns the new name.
     pub fn set_aside(dir: &Path) -> Result<PathBuf, MarksError> {
-        let path = dir.join(NAME);
-        data_dir::set_aside(&path).map_err(|source| MarksError::Io { path, source })
+        let path = dir.join(FILE_NAME);
+        data_dir::rename_as_lost(&path).map_err(|source| MarksError::Io { path, source })
     }
 
     /// Copies the marks into a directory that has none yet.
@@ -135,9 +137,9 @@ impl MarksFile {
             return Ok(());
         }
 
-        self.write(&codec::seal(VERSION, CONTEXT, &new_marks))
+        self.write(&codec::seal(VERSION, CHECKSUM_CONTEXT, &new_marks))
             .map_err(|source| {
-                let path = self.dir.join(NAME);
+                let path = self.dir.join(FILE_NAME);
                 MarksError::Io { path, source }
             })?;
         *self.marks.lock() = new_marks;
@@ -149,7 +151,7 @@ impl MarksFile {
         let mut file = File::create(&temporary_path)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&temporary_path, self.dir.join(NAME))?;
+        fs::rename(&temporary_path, self.dir.join(FILE_NAME))?;
         data_dir::sync_dir(&self.dir)
     }
 }
@@ -158,33 +160,37 @@ impl MarksFile {
 mod tests {
     use std::fs;
 
-    use super::{CONTEXT, Marks, MarksError, MarksFile, MarksV1, NAME, VERSION_1};
+    use super::{CHECKSUM_CONTEXT, FILE_NAME, Marks, MarksError, MarksFile, MarksV1, VERSION_1};
     use ringfort_base::codec;
     use ringfort_base::id::{NodeId, PartitionId};
 
     #[test]
     fn format_1_is_read_and_rewritten_in_the_current_format() {
         let dir = tempfile::tempdir().unwrap();
-        let synced = [(PartitionId(3), 5)].into();
-        let missed = [(NodeId(2), [PartitionId(9)].into())].into();
+        let merged_partitions = [(PartitionId(3), 5)].into();
+        let legacy_hints = [(NodeId(2), [PartitionId(9)].into())].into();
         let v1 = MarksV1 {
-            adopted: 7,
-            synced,
-            starts: 2,
-            missed,
+            adopted_layout_version: 7,
+            synced: merged_partitions,
+            last_incarnation: 2,
+            legacy_hints,
         };
-        fs::write(dir.path().join(NAME), codec::seal(VERSION_1, CONTEXT, &v1)).unwrap();
+        fs::write(
+            dir.path().join(FILE_NAME),
+            codec::seal(VERSION_1, CHECKSUM_CONTEXT, &v1),
+        )
+        .unwrap();
         let MarksV1 {
-            adopted,
-            synced,
-            starts,
-            missed,
+            adopted_layout_version,
+            synced: merged_partitions,
+            last_incarnation,
+            legacy_hints,
         } = v1;
         let expected = Marks {
-            adopted_layout_version: adopted,
-            synced,
-            last_incarnation: starts,
-            legacy_hints: missed,
+            adopted_layout_version,
+            merged_partitions,
+            last_incarnation,
+            legacy_hints,
             ..Marks::default()
         };
         let marks = MarksFile::open(dir.path()).unwrap();
@@ -205,11 +211,11 @@ mod tests {
         let marks = MarksFile::open(dir.path()).unwrap();
         assert_eq!(marks.read(Marks::clone), Marks::default());
         marks.change(|_unchanged| {}).unwrap();
-        assert!(!dir.path().join(NAME).exists(), "nothing to write");
+        assert!(!dir.path().join(FILE_NAME).exists(), "nothing to write");
         marks
             .change(|marks| {
                 marks.adopted_layout_version = 7;
-                marks.synced.insert(PartitionId(3), 5);
+                marks.merged_partitions.insert(PartitionId(3), 5);
                 marks.purge_floors.insert(PartitionId(3), 2);
                 marks
                     .legacy_hints
@@ -223,7 +229,7 @@ mod tests {
             MarksFile::open(dir.path()).unwrap().read(Marks::clone),
             saved
         );
-        let path = dir.path().join(NAME);
+        let path = dir.path().join(FILE_NAME);
         let mut bytes = fs::read(&path).unwrap();
         bytes[2] ^= 1;
         fs::write(&path, &bytes).unwrap();

@@ -1,14 +1,19 @@
 //! The file `journal/memory` stores the state of the durability check
-//! (`proto::cluster::durability`), which detects journals that have lost acked writes. The file is
-//! replaced atomically and durably. For this node's journals it holds their ids, any position that
-//! peers have yet to confirm, and any loss that has not been refilled (copied back) from peers. For
-//! peers it holds their durable positions. Those change with every write and are saved lazily.
+//! (`proto::cluster::durability`), which detects journals that have lost acked writes. Nodes report
+//! to each other how far their journals are durable, and a starting node compares its journals with
+//! what its peers recorded.
 //!
-//! If the file is missing or damaged, the journals get new ids. Peers remember the old ids and
-//! report the difference.
+//! For this node's journals the file holds their ids, any position that peers have yet to confirm,
+//! and any loss that still needs a refill (copying the lost data back from peers). For peers it
+//! holds their reported positions, which change with every write and are saved lazily. The file is
+//! replaced atomically and durably.
 //!
-//! The empty file `journal/loss-accepted` lets the current refill finish even if the source
-//! replicas are incomplete. It is a separate file so that older releases can still read `memory`.
+//! If the file is missing or damaged, the journals get new ids. Peers still have the old ids, so
+//! the next check detects the mismatch.
+//!
+//! The empty file `journal/loss-accepted` lets the current refill finish even if the replicas that
+//! it copies from are incomplete. It is a separate file so that older releases can still read
+//! `memory`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,20 +25,21 @@ use serde::{Deserialize, Serialize};
 use crate::data_dir;
 use ringfort_base::id::NodeId;
 use ringfort_base::{codec, rng};
-use ringfort_proto::cluster::durability::{DurablePositions, Memory, Remembered};
+use ringfort_proto::cluster::durability::{DurablePositions, PeerPositions, RecordedPositions};
 
 pub const NAME: &str = "memory";
-const LOSS_ACCEPTED: &str = "loss-accepted";
+const LOSS_ACCEPTED_FILE: &str = "loss-accepted";
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"memory";
+const CHECKSUM_CONTEXT: &[u8] = b"memory";
 
 /// One journal of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalState {
     /// A random id that changes when a loss has been refilled.
     pub journal_id: u64,
-    /// The last durable commit group at the first start whose durability check did not finish.
-    /// `None` if the last check passed.
+    /// The number of the last durable commit group (batch of records) at startup, saved until the
+    /// durability check has passed. If the node restarts before then, the check uses this number,
+    /// so that newer writes cannot hide a loss.
     pub unconfirmed_group: Option<u64>,
 }
 
@@ -42,21 +48,24 @@ pub struct JournalState {
 pub struct Loss {
     /// A description for operators.
     pub description: String,
-    /// Whether the refill has begun. The node has then forgotten which partitions it had merged, so
-    /// any merge recorded since counts toward the refill.
+    /// Whether the refill has begun. The node has then cleared its record of the partitions that it
+    /// had copied from peers, so every partition recorded there since has been refilled.
     pub is_refill_begun: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurabilityState {
-    pub data: JournalState,
-    pub control: JournalState,
+    /// The journal of the stored keys and values.
+    pub data_journal: JournalState,
+    /// The journal that holds the Raft log.
+    pub control_journal: JournalState,
     /// A loss that still needs a refill.
     pub loss: Option<Loss>,
-    /// The node has lost Raft votes or log entries of the control group.
+    /// Whether the node has lost votes or log entries of the Raft group that holds the cluster's
+    /// configuration.
     pub has_lost_raft_state: bool,
     /// The durable positions that peers reported.
-    pub peer_positions: Memory,
+    pub peer_positions: PeerPositions,
 }
 
 pub struct DurabilityFile {
@@ -71,7 +80,7 @@ pub struct DurabilityFile {
 /// node's next start asks its peers.
 pub fn read(dir: &Path) -> io::Result<Option<DurabilityState>> {
     match fs::read(dir.join(NAME)) {
-        Ok(bytes) => Ok(codec::unseal(VERSION, CONTEXT, &bytes).ok()),
+        Ok(bytes) => Ok(codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -82,9 +91,9 @@ impl DurabilityFile {
     pub fn open(dir: &Path) -> io::Result<(Self, Option<PathBuf>)> {
         let path = dir.join(NAME);
         let (stored, damaged_path) = match fs::read(&path) {
-            Ok(bytes) => match codec::unseal(VERSION, CONTEXT, &bytes) {
+            Ok(bytes) => match codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes) {
                 Ok(state) => (Some(state), None),
-                Err(_damaged) => (None, Some(data_dir::set_aside(&path)?)),
+                Err(_damaged) => (None, Some(data_dir::rename_as_lost(&path)?)),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => (None, None),
             Err(error) => return Err(error),
@@ -99,15 +108,15 @@ impl DurabilityFile {
         let state = match &stored {
             Some(state) => DurabilityState::clone(state),
             None => DurabilityState {
-                data: new_journal_state()?,
-                control: new_journal_state()?,
+                data_journal: new_journal_state()?,
+                control_journal: new_journal_state()?,
                 loss: None,
                 has_lost_raft_state: false,
-                peer_positions: Memory::default(),
+                peer_positions: PeerPositions::default(),
             },
         };
 
-        let is_loss_accepted = dir.join(LOSS_ACCEPTED).try_exists()?.into();
+        let is_loss_accepted = dir.join(LOSS_ACCEPTED_FILE).try_exists()?.into();
         Ok((
             Self {
                 path,
@@ -122,7 +131,7 @@ impl DurabilityFile {
     /// Lets the refill finish even if the source replicas are incomplete. This lasts until the
     /// refill is done. Blocks.
     pub fn accept_loss(&self) -> io::Result<()> {
-        data_dir::write_atomically(&self.path.with_file_name(LOSS_ACCEPTED), &[])?;
+        data_dir::write_atomically(&self.path.with_file_name(LOSS_ACCEPTED_FILE), &[])?;
         self.is_loss_accepted.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -140,8 +149,13 @@ impl DurabilityFile {
         inspect(&self.lock())
     }
 
-    /// Records a peer's report in memory. See [`Memory`].
-    pub fn record_report(&self, node: NodeId, positions: DurablePositions) -> Option<Remembered> {
+    /// Records the durable positions that a peer reported, without writing the file. See
+    /// [`PeerPositions`].
+    pub fn record_report(
+        &self,
+        node: NodeId,
+        positions: DurablePositions,
+    ) -> Option<RecordedPositions> {
         self.lock().peer_positions.record_report(node, positions)
     }
 
@@ -153,17 +167,20 @@ impl DurabilityFile {
 
     /// Writes the file if anything has changed. Blocks.
     pub fn write(&self) -> io::Result<()> {
-        let mut written = self.last_written.lock();
+        let mut last_written = self.last_written.lock();
         let state = self.lock().clone();
         if state.loss.is_none() && self.is_loss_accepted() {
-            fs::remove_file(self.path.with_file_name(LOSS_ACCEPTED))
+            fs::remove_file(self.path.with_file_name(LOSS_ACCEPTED_FILE))
                 .or_else(data_dir::ignore_not_found)?;
             self.is_loss_accepted.store(false, Ordering::Relaxed);
         }
 
-        if written.as_ref() != Some(&state) {
-            data_dir::write_atomically(&self.path, &codec::seal(VERSION, CONTEXT, &state))?;
-            *written = Some(state);
+        if last_written.as_ref() != Some(&state) {
+            data_dir::write_atomically(
+                &self.path,
+                &codec::seal(VERSION, CHECKSUM_CONTEXT, &state),
+            )?;
+            *last_written = Some(state);
         }
         Ok(())
     }
@@ -181,19 +198,23 @@ mod tests {
 
     use super::{DurabilityFile, DurabilityState, NAME};
     use ringfort_base::id::NodeId;
-    use ringfort_proto::cluster::durability::{DurablePositions, Reach};
+    use ringfort_proto::cluster::durability::{DurablePositions, JournalPosition};
 
     #[test]
     fn state_survives_reopening_and_a_damaged_file_gives_the_journals_new_ids() {
         let dir = tempfile::tempdir().unwrap();
-        let (memory, damaged_path) = DurabilityFile::open(dir.path()).unwrap();
-        let journal_ids = memory.read(|state| (state.data.journal_id, state.control.journal_id));
+        let (file, damaged_path) = DurabilityFile::open(dir.path()).unwrap();
+        let journal_ids = file.read(|state| {
+            (
+                state.data_journal.journal_id,
+                state.control_journal.journal_id,
+            )
+        });
         assert!(damaged_path.is_none());
         assert!(!dir.path().join(NAME).exists());
-        memory
-            .change(|state| state.data.unconfirmed_group = Some(7))
+        file.change(|state| state.data_journal.unconfirmed_group = Some(7))
             .unwrap();
-        let reach = Reach {
+        let reach = JournalPosition {
             journal_id: 1,
             group_at_start: 2,
             last_group: 3,
@@ -203,19 +224,19 @@ mod tests {
             data: Some(reach),
             control: None,
         };
-        assert_eq!(memory.record_report(NodeId(2), positions), None);
-        memory.write().unwrap();
-        let saved = memory.read(DurabilityState::clone);
+        assert_eq!(file.record_report(NodeId(2), positions), None);
+        file.write().unwrap();
+        let saved = file.read(DurabilityState::clone);
         let (reopened, _) = DurabilityFile::open(dir.path()).unwrap();
         assert_eq!(reopened.read(DurabilityState::clone), saved);
         assert_eq!(
             reopened.read(|state| (
-                state.data.journal_id,
+                state.data_journal.journal_id,
                 state
                     .peer_positions
                     .positions_of(NodeId(2))
                     .data
-                    .map(|report| report.reach)
+                    .map(|report| report.position)
             )),
             (journal_ids.0, Some(reach))
         );
@@ -225,8 +246,12 @@ mod tests {
         fs::write(&path, &bytes).unwrap();
         let (after_damage, damaged_path) = DurabilityFile::open(dir.path()).unwrap();
         assert_eq!(fs::read(damaged_path.unwrap()).unwrap(), bytes);
-        let new_journal_ids =
-            after_damage.read(|state| (state.data.journal_id, state.control.journal_id));
+        let new_journal_ids = after_damage.read(|state| {
+            (
+                state.data_journal.journal_id,
+                state.control_journal.journal_id,
+            )
+        });
         assert!(new_journal_ids.0 != journal_ids.0);
         assert!(new_journal_ids.1 != journal_ids.1);
         after_damage.force_write().unwrap();
@@ -234,7 +259,7 @@ mod tests {
             DurabilityFile::open(dir.path())
                 .unwrap()
                 .0
-                .read(|state| state.data.journal_id),
+                .read(|state| state.data_journal.journal_id),
             new_journal_ids.0
         );
     }

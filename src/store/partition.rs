@@ -1,10 +1,14 @@
-//! Reads and writes the keys of a node's partitions, on top of the journal, the overlay and the
-//! index.
+//! Reads and writes the keys of a node's partitions, on top of the journal (the write-ahead log),
+//! the overlay and the index (an LSM tree).
 //!
 //! A write goes to the journal and stays in the partition's overlay, an in-memory map, until the
 //! index has it. A read returns only durable data. A read-modify-write builds on the newest
 //! version, durable or not, because the journal keeps the versions in order. [`Store::update`]
 //! holds the partition's lock while it reads the old value, computes the new one and queues it.
+//!
+//! Each write has a unique id, its *dot*: a counter, and the *actor*, which is this node's random
+//! writer id. A *purge* removes tombstones, and raises a per-partition number, the *purge floor*.
+//! Data that a peer read under a lower floor is refused, because it may have been deleted since.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,22 +20,24 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
-use crate::damage::Damage;
+use crate::damage::DamageTracker;
 use crate::disk::Disk;
 use crate::gaps::Gaps;
 use crate::index::{Index, IndexError};
-use crate::journal::writer::{Journal, NotCommitted, NotSubmitted, RecordBytes, Sequence};
+use crate::journal::writer::{CommitError, Journal, RecordBytes, Sequence, SubmitError};
 use crate::partition::recent::ObjectCache;
 use crate::partition::summaries::{PreviousVersion, Summaries};
 use ringfort_base::id::{Incarnation, PartitionId};
-use ringfort_base::limits::{MERGED_BYTES_MAX, OVERLAY_BYTES_MAX, PARTITIONS, RECORD_BYTES_MAX};
+use ringfort_base::limits::{
+    MERGED_RECORD_BYTES_MAX, PARTITIONS, RECORD_BYTES_MAX, UNINDEXED_BYTES_MAX,
+};
 use ringfort_base::rng;
-use ringfort_proto::cluster::purge::Floor;
+use ringfort_proto::cluster::purge::PurgeFloor;
 use ringfort_proto::cluster::summary::Footprint;
 use ringfort_proto::kv::causal::Actor;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, Stamp};
-use ringfort_proto::kv::wire::Sealed;
+use ringfort_proto::kv::wire::SealedObject;
 
 pub mod chunks;
 pub mod feeds;
@@ -82,8 +88,9 @@ pub enum StoreError {
     Unknown,
 }
 
-/// Treats a damaged object as absent, for a scan that must get past it. The store has reported the
-/// damage, and the other replicas process that key. Any other failure stays an error.
+/// Treats a damaged object as absent, so that a scan can continue. The store has already reported
+/// the damage, and the scans on the other replicas still see that key. Any other failure stays an
+/// error.
 pub fn skip_damaged<T>(result: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
     if matches!(result, Err(StoreError::Corrupt { .. })) {
         Ok(None)
@@ -103,12 +110,12 @@ impl From<IndexError> for StoreError {
     }
 }
 
-impl From<NotSubmitted> for StoreError {
-    fn from(error: NotSubmitted) -> Self {
+impl From<SubmitError> for StoreError {
+    fn from(error: SubmitError) -> Self {
         match error {
-            NotSubmitted::Busy => Self::Busy,
-            NotSubmitted::TooLarge { len } => Self::TooLarge { len },
-            NotSubmitted::Closed => Self::Closed,
+            SubmitError::Busy => Self::Busy,
+            SubmitError::TooLarge { len } => Self::TooLarge { len },
+            SubmitError::Closed => Self::Closed,
         }
     }
 }
@@ -116,15 +123,17 @@ impl From<NotSubmitted> for StoreError {
 /// A write that is not yet durable.
 #[derive(Debug)]
 #[must_use = "the write is durable only when this says so"]
-pub struct Pending {
-    record_ack: oneshot::Receiver<Result<(), NotCommitted>>,
-    /// The ack of the write's change log entry, which goes into the journal first.
-    entry_ack: Option<oneshot::Receiver<Result<(), NotCommitted>>>,
+pub struct PendingCommit {
+    record_ack: oneshot::Receiver<Result<(), CommitError>>,
+    /// The ack of the write's entry in the change log (from which sinks deliver changes to other
+    /// systems). That entry goes into the journal first.
+    entry_ack: Option<oneshot::Receiver<Result<(), CommitError>>>,
+    /// The written object, encoded and with its checksum.
     sealed: Option<RecordBytes>,
 }
 
-impl Pending {
-    fn of(record_ack: oneshot::Receiver<Result<(), NotCommitted>>) -> Self {
+impl PendingCommit {
+    fn from_ack(record_ack: oneshot::Receiver<Result<(), CommitError>>) -> Self {
         Self {
             record_ack,
             entry_ack: None,
@@ -134,10 +143,10 @@ impl Pending {
 
     /// Takes the write's last object in its encoded form, so that a message to a peer need not
     /// encode it again.
-    pub fn take_sealed(&mut self) -> Option<Sealed> {
+    pub fn take_sealed(&mut self) -> Option<SealedObject> {
         self.sealed
             .take()
-            .map(|sealed| Sealed::of_encoded(Bytes::from_owner(sealed)))
+            .map(|sealed| SealedObject::of_encoded(Bytes::from_owner(sealed)))
     }
 
     /// Waits until the write is durable. Fails with `NoSpace` or `Unknown`.
@@ -163,12 +172,12 @@ impl Pending {
 
 /// Combines the acks of a record and its change log entry. `None` is an ack that never arrived.
 fn combine_acks(
-    record_ack: Option<Result<(), NotCommitted>>,
-    entry_ack: Option<Result<(), NotCommitted>>,
+    record_ack: Option<Result<(), CommitError>>,
+    entry_ack: Option<Result<(), CommitError>>,
 ) -> Result<(), StoreError> {
     match (record_ack, entry_ack) {
         (Some(Ok(())), Some(Ok(()))) => Ok(()),
-        (Some(Err(NotCommitted::NoSpace)), Some(Err(NotCommitted::NoSpace))) => {
+        (Some(Err(CommitError::NoSpace)), Some(Err(CommitError::NoSpace))) => {
             Err(StoreError::NoSpace)
         }
         _ => Err(StoreError::Unknown),
@@ -185,12 +194,12 @@ enum Origin {
 }
 
 impl Origin {
-    /// A merge may exceed the write limit, because each merged value was already accepted by an
-    /// owner.
+    /// A merge of replicas may exceed the size limit of a write, because each of the merged values
+    /// was already accepted by some node.
     fn record_bytes_max(self) -> usize {
         match self {
             Self::Local => RECORD_BYTES_MAX,
-            Self::Remote(_) => MERGED_BYTES_MAX,
+            Self::Remote(_) => MERGED_RECORD_BYTES_MAX,
         }
     }
 }
@@ -200,8 +209,8 @@ impl Origin {
 pub struct NextVersion {
     /// The counter for the write's dot (its unique id).
     pub counter: u64,
-    /// The highest purged timestamp, which a write to an absent key must exceed. See
-    /// [`NewVersion`](ringfort_proto::kv::object::NewVersion).
+    /// The highest timestamp among the partition's purged tombstones, which a write to an absent
+    /// key must exceed. See [`NewVersion`](ringfort_proto::kv::object::NewVersion).
     pub highest_purged: Option<Stamp>,
 }
 
@@ -223,8 +232,9 @@ struct OverlayEntry {
     sequence: Sequence,
     /// The encoded object with its checksum, or `None` for a removal.
     object: Option<RecordBytes>,
-    /// What the index holds for the key. It is known only if this version directly replaces the
-    /// indexed version, because an earlier version in the overlay may still be refused or skipped.
+    /// What the index holds for the key. It is known only if the overlay had no earlier version of
+    /// the key, because such a version may never reach the index: the journal may refuse it, or a
+    /// batch may skip it.
     indexed_version: PreviousVersion,
     /// The bytes that this version counts toward the limit of the overlay.
     charged_bytes: usize,
@@ -234,14 +244,13 @@ struct OverlayEntry {
 struct Partition {
     overlay: HashMap<IndexKey, SmallVec<OverlayEntry, 1>, ahash::RandomState>,
     /// A cache of recently read or written objects.
-    recent: ObjectCache,
+    cache: ObjectCache,
     /// Counts changes to the index, so that a reader does not cache a stale value.
     index_changes: u64,
     /// The number of dots (write ids) that this node's actor has issued in this partition.
     dot_count: u64,
-    /// The purge watermark. Data that another node read under a lower floor is refused: see
-    /// `proto::cluster::purge`.
-    floor: Floor,
+    /// Data that another node read under a lower floor is refused: see `proto::cluster::purge`.
+    purge_floor: PurgeFloor,
     /// The highest timestamp among the purged tombstones. A write to an absent key gets a higher
     /// timestamp.
     highest_purged: Option<Stamp>,
@@ -253,17 +262,19 @@ struct Shared<I> {
     overlay_bytes: AtomicUsize,
     /// The partitions whose caches were enlarged for a purge, the oldest first.
     enlarged_caches: Mutex<Vec<PartitionId>>,
-    /// This field is declared, and so dropped, before the index, whose directory holds the
-    /// summaries' files.
+    /// Each partition's totals and Merkle hashes. This field must be declared, and so dropped,
+    /// before `index`, because its files are in the index's directory.
     summaries: Summaries,
     index: I,
+    /// The key ranges that the index may have lost.
     gaps: Gaps,
-    damage: Damage,
+    damage: DamageTracker,
     feeds: feeds::Feeds,
-    log_events: logs::LogEvents,
-    fields: Arc<fields::Fields>,
-    /// The journal refused a write of this actor that another node may have received. The actor
-    /// must stop writing, because its next version would claim to have seen that write.
+    log_events: logs::ChangeLogEvents,
+    field_indexes: Arc<fields::FieldIndexes>,
+    /// Set when the journal has refused a write that another node may already have received. The
+    /// actor must stop writing, because its next version would claim to include that write, which
+    /// this node does not have.
     is_actor_blocked: AtomicBool,
     /// The store's files are gone, so the next start would not find new writes.
     are_files_missing: AtomicBool,
@@ -283,7 +294,7 @@ impl<I> Shared<I> {
     fn clear_cache(&self, partition: PartitionId) {
         let mut partition = self.lock(partition);
         partition.index_changes += 1;
-        partition.recent.clear();
+        partition.cache.clear();
         partition.overlay.shrink_to_fit();
     }
 
@@ -298,9 +309,9 @@ impl<I> Shared<I> {
         }
 
         match partition
-            .recent
+            .cache
             .get(key)
-            .map(|sealed| Footprint::of_verified(&sealed))
+            .map(|sealed| Footprint::of_verified_bytes(&sealed))
         {
             Some(Ok(cached)) => PreviousVersion::Known(Some(cached)),
             Some(Err(_)) | None => PreviousVersion::Unknown,
@@ -314,7 +325,7 @@ pub struct Store<D: Disk, I: Index> {
     journal: Arc<Journal<D>>,
     /// The disk that holds the journal.
     disk: Arc<D>,
-    progress: Arc<follow::FollowerProgress>,
+    index_progress: Arc<follow::IndexThreadProgress>,
     actor: RwLock<Actor>,
 }
 
@@ -324,25 +335,28 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Switches to a new actor (the writer id in this node's versions) and waits until it is on
-    /// disk. An actor must know every version that it has written to a key, so the node calls this
-    /// before it drops keys. On an error the old actor stays.
+    /// disk. The node calls this before it drops keys, because an actor may write to a key only
+    /// while it still has its earlier versions of that key. On an error the old actor stays.
     pub async fn renew_actor(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64()
             .map(Incarnation)
             .map_err(|_no_randomness| StoreError::Busy)?;
 
         let (ack, ack_receiver) = oneshot::channel();
-        let [first, second] = record::encode_incarnation_start(incarnation);
-        self.journal
-            .submit_all([(first.into(), ack), (second.into(), oneshot::channel().0)])?;
-        Pending::of(ack_receiver).durable().await?;
+        let [start_record, barrier] = record::encode_incarnation_start(incarnation);
+        self.journal.submit_all([
+            (start_record.into(), ack),
+            (barrier.into(), oneshot::channel().0),
+        ])?;
+        PendingCommit::from_ack(ack_receiver).durable().await?;
 
         self.actor.write().incarnation = incarnation;
         self.shared.is_actor_blocked.store(false, Ordering::Release);
         Ok(())
     }
 
-    /// Whether local writes are blocked until [`Self::renew_actor`], because the journal refused a write.
+    /// Whether local writes are blocked until [`Self::renew_actor`], because the journal refused a
+    /// write.
     pub fn is_actor_blocked(&self) -> bool {
         self.shared.is_actor_blocked.load(Ordering::Acquire)
     }
@@ -351,8 +365,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.journal
     }
 
-    pub fn progress(&self) -> &follow::FollowerProgress {
-        &self.progress
+    pub fn index_progress(&self) -> &follow::IndexThreadProgress {
+        &self.index_progress
     }
 
     /// Bytes that are submitted but not yet in the index.
@@ -362,25 +376,28 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Bytes of the index on disk.
     pub fn index_bytes(&self) -> u64 {
-        self.shared.index.bytes() + self.shared.fields.bytes() + self.summaries().due().bytes()
+        self.shared.index.bytes()
+            + self.shared.field_indexes.bytes()
+            + self.summaries().due_index().disk_bytes()
     }
 
     pub fn is_short_of_space(&self) -> bool {
         self.shared.is_short_of_space.load(Ordering::Relaxed)
     }
 
-    /// Reports to the index whether free space is below the reserve.
+    /// Tells the store and its indexes whether free disk space is below the reserve that the node
+    /// keeps.
     pub fn set_short_of_space(&self, is_short: bool) {
         let was_short = self
             .shared
             .is_short_of_space
             .swap(is_short, Ordering::Relaxed);
         if is_short && !was_short {
-            self.progress.wake();
+            self.index_progress.wake();
         }
 
         self.shared.index.set_short_of_space(is_short);
-        self.shared.fields.set_short_of_space(is_short);
+        self.shared.field_indexes.set_short_of_space(is_short);
     }
 
     /// Runs a read-modify-write of one key under its partition's lock. `decide` gets the newest
@@ -389,17 +406,18 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self,
         key: &IndexKey,
         decide: impl FnOnce(Option<&Object>, NextVersion) -> Decision<T>,
-    ) -> Result<(Option<Pending>, T), StoreError> {
+    ) -> Result<(Option<PendingCommit>, T), StoreError> {
         self.change(Origin::Local, key, decide)
     }
 
-    /// Like [`Self::update`], for a Paxos proposal, which began under the purge floor `floor`.
+    /// Like [`Self::update`], for a Paxos proposal. `floor` is the purge floor at the time when the
+    /// proposal began.
     pub fn update_for_proposal<T>(
         &self,
         key: &IndexKey,
         floor: u64,
         decide: impl FnOnce(Option<&Object>, NextVersion) -> Decision<T>,
-    ) -> Result<(Option<Pending>, T), StoreError> {
+    ) -> Result<(Option<PendingCommit>, T), StoreError> {
         self.change(Origin::Remote(floor), key, decide)
     }
 
@@ -408,18 +426,21 @@ impl<D: Disk, I: Index> Store<D, I> {
         origin: Origin,
         key: &IndexKey,
         decide: impl FnOnce(Option<&Object>, NextVersion) -> Decision<T>,
-    ) -> Result<(Option<Pending>, T), StoreError> {
+    ) -> Result<(Option<PendingCommit>, T), StoreError> {
         let (mut partition, old) = self.begin_change(origin, key)?;
-        let next = NextVersion {
+        let next_version = NextVersion {
             counter: partition.dot_count + 1,
             highest_purged: partition.highest_purged,
         };
 
-        let (entry, record, output) = match decide(old.as_ref(), next) {
+        let (entry, record, output) = match decide(old.as_ref(), next_version) {
             Decision::Keep(output) => return Ok((None, output)),
-            Decision::AwaitDurable(output) => return Ok((self.confirm(&partition, key)?, output)),
-            // The flag is checked under the partition's lock, because it is set before refused
-            // writes leave the overlay.
+            Decision::AwaitDurable(output) => {
+                return Ok((self.barrier_unless_durable(&partition, key)?, output));
+            }
+            // `is_actor_blocked` is set before refused writes leave the overlay. So checking it
+            // under the partition's lock ensures that no write is based on a state that lacks a
+            // refused write.
             Decision::Store(..) | Decision::Log(..)
                 if origin == Origin::Local && self.is_actor_blocked() =>
             {
@@ -435,7 +456,7 @@ impl<D: Disk, I: Index> Store<D, I> {
                 return Ok((Some(pending), output));
             }
             Decision::Remove(output) => {
-                partition.floor.enforce();
+                partition.purge_floor.enforce();
                 (None, record::encode_removal(key).into(), output)
             }
         };
@@ -457,14 +478,14 @@ impl<D: Disk, I: Index> Store<D, I> {
         origin: Origin,
         key: &IndexKey,
     ) -> Result<(MutexGuard<'_, Partition>, Option<Object>), StoreError> {
-        // Fail even if nothing would be written, because the caller would count the existing data
-        // as a replica.
+        // Fail even if nothing would be written, because on success the caller would count this
+        // node as holding a durable copy.
         self.check_writable()?;
 
         let partition = self.shared.lock(key.partition());
-        let old = self.newest_in(&partition, key)?;
+        let old = self.read_newest_locked(&partition, key)?;
         if let Origin::Remote(floor) = origin
-            && partition.floor.refuses(floor, old.is_some())
+            && partition.purge_floor.refuses(floor, old.is_some())
         {
             return Err(StoreError::BelowPurgeFloor);
         }
@@ -477,7 +498,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         if self.shared.are_files_missing.load(Ordering::Relaxed) {
             return Err(StoreError::FilesMissing);
         }
-        if self.overlay_bytes() > OVERLAY_BYTES_MAX {
+        if self.overlay_bytes() > UNINDEXED_BYTES_MAX {
             Err(StoreError::Busy)
         } else {
             Ok(())
@@ -494,23 +515,23 @@ impl<D: Disk, I: Index> Store<D, I> {
         key: &IndexKey,
         old: Option<Option<&Object>>,
         record: RecordBytes,
-    ) -> Result<Pending, StoreError> {
-        let object = record::object_in(&record);
+    ) -> Result<PendingCommit, StoreError> {
+        let object = record::sealed_object_in(&record);
         if record.len() > origin.record_bytes_max() {
             return Err(StoreError::TooLarge { len: record.len() });
         }
 
-        let charged_bytes = self.shared.fields.overlay_cost_bytes(key, &record);
+        let charged_bytes = self.shared.field_indexes.overlay_cost_bytes(key, &record);
         let mut bytes = charged_bytes;
         let (ack, ack_receiver) = oneshot::channel();
-        let mut pending = Pending {
+        let mut pending = PendingCommit {
             sealed: object.clone(),
-            ..Pending::of(ack_receiver)
+            ..PendingCommit::from_ack(ack_receiver)
         };
 
         let sequence = if let Some((key, entry)) = entry {
             let entry_record = record::encode(&key, &entry);
-            let object = record::object_in(&entry_record);
+            let object = record::sealed_object_in(&entry_record);
             let (entry_ack, entry_ack_receiver) = oneshot::channel();
             let entry_bytes = entry_record.len();
             bytes += entry_bytes;
@@ -540,21 +561,21 @@ impl<D: Disk, I: Index> Store<D, I> {
             .fetch_add(bytes, Ordering::Relaxed);
 
         let entries = partition.overlay.entry(key.clone()).or_default();
-        let before = match old {
+        let indexed_version = match old {
             Some(old) if entries.is_empty() => PreviousVersion::Known(old.map(Footprint::of)),
             Some(_) | None => PreviousVersion::Unknown,
         };
         entries.push(OverlayEntry {
             sequence,
             object,
-            indexed_version: before,
+            indexed_version,
             charged_bytes,
         });
         Ok(pending)
     }
 
-    /// Removes a key without reading it, such as a change log entry that no sink needs.
-    pub fn remove_entry(&self, key: &IndexKey) -> Result<Pending, StoreError> {
+    /// Removes a key without reading it, such as a change log entry that is no longer needed.
+    pub fn remove_without_read(&self, key: &IndexKey) -> Result<PendingCommit, StoreError> {
         self.submit(
             &mut self.shared.lock(key.partition()),
             Origin::Local,
@@ -569,27 +590,28 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.summaries
     }
 
-    /// Whether a partition's anti-entropy summary includes all its writes, and no write is so
-    /// recent that it may still be in flight to other owners.
-    pub fn is_settled(&self, partition: PartitionId) -> bool {
+    /// Whether a partition's Merkle tree includes all its writes, and no write is so recent that it
+    /// may still be in flight to other owners.
+    pub fn is_merkle_tree_stable(&self, partition: PartitionId) -> bool {
         let is_applied = self.shared.lock(partition).overlay.is_empty();
         is_applied && self.summaries().is_quiet(partition)
     }
 
     /// The partition's purge floor: see `proto::cluster::purge`.
     pub fn purge_floor(&self, partition: PartitionId) -> u64 {
-        self.shared.lock(partition).floor.get()
+        self.shared.lock(partition).purge_floor.get()
     }
 
     /// Raises the purge floor in memory, so that data read under a lower floor is refused. Returns
     /// whether the floor rose.
-    pub fn raise_floor(&self, partition: PartitionId, to: u64) -> bool {
-        self.shared.lock(partition).floor.raise(to)
+    pub fn raise_purge_floor(&self, partition: PartitionId, floor: u64) -> bool {
+        self.shared.lock(partition).purge_floor.raise(floor)
     }
 
-    /// Like [`Self::raise_floor`], for a purge that has removed nothing yet.
-    pub fn agree_to_floor(&self, partition: PartitionId, to: u64) -> bool {
-        self.shared.lock(partition).floor.agree(to)
+    /// Like [`Self::raise_purge_floor`], for a purge that has removed nothing yet. For keys that this
+    /// node holds, the old floor applies until the first removal.
+    pub fn agree_to_purge_floor(&self, partition: PartitionId, floor: u64) -> bool {
+        self.shared.lock(partition).purge_floor.agree_to(floor)
     }
 
     /// The highest timestamp among the partition's purged tombstones, as far as this node knows.
@@ -599,17 +621,17 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Makes later writes to absent keys use a timestamp above `to`.
     pub fn raise_highest_purged(&self, partition: PartitionId, to: Option<Stamp>) {
-        let purged = &mut self.shared.lock(partition).highest_purged;
-        *purged = (*purged).max(to);
+        let highest_purged = &mut self.shared.lock(partition).highest_purged;
+        *highest_purged = (*highest_purged).max(to);
     }
 
-    /// If the key's newest version is not yet durable, queues a barrier record, whose ack shows
-    /// that the version has become durable.
-    fn confirm(
+    /// If the key's newest version is not yet durable, queues a barrier (a record that changes
+    /// nothing), whose ack shows that the version has become durable.
+    fn barrier_unless_durable(
         &self,
         partition: &Partition,
         key: &IndexKey,
-    ) -> Result<Option<Pending>, StoreError> {
+    ) -> Result<Option<PendingCommit>, StoreError> {
         let newest = partition
             .overlay
             .get(key)
@@ -620,34 +642,34 @@ impl<D: Disk, I: Index> Store<D, I> {
 
         let (ack, ack_receiver) = oneshot::channel();
         self.journal.submit(record::encode_barrier(), ack)?;
-        Ok(Some(Pending::of(ack_receiver)))
+        Ok(Some(PendingCommit::from_ack(ack_receiver)))
     }
 
     /// The recently committed keys of watched buckets.
-    pub fn feeds(&self) -> &feeds::Feeds {
+    pub fn change_feeds(&self) -> &feeds::Feeds {
         &self.shared.feeds
     }
 
-    pub fn log_events(&self) -> &logs::LogEvents {
+    pub fn log_events(&self) -> &logs::ChangeLogEvents {
         &self.shared.log_events
     }
 
     /// The damage that reads have found.
-    pub fn damage(&self) -> &Damage {
+    pub fn damage(&self) -> &DamageTracker {
         &self.shared.damage
     }
 
     /// Flushes queued writes, checkpoints the index and closes the journal. Blocks.
     pub fn close(&self) {
-        // The barrier lets all submitted records reach the index before it stops. The journal
-        // closes last so that it records the checkpoint; otherwise the next start would replay
-        // those records.
+        // Wait for a barrier record, so that all submitted records reach the index thread before it
+        // stops. The journal closes last so that it records the checkpoint; otherwise the next
+        // start would replay those records.
         let (ack, ack_receiver) = oneshot::channel();
         if self.journal.submit(record::encode_barrier(), ack).is_ok() {
-            let _full_or_poisoned = ack_receiver.blocking_recv();
+            let _ack_result = ack_receiver.blocking_recv();
         }
 
-        self.progress.close();
+        self.index_progress.close();
         self.journal.close();
     }
 

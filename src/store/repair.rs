@@ -1,7 +1,8 @@
 //! Repairs the store of a stopped node. Each repair first determines what is lost, so that the
 //! caller can record the loss before anything changes. A repair never writes objects directly to
-//! the index. They go through a journal and the ordinary replay, which also updates the summaries
-//! and the field indexes. Each repair can be interrupted and repeated.
+//! the index (the LSM tree that stores them). Objects go through the journal (write-ahead log) and
+//! the ordinary replay, which also updates the summaries (each partition's Merkle trees) and the
+//! field (secondary) indexes. Each repair can be interrupted and repeated.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -15,12 +16,12 @@ use crate::index::position::IndexPosition;
 use crate::index::{Index, IndexError};
 use crate::journal::{JournalError, salvage};
 use crate::partition::fields::indexer;
-use crate::partition::open::{self, DiskStore, OpenError, Owner};
+use crate::partition::open::{self, DiskStore, OpenError, StoreOwner};
 use crate::partition::record::{self, JournalRecord};
 use crate::partition::salvage::JournalTail;
 use crate::partition::summaries::scrub::ScrubOutcome;
 use crate::partition::summaries::{self, footprint};
-use crate::partition::{Pending, StoreError, replay};
+use crate::partition::{PendingCommit, StoreError, replay};
 use ringfort_base::id::PartitionId;
 use ringfort_base::time;
 use ringfort_proto::control::orphans::StoredBuckets;
@@ -40,16 +41,18 @@ pub enum RepairError {
 }
 
 /// Creates an empty index if no table of the old one is left. Returns whether it did.
-pub fn replace_missing_index(journal: &Path, index: &Path) -> Result<bool, OpenError> {
-    match directory::open(index, open::checkpoint_of(journal)) {
+pub fn replace_missing_index(journal_dir: &Path, index_dir: &Path) -> Result<bool, OpenError> {
+    match directory::open(index_dir, open::read_checkpoint_group(journal_dir)) {
         Ok(_) => Ok(false),
-        Err(IndexError::Corrupt { .. }) => Ok(directory::replace_missing(index).map(|()| true)?),
+        Err(IndexError::Corrupt { .. }) => {
+            Ok(directory::replace_missing(index_dir).map(|()| true)?)
+        }
         Err(error) => Err(error.into()),
     }
 }
 
 /// Finds the buckets that have readable values in the journal or the index. Blocks.
-pub fn stored_buckets(journal: &Path, index: &Path) -> Result<StoredBuckets, OpenError> {
+pub fn stored_buckets(journal_dir: &Path, index_dir: &Path) -> Result<StoredBuckets, OpenError> {
     let mut buckets = StoredBuckets::default();
     let mut add_bucket_of = |key: &[u8], sealed: &[u8]| {
         if let Some(key) = IndexKey::parse(key)
@@ -59,9 +62,13 @@ pub fn stored_buckets(journal: &Path, index: &Path) -> Result<StoredBuckets, Ope
         }
     };
 
-    directory::visit_salvaged(index, open::checkpoint_of(journal), &mut add_bucket_of)?;
+    directory::visit_salvaged(
+        index_dir,
+        open::read_checkpoint_group(journal_dir),
+        &mut add_bucket_of,
+    )?;
 
-    let salvage = salvage::read(&Arc::new(FsDisk::new(journal.to_owned())))?;
+    let salvage = salvage::read(&Arc::new(FsDisk::new(journal_dir.to_owned())))?;
     for bytes in salvage
         .groups
         .values()
@@ -75,11 +82,12 @@ pub fn stored_buckets(journal: &Path, index: &Path) -> Result<StoredBuckets, Ope
     Ok(buckets)
 }
 
-/// How the position of an index relates to that of its journal.
+/// Whether an index and its journal reach the same point. A position is the number of a journal
+/// group (a batch of records).
 #[derive(Debug)]
 pub enum PositionComparison {
     /// The index is up to date, or a replay of the journal can bring it up to date.
-    Current,
+    Consistent,
     /// The index lacks groups of records that the journal no longer has.
     IndexIsOlder,
     JournalIsOlder(JournalError),
@@ -88,21 +96,21 @@ pub enum PositionComparison {
 /// Compares the positions of an intact index and of a journal that ends with `last_group`. Changes
 /// nothing.
 pub fn compare_positions(
-    journal: &Path,
-    index: &Path,
+    journal_dir: &Path,
+    index_dir: &Path,
     examined: &ExamineOutcome,
     last_group: u64,
 ) -> Result<PositionComparison, IndexError> {
-    let checkpoint = open::checkpoint_of(journal);
+    let checkpoint = open::read_checkpoint_group(journal_dir);
     let ExamineOutcome::Intact {
         position,
         last_change,
     } = examined
     else {
-        return Ok(PositionComparison::Current);
+        return Ok(PositionComparison::Consistent);
     };
     let Some(checkpoint) = checkpoint else {
-        return Ok(PositionComparison::Current);
+        return Ok(PositionComparison::Consistent);
     };
 
     let recorded_next_group = position.map(|position| position.next_group);
@@ -112,17 +120,18 @@ pub fn compare_positions(
         return Ok(PositionComparison::JournalIsOlder(error));
     }
 
-    let next_group = summaries::exact_position(&index.join(directory::DB_DIR), *last_change)?
-        .or(recorded_next_group);
+    let next_group =
+        summaries::saved_position_if_current(&index_dir.join(directory::DB_DIR), *last_change)?
+            .or(recorded_next_group);
     let first_missing_group = match next_group {
-        Some(next_group) if replay::is_behind(next_group, checkpoint) => next_group,
-        Some(_) | None => return Ok(PositionComparison::Current),
+        Some(next_group) if replay::is_behind_checkpoint(next_group, checkpoint) => next_group,
+        Some(_) | None => return Ok(PositionComparison::Consistent),
     };
 
     // The index is behind the checkpoint, but the journal may still have the groups between them.
-    let tail = JournalTail::read(&Arc::new(FsDisk::new(journal.to_owned())), checkpoint)?;
+    let tail = JournalTail::read(&Arc::new(FsDisk::new(journal_dir.to_owned())), checkpoint)?;
     if tail.groups_from(first_missing_group).is_some() {
-        Ok(PositionComparison::Current)
+        Ok(PositionComparison::Consistent)
     } else {
         Ok(PositionComparison::IndexIsOlder)
     }
@@ -131,28 +140,32 @@ pub fn compare_positions(
 /// What the index has lost, after everything readable was salvaged.
 pub struct LostKeys {
     store: DiskStore,
+    /// The key ranges that may be lost.
     pub gaps: Vec<Gap>,
-    /// The keys whose objects are known to be lost. `gaps`, the key ranges that may be lost,
-    /// includes them.
-    pub damaged: Vec<IndexKey>,
+    /// The keys whose objects are known to be lost. Each lies in one of the `gaps`.
+    pub damaged_keys: Vec<IndexKey>,
 }
 
 impl LostKeys {
     /// Opens the store, and checks every table and object. Blocks.
-    pub fn find(journal: &Path, index: &Path, owner: Owner) -> Result<Self, RepairError> {
+    pub fn find(
+        journal_dir: &Path,
+        index_dir: &Path,
+        owner: StoreOwner,
+    ) -> Result<Self, RepairError> {
         let to_open_error = |source| OpenError::Io {
             doing: "requesting a check of the tables",
             source,
         };
-        directory::request_check(index, "doctor").map_err(to_open_error)?;
+        directory::request_check(index_dir, "doctor").map_err(to_open_error)?;
         let on_poison = Box::new(|error: &_| tracing::error!(%error, "the journal failed"));
-        let (store, _) = open::open_dir(journal, index, owner, on_poison)?;
+        let (store, _) = open::open_dir(journal_dir, index_dir, owner, on_poison)?;
 
         match find_damaged(&store) {
-            Ok(damaged) => Ok(Self {
+            Ok(damaged_keys) => Ok(Self {
                 gaps: store.gaps().all(),
                 store,
-                damaged,
+                damaged_keys,
             }),
             Err(error) => {
                 store.close_and_wait();
@@ -163,22 +176,22 @@ impl LostKeys {
 
     /// Accepts the loss: each lost key becomes absent, or reverts to an older value that survived.
     /// Blocks.
-    pub fn accept(self, index: &Path) -> Result<(), RepairError> {
+    pub fn accept(self, index_dir: &Path) -> Result<(), RepairError> {
         let Self {
             store,
             gaps,
-            damaged,
+            damaged_keys,
         } = self;
-        let removed = remove_all(&store, &damaged);
+        let remove_result = remove_all(&store, &damaged_keys);
         store.close_and_wait();
-        removed?;
+        remove_result?;
 
         // The field indexes have no rows for the older values that become visible again, so they
         // must be rebuilt.
-        if gaps.iter().any(|gap| gap.hides_newer) {
-            indexer::remove_tree(&index.join(open::FIELDS_DIR)).map_err(OpenError::from)?;
+        if gaps.iter().any(|gap| gap.may_hide_newer) {
+            indexer::remove_tree(&index_dir.join(open::FIELDS_DIR)).map_err(OpenError::from)?;
         }
-        Ok(Gaps::open(index)
+        Ok(Gaps::open(index_dir)
             .and_then(|gaps| gaps.clear())
             .map_err(OpenError::from)?)
     }
@@ -193,7 +206,7 @@ fn find_damaged(store: &DiskStore) -> Result<Vec<IndexKey>, StoreError> {
     for gap in store.gaps().all() {
         store.scan_gap(&gap, &mut |key, sealed| {
             if IndexKey::parse(key).is_none() || footprint(key, sealed).is_err() {
-                damaged.push(IndexKey::of_record(key));
+                damaged.push(IndexKey::from_validated(key));
             }
             ControlFlow::Continue(())
         })?;
@@ -209,10 +222,13 @@ fn remove_all(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
     const PAGE_KEYS: usize = 500;
 
     for page in keys.chunks(PAGE_KEYS) {
-        let pending: Result<Vec<_>, _> = page.iter().map(|key| store.remove_entry(key)).collect();
+        let pending: Result<Vec<_>, _> = page
+            .iter()
+            .map(|key| store.remove_without_read(key))
+            .collect();
         pending?
             .into_iter()
-            .try_for_each(Pending::durable_blocking)?;
+            .try_for_each(PendingCommit::durable_blocking)?;
     }
     Ok(())
 }
@@ -224,14 +240,15 @@ fn position_of_index(
     checkpoint: Option<u64>,
 ) -> Result<(Option<u64>, bool), IndexError> {
     let index = directory::open(dir, checkpoint)?.index;
-    match summaries::exact_position(&dir.join(directory::DB_DIR), index.last_change())? {
+    match summaries::saved_position_if_current(&dir.join(directory::DB_DIR), index.last_change())? {
         Some(next_group) => Ok((Some(next_group), true)),
         None => Ok((index.position()?.map(|position| position.next_group), false)),
     }
 }
 
-/// Records in the index's tables that they hold all journal groups before `next_group`. If the
-/// latest groups changed no key, only the summaries have that position so far.
+/// Records in the index's tables that they hold all journal groups before `next_group`. This is
+/// needed if the latest groups changed no key, because that position is then recorded only in the
+/// saved summaries.
 fn advance_position(
     dir: &Path,
     checkpoint: Option<u64>,

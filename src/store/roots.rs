@@ -11,11 +11,12 @@ use crate::index::fjall::CURRENT_FILE;
 use crate::marks;
 use crate::partition::files::NeededFiles;
 
-/// The paths are relative to the data directory. The index is omitted because it may be rebuilt.
-const WATCHED_DIRS: [&str; 3] = ["", JOURNAL, "identity"];
-const JOURNAL: &str = "journal";
+/// The paths are relative to the data directory. The directory `index` is not watched, because it
+/// may be rebuilt.
+const WATCHED_DIRS: [&str; 3] = ["", JOURNAL_DIR, "identity"];
+const JOURNAL_DIR: &str = "journal";
 
-/// The identities of the watched directories.
+/// The name, device and inode number of each watched directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WatchedDirs(Vec<(&'static str, FileId)>);
 
@@ -38,14 +39,14 @@ impl WatchedDirs {
     }
 
     /// The first watched directory that is missing or was replaced. A directory that cannot be
-    /// checked counts as present. A missing journal directory is left to [`Files`], because startup
-    /// recovers from its loss as from the loss of its files.
+    /// checked counts as present. A missing journal directory is not reported here. [`WatchedFiles`]
+    /// reports its files instead, because startup recovers from both losses in the same way.
     pub fn first_lost(&self, data_dir: &Path) -> Option<PathBuf> {
         for (name, recorded_id) in &self.0 {
             let path = data_dir.join(name);
             let is_gone = match file_id(&path) {
                 Ok(current_id) => current_id != *recorded_id,
-                Err(error) => error.kind() == io::ErrorKind::NotFound && *name != JOURNAL,
+                Err(error) => error.kind() == io::ErrorKind::NotFound && *name != JOURNAL_DIR,
             };
             if is_gone {
                 return Some(path);
@@ -56,7 +57,7 @@ impl WatchedDirs {
 }
 
 /// Files that the node itself replaces, so that their inode changes. They may not exist yet.
-const REPLACEABLE_FILES: [&str; 2] = [marks::NAME, CURRENT_FILE];
+const REPLACEABLE_FILES: [&str; 2] = [marks::FILE_NAME, CURRENT_FILE];
 
 /// A needed file that was removed or replaced while the node runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,14 +68,14 @@ pub enum LostFile {
 
 /// The device and inode number that each needed file had when it was first seen.
 #[derive(Debug, Default)]
-pub struct Files(BTreeMap<PathBuf, FileId>);
+pub struct WatchedFiles(BTreeMap<PathBuf, FileId>);
 
-impl Files {
-    /// The first needed file that is missing or was replaced. `needed` must list the file both
-    /// before and after the check, which excludes files that the node removes itself. A file that
-    /// cannot be checked counts as present.
-    pub fn first_lost(&mut self, needed: impl Fn() -> NeededFiles) -> Option<LostFile> {
-        let needed_before = needed();
+impl WatchedFiles {
+    /// The first needed file that is missing or was replaced. `list_needed` is called before and
+    /// after the check, and a file is reported only if both lists have it. That excludes the files
+    /// that the node itself removes meanwhile. A file that cannot be checked counts as present.
+    pub fn first_lost(&mut self, list_needed: impl Fn() -> NeededFiles) -> Option<LostFile> {
+        let needed_before = list_needed();
         self.0.retain(|path, _| {
             needed_before.journal.contains(path) || needed_before.index.contains(path)
         });
@@ -87,7 +88,7 @@ impl Files {
             return None;
         }
 
-        let needed_after = needed();
+        let needed_after = list_needed();
         if let Some(path) = lost_journal_files
             .intersection(&needed_after.journal)
             .next()
@@ -118,7 +119,7 @@ mod tests {
     use std::cell::Cell;
     use std::path::PathBuf;
 
-    use super::{Files, LostFile, WatchedDirs};
+    use super::{LostFile, WatchedDirs, WatchedFiles};
     use crate::partition::files::NeededFiles;
 
     #[test]
@@ -138,7 +139,7 @@ mod tests {
             journal: paths(journal),
             index: paths(index),
         };
-        let mut files = Files::default();
+        let mut files = WatchedFiles::default();
         assert_eq!(files.first_lost(|| needed(&["1", "marks"], &["2"])), None);
         std::fs::remove_file(path("2")).unwrap();
         assert_eq!(
@@ -189,24 +190,28 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("data");
         std::fs::create_dir_all(data_dir.join("journal")).unwrap();
-        let roots = WatchedDirs::record(&data_dir);
+        let watched_dirs = WatchedDirs::record(&data_dir);
         assert_eq!(
-            roots.first_lost(&data_dir),
+            watched_dirs.first_lost(&data_dir),
             None,
             "one that was never there is not missed"
         );
         std::fs::rename(data_dir.join("journal"), dir.path().join("aside")).unwrap();
-        assert_eq!(roots.first_lost(&data_dir), None, "its files are reported");
+        assert_eq!(
+            watched_dirs.first_lost(&data_dir),
+            None,
+            "its files are reported"
+        );
         std::fs::create_dir(data_dir.join("journal")).unwrap();
         assert_eq!(
-            roots.first_lost(&data_dir),
+            watched_dirs.first_lost(&data_dir),
             Some(data_dir.join("journal")),
             "another one"
         );
         std::fs::remove_dir(data_dir.join("journal")).unwrap();
         std::fs::rename(dir.path().join("aside"), data_dir.join("journal")).unwrap();
-        assert_eq!(roots.first_lost(&data_dir), None, "it was put back");
+        assert_eq!(watched_dirs.first_lost(&data_dir), None, "it was put back");
         std::fs::rename(&data_dir, dir.path().join("old")).unwrap();
-        assert_eq!(roots.first_lost(&data_dir), Some(data_dir));
+        assert_eq!(watched_dirs.first_lost(&data_dir), Some(data_dir));
     }
 }

@@ -1,9 +1,11 @@
-//! Stores the releases that this machine was updated to, and chooses which release runs. Each has a
-//! slot, `slots/RELEASE/`, with the signed release file and its program. `slots/state.json` holds
-//! the choice. The manually installed program is the final fallback.
+//! Stores the releases that this machine was updated to, and chooses which release runs. Each
+//! release has a slot, the directory `slots/RELEASE/`, with the signed release file and its
+//! program. `slots/state.json` holds the choice. The manually installed program is the final
+//! fallback.
 //!
-//! A new release is on trial until it is approved. Each start on trial is counted before it
-//! happens, so no kind of failure can repeat forever.
+//! A new release is on trial until it is approved. Each start on trial is counted on disk
+//! beforehand, so even a release that crashes the whole machine is started only a limited number of
+//! times.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,18 +19,21 @@ use ringfort_proto::level::Level;
 
 pub mod launcher;
 
-/// How often a release on trial may be started. A power cut may end one start, but is unlikely to
-/// end both.
+/// How many times a release on trial may be started. There is a second attempt, because a power cut
+/// may end the first.
 const TRIAL_STARTS_MAX: u32 = 2;
-/// How long an unreferenced release is kept.
+/// How long a new slot is kept even if no update refers to it, because the cluster may not know of
+/// the upload yet.
 const UNREFERENCED_RETENTION: Duration = Duration::from_secs(600);
 
+/// The content of `slots/state.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Slots {
     /// The release that runs. `None` means the manually installed program.
     pub current: Option<String>,
     pub trial: Option<Trial>,
+    /// The last release that failed on this machine.
     pub refused: Option<Refused>,
     /// When this machine stopped serving for its last change of release, in wall-clock
     /// milliseconds.
@@ -42,7 +47,7 @@ pub struct Slots {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Trial {
     pub release: String,
-    /// How often the release has been started on trial.
+    /// How many times the release has been started on trial.
     pub starts: u32,
     /// Bytes of memory that the previous release used.
     pub memory: u64,
@@ -141,26 +146,27 @@ pub fn rollback_release(data_path: &Path) -> Option<String> {
         return None;
     }
 
-    // The previous release must be able to read the data. The data's format level may have risen
-    // just before the worker process could record that the update is finished.
+    // The previous release must be able to read the data. An update raises the data's format level
+    // (format version) at its end, and the process may have stopped before it recorded that a
+    // rollback is no longer possible.
     let can_read_data =
-        Level::of_release(&previous) >= identity::level(&data_path.join("identity"));
+        Level::of_release(&previous) >= identity::format_level(&data_path.join("identity"));
     can_read_data.then_some(previous)
 }
 
 /// Makes the previous release the one that starts next, and returns it. Returns `None` if there is
 /// none to roll back to.
-pub fn fall_back(data_path: &Path, reason: &str) -> io::Result<Option<String>> {
+pub fn roll_back(data_path: &Path, reason: &str) -> io::Result<Option<String>> {
     let Some(previous) = rollback_release(data_path) else {
         return Ok(None);
     };
 
     let mut slots = Slots::read(data_path);
-    let Some(abandoned) = slots.current.replace(previous.clone()) else {
+    let Some(failed_release) = slots.current.replace(previous.clone()) else {
         return Ok(None);
     };
     slots.refused = Some(Refused {
-        release: abandoned,
+        release: failed_release,
         reason: reason.to_owned(),
     });
     slots.previous = None;
@@ -173,27 +179,27 @@ fn state_path(data_path: &Path) -> PathBuf {
     data_path.join("slots/state.json")
 }
 
-pub fn directory(data_path: &Path, release: &str) -> PathBuf {
+pub fn slot_dir(data_path: &Path, release: &str) -> PathBuf {
     data_path.join("slots").join(release)
 }
 
 pub fn program_path(data_path: &Path, release: &str) -> PathBuf {
-    directory(data_path, release).join("ringfort")
+    slot_dir(data_path, release).join("ringfort")
 }
 
 /// Removes all slots except those of `releases`, and recent uploads that the cluster may not know
 /// of yet.
-pub fn keep_only(data_path: &Path, releases: &[&str]) -> io::Result<()> {
+pub fn remove_slots_except(data_path: &Path, releases: &[&str]) -> io::Result<()> {
     for entry in fs::read_dir(data_path.join("slots"))? {
         let entry = entry?;
-        let is_new = entry
+        let is_recent = entry
             .metadata()?
             .modified()?
             .elapsed()
             .is_ok_and(|age| age < UNREFERENCED_RETENTION);
 
         if entry.file_type()?.is_dir()
-            && !is_new
+            && !is_recent
             && !releases.iter().any(|release| entry.file_name() == *release)
         {
             fs::remove_dir_all(entry.path())?;
@@ -268,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_falls_back_once_and_only_to_a_release_that_can_read_its_data() {
+    fn a_machine_rolls_back_once_and_only_to_a_release_that_can_read_its_data() {
         let dir = tempfile::tempdir().unwrap();
         let data_path = dir.path();
         let identity_dir = dir.path().join("identity");
@@ -282,7 +288,7 @@ mod tests {
         };
         with_previous.write(data_path).unwrap();
         assert_eq!(
-            [(); 2].map(|()| super::fall_back(data_path, "why").unwrap()),
+            [(); 2].map(|()| super::roll_back(data_path, "why").unwrap()),
             [Some("0.5.0".to_owned()), None]
         );
         assert_eq!(
@@ -290,9 +296,9 @@ mod tests {
             ProgramChoice::Installed
         );
         with_previous.write(data_path).unwrap();
-        identity::record_format_level(&identity_dir, &Level::FOUR.format().unwrap()).unwrap();
-        identity::confirm(&identity_dir, &node_identity).unwrap();
-        assert_eq!(super::fall_back(data_path, "why").unwrap(), None);
+        identity::record_format_level(&identity_dir, &Level::FOUR.to_format().unwrap()).unwrap();
+        identity::mark_initialized(&identity_dir, &node_identity).unwrap();
+        assert_eq!(super::roll_back(data_path, "why").unwrap(), None);
     }
 
     /// The file must stay readable across releases.

@@ -1,5 +1,5 @@
-//! Stores the state of per-node tasks (those that every node runs for itself) in the file `tasks`
-//! of the data directory.
+//! Stores the state of per-node tasks (scheduled jobs that every node runs for itself) in the file
+//! `tasks` of the data directory.
 
 use std::path::Path;
 use std::{fs, io};
@@ -19,8 +19,8 @@ const CHECKSUM_CONTEXT: &[u8] = b"local tasks";
 pub struct LocalTasks {
     pub tasks: Shared<Tasks>,
     /// The revision of the cluster's task definitions that `tasks` was last updated to. Just after
-    /// startup, the node's control state may have an older revision.
-    pub followed: u64,
+    /// startup, the node's replica of the cluster metadata may still have an older revision.
+    pub synced_revision: u64,
 }
 
 /// Reads the state. If the file is missing or unreadable, returns the default, and each task
@@ -38,9 +38,9 @@ pub fn read(dir: &Path) -> LocalTasks {
 }
 
 /// Replaces the file atomically and durably. Blocks.
-pub fn write(dir: &Path, local: &LocalTasks) -> io::Result<()> {
+pub fn write(dir: &Path, local_tasks: &LocalTasks) -> io::Result<()> {
     data_dir::write_atomically(
         &dir.join(FILE_NAME),
-        &codec::seal(VERSION, CHECKSUM_CONTEXT, local),
+        &codec::seal(VERSION, CHECKSUM_CONTEXT, local_tasks),
     )
 }

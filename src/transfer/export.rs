@@ -1,7 +1,7 @@
 //! Streams a bucket in key order as NDJSON or CSV, read from a quorum of replicas. Each chunk is
-//! written on a blocking thread, and no thread is held while the client reads. An export that
-//! cannot be complete aborts instead of skipping a row. A CSV export reads the bucket twice,
-//! because its header lists the columns of all rows.
+//! encoded on a blocking thread, and no thread is held while the client reads. If a row cannot be
+//! exported, the export aborts instead of skipping it. A CSV export reads the bucket twice, because
+//! its header lists the columns of all rows.
 
 use std::io;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use crate::export::columns::Columns;
 use crate::export::retries::PageRetries;
 use crate::export::table::CsvStyle;
 use crate::import::exported;
-use crate::import::exported::{SourceBucket, Spacing};
-use ringfort_base::limits::{OPERATION_BUDGET, ROWS_MAX};
+use crate::import::exported::{JsonWhitespace, SourceBucket};
+use ringfort_base::limits::{OPERATION_BUDGET, PEER_ROWS_MAX};
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
@@ -28,7 +28,7 @@ use ringfort_proto::kv::object::{Object, Sibling, Stamp};
 use ringfort_proto::kv::rows::{RowDetail, ScanOrder};
 use ringfort_runtime::admission::{Permit, Permits};
 use ringfort_runtime::control::Control;
-use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, drill, worker};
 
@@ -38,13 +38,13 @@ pub mod table;
 
 /// How many entries this node reads ahead: enough to need few seeks per partition, and few enough
 /// to take only a few MiB.
-const READ_AHEAD_ENTRIES: usize = 4 * ROWS_MAX;
+const READ_AHEAD_ENTRIES: usize = 4 * PEER_ROWS_MAX;
 
 const CHUNK_BYTES: usize = 64 * 1024;
 /// The most chunks that are buffered for a slow reader.
-const CHUNKS_AHEAD: usize = 1;
-/// Entries to scan before releasing the thread.
-const SCAN_BATCH: usize = 1000;
+const BUFFERED_CHUNKS_MAX: usize = 1;
+/// How many entries the search for CSV columns scans before it releases its blocking thread.
+const SCAN_BATCH_ENTRIES: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExportFormat {
@@ -54,6 +54,7 @@ pub enum ExportFormat {
     Csv(CsvStyle),
 }
 
+/// Starts exports on this node.
 pub struct Exports {
     control: Arc<Control>,
     kv: Keys,
@@ -76,7 +77,7 @@ impl Exports {
         bucket_name: &str,
         prefix: Vec<u8>,
         export_format: ExportFormat,
-    ) -> Result<Pieces, NodeError> {
+    ) -> Result<BodyChunks, NodeError> {
         let bucket = self
             .control
             .view_with_bucket(bucket_name)
@@ -84,28 +85,34 @@ impl Exports {
             .value_bucket(bucket_name)?
             .clone();
         let permit = Arc::new(self.permits.acquire_long_job()?);
-        let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
+        let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
 
         let encoder = match export_format {
             ExportFormat::Ndjson => {
-                let strong_fields = self.control.view().state.schema(bucket.id).strong.clone();
+                let strong_fields = self
+                    .control
+                    .view()
+                    .state
+                    .schema(bucket.id)
+                    .strong_fields
+                    .clone();
                 let source_bucket = SourceBucket {
                     definition: bucket.definition.clone(),
                     strong_fields,
                     partition_by: PartitionBy::of(bucket.id),
                 };
-                Encoder::Lines {
+                Encoder::Ndjson {
                     definition: Some(source_bucket).filter(|source| {
                         !source.definition.is_default() || !source.partition_by.is_key()
                     }),
-                    spacing: Spacing::Flattened,
+                    spacing: JsonWhitespace::Flattened,
                 }
             }
             ExportFormat::Csv(style) => {
                 let columns = self
                     .find_columns(&bucket, prefix.clone(), Arc::clone(&permit))
                     .await?;
-                Encoder::Table { columns, style }
+                Encoder::Csv { columns, style }
             }
         };
 
@@ -114,7 +121,7 @@ impl Exports {
         let bucket_name = bucket_name.to_owned();
         worker::spawn_producer("export", sender.clone(), async move {
             while let Some(bytes) = chunk {
-                drill::maybe_panic_in_feed();
+                drill::maybe_panic_in_body_producer();
                 if sender.send(Ok(bytes)).await.is_err() {
                     return;
                 }
@@ -133,8 +140,8 @@ impl Exports {
         Ok(chunks)
     }
 
-    /// Collects the columns of all values. The columns of the imported file come first, in their
-    /// original order.
+    /// Collects the columns of all values. If files were imported into the bucket, their columns
+    /// come first, in their original order.
     async fn find_columns(
         &self,
         bucket: &Bucket,
@@ -144,13 +151,13 @@ impl Exports {
         let mut walk = walk_all(&self.kv, bucket, prefix, permit);
         let mut columns = Columns::default();
         loop {
-            let scanned = worker::block("exporting", move || {
-                for _ in 0..SCAN_BATCH {
+            let scan_job = worker::block("exporting", move || {
+                for _ in 0..SCAN_BATCH_ENTRIES {
                     match walk.try_next() {
                         WalkStep::Entry(entry) => {
                             let key = Key::new(entry.key().to_vec())?;
                             let now_ms = WallTime::now().as_millis();
-                            if let Some(body) = only_value(&key, &entry.object, now_ms)? {
+                            if let Some(body) = single_value_for_csv(&key, &entry.object, now_ms)? {
                                 columns.add_fields(&key, body)?;
                             }
                         }
@@ -162,11 +169,11 @@ impl Exports {
             });
 
             let next_step;
-            (next_step, walk, columns) = scanned.await?;
+            (next_step, walk, columns) = scan_job.await?;
             match next_step {
                 NextStep::Fetch => walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
                 NextStep::Yield => {}
-                NextStep::Done => return Ok(columns.into_ordered(&bucket.columns)),
+                NextStep::Done => return Ok(columns.into_ordered(&bucket.csv_columns)),
             }
         }
     }
@@ -180,7 +187,7 @@ pub fn backup_lines(
     bucket: &Bucket,
     at_ms: u64,
     permit: Arc<Permit>,
-) -> Lines {
+) -> BackupLines {
     let range = Range {
         prefix: Vec::new(),
         after: Vec::new(),
@@ -196,13 +203,13 @@ pub fn backup_lines(
         permit,
     )
     .in_any_order();
-    Lines(ExportState {
+    BackupLines(ExportState {
         at_ms: Some(at_ms),
         should_retry_pages: true,
         ..ExportState::new(
-            Encoder::Lines {
+            Encoder::Ndjson {
                 definition: None,
-                spacing: Spacing::Exact,
+                spacing: JsonWhitespace::Exact,
             },
             walk,
         )
@@ -226,16 +233,16 @@ fn walk_all(kv: &Keys, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) ->
 }
 
 /// A stream of a bucket's NDJSON lines, for a backup.
-pub struct Lines(ExportState);
+pub struct BackupLines(ExportState);
 
-impl Lines {
+impl BackupLines {
     /// The highest write timestamp of the keys read so far, including deleted ones.
-    pub fn highest_stamp(&self) -> Option<Stamp> {
-        self.0.highest_stamp
+    pub fn highest_timestamp(&self) -> Option<Stamp> {
+        self.0.highest_timestamp
     }
 
     /// Returns the next chunk, or `None` at the end, together with the rest of the stream.
-    pub async fn next(self) -> Result<(Option<Bytes>, Self), NodeError> {
+    pub async fn next_chunk(self) -> Result<(Option<Bytes>, Self), NodeError> {
         next_chunk(self.0)
             .await
             .map(|(chunk, export)| (chunk, Self(export)))
@@ -247,11 +254,11 @@ impl Lines {
 async fn next_chunk(mut export: ExportState) -> Result<(Option<Bytes>, ExportState), NodeError> {
     let mut chunk = Vec::new();
     loop {
-        let written = worker::block("exporting", move || {
+        let write_job = worker::block("exporting", move || {
             Ok((export.write(&mut chunk)?, export, chunk))
         });
         let next_step;
-        (next_step, export, chunk) = written.await?;
+        (next_step, export, chunk) = write_job.await?;
         match next_step {
             NextStep::Fetch => export.fetch_page().await?,
             NextStep::Yield => {}
@@ -269,16 +276,16 @@ struct ExportState {
     should_retry_pages: bool,
     /// The time at which expiry is evaluated. `None` uses this node's current time.
     at_ms: Option<u64>,
-    highest_stamp: Option<Stamp>,
+    highest_timestamp: Option<Stamp>,
 }
 
 enum Encoder {
-    /// NDJSON. The bucket's definition, if given, goes into the first line.
-    Lines {
+    /// The bucket's definition, if given, goes into the first line.
+    Ndjson {
         definition: Option<SourceBucket>,
-        spacing: Spacing,
+        spacing: JsonWhitespace,
     },
-    Table {
+    Csv {
         columns: Columns,
         style: CsvStyle,
     },
@@ -301,25 +308,25 @@ impl ExportState {
             wrote_header: false,
             should_retry_pages: false,
             at_ms: None,
-            highest_stamp: None,
+            highest_timestamp: None,
         }
     }
 
-    /// Fetches the next page. A retry is safe, because after a failure the cursor resumes behind
-    /// its last complete key.
+    /// Fetches the next page. A retry is safe, because after a failure the cursor resumes after the
+    /// last key that it read completely.
     async fn fetch_page(&mut self) -> Result<(), NodeError> {
         let mut retries = PageRetries::default();
         loop {
             match self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await {
                 Err(error) if self.should_retry_pages => retries.wait_or_give_up(error).await?,
-                filled => return filled,
+                fill_result => return fill_result,
             }
         }
     }
 
     /// Appends the entries that are already fetched to a chunk.
     fn write(&mut self, chunk: &mut Vec<u8>) -> Result<NextStep, NodeError> {
-        if let Encoder::Table { columns, style } = &self.encoder
+        if let Encoder::Csv { columns, style } = &self.encoder
             && !std::mem::replace(&mut self.wrote_header, true)
         {
             style.write_header(columns, chunk)?;
@@ -330,7 +337,8 @@ impl ExportState {
                 WalkStep::Entry(entry) => {
                     let key = Key::new(entry.key().to_vec())?;
                     let now_ms = self.at_ms.unwrap_or_else(|| WallTime::now().as_millis());
-                    self.highest_stamp = self.highest_stamp.max(entry.object.highest_stamp());
+                    self.highest_timestamp =
+                        self.highest_timestamp.max(entry.object.highest_stamp());
                     self.write_entry(&key, &entry.object, now_ms, chunk)?;
                 }
                 WalkStep::NeedsFill => return Ok(NextStep::Fetch),
@@ -348,17 +356,17 @@ impl ExportState {
         output: &mut Vec<u8>,
     ) -> Result<(), NodeError> {
         match &mut self.encoder {
-            Encoder::Lines {
+            Encoder::Ndjson {
                 definition,
                 spacing,
             } => {
-                let live_siblings: Vec<&Sibling> = object.live(now_ms).collect();
+                let live_siblings: Vec<&Sibling> = object.live_siblings(now_ms).collect();
                 let definition = if live_siblings.is_empty() {
                     None
                 } else {
                     definition.take()
                 };
-                exported::write(
+                exported::write_line(
                     key,
                     &live_siblings,
                     now_ms,
@@ -367,7 +375,7 @@ impl ExportState {
                 )
                 .map_err(NodeError::io("writing an export"))
             }
-            Encoder::Table { columns, style } => match only_value(key, object, now_ms)? {
+            Encoder::Csv { columns, style } => match single_value_for_csv(key, object, now_ms)? {
                 Some(body) => style.write_row(columns, key, body, output),
                 None => Ok(()),
             },
@@ -376,19 +384,19 @@ impl ExportState {
 }
 
 /// The value of a key for a CSV row. Fails if the key has siblings (several concurrent values).
-fn only_value<'o>(
+fn single_value_for_csv<'o>(
     key: &Key,
     object: &'o Object,
     now_ms: u64,
 ) -> Result<Option<&'o [u8]>, NodeError> {
-    let mut live = object.live(now_ms);
+    let mut live = object.live_siblings(now_ms);
     let first_body = live
         .next()
-        .and_then(|sibling| sibling.live(now_ms))
+        .and_then(|sibling| sibling.live_value(now_ms))
         .map(|(_, body)| &*body.0);
     match live.count() {
         0 => Ok(first_body),
-        other_values => Err(NodeError::Unsuitable(format!(
+        other_values => Err(NodeError::Unprocessable(format!(
             "key `{}` has {} values side by side, which a CSV row cannot hold; export as NDJSON",
             key.as_bytes().escape_ascii(),
             other_values + 1

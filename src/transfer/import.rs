@@ -23,7 +23,7 @@ use crate::import::storing::{ImportWriter, ProgressReporter};
 use ringfort_base::time::WallTime;
 use ringfort_base::{compressed, rng};
 use ringfort_kv::Keys;
-use ringfort_kv::row_write::ExistingRow;
+use ringfort_kv::row_write::ExistingValuePolicy;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::{Definition, Kind};
@@ -35,7 +35,7 @@ use ringfort_runtime::admission::{Permit, Permits};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::control::buckets::BucketOptions;
-use ringfort_runtime::disk::{DataDisk, Pieces};
+use ringfort_runtime::disk::{BodyChunks, DataDisk};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::{Runtime, worker};
@@ -65,7 +65,7 @@ pub use text::is_web_page;
 pub struct ImportOptions {
     pub parse_options: ParseOptions,
     /// What to do with a row whose key already has a value.
-    pub existing: ExistingRow,
+    pub on_existing_key: ExistingValuePolicy,
 }
 
 /// A row that was not stored.
@@ -128,7 +128,7 @@ pub enum ImportProgress {
 /// An import that is ready to store rows: its file passed the first pass, and its bucket exists.
 pub struct Import {
     imports: Imports,
-    /// The lease of the task that runs this import, if a task does.
+    /// If a scheduled task runs this import, the lease that makes this node the task's only runner.
     lease: Option<LeaseWatch>,
     caller: Caller,
     bucket: Bucket,
@@ -158,8 +158,8 @@ pub struct SurveyedFile {
 
 /// The set of a file's keys, held as hashes, and the file's row counts.
 pub struct FileKeys {
-    pub rows: u64,
-    pub rejected: u64,
+    pub row_count: u64,
+    pub rejected_count: u64,
     seed: u64,
     digests: HashSet<u64>,
 }
@@ -171,8 +171,8 @@ impl FileKeys {
 }
 
 impl SurveyedFile {
-    /// Describes the change of columns if importing the file would remove a column from the rows
-    /// stored in `bucket`. Otherwise returns `None`.
+    /// If importing the file would remove a column from the rows stored in `bucket`, describes how
+    /// the columns would change. Otherwise returns `None`.
     pub async fn describe_lost_column(
         &self,
         imports: &Imports,
@@ -184,7 +184,7 @@ impl SurveyedFile {
             sample, columns, ..
         } = &self.survey;
         let drift = match sample
-            .compare(&imports.kv, bucket_name, &bucket.columns)
+            .compare(&imports.kv, bucket_name, &bucket.csv_columns)
             .await?
         {
             Some(drift) if drift.loses_column => Some(drift),
@@ -202,16 +202,16 @@ impl SurveyedFile {
         Ok(drift.map(|drift| drift.description))
     }
 
-    pub fn take_keys(&mut self) -> FileKeys {
+    pub fn take_file_keys(&mut self) -> FileKeys {
         let Survey {
-            rows,
-            rejected,
+            rows: row_count,
+            rejected: rejected_count,
             seed,
             ..
         } = self.survey;
         FileKeys {
-            rows,
-            rejected,
+            row_count,
+            rejected_count,
             seed,
             digests: std::mem::take(&mut self.survey.digests),
         }
@@ -234,13 +234,15 @@ impl Imports {
         caller: &Caller,
         bucket_name: &str,
         options: ImportOptions,
-        body: Pieces,
+        body: BodyChunks,
     ) -> Result<Import, NodeError> {
         check_bucket_name(bucket_name)
             .map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))?;
         self.control.view().check_writable(bucket_name)?;
-        self.control.state().check_no_files(bucket_name)?;
-        self.control.state().check_no_objects(bucket_name)?;
+        self.control.state().check_not_file_bucket(bucket_name)?;
+        self.control
+            .state()
+            .check_holds_no_app_objects(bucket_name)?;
 
         // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.acquire_long_job()?);
@@ -251,16 +253,17 @@ impl Imports {
         let mut surveyed = self.survey(file?, options).await?;
         // Free the key digests. Only a mirror (a scheduled import that deletes the keys that its
         // file lacks) needs them.
-        drop(surveyed.take_keys());
+        drop(surveyed.take_file_keys());
 
-        // Check again, because the bucket may have become the target of a mirror during the upload.
+        // Check again, because a mirror may have started to use the bucket during the upload, which
+        // makes the bucket read-only for other writers.
         self.control.view().check_writable(bucket_name)?;
         let import = self.prepare(caller, bucket_name, surveyed, None).await?;
         // Write the audit entry before the first row, so that no import goes unrecorded.
         self.control
             .record_audit(
                 caller,
-                AuditAction::WriteData.on(ResourceKind::Bucket, bucket_name),
+                AuditAction::WriteData.on_resource(ResourceKind::Bucket, bucket_name),
                 format!("imports into bucket `{bucket_name}`"),
             )
             .await?;
@@ -329,12 +332,12 @@ impl Imports {
             Err(_missing) if survey.bucket_options().kind == Some(Kind::Register) => {
                 let reason = "this is the export of a register, and an import could make its fences repeat; nothing was \
                     stored; restore a backup instead, or first create a bucket of another kind";
-                return Err(NodeError::Unsuitable(reason.to_owned()));
+                return Err(NodeError::Unprocessable(reason.to_owned()));
             }
             Err(_missing) if survey.bucket_options().kind == Some(Kind::Queue) => {
                 let reason = "this is the export of a queue; nothing was stored; restore a backup instead, or first \
                     create a bucket of another kind";
-                return Err(NodeError::Unsuitable(reason.to_owned()));
+                return Err(NodeError::Unprocessable(reason.to_owned()));
             }
             Err(_missing) => match self
                 .control
@@ -349,7 +352,7 @@ impl Imports {
 
         let view = self.control.view_with_bucket(bucket_name).await?;
         view.check_accepts_plain_writes(bucket_name)?;
-        view.state.check_no_objects(bucket_name)?;
+        view.state.check_holds_no_app_objects(bucket_name)?;
         let bucket = view.value_bucket(bucket_name)?.clone();
         let report = ImportReport {
             bucket: bucket_name.to_owned(),
@@ -390,13 +393,13 @@ impl Import {
             mut report,
             permit,
         } = self;
-        let columns = merge_columns(&bucket.columns, &survey.columns);
+        let columns = merge_columns(&bucket.csv_columns, &survey.columns);
         let bucket_name = report.bucket.clone();
-        let existing = options.existing;
-        if matches!(existing, ExistingRow::Replace) && !report.bucket_made {
+        let on_existing_key = options.on_existing_key;
+        if matches!(on_existing_key, ExistingValuePolicy::Replace) && !report.bucket_made {
             match survey
                 .sample
-                .compare(&imports.kv, &bucket_name, &bucket.columns)
+                .compare(&imports.kv, &bucket_name, &bucket.csv_columns)
                 .await
             {
                 Ok(drift) => report.columns = drift.map(|drift| drift.description),
@@ -410,7 +413,7 @@ impl Import {
         let writer = ImportWriter::new(
             imports.kv,
             bucket,
-            existing,
+            on_existing_key,
             report,
             ProgressReporter::new(progress_tx, survey.rows),
         )
@@ -426,7 +429,7 @@ impl Import {
                 .control
                 .record_audit(
                     &caller,
-                    AuditAction::ChangeColumns.on(ResourceKind::Bucket, &bucket_name),
+                    AuditAction::ChangeColumns.on_resource(ResourceKind::Bucket, &bucket_name),
                     format!("changes the columns of bucket `{bucket_name}`: {columns}"),
                 )
                 .await?;
@@ -451,23 +454,23 @@ impl Import {
     /// Like [`Import::run`], without progress events.
     pub async fn run_without_progress(self) -> Result<ImportReport, NodeError> {
         let (progress_tx, mut events) = mpsc::channel(1);
-        let discard = async { while events.recv().await.is_some() {} };
-        tokio::join!(self.run(progress_tx), discard).0
+        let discard_events = async { while events.recv().await.is_some() {} };
+        tokio::join!(self.run(progress_tx), discard_events).0
     }
 }
 
 /// Appends a file's new columns to the bucket's columns. Returns `None` if no column is new.
 fn merge_columns(bucket_columns: &[String], file_columns: &[String]) -> Option<Vec<String>> {
-    let added: Vec<_> = file_columns
+    let new_columns: Vec<_> = file_columns
         .iter()
         .filter(|column| !bucket_columns.contains(column))
         .cloned()
         .collect();
-    if added.is_empty() {
+    if new_columns.is_empty() {
         return None;
     }
 
-    let merged = [bucket_columns, &added].concat();
+    let merged = [bucket_columns, &new_columns].concat();
     // If the merged list exceeds the header limits, record only this file's columns. An export
     // finds the other columns by scanning the values.
     let fits = rows::check_header(&merged).is_ok();
@@ -498,8 +501,8 @@ struct Survey {
     has_siblings: bool,
     /// Some rows of the file, to compare with the stored rows and so detect changed columns.
     sample: drift::Sample,
-    /// The seed of the key digests. It is random, so that a collision does not recur in the next
-    /// import.
+    /// The seed of the key digests (hashes). It is random, so that a collision does not recur in
+    /// the next import.
     seed: u64,
     /// The digests of all keys.
     digests: HashSet<u64>,
@@ -524,14 +527,15 @@ impl Survey {
     ) -> Result<(ParseOptions, Self), FileRefusal> {
         let direct_scan = Self::scan(file, &parse_options);
         let key = parse_options.key.as_deref();
-        let is_one_object = match &direct_scan {
+        let may_be_wrapper_object = match &direct_scan {
             Ok(survey) => {
-                survey.rows == 1 && (survey.rejected == 1 || key == Some(columns::ROW_NUMBER))
+                survey.rows == 1
+                    && (survey.rejected == 1 || key == Some(columns::ROW_NUMBER_COLUMN))
             }
-            Err(_no_export) => key.is_none(),
+            Err(_refusal) => key.is_none(),
         };
         if parse_options.format != Format::Ndjson
-            || !is_one_object
+            || !may_be_wrapper_object
             || key.is_some_and(|key| key.contains(wrapper::ARRAY_PATH_SEPARATOR))
         {
             return Ok((parse_options, direct_scan?));
@@ -694,13 +698,13 @@ impl Survey {
     }
 
     fn notes(&self) -> Vec<String> {
-        let padded_keys = self.padded_keys.map(|(count, line)| {
+        let padded_keys_note = self.padded_keys.map(|(count, line)| {
             format!("{count} keys begin or end with a space and are stored so; the first is in line {line}")
         });
         self.layout_notes
             .iter()
             .cloned()
-            .chain(padded_keys)
+            .chain(padded_keys_note)
             .collect()
     }
 }
@@ -720,7 +724,7 @@ fn store_all(
         .map_err(|error| FileRefusal::unreadable(&error))?
     {
         row_number += 1;
-        let row_text = || rows.text();
+        let row_text = || rows.last_row_text();
         match entry {
             Ok(entry) => match survey
                 .repeated_keys
@@ -744,12 +748,13 @@ fn store_all(
     writer.finish()
 }
 
-/// Whether a file is valid text in UTF-8, or in the encoding of its byte order mark. It blocks.
+/// Whether a file is valid text in UTF-8, or in the encoding of its byte order mark. Blocks.
 pub fn is_unicode_text(mut file: &File) -> io::Result<bool> {
     file.rewind()?;
-    let decompressed = compressed::ImportLimit::of_file(file.metadata()?.len()).gunzipped(file)?;
-    // Any error counts as invalid text here. The import reads the file again, and reports the other
-    // problems in detail.
+    let decompressed =
+        compressed::ImportLimit::for_file_size(file.metadata()?.len()).gunzipped(file)?;
+    // Any error, even one that is unrelated to the encoding, counts as invalid text here. The
+    // import reads the file again, and then reports such an error in detail.
     Ok(text::TextReader::open(decompressed, None)
         .and_then(|mut text| io::copy(&mut text, &mut io::sink()))
         .is_ok())
@@ -768,7 +773,7 @@ pub fn fuzz_rows(bytes: &[u8], format: Format, key: Option<&str>) {
         table: Default::default(),
     };
     if format == Format::Ndjson {
-        let _refused = wrapper::find_nested_key(|| Ok(bytes), key);
+        let _ignored_result = wrapper::find_nested_key(|| Ok(bytes), key);
     }
 
     let Ok(mut rows) = Rows::open(bytes, &parse_options, 0) else {
@@ -791,8 +796,9 @@ pub fn fuzz_rows(bytes: &[u8], format: Format, key: Option<&str>) {
     }
 }
 
-/// For the fuzzer: parses `bytes` as each kind of workbook part, and as a number format.
+/// For the fuzzer: parses `bytes` as each kind of file in an `.xlsx` archive, and as a number
+/// format.
 pub fn fuzz_workbook_parts(bytes: &[u8]) {
-    archive::measure_in_all_roles(bytes);
+    archive::check_limits_in_all_roles(bytes);
     let _code = digits::format_as_code("2035", &String::from_utf8_lossy(bytes));
 }

@@ -319,7 +319,7 @@ impl Reference {
 
     /// A tombstone goes: nothing may live in it.
     pub fn purged(&mut self, index_key: usize, tombstone: &Object) -> Result<(), Violation> {
-        let is_dead = |sibling: &Sibling| sibling.live(0).is_none();
+        let is_dead = |sibling: &Sibling| sibling.live_value(0).is_none();
         if !tombstone.siblings.iter().all(is_dead) {
             let text = format!(
                 "what went as a tombstone is none: {}",

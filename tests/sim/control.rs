@@ -9,7 +9,7 @@ use crate::disk::KeyId;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::change_log::entry::Sinks;
 use ringfort_proto::cluster::ring::layout::{Candidate, Layout};
-use ringfort_proto::cluster::ring::numbers::{BucketNumbers, Numbers};
+use ringfort_proto::cluster::ring::numbers::{BucketReplication, ReplicationParams};
 use ringfort_proto::cluster::ring::plan::Plan;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::mutant::Mutant;
@@ -21,7 +21,7 @@ pub struct Bucket {
     /// How its concurrent writes are settled.
     pub kind: Kind,
     /// How many owners count.
-    pub numbers: BucketNumbers,
+    pub numbers: BucketReplication,
 }
 
 /// Control state after some prefix of the log.
@@ -39,7 +39,7 @@ pub struct View {
 
 impl View {
     /// All buckets' numbers.
-    pub fn numbers(&self) -> Vec<BucketNumbers> {
+    pub fn numbers(&self) -> Vec<BucketReplication> {
         self.buckets.iter().map(|bucket| bucket.numbers).collect()
     }
 }
@@ -50,7 +50,7 @@ pub enum Change {
     /// These machines own the data from now on.
     Machines(Vec<NodeId>),
     /// A bucket gets other numbers.
-    Numbers(usize, Numbers),
+    Numbers(usize, ReplicationParams),
     /// A sink is made for so many keys.
     Sink(SinkId, usize),
     /// A key's copy is in the log.
@@ -144,11 +144,11 @@ fn change_view(view: &mut View, change: &Change) -> bool {
             } else {
                 make(&view.layout)
             };
-            view.layout.commit(plan, &numbers).is_ok()
+            view.layout.commit_plan(plan, &numbers).is_ok()
         }
         Change::Numbers(bucket, to) => match view
             .layout
-            .change_numbers(view.buckets[*bucket].numbers, *to)
+            .change_replication(view.buckets[*bucket].numbers, *to)
         {
             Ok(changed) => {
                 let before = std::mem::replace(&mut view.buckets[*bucket].numbers, changed);
@@ -177,9 +177,12 @@ fn change_view(view: &mut View, change: &Change) -> bool {
             synced,
         } => {
             let before = view.layout.clone();
-            view.layout.handle_report(*node, *adopted, synced, &numbers);
+            view.layout
+                .handle_sync_report(*node, *adopted, synced, &numbers);
             for bucket in &mut view.buckets {
-                if bucket.numbers.old.is_some() && view.layout.is_settled(bucket.numbers) {
+                if bucket.numbers.previous.is_some()
+                    && view.layout.is_replication_settled(bucket.numbers)
+                {
                     bucket.numbers = bucket.numbers.latest.into();
                 }
             }

@@ -15,7 +15,7 @@ use crate::queue::{Queue, Us};
 use crate::rng::Rng;
 use crate::world::strong::value_of;
 use ringfort_base::id::{Incarnation, OpId};
-use ringfort_proto::cluster::purge::Floor;
+use ringfort_proto::cluster::purge::PurgeFloor;
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::object::{Action, Condition, DedupClock, Object, Stamp};
 use ringfort_proto::kv::quorum::Quorum;
@@ -73,7 +73,7 @@ struct Owner {
     /// Votes that wait for the next sync.
     votes: Vec<(usize, u64, Ballot, AcceptorResponse)>,
     epoch: u64,
-    floor: Floor,
+    floor: PurgeFloor,
     /// Until then it hears of no newer epoch, and so takes no message of one.
     lags_until: Us,
     /// In a split: an owner without a side reaches both.
@@ -210,11 +210,11 @@ impl Duel {
     fn rules(&self) -> PaxosQuorums {
         let majority = Quorum {
             owners: (0..self.owners.len()).map(node_of).collect(),
-            need: self.owners.len() / 2 + 1,
+            needed_count: self.owners.len() / 2 + 1,
         };
         PaxosQuorums {
-            writes: vec![majority.clone()],
-            reads: majority,
+            write_quorums: vec![majority.clone()],
+            read_quorum: majority,
         }
     }
 
@@ -372,7 +372,7 @@ impl Duel {
             Some(value),
         );
         let unchanged = self.last_seen.map_or(Condition::Absent, |(_, dot)| {
-            Condition::Matches(vec![etag(dot)])
+            Condition::MatchesEtag(vec![etag(dot)])
         });
         let condition = if if_unchanged {
             unchanged
@@ -470,7 +470,7 @@ impl Duel {
                                 promise.redeem(held.as_deref(), dot.actor, basis)
                             }),
                             quorums: rules,
-                            dot,
+                            first_dot: dot,
                             wall_ms: now + owner.clock_ms,
                             stamp_lower_bound: None,
                             retention: keeping,
@@ -737,7 +737,7 @@ impl Duel {
         let Some(tombstone) = self.owners[at]
             .durable
             .clone()
-            .filter(|it| it.live(0).next().is_none())
+            .filter(|it| it.live_siblings(0).next().is_none())
         else {
             return;
         };
@@ -751,7 +751,7 @@ impl Duel {
             .all(|it| it.epoch == epoch && holds(&it.durable) && holds(&it.newest))
         {
             for owner in &mut self.owners {
-                owner.floor.agree(floor);
+                owner.floor.agree_to(floor);
                 owner.purged = owner.purged.max(tombstone.highest_stamp());
             }
             self.send_all(at, &Message::Remove(tombstone.fingerprint()));

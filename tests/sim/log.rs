@@ -7,7 +7,7 @@ use crate::disk::KeyId;
 use crate::queue::Us;
 use crate::rng::Rng;
 use ringfort_base::id::OpId;
-use ringfort_proto::change_log::delivery::Answer;
+use ringfort_proto::change_log::delivery::ReceiverResponse;
 use ringfort_proto::change_log::entry::{Addressees, EntryId, Segment};
 use ringfort_proto::change_log::progress::DeliveryProgress;
 use ringfort_proto::kv::causal::{Context, Dot};
@@ -71,20 +71,26 @@ pub struct ChangeLog {
 impl ChangeLog {
     /// A batch reaches a receiver. While things go wrong, it may store the batch and still not
     /// answer.
-    pub fn post(&mut self, rng: &mut Rng, now: Us, sink: SinkId, batch: &[KeyId]) -> Answer {
+    pub fn post(
+        &mut self,
+        rng: &mut Rng,
+        now: Us,
+        sink: SinkId,
+        batch: &[KeyId],
+    ) -> ReceiverResponse {
         let receiver = self.receivers.entry(sink).or_default();
         let entries = batch.iter().map(|key| &self.entries[key]);
         if now < receiver.down_until {
-            return Answer::of_status(*rng.pick(&[401, 503]));
+            return ReceiverResponse::from_http_status(*rng.pick(&[401, 503]));
         }
         if entries.clone().any(|entry| entry.is_poison(sink)) {
-            return Answer::of_status(422);
+            return ReceiverResponse::from_http_status(422);
         }
         receiver.table.extend(entries.map(|entry| entry.id));
         if now < crate::world::ROUGH && rng.chance(50_000) {
-            Answer::Failed
+            ReceiverResponse::Failed
         } else {
-            Answer::of_status(200)
+            ReceiverResponse::from_http_status(200)
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::queue::Us;
 use crate::wire::{Ask, Tell, Why, Word};
 use ringfort_base::id::{Incarnation, NodeId, PartitionId};
 use ringfort_base::limits::OP_ID_GRACE;
-use ringfort_proto::cluster::purge::Floor;
+use ringfort_proto::cluster::purge::PurgeFloor;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::causal::{Actor, Dot};
@@ -138,7 +138,7 @@ pub struct Node {
     /// Partitions on their way here.
     pub pulls: handoff::Pulls,
     /// Floors of partitions, as the running process goes by them.
-    floors: BTreeMap<PartitionId, Floor>,
+    floors: BTreeMap<PartitionId, PurgeFloor>,
     /// The highest stamps of what was purged in partitions.
     highest: BTreeMap<PartitionId, Option<Stamp>>,
     /// Tombstones that it is about to let go.
@@ -234,7 +234,7 @@ impl Node {
             .durable
             .floors
             .iter()
-            .map(|(partition, floor)| (*partition, Floor::from_stored(*floor)))
+            .map(|(partition, floor)| (*partition, PurgeFloor::from_stored(*floor)))
             .collect();
         self.highest = self.marks.durable.purged.clone();
         (self.started_ms, self.steady_at_start_ms) = (io.now_ms(), self.wall_ms(io));
@@ -323,7 +323,7 @@ impl Node {
             .iter()
             .map(|off_ms| true_ms.saturating_add_signed(*off_ms))
             .collect();
-        ClusterTime::stamp_ms(self.wall_ms(io), known_ms, io.clocks_ms.len())
+        ClusterTime::version_clock_ms(self.wall_ms(io), known_ms, io.clocks_ms.len())
     }
 
     /// A clock that never jumps while the process lives: the wall clock at its start, and the time
@@ -754,9 +754,14 @@ impl Node {
         let adopted = self.marks.durable.adopted;
         let unknown = |(partition, since): &(&PartitionId, &u64)| {
             let mut lists = Self::assignment(view, **partition).lists();
-            lists.any(|list| list.since == **since && !list.is_synced(self.id))
+            lists.any(|list| list.since_version == **since && !list.is_synced(self.id))
         };
-        let known = view.layout.adopted.get(&self.id).copied().unwrap_or(0);
+        let known = view
+            .layout
+            .adopted_versions
+            .get(&self.id)
+            .copied()
+            .unwrap_or(0);
         let synced = self.marks.durable.synced.iter();
         if known < adopted || synced.clone().any(|one| unknown(&one)) {
             let synced = synced

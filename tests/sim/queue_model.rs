@@ -55,7 +55,7 @@ impl Model {
             job,
             take,
             report,
-            next,
+            next_lease: next,
         } = step
         {
             let report = QueueStep::Report {
@@ -115,7 +115,7 @@ impl Model {
                     number: 0,
                     put_ms: now,
                     ttl_ms: new.ttl_ms,
-                    tries: new.tries,
+                    tries: new.attempts_max,
                     backoff_ms: new.backoff_ms,
                     used: 0,
                     phase: Phase::New,
@@ -127,21 +127,21 @@ impl Model {
             (QueueStep::Take { lease_ms }, Reply::Taken(taken), Some(job)) => {
                 *job = Job {
                     used: job.used + 1,
-                    phase: Phase::Held(taken.take),
+                    phase: Phase::Held(taken.take_id),
                     pause: (now, now, *lease_ms),
                     ..*job
                 };
-                (taken.job, taken.attempt_number) == (job.id, job.used)
+                (taken.job_id, taken.attempt_number) == (job.id, job.used)
             }
-            (QueueStep::Lease { lease_ms }, Reply::Taken(taken), Some(job)) => {
+            (QueueStep::UnchargedTake { lease_ms }, Reply::Taken(taken), Some(job)) => {
                 *job = Job {
-                    phase: Phase::Held(taken.take),
+                    phase: Phase::Held(taken.take_id),
                     pause: (now, now, *lease_ms),
                     ..*job
                 };
-                (taken.job, taken.attempt_number) == (job.id, job.used + 1)
+                (taken.job_id, taken.attempt_number) == (job.id, job.used + 1)
             }
-            (QueueStep::Take { .. } | QueueStep::Lease { .. }, Reply::Nothing, None)
+            (QueueStep::Take { .. } | QueueStep::UnchargedTake { .. }, Reply::Nothing, None)
             | (QueueStep::Advance, Reply::Nothing, _) => true,
             (QueueStep::Report { job, take, report }, ..) => {
                 *reply == self.report(*job, *take, report, now)
@@ -214,7 +214,7 @@ impl Model {
                 };
             }
             (_, Report::Extend { .. } | Report::Release) => return Reply::Stale,
-            (_, Report::Charge { .. } | Report::Save(_)) => {
+            (_, Report::FailAndCountAttempt { .. } | Report::SaveProgress(_)) => {
                 unreachable!("no simulated job of an app fails")
             }
         }

@@ -45,7 +45,7 @@ impl Edit {
             Self::Set(name) => json!({ "name": { "set": name } }),
             Self::Reset | Self::Delete => json!({ "in": { "remove": true } }),
         };
-        Patch::of_operations(operations.to_string().as_bytes()).expect("a patch")
+        Patch::parse_operations(operations.to_string().as_bytes()).expect("a patch")
     }
 
     fn removes(self, other: Self) -> bool {
@@ -115,7 +115,7 @@ impl Records {
         let shown = found
             .siblings
             .iter()
-            .find_map(|sibling| serde_json::from_slice(&sibling.live(0)?.1.0).ok());
+            .find_map(|sibling| serde_json::from_slice(&sibling.live_value(0)?.1.0).ok());
         let shown: Value = shown.unwrap_or_default();
         let none = Context::new();
         let tags: BTreeSet<u64> = shown["tags"]

@@ -12,10 +12,10 @@ use self::model::{Change, History, Known};
 use self::site::{Entry, Site};
 use crate::rng::Rng;
 use ringfort_base::id::PartitionId;
-use ringfort_proto::change_log::pace::{BatchSizer, Load};
+use ringfort_proto::change_log::pace::{BatchSize, BatchSizer};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::mutant::Mutant;
-use ringfort_proto::site::exchange::{self, Floors, Frame, Parcel};
+use ringfort_proto::site::exchange::{self, Frame, Parcel, SitePurgeFloors};
 use ringfort_proto::site::first_link::{self, Obstacle};
 
 const STEPS: usize = 1500;
@@ -48,7 +48,7 @@ pub struct Counts {
 enum Message {
     /// With what the sender knew of each key when it read it.
     Parcel {
-        floors: Floors,
+        floors: SitePurgeFloors,
         bytes: Vec<u8>,
         known: BTreeMap<Name, Known>,
         entries: Vec<Entry>,
@@ -70,7 +70,7 @@ struct World<'c> {
     unreadable: [Option<&'static str>; 2],
     is_linked: bool,
     /// The receiver's floors, as each sender last heard them.
-    floors: [Option<Floors>; 2],
+    floors: [Option<SitePurgeFloors>; 2],
     paces: [BatchSizer; 2],
     etags: BTreeMap<(Name, String), Vec<String>>,
     counts: &'c mut Counts,
@@ -191,7 +191,7 @@ impl World<'_> {
         let by_partition = PartitionId::all()
             .map(|partition| self.sites[1 - from].floor(partition).get())
             .collect();
-        self.floors[from] = Some(Floors {
+        self.floors[from] = Some(SitePurgeFloors {
             layout_version: 0,
             by_partition,
         });
@@ -224,18 +224,18 @@ impl World<'_> {
             .collect();
         let bytes = Frame {
             cluster: site.cluster(),
-            level: exchange::LEVEL,
+            level: exchange::BASE_FORMAT_LEVEL,
             body: site.pack(&entries),
         }
         .encode();
-        let load = Load {
+        let load = BatchSize {
             entries: entries.len(),
             bytes: bytes.len(),
         };
         if self.is_cut[1 - from] {
-            self.paces[from].failed(load, 0);
+            self.paces[from].record_failure(load, 0);
         } else if !entries.is_empty() {
-            self.paces[from].succeeded(load, 0);
+            self.paces[from].record_success(load, 0);
             self.in_flight.push((
                 1 - from,
                 Message::Parcel {
@@ -293,7 +293,7 @@ impl World<'_> {
                 .iter()
                 .find(|(name, _)| site::is_named(&wanted, **name))
                 .ok_or("an unknown key")?;
-            if !exchange::is_sound(&object, site::kind_of(name.0)) {
+            if !exchange::is_valid_object(&object, site::kind_of(name.0)) {
                 return Err(format!("site {to} gets a malformed object for {name:?}"));
             }
             if self.sites[to].merge(*name, &object, &floors) {
@@ -357,13 +357,15 @@ impl World<'_> {
             // manual warns of that.
             let is_exact = self.sites.iter().all(|site| !site.has_forgotten(bucket));
             let either = self.rng.below(2) as usize;
-            let removed_at = match first_link::obstacle(here, there) {
+            let removed_at = match first_link::find_link_obstacle(here, there) {
                 None => continue,
                 Some(Obstacle::ValuesOnBoth) if is_exact && self.rng.chance(600_000) => {
                     self.counts.merged_links += 1;
                     continue;
                 }
-                Some(Obstacle::ValuesOnBoth | Obstacle::Counters | Obstacle::Ttl) => either,
+                Some(
+                    Obstacle::ValuesOnBoth | Obstacle::CountersOnBoth | Obstacle::ExpiringRecords,
+                ) => either,
                 Some(Obstacle::OnlyDeletesHere) => 0,
                 Some(Obstacle::OnlyDeletesThere) => 1,
             };

@@ -15,7 +15,7 @@ use ringfort_proto::tasks::definition::{Document, On, Overlap};
 use ringfort_proto::tasks::ledger::{LedgerOutcome, LedgerRow, RunResult};
 use ringfort_proto::tasks::program::{AttemptHolder, ProgramSession};
 use ringfort_proto::tasks::scheduler::{
-    Lease, Now, Scheduler, SchedulerStep, TaskRequest, TaskResponse,
+    LeaderClocks, Lease, Scheduler, SchedulerStep, TaskRequest, TaskResponse,
 };
 use ringfort_proto::tasks::state::{Decision, Leader, TaskChange, TaskCommand, Tasks};
 
@@ -237,13 +237,13 @@ impl World {
     fn schedule<T>(
         &mut self,
         node: usize,
-        run: impl FnOnce(&mut Scheduler, &Tasks, Now) -> T,
+        run: impl FnOnce(&mut Scheduler, &Tasks, LeaderClocks) -> T,
     ) -> Option<T> {
         let now_ms = self.now();
         let wall_ms = self.wall_ms();
         let it = &mut self.nodes[node];
         // Steady clocks run up to four per cent apart.
-        let now = Now {
+        let now = LeaderClocks {
             steady_ms: now_ms * (98 + 2 * node as u64) / 100,
             wall_ms,
             confirmed_ago_ms: now_ms - it.confirmed_ms,
@@ -313,14 +313,14 @@ impl World {
                 let view = Rc::clone(&self.nodes[node].view);
                 for (task, name) in NAMES.into_iter().enumerate() {
                     self.ledgers[task].extend(
-                        view.all[name]
-                            .rows
-                            .settled()
+                        view.by_name[name]
+                            .ledger_rows
+                            .final_rows()
                             .map(|row| (row.number, row.clone())),
                     );
-                    let copied = view.all[name]
-                        .rows
-                        .settled()
+                    let copied = view.by_name[name]
+                        .ledger_rows
+                        .final_rows()
                         .last()
                         .map_or(0, |row| row.number);
                     self.send(Event::Commit(
@@ -426,7 +426,7 @@ impl World {
                 return self.send(Event::Commit(
                     TaskChange::Report {
                         fence,
-                        end: RunResult::new(outcome, "", self.wall_ms()),
+                        result: RunResult::new(outcome, "", self.wall_ms()),
                     }
                     .into_command(&name),
                     None,
@@ -490,7 +490,11 @@ impl World {
         then: Option<(usize, Asker, TaskRequest)>,
     ) -> Result<(), String> {
         let tries = |log: &Tasks| {
-            NAMES.map(|name| log.all[name].current_attempt().map(|current| current.fence))
+            NAMES.map(|name| {
+                log.by_name[name]
+                    .current_attempt()
+                    .map(|current| current.fence)
+            })
         };
         let is_report = matches!(&command, TaskCommand::Change { change, .. } if matches!(**change, TaskChange::Report { .. }));
         let before = tries(&self.log);
@@ -564,8 +568,8 @@ impl World {
         let log = Rc::clone(&self.log);
         for (mut rows, name) in std::mem::take(&mut self.ledgers).into_iter().zip(NAMES) {
             rows.extend(
-                log.all[name]
-                    .rows
+                log.by_name[name]
+                    .ledger_rows
                     .all()
                     .iter()
                     .map(|row| (row.number, row.clone())),
@@ -576,7 +580,7 @@ impl World {
             }) {
                 return Err(format!(
                     "`{name}` does not run after the faults: {:?}",
-                    log.all[name]
+                    log.by_name[name]
                 ));
             }
             if name == "always" {
@@ -587,7 +591,7 @@ impl World {
             rows.values()
                 .for_each(|row| self.count(row.result.outcome.name()));
             *self.counts.entry("rows of ticks").or_default() += rows.len() as u64;
-            let open = log.all[name]
+            let open = log.by_name[name]
                 .run
                 .iter()
                 .filter(|run| !run.is_manual)

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use crate::disk::KeyId;
 use crate::queue::Us;
 use ringfort_base::id::{NodeId, OpId, PartitionId};
-use ringfort_proto::cluster::exchange::Root;
-use ringfort_proto::cluster::merkle::{Leaves, Tree};
+use ringfort_proto::cluster::exchange::MerkleRoot;
+use ringfort_proto::cluster::merkle::{LeafSet, Tree};
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::strong::cell::Ballot;
 use ringfort_proto::paxos::operation::{Operation, Request};
 use ringfort_proto::paxos::proposer::{AcceptorResponse, ProposalOutcome};
-use ringfort_proto::watch::feed::{Cursor, Page};
+use ringfort_proto::watch::feed::{Cursor, FeedPage};
 
 /// A write as a device sends it.
 #[derive(Debug, Clone)]
@@ -61,7 +61,7 @@ pub enum Ask {
     /// The leaves of a partition's tree, of what I own too.
     Leaves(PartitionId),
     /// A page of the fingerprints in some leaves.
-    PageOfLeaves(PartitionId, Leaves, Option<KeyId>),
+    PageOfLeaves(PartitionId, LeafSet, Option<KeyId>),
     /// The fingerprints of what is newest at these places.
     DigestsOf(PartitionId, Vec<KeyId>),
     /// Which of these tombstones may go? Raise your floor to this, and refuse where it is as high
@@ -125,7 +125,7 @@ pub enum Tell {
     /// Fingerprints, and whether more follow.
     Digests(Vec<(KeyId, u64)>, bool),
     /// What is held of partitions, in the order asked for.
-    Roots(Vec<Option<Root>>),
+    Roots(Vec<Option<MerkleRoot>>),
     /// A tree.
     Leaves(Tree),
     /// The floor is raised; and of each tombstone whether it may go.
@@ -133,7 +133,7 @@ pub enum Tell {
     /// Tombstones are removed.
     Removed,
     /// The answer to a poll.
-    Changes(Box<Page>),
+    Changes(Box<FeedPage>),
     /// An answer to a proposer.
     Vote(Ballot, AcceptorResponse),
     /// A request that was handed over has ended.

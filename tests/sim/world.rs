@@ -17,7 +17,7 @@ use crate::rng::Rng;
 use crate::words;
 use ringfort_base::id::OpId;
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_proto::cluster::ring::numbers::Numbers;
+use ringfort_proto::cluster::ring::numbers::ReplicationParams;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -232,7 +232,7 @@ fn run_world(mut world: World, plan: &Plan) -> Report {
 fn buckets() -> Vec<Bucket> {
     let bucket = |kind, n, r, w| Bucket {
         kind,
-        numbers: Numbers { n, r, w }.into(),
+        numbers: ReplicationParams { n, r, w }.into(),
     };
     vec![
         bucket(Kind::Siblings, 3, 2, 2),
@@ -245,7 +245,7 @@ fn buckets() -> Vec<Bucket> {
 fn map_buckets() -> Vec<Bucket> {
     let bucket = |kind, r, w| Bucket {
         kind,
-        numbers: Numbers { n: 3, r, w }.into(),
+        numbers: ReplicationParams { n: 3, r, w }.into(),
     };
     vec![
         bucket(Kind::Map, 2, 2),

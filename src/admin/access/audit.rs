@@ -1,12 +1,14 @@
-//! Reads the audit log for the API and the console.
+//! Reads the audit log for the API and the console. The log consists of several hash chains: lists
+//! of entries in which each entry's hash also covers the previous entry's hash.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use ringfort_base::codec;
-use ringfort_proto::access::audit::{Anchor, AuditEntryView, Chain};
+use ringfort_proto::access::audit::{Anchor, AuditChain, AuditEntryView};
 
+/// Identifies one entry of an audit chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPosition {
     /// The sequence number of an entry, or 0 for the position before the first entry.
@@ -37,15 +39,15 @@ pub struct AuditPage {
 }
 
 impl Access {
-    /// Returns up to `limit` entries of `chain` that follow the entry numbered `after`.
-    pub fn audit(&self, chain: Chain, after: u64, limit: usize) -> AuditPage {
+    /// Returns up to `limit` entries of `chain` that follow the entry numbered `after_seq`.
+    pub fn audit_page(&self, chain: AuditChain, after_seq: u64, limit: usize) -> AuditPage {
         let state = self.control.state();
         let log = state.audit_chain(chain);
         let anchor = log.anchor();
         let head = log.head();
 
         let entries: Vec<AuditEntryView> = log
-            .entries_after(after)
+            .entries_after(after_seq)
             .take(limit)
             .map(|(previous_hash, entry)| AuditEntryView::new(previous_hash, entry))
             .collect();
@@ -62,8 +64,8 @@ impl Access {
         }
     }
 
-    /// Whether the hashes of a whole chain verify.
-    pub fn is_audit_intact(&self, chain: Chain) -> bool {
+    /// Whether every retained entry of `chain` has the correct hash.
+    pub fn is_audit_intact(&self, chain: AuditChain) -> bool {
         self.control.state().audit_chain(chain).verify().is_ok()
     }
 }

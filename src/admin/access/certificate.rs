@@ -1,8 +1,8 @@
-//! Chooses the server certificate: the customer's if certificate files are configured, else the
-//! node's own. The cluster's certificate authority (CA) issues the node's own certificate for all
-//! of the node's names and addresses, and reissues it before it expires or when the names change. A
-//! certificate must parse and match its key. It must also be valid now, unless a function's comment
-//! states otherwise.
+//! Chooses the TLS certificate that the node shows to clients: the customer's certificate if its
+//! files are configured, else the node's own certificate. The cluster's certificate authority (CA)
+//! issues the node's own certificate for all of the node's names and addresses, and reissues it
+//! before it expires or when the names change. A certificate must parse and match its key. It must
+//! also be valid now, unless a function's comment states otherwise.
 
 pub mod uploaded;
 
@@ -20,12 +20,12 @@ use rustls::sign::CertifiedKey;
 
 use ringfort_base::file;
 use ringfort_base::file::{FileError, Privacy};
-use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_VALID};
+use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_VALIDITY};
 use ringfort_base::listen::Listen;
 use ringfort_base::time::{self, WallTime};
 use ringfort_net::interfaces;
 use ringfort_proto::access::certificate;
-use ringfort_proto::access::certificate::Facts;
+use ringfort_proto::access::certificate::CertificateFields;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::certificate::{
     CertificateOrigin, CertificateView, CurrentAuthority, fingerprint,
@@ -34,33 +34,33 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::identity::{Identity, IdentityError, server};
 
-/// Limit on the names and addresses in a certificate. A container host has dozens, and every
-/// handshake carries them all.
+/// The most names and addresses in a certificate. A container host can have dozens of addresses,
+/// and every TLS handshake transmits them all.
 const SERVER_NAMES_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CertificateOptions {
-    /// The customer's own certificate.
-    pub files: Option<Files>,
+    /// The files of the customer's certificate, if one is configured.
+    pub files: Option<CertificateFiles>,
     /// Extra names and addresses for the node's own certificate.
-    pub names: Vec<String>,
-    pub listen: Vec<Listen>,
+    pub extra_names: Vec<String>,
+    pub listeners: Vec<Listen>,
 }
 
-/// A customer's PEM files.
+/// The paths of the PEM files of a customer's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Files {
+pub struct CertificateFiles {
     /// The chain, with the node's certificate first.
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
 pub struct ServerCertificate {
-    pub certified: Arc<CertifiedKey>,
+    pub certified_key: Arc<CertifiedKey>,
     pub view: CertificateView,
 }
 
-/// Why a certificate cannot be served. The previous one stays in use.
+/// Why a certificate cannot be served. The previous certificate stays in use.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     #[error(transparent)]
@@ -68,7 +68,7 @@ pub enum CertificateError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("{path} {reason}")]
-    Unfit {
+    Unusable {
         path: PathBuf,
         /// What is wrong and how to fix it.
         reason: String,
@@ -95,12 +95,12 @@ impl Certificates {
 
     /// Returns the certificate to serve. Reissues the node's own certificate if the node's names
     /// changed or the certificate expires soon. Does blocking file I/O.
-    pub fn choose(
+    pub fn choose_certificate(
         &self,
         options: &CertificateOptions,
     ) -> Result<ServerCertificate, CertificateError> {
         match &options.files {
-            Some(files) => load_customer(files),
+            Some(files) => load_customer_certificate(files),
             None => self.own_certificate(options),
         }
     }
@@ -111,28 +111,28 @@ impl Certificates {
         &self,
         options: &CertificateOptions,
     ) -> Result<ServerCertificate, CertificateError> {
-        let dir = self.disk.dir().join("identity");
-        let names = self.names(options);
+        let identity_dir = self.disk.dir().join("identity");
+        let names = self.subject_names(options);
         let now_ms = WallTime::now().as_millis();
 
         if let Some(server_cert) =
-            self.parse_issued(&server::read(&dir)?.unwrap_or_default(), now_ms)
+            self.parse_issued(&server::read(&identity_dir)?.unwrap_or_default(), now_ms)
         {
-            let same_names = server_cert
-                .certified
+            let has_same_names = server_cert
+                .certified_key
                 .end_entity_cert()
                 .is_ok_and(|der| server::has_exact_names(der, &names));
             let remaining_ms = server_cert.view.not_after_ms.saturating_sub(now_ms);
-            if same_names && remaining_ms > time::millis(SERVER_CERTIFICATE_VALID / 3) {
+            if has_same_names && remaining_ms > time::millis(SERVER_CERTIFICATE_VALIDITY / 3) {
                 return Ok(server_cert);
             }
         }
 
-        let pem = server::issue(&dir, &self.identity, &names, now_ms)?;
+        let pem = server::issue(&identity_dir, &self.identity, &names, now_ms)?;
         tracing::info!(?names, "a server certificate was issued");
         self.parse_issued(&pem, now_ms)
-            .ok_or_else(|| CertificateError::Unfit {
-                path: dir.join("ca.key"),
+            .ok_or_else(|| CertificateError::Unusable {
+                path: identity_dir.join("ca.key"),
                 reason: "does not belong to ca.pem beside it; restore identity/ from a backup"
                     .to_owned(),
             })
@@ -140,37 +140,37 @@ impl Certificates {
 
     /// Returns up to [`SERVER_NAMES_MAX`] names and addresses of this node. The addresses of
     /// network interfaces come last, so that the limit drops them first.
-    fn names(&self, options: &CertificateOptions) -> Vec<String> {
-        let host = rustix::system::uname()
+    fn subject_names(&self, options: &CertificateOptions) -> Vec<String> {
+        let host_name = rustix::system::uname()
             .nodename()
             .to_string_lossy()
             .into_owned();
 
-        let configured = options.names.iter().map(String::as_str);
+        let configured_names = options.extra_names.iter().map(String::as_str);
         let known_names = ["localhost", "127.0.0.1", "::1"]
             .into_iter()
-            .chain(configured)
-            .chain([&*host, &*self.cluster.identity.name]);
-        let mut names: Vec<String> = known_names.map(canonical).collect();
+            .chain(configured_names)
+            .chain([&*host_name, &*self.cluster.identity.name]);
+        let mut names: Vec<String> = known_names.map(canonical_name).collect();
 
         for address in options
-            .listen
+            .listeners
             .iter()
             .filter(|listen| listen.tls)
             .map(|listen| listen.address.ip())
         {
             if address.is_unspecified() {
                 let interface_ips = interfaces::addresses().into_iter();
-                let listening = interface_ips.filter(|ip| address.is_ipv6() || ip.is_ipv4());
-                names.extend(listening.map(|ip| ip.to_string()));
+                let listening_ips = interface_ips.filter(|ip| address.is_ipv6() || ip.is_ipv4());
+                names.extend(listening_ips.map(|ip| ip.to_string()));
             } else {
                 names.push(address.to_string());
             }
         }
 
-        let mut seen = BTreeSet::new();
+        let mut seen_names = BTreeSet::new();
         names.retain(|name| {
-            ServerName::try_from(name.as_str()).is_ok() && seen.insert(name.clone())
+            ServerName::try_from(name.as_str()).is_ok() && seen_names.insert(name.clone())
         });
         names.truncate(SERVER_NAMES_MAX);
         names
@@ -190,11 +190,11 @@ impl Certificates {
 
         let mut roots = RootCertStore::empty();
         roots
-            .add(CertificateDer::from_pem_slice(self.authority.now().pem.as_bytes()).ok()?)
+            .add(CertificateDer::from_pem_slice(self.authority.get().pem.as_bytes()).ok()?)
             .ok()?;
 
         let parsed =
-            ParsedCertificate::try_from(server_cert.certified.end_entity_cert().ok()?).ok()?;
+            ParsedCertificate::try_from(server_cert.certified_key.end_entity_cert().ok()?).ok()?;
         let algorithms = ringfort_net::tls::provider()
             .signature_verification_algorithms
             .all;
@@ -210,12 +210,15 @@ impl Certificates {
     }
 }
 
-/// The certificate for a node that is not running: the customer's, else the last issued one, even
-/// if that has expired. For someone who must inspect a failing node, a browser warning is better
-/// than no access.
-pub fn for_stopped_node(data_dir: &Path, files: Option<&Files>) -> Option<ServerCertificate> {
+/// The certificate to serve while the node itself is not running: the customer's certificate, else
+/// the last one that the cluster's CA issued, even if that has expired. For someone who must
+/// inspect a failing node, a browser warning is better than no access.
+pub fn for_stopped_node(
+    data_dir: &Path,
+    files: Option<&CertificateFiles>,
+) -> Option<ServerCertificate> {
     let customer_cert = files.and_then(|files| {
-        load_customer(files)
+        load_customer_certificate(files)
             .inspect_err(|error| tracing::error!(%error, "certificate"))
             .ok()
     });
@@ -225,18 +228,21 @@ pub fn for_stopped_node(data_dir: &Path, files: Option<&Files>) -> Option<Server
     })
 }
 
-/// Normalizes a name, because neither case nor the notation of an address matters.
-fn canonical(name: &str) -> String {
+/// Normalizes a host name to lower case, or an IP address to its standard notation, so that equal
+/// names compare equal.
+fn canonical_name(name: &str) -> String {
     name.parse::<IpAddr>()
         .map_or_else(|_| name.to_ascii_lowercase(), |address| address.to_string())
 }
 
 /// The customer's certificate, if it is valid now.
-pub fn load_customer(files: &Files) -> Result<ServerCertificate, CertificateError> {
-    let server_cert = load_customer_ignoring_dates(files)?;
+pub fn load_customer_certificate(
+    files: &CertificateFiles,
+) -> Result<ServerCertificate, CertificateError> {
+    let server_cert = load_customer_certificate_ignoring_dates(files)?;
     let now_ms = WallTime::now().as_millis();
     let reject = |reason| {
-        Err(CertificateError::Unfit {
+        Err(CertificateError::Unusable {
             path: files.certificate.clone(),
             reason,
         })
@@ -249,18 +255,20 @@ pub fn load_customer(files: &Files) -> Result<ServerCertificate, CertificateErro
         ));
     }
     if now_ms < server_cert.view.not_before_ms {
-        let from = time::rfc3339(server_cert.view.not_before_ms);
+        let valid_from = time::rfc3339(server_cert.view.not_before_ms);
         return reject(format!(
-            "is valid from {from} only, and this machine's clock says {}",
+            "is valid from {valid_from} only, and this machine's clock says {}",
             time::rfc3339(now_ms)
         ));
     }
     Ok(server_cert)
 }
 
-/// Like [`load_customer`], but ignores the dates. A machine must still serve after a restart with
+/// Like [`load_customer_certificate`], but ignores the dates. A machine must still serve after a restart with
 /// an expired certificate or a wrong clock.
-pub fn load_customer_ignoring_dates(files: &Files) -> Result<ServerCertificate, CertificateError> {
+pub fn load_customer_certificate_ignoring_dates(
+    files: &CertificateFiles,
+) -> Result<ServerCertificate, CertificateError> {
     let certificate = file::read(&files.certificate, PEM_BYTES_MAX, Privacy::Public)?;
     let key = file::read(&files.key, PEM_BYTES_MAX, Privacy::Secret)?;
     let origin = if uploaded::is_uploaded(files) {
@@ -274,7 +282,7 @@ pub fn load_customer_ignoring_dates(files: &Files) -> Result<ServerCertificate, 
             InvalidFile::Certificate(reason) => (&files.certificate, reason),
             InvalidFile::Key(reason) => (&files.key, reason),
         };
-        CertificateError::Unfit {
+        CertificateError::Unusable {
             path: path.clone(),
             reason,
         }
@@ -301,20 +309,20 @@ fn parse(
     let leaf = chain
         .first()
         .ok_or_else(|| InvalidFile::Certificate("holds no certificate in PEM form".to_owned()))?;
-    let facts = certificate::read(leaf);
+    let facts = certificate::parse_fields(leaf);
     let facts = facts.ok_or_else(|| {
         InvalidFile::Certificate("holds a certificate that cannot be read".to_owned())
     })?;
 
-    let Facts {
+    let CertificateFields {
         issuer,
         mut names,
         not_before_ms,
         not_after_ms,
     } = facts;
-    // An address may also be listed as a DNS name.
-    let mut seen = BTreeSet::new();
-    names.retain(|name| seen.insert(name.clone()));
+    // Remove duplicates: a certificate may list an IP address both as an address and as a DNS name.
+    let mut seen_names = BTreeSet::new();
+    names.retain(|name| seen_names.insert(name.clone()));
     let view = CertificateView {
         origin,
         names,
@@ -343,7 +351,7 @@ fn parse(
         })?;
 
     Ok(ServerCertificate {
-        certified: Arc::new(certified),
+        certified_key: Arc::new(certified),
         view,
     })
 }

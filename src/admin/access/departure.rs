@@ -16,14 +16,15 @@ use std::time::Instant;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long this node must be without a control group before it deletes the CA key on a peer's
-/// claim that it was removed. The claim may be false: a node that was recovered by mistake sends it
-/// to the nodes of the healthy majority.
-const WITHOUT_CONTROL_MIN: Duration = Duration::from_secs(10);
+/// How long this node must have had no contact with the Raft group before it deletes the CA key
+/// merely because a peer claims that this node was removed. The claim may be false: a node on which
+/// disaster recovery was run by mistake makes that claim to all nodes of the healthy majority.
+const RAFT_CONTACT_LOST_MIN: Duration = Duration::from_secs(10);
 
-/// Contact with a leader refutes a peer's claim that this node was removed, but only if the contact
-/// is at least this long after the claim. After a real removal, contact can continue for a moment.
-const REFUTED_AFTER: Duration = Duration::from_secs(5);
+/// Contact with the Raft leader refutes a peer's claim that this node was removed, but only if the
+/// contact is at least this long after the claim. After a real removal, contact can continue for a
+/// moment.
+const REFUTATION_DELAY_MIN: Duration = Duration::from_secs(5);
 
 /// Why this node is no longer a member, if an earlier run recorded that.
 pub fn recorded_reason(data_dir: &Path) -> OnceLock<String> {
@@ -32,61 +33,65 @@ pub fn recorded_reason(data_dir: &Path) -> OnceLock<String> {
         .unwrap_or_default()
 }
 
-fn refutes(contact_age: Option<Duration>, claim_age: Duration) -> bool {
-    contact_age.is_some_and(|age| age + REFUTED_AFTER <= claim_age)
+/// Whether the last contact with the Raft leader, `contact_age` ago, disproves a peer's claim, made
+/// `claim_age` ago, that this node was removed.
+fn contact_refutes_claim(contact_age: Option<Duration>, claim_age: Duration) -> bool {
+    contact_age.is_some_and(|age| age + REFUTATION_DELAY_MIN <= claim_age)
 }
 
 /// Returns the reason for this node's departure, once it is certain enough to delete the key.
-fn confirmed_reason(identity_files: &IdentityFiles, is_refuted: bool) -> Option<String> {
+fn confirmed_reason(identity_files: &IdentityFiles, is_claim_refuted: bool) -> Option<String> {
     let state = identity_files.control.state();
-    let me = state.members.get(&identity_files.cluster.identity.node);
-    if let Some(me) = me.filter(|me| me.state == MemberState::Removed) {
-        return Some(me.reason.clone());
+    let own_member = state.members.get(&identity_files.cluster.identity.node);
+    if let Some(own_member) = own_member.filter(|member| member.state == MemberState::Removed) {
+        return Some(own_member.state_reason.clone());
     }
 
     let claim = identity_files.control.departure_reason.get()?;
-    if is_refuted {
+    if is_claim_refuted {
         return None;
     }
 
-    let is_leaving = me.is_some_and(|me| me.state == MemberState::Leaving);
+    let is_leaving = own_member.is_some_and(|member| member.state == MemberState::Leaving);
     let is_confirmed = is_leaving
         || identity_files
             .control
             .contact_age_if_stale()
-            .is_some_and(|age| age >= WITHOUT_CONTROL_MIN);
+            .is_some_and(|age| age >= RAFT_CONTACT_LOST_MIN);
     is_confirmed.then(|| claim.clone())
 }
 
 async fn mark_removed(identity_files: &IdentityFiles, reason: String) -> Result<(), NodeError> {
     let dir = identity_files.disk.dir().join("identity");
     let description = "marking this machine as removed";
-    worker::block_io(description, move || removed::mark(&dir, &reason)).await
+    worker::block_io(description, move || removed::mark_as_removed(&dir, &reason)).await
 }
 
+/// The progress of the background task that detects and records this node's departure.
 #[derive(Default)]
-pub struct Departure {
+pub struct DepartureProgress {
     /// When a peer first claimed that this node has been removed.
     claimed_at: Option<Instant>,
-    is_refuted: bool,
+    is_claim_refuted: bool,
     has_warned: bool,
     is_recorded: bool,
 }
 
 /// Waits for this node's departure and records it.
-impl Worker<Departure> for IdentityFiles {
+impl Worker<DepartureProgress> for IdentityFiles {
     const NAME: &str = "departure";
 
-    async fn work(self: &Arc<Self>, progress: &mut Departure) -> Wake {
+    async fn work(self: &Arc<Self>, progress: &mut DepartureProgress) -> Wake {
         if progress.is_recorded {
             return Wake::Never;
         }
         if self.control.departure_reason.get().is_some() {
             let claim_age = progress.claimed_at.get_or_insert_with(time::mono).elapsed();
-            progress.is_refuted |= refutes(self.control.group.contact_age(), claim_age);
+            progress.is_claim_refuted |=
+                contact_refutes_claim(self.control.raft.contact_age(), claim_age);
         }
 
-        if let Some(reason) = confirmed_reason(self, progress.is_refuted) {
+        if let Some(reason) = confirmed_reason(self, progress.is_claim_refuted) {
             let reason = self.control.departure_reason.get_or_init(|| reason);
             match mark_removed(self, reason.clone()).await {
                 Ok(()) => {
@@ -106,7 +111,7 @@ impl Worker<Departure> for IdentityFiles {
         Wake::ControlChangeOrTick(CHECK_EVERY)
     }
 
-    async fn finish(self: &Arc<Self>, progress: &mut Departure) {
+    async fn finish(self: &Arc<Self>, progress: &mut DepartureProgress) {
         // Check once more, because operators stop a node right after it has left the cluster.
         self.work(progress).await;
     }
@@ -116,17 +121,17 @@ impl Worker<Departure> for IdentityFiles {
 mod tests {
     use std::time::Duration;
 
-    use super::refutes;
+    use super::contact_refutes_claim;
 
     #[test]
     fn only_contact_well_after_a_claim_refutes_it() {
         let ago = Duration::from_secs;
         assert!(
-            refutes(Some(ago(20)), ago(60)),
+            contact_refutes_claim(Some(ago(20)), ago(60)),
             "the majority was lost long after the claim"
         );
-        assert!(!refutes(Some(ago(59)), ago(60)));
-        assert!(!refutes(Some(ago(90)), ago(60)));
-        assert!(!refutes(None, ago(60)));
+        assert!(!contact_refutes_claim(Some(ago(59)), ago(60)));
+        assert!(!contact_refutes_claim(Some(ago(90)), ago(60)));
+        assert!(!contact_refutes_claim(None, ago(60)));
     }
 }

@@ -1,6 +1,6 @@
-//! Holds the result page of a console form, which may show a new token's secret, until the browser
-//! has followed the redirect to that page. A load balancer may send the redirected request to
-//! another node, which then fetches the page from this node.
+//! Holds the result page of a web console form until the browser has followed the redirect to that
+//! page. The page may show a secret, such as a new token. A load balancer may send the redirected
+//! request to another node, which then fetches the page from this node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,10 +19,11 @@ use ringfort_runtime::error::NodeError;
 
 /// How long a result is kept. It is short, because a browser follows a redirect at once and a
 /// result may hold a secret.
-const LIFETIME: Duration = Duration::from_secs(60);
+const RESULT_TTL: Duration = Duration::from_secs(60);
 const RESULTS_MAX: usize = 64;
-/// The timeout for fetching a result from another node. It is longer than for other in-memory
-/// queries, because the other node removes the page when it responds: a timeout loses the page.
+/// The timeout for fetching a result from another node. It is longer than the timeout of other
+/// queries to peers, because the other node removes the page when it responds, so a timeout loses
+/// the page.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a result cannot be fetched from the node that has it.
@@ -58,11 +59,15 @@ impl FormResults {
 
     /// Stores a result page and returns its id, which begins with this node's id.
     pub fn store(&self, user: &str, html: String) -> Result<String, NodeError> {
-        let random = rng::array::<16>().map_err(NodeError::io("keeping a result"))?;
-        let id = format!("{}-{}", self.cluster.identity.node, codec::hex(&random));
+        let random_bytes = rng::array::<16>().map_err(NodeError::io("keeping a result"))?;
+        let id = format!(
+            "{}-{}",
+            self.cluster.identity.node,
+            codec::hex(&random_bytes)
+        );
 
         let mut pending_results = self.pending_results.lock();
-        pending_results.retain(|result| result.stored_at.elapsed() < LIFETIME);
+        pending_results.retain(|result| result.stored_at.elapsed() < RESULT_TTL);
         if pending_results.len() == RESULTS_MAX {
             pending_results.pop_front();
         }
@@ -78,7 +83,7 @@ impl FormResults {
     /// Removes a result page from the node that holds it, and returns the page. Returns `None` if
     /// the page was already taken, has expired or belongs to another user.
     pub async fn take(&self, user: &str, id: &str) -> Result<Option<String>, FetchError> {
-        let Some(holder) = id
+        let Some(holder_node) = id
             .split('-')
             .next()
             .and_then(|node| node.parse().ok())
@@ -86,11 +91,11 @@ impl FormResults {
         else {
             return Ok(None);
         };
-        if holder == self.cluster.identity.node {
+        if holder_node == self.cluster.identity.node {
             return Ok(self.take_local(user, id));
         }
 
-        if self.control.state().member(holder).is_none() {
+        if self.control.state().member(holder_node).is_none() {
             return Ok(None);
         }
 
@@ -100,14 +105,14 @@ impl FormResults {
         };
         let json = self
             .cluster
-            .ask_json(holder, request, FETCH_TIMEOUT)
+            .ask_json(holder_node, request, FETCH_TIMEOUT)
             .await?;
         Ok(serde_json::from_slice(&json.0)?)
     }
 
     pub fn take_local(&self, user: &str, id: &str) -> Option<String> {
         let mut pending_results = self.pending_results.lock();
-        pending_results.retain(|result| result.stored_at.elapsed() < LIFETIME);
+        pending_results.retain(|result| result.stored_at.elapsed() < RESULT_TTL);
         let position = pending_results
             .iter()
             .position(|result| result.id == id && result.user == user)?;

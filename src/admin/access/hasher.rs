@@ -22,51 +22,52 @@ const PASSWORD_HASHES_WAITING_MAX: usize = 32;
 /// name take as long as one with a known name.
 const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGluIHRoZXJlIQ$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-pub struct Hasher {
+pub struct PasswordHashPool {
     /// Counts both running and queued hashes.
-    admitted: Arc<Semaphore>,
-    running: Arc<Semaphore>,
+    admission_permits: Arc<Semaphore>,
+    run_permits: Arc<Semaphore>,
 }
 
-impl Default for Hasher {
+impl Default for PasswordHashPool {
     fn default() -> Self {
         Self {
-            admitted: Arc::new(Semaphore::new(
+            admission_permits: Arc::new(Semaphore::new(
                 PASSWORD_HASHES_MAX + PASSWORD_HASHES_WAITING_MAX,
             )),
-            running: Arc::new(Semaphore::new(PASSWORD_HASHES_MAX)),
+            run_permits: Arc::new(Semaphore::new(PASSWORD_HASHES_MAX)),
         }
     }
 }
 
-impl Hasher {
+impl PasswordHashPool {
     /// Hashes a password with a fresh salt.
     pub async fn hash(&self, password: Redacted<String>) -> Result<String, NodeError> {
-        self.work("hashing a password", move || hash(password.reveal()))
+        self.run_with_permits("hashing a password", move || hash(password.reveal()))
             .await
     }
 
-    /// Checks a password against its hash. Without a hash, it takes equally long and returns false.
+    /// Checks a password against its hash. If `hash` is `None`, the check takes just as long and
+    /// returns false.
     pub async fn verify(
         &self,
         password: Redacted<String>,
         hash: Option<String>,
     ) -> Result<bool, NodeError> {
-        self.work("checking a password", move || {
+        self.run_with_permits("checking a password", move || {
             Ok(verify(password.reveal(), hash.as_deref()))
         })
         .await
     }
 
-    async fn work<T: Send + 'static>(
+    async fn run_with_permits<T: Send + 'static>(
         &self,
         description: &'static str,
         work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let admission_permit = Arc::clone(&self.admitted)
+        let admission_permit = Arc::clone(&self.admission_permits)
             .try_acquire_owned()
             .map_err(|_full| NodeError::Busy)?;
-        let run_permit = Arc::clone(&self.running)
+        let run_permit = Arc::clone(&self.run_permits)
             .acquire_owned()
             .await
             .map_err(|_closed| NodeError::Stopping)?;
@@ -111,12 +112,12 @@ mod tests {
 
     #[test]
     fn each_password_is_hashed_with_argon2id_and_its_own_salt() {
-        let a = hash("correct horse").unwrap();
-        let b = hash("correct horse").unwrap();
-        assert!(a.starts_with("$argon2id$"));
-        assert!(a != b);
-        assert!(verify("correct horse", Some(&a)));
-        assert!(!verify("correct horsf", Some(&a)));
+        let first_hash = hash("correct horse").unwrap();
+        let second_hash = hash("correct horse").unwrap();
+        assert!(first_hash.starts_with("$argon2id$"));
+        assert!(first_hash != second_hash);
+        assert!(verify("correct horse", Some(&first_hash)));
+        assert!(!verify("correct horsf", Some(&first_hash)));
         assert!(!verify("correct horse", Some(NO_PASSWORD)));
         assert!(!verify("!", Some(NO_PASSWORD)));
         assert!(!verify("correct horse", None));

@@ -1,6 +1,6 @@
-//! Copies the operators to the file `identity/operators`, at startup and after each change, so that
-//! they can sign in to the rescue console. An operator is a user who has a password and may observe
-//! the node.
+//! An operator is a user who has a password and the right to view the node's status. This module
+//! copies the operators to the file `identity/operators`, at startup and after each change. The
+//! rescue console, which is served when the node cannot start, reads that file to sign them in.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use ringfort_store::identity::operators::{Operator, Operators};
 /// Retry interval after writing the file failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps the files in `identity/` in step with the control state.
+/// Updates the files in the data directory's `identity/` from the Raft-replicated control state.
 pub struct IdentityFiles {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
@@ -34,31 +34,31 @@ impl IdentityFiles {
         }
     }
 
-    /// Rewrites the file unless `written`, its last known content, is up to date. On a node that is
-    /// no longer a member, the file lists no operators.
-    async fn write_operators(&self, written: &mut Option<Operators>) {
-        let current = if self.control.check_membership().is_ok() {
+    /// Rewrites the file unless `last_written`, the file's last known content, is up to date. On a
+    /// node that is no longer a member, the file lists no operators.
+    async fn write_operators(&self, last_written: &mut Option<Operators>) {
+        let current_operators = if self.control.check_membership().is_ok() {
             operators_of(&self.control.state())
         } else {
             Operators::new()
         };
-        if written.as_ref() == Some(&current) {
+        if last_written.as_ref() == Some(&current_operators) {
             return;
         }
 
         let dir = self.disk.dir().join("identity");
-        let to_write = current.clone();
+        let operators_to_write = current_operators.clone();
         let write_task = worker::block_io("saving the operators", move || {
             // Skip an unchanged file, so that startup needs no write.
-            if operators::read(&dir).ok().flatten().as_ref() == Some(&to_write) {
+            if operators::read(&dir).ok().flatten().as_ref() == Some(&operators_to_write) {
                 return Ok(());
             }
 
-            operators::write(&dir, &to_write).map_err(std::io::Error::other)
+            operators::write(&dir, &operators_to_write).map_err(std::io::Error::other)
         });
 
         match write_task.await {
-            Ok(()) => *written = Some(current),
+            Ok(()) => *last_written = Some(current_operators),
             Err(error) => {
                 tracing::warn!(%error, "the operators of the rescue console could not be saved");
                 worker::record_error(&error);
@@ -68,7 +68,7 @@ impl IdentityFiles {
 }
 
 fn operators_of(state: &State) -> Operators {
-    let is_operator = |user: &&User| user.has_password() && Need::Observe.met_by(&user.scopes);
+    let is_operator = |user: &&User| user.has_password() && Need::Observe.is_met_by(&user.scopes);
     let to_operator = |user: &User| Operator {
         scopes: user.scopes.clone(),
         password_hash: user.password_hash.clone(),
@@ -80,12 +80,12 @@ fn operators_of(state: &State) -> Operators {
         .collect()
 }
 
-/// Keeps the operators in `identity/` in step with the control state.
+/// Rewrites `identity/operators` whenever the operators change.
 impl Worker<Option<Operators>> for IdentityFiles {
     const NAME: &str = "operators";
 
-    async fn work(self: &Arc<Self>, written: &mut Option<Operators>) -> Wake {
-        self.write_operators(written).await;
+    async fn work(self: &Arc<Self>, last_written: &mut Option<Operators>) -> Wake {
+        self.write_operators(last_written).await;
         Wake::ControlChangeOrTick(RETRY_INTERVAL)
     }
 }

@@ -1,5 +1,5 @@
-//! Logs and counts refused requests. Only a few are logged per minute, with a count of the rest, so
-//! that the log cannot fill the disk. The [`table`] counts all refusals.
+//! Logs and counts refused requests. Only a few refusals are logged per minute, with a count of the
+//! rest, so that the log cannot fill the disk. The module [`table`] counts all refusals.
 
 pub mod table;
 
@@ -11,7 +11,7 @@ use ringfort_base::time::SteadyTime;
 use serde_json::json;
 
 use ringfort_features::fleets::Fleets;
-use ringfort_observe::refusals::Table;
+use ringfort_observe::refusals::RefusalTable;
 use ringfort_observe::refusals::recent::{RefusedShare, RefusedTokens};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
@@ -26,7 +26,7 @@ const LOG_LIMIT_WINDOW: Duration = Duration::from_secs(60);
 
 /// Rate-limits the log lines for one kind of refusal.
 #[derive(Default)]
-pub struct LogLimiter(Mutex<RecentRefusals>);
+pub struct LogLimiter(Mutex<LogWindow>);
 
 /// This node's record of refused requests. Each kind of refusal has its own log limit, so that a
 /// flood of one kind does not hide the others.
@@ -34,7 +34,7 @@ pub struct Refusals {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     telemetry: Arc<Telemetry>,
-    table: Mutex<Table>,
+    table: Mutex<RefusalTable>,
     fleets: Arc<Fleets>,
     /// Limits the log lines about unknown tokens and sessions.
     pub unknown_credential_log: LogLimiter,
@@ -60,33 +60,36 @@ impl Refusals {
 
     /// Summarizes the refused requests of the last minute, if they are a large share of all
     /// requests.
-    pub fn large_share(&self) -> Option<RefusedShare> {
-        let requests = self.telemetry.data_requests_total();
-        let now_ms = SteadyTime::now().as_millis();
-        self.table.lock().recent.alarming_share(requests, now_ms)
-    }
-
-    /// Summarizes the requests of the last minute whose token was refused, if there are many.
-    pub fn many_tokens(&self) -> Option<RefusedTokens> {
-        let requests = self.telemetry.data_requests_total();
+    pub fn alarming_refused_share(&self) -> Option<RefusedShare> {
+        let request_count = self.telemetry.data_requests_total();
         let now_ms = SteadyTime::now().as_millis();
         self.table
             .lock()
             .recent
-            .alarming_token_refusals(requests, now_ms)
+            .alarming_share(request_count, now_ms)
+    }
+
+    /// Summarizes the requests of the last minute whose token was refused, if there are many.
+    pub fn alarming_token_refusals(&self) -> Option<RefusedTokens> {
+        let request_count = self.telemetry.data_requests_total();
+        let now_ms = SteadyTime::now().as_millis();
+        self.table
+            .lock()
+            .recent
+            .alarming_token_refusals(request_count, now_ms)
     }
 }
 
 impl Subsystem for Refusals {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::of_all_machines("refused", async {
-            json!(self.view().await)
+            json!(self.cluster_view().await)
         }))
     }
 }
 
 #[derive(Default)]
-struct RecentRefusals {
+struct LogWindow {
     window_start: Option<Instant>,
     logged_lines: u32,
     suppressed_lines: u64,
@@ -96,20 +99,20 @@ impl LogLimiter {
     /// Returns `None` if this refusal should not be logged. Otherwise returns how many refusals
     /// were suppressed since the last logged line.
     pub fn admit(&self, now: Instant) -> Option<u64> {
-        let mut recent = self.0.lock();
-        if recent.window_start.is_none_or(|window_start| {
+        let mut window = self.0.lock();
+        if window.window_start.is_none_or(|window_start| {
             now.saturating_duration_since(window_start) >= LOG_LIMIT_WINDOW
         }) {
-            recent.window_start = Some(now);
-            recent.logged_lines = 0;
+            window.window_start = Some(now);
+            window.logged_lines = 0;
         }
 
-        if recent.logged_lines >= LOG_LINES_PER_WINDOW_MAX {
-            recent.suppressed_lines += 1;
+        if window.logged_lines >= LOG_LINES_PER_WINDOW_MAX {
+            window.suppressed_lines += 1;
             return None;
         }
-        recent.logged_lines += 1;
-        Some(std::mem::take(&mut recent.suppressed_lines))
+        window.logged_lines += 1;
+        Some(std::mem::take(&mut window.suppressed_lines))
     }
 }
 
@@ -122,13 +125,13 @@ mod tests {
     fn log_lines_are_rate_limited_and_suppressed_lines_are_counted() {
         let limiter = LogLimiter::default();
         let start = time::mono();
-        let mut logged = 0;
+        let mut logged_count = 0;
         for _ in 0..1000 {
             if limiter.admit(start).is_some() {
-                logged += 1;
+                logged_count += 1;
             }
         }
-        assert_eq!(logged, LOG_LINES_PER_WINDOW_MAX as usize);
+        assert_eq!(logged_count, LOG_LINES_PER_WINDOW_MAX as usize);
         assert_eq!(
             limiter.admit(start + LOG_LIMIT_WINDOW),
             Some(1000 - u64::from(LOG_LINES_PER_WINDOW_MAX))

@@ -1,11 +1,11 @@
 //! Signs users in with a password, a one-time link, or the claim code that creates the first user.
 //! [`ringfort_proto::access::throttle`] slows down guessing. Checking an unknown user name takes as
 //! long as checking a known one. Throttling never locks a user out completely: the user can still
-//! sign in from another IP address, and always on the node's own machine.
+//! sign in from another IP address, and always from the machine that the node runs on.
 
 use std::net::IpAddr;
 
-use crate::access::{Access, BadToken};
+use crate::access::{Access, CredentialError};
 use ringfort_base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, SESSION_TTL};
 use ringfort_base::redact::Redacted;
 use ringfort_base::time::WallTime;
@@ -23,10 +23,10 @@ pub mod guard;
 pub mod link;
 pub mod sign_on;
 
-/// A new session.
+/// A new session, as it is given to the browser.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Session {
-    /// The cookie's value. It is not stored.
+    /// The value of the session cookie. The cluster stores only its hash.
     pub secret: Redacted<String>,
     pub user: String,
     /// When the session expires.
@@ -37,9 +37,9 @@ pub struct Session {
 #[derive(Debug, thiserror::Error)]
 pub enum SignInError {
     #[error("the name or the password is not right; you are not signed in")]
-    Wrong,
+    WrongNameOrPassword,
     #[error("the current password is not right; nothing was changed")]
-    WrongCurrent,
+    WrongCurrentPassword,
     /// A wrong claim code or one-time link.
     #[error(
         "this code is not right, was used already or has ended; nothing was changed; ask for a new one"
@@ -50,9 +50,9 @@ pub enum SignInError {
     #[error(
         "single sign-on does not work now; sign in with a password or a one-time link; an admin sees the cause with the test under Access, Single sign-on"
     )]
-    ProviderFails,
+    SignOnProviderFailed,
     #[error("too many attempts; nothing was checked; try again in {retry_after_s} s")]
-    TooMany { retry_after_s: u32 },
+    TooManyAttempts { retry_after_s: u32 },
     #[error(transparent)]
     Node(#[from] NodeError),
 }
@@ -63,31 +63,39 @@ impl Access {
         &self,
         name: &str,
         password: Redacted<String>,
-        from: Option<IpAddr>,
+        client_ip: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
-        let verified_hash = self.check_password(name, password, from).await?;
-        self.begin_session(name, from, "signs in with a password", Some(verified_hash))
-            .await
+        let verified_hash = self.check_password(name, password, client_ip).await?;
+        self.begin_session(
+            name,
+            client_ip,
+            "signs in with a password",
+            Some(verified_hash),
+        )
+        .await
     }
 
     /// Creates the first user, an admin, if `code` is this process's claim code, and signs that
     /// user in. Only one of several concurrent attempts succeeds.
-    pub async fn claim(
+    pub async fn create_first_user(
         &self,
         code: &str,
         name: &str,
         password: Redacted<String>,
-        from: Option<IpAddr>,
+        client_ip: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
-        let attempt = self.attempt(claim::THROTTLED_AS, from)?;
+        let attempt = self.begin_attempt(claim::THROTTLE_ACCOUNT, client_ip)?;
         if !self.matches_claim_code(code) {
-            self.record_failure(claim::THROTTLED_AS, from).await;
+            self.record_failure(claim::THROTTLE_ACCOUNT, client_ip)
+                .await;
             return Err(SignInError::WrongCode);
         }
-        self.guard.lock().succeeded(&attempt);
+        self.sign_in_guard.lock().record_success(&attempt);
 
-        let user = self.new_user(name, password, vec![Scope::Admin]).await?;
-        let caller = sign_in_caller(name, from);
+        let user = self
+            .build_user_record(name, password, vec![Scope::Admin])
+            .await?;
+        let caller = sign_in_caller(name, client_ip);
         self.control
             .submit(
                 &caller,
@@ -98,75 +106,80 @@ impl Access {
             )
             .await?;
 
-        self.close_claim();
-        self.begin_session(name, from, "signs in after the claim", None)
+        self.discard_claim_code();
+        self.begin_session(name, client_ip, "signs in after the claim", None)
             .await
     }
 
     /// Signs a user in with a one-time link, and consumes the link.
-    pub async fn use_link(&self, code: &str, from: Option<IpAddr>) -> Result<Session, SignInError> {
-        let attempt = self.attempt(link::THROTTLED_AS, from)?;
+    pub async fn sign_in_with_link(
+        &self,
+        code: &str,
+        client_ip: Option<IpAddr>,
+    ) -> Result<Session, SignInError> {
+        let attempt = self.begin_attempt(link::THROTTLE_ACCOUNT, client_ip)?;
         let valid_link = self
             .take_link(code)
             .await
-            .inspect_err(|_| self.guard.lock().cancel(&attempt))?;
+            .inspect_err(|_| self.sign_in_guard.lock().cancel_attempt(&attempt))?;
         let Some(link) = valid_link else {
-            self.record_failure(link::THROTTLED_AS, from).await;
+            self.record_failure(link::THROTTLE_ACCOUNT, client_ip).await;
             return Err(SignInError::WrongCode);
         };
-        self.guard.lock().succeeded(&attempt);
+        self.sign_in_guard.lock().record_success(&attempt);
 
         self.begin_session(
             &link.user,
-            from,
+            client_ip,
             "signs in with a one-time link",
             Some(link.password_hash),
         )
         .await
     }
 
-    /// Changes the password of a signed-in user. A wrong `current` password counts as a failed
+    /// Changes the password of a signed-in user. A wrong `current_password` counts as a failed
     /// sign-in. Ends all the user's sessions and sign-in links, and starts a new session.
     pub async fn change_own_password(
         &self,
         caller: &Caller,
-        current: Redacted<String>,
-        new: Redacted<String>,
+        current_password: Redacted<String>,
+        new_password: Redacted<String>,
     ) -> Result<Session, SignInError> {
         if caller.via != Via::Session {
             let reason = "only who is signed in has a password to change; nothing was changed";
-            return Err(NodeError::Unsuitable(reason.to_owned()).into());
+            return Err(NodeError::Unprocessable(reason.to_owned()).into());
         }
         if !self.has_password(&caller.name) {
             let reason = "you sign in with one-time links and have no password; an admin can give you one; nothing was \
                           changed";
-            return Err(NodeError::Unsuitable(reason.to_owned()).into());
+            return Err(NodeError::Unprocessable(reason.to_owned()).into());
         }
 
         let to_wrong_current = |error| {
-            if matches!(error, SignInError::Wrong) {
-                SignInError::WrongCurrent
+            if matches!(error, SignInError::WrongNameOrPassword) {
+                SignInError::WrongCurrentPassword
             } else {
                 error
             }
         };
-        let proved_hash = self
-            .check_password(&caller.name, current, caller.client_ip)
+        let verified_old_hash = self
+            .check_password(&caller.name, current_password, caller.client_ip)
             .await
             .map_err(to_wrong_current)?;
 
-        let password_hash = self.hash_new_password(&caller.name, new).await?;
-        let (browser_session, key, session) = new_session(&caller.name, self.cluster.time_ms())?;
+        let password_hash = self.hash_new_password(&caller.name, new_password).await?;
+        let (browser_session, key, session) =
+            new_session(&caller.name, self.cluster.earliest_time_ms())?;
         let command = Command::ChangePassword {
             key,
             session,
-            proved_hash,
+            verified_old_hash,
             password_hash,
         };
         match self.control.submit(caller, command).await {
             // An admin removed the user or changed its password during the check.
             Err(NodeError::Control(Refused::NotFound { .. })) => {
-                return Err(SignInError::WrongCurrent);
+                return Err(SignInError::WrongCurrentPassword);
             }
             result => result?,
         };
@@ -190,22 +203,25 @@ impl Access {
     pub fn caller_of_session(
         &self,
         secret: &str,
-        from: Option<IpAddr>,
-    ) -> Result<Caller, BadToken> {
+        client_ip: Option<IpAddr>,
+    ) -> Result<Caller, CredentialError> {
         let key = checksum::sha256(&[secret.as_bytes()]);
         let state = self.control.state();
-        let session = state.sessions.get(&key).ok_or(BadToken::Unknown)?;
+        let session = state.sessions.get(&key).ok_or(CredentialError::Unknown)?;
         if !session.is_valid_at(WallTime::now().as_millis()) {
-            return Err(BadToken::Expired);
+            return Err(CredentialError::Expired);
         }
 
-        let user = state.users.get(&session.user).ok_or(BadToken::Unknown)?;
+        let user = state
+            .users
+            .get(&session.user)
+            .ok_or(CredentialError::Unknown)?;
         Ok(Caller {
             name: session.user.as_str().into(),
             scopes: user.scopes.as_slice().into(),
             via: Via::Session,
             session: Some(key),
-            ..Caller::anonymous(from)
+            ..Caller::anonymous(client_ip)
         })
     }
 
@@ -216,13 +232,13 @@ impl Access {
         };
 
         let state = self.control.state();
-        // A token that is limited to part of the data is refused, because streams are not filtered
-        // by those limits.
+        // A token that may access only some buckets or keys is refused, because event streams are
+        // not filtered by bucket or key.
         !caller.is_limited()
             && self.control.check_membership().is_ok()
             && credential
                 .scopes(&state, WallTime::now().as_millis())
-                .is_some_and(|scopes| need.met_by(scopes))
+                .is_some_and(|scopes| need.is_met_by(scopes))
     }
 
     /// Returns the user's password hash if the password matches. A wrong password or an unknown
@@ -231,13 +247,13 @@ impl Access {
         &self,
         name: &str,
         password: Redacted<String>,
-        from: Option<IpAddr>,
+        client_ip: Option<IpAddr>,
     ) -> Result<String, SignInError> {
         self.control.check_membership()?;
-        let attempt = self.attempt(name, from)?;
+        let attempt = self.begin_attempt(name, client_ip)?;
 
-        // Overlong input cannot match. Replace it with empty strings, so that it is not hashed but
-        // the check takes as long as for a wrong password.
+        // Overlong input cannot match. Replace it with empty strings: then the long input is not
+        // hashed, but the check still takes as long as for a wrong password.
         let is_within_limits =
             name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
         let (name, password) = if is_within_limits {
@@ -254,15 +270,15 @@ impl Access {
             .map(|user| user.password_hash.clone());
         match self.hasher.verify(password, hash.clone()).await {
             Ok(true) => {
-                self.guard.lock().succeeded(&attempt);
+                self.sign_in_guard.lock().record_success(&attempt);
                 Ok(hash.unwrap_or_default())
             }
             Ok(false) => {
-                self.record_failure(name, from).await;
-                Err(SignInError::Wrong)
+                self.record_failure(name, client_ip).await;
+                Err(SignInError::WrongNameOrPassword)
             }
             Err(error) => {
-                self.guard.lock().cancel(&attempt);
+                self.sign_in_guard.lock().cancel_attempt(&attempt);
                 Err(error.into())
             }
         }
@@ -273,11 +289,11 @@ impl Access {
     async fn begin_session(
         &self,
         user: &str,
-        from: Option<IpAddr>,
+        client_ip: Option<IpAddr>,
         audit_text: &str,
         verified_hash: Option<String>,
     ) -> Result<Session, SignInError> {
-        let (browser_session, key, session) = new_session(user, self.cluster.time_ms())?;
+        let (browser_session, key, session) = new_session(user, self.cluster.earliest_time_ms())?;
         let command = match verified_hash {
             Some(password_hash) => Command::SignIn {
                 key,
@@ -289,11 +305,17 @@ impl Access {
 
         match self
             .control
-            .submit_with_text(&sign_in_caller(user, from), audit_text.to_owned(), command)
+            .submit_with_text(
+                &sign_in_caller(user, client_ip),
+                audit_text.to_owned(),
+                command,
+            )
             .await
         {
             // The user was removed or its password changed during the check.
-            Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::Wrong),
+            Err(NodeError::Control(Refused::NotFound { .. })) => {
+                return Err(SignInError::WrongNameOrPassword);
+            }
             result => result?,
         };
         Ok(browser_session)
@@ -303,14 +325,14 @@ impl Access {
 /// Returns the session for the browser, the hash of its secret, and the record to store.
 fn new_session(
     user: &str,
-    made_ms: u64,
+    created_ms: u64,
 ) -> Result<(Session, SessionKey, control::Session), NodeError> {
     let secret = codec::base64url(&random_secret()?);
     let expires = WallTime::now() + SESSION_TTL;
     let key = checksum::sha256(&[secret.as_bytes()]);
     let record = control::Session {
         user: user.to_owned(),
-        made_ms,
+        created_ms,
         expires_ms: expires.as_millis(),
     };
 
@@ -326,10 +348,10 @@ fn new_session(
 }
 
 /// The caller that the audit log records for a sign-in.
-fn sign_in_caller(user: &str, from: Option<IpAddr>) -> Caller {
+fn sign_in_caller(user: &str, client_ip: Option<IpAddr>) -> Caller {
     Caller {
         name: user.into(),
         via: Via::Session,
-        ..Caller::anonymous(from)
+        ..Caller::anonymous(client_ip)
     }
 }

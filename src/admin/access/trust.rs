@@ -1,7 +1,10 @@
-//! Pins this node's public key in the control state, and replaces the cluster's certificate
-//! authority (CA). `proto::control::trust` defines the rules, and `store::identity::replacement`
-//! manages the files. There is no coordinator: each node reads the current step from the control
-//! state, performs it and reports completion.
+//! Pins this node's public key, and replaces the cluster's certificate authority (CA). To pin a key
+//! is to record it in the Raft-replicated control state, so that peers accept no other key for this
+//! node.
+//!
+//! `proto::control::trust` defines the rules, and `store::identity::replacement` manages the files.
+//! There is no coordinator: a replacement has several steps, and each node reads the current step
+//! from the control state, performs it and reports completion.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,16 +31,16 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, json_response};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::settings::{Configuration, Reload};
+use ringfort_runtime::settings::{Configuration, ReloadScope};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::identity::peer::{self, PeerFiles};
+use ringfort_store::identity::peer::{self, PeerCredentials};
 use ringfort_store::identity::{Identity, IdentityError, replacement};
 
-/// How long a request waits for the members to complete a step.
-const TIMEOUT: Duration = Duration::from_secs(8);
+/// How long an API request waits for all members to complete a step of a CA replacement.
+const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -65,11 +68,13 @@ pub struct TrustService {
     control: Arc<Control>,
     identity: Identity,
     dir: PathBuf,
+    /// Why the last attempt to pin the key or to perform a step failed.
     failure: Mutex<Option<String>>,
 }
 
-/// An invite counts as a peer, so that the first node's public key is pinned before a second
-/// machine gets the CA's private key.
+/// Whether the cluster has, or has invited, a second machine. Invites count because a joining
+/// machine gets the CA's private key, with which it could impersonate a node whose key is not
+/// pinned yet.
 fn has_peers(state: &State) -> bool {
     state.members.len() > 1 || !state.invites.is_empty()
 }
@@ -78,9 +83,11 @@ fn last_replacement(state: &State) -> Option<&AuthorityReplacement> {
     state.sections.trust.replacement.as_ref()
 }
 
-fn advice(state: &State) -> Vec<String> {
+fn next_step_advice(state: &State) -> Vec<String> {
     let step = last_replacement(state).map(|current| current.step);
-    let is_dialed_by_site = state.site_link().is_some_and(|link| link.dial().is_none());
+    let second_site_connects_here = state
+        .site_link()
+        .is_some_and(|link| link.dial_config().is_none());
     let conditional_advice = [
         (
             step == Some(TrustStep::Prepare),
@@ -91,7 +98,7 @@ fn advice(state: &State) -> Vec<String> {
             "Run `ringfort ca finish`. Earlier invites no longer work.",
         ),
         (
-            is_dialed_by_site && step.is_some_and(|step| !step.is_last()),
+            second_site_connects_here && step.is_some_and(|step| !step.is_last()),
             "After the switch, the second site needs a new line from `ringfort site invite`. Its changes wait until then.",
         ),
         (
@@ -121,19 +128,19 @@ impl TrustService {
 
     pub fn status(&self) -> AuthorityStatus {
         let state = self.control.state();
-        let last = last_replacement(&state);
+        let latest_replacement = last_replacement(&state);
         AuthorityStatus {
-            fingerprint: self.authority.now().fingerprint.clone(),
-            step: last.map(|current| current.step.name().to_owned()),
-            new_fingerprint: last
+            fingerprint: self.authority.get().fingerprint.clone(),
+            step: latest_replacement.map(|current| current.step.name().to_owned()),
+            new_fingerprint: latest_replacement
                 .map(|current| certificate::format_fingerprint(&current.authority)),
-            waiting_for: state.behind_in_replacement(),
+            waiting_for: state.members_with_pending_ca_step(),
             unpinned: if has_peers(&state) {
                 state.unpinned_member_names()
             } else {
                 Vec::new()
             },
-            advice: advice(&state),
+            advice: next_step_advice(&state),
         }
     }
 
@@ -143,47 +150,47 @@ impl TrustService {
         let Authority {
             pem,
             sha256,
-            also_trusted_pem: other,
+            also_trusted_pem,
             ..
-        } = Authority::clone(&self.authority.now());
+        } = Authority::clone(&self.authority.get());
         let state = self.control.state();
         let in_progress = last_replacement(&state).filter(|current| !current.step.is_last());
         let newest_sha256 = in_progress.map_or(sha256, |current| current.authority);
 
-        let newest_pem = other
+        let newest_pem = also_trusted_pem
             .into_iter()
             .chain([pem])
-            .find(|pem| replacement::sha256(pem) == Some(newest_sha256));
+            .find(|pem| replacement::certificate_sha256(pem) == Some(newest_sha256));
         newest_pem.ok_or_else(|| {
-            NodeError::Unsuitable(
+            NodeError::Unprocessable(
                 "this machine has yet to get the new authority; ask another".to_owned(),
             )
         })
     }
 
-    /// Begins a step of the CA replacement unless it has already begun, and waits up to `TIMEOUT`
-    /// for the members to complete it.
+    /// Begins a step of the CA replacement unless it has already begun, and waits up to
+    /// `STEP_TIMEOUT` for the members to complete it.
     pub async fn begin_step(
         &self,
         caller: &Caller,
         step: TrustStep,
     ) -> Result<AuthorityStatus, NodeError> {
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         if step == TrustStep::Prepare {
-            self.pin().await?;
+            self.pin_own_key().await?;
             self.wait_until(|state| state.sections.trust.is_enforced)
                 .await;
         }
 
         let state = self.control.state();
-        state.check_step(step)?;
+        state.check_may_begin_ca_step(step)?;
         let cluster = self.identity.cluster;
         let authority = match &state.sections.trust.replacement {
             Some(current) if step != TrustStep::Prepare || current.step == step => {
                 current.authority
             }
             Some(_) | None => {
-                self.with_files(move |dir| replacement::create(dir, cluster))
+                self.with_identity_dir(move |dir| replacement::create(dir, cluster))
                     .await?
             }
         };
@@ -191,10 +198,10 @@ impl TrustService {
         self.control
             .submit(
                 caller,
-                Command::Trust(TrustCommand::Begin { authority, step }),
+                Command::Trust(TrustCommand::BeginStep { authority, step }),
             )
             .await?;
-        self.wait_until(|state| state.behind_in_replacement().is_empty())
+        self.wait_until(|state| state.members_with_pending_ca_step().is_empty())
             .await;
         Ok(self.status())
     }
@@ -202,13 +209,13 @@ impl TrustService {
     async fn wait_until(&self, condition: fn(&State) -> bool) {
         let mut index_changes = self.control.watch_index();
         let _timed_out = timeout(
-            TIMEOUT,
+            STEP_TIMEOUT,
             index_changes.wait_for(|_| condition(&self.control.state())),
         )
         .await;
     }
 
-    async fn with_files<T: Send + 'static>(
+    async fn with_identity_dir<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> Result<T, IdentityError> + Send + 'static,
     ) -> Result<T, NodeError> {
@@ -220,9 +227,9 @@ impl TrustService {
         .await
     }
 
-    /// Performs this node's part of the current step. `verified_step` is the last step that this
-    /// process has checked against its files. The check is repeated after a restart, because the
-    /// files may have been restored from a snapshot.
+    /// Performs this node's part of the current step. `verified_step` is the new CA's SHA-256 and
+    /// the last step that this process has checked against the files in `identity/`. The check is
+    /// repeated after a restart, because the files may have been restored from a snapshot.
     async fn perform_current_step(
         &self,
         verified_step: &mut Option<([u8; 32], TrustStep)>,
@@ -234,43 +241,43 @@ impl TrustService {
         }
 
         if has_peers(&state) {
-            self.pin().await?;
+            self.pin_own_key().await?;
         }
 
-        let is_due = last_replacement(&state).is_some_and(|current| {
-            !current.done.contains(&node)
+        let is_step_pending = last_replacement(&state).is_some_and(|current| {
+            !current.completed_by.contains(&node)
                 || *verified_step != Some((current.authority, current.step))
         });
-        if !is_due {
+        if !is_step_pending {
             return Ok(());
         }
 
-        // Catch up first, so that a node that is replaying its log does not repeat an earlier
-        // replacement.
-        self.control.group.catch_up().await?;
+        // Catch up with the Raft log first. A node that is still replaying old entries would
+        // otherwise repeat a step of an earlier replacement.
+        self.control.raft.catch_up().await?;
         let Some(AuthorityReplacement {
             authority,
             step,
-            done: done_by,
+            completed_by: done_by,
         }) = self.control.state().sections.trust.replacement.clone()
         else {
             return Ok(());
         };
 
         while !self
-            .with_files(move |dir| replacement::take_step(dir, authority, step))
+            .with_identity_dir(move |dir| replacement::take_step(dir, authority, step))
             .await?
         {
             let pem_and_key = self.fetch_new_authority(authority).await?;
-            self.with_files(move |dir| replacement::receive(dir, pem_and_key.reveal()))
+            self.with_identity_dir(move |dir| replacement::receive(dir, pem_and_key.reveal()))
                 .await?;
         }
         self.reload_certificates().await?;
 
         if !done_by.contains(&node) {
             self.control
-                .group
-                .propose(Command::Trust(TrustCommand::Done {
+                .raft
+                .propose(Command::Trust(TrustCommand::StepDone {
                     node,
                     authority,
                     step,
@@ -285,12 +292,12 @@ impl TrustService {
         Ok(())
     }
 
-    async fn pin(&self) -> Result<(), NodeError> {
+    async fn pin_own_key(&self) -> Result<(), NodeError> {
         let node = self.identity.node;
-        if self.control.state().needs_pin_of(node) {
-            let key = self.with_files(peer::public_key).await?;
+        if self.control.state().must_pin_key(node) {
+            let key = self.with_identity_dir(peer::public_key).await?;
             self.control
-                .group
+                .raft
                 .propose(Command::Trust(TrustCommand::Pin { node, key }))
                 .await?;
         }
@@ -301,24 +308,21 @@ impl TrustService {
     async fn fetch_new_authority(&self, authority: [u8; 32]) -> Result<Secret, NodeError> {
         let (responses, _) = self
             .cluster
-            .ask_all::<Option<Secret>>(
-                DiagnosisQuery::NewAuthority(authority),
-                DIAGNOSIS_TIMEOUT,
-                async { None },
-            )
+            .ask_all::<Option<Secret>>(DiagnosisQuery::NewCa(authority), DIAGNOSIS_TIMEOUT, async {
+                None
+            })
             .await;
 
         let missing_key_message = "no machine that answers has the new key; start the one that ran `ringfort ca prepare`, or run `ringfort ca cancel`";
-        let pem_and_key = responses
-            .into_iter()
-            .flatten()
-            .find(|pem_and_key| replacement::sha256(pem_and_key.reveal()) == Some(authority));
-        pem_and_key.ok_or_else(|| NodeError::Unsuitable(missing_key_message.to_owned()))
+        let pem_and_key = responses.into_iter().flatten().find(|pem_and_key| {
+            replacement::certificate_sha256(pem_and_key.reveal()) == Some(authority)
+        });
+        pem_and_key.ok_or_else(|| NodeError::Unprocessable(missing_key_message.to_owned()))
     }
 
     /// Sends the new CA's certificate and key to a member. A node that was removed before the
-    /// replacement began gets nothing: a control state that contains the replacement also contains
-    /// every earlier removal.
+    /// replacement began gets nothing. This holds even if this node's state is stale: a state that
+    /// contains the replacement also contains every earlier removal.
     pub async fn handle_new_authority_request(
         &self,
         requester: NodeId,
@@ -332,7 +336,7 @@ impl TrustService {
         }
 
         match self
-            .with_files(move |dir| replacement::find(dir, authority))
+            .with_identity_dir(move |dir| replacement::find(dir, authority))
             .await
         {
             Ok(pem_and_key) => {
@@ -345,16 +349,17 @@ impl TrustService {
     /// Makes new connections of peers and devices use the certificates that are on disk now.
     async fn reload_certificates(&self) -> Result<(), NodeError> {
         let own_identity = self.identity.clone();
-        let read = self
-            .with_files(move |dir| Ok((Authority::read(dir)?, peer::read(dir, &own_identity)?)));
+        let read_task = self.with_identity_dir(move |dir| {
+            Ok((Authority::read(dir)?, peer::read(dir, &own_identity)?))
+        });
         let (
-            current,
-            PeerFiles {
+            current_authority,
+            PeerCredentials {
                 authority,
                 certificate,
                 key,
             },
-        ) = read.await?;
+        ) = read_task.await?;
         let identity = PeerIdentity {
             cluster: self.identity.cluster,
             node: self.identity.node,
@@ -363,20 +368,21 @@ impl TrustService {
             key,
         };
 
-        if let Some(wire) = self.cluster.transport() {
-            wire.renew(&identity)
+        if let Some(transport) = self.cluster.transport() {
+            transport
+                .renew(&identity)
                 .map_err(NodeError::io("renewing the certificate for other machines"))?;
         }
 
-        self.authority.set(current);
+        self.authority.set(current_authority);
         if self
             .configuration
             .current()
             .certificate
             .as_ref()
-            .is_none_or(|served| served.is_own())
+            .is_none_or(|served_cert| served_cert.is_own())
         {
-            self.configuration.reload(Reload::Certificate).await?;
+            self.configuration.reload(ReloadScope::Certificate).await?;
         }
         Ok(())
     }
@@ -392,14 +398,14 @@ impl Subsystem for TrustService {
         }]
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+    fn own_findings(&self, this_machine: Subject) -> Vec<Finding> {
         let Some(why) = self.failure.lock().clone() else {
             return Vec::new();
         };
 
         let state = self.control.state();
-        let unfinished =
-            last_replacement(&state).filter(|current| !current.done.contains(&self.identity.node));
+        let unfinished = last_replacement(&state)
+            .filter(|current| !current.completed_by.contains(&self.identity.node));
         let Some(unfinished) = unfinished else {
             return Vec::new();
         };
@@ -409,7 +415,12 @@ impl Subsystem for TrustService {
             unfinished.step.name()
         );
         let advice = "Correct that; it tries again by itself. The cluster serves meanwhile.";
-        vec![Finding::new(Code::AuthorityStuck, me, cause, advice)]
+        vec![Finding::new(
+            Code::AuthorityStuck,
+            this_machine,
+            cause,
+            advice,
+        )]
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

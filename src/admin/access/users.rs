@@ -32,7 +32,7 @@ pub struct UserView {
     pub single_sign_on: bool,
     /// The number of the user's unexpired sessions.
     pub sessions: usize,
-    /// The user's id, which the app sees as `ctx.user.id`.
+    /// The user's id, which the deployed JavaScript app sees as `ctx.user.id`.
     #[serde(default)]
     pub id: String,
     /// The user's groups, which the app sees as `ctx.user.groups`.
@@ -50,14 +50,14 @@ impl Access {
         password: Redacted<String>,
         scopes: Vec<Scope>,
     ) -> Result<bool, NodeError> {
-        let user = self.new_user(name, password, scopes).await?;
+        let user = self.build_user_record(name, password, scopes).await?;
         let command = Command::PutUser {
             name: name.to_owned(),
             user,
         };
         let applied = self.change_user(caller, command).await?;
-        self.close_claim();
-        Ok(applied == Applied::Made)
+        self.discard_claim_code();
+        Ok(applied == Applied::Created)
     }
 
     /// Changes a user's password and ends its sessions and sign-in links. Its scopes stay.
@@ -67,7 +67,8 @@ impl Access {
         name: &str,
         password: Redacted<String>,
     ) -> Result<(), NodeError> {
-        // Report a missing user before a weak password. The state machine checks again.
+        // Check this first, so that a missing user is reported instead of a weak password. The Raft
+        // state machine repeats the check when it applies the command.
         if !self.control.state().users.contains_key(name) {
             return Err(NodeError::not_found("user", name));
         }
@@ -107,18 +108,18 @@ impl Access {
         };
 
         let applied = self.change_user(caller, command).await?;
-        self.close_claim();
-        Ok(applied == Applied::Made)
+        self.discard_claim_code();
+        Ok(applied == Applied::Created)
     }
 
-    /// Sets the groups that the app sees for a user. Submits nothing if they are unchanged.
+    /// Sets a user's groups, which the deployed app can read. Does nothing if they are unchanged.
     pub async fn set_groups(
         &self,
         caller: &Caller,
         name: &str,
         groups: BTreeSet<String>,
     ) -> Result<(), NodeError> {
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         let state = self.control.state();
         if !state.users.contains_key(name) {
             return Err(NodeError::not_found("user", name));
@@ -146,8 +147,8 @@ impl Access {
             .map(drop)
     }
 
-    /// Commits a change to a user, and discards the sign-in links and invites that the change
-    /// invalidates.
+    /// Commits a change to a user, and discards the sign-in links and the invites for new machines
+    /// that the change invalidates.
     async fn change_user(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
         let applied = self.control.submit(caller, command).await?;
         self.discard_revoked_links_and_invites(caller).await;
@@ -157,7 +158,7 @@ impl Access {
     /// Discards the sign-in links and invites that a change to a user has invalidated.
     pub(super) async fn discard_revoked_links_and_invites(&self, caller: &Caller) {
         self.drop_invalid_links();
-        Invites::new(&self.control.group)
+        Invites::new(&self.control.raft)
             .remove_revoked(caller)
             .await;
     }
@@ -176,7 +177,7 @@ impl Access {
             *session_counts.entry(&session.user).or_default() += 1;
         }
 
-        let view = |(name, user): (&String, &User)| UserView {
+        let to_view = |(name, user): (&String, &User)| UserView {
             name: name.clone(),
             scopes: user.scopes.clone(),
             id: user.id(name),
@@ -189,7 +190,7 @@ impl Access {
                 .copied()
                 .unwrap_or_default(),
         };
-        state.users.iter().map(view).collect()
+        state.users.iter().map(to_view).collect()
     }
 
     pub fn has_password(&self, name: &str) -> bool {
@@ -200,7 +201,7 @@ impl Access {
             .is_some_and(User::has_password)
     }
 
-    pub(crate) async fn new_user(
+    pub(crate) async fn build_user_record(
         &self,
         name: &str,
         password: Redacted<String>,
@@ -220,8 +221,8 @@ impl Access {
         name: &str,
         password: Redacted<String>,
     ) -> Result<String, NodeError> {
-        // A single sign-on user gets no password, because the provider could then no longer revoke
-        // the user's access.
+        // A single sign-on user gets no password. With a password, the user could still sign in
+        // after the identity provider has revoked the user's access.
         if self
             .control
             .state()
@@ -230,7 +231,7 @@ impl Access {
             .is_some_and(User::is_oidc_user)
         {
             let alternative = "`ringfort user link` lets them in while the provider is down";
-            return Err(NodeError::Unsuitable(format!(
+            return Err(NodeError::Unprocessable(format!(
                 "user `{name}` has single sign-on and gets no password; {alternative}"
             )));
         }

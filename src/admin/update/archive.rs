@@ -1,7 +1,7 @@
 //! Verifies and unpacks a release file: `ringfort-RELEASE-TARGET.tar.gz`, which contains
-//! `ringfort-RELEASE-TARGET/ringfort` and is signed with zipsign. The signature covers that archive
-//! name, so a file cannot pass for another release. The name under which the file was uploaded does
-//! not matter.
+//! `ringfort-RELEASE-TARGET/ringfort` and is signed with zipsign. The signature also covers the
+//! name `ringfort-RELEASE-TARGET.tar.gz`, so one release cannot be passed off as another. The name
+//! under which the file was uploaded does not matter.
 
 use std::fs::{File, Permissions};
 use std::io::{Read, Seek};
@@ -12,7 +12,7 @@ use std::{fs, io};
 use flate2::read::{GzDecoder, MultiGzDecoder};
 use self_update::{Extract, VerifyingKey};
 
-use ringfort_base::compressed::{GZIP_MAGIC, LAYERS_MAX};
+use ringfort_base::compressed::{GZIP_LAYERS_MAX, GZIP_MAGIC};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::{compressed, release};
 use ringfort_runtime::program::TARGET;
@@ -40,7 +40,7 @@ pub enum ReleaseError {
     Decompressed,
     #[error("{NOT_A_RELEASE_MESSAGE}")]
     NotARelease,
-    /// The file has another well-known format.
+    /// The file is in a recognised format other than gzip.
     #[error("{NOT_A_RELEASE_MESSAGE}: {advice}")]
     OtherFormat { advice: String },
     #[error("this file is not whole: its end is missing; download or copy it again")]
@@ -65,19 +65,21 @@ pub enum ReleaseError {
 }
 
 /// Removes gzip layers that were added in transit. The innermost layer stays, because it carries
-/// the signature. Returns only disk errors; [`unpack`] reports a bad file.
+/// the signature. Fails only on disk errors; a malformed file is left for [`unpack`] to report.
 pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
-    let inner = upload.with_extension("inner");
-    for _ in 1..LAYERS_MAX {
-        let content = || {
+    let inner_path = upload.with_extension("inner");
+    for _ in 1..GZIP_LAYERS_MAX {
+        let open_decompressed = || {
             File::open(upload).map(|file| MultiGzDecoder::new(file).take(RELEASE_FILE_BYTES_MAX))
         };
-        if !compressed::head(content()?).is_ok_and(|head| head.starts_with(GZIP_MAGIC)) {
+        if !compressed::read_head(open_decompressed()?)
+            .is_ok_and(|head| head.starts_with(GZIP_MAGIC))
+        {
             break;
         }
-        match io::copy(&mut content()?, &mut File::create(&inner)?) {
+        match io::copy(&mut open_decompressed()?, &mut File::create(&inner_path)?) {
             Err(error) if error.raw_os_error().is_some() => return Err(error),
-            Ok(_) | Err(_) => fs::rename(&inner, upload)?,
+            Ok(_) | Err(_) => fs::rename(&inner_path, upload)?,
         }
     }
     Ok(())
@@ -133,15 +135,15 @@ fn check_signature(
     }
 }
 
-/// Returns the top directory in the path of the archive's first entry. Reads the whole archive to
+/// Returns the first component of the path of the archive's first entry. Reads the whole archive to
 /// check that it is intact.
 fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
     let mut file = File::open(path).map_err(ReleaseError::Unreadable)?;
-    let head = compressed::head(&file).map_err(ReleaseError::Unreadable)?;
+    let head = compressed::read_head(&file).map_err(ReleaseError::Unreadable)?;
     if !head.starts_with(GZIP_MAGIC) {
         return Err(if compressed::is_tar(&head) {
             ReleaseError::Decompressed
-        } else if let Some(advice) = compressed::advice(&head) {
+        } else if let Some(advice) = compressed::unpack_advice(&head) {
             ReleaseError::OtherFormat { advice }
         } else {
             ReleaseError::NotARelease
@@ -149,7 +151,7 @@ fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
     }
 
     file.rewind().map_err(ReleaseError::Unreadable)?;
-    let mut unpacked = GzDecoder::new(file);
+    let mut tar_stream = GzDecoder::new(file);
     let to_release_error = |error: io::Error| {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             ReleaseError::Truncated
@@ -157,15 +159,20 @@ fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
             ReleaseError::Damaged(error)
         }
     };
-    let mut head = [0; TAR_NAME_FIELD_BYTES];
-    unpacked.read_exact(&mut head).map_err(to_release_error)?;
+    let mut name_field = [0; TAR_NAME_FIELD_BYTES];
+    tar_stream
+        .read_exact(&mut name_field)
+        .map_err(to_release_error)?;
     let remaining_bytes = io::copy(
-        &mut (&mut unpacked).take(UNPACKED_BYTES_MAX),
+        &mut (&mut tar_stream).take(UNPACKED_BYTES_MAX),
         &mut io::sink(),
     )
     .map_err(to_release_error)?;
 
-    let name = head.split(|byte| *byte == 0).next().unwrap_or_default();
+    let name = name_field
+        .split(|byte| *byte == 0)
+        .next()
+        .unwrap_or_default();
     let name = std::str::from_utf8(name)
         .ok()
         .and_then(|name| name.split('/').next())

@@ -2,8 +2,10 @@
 //! release's preflight check, restarts with the release while no other machine is restarting, and
 //! reports the result. `proto::control::update` decides each step.
 //!
-//! Each release is stored in its own directory, called a slot. A new release first runs on
-//! probation, during which a failure brings back the previous release.
+//! Each release is stored in its own directory, called a slot. The launcher is the parent process
+//! that chooses and starts a release. A new release first runs on probation: if it fails during
+//! that period, the launcher starts the previous release again. After an update, a rollback stays
+//! possible until the update is finished, which ends the "rollback window".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -16,12 +18,12 @@ use std::time::{Duration, Instant};
 use tokio::process;
 
 use crate::update::program::launcher_release;
-use crate::update::{Updates, describe_file, io_error, slot_digest};
+use crate::update::{Updates, io_error, size_and_digest, slot_digest};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::release;
 use ringfort_base::time::{self, WallTime};
-use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::cluster::clock::ExpiryTime;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::control::update::{
@@ -33,7 +35,7 @@ use ringfort_proto::level::Level;
 use ringfort_proto::release_file::ReleaseFile;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
-use ringfort_runtime::cluster::status::is_synced;
+use ringfort_runtime::cluster::status::are_all_partitions_synced;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::program::WORKER_OF_VAR;
 use ringfort_runtime::telemetry::Operation;
@@ -52,28 +54,30 @@ const RESTART_MAX: Duration = Duration::from_secs(180);
 /// How long a rollback stays possible if nobody finishes the update.
 const ROLLBACK_WINDOW: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// This environment variable makes the program check the files and the configuration of a running
-/// machine, instead of starting.
-pub const PREFLIGHT: &str = "RINGFORT_REHEARSAL";
+/// If this environment variable is set, the program does not start a node. It only checks that it
+/// can read the files and the configuration of the node that is running (the preflight check).
+pub const PREFLIGHT_VAR: &str = "RINGFORT_REHEARSAL";
 /// This environment variable holds the version of the launcher that started the program in a slot.
-pub const LAUNCHER_RELEASE: &str = "RINGFORT_INSTALLED";
+pub const LAUNCHER_RELEASE_VAR: &str = "RINGFORT_INSTALLED";
 
-const TICK: Duration = Duration::from_secs(1);
-/// The check interval while idle. Only the rollback window can expire then.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The check interval while no rollout is in progress. It can be long, because the only timed event
+/// then is the end of the rollback window.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
-/// The time for the new program to read the configuration and the control journal.
+/// How long the new program may take to read the configuration and the Raft log.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit on the error message of a failed preflight.
 const REASON_BYTES_MAX: usize = 500;
 
-/// Returns a lower bound on an update's age. A clock jump does not add to the age, because closing
-/// the rollback window cannot be undone. If `begun_ms` came from a wrong clock, returns the uptime,
-/// which is a lower bound because the update restarted this process.
-fn age(begun_ms: u64, trusted_time: Time, now_ms: u64, uptime: Duration) -> Duration {
+/// Returns a lower bound on the time since an update began. It must not overestimate, for example
+/// after a clock jump, because closing the rollback window cannot be undone. If `begun_ms` came
+/// from a wrong clock, returns `uptime`: the update restarted this process, so it is at least that
+/// old.
+fn update_age(begun_ms: u64, trusted_time: ExpiryTime, now_ms: u64, uptime: Duration) -> Duration {
     if dates::is_too_early(begun_ms) || dates::is_future(begun_ms, now_ms) {
         return uptime;
     }
-    Duration::from_millis(trusted_time.now_ms(begun_ms).saturating_sub(begun_ms))
+    Duration::from_millis(trusted_time.now_ms_for(begun_ms).saturating_sub(begun_ms))
 }
 
 /// The result of copying a release from one machine.
@@ -84,7 +88,7 @@ enum CopyResult {
     NoResponse,
 }
 
-/// Since when each peer has been missing.
+/// The time at which each missing peer was first found unreachable.
 #[derive(Default)]
 struct MissingPeers(BTreeMap<NodeId, Instant>);
 
@@ -99,7 +103,7 @@ impl MissingPeers {
         let is_down = |node: &NodeId| {
             let may_restart = matches!(
                 rollout.machines.get(node),
-                Some(MachineProgress::Ready | MachineProgress::Away)
+                Some(MachineProgress::Ready | MachineProgress::Updating)
             );
             self.0.entry(*node).or_insert_with(time::mono).elapsed()
                 >= if may_restart { RESTART_MAX } else { DOWN_AFTER }
@@ -114,21 +118,22 @@ fn local_previous_release(rollout: &Rollout, data_dir: &Path, launcher: &str) ->
         release::is_newer(name, launcher) && slots::program_path(data_dir, name).exists()
     };
     rollout
-        .previous(release::own())
+        .rollback_target(release::own())
         .filter(|name| *name == launcher || is_in_a_slot(name))
         .map(str::to_owned)
 }
 
 impl Updates {
     /// Gathers this machine's state and takes the rollout's next action. Returns how long to wait
-    /// before the next check. `away_ms` is how long the machine was down during its last restart.
+    /// before the next check. `downtime_ms` is how long the machine was down during its last
+    /// restart.
     async fn advance_rollout(
         &self,
-        away_ms: u64,
+        downtime_ms: u64,
         missing: &mut MissingPeers,
     ) -> Result<Duration, NodeError> {
         let state = self.control.state();
-        let me = self.cluster.identity.node;
+        let own_id = self.cluster.identity.node;
         let Some(rollout) = &state.update.rollout else {
             return Ok(IDLE_INTERVAL);
         };
@@ -150,75 +155,76 @@ impl Updates {
         let (slots, has_release, previous) =
             worker::block("reading which release runs", read_slots).await?;
 
-        let has_previous = previous.is_some();
+        let has_previous_release = previous.is_some();
         // Do not write during a probation, because the launcher writes the same file when the
         // probation ends.
         if slots.previous != previous && slots.trial.is_none() {
             self.update_slots(|slots| slots.previous = previous).await?;
         }
 
-        let reached = self.cluster.reachable_nodes();
+        let reachable_nodes = self.cluster.reachable_nodes();
         let members = state
             .members
             .keys()
             .copied()
             .filter(|node| state.member(*node).is_some());
-        let unreachable_nodes: BTreeSet<_> =
-            members.filter(|node| !reached.contains(node)).collect();
+        let unreachable_nodes: BTreeSet<_> = members
+            .filter(|node| !reachable_nodes.contains(node))
+            .collect();
         let down = missing.update_and_list_down(&unreachable_nodes, rollout);
 
         let refused = slots
             .refused
             .as_ref()
             .filter(|refused| refused.release == rollout.release);
-        let local = LocalUpdateStatus {
-            running: release::own(),
+        let local_status = LocalUpdateStatus {
+            running_release: release::own(),
             on_probation: slots.trial.is_some(),
             has_release,
             failure_reason: refused.map(|refused| refused.reason.as_str()),
             is_healthy: self.cluster.is_serving()
                 && self.cluster.has_seen_majority()
                 && self.cluster.needed_unreachable_nodes().is_empty(),
-            others_are_healthy: unreachable_nodes.is_empty() && is_synced(&state),
-            down: &down,
-            nobody_restarts: unreachable_nodes == down,
-            has_previous,
+            others_are_healthy: unreachable_nodes.is_empty() && are_all_partitions_synced(&state),
+            down_nodes: &down,
+            no_peer_is_restarting: unreachable_nodes == down,
+            has_previous_release,
         };
 
-        self.act(
-            rollout.next_action(me, &state.members, local),
+        self.perform_action(
+            rollout.next_action(own_id, &state.members, local_status),
             rollout,
-            away_ms,
+            downtime_ms,
         )
         .await
     }
 
     /// Performs `action`, and returns how long to wait before the next check.
-    async fn act(
+    async fn perform_action(
         &self,
         action: Action,
         rollout: &Rollout,
-        away_ms: u64,
+        downtime_ms: u64,
     ) -> Result<Duration, NodeError> {
         let state = self.control.state();
-        let me = self.cluster.identity.node;
+        let own_id = self.cluster.identity.node;
 
         match action {
             Action::Wait if rollout.is_complete(&state.members) => {
-                self.tidy_releases().await;
-                self.finish_if_due(rollout).await?;
+                self.remove_unused_releases().await;
+                self.finish_if_window_expired(rollout).await?;
                 return Ok(IDLE_INTERVAL);
             }
-            Action::Wait => return Ok(TICK),
-            Action::Fetch if !self.fetch_from_peers(rollout).await? => return Ok(TICK),
+            Action::Wait => return Ok(CHECK_INTERVAL),
+            Action::Fetch if !self.fetch_from_peers(rollout).await? => return Ok(CHECK_INTERVAL),
             Action::Fetch => {}
             Action::Report(MachineProgress::Ready) => {
                 self.update_slots(|slots| slots.refused = None).await?;
-                // Starting an update ends the rollback window of the previous update. So the
-                // launcher of the running release can take over now, and the new release needs that
-                // launcher.
+                // Starting an update ends the rollback window of the previous update. The running
+                // release can therefore now replace the launcher with its own version. Do that
+                // before the preflight check, because the new release may refuse an older launcher.
                 let launcher = if state.update.has_settled(release::own()) {
-                    self.program.settle().await?
+                    self.program.take_over_launcher().await?
                 } else {
                     let data_dir = self.disk.dir().to_owned();
                     worker::block("reading which release runs", move || {
@@ -234,26 +240,29 @@ impl Updates {
                         reason: format!("release {release} does not run on this machine: {error}"),
                     },
                 };
-                self.report(rollout, progress).await?;
+                self.report_progress(rollout, progress).await?;
             }
             Action::Report(MachineProgress::Updated { .. }) => {
-                // Count the failed requests, without `Operation::Other`: it includes the 503s of
-                // `/readyz`, which the probation itself causes.
+                // Count the 5xx responses (the last status class). Leave out `Operation::Other`,
+                // which includes the 503s that `/readyz` returns during every probation.
                 let mut counts = Vec::from(self.telemetry.counts());
                 counts.remove(Operation::Other as usize);
-                let failed = counts
+                let failed_requests = counts
                     .iter()
-                    .filter_map(|counts| counts.classes.last())
+                    .filter_map(|counts| counts.status_classes.last())
                     .sum();
 
-                let was_away = rollout.machines.get(&me) == Some(&MachineProgress::Away);
-                let (away_ms, failed) = if was_away { (away_ms, failed) } else { (0, 0) };
-                self.report(rollout, MachineProgress::Updated { away_ms, failed })
-                    .await?;
+                let was_restarting =
+                    rollout.machines.get(&own_id) == Some(&MachineProgress::Updating);
+                let progress = MachineProgress::Updated {
+                    downtime_ms: if was_restarting { downtime_ms } else { 0 },
+                    failed_requests: if was_restarting { failed_requests } else { 0 },
+                };
+                self.report_progress(rollout, progress).await?;
             }
-            Action::Report(progress) => self.report(rollout, progress).await?,
+            Action::Report(progress) => self.report_progress(rollout, progress).await?,
             Action::Switch => {
-                let memory = procfs::memory(std::process::id(), None)
+                let memory = procfs::memory_usage(std::process::id(), None)
                     .resident
                     .unwrap_or_default();
                 let trial = Trial {
@@ -274,17 +283,17 @@ impl Updates {
                 self.restart_requested.send_replace(true);
                 self.stopping.wait_until_begun().await;
             }
-            Action::FallBack { crashed_node: with } => {
+            Action::FallBack { crashed_node } => {
                 let name = state
-                    .member(with)
+                    .member(crashed_node)
                     .map_or("another machine", |member| &member.name);
                 let data_dir = self.disk.dir().to_owned();
                 let reason = format!("it followed {name}, where the release kept crashing");
-                let fall_back = move || slots::fall_back(&data_dir, &reason).map_err(io_error);
+                let fall_back = move || slots::roll_back(&data_dir, &reason).map_err(io_error);
                 let Some(previous) =
                     worker::block("deciding which release runs", fall_back).await?
                 else {
-                    return Ok(TICK);
+                    return Ok(CHECK_INTERVAL);
                 };
 
                 tracing::warn!(
@@ -299,17 +308,18 @@ impl Updates {
         Ok(Duration::ZERO)
     }
 
-    /// Changes the record of which release runs, and writes it only if it differs.
+    /// Applies `change` to the file that records which release runs, and writes the file only if
+    /// its content has changed.
     async fn update_slots(
         &self,
         change: impl FnOnce(&mut Slots) + Send + 'static,
     ) -> Result<(), NodeError> {
         let data_dir = self.disk.dir().to_owned();
         worker::block("deciding which release runs", move || {
-            let before = Slots::read(&data_dir);
+            let old_slots = Slots::read(&data_dir);
             let mut slots = Slots::read(&data_dir);
             change(&mut slots);
-            if slots == before {
+            if slots == old_slots {
                 Ok(())
             } else {
                 slots.write(&data_dir).map_err(io_error)
@@ -318,7 +328,11 @@ impl Updates {
         .await
     }
 
-    async fn report(&self, rollout: &Rollout, progress: MachineProgress) -> Result<(), NodeError> {
+    async fn report_progress(
+        &self,
+        rollout: &Rollout,
+        progress: MachineProgress,
+    ) -> Result<(), NodeError> {
         let caller = Caller::local_named(&self.cluster.identity.name);
         let command = UpdateCommand::Report {
             node: self.cluster.identity.node,
@@ -331,10 +345,11 @@ impl Updates {
             .map(|_applied| ())
     }
 
-    /// Finishes the update when the rollback window expires, and then raises the format level. Only
-    /// the member with the lowest id does this.
-    async fn finish_if_due(&self, rollout: &Rollout) -> Result<(), NodeError> {
-        let is_window_over = age(
+    /// Finishes the update when the rollback window expires, and then raises the format level,
+    /// which allows the data formats of the new release. Only the member with the lowest id does
+    /// this.
+    async fn finish_if_window_expired(&self, rollout: &Rollout) -> Result<(), NodeError> {
+        let is_window_over = update_age(
             rollout.begun_ms,
             self.clock.time_for_removal(),
             WallTime::now().as_millis(),
@@ -346,23 +361,23 @@ impl Updates {
             .members
             .iter()
             .filter(|(_, member)| member.state != MemberState::Removed);
-        let is_first = members_in_order
+        let has_lowest_id = members_in_order
             .next()
             .is_some_and(|(node, _)| *node == self.cluster.identity.node);
 
         let caller = || Caller::local_named(&self.cluster.identity.name);
-        if is_window_over && is_first && rollout.stage != Stage::Finished {
+        if is_window_over && has_lowest_id && rollout.stage != Stage::Finalized {
             self.control
                 .submit(&caller(), Command::Update(UpdateCommand::Finish))
                 .await?;
         }
 
-        // Raise the level now, not at the first use of a new feature, because some safeguards need
-        // the new formats.
-        let may_raise = rollout.stage == Stage::Finished
+        // Normally the level rises at the first use of a new feature. Raise it now, because some of
+        // the new release's safeguards also need the new formats.
+        let may_raise_level = rollout.stage == Stage::Finalized
             && Level::of_release(&rollout.release) == Level::NEWEST;
-        if is_first
-            && may_raise
+        if has_lowest_id
+            && may_raise_level
             && let Err(error) = self.control.require_level(&caller(), Level::NEWEST).await
         {
             tracing::debug!(%error, "the format level cannot rise yet");
@@ -371,23 +386,24 @@ impl Updates {
     }
 
     /// Removes the releases that no update or rollback needs.
-    pub(super) async fn tidy_releases(&self) {
+    pub(super) async fn remove_unused_releases(&self) {
         let state = self.control.state();
         let data_dir = self.disk.dir().to_owned();
-        let tidy = move || {
-            // Keep `incoming`, because the code that receives a release cleans it up.
-            let preview = state.waiting_release().map(|(preview, ..)| preview.release);
+        let remove_unused = move || {
+            // Keep the directory `incoming`: a release may be arriving there, and the code that
+            // receives releases cleans it up.
+            let waiting_release = state.waiting_release().map(|(preview, ..)| preview.release);
             let mut slots_to_keep = vec![release::own(), "incoming"];
-            slots_to_keep.extend(preview.as_deref());
+            slots_to_keep.extend(waiting_release.as_deref());
             if let Some(rollout) = &state.update.rollout {
                 slots_to_keep.push(&rollout.release);
-                if rollout.stage != Stage::Finished {
+                if rollout.stage != Stage::Finalized {
                     slots_to_keep.push(&rollout.previous_release);
                 }
             }
-            slots::keep_only(&data_dir, &slots_to_keep).map_err(io_error)
+            slots::remove_slots_except(&data_dir, &slots_to_keep).map_err(io_error)
         };
-        if let Err(error) = worker::block("removing old releases", tidy).await {
+        if let Err(error) = worker::block("removing old releases", remove_unused).await {
             tracing::warn!(%error, "old releases could not be removed");
             worker::record_error(&error);
         }
@@ -402,55 +418,55 @@ impl Updates {
                 "this machine does not have release {}; install it there with `ringfort install`, then `ringfort update resume`",
                 rollout.release
             );
-            self.report(rollout, MachineProgress::Failed { reason })
+            self.report_progress(rollout, MachineProgress::Failed { reason })
                 .await?;
             return Ok(true);
         };
 
-        let _receiving = self.receiving.lock().await;
-        let (state, reached) = (self.control.state(), self.cluster.reachable_nodes());
+        let _receiving = self.receive_lock.lock().await;
+        let (state, reachable_nodes) = (self.control.state(), self.cluster.reachable_nodes());
         let is_other_member =
             |node: &NodeId| *node != self.cluster.identity.node && state.member(*node).is_some();
 
-        let mut may_come_later = false;
+        let mut should_retry = false;
         for node in state.members.keys().copied().filter(is_other_member) {
-            let copy_result = if reached.contains(&node) {
+            let copy_result = if reachable_nodes.contains(&node) {
                 self.copy_release(node, &rollout.release, file).await?
             } else {
                 CopyResult::NoResponse
             };
             match copy_result {
                 CopyResult::Complete => {
-                    if let Err(error) = self.unpack(None, None).await? {
+                    if let Err(error) = self.unpack_into_slot(None, None).await? {
                         let reason = error.to_string();
-                        self.report(rollout, MachineProgress::Failed { reason })
+                        self.report_progress(rollout, MachineProgress::Failed { reason })
                             .await?;
                     }
                     return Ok(true);
                 }
-                CopyResult::NoResponse => may_come_later = true,
+                CopyResult::NoResponse => should_retry = true,
                 CopyResult::Missing => {}
             }
         }
-        if may_come_later {
+        if should_retry {
             return Ok(false);
         }
 
         let reason =
             "no machine has its file any more; upload or install it again, and resume the update"
                 .to_owned();
-        self.report(rollout, MachineProgress::Failed { reason })
+        self.report_progress(rollout, MachineProgress::Failed { reason })
             .await?;
         Ok(true)
     }
 
     async fn copy_release(
         &self,
-        from: NodeId,
+        source_node: NodeId,
         release: &str,
         expected: ReleaseFile,
     ) -> Result<CopyResult, NodeError> {
-        let path = self.incoming().await?.join("upload");
+        let path = self.create_incoming_dir().await?.join("upload");
         let mut offset = 0;
         while offset < expected.bytes {
             let request = DiagnosisRequest::ReleasePiece {
@@ -459,7 +475,7 @@ impl Updates {
             };
             let piece = match self
                 .cluster
-                .diagnose(from, &request, DIAGNOSIS_TIMEOUT)
+                .diagnose(source_node, &request, DIAGNOSIS_TIMEOUT)
                 .await
             {
                 Ok(DiagnosisResponse::ReleasePiece(piece)) if !piece.0.is_empty() => piece,
@@ -483,7 +499,7 @@ impl Updates {
         }
 
         let copied_file = worker::block("copying a release", move || {
-            describe_file(&path).map_err(io_error)
+            size_and_digest(&path).map_err(io_error)
         })
         .await?;
         Ok(if copied_file == expected {
@@ -493,17 +509,18 @@ impl Updates {
         })
     }
 
-    /// Returns a chunk of the signed release file for another machine, or `Nothing` if this machine
-    /// does not have the file.
-    pub async fn release_piece(&self, release: String, offset: u64) -> DiagnosisResponse {
+    /// Returns a chunk of the signed release file for another machine, or `Unavailable` if this
+    /// machine does not have the file.
+    pub async fn read_release_piece(&self, release: String, offset: u64) -> DiagnosisResponse {
         let data_dir = self.disk.dir().to_owned();
         // `release` becomes part of a path, so an invalid version could point anywhere.
         if !release::is_valid(&release) {
             return DiagnosisResponse::Unavailable;
         }
 
-        let read = move || {
-            let signed_path = slot_digest::signed_file(&data_dir, &release).map_err(io_error)?;
+        let read_piece = move || {
+            let signed_path =
+                slot_digest::signed_file_path(&data_dir, &release).map_err(io_error)?;
             let mut file = File::open(signed_path.unwrap_or_default()).map_err(io_error)?;
             file.seek(SeekFrom::Start(offset)).map_err(io_error)?;
             let mut piece = Vec::new();
@@ -512,7 +529,7 @@ impl Updates {
                 .map_err(io_error)?;
             Ok::<_, NodeError>(piece)
         };
-        worker::block("reading a release", read)
+        worker::block("reading a release", read_piece)
             .await
             .map_or(DiagnosisResponse::Unavailable, |piece| {
                 DiagnosisResponse::ReleasePiece(Blob(piece.into()))
@@ -532,9 +549,9 @@ impl Updates {
         let mut command = process::Command::new(program);
         command
             .args(std::env::args_os().skip(1))
-            .env(PREFLIGHT, release)
+            .env(PREFLIGHT_VAR, release)
             .env_remove(WORKER_OF_VAR);
-        command.env(LAUNCHER_RELEASE, launcher);
+        command.env(LAUNCHER_RELEASE_VAR, launcher);
         command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -591,7 +608,7 @@ fn spawn_advice(error: &io::Error) -> &'static str {
 #[derive(Default)]
 pub struct RolloutProgress {
     /// How long this machine was down before this process started.
-    away_ms: Option<u64>,
+    downtime_ms: Option<u64>,
     missing: MissingPeers,
 }
 
@@ -600,23 +617,26 @@ impl Worker<RolloutProgress> for Updates {
     const NAME: &str = "updates";
 
     async fn work(self: &Arc<Self>, progress: &mut RolloutProgress) -> Wake {
-        if progress.away_ms.is_none() {
+        if progress.downtime_ms.is_none() {
             let data_dir = self.disk.dir().to_owned();
-            let began_ms = WallTime::now().as_millis();
+            let process_start_ms = WallTime::now().as_millis();
             let slots = worker::block("reading which release runs", move || {
                 Ok(Slots::read(&data_dir))
             });
-            progress.away_ms = slots
+            progress.downtime_ms = slots
                 .await
                 .ok()
-                .map(|slots| began_ms.saturating_sub(slots.stopped_ms));
+                .map(|slots| process_start_ms.saturating_sub(slots.stopped_ms));
         }
 
-        let away_ms = *progress.away_ms.get_or_insert(0);
-        match self.advance_rollout(away_ms, &mut progress.missing).await {
-            Ok(pause) if pause > TICK => {
-                // Peers are not monitored during a long pause, so the times since which they have
-                // been missing would be stale.
+        let downtime_ms = *progress.downtime_ms.get_or_insert(0);
+        match self
+            .advance_rollout(downtime_ms, &mut progress.missing)
+            .await
+        {
+            Ok(pause) if pause > CHECK_INTERVAL => {
+                // Peers are not monitored during a long pause, and one may come back unnoticed. So
+                // forget since when each has been missing.
                 progress.missing = MissingPeers::default();
                 Wake::ControlChangeOrTick(pause)
             }
@@ -624,7 +644,7 @@ impl Worker<RolloutProgress> for Updates {
             Err(error) => {
                 tracing::warn!(%error, "the update cannot continue yet");
                 worker::record_error(&error);
-                Wake::After(TICK)
+                Wake::After(CHECK_INTERVAL)
             }
         }
     }
@@ -634,32 +654,33 @@ impl Worker<RolloutProgress> for Updates {
 mod tests {
     use std::time::Duration;
 
-    use super::age;
-    use ringfort_proto::cluster::clock::{Clock, Reading, Time};
+    use super::update_age;
+    use ringfort_proto::cluster::clock::{ClockHistory, ClockReading, ExpiryTime};
 
     #[test]
     fn a_wrong_clock_does_not_distort_the_age_of_an_update() {
-        const DAY: u64 = 86_400_000;
-        let now = 21_000 * DAY;
-        let ahead = 21_365 * DAY;
-        let behind = 19_000 * DAY;
+        const DAY_MS: u64 = 86_400_000;
+        let now_ms = 21_000 * DAY_MS;
+        let ahead_ms = 21_365 * DAY_MS;
+        let behind_ms = 19_000 * DAY_MS;
         let uptime = Duration::from_secs(5);
-        let mut clock = Clock::begin(Reading {
-            boot: 1,
+        let mut clock = ClockHistory::for_new_node(ClockReading {
+            boot_id: 1,
             steady_ms: 0,
-            wall_ms: now,
+            wall_ms: now_ms,
         });
-        clock.record_reading(Reading {
-            boot: 2,
+        clock.record_reading(ClockReading {
+            boot_id: 2,
             steady_ms: 0,
-            wall_ms: ahead,
+            wall_ms: ahead_ms,
         });
         assert_eq!(
-            age(now - DAY, clock.time(), ahead, uptime),
-            Duration::from_millis(DAY)
+            update_age(now_ms - DAY_MS, clock.time(), ahead_ms, uptime),
+            Duration::from_millis(DAY_MS)
         );
-        let ages = [now - 8 * DAY, ahead, behind]
-            .map(|begun_ms| age(begun_ms, Time::fully_trusted(now), now, uptime));
-        assert_eq!(ages, [Duration::from_millis(8 * DAY), uptime, uptime]);
+        let ages = [now_ms - 8 * DAY_MS, ahead_ms, behind_ms].map(|begun_ms| {
+            update_age(begun_ms, ExpiryTime::fully_trusted(now_ms), now_ms, uptime)
+        });
+        assert_eq!(ages, [Duration::from_millis(8 * DAY_MS), uptime, uptime]);
     }
 }

@@ -1,10 +1,13 @@
-//! Updates the launcher and the installed program to this release, once the release has settled: a
-//! rollback from it is no longer possible.
+//! Updates the launcher and the installed program to this release, once the release has "settled",
+//! which means that a rollback from it is no longer possible. The launcher is the parent process
+//! that starts a release from its "slot", a subdirectory of the data directory. The installed
+//! program is the executable that the service and the command line run.
 //!
-//! The worker process cannot replace either of them. It records that the release has settled, and
-//! this release's launcher then takes over (`daemon::launch::takeover`). Under systemd, the worker
-//! also asks a unit that runs as root to install the signed file (`cli::install::replace`). If the
-//! launcher or the program stays outdated, an alarm names the step that an operator must take.
+//! The worker process, which runs this code, can replace neither. It records that the release has
+//! settled, and the old launcher then replaces itself with this release's launcher
+//! (`daemon::launch::takeover`). Under systemd, the worker also asks a systemd unit that runs as
+//! root to install the signed release file (`cli::install::replace`). If the launcher or the
+//! program stays outdated, an alarm names the step that an operator must take.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -18,7 +21,7 @@ use serde::Deserialize;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use crate::update::machine::LAUNCHER_RELEASE;
+use crate::update::machine::LAUNCHER_RELEASE_VAR;
 use crate::update::slot_digest;
 use ringfort_base::{program, release, time};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -31,15 +34,15 @@ use ringfort_store::slots::{self, Slots};
 
 /// A symlink to the signed release file. When it exists, `ringfort-update.path` starts the systemd
 /// unit that installs the release as root.
-const INSTALL_REQUEST: &str = "/run/ringfort/release";
+const INSTALL_REQUEST_PATH: &str = "/run/ringfort/release";
 /// The file in which the installing unit records why it last failed.
-const INSTALL_FAILURE: &str = "/run/ringfort-update/failure";
+const INSTALL_FAILURE_PATH: &str = "/run/ringfort-update/failure";
 /// The first release whose launcher lets a newer launcher take over.
 const FIRST_RELEASE_WITH_TAKEOVER: &str = "0.6.0";
 
 const UPDATING_THE_PROGRAM: &str = "updating the installed program";
 
-const TICK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the new launcher to take over. The old launcher checks for a settled
 /// release every second.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,10 +54,10 @@ const RETRY_AFTER: Duration = Duration::from_secs(300);
 /// Returns the version of the launcher that this worker process runs under. Does blocking file I/O.
 pub(super) fn launcher_release(data_dir: &Path) -> String {
     let release_at_start =
-        std::env::var(LAUNCHER_RELEASE).unwrap_or_else(|_unset| release::own().to_owned());
+        std::env::var(LAUNCHER_RELEASE_VAR).unwrap_or_else(|_unset| release::own().to_owned());
     match Takeover::read(data_dir) {
         Some(takeover)
-            if can_take_over(&release_at_start)
+            if supports_takeover(&release_at_start)
                 && release::is_newer(&takeover.release, &release_at_start) =>
         {
             takeover.release
@@ -63,13 +66,13 @@ pub(super) fn launcher_release(data_dir: &Path) -> String {
     }
 }
 
-fn can_take_over(launcher: &str) -> bool {
+fn supports_takeover(launcher: &str) -> bool {
     !release::is_newer(FIRST_RELEASE_WITH_TAKEOVER, launcher)
 }
 
 /// The part of the installation that still belongs to an older release.
 #[derive(Debug, Clone)]
-enum Outdated {
+enum OutdatedPart {
     Launcher {
         release: String,
     },
@@ -87,8 +90,8 @@ pub struct InstalledProgram {
     data_dir: PathBuf,
     /// How an operator can install this release by hand. It is computed once, because building an
     /// alarm must not wait for the disk.
-    manual_step: String,
-    outdated: Mutex<Option<Outdated>>,
+    manual_install_advice: String,
+    outdated: Mutex<Option<OutdatedPart>>,
 }
 
 impl InstalledProgram {
@@ -96,7 +99,7 @@ impl InstalledProgram {
         Self {
             control: runtime.control.clone(),
             data_dir: runtime.disk.dir().to_owned(),
-            manual_step: format!("{}. No data changes.", manual_step()),
+            manual_install_advice: format!("{}. No data changes.", manual_install_advice()),
             outdated: Mutex::default(),
         }
     }
@@ -115,7 +118,7 @@ impl InstalledProgram {
             let outdated = self
                 .try_update()
                 .await
-                .unwrap_or_else(|error| Some(Outdated::Unknown(error.to_string())));
+                .unwrap_or_else(|error| Some(OutdatedPart::Unknown(error.to_string())));
             self.outdated.lock().clone_from(&outdated);
             if outdated.is_none() {
                 return;
@@ -124,10 +127,10 @@ impl InstalledProgram {
         }
     }
 
-    async fn try_update(&self) -> Result<Option<Outdated>, NodeError> {
-        let launcher = self.settle().await?;
+    async fn try_update(&self) -> Result<Option<OutdatedPart>, NodeError> {
+        let launcher = self.take_over_launcher().await?;
         if release::is_newer(release::own(), &launcher) {
-            return Ok(Some(Outdated::Launcher { release: launcher }));
+            return Ok(Some(OutdatedPart::Launcher { release: launcher }));
         }
 
         let takeover = self
@@ -144,23 +147,23 @@ impl InstalledProgram {
 
     /// Lets this release's launcher take over, and returns the version of the launcher that runs
     /// afterwards. Call this only when a rollback from this release is no longer possible.
-    pub(super) async fn settle(&self) -> Result<String, NodeError> {
-        // Wait for the probation to end: a machine that joins after an update has finished still
-        // runs the release on probation first.
+    pub(super) async fn take_over_launcher(&self) -> Result<String, NodeError> {
+        // Wait until this release's probation (its trial period) has ended: a machine that joins
+        // after an update has finished still runs the release on probation first.
         let is_on_probation = |data_dir: &Path| {
             Ok(Slots::read(data_dir)
                 .trial
                 .is_some_and(|trial| trial.release == release::own()))
         };
         while self.with_data_dir(is_on_probation).await? {
-            sleep(TICK).await;
+            sleep(POLL_INTERVAL).await;
         }
 
         let own_release = release::own();
-        let in_slot = move |data_dir: &Path| slots::program_path(data_dir, own_release).exists();
+        let is_in_slot = move |data_dir: &Path| slots::program_path(data_dir, own_release).exists();
         self.with_data_dir(move |data_dir| {
-            if in_slot(data_dir) {
-                launcher::settle(data_dir, own_release)
+            if is_in_slot(data_dir) {
+                launcher::record_settled_release(data_dir, own_release)
             } else {
                 Ok(())
             }
@@ -173,37 +176,37 @@ impl InstalledProgram {
                 .with_data_dir(|data_dir| Ok(launcher_release(data_dir)))
                 .await?;
             if !release::is_newer(own_release, &launcher)
-                || !can_take_over(&launcher)
+                || !supports_takeover(&launcher)
                 || time::mono() >= deadline
             {
                 return Ok(launcher);
             }
-            sleep(TICK / 4).await;
+            sleep(POLL_INTERVAL / 4).await;
         }
     }
 
-    async fn request_installation(&self, path: PathBuf) -> Result<Option<Outdated>, NodeError> {
-        if !release::is_newer(release::own(), &release_of(&path).await?) {
+    async fn request_installation(&self, path: PathBuf) -> Result<Option<OutdatedPart>, NodeError> {
+        if !release::is_newer(release::own(), &query_release(&path).await?) {
             return Ok(None);
         }
 
         self.with_data_dir(link_signed_file).await?;
         // The installing unit removes the symlink when it exits.
         let deadline = time::mono() + INSTALL_TIMEOUT;
-        let is_pending = |_: &Path| Path::new(INSTALL_REQUEST).try_exists();
+        let is_pending = |_: &Path| Path::new(INSTALL_REQUEST_PATH).try_exists();
         while self.with_data_dir(is_pending).await? && time::mono() < deadline {
-            sleep(TICK).await;
+            sleep(POLL_INTERVAL).await;
         }
 
-        let release = release_of(&path).await?;
+        let release = query_release(&path).await?;
         if !release::is_newer(release::own(), &release) {
             tracing::info!(path = %path.display(), release, "the installed program is updated");
             return Ok(None);
         }
         let failure = self
-            .with_data_dir(|_| Ok(fs::read_to_string(INSTALL_FAILURE).ok()))
+            .with_data_dir(|_| Ok(fs::read_to_string(INSTALL_FAILURE_PATH).ok()))
             .await?;
-        Ok(Some(Outdated::Installed {
+        Ok(Some(OutdatedPart::Installed {
             path,
             release,
             failure,
@@ -218,22 +221,22 @@ impl InstalledProgram {
         worker::block_io(UPDATING_THE_PROGRAM, move || work(&data_dir)).await
     }
 
-    pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
+    pub(super) fn outdated_program_finding(&self, this_machine: Subject) -> Option<Finding> {
         let outdated = self.outdated.lock().clone()?;
-        let (own_release, manual_advice) = (release::own(), &self.manual_step);
+        let (own_release, manual_advice) = (release::own(), &self.manual_install_advice);
         let retry_advice = format!(
             "Fix the cause; the machine tries again every five minutes. Or {manual_advice}"
         );
 
         let (cause, advice) = match outdated {
-            Outdated::Launcher { release } => (
+            OutdatedPart::Launcher { release } => (
                 format!(
                     "It runs release {own_release}, but its launcher and its commands are still those of {release}. A later \
                      release may refuse that launcher."
                 ),
                 format!("On one machine after another, {manual_advice}"),
             ),
-            Outdated::Installed {
+            OutdatedPart::Installed {
                 path,
                 release,
                 failure,
@@ -247,14 +250,19 @@ impl InstalledProgram {
                 ),
                 retry_advice,
             ),
-            Outdated::Unknown(error) => (
+            OutdatedPart::Unknown(error) => (
                 format!(
                     "It runs release {own_release}, but its commands may be those of an older one: {error}."
                 ),
                 retry_advice,
             ),
         };
-        Some(Finding::new(Code::ProgramOutdated, me, cause, advice))
+        Some(Finding::new(
+            Code::ProgramOutdated,
+            this_machine,
+            cause,
+            advice,
+        ))
     }
 }
 
@@ -265,13 +273,13 @@ fn io_error(source: io::Error) -> NodeError {
     }
 }
 
-/// Describes how an operator installs this release by hand. The text never names the program in a
-/// slot, because root must not run that program.
-fn manual_step() -> String {
+/// Describes how an operator installs this release by hand. The text never suggests running the
+/// program in a slot: the service's user can modify that program, so root must not run it.
+fn manual_install_advice() -> String {
     let own_release = release::own();
-    if program::is_packaged() {
+    if program::is_package_installed() {
         format!("install the Debian package of {own_release} with `sudo apt install ./FILE.deb`")
-    } else if Path::new(program::INSTALLED_LIST).exists() {
+    } else if Path::new(program::INSTALL_MANIFEST_PATH).exists() {
         format!(
             "download release {own_release} from your vendor, and run `sudo sh install.sh` beside it"
         )
@@ -286,21 +294,22 @@ fn is_installed_by_root(path: &Path) -> bool {
     [program::INSTALLED_PATH, program::PACKAGED_PATH]
         .map(Path::new)
         .contains(&path)
-        && runtime_directory.as_deref() == Path::new(INSTALL_REQUEST).parent()
+        && runtime_directory.as_deref() == Path::new(INSTALL_REQUEST_PATH).parent()
 }
 
 fn link_signed_file(data_dir: &Path) -> io::Result<()> {
     let signed_path =
-        slot_digest::signed_file(data_dir, release::own())?.ok_or(io::ErrorKind::NotFound)?;
-    match fs::remove_file(INSTALL_REQUEST) {
+        slot_digest::signed_file_path(data_dir, release::own())?.ok_or(io::ErrorKind::NotFound)?;
+    match fs::remove_file(INSTALL_REQUEST_PATH) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => symlink(signed_path.canonicalize()?, INSTALL_REQUEST),
+        Ok(()) | Err(_) => symlink(signed_path.canonicalize()?, INSTALL_REQUEST_PATH),
     }
 }
 
-/// Runs a program to get its version. The program inherits the worker's environment, so it does not
-/// delegate the command to the program in a slot.
-async fn release_of(program: &Path) -> Result<String, NodeError> {
+/// Runs the executable `program` with the command `version`, to get its own release. Normally the
+/// installed program hands commands to a newer program in a slot, but not here, because it inherits
+/// the worker's environment variables.
+async fn query_release(program: &Path) -> Result<String, NodeError> {
     #[derive(Deserialize)]
     struct Version {
         release: String,

@@ -1,4 +1,4 @@
-//! Builds the status of an update for the API and the console.
+//! Builds the status of a software update for the API and the console.
 
 use std::collections::BTreeMap;
 
@@ -7,23 +7,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::update::Updates;
 use ringfort_base::api_enum;
-use ringfort_base::limits::PROBATION;
+use ringfort_base::limits::RELEASE_PROBATION;
 use ringfort_base::{release, schema, time};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::control::update::{MachineProgress, Rollout, Stage};
-use ringfort_proto::release_file::Preview;
-use ringfort_runtime::cluster::status::is_synced;
+use ringfort_proto::release_file::PendingRelease;
+use ringfort_runtime::cluster::status::are_all_partitions_synced;
 
-/// The estimated time for one machine's restart, without the probation that follows it.
-const RESTART_S: u64 = 5;
+/// The estimated time for one machine's restart, in seconds. It excludes the probation, the trial
+/// period that follows the restart.
+const RESTART_ESTIMATE_S: u64 = 5;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Update")]
 pub struct UpdateView {
     /// The release of the machine that responds to this request.
     pub release: String,
-    /// The release whose data formats the cluster uses. Any machine that runs it can read
+    /// The release whose data formats the cluster uses. Any machine that runs that release can read
     /// everything that the cluster writes.
     pub formats: String,
     /// The cluster's format level, which determines the releases that can read its data.
@@ -48,8 +49,8 @@ pub struct RolloutView {
     /// Whether the update returns to an older release.
     #[serde(default)]
     pub is_rollback: bool,
-    /// Whether the release was only checked so far. If so, `resume` begins the update, and `cancel`
-    /// discards the release.
+    /// Whether the release has been verified, but its rollout has not begun. If so, `resume` begins
+    /// the update, and `cancel` discards the release.
     #[serde(default)]
     pub is_preview: bool,
     pub state: RolloutState,
@@ -100,13 +101,13 @@ impl Updates {
         let state = self.control.state();
         let last_rollout = state.update.rollout.as_ref();
         let update = match state.waiting_release() {
-            Some((Preview { release, file }, before, begun_ms)) => {
+            Some((PendingRelease { release, file }, previous_release, begun_ms)) => {
                 let file = Some(file);
                 let stage = Stage::Paused;
                 let machines = BTreeMap::new();
-                let planned = Rollout {
+                let planned_rollout = Rollout {
                     release,
-                    previous_release: before,
+                    previous_release,
                     file,
                     previous_file: None,
                     is_rollback: false,
@@ -116,42 +117,42 @@ impl Updates {
                 };
                 Some(RolloutView {
                     is_preview: true,
-                    ..view(&planned, &state)
+                    ..rollout_view(&planned_rollout, &state)
                 })
             }
-            None => last_rollout.map(|rollout| view(rollout, &state)),
+            None => last_rollout.map(|rollout| rollout_view(rollout, &state)),
         };
 
         UpdateView {
             release: release::own().to_owned(),
-            formats: state.agreed_release().to_owned(),
+            formats: state.oldest_possible_release().to_owned(),
             level: state.level().0,
             way_back: last_rollout
                 .filter(|last_rollout| !last_rollout.is_rollback)
-                .and_then(|last_rollout| last_rollout.previous(&last_rollout.release))
+                .and_then(|last_rollout| last_rollout.rollback_target(&last_rollout.release))
                 .map(str::to_owned),
-            asks_vendor: self.configuration.current().vendor.is_some(),
+            asks_vendor: self.configuration.current().update_server.is_some(),
             update: update.map(|update| RolloutView {
-                waits_for: self.waits_for(&state),
+                waits_for: self.wait_reason(&state),
                 ..update
             }),
         }
     }
 
-    fn waits_for(&self, state: &State) -> Option<String> {
-        let reached = self.cluster.reachable_nodes();
-        let unreachable_member = state
-            .members
-            .iter()
-            .find(|(node, member)| member.state != MemberState::Removed && !reached.contains(node));
-        let copying_reason = (!is_synced(state)).then(|| "data that is being copied".to_owned());
+    fn wait_reason(&self, state: &State) -> Option<String> {
+        let reachable_nodes = self.cluster.reachable_nodes();
+        let unreachable_member = state.members.iter().find(|(node, member)| {
+            member.state != MemberState::Removed && !reachable_nodes.contains(node)
+        });
+        let copying_reason =
+            (!are_all_partitions_synced(state)).then(|| "data that is being copied".to_owned());
         unreachable_member
             .map(|(_, member)| format!("machine {}, which does not answer", member.name))
             .or(copying_reason)
     }
 }
 
-fn view(rollout: &Rollout, state: &State) -> RolloutView {
+fn rollout_view(rollout: &Rollout, state: &State) -> RolloutView {
     let members = state
         .members
         .iter()
@@ -170,10 +171,16 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
             match rollout.machines.get(node) {
                 None => {}
                 Some(MachineProgress::Ready) => view.state = MachineState::Ready,
-                Some(MachineProgress::Away) => view.state = MachineState::Restarting,
-                Some(MachineProgress::Updated { away_ms, failed }) => {
-                    (view.state, view.away_ms, view.failed_requests) =
-                        (MachineState::Updated, Some(*away_ms), Some(*failed));
+                Some(MachineProgress::Updating) => view.state = MachineState::Restarting,
+                Some(MachineProgress::Updated {
+                    downtime_ms,
+                    failed_requests,
+                }) => {
+                    (view.state, view.away_ms, view.failed_requests) = (
+                        MachineState::Updated,
+                        Some(*downtime_ms),
+                        Some(*failed_requests),
+                    );
                 }
                 Some(MachineProgress::Failed { reason }) => {
                     (view.state, view.reason) = (MachineState::Failed, Some(reason.clone()))
@@ -183,7 +190,7 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
         })
         .collect();
 
-    let remaining = machines
+    let remaining_machines = machines
         .iter()
         .filter(|machine| machine.state != MachineState::Updated)
         .count() as u64;
@@ -194,10 +201,10 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
         {
             RolloutState::Stopped
         }
-        Stage::Finished => RolloutState::Finished,
-        _ if remaining == 0 => RolloutState::Complete,
+        Stage::Finalized => RolloutState::Finished,
+        _ if remaining_machines == 0 => RolloutState::Complete,
         Stage::Paused => RolloutState::Waiting,
-        Stage::Going => RolloutState::Running,
+        Stage::InProgress => RolloutState::Running,
     };
 
     RolloutView {
@@ -208,7 +215,7 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
         is_preview: false,
         state,
         waits_for: None,
-        seconds_left: remaining * (PROBATION.as_secs() + RESTART_S),
+        seconds_left: remaining_machines * (RELEASE_PROBATION.as_secs() + RESTART_ESTIMATE_S),
         machines,
     }
 }

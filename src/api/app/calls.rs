@@ -16,7 +16,7 @@ use ringfort_apps::content_coding::{self, CodingError};
 use ringfort_apps::served::ServedBody;
 use ringfort_http::path::APP_PREFIX;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::web::PageCsp;
 use ringfort_http::{body, host, long_poll, peer};
@@ -25,15 +25,15 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const ANY_PATH: &str = "/app/{*path}";
-/// A JavaScript router with the base path `/app` expects its root route at this path, without a
-/// trailing slash.
+const WILDCARD_PATH: &str = "/app/{*path}";
+/// The app's root also needs a route without a trailing slash, because a JavaScript router with the
+/// base path `/app` expects its root route there.
 const ROOT_WITHOUT_SLASH: &str = "/app";
 
 pub(crate) fn routes() -> Routes {
     const SUMMARY: &str = "Call the app, as a device of its fleets or with the scope data";
     let mut endpoints = Vec::new();
-    for path in [ANY_PATH, APP_PREFIX, ROOT_WITHOUT_SLASH] {
+    for path in [WILDCARD_PATH, APP_PREFIX, ROOT_WITHOUT_SLASH] {
         for new_route in [
             Route::get,
             Route::post,
@@ -41,14 +41,14 @@ pub(crate) fn routes() -> Routes {
             Route::patch,
             Route::delete,
         ] {
-            let route = new_route(path, Need::AnyValues, SUMMARY, call)
-                .touching(Touches::CheckedByHandler)
-                .with_direct_handler(|node, request| Box::pin(call(State(node), request)));
+            let route = new_route(path, Need::AnyValues, SUMMARY, call_app)
+                .accessing(AccessedData::CheckedByHandler)
+                .with_direct_handler(|node, request| Box::pin(call_app(State(node), request)));
             let has_body = !["GET", "DELETE"].contains(&route.method);
             endpoints.push(route.described(if has_body {
-                || describe().value_body()
+                || describe_call().value_body()
             } else {
-                describe
+                describe_call
             }));
         }
     }
@@ -64,9 +64,9 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-fn describe() -> OperationSpec {
+fn describe_call() -> OperationSpec {
     describe::from_responses(&[
-        response::stored(200, "The app's response, which may have any status"),
+        response::stored_value(200, "The app's response, which may have any status"),
         response::problem(404, "The cluster has no app with code"),
         response::problem(408, "The body came too slowly"),
         response::problem(413, "The body is larger than the manifest allows"),
@@ -77,12 +77,13 @@ fn describe() -> OperationSpec {
     ])
 }
 
-async fn call(State(node): State<Node>, request: Request) -> Response {
+async fn call_app(State(node): State<Node>, request: Request) -> Response {
     start_call(node, request).await.into_response()
 }
 
-/// Admits the request, reads its body and passes it to the app. Returns a placeholder response,
-/// which is replaced by the handler's response once that is ready.
+/// Checks that the app accepts the request, reads the body and queues the call. Returns a
+/// placeholder response, which the HTTP layer replaces with the handler's response once that is
+/// ready.
 async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     let (mut head, body) = request.into_parts();
     let caller: Caller = head.extensions.remove().ok_or(NodeError::Unknown)?;
@@ -95,27 +96,27 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     }
     let bytes_max = admission.map_err(call_error_to_problem)?;
 
-    let encoded = body::read_all(&node, &head.headers, body, bytes_max).await?;
-    let body = content_coding::decode(&mut head.headers, encoded.bytes, bytes_max)
+    let encoded_body = body::read_all(&node, &head.headers, body, bytes_max).await?;
+    let body = content_coding::decode(&mut head.headers, encoded_body.bytes, bytes_max)
         .map_err(|error| coding_error_to_problem(&error, bytes_max))?;
 
-    // Only requests on the web port, which serves the app's pages, have a page policy (a
-    // Content-Security-Policy). They use the configured public URL, so that behind a proxy a page's
-    // redirects lead back to the proxy.
-    let page_policy = head.extensions.remove::<PageCsp>();
-    let public_origin = if page_policy.is_some() {
+    // Only requests on the web port, which serves the app's pages to browsers, have a `PageCsp` (a
+    // Content-Security-Policy). For those requests the app sees the configured public URL, so that
+    // behind a proxy the app's redirects point to the proxy.
+    let page_csp = head.extensions.remove::<PageCsp>();
+    let public_origin = if page_csp.is_some() {
         node.configuration.current().web.url.clone()
     } else {
         None
     };
-    let url = public_origin.unwrap_or_else(|| host::origin(&node, &head))
+    let url = public_origin.unwrap_or_else(|| host::request_origin(&node, &head))
         + head
             .uri
             .path_and_query()
             .map_or(APP_PREFIX, |path| path.as_str());
 
-    // The app receives only the claims of a device's JWT, without the signature, so that it cannot
-    // use them as a credential.
+    // The app receives only the claims of a device's JWT, without the signature, so that the app
+    // cannot impersonate the device.
     let token = if caller.device.is_some() {
         peer::token(&head.headers)
     } else {
@@ -151,9 +152,10 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
             .into_response();
         }
 
-        // On every port except the web port, the app has the same origin as the console, so
-        // browsers must not execute the app's responses there.
-        match page_policy {
+        // On every port except the web port, the app has the same origin as the console, so a
+        // script in its response could use an admin's console session. Browsers must therefore not
+        // execute the app's responses on those ports.
+        match page_csp {
             Some(PageCsp(policy)) => {
                 response
                     .headers_mut()
@@ -169,7 +171,7 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
 fn coding_error_to_problem(error: &CodingError, bytes_max: usize) -> Problem {
     let detail = format!("the body cannot be read: {error}; nothing was changed");
     match error {
-        CodingError::TooLarge => body::too_large(bytes_max),
+        CodingError::TooLarge => body::too_large_error(bytes_max),
         CodingError::Unsupported(_) => {
             Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "bad_encoding", detail)
         }
@@ -177,8 +179,8 @@ fn coding_error_to_problem(error: &CodingError, bytes_max: usize) -> Problem {
     }
 }
 
-/// Converts a failed call to a problem document. The app's error text is left out, because it may
-/// quote another device's data.
+/// Converts a failed call to an HTTP error response. The app's error text is left out, because it
+/// may quote another device's data.
 fn call_error_to_problem(error: CallError) -> Problem {
     let retryable = |problem| Problem {
         retry_after_s: Some(1),
@@ -208,7 +210,7 @@ fn call_error_to_problem(error: CallError) -> Problem {
         CallError::Refused(error) => (*error).into(),
         CallError::NoApp => not_found("no_app", "this cluster has no app that answers requests"),
         CallError::NotRunning => unavailable("the app does not run on this machine yet"),
-        CallError::Busy | CallError::Deferred | CallError::Unconfirmed(_) => {
+        CallError::Busy | CallError::Deferred | CallError::SpeculativeFailure(_) => {
             unavailable("the app has too many calls")
         }
         CallError::DeviceBanned => {
@@ -220,12 +222,12 @@ fn call_error_to_problem(error: CallError) -> Problem {
             }
         }
         CallError::Interrupted => unavailable("the app's process ended"),
-        CallError::Failed(_) | CallError::NestedRequestFailed { status: 500 } => unfinished(
+        CallError::CodeFailed(_) | CallError::NestedRequestFailed { status: 500 } => unfinished(
             StatusCode::INTERNAL_SERVER_ERROR,
             "app_failed",
             "the app failed, and `ringfort app logs` says why",
         ),
-        CallError::Unknown => unfinished(
+        CallError::OutcomeUnknown => unfinished(
             StatusCode::GATEWAY_TIMEOUT,
             "app_unfinished",
             "the app did not answer",

@@ -1,6 +1,7 @@
-//! These routes call, wake and show one of the app's objects, a piece of stored state with methods
-//! and a timer. App code calls an object through `ctx.call`. The object's id is not part of the URL
-//! path, because clients and proxies would normalize dots and slashes in it.
+//! An object of the deployed app is a piece of stored state with methods and a timer. These routes
+//! call an object's method, run its timer handler, and show its state. App code calls an object
+//! through `ctx.call`. The object's id is not part of the URL path, because clients and proxies
+//! would normalize dots and slashes in it.
 //!
 //! A turn is one run of an object's method or of its `wake` timer handler.
 
@@ -25,7 +26,7 @@ use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_apps::objects::CALL_BYTES_MAX;
 use ringfort_apps::objects::view::ObjectView;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_http::{body, long_poll, path};
 use ringfort_node::Node;
@@ -37,13 +38,13 @@ pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::post(
-                path::OBJECT_CALL,
+                path::OBJECT_CALL_PATH,
                 Need::Data,
                 "Call a method of an object",
-                call,
+                call_method,
             )
-            .with_direct_handler(|node, request| call_without_router(call, node, request))
-            .touching(Touches::CheckedByHandler)
+            .with_direct_handler(|node, request| call_without_router(call_method, node, request))
+            .accessing(AccessedData::CheckedByHandler)
             .described(|| {
                 let example =
                     json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
@@ -55,9 +56,9 @@ pub(crate) fn routes() -> Routes {
                 "/v1/app/wake",
                 Need::Data,
                 "Run an object's `wake` now",
-                wake,
+                run_timer_handler,
             )
-            .touching(Touches::CheckedByHandler)
+            .accessing(AccessedData::CheckedByHandler)
             .described(|| {
                 describe_turn().json_body::<ObjectName>(json!({ "class": "Meter", "id": "m-1" }))
             }),
@@ -65,9 +66,9 @@ pub(crate) fn routes() -> Routes {
                 "/v1/app/object",
                 Need::Data,
                 "An object's state and timer",
-                show,
+                show_object,
             )
-            .touching(Touches::CheckedByHandler)
+            .accessing(AccessedData::CheckedByHandler)
             .described(|| {
                 with_error_responses(describe::ok::<ObjectView>("The object"))
                     .with_parameters(OBJECT_PARAMETERS)
@@ -91,6 +92,7 @@ const OBJECT_PARAMETERS: &[Parameter] = &[
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MethodCall {
+    /// The object's class, as named in the app's `app.toml`.
     pub class: String,
     pub id: String,
     pub method: String,
@@ -103,7 +105,7 @@ pub struct MethodCall {
     pub argument: Option<Box<RawValue>>,
     /// An idempotency key. If the same caller repeats a call with the same method and key, it gets
     /// the first call's result and the method does not run again. A repeat with a different
-    /// argument gets 409, unless the key is a job's id.
+    /// argument gets 409, unless the key is the id of a queue job.
     pub once: Option<String>,
 }
 
@@ -143,7 +145,7 @@ fn describe_turn() -> OperationSpec {
     ])
 }
 
-async fn call(
+async fn call_method(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
@@ -170,7 +172,7 @@ async fn call(
     Ok(run_object_turn(node, caller, ObjectName { class, id }, trigger, job).await)
 }
 
-async fn wake(
+async fn run_timer_handler(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     JsonBody(name): JsonBody<ObjectName>,
@@ -188,7 +190,7 @@ async fn run_object_turn(
     job: Option<Arc<JobRun>>,
 ) -> Response {
     let holds_admission_slot = !caller.is_app();
-    let response = Box::pin(async move {
+    let pending_response = Box::pin(async move {
         let result = match job {
             Some(job) => {
                 Box::pin(
@@ -212,13 +214,13 @@ async fn run_object_turn(
     // Release the admission slot (a place among the node's concurrent requests) before waiting, so
     // that a busy object cannot starve key-value requests.
     if holds_admission_slot {
-        long_poll::respond_without_slot(response)
+        long_poll::respond_without_slot(pending_response)
     } else {
-        response.await
+        pending_response.await
     }
 }
 
-async fn show(
+async fn show_object(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,

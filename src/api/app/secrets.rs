@@ -1,5 +1,5 @@
-//! `/v1/app/secrets` sets the secrets that the app reads with `ctx.secret`. No route returns a
-//! secret's value, and `GET /v1/app` lists only the names.
+//! `/v1/app/secrets` sets the secrets that the deployed JavaScript app reads with `ctx.secret`. No
+//! route returns a secret's value, and `GET /v1/app` lists only the names.
 
 use axum::Extension;
 use axum::extract::State;
@@ -18,13 +18,13 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-const PATH: &str = "/v1/app/secrets/{name}";
-const NAME_PARAM: Param = Param::from_pattern(PATH);
+const SECRET_PATH: &str = "/v1/app/secrets/{name}";
+const NAME_PARAM: Param = Param::from_pattern(SECRET_PATH);
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::put(PATH, Need::Admin, "Set a secret of the app", set).described(|| {
+            Route::put(SECRET_PATH, Need::Admin, "Set a secret of the app", set).described(|| {
                 describe::resource_mutation()
                     .with_responses(&[
                         response::empty(204, "Set"),
@@ -35,8 +35,13 @@ pub(crate) fn routes() -> Routes {
                     ])
                     .json_body::<SetSecretRequest>(json!({ "value": "the key of the webhook" }))
             }),
-            Route::delete(PATH, Need::Admin, "Remove a secret of the app", remove)
-                .described(describe::removal),
+            Route::delete(
+                SECRET_PATH,
+                Need::Admin,
+                "Remove a secret of the app",
+                remove,
+            )
+            .described(describe::removal),
         ],
         path_parameters: vec![parameter::path(
             "name",

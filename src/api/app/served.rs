@@ -1,5 +1,6 @@
-//! Streams the bucket changes or the file that an app's handler selected as its response with
-//! `ctx.live` or `ctx.file`. The handler has already returned when the stream starts.
+//! A handler of the deployed app can ask the node to supply its response body: a stream of a
+//! bucket's changes (`ctx.live`), or a stored file (`ctx.file`). This module streams that body,
+//! after the handler has returned.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -7,7 +8,7 @@ use axum::response::Response;
 
 use crate::files::download::FileRequest;
 use ringfort_apps::served::ServedBody;
-use ringfort_apps::web::LiveGrant;
+use ringfort_apps::web::LiveStreamGrant;
 use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_features::watch::subscription::EventId;
 use ringfort_http::change_stream;
@@ -44,7 +45,7 @@ pub(super) async fn respond(
                 .bucket(&bucket)
                 .await?
                 .file(Key::new(key).map_err(NodeError::from)?);
-            let download = FileRequest {
+            let file_request = FileRequest {
                 node,
                 caller,
                 file,
@@ -52,7 +53,7 @@ pub(super) async fn respond(
                 headers: request.headers,
             };
 
-            let mut response = download.respond_now().await?;
+            let mut response = file_request.respond_now().await?;
             response.headers_mut().insert(
                 header::CACHE_CONTROL,
                 HeaderValue::from_static("private, no-cache"),
@@ -96,9 +97,9 @@ async fn stream_changes(
         .subscribe(&caller, &bucket, prefix, last_event_id)
         .await?;
 
-    let source = change_stream::Keys {
+    let source = change_stream::KeyChangeSource {
         subscription,
         with_values: true,
     };
-    change_stream::respond_for_app(node, caller, source, LiveGrant::new(request, bucket))
+    change_stream::respond_for_app(node, caller, source, LiveStreamGrant::new(request, bucket))
 }

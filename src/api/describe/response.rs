@@ -1,4 +1,5 @@
-//! Constructors that describe one response of a route, one for each kind of body.
+//! Describes a route's responses for the OpenAPI document. There is one constructor for each kind
+//! of body.
 
 use schemars::JsonSchema;
 
@@ -12,8 +13,8 @@ pub(crate) const fn json<T: JsonSchema>(status: u16, description: &'static str) 
     (status, description, Content::Json(schema::<T>()))
 }
 
-pub(crate) const fn stored(status: u16, description: &'static str) -> ResponseSpec {
-    (status, description, Content::Stored)
+pub(crate) const fn stored_value(status: u16, description: &'static str) -> ResponseSpec {
+    (status, description, Content::StoredValue)
 }
 
 pub(crate) const fn empty(status: u16, description: &'static str) -> ResponseSpec {

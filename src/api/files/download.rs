@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 
-use super::{EXAMPLE_ETAG, describe_file, parse_if_match};
+use super::{EXAMPLE_ETAG, describe_file_route, parse_if_match};
 use crate::describe::{OperationSpec, response};
 use crate::headers::header_value;
 use crate::parameter::{self, Parameter, ParameterType};
@@ -19,8 +19,8 @@ use crate::refusal::not_found;
 use crate::{ranges, value};
 use ringfort_base::codec::{self, Blob};
 use ringfort_features::files::{self, FileRef};
-use ringfort_features::watch::waiter::Waiter;
-use ringfort_http::admission::download::FileBody;
+use ringfort_features::watch::waiter::KeyWaiter;
+use ringfort_http::admission::download::FileBodyMarker;
 use ringfort_http::problem::Problem;
 use ringfort_http::range::{self, RequestedRange};
 use ringfort_http::{etag, long_poll, path};
@@ -46,7 +46,7 @@ pub(super) async fn read(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let (bucket, key) = path::bucket_and_id(uri.path())?;
+    let (bucket, key) = path::any_bucket_and_key(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
     let wait = long_poll::requested_wait(&query, &headers)?;
     let file = super::resolve_bucket(&node, &bucket).await?.file(key);
@@ -75,9 +75,10 @@ pub(super) async fn read(
     }
 }
 
-/// Decodes a file's metadata row, and returns the current version if there is one.
+/// Decodes a file's metadata, which is stored as a key-value row under the file's key, and returns
+/// the current version if there is one.
 fn current_version(row: Option<&Value>) -> Result<Option<Version>, NodeError> {
-    let sibling = row.and_then(|row| row.object.live(row.now_ms).next());
+    let sibling = row.and_then(|row| row.object.live_siblings(row.now_ms).next());
     Ok(files::decode_stored_row(sibling)?.current)
 }
 
@@ -90,7 +91,7 @@ impl FileRequest {
 
     /// Whether the client already has `version`, according to `If-None-Match`. If the file does not
     /// exist, a client that sent no such header counts as up to date.
-    fn client_is_current(&self, version: Option<&Version>) -> bool {
+    fn client_is_up_to_date(&self, version: Option<&Version>) -> bool {
         match version {
             Some(version) => etag::matches_if_none_match(&self.headers, version.etag().as_bytes()),
             None => !self.headers.contains_key(header::IF_NONE_MATCH),
@@ -102,13 +103,13 @@ impl FileRequest {
     async fn long_poll(
         self,
         bucket: &str,
-        mut waiter: Waiter,
+        mut waiter: KeyWaiter,
         wait: Duration,
     ) -> Result<Response, Problem> {
-        let mut row = self.node.kv.get_watched(bucket, self.file.key()).await?;
-        let initial_version = current_version(row.as_ref())?;
+        let mut metadata_row = self.node.kv.get_for_watch(bucket, self.file.key()).await?;
+        let initial_version = current_version(metadata_row.as_ref())?;
         let immediate_response = self.respond(initial_version.clone()).await?;
-        if !self.client_is_current(initial_version.as_ref()) {
+        if !self.client_is_up_to_date(initial_version.as_ref()) {
             return Ok(immediate_response);
         }
 
@@ -117,13 +118,13 @@ impl FileRequest {
             &self.caller.clone(),
             immediate_response,
             async move {
-                // Loop, because the file's metadata row also changes when an upload begins or an
-                // old version expires.
+                // Loop, because not every change of the metadata row is a new version: the row also
+                // changes when an upload begins or an old version expires.
                 let next_version = async {
                     loop {
-                        row = waiter.changed(row.as_ref()).await?;
-                        let version = current_version(row.as_ref())?;
-                        if !self.client_is_current(version.as_ref()) || waiter.has_ended() {
+                        metadata_row = waiter.wait_for_change(metadata_row.as_ref()).await?;
+                        let version = current_version(metadata_row.as_ref())?;
+                        if !self.client_is_up_to_date(version.as_ref()) || waiter.has_ended() {
                             return Ok::<_, NodeError>(version);
                         }
                     }
@@ -161,13 +162,15 @@ impl FileRequest {
 
         let etag = version.etag();
         let size = version.size;
-        let mut response = match range::requested(&self.headers, etag.as_bytes(), size) {
-            _ if self.client_is_current(Some(&version)) => StatusCode::NOT_MODIFIED.into_response(),
-            RequestedRange::Unsatisfiable => range::unsatisfiable(size),
+        let mut response = match range::requested_range(&self.headers, etag.as_bytes(), size) {
+            _ if self.client_is_up_to_date(Some(&version)) => {
+                StatusCode::NOT_MODIFIED.into_response()
+            }
+            RequestedRange::Unsatisfiable => range::unsatisfiable_response(size),
             RequestedRange::Whole => self.content_response(version, 0..size).await?,
-            RequestedRange::Part(bytes) => {
-                let mut response = self.content_response(version, bytes.clone()).await?;
-                range::mark_partial(&mut response, &bytes, size);
+            RequestedRange::Part(byte_range) => {
+                let mut response = self.content_response(version, byte_range.clone()).await?;
+                range::mark_partial(&mut response, &byte_range, size);
                 response
             }
         };
@@ -178,11 +181,12 @@ impl FileRequest {
         Ok(response)
     }
 
-    /// Builds the response that carries the byte range `bytes`. A `HEAD` request gets only headers.
+    /// Builds the response that carries `byte_range` of the file. A `HEAD` request gets only
+    /// headers.
     async fn content_response(
         &self,
         version: Version,
-        bytes: Range<u64>,
+        byte_range: Range<u64>,
     ) -> Result<Response, NodeError> {
         let mut response =
             value::non_executable_response(&version.content_type, "", &Blob::default());
@@ -190,7 +194,10 @@ impl FileRequest {
 
         let digest = codec::base64(&version.sha256);
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_LENGTH, (bytes.end - bytes.start).into());
+        headers.insert(
+            header::CONTENT_LENGTH,
+            (byte_range.end - byte_range.start).into(),
+        );
         headers.insert("repr-digest", header_value(&format!("sha-256=:{digest}:")));
         // The download tool aria2 knows only this older header (RFC 3230), and uses it to verify a
         // download.
@@ -201,13 +208,16 @@ impl FileRequest {
         }
 
         let permit = self.node.permits.acquire_download(&self.caller)?;
-        let mut download = self.node.files.download(self.file.clone(), version, bytes);
-        // Read the first chunk before sending the headers, so that a client which resumes a failed
-        // download gets an error response with the reason.
-        download.read_ahead().await?;
+        let mut download = self
+            .node
+            .files
+            .download(self.file.clone(), version, byte_range);
+        // Read the first chunk before sending the headers, while a failure can still be reported as
+        // an error response. A client that resumes a failed download then learns the reason.
+        download.fill_buffer().await?;
 
-        // A later failure ends the connection before `Content-Length` is reached, so every client
-        // notices it.
+        // If a later chunk fails, the connection closes before `Content-Length` bytes are sent, so
+        // every client notices the failure.
         *response.body_mut() = Body::from_stream(stream::try_unfold(
             (download, permit),
             |(mut download, permit)| async move {
@@ -218,7 +228,7 @@ impl FileRequest {
                 Ok::<_, NodeError>(next_chunk.map(|bytes| (bytes, (download, permit))))
             },
         ));
-        response.extensions_mut().insert(FileBody);
+        response.extensions_mut().insert(FileBodyMarker);
         Ok(response)
     }
 }
@@ -239,8 +249,8 @@ const PARAMETERS: &[Parameter] = &[
 ];
 
 pub(super) fn describe() -> OperationSpec {
-    ranges::describe(describe_file().with_parameters(PARAMETERS)).with_responses(&[
-        response::stored(
+    ranges::add_to_spec(describe_file_route().with_parameters(PARAMETERS)).with_responses(&[
+        response::stored_value(
             200,
             "The file. Its `ETag` is its SHA-256. `HEAD` gives only the headers",
         ),

@@ -1,6 +1,6 @@
-//! Writes the JSON of a [`super::ListPage`]. The most common kind of row, a text key with one JSON
-//! value, is written directly from the stored bytes. This avoids the copies that building a
-//! [`super::ListRow`] would make.
+//! Writes one page of a bucket's key listing ([`super::ListPage`]) as JSON. The most common kind of
+//! row, a text key with one JSON value, is written directly from the stored bytes. This avoids the
+//! copies that building a [`super::ListRow`] would make.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ const ROW_BYTES_ESTIMATE: usize = 256;
 
 /// Returns the page as JSON. `next` is the cursor of the next page as text, and `next_b64` is its
 /// Base64 form for a key that is not UTF-8.
-pub(super) fn write(
+pub(super) fn to_json(
     rows: Vec<(ListedKey, Option<Arc<Object>>)>,
     (next, next_b64): (Option<String>, Option<String>),
     now_ms: u64,
@@ -61,19 +61,22 @@ fn write_common_row(
     let Content::Value { content_type, body } = &sibling.content else {
         return None;
     };
-    if content_type != "application/json" || sibling.expires_ms.is_some_and(|at_ms| at_ms <= now_ms)
+    if content_type != "application/json"
+        || sibling
+            .expires_ms
+            .is_some_and(|expires_ms| expires_ms <= now_ms)
     {
         return None;
     }
     let key = std::str::from_utf8(&entry.key).ok()?;
-    let value = embed::Json::of(&body.0).portable()?;
+    let value = embed::Json::classify(&body.0).portable()?;
 
     append(json, br#"{"key":"#, &key);
     append(json, br#","size":"#, &entry.size);
-    append(json, br#","at":"#, &time::rfc3339(entry.at_ms));
+    append(json, br#","at":"#, &time::rfc3339(entry.modified_ms));
     append(json, br#","etag":"#, &object.etag(now_ms));
-    if let Some(at_ms) = sibling.expires_ms {
-        append(json, br#","expires_in_ms":"#, &(at_ms - now_ms));
+    if let Some(expires_ms) = sibling.expires_ms {
+        append(json, br#","expires_in_ms":"#, &(expires_ms - now_ms));
     }
     append(json, br#","value":"#, &value);
     json.extend_from_slice(br#","content_type":"application/json"}"#);

@@ -1,4 +1,6 @@
-//! The queue routes for operators. They count and list jobs, and retry, drop or cancel them.
+//! The queue routes for operators. They count and list jobs, and retry, drop or cancel them. A
+//! "dead" job is a dead letter: it has failed for good. A group is a sequence of jobs that run in
+//! order.
 
 use std::sync::Arc;
 
@@ -9,7 +11,8 @@ use axum::{Extension, Json};
 use serde_json::json;
 
 use super::{
-    GROUP_PARAMETER, PATH_PARAMETERS, describe_queue_change, queue_name, with_error_responses,
+    GROUP_PARAMETER, PATH_PARAMETERS, describe_queue_change, queue_name_in_path,
+    with_error_responses,
 };
 use crate::describe::{self, response};
 use crate::endpoint::{Describe, Endpoint, Routes};
@@ -20,7 +23,7 @@ use ringfort_features::queues::orders::{JobSelection, JobsChanged, PAGE_GROUPS_M
 use ringfort_features::queues::view::{Jobs, QueueList, QueueView};
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
-use ringfort_http::reach::Touches;
+use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -34,7 +37,7 @@ fn command_endpoint<T>(
     handler: impl Handler<T, Node>,
 ) -> Endpoint {
     Route::post(path, Need::Data, summary, handler)
-        .touching(Touches::CheckedByHandler)
+        .accessing(AccessedData::CheckedByHandler)
         .described(|| {
             let success_response = response::json::<JobsChanged>(200, "How many jobs were changed");
             describe_queue_change()
@@ -52,7 +55,7 @@ pub(crate) fn routes() -> Routes {
                 "Count the jobs of all queues",
                 list_queues,
             )
-            .touching(Touches::CheckedByHandler)
+            .accessing(AccessedData::CheckedByHandler)
             .described(|| describe::ok::<QueueList>("The queues that the caller may access")),
             Route::get(
                 "/v1/queue/{queue}",
@@ -60,7 +63,7 @@ pub(crate) fn routes() -> Routes {
                 "Count the jobs of a queue",
                 count_jobs,
             )
-            .touching(Touches::Bucket)
+            .accessing(AccessedData::Bucket)
             .described(|| with_error_responses(describe::ok::<QueueView>("The counts"))),
             Route::get(
                 "/v1/queue/{queue}/jobs",
@@ -68,7 +71,7 @@ pub(crate) fn routes() -> Routes {
                 "List the jobs of a group",
                 list_jobs,
             )
-            .touching(Touches::CheckedByHandler)
+            .accessing(AccessedData::CheckedByHandler)
             .described(|| {
                 with_error_responses(describe::ok::<Jobs>(
                     "The jobs in their order, then the dead ones",
@@ -81,7 +84,7 @@ pub(crate) fn routes() -> Routes {
                 "List jobs that are not dead",
                 list_waiting_jobs,
             )
-            .touching(Touches::Bucket)
+            .accessing(AccessedData::Bucket)
             .described(|| {
                 with_error_responses(describe::ok::<Jobs>(
                     "A page; groups in a back-off come before ready ones",
@@ -101,7 +104,7 @@ pub(crate) fn routes() -> Routes {
                 "List dead jobs",
                 list_dead_jobs,
             )
-            .touching(Touches::Bucket)
+            .accessing(AccessedData::Bucket)
             .described(|| {
                 with_error_responses(describe::ok::<Jobs>("A page, the latest deaths first"))
                     .with_parameters(PAGE_PARAMETERS)
@@ -136,7 +139,7 @@ const PAGE_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "limit",
         "The maximum number of groups per page",
-        ParameterType::UpTo(PAGE_GROUPS_MAX),
+        ParameterType::IntegerUpTo(PAGE_GROUPS_MAX),
         "100",
     ),
 ];
@@ -151,7 +154,7 @@ async fn list_queues(
 
 async fn count_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<QueueView>, Problem> {
     parameter::parse(&uri, &[])?;
-    let queue = node.queues.by_name(&queue_name(&uri)?).await?;
+    let queue = node.queues.by_name(&queue_name_in_path(&uri)?).await?;
     Ok(Json(node.queues.view(&queue).await?))
 }
 
@@ -160,19 +163,19 @@ async fn list_jobs(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<Jobs>, Problem> {
-    let name = queue_name(&uri)?;
+    let queue_name = queue_name_in_path(&uri)?;
     let query = parameter::parse(&uri, &[GROUP_PARAMETER])?;
     let group = query.text("group")?;
-    check_access(&caller, Need::ReadData, &name, group)?;
+    check_access(&caller, Need::ReadData, &queue_name, group)?;
     let group = group.ok_or_else(|| Problem::bad_request("bad_query", "give a `group`"))?;
 
-    let queue = node.queues.by_name(&name).await?;
+    let queue = node.queues.by_name(&queue_name).await?;
     Ok(Json(node.queues.list_group_jobs(&queue, group).await?))
 }
 
 async fn list_waiting_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
-    let queue = node.queues.by_name(&queue_name(&uri)?).await?;
+    let queue = node.queues.by_name(&queue_name_in_path(&uri)?).await?;
     let limit = parameter::page_limit(&query, PAGE_GROUPS_MAX)?;
     let after = query.text("after")?;
 
@@ -182,7 +185,7 @@ async fn list_waiting_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jo
 
 async fn list_dead_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
-    let queue = node.queues.by_name(&queue_name(&uri)?).await?;
+    let queue = node.queues.by_name(&queue_name_in_path(&uri)?).await?;
     let after = query.text("after")?;
     let limit = parameter::page_limit(&query, PAGE_GROUPS_MAX)?;
 
@@ -198,20 +201,21 @@ async fn run_job_command(
 ) -> Result<Json<JobsChanged>, Problem> {
     let (parts, body) = request.into_parts();
     parameter::parse(&parts.uri, &[])?;
-    let selection = body::document(&node, &parts.headers, body).await?;
+    let selection = body::read_json(&node, &parts.headers, body).await?;
 
-    // Cancelling frees idempotency keys. If the app sent this cancel while running a job, that run
-    // must stop replaying the saved results of its earlier enqueue requests.
+    // The app (the JavaScript code that runs inside the cluster) may send this request while it
+    // runs a job. When such a run repeats an enqueue request, it normally gets the saved result.
+    // After a cancel it must really enqueue again, because cancelling frees idempotency keys.
     if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>()
         && command == JobCommand::Cancel
     {
         job_run.record_cancel();
     }
 
-    let name = queue_name(&parts.uri)?;
+    let queue_name = queue_name_in_path(&parts.uri)?;
     let jobs_changed = node
         .queues
-        .apply_command(&caller, &name, command, selection)
+        .apply_command(&caller, &queue_name, command, selection)
         .await?;
     Ok(Json(jobs_changed))
 }

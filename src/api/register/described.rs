@@ -1,9 +1,10 @@
 //! Describes the `/v1/register` routes for the OpenAPI document. Most functions are named after the
-//! handler that they describe.
+//! handler that they describe. A register gives each id to one holder at a time, who saves the id's
+//! state with a fencing token ("fence").
 
 use serde_json::json;
 
-use super::REFUSED_PAGE_MAX;
+use super::REFUSED_STATES_PER_PAGE_MAX;
 use crate::describe::{OperationSpec, ResponseSpec, response};
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::register::{RefusedStates, RegisterIds, RegisterReceipt};
@@ -25,7 +26,7 @@ const fn if_match_parameter(description: &'static str) -> Parameter {
 }
 
 /// Describes a route, adding the error responses that all register routes have.
-fn read_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
+fn describe_read(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let errors = [
         response::problem(400, "The id, a parameter or a header is malformed"),
         response::problem(404, "There is no such register, or no such state"),
@@ -41,17 +42,17 @@ fn read_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> Opera
         .with_parameters(parameters)
 }
 
-/// Describes a route like [`read_operation`], adding the error responses of a write.
-fn write_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
+/// Describes a route like [`describe_read`], adding the error responses of a write.
+fn describe_write(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let write_errors = [
         response::problem(504, "Whether the request took effect is unknown; retry it"),
         response::problem(507, "The disk is full; nothing was changed"),
     ];
-    read_operation(parameters, &[&write_errors, responses].concat())
+    describe_read(parameters, &[&write_errors, responses].concat())
 }
 
 pub(super) fn lookup() -> OperationSpec {
-    read_operation(
+    describe_read(
         &[],
         &[response::json::<IdView>(
             200,
@@ -70,7 +71,7 @@ pub(super) const TAKE_PARAMETERS: &[Parameter] = &[parameter::query(
 
 pub(super) fn take_id() -> OperationSpec {
     let responses = [
-        response::stored(
+        response::stored_value(
             200,
             "The state, empty if there is none, with the headers `Ringfort-Fence` and `ETag`. Needs a read scope too",
         ),
@@ -80,10 +81,10 @@ pub(super) fn take_id() -> OperationSpec {
              program's session has ended, so forget all ids and start a new session",
         ),
     ];
-    write_operation(TAKE_PARAMETERS, &responses)
+    describe_write(TAKE_PARAMETERS, &responses)
 }
 
-pub(super) fn save() -> OperationSpec {
+pub(super) fn save_state() -> OperationSpec {
     let responses = [
         response::json::<RegisterReceipt>(
             200,
@@ -104,7 +105,7 @@ pub(super) fn save() -> OperationSpec {
     let if_match_header = if_match_parameter(
         "The ETag of the take or of the last save; `*` accepts saves in any order",
     );
-    write_operation(&[FENCE_HEADER, if_match_header.required()], &responses).value_body()
+    describe_write(&[FENCE_HEADER, if_match_header.required()], &responses).value_body()
 }
 
 pub(super) const RELEASE_PARAMETERS: &[Parameter] = &[
@@ -117,7 +118,7 @@ pub(super) const RELEASE_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-pub(super) fn release() -> OperationSpec {
+pub(super) fn release_id() -> OperationSpec {
     let responses = [
         NO_CONTENT_RESPONSE,
         response::problem(
@@ -126,13 +127,13 @@ pub(super) fn release() -> OperationSpec {
         ),
         response::problem(428, "`Ringfort-Fence` is missing"),
     ];
-    write_operation(RELEASE_PARAMETERS, &responses)
+    describe_write(RELEASE_PARAMETERS, &responses)
 }
 
 pub(super) fn read_state() -> OperationSpec {
-    read_operation(
+    describe_read(
         &[],
-        &[response::stored(
+        &[response::stored_value(
             200,
             "The state, with the headers `Ringfort-Fence` and `ETag`",
         )],
@@ -140,10 +141,10 @@ pub(super) fn read_state() -> OperationSpec {
 }
 
 pub(super) const LIST_PARAMETERS: &[Parameter] = &[
-    kv::PREFIX,
-    kv::AFTER_KEY,
-    kv::AFTER_KEY_B64,
-    kv::PAGE_LIMIT,
+    kv::PREFIX_PARAMETER,
+    kv::AFTER_KEY_PARAMETER,
+    kv::AFTER_KEY_B64_PARAMETER,
+    kv::PAGE_LIMIT_PARAMETER,
     parameter::query(
         "by",
         "Only ids held by the program with this name",
@@ -152,8 +153,8 @@ pub(super) const LIST_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-pub(super) fn list() -> OperationSpec {
-    read_operation(
+pub(super) fn list_ids() -> OperationSpec {
+    describe_read(
         LIST_PARAMETERS,
         &[response::json::<RegisterIds>(
             200,
@@ -162,7 +163,7 @@ pub(super) fn list() -> OperationSpec {
     )
 }
 
-pub(super) const REFUSED_PARAMETERS: &[Parameter] = &[
+pub(super) const LIST_REFUSED_STATES_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "after",
         "`next` from the previous page",
@@ -172,14 +173,14 @@ pub(super) const REFUSED_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "limit",
         "Maximum states per page",
-        ParameterType::UpTo(REFUSED_PAGE_MAX),
+        ParameterType::IntegerUpTo(REFUSED_STATES_PER_PAGE_MAX),
         "20",
     ),
 ];
 
 pub(super) fn list_refused_states() -> OperationSpec {
-    read_operation(
-        REFUSED_PARAMETERS,
+    describe_read(
+        LIST_REFUSED_STATES_PARAMETERS,
         &[response::json::<RefusedStates>(
             200,
             "A page of refused states; those of one id are sorted by ascending fence",
@@ -188,9 +189,9 @@ pub(super) fn list_refused_states() -> OperationSpec {
 }
 
 pub(super) fn read_refused_state() -> OperationSpec {
-    read_operation(
+    describe_read(
         &[],
-        &[response::stored(
+        &[response::stored_value(
             200,
             "The state as it was sent, with its `Ringfort-Fence`",
         )],
@@ -198,8 +199,8 @@ pub(super) fn read_refused_state() -> OperationSpec {
 }
 
 /// Describes a write that has no parameters and no response body.
-pub(super) fn empty_write_operation() -> OperationSpec {
-    write_operation(&[], &[NO_CONTENT_RESPONSE])
+pub(super) fn bodiless_write() -> OperationSpec {
+    describe_write(&[], &[NO_CONTENT_RESPONSE])
 }
 
 pub(super) const RESTORE_PARAMETERS: &[Parameter] = &[
@@ -213,8 +214,8 @@ pub(super) const RESTORE_PARAMETERS: &[Parameter] = &[
     if_match_parameter("Only if the id still has this ETag"),
 ];
 
-pub(super) fn restore() -> OperationSpec {
-    write_operation(
+pub(super) fn restore_refused_state() -> OperationSpec {
+    describe_write(
         RESTORE_PARAMETERS,
         &[
             NO_CONTENT_RESPONSE,

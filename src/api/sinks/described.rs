@@ -1,10 +1,11 @@
 //! Describes the `/v1/sinks` routes for the OpenAPI document. Each public function is named after
-//! the handler that it describes.
+//! the handler that it describes. A sink delivers the changes in its buckets to another system as
+//! events, and a parked event is a dead letter.
 
 use schemars::JsonSchema;
 use serde_json::{Value, json};
 
-use super::{BATCH_EVENTS_MAX, EVENTS_PAGE_MAX, IDS_PAGE_MAX};
+use super::{BATCH_EVENTS_MAX, EVENTS_PER_PAGE_MAX, IDS_PER_PAGE_MAX};
 use crate::describe::{self, OperationSpec, ResponseSpec, response};
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::sinks::{
@@ -15,11 +16,11 @@ use ringfort_features::sinks::view::{Affected, BatchView, IdsView, SinkView};
 use ringfort_proto::change_log::sink::Document;
 
 const SINK_RESPONSE: ResponseSpec = response::json::<SinkView>(200, "The sink");
-const AFFECTED_RESPONSE: ResponseSpec =
+const AFFECTED_COUNT_RESPONSE: ResponseSpec =
     response::json::<Affected>(200, "The number of affected events");
-const OUTCOME_UNKNOWN: ResponseSpec =
+const OUTCOME_UNKNOWN_RESPONSE: ResponseSpec =
     response::problem(504, "Whether the request took effect is unknown; retry it");
-const DISK_FULL: ResponseSpec = response::problem(507, "The disk is full");
+const DISK_FULL_RESPONSE: ResponseSpec = response::problem(507, "The disk is full");
 const EXAMPLE_EVENT_ID: &str = "2026-12-01T14.1.11.1.3f9c.0.4b4";
 
 /// Describes a sink route, adding the common 400, 404 and 422 responses.
@@ -40,12 +41,16 @@ fn describe_route_with_body<T: JsonSchema>(
 ) -> OperationSpec {
     let too_large_response = response::problem(413, "The document is larger than 2 MiB");
     describe_route(&[], responses)
-        .with_responses(&[too_large_response, OUTCOME_UNKNOWN, DISK_FULL])
+        .with_responses(&[
+            too_large_response,
+            OUTCOME_UNKNOWN_RESPONSE,
+            DISK_FULL_RESPONSE,
+        ])
         .json_body::<T>(example)
 }
 
 const fn limit_parameter(description: &'static str, max: usize) -> Parameter {
-    parameter::query("limit", description, ParameterType::UpTo(max), "100")
+    parameter::query("limit", description, ParameterType::IntegerUpTo(max), "100")
 }
 
 const AFTER_PARAMETER: Parameter = parameter::query(
@@ -76,14 +81,17 @@ pub(super) fn remove() -> OperationSpec {
     let responses = [
         response::empty(204, "Removed"),
         response::problem(409, "Changes are waiting or parked"),
-        OUTCOME_UNKNOWN,
-        DISK_FULL,
+        OUTCOME_UNKNOWN_RESPONSE,
+        DISK_FULL_RESPONSE,
     ];
     describe_route(REMOVE_PARAMETERS, &responses)
 }
 
 pub(super) fn apply_action() -> OperationSpec {
-    describe_route(&[], &[SINK_RESPONSE, OUTCOME_UNKNOWN, DISK_FULL])
+    describe_route(
+        &[],
+        &[SINK_RESPONSE, OUTCOME_UNKNOWN_RESPONSE, DISK_FULL_RESPONSE],
+    )
 }
 
 pub(super) const NEXT_BATCH_PARAMETERS: &[Parameter] = &[
@@ -159,7 +167,7 @@ pub(super) fn hourly_counts() -> OperationSpec {
     )
 }
 
-pub(super) const IDS_PARAMETERS: &[Parameter] = &[
+pub(super) const DELIVERED_IDS_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "hour",
         "An hour from the sink's balance",
@@ -168,34 +176,37 @@ pub(super) const IDS_PARAMETERS: &[Parameter] = &[
     )
     .required(),
     AFTER_PARAMETER,
-    limit_parameter("The most ids on the page; by default 10,000", IDS_PAGE_MAX),
+    limit_parameter(
+        "The most ids on the page; by default 10,000",
+        IDS_PER_PAGE_MAX,
+    ),
 ];
 
 pub(super) fn list_delivered_ids() -> OperationSpec {
     describe_route(
-        IDS_PARAMETERS,
+        DELIVERED_IDS_PARAMETERS,
         &[response::json::<IdsView>(200, "A page of ids")],
     )
 }
 
-pub(super) fn resend() -> OperationSpec {
+pub(super) fn resend_events() -> OperationSpec {
     describe_route_with_body::<ResendRequest>(
         json!({ "from": "2026-12-01T14" }),
-        &[AFFECTED_RESPONSE],
+        &[AFFECTED_COUNT_RESPONSE],
     )
 }
 
-pub(super) const PAGE_PARAMETERS: &[Parameter] = &[
+pub(super) const EVENT_PAGE_PARAMETERS: &[Parameter] = &[
     AFTER_PARAMETER,
     limit_parameter(
         "The most events on the page; by default 100",
-        EVENTS_PAGE_MAX,
+        EVENTS_PER_PAGE_MAX,
     ),
 ];
 
 pub(super) fn list_parked() -> OperationSpec {
     describe_route(
-        PAGE_PARAMETERS,
+        EVENT_PAGE_PARAMETERS,
         &[response::json::<ParkedEventsPage>(
             200,
             "A page of parked events",
@@ -205,7 +216,7 @@ pub(super) fn list_parked() -> OperationSpec {
 
 pub(super) fn list_waiting() -> OperationSpec {
     describe_route(
-        PAGE_PARAMETERS,
+        EVENT_PAGE_PARAMETERS,
         &[response::json::<WaitingEventsPage>(
             200,
             "A page of waiting events; their `why` is empty",
@@ -213,13 +224,13 @@ pub(super) fn list_waiting() -> OperationSpec {
     )
 }
 
-pub(super) fn park() -> OperationSpec {
+pub(super) fn park_events() -> OperationSpec {
     describe_route_with_body::<ParkRequest>(
         json!({ "ids": [EXAMPLE_EVENT_ID] }),
-        &[AFFECTED_RESPONSE],
+        &[AFFECTED_COUNT_RESPONSE],
     )
 }
 
 pub(super) fn retry_or_drop() -> OperationSpec {
-    describe_route_with_body::<ParkedSelection>(json!({ "all": true }), &[AFFECTED_RESPONSE])
+    describe_route_with_body::<ParkedSelection>(json!({ "all": true }), &[AFFECTED_COUNT_RESPONSE])
 }

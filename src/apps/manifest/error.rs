@@ -1,4 +1,4 @@
-//! The errors of `app.toml`.
+//! The errors from parsing and validating `app.toml`, the app's manifest.
 
 use std::io;
 
@@ -27,8 +27,8 @@ pub enum ManifestError {
     NotText(#[from] TextError),
     #[error("{FILE_NAME}:{line}: {}", .source.message())]
     Syntax { line: usize, source: Box<TomlError> },
-    /// A syntax error in a line that has no-break spaces or typographic quotes, as a word processor
-    /// inserts them.
+    /// A syntax error in a line that has no-break spaces or typographic quotes. Such characters
+    /// usually come from text that was pasted from a word processor.
     #[error(
         "{FILE_NAME}:{line}: {}; this line has a no-break space or typographic quotes",
         .source.message()
@@ -36,21 +36,21 @@ pub enum ManifestError {
     PastedCharacters { line: usize, source: Box<TomlError> },
     /// An entry is invalid. `path` is its dotted TOML key, such as `tasks.nightly.call`.
     #[error("{FILE_NAME}:{line}: {path}: {}", without_outcome(.source))]
-    Entry {
+    InvalidEntry {
         line: usize,
         path: String,
         source: BoxError,
     },
 }
 
-/// A rule of the manifest that an entry breaks. If the message begins with the name of a field, the
-/// error is reported at that field's line.
+/// The reason why an entry of the manifest is invalid. If the message begins with the name of a
+/// field, the error is reported at that field's line.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Violation {
     #[error("{NAME_RULE}")]
     InvalidName,
     #[error("an app has at most {max}")]
-    TooMany { max: usize },
+    TooManyEntries { max: usize },
     #[error("declare the bucket too: [buckets.{bucket}]")]
     UndeclaredBucket { bucket: String },
     #[error("the package lacks {file}")]
@@ -70,7 +70,7 @@ pub(crate) enum Violation {
     #[error("bucket: the indexes `due` and `alarms` belong to the class")]
     ReservedIndex,
     #[error("format: the first is 1")]
-    ZeroFormat,
+    ZeroFormatVersion,
     #[error("a bucket of another kind has this name")]
     NotAQueue,
     #[error("to: write app:EXPORT")]
@@ -88,7 +88,7 @@ pub(crate) enum Violation {
     #[error("give a size of at most 1MiB, such as \"256KiB\"")]
     InvalidBodyLimit,
     #[error("begin the file with a line such as name = \"metering\"")]
-    NoName,
+    NoAppName,
     #[error("give one such as \"1.0.0\", of at most 64 letters, digits and . + - _")]
     InvalidVersion,
     #[error("name a file below the app's directory, such as \"keys/factory.pem\"")]
@@ -98,7 +98,7 @@ pub(crate) enum Violation {
     #[error("missing field `bucket`")]
     NoSourceBucket,
     #[error("write app:EXPORT, or a URL")]
-    InvalidCall,
+    InvalidTaskCall,
     #[error("write one line of at most 500 bytes")]
     InvalidAlarmText,
 }

@@ -1,5 +1,6 @@
-//! The manifest's table `[web]`, and the rules that decide who may request which URL path of the
-//! app. Paths under `/app` go to the app's HTTP handler, and other paths to its static files.
+//! The table `[web]` of the app's manifest (`app.toml`), and the rules that decide who may request
+//! which URL path of the app. Paths under `/app` go to the app's HTTP handler, and other paths to
+//! its static files.
 
 use std::borrow::Cow;
 
@@ -27,7 +28,7 @@ pub struct WebSection {
     /// is one exact path.
     pub public: Vec<String>,
     /// The handler's paths that devices may call, in the same form as `public`. If the list is
-    /// absent, as in packages of release 0.5.0, devices may call every path.
+    /// absent, devices may call every path. Packages made for Ringfort 0.5.0 have no such list.
     pub devices: Option<Vec<String>>,
     pub content_security_policy: Option<String>,
 }
@@ -42,9 +43,9 @@ pub(super) enum WebError {
     )]
     InvalidPath { field: &'static str, path: String },
     #[error("devices: {path:?} does not begin with \"/app/\"")]
-    OutsideHandler { path: String },
+    DevicePathOutsideHandler { path: String },
     #[error("content_security_policy: write 1 to {CSP_BYTES_MAX} characters of ASCII")]
-    InvalidPolicy,
+    InvalidCsp,
 }
 
 impl WebSection {
@@ -53,14 +54,14 @@ impl WebSection {
         let device_paths = self.devices.as_deref().unwrap_or_default();
         check_paths("devices", device_paths)?;
         if let Some(path) = device_paths.iter().find(|path| !is_handler_path(path)) {
-            return Err(WebError::OutsideHandler { path: path.clone() });
+            return Err(WebError::DevicePathOutsideHandler { path: path.clone() });
         }
 
         let policy = self.effective_csp();
         if !(1..=CSP_BYTES_MAX).contains(&policy.len())
             || !policy.bytes().all(|byte| (b' '..=b'~').contains(&byte))
         {
-            return Err(WebError::InvalidPolicy);
+            return Err(WebError::InvalidCsp);
         }
         Ok(())
     }
@@ -142,8 +143,8 @@ impl Manifest {
     }
 }
 
-/// If a switch from `current` to `next` would open a path to anonymous visitors or to devices,
-/// returns a phrase that describes this, such as "makes `/app/x` public again".
+/// If a switch from the app version `current` to `next` would open a path to anonymous visitors or
+/// to devices, returns a phrase that describes this effect, such as "makes `/app/x` public again".
 pub(crate) fn describe_reopened_path(current: &Manifest, next: &Manifest) -> Option<String> {
     let is_public = |path: &str| current.web.as_ref().is_some_and(|web| web.is_public(path));
     let newly_public_path = next
@@ -191,7 +192,8 @@ pub fn is_handler_path(path: &str) -> bool {
 /// handler see the same path. Returns `None` for an ambiguous path, which the app's router could
 /// resolve to a different path.
 pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
-    // Decode twice, because an app may decode a parameter that its router has already decoded.
+    // Check the path after two rounds of decoding, because the app's code may decode a path
+    // parameter that its router has already decoded.
     let decoded_once = percent_decode_str(path).decode_utf8().ok()?;
     let decoded_twice = percent_decode_str(&decoded_once).decode_utf8_lossy();
     let has_dot_segment = decoded_twice
@@ -258,18 +260,18 @@ mod tests {
             public: ["/", "/app/open/"].map(str::to_owned).into(),
             ..WebSection::default()
         };
-        let pieces = [
+        let path_fragments = [
             "/", "/open", ".", "%2e", "%2F", "%252e", "%25", "\\", "%5c", "%09", "%", "2e",
             "/private",
         ];
 
         let mut admitted_count = 0;
-        for combination in 0..pieces.len().pow(5) {
-            let tail =
-                String::from_iter((0..5).map(|position| {
-                    pieces[combination / pieces.len().pow(position) % pieces.len()]
-                }));
-            let raw_path = format!("/%61pp/open{tail}");
+        for combination in 0..path_fragments.len().pow(5) {
+            let path_suffix = String::from_iter((0..5).map(|position| {
+                path_fragments
+                    [combination / path_fragments.len().pow(position) % path_fragments.len()]
+            }));
+            let raw_path = format!("/%61pp/open{path_suffix}");
             let Some(path) = normalize(&raw_path).filter(|path| web.is_public(path)) else {
                 continue;
             };

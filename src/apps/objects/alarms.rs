@@ -1,6 +1,7 @@
-//! Counts and reports the alarms of stored objects. An object's alarms are part of its row, so they
-//! are committed together with its state. An index on that field finds the objects that have
-//! alarms. The text of an alarm never contains an object's id.
+//! Counts and reports the alarms that the app's stored objects (JavaScript objects with persistent
+//! state) raise. An object's alarms are a field of the row that stores the object, so they are
+//! committed together with its state. An index on that field finds the objects that have alarms.
+//! The text of an alarm never contains an object's id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,8 +68,9 @@ impl Objects {
     }
 
     /// Retries the objects whose timers keep failing. A wrong clock may have scheduled a retry so
-    /// far in the future that the regular scan for due timers does not find it. Each node retries
-    /// only the objects whose calls it runs itself; `first_owner` returns `None` for those.
+    /// far in the future that the regular scan for expired timers does not find it. Each node
+    /// retries only the objects whose calls are routed to it. `first_owner` returns `None` for
+    /// these objects.
     fn retry_stuck_objects(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
         let keys = ids
             .iter()
@@ -95,7 +97,7 @@ impl Objects {
                 continue;
             }
 
-            for alarm in package.manifest.object_alarms() {
+            for alarm in package.manifest.object_alarm_names() {
                 let ids = self
                     .query_alarm_index(
                         &declared_class.bucket,
@@ -139,7 +141,7 @@ impl Objects {
             .collect();
         Ok(IdPage {
             ids,
-            next: result.next,
+            next_cursor: result.resume_after,
         })
     }
 
@@ -160,33 +162,33 @@ impl Objects {
     fn missing_index_findings(&self, manifest: &Manifest) -> Vec<Finding> {
         let view = self.control.view();
         let to_finding = |class: &String, bucket: &String| {
-            let (what_is_lost, to_do) = if view.user_bucket(bucket).is_ok() {
+            let (lost_resource_text, remedy) = if view.user_bucket(bucket).is_ok() {
                 (
                     "an index that finds its timers and alarms".to_owned(),
                     "Apply the app's package again.".to_owned(),
                 )
             } else {
-                let to_do = format!(
+                let remedy = format!(
                     "Restore it from a backup: `ringfort restore FILE --bucket {bucket}`. Only if there is none, apply the \
                      app's package again, which starts every object from its initial state."
                 );
-                (format!("its bucket `{bucket}`"), to_do)
+                (format!("its bucket `{bucket}`"), remedy)
             };
             Finding::new(
                 Code::AppBehind,
                 alarm_subject(class),
-                format!("Class `{class}` has lost {what_is_lost}."),
-                to_do,
+                format!("Class `{class}` has lost {lost_resource_text}."),
+                remedy,
             )
         };
 
-        // Skip the buckets that a restore keeps closed, because it may not have created their
-        // indexes yet.
-        let classes_with_open_bucket = manifest
+        // Skip the buckets that are being restored from a backup, because their indexes may not
+        // exist yet.
+        let classes_not_being_restored = manifest
             .objects
             .iter()
             .filter(|(_, class)| view.check_not_restoring(&class.bucket).is_ok());
-        classes_with_open_bucket
+        classes_not_being_restored
             .filter(|(_, class)| !self.has_class_indexes(manifest, &class.bucket))
             .map(|(name, class)| to_finding(name, &class.bucket))
             .collect()
@@ -242,7 +244,7 @@ impl AppAlarms for Objects {
             let Some(class) = &alarm.class else {
                 return Ok(IdPage {
                     ids: vec![String::new()],
-                    next: None,
+                    next_cursor: None,
                 });
             };
             let bucket = self
@@ -262,7 +264,7 @@ impl AppAlarms for Objects {
 
 impl Subsystem for Objects {
     fn gauges(&self) -> Vec<Gauge> {
-        let timers = self.host.object_stats.timers();
+        let timers = self.host.object_stats.timer_stats();
         let gauge = |name, help, value| Gauge { name, help, value };
         vec![
             gauge(
@@ -285,12 +287,14 @@ impl Subsystem for Objects {
 
     fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
         let cause = "Timers of the app's objects have waited for more than a minute.";
-        let to_do = "None is lost. Fix other alarms first; `ringfort app status` shows how long `wake` takes.";
+        let remedy = "None is lost. Fix other alarms first; `ringfort app status` shows how long `wake` takes.";
         let finding = || Finding {
             raise_delay_ms: ALARM_GRACE_MS,
-            ..Finding::new(Code::AppBehind, this_node, cause.to_owned(), to_do)
+            ..Finding::new(Code::AppBehind, this_node, cause.to_owned(), remedy)
         };
-        if self.host.object_stats.timers().lag_ms > TIMER_LAG_ALARM_MS && !self.host.is_held() {
+        if self.host.object_stats.timer_stats().lag_ms > TIMER_LAG_ALARM_MS
+            && !self.host.is_on_hold()
+        {
             vec![finding()]
         } else {
             Vec::new()
@@ -311,13 +315,13 @@ impl Subsystem for Objects {
             };
 
             if name == STUCK_ALARM {
-                let to_do = "Each is tried again. The console lists them under App, Objects, with their errors.";
+                let remedy = "Each is tried again. The console lists them under App, Objects, with their errors.";
                 return Some(
                     Finding::new(
                         Code::AppBehind,
                         subject,
                         format!("The timer, a put or a job of {objects_text} keeps failing."),
-                        to_do,
+                        remedy,
                     )
                     .with_resources([ResourceKind::Class.named(class)]),
                 );

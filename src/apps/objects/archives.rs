@@ -1,9 +1,11 @@
-//! Reads and writes archives. A frequently called object moves its older idempotency keys (`once`)
-//! from its row into an archive, so that the row stays small. See [`ringfort_proto::app::archive`].
+//! Reads and writes the archives of the app's stored objects. An object records the idempotency
+//! keys (`once`) of its calls in the row that stores its state. A frequently called object moves
+//! its older keys into a separate value, its archive, so that the row stays small. See
+//! [`ringfort_proto::app::archive`].
 
 use std::sync::Arc;
 
-use super::{Objects, ResolvedObject, unavailable};
+use super::{Objects, ResolvedObject, unavailable_error};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_control::consensus::Consensus;
@@ -25,18 +27,25 @@ impl Objects {
     ) -> Result<Option<(Blob, String)>, ObjectError> {
         let objects_bucket = object.key.bucket();
 
-        // The row refers to an archive, but this node does not know the archive bucket. Another
-        // node may have created that bucket a moment ago.
-        if row.archive.is_some() && self.control.state().archives_of(objects_bucket).is_none() {
-            Box::pin(self.control.group.catch_up())
+        // If the row refers to an archive but this node does not know the bucket that holds the
+        // archives, another node may have just created that bucket. Catch up with the cluster's
+        // state.
+        if row.archive.is_some()
+            && self
+                .control
+                .state()
+                .archives_bucket_of(objects_bucket)
+                .is_none()
+        {
+            Box::pin(self.control.raft.catch_up())
                 .await
-                .map_err(unavailable)?;
+                .map_err(unavailable_error)?;
         }
 
         let Some(key) = self
             .control
             .state()
-            .archive_of(&object.key)
+            .archive_location_of(&object.key)
             .map(|(_, key)| key)
         else {
             return Ok(None);
@@ -51,9 +60,9 @@ impl Objects {
             }
             _ => Box::pin(self.kv.strong().read(&key))
                 .await
-                .map_err(unavailable)?,
+                .map_err(unavailable_error)?,
         };
-        Ok(value.and_then(|value| Some((value.live(0)?.1.clone(), etag(value.dot)))))
+        Ok(value.and_then(|value| Some((value.live_value(0)?.1.clone(), etag(value.dot)))))
     }
 
     /// Writes the object's archive and returns its new ETag. `None` means that the write did not
@@ -66,7 +75,7 @@ impl Objects {
         condition: Condition,
     ) -> Option<String> {
         let state = self.control.state();
-        let Some((archive_bucket, key)) = state.archive_of(&object.key) else {
+        let Some((archive_bucket, key)) = state.archive_location_of(&object.key) else {
             self.propose_archive_bucket(object.key.bucket());
             return None;
         };
@@ -94,12 +103,12 @@ impl Objects {
         }
     }
 
-    /// Proposes the creation of the archive bucket to the control group (Raft). This runs in the
-    /// background, so that no call has to wait for it.
+    /// Proposes the creation of the archive bucket to the control group (the Raft group). This runs
+    /// in the background, so that no call has to wait for it.
     fn propose_archive_bucket(&self, objects_bucket: BucketId) {
         let command = Command::App(AppCommand::StartArchives(objects_bucket));
         let state = self.control.state();
-        if state.level() < command.level() || state.archives_of(objects_bucket).is_some() {
+        if state.level() < command.level() || state.archives_bucket_of(objects_bucket).is_some() {
             return;
         }
         let Ok(permit) = Arc::clone(&self.archive_proposal_lock).try_acquire_owned() else {
@@ -108,7 +117,7 @@ impl Objects {
 
         let control = Arc::clone(&self.control);
         worker::spawn("object archives", async move {
-            if let Err(error) = control.group.propose(command).await {
+            if let Err(error) = control.raft.propose(command).await {
                 tracing::debug!(%error, "the bucket for the archives of objects was not added");
             }
             drop(permit);

@@ -1,5 +1,6 @@
-//! Delivers a stored object's puts: the writes of its methods to other buckets and queues. A turn
-//! (one method call or timer run) first commits them in the object's row, as in an outbox.
+//! Delivers the "puts" of the app's stored objects: the writes of an object's methods to other
+//! buckets and queues. This is the outbox pattern. A turn (one method call or timer run) first
+//! commits its puts in the row that stores the object, and they are delivered afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use ringfort_base::message::without_outcome;
 use ringfort_engine::wire::truncate;
 use ringfort_features::kv_requests::put_action;
 use ringfort_kv::requests::WriteOptions;
-use ringfort_proto::app::put_order::Commit;
+use ringfort_proto::app::put_order::PutCommit;
 use ringfort_proto::app::row::{Put, Value};
 use ringfort_proto::app::turn::Turn;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -25,9 +26,9 @@ use ringfort_runtime::join::join_all;
 /// The number of attempts to write a put while other writers keep changing its key. After the last
 /// attempt, the put stays in the object's row for a later delivery.
 const PUT_ATTEMPTS_MAX: usize = 8;
-/// The interval between delivery attempts while a single bucket is being restored. Unlike for a
-/// full restore, the interval does not grow, because the start time of a bucket's restore is not
-/// recorded.
+/// The interval between delivery attempts while a single bucket is being restored. During a restore
+/// of the whole cluster, the interval grows with the time since the restore began. That time is not
+/// recorded for a single bucket, so this interval is fixed.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The value of a put is not valid Base64.
@@ -64,21 +65,21 @@ pub(super) fn content_type_and_body(value: &Value) -> Result<(String, Vec<u8>), 
 }
 
 /// Whether the newest version of a key has the bytes that this put writes.
-fn has_value_of(object: &Object, put: &Put) -> bool {
-    let newest = object
+fn holds_value_of_put(stored_value: &Object, put: &Put) -> bool {
+    let newest_sibling = stored_value
         .siblings
         .iter()
         .max_by_key(|sibling| (sibling.stamp, sibling.dot));
-    let Some((_, stored_body)) = newest.and_then(|sibling| sibling.live(0)) else {
+    let Some((_, stored_body)) = newest_sibling.and_then(|sibling| sibling.live_value(0)) else {
         return false;
     };
     content_type_and_body(&put.value).is_ok_and(|(_, body)| stored_body.0 == body)
 }
 
 impl Objects {
-    /// If all `puts` are blocked by a restore, returns the delay before the next delivery attempt,
-    /// and otherwise `None`. Each attempt writes the object's row, so the delay grows with the
-    /// restore's duration.
+    /// If the buckets of all `puts` are being restored from a backup, returns the delay before the
+    /// next delivery attempt, and otherwise `None`. Each attempt writes the object's row, so the
+    /// delay grows with the restore's duration.
     pub(super) fn restore_retry_delay_ms(&self, puts: &[Put]) -> Option<u64> {
         let view = self.control.view();
         if puts.is_empty()
@@ -91,8 +92,8 @@ impl Objects {
 
         let elapsed_ms = self
             .cluster
-            .time_ms()
-            .saturating_sub(view.state.sections.restored_ms);
+            .earliest_time_ms()
+            .saturating_sub(view.state.sections.last_full_restore_ms);
         Some(if view.state.is_being_restored() {
             elapsed_ms / 4
         } else {
@@ -111,21 +112,21 @@ impl Objects {
         let mut sequences = BTreeMap::<_, Vec<_>>::new();
         for (index, put) in turn.row().out.iter().enumerate() {
             sequences
-                .entry((&put.bucket, put.group().unwrap_or(&put.key)))
+                .entry((&put.bucket, put.job_group().unwrap_or(&put.key)))
                 .or_default()
                 .push((index, put));
         }
 
-        let delivered = &Mutex::new(BTreeSet::new());
+        let delivered_indexes = &Mutex::new(BTreeSet::new());
         let deliveries = sequences.values().map(|sequence| async move {
             for (index, put) in sequence {
                 self.deliver(object, turn, (*index, put)).await?;
-                delivered.lock().insert(*index);
+                delivered_indexes.lock().insert(*index);
             }
             Ok(())
         });
         let outcome = join_all(deliveries).await.into_iter().collect();
-        (std::mem::take(&mut delivered.lock()), outcome)
+        (std::mem::take(&mut delivered_indexes.lock()), outcome)
     }
 
     async fn deliver(
@@ -143,14 +144,14 @@ impl Objects {
         } = put;
         let manifest = &object.package.manifest;
 
-        // A client with write access could forge a row, so deliver only to buckets that some
-        // version of the app was allowed to write.
+        // A client with write access could forge the puts in an object's row, so deliver only to
+        // buckets that some version of the app was allowed to write.
         let is_allowed = if !manifest.buckets.contains_key(bucket) {
             self.control
                 .state()
                 .sections
-                .app_site
-                .outputs
+                .site_app_state
+                .writable_buckets
                 .contains(bucket)
         } else if job.is_some() {
             manifest.is_queue(bucket)
@@ -184,14 +185,14 @@ impl Objects {
         }
 
         let action = put_action(content_type, Blob(body.into()));
-        self.put_in_order(object, turn, (index, put), action)
+        self.write_unless_superseded(object, turn, (index, put), action)
             .await
             .map_err(DeliveryError::Write)
     }
 
     /// Writes a put so that it does not replace a newer value, following the steps of
     /// [`ringfort_proto::app::put_order`].
-    async fn put_in_order(
+    async fn write_unless_superseded(
         &self,
         object: &ResolvedObject,
         turn: &Turn,
@@ -205,8 +206,8 @@ impl Objects {
                 .await
                 .map(drop)
         };
-        let options_if_older_than = |stamp| WriteOptions {
-            if_older_than: Some(stamp),
+        let options_if_older_than = |timestamp| WriteOptions {
+            if_older_than: Some(timestamp),
             ..WriteOptions::default()
         };
 
@@ -216,10 +217,10 @@ impl Objects {
         }
 
         let bucket = view.value_bucket(&put.bucket)?;
-        let commit = put
-            .committed
-            .filter(|commit| commit.is_comparable(bucket.id, view.state.sections.restored_ms));
-        let is_from_earlier_turn = commit.is_some() && turn.is_late(index);
+        let commit = put.committed.filter(|commit| {
+            commit.is_comparable(bucket.id, view.state.sections.last_full_restore_ms)
+        });
+        let is_from_earlier_turn = commit.is_some() && turn.is_put_from_earlier_turn(index);
         let mut options = commit.map(|commit| options_if_older_than(commit.stamp));
         for _ in 0..PUT_ATTEMPTS_MAX {
             let condition_failed = match options.take() {
@@ -227,8 +228,8 @@ impl Objects {
                 Some(options) => match write(options).await {
                     Err(NodeError::Refused(Refusal::ConditionFailed)) => true,
                     // Only some replicas accepted the write. In a last-write-wins bucket, another
-                    // replica may hold a newer timestamp and discard the write, so read the key and
-                    // retry.
+                    // replica may hold a value with a newer timestamp, which would win over this
+                    // write. So read the key and retry.
                     Err(NodeError::OutcomeUnknown { acked_by }) if !acked_by.is_empty() => false,
                     result => return result,
                 },
@@ -240,18 +241,18 @@ impl Objects {
                 .await?;
             let newest_version = current_value
                 .as_ref()
-                .and_then(|object| object.highest_version());
-            let now_ms = self.kv.stamp_ms(&view, bucket.id);
+                .and_then(|stored_value| stored_value.highest_version());
+            let now_ms = self.kv.version_clock_ms(&view, bucket.id);
             let is_superseded = match (commit, newest_version) {
-                (Some(commit), Some((stamp, _))) => commit.is_superseded_by(stamp, now_ms),
-                // There are no timestamps to compare. For example, a read does not return the
-                // tombstone of a deleted key in a strong bucket. A failed write condition then
-                // shows that the key has changed.
+                (Some(commit), Some((timestamp, _))) => commit.is_superseded_by(timestamp, now_ms),
+                // The put or the stored value has no timestamp, for example because a read does not
+                // return the tombstone of a deleted key in a strongly consistent bucket. A failed
+                // write condition is then the only sign that the key has changed.
                 _ => condition_failed,
             };
-            let is_from_earlier_put = |object: &Object| {
-                turn.earlier_puts(index)
-                    .any(|earlier_put| has_value_of(object, earlier_put))
+            let is_from_earlier_put = |stored_value: &Object| {
+                turn.earlier_puts_to_same_key(index)
+                    .any(|earlier_put| holds_value_of_put(stored_value, earlier_put))
             };
             if is_from_earlier_turn
                 && is_superseded
@@ -272,16 +273,19 @@ impl Objects {
                     ..WriteOptions::default()
                 }
             } else {
-                options_if_older_than(Stamp::after(now_ms, newest_version.map(|(stamp, _)| stamp)))
+                options_if_older_than(Stamp::after(
+                    now_ms,
+                    newest_version.map(|(timestamp, _)| timestamp),
+                ))
             });
         }
         Err(NodeError::Busy)
     }
 
     /// Gives each of a method's puts a timestamp (hybrid logical clock), which fixes their order. A
-    /// put gets no timestamp if a restore keeps its bucket closed, because that bucket has not
-    /// received its restored values yet.
-    pub(super) fn stamp_puts(&self, puts: &mut [Put]) {
+    /// put gets no timestamp while its bucket is being restored from a backup, because that bucket
+    /// does not have its restored values yet.
+    pub(super) fn timestamp_puts(&self, puts: &mut [Put]) {
         let view = self.control.view();
         if view.state.level() < Level::FOUR {
             return;
@@ -297,16 +301,16 @@ impl Objects {
 
             // An object can commit several times in one millisecond, so the lower 16 bits of the
             // timestamp count the puts within that millisecond.
-            let now = Stamp::after(self.kv.stamp_ms(&view, bucket.id), None);
-            let mut last_stamp = self.last_put_stamp.lock();
-            *last_stamp = if last_stamp.0 >> 16 == now.0 >> 16 {
-                Stamp(last_stamp.0 + 1)
+            let now = Stamp::after(self.kv.version_clock_ms(&view, bucket.id), None);
+            let mut last_timestamp = self.last_put_timestamp.lock();
+            *last_timestamp = if last_timestamp.0 >> 16 == now.0 >> 16 {
+                Stamp(last_timestamp.0 + 1)
             } else {
                 now
             };
-            put.committed = Some(Commit {
+            put.committed = Some(PutCommit {
                 bucket: bucket.id,
-                stamp: *last_stamp,
+                stamp: *last_timestamp,
             });
         }
     }

@@ -1,5 +1,6 @@
 //! Performs the I/O for a [`Turn`], the state machine of one method call or timer run of a stored
-//! object: reads the object's row, runs the method, and writes the row.
+//! object. A stored object is an instance of one of the app's JavaScript classes, whose state is
+//! kept in one row. A turn reads that row, runs the method, and writes the row.
 //!
 //! A turn's "puts" are the method's writes to other buckets and queues. They are committed in the
 //! row, and delivered afterwards.
@@ -14,7 +15,7 @@ use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 
 use super::delivery::{DamagedPut, content_type_and_body};
-use super::{Objects, ResolvedObject, TOTAL_INPUT_BYTES_MAX, busy, unavailable};
+use super::{Objects, ResolvedObject, TOTAL_INPUT_BYTES_MAX, busy_error, unavailable_error};
 use crate::call::{CallError, CallOutcome, Work};
 use ringfort_engine::wire::{CALL_TIMEOUT, truncate};
 use ringfort_features::queues::UNCHARGED_ROW_BYTES;
@@ -28,21 +29,23 @@ use ringfort_proto::paxos::operation::etag;
 use ringfort_proto::queue::id::{JobId, RunningJob, Tag};
 use ringfort_proto::queue::options::InvalidJobOption;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::share::WRITE_OVERHEAD_BYTES;
 
-/// In a bucket with a change log, this many bytes of a row are not charged to the device's write
-/// quota, because the request itself has already been charged about as much.
+/// If the object's bucket has a change log, a written row counts against the calling device's write
+/// quota only beyond this size. The device has already been charged about as much for the request
+/// itself.
 const LOGGED_ROW_UNCHARGED_BYTES: usize = 512;
-/// The size limit of the change that a method returns. Such a change still fits into one value
-/// together with the sixteen call results that a row keeps for deduplication. The engine's
-/// JavaScript prelude enforces lower limits.
+/// The size limit of a method's output ([`ObjectChange`]). An output of this size still fits into
+/// one stored value, together with the last sixteen call results, which the row keeps to
+/// deduplicate retries. Ringfort's own JavaScript code in the engine process enforces lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// While the nodes' clocks disagree by more than this, a method that reads the time (`me.now`) is
 /// refused.
 const CLOCK_UNCERTAINTY_MS_MAX: u64 = 5 * 60_000;
 
-/// The input of a method call, as `prelude/object.js` reads it.
+/// The input of a method call, which is sent as JSON to `prelude/object.js` in the engine process
+/// (the child process that runs the app's code).
 #[derive(Serialize)]
 struct MethodInput<'i> {
     class: &'i str,
@@ -57,6 +60,7 @@ struct MethodInput<'i> {
     /// The format version of `state`.
     format: u32,
     state: Option<&'i RawValue>,
+    /// When the object's timer fires, in milliseconds.
     wake_at: Option<u64>,
     alarms: &'i BTreeSet<String>,
 }
@@ -68,7 +72,7 @@ enum MethodError {
     #[error("{message}")]
     Threw { message: String },
     #[error("it could not reach its data during a restore")]
-    Restoring,
+    BlockedByRestore,
     #[error("{class}.{method} left a change that cannot be stored")]
     InvalidChange { class: String, method: String },
     #[error(transparent)]
@@ -80,17 +84,17 @@ enum MethodError {
 }
 
 fn row_and_etag(value: Option<&Sibling>) -> Option<(&[u8], String)> {
-    value.and_then(|sibling| Some((&*sibling.live(0)?.1.0, etag(sibling.dot))))
+    value.and_then(|sibling| Some((&*sibling.live_value(0)?.1.0, etag(sibling.dot))))
 }
 
 fn put_quota_bytes(put: &Put) -> usize {
-    WRITE_OVERHEAD_BYTES + put.key.len() + put.text().len()
+    WRITE_OVERHEAD_BYTES + put.key.len() + put.value_text().len()
 }
 
 /// Gives each enqueued job an idempotency key, so that a repeated delivery enqueues it only once.
 /// Also validates the jobs, because a job that its queue would reject must fail the call before the
 /// commit.
-fn prepare_jobs(
+fn prepare_enqueued_jobs(
     mut change: ObjectChange,
     call: &ObjectCall,
     device: Option<Tag>,
@@ -108,9 +112,10 @@ fn prepare_jobs(
         *key = format!("{:032x}", rng::u128().map_err(MethodError::NoRandomness)?);
     }
 
-    // If the call's idempotency key (`once`) is a job id, replace the random keys with keys derived
-    // from it, which are the same for each retry of that job. Any other idempotency key may be
-    // reused for a new call, so it is no basis for this.
+    // If the call's idempotency key (`once`) is the id of the calling job, replace the random keys
+    // with keys derived from that id. Each retry of the calling job then enqueues its jobs under
+    // the same keys. Other idempotency keys are unsuitable for this, because they may be reused for
+    // a new call.
     if let Trigger::Call {
         method,
         once: Some(once),
@@ -162,10 +167,10 @@ impl Objects {
     ) {
         let mut reply = Some(reply);
         let mut respond = |response: ObjectResponse| {
-            if let Err(ObjectError::Refused(Refusal::Threw(error))) = &response {
+            if let Err(ObjectError::Refused(Refusal::MethodThrew(error))) = &response {
                 self.host
                     .object_stats
-                    .record_failure(call, error, self.cluster.time_ms());
+                    .record_failure(call, error, self.cluster.earliest_time_ms());
             }
             if let Some(reply) = reply.take() {
                 let _ignored_if_caller_left = reply.send(response);
@@ -188,10 +193,13 @@ impl Objects {
         respond: &mut impl FnMut(ObjectResponse),
     ) -> Result<(), ObjectError> {
         let object = self.resolve(&call.class, &call.id)?;
-        self.cluster.wait_for_time().await.map_err(unavailable)?;
+        self.cluster
+            .wait_for_time()
+            .await
+            .map_err(unavailable_error)?;
 
-        let now_ms = || self.cluster.time_ms();
-        let mut turn = Turn::new(call.trigger.clone(), object.format)
+        let now_ms = || self.cluster.earliest_time_ms();
+        let mut turn = Turn::new(call.trigger.clone(), object.format_version)
             .with_calling_job(job)
             .with_once_scope(call.once_scope);
         let mut step = self.first_step(&object, &mut turn);
@@ -208,7 +216,7 @@ impl Objects {
                     result
                         .map(|json| CallOutput {
                             result: json.get().to_owned(),
-                            put_bytes: quota_bytes,
+                            written_bytes: quota_bytes,
                         })
                         .map_err(ObjectError::Refused),
                 );
@@ -220,7 +228,7 @@ impl Objects {
             step = match step {
                 TurnStep::End => return Ok(()),
                 TurnStep::Read if received_at.elapsed() > CALL_TIMEOUT => {
-                    return Err(unavailable("the call timed out"));
+                    return Err(unavailable_error("the call timed out"));
                 }
                 TurnStep::Read | TurnStep::Confirm => {
                     let value = match prefetched_row.take() {
@@ -247,11 +255,12 @@ impl Objects {
                         step = TurnStep::Read;
                         continue;
                     };
-                    // The method has had no effect yet, so the call can still be dropped. The
-                    // conditional write alone would not prevent a late commit, because the caller's
-                    // later calls may have left the row unchanged.
-                    if self.may_have_been_overtaken(call, received_at) {
-                        return Err(unavailable("its machine was frozen"));
+                    // The method has had no effect yet, so the call can still be dropped if the
+                    // caller may have given up on it. The row's write condition does not prevent
+                    // such a late commit, because the caller's later calls may have left the row
+                    // unchanged.
+                    if self.has_stalled_since_arrival(call, received_at) {
+                        return Err(unavailable_error("its machine was frozen"));
                     }
 
                     quota_bytes = match &outcome {
@@ -280,7 +289,7 @@ impl Objects {
 
     /// Whether this process has stalled since the call arrived. The caller may then have timed out
     /// and made later calls on another node, in which case this call must not commit.
-    fn may_have_been_overtaken(&self, call: &ObjectCall, received_at: Instant) -> bool {
+    fn has_stalled_since_arrival(&self, call: &ObjectCall, received_at: Instant) -> bool {
         call.trigger != Trigger::Timer
             && !pulse::last_pause_within(received_at.elapsed()).is_zero()
             && self.control.state().members.len() > 1
@@ -292,7 +301,7 @@ impl Objects {
             NodeError::DiskFull { .. } | NodeError::NoFiles { .. } | NodeError::FilesGone
         ) {
             ObjectError::DiskFull
-        } else if matches!(error, NodeError::LogFull) {
+        } else if matches!(error, NodeError::ChangeLogFull) {
             ObjectError::LogFull
         } else if matches!(
             error,
@@ -301,9 +310,9 @@ impl Objects {
                 | NodeError::OutboxFull
                 | NodeError::Refused(_)
         ) {
-            unavailable(error)
+            unavailable_error(error)
         } else {
-            ObjectError::Unknown
+            ObjectError::OutcomeUnknown
         }
     }
 
@@ -314,24 +323,28 @@ impl Objects {
     ) -> Result<Option<Sibling>, ObjectError> {
         let result = match call.trigger {
             Trigger::Timer => self.kv.strong().read(&object.key).await,
-            // This read also decides all pending Paxos proposals. The caller may be undoing an
-            // earlier call that timed out. Even if this call then changes nothing, the earlier call
-            // must not take effect later.
+            // This read also completes or aborts all pending Paxos writes of the row. An earlier
+            // call may have timed out with its write still pending, and the caller may now be
+            // undoing that call. The pending write must not take effect later, even if this call
+            // writes nothing.
             Trigger::Call { .. } | Trigger::Wake => {
                 self.kv.strong().read_settled_as_writer(&object.key).await
             }
         };
-        result.map_err(unavailable)
+        result.map_err(unavailable_error)
     }
 
     fn first_step(&self, object: &ResolvedObject, turn: &mut Turn) -> TurnStep {
         match self.kv.strong().read_local(&object.key) {
-            // Start speculatively from the local replica's row, unless the change log is full. A
-            // full log would refuse the write before its condition reveals that the local row is
-            // stale, although the current row may need no write at all.
-            Some(value) if self.kv.check_log_room_for_key(&object.key).is_ok() => {
-                turn.start_from_local_row(row_and_etag(value.as_ref()), self.cluster.time_ms())
-            }
+            // Start speculatively from the local replica's row: if that row is stale, the
+            // conditional write fails and the turn starts again. Do not speculate if the change log
+            // is full. The write would be refused before its condition is checked, so the call
+            // would fail even if the current row needs no write.
+            Some(value) if self.kv.check_log_room_for_key(&object.key).is_ok() => turn
+                .start_from_local_row(
+                    row_and_etag(value.as_ref()),
+                    self.cluster.earliest_time_ms(),
+                ),
             _ => TurnStep::Read,
         }
     }
@@ -342,28 +355,34 @@ impl Objects {
         if row_bytes <= LOGGED_ROW_UNCHARGED_BYTES {
             return 0;
         }
-        let uncharged_bytes = if self.control.view().log_of(object.key.bucket()).is_some() {
+        let uncharged_bytes = if self
+            .control
+            .view()
+            .change_log_of(object.key.bucket())
+            .is_some()
+        {
             LOGGED_ROW_UNCHARGED_BYTES
         } else {
-            // The results kept for deduplication are not charged, because an app cannot keep them
-            // small.
+            // The call results that the row stores to deduplicate retries are not charged, because
+            // the app has no control over their size.
             UNCHARGED_ROW_BYTES + row.dedup_bytes()
         };
         row_bytes.saturating_sub(uncharged_bytes) as u64
     }
 
     /// Returns the bytes that are charged to a device's write quota for a method's puts. An
-    /// enqueued job can cost extra, because enqueuing rewrites the row of the job's group.
+    /// enqueued job can cost extra, because enqueuing rewrites the row that stores all jobs of its
+    /// group (a sequence of jobs that run in order).
     async fn call_quota_bytes(&self, call: &ObjectCall, puts: &[Put]) -> u64 {
-        let charges_group_rows =
+        let charges_for_job_groups =
             call.sender.is_some() && matches!(call.trigger, Trigger::Call { .. } | Trigger::Wake);
         let mut bytes = 0;
         for put in puts {
             bytes += put_quota_bytes(put);
-            if charges_group_rows && let Some(group) = put.group() {
+            if charges_for_job_groups && let Some(group) = put.job_group() {
                 // An unavailable queue must not fail the call, because the job can wait in the
                 // object's row.
-                bytes += Box::pin(self.job_queues.excess_bytes(&put.bucket, group))
+                bytes += Box::pin(self.job_queues.chargeable_row_bytes(&put.bucket, group))
                     .await
                     .unwrap_or(0);
             }
@@ -396,7 +415,7 @@ impl Objects {
             .running_app
             .version
             .as_ref()
-            .and_then(|version| version.methods.get())
+            .and_then(|version| version.method_names.get())
             .is_some_and(|methods| methods.contains(&export));
 
         let time = self.cluster.time_or_own();
@@ -414,17 +433,17 @@ impl Objects {
         };
 
         match trigger {
-            Trigger::Timer => self
-                .host
-                .object_stats
-                .record_timer(row.due.map_or(0, |due| time.now_ms.saturating_sub(due))),
+            Trigger::Timer => self.host.object_stats.record_fired_timer(
+                row.due
+                    .map_or(0, |scheduled_ms| time.now_ms.saturating_sub(scheduled_ms)),
+            ),
             Trigger::Wake if method_exists => {}
             Trigger::Call { argument, once, .. } if method_exists && method != "wake" => {
                 input.argument = argument
                     .as_deref()
                     .map(serde_json::from_str)
                     .transpose()
-                    .map_err(unavailable)?;
+                    .map_err(unavailable_error)?;
                 input.is_once = once.is_some();
             }
             Trigger::Wake | Trigger::Call { .. } => {
@@ -450,7 +469,7 @@ impl Objects {
             )
             .await;
 
-        let run = || {
+        let run_once = || {
             let work = Work::Method {
                 export: export.clone(),
                 input: serde_json::to_string(&input).unwrap_or_default(),
@@ -462,8 +481,8 @@ impl Objects {
 
         // Retry once if the process died, because a method has no effect until its change is
         // committed.
-        let outcome = match run().await {
-            Err(CallError::Interrupted) => run().await,
+        let outcome = match run_once().await {
+            Err(CallError::Interrupted) => run_once().await,
             outcome => outcome,
         };
 
@@ -489,7 +508,7 @@ impl Objects {
         outcome: CallOutcome,
         prefetched_row: &mut Option<Option<Sibling>>,
     ) -> Result<CallOutcome, ObjectError> {
-        let Err(CallError::Unconfirmed(failure)) = outcome else {
+        let Err(CallError::SpeculativeFailure(failure)) = outcome else {
             return Ok(outcome);
         };
         let value = prefetched_row.insert(Box::pin(self.read_row(object, call)).await?);
@@ -510,29 +529,30 @@ impl Objects {
         time: ClusterTime,
     ) -> Result<Option<Result<ObjectChange, MethodError>>, ObjectError> {
         let result = match outcome.map(http::Response::into_body) {
-            Err(CallError::Deferred | CallError::Unconfirmed(_)) => return Ok(None),
+            Err(CallError::Deferred | CallError::SpeculativeFailure(_)) => return Ok(None),
             Ok(json) => self.parse_change(call, &json, time),
             Err(CallError::NestedRequestFailed { .. }) if input.now.is_none() => {
-                Err(unavailable(NodeError::ClockDisputed))
+                Err(unavailable_error(NodeError::ClockDisputed))
             }
-            Err(CallError::Failed(message)) => Ok(Err(MethodError::Threw { message })),
-            // Record this as a failure in the row, so that the timer backs off. Otherwise it would
-            // stay due and starve other timers.
+            Err(CallError::CodeFailed(message)) => Ok(Err(MethodError::Threw { message })),
+            // The timer could not reach a bucket that is being restored. Record this as a failure
+            // in the row, so that the timer is retried with a back-off. Otherwise it would fire
+            // again at once and starve other timers.
             Err(CallError::NestedRequestFailed { status: 503 })
                 if call.trigger == Trigger::Timer && self.control.state().has_closed_buckets() =>
             {
-                Ok(Err(MethodError::Restoring))
+                Ok(Err(MethodError::BlockedByRestore))
             }
             Err(CallError::DeviceBanned | CallError::NestedRequestFailed { status: 429 }) => {
-                Err(ObjectError::Barred)
+                Err(ObjectError::DeviceBanned)
             }
             Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
-            Err(CallError::Busy | CallError::Refused(_)) => Err(busy()),
+            Err(CallError::Busy | CallError::Refused(_)) => Err(busy_error()),
             Err(CallError::NestedRequestFailed { .. }) => {
-                Err(unavailable("the method could not reach its data"))
+                Err(unavailable_error("the method could not reach its data"))
             }
-            Err(CallError::Interrupted | CallError::Unknown) => {
-                Err(unavailable("the app's process ended"))
+            Err(CallError::Interrupted | CallError::OutcomeUnknown) => {
+                Err(unavailable_error("the app's process ended"))
             }
         };
         result.map(Some)
@@ -557,30 +577,31 @@ impl Objects {
             method: call.trigger.method().to_owned(),
         });
 
-        // A timer has no calling device to charge. For a timer, `sender` identifies the object
-        // itself.
+        // Enqueued jobs are attributed to the calling device. A timer has no such device: its
+        // `sender` identifies the object itself.
         let device = match call.trigger {
             Trigger::Call { .. } | Trigger::Wake => call.sender.map(Tag),
             Trigger::Timer => None,
         };
-        let mut change =
-            match change.and_then(|change| prepare_jobs(change, call, device, time.latest_ms())) {
-                Ok(change) => change,
-                Err(error) => return Ok(Err(error)),
-            };
+        let mut change = match change
+            .and_then(|change| prepare_enqueued_jobs(change, call, device, time.latest_ms()))
+        {
+            Ok(change) => change,
+            Err(error) => return Ok(Err(error)),
+        };
 
         if change
             .out
             .iter()
             .filter_map(|put| put.job.as_ref()?.ttl)
-            .any(|ttl_ms| !time.can_measure(ttl_ms))
+            .any(|ttl_ms| !time.can_measure_ttl(ttl_ms))
         {
-            return Err(unavailable(NodeError::ClockDisputed));
+            return Err(unavailable_error(NodeError::ClockDisputed));
         }
 
-        self.stamp_puts(&mut change.out);
+        self.timestamp_puts(&mut change.out);
         if change.wake_at.is_some() {
-            change.seed = Some(Tag(draw()));
+            change.seed = Some(Tag(random_u64()));
         }
         Ok(Ok(ObjectChange {
             doubt_ms: time.uncertainty_ms,
@@ -604,10 +625,10 @@ impl Objects {
             WriteOptions::default(),
         )?;
 
-        // Only a write before the response fails on a full change log. The write after the response
-        // removes the delivered puts from the row, and they would be delivered again and again if
-        // that write failed.
-        if !turn.is_answered() {
+        // A full change log may block only the write that precedes the response. The write after
+        // the response removes the delivered puts from the row. If that write were blocked, the
+        // puts would be delivered again and again.
+        if !turn.is_response_decided() {
             self.kv.check_log_room_for_key(&object.key)?;
         }
 

@@ -1,5 +1,6 @@
-//! Lists the app's stored objects with their alarms and state. Both the object list and the device
-//! list are built from this.
+//! Lists the app's stored objects with their alarms and state. A stored object is an instance of
+//! one of the app's classes, whose state is stored in one row. The lists of objects and of devices
+//! that operators see are both built from this module.
 
 use std::collections::BTreeSet;
 
@@ -24,6 +25,7 @@ pub enum IdSearch<'a> {
 
 pub struct ListedObject {
     pub id: String,
+    /// When the object's row was last written, as Unix time.
     pub written_ms: u64,
     pub row: Result<ObjectRow, NodeError>,
 }
@@ -32,14 +34,14 @@ impl Objects {
     /// Reads an object's row. An object that does not exist yields a row without state.
     pub(crate) async fn stored_row(&self, class: &str, id: &str) -> Result<ObjectRow, NodeError> {
         let value = self.kv.strong().read(&self.resolve(class, id)?.key).await?;
-        let Some((_, body)) = value.as_ref().and_then(|value| value.live(0)) else {
+        let Some((_, body)) = value.as_ref().and_then(|value| value.live_value(0)) else {
             return Ok(ObjectRow::default());
         };
         Ok(ObjectRow::decode(&body.0).ok_or(ObjectError::Refused(Refusal::Unreadable))?)
     }
 
     /// Returns one page of a class's objects, and the id after which the next page begins.
-    pub async fn list_class(
+    pub async fn list_objects_of_class(
         &self,
         class: &str,
         (search, after): (&IdSearch<'_>, &str),
@@ -48,17 +50,20 @@ impl Objects {
         // All objects of a class share one bucket, so a placeholder id is enough to find it.
         let bucket = self.resolve(class, "-")?.bucket;
         let range = |prefix: &str| forward_range(prefix, after);
-        let (keys, next) = match search {
+        let (keys, next_key) = match search {
             IdSearch::Prefix(prefix) => {
                 let page = self.kv.list(&bucket, range(prefix), limit).await?;
-                (page.keys, page.next)
+                (page.keys, page.resume_after)
             }
             IdSearch::Phrase(phrase) => {
                 let has_phrase = |key: &[u8], _: &_| phrase.is_in(&String::from_utf8_lossy(key));
-                let (scanned, _) = self.kv.scan(&bucket, range(""), limit, has_phrase).await?;
+                let (scanned, _) = self
+                    .kv
+                    .scan_values(&bucket, range(""), limit, has_phrase)
+                    .await?;
                 (
                     scanned.rows.into_iter().map(|(entry, _)| entry).collect(),
-                    scanned.next,
+                    scanned.resume_after,
                 )
             }
         };
@@ -68,7 +73,7 @@ impl Objects {
             ListedObject {
                 row: self.stored_row(class, &id).await,
                 id,
-                written_ms: entry.at_ms,
+                written_ms: entry.modified_ms,
             }
         }))
         .await;
@@ -77,7 +82,7 @@ impl Objects {
         objects.retain(|it| !it.row.as_ref().is_ok_and(|row| row.state.is_none()));
         Ok((
             objects,
-            next.map(|key| String::from_utf8_lossy(&key).into_owned()),
+            next_key.map(|key| String::from_utf8_lossy(&key).into_owned()),
         ))
     }
 
@@ -90,11 +95,11 @@ impl Objects {
         };
 
         for class in package.manifest.objects.values() {
-            for alarm in package.manifest.object_alarms() {
+            for alarm in package.manifest.object_alarm_names() {
                 let page = self
                     .query_alarm_index(&class.bucket, Some(alarm), None, ALARMED_OBJECTS_MAX)
                     .await?;
-                has_more |= page.next.is_some();
+                has_more |= page.next_cursor.is_some();
                 ids.extend(page.ids);
             }
         }

@@ -1,5 +1,5 @@
-//! Serializes the calls of one stored object. Devices are served round-robin, and each device's
-//! calls keep their order.
+//! Runs the calls of one stored object (an instance of one of the app's classes) one at a time.
+//! Devices are served round-robin, and each device's calls keep their order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

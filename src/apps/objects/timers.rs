@@ -1,5 +1,5 @@
-//! Fires the timers of stored objects when they are due. This is idle if the manifest declares no
-//! object class.
+//! Fires the timers of the app's stored objects (persistent instances of the app's classes). The
+//! worker is idle if the app's manifest declares no class.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,8 +49,8 @@ impl Objects {
 
     pub(super) async fn fire_timer(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
-        // Each object counts as a separate sender of calls. Failures from a single sender do not
-        // roll the app back, so one failing object cannot cause a rollback.
+        // An app is rolled back automatically only if calls from several senders fail. Each object
+        // counts as one sender, so a single failing object cannot cause a rollback.
         let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));
         let call = Arc::new(ObjectCall {
             class,
@@ -60,7 +60,7 @@ impl Objects {
             once_scope: None,
         });
 
-        match self.route(&key, &call).await {
+        match self.route_call(&key, &call).await {
             Ok(_) | Err(ObjectError::Refused(_)) => {}
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
@@ -74,15 +74,15 @@ impl Worker for Objects {
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
         let classes = self.available_classes();
-        let finders: BTreeMap<_, _> = classes
+        let timer_scanners: BTreeMap<_, _> = classes
             .iter()
-            .map(|(class, bucket)| (class.clone(), Arc::new(self.due_rows.finder_for(*bucket))))
+            .map(|(class, bucket)| (class.clone(), Arc::new(self.timer_rows.finder_for(*bucket))))
             .collect();
         self.host
             .object_stats
             .timer_scanners
             .lock()
-            .clone_from(&finders);
+            .clone_from(&timer_scanners);
         self.alarm_counts
             .lock()
             .retain(|(class, _), _| classes.contains_key(class));
@@ -91,8 +91,8 @@ impl Worker for Objects {
             return Wake::Signal;
         }
 
-        let timer_loops = join_all(finders.iter().map(|(class, finder)| {
-            finder.run(|key| Arc::clone(self).fire_timer(class.clone(), key.clone()))
+        let timer_loops = join_all(timer_scanners.iter().map(|(class, scanner)| {
+            scanner.run(|key| Arc::clone(self).fire_timer(class.clone(), key.clone()))
         }));
         tokio::select! {
             () = self.wait_for_class_change(&classes) => {}

@@ -1,4 +1,5 @@
-//! The operator's view of one stored object: its state, timer, alarms and last failure.
+//! The operator's view of one stored object (a persistent instance of one of the app's classes):
+//! its state, timer, alarms and last failure.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -21,15 +22,17 @@ pub struct ObjectView {
     pub class: String,
     pub id: String,
     pub bucket: String,
-    /// The format number of the state, or 0 if the object has never been stored.
+    /// The schema version of `state`, as defined by the app; 0 if the object has never been stored.
     pub format: u32,
-    /// Null if the object does not exist, but still has a recorded failure or undelivered puts.
+    /// The object's state. Null if the object does not exist, but still has a recorded failure or
+    /// undelivered writes.
     #[schemars(with = "serde_json::Value")]
     pub state: Option<Json>,
     /// When the object's timer fires; null if no timer is set.
     #[schemars(transform = schema::time)]
     pub wake_at: Option<String>,
-    /// When a failed timer, or a failed delivery of puts, is retried.
+    /// When a failed timer, or a failed delivery of the object's writes to other buckets, is
+    /// retried.
     #[schemars(transform = schema::time)]
     pub next_try: Option<String>,
     /// The number of writes to other buckets that the object has committed, but whose delivery has
@@ -56,19 +59,21 @@ impl Objects {
             id: id.to_owned(),
         });
         let local_failure = async { self.host.object_stats.last_failure(class, id) };
-        let (failures, unanswered) = self
+        let (node_failures, unanswered) = self
             .cluster
             .ask_all(request, DIAGNOSIS_TIMEOUT, local_failure)
             .await;
-        let timer_failure = row.failure.map(|failure| ObjectFailure {
+        let stored_failure = row.failure.map(|failure| ObjectFailure {
             at: time::rfc3339(failure.at),
             error: failure.error,
         });
 
-        // The row's outbox (`row.out`) still lists puts for a moment after their delivery. Count
-        // them as undelivered only after a failure, or when they are overdue.
-        let is_delivery_delayed =
-            timer_failure.is_some() || row.due.is_some_and(|due| due < self.cluster.time_ms());
+        // The row's outbox still lists the object's writes to other buckets for a moment after
+        // their delivery. Count them as undelivered only after a failure, or when they are overdue.
+        let is_delivery_delayed = stored_failure.is_some()
+            || row
+                .due
+                .is_some_and(|due| due < self.cluster.earliest_time_ms());
         let view = ObjectView {
             class: class.to_owned(),
             id: id.to_owned(),
@@ -76,7 +81,7 @@ impl Objects {
             format: row.format,
             state: row.state,
             wake_at: row.wake_at.map(time::rfc3339),
-            next_try: if timer_failure.is_some() {
+            next_try: if stored_failure.is_some() {
                 row.due.map(time::rfc3339)
             } else {
                 None
@@ -87,7 +92,11 @@ impl Objects {
                 0
             },
             alarms: row.alarms.into_iter().collect(),
-            last_failure: failures.into_iter().flatten().chain(timer_failure).max(),
+            last_failure: node_failures
+                .into_iter()
+                .flatten()
+                .chain(stored_failure)
+                .max(),
             unanswered,
         };
 
@@ -96,11 +105,11 @@ impl Objects {
         if has_anything_to_show {
             Ok(view)
         } else {
-            Err(ObjectError::Refused(Refusal::Absent).into())
+            Err(ObjectError::Refused(Refusal::NoSuchObject).into())
         }
     }
 
-    pub fn classes(&self) -> Vec<String> {
+    pub fn class_names(&self) -> Vec<String> {
         self.host
             .package()
             .map(|package| package.manifest.objects.keys().cloned().collect())

@@ -7,12 +7,18 @@ use super::WITHHELD;
 /// statement. The frame points at the statement's last argument.
 const STATEMENT_BYTES_MAX: usize = 400;
 
-/// Returns the message of the error that is created just before `offset`, with its variable parts
-/// withheld. Returns `None` if the code has no literal at that position that matches `message`.
-pub(super) fn find_near(code: &str, offset: usize, message: &str) -> Option<String> {
+/// Returns the message of the error that is created just before the byte `offset` of `code`, with a
+/// placeholder for each variable part. Returns `None` if the code has no literal at that position
+/// that matches `message`.
+pub(super) fn find_template_near(code: &str, offset: usize, message: &str) -> Option<String> {
     let start = code.ceil_char_boundary(offset.saturating_sub(STATEMENT_BYTES_MAX));
-    let before = code.get(start..code.floor_char_boundary(offset))?;
-    let statement = code.get(start + before.rfind("throw ").max(before.rfind("Error("))?..)?;
+    let preceding_code = code.get(start..code.floor_char_boundary(offset))?;
+    let statement = code.get(
+        start
+            + preceding_code
+                .rfind("throw ")
+                .max(preceding_code.rfind("Error("))?..,
+    )?;
 
     let (_callee, arguments) = statement.split_once('(')?;
     let parts = constant_parts(arguments.trim_start())?;
@@ -56,13 +62,13 @@ fn constant_parts(code: &str) -> Option<Vec<String>> {
 
 /// Whether the message begins with the first part, and has the others in order.
 fn matches_parts(message: &str, parts: &[String]) -> bool {
-    let Some((first, others)) = parts.split_first() else {
+    let Some((first_part, later_parts)) = parts.split_first() else {
         return false;
     };
-    let after_first = message.strip_prefix(first.as_str());
+    let after_first = message.strip_prefix(first_part.as_str());
     after_first
         .and_then(|rest| {
-            others
+            later_parts
                 .iter()
                 .try_fold(rest, |rest, part| Some(rest.split_once(part.as_str())?.1))
         })
@@ -100,7 +106,7 @@ mod tests {
         ] {
             let code = format!("if (a) throw new Error('other ' + id); {statement}");
             assert_eq!(
-                super::find_near(&code, code.rfind("id").unwrap(), message).as_deref(),
+                super::find_template_near(&code, code.rfind("id").unwrap(), message).as_deref(),
                 expected,
                 "{statement}"
             );

@@ -1,9 +1,10 @@
-//! Drives one engine process: starts it, passes calls to it, and serves its nested requests. A
-//! process that violates the protocol is killed.
+//! Drives one engine process, which is a child process that runs the app's JavaScript. This module
+//! starts the process, passes calls to it, and serves its nested requests. A process that violates
+//! the protocol is killed.
 //!
-//! A nested request is one that the app's code sends during a call. An [`DependencyFailure`] is an error
-//! response to it that is not the app's fault. A job is abandoned once its caller has stopped
-//! waiting for it.
+//! A nested request is a request that the app's code sends during a call. A [`DependencyFailure`]
+//! is an error response to such a request that is not the app's fault. A job is abandoned once its
+//! caller has stopped waiting for it.
 
 mod failed_calls;
 
@@ -29,7 +30,7 @@ use crate::blame::DependencyFailure;
 use crate::call::{Call, CallError, CallOutcome, Role};
 use crate::failure::{EngineFailure, NativeStack};
 use crate::messages::ServerFailure;
-use crate::secrets::{Mask, SecretValues};
+use crate::secrets::{SecretMask, SecretValues};
 use crate::version::{CallReceiver, Version};
 use crate::{messages, served};
 use ringfort_base::{program, time};
@@ -42,6 +43,8 @@ use ringfort_proto::app::SERVERS_MAX;
 /// The maximum number of concurrent calls in one process. This is twice the number of calls that
 /// may queue for one stored object.
 const OPEN_CALLS_MAX: usize = 512;
+/// The maximum number of nested requests that one process may have in flight: the sum of the
+/// engine's limits for each kind of request.
 const ALL_NESTED_REQUESTS_MAX: usize = NESTED_REQUESTS_MAX[0]
     + NESTED_REQUESTS_MAX[1]
     + SERVERS_MAX * NESTED_REQUESTS_MAX[2]
@@ -69,30 +72,31 @@ pub(crate) struct Process {
     output: Vec<u8>,
     /// How much of `output` has been written to the socket.
     written_bytes: usize,
-    calls: BTreeMap<u64, OpenCall>,
+    open_calls: BTreeMap<u64, OpenCall>,
     last_call_number: u64,
-    requests: FuturesUnordered<BoxFuture<'static, (NestedRequest, Response<Bytes>)>>,
-    /// The end offset of each unsent reply in `output`. These replies count towards the request
-    /// limit, because a process that does not read could otherwise exhaust the node's memory.
+    nested_requests: FuturesUnordered<BoxFuture<'static, (NestedRequest, Response<Bytes>)>>,
+    /// The end offset of each unsent reply in `output`. These replies count towards the limit on
+    /// nested requests, because a process that does not read its socket could otherwise exhaust the
+    /// node's memory.
     reply_ends: Vec<usize>,
     phase: ProcessPhase,
     ticks: Interval,
     silent_ticks: u64,
     /// The wall clock offset that was last sent to the process; see [`time::set_wall_offset`].
-    clock_moved_ms: i64,
+    sent_clock_offset_ms: i64,
     /// The secrets that were last sent to the process.
     secrets: SecretValues,
-    mask: Mask,
+    mask: SecretMask,
     /// Whether the process has cancelled a job. That job may have left memory or a lock behind, so
     /// new jobs go to a new process.
     has_cancelled_job: bool,
     /// Whether the process may be replaced now. This is false while too many replaced processes are
     /// still finishing their jobs.
     is_replaceable: bool,
-    /// The most recent obstacles, each with the number of the call that met it. Several calls can
-    /// await one promise, such as a shared sign-in to a server, so one call's obstacle can make the
-    /// others fail too.
-    obstacles: VecDeque<(u64, DependencyFailure)>,
+    /// The most recent dependency failures, each with the number of the call that received it.
+    /// Several calls can await one promise, such as a shared sign-in to a server, so one call's
+    /// dependency failure can make the others fail too.
+    dependency_failures: VecDeque<(u64, DependencyFailure)>,
     /// The native stack that the process sends when it receives a fatal signal.
     native_stack: Option<NativeStack>,
 }
@@ -106,6 +110,7 @@ struct NestedRequest {
     is_to_server: bool,
 }
 
+/// A call that has been sent to the process and has not finished yet.
 struct OpenCall {
     call: Call,
     /// Whether the call has sent a nested request other than GET.
@@ -114,7 +119,7 @@ struct OpenCall {
     unrefused_writes: u64,
     /// The number of the call's requests to external servers that have no response yet.
     pending_server_requests: u32,
-    obstacle: Option<DependencyFailure>,
+    dependency_failure: Option<DependencyFailure>,
     /// Whether the job was already abandoned at the previous tick. If so, it has had time to clean
     /// up and is cancelled.
     was_abandoned_at_last_tick: bool,
@@ -131,22 +136,22 @@ enum ProcessPhase {
 }
 
 impl OpenCall {
-    fn record_obstacle(&mut self, obstacle: DependencyFailure) {
-        if let DependencyFailure::Refusal { detail, .. }
-        | DependencyFailure::Server(ServerFailure {
-            outage: Some(detail),
-        }) = &obstacle
+    fn record_dependency_failure(&mut self, failure: DependencyFailure) {
+        if let DependencyFailure::RefusedByRingfort { detail, .. }
+        | DependencyFailure::ExternalServer(ServerFailure {
+            outage_message: Some(detail),
+        }) = &failure
             && let Some(attempt) = self.call.work.attempt()
             && !self.call.reply.is_closed()
         {
             attempt.dependency_error.get_or_init(|| detail.clone());
         }
-        self.obstacle = Some(obstacle);
+        self.dependency_failure = Some(failure);
     }
 
-    /// The HTTP status of the call's last obstacle, if that was a refusal by Ringfort.
+    /// The HTTP status of the call's last dependency failure, if that was a refusal by Ringfort.
     fn refusal_status(&self) -> Option<u16> {
-        if let Some(DependencyFailure::Refusal { status, .. }) = self.obstacle {
+        if let Some(DependencyFailure::RefusedByRingfort { status, .. }) = self.dependency_failure {
             Some(status)
         } else {
             None
@@ -172,19 +177,19 @@ impl Process {
             input: Vec::new(),
             output: version.encode_load_message(role),
             written_bytes: 0,
-            calls: BTreeMap::new(),
+            open_calls: BTreeMap::new(),
             last_call_number: wire::LOAD_CALL_NUMBER,
-            requests: FuturesUnordered::new(),
+            nested_requests: FuturesUnordered::new(),
             reply_ends: Vec::new(),
             phase: ProcessPhase::Loading,
             ticks,
             silent_ticks: 0,
-            clock_moved_ms: 0,
+            sent_clock_offset_ms: 0,
             secrets: SecretValues::default(),
-            mask: Mask::default(),
+            mask: SecretMask::default(),
             has_cancelled_job: false,
             is_replaceable: true,
-            obstacles: VecDeque::new(),
+            dependency_failures: VecDeque::new(),
             native_stack: None,
         };
 
@@ -225,7 +230,7 @@ impl Process {
     /// Lets the open calls finish, and ends the process.
     pub(crate) async fn drain(mut self) {
         let started_at = time::mono();
-        while !self.calls.is_empty()
+        while !self.open_calls.is_empty()
             && (started_at.elapsed() < DRAIN_TIMEOUT
                 || (self.role.runs_jobs() && self.phase != ProcessPhase::Broken))
         {
@@ -235,16 +240,16 @@ impl Process {
         }
 
         self.abandon_calls();
-        let _already_dead = self.child.kill().await;
-        while self.requests.next().await.is_some() {}
+        let _kill_result = self.child.kill().await;
+        while self.nested_requests.next().await.is_some() {}
     }
 
     fn handle_process_loss(&mut self, failure: EngineFailure) {
         if matches!(failure, EngineFailure::Killed(_)) {
             let attempts = self
-                .calls
+                .open_calls
                 .values()
-                .filter_map(|open| open.call.work.attempt());
+                .filter_map(|open_call| open_call.call.work.attempt());
             for attempt in attempts {
                 attempt.was_killed.store(true, Ordering::Relaxed);
             }
@@ -258,7 +263,7 @@ impl Process {
             self.version.record_process_death(
                 self.role,
                 failure,
-                call.and_then(|call| Some(&self.calls.get(&call)?.call)),
+                call.and_then(|call| Some(&self.open_calls.get(&call)?.call)),
             );
         }
     }
@@ -268,10 +273,10 @@ impl Process {
             call,
             may_have_written,
             ..
-        } in std::mem::take(&mut self.calls).into_values()
+        } in std::mem::take(&mut self.open_calls).into_values()
         {
             let error = if may_have_written {
-                CallError::Unknown
+                CallError::OutcomeUnknown
             } else {
                 CallError::Interrupted
             };
@@ -284,7 +289,7 @@ impl Process {
         &mut self,
         queue: Option<&CallReceiver>,
     ) -> Result<(), EngineFailure> {
-        let free_slots = OPEN_CALLS_MAX - self.calls.len();
+        let free_slots = OPEN_CALLS_MAX - self.open_calls.len();
         let mut new_calls = Vec::new();
         let receive_calls = async {
             Some(
@@ -312,7 +317,7 @@ impl Process {
                     self.send_call(call, now);
                 }
             }
-            Some((nested_request, response)) = self.requests.next() => self.send_reply(nested_request, &response),
+            Some((nested_request, response)) = self.nested_requests.next() => self.send_reply(nested_request, &response),
             written_bytes = writer.write(unwritten), if !unwritten.is_empty() => {
                 // Discard the output after a write error. The read branch then receives the
                 // process's last messages and the EOF.
@@ -332,19 +337,19 @@ impl Process {
         self.output.shrink_to(IDLE_BUFFER_BYTES_MAX);
 
         self.silent_ticks +=
-            u64::from(self.phase == ProcessPhase::Loading || !self.calls.is_empty());
-        let has_jobs = self.role.runs_jobs() && !self.calls.is_empty();
+            u64::from(self.phase == ProcessPhase::Loading || !self.open_calls.is_empty());
+        let has_jobs = self.role.runs_jobs() && !self.open_calls.is_empty();
         if has_jobs {
-            for (&call, open) in &mut self.calls {
+            for (&call, open_call) in &mut self.open_calls {
                 if std::mem::replace(
-                    &mut open.was_abandoned_at_last_tick,
-                    open.call.reply.is_closed(),
+                    &mut open_call.was_abandoned_at_last_tick,
+                    open_call.call.reply.is_closed(),
                 ) {
-                    wire::write(&mut self.output, &ToEngine::Cancel { call });
+                    wire::write_frame(&mut self.output, &ToEngine::Cancel { call });
                     self.has_cancelled_job = true;
                 }
             }
-            wire::write(&mut self.output, &ToEngine::Ping);
+            wire::write_frame(&mut self.output, &ToEngine::Ping);
         }
 
         let silent_ticks_max = if has_jobs {
@@ -378,7 +383,7 @@ impl Process {
         {
             return call.refuse(CallError::DeviceBanned);
         }
-        if call.is_stale(now) {
+        if call.is_abandoned_or_expired(now) {
             return call.refuse(CallError::Busy);
         }
         if call.work.is_speculative() && !self.version.may_speculate(now) {
@@ -389,16 +394,22 @@ impl Process {
         // process.
         if self.role.runs_jobs()
             && self.is_replaceable
-            && self.calls.values().any(|open| open.call.reply.is_closed())
+            && self
+                .open_calls
+                .values()
+                .any(|open_call| open_call.call.reply.is_closed())
         {
             self.has_cancelled_job = true;
             return self.version.requeue(call);
         }
 
-        // Record that the new job and the latest open job share this process, since either may
+        // Set `has_shared_process` on the new job and on the latest open job, since either may
         // delay the other. Older open jobs already have this flag.
-        if self.has_cancelled_job || !self.calls.is_empty() {
-            let latest_open_call = self.calls.last_key_value().map(|(_, open)| &open.call);
+        if self.has_cancelled_job || !self.open_calls.is_empty() {
+            let latest_open_call = self
+                .open_calls
+                .last_key_value()
+                .map(|(_, open_call)| &open_call.call);
             let attempts = latest_open_call
                 .into_iter()
                 .chain([&call])
@@ -408,26 +419,26 @@ impl Process {
             }
         }
 
-        let by_ms = time::wall_offset_ms();
-        if std::mem::replace(&mut self.clock_moved_ms, by_ms) != by_ms {
-            wire::write(&mut self.output, &ToEngine::MoveClock { by_ms });
+        let offset_ms = time::wall_offset_ms();
+        if std::mem::replace(&mut self.sent_clock_offset_ms, offset_ms) != offset_ms {
+            wire::write_frame(&mut self.output, &ToEngine::MoveClock { by_ms: offset_ms });
         }
 
         self.send_secrets_if_changed();
 
         self.last_call_number += 1;
-        wire::write(
+        wire::write_frame(
             &mut self.output,
             &call.to_engine_message(self.last_call_number),
         );
-        self.calls.insert(
+        self.open_calls.insert(
             self.last_call_number,
             OpenCall {
                 call,
                 may_have_written: false,
                 unrefused_writes: 0,
                 pending_server_requests: 0,
-                obstacle: None,
+                dependency_failure: None,
                 was_abandoned_at_last_tick: false,
             },
         );
@@ -439,17 +450,17 @@ impl Process {
             return;
         }
 
-        let secrets = (self.version.services.secrets)();
+        let secrets = (self.version.services.current_secrets)();
         if !Arc::ptr_eq(&secrets, &self.secrets) {
-            let readable = BTreeMap::from_iter(
+            let readable_secrets = BTreeMap::from_iter(
                 secrets
                     .iter()
                     .filter(|(name, _)| declared.contains_key(*name)),
             );
-            wire::write(
+            wire::write_frame(
                 &mut self.output,
                 &ToEngine::SetSecrets {
-                    json: &serde_json::json!(readable).to_string(),
+                    json: &serde_json::json!(readable_secrets).to_string(),
                 },
             );
             self.mask.add(&secrets);
@@ -461,11 +472,11 @@ impl Process {
     /// secret, so the failure causes no rollback and does not count against a job's attempts.
     fn handle_missing_secret(&mut self, call: u64, name: &str) {
         let is_declared = self.version.package.manifest.secrets.contains_key(name);
-        if is_declared && let Some(open) = self.calls.get_mut(&call) {
+        if is_declared && let Some(open_call) = self.open_calls.get_mut(&call) {
             let detail = self
                 .version
-                .record_missing_secret(open.call.work.export(), name);
-            open.record_obstacle(DependencyFailure::Refusal {
+                .record_missing_secret(open_call.call.work.export_name(), name);
+            open_call.record_dependency_failure(DependencyFailure::RefusedByRingfort {
                 status: 503,
                 detail,
             });
@@ -482,7 +493,7 @@ impl Process {
                 self.version.record_failure(EngineFailure::Process(
                     "its response has an invalid header, or too many".to_owned(),
                 ));
-                self.finish_call(call, Err(CallError::Failed(String::new())));
+                self.finish_call(call, Err(CallError::CodeFailed(String::new())));
             }
         }
     }
@@ -494,20 +505,23 @@ impl Process {
             is_write,
             is_to_server,
         } = nested_request;
-        if let Some(open) = self.calls.get_mut(&call) {
-            open.pending_server_requests -= u32::from(is_to_server);
+        if let Some(open_call) = self.open_calls.get_mut(&call) {
+            open_call.pending_server_requests -= u32::from(is_to_server);
         }
 
-        if let Some(obstacle) = DependencyFailure::from_response(response) {
-            if self.obstacles.len() == OPEN_CALLS_MAX {
-                self.obstacles.pop_front();
+        if let Some(failure) = DependencyFailure::from_response(response) {
+            if self.dependency_failures.len() == OPEN_CALLS_MAX {
+                self.dependency_failures.pop_front();
             }
-            self.obstacles.push_back((call, obstacle.clone()));
-            if let Some(open) = self.calls.get_mut(&call) {
-                open.record_obstacle(obstacle);
+            self.dependency_failures.push_back((call, failure.clone()));
+            if let Some(open_call) = self.open_calls.get_mut(&call) {
+                open_call.record_dependency_failure(failure);
                 // A refused write had no effect, except after a 504, whose outcome is unknown.
-                open.unrefused_writes -= u64::from(
-                    is_write && open.refusal_status().is_some_and(|status| status != 504),
+                open_call.unrefused_writes -= u64::from(
+                    is_write
+                        && open_call
+                            .refusal_status()
+                            .is_some_and(|status| status != 504),
                 );
             }
         }
@@ -516,7 +530,7 @@ impl Process {
             headers: &messages::headers_for_engine(response.headers()),
             body: response.body(),
         };
-        wire::write(
+        wire::write_frame(
             &mut self.output,
             &ToEngine::Reply {
                 request,
@@ -531,8 +545,8 @@ impl Process {
         self.silent_ticks = 0;
         let mut input = std::mem::take(&mut self.input);
         let mut rest = input.as_slice();
-        while let Some(message) = wire::read(&mut rest, FRAME_TO_NODE_BYTES_MAX)
-            .map_err(|_garbage| protocol_violation())?
+        while let Some(message) = wire::read_frame(&mut rest, FRAME_TO_NODE_BYTES_MAX)
+            .map_err(|_parse_error| protocol_violation())?
         {
             self.handle_message(message)?;
         }
@@ -550,25 +564,26 @@ impl Process {
                 self.version
                     .log(level, &Vec::from_iter(parts.iter().map(String::as_str)));
             }
-            ToNode::SandboxFailed { why } if is_loading => {
+            ToNode::SandboxFailed { reason } if is_loading => {
                 return Err(EngineFailure::Process(format!(
-                    "this machine cannot confine its process with seccomp: {why}"
+                    "this machine cannot confine its process with seccomp: {reason}"
                 )));
             }
             ToNode::Pong => {}
-            ToNode::SharesError {
-                call,
-                origin_call: of,
-            } => {
-                let obstacle = self.obstacles.iter().rfind(|(call, _)| *call == of);
-                if let Some((open, (_, obstacle))) = self.calls.get_mut(&call).zip(obstacle) {
-                    open.record_obstacle(obstacle.clone());
+            ToNode::FailsWithOtherCall { call, origin_call } => {
+                let failure = self
+                    .dependency_failures
+                    .iter()
+                    .rfind(|(call, _)| *call == origin_call);
+                if let Some((open_call, (_, failure))) = self.open_calls.get_mut(&call).zip(failure)
+                {
+                    open_call.record_dependency_failure(failure.clone());
                 }
             }
             ToNode::Responded { content, .. } if is_loading => {
                 let methods = serde_json::from_slice(content.body)
-                    .map_err(|_garbage| protocol_violation())?;
-                self.version.methods.get_or_init(|| methods);
+                    .map_err(|_parse_error| protocol_violation())?;
+                self.version.method_names.get_or_init(|| methods);
                 self.phase = ProcessPhase::Serving;
             }
             ToNode::Failed { cause, thrown, .. } if is_loading => {
@@ -582,8 +597,8 @@ impl Process {
             }
             ToNode::Stuck { call } => return Err(self.handle_stuck_call(call)),
             ToNode::NotStarted { call } => {
-                if let Some(open) = self.calls.remove(&call) {
-                    self.version.requeue(open.call);
+                if let Some(open_call) = self.open_calls.remove(&call) {
+                    self.version.requeue(open_call.call);
                 }
             }
             ToNode::Responded {
@@ -595,9 +610,9 @@ impl Process {
                 call,
                 cause,
                 thrown,
-            } => self.fail_call(call, cause, self.without_secrets(&thrown)),
+            } => self.fail_call(call, cause, self.mask_secrets(&thrown)),
             ToNode::MissingSecret { call, name } => self.handle_missing_secret(call, name),
-            ToNode::Refused { call, status } => self.fail_by_obstacle(call, status),
+            ToNode::Refused { call, status } => self.fail_on_error_response(call, status),
             ToNode::Alarm { name, is_on } => self.version.set_alarm(name, is_on),
             ToNode::Request {
                 request,
@@ -606,9 +621,12 @@ impl Process {
                 path,
                 content,
             } if !is_loading
-                && self.requests.len() + self.reply_ends.len() < ALL_NESTED_REQUESTS_MAX =>
+                && self.nested_requests.len() + self.reply_ends.len() < ALL_NESTED_REQUESTS_MAX =>
             {
-                let open = self.calls.get_mut(&call).ok_or_else(protocol_violation)?;
+                let open_call = self
+                    .open_calls
+                    .get_mut(&call)
+                    .ok_or_else(protocol_violation)?;
                 let is_to_server = path.starts_with(messages::SERVER_PATH_PREFIX);
                 let nested_request = NestedRequest {
                     request,
@@ -616,13 +634,13 @@ impl Process {
                     is_write: method != "GET",
                     is_to_server,
                 };
-                open.pending_server_requests += u32::from(is_to_server);
-                open.may_have_written |= nested_request.is_write;
-                open.unrefused_writes += u64::from(nested_request.is_write);
-                let response = self
-                    .version
-                    .serve_nested_request(&open.call, method, path, content);
-                self.requests
+                open_call.pending_server_requests += u32::from(is_to_server);
+                open_call.may_have_written |= nested_request.is_write;
+                open_call.unrefused_writes += u64::from(nested_request.is_write);
+                let response =
+                    self.version
+                        .serve_nested_request(&open_call.call, method, path, content);
+                self.nested_requests
                     .push(Box::pin(async move { (nested_request, response.await) }));
             }
             ToNode::Request { .. } | ToNode::SandboxFailed { .. } => {
@@ -633,12 +651,12 @@ impl Process {
     }
 
     fn finish_call(&mut self, call: u64, outcome: CallOutcome) {
-        let Some(open) = self.calls.remove(&call) else {
+        let Some(open_call) = self.open_calls.remove(&call) else {
             return;
         };
         let can_defer = self.role == Role::Tasks
-            && open.refusal_status().is_some()
-            && open.unrefused_writes == 0;
+            && open_call.refusal_status().is_some()
+            && open_call.unrefused_writes == 0;
         let outcome = outcome.map_err(|error| {
             if can_defer {
                 CallError::Deferred
@@ -646,8 +664,11 @@ impl Process {
                 error
             }
         });
-        self.version
-            .finish_call(open.call, outcome, open.obstacle.is_some());
+        self.version.finish_call(
+            open_call.call,
+            outcome,
+            open_call.dependency_failure.is_some(),
+        );
     }
 
     async fn cause_of_death(&mut self) -> EngineFailure {
@@ -691,10 +712,10 @@ fn spawn() -> io::Result<(Child, UnixStream)> {
     // Clear the environment, which may hold the node's secrets. Use UTC, so that the app behaves
     // the same on every machine.
     command
-        .arg(ringfort_engine::COMMAND)
+        .arg(ringfort_engine::SUBCOMMAND_NAME)
         .env_clear()
         .env("TZ", "UTC0")
-        .envs([ringfort_base::allocator::settings()]);
+        .envs([ringfort_base::allocator::tuning_env_var()]);
     let child = command
         .stdin(OwnedFd::from(engine_end))
         .kill_on_drop(true)

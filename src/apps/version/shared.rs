@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use crate::failure::EngineFailure;
 use crate::log::{Log, LogEntry};
 use crate::secrets::SecretValues;
-use crate::servers::Servers;
+use crate::servers::ExternalServers;
 use crate::version::Version;
 use ringfort_base::time::WallTime;
 use ringfort_proto::app::AppAlarmState;
@@ -34,20 +34,20 @@ pub(crate) type UnreportedFailure = (Arc<Version>, EngineFailure, Vec<LogEntry>)
 
 /// State and services that outlive a single version of the app.
 pub(crate) struct HostServices {
-    pub(crate) time_ms: Box<dyn Fn() -> u64 + Send + Sync>,
+    pub(crate) now_ms: Box<dyn Fn() -> u64 + Send + Sync>,
     /// Returns whether an unfinished restore blocks access to any bucket.
     pub(crate) has_closed_buckets: Box<dyn Fn() -> bool + Send + Sync>,
-    pub(crate) secrets: Box<dyn Fn() -> SecretValues + Send + Sync>,
+    pub(crate) current_secrets: Box<dyn Fn() -> SecretValues + Send + Sync>,
     pub(crate) api: RwLock<Option<Api>>,
     /// `None` if the code runs without a node, as in a test or a check that the code loads.
-    pub(crate) servers: Option<Arc<Servers>>,
+    pub(crate) servers: Option<Arc<ExternalServers>>,
     pub(crate) log: Log,
     /// The statistics of call results.
     pub(crate) outcomes: Arc<Outcomes>,
     /// The state to which the app last set each of its alarms on this node.
     pub(crate) alarms: Mutex<BTreeMap<String, AppAlarmState>>,
-    /// Passes new failures to the host, which writes their crash reports.
-    pub(crate) failures: mpsc::Sender<UnreportedFailure>,
+    /// Passes new failures to the app's `Host`, which writes their crash reports.
+    pub(crate) failure_sender: mpsc::Sender<UnreportedFailure>,
     /// Whether the code is a test file of `ringfort app test`.
     pub(crate) runs_tests: bool,
 }
@@ -55,15 +55,15 @@ pub(crate) struct HostServices {
 impl HostServices {
     pub(crate) fn without_node() -> Self {
         Self {
-            time_ms: Box::new(|| WallTime::now().as_millis()),
+            now_ms: Box::new(|| WallTime::now().as_millis()),
             has_closed_buckets: Box::new(|| false),
-            secrets: Box::new(SecretValues::default),
+            current_secrets: Box::new(SecretValues::default),
             servers: None,
             api: RwLock::default(),
             log: Log::default(),
             outcomes: Arc::default(),
             alarms: Mutex::default(),
-            failures: mpsc::channel(1).0,
+            failure_sender: mpsc::channel(1).0,
             runs_tests: false,
         }
     }

@@ -1,7 +1,7 @@
-//! Records the failure of a speculative method, which is one that ran on the local replica's copy
-//! of an object's row. This happens only after a read has confirmed that the copy was current. A
-//! failure on a stale copy is not the app's fault, and must not cause a crash report, a device ban
-//! or a rollback.
+//! Records the failure of a stored object's method that ran speculatively, which means on the local
+//! replica's copy of the object's row. The failure is recorded only after a read has confirmed that
+//! the copy was current. A failure on a stale copy is not the app's fault, and must not cause a
+//! crash report, a device ban or a rollback.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ impl Version {
             call,
             failure,
             broke_process,
-            had_dependency_failure: met_obstacle,
+            had_dependency_failure,
         } = unconfirmed;
         let why = failure.summary_line(&self.package);
 
@@ -30,7 +30,11 @@ impl Version {
             }
         }
 
-        self.finish_call(call, Err(CallError::Failed(why.clone())), met_obstacle);
-        CallError::Failed(why)
+        self.finish_call(
+            call,
+            Err(CallError::CodeFailed(why.clone())),
+            had_dependency_failure,
+        );
+        CallError::CodeFailed(why)
     }
 }

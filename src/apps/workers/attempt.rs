@@ -1,4 +1,5 @@
-//! Runs one attempt of a job, and decides whether a failure is the job's own fault.
+//! Runs one attempt of a job from one of the app's queues, and decides whether a failure is the
+//! job's own fault.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
-use super::{SettingsOf, Workers};
-use crate::blame::Attempt;
+use super::{SettingsSelector, Workers};
+use crate::blame::JobAttempt;
 use crate::call::{CallError, Role, Work};
 use crate::manifest::WorkerSettings;
 use crate::version::Version;
@@ -32,20 +33,20 @@ pub(super) enum AttemptError {
 
 impl From<CallError> for AttemptError {
     fn from(error: CallError) -> Self {
-        if let CallError::Failed(why) = error {
+        if let CallError::CodeFailed(why) = error {
             return Self::Failed(why);
         }
         match error.into() {
-            JobError::NotBegun(why) => Self::Interrupted(why),
-            JobError::Failed(why) | JobError::Unknown(why) => Self::Failed(why.to_owned()),
+            JobError::NotStarted(why) => Self::Interrupted(why),
+            JobError::Failed(why) | JobError::OutcomeUnknown(why) => Self::Failed(why.to_owned()),
         }
     }
 }
 
-/// Whether a run is charged to its device's write quota. A refused or interrupted run is not,
-/// because it is repeated until the outage ends, and those repeats must not exhaust the device's
-/// quota.
-pub(super) fn is_charged(outcome: &Result<(), AttemptError>) -> bool {
+/// Whether an attempt's writes count against the write quota of the device that caused the job.
+/// Those of a refused or interrupted attempt do not, because it is repeated until the outage ends,
+/// and the repeats must not exhaust the quota.
+pub(super) fn counts_against_quota(outcome: &Result<(), AttemptError>) -> bool {
     matches!(outcome, Ok(()) | Err(AttemptError::Failed(_)))
 }
 
@@ -66,10 +67,10 @@ impl Workers {
     pub(super) async fn run_attempt(
         &self,
         queue: &str,
-        settings_of: SettingsOf,
+        settings_of: SettingsSelector,
         job: &JobView,
         run: &Arc<JobRun>,
-        latest_start: Instant,
+        start_deadline: Instant,
     ) -> Result<(), AttemptError> {
         // Wait for a pending version switch, so that a job from the new version is not passed to
         // the old version's code.
@@ -79,7 +80,7 @@ impl Workers {
         } = self
             .export_settings(queue, settings_of)
             .ok_or(START_DEADLINE_MISSED)?;
-        if time::mono() >= latest_start {
+        if time::mono() >= start_deadline {
             return Err(START_DEADLINE_MISSED);
         }
 
@@ -93,14 +94,15 @@ impl Workers {
 
         let job_json =
             serde_json::to_string(job).map_err(|error| AttemptError::Failed(error.to_string()))?;
-        let new_attempt = || Arc::new(Attempt::new(Arc::clone(run)));
-        // Other jobs can delay the engine process, so the engine checks the start deadline again.
-        let new_work = |attempt: &Arc<Attempt>, start_within_ms: u64| {
-            let start_by = time::system_ms().saturating_add(start_within_ms);
+        let new_attempt = || Arc::new(JobAttempt::new(Arc::clone(run)));
+        // Other jobs can delay the process that runs the app's code, so that process checks the
+        // start deadline again.
+        let new_work = |attempt: &Arc<JobAttempt>, start_within_ms: u64| {
+            let start_by = time::system_clock_ms().saturating_add(start_within_ms);
             let input =
                 format!(r#"{{"export":"{export}","start_by":{start_by},"job":{job_json}}}"#);
             Work::Job {
-                role: Role::Workers,
+                role: Role::QueueWorkers,
                 export: export.clone(),
                 input,
                 lease: None,
@@ -109,24 +111,24 @@ impl Workers {
         };
 
         let time_limit = Duration::from_millis(timeout_ms);
-        let start_within_ms = time::millis(latest_start.saturating_duration_since(time::mono()));
+        let start_within_ms = time::millis(start_deadline.saturating_duration_since(time::mono()));
         let mut attempt = new_attempt();
         let revision = self.control.state().sections.app.revision;
-        let queued = self
+        let queued_call = self
             .host
             .running_app
             .borrow()
             .enqueue(new_work(&attempt, start_within_ms), None)?;
-        let mut outcome = timeout(time_limit, queued).await;
+        let mut outcome = timeout(time_limit, queued_call).await;
 
         // Another job in the same process may have caused a crash or a timeout. In that case, run
         // this job again in a process of its own.
         let needs_isolated_rerun = match &outcome {
-            Ok(Err(CallError::Interrupted | CallError::Unknown)) => {
+            Ok(Err(CallError::Interrupted | CallError::OutcomeUnknown)) => {
                 !attempt.was_killed.load(Ordering::Relaxed)
             }
             Ok(_) => false,
-            Err(_late) => attempt.has_shared_process.load(Ordering::Relaxed),
+            Err(_elapsed) => attempt.has_shared_process.load(Ordering::Relaxed),
         };
         if needs_isolated_rerun {
             let expires_ms = if job.died_at.is_none() {
@@ -138,9 +140,12 @@ impl Workers {
                 .unwrap_or(u64::MAX)
                 .saturating_sub(self.cluster.latest_time_ms());
             attempt = new_attempt();
-            let isolated = Box::pin(version.run_isolated(new_work(&attempt, ttl_left_ms))).await?;
+            let isolated_call =
+                Box::pin(version.run_isolated(new_work(&attempt, ttl_left_ms))).await?;
             outcome = timeout(time_limit, async {
-                isolated.await.unwrap_or(Err(CallError::Unknown))
+                isolated_call
+                    .await
+                    .unwrap_or(Err(CallError::OutcomeUnknown))
             })
             .await;
         }
@@ -148,10 +153,10 @@ impl Workers {
         match (outcome, attempt.dependency_error.get()) {
             (Ok(Ok(response)), _) if response.body() == "late" => Err(START_DEADLINE_MISSED),
             (Ok(Ok(_)), _) => Ok(()),
-            (Ok(Err(CallError::Failed(why))), Some(refusal)) => {
-                Err(AttemptError::Refused(format!("{refusal}; then {why}")))
-            }
-            (_, Some(refusal)) => Err(AttemptError::Refused(refusal.clone())),
+            (Ok(Err(CallError::CodeFailed(why))), Some(dependency_error)) => Err(
+                AttemptError::Refused(format!("{dependency_error}; then {why}")),
+            ),
+            (_, Some(dependency_error)) => Err(AttemptError::Refused(dependency_error.clone())),
             _ if attempt.was_killed.load(Ordering::Relaxed) => {
                 Err(AttemptError::Interrupted("its process was killed"))
             }
@@ -160,10 +165,10 @@ impl Workers {
                 AttemptError::Interrupted("the app's version changed while it ran"),
             ),
             (Ok(Err(error)), None) => Err(error.into()),
-            (Err(_late), None) if pulse::last_pause_within(time_limit) >= time_limit / 10 => {
+            (Err(_elapsed), None) if pulse::last_pause_within(time_limit) >= time_limit / 10 => {
                 Err(AttemptError::Interrupted("the machine was frozen"))
             }
-            (Err(_late), None) => Err(record_timeout(&version, &export, timeout_ms)),
+            (Err(_elapsed), None) => Err(record_timeout(&version, &export, timeout_ms)),
         }
     }
 }
@@ -177,7 +182,7 @@ fn record_timeout(version: &Version, export: &str, timeout_ms: u64) -> AttemptEr
     version.log("error", &[&format!("the app failed: {export}: {why}")]);
 
     let mut stats = version.stats.lock();
-    stats.count_unreported(format!("{export}: {why}"));
+    stats.count_unreported_failure(format!("{export}: {why}"));
     stats.errors.record(
         ResourceKind::Export.named(export),
         format!("{export}: {why}"),

@@ -27,27 +27,27 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// A dead job that is still unhandled after this time raises the alarm.
 const DEAD_JOB_ALARM_MS: u64 = 60_000;
 
-/// The job groups whose dead jobs this node is handling. Each group has its own task, so that a
-/// slow group does not delay the others.
+/// The job groups whose dead jobs this node is handling. A job group is a set of jobs that run in
+/// order. Each group has its own task, so that a slow group does not delay the others.
 struct GroupTasks {
-    at_once: usize,
+    concurrency: usize,
     permits: Arc<Semaphore>,
-    groups: BTreeMap<String, JoinHandle<()>>,
+    by_group: BTreeMap<String, JoinHandle<()>>,
 }
 
 impl GroupTasks {
-    fn new(at_once: usize) -> Self {
+    fn new(concurrency: usize) -> Self {
         Self {
-            at_once,
-            permits: Arc::new(Semaphore::new(at_once)),
-            groups: BTreeMap::new(),
+            concurrency,
+            permits: Arc::new(Semaphore::new(concurrency)),
+            by_group: BTreeMap::new(),
         }
     }
 }
 
 impl Drop for GroupTasks {
     fn drop(&mut self) {
-        self.groups.values().for_each(JoinHandle::abort);
+        self.by_group.values().for_each(JoinHandle::abort);
     }
 }
 
@@ -58,13 +58,13 @@ impl Workers {
         loop {
             let is_responsible = self.cluster.works_for_cluster() && self.cluster.is_serving();
             let settings = self.export_settings(&queue_name, Queue::dead_job_settings);
-            let at_once = if is_responsible {
+            let concurrency = if is_responsible {
                 settings.as_ref().map(|it| it.concurrency)
             } else {
                 None
             };
-            if at_once != group_tasks.as_ref().map(|it| it.at_once) {
-                group_tasks = at_once.map(GroupTasks::new);
+            if concurrency != group_tasks.as_ref().map(|it| it.concurrency) {
+                group_tasks = concurrency.map(GroupTasks::new);
             }
 
             let poll_result = if settings.is_some() {
@@ -74,14 +74,15 @@ impl Workers {
             } else {
                 None
             };
-            let is_handled = poll_result.is_some_and(|oldest_died_at_ms| {
-                oldest_died_at_ms
-                    .is_none_or(|ms| ms.abs_diff(self.cluster.time_ms()) < DEAD_JOB_ALARM_MS)
+            let are_jobs_handled = poll_result.is_some_and(|oldest_died_at_ms| {
+                oldest_died_at_ms.is_none_or(|ms| {
+                    ms.abs_diff(self.cluster.earliest_time_ms()) < DEAD_JOB_ALARM_MS
+                })
             });
             self.queues
-                .set_app_handles_dead_jobs(&queue_name, is_handled);
+                .set_app_handles_dead_jobs(&queue_name, are_jobs_handled);
 
-            let interval = if is_responsible && is_handled {
+            let interval = if is_responsible && are_jobs_handled {
                 POLL_INTERVAL
             } else {
                 SLOW_POLL_INTERVAL
@@ -121,12 +122,14 @@ impl Workers {
                 .min();
             // Report overdue jobs as unhandled before the scan ends, because a long pass over
             // failing jobs would otherwise delay the alarm.
-            if oldest_died_at_ms.is_some_and(|ms| ms + DEAD_JOB_ALARM_MS < self.cluster.time_ms()) {
+            if oldest_died_at_ms
+                .is_some_and(|ms| ms + DEAD_JOB_ALARM_MS < self.cluster.earliest_time_ms())
+            {
                 self.queues.set_app_handles_dead_jobs(queue_name, false);
             }
 
             if let Some(group_tasks) = &mut group_tasks {
-                self.start_groups(queue_name, page.jobs, group_tasks)
+                self.spawn_group_tasks(queue_name, page.jobs, group_tasks)
                     .await?;
             }
             after = page.next;
@@ -136,7 +139,7 @@ impl Workers {
         }
     }
 
-    async fn start_groups(
+    async fn spawn_group_tasks(
         self: &Arc<Self>,
         queue_name: &str,
         jobs: Vec<JobView>,
@@ -150,8 +153,8 @@ impl Workers {
                 .push(job);
         }
 
-        group_tasks.groups.retain(|_, task| !task.is_finished());
-        groups.retain(|group, _| !group_tasks.groups.contains_key(group));
+        group_tasks.by_group.retain(|_, task| !task.is_finished());
+        groups.retain(|group, _| !group_tasks.by_group.contains_key(group));
         for (group, jobs) in groups {
             let permit = Arc::clone(&group_tasks.permits)
                 .acquire_owned()
@@ -159,7 +162,7 @@ impl Workers {
                 .map_err(|_closed| NodeError::Busy)?;
             let task = Box::pin(Arc::clone(self).handle_group(queue_name.to_owned(), jobs, permit));
             group_tasks
-                .groups
+                .by_group
                 .insert(group, worker::spawn("dead jobs of a group", task));
         }
         Ok(())
@@ -192,7 +195,7 @@ impl Workers {
     async fn handle_dead_job(&self, queue_name: &str, job: JobView) -> Result<(), NodeError> {
         // An operator may have retried or dropped the job since it was listed.
         let queue = self.queues.by_name(queue_name).await?;
-        if !self.queues.is_dead(&queue, &job.id).await? {
+        if !self.queues.is_job_dead(&queue, &job.id).await? {
             return Ok(());
         }
 
@@ -207,7 +210,7 @@ impl Workers {
             )
             .await;
         if let Some(device) = job.device
-            && super::attempt::is_charged(&outcome)
+            && super::attempt::counts_against_quota(&outcome)
         {
             self.queues.charge_run(&queue, &run, device);
         }

@@ -1,4 +1,5 @@
-//! The first pass of a restore verifies the whole file, and collects everything except the values.
+//! The first pass of a restore over the backup file. It verifies the whole file, and collects
+//! everything except the values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -8,7 +9,7 @@ use std::ops::Range;
 use super::RestoreOptions;
 use crate::file_buckets::Verifier;
 use crate::format::{
-    BackupHeader, BucketHeader, FORMAT, Line, Part, Position, Reader, SavedConfiguration,
+    BackupHeader, BucketHeader, FORMAT, Line, Position, Reader, Record, SavedConfiguration,
 };
 use crate::progress::{Job, JobStep};
 use crate::{app, encryption, refusal_error};
@@ -21,19 +22,20 @@ use ringfort_proto::tasks::state::FENCE_JUMP;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::exported;
 
-/// An assumed upper bound on how often the original cluster removed or restored a register after
-/// the backup was made. Each such event raised its fencing tokens by [`FENCE_JUMP`].
+/// An assumed upper bound on how often the original cluster removed or restored a register (a
+/// bucket whose writes are guarded by fencing tokens) after the backup was made. Each such event
+/// raised the register's tokens by [`FENCE_JUMP`].
 const FENCE_JUMPS_AFTER_BACKUP_MAX: u64 = 256;
-/// How many rows of each bucket this pass parses. The checksum covers the rest, and parsing them
-/// all would delay opening the first buckets.
+/// How many rows of each bucket this pass parses. The checksum covers the rest. Parsing all rows
+/// would delay the moment when the first restored buckets become available to clients.
 const PARSED_ROWS_MAX: u64 = 10_000;
 /// The number of unpacked bytes between two progress updates.
 const PROGRESS_INTERVAL_BYTES: u64 = 1024 * 1024;
 
-/// A bucket in the file.
+/// A bucket's definition and its location in the backup file.
 #[derive(Debug, Clone)]
-pub(super) struct BucketSection {
-    pub(super) head: BucketHeader,
+pub(super) struct SavedBucket {
+    pub(super) header: BucketHeader,
     /// The lines that hold the bucket's values or files.
     pub(super) lines: Range<Position>,
 }
@@ -42,7 +44,7 @@ pub(super) struct BucketSection {
 /// it.
 pub(super) struct Upload {
     pub(super) file: File,
-    pub(super) key: Option<Redacted<String>>,
+    pub(super) key_file_text: Option<Redacted<String>>,
 }
 
 impl Upload {
@@ -53,7 +55,10 @@ impl Upload {
 
     fn decrypt(&self) -> Result<encryption::Decrypted<'_>, NodeError> {
         (&self.file).rewind().map_err(refusal_error)?;
-        let key_file = self.key.as_ref().map(|key| key.reveal().as_bytes());
+        let key_file = self
+            .key_file_text
+            .as_ref()
+            .map(|key| key.reveal().as_bytes());
         encryption::decrypting_reader(&self.file, key_file).map_err(refusal_error)
     }
 }
@@ -61,60 +66,62 @@ impl Upload {
 /// What the first pass collects: the definitions in a backup, and the positions of its values.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
-    pub(super) head: Option<BackupHeader>,
+    pub(super) header: Option<BackupHeader>,
     pub(super) configuration: SavedConfiguration,
-    pub(super) buckets: Vec<BucketSection>,
+    pub(super) buckets: Vec<SavedBucket>,
     /// The lines with changes that sinks had not delivered.
     pub(super) undelivered_lines: Range<Position>,
     /// The (sink, bucket) pairs that have undelivered changes.
-    pub(super) undelivered_feeds: BTreeSet<(String, String)>,
+    pub(super) undelivered_sink_buckets: BTreeSet<(String, String)>,
     /// The highest version timestamp in each bucket.
     pub(super) highest_version_ms: BTreeMap<String, u64>,
     pub(super) fleets: Vec<SavedFleet>,
     /// The app's package; empty if none is to be restored.
     pub(super) app_package: Vec<u8>,
-    /// The public keys of the key file, if this node has decrypted the backup.
-    pub(super) encrypted_to: Vec<String>,
+    /// The public keys that match the private key with which this node has decrypted the backup.
+    /// Empty if the upload was not encrypted.
+    pub(super) public_keys: Vec<String>,
 }
 
 impl Contents {
     /// When the backup began, in RFC 3339 format.
     pub(super) fn created_at(&self) -> String {
-        self.head
+        self.header
             .as_ref()
-            .map(|head| head.at.clone())
+            .map(|header| header.at.clone())
             .unwrap_or_default()
     }
 
-    /// Raises the saved fencing tokens by the time that has passed since the backup, so that they
-    /// exceed those that the original cluster has issued since. The current time alone is not a
-    /// safe lower bound, because each restore moves the tokens ahead of the clock. A full restore
-    /// also adds a margin for such jumps in the original cluster.
-    pub(super) fn advance_fences(&mut self, now_ms: u64, is_full_restore: bool) {
+    /// Raises the saved fencing tokens above those that the original cluster has issued since the
+    /// backup. Tokens are based on microsecond timestamps, so the time since the backup is added to
+    /// them. The current time alone is not a safe lower bound, because each restore moves the
+    /// tokens ahead of the clock. A full restore also adds a margin for such jumps in the original
+    /// cluster.
+    pub(super) fn advance_fencing_tokens(&mut self, now_ms: u64, is_full_restore: bool) {
         let backup_ms = time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms);
-        let advance = |saved: u64| {
-            saved.saturating_add(now_ms.saturating_sub(backup_ms).saturating_mul(1000))
+        let advance = |saved_token: u64| {
+            saved_token.saturating_add(now_ms.saturating_sub(backup_ms).saturating_mul(1000))
         };
         self.configuration
             .tasks
             .values_mut()
             .for_each(|task| task.fence = advance(task.fence));
 
-        // Start from the highest lower bound (floor) of any register's tokens. The original cluster
-        // may have re-created a register, which then starts above the tokens of every removed
-        // register.
-        let highest = self
+        // A full restore gives all registers the same lower bound (floor) for their tokens, based
+        // on the highest saved floor. The original cluster may have re-created any register, and a
+        // new register's tokens start above those of every removed register.
+        let highest_floor = self
             .buckets
             .iter()
-            .filter_map(|section| section.head.fence_floor)
+            .filter_map(|bucket| bucket.header.fence_floor)
             .max()
             .unwrap_or(0);
-        let common_floor = floor_after_restore(advance(highest), now_ms)
+        let common_floor = floor_after_restore(advance(highest_floor), now_ms)
             .saturating_add(FENCE_JUMPS_AFTER_BACKUP_MAX * FENCE_JUMP);
         for floor in self
             .buckets
             .iter_mut()
-            .filter_map(|section| section.head.fence_floor.as_mut())
+            .filter_map(|bucket| bucket.header.fence_floor.as_mut())
         {
             *floor = if is_full_restore {
                 common_floor
@@ -127,29 +134,34 @@ impl Contents {
     /// Lower bounds for the timestamps of new versions, for each bucket whose saved versions are
     /// ahead of the clock. Without these bounds, a sink's receiver would consider new events older
     /// than those that it already has.
-    pub(super) fn stamp_floors(&self, options: &RestoreOptions, now_ms: u64) -> Vec<(String, u64)> {
+    pub(super) fn min_version_timestamps(
+        &self,
+        options: &RestoreOptions,
+        now_ms: u64,
+    ) -> Vec<(String, u64)> {
         // Add a margin, because the original cluster kept issuing versions after the backup, and so
         // did any other cluster that was restored from it.
         let margin_ms =
             1 + now_ms.abs_diff(time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms));
 
-        let floor_for = |BucketSection { head, .. }: &BucketSection| {
-            // Only strong buckets and buckets with a sink need a lower bound. In other buckets it
-            // would merely keep the clock from ordering concurrent writes.
+        let floor_for = |SavedBucket { header, .. }: &SavedBucket| {
+            // Only strongly consistent buckets and buckets with a sink need a lower bound. In other
+            // buckets, a bound in the future would only stop last-write-wins from following the
+            // wall clock.
             let has_sink = self
                 .configuration
                 .sinks
                 .values()
-                .any(|sink| sink.buckets.contains(&head.name));
-            let is_restored = options.includes_bucket(&head.name)
-                && !options.excluded_buckets.contains(&head.name);
-            let is_needed = is_restored && (has_sink || head.definition.kind == Kind::Strong);
+                .any(|sink| sink.buckets.contains(&header.name));
+            let is_restored = options.includes_bucket(&header.name)
+                && !options.excluded_buckets.contains(&header.name);
+            let is_needed = is_restored && (has_sink || header.definition.kind == Kind::Strong);
             let highest_ms = self
                 .highest_version_ms
-                .get(&head.name)
+                .get(&header.name)
                 .filter(|ms| is_needed && **ms >= now_ms)?;
             Some((
-                options.restored_name(&head.name),
+                options.restored_name(&header.name),
                 highest_ms.saturating_add(margin_ms),
             ))
         };
@@ -157,16 +169,16 @@ impl Contents {
     }
 
     /// The selected buckets, under their new names.
-    pub(super) fn selected_buckets(&self, options: &RestoreOptions) -> Vec<BucketSection> {
+    pub(super) fn selected_buckets(&self, options: &RestoreOptions) -> Vec<SavedBucket> {
         let mut selected: Vec<_> = self
             .buckets
             .iter()
-            .filter(|it| options.includes_bucket(&it.head.name))
+            .filter(|it| options.includes_bucket(&it.header.name))
             .cloned()
             .collect();
-        for BucketSection { head, lines } in &mut selected {
-            head.name = options.restored_name(&head.name);
-            if options.excluded_buckets.contains(&head.name) {
+        for SavedBucket { header, lines } in &mut selected {
+            header.name = options.restored_name(&header.name);
+            if options.excluded_buckets.contains(&header.name) {
                 lines.end = lines.start;
             }
         }
@@ -175,19 +187,19 @@ impl Contents {
 
     /// The first pass: reads and verifies the whole file.
     pub(super) fn read_and_verify(
-        file: &Upload,
+        upload: &Upload,
         options: &RestoreOptions,
         job: &Job,
     ) -> Result<Self, NodeError> {
         job.begin_step(
             JobStep::Checking,
-            file.file.metadata().map_err(refusal_error)?.len(),
+            upload.file.metadata().map_err(refusal_error)?.len(),
         );
         let mut contents = Self {
-            encrypted_to: file.decrypt()?.public_keys,
+            public_keys: upload.decrypt()?.public_keys,
             ..Self::default()
         };
-        let mut reader = file.open_reader()?;
+        let mut reader = upload.open_reader()?;
         let mut verifier = Verifier::default();
         let mut file_offset = 0;
 
@@ -204,20 +216,18 @@ impl Contents {
             match line {
                 None => return verifier.end_file().map(|()| contents),
                 Some(Line::Value(text)) => {
-                    if contents
-                        .buckets
-                        .last()
-                        .is_none_or(|last| line_number - last.lines.start.lines <= PARSED_ROWS_MAX)
-                    {
-                        exported::read(text, WallTime::now().as_millis()).map_err(
+                    if contents.buckets.last().is_none_or(|last_bucket| {
+                        line_number - last_bucket.lines.start.lines <= PARSED_ROWS_MAX
+                    }) {
+                        exported::parse_line(text, WallTime::now().as_millis()).map_err(
                             |(_, reason)| refusal_error(format!("line {line_number}: {reason}")),
                         )?;
                     }
                     contents.extend_last_bucket(reader.position());
                 }
-                Some(Line::Part(part)) => {
-                    verifier.handle_part(&part)?;
-                    contents.add_part(*part, line_start..reader.position(), options)?;
+                Some(Line::Record(record)) => {
+                    verifier.handle_record(&record)?;
+                    contents.add_record(*record, line_start..reader.position(), options)?;
                 }
             }
 
@@ -226,7 +236,7 @@ impl Contents {
             {
                 let previous_offset = std::mem::replace(
                     &mut file_offset,
-                    (&file.file).stream_position().map_err(refusal_error)?,
+                    (&upload.file).stream_position().map_err(refusal_error)?,
                 );
                 job.advance(file_offset - previous_offset);
             }
@@ -234,57 +244,58 @@ impl Contents {
     }
 
     fn extend_last_bucket(&mut self, end: Position) {
-        if let Some(last) = self.buckets.last_mut() {
-            last.lines.end = end;
+        if let Some(last_bucket) = self.buckets.last_mut() {
+            last_bucket.lines.end = end;
         }
     }
 
-    fn add_part(
+    fn add_record(
         &mut self,
-        part: Part,
+        record: Record,
         line: Range<Position>,
         options: &RestoreOptions,
     ) -> Result<(), NodeError> {
-        match part {
-            Part::Backup(head) if head.format > FORMAT => {
+        match record {
+            Record::Backup(header) if header.format > FORMAT => {
                 let reason = format!(
                     "release {} made this backup, and this one cannot read it",
-                    head.release
+                    header.release
                 );
                 return Err(refusal_error(format!(
                     "{reason}; update this cluster first"
                 )));
             }
-            Part::Backup(head) => self.head = Some(head),
-            Part::Access(access) => self.configuration = access,
-            Part::Bucket(head) => self.buckets.push(BucketSection {
-                head,
+            Record::Backup(header) => self.header = Some(header),
+            Record::Access(configuration) => self.configuration = configuration,
+            Record::Bucket(header) => self.buckets.push(SavedBucket {
+                header,
                 lines: line.end..line.end,
             }),
-            Part::Versions { highest_ms } => {
-                if let Some(last) = self.buckets.last() {
+            Record::Versions { highest_ms } => {
+                if let Some(last_bucket) = self.buckets.last() {
                     self.highest_version_ms
-                        .insert(last.head.name.clone(), highest_ms);
+                        .insert(last_bucket.header.name.clone(), highest_ms);
                 }
             }
-            Part::Fleet(fleet) => self.fleets.push(fleet),
-            Part::App(_) if options.without_app || options.bucket.is_some() => {}
-            Part::App(text) => app::append_chunk(&mut self.app_package, &text)?,
-            Part::Undelivered(change) => {
-                let start = if self.undelivered_feeds.is_empty() {
+            Record::Fleet(fleet) => self.fleets.push(fleet),
+            Record::App(_) if options.without_app || options.bucket.is_some() => {}
+            Record::App(text) => app::append_chunk(&mut self.app_package, &text)?,
+            Record::Undelivered(change) => {
+                let start = if self.undelivered_sink_buckets.is_empty() {
                     line.start
                 } else {
                     self.undelivered_lines.start
                 };
                 self.undelivered_lines = start..line.end;
-                self.undelivered_feeds.insert((change.sink, change.bucket));
+                self.undelivered_sink_buckets
+                    .insert((change.sink, change.bucket));
             }
-            Part::File(_)
-            | Part::Bytes(_)
-            | Part::Refused { .. }
-            | Part::Archives {}
-            | Part::Abandoned {} => self.extend_last_bucket(line.end),
-            Part::Version(_) | Part::End(_) => {}
+            Record::File(_)
+            | Record::Bytes(_)
+            | Record::Refused { .. }
+            | Record::Archives {}
+            | Record::Abandoned {} => self.extend_last_bucket(line.end),
+            Record::Version(_) | Record::End(_) => {}
         }
         Ok(())
     }

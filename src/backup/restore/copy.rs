@@ -19,9 +19,9 @@ pub(super) const COPY_NOTE: &str = "this cluster is a copy: its tasks, sources a
     sends nothing and uploads nothing; if it replaces the site, run `ringfort promote`";
 
 impl RestoreOptions {
-    pub(super) fn check_encrypted_to(&self) -> Result<(), NodeError> {
+    pub(super) fn check_public_keys(&self) -> Result<(), NodeError> {
         if self
-            .encrypted_to
+            .public_keys
             .iter()
             .all(|key| key.parse::<AgeKey>().is_ok())
         {
@@ -34,29 +34,34 @@ impl RestoreOptions {
 }
 
 impl Contents {
-    /// The `backup_key` that protects this backup's values. `None` if the backup was not encrypted.
+    /// The value for the setting `backup_key`, which lists the public keys that backups are
+    /// encrypted to. `None` if this backup was not encrypted.
     fn backup_key(&self, options: &RestoreOptions) -> Option<String> {
         let decryption_keys: Vec<_> = self
-            .encrypted_to
+            .public_keys
             .iter()
-            .chain(&options.encrypted_to)
+            .chain(&options.public_keys)
             .map(String::as_str)
             .collect();
 
-        // Prefer the saved setting: it also lists the cluster's other keys, and it is the only
-        // trace of encryption in a file that was decrypted with `age --decrypt`. But ignore it if
-        // it lacks the admin's key, which happens if a machine's own configuration overrode it. The
-        // admin must be able to decrypt the new backups.
-        let is_usable = |saved: &&String| {
-            decryption_keys.is_empty() || decryption_keys.iter().any(|key| saved.contains(key))
+        // Prefer the setting that the backup has saved. It also lists the cluster's other keys, and
+        // it is the only trace of encryption in a file that was decrypted with `age --decrypt`. But
+        // the admin must be able to decrypt the new backups, so ignore the saved setting if it
+        // lacks the key that decrypted this backup. That happens if a machine's own configuration
+        // overrode the setting.
+        let is_usable = |saved_setting: &&String| {
+            decryption_keys.is_empty()
+                || decryption_keys
+                    .iter()
+                    .any(|key| saved_setting.contains(key))
         };
-        let saved = self
+        let saved_setting = self
             .configuration
             .settings
             .get(BACKUP_KEY_SETTING)
             .filter(is_usable)
             .cloned();
-        saved.or_else(|| (!decryption_keys.is_empty()).then(|| decryption_keys.join(",")))
+        saved_setting.or_else(|| (!decryption_keys.is_empty()).then(|| decryption_keys.join(",")))
     }
 }
 
@@ -64,7 +69,7 @@ impl Backups {
     /// Promotes a restored copy, so that it takes over from the original cluster. Returns false if
     /// this cluster is not a copy.
     pub async fn promote(&self, caller: &Caller) -> Result<bool, NodeError> {
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         if !self.control.state().is_restored_copy() {
             return Ok(false);
         }
@@ -73,19 +78,19 @@ impl Backups {
             .control
             .submit(caller, Command::Restore(RestoreCommand::Promote))
             .await?;
-        self.configuration.change_machine(|_| {});
+        self.configuration.change_machine_config(|_| {});
         Ok(applied == Applied::Changed)
     }
 
-    pub(super) async fn mark_copy(
+    pub(super) async fn mark_as_copy(
         &self,
         caller: &Caller,
         contents: &Contents,
     ) -> Result<(), NodeError> {
         let cluster = contents
-            .head
+            .header
             .as_ref()
-            .map(|head| head.cluster.clone())
+            .map(|header| header.cluster.clone())
             .unwrap_or_default();
         let copy = RestoredCopy {
             cluster,
@@ -94,7 +99,7 @@ impl Backups {
         self.control
             .submit(caller, Command::Restore(RestoreCommand::MarkCopy(copy)))
             .await?;
-        self.configuration.change_machine(|_| {});
+        self.configuration.change_machine_config(|_| {});
         Ok(())
     }
 
@@ -107,7 +112,7 @@ impl Backups {
         options: &RestoreOptions,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
-        let is_unset = !self
+        let is_key_unset = !self
             .control
             .state()
             .sections
@@ -116,7 +121,7 @@ impl Backups {
         let Some(key) = contents.backup_key(options) else {
             return Ok(());
         };
-        if !is_unset {
+        if !is_key_unset {
             return Ok(());
         }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::contents::{Contents, Upload};
 use super::{RestoreOptions, RestoreReport, SavedApp};
-use crate::format::{Line, Part};
+use crate::format::{Line, Record};
 use crate::{Backups, refusal_error};
 use ringfort_features::fleets::manage;
 use ringfort_proto::access::scope::Scope;
@@ -28,7 +28,7 @@ impl Backups {
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         self.control
-            .submit(caller, Command::App(AppCommand::Hold(true)))
+            .submit(caller, Command::App(AppCommand::SetSuspended(true)))
             .await?;
         report.notes.push(
             "the app is held until you run `ringfort app start`, or start it on its page"
@@ -49,13 +49,16 @@ impl Backups {
         }
         if !self
             .packages
-            .restore(caller, app.package.into(), app.paused)
+            .restore(caller, app.package.into(), app.paused_tasks)
             .await?
         {
             report.kept.push("the app".to_owned());
-        } else if !app.outputs.is_empty() {
+        } else if !app.writable_buckets.is_empty() {
             self.control
-                .submit(caller, Command::App(AppCommand::AddOutputs(app.outputs)))
+                .submit(
+                    caller,
+                    Command::App(AppCommand::AddWritableBuckets(app.writable_buckets)),
+                )
                 .await?;
         }
 
@@ -69,7 +72,7 @@ impl Backups {
     pub(super) async fn restore_documents(
         self: &Arc<Self>,
         caller: &Caller,
-        file: Arc<Upload>,
+        upload: Arc<Upload>,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         let backups = Arc::clone(self);
@@ -77,23 +80,27 @@ impl Backups {
         let runtime = tokio::runtime::Handle::current();
 
         let unchanged_documents = worker::block("restoring documents", move || {
-            let mut reader = file.open_reader()?;
+            let mut reader = upload.open_reader()?;
             let mut unchanged = Vec::new();
-            let mut last_numbers = BTreeMap::new();
-            while let Some(Line::Part(part)) = reader.next_line().map_err(refusal_error)? {
-                if matches!(*part, Part::Bucket(_)) {
+            let mut last_version_numbers = BTreeMap::new();
+            while let Some(Line::Record(record)) = reader.next_line().map_err(refusal_error)? {
+                if matches!(*record, Record::Bucket(_)) {
                     break;
                 }
-                let Part::Version(saved) = *part else {
+                let Record::Version(saved) = *record else {
                     continue;
                 };
 
                 let label = format!("document {}", saved.document);
-                let previous_number = last_numbers
+                let previous_number = last_version_numbers
                     .insert(saved.document.clone(), saved.number)
                     .unwrap_or(0);
                 backups.control.recheck_access(&caller)?;
-                let restore = Box::pin(backups.documents.restore(&caller, saved, previous_number));
+                let restore = Box::pin(backups.documents.restore_version(
+                    &caller,
+                    saved,
+                    previous_number,
+                ));
                 if !unchanged.contains(&label) && !runtime.block_on(restore)? {
                     unchanged.push(label);
                 }
@@ -115,7 +122,7 @@ impl Backups {
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         self.control.recheck_access(caller)?;
-        if self.control.state().tasks.all.contains_key(&name) {
+        if self.control.state().tasks.by_name.contains_key(&name) {
             report.kept.push(format!("source {name}"));
             return Ok(());
         }
@@ -126,13 +133,13 @@ impl Backups {
         ));
 
         let definition = saved.parse()?;
-        let task = saved.task(&name)?;
+        let task = saved.task_definition(&name)?;
         let put = Put {
             definition,
             task,
             secret: None,
-            paused: true,
-            at_ms: self.cluster.time_ms(),
+            starts_paused: true,
+            at_ms: self.cluster.earliest_time_ms(),
         };
         self.control
             .submit(caller, Command::Source(SourceCommand::put(name, put)))
@@ -140,21 +147,21 @@ impl Backups {
             .map(drop)
     }
 
-    /// Attaches the `filled` buckets to their saved sinks, just before those buckets open. Returns
-    /// the new (sink, bucket) pairs.
+    /// Attaches the restored `filled_buckets` to their saved sinks, just before those buckets are
+    /// opened to clients. Returns the new (sink, bucket) pairs.
     pub(super) async fn restore_sinks(
         &self,
         caller: &Caller,
         sinks: &BTreeMap<String, sink::Document>,
-        filled: &BTreeMap<String, Bucket>,
+        filled_buckets: &BTreeMap<String, Bucket>,
         report: &mut RestoreReport,
     ) -> Result<BTreeSet<(String, String)>, NodeError> {
-        let mut feeds = BTreeSet::new();
+        let mut sink_buckets = BTreeSet::new();
         for (name, saved) in sinks {
             let buckets: Vec<_> = saved
                 .buckets
                 .iter()
-                .filter(|it| filled.contains_key(*it))
+                .filter(|it| filled_buckets.contains_key(*it))
                 .cloned()
                 .collect();
             if buckets.is_empty() {
@@ -173,7 +180,7 @@ impl Backups {
                 Err(_) => {
                     report.note_removed_secrets(&format!("sink {name}"), &saved.to);
                     self.sinks
-                        .restore(
+                        .restore_sink(
                             caller,
                             name.clone(),
                             sink::Document {
@@ -185,20 +192,20 @@ impl Backups {
                     report.notes.push(format!("sink `{name}` is paused until you run `ringfort sink resume {name}`; if it pushes, give it a secret first"));
                 }
             }
-            feeds.extend(buckets.into_iter().map(|bucket| (name.clone(), bucket)));
+            sink_buckets.extend(buckets.into_iter().map(|bucket| (name.clone(), bucket)));
         }
-        Ok(feeds)
+        Ok(sink_buckets)
     }
 
-    /// Restores fleets, users, tokens and the layout commit mode. Existing users and tokens are not
-    /// overwritten, so that the operator keeps access.
+    /// Restores fleets, users, tokens and the setting for how changes of the cluster layout are
+    /// committed. Existing users and tokens are not overwritten, so that the operator keeps access.
     pub(super) async fn restore_access(
         &self,
         caller: &Caller,
         Contents {
-            configuration: access,
+            configuration,
             fleets,
-            app_package: app,
+            app_package,
             ..
         }: &Contents,
         report: &mut RestoreReport,
@@ -208,8 +215,9 @@ impl Backups {
             .extend(manage::restore(&self.control, caller, fleets).await?);
 
         let state_before = self.control.state();
-        let restores_app = !app.is_empty() && state_before.sections.app.current().is_none();
-        for (name, user) in access.users.clone() {
+        let restores_app =
+            !app_package.is_empty() && state_before.sections.app.active_version().is_none();
+        for (name, user) in configuration.users.clone() {
             self.control.recheck_access(caller)?;
             match state_before.users.get(&name) {
                 // An earlier attempt has restored this user.
@@ -225,7 +233,7 @@ impl Backups {
                     // under it.
                     let command = Command::RestoreUserId {
                         name: name.clone(),
-                        made_ms: user.made_ms,
+                        created_ms: user.made_ms,
                     };
                     self.control.submit(caller, command).await?;
                 }
@@ -243,7 +251,7 @@ impl Backups {
                 }
             }
 
-            if let Some(groups) = access.user_groups.get(&name)
+            if let Some(groups) = configuration.user_groups.get(&name)
                 && state_before.groups_of(&name).is_empty()
             {
                 self.control
@@ -258,7 +266,7 @@ impl Backups {
             }
         }
 
-        for token in access.tokens.iter().cloned() {
+        for token in configuration.tokens.iter().cloned() {
             self.control.recheck_access(caller)?;
             match state_before
                 .tokens
@@ -276,11 +284,11 @@ impl Backups {
             }
         }
 
-        if state_before.layout_commit != access.layout_commit {
+        if state_before.layout_commit != configuration.layout_commit {
             self.control
                 .submit(
                     caller,
-                    Command::Cluster(ClusterChange::SetLayoutCommit(access.layout_commit)),
+                    Command::Cluster(ClusterChange::SetLayoutCommit(configuration.layout_commit)),
                 )
                 .await?;
         }

@@ -1,4 +1,5 @@
-//! The alarms of restores.
+//! The alarms about restores: an interrupted restore, buckets that a repair has recovered without
+//! their names, and a restored copy that has not been promoted.
 
 use crate::Backups;
 use ringfort_observe::alarm::{Finding, Subject};
@@ -16,27 +17,27 @@ impl Backups {
             .unfinished_restores()
             .filter(|restore| self.is_interrupted(restore))
             .filter_map(|restore| Some((restore.attempt?.node, restore)))
-            // Prefer this node's restore, because other nodes learn of its interruption only from
-            // this alarm.
+            // Prefer a restore that ran on this node, because other nodes learn of its interruption
+            // only from this alarm.
             .min_by_key(|(node, _)| *node != this_node)?;
 
-        let (closed_names, how_to_give_up) = match restore.replaced() {
+        let (closed_names, how_to_give_up) = match restore.replaced_bucket() {
             Some(name) => (
-                restore::quoted([name]),
+                restore::quoted_list([name]),
                 format!(
                     "To keep the bucket's present content instead, run `ringfort bucket rm {}`.",
                     staging_bucket(name)
                 ),
             ),
             None => (
-                restore::quoted(&restore.closed),
+                restore::quoted_list(&restore.closed_buckets),
                 "To give up, remove the closed buckets, which `ringfort status -v` names."
                     .to_owned(),
             ),
         };
 
         let backup_description = restore
-            .opened_from
+            .opened_backup_time
             .map(|time| format!(" of the backup of {time}"))
             .unwrap_or_default();
         let cause = format!(

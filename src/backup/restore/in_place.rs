@@ -16,10 +16,11 @@ use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::index::INDEXES_MAX;
 use ringfort_runtime::error::NodeError;
 
-/// How far the lower bound for a staging bucket's version timestamps lies above that of the
-/// replaced bucket. A margin is needed because the replaced bucket's versions have passed their
-/// bound, by incrementing the logical counter of the timestamp.
-const STAMP_MARGIN_MS: u64 = 1000;
+/// A bucket may have a lower bound for the timestamps of its new versions. The staging bucket's
+/// bound is this much higher than that of the replaced bucket. The margin is needed because the
+/// replaced bucket's versions are already above its bound: each write increments the logical
+/// counter of the hybrid timestamp.
+const TIMESTAMP_MARGIN_MS: u64 = 1000;
 
 impl RestoreOptions {
     /// If the restore replaces an existing bucket, redirects it to the staging bucket, and returns
@@ -29,11 +30,11 @@ impl RestoreOptions {
         let has_content = |name: &&str| {
             let is_closed = state
                 .unfinished_restores()
-                .any(|restore| restore.closed.contains(*name));
+                .any(|restore| restore.closed_buckets.contains(*name));
             state.buckets.contains_key(*name) && (!is_closed || state.is_being_replaced(name))
         };
         let replaced = if self.replace {
-            self.target().filter(has_content).map(str::to_owned)
+            self.target_bucket().filter(has_content).map(str::to_owned)
         } else {
             None
         };
@@ -45,13 +46,13 @@ impl RestoreOptions {
     }
 }
 
-/// Copies the current settings and indexes of the existing bucket `name` into `saved`, because the
-/// app and the clients rely on them. Fails if the saved bucket is incompatible with the existing
-/// one.
-pub(super) fn adopt_definition(
+/// Copies the current settings and indexes of the existing bucket `name` into `saved_header`,
+/// because the app and the clients rely on them. Fails if the saved bucket is incompatible with the
+/// existing bucket.
+pub(super) fn adopt_existing_definition(
     state: &State,
     name: &str,
-    saved: &mut BucketHeader,
+    saved_header: &mut BucketHeader,
 ) -> Result<(), NodeError> {
     let existing = state
         .buckets
@@ -64,24 +65,26 @@ pub(super) fn adopt_definition(
     // back.
     state.check_not_linked(name)?;
 
-    // A bucket that was recovered from damaged control files has lost its indexes, so assume that
-    // it may hold objects.
-    let has_objects = saved.indexes.contains_key(ALARMS_INDEX) || is_recovered_bucket(&saved.name);
+    // An index on alarms marks a bucket that holds the app's stored objects. A bucket that was
+    // recovered from damaged control files has lost its indexes, so assume that it may hold
+    // objects.
+    let has_objects =
+        saved_header.indexes.contains_key(ALARMS_INDEX) || is_recovered_bucket(&saved_header.name);
     // Recovery may have mistaken a `siblings` bucket for `lww`, because without conflicts their
     // values look the same.
-    if is_recovered_bucket(&saved.name)
-        && (saved.definition.kind, existing.definition.kind) == (Kind::Lww, Kind::Siblings)
+    if is_recovered_bucket(&saved_header.name)
+        && (saved_header.definition.kind, existing.definition.kind) == (Kind::Lww, Kind::Siblings)
     {
-        saved.definition.kind = Kind::Siblings;
+        saved_header.definition.kind = Kind::Siblings;
     }
 
     let differences = [
         (
-            existing.definition.kind != saved.definition.kind,
+            existing.definition.kind != saved_header.definition.kind,
             "has another kind than the saved one",
         ),
         (
-            schema.strong != saved.strong_fields,
+            schema.strong_fields != saved_header.strong_fields,
             "has other strong fields than the saved one",
         ),
         (
@@ -95,13 +98,14 @@ pub(super) fn adopt_definition(
         )));
     }
 
-    saved.definition = existing.definition.clone();
-    saved.partition_by = PartitionBy::of(existing.id);
+    saved_header.definition = existing.definition.clone();
+    saved_header.partition_by = PartitionBy::of(existing.id);
     // Creating a queue also creates its indexes.
-    if saved.definition.kind != Kind::Queue {
-        let mut saved_only_indexes = std::mem::replace(&mut saved.indexes, schema.indexes.clone());
+    if saved_header.definition.kind != Kind::Queue {
+        let mut saved_only_indexes =
+            std::mem::replace(&mut saved_header.indexes, schema.indexes.clone());
         saved_only_indexes.retain(|index, _| !schema.indexes.contains_key(index));
-        saved.indexes.extend(
+        saved_header.indexes.extend(
             saved_only_indexes
                 .into_iter()
                 .take(INDEXES_MAX.saturating_sub(schema.indexes.len())),
@@ -112,25 +116,25 @@ pub(super) fn adopt_definition(
 
 /// The lower bound for the timestamps of new versions that the staging bucket inherits from the
 /// bucket `name`.
-pub(super) fn inherited_stamp_floor_ms(state: &State, name: &str) -> Option<u64> {
-    let floor = state.stamp_floor(state.buckets.get(name)?.id)?;
-    Some((floor.0 >> 16).saturating_add(STAMP_MARGIN_MS))
+pub(super) fn inherited_min_timestamp_ms(state: &State, name: &str) -> Option<u64> {
+    let min_timestamp = state.timestamp_floor(state.buckets.get(name)?.id)?;
+    Some((min_timestamp.0 >> 16).saturating_add(TIMESTAMP_MARGIN_MS))
 }
 
 impl Restore {
-    /// Switches the bucket `name` to its filled staging bucket, and informs its sinks of the keys
-    /// that are gone.
+    /// Replaces the bucket `name` with its filled staging bucket. The bucket's sinks get a delete
+    /// event for each key that the restored content lacks.
     pub(super) async fn switch_to_staging(
         &self,
         name: &str,
-        filled: &BTreeMap<String, Bucket>,
+        filled_buckets: &BTreeMap<String, Bucket>,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         let sinks = &self.backups.sinks;
-        let staging_id = filled.values().next().ok_or(NodeError::Unknown)?.id;
-        let deletes = sinks.find_dropped_keys(name, staging_id).await;
+        let staging_id = filled_buckets.values().next().ok_or(NodeError::Unknown)?.id;
+        let deletes = sinks.deletes_for_dropped_keys(name, staging_id).await;
         sinks.wait_for_outboxes(name).await?;
-        self.claim.finish(filled).await?;
+        self.lock.finish(filled_buckets).await?;
 
         // Send the deletes to the sinks only after the switch. If the switch failed, receivers
         // would otherwise lose keys that still exist. An error here is only noted, because the old

@@ -1,5 +1,5 @@
-//! Restores a backup that the node fetches itself instead of receiving an upload, such as one in
-//! the backup directory of any of its machines.
+//! Restores a backup that the node fetches itself instead of receiving it as an upload, such as a
+//! backup in the backup directory of any machine in the cluster.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -23,8 +23,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_transfer::import::ImportProgress;
 
-/// How often a progress event is sent before the first row, because proxies close an idle response.
-const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(2);
+/// How often a progress event is sent while the backup is fetched and checked, because proxies
+/// close an idle response.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The size of a chunk that is fetched from a peer. It fits within [`CHUNK_TIMEOUT`] even on a link
 /// of 100 kbit/s.
 const CHUNK_BYTES: u64 = 256 * 1024;
@@ -49,10 +50,10 @@ enum ChunkError {
     NotBase64,
 }
 
-/// Awaits `begin`, which fetches and checks a backup, and runs the restore. Stops if the receiver
-/// of `progress_tx` is dropped.
+/// Awaits `prepare_restore`, which fetches and checks a backup, and then runs the restore. Stops if
+/// the receiver of `progress_tx` is dropped.
 pub(crate) async fn fetch_and_run(
-    begin: impl Future<Output = Result<Restore, NodeError>>,
+    prepare_restore: impl Future<Output = Result<Restore, NodeError>>,
     progress_tx: mpsc::Sender<ImportProgress>,
 ) -> Result<RestoreReport, NodeError> {
     let keep_alive = async {
@@ -61,12 +62,12 @@ pub(crate) async fn fetch_and_run(
             .await
             .is_ok()
         {
-            tokio::time::sleep(KEEP_ALIVE_EVERY).await;
+            tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;
         }
     };
 
     let restore = tokio::select! {
-        restore = Box::pin(begin) => restore?,
+        restore = Box::pin(prepare_restore) => restore?,
         () = keep_alive => return Err(NodeError::Unknown),
     };
     Box::pin(restore.run(progress_tx)).await
@@ -82,25 +83,25 @@ pub async fn without_progress<F: Future>(
 }
 
 impl Backups {
-    /// Restores a file from the backup directory of this machine, or else of another one. Stops if
-    /// the receiver of `progress_tx` is dropped.
-    pub async fn restore_listed(
+    /// Restores the backup `name` from this machine's backup directory, or else from another
+    /// machine's. Stops if the receiver of `progress_tx` is dropped.
+    pub async fn restore_from_backup_dir(
         self: &Arc<Self>,
         caller: &Caller,
         name: &str,
         options: RestoreOptions,
         progress_tx: mpsc::Sender<ImportProgress>,
     ) -> Result<RestoreReport, NodeError> {
-        let begin = async {
+        let prepare_restore = async {
             self.check_restorable(&options).await?;
-            let job = self.start_receiving(&options, 0);
-            let file = match self.open_listed(name).await? {
+            let job = self.start_restore_job(&options, 0);
+            let file = match self.open_local_backup(name).await? {
                 Some(file) => file,
                 None => self.fetch_from_peer(name, &job).await?,
             };
-            self.check_and_claim(job, caller, options, file).await
+            self.verify_and_lock(job, caller, options, file).await
         };
-        fetch_and_run(begin, progress_tx).await
+        fetch_and_run(prepare_restore, progress_tx).await
     }
 
     /// Starts a restore that outlasts its request. See [`Self::detached_restore`].
@@ -138,15 +139,15 @@ impl Backups {
     pub async fn handle_chunk_request(&self, name: &str, offset: u64) -> DiagnosisResponse {
         let read = async {
             let mut file = self
-                .open_listed(name)
+                .open_local_backup(name)
                 .await?
                 .ok_or_else(|| Reason::NotFound.because("no such backup"))?;
             worker::block_io("reading a backup", move || {
                 let mut chunk = Vec::new();
-                let read = file
+                let read_result = file
                     .seek(SeekFrom::Start(offset))
                     .and_then(|_| file.take(CHUNK_BYTES).read_to_end(&mut chunk));
-                read.map(|_| codec::base64(&chunk))
+                read_result.map(|_| codec::base64(&chunk))
             })
             .await
         };
@@ -157,9 +158,9 @@ impl Backups {
     }
 
     /// Opens a file of this machine's backup directory. `None` if there is no such backup.
-    pub(crate) async fn open_listed(&self, name: &str) -> Result<Option<File>, NodeError> {
+    pub(crate) async fn open_local_backup(&self, name: &str) -> Result<Option<File>, NodeError> {
         // Accept only backup names, so that no name can reach another file.
-        let is_backup_name = backup::time_of(name).is_some() && !name.contains('/');
+        let is_backup_name = backup::start_ms_of_file(name).is_some() && !name.contains('/');
         // Also search the default directory, whose backups remain for a while after an admin has
         // configured another destination.
         let dirs = self
@@ -174,15 +175,15 @@ impl Backups {
         };
 
         let open = move || {
-            let is_missing = |opened: &io::Result<File>| {
-                opened
+            let is_missing = |open_result: &io::Result<File>| {
+                open_result
                     .as_ref()
                     .is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
             };
             paths
                 .iter()
                 .map(File::open)
-                .find(|opened| !is_missing(opened))
+                .find(|open_result| !is_missing(open_result))
                 .transpose()
         };
         worker::block_io("opening a backup", open).await
@@ -191,10 +192,10 @@ impl Backups {
     /// Copies a backup to this node's disk, from the machine that lists it.
     async fn fetch_from_peer(&self, name: &str, job: &Job) -> Result<File, NodeError> {
         let (machines, unanswered) = self.cluster_status().await;
-        let listed = machines
+        let machine_and_file = machines
             .iter()
             .find_map(|it| Some((it, it.backups.iter().find(|file| file.name == name)?)));
-        let Some((source_machine, file)) = listed else {
+        let Some((source_machine, file)) = machine_and_file else {
             let unanswered_details: String = unanswered
                 .iter()
                 .map(|it| format!("; {}: {}", it.machine, it.why))
@@ -208,7 +209,7 @@ impl Backups {
         job.begin_step(JobStep::Receiving, file.bytes);
 
         let (chunk_tx, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
-        let feed = async move {
+        let fetch_chunks = async move {
             let mut offset = 0;
             loop {
                 let chunk = self.request_chunk(node, name, offset).await;
@@ -222,7 +223,7 @@ impl Backups {
                 }
             }
         };
-        tokio::try_join!(biased; feed, self.disk.spool_to_file(body)).map(|((), file)| file)
+        tokio::try_join!(biased; fetch_chunks, self.disk.spool_to_file(body)).map(|((), file)| file)
     }
 
     async fn request_chunk(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::contents::BucketSection;
+use super::contents::SavedBucket;
 use super::copy::COPY_NOTE;
 use super::{Restore, RestoreReport};
 use ringfort_proto::app::row::ALARMS_INDEX;
@@ -14,7 +14,7 @@ const OLD_OBJECTS_NOTE: &str = "the app's objects are as old as the backup; if t
 impl Restore {
     pub(super) fn complete_report(&self, report: &mut RestoreReport) {
         let state = self.backups.control.state();
-        match &self.claim.replaced {
+        match &self.lock.replaced_bucket {
             Some(name) => {
                 report.buckets.push(name.clone());
                 let note_for_sink =
@@ -24,8 +24,8 @@ impl Restore {
             None => self.report_buckets(report),
         }
 
-        let has_objects = |section: &BucketSection| section.head.indexes.contains_key(ALARMS_INDEX);
-        if self.options.target().is_some()
+        let has_objects = |bucket: &SavedBucket| bucket.header.indexes.contains_key(ALARMS_INDEX);
+        if self.options.target_bucket().is_some()
             && self
                 .contents
                 .selected_buckets(&self.options)
@@ -45,7 +45,7 @@ impl Restore {
         let Self {
             options,
             contents,
-            claim,
+            lock,
             ..
         } = self;
         if options.bucket.is_none() {
@@ -55,26 +55,26 @@ impl Restore {
             ));
         }
         let lacks_values = !options.excluded_buckets.is_empty()
-            || contents.buckets.iter().any(|it| it.head.left_out);
+            || contents.buckets.iter().any(|it| it.header.left_out);
         if lacks_values
             && self
                 .backups
                 .control
                 .state()
                 .app_buckets()
-                .is_some_and(|it| !it.of_objects.is_empty())
+                .is_some_and(|it| !it.object_buckets.is_empty())
         {
             report.notes.push(OLD_OBJECTS_NOTE.to_owned());
         }
 
-        for BucketSection { head, .. } in contents.selected_buckets(options) {
-            let name = head.name;
+        for SavedBucket { header, .. } in contents.selected_buckets(options) {
+            let name = header.name;
             report.notes.extend(self.missing_sink_notes(&name));
-            if head.left_out {
+            if header.left_out {
                 report.notes.push(format!(
                     "the backup has no values of bucket `{name}`, because of `backup_without`"
                 ));
-            } else if !claim.must_fill(&name) {
+            } else if !lock.must_fill(&name) {
                 if self.backups.control.local_bucket(&name).is_ok() {
                     report.kept.push(format!("bucket {name}"));
                 }
@@ -87,7 +87,7 @@ impl Restore {
             }
         }
 
-        if claim.is_resumed {
+        if lock.is_resumed {
             report.users = contents.configuration.users.len() as u64;
             report.tokens = contents.configuration.tokens.len() as u64;
             let note = "an earlier attempt has restored the definitions; sinks and sources are paused until you resume them";
@@ -95,8 +95,8 @@ impl Restore {
         }
     }
 
-    /// A note for each saved sink that `bucket` no longer feeds. Only a full restore reattaches
-    /// sinks, and not to a bucket that was removed during the restore.
+    /// A note for each saved sink that no longer receives the changes of `bucket`. Only a full
+    /// restore reattaches sinks, and not to a bucket that was removed during the restore.
     fn missing_sink_notes(&self, bucket: &String) -> Vec<String> {
         let state = self.backups.control.state();
         let saved_sinks = self
@@ -120,12 +120,12 @@ impl Restore {
 /// A note that lists the secrets to set again. A backup does not record which secrets it omitted,
 /// so they are inferred from related settings.
 fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
-    let hub_setting = ["hub_bundles", "check_in_every"]
+    let saved_hub_setting = ["hub_bundles", "check_in_every"]
         .into_iter()
         .find(|key| settings.contains_key(*key));
     let secret_by_setting = [
         (
-            hub_setting.unwrap_or("support_key"),
+            saved_hub_setting.unwrap_or("support_key"),
             "`hub_url` (and `update_window`)",
         ),
         ("mail_user", "`mail_password`"),

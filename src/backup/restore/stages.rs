@@ -1,5 +1,6 @@
-//! The later passes of a restore store the values. A stage is a group of buckets that become
-//! available to clients together, once all of them are stored. All calls block.
+//! Stores the values of a restore, after a first pass has verified the whole backup file. A stage
+//! is a group of buckets that become available to clients together, once all of them are stored.
+//! All functions block.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -7,56 +8,57 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
-use super::contents::{BucketSection, Upload};
-use crate::claim::Claim;
+use super::contents::{SavedBucket, Upload};
+use crate::claim::RestoreLock;
 use crate::file_buckets::Uploader;
-use crate::format::{Line, Part, Position, Reader};
+use crate::format::{Line, Position, Reader, Record};
 use crate::plan::ROW_WEIGHT;
 use crate::progress::Job;
 use crate::{Backups, refusal_error};
 use ringfort_base::sort;
 use ringfort_base::time::WallTime;
 use ringfort_proto::app::AppCommand;
-use ringfort_proto::app::archive::moved_archive_key;
+use ringfort_proto::app::archive::restored_archive_key;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::queue::row::QueueRow;
-use ringfort_proto::register::refused_bucket;
+use ringfort_proto::register::refused_states_bucket;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::storing::ImportWriter;
 use ringfort_transfer::import::{RowError, exported};
 
-/// Small buckets join the first stage up to this total [`Target::weight`], or up to
+/// Small buckets join the first stage up to this total [`TargetBucket::weight`], or up to
 /// 1/[`FIRST_STAGE_BUDGET_DIVISOR`] of the whole restore if that is more.
 const FIRST_STAGE_BUDGET_MIN: u64 = 10_000_000;
 const FIRST_STAGE_BUDGET_DIVISOR: u64 = 200;
 const UNDELIVERED_BATCH_BYTES: usize = 1024 * 1024;
 
 /// A newly created bucket, and the lines of the backup that fill it.
-pub(super) struct Target {
-    pub section: BucketSection,
+pub(super) struct TargetBucket {
+    pub saved: SavedBucket,
     pub bucket: Bucket,
 }
 
-impl Target {
+impl TargetBucket {
     /// The estimated cost of restoring the bucket: its bytes, plus [`ROW_WEIGHT`] for each line.
     pub fn weight(&self) -> u64 {
-        let Range { start, end } = &self.section.lines;
+        let Range { start, end } = &self.saved.lines;
         end.bytes - start.bytes + (end.lines - start.lines) * ROW_WEIGHT
     }
 }
 
-/// Groups the buckets into stages. The first has the app's objects, queues and small buckets. Each
-/// other bucket is a stage of its own, the smaller ones first.
-pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
+/// Groups the buckets into stages. The first stage has the queues, the small buckets and the
+/// buckets of the app's stored objects. Each other bucket is a stage of its own, and smaller
+/// buckets come first.
+pub(super) fn group_into_stages(mut targets: Vec<TargetBucket>) -> Vec<Vec<TargetBucket>> {
     let mut weight_left = FIRST_STAGE_BUDGET_MIN
-        .max(targets.iter().map(Target::weight).sum::<u64>() / FIRST_STAGE_BUDGET_DIVISOR);
-    sort::by_key(&mut targets, Target::weight);
+        .max(targets.iter().map(TargetBucket::weight).sum::<u64>() / FIRST_STAGE_BUDGET_DIVISOR);
+    sort::by_key(&mut targets, TargetBucket::weight);
     let (mut first_stage, mut later_targets): (Vec<_>, Vec<_>) =
         targets.into_iter().partition(|target| {
-            target.section.head.holds_jobs_or_objects()
+            target.saved.header.holds_jobs_or_objects()
                 || weight_left
                     .checked_sub(target.weight())
                     .map(|rest| weight_left = rest)
@@ -65,11 +67,11 @@ pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
 
     // Seeking backwards means decompressing the file from its start, so buckets of similar weight
     // stay in file order.
-    sort::by_key(&mut first_stage, |target| target.section.lines.start.bytes);
+    sort::by_key(&mut first_stage, |target| target.saved.lines.start.bytes);
     sort::by_key(&mut later_targets, |target| {
         (
             target.weight().checked_ilog10(),
-            target.section.lines.start.bytes,
+            target.saved.lines.start.bytes,
         )
     });
 
@@ -80,19 +82,19 @@ pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
         .collect()
 }
 
-/// Reads parts of a file that the first pass has verified.
-pub(super) struct Cursor<'f> {
-    file: &'f Upload,
+/// Reads ranges of lines from a backup file that the first pass has verified.
+pub(super) struct BackupCursor<'f> {
+    upload: &'f Upload,
     reader: Option<Reader<'f>>,
     /// The number of stored rows that hold the archived idempotency keys of the app's objects. The
     /// report does not count these as values.
     pub archive_rows: u64,
 }
 
-impl<'f> Cursor<'f> {
-    pub fn new(file: &'f Upload) -> Self {
+impl<'f> BackupCursor<'f> {
+    pub fn new(upload: &'f Upload) -> Self {
         Self {
-            file,
+            upload,
             reader: None,
             archive_rows: 0,
         }
@@ -109,13 +111,13 @@ impl<'f> Cursor<'f> {
             return Ok(());
         }
 
-        let reusable = self
+        let reusable_reader = self
             .reader
             .take()
             .filter(|reader| reader.position().bytes <= lines.start.bytes);
         let reader = self
             .reader
-            .insert(reusable.map_or_else(|| self.file.open_reader(), Ok)?);
+            .insert(reusable_reader.map_or_else(|| self.upload.open_reader(), Ok)?);
         reader.skip_to(lines.start).map_err(refusal_error)?;
 
         let file_changed_error =
@@ -141,28 +143,28 @@ impl<'f> Cursor<'f> {
     pub fn store_bucket(
         &mut self,
         backups: &Backups,
-        claim: &Claim,
+        lock: &RestoreLock,
         job: &Job,
         import_writer: &mut ImportWriter,
-        target: &Target,
+        target: &TargetBucket,
     ) -> Result<u64, NodeError> {
-        let Target {
-            section: BucketSection { head, lines },
+        let TargetBucket {
+            saved: SavedBucket { header, lines },
             bucket,
         } = target;
         let line_weight = target.weight() / (lines.end.lines - lines.start.lines).max(1);
         let mut uploader = Uploader::new(Arc::clone(&backups.files));
 
-        // Each saved value carries its own expiry. A value written before the bucket got a `ttl`
-        // has none, and must not get one now.
-        let mut without_ttl = bucket.clone();
-        without_ttl.definition.ttl_ms = None;
-        import_writer.switch_bucket(without_ttl)?;
+        // Each saved value carries its own expiry time. A value that was written before the bucket
+        // got a `ttl` has no expiry time, and must not get one now.
+        let mut bucket_without_ttl = bucket.clone();
+        bucket_without_ttl.definition.ttl_ms = None;
+        import_writer.switch_bucket(bucket_without_ttl)?;
 
         // The number of archive rows read so far. `None` until the `archives` line is reached.
         let mut archive_row_count = None;
         self.visit_lines(lines, |line_number, line| {
-            claim.check_writable(bucket)?;
+            lock.check_writable(bucket)?;
             job.advance(line_weight);
 
             match line {
@@ -176,31 +178,32 @@ impl<'f> Cursor<'f> {
                         archive_row_count.is_some(),
                     )
                 }
-                Line::Part(part) if bucket.definition.kind == Kind::File => {
-                    uploader.handle_part(
+                Line::Record(record) if bucket.definition.kind == Kind::File => {
+                    uploader.handle_record(
                         &backups
                             .files
-                            .bucket_by_id(&head.name, bucket.id)
+                            .bucket_by_id(&header.name, bucket.id)
                             .ok_or(NodeError::Unknown)?,
-                        &part,
+                        &record,
                     )?;
                     import_writer.begin_row()
                 }
-                Line::Part(part) if matches!(*part, Part::Refused { .. }) => {
+                Line::Record(record) if matches!(*record, Record::Refused { .. }) => {
                     let refused_states_bucket = backups
                         .control
                         .state()
                         .buckets
-                        .get(&refused_bucket(bucket.id))
+                        .get(&refused_states_bucket(bucket.id))
                         .cloned();
                     import_writer.switch_bucket(refused_states_bucket.ok_or(NodeError::Unknown)?)
                 }
-                Line::Part(part) if matches!(*part, Part::Archives {}) => {
+                Line::Record(record) if matches!(*record, Record::Archives {}) => {
                     archive_row_count = Some(0);
-                    import_writer
-                        .switch_bucket(Handle::current().block_on(start_archives(backups, bucket))?)
+                    import_writer.switch_bucket(
+                        Handle::current().block_on(create_archive_bucket(backups, bucket))?,
+                    )
                 }
-                Line::Part(_) => Ok(()),
+                Line::Record(_) => Ok(()),
             }
         })?;
 
@@ -214,22 +217,22 @@ impl<'f> Cursor<'f> {
         &mut self,
         backups: &Backups,
         lines: &Range<Position>,
-        feeds: &BTreeSet<(String, String)>,
+        sink_buckets: &BTreeSet<(String, String)>,
     ) -> Result<(), NodeError> {
         let append_to_log = |page| Handle::current().block_on(backups.sinks.restore_changes(page));
         let mut page = Vec::new();
-        let mut bytes = 0;
+        let mut page_bytes = 0;
 
         self.visit_lines(lines, |_, line| {
-            if let Line::Part(part) = line
-                && let Part::Undelivered(change) = *part
-                && feeds.contains(&(change.sink.clone(), change.bucket.clone()))
+            if let Line::Record(record) = line
+                && let Record::Undelivered(change) = *record
+                && sink_buckets.contains(&(change.sink.clone(), change.bucket.clone()))
             {
-                bytes += change.entry.len();
+                page_bytes += change.entry.len();
                 page.push(change);
             }
-            if bytes > UNDELIVERED_BATCH_BYTES {
-                bytes = 0;
+            if page_bytes > UNDELIVERED_BATCH_BYTES {
+                page_bytes = 0;
                 append_to_log(std::mem::take(&mut page))?;
             }
             Ok(())
@@ -238,30 +241,33 @@ impl<'f> Cursor<'f> {
     }
 }
 
-async fn start_archives(backups: &Backups, objects: &Bucket) -> Result<Bucket, NodeError> {
+async fn create_archive_bucket(
+    backups: &Backups,
+    objects_bucket: &Bucket,
+) -> Result<Bucket, NodeError> {
     backups
         .control
         .submit(
             &Caller::local(),
-            Command::App(AppCommand::StartArchives(objects.id)),
+            Command::App(AppCommand::StartArchives(objects_bucket.id)),
         )
         .await?;
     backups
         .control
         .state()
-        .archives_of(objects.id)
+        .archives_bucket_of(objects_bucket.id)
         .cloned()
         .ok_or(NodeError::BucketGone)
 }
 
 fn store_value(
     import_writer: &mut ImportWriter,
-    target: &Target,
+    target: &TargetBucket,
     line: u64,
     text: &[u8],
     is_archive: bool,
 ) -> Result<(), NodeError> {
-    let mut entry = match exported::read(text, WallTime::now().as_millis()) {
+    let mut entry = match exported::parse_line(text, WallTime::now().as_millis()) {
         Ok((entry, _)) => entry,
         Err((column, reason)) => {
             return import_writer.record_invalid_row(
@@ -276,13 +282,13 @@ fn store_value(
     };
 
     if is_archive {
-        entry.key = moved_archive_key(&entry.key, target.bucket.id)
+        entry.key = restored_archive_key(&entry.key, target.bucket.id)
             .ok_or_else(|| refusal_error(format!("line {line} has no key of an archive")))?;
     }
     if target.bucket.definition.kind == Kind::Queue {
         entry.values.iter_mut().for_each(release_running_job);
     }
-    import_writer.restore_entry(line, &target.section.head.name, entry)
+    import_writer.restore_entry(line, &target.saved.header.name, entry)
 }
 
 /// Ends the lease of a queue row's running job, because its worker will not report to the restored
@@ -291,8 +297,8 @@ fn release_running_job(value: &mut Action) {
     if let Action::Put { body, .. } = value
         && let Some(mut row) = QueueRow::decode(&body.0)
         && row.release_after_restore()
-        && let Some(released) = row.encode()
+        && let Some(released_row) = row.encode()
     {
-        body.0 = released.into();
+        body.0 = released_row.into();
     }
 }

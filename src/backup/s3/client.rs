@@ -21,7 +21,7 @@ use ringfort_net::call::Endpoint;
 use ringfort_net::client::Response;
 use ringfort_proto::kv::backup;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::settings::s3::S3Folder;
 use ringfort_runtime::worker;
@@ -31,7 +31,7 @@ const SIGNATURE_VALID_SECONDS: u64 = 900;
 /// The timeout for a response, or for the next chunk of a download.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum upload speed. A slower upload counts as stalled, and times out.
-const BYTES_PER_S_MIN: u64 = 32 * 1024;
+const UPLOAD_BYTES_PER_S_MIN: u64 = 32 * 1024;
 /// The timeout for completing a multipart upload. S3 can take minutes to join the parts.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(900);
 /// The size limit for an XML response. It must allow for one page of a listing, which has 1,000
@@ -48,7 +48,7 @@ pub(super) struct Client {
     pub cluster: Arc<Cluster>,
     pub configuration: Arc<Configuration>,
     /// How long a request is retried after transient errors.
-    pub retry_for: Duration,
+    pub retry_period: Duration,
 }
 
 /// A multipart upload.
@@ -115,8 +115,8 @@ impl<'r> Request<'r> {
 /// The backoff between the attempts of one request.
 struct Retries {
     backoff: Backoff,
-    retry_for: Duration,
-    first_failure: Option<Instant>,
+    retry_period: Duration,
+    first_failure_at: Option<Instant>,
 }
 
 impl Retries {
@@ -124,13 +124,17 @@ impl Retries {
     /// period is over.
     async fn wait_or_give_up(&mut self, error: S3Error) -> Result<(), S3Error> {
         if !error.is_transient
-            || self.first_failure.get_or_insert_with(time::mono).elapsed() >= self.retry_for
+            || self
+                .first_failure_at
+                .get_or_insert_with(time::mono)
+                .elapsed()
+                >= self.retry_period
         {
             return Err(error);
         }
 
         tracing::debug!(error = error.text, "a request to S3 is repeated");
-        sleep(self.backoff.next_delay(draw())).await;
+        sleep(self.backoff.next_delay(random_u64())).await;
         Ok(())
     }
 }
@@ -161,9 +165,9 @@ impl Client {
             .await
         {
             Ok((_, Some(XmlResponse::ListMultipartUploadsResult { upload }))) => upload,
-            Ok(_) => return Err(S3Error::unexpected()),
+            Ok(_) => return Err(S3Error::unexpected_response()),
             // This is how `rclone serve s3` reports a bucket without uploads.
-            Err(error) if error.is_absent => Vec::new(),
+            Err(error) if error.is_not_found => Vec::new(),
             Err(error) => return Err(error),
         };
         Ok(uploads
@@ -179,18 +183,18 @@ impl Client {
 
     pub async fn create_upload(&self, name: &str) -> Result<Upload, S3Error> {
         match self
-            .create_upload_with(name, self.encryption_headers())
+            .create_upload_with_headers(name, self.encryption_headers())
             .await
         {
             Err(error) if error.is_denied => {
                 Err(Box::pin(self.explain_denied_upload(name, error)).await)
             }
             Err(error) if self.folder.encryption.is_some() => Err(error.explain_encrypted_upload()),
-            created => created,
+            create_result => create_result,
         }
     }
 
-    async fn create_upload_with(
+    async fn create_upload_with_headers(
         &self,
         name: &str,
         headers: Vec<(&'static str, String)>,
@@ -202,7 +206,7 @@ impl Client {
         let (_, Some(XmlResponse::InitiateMultipartUploadResult { upload_id })) =
             self.send_with_retries(&request).await?
         else {
-            return Err(S3Error::unexpected());
+            return Err(S3Error::unexpected_response());
         };
         Ok(Upload {
             name: name.to_owned(),
@@ -223,20 +227,20 @@ impl Client {
             .collect()
     }
 
-    /// A policy that demands server-side encryption causes the same response as a missing
-    /// permission. This function tells the two apart by creating an empty upload with each
-    /// encryption method.
+    /// Finds out why S3 has denied an upload. A bucket policy that demands server-side encryption
+    /// causes the same response as a missing permission. To distinguish the two, this function
+    /// creates an empty upload with each encryption method.
     async fn explain_denied_upload(&self, name: &str, error: S3Error) -> S3Error {
         let other_methods = S3_ENCRYPTION_METHODS
             .into_iter()
             .filter(|it| self.folder.encryption.as_deref() != Some(it));
         for method in other_methods {
             if let Ok(upload) = self
-                .create_upload_with(name, vec![(ENCRYPTION_HEADER, method.to_owned())])
+                .create_upload_with_headers(name, vec![(ENCRYPTION_HEADER, method.to_owned())])
                 .await
             {
                 // The test upload has no parts. If aborting it fails, the next backup aborts it.
-                let _best_effort = self.abort(&upload).await;
+                let _abort_result = self.abort_upload(&upload).await;
                 return error.with_cause(format_args!(
                     "the bucket's policy demands server-side encryption; set `backup_s3_encryption` to {method}"
                 ));
@@ -258,11 +262,11 @@ impl Client {
     ) -> Result<String, S3Error> {
         // Send an MD5 checksum, because the signature does not cover the body, and because a bucket
         // with Object Lock requires one.
-        let hashed = worker::block("hashing a part", move || {
+        let hash_result = worker::block("hashing a part", move || {
             Ok((codec::base64(&Md5::digest(&body)), body))
         })
         .await;
-        let (md5, body) = hashed.map_err(|error| S3Error::permanent(error.to_string()))?;
+        let (md5, body) = hash_result.map_err(|error| S3Error::permanent(error.to_string()))?;
 
         let query = [
             ("partNumber", &*number.to_string()),
@@ -270,19 +274,20 @@ impl Client {
         ];
         let request = Request {
             headers: vec![("content-md5", md5)],
-            timeout: RESPONSE_TIMEOUT + Duration::from_secs(body.len() as u64 / BYTES_PER_S_MIN),
+            timeout: RESPONSE_TIMEOUT
+                + Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_S_MIN),
             body,
             ..Request::new(Method::Put, Some(&upload.name), &query)
         };
         let (headers, _) = self.send_with_retries(&request).await?;
         header_text(&headers, header::ETAG.as_str())
             .map(str::to_owned)
-            .ok_or_else(S3Error::unexpected)
+            .ok_or_else(S3Error::unexpected_response)
     }
 
-    /// Completes a multipart upload, and waits until the folder lists the object. Fails if its size
-    /// is not `bytes`. Returns that listing, and the object.
-    pub async fn complete(
+    /// Completes a multipart upload, and waits until the object appears in the folder's listing.
+    /// Fails if the object's size is not `bytes`. Returns that listing and the object.
+    pub async fn complete_upload(
         &self,
         upload: &Upload,
         etags: &[String],
@@ -308,9 +313,10 @@ impl Client {
                 headers,
                 S3Error::transient("S3 has accepted the upload, but does not list it"),
             ),
-            Ok((headers, _)) => (headers, S3Error::unexpected()),
-            // The upload is also gone if an earlier attempt completed it, so check the listing.
-            Err(error) if error.is_absent => (HeaderMap::new(), error),
+            Ok((headers, _)) => (headers, S3Error::unexpected_response()),
+            // S3 also reports the upload as missing if an earlier attempt has completed it, so
+            // check the listing.
+            Err(error) if error.is_not_found => (HeaderMap::new(), error),
             Err(error) => return Err(error),
         };
 
@@ -319,7 +325,7 @@ impl Client {
             // List without retries. Otherwise a failing request for the object versions would delay
             // a finished backup for the whole retry period.
             match (Self {
-                retry_for: Duration::ZERO,
+                retry_period: Duration::ZERO,
                 ..self.clone()
             })
             .list()
@@ -358,9 +364,9 @@ impl Client {
         listing: &Listing,
         object: &Object,
     ) -> Result<(), S3Error> {
-        let deleted = self.delete(listing, object).await;
-        if deleted.is_ok() || backup::time_of(&object.name).is_none() {
-            return deleted;
+        let delete_result = self.delete(listing, object).await;
+        if delete_result.is_ok() || backup::start_ms_of_file(&object.name).is_none() {
+            return delete_result;
         }
 
         let marker = format!("{}{DAMAGED_SUFFIX}", object.name);
@@ -374,13 +380,13 @@ impl Client {
         .map(drop)
     }
 
-    pub async fn abort(&self, upload: &Upload) -> Result<(), S3Error> {
-        let aborted = self
+    pub async fn abort_upload(&self, upload: &Upload) -> Result<(), S3Error> {
+        let abort_result = self
             .send_delete(&upload.name, &[("uploadId", &upload.id)])
             .await;
-        aborted
+        abort_result
             .map(drop)
-            .map_err(|error| error.or_missing_permission("s3:AbortMultipartUpload"))
+            .map_err(|error| error.explain_denial("s3:AbortMultipartUpload"))
     }
 
     /// Sends a DELETE request, and returns the response's headers. A missing object or upload
@@ -394,7 +400,7 @@ impl Client {
             .send_with_retries(&Request::new(Method::Delete, Some(name), query))
             .await
         {
-            Err(error) if error.is_absent => Ok(HeaderMap::new()),
+            Err(error) if error.is_not_found => Ok(HeaderMap::new()),
             response => response.map(|(headers, _)| headers),
         }
     }
@@ -425,8 +431,8 @@ impl Client {
         let backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
         Retries {
             backoff,
-            retry_for: self.retry_for,
-            first_failure: None,
+            retry_period: self.retry_period,
+            first_failure_at: None,
         }
     }
 
@@ -455,10 +461,14 @@ impl Client {
         mut response: Response,
     ) -> Result<(HeaderMap, Option<XmlResponse>), S3Error> {
         let mut xml = Vec::new();
-        while let Some(chunk) = response.next_chunk().await.map_err(S3Error::connection)? {
+        while let Some(chunk) = response
+            .next_chunk()
+            .await
+            .map_err(S3Error::connection_failed)?
+        {
             xml.extend_from_slice(&chunk);
             if xml.len() > XML_RESPONSE_BYTES_MAX {
-                return Err(S3Error::unexpected());
+                return Err(S3Error::unexpected_response());
             }
         }
 
@@ -474,35 +484,36 @@ impl Client {
             &response.head,
             &error,
             &self.folder.region,
-            self.cluster.time_ms(),
+            self.cluster.earliest_time_ms(),
         ))
     }
 
     async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
         let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str())
             .map_err(|error| S3Error::permanent(error.to_string()))?;
-        // A cluster that is a restored copy makes no outgoing calls under its effective settings.
-        // Use the configured settings for reads, so that it can still list and download backups.
+        // A cluster that was restored as a copy of another cluster has outgoing calls disabled in
+        // its effective settings. Use the configured settings for reads, so that such a cluster can
+        // still list and download backups.
         let settings = self.configuration.current();
-        let calls = if matches!(request.method, Method::Get | Method::Head) {
-            &settings.configured().calls
+        let outgoing_calls = if matches!(request.method, Method::Get | Method::Head) {
+            &settings.configured().outbound
         } else {
-            &settings.calls
+            &settings.outbound
         };
-        let stream = calls
+        let stream = outgoing_calls
             .connect(&mut endpoint)
             .await
-            .map_err(S3Error::connection)?;
+            .map_err(S3Error::connection_failed)?;
 
         let method = request
             .method
             .to_str()
             .parse()
-            .map_err(|_unknown| S3Error::unexpected())?;
+            .map_err(|_parse_error| S3Error::unexpected_response())?;
         endpoint
             .request(stream, method, &request.headers, request.body.clone())
             .await
-            .map_err(S3Error::connection)
+            .map_err(S3Error::connection_failed)
     }
 
     fn sign(&self, request: &Request<'_>) -> Result<Url, S3Error> {
@@ -515,12 +526,14 @@ impl Client {
             ..
         } = &self.folder;
         let (Some(access_key), Some(secret)) = (access_key, secret) else {
-            let missing = if access_key.is_none() {
+            let missing_setting = if access_key.is_none() {
                 "backup_s3_access_key"
             } else {
                 "backup_s3_secret"
             };
-            return Err(S3Error::permanent(format!("`{missing}` is not set")));
+            return Err(S3Error::permanent(format!(
+                "`{missing_setting}` is not set"
+            )));
         };
 
         let url = request
@@ -528,8 +541,8 @@ impl Client {
             .map_or_else(|| url.clone(), |name| format!("{url}/{prefix}{name}"));
         let url = Url::parse(&url)
             .map_err(|error| S3Error::permanent(format!("`backup_s3_url`: {error}")))?;
-        let now = jiff::Timestamp::from_millisecond(self.cluster.time_ms().cast_signed())
-            .map_err(|_range| S3Error::permanent("the cluster's clock is wrong"))?;
+        let now = jiff::Timestamp::from_millisecond(self.cluster.earliest_time_ms().cast_signed())
+            .map_err(|_out_of_range| S3Error::permanent("the cluster's clock is wrong"))?;
 
         let query = request.query.iter().copied();
         let headers = request
@@ -561,7 +574,7 @@ pub(super) async fn with_timeout<T>(
     operation: impl Future<Output = Result<T, S3Error>>,
 ) -> Result<T, S3Error> {
     let timed_out = |_| {
-        Err(S3Error::connection(format!(
+        Err(S3Error::connection_failed(format!(
             "no response within {} s",
             limit.as_secs()
         )))
@@ -599,8 +612,8 @@ impl Download {
         let chunk = response
             .next_chunk_strict()
             .await
-            .map_err(S3Error::connection)?;
-        let chunk = chunk.ok_or_else(|| S3Error::connection("the file ends too early"))?;
+            .map_err(S3Error::connection_failed)?;
+        let chunk = chunk.ok_or_else(|| S3Error::connection_failed("the file ends too early"))?;
 
         self.offset += chunk.len() as u64;
         self.response = Some(response);
@@ -609,7 +622,7 @@ impl Download {
 
     async fn open(&mut self) -> Result<Response, S3Error> {
         let range = (self.offset > 0).then(|| ("range", format!("bytes={}-", self.offset)));
-        let expected = if range.is_some() {
+        let expected_status = if range.is_some() {
             StatusCode::PARTIAL_CONTENT
         } else {
             StatusCode::OK
@@ -627,13 +640,13 @@ impl Download {
 
         let response = self.client.send(&request).await?;
         match response.head.status {
-            status if status == expected => Ok(response),
+            status if status == expected_status => Ok(response),
             status if status.is_success() => Err(S3Error::permanent(
                 "the download broke off, and S3 cannot resume it",
             )),
             _ => match self.client.read_response(response).await {
-                Ok(_) => Err(S3Error::unexpected()),
-                Err(error) => Err(error.or_missing_permission(permission)),
+                Ok(_) => Err(S3Error::unexpected_response()),
+                Err(error) => Err(error.explain_denial(permission)),
             },
         }
     }

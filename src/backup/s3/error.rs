@@ -1,6 +1,6 @@
 //! Turns an error response of S3 into a message with its cause. The server's own message is never
-//! quoted: it may repeat a signed request, and it would let an admin read the responses of
-//! arbitrary servers.
+//! quoted. It may repeat a signed request, and an admin could point the S3 URL at any server in
+//! order to read that server's responses.
 
 use std::fmt;
 use std::time::UNIX_EPOCH;
@@ -24,14 +24,14 @@ const IDENTIFIER_BYTES_MAX: usize = 64;
 #[error("{text}")]
 pub struct S3Error {
     pub text: String,
-    /// The same request may succeed later.
+    /// Whether the same request may succeed later.
     pub is_transient: bool,
-    /// The object or upload does not exist.
-    pub is_absent: bool,
-    /// S3 denied access, and its response shows no more specific cause.
+    /// Whether the object or upload does not exist.
+    pub is_not_found: bool,
+    /// Whether S3 denied access, and its response shows no more specific cause.
     pub is_denied: bool,
-    /// S3 rejected the request for a reason other than access, and its response shows no known
-    /// cause.
+    /// Whether S3 rejected the request for a reason other than access, and its response shows no
+    /// known cause.
     is_rejected: bool,
     /// The response's status and error code. Empty if there was no error response.
     status_and_code: String,
@@ -73,14 +73,14 @@ impl S3Error {
         }
     }
 
-    pub fn connection(why: impl fmt::Display) -> Self {
+    pub fn connection_failed(why: impl fmt::Display) -> Self {
         Self::transient(format!(
             "the connection to S3 failed: {}",
             mark_private(&why.to_string())
         ))
     }
 
-    pub fn unexpected() -> Self {
+    pub fn unexpected_response() -> Self {
         Self::permanent(
             "the response is not that of an S3 bucket; `backup_s3_url` must name the bucket, as \
              https://HOST/BUCKET does",
@@ -95,10 +95,11 @@ impl S3Error {
         }
     }
 
-    /// Explains a listing that failed as not found. A server that reads the bucket from the host
-    /// name treats the URL's path as the name of an object, which does not exist.
+    /// Explains a listing that failed with "not found". This happens if the server takes the bucket
+    /// from the host name: it then treats the URL's path as the name of an object, which does not
+    /// exist.
     pub fn explain_listing(self) -> Self {
-        if !self.is_absent {
+        if !self.is_not_found {
             return self;
         }
         self.with_cause(
@@ -108,7 +109,7 @@ impl S3Error {
     }
 
     /// Names the permission that the request needs, if access was denied.
-    pub fn or_missing_permission(&self, permission: &str) -> Self {
+    pub fn explain_denial(&self, permission: &str) -> Self {
         if !self.is_denied {
             return self.clone();
         }
@@ -161,7 +162,7 @@ impl S3Error {
         let skew_ms = server_ms.abs_diff(now_ms);
 
         let mut error = Self {
-            is_absent: matches!(code, "NoSuchKey" | "NoSuchVersion" | "NoSuchUpload"),
+            is_not_found: matches!(code, "NoSuchKey" | "NoSuchVersion" | "NoSuchUpload"),
             status_and_code: format!("{} {code}", status.as_u16()).trim_end().to_owned(),
             ..Self::default()
         };

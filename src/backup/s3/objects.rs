@@ -52,8 +52,8 @@ impl Object {
     }
 }
 
-/// A child of `ListVersionsResult`. Versions and delete markers alternate there, so they cannot be
-/// two fields.
+/// A child element of the XML response `ListVersionsResult`. Versions and delete markers are
+/// interleaved there, so they cannot be deserialized into two separate lists.
 #[derive(Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
 pub(super) enum VersionsEntry {
@@ -100,10 +100,10 @@ impl Listing {
     pub fn detect_versioning(&mut self, headers: &HeaderMap) {
         // Some servers without versioning send a version id too.
         self.is_versioned |=
-            !matches!(self.versions, VersionListing::Unsupported) && has_version(headers);
+            !matches!(self.versions, VersionListing::Unsupported) && has_version_id(headers);
     }
 
-    pub fn lacks_versions(&self) -> bool {
+    pub fn has_version_listing_failed(&self) -> bool {
         matches!(self.versions, VersionListing::Failed(_))
     }
 
@@ -112,13 +112,13 @@ impl Listing {
         let VersionListing::Failed(error) = &self.versions else {
             return None;
         };
-        let cause = error.or_missing_permission("s3:ListBucketVersions").text;
+        let cause = error.explain_denial("s3:ListBucketVersions").text;
         self.is_versioned
             .then(|| format!("backups behind a delete marker are not listed: {cause}"))
     }
 }
 
-fn has_version(headers: &HeaderMap) -> bool {
+fn has_version_id(headers: &HeaderMap) -> bool {
     header_text(headers, VERSION_HEADER).is_some_and(|id| id != NULL_VERSION)
 }
 
@@ -129,9 +129,9 @@ fn endless_listing_error() -> S3Error {
 impl Client {
     /// Lists the folder. If the versions cannot be listed, returns only the visible objects.
     pub async fn list(&self) -> Result<Listing, S3Error> {
-        let (visible, versions_result) =
+        let (visible_objects, versions_result) =
             Box::pin(join(self.list_visible(), self.list_versions())).await;
-        let visible = visible?;
+        let visible_objects = visible_objects?;
         let (mut by_name, versions) = match versions_result {
             Ok(by_name) => (by_name, VersionListing::Listed),
             Err(error) if error.is_denied || error.is_transient => {
@@ -144,7 +144,7 @@ impl Client {
             !object.delete_markers.is_empty() || object.versions.iter().any(|id| id != NULL_VERSION)
         });
         by_name.retain(|_, object| !object.versions.is_empty());
-        for Object { name, bytes, .. } in visible {
+        for Object { name, bytes, .. } in visible_objects {
             let object = by_name.entry(name.clone()).or_default();
             (object.name, object.bytes, object.is_hidden) = (name, bytes, false);
         }
@@ -166,11 +166,14 @@ impl Client {
     async fn list_visible(&self) -> Result<Vec<Object>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
         let mut objects = Vec::new();
-        let mut token = None::<String>;
+        let mut continuation_token = None::<String>;
 
         for _ in 0..LIST_PAGES_MAX {
-            let mut query =
-                Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
+            let mut query = Vec::from_iter(
+                continuation_token
+                    .as_deref()
+                    .map(|continuation_token| ("continuation-token", continuation_token)),
+            );
             query.extend([("list-type", "2"), ("prefix", &prefix)]);
             let (
                 _,
@@ -184,7 +187,7 @@ impl Client {
                 .await
                 .map_err(S3Error::explain_listing)?
             else {
-                return Err(S3Error::unexpected());
+                return Err(S3Error::unexpected_response());
             };
 
             objects.extend(contents.into_iter().filter_map(|it| {
@@ -196,7 +199,8 @@ impl Client {
             if !is_truncated {
                 return Ok(objects);
             }
-            token = Some(next_continuation_token.ok_or_else(S3Error::unexpected)?);
+            continuation_token =
+                Some(next_continuation_token.ok_or_else(S3Error::unexpected_response)?);
         }
         Err(endless_listing_error())
     }
@@ -205,7 +209,7 @@ impl Client {
     /// name from the newest to the oldest.
     async fn list_versions(&self) -> Result<BTreeMap<String, Object>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
-        let mut by_name = BTreeMap::<String, Object>::new();
+        let mut objects_by_name = BTreeMap::<String, Object>::new();
         let (mut key_marker, mut version_marker) = (String::new(), String::new());
 
         for _ in 0..LIST_PAGES_MAX {
@@ -223,7 +227,7 @@ impl Client {
                 .send_with_retries(&Request::new(Method::Get, None, &query))
                 .await?
             else {
-                return Err(S3Error::unexpected());
+                return Err(S3Error::unexpected_response());
             };
 
             let mut is_truncated = false;
@@ -237,7 +241,7 @@ impl Client {
                         let Some(name) = self.relative_name(&key) else {
                             continue;
                         };
-                        let object = by_name.entry(name.clone()).or_default();
+                        let object = objects_by_name.entry(name.clone()).or_default();
                         if object.versions.is_empty() {
                             (object.name, object.bytes) = (name, size);
                         }
@@ -247,7 +251,7 @@ impl Client {
                         let Some(name) = self.relative_name(&key) else {
                             continue;
                         };
-                        let object = by_name.entry(name).or_default();
+                        let object = objects_by_name.entry(name).or_default();
                         object.is_hidden = true;
                         object.delete_markers.push(version_id);
                     }
@@ -258,14 +262,14 @@ impl Client {
                 }
             }
             if !is_truncated {
-                return Ok(by_name);
+                return Ok(objects_by_name);
             }
         }
         Err(endless_listing_error())
     }
 
     /// Fetches an object's headers. This needs the permission to read the object.
-    pub async fn head(&self, object: &Object) -> Result<HeaderMap, S3Error> {
+    pub async fn fetch_headers(&self, object: &Object) -> Result<HeaderMap, S3Error> {
         let query = Vec::from_iter(object.version_query());
         Ok(self
             .send_with_retries(&Request::new(Method::Head, Some(&object.name), &query))
@@ -276,7 +280,7 @@ impl Client {
     /// Describes the Object Lock that protects an object now. `None` if there is no lock, or if the
     /// access key may not read it.
     pub async fn describe_lock(&self, object: &Object) -> Option<String> {
-        let headers = self.head(object).await.ok()?;
+        let headers = self.fetch_headers(object).await.ok()?;
         if header_text(&headers, "x-amz-object-lock-legal-hold") == Some("ON") {
             return Some(format!("Object Lock has a legal hold on {}", object.name));
         }
@@ -285,7 +289,7 @@ impl Client {
             &headers,
             "x-amz-object-lock-retain-until-date",
         )?)?;
-        (until_ms > self.cluster.time_ms()).then(|| {
+        (until_ms > self.cluster.earliest_time_ms()).then(|| {
             format!(
                 "Object Lock retains {} until {}",
                 object.name,
@@ -298,10 +302,10 @@ impl Client {
     pub async fn delete(&self, listing: &Listing, object: &Object) -> Result<(), S3Error> {
         let mut versions = object.versions.clone();
         let mut is_versioned = listing.is_versioned;
-        if listing.lacks_versions()
-            && let Ok(headers) = self.head(object).await
+        if listing.has_version_listing_failed()
+            && let Ok(headers) = self.fetch_headers(object).await
         {
-            is_versioned |= has_version(&headers);
+            is_versioned |= has_version_id(&headers);
             versions.push(
                 header_text(&headers, VERSION_HEADER)
                     .unwrap_or(NULL_VERSION)
@@ -318,8 +322,8 @@ impl Client {
             ));
         }
 
-        // Remove the delete markers last. Without them, a version that the server refuses to delete
-        // would reappear.
+        // Remove the delete markers last. If they were removed first, a version that the server
+        // refuses to delete would become visible again.
         for id in versions.iter().chain(&object.delete_markers) {
             self.send_delete(&object.name, &[("versionId", id)])
                 .await
@@ -332,7 +336,7 @@ impl Client {
         let headers = self
             .send_delete(name, &[])
             .await
-            .map_err(|it| it.or_missing_permission("s3:DeleteObject"))?;
+            .map_err(|it| it.explain_denial("s3:DeleteObject"))?;
         if header_text(&headers, "x-amz-delete-marker") != Some("true") {
             return Ok(());
         }

@@ -15,11 +15,12 @@ use ringfort_proto::kv::backup::{SavedBackup, Schedule};
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::settings::s3::S3Folder;
 
-/// The timeout for a request that only adds detail to a warning. It is short, because a console
-/// page waits for the result.
+/// The timeout for an S3 request that only adds detail to a warning. It is short, because a page of
+/// the web console waits for the result.
 const DETAIL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl S3Backups {
+    /// The backups in `listing` that this cluster made. Other clusters may use the same folder.
     pub(super) fn own_backups<'l>(&self, listing: &'l Listing) -> Vec<(SavedBackup, &'l Object)> {
         let cluster = self.backups.cluster.identity.cluster.to_string();
         let parse_if_own = |it: &'l Object| {
@@ -57,9 +58,9 @@ impl S3Backups {
         schedule: &Schedule<S3Folder>,
         listing: &mut Listing,
     ) -> Vec<String> {
-        if listing.lacks_versions()
+        if listing.has_version_listing_failed()
             && let Some(object) = listing.objects.first()
-            && let Ok(Ok(headers)) = timeout(DETAIL_TIMEOUT, client.head(object)).await
+            && let Ok(Ok(headers)) = timeout(DETAIL_TIMEOUT, client.fetch_headers(object)).await
         {
             listing.detect_versioning(&headers);
         }
@@ -70,8 +71,8 @@ impl S3Backups {
             .collect()
     }
 
-    /// Explains why there are more backups than `backup_keep` allows. The surplus is computed from
-    /// the listing, so every node can report it, even after a restart.
+    /// Explains why there are more backups than the setting `backup_keep` allows. The surplus is
+    /// computed from the listing, so every node can report it, even after a restart.
     async fn explain_surplus(
         &self,
         client: &Client,
@@ -84,24 +85,27 @@ impl S3Backups {
             .iter()
             .filter(|(_, object)| !object.is_hidden)
             .map(|(saved, _)| *saved);
-        let newest_ms =
-            schedule.newest(visible.clone().map(|saved| saved.at_ms), cluster.time_ms())?;
+        let newest_ms = schedule.newest_backup_ms(
+            visible.clone().map(|saved| saved.at_ms),
+            cluster.earliest_time_ms(),
+        )?;
         let surplus = backups_to_prune(
             schedule,
             &own_backups,
             visible.find(|saved| saved.at_ms == newest_ms)?,
         );
 
-        let (lock, (nodes, _)) = tokio::join!(
+        let (lock_description, (announcements, _)) = tokio::join!(
             timeout(DETAIL_TIMEOUT, client.describe_lock(surplus.last()?)),
             cluster.ask_all(DiagnosisQuery::S3Upload, DIAGNOSIS_TIMEOUT, async {
                 self.announcement()
             }),
         );
-        let cause = lock
-            .ok()
-            .flatten()
-            .or_else(|| nodes.into_iter().find_map(|node| node.prune_failure));
+        let cause = lock_description.ok().flatten().or_else(|| {
+            announcements
+                .into_iter()
+                .find_map(|node| node.prune_failure)
+        });
         let cause = cause.as_deref().unwrap_or(
             "the next upload tries to delete them, and `ringfort config test s3` shows whether the key may do that",
         );
@@ -120,8 +124,9 @@ impl S3Backups {
 }
 
 /// The objects that `new_backup` pushes beyond the retention limit, in the order of `own_backups`.
-/// An object that is hidden by a delete marker never displaces a visible object: it may be a
-/// truncated upload, and a lifecycle rule may remove it at any time.
+/// A backup behind an S3 delete marker never causes a visible backup to be pruned. The hidden
+/// backup is unreliable: it may be a truncated upload, and a lifecycle rule may remove it at any
+/// time.
 fn backups_to_prune<'l>(
     schedule: &Schedule<S3Folder>,
     own_backups: &[(SavedBackup, &'l Object)],
@@ -129,8 +134,8 @@ fn backups_to_prune<'l>(
 ) -> Vec<&'l Object> {
     let visible = own_backups.iter().filter(|(_, object)| !object.is_hidden);
     let surplus_among_visible =
-        schedule.displaced_by(visible.map(|(saved, _)| *saved).collect(), new_backup);
-    let surplus_among_all = schedule.displaced_by(
+        schedule.backups_to_delete(visible.map(|(saved, _)| *saved).collect(), new_backup);
+    let surplus_among_all = schedule.backups_to_delete(
         own_backups.iter().map(|(saved, _)| *saved).collect(),
         new_backup,
     );

@@ -1,5 +1,5 @@
-//! Uploads one backup of the cluster in each interval. Listing the folder shows whether a backup is
-//! due, so the nodes need no shared state.
+//! Uploads one backup of the cluster to S3 in each backup interval. A listing of the S3 folder
+//! shows whether a backup is due, so the nodes need no shared state.
 //!
 //! Any node may upload, so a node that cannot reach S3 blocks nothing. A node first announces its
 //! attempt, then queries its peers, and backs off if a peer has announced an attempt too. If a
@@ -22,19 +22,19 @@ use ringfort_base::time;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::backup::{ENCRYPTED_SUFFIX, SavedBackup, Schedule};
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
-use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::s3::S3Folder;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
-/// The range of the random delay between two checks, so that nodes seldom announce at the same
-/// time.
+/// The range of the random delay between two checks for a due backup. The jitter makes it unlikely
+/// that two nodes announce an attempt at the same time.
 const CHECK_JITTER_MS: u64 = 4000;
 /// How long the other nodes wait before they take over from an uploader that has stopped
 /// responding.
-const TAKEOVER_AFTER: Duration = Duration::from_secs(30);
+const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 /// The shortest delay before a failed attempt is retried.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
 /// The retry delay is this multiple of the duration of the failed attempt, up to a quarter of the
@@ -42,12 +42,13 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
 const RETRY_FACTOR: u32 = 5;
 /// An unfinished upload of another cluster counts as abandoned at this age.
 const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
-/// The upload of a settings test counts as abandoned at this age, long after the test's timeout.
+/// An unfinished upload from a test of the S3 settings counts as abandoned at this age, long after
+/// the test's timeout.
 const TEST_ABANDONED_AFTER_MS: u64 = 600_000;
 
-/// S3 accepts 10,000 parts of at least 5 MiB, and some servers require equal sizes. So the part
-/// size is derived from the backup's estimated size, and grows only if that estimate was far too
-/// low.
+/// The smallest part of a multipart upload. S3 accepts 10,000 parts of at least 5 MiB, and some
+/// servers require equal sizes. So the part size is derived from the backup's estimated size, and
+/// grows only if that estimate was far too low.
 const PART_BYTES_MIN: u64 = 8 * 1024 * 1024;
 const PARTS_PLANNED: u64 = 5000;
 const PARTS_BEFORE_GROWTH: usize = 7000;
@@ -61,8 +62,8 @@ pub struct Announcement {
     is_uploading: bool,
     /// The time of this cluster's newest backup in the folder, as far as the node knows.
     pub newest_ms: u64,
-    /// Why old backups could not be deleted after the node's last upload. It is cleared as soon as
-    /// there is a newer backup.
+    /// Why old backups could not be deleted after the node's last upload. The field is cleared as
+    /// soon as there is a newer backup.
     #[serde(default)]
     pub prune_failure: Option<String>,
 }
@@ -72,7 +73,7 @@ pub(super) fn part_bytes(raw_bytes: u64) -> usize {
     usize::try_from(PART_BYTES_MIN.max(raw_bytes / PARTS_PLANNED)).unwrap_or(usize::MAX)
 }
 
-/// State that carries over between checks.
+/// The state that carries over from one check for a due backup to the next.
 struct AttemptHistory {
     failures: u32,
     next_attempt_at: Instant,
@@ -94,7 +95,7 @@ impl S3Backups {
         self.status.lock().announcement.clone()
     }
 
-    async fn keep_uploading(&self, schedule: &Schedule<S3Folder>) {
+    async fn run_upload_loop(&self, schedule: &Schedule<S3Folder>) {
         self.status.lock().announcement.folder = schedule.dir.fingerprint();
         let mut history = AttemptHistory {
             failures: 0,
@@ -104,7 +105,7 @@ impl S3Backups {
 
         loop {
             sleep(Duration::from_millis(
-                CHECK_JITTER_MS / 8 + draw() % CHECK_JITTER_MS,
+                CHECK_JITTER_MS / 8 + random_u64() % CHECK_JITTER_MS,
             ))
             .await;
             let started_at = time::mono();
@@ -117,13 +118,13 @@ impl S3Backups {
             history.failures += 1;
             history.next_attempt_at = time::mono()
                 + (started_at.elapsed() * RETRY_FACTOR)
-                    .min(schedule.every / 4)
+                    .min(schedule.interval / 4)
                     .max(RETRY_DELAY_MIN);
 
             // Report a first failure only if it comes from S3 and the keys are set. Otherwise the
             // nodes may still be starting, or an admin may still be entering the settings.
             if history.failures > 1
-                || (matches!(error, NodeError::S3(_)) && schedule.dir.has_keys())
+                || (matches!(error, NodeError::S3(_)) && schedule.dir.has_credentials())
             {
                 tracing::error!(%error, "no backup was uploaded");
                 ringfort_runtime::worker::record_error(&error);
@@ -138,12 +139,12 @@ impl S3Backups {
         schedule: &Schedule<S3Folder>,
         backup_times: impl IntoIterator<Item = u64>,
     ) -> bool {
-        let now_ms = self.backups.cluster.time_ms();
+        let now_ms = self.backups.cluster.earliest_time_ms();
         let mut status = self.status.lock();
         let known_times = backup_times
             .into_iter()
             .chain([status.announcement.newest_ms]);
-        let newest_ms = schedule.newest(known_times, now_ms).unwrap_or(0);
+        let newest_ms = schedule.newest_backup_ms(known_times, now_ms).unwrap_or(0);
         self.backups.coverage.record_upload(newest_ms);
 
         let is_due = schedule.is_due(newest_ms, now_ms, (0, 1));
@@ -186,7 +187,7 @@ impl S3Backups {
             .await;
         history
             .peer_seen_uploading_at
-            .take_if(|at| unreachable.is_empty() || at.elapsed() >= TAKEOVER_AFTER);
+            .take_if(|at| unreachable.is_empty() || at.elapsed() >= TAKEOVER_DELAY);
         if announcements.iter().any(|node| node.is_uploading) {
             history.peer_seen_uploading_at = Some(time::mono());
         }
@@ -221,15 +222,16 @@ impl S3Backups {
         let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
         let initial_listing = client.list().await?;
         let own_backups = self.own_backups(&initial_listing);
-        let abort_result = self.abort_abandoned(&client).await;
+        let abort_result = self.abort_abandoned_uploads(&client).await;
         let visible = own_backups.iter().filter(|(_, object)| !object.is_hidden);
         if !self.record_newest_and_check_due(schedule, visible.map(|(saved, _)| saved.at_ms)) {
             return Ok(());
         }
 
-        // An empty cluster may be waiting for a restore, so it must not upload an empty backup that
-        // would become the newest. A folder without other clusters' backups may just be the wrong
-        // folder, so an empty cluster uploads there only if it has documents to save.
+        // An empty cluster may be waiting to be restored from another cluster's backups, so it must
+        // not upload an empty backup that would become the newest. If the folder has no such
+        // backups, the operator may have named the wrong folder. So an empty cluster uploads there
+        // only if its control state has documents to save.
         let has_backups_of_other_clusters = initial_listing
             .objects
             .iter()
@@ -261,7 +263,11 @@ impl S3Backups {
 
         // Object Lock or a restrictive policy may refuse deletions. That is only a warning, because
         // the new backup is stored.
-        if let Err(error) = self.abort_abandoned(&client).await.and(abort_result) {
+        if let Err(error) = self
+            .abort_abandoned_uploads(&client)
+            .await
+            .and(abort_result)
+        {
             tracing::warn!(%error, "abandoned uploads stay in S3");
             ringfort_runtime::worker::record_error(&error);
         }
@@ -275,9 +281,9 @@ impl S3Backups {
     /// Aborts this cluster's unfinished uploads, and the old unfinished uploads of other clusters.
     /// The caller must have checked that no peer is uploading, or this could abort a running
     /// upload.
-    async fn abort_abandoned(&self, client: &Client) -> Result<(), NodeError> {
+    async fn abort_abandoned_uploads(&self, client: &Client) -> Result<(), NodeError> {
         let cluster = &self.backups.cluster;
-        let age_ms = |at_ms| cluster.time_ms().saturating_sub(at_ms);
+        let age_ms = |at_ms| cluster.earliest_time_ms().saturating_sub(at_ms);
         let is_abandoned = |name: BackupName| {
             name.cluster == cluster.identity.cluster.to_string()
                 || age_ms(name.saved.at_ms) > ABANDONED_AFTER_MS
@@ -285,10 +291,10 @@ impl S3Backups {
 
         for upload in client.list_unfinished_uploads().await? {
             if BackupName::parse(&upload.name).is_some_and(is_abandoned)
-                || trial::time_of_part_upload(&upload.name)
+                || trial::test_upload_start_ms(&upload.name)
                     .is_some_and(|at_ms| age_ms(at_ms) > TEST_ABANDONED_AFTER_MS)
             {
-                client.abort(&upload).await?;
+                client.abort_upload(&upload).await?;
             }
         }
         Ok(())
@@ -298,7 +304,11 @@ impl S3Backups {
         let Some((folder, upload)) = self.unfinished_upload.lock().take() else {
             return;
         };
-        if let Err(error) = self.client(folder, SHORT_RETRY_PERIOD).abort(&upload).await {
+        if let Err(error) = self
+            .client(folder, SHORT_RETRY_PERIOD)
+            .abort_upload(&upload)
+            .await
+        {
             tracing::warn!(
                 error = error.text,
                 "an unfinished upload stays in S3 until the next attempt"
@@ -309,12 +319,12 @@ impl S3Backups {
     /// Uploads a backup, and returns it with a listing that includes it.
     async fn upload(&self, client: &Client) -> Result<(SavedBackup, Listing), NodeError> {
         let cluster = &self.backups.cluster;
-        let at_ms = cluster.time_ms();
+        let at_ms = cluster.earliest_time_ms();
         let backup = self.backups.start_automatic_backup().await?;
-        let part_bytes = part_bytes(backup.raw_bytes);
+        let part_bytes = part_bytes(backup.uncompressed_bytes);
         let mut parts = PartSplitter {
-            pieces: backup.pieces,
-            rest: Bytes::new(),
+            pieces: backup.chunks,
+            unread_bytes: Bytes::new(),
             part_bytes,
             parts_emitted: 0,
         };
@@ -336,26 +346,32 @@ impl S3Backups {
         *self.unfinished_upload.lock() = Some((client.folder.clone(), upload.clone()));
 
         let mut etags = Vec::new();
-        let mut bytes = 0;
+        let mut uploaded_bytes = 0;
         while !part.is_empty() {
-            bytes += part.len() as u64;
+            uploaded_bytes += part.len() as u64;
             let send = async { Ok(client.upload_part(&upload, etags.len() + 1, part).await?) };
-            let (etag, next) = try_join(send, parts.next()).await?;
+            let (etag, next_part) = try_join(send, parts.next()).await?;
             etags.push(etag);
-            part = next;
+            part = next_part;
         }
 
-        let (listing, _) = client.complete(&upload, &etags, bytes).await?;
+        let (listing, _) = client
+            .complete_upload(&upload, &etags, uploaded_bytes)
+            .await?;
         *self.unfinished_upload.lock() = None;
-        tracing::info!(name = upload.name, bytes, "a backup was uploaded");
+        tracing::info!(
+            name = upload.name,
+            bytes = uploaded_bytes,
+            "a backup was uploaded"
+        );
         Ok((saved, listing))
     }
 }
 
 /// Cuts a backup into the parts of an upload.
 struct PartSplitter {
-    pieces: Pieces,
-    rest: Bytes,
+    pieces: BodyChunks,
+    unread_bytes: Bytes,
     part_bytes: usize,
     parts_emitted: usize,
 }
@@ -372,13 +388,17 @@ impl PartSplitter {
 
         let mut part = BytesMut::with_capacity(size);
         while part.len() < size {
-            if self.rest.is_empty() {
+            if self.unread_bytes.is_empty() {
                 let Some(chunk) = self.pieces.recv().await else {
                     break;
                 };
-                self.rest = chunk.map_err(backup_io_error)?;
+                self.unread_bytes = chunk.map_err(backup_io_error)?;
             }
-            part.extend_from_slice(&self.rest.split_to(self.rest.len().min(size - part.len())));
+            part.extend_from_slice(
+                &self
+                    .unread_bytes
+                    .split_to(self.unread_bytes.len().min(size - part.len())),
+            );
         }
         Ok(part.freeze())
     }
@@ -409,7 +429,7 @@ impl Worker for S3Backups {
 
         tokio::select! {
             _ = async { settings.wait_for(|next| relevant_settings(next) != current_settings).await.is_ok() } => {}
-            () = Box::pin(self.keep_uploading(schedule)) => {}
+            () = Box::pin(self.run_upload_loop(schedule)) => {}
         }
         self.abort_own_upload().await;
         Wake::Now
@@ -417,7 +437,7 @@ impl Worker for S3Backups {
 
     async fn signal(&self, _: &mut ()) {
         let mut settings = self.backups.configuration.watch();
-        let _never_closed = settings
+        let _channel_is_open = settings
             .wait_for(|it| it.s3_backups.is_some())
             .await
             .is_ok();

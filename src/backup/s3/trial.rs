@@ -1,4 +1,4 @@
-//! Tests the S3 settings with the requests that a backup sends.
+//! Tests the S3 settings by sending the same kinds of request that a backup sends.
 
 use std::time::Duration;
 
@@ -22,16 +22,20 @@ const PART_SUFFIX: &str = ".part.test";
 pub enum S3TestError {
     #[error("`backup_s3_url` is not set")]
     NotConfigured,
-    #[error("it cannot {what}: {source}")]
-    Request { what: &'static str, source: S3Error },
+    #[error("it cannot {action}: {source}")]
+    Request {
+        action: &'static str,
+        source: S3Error,
+    },
     #[error("S3 returns other bytes than were uploaded")]
     ContentMismatch,
     #[error("it can upload a small file, but not a backup's part of {size}: {source}")]
     PartRefused { size: String, source: S3Error },
 }
 
-/// Parses the start time from the name of a test's part upload. `None` for any other upload.
-pub(super) fn time_of_part_upload(name: &str) -> Option<u64> {
+/// Parses the start time, in milliseconds, from the name of an upload that [`test_full_size_part`]
+/// made. `None` for any other upload.
+pub(super) fn test_upload_start_ms(name: &str) -> Option<u64> {
     name.strip_suffix(PART_SUFFIX)?
         .rsplit('-')
         .next()?
@@ -39,13 +43,13 @@ pub(super) fn time_of_part_upload(name: &str) -> Option<u64> {
         .ok()
 }
 
-fn request_error(what: &'static str) -> impl Fn(S3Error) -> S3TestError {
-    move |source| S3TestError::Request { what, source }
+fn request_error(action: &'static str) -> impl Fn(S3Error) -> S3TestError {
+    move |source| S3TestError::Request { action, source }
 }
 
 /// Formats an error as a warning, which does not fail the test.
-fn warning(what: &'static str) -> impl Fn(S3Error) -> String {
-    move |error| request_error(what)(error).to_string()
+fn warning(action: &'static str) -> impl Fn(S3Error) -> String {
+    move |error| request_error(action)(error).to_string()
 }
 
 impl S3Backups {
@@ -56,17 +60,21 @@ impl S3Backups {
             self.folder().ok_or(S3TestError::NotConfigured)?,
             SHORT_RETRY_PERIOD,
         );
-        let who = &self.backups.cluster.identity;
-        let stem = format!("ringfort-{}-{}", who.cluster, who.node);
+        let identity = &self.backups.cluster.identity;
+        let name_prefix = format!("ringfort-{}-{}", identity.cluster, identity.node);
 
         // Warnings do not fail the test, because backups can still be uploaded.
         client
             .list()
             .await
             .map_err(request_error("list the bucket"))?;
-        let mut warnings = Box::pin(test_small_object(&client, &format!("{stem}.test"))).await?;
+        let mut warnings =
+            Box::pin(test_small_object(&client, &format!("{name_prefix}.test"))).await?;
 
-        let name = format!("{stem}-{}{PART_SUFFIX}", self.backups.cluster.time_ms());
+        let name = format!(
+            "{name_prefix}-{}{PART_SUFFIX}",
+            self.backups.cluster.earliest_time_ms()
+        );
         let bytes = part_bytes(self.backups.estimated_backup_bytes());
         warnings.extend(Box::pin(test_full_size_part(&client, &name, bytes)).await?);
         warnings.extend(
@@ -97,19 +105,21 @@ async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S
         .map_err(request_error("upload"))?;
     let send = async {
         let etag = client.upload_part(&upload, 1, body.clone()).await?;
-        client.complete(&upload, &[etag], body.len() as u64).await
+        client
+            .complete_upload(&upload, &[etag], body.len() as u64)
+            .await
     };
     let (listing, object) = match Box::pin(send).await {
         Ok(stored) => stored,
         Err(error) => {
-            let _reported_below = client.abort(&upload).await;
+            let _abort_result = client.abort_upload(&upload).await;
             return Err(request_error("upload")(error));
         }
     };
 
     let mut warnings = Vec::from_iter(listing.warning());
     match read_first_bytes(client, object.clone()).await {
-        Ok(read) if read == body => {}
+        Ok(read_bytes) if read_bytes == body => {}
         Ok(_) => return Err(S3TestError::ContentMismatch),
         Err(error) => warnings.push(warning("read or restore")(error)),
     }
@@ -135,20 +145,20 @@ async fn test_full_size_part(
         .create_upload(name)
         .await
         .map_err(request_error("upload"))?;
-    let sent = timeout(
+    let upload_result = timeout(
         PART_TIMEOUT,
         client.upload_part(&upload, 1, vec![0; bytes].into()),
     )
     .await;
     let mut warnings = Vec::from_iter(
         client
-            .abort(&upload)
+            .abort_upload(&upload)
             .await
             .err()
             .map(warning("abort a failed upload")),
     );
 
-    match sent {
+    match upload_result {
         Ok(Ok(_etag)) => {}
         Ok(Err(source)) => return Err(S3TestError::PartRefused { size, source }),
         // Only a warning: a real backup tolerates a much slower connection than this interactive

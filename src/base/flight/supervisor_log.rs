@@ -1,11 +1,12 @@
-//! Passes the supervisor's log lines to the worker's log. The supervisor appends them to the crash
-//! buffer, and the worker polls it. Neither waits for the other. The buffer starts zeroed and no
-//! line has a zero byte, so the first zero marks the end.
+//! Passes the supervisor process's log lines to the log of its worker process. The supervisor
+//! appends them to the crash buffer (memory that the two share), and the worker polls that buffer.
+//! Neither waits for the other. The buffer starts zeroed and no line has a zero byte, so the first
+//! zero marks the end.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 
-use crate::flight::{CrashBuffer, SUPERVISOR_LOG_AT, WORKER_BUFFER, WorkerBuffer, word};
+use crate::flight::{CrashBuffer, SUPERVISOR_LOG_OFFSET, WORKER_BUFFER, WorkerBuffer, word};
 use crate::limits::SUPERVISOR_LOG_BYTES;
 
 impl CrashBuffer {
@@ -14,17 +15,17 @@ impl CrashBuffer {
         self.word(word::WORKER_READS_LOG) != 0
     }
 
-    /// Appends a line for the worker. `written` is the number of bytes written so far. Returns the
-    /// new total, which is unchanged if the line does not fit.
-    pub fn write(&self, written: u64, line: &[u8]) -> u64 {
+    /// Appends a line for the worker. `written_bytes` is the number of bytes written so far.
+    /// Returns the new total, which is unchanged if the line does not fit.
+    pub fn append_supervisor_line(&self, written_bytes: u64, line: &[u8]) -> u64 {
         let bytes = [line, b"\n"].concat();
-        let end = written + bytes.len() as u64;
+        let end = written_bytes + bytes.len() as u64;
         let fits = end <= SUPERVISOR_LOG_BYTES
             && self
                 .file
-                .write_all_at(&bytes, SUPERVISOR_LOG_AT + written)
+                .write_all_at(&bytes, SUPERVISOR_LOG_OFFSET + written_bytes)
                 .is_ok();
-        if fits { end } else { written }
+        if fits { end } else { written_bytes }
     }
 }
 
@@ -38,7 +39,7 @@ impl WorkerBuffer {
         let mut first_byte = [0];
         if self
             .file
-            .read_exact_at(&mut first_byte, SUPERVISOR_LOG_AT + offset)
+            .read_exact_at(&mut first_byte, SUPERVISOR_LOG_OFFSET + offset)
             .is_err()
             || first_byte == [0]
         {
@@ -48,7 +49,7 @@ impl WorkerBuffer {
         let mut bytes = vec![0; usize::try_from(SUPERVISOR_LOG_BYTES - offset).unwrap_or(0)];
         if self
             .file
-            .read_exact_at(&mut bytes, SUPERVISOR_LOG_AT + offset)
+            .read_exact_at(&mut bytes, SUPERVISOR_LOG_OFFSET + offset)
             .is_err()
         {
             return Vec::new();
@@ -64,12 +65,12 @@ impl WorkerBuffer {
     }
 }
 
-/// Returns the supervisor's complete lines after offset `from`, or nothing without a crash buffer.
-/// The first call shows the supervisor that the worker is reading.
-pub fn read_from(from: u64) -> Vec<u8> {
+/// Returns the supervisor's complete lines after `offset`, or nothing without a crash buffer. The
+/// first call shows the supervisor that the worker is reading.
+pub fn read_from(offset: u64) -> Vec<u8> {
     WORKER_BUFFER
         .get()
-        .map(|buffer| buffer.read_supervisor_log(from))
+        .map(|buffer| buffer.read_supervisor_log(offset))
         .unwrap_or_default()
 }
 
@@ -84,7 +85,8 @@ mod tests {
         assert!(!supervisor_buffer.has_reader());
         assert_eq!(buffer.read_supervisor_log(0), b"");
         assert!(supervisor_buffer.has_reader());
-        let written = supervisor_buffer.write(supervisor_buffer.write(0, b"one"), b"two");
+        let written_bytes = supervisor_buffer
+            .append_supervisor_line(supervisor_buffer.append_supervisor_line(0, b"one"), b"two");
         assert_eq!(
             (
                 buffer.read_supervisor_log(0).as_slice(),
@@ -93,19 +95,19 @@ mod tests {
             (&b"one\ntwo\n"[..], &b"two\n"[..])
         );
         assert_eq!(
-            (written, buffer.read_supervisor_log(written)),
+            (written_bytes, buffer.read_supervisor_log(written_bytes)),
             (8, Vec::new())
         );
-        let long_line = vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES - written).unwrap()];
+        let long_line = vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES - written_bytes).unwrap()];
         assert_eq!(
-            supervisor_buffer.write(written, &long_line),
-            written,
+            supervisor_buffer.append_supervisor_line(written_bytes, &long_line),
+            written_bytes,
             "its end has no room"
         );
-        let full = supervisor_buffer.write(written, &long_line[1..]);
+        let full = supervisor_buffer.append_supervisor_line(written_bytes, &long_line[1..]);
         assert_eq!(
-            (full, buffer.read_supervisor_log(written).len() as u64),
-            (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - written)
+            (full, buffer.read_supervisor_log(written_bytes).len() as u64),
+            (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - written_bytes)
         );
         assert_eq!(buffer.read_supervisor_log(full), b"");
     }

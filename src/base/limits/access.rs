@@ -7,7 +7,7 @@ pub const NAME_BYTES_MAX: usize = 64;
 
 /// The maximum size of a password. Longer ones would let a client burn processor time in argon2.
 pub const PASSWORD_BYTES_MAX: usize = 256;
-/// The minimum number of characters in a password (ASVS 6.2.1).
+/// The minimum number of characters in a password (OWASP ASVS 6.2.1).
 pub const PASSWORD_CHARS_MIN: usize = 8;
 
 /// How long a browser stays signed in: a working day, with its breaks.

@@ -1,10 +1,11 @@
-//! Limits of crash reports and of the supervisor.
+//! Limits of crash reports, and of the supervisor process, which restarts the worker process after
+//! a crash.
 
 use std::time::Duration;
 
-/// The maximum size of one report. Several reports fit into a mail, and one fits into a frame
-/// between nodes.
-pub const CRASH_BYTES_MAX: usize = 1024 * 1024;
+/// The maximum size of one crash report. Several reports fit into an email, and a single report
+/// fits into one frame between nodes.
+pub const CRASH_REPORT_BYTES_MAX: usize = 1024 * 1024;
 /// How many bytes of one node's crash reports a machine keeps. A page of reports takes a few
 /// hundred KiB at most.
 pub const CRASH_BYTES_PER_NODE_MAX: u64 = 16 * 1024 * 1024;
@@ -12,10 +13,11 @@ pub const CRASH_BYTES_PER_NODE_MAX: u64 = 16 * 1024 * 1024;
 pub const CRASH_LIST_ENTRIES_MAX: usize = 64;
 /// The maximum size of a backtrace. Ringfort's deepest has a hundred frames.
 pub const CRASH_BACKTRACE_BYTES: usize = 64 * 1024;
-/// How long one node searches its crash reports. Including the round trip, the search ends within
-/// the timeout of a cluster-wide query.
+/// How long one node may search its crash reports. The search plus the network round trip must end
+/// within the timeout of a cluster-wide query.
 pub const CRASH_SEARCH_BUDGET: Duration = Duration::from_secs(1);
-/// How many peers store a report. One is not enough, because it may be down too.
+/// How many peers store a copy of a crash report. A single peer is not enough, because it may be
+/// down too.
 pub const CRASH_COPIES: usize = 2;
 
 /// How many bytes the supervisor may log during one run of its worker. This holds a hundred lines,
@@ -28,14 +30,14 @@ pub const SUPERVISOR_TICK: Duration = Duration::from_millis(250);
 /// counts as hung. This is ten times the delay of a busy runtime.
 pub const RUNTIME_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// The interval of the runtime's heartbeat.
-pub const RUNTIME_BEAT: Duration = Duration::from_millis(250);
+pub const RUNTIME_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The total time allowed for sending a crash report to all peers.
 pub const CRASH_SENDER_BUDGET: Duration = Duration::from_secs(10);
 
-/// After the worker has exited this many times in a row, each time soon after starting, a rescue
-/// console replaces it. A further attempt would fail in the same way, because the delays between
-/// the attempts have outlasted any transient cause.
+/// After the worker has exited this many times in a row, each time soon after starting, the rescue
+/// console (a web page for diagnosis and repair) runs instead. A further start would fail in the
+/// same way, because the delays between the starts have outlasted any transient cause.
 pub const RESCUE_AFTER_EXITS: u32 = 5;
 /// The timeout for a check of all stored data that an operator has requested.
 pub const RESCUE_EXAMINE_MAX: Duration = Duration::from_secs(900);

@@ -12,13 +12,14 @@ pub const IMPORT_ROW_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 /// minutes. The long wait is acceptable here, unlike for other request bodies, because the sender
 /// is authenticated and allowed to write.
 pub const IMPORT_STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// How many bytes of rows an import may have in flight before it waits for the older half. More
-/// would delay the writes of devices on a slow link, and fill the connection to a replica that
-/// accepts rows only one at a time.
+/// How many bytes of rows an import may have in flight. At this limit it waits until the older half
+/// is written. A higher limit would delay the writes of devices on a slow link, and fill the
+/// connection to a replica that accepts rows only one at a time.
 pub const IMPORT_BYTES_IN_FLIGHT: usize = 1024 * 1024;
 
 /// The maximum size of a signed release. An actual release takes a twentieth of this.
 pub const RELEASE_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// How long a new release must run before it is approved. A leak or an error under load appears
-/// within this time, and three machines still update in two minutes.
-pub const PROBATION: Duration = Duration::from_secs(30);
+/// How long a new release must run on a machine before it is approved. A leak or an error under
+/// load appears within this time, and a rolling update of three machines still takes only two
+/// minutes.
+pub const RELEASE_PROBATION: Duration = Duration::from_secs(30);

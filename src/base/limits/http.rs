@@ -12,8 +12,8 @@ pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a slow client may stall its response while other responses need the memory.
 pub const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum total size of the responses in memory, not counting small responses. It holds four
-/// of the largest batches.
+/// The maximum total size of the responses in memory, not counting small responses. It is enough
+/// for four of the largest responses to batch requests.
 pub const RESPONSE_BYTES_IN_FLIGHT_MAX: usize = 96 * 1024 * 1024;
 
 /// How many bytes of a response are passed to an HTTP/1 connection at a time. The rest still counts
@@ -39,15 +39,16 @@ pub const CONNECTIONS_PER_ADDRESS: usize = 1000;
 
 /// The maximum number of concurrent connections to the local control socket, which the machine's
 /// owner uses. They are counted separately from other connections, so the socket always works.
-pub const OWNER_CONNECTIONS_MAX: usize = 64;
+pub const CONTROL_SOCKET_CONNECTIONS_MAX: usize = 64;
 
 /// How many bytes of a response are passed to an HTTP/2 connection at a time: one frame.
 pub const H2_PIECE_BYTES: usize = 16 * 1024;
 
-/// The maximum number of rows in one response to another node: a full page and the tombstones among
-/// its rows. A larger response would stay in memory for longer.
-pub const ROWS_MAX: usize = 2 * LIST_PAGE_MAX;
+/// The maximum number of rows in one response to another node. It is twice a full page of a list,
+/// to leave room for the tombstones among the page's rows. A larger response would stay in memory
+/// for longer.
+pub const PEER_ROWS_MAX: usize = 2 * LIST_PAGE_MAX;
 /// How long a replica may take to return rows. Its index may have to catch up with its journal
 /// first. A dead replica is detected sooner, when its connection fails, and the next replica gets
 /// the same time.
-pub const ROWS_BUDGET: Duration = Duration::from_secs(4);
+pub const PEER_ROWS_TIMEOUT: Duration = Duration::from_secs(4);

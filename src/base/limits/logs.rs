@@ -15,23 +15,24 @@ pub const LOG_PAGE_LINES_MAX: usize = 1000;
 /// The maximum size of one log page. Several pages still fit into a frame between nodes.
 pub const LOG_PAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The maximum size of one field of a line, and of one span.
+/// The maximum size of one field of a log line, and of one `tracing` span as text.
 pub const LOG_FIELD_BYTES_MAX: usize = 1024;
-/// The maximum size of a target, which is a module path.
+/// The maximum size of a log line's target, which is a module path.
 pub const LOG_TARGET_BYTES_MAX: usize = 128;
 /// The maximum size of a search text or expression, which is about a long terminal line.
 pub const LOG_SEARCH_BYTES_MAX: usize = 256;
 /// How far another node's hybrid logical clock (HLC) timestamp may be ahead of the local wall clock
 /// and still be accepted.
-pub const LOG_AHEAD_MS_MAX: u64 = 60_000;
+pub const PEER_CLOCK_AHEAD_MS_MAX: u64 = 60_000;
 /// The default number of lines in a page, which fill a screen or two.
-pub const LOG_PAGE_LINES: usize = 200;
+pub const LOG_PAGE_LINES_DEFAULT: usize = 200;
 
-/// The maximum number of black boxes (copies of another node's logs) on one node. Two belong to the
-/// peers that are currently assigned to it, and the rest remain from earlier cluster layouts.
+/// The maximum number of black boxes (copies of another node's logs) on one node. Two are for the
+/// peers that currently copy their logs to this node, and the rest remain from peers that did so
+/// earlier.
 pub const BLACK_BOXES_MAX: usize = 8;
-/// The maximum size of one black box, which even a small machine can spare. It covers the peer's
-/// log, timeline and metrics, their indexes, and its crash reports.
+/// The maximum size of one black box. It covers the peer's log, timeline and metrics, their
+/// indexes, and its crash reports. Even a small machine can spare this much.
 pub const BLACK_BOX_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The maximum number of log lines on one page of the console: about 60 KiB.
 pub const LOG_ROWS_MAX: usize = 100;
@@ -40,10 +41,10 @@ pub const LOG_ROWS_MAX: usize = 100;
 /// longest texts, they fit into a message between nodes.
 pub const TIMELINE_PAGE_MAX: usize = 500;
 /// The default number of entries in a page of the timeline.
-pub const TIMELINE_PAGE: usize = 200;
-/// The timeline links an event to a cause only within this time. The slowest effects are the
-/// replacement of a voter and the first repair.
-pub const TIMELINE_CAUSE_MS: u64 = 5 * 60 * 1000;
+pub const TIMELINE_PAGE_DEFAULT: usize = 200;
+/// The timeline links an event to its cause only if they are at most this far apart. The effects
+/// that take longest are the replacement of a Raft voter and the first anti-entropy repair.
+pub const TIMELINE_CAUSE_WINDOW_MS: u64 = 5 * 60 * 1000;
 
 /// How many log lines a support bundle holds. They take 8 MiB as text, and a twentieth of that when
 /// compressed.
@@ -51,5 +52,5 @@ pub const BUNDLE_LOG_LINES: usize = 40_000;
 /// How many complete crash reports a support bundle holds.
 pub const BUNDLE_CRASHES: usize = 50;
 
-/// How long an unsent mail is kept while it waits for its relay.
+/// How long an unsent email is kept while its SMTP relay does not accept it.
 pub const UNSENT_MAIL_TTL: Duration = Duration::from_secs(3 * 24 * 3600);

@@ -11,10 +11,11 @@ pub const NODES_MAX: usize = 64;
 /// internal and external.
 pub const NODE_ADDRESSES_MAX: usize = 8;
 /// The maximum size of the name of a release.
-pub const RELEASE_BYTES_MAX: usize = 64;
-/// The default weight of a node. It leaves room for finer weights below it.
+pub const RELEASE_NAME_BYTES_MAX: usize = 64;
+/// The default weight of a node, which determines its share of the partitions. The value leaves
+/// room for smaller whole-number weights.
 pub const NODE_WEIGHT_DEFAULT: u32 = 100;
-/// The largest weight: a million gibibytes on one machine.
+/// The largest weight. If weights are disk sizes in GiB, it allows a million GiB on one machine.
 pub const NODE_WEIGHT_MAX: u32 = 1_000_000;
 
 /// The maximum size of a message of the SWIM membership protocol. It fits into one packet on any
@@ -27,7 +28,7 @@ pub const MEMBER_MESSAGES_WAITING_MAX: usize = 4 * NODES_MAX;
 /// How long a node must be unreachable before it counts as permanently lost without an operator's
 /// confirmation. It is longer than a reboot with updates, a file system check, or plugging the
 /// machine in again.
-pub const GONE_AFTER: Duration = Duration::from_secs(3600);
+pub const NODE_LOST_AFTER: Duration = Duration::from_secs(3600);
 
 /// The maximum length of a join token. It suffices for [`NODE_ADDRESSES_MAX`] addresses of maximum
 /// length, in base64.

@@ -1,8 +1,9 @@
-//! Limits of traffic between nodes: connections, handoff, hints, membership and joining.
+//! Limits of traffic between nodes: connections, handoff (moving a partition to a new owner), hints
+//! (writes held for an unreachable replica), membership and joining.
 
 use std::time::Duration;
 
-use crate::limits::MERGED_BYTES_MAX;
+use crate::limits::MERGED_RECORD_BYTES_MAX;
 
 /// How long a replica may take to respond to a read or write. It is longer than a slow disk sync,
 /// and shorter than the timeout of a client's request.
@@ -14,8 +15,9 @@ pub const HANDOFF_PAGE_OBJECTS: usize = 500;
 /// How many partition handoffs a node runs at a time. The limit leaves the node capacity for other
 /// work.
 pub const HANDOFFS_AT_ONCE: usize = 4;
-/// The wait before a report to the control group is repeated.
-pub const REPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay before a node resends a report, such as the end of a handoff, to the Raft group that
+/// holds the cluster's metadata.
+pub const CONTROL_REPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a handoff pauses while the local store is busy: about one slow sync.
 pub const HANDOFF_BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// The rate limit for the handoff of one partition. It is a fraction of what a disk and a link can
@@ -25,14 +27,14 @@ pub const HANDOFF_BYTES_PER_SECOND: u64 = 16 * 1024 * 1024;
 /// The maximum size of a frame from an unauthenticated sender. It is enough for a join request that
 /// includes text of the size of a certificate.
 pub const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = 64 * 1024;
-/// The maximum size of a frame between admitted nodes: the largest value with the contexts of its
-/// siblings. Nearly every message fits.
+/// The maximum size of a frame between authenticated nodes: the largest value plus the causal
+/// contexts of its siblings (concurrent versions). Nearly every message fits into one frame.
 pub const PEER_FRAME_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The maximum size of a message of several frames: the largest possible object and its envelope.
-pub const PEER_MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 1024 * 1024;
+pub const PEER_MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 1024 * 1024;
 /// How many bytes of a frame's body are allocated at a time. The buffer grows only as data arrives,
 /// so a false length in the header wastes no memory.
-pub const FRAME_STEP_BYTES: usize = 64 * 1024;
+pub const FRAME_ALLOCATION_STEP_BYTES: usize = 64 * 1024;
 
 /// The maximum number of nodes to which a node keeps connections. It is far above the size of any
 /// current site, and each peer costs eight connections.
@@ -43,7 +45,7 @@ pub const PEER_ADDRESS_BYTES_MAX: usize = 260;
 /// name.
 pub const PEER_ADDRESSES_MAX: usize = 16;
 
-/// The timeout for each step of connecting to a peer: TCP, then TLS and the greeting.
+/// The timeout for each step of connecting to a peer: TCP, then TLS and Ringfort's own handshake.
 pub const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection to a peer may be silent before it counts as dead: three missed pings.
 pub const PEER_SILENCE_MAX: Duration = Duration::from_secs(2);

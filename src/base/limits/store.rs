@@ -1,4 +1,5 @@
-//! Limits of the journal, the index and the disk.
+//! Limits of the journal (the write-ahead log), the index (the key-value store that the journal's
+//! records are applied to) and the disk.
 
 use std::time::Duration;
 
@@ -8,26 +9,27 @@ use crate::limits::REPLICAS_MAX;
 /// directory waits until this segment is zero-filled and synced.
 pub const FIRST_SEGMENT_BYTES: u64 = 1024 * 1024;
 
-/// The maximum size of one commit group. It holds several of the largest values, and is a small
-/// part of a segment.
-pub const GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The maximum size of one commit group: the writes that share one fsync of the journal. It holds
+/// several of the largest values, and is a small part of a segment.
+pub const COMMIT_GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The maximum size of an object's record after a write: two values of maximum size as siblings,
-/// and their metadata. Beyond this, a client must read the key and merge its siblings first.
+/// The maximum size of an object's record after a write: two siblings (concurrently written values)
+/// of maximum size, and their metadata. Beyond this, a client must read the key and merge its
+/// siblings first.
 pub const RECORD_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The maximum size of one journal record. It must hold the merge of everything that a key's
 /// replicas accepted separately during a network partition, or they could never converge. A record
 /// of this size still fits into a segment.
-pub const MERGED_BYTES_MAX: usize = REPLICAS_MAX as usize * RECORD_BYTES_MAX;
+pub const MERGED_RECORD_BYTES_MAX: usize = REPLICAS_MAX as usize * RECORD_BYTES_MAX;
 
 /// How many bytes may be acknowledged but not yet in the index. They are held in memory, so beyond
 /// this new writes are refused with 503.
-pub const OVERLAY_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const UNINDEXED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// If the index stalls for this long, the process exits so that a fresh start replays the journal.
 /// fjall, the index's storage engine, has known ways to hang forever.
-pub const INDEX_STALL_EXIT: Duration = Duration::from_secs(60);
+pub const INDEX_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes are refused below this much free disk space. It covers two journal segments, the
 /// temporary copy that a compaction makes, and a crash report.

@@ -16,25 +16,25 @@ use tokio::sync::oneshot;
 
 use crate::{allocator, tasks};
 
-/// This exceeds the sum of the concurrency limits for lists, row reads, searches and long jobs, so
-/// that short work always finds a thread.
+/// The most threads in the pool. It exceeds the sum of the concurrency limits of all slow work
+/// (lists, row reads, searches and long jobs), so that short work always finds a thread.
 const THREADS_MAX: usize = 128;
-/// A thread exits after it has been idle for this long. The time exceeds the period of the frequent
-/// checks, so that they start no threads.
-const IDLE_MAX: Duration = Duration::from_millis(1200);
+/// A thread exits after it has been idle for this long. It is longer than the interval of the
+/// node's frequent periodic checks, so that those checks do not start a new thread each time.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1200);
 
 static POOL: OnceLock<Arc<Pool>> = OnceLock::new();
 
 type BlockingJob = Box<dyn FnOnce() + Send>;
 
 /// Starts the pool of this process. Its threads can use the runtime.
-pub fn begin(runtime: Handle) -> io::Result<()> {
-    let pool = Pool::start(runtime, IDLE_MAX)?;
+pub fn start_pool(runtime: Handle) -> io::Result<()> {
+    let pool = Pool::start(runtime, IDLE_TIMEOUT)?;
     POOL.get_or_init(|| pool);
     Ok(())
 }
 
-/// Runs `work` on another thread, and fails if `work` panics. Until [`begin`] is called, this uses
+/// Runs `work` on another thread, and fails if `work` panics. Until [`start_pool`] is called, this uses
 /// tokio's blocking pool.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (sender, receiver) = oneshot::channel();
@@ -61,7 +61,7 @@ fn submit(job: BlockingJob) {
 }
 
 /// Waits until all work is done, but no longer than `timeout`.
-pub fn finish(timeout: Duration) {
+pub fn wait_until_idle(timeout: Duration) {
     if let Some(pool) = POOL.get() {
         pool.finish(timeout);
     }
@@ -69,7 +69,7 @@ pub fn finish(timeout: Duration) {
 
 struct Pool {
     runtime: Handle,
-    idle_max: Duration,
+    idle_timeout: Duration,
     state: Mutex<PoolState>,
     became_idle: Condvar,
 }
@@ -83,10 +83,10 @@ struct PoolState {
 }
 
 impl Pool {
-    fn start(runtime: Handle, idle_max: Duration) -> io::Result<Arc<Self>> {
+    fn start(runtime: Handle, idle_timeout: Duration) -> io::Result<Arc<Self>> {
         let pool = Arc::new(Self {
             runtime,
-            idle_max,
+            idle_timeout,
             state: Mutex::default(),
             became_idle: Condvar::new(),
         });
@@ -103,7 +103,7 @@ impl Pool {
         } else if state.threads < THREADS_MAX {
             // If the system refuses a new thread, the job waits until a busy thread is free. The
             // alarm `threads_used_up` reports the refusal.
-            let _refused = self.add_thread(&mut state);
+            let _spawn_result = self.add_thread(&mut state);
         }
     }
 
@@ -124,15 +124,16 @@ impl Pool {
         loop {
             while let Some(job) = state.jobs.pop_front() {
                 MutexGuard::unlocked(&mut state, || {
-                    // `run` catches a panic of the work, but dropping its result can panic too.
-                    let _reported_by_the_hook = catch_unwind(AssertUnwindSafe(job));
+                    // `run` catches a panic of the work, but dropping its result can panic too. The
+                    // panic hook reports such a panic.
+                    let _job_result = catch_unwind(AssertUnwindSafe(job));
                     allocator::flush_thread_cache_if_requested();
                 });
             }
 
             state.idle.push(Arc::clone(&wakeup));
             self.became_idle.notify_all();
-            wakeup.wait_for(&mut state, self.idle_max);
+            wakeup.wait_for(&mut state, self.idle_timeout);
 
             // `submit` removes the thread that it wakes from the idle list, so a thread that is
             // still listed got no job.

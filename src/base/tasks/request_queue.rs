@@ -17,7 +17,8 @@ use tokio::runtime::Handle;
 use crate::tasks::CatchPanic;
 use crate::time;
 
-/// The share of one thread's time that the polls may take.
+/// The share of one thread's time that polling the request tasks may take before the queue counts
+/// as overloaded.
 const BUSY_PERCENT_MAX: u64 = 85;
 /// How much work beyond that share the polls may do before they are spread over all threads. A
 /// single poll that takes longer counts as blocked.
@@ -32,33 +33,34 @@ struct RequestQueue {
     runtime: Handle,
     origin: Instant,
     ready: Mutex<ReadyTasks>,
-    /// When the polls so far would end if they got only [`BUSY_PERCENT_MAX`] of one thread's time,
-    /// in nanoseconds since `origin`.
+    /// A leaky bucket that measures the load, in nanoseconds since `origin`. Each poll moves this
+    /// time forward by its duration divided by the share [`BUSY_PERCENT_MAX`]. The queue is
+    /// overloaded while this time is more than [`EXCESS_NS_MAX`] in the future.
     busy_until_ns: AtomicU64,
 }
 
 #[derive(Default)]
 struct ReadyTasks {
     tasks: VecDeque<Runnable>,
-    /// When the queue was started or last handed out a task. It is `None` while no tokio task runs
-    /// the queue.
-    progress_ns: Option<u64>,
+    /// When the tokio task that runs the queue was spawned, or last took a task from it. `None`
+    /// while there is no such tokio task.
+    last_progress_ns: Option<u64>,
 }
 
 /// Starts the queue of this process, on the current runtime.
-pub fn begin() {
+pub fn start() {
     QUEUE.get_or_init(RequestQueue::new);
 }
 
-/// Drops the tasks that the runtime's shutdown has woken, so that no thread waits for their
-/// responses.
-pub fn end() {
+/// Drops the tasks that are still queued after the runtime's shutdown, so that no thread waits for
+/// their responses.
+pub fn drop_queued_tasks() {
     while let Some(task) = QUEUE.get().and_then(|queue| queue.next(0)) {
         drop(task);
     }
 }
 
-/// Runs a task of a request. Before [`begin`] it is an ordinary tokio task.
+/// Runs a task of a request. Before [`start`] it is an ordinary tokio task.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     // A panic is caught and ignored, because the panic hook has reported it and the other tasks
     // must continue.
@@ -69,10 +71,10 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-/// Lets the tasks that were ready before the caller run first. The queue is first in, first out, so
-/// normally this does nothing. tokio runs the newest task first, so this yields whenever tokio
-/// schedules the tasks instead of the queue.
-pub async fn after_ready_tasks() {
+/// Lets the tasks that were ready before the caller run first. While the queue schedules the tasks,
+/// this does nothing, because the queue is first in, first out. While tokio schedules them, this
+/// yields, because tokio runs the newest task first.
+pub async fn yield_to_ready_tasks() {
     if QUEUE
         .get()
         .is_none_or(|queue| queue.is_overloaded(queue.now_ns()))
@@ -117,18 +119,18 @@ impl RequestQueue {
     fn schedule(self: &Arc<Self>, task: Runnable) {
         let now_ns = self.now_ns();
         if self.is_overloaded(now_ns) {
-            return self.spread(task);
+            return self.poll_in_own_task(task);
         }
 
         let mut ready = self.ready.lock();
         ready.tasks.push_back(task);
-        let progress_ns = ready.progress_ns;
-        ready.progress_ns.get_or_insert(now_ns);
+        let last_progress_ns = ready.last_progress_ns;
+        ready.last_progress_ns.get_or_insert(now_ns);
         drop(ready);
 
-        match progress_ns {
+        match last_progress_ns {
             None => drop(self.runtime.spawn(Arc::clone(self).run_all())),
-            Some(progress_ns) if now_ns > progress_ns + EXCESS_NS_MAX => {
+            Some(last_progress_ns) if now_ns > last_progress_ns + EXCESS_NS_MAX => {
                 self.spread_if_blocked(now_ns)
             }
             Some(_) => {}
@@ -138,33 +140,33 @@ impl RequestQueue {
     fn spread_if_blocked(self: &Arc<Self>, now_ns: u64) {
         let mut ready = self.ready.lock();
         if ready
-            .progress_ns
-            .is_some_and(|progress_ns| now_ns > progress_ns + EXCESS_NS_MAX)
+            .last_progress_ns
+            .is_some_and(|last_progress_ns| now_ns > last_progress_ns + EXCESS_NS_MAX)
         {
             let tasks = std::mem::take(&mut ready.tasks);
             drop(ready);
             for task in tasks {
-                self.spread(task);
+                self.poll_in_own_task(task);
             }
         }
     }
 
     /// Polls a task in a tokio task of its own, which any thread may run.
-    fn spread(self: &Arc<Self>, task: Runnable) {
+    fn poll_in_own_task(self: &Arc<Self>, task: Runnable) {
         let queue = Arc::clone(self);
         self.runtime
-            .spawn(async move { queue.run(task, queue.now_ns()) });
+            .spawn(async move { queue.poll_and_measure(task, queue.now_ns()) });
     }
 
     async fn run_all(self: Arc<Self>) {
         let mut now_ns = self.now_ns();
         while let Some(task) = self.next(now_ns) {
             if self.is_overloaded(now_ns) {
-                self.spread(task);
+                self.poll_in_own_task(task);
                 continue;
             }
 
-            now_ns = self.run(task, now_ns);
+            now_ns = self.poll_and_measure(task, now_ns);
 
             // Let the thread's other tokio tasks run when this one has used up its budget.
             let will_yield = !tokio::task::coop::has_budget_remaining();
@@ -178,12 +180,12 @@ impl RequestQueue {
     fn next(&self, now_ns: u64) -> Option<Runnable> {
         let mut ready = self.ready.lock();
         let task = ready.tasks.pop_front();
-        ready.progress_ns = task.is_some().then_some(now_ns);
+        ready.last_progress_ns = task.is_some().then_some(now_ns);
         task
     }
 
     /// Polls a task, and returns the time at which the poll ended.
-    fn run(&self, task: Runnable, started_ns: u64) -> u64 {
+    fn poll_and_measure(&self, task: Runnable, started_ns: u64) -> u64 {
         task.run();
         let ended_ns = self.now_ns();
         let cost_ns = ended_ns.saturating_sub(started_ns) * 100 / BUSY_PERCENT_MAX;

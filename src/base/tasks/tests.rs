@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::{TaskStats, once, snapshot};
+use super::{TaskStats, snapshot, track_short_lived};
 use crate::time;
 
 fn stats_of(name: &str) -> TaskStats {
@@ -31,7 +31,7 @@ fn pending_for(mut remaining_polls: u32) -> impl Future<Output = ()> {
 fn polls_shorter_than_a_microsecond_are_measured_too() {
     const POLLS: u32 = 100_000;
     let mut context = Context::from_waker(Waker::noop());
-    let mut task = pin!(once("test-short", pending_for(POLLS)));
+    let mut task = pin!(track_short_lived("test-short", pending_for(POLLS)));
     let started_at = time::mono();
     (0..POLLS).for_each(|_| assert!(task.as_mut().poll(&mut context).is_pending()));
     let elapsed = started_at.elapsed();

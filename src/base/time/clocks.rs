@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::{millis, rfc3339, system_ms, wall_offset_ms};
+use super::{millis, rfc3339, system_clock_ms, wall_offset_ms};
 
 /// Time since 1970 by this machine's wall clock, which can jump. A clock before 1970 reads as zero.
 pub type WallTime = Timestamp<Wall>;
@@ -38,7 +38,7 @@ pub struct Wall;
 
 impl Clock for Wall {
     fn read() -> u64 {
-        system_ms().saturating_add_signed(wall_offset_ms())
+        system_clock_ms().saturating_add_signed(wall_offset_ms())
     }
 }
 

@@ -13,13 +13,13 @@ use ringfort_base::time;
 
 /// How long to wait for killed processes to exit. A process that belongs to another user or hangs
 /// in the kernel may never exit.
-const KILL_WAIT: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
 struct Process {
     pid: Pid,
-    parent: i32,
-    group: i32,
+    parent_pid: i32,
+    process_group: i32,
 }
 
 /// Makes this process a subreaper: it adopts orphaned descendants, so that a daemon cannot escape.
@@ -45,28 +45,28 @@ pub(super) fn signal_all(signal: Signal) {
     // List the processes before signalling, to spare any process that a signal handler starts for
     // its cleanup.
     let processes = list_descendants().unwrap_or_default();
-    let group = rustix::process::getpgrp();
+    let process_group = rustix::process::getpgrp();
 
-    let _already_exited = rustix::process::kill_process_group(group, signal);
+    let _kill_result = rustix::process::kill_process_group(process_group, signal);
     for process in processes
         .iter()
-        .filter(|process| process.group != group.as_raw_nonzero().get())
+        .filter(|process| process.process_group != process_group.as_raw_nonzero().get())
     {
-        let _already_exited = rustix::process::kill_process(process.pid, signal);
+        let _kill_result = rustix::process::kill_process(process.pid, signal);
     }
 }
 
 /// Kills descendants until the kernel reports that no child is left: one pass would miss a process
 /// that forks meanwhile.
 pub(super) async fn kill_all() -> io::Result<()> {
-    let started = time::mono();
+    let started_at = time::mono();
     while reap(|_, _| ()) {
         let processes = list_descendants()?;
         for process in &processes {
-            let _already_exited = rustix::process::kill_process(process.pid, Signal::KILL);
+            let _kill_result = rustix::process::kill_process(process.pid, Signal::KILL);
         }
 
-        if started.elapsed() > KILL_WAIT {
+        if started_at.elapsed() > KILL_TIMEOUT {
             let pids: Vec<_> = processes
                 .iter()
                 .map(|process| process.pid.to_string())
@@ -99,7 +99,10 @@ fn list_descendants() -> io::Result<Vec<Process>> {
         .flatten()
         .filter_map(|entry| read_process(&entry))
     {
-        children.entry(process.parent).or_default().push(process);
+        children
+            .entry(process.parent_pid)
+            .or_default()
+            .push(process);
     }
 
     let mut descendants = Vec::new();
@@ -124,7 +127,7 @@ fn read_process(entry: &fs::DirEntry) -> Option<Process> {
     let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(1);
     Some(Process {
         pid,
-        parent: fields.next()?.parse().ok()?,
-        group: fields.next()?.parse().ok()?,
+        parent_pid: fields.next()?.parse().ok()?,
+        process_group: fields.next()?.parse().ok()?,
     })
 }

@@ -1,7 +1,8 @@
 //! The *guard* is a process between `ringfort alone` and its command. It adopts the command's
-//! orphans, and kills all its descendants when the lease ends or its socket closes. So the
-//! descendants end in time even if `alone` is killed or suspended. If the guard is killed, `alone`
-//! kills the descendants. If both are killed at once, the kernel kills only the command itself.
+//! orphans, and kills all its descendants when the lease (this machine's right to run the command)
+//! ends or its socket to `alone` closes. So the descendants end in time even if `alone` is killed
+//! or suspended. If the guard is killed, `alone` kills the descendants. If both are killed at once,
+//! the kernel kills only the command itself.
 //!
 //! This file is `alone`'s side of the socket; [`process`] is the guard's.
 
@@ -24,14 +25,15 @@ use tokio::time::timeout;
 
 use super::tail::Tail;
 use crate::alone::descendants;
-use ringfort_base::limits::TASK_POLL;
+use ringfort_base::limits::TASK_POLL_INTERVAL;
 use ringfort_base::program;
 use ringfort_base::time::BootTime;
 
 pub(super) mod process;
 
-/// The environment variable that gives a copy of this program its role. Its value is
-/// [`GUARD_ROLE`], or the guard's process id for the copy that becomes the command.
+/// The environment variable that tells a child process of this same program which role it has. The
+/// value is [`GUARD_ROLE`] for the guard. For the child that will `exec` the command, the value is
+/// the guard's process ID.
 const ROLE_VARIABLE: &str = "RINGFORT_ALONE_ROLE";
 const GUARD_ROLE: &str = "guard";
 
@@ -91,7 +93,7 @@ pub(super) struct Guard {
     /// killed, so the group's ID cannot be reused by another process.
     process: Child,
     channel: Channel,
-    until: BootTime,
+    lease_end: BootTime,
     /// False if `alone` inherited children, as after `logger & exec ringfort alone`. `alone` must
     /// not kill those children.
     is_only_child: bool,
@@ -124,7 +126,7 @@ impl Guard {
             Self {
                 process,
                 channel,
-                until: BootTime::ZERO,
+                lease_end: BootTime::ZERO,
                 is_only_child,
             },
             tail,
@@ -133,51 +135,51 @@ impl Guard {
 
     /// Returns the deadline at which the guard kills its descendants.
     pub(super) fn deadline(&self) -> BootTime {
-        self.until
+        self.lease_end
     }
 
     pub(super) async fn start(
         &mut self,
         command: Vec<OsString>,
-        fence: u64,
-        until: BootTime,
+        fencing_token: u64,
+        lease_end: BootTime,
     ) -> io::Result<()> {
-        self.until = until;
+        self.lease_end = lease_end;
         self.channel
             .send(&GuardRequest::Start {
                 command,
-                fence,
-                until_ms: until.as_millis(),
+                fence: fencing_token,
+                until_ms: lease_end.as_millis(),
             })
             .await
     }
 
-    pub(super) async fn extend(&mut self, until: BootTime) -> io::Result<()> {
-        if until > self.until {
+    pub(super) async fn extend(&mut self, lease_end: BootTime) -> io::Result<()> {
+        if lease_end > self.lease_end {
             self.send_request(GuardRequest::Extend {
-                until_ms: until.as_millis(),
+                until_ms: lease_end.as_millis(),
             })
             .await?;
-            self.until = until;
+            self.lease_end = lease_end;
         }
         Ok(())
     }
 
     pub(super) async fn signal_all(&mut self, signal: Signal) {
-        let _already_exited = self
+        let _signal_result = self
             .send_request(GuardRequest::SignalAll(signal.as_raw()))
             .await;
     }
 
     pub(super) async fn signal_command(&mut self, signal: Signal) {
-        let _already_exited = self
+        let _signal_result = self
             .send_request(GuardRequest::SignalCommand(signal.as_raw()))
             .await;
     }
 
     /// Sends a request with a timeout, because a suspended guard must not block `alone`.
     async fn send_request(&mut self, request: GuardRequest) -> io::Result<()> {
-        timeout(TASK_POLL, self.channel.send(&request)).await?
+        timeout(TASK_POLL_INTERVAL, self.channel.send(&request)).await?
     }
 
     /// Waits for the end of the command.
@@ -192,8 +194,8 @@ impl Guard {
     /// After the end of the command, waits until its descendants have ended too or the lease is
     /// over.
     pub(super) async fn await_descendants(&mut self) {
-        while BootTime::now() < self.until
-            && timeout(TASK_POLL / 2, self.channel.receive::<GuardEvent>())
+        while BootTime::now() < self.lease_end
+            && timeout(TASK_POLL_INTERVAL / 2, self.channel.receive::<GuardEvent>())
                 .await
                 .is_err()
         {}
@@ -201,8 +203,8 @@ impl Guard {
 
     /// Makes the guard kill its descendants now, even if the guard was suspended by SIGSTOP.
     pub(super) async fn abort(&mut self) {
-        let _closed = self.channel.0.get_mut().shutdown().await;
-        let _already_exited = self
+        let _shutdown_result = self.channel.0.get_mut().shutdown().await;
+        let _signal_result = self
             .pid()
             .map(|guard| rustix::process::kill_process(guard, Signal::CONT));
     }
@@ -212,14 +214,15 @@ impl Guard {
         self.abort().await;
         while self.channel.receive::<GuardEvent>().await.is_some() {}
 
-        // Somebody may have killed the guard before it could do its work.
-        let _already_exited = self
+        // Somebody may have killed the guard before it could kill its descendants.
+        let _signal_result = self
             .pid()
             .map(|group| rustix::process::kill_process_group(group, Signal::KILL));
-        let _already_exited = self.process.wait().await;
+        let _wait_result = self.process.wait().await;
 
         if self.is_only_child {
-            let _reported_by_the_guard = descendants::kill_all().await;
+            // The guard has already reported any process that cannot be killed.
+            let _kill_result = descendants::kill_all().await;
         }
     }
 

@@ -17,8 +17,8 @@ use tokio::sync::mpsc;
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_proto::tasks::ledger::OUTPUT_SEPARATOR;
 
-/// How much output is kept. It exceeds the size of a ledger note, because colour codes are removed
-/// afterwards.
+/// How much output is kept. It is more than fits into the note of a ledger entry, because colour
+/// codes are removed afterwards.
 const TAIL_BYTES: usize = 4 * TASK_TEXT_BYTES_MAX;
 
 pub(super) struct Tail {
@@ -80,21 +80,22 @@ impl Tail {
                         Ok(count) => buffer.split_at(count).0,
                     };
 
-                    let mut locked = state.lock();
-                    locked.last_bytes.extend_from_slice(chunk);
-                    let excess = locked.last_bytes.len().saturating_sub(TAIL_BYTES);
-                    locked.last_bytes.drain(..excess);
+                    let mut locked_state = state.lock();
+                    locked_state.last_bytes.extend_from_slice(chunk);
+                    let excess = locked_state.last_bytes.len().saturating_sub(TAIL_BYTES);
+                    locked_state.last_bytes.drain(..excess);
 
-                    locked.active_writers += 1;
-                    let written =
-                        MutexGuard::unlocked(&mut locked, || write_all(&mut destination, chunk));
-                    locked.active_writers -= 1;
+                    locked_state.active_writers += 1;
+                    let write_result = MutexGuard::unlocked(&mut locked_state, || {
+                        write_all(&mut destination, chunk)
+                    });
+                    locked_state.active_writers -= 1;
 
                     // Closing the pipe lets the command notice that its reader is gone. Other
                     // errors, such as a full disk, must not end the command.
-                    match written {
+                    match write_result {
                         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
-                        Err(error) => locked.error = Some(error.to_string()),
+                        Err(error) => locked_state.error = Some(error.to_string()),
                         Ok(()) => {}
                     }
                 }
@@ -119,8 +120,8 @@ impl Tail {
         }
     }
 
-    /// Describes any loss of output. The command cannot notice such a loss, so `alone` must report
-    /// the failure instead.
+    /// Describes any loss of output. The command cannot notice such a loss, so `ringfort alone`
+    /// must report the failure instead.
     pub(super) fn lost_output(&self) -> Option<String> {
         self.state
             .lock()
@@ -132,9 +133,10 @@ impl Tail {
     /// Returns `note`, followed by as much of the last output as fits.
     pub(super) fn append_to(&self, note: &str) -> String {
         let text = strip_control_codes(&self.state.lock().last_bytes);
-        let room = TASK_TEXT_BYTES_MAX.saturating_sub(note.len() + OUTPUT_SEPARATOR.len());
+        let bytes_available =
+            TASK_TEXT_BYTES_MAX.saturating_sub(note.len() + OUTPUT_SEPARATOR.len());
         let (_, last_bytes) =
-            text.split_at(text.ceil_char_boundary(text.len().saturating_sub(room)));
+            text.split_at(text.ceil_char_boundary(text.len().saturating_sub(bytes_available)));
 
         if last_bytes.is_empty() {
             note.to_owned()
@@ -156,7 +158,8 @@ fn write_all(destination: &mut File, mut bytes: &[u8]) -> io::Result<()> {
                     io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
                 ) =>
             {
-                let _next_write_reports_errors =
+                // If the poll fails, the next write reports the error.
+                let _poll_result =
                     rustix::event::poll(&mut [PollFd::new(destination, PollFlags::OUT)], None);
             }
             Err(error) => return Err(error),
@@ -169,13 +172,13 @@ fn write_all(destination: &mut File, mut bytes: &[u8]) -> io::Result<()> {
 pub(crate) fn strip_control_codes(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(output);
     let mut parts = text.split("\x1b[");
-    let first = parts.next();
+    let before_first_code = parts.next();
     let rest = parts.map(|part| {
         part.split_once(|last: char| last.is_ascii_alphabetic())
             .map_or("", |(_, rest)| rest)
     });
 
-    let printable = first
+    let printable = before_first_code
         .into_iter()
         .chain(rest)
         .flat_map(str::chars)

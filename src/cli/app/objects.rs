@@ -1,4 +1,5 @@
-//! `ringfort app call`, `wake` and `show`.
+//! `ringfort app call`, `wake` and `show`. They act on one of the app's objects: an instance of one
+//! of its classes, with stored state and a timer.
 
 use clap::Args;
 use hyper::Method;
@@ -6,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::client::{Client, NodeResponse, escape};
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use ringfort_api::app::objects::{MethodCall, MethodResult, ObjectName};
 use ringfort_apps::objects::view::ObjectView;
 use ringfort_net::client::full_body;
@@ -36,13 +37,13 @@ pub struct CallArguments {
 
 /// Prints a response. JSON output is passed through as text, because an object's state can be
 /// nested too deeply for `serde_json::Value`, or contain strings that `serde_json` rejects.
-async fn print<T: DeserializeOwned>(
+async fn print_response<T: DeserializeOwned>(
     response: NodeResponse,
     as_json: bool,
     print_text: impl FnOnce(T),
-) -> Done {
+) -> CommandResult {
     let bytes = response.bytes().await?;
-    let parsed = output::parse(&bytes)?;
+    let parsed = output::parse_body(&bytes)?;
 
     if as_json {
         output::line(String::from_utf8_lossy(&bytes))
@@ -52,7 +53,12 @@ async fn print<T: DeserializeOwned>(
     Ok(())
 }
 
-async fn post(client: &Client, path: &str, document: &impl Serialize, as_json: bool) -> Done {
+async fn post_and_print(
+    client: &Client,
+    path: &str,
+    document: &impl Serialize,
+    as_json: bool,
+) -> CommandResult {
     let body = full_body(serde_json::to_vec(document).unwrap_or_default());
     let response = client
         .send(
@@ -62,7 +68,7 @@ async fn post(client: &Client, path: &str, document: &impl Serialize, as_json: b
             body,
         )
         .await?;
-    print(response, as_json, |MethodResult { result }| {
+    print_response(response, as_json, |MethodResult { result }| {
         output::line(result)
     })
     .await
@@ -77,7 +83,7 @@ pub(super) async fn call(
         once,
     }: CallArguments,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     let invalid_json = |error| {
         Failure::usage(format!(
             r#"the argument is no JSON ({error}); write a text as '"text"'"#
@@ -96,29 +102,29 @@ pub(super) async fn call(
         argument,
         once,
     };
-    post(client, "/v1/app/call", &call, as_json).await
+    post_and_print(client, "/v1/app/call", &call, as_json).await
 }
 
 pub(super) async fn wake(
     client: &Client,
     ObjectArguments { class, id }: ObjectArguments,
     as_json: bool,
-) -> Done {
-    post(client, "/v1/app/wake", &ObjectName { class, id }, as_json).await
+) -> CommandResult {
+    post_and_print(client, "/v1/app/wake", &ObjectName { class, id }, as_json).await
 }
 
 pub(super) async fn show(
     client: &Client,
     ObjectArguments { class, id }: &ObjectArguments,
     as_json: bool,
-) -> Done {
+) -> CommandResult {
     let path = format!(
         "/v1/app/object?class={}&id={}",
         escape(class.as_bytes()),
         escape(id.as_bytes())
     );
     let response = client.send_get(&path).await?;
-    print(response, as_json, print_object).await
+    print_response(response, as_json, print_object).await
 }
 
 fn print_object(object: ObjectView) {

@@ -1,10 +1,10 @@
-//! `ringfort app new` writes an app that runs without npm.
+//! `ringfort app new`: writes the files of a starter app from a template. The app runs without npm.
 
 use std::path::Path;
 
 use clap::ValueEnum;
 
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use ringfort_base::user_file;
 use ringfort_proto::kv::key::check_bucket_name;
 
@@ -19,7 +19,7 @@ pub enum Template {
 /// The path and the text of each file.
 type TemplateFiles = &'static [(&'static str, &'static str)];
 
-const SENSORS: TemplateFiles = &[
+const SENSORS_FILES: TemplateFiles = &[
     ("app.toml", include_str!("new/app.toml")),
     ("app.js", include_str!("new/app.js")),
     ("app.test.js", include_str!("new/app.test.js")),
@@ -27,7 +27,7 @@ const SENSORS: TemplateFiles = &[
     ("pages/page.js", include_str!("new/pages/page.js")),
 ];
 
-const HUB: TemplateFiles = &[
+const HUB_FILES: TemplateFiles = &[
     (
         "app.toml",
         include_str!("../../../docs/examples/hub/app.toml"),
@@ -63,7 +63,7 @@ const HUB: TemplateFiles = &[
     ),
 ];
 
-const COMMON: TemplateFiles = &[
+const COMMON_FILES: TemplateFiles = &[
     ("web.d.ts", include_str!("new/web.d.ts")),
     ("ringfort.d.ts", include_str!("new/ringfort.d.ts")),
     ("tsconfig.json", include_str!("new/tsconfig.json")),
@@ -77,12 +77,12 @@ const COMMON: TemplateFiles = &[
     ),
 ];
 
-pub(super) fn write(dir: &Path, template: Template) -> Done {
+pub(super) fn write_starter_app(dir: &Path, template: Template) -> CommandResult {
     let (template_files, default_name) = match template {
-        Template::Sensors => (SENSORS, "example"),
-        Template::Hub => (HUB, "hub"),
+        Template::Sensors => (SENSORS_FILES, "example"),
+        Template::Hub => (HUB_FILES, "hub"),
     };
-    let files = || template_files.iter().chain(COMMON);
+    let files = || template_files.iter().chain(COMMON_FILES);
 
     let to_failure = |error| Failure::io(dir.display(), &error);
     if let Some(existing) = files()

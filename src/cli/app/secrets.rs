@@ -7,7 +7,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::client::{Client, escape};
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use crate::table::print_table;
 use crate::{prompt, secret};
 use ringfort_apps::secrets::{self, AppSecret, SetSecretRequest};
@@ -40,13 +40,17 @@ pub enum SecretsCommand {
     },
 }
 
-pub(super) async fn run(client: &Client, command: Option<&SecretsCommand>, as_json: bool) -> Done {
+pub(super) async fn run(
+    client: &Client,
+    command: Option<&SecretsCommand>,
+    as_json: bool,
+) -> CommandResult {
     match command {
         None | Some(SecretsCommand::Ls) => {
-            output::print_response(&json!(list(client).await?), as_json, print)
+            output::print_response(&json!(fetch_secrets(client).await?), as_json, print_secrets)
         }
         Some(SecretsCommand::Set { name, file }) => {
-            let is_declared = list(client)
+            let is_declared = fetch_secrets(client)
                 .await?
                 .iter()
                 .any(|it| it.name == *name && it.about.is_some());
@@ -82,8 +86,8 @@ fn read_value(file: Option<&Path>) -> Result<String, Failure> {
     secret::read_text(file.unwrap_or(Path::new("-")), FILE_BYTES_MAX)
 }
 
-fn print(secrets: Vec<AppSecret>) {
-    let row = |secret: AppSecret| {
+fn print_secrets(secrets: Vec<AppSecret>) {
+    let to_row = |secret: AppSecret| {
         let about = secret
             .about
             .unwrap_or_else(|| "No running app declares it".to_owned());
@@ -96,12 +100,12 @@ fn print(secrets: Vec<AppSecret>) {
     print_table(
         secrets,
         ["SECRET", "SET", "ABOUT"],
-        row,
+        to_row,
         "the app declares no secret",
     );
 }
 
-async fn list(client: &Client) -> Result<Vec<AppSecret>, Failure> {
+async fn fetch_secrets(client: &Client) -> Result<Vec<AppSecret>, Failure> {
     Ok(client.get::<AppStatus>("/v1/app").await?.secrets)
 }
 

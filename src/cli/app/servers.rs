@@ -7,7 +7,7 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::client::{Client, escape};
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use crate::secret;
 use crate::table::{format_cell, print_table, text_or_empty};
 use ringfort_apps::servers::{Address, TestResult};
@@ -56,13 +56,17 @@ pub struct ServerArguments {
     remove: bool,
 }
 
-pub(super) async fn run(client: &Client, command: Option<&ServersCommand>, as_json: bool) -> Done {
+pub(super) async fn run(
+    client: &Client,
+    command: Option<&ServersCommand>,
+    as_json: bool,
+) -> CommandResult {
     match command {
         None | Some(ServersCommand::Ls) => output::print_response(
-            &json!(list(client).await?),
+            &json!(fetch_servers(client).await?),
             as_json,
             |servers: Vec<AppServer>| {
-                let row = |server: AppServer| {
+                let to_row = |server: AppServer| {
                     [
                         server.name,
                         text_or_empty(server.origin),
@@ -73,13 +77,16 @@ pub(super) async fn run(client: &Client, command: Option<&ServersCommand>, as_js
                 print_table(
                     servers,
                     ["SERVER", "ADDRESS", "SECRET", "ABOUT"],
-                    row,
+                    to_row,
                     "the app declares no server",
                 );
             },
         ),
         Some(ServersCommand::Show { name }) => {
-            let server = list(client).await?.into_iter().find(|it| it.name == *name);
+            let server = fetch_servers(client)
+                .await?
+                .into_iter()
+                .find(|it| it.name == *name);
             let server = server.ok_or_else(|| Failure::not_found("server", name))?;
             output::print_response(&json!(server), as_json, |server| {
                 output::line(format_cell(&describe(&server)))
@@ -109,13 +116,13 @@ pub(super) async fn set(
         header,
         ..
     }: &ServerArguments,
-) -> Done {
+) -> CommandResult {
     let Some(url) = address.clone() else {
         return remove(client, name).await;
     };
     let secret = secret_file
         .as_deref()
-        .map(secret::read_to_store)
+        .map(secret::read_for_storage)
         .transpose()?;
 
     let address = Address {
@@ -129,7 +136,7 @@ pub(super) async fn set(
 }
 
 pub(super) fn describe(server: &AppServer) -> String {
-    let secret = if server.has_secret {
+    let secret_note = if server.has_secret {
         ", with a secret"
     } else {
         ""
@@ -139,17 +146,17 @@ pub(super) fn describe(server: &AppServer) -> String {
         .as_deref()
         .unwrap_or("This version does not declare it");
     format!(
-        "{}: {}{secret}. {about}",
+        "{}: {}{secret_note}. {about}",
         server.name,
         server.origin.as_deref().unwrap_or("no address")
     )
 }
 
-async fn list(client: &Client) -> Result<Vec<AppServer>, Failure> {
+async fn fetch_servers(client: &Client) -> Result<Vec<AppServer>, Failure> {
     Ok(client.get::<AppStatus>("/v1/app").await?.servers)
 }
 
-async fn remove(client: &Client, name: &str) -> Done {
+async fn remove(client: &Client, name: &str) -> CommandResult {
     client.delete(&server_path(name)).await.map(drop)
 }
 

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use crate::pack;
 use ringfort_apps::host;
 use ringfort_apps::log::LogView;
@@ -26,12 +26,13 @@ const TEST_FILE_SUFFIXES: [&str; 3] = [".test.js", ".test.mjs", ".test.ts"];
 #[derive(Serialize)]
 struct TestReport {
     name: String,
+    /// How long the test took, in milliseconds.
     ms: u64,
     failure: Option<String>,
     log: Vec<String>,
 }
 
-pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> Done {
+pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> CommandResult {
     let listen = |kind| signal(kind).map_err(|error| Failure::io("signals", &error));
     let (mut interrupt, mut terminate) = (
         listen(SignalKind::interrupt())?,
@@ -83,7 +84,7 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestRepo
     let mut reports = Vec::new();
 
     for path in
-        find_files(dir, Path::new("")).map_err(|error| Failure::io(dir.display(), &error))?
+        find_test_files(dir, Path::new("")).map_err(|error| Failure::io(dir.display(), &error))?
     {
         if is_for_another_runner(&dir.join(&path))
             .map_err(|error| Failure::io(path.display(), &error))?
@@ -96,7 +97,7 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestRepo
         }
 
         let path = path.to_string_lossy();
-        let test_package = Arc::new(pack::build_test(dir, &path)?);
+        let test_package = Arc::new(pack::build_test_package(dir, &path)?);
         let names = testing::list_tests(&test_package)
             .await
             .map_err(|reason| Failure::bad_data(format!("{path}: {reason}")))?;
@@ -107,16 +108,16 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestRepo
                 continue;
             }
 
-            let started = time::mono();
+            let started_at = time::mono();
             let TestResult { failure, log } = run_test(dir, &app, &test_package, &name).await?;
             let report = TestReport {
                 name: full_name,
-                ms: time::millis(started.elapsed()),
+                ms: time::millis(started_at.elapsed()),
                 failure,
                 log,
             };
             if !as_json {
-                print(&report);
+                print_report(&report);
             }
             reports.push(report);
         }
@@ -161,7 +162,7 @@ fn is_for_another_runner(path: &Path) -> io::Result<bool> {
 }
 
 /// Finds test files recursively. The returned paths are relative to `root`, and sorted.
-fn find_files(root: &Path, subdirectory: &Path) -> io::Result<Vec<PathBuf>> {
+fn find_test_files(root: &Path, subdirectory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut test_files = Vec::new();
     for entry in std::fs::read_dir(root.join(subdirectory))? {
         let entry = entry?;
@@ -171,10 +172,13 @@ fn find_files(root: &Path, subdirectory: &Path) -> io::Result<Vec<PathBuf>> {
         }
 
         if entry.file_type()?.is_dir() {
-            test_files.extend(find_files(root, &subdirectory.join(entry.file_name()))?);
+            test_files.extend(find_test_files(
+                root,
+                &subdirectory.join(entry.file_name()),
+            )?);
         } else if TEST_FILE_SUFFIXES
             .iter()
-            .any(|ending| name.ends_with(ending))
+            .any(|suffix| name.ends_with(suffix))
         {
             test_files.push(subdirectory.join(name));
         }
@@ -184,7 +188,7 @@ fn find_files(root: &Path, subdirectory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(test_files)
 }
 
-fn print(
+fn print_report(
     TestReport {
         name,
         ms,

@@ -1,5 +1,6 @@
-//! `ringfort bundle summary FILE`: extracts a site's summary from a bundle or a mail's attachment,
-//! for the hub.
+//! `ringfort bundle summary FILE`: extracts a customer site's status summary from a support bundle
+//! or a mail's attachment. The vendor can then load it into its hub, the app that collects the
+//! summaries of all sites.
 
 use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
@@ -8,8 +9,8 @@ use serde_json::Value;
 use zip::ZipArchive;
 use zip::result::ZipError;
 
-use super::{read_plain, sort_parts};
-use crate::output::{self, Done, Failure};
+use super::{join_and_decode, sort_parts};
+use crate::output::{self, CommandResult, Failure};
 use ringfort_base::user_file;
 use ringfort_diagnostics::summary::SUMMARY_BYTES_MAX;
 
@@ -18,7 +19,7 @@ const SUMMARY_FILE: &str = "summary.json";
 /// summary is indented, and an editor may have saved it as UTF-16.
 const FILE_BYTES_MAX: usize = 8 * SUMMARY_BYTES_MAX;
 
-pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
+pub fn print(paths: &[PathBuf], key: Option<&Path>) -> CommandResult {
     let paths = sort_parts(paths).map_err(Failure::bad_data)?;
     let Some(first_path) = paths.first() else {
         return Ok(());
@@ -30,10 +31,10 @@ pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
         let file = first_path.join(SUMMARY_FILE);
         user_file::read(&file).map_err(|error| Failure::io(file.display(), &error))?
     } else {
-        read_plain(&paths, key, bad_data)?
+        join_and_decode(&paths, key, bad_data)?
     };
     if bytes.starts_with(b"PK") {
-        bytes = extract(bytes).map_err(|error| bad_data(error.to_string()))?;
+        bytes = extract_summary(bytes).map_err(|error| bad_data(error.to_string()))?;
     }
 
     // Parse into an untyped value, to preserve fields that a newer release has added.
@@ -59,7 +60,7 @@ enum ExtractError {
     Read(#[source] io::Error),
 }
 
-fn extract(bundle: Vec<u8>) -> Result<Vec<u8>, ExtractError> {
+fn extract_summary(bundle: Vec<u8>) -> Result<Vec<u8>, ExtractError> {
     let mut zip = ZipArchive::new(Cursor::new(bundle)).map_err(ExtractError::Archive)?;
     let entry = zip.by_name(SUMMARY_FILE).map_err(ExtractError::NoSummary)?;
 

@@ -1,5 +1,6 @@
 //! `ringfort dev --app DIR` deploys the app in that directory whenever a file changes. It also
-//! prints the app's log, and a device token for each of the app's fleets.
+//! prints the app's log, and a device token for each fleet (group of devices) that the app
+//! declares.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,11 +11,11 @@ use serde_json::{Value, json};
 
 use super::node::DevNode;
 use super::pages::WebPort;
-use super::{sign_in_path, with_retries, write_dev_file};
+use super::{create_sign_in_link, with_retries, write_dev_file};
 use crate::app_log::format_log_line;
 use crate::client::Client;
 use crate::deploy::send_package;
-use crate::output::{self, Done, Failure, read};
+use crate::output::{self, CommandResult, Failure, parse_response};
 use crate::pack;
 use ringfort_apps::deploy::Plan;
 use ringfort_apps::log::LogView;
@@ -30,30 +31,31 @@ use ringfort_features::fleets::manage::{Document, FleetView};
 /// on shared folders.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The name of the file with the private key that signs device tokens.
-pub(super) const FACTORY_KEY: &str = "factory.key";
+pub(super) const SIGNING_KEY_FILE: &str = "factory.key";
 /// The id of the device for which tokens are printed.
 const DEVICE_ID: &str = "dev-1";
 
-/// The modification time and the size of each file.
-type Snapshot = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
+/// The modification time and size of each file in the app's directory, for detecting changes.
+type DirSnapshot = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 
 pub(super) struct DevApp {
     app_dir: PathBuf,
     data_dir: PathBuf,
     /// The URL and the client of each node. The first node is used for as long as it responds.
     nodes: Vec<(String, Client)>,
-    /// Signs device tokens, as a device factory would.
-    factory: TokenIssuer,
-    last_snapshot: Snapshot,
+    /// Signs device tokens, as the manufacturer of real devices would.
+    token_issuer: TokenIssuer,
+    last_snapshot: DirSnapshot,
     /// A token of the device [`DEVICE_ID`] for each fleet, by fleet name.
-    tokens: BTreeMap<String, String>,
-    /// The web ports of the nodes. Each is removed from this list when it is opened.
-    web_ports: Vec<WebPort>,
+    device_tokens: BTreeMap<String, String>,
+    /// The ports on which the nodes will serve the app's web pages, until they are opened. Opening
+    /// a port adds its URL to `web_urls`.
+    unopened_web_ports: Vec<WebPort>,
     web_urls: Vec<String>,
-    last_apply_failed: bool,
+    last_deploy_failed: bool,
 }
 
-pub(super) fn check_directory(app_dir: &Path) -> Done {
+pub(super) fn check_directory(app_dir: &Path) -> CommandResult {
     let reason = format!(
         "{} has no {}; `ringfort app new DIR` writes an app",
         app_dir.display(),
@@ -68,10 +70,10 @@ pub(super) fn check_directory(app_dir: &Path) -> Done {
 }
 
 /// Loads the key that signs device tokens from `file`, and generates that file if it is missing.
-pub(super) fn open_factory(file: &Path) -> Result<TokenIssuer, Failure> {
+pub(super) fn load_token_issuer(file: &Path) -> Result<TokenIssuer, Failure> {
     let io_failure = |error| Failure::io(file.display(), &error);
     if !file.exists() {
-        keys::generate()
+        keys::generate_private_key()
             .and_then(|key| user_file::write_new_secret(file, key.reveal().as_bytes()))
             .map_err(io_failure)?;
     }
@@ -98,15 +100,17 @@ impl DevApp {
                 .iter()
                 .map(|node| (node.url.clone(), node.control_client()))
                 .collect(),
-            factory: open_factory(&data_dir.join(FACTORY_KEY))?,
-            last_snapshot: Snapshot::new(),
-            tokens: BTreeMap::new(),
-            web_ports: nodes.iter().map(WebPort::new).collect(),
+            token_issuer: load_token_issuer(&data_dir.join(SIGNING_KEY_FILE))?,
+            last_snapshot: DirSnapshot::new(),
+            device_tokens: BTreeMap::new(),
+            unopened_web_ports: nodes.iter().map(WebPort::new).collect(),
             web_urls: Vec::new(),
-            last_apply_failed: false,
+            last_deploy_failed: false,
         };
 
-        // Send the settings through each node, so that all have them before the package arrives.
+        // Allow unsigned apps, and imports from the app's directory. These settings are
+        // cluster-wide, but are sent to each node so that all nodes have them before the app is
+        // deployed.
         for (_, node) in &app.nodes {
             for (key, value) in [
                 ("app_unsigned", "true"),
@@ -118,20 +122,24 @@ impl DevApp {
             }
         }
 
-        app.apply_if_changed().await;
+        app.deploy_if_changed().await;
         Ok(app)
     }
 
     /// Prints the app's log, redeploys the app when its files change, and keeps `dev.json` current.
-    pub(super) async fn watch_and_redeploy(mut self, dir: &Path, mut dev_file: Value) -> Done {
+    pub(super) async fn watch_and_redeploy(
+        mut self,
+        dir: &Path,
+        mut dev_json: Value,
+    ) -> CommandResult {
         let mut log_cursor = String::new();
         let mut printed_tokens = BTreeMap::new();
         let mut has_printed_web_url = false;
-        while let Some((url, node)) = self.nodes.first() {
+        while let Some((url, client)) = self.nodes.first() {
             if !has_printed_web_url && let Some(web_url) = self.web_urls.first() {
                 has_printed_web_url = true;
                 output::note(format_args!("Pages:    {web_url}"));
-                match sign_in_path(node).await {
+                match create_sign_in_link(client).await {
                     Ok(link) => output::note(format_args!(
                         "          {url}{link}?next=/sign-in/app opens them once, signed in"
                     )),
@@ -143,7 +151,7 @@ impl DevApp {
             }
 
             for (fleet, token) in self
-                .tokens
+                .device_tokens
                 .iter()
                 .filter(|(fleet, _)| !printed_tokens.contains_key(*fleet))
             {
@@ -154,9 +162,9 @@ impl DevApp {
                     "  TOKEN={token}\n  curl -H \"Authorization: Bearer $TOKEN\" {url}/app/"
                 ));
             }
-            printed_tokens.clone_from(&self.tokens);
+            printed_tokens.clone_from(&self.device_tokens);
 
-            match node
+            match client
                 .get::<LogView>(&format!("/v1/app/logs?after={log_cursor}"))
                 .await
             {
@@ -166,16 +174,16 @@ impl DevApp {
                         .map(format_log_line)
                         .for_each(output::note);
                     log_cursor = page.next;
-                    self.apply_if_changed().await;
+                    self.deploy_if_changed().await;
                 }
                 // Try the next node. If this node has exited, `watch_nodes` reports that.
                 Err(_) => self.nodes.rotate_left(1),
             }
 
-            let previous_dev_file = dev_file.clone();
-            self.update_dev_json(&mut dev_file);
-            if dev_file != previous_dev_file {
-                write_dev_file(dir, &dev_file)?;
+            let previous_dev_json = dev_json.clone();
+            self.update_dev_json(&mut dev_json);
+            if dev_json != previous_dev_json {
+                write_dev_file(dir, &dev_json)?;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -183,32 +191,32 @@ impl DevApp {
     }
 
     /// Sets the app's fields of `dev.json`.
-    pub(super) fn update_dev_json(&self, dev_file: &mut Value) {
-        if let Some(fields) = dev_file.as_object_mut() {
-            fields.insert("app_tokens".to_owned(), json!(self.tokens));
+    pub(super) fn update_dev_json(&self, dev_json: &mut Value) {
+        if let Some(fields) = dev_json.as_object_mut() {
+            fields.insert("app_tokens".to_owned(), json!(self.device_tokens));
             fields.insert("web".to_owned(), json!(self.web_urls.first()));
             fields.insert("web_endpoints".to_owned(), json!(self.web_urls));
         }
     }
 
-    async fn apply_if_changed(&mut self) {
-        let mut snapshot = Snapshot::new();
-        self.scan(&self.app_dir, &mut snapshot);
+    async fn deploy_if_changed(&mut self) {
+        let mut snapshot = DirSnapshot::new();
+        self.add_to_snapshot(&self.app_dir, &mut snapshot);
         if snapshot == self.last_snapshot {
             return;
         }
 
         self.last_snapshot = snapshot;
-        let failure = self.apply().await.err();
-        self.last_apply_failed = failure.is_some();
+        let failure = self.build_and_deploy().await.err();
+        self.last_deploy_failed = failure.is_some();
         if let Some(Failure { message, .. }) = failure {
             output::note(format_args!("the app was not applied: {message}"));
         }
     }
 
     /// Adds the files below `dir` to the snapshot. Errors are ignored, because files come and go
-    /// while an editor saves, and `apply` reports a file that it cannot read.
-    fn scan(&self, dir: &Path, snapshot: &mut Snapshot) {
+    /// while an editor saves, and `build_and_deploy` reports a file that it cannot read.
+    fn add_to_snapshot(&self, dir: &Path, snapshot: &mut DirSnapshot) {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
             // Skip log files and the data directory, because this command itself may be writing
@@ -225,41 +233,41 @@ impl DevApp {
             }
 
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                self.scan(&path, snapshot);
+                self.add_to_snapshot(&path, snapshot);
             } else if let Ok(metadata) = path.metadata() {
                 snapshot.insert(path, (metadata.modified().ok(), metadata.len()));
             }
         }
     }
 
-    async fn apply(&mut self) -> Done {
-        let Some((_, node)) = self.nodes.first() else {
+    async fn build_and_deploy(&mut self) -> CommandResult {
+        let Some((_, client)) = self.nodes.first() else {
             return Ok(());
         };
 
-        let started = time::mono();
+        let started_at = time::mono();
         let package = pack::build(&self.app_dir, None)?;
 
-        let plan: Plan = read(&deploy(node, &package.bytes).await?)?;
+        let plan: Plan = parse_response(&deploy(client, &package.bytes).await?)?;
 
         for fleet in package.manifest.fleets.keys() {
-            add_key(node, fleet, &self.factory).await?;
-            self.tokens.insert(
+            add_key_to_fleet(client, fleet, &self.token_issuer).await?;
+            self.device_tokens.insert(
                 fleet.clone(),
-                self.factory
+                self.token_issuer
                     .issue_token(fleet, DEVICE_ID, None)
                     .map_err(|reason| Failure::new(Exit::Internal, reason))?,
             );
         }
 
-        for name in generate_missing_secrets(node).await? {
+        for name in generate_missing_secrets(client).await? {
             output::note(format_args!(
                 "secret `{name}` has a random value; `ringfort app secrets set {name}` replaces it"
             ));
         }
 
         for port in self
-            .web_ports
+            .unopened_web_ports
             .extract_if(.., |_| package.manifest.web.is_some())
         {
             match port.open().await {
@@ -270,12 +278,12 @@ impl DevApp {
             }
         }
 
-        if !plan.changes.is_empty() || self.last_apply_failed {
+        if !plan.changes.is_empty() || self.last_deploy_failed {
             output::note(format_args!(
                 "applied {} {} in {} ms",
                 plan.name,
                 plan.version,
-                started.elapsed().as_millis()
+                started_at.elapsed().as_millis()
             ));
         }
         Ok(())
@@ -284,13 +292,14 @@ impl DevApp {
 
 /// Deploys a package with automatic rollback turned off, because a developer wants to see the
 /// failing version, not the previous version.
-pub(super) async fn deploy(node: &Client, package: &[u8]) -> Result<Value, Failure> {
-    with_retries(|| send_package(node, Method::PUT, "/v1/app?no_rollback=true", package)).await
+pub(super) async fn deploy(client: &Client, package: &[u8]) -> Result<Value, Failure> {
+    with_retries(|| send_package(client, Method::PUT, "/v1/app?no_rollback=true", package)).await
 }
 
-/// Gives each unset secret a random value, and returns the names of those secrets.
-pub(super) async fn generate_missing_secrets(node: &Client) -> Result<Vec<String>, Failure> {
-    let AppStatus { secrets, .. } = node.get("/v1/app").await?;
+/// Gives a random value to each of the app's secrets that has no value yet, and returns the names
+/// of those secrets.
+pub(super) async fn generate_missing_secrets(client: &Client) -> Result<Vec<String>, Failure> {
+    let AppStatus { secrets, .. } = client.get("/v1/app").await?;
     let missing = Vec::from_iter(
         secrets
             .into_iter()
@@ -303,14 +312,18 @@ pub(super) async fn generate_missing_secrets(node: &Client) -> Result<Vec<String
             codec::hex(&rng::array::<32>().map_err(|error| Failure::io("randomness", &error))?);
         let path = format!("/v1/app/secrets/{name}");
         let body = json!({ "value": value });
-        with_retries(|| node.put(&path, &body)).await?;
+        with_retries(|| client.put(&path, &body)).await?;
     }
     Ok(missing)
 }
 
-/// Adds the public key of `factory` to the fleet if it is missing, so that the fleet accepts the
-/// tokens that `factory` signs.
-pub(super) async fn add_key(node: &Client, fleet: &str, factory: &TokenIssuer) -> Done {
+/// Adds the public key of `token_issuer` to the fleet if it is missing, so that the fleet accepts
+/// the tokens that `token_issuer` signs.
+pub(super) async fn add_key_to_fleet(
+    client: &Client,
+    fleet: &str,
+    token_issuer: &TokenIssuer,
+) -> CommandResult {
     let path = format!("/v1/fleets/{fleet}");
     let FleetView {
         mut keys,
@@ -319,10 +332,10 @@ pub(super) async fn add_key(node: &Client, fleet: &str, factory: &TokenIssuer) -
         write,
         rate,
         ..
-    } = node.get(&path).await?;
+    } = client.get(&path).await?;
 
-    if !fingerprints.contains(&factory.public_key.fingerprint()) {
-        keys.push(keys::public_key_to_pem(&factory.public_key));
+    if !fingerprints.contains(&token_issuer.public_key.fingerprint()) {
+        keys.push(keys::public_key_to_pem(&token_issuer.public_key));
         let definition = Document {
             keys,
             read,
@@ -330,7 +343,7 @@ pub(super) async fn add_key(node: &Client, fleet: &str, factory: &TokenIssuer) -
             rate: Some(rate),
             volume: None,
         };
-        with_retries(|| node.put(&path, &definition)).await?;
+        with_retries(|| client.put(&path, &definition)).await?;
     }
     Ok(())
 }

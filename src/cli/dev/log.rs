@@ -1,6 +1,7 @@
 //! Writes the output of a `ringfort dev` node to a file beside its data directory, and with
-//! `--verbose` also to the terminal. A dev cluster may run for days, so a full file is rotated, and
-//! two files are kept. The node's own log, which `ringfort logs` reads, has more detail.
+//! `--verbose` also to the terminal. A dev cluster may run for days, so the file is rotated at a
+//! size limit, and only one older file is kept. The node also writes a log of its own, which has
+//! more detail and which `ringfort logs` reads.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,13 +18,13 @@ use tokio::task::JoinHandle;
 use crate::output;
 use ringfort_runtime::worker;
 
-/// The size limit of each of a node's two log files. It holds days of an idle node's output.
+/// The size limit of each of a node's two log files. An idle node takes days to reach it.
 const DEV_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// How long to wait for the last lines of a node that has exited. The wait is limited, because the
 /// node's child processes may hold the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Every command begins its error message with this prefix.
+/// `ringfort` prints this prefix before the error message with which it exits.
 const FAILURE_PREFIX: &str = "ringfort: ";
 
 /// Copies a node's standard error to its log file for as long as the node runs.
@@ -46,7 +47,7 @@ impl NodeLog {
             let mut stderr = BufReader::new(stderr);
             let mut line = Vec::new();
             while matches!(stderr.read_until(b'\n', &mut line).await, Ok(1..)) {
-                // A full disk must not stop the node: the line is left out.
+                // If the write fails, drop the line: a full disk must not stop the node.
                 let _best_effort = file.write(&line);
 
                 let text = String::from_utf8_lossy(&line);
@@ -76,7 +77,7 @@ impl NodeLog {
     /// [`DRAIN_TIMEOUT`].
     pub(super) async fn drain(&mut self) {
         if !self.copy_task.is_finished() {
-            let _may_time_out = tokio::time::timeout(DRAIN_TIMEOUT, &mut self.copy_task).await;
+            let _timeout_result = tokio::time::timeout(DRAIN_TIMEOUT, &mut self.copy_task).await;
         }
     }
 }
@@ -85,7 +86,7 @@ impl NodeLog {
 struct RotatingFile {
     path: PathBuf,
     file: File,
-    bytes: u64,
+    size_bytes: u64,
     bytes_max: u64,
 }
 
@@ -96,22 +97,22 @@ impl RotatingFile {
             .append(true)
             .mode(0o600)
             .open(path)?;
-        let bytes = file.metadata()?.len();
+        let size_bytes = file.metadata()?.len();
         Ok(Self {
             path: path.to_owned(),
             file,
-            bytes,
+            size_bytes,
             bytes_max,
         })
     }
 
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        if self.bytes > 0 && self.bytes + line.len() as u64 > self.bytes_max {
+        if self.size_bytes > 0 && self.size_bytes + line.len() as u64 > self.bytes_max {
             fs::rename(&self.path, rotated_path(&self.path))?;
             *self = Self::open(&self.path, self.bytes_max)?;
         }
 
-        self.bytes += line.len() as u64;
+        self.size_bytes += line.len() as u64;
         self.file.write_all(line)
     }
 }

@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use super::log::NodeLog;
 use super::{DevArguments, NODES_MAX};
 use crate::client::Client;
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use ringfort_api::cluster::Members;
 use ringfort_base::exit::Exit;
 use ringfort_base::{program, time};
@@ -29,8 +29,8 @@ use ringfort_store::data_dir;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two checks of a node's readiness.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Setting this environment variable to 0 turns the default backups off. Unlike `backup_dir =
-/// "off"`, it still lets a developer turn backups on by setting `backup_dir`.
+/// Setting this environment variable to 0 turns the default backups off. Unlike setting
+/// `backup_dir` to `off`, it still lets a developer turn backups on by setting `backup_dir`.
 const BACKUP_SPACE_VARIABLE: &str = "RINGFORT_BACKUP_SPACE";
 
 /// One node of the dev cluster, with its process once it is started.
@@ -44,7 +44,7 @@ pub(super) struct DevNode {
     pub(super) web_port: u16,
     /// If set, the node gets exactly these environment variables, and inherits none.
     environment: Option<Vec<(&'static str, OsString)>>,
-    pub(super) child: Option<Child>,
+    pub(super) process: Option<Child>,
     pub(super) log: Option<NodeLog>,
 }
 
@@ -53,36 +53,39 @@ impl DevNode {
         let port = |offset: u8| arguments.port.saturating_add(u16::from(offset));
         // Client, peer and web ports each have a range for `NODES_MAX` nodes, so adding nodes does
         // not change the ports of existing nodes.
-        let http = port(number - 1);
+        let http_port = port(number - 1);
         let peer_port = port(NODES_MAX + number - 1);
-        let web = port(2 * NODES_MAX + number - 1);
+        let web_port = port(2 * NODES_MAX + number - 1);
 
-        let data = arguments.data.join(format!("n{number}"));
-        let url = format!("http://127.0.0.1:{http}");
+        let data_dir = arguments.data.join(format!("n{number}"));
+        let url = format!("http://127.0.0.1:{http_port}");
         Self {
             number,
-            data_dir: data,
+            data_dir,
             url,
-            http_port: http,
+            http_port,
             peer_port,
-            web_port: web,
+            web_port,
             environment: None,
-            child: None,
+            process: None,
             log: None,
         }
     }
 
-    pub(super) fn on_free_ports(data: PathBuf, environment: Vec<(&'static str, OsString)>) -> Self {
+    pub(super) fn on_free_ports(
+        data_dir: PathBuf,
+        environment: Vec<(&'static str, OsString)>,
+    ) -> Self {
         let url = "http://127.0.0.1:0".to_owned();
         Self {
             number: 1,
-            data_dir: data,
+            data_dir,
             url,
             http_port: 0,
             peer_port: 0,
             web_port: 0,
             environment: Some(environment),
-            child: None,
+            process: None,
             log: None,
         }
     }
@@ -99,8 +102,9 @@ impl DevNode {
             "# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peer_port}\"\n"
         );
 
-        // Keep the `web_port` line. The node has already opened that port, and without the line
-        // `WebPort` would conclude that another program uses it.
+        // Keep the `web_port` line. The node is already listening on that port, and `WebPort::open`
+        // needs the line to recognize that the port is held by this node and not by another
+        // program.
         let file = self.data_dir.join(config::CONFIG_FILE_NAME);
         let old_text = std::fs::read_to_string(&file).unwrap_or_default();
         let web_port_line = old_text
@@ -114,7 +118,7 @@ impl DevNode {
     }
 
     /// Returns the URL that [`Self::save_addresses`] wrote.
-    pub(super) fn last_url(&self) -> Option<String> {
+    pub(super) fn saved_url(&self) -> Option<String> {
         let text = std::fs::read_to_string(self.data_dir.join(config::CONFIG_FILE_NAME)).ok()?;
         text.lines()
             .find_map(|line| Some(line.strip_prefix("listen = ")?.trim_matches('"').to_owned()))
@@ -125,15 +129,16 @@ impl DevNode {
     }
 
     pub(super) fn pid(&self) -> Option<u32> {
-        self.child.as_ref().and_then(Child::id)
+        self.process.as_ref().and_then(Child::id)
     }
 
+    /// Whether the node has never been started, so that its data directory has no identity yet.
     pub(super) fn is_new(&self) -> bool {
         !self.data_dir.join("identity").join("node.json").exists()
     }
 
-    /// Starts the node's process. The process leads its own process group, and exits when this
-    /// process does.
+    /// Starts the node's process. The node gets its own process group, and exits when `ringfort
+    /// dev` does.
     pub(super) fn start(
         &mut self,
         join_token_file: Option<&Path>,
@@ -168,7 +173,7 @@ impl DevNode {
         }
         let mut child = command
             .args(run_arguments)
-            .env(supervisor::DIE_WITH, std::process::id().to_string())
+            .env(supervisor::DIE_WITH_ENV_VAR, std::process::id().to_string())
             .process_group(0)
             .stderr(Stdio::piped())
             .kill_on_drop(true)
@@ -178,7 +183,7 @@ impl DevNode {
             .stderr
             .take()
             .map(|stderr| NodeLog::spawn(&self.log_path(), stderr, verbose.then_some(name)));
-        (self.child, self.log) = (Some(child), log.transpose()?);
+        (self.process, self.log) = (Some(child), log.transpose()?);
         Ok(())
     }
 
@@ -189,7 +194,7 @@ impl DevNode {
 
     /// Waits until the node's process has exited. Never returns if the node was not started.
     pub(super) async fn wait_for_exit(&mut self) -> Option<ExitStatus> {
-        match &mut self.child {
+        match &mut self.process {
             Some(child) => child.wait().await.ok(),
             None => std::future::pending().await,
         }
@@ -206,7 +211,7 @@ impl DevNode {
         };
 
         let name = self.name();
-        let log = self.log_path();
+        let log_path = self.log_path();
         let reason = reason.map_or_else(
             || format!("it {status_text}"),
             |reason| format!("{reason} (it {status_text})"),
@@ -215,33 +220,33 @@ impl DevNode {
             exit,
             format!(
                 "{name} did not come up: {reason}; its log is {}",
-                log.display()
+                log_path.display()
             ),
         )
     }
 
-    /// Returns the message for a node that has exited after it had been serving. `subject` names
-    /// the node.
+    /// Returns the message for a node that has exited after it had been serving. `subject` is what
+    /// the message calls the node, such as `n2`.
     pub(super) fn describe_exit(&self, subject: &str, status: Option<ExitStatus>) -> String {
         let status_text = describe_status(status);
-        let data = self.data_dir.display();
-        let log = self.log_path();
-        let restart_advice = format!("`ringfort run --data {data}` starts it again");
+        let data_dir = self.data_dir.display();
+        let log_path = self.log_path();
+        let restart_advice = format!("`ringfort run --data {data_dir}` starts it again");
         format!(
             "{subject} {status_text}; what it confirmed is on disk; {restart_advice}; its log is {}",
-            log.display()
+            log_path.display()
         )
     }
 }
 
 /// Waits until a node serves, and prints its URL.
-pub(super) async fn wait_until_serving(node: &mut DevNode) -> Done {
+pub(super) async fn wait_until_serving(node: &mut DevNode) -> CommandResult {
     wait_until_started(node).await?;
     output::note(format_args!("  {} serves at {}", node.name(), node.url));
     Ok(())
 }
 
-pub(super) async fn wait_until_started(node: &mut DevNode) -> Done {
+pub(super) async fn wait_until_started(node: &mut DevNode) -> CommandResult {
     let control_client = node.control_client();
     let pid = node.pid();
     let failure = tokio::select! {
@@ -258,8 +263,8 @@ pub(super) async fn wait_until_started(node: &mut DevNode) -> Done {
     Ok(())
 }
 
-/// Waits until all nodes see each other, and hold the data that they own.
-pub(super) async fn wait_until_settled(nodes: &[DevNode]) -> Done {
+/// Waits until every node sees all others as up, and has received the partitions assigned to it.
+pub(super) async fn wait_until_settled(nodes: &[DevNode]) -> CommandResult {
     let deadline = time::mono() + READY_TIMEOUT;
     for node in nodes {
         loop {
@@ -270,10 +275,10 @@ pub(super) async fn wait_until_settled(nodes: &[DevNode]) -> Done {
                 }
                 Ok(false) => {
                     let name = node.name();
-                    let log = node.log_path();
+                    let log_path = node.log_path();
                     let message = format!(
                         "{name} does not see all others in time; its log is {}",
-                        log.display()
+                        log_path.display()
                     );
                     return Err(Failure::new(Exit::Unavailable, message));
                 }
@@ -296,9 +301,9 @@ async fn is_settled(node: &DevNode, node_count: usize) -> Result<bool, Failure> 
     let Status { ring, .. } = control_client.get("/v1/status").await?;
 
     // In a cluster of two, the second node owns no partitions until a third node joins.
-    let expected_owners = if node_count == 2 { 1 } else { node_count };
+    let expected_owner_count = if node_count == 2 { 1 } else { node_count };
     Ok(up_count >= node_count
-        && ring.nodes.len() >= expected_owners
+        && ring.nodes.len() >= expected_owner_count
         && ring.moving == 0
         && ring.behind == 0)
 }
@@ -320,16 +325,16 @@ fn describe_status(status: Option<ExitStatus>) -> String {
 }
 
 /// Stops a node if it is still running. Returns false if the node then exits with a failure status.
-pub(super) async fn stop(node: &mut Child) -> bool {
-    let pid = node
+pub(super) async fn stop(process: &mut Child) -> bool {
+    let pid = process
         .id()
         .and_then(|id| i32::try_from(id).ok())
         .and_then(Pid::from_raw);
     let Some(pid) = pid else { return true };
 
     // The signal fails if the node has just exited, and then there is nothing to stop.
-    let _may_have_exited = rustix::process::kill_process(pid, Signal::TERM);
-    node.wait().await.is_ok_and(|status| status.success())
+    let _signal_result = rustix::process::kill_process(pid, Signal::TERM);
+    process.wait().await.is_ok_and(|status| status.success())
 }
 
 async fn wait_until_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Failure> {

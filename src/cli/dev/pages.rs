@@ -15,7 +15,7 @@ use ringfort_base::exit::Exit;
 use ringfort_store::data_dir;
 
 pub(super) struct WebPort {
-    node: Client,
+    client: Client,
     config_file: PathBuf,
     preferred_port: u16,
 }
@@ -23,7 +23,7 @@ pub(super) struct WebPort {
 impl WebPort {
     pub(super) fn new(node: &DevNode) -> Self {
         Self {
-            node: node.control_client(),
+            client: node.control_client(),
             config_file: node.data_dir.join(ringfort_config::CONFIG_FILE_NAME),
             preferred_port: node.web_port,
         }
@@ -34,11 +34,12 @@ impl WebPort {
         let io_failure = |error| Failure::io(self.config_file.display(), &error);
         let text = std::fs::read_to_string(&self.config_file).map_err(io_failure)?;
 
-        // After a restart, the port may be in use by the node itself. The node reports its web URL
-        // only once it has loaded the app, so that request is retried.
+        // After a restart, the port may be in use by the node itself. To find out, ask the node for
+        // its web URL. That request is retried, because the node has no such URL until it has
+        // loaded the app.
         let is_configured = text.contains(&format!("web_port = \"{}\"", self.preferred_port));
         let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred_port)).is_ok()
-            || (is_configured && with_retries(|| fetch_web_url(&self.node)).await.is_ok());
+            || (is_configured && with_retries(|| fetch_web_url(&self.client)).await.is_ok());
         let port = if is_usable {
             self.preferred_port.to_string()
         } else {
@@ -53,14 +54,14 @@ impl WebPort {
         )
         .map_err(io_failure)?;
 
-        with_retries(|| self.node.request(Method::POST, "/v1/config/reload")).await?;
-        with_retries(|| fetch_web_url(&self.node)).await
+        with_retries(|| self.client.request(Method::POST, "/v1/config/reload")).await?;
+        with_retries(|| fetch_web_url(&self.client)).await
     }
 }
 
 /// Asks the node for the URL of the app's web pages.
-pub(super) async fn fetch_web_url(node: &Client) -> Result<String, Failure> {
-    let url = node
+pub(super) async fn fetch_web_url(client: &Client) -> Result<String, Failure> {
+    let url = client
         .get::<AppStatus>("/v1/app")
         .await?
         .pages

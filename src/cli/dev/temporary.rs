@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use super::node::{self, DevNode};
 use super::{app, pages};
 use crate::client::{Client, Target, escape};
-use crate::output::{Done, Failure, read};
+use crate::output::{CommandResult, Failure, parse_response};
 use ringfort_api::admin::CreatedSignInLink;
 use ringfort_apps::package::Package;
 use ringfort_base::exit::Exit;
@@ -20,15 +20,16 @@ use ringfort_features::fleets::jwt::TokenIssuer;
 use ringfort_runtime::drill;
 use ringfort_store::data_dir;
 
-/// The name of the fault-injection file, which the node polls. See [`drill`].
-const DRILL_FILE: &str = "drill";
+/// The name of the file that the node polls for faults to inject, here a clock offset. The module
+/// [`drill`] implements the fault injection.
+const FAULT_INJECTION_FILE: &str = "drill";
 
 pub(crate) struct TemporaryNode {
     /// A client for the control socket, which has all rights without a token.
     pub(crate) control_client: Client,
     target: Target,
     /// Signs device tokens.
-    factory: TokenIssuer,
+    token_issuer: TokenIssuer,
     _process: KillOnDrop,
     dir: TempDir,
 }
@@ -36,26 +37,28 @@ pub(crate) struct TemporaryNode {
 struct KillOnDrop(DevNode);
 
 impl Drop for KillOnDrop {
-    /// Kills the node's process group, because an orderly stop would wait for jobs.
+    /// Kills the node's process group, because a graceful shutdown would wait for running jobs.
     fn drop(&mut self) {
-        if let Some(leader) = self
+        if let Some(group_leader) = self
             .0
             .pid()
             .and_then(|pid| Pid::from_raw(pid.try_into().ok()?))
         {
-            let _has_ended = kill_process_group(leader, Signal::KILL);
+            let _kill_result = kill_process_group(group_leader, Signal::KILL);
         }
     }
 }
 
 impl TemporaryNode {
-    /// Starts a node and deploys the package. The app's import sources may read the files in
-    /// `app_dir`.
+    /// Starts a node and deploys the package. The app may import data from the files in `app_dir`.
     pub(crate) async fn start(app_dir: &Path, package: &Package) -> Result<Self, Failure> {
         let io_failure = |error| Failure::io("the temporary node", &error);
         let dir = TempDir::with_prefix("ringfort-test-").map_err(io_failure)?;
         let environment = vec![
-            (drill::CUT_FILE, dir.path().join(DRILL_FILE).into()),
+            (
+                drill::DRILL_FILE_VAR,
+                dir.path().join(FAULT_INJECTION_FILE).into(),
+            ),
             ("RINGFORT_APP_UNSIGNED", "true".into()),
             ("RINGFORT_WEB_PORT", "any".into()),
             ("RINGFORT_DISK_RESERVE", "16MiB".into()),
@@ -74,22 +77,23 @@ impl TemporaryNode {
 
         app::deploy(&control_client, &package.bytes).await?;
 
-        let factory = app::open_factory(&dir.path().join(app::FACTORY_KEY))?;
+        let token_issuer = app::load_token_issuer(&dir.path().join(app::SIGNING_KEY_FILE))?;
         for fleet in package.manifest.fleets.keys() {
-            app::add_key(&control_client, fleet, &factory).await?;
+            app::add_key_to_fleet(&control_client, fleet, &token_issuer).await?;
         }
         app::generate_missing_secrets(&control_client).await?;
 
         Ok(Self {
             control_client,
             target,
-            factory,
+            token_issuer,
             _process: process,
             dir,
         })
     }
 
-    /// Returns a client that authenticates as the device `id` of `fleet`.
+    /// Returns a client that authenticates as the device `id` in the device group `fleet`. Its
+    /// token carries the additional `claims`.
     pub(crate) fn device_client(
         &self,
         fleet: &str,
@@ -97,13 +101,13 @@ impl TemporaryNode {
         claims: &Map<String, Value>,
     ) -> Result<Client, Failure> {
         let token = self
-            .factory
+            .token_issuer
             .issue_token_with_claims(fleet, id, None, claims)
             .map_err(Failure::bad_data)?;
         Ok(Client::new(self.target.clone(), Some(Redacted::new(token))))
     }
 
-    /// Returns a client for the web port.
+    /// Returns a client for the port that serves the app's web pages.
     pub(crate) async fn web_client(&self) -> Result<Client, Failure> {
         Ok(Client::new(
             Target::parse(&pages::fetch_web_url(&self.control_client).await?)?,
@@ -121,7 +125,7 @@ impl TemporaryNode {
             .post("/v1/sign-in-links", &json!({ "user": name }))
             .await?;
 
-        let path = read::<CreatedSignInLink>(&link)?.path;
+        let path = parse_response::<CreatedSignInLink>(&link)?.path;
         let response = Client::new(self.target.clone(), None)
             .send_get(&path)
             .await?;
@@ -134,10 +138,10 @@ impl TemporaryNode {
     }
 
     /// Sets the node's clock `seconds` ahead of real time. This takes effect when the node next
-    /// polls [`DRILL_FILE`].
-    pub(crate) fn set_clock_ahead(&self, seconds: u64) -> Done {
+    /// polls [`FAULT_INJECTION_FILE`].
+    pub(crate) fn set_clock_ahead(&self, seconds: u64) -> CommandResult {
         data_dir::write_atomically(
-            &self.dir.path().join(DRILL_FILE),
+            &self.dir.path().join(FAULT_INJECTION_FILE),
             format!("clock={seconds}").as_bytes(),
         )
         .map_err(|error| Failure::io("moving the clock", &error))

@@ -8,31 +8,37 @@ use crate::transfer::ImportArguments;
 use ringfort_transfer::import::ImportReport;
 
 /// Returns the message that announces which new and existing nodes are started.
-pub(super) fn start_message(dir: &Path, existing: &[String], new: &[String]) -> String {
+pub(super) fn start_message(dir: &Path, existing_nodes: &[String], new_nodes: &[String]) -> String {
     let dir = dir.display();
-    match (existing, new) {
-        ([], [only]) => format!("Starting {only} in {dir}"),
-        ([], new) => format!("Starting {} nodes in {dir}", new.len()),
-        (existing, []) => format!("Going on with what is in {dir}: {}", existing.join(", ")),
-        (existing, new) => {
-            let existing = existing.join(", ");
-            let new = new.join(", ");
-            format!("Going on with what is in {dir}: {existing}; new: {new}")
+    match (existing_nodes, new_nodes) {
+        ([], [only_node]) => format!("Starting {only_node} in {dir}"),
+        ([], new_nodes) => format!("Starting {} nodes in {dir}", new_nodes.len()),
+        (existing_nodes, []) => format!(
+            "Going on with what is in {dir}: {}",
+            existing_nodes.join(", ")
+        ),
+        (existing_nodes, new_nodes) => {
+            let existing_nodes = existing_nodes.join(", ");
+            let new_nodes = new_nodes.join(", ");
+            format!("Going on with what is in {dir}: {existing_nodes}; new: {new_nodes}")
         }
     }
 }
 
 /// Describes how many failures the cluster tolerates. A single node gets no message.
-pub(super) fn fault_tolerance_message(nodes: usize, tolerated_failures: u64) -> Option<String> {
-    match (nodes, tolerated_failures) {
+pub(super) fn fault_tolerance_message(
+    node_count: usize,
+    tolerated_failures: u64,
+) -> Option<String> {
+    match (node_count, tolerated_failures) {
         (0 | 1, _) => None,
         (2, _) => Some("n1 alone holds the data until there is a third node".to_owned()),
-        (_, 0) => Some(format!("All {nodes} are up")),
+        (_, 0) => Some(format!("All {node_count} are up")),
         (_, 1) => Some(format!(
-            "All {nodes} are up; any one of them may fail, and nothing is lost"
+            "All {node_count} are up; any one of them may fail, and nothing is lost"
         )),
         (_, count) => Some(format!(
-            "All {nodes} are up; any {count} of them may fail, and nothing is lost"
+            "All {node_count} are up; any {count} of them may fail, and nothing is lost"
         )),
     }
 }
@@ -65,7 +71,9 @@ pub(super) fn import_summary(
     let (line, reason) = report
         .errors
         .first()
-        .map_or((0, "no reason was given"), |it| (it.line, &it.reason));
+        .map_or((0, "no reason was given"), |error| {
+            (error.line, &error.reason)
+        });
     let rejected_row_label = if rejected == 1 {
         "it is"
     } else {

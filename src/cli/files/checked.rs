@@ -1,5 +1,5 @@
-//! Reads a file for an upload. If the file was overwritten during the upload, the read of its last
-//! bytes fails.
+//! A reader for uploads that detects whether the file is overwritten while it is being read. If so,
+//! the last read fails, which aborts the upload.
 //!
 //! Without this check, a node would store a mix of old and new bytes with a valid digest. Appending
 //! to the file is harmless, because only the file's original length is uploaded.
@@ -12,15 +12,15 @@ use std::time::SystemTime;
 
 use sha2::{Digest, Sha256};
 
-pub(super) struct CheckedReader {
+pub(super) struct ChangeDetectingReader {
     file: io::Take<File>,
     len: u64,
     modified_at_start: SystemTime,
-    digest: Sha256,
+    digest_of_read_bytes: Sha256,
     has_changed: Arc<AtomicBool>,
 }
 
-impl CheckedReader {
+impl ChangeDetectingReader {
     /// Creates a reader for the first `len` bytes of `file`. The reader sets `has_changed` when it
     /// fails because the file has changed.
     pub(super) fn new(file: File, len: u64, has_changed: Arc<AtomicBool>) -> io::Result<Self> {
@@ -29,7 +29,7 @@ impl CheckedReader {
             file: file.take(len),
             len,
             modified_at_start,
-            digest: Sha256::new(),
+            digest_of_read_bytes: Sha256::new(),
             has_changed,
         })
     }
@@ -43,18 +43,19 @@ impl CheckedReader {
         let mut current_digest = digest_io::IoWrapper(Sha256::new());
         file.rewind()?;
         io::copy(&mut file.take(self.len), &mut current_digest)?;
-        Ok(current_digest.0.finalize() != self.digest.clone().finalize())
+        Ok(current_digest.0.finalize() != self.digest_of_read_bytes.clone().finalize())
     }
 }
 
-impl Read for CheckedReader {
+impl Read for ChangeDetectingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if buffer.is_empty() || self.file.limit() == 0 {
             return Ok(0);
         }
 
         let count = self.file.read(buffer)?;
-        self.digest.update(buffer.get(..count).unwrap_or_default());
+        self.digest_of_read_bytes
+            .update(buffer.get(..count).unwrap_or_default());
 
         let was_truncated = count == 0;
         if was_truncated || (self.file.limit() == 0 && self.was_overwritten()?) {

@@ -1,5 +1,5 @@
-//! `ringfort file get` downloads to `FILE.part`, and renames that file once its SHA-256 matches. An
-//! interrupted download resumes in the same run or in the next.
+//! `ringfort file get` downloads to `FILE.part`, and renames that file once its SHA-256 matches. A
+//! download resumes after a broken connection, and also when the command is run again.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, NodeResponse};
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use crate::transfer::TransferProgress;
 use ringfort_base::checksum::IncrementalSha256;
 use ringfort_base::exit::Exit;
@@ -20,8 +20,8 @@ use ringfort_net::client::full_body;
 
 /// A connection that delivers nothing for this long is opened again.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The command gives up after this long without a new byte. It is longer than a restart of the
-/// node.
+/// The command gives up after this long without a new byte. The time is long enough for the node to
+/// restart.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How many times a download may start over because the stored file was replaced.
@@ -34,12 +34,17 @@ struct Download<'d> {
     digest: IncrementalSha256,
     /// The SHA-256 of the file version that is being downloaded, from the node's ETag.
     expected_sha256: Option<[u8; 32]>,
-    restarts: u32,
+    restart_count: u32,
     progress: TransferProgress,
-    last_progress: Instant,
+    last_progress_at: Instant,
 }
 
-pub(super) async fn get(client: &Client, path: &str, file: &Path, as_json: bool) -> Done {
+pub(super) async fn get(
+    client: &Client,
+    api_path: &str,
+    file: &Path,
+    as_json: bool,
+) -> CommandResult {
     let mut download = Download::open(file).map_err(|error| Failure::io(file.display(), &error))?;
     if download.written_bytes > 0 {
         output::note(format_args!(
@@ -48,7 +53,7 @@ pub(super) async fn get(client: &Client, path: &str, file: &Path, as_json: bool)
         ));
     }
 
-    let result = download.run(client, path).await;
+    let result = download.run(client, api_path).await;
     let Download {
         destination,
         written_bytes,
@@ -101,18 +106,18 @@ impl<'d> Download<'d> {
             written_bytes,
             digest,
             expected_sha256: None,
-            restarts: 0,
+            restart_count: 0,
             progress,
-            last_progress: time::mono(),
+            last_progress_at: time::mono(),
         })
     }
 
-    async fn run(&mut self, client: &Client, path: &str) -> Done {
+    async fn run(&mut self, client: &Client, api_path: &str) -> CommandResult {
         loop {
-            let mut failure = match self.fetch_rest(client, path).await {
+            let mut failure = match self.fetch_rest(client, api_path).await {
                 Ok(()) if self.expected_sha256 == Some(self.digest.sum()) => return Ok(()),
                 Ok(()) => {
-                    self.restart()?;
+                    self.start_over()?;
                     continue;
                 }
                 Err(failure) => failure,
@@ -125,7 +130,7 @@ impl<'d> Download<'d> {
             if !is_retryable {
                 return Err(failure);
             }
-            if self.last_progress.elapsed() >= NO_PROGRESS_TIMEOUT {
+            if self.last_progress_at.elapsed() >= NO_PROGRESS_TIMEOUT {
                 failure
                     .message
                     .push_str("; run the same command again to resume");
@@ -135,12 +140,12 @@ impl<'d> Download<'d> {
             self.progress
                 .bar
                 .suspend(|| output::note(format_args!("{}; trying again", failure.message)));
-            sleep(RETRY_PAUSE.max(self.last_progress.elapsed() / 4)).await;
+            sleep(RETRY_PAUSE.max(self.last_progress_at.elapsed() / 4)).await;
         }
     }
 
     /// Requests the remaining bytes once. Succeeds when the node has no more bytes to send.
-    async fn fetch_rest(&mut self, client: &Client, path: &str) -> Done {
+    async fn fetch_rest(&mut self, client: &Client, api_path: &str) -> CommandResult {
         let range = format!("bytes={}-", self.written_bytes);
         let etag = self
             .expected_sha256
@@ -153,7 +158,7 @@ impl<'d> Download<'d> {
 
         let response = timeout(
             STALL_TIMEOUT,
-            client.send(Method::GET, path, &headers, full_body("")),
+            client.send(Method::GET, api_path, &headers, full_body("")),
         )
         .await
         .map_err(stall_failure)??;
@@ -185,7 +190,7 @@ impl<'d> Download<'d> {
         self.expected_sha256 = Some(etag_sha256.ok_or_else(missing_etag_failure)?);
 
         if status == StatusCode::OK && self.written_bytes > 0 {
-            self.restart()?;
+            self.start_over()?;
         }
         if status == StatusCode::RANGE_NOT_SATISFIABLE {
             Ok(())
@@ -194,14 +199,14 @@ impl<'d> Download<'d> {
         }
     }
 
-    async fn receive(&mut self, mut response: NodeResponse) -> Done {
-        let remaining: u64 = response
+    async fn receive(&mut self, mut response: NodeResponse) -> CommandResult {
+        let remaining_bytes: u64 = response
             .header("content-length")
             .and_then(|length| length.parse().ok())
             .unwrap_or(0);
         self.progress
             .bar
-            .set_length(self.written_bytes.saturating_add(remaining));
+            .set_length(self.written_bytes.saturating_add(remaining_bytes));
         self.progress.bar.set_position(self.written_bytes);
         self.progress.bar.reset_eta();
 
@@ -217,7 +222,7 @@ impl<'d> Download<'d> {
         {
             // `output::raw` escapes control characters if standard output is a terminal.
             let write_result = if is_stdout {
-                output::raw(&chunk)
+                output::write_raw(&chunk)
             } else {
                 self.destination.write_all(&chunk)
             };
@@ -226,19 +231,19 @@ impl<'d> Download<'d> {
             self.digest.add(&chunk);
             self.written_bytes += chunk.len() as u64;
             self.progress.add_bytes(chunk.len());
-            self.last_progress = time::mono();
+            self.last_progress_at = time::mono();
         }
         Ok(())
     }
 
-    fn restart(&mut self) -> Done {
+    fn start_over(&mut self) -> CommandResult {
         let reason = "the bytes so far are not those of the current version";
-        self.restarts += 1;
+        self.restart_count += 1;
         let is_cleared = self
             .destination
             .clear()
             .map_err(|error| Failure::io(self.file.display(), &error))?;
-        if !is_cleared || self.restarts > RESTARTS_MAX {
+        if !is_cleared || self.restart_count > RESTARTS_MAX {
             return Err(Failure::bad_data(format!(
                 "{reason}; the download is not usable; run the command again"
             )));

@@ -1,6 +1,6 @@
-//! The changes that `install` and `uninstall` make in the data directory. Both run as root, and the
-//! service's user can replace any entry with a link at any moment. So this module never follows a
-//! link below that directory.
+//! The changes that `install` and `uninstall` make in the data directory. Both run as root, while
+//! the service's user can replace any entry with a symbolic link at any moment. To keep root from
+//! being redirected to other files, this module never follows a link below that directory.
 
 use std::ffi::CStr;
 use std::io::Write;
@@ -19,24 +19,24 @@ use ringfort_config as config;
 /// Creates the data directory, stores the join token there, and makes the service's user and group
 /// the owners of everything in it.
 pub(super) fn prepare(
-    data: &Path,
+    data_dir: &Path,
     join_token: Option<&str>,
     owner: Option<(u32, u32)>,
 ) -> io::Result<()> {
-    if !data.exists() {
-        fs::create_dir_all(data)?;
-        fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
+    if !data_dir.exists() {
+        fs::create_dir_all(data_dir)?;
+        fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700))?;
     }
 
     if let Some(token) = join_token {
-        replace_atomically(&data.join(config::JOIN_FILE), token.as_bytes())?;
+        replace_atomically(&data_dir.join(config::JOIN_TOKEN_FILE), token.as_bytes())?;
     }
 
     let Some((user, group)) = owner else {
         return Ok(());
     };
     chown_recursively(
-        fs::File::open(data)?.as_fd(),
+        fs::File::open(data_dir)?.as_fd(),
         c".",
         Uid::from_raw(user),
         Gid::from_raw(group),
@@ -45,26 +45,28 @@ pub(super) fn prepare(
 
 /// Preserves the data after an uninstallation. Moves the configuration into the data directory, and
 /// makes the directory accessible only to root, because another user may later get the service's
-/// user id. The contents keep their owner: if they became root's, root would trust programs and
-/// links that the service left there.
-pub(super) fn preserve_after_uninstall(data: &Path, configuration: &Path) -> io::Result<()> {
-    chown(data, Some(0), Some(0))?;
-    fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
+/// user id. The files inside keep their owner: Ringfort trusts files that root owns, and the
+/// service may have left malicious programs or links there.
+pub(super) fn preserve_after_uninstall(data_dir: &Path, config_file: &Path) -> io::Result<()> {
+    chown(data_dir, Some(0), Some(0))?;
+    fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700))?;
 
-    if configuration.exists() {
+    if config_file.exists() {
         replace_atomically(
-            &data.join(config::CONFIG_FILE_NAME),
-            &fs::read(configuration)?,
+            &data_dir.join(config::CONFIG_FILE_NAME),
+            &fs::read(config_file)?,
         )?;
-        fs::remove_file(configuration)?;
+        fs::remove_file(config_file)?;
     }
     Ok(())
 }
 
-/// Returns when the node received its cluster's CA certificate, which changes when the node joins
-/// another cluster. Only metadata is read, so root opens no file that the service controls.
-pub(super) fn in_cluster_since(data: &Path) -> Option<SystemTime> {
-    data.join("identity/ca.pem")
+/// Returns the time at which the node joined its current cluster, taken from the modification time
+/// of the cluster's CA certificate. Only metadata is read, so root opens no file that the service
+/// controls.
+pub(super) fn cluster_join_time(data_dir: &Path) -> Option<SystemTime> {
+    data_dir
+        .join("identity/ca.pem")
         .symlink_metadata()
         .and_then(|metadata| metadata.modified())
         .ok()
@@ -74,7 +76,7 @@ fn replace_atomically(file: &Path, bytes: &[u8]) -> io::Result<()> {
     // The file is replaced atomically, because a partial token would keep the service from
     // starting.
     let temporary_path = file.with_extension("new");
-    let _may_not_exist = fs::remove_file(&temporary_path);
+    let _remove_result = fs::remove_file(&temporary_path);
 
     let mut writer = fs::OpenOptions::new()
         .write(true)

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{INSTALLED_LIST, InstallArguments, InstallFile, is_privileged_port};
+use super::{INSTALL_MANIFEST_PATH, InstallArguments, InstallFile, is_privileged_port};
 use crate::output;
 use crate::output::Failure;
 use ringfort_base::exit::Exit;
@@ -32,7 +32,7 @@ pub(super) fn warn_of_conflicts() {
         ));
     }
 
-    if Path::new(INSTALLED_LIST).exists() {
+    if Path::new(INSTALL_MANIFEST_PATH).exists() {
         output::note(
             "an earlier `ringfort install` hides the package's program and unit; `ringfort uninstall` removes its files \
              and keeps the data",
@@ -40,12 +40,14 @@ pub(super) fn warn_of_conflicts() {
     }
 }
 
-/// Returns the files to write. The package includes a configuration file, so the options are edited
-/// into that file.
-pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure> {
+/// Returns the files to write. The package includes a configuration file, so the command-line
+/// options are merged into that file.
+pub(super) fn config_files_to_write(
+    options: &InstallArguments,
+) -> Result<Vec<InstallFile>, Failure> {
     let active_file = config::default_file_for(Path::new(config::INSTALLED_DATA_DIR));
     let mut entries = options.config_entries();
-    // An empty `--listen` keeps the address in the package's configuration file.
+    // If `--listen` is empty, leave the address in the package's configuration file unchanged.
     entries.retain(|(key, value)| *key != "listen" || !value.is_empty());
 
     let to_failure = |error| Failure::new(Exit::Config, format!("{error}; nothing was changed"));
@@ -53,11 +55,11 @@ pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFil
 
     let mut files = Vec::new();
     if requested_config
-        .listen()
+        .listen_addresses()
         .iter()
         .any(|url| is_privileged_port(&url.to_string()))
     {
-        files.push(InstallFile::public(
+        files.push(InstallFile::world_readable(
             LOW_PORT_DROP_IN_PATH,
             LOW_PORT_DROP_IN_TEXT.into(),
         ));
@@ -66,35 +68,38 @@ pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFil
     if entries.is_empty() {
         return Ok(files);
     }
-    if active_file != Path::new(config::DEFAULT_FILE) {
-        let why = format!(
+    if active_file != Path::new(config::DEFAULT_CONFIG_FILE) {
+        let reason = format!(
             "{} is in force; write --listen, --name and --zone there",
             active_file.display()
         );
         return Err(Failure::new(
             Exit::Config,
-            format!("{why}; nothing was changed"),
+            format!("{reason}; nothing was changed"),
         ));
     }
 
     let old_text = fs::read_to_string(&active_file)
         .map_err(|error| Failure::io(active_file.display(), &error))?;
-    let text = with_values(&old_text, &entries);
-    Config::from_text(&text).map_err(|_edit_broke_the_file| {
-        let why = format!(
+    let text = with_entries_set(&old_text, &entries);
+    Config::from_text(&text).map_err(|_parse_error| {
+        let reason = format!(
             "{} cannot be edited; write --listen, --name and --zone there",
             active_file.display()
         );
-        Failure::new(Exit::Config, format!("{why}; nothing was changed"))
+        Failure::new(Exit::Config, format!("{reason}; nothing was changed"))
     })?;
 
-    files.push(InstallFile::public(config::DEFAULT_FILE, text.into_bytes()));
+    files.push(InstallFile::world_readable(
+        config::DEFAULT_CONFIG_FILE,
+        text.into_bytes(),
+    ));
     Ok(files)
 }
 
 /// Returns the configuration `text` with each of `entries` set: the key's line is replaced, or
 /// appended if there is none. All other lines stay.
-fn with_values(text: &str, entries: &[(&'static str, String)]) -> String {
+fn with_entries_set(text: &str, entries: &[(&'static str, String)]) -> String {
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     for (key, value) in entries {
         let new_line = format!("{key} = {}", Value::from(value.as_str()));
@@ -117,7 +122,8 @@ mod tests {
             ("listen", "https://0.0.0.0:443".to_owned()),
             ("name", "b".to_owned()),
         ];
-        let text = super::with_values("# name = \"a\"\n listen= \"x\"\nnames = \"c\"", &entries);
+        let text =
+            super::with_entries_set("# name = \"a\"\n listen= \"x\"\nnames = \"c\"", &entries);
         assert_eq!(
             text,
             "# name = \"a\"\nlisten = \"https://0.0.0.0:443\"\nnames = \"c\"\nname = \"b\"\n"

@@ -1,11 +1,12 @@
 //! `ringfort replace-program ARCHIVE KEYS` replaces the installed program with the program in a
-//! signed release archive. The unit `ringfort-update.service` runs this command as root. Updates do
-//! not rewrite that unit, so the syntax of this command must never change.
+//! signed release archive. The unit `ringfort-update.service` runs this command as root. An update
+//! does not rewrite that unit file, so every future release must accept the same arguments.
 //!
-//! The service's user chooses the archive, and can change it at any moment. So root verifies a
-//! private copy of the archive, against the built-in keys and those in the root-owned directory
-//! `KEYS`. Only a newer release is accepted. The new program is synced to disk and then installed
-//! by one rename, so a power cut leaves either the old or the new program.
+//! The service's user chooses the archive, and can change it at any moment. So root makes a private
+//! copy of the archive, and verifies the copy's signature against the built-in public keys and
+//! those in the root-owned directory `KEYS`. Only a newer release is accepted. The new program is
+//! synced to disk and then installed by one rename, so a power cut leaves either the old or the new
+//! program.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
@@ -19,7 +20,7 @@ use rustix::fs::OFlags;
 use self_update::{Move, VerifyingKey};
 
 use super::{COMPLETION_PATHS, InstallFile, MAN_PAGE_PATH, write_if_changed};
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use ringfort_admin::update::archive;
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
@@ -27,11 +28,11 @@ use ringfort_base::{program, release};
 use ringfort_runtime::settings::release_keys;
 use ringfort_store::data_dir;
 
-pub const COMMAND: &str = "replace-program";
+pub const SUBCOMMAND_NAME: &str = "replace-program";
 
-/// The files of the Debian package that `ringfort` generates, each with the arguments that print
-/// its content.
-const PACKAGED_FILES: [(&str, &[&str]); 4] = [
+/// The paths of the manual page and shell completions in the Debian package. Each path comes with
+/// the `ringfort` arguments that print the file's content.
+const PACKAGED_GENERATED_FILES: [(&str, &[&str]); 4] = [
     ("/usr/share/man/man1/ringfort.1.gz", &["manual"]),
     (
         "/usr/share/bash-completion/completions/ringfort",
@@ -49,7 +50,7 @@ const PACKAGED_FILES: [(&str, &[&str]); 4] = [
 
 /// Replaces the program. After a failure, also writes the cause to the unit's runtime directory,
 /// where the Ringfort service reads it to raise an alarm.
-pub fn run(archive: &Path, keys_dir: &Path) -> Done {
+pub fn run(archive: &Path, keys_dir: &Path) -> CommandResult {
     let result = replace_program(archive, keys_dir);
 
     if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
@@ -62,52 +63,59 @@ pub fn run(archive: &Path, keys_dir: &Path) -> Done {
     result
 }
 
-fn replace_program(archive: &Path, keys_dir: &Path) -> Done {
-    let installed =
+fn replace_program(archive: &Path, keys_dir: &Path) -> CommandResult {
+    let installed_program =
         std::env::current_exe().map_err(|error| Failure::io("this program's file", &error))?;
 
-    // Stage beside the program, because only a rename within one file system is atomic.
-    let staging = installed.with_file_name(".ringfort-update");
+    // Unpack into a directory next to the installed program, because only a rename within one file
+    // system is atomic.
+    let staging_dir = installed_program.with_file_name(".ringfort-update");
     // Remove what an interrupted run may have left.
-    let _may_not_exist = fs::remove_dir_all(&staging);
-    data_dir::create_private_dir(&staging)
-        .map_err(|error| Failure::io(staging.display(), &error))?;
+    let _remove_result = fs::remove_dir_all(&staging_dir);
+    data_dir::create_private_dir(&staging_dir)
+        .map_err(|error| Failure::io(staging_dir.display(), &error))?;
 
-    let result = stage(archive, keys_dir, &staging).and_then(|(release, new_program)| {
-        refresh_generated_files(&installed, &new_program);
-        rename_durably(&new_program, &installed)
-            .map_err(|error| Failure::io(installed.display(), &error))?;
-        output::line(format_args!(
-            "{} is release {release} now",
-            installed.display()
-        ));
-        Ok(())
-    });
+    let result =
+        verify_and_unpack(archive, keys_dir, &staging_dir).and_then(|(release, new_program)| {
+            refresh_generated_files(&installed_program, &new_program);
+            rename_durably(&new_program, &installed_program)
+                .map_err(|error| Failure::io(installed_program.display(), &error))?;
+            output::line(format_args!(
+                "{} is release {release} now",
+                installed_program.display()
+            ));
+            Ok(())
+        });
 
     // If this removal fails, the next run repeats it.
-    let _best_effort = fs::remove_dir_all(&staging);
+    let _best_effort = fs::remove_dir_all(&staging_dir);
     result
 }
 
-/// Verifies the archive and unpacks it into `staging`. Returns the release number and the path of
-/// the unpacked program.
-fn stage(archive: &Path, keys_dir: &Path, staging: &Path) -> Result<(String, PathBuf), Failure> {
-    let denied_failure = |why: String| Failure::new(Exit::Denied, why);
+/// Verifies the archive and unpacks it into `staging_dir`. Returns the release number and the path
+/// of the unpacked program.
+fn verify_and_unpack(
+    archive: &Path,
+    keys_dir: &Path,
+    staging_dir: &Path,
+) -> Result<(String, PathBuf), Failure> {
+    let denied_failure = |reason: String| Failure::new(Exit::Denied, reason);
     let advice = format!(
         "root trusts only the built-in keys and those in {}/*.pub",
         keys_dir.display()
     );
-    let trusted = trusted_keys(keys_dir)?;
-    if trusted.is_empty() {
+    let keys = trusted_keys(keys_dir)?;
+    if keys.is_empty() {
         return Err(denied_failure(format!(
             "{advice}, and there is none; copy the vendor's public key there"
         )));
     }
 
-    let copy = staging.join("upload");
-    copy_regular_file(archive, &copy).map_err(|error| Failure::io(archive.display(), &error))?;
-    let release = archive::unpack(staging, &copy, &trusted)
-        .map_err(|why| denied_failure(format!("{why}; {advice}")))?;
+    let archive_copy = staging_dir.join("upload");
+    copy_regular_file(archive, &archive_copy)
+        .map_err(|error| Failure::io(archive.display(), &error))?;
+    let release = archive::unpack(staging_dir, &archive_copy, &keys)
+        .map_err(|reason| denied_failure(format!("{reason}; {advice}")))?;
     if !release::is_newer(&release, release::own()) {
         return Err(denied_failure(format!(
             "release {release} is not newer than the installed {}",
@@ -115,7 +123,7 @@ fn stage(archive: &Path, keys_dir: &Path, staging: &Path) -> Result<(String, Pat
         )));
     }
 
-    let new_program = staging.join("ringfort");
+    let new_program = staging_dir.join("ringfort");
     output_of(&new_program, &["--version"])
         .map_err(|error| Failure::io(format!("starting release {release}"), &error))?;
     Ok((release, new_program))
@@ -123,7 +131,7 @@ fn stage(archive: &Path, keys_dir: &Path, staging: &Path) -> Result<(String, Pat
 
 fn trusted_keys(directory: &Path) -> Result<Vec<VerifyingKey>, Failure> {
     let io_failure = |error| Failure::io(directory.display(), &error);
-    let mut keys = release_keys::trusted(&[]);
+    let mut keys = release_keys::trusted_keys(&[]);
     if !directory.try_exists().map_err(io_failure)? {
         return Ok(keys);
     }
@@ -136,9 +144,10 @@ fn trusted_keys(directory: &Path) -> Result<Vec<VerifyingKey>, Failure> {
                 .map_err(|error| Failure::io(path.display(), &error))?;
             path.ancestors()
                 .chain(target.ancestors())
-                .try_for_each(check_protected)?;
+                .try_for_each(check_write_protected)?;
             keys.push(
-                release_keys::read_file(&target).map_err(|why| Failure::new(Exit::Config, why))?,
+                release_keys::read_file(&target)
+                    .map_err(|reason| Failure::new(Exit::Config, reason))?,
             );
         }
     }
@@ -147,7 +156,7 @@ fn trusted_keys(directory: &Path) -> Result<Vec<VerifyingKey>, Failure> {
 
 /// Fails if a user other than root or the current user can change the file at `path`. For a
 /// directory, fails if such a user can replace its entries.
-fn check_protected(path: &Path) -> Done {
+fn check_write_protected(path: &Path) -> CommandResult {
     const STICKY: u32 = 0o1000;
 
     let metadata = path
@@ -159,11 +168,11 @@ fn check_protected(path: &Path) -> Done {
     if has_trusted_owner && is_write_protected {
         return Ok(());
     }
-    let why = format!(
+    let reason = format!(
         "another user than root can change {}, so no key there is trusted",
         path.display()
     );
-    Err(Failure::new(Exit::Denied, why))
+    Err(Failure::new(Exit::Denied, reason))
 }
 
 /// Refuses anything but a regular file, because reading a pipe or a device could block or never
@@ -185,29 +194,34 @@ fn copy_regular_file(from: &Path, to: &Path) -> io::Result<()> {
     .map(drop)
 }
 
-fn rename_durably(new_program: &Path, installed: &Path) -> io::Result<()> {
+fn rename_durably(new_program: &Path, installed_program: &Path) -> io::Result<()> {
     fs::set_permissions(new_program, Permissions::from_mode(0o755))?;
     File::open(new_program)?.sync_all()?;
 
-    // `Move::replace_using_temp` is not used, because it would leave no file at the path for a
+    // `Move::replace_using_temp` is not used, because the installed program would be missing for a
     // moment.
     Move::from_source(new_program)
-        .to_dest(installed)
+        .to_dest(installed_program)
         .map_err(io::Error::other)?;
-    File::open(installed.parent().ok_or(io::ErrorKind::InvalidInput)?)?.sync_all()
+    File::open(
+        installed_program
+            .parent()
+            .ok_or(io::ErrorKind::InvalidInput)?,
+    )?
+    .sync_all()
 }
 
 /// Regenerates the installed manual page and shell completions. A failure is only printed, because
 /// the program works without them.
-fn refresh_generated_files(installed: &Path, new_program: &Path) {
+fn refresh_generated_files(installed_program: &Path, new_program: &Path) {
     let [(_, bash), (_, zsh), (_, fish)] = COMPLETION_PATHS;
-    let paths = match installed.to_str() {
-        Some(program::PACKAGED_PATH) => PACKAGED_FILES.map(|(path, _)| path),
+    let paths = match installed_program.to_str() {
+        Some(program::PACKAGED_PATH) => PACKAGED_GENERATED_FILES.map(|(path, _)| path),
         Some(program::INSTALLED_PATH) => [MAN_PAGE_PATH, bash, zsh, fish],
         Some(_) | None => return,
     };
 
-    for (path, (_, arguments)) in paths.into_iter().zip(PACKAGED_FILES) {
+    for (path, (_, arguments)) in paths.into_iter().zip(PACKAGED_GENERATED_FILES) {
         if Path::new(path).is_file()
             && let Err(error) =
                 output_of(new_program, arguments).and_then(|text| write_generated(path, text))
@@ -229,7 +243,7 @@ fn write_generated(path: &'static str, mut bytes: Vec<u8>) -> io::Result<()> {
 
     write_if_changed(
         Path::new(path),
-        &InstallFile::public(path, bytes),
+        &InstallFile::world_readable(path, bytes),
         &mut Vec::new(),
     )
     .map(drop)

@@ -1,5 +1,5 @@
-//! `ringfort uninstall` removes what [`super::install`] created. It keeps the data unless `--purge`
-//! is confirmed with the machine's name.
+//! `ringfort uninstall` removes what [`super::install`] created. It keeps the data unless the user
+//! passes `--purge`, and `--confirm` with the machine's name.
 
 use std::fs;
 use std::path::Path;
@@ -7,11 +7,11 @@ use std::path::Path;
 use clap::Args;
 
 use super::{
-    INSTALLED_LIST, InstallArguments, USER, data, package, require_root_and_systemd, run_program,
-    service_user_ids, systemctl, write_each,
+    INSTALL_MANIFEST_PATH, InstallArguments, SERVICE_USER, data, package, require_root_and_systemd,
+    run_program, service_user_ids, systemctl, write_changed_files,
 };
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use crate::place::RunArguments;
 use ringfort_base::exit::Exit;
 use ringfort_base::program;
@@ -32,69 +32,70 @@ pub struct UninstallArguments {
 ///
 /// # Errors
 /// Fails if nothing is installed, or if `--confirm` is not the machine's name.
-pub fn uninstall(options: &UninstallArguments) -> Done {
+pub fn uninstall(options: &UninstallArguments) -> CommandResult {
     require_root_and_systemd()?;
-    if program::is_packaged() {
+    if program::is_package_installed() {
         return remove_files_shadowing_package(options);
     }
 
-    let Ok(installed_paths) = fs::read_to_string(INSTALLED_LIST) else {
-        let why = format!(
-            "{INSTALLED_LIST} is missing, so `ringfort install` did not run here; nothing was changed"
+    let Ok(installed_paths) = fs::read_to_string(INSTALL_MANIFEST_PATH) else {
+        let reason = format!(
+            "{INSTALL_MANIFEST_PATH} is missing, so `ringfort install` did not run here; nothing was changed"
         );
-        return Err(Failure::new(Exit::NoInput, why));
+        return Err(Failure::new(Exit::NoInput, reason));
     };
 
-    let name = RunArguments::default().load()?.name();
-    if options.purge && options.confirm.as_deref() != Some(name.as_str()) {
-        let why = format!(
-            "this machine is called {name}: `--confirm {name}` deletes its data; nothing was changed"
+    let machine_name = RunArguments::default().load_config()?.name();
+    if options.purge && options.confirm.as_deref() != Some(machine_name.as_str()) {
+        let reason = format!(
+            "this machine is called {machine_name}: `--confirm {machine_name}` deletes its data; nothing was changed"
         );
-        return Err(Failure::usage(why));
+        return Err(Failure::usage(reason));
     }
 
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
-    let data = Path::new(config::INSTALLED_DATA_DIR);
+    let data_dir = Path::new(config::INSTALLED_DATA_DIR);
     let data_result = if options.purge {
-        fs::remove_dir_all(data)
+        fs::remove_dir_all(data_dir)
     } else {
-        data::preserve_after_uninstall(data, Path::new(config::DEFAULT_FILE))
+        data::preserve_after_uninstall(data_dir, Path::new(config::DEFAULT_CONFIG_FILE))
     };
-    data_result.map_err(|error| Failure::io(data.display(), &error))?;
+    data_result.map_err(|error| Failure::io(data_dir.display(), &error))?;
 
     remove_paths(installed_paths.lines());
     systemctl(&["daemon-reload"])?;
     if service_user_ids().is_some() {
-        run_program("userdel", &[USER])?;
+        run_program("userdel", &[SERVICE_USER])?;
     }
 
     output::line("Ringfort is no longer installed.");
     if !options.purge {
         output::line(format_args!(
             "Its data and configuration are in {}; `ringfort install` uses them again.",
-            data.display()
+            data_dir.display()
         ));
     }
     output::line("If this machine was part of a cluster, run `ringfort remove` on another one.");
     Ok(())
 }
 
-/// Removes only the files of an earlier `ringfort install`. The user, the data and the
-/// configuration belong to the Debian package.
-fn remove_files_shadowing_package(options: &UninstallArguments) -> Done {
-    let installed_paths = match fs::read_to_string(INSTALLED_LIST) {
+/// On a machine that has the Debian package, removes only the files of an earlier `ringfort
+/// install`. The service user, the data and the configuration stay, because they belong to the
+/// package.
+fn remove_files_shadowing_package(options: &UninstallArguments) -> CommandResult {
+    let installed_paths = match fs::read_to_string(INSTALL_MANIFEST_PATH) {
         Ok(installed_paths) if !options.purge => installed_paths,
         Ok(_) | Err(_) => {
-            let why = "Ringfort came as a Debian package: `apt remove ringfort` removes it and keeps the data, `apt purge \
+            let reason = "Ringfort came as a Debian package: `apt remove ringfort` removes it and keeps the data, `apt purge \
                    ringfort` deletes the data too; nothing was changed";
-            return Err(Failure::usage(why));
+            return Err(Failure::usage(reason));
         }
     };
 
     // The unit that is about to be removed may grant the capability to bind a port below 1024.
     // Write the drop-in file that grants it to the package's unit.
-    write_each(
-        &package::install_files(&InstallArguments::default())?,
+    write_changed_files(
+        &package::config_files_to_write(&InstallArguments::default())?,
         &mut Vec::new(),
     )?;
 
@@ -104,7 +105,7 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> Done {
     remove_paths(
         installed_paths
             .lines()
-            .filter(|path| *path != config::DEFAULT_FILE),
+            .filter(|path| *path != config::DEFAULT_CONFIG_FILE),
     );
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--now", "--quiet", "ringfort"])?;
@@ -118,7 +119,7 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> Done {
 fn remove_paths<'a>(paths: impl DoubleEndedIterator<Item = &'a str>) {
     for path in paths.rev().map(Path::new) {
         // A directory is removed only if it is empty, so files of other programs are kept.
-        let _may_not_be_empty = if path.is_dir() {
+        let _remove_result = if path.is_dir() {
             fs::remove_dir(path)
         } else {
             fs::remove_file(path)

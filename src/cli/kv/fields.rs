@@ -1,4 +1,5 @@
-//! The commands of `ringfort kv` that change fields of a record.
+//! The subcommands of `ringfort kv` that change individual fields of a record, which is the JSON
+//! object stored under one key of a bucket of kind `map`.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -7,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::client::Client;
 use crate::kv;
-use crate::output::Done;
+use crate::output::CommandResult;
 use ringfort_net::client::full_body;
 
 #[derive(Subcommand, Debug)]
@@ -62,7 +63,7 @@ pub struct RecordArguments {
     bucket: String,
     /// The key
     key: String,
-    /// Use the same id for each retry, so that the change is applied only once
+    /// An id for this change; retries that use the same id apply the change only once
     #[arg(long, value_name = "ID")]
     idempotency_key: Option<String>,
 }
@@ -85,7 +86,8 @@ pub struct TagsArguments {
 }
 
 impl FieldArguments {
-    /// Returns the record, and a JSON patch that applies `operation` to this field.
+    /// Returns the arguments that identify the record, and a JSON patch that applies `operation` to
+    /// this field.
     fn patch(&self, operation: impl std::fmt::Display) -> (&RecordArguments, Vec<u8>) {
         (
             &self.record,
@@ -94,7 +96,7 @@ impl FieldArguments {
     }
 }
 
-pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done {
+pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> CommandResult {
     let (record, patch) = match command {
         FieldCommand::Add {
             field,
@@ -145,7 +147,7 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
     let response = client
         .send(
             Method::PATCH,
-            &kv::path(&record.bucket, &record.key),
+            &kv::key_api_path(&record.bucket, &record.key),
             &headers,
             full_body(patch),
         )

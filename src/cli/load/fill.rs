@@ -1,5 +1,6 @@
-//! Writes a value for every device before the load run, so that no read finds an empty key. All
-//! values are sent as one import, whose body is generated while it is sent.
+//! Implements `ringfort load --fill`. It writes a value for every simulated device before the load
+//! test, so that no read finds an empty key. All values are sent as one import, whose body is
+//! generated while it is sent.
 
 use std::io;
 
@@ -11,32 +12,37 @@ use indicatif::ProgressBar;
 
 use crate::client::{Client, escape};
 use crate::output;
-use crate::output::{Failure, read};
+use crate::output::{Failure, parse_response};
 use ringfort_transfer::import::ImportReport;
 
 /// The number of rows in one chunk of the request body.
 const ROWS_PER_CHUNK: u64 = 500;
 
-/// Writes a value of `size` letters for each of `devices` devices.
+/// Writes a value of `value_bytes` bytes for each of `device_count` devices.
 ///
 /// # Errors
 /// Fails if the request fails or the node rejects a value. The values written so far are kept.
-pub async fn fill(client: &Client, bucket: &str, devices: u64, size: usize) -> Result<(), Failure> {
+pub async fn write_initial_values(
+    client: &Client,
+    bucket: &str,
+    device_count: u64,
+    value_bytes: usize,
+) -> Result<(), Failure> {
     let path = format!(
         "/v1/buckets/{}/import?format=ndjson",
         escape(bucket.as_bytes())
     );
-    let bar = ProgressBar::new(devices);
+    let bar = ProgressBar::new(device_count);
     output::note(format_args!(
-        "filling: one value for each of {devices} devices"
+        "filling: one value for each of {device_count} devices"
     ));
 
-    let value = "x".repeat(size);
+    let value = "x".repeat(value_bytes);
     let body_bar = bar.clone();
-    let chunks = (0..devices)
+    let chunks = (0..device_count)
         .step_by(usize::try_from(ROWS_PER_CHUNK).unwrap_or(1))
         .map(move |first_device| {
-            let rows = first_device..devices.min(first_device + ROWS_PER_CHUNK);
+            let rows = first_device..device_count.min(first_device + ROWS_PER_CHUNK);
             body_bar.set_position(rows.end);
             let rows = rows
                 .map(|device| format!("{{\"key\":\"device-{device}\",\"value\":\"{value}\"}}\n"));
@@ -51,10 +57,10 @@ pub async fn fill(client: &Client, bucket: &str, devices: u64, size: usize) -> R
         .await;
     bar.finish_and_clear();
 
-    let ImportReport { rejected, .. } = read(&report?)?;
+    let ImportReport { rejected, .. } = parse_response(&report?)?;
     if rejected > 0 {
         let message =
-            format!("the node rejected {rejected} of {devices} values; the others are stored");
+            format!("the node rejected {rejected} of {device_count} values; the others are stored");
         return Err(Failure::bad_data(message));
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! A temporary fleet that gives each simulated device of a load run its own token. The fleet's
+//! Implements `ringfort load --fleet`, which gives each simulated device its own token. It
+//! registers a temporary fleet: a group of devices whose tokens are signed with one key. The
 //! private key exists only in this process.
 
 use crate::client::{Client, Target};
@@ -9,17 +10,17 @@ use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::Document;
 use ringfort_proto::access::fleet::{ID, RATE_MAX};
 
-pub struct Fleet {
+pub struct TemporaryFleet {
     name: String,
     /// Signs the device tokens.
-    factory: TokenIssuer,
+    token_issuer: TokenIssuer,
 }
 
-fn internal_failure(why: impl ToString) -> Failure {
-    Failure::new(Exit::Internal, why.to_string())
+fn internal_failure(reason: impl ToString) -> Failure {
+    Failure::new(Exit::Internal, reason.to_string())
 }
 
-impl Fleet {
+impl TemporaryFleet {
     pub async fn create(client: &Client, bucket: &str) -> Result<Self, Failure> {
         if matches!(client.target(), Target::Socket(_)) {
             return Err(Failure::usage(
@@ -27,17 +28,17 @@ impl Fleet {
             ));
         }
 
-        let factory = TokenIssuer::new(
-            keys::generate()
+        let token_issuer = TokenIssuer::new(
+            keys::generate_private_key()
                 .map_err(internal_failure)?
                 .reveal()
                 .as_bytes(),
         )
         .map_err(internal_failure)?;
-        let name = format!("load-{}", factory.public_key.fingerprint());
+        let name = format!("load-{}", token_issuer.public_key.fingerprint());
 
         let own_key_pattern = vec![format!("{bucket}/{ID}")];
-        let keys = vec![keys::public_key_to_pem(&factory.public_key)];
+        let keys = vec![keys::public_key_to_pem(&token_issuer.public_key)];
         let definition = Document {
             keys,
             read: own_key_pattern.clone(),
@@ -49,16 +50,16 @@ impl Fleet {
         client
             .put(&format!("/v1/fleets/{name}"), &definition)
             .await?;
-        Ok(Self { name, factory })
+        Ok(Self { name, token_issuer })
     }
 
     /// Returns the `Authorization` header value for a device. The token is signed again for each
     /// request, so that no tokens are stored. Ed25519 is deterministic, so a device's token is the
     /// same each time.
-    pub fn bearer(&self, device: u64) -> Result<String, Failure> {
+    pub fn authorization_header(&self, device: u64) -> Result<String, Failure> {
         Ok(format!(
             "Bearer {}",
-            self.factory
+            self.token_issuer
                 .issue_token(&self.name, &format!("device-{device}"), None)
                 .map_err(internal_failure)?
         ))

@@ -1,8 +1,8 @@
 //! Sends the scheduled requests of a load run. A lane is one connection. A free lane takes the next
-//! request, waits until it is due, sends it and waits for the response. While all lanes are busy,
-//! due requests stay in the schedule, and their latency still counts from when they were due. So a
-//! stalled node raises the latency of every request that it delays, not only of those in flight.
-//! This avoids coordinated omission.
+//! request, waits until the request's scheduled time, sends it and waits for the response. While
+//! all lanes are busy, overdue requests stay in the schedule, and their latency still counts from
+//! their scheduled time. So a stalled node raises the latency of every request that it delays, not
+//! only of those in flight. This avoids coordinated omission.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -17,28 +17,29 @@ use crate::load::plan::{Arrival, Operation, Plan};
 use crate::load::tally::{RequestError, Tally};
 use crate::load::timer::Timer;
 use crate::output::Failure;
-use ringfort_base::limits::LOAD_ANSWER_TIMEOUT;
+use ringfort_base::limits::LOAD_TEST_RESPONSE_TIMEOUT;
 use ringfort_base::time;
 use ringfort_net::client::full_body;
 
 /// How long a lane waits before it retries a failed connection. This is short enough to find a
 /// restarted node soon, and long enough not to flood it.
-const RECONNECT_AFTER: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Describes the requests that the lanes send.
 pub struct Workload {
     /// The path of a device's key, without the device's number at its end.
     pub path_prefix: String,
     /// Random bytes, of which each value is a slice.
-    pub pool: Bytes,
+    pub value_pool: Bytes,
     /// The size of one value in bytes.
     pub value_bytes: usize,
-    /// Signs a token for each device. If it is `None`, all devices use the command's token.
-    pub fleet: Option<super::fleet::Fleet>,
+    /// The group of devices created for `--fleet`, which signs a token for each device. If it is
+    /// `None`, all devices use the token that this command was given.
+    pub fleet: Option<super::fleet::TemporaryFleet>,
     /// Whether each request opens a new connection.
-    pub reconnects: bool,
+    pub reconnects_per_request: bool,
     /// Whether each write is followed by a read of the same key.
-    pub reads_back: bool,
+    pub reads_after_write: bool,
 }
 
 impl Workload {
@@ -54,7 +55,7 @@ impl Workload {
         let bearer = self
             .fleet
             .as_ref()
-            .map(|fleet| fleet.bearer(device))
+            .map(|fleet| fleet.authorization_header(device))
             .transpose()?;
         let headers: Vec<_> = headers
             .iter()
@@ -73,9 +74,9 @@ impl Workload {
     }
 
     fn value(&self, random_number: u64) -> Bytes {
-        let offset_count = (self.pool.len() - self.value_bytes) as u64 + 1;
+        let offset_count = (self.value_pool.len() - self.value_bytes) as u64 + 1;
         let start = usize::try_from(random_number % offset_count).unwrap_or(0);
-        self.pool.slice(start..start + self.value_bytes)
+        self.value_pool.slice(start..start + self.value_bytes)
     }
 }
 
@@ -91,7 +92,7 @@ struct Lane {
 struct ResponseSummary {
     status: u16,
     /// The size of the value that was written or read.
-    bytes: usize,
+    value_bytes: usize,
     next_connection: NextConnection,
 }
 
@@ -102,7 +103,7 @@ enum NextConnection {
     /// The lane opens a new connection to the same machine.
     Reconnect,
     /// The lane connects to another machine.
-    Move(Target),
+    MoveToNode(Target),
 }
 
 /// A load run in progress. One task drives all of its lanes.
@@ -111,7 +112,7 @@ pub struct LoadRun<'a> {
     workload: &'a Workload,
     plan: RefCell<Plan>,
     tally: RefCell<Tally>,
-    length: Duration,
+    duration: Duration,
     lanes: Cell<Vec<Lane>>,
     started_at: Instant,
 }
@@ -125,8 +126,8 @@ impl<'a> LoadRun<'a> {
         client: &'a Client,
         workload: &'a Workload,
         plan: Plan,
-        length: Duration,
-        connections: usize,
+        duration: Duration,
+        connection_count: usize,
     ) -> Result<Self, Failure> {
         let open_lane = async || {
             let timer =
@@ -137,7 +138,7 @@ impl<'a> LoadRun<'a> {
                 timer,
             })
         };
-        let lanes = try_join_all((0..connections).map(|_| open_lane())).await?;
+        let lanes = try_join_all((0..connection_count).map(|_| open_lane())).await?;
 
         let tally = RefCell::new(Tally::new()?);
         Ok(Self {
@@ -145,7 +146,7 @@ impl<'a> LoadRun<'a> {
             workload,
             plan: plan.into(),
             tally,
-            length,
+            duration,
             lanes: lanes.into(),
             started_at: time::mono(),
         })
@@ -189,7 +190,7 @@ impl<'a> LoadRun<'a> {
     /// schedule, and count as missed.
     fn take_next_request(&self) -> Option<Arrival> {
         let now = self.elapsed();
-        if now >= self.length {
+        if now >= self.duration {
             None
         } else {
             self.plan.borrow_mut().next(now)
@@ -198,13 +199,13 @@ impl<'a> LoadRun<'a> {
 
     async fn drive(&self, mut lane: Lane) -> io::Result<()> {
         loop {
-            if lane.connection.is_none() && self.elapsed() < self.length {
+            if lane.connection.is_none() && self.elapsed() < self.duration {
                 lane.connection = lane.node.open().await.ok();
                 if lane.connection.is_none() {
-                    // The lane may have moved to an unreachable node, so return to the original
-                    // node.
+                    // The lane may have been redirected to an unreachable node, so go back to the
+                    // node that the user chose.
                     lane.node = self.client.clone();
-                    tokio::time::sleep(RECONNECT_AFTER).await;
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                     continue;
                 }
             }
@@ -217,11 +218,11 @@ impl<'a> LoadRun<'a> {
             };
 
             lane.timer
-                .sleep_until(self.started_at + arrival.due)
+                .sleep_until(self.started_at + arrival.scheduled_at)
                 .await?;
             let mut next_connection = self.send_and_record(connection, arrival).await;
 
-            if self.workload.reads_back {
+            if self.workload.reads_after_write {
                 if !matches!(next_connection, NextConnection::Reuse)
                     && let Ok(reopened) = lane.node.open().await
                 {
@@ -232,7 +233,7 @@ impl<'a> LoadRun<'a> {
                         connection,
                         Arrival {
                             operation: Operation::Read,
-                            due: self.elapsed(),
+                            scheduled_at: self.elapsed(),
                             ..arrival
                         },
                     )
@@ -242,7 +243,7 @@ impl<'a> LoadRun<'a> {
             match next_connection {
                 NextConnection::Reuse => {}
                 NextConnection::Reconnect => lane.connection = None,
-                NextConnection::Move(target) => {
+                NextConnection::MoveToNode(target) => {
                     lane.connection = None;
                     lane.node = self.client.with_target(target);
                     self.tally.borrow_mut().redirects += 1;
@@ -259,24 +260,27 @@ impl<'a> LoadRun<'a> {
     ) -> NextConnection {
         let operation = arrival.operation;
         self.tally.borrow_mut().record_sent();
-        let result =
-            tokio::time::timeout(LOAD_ANSWER_TIMEOUT, self.exchange(connection, arrival)).await;
-        let latency = self.elapsed().saturating_sub(arrival.due);
+        let result = tokio::time::timeout(
+            LOAD_TEST_RESPONSE_TIMEOUT,
+            self.exchange(connection, arrival),
+        )
+        .await;
+        let latency = self.elapsed().saturating_sub(arrival.scheduled_at);
 
         let mut tally = self.tally.borrow_mut();
         let error = match result {
             Ok(Ok(response)) => {
                 match response.status {
-                    200 | 300 => tally.record_success(operation, latency, response.bytes),
+                    200 | 300 => tally.record_success(operation, latency, response.value_bytes),
                     404 if operation == Operation::Read => {
                         tally.record_success(operation, latency, 0);
-                        tally.record_absent(operation);
+                        tally.record_not_found(operation);
                     }
                     status => tally.record_failure(operation, RequestError::Status(status)),
                 }
                 return response.next_connection;
             }
-            Ok(Err(_broken)) => RequestError::Broken,
+            Ok(Err(_connection_error)) => RequestError::ConnectionBroken,
             Err(_elapsed) => RequestError::TimedOut,
         };
         tally.record_failure(operation, error);
@@ -319,14 +323,14 @@ impl<'a> LoadRun<'a> {
         let next_connection = self.next_connection(&response);
         Ok(ResponseSummary {
             status,
-            bytes: sent_bytes.unwrap_or(received_bytes),
+            value_bytes: sent_bytes.unwrap_or(received_bytes),
             next_connection,
         })
     }
 
-    /// Decides where the lane's next request goes. If the `ringfort-nodes` header suggests other
-    /// nodes, the lane moves as a device would. It takes the first listed node with the same kind
-    /// of transport, so that it never goes from HTTPS to plain HTTP.
+    /// Decides where the lane's next request goes. If the response's `ringfort-nodes` header asks
+    /// the client to use other nodes, the lane switches, as a real device would. It takes the first
+    /// listed node with the same kind of transport, so that it never goes from HTTPS to plain HTTP.
     fn next_connection(&self, response: &NodeResponse) -> NextConnection {
         let suggested_urls = response
             .header("ringfort-nodes")
@@ -338,8 +342,10 @@ impl<'a> LoadRun<'a> {
         };
 
         match targets.find(has_same_transport) {
-            Some(target) => NextConnection::Move(target),
-            None if self.workload.reconnects || response.header("connection") == Some("close") => {
+            Some(target) => NextConnection::MoveToNode(target),
+            None if self.workload.reconnects_per_request
+                || response.header("connection") == Some("close") =>
+            {
                 NextConnection::Reconnect
             }
             None => NextConnection::Reuse,

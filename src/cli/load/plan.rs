@@ -21,10 +21,10 @@ pub enum Operation {
 /// One request of the schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
-    /// When the request is due, measured from the start of the run.
-    pub due: Duration,
+    /// When the request should be sent, measured from the start of the run.
+    pub scheduled_at: Duration,
     pub operation: Operation,
-    /// The device's number, which is below the number of devices.
+    /// The number of the device that sends the request, counted from 0.
     pub device: u64,
     /// A random number that selects the value to write.
     pub value_selector: u64,
@@ -33,15 +33,15 @@ pub struct Arrival {
 /// The parameters of a schedule.
 #[derive(Debug, Clone, Copy)]
 pub struct PlanOptions {
-    /// Requests per second. With 0, each request is due as soon as a connection is free (a closed
+    /// Requests per second. With 0, each request is sent as soon as a connection is free (a closed
     /// loop).
-    pub rate: u32,
-    /// The time span within which requests are due.
-    pub length: Duration,
+    pub requests_per_s: u32,
+    /// How long the run lasts. No request is scheduled after this time.
+    pub duration: Duration,
     /// The percentage of requests that are reads.
     pub read_percent: u8,
     /// The number of devices, which is at least one.
-    pub devices: u64,
+    pub device_count: u64,
     /// The seed of the random generator.
     pub seed: u64,
     /// Whether each device writes once, in order, instead of being drawn at random.
@@ -53,7 +53,7 @@ pub struct PlanOptions {
 pub struct Plan {
     options: PlanOptions,
     random: Random,
-    last_due: Duration,
+    last_scheduled_at: Duration,
     /// In a sequential plan, the number of the device that writes next.
     next_device: u64,
 }
@@ -63,33 +63,33 @@ impl Plan {
         Self {
             options,
             random: Random(SplitMix64::seed_from_u64(options.seed)),
-            last_due: Duration::ZERO,
+            last_scheduled_at: Duration::ZERO,
             next_device: 0,
         }
     }
 
-    /// Returns the next request, or `None` once the schedule has ended. Only a closed loop uses
-    /// `now`.
+    /// Returns the next request, or `None` once the schedule has ended. `now` is the time since the
+    /// start of the run, and matters only if the rate is 0.
     pub fn next(&mut self, now: Duration) -> Option<Arrival> {
-        let due = if self.options.rate == 0 {
+        let scheduled_at = if self.options.requests_per_s == 0 {
             now
         } else {
-            self.last_due + self.draw_gap()
+            self.last_scheduled_at + self.draw_gap()
         };
-        self.last_due = due;
-        if due >= self.options.length {
+        self.last_scheduled_at = scheduled_at;
+        if scheduled_at >= self.options.duration {
             return None;
         }
 
         if self.options.is_sequential {
             let device = self.next_device;
-            if device >= self.options.devices {
+            if device >= self.options.device_count {
                 return None;
             }
 
             self.next_device += 1;
             return Some(Arrival {
-                due,
+                scheduled_at,
                 operation: Operation::Write,
                 device,
                 value_selector: self.random.0.next_u64(),
@@ -101,36 +101,38 @@ impl Plan {
         } else {
             Operation::Write
         };
-        let device = self.random.below(self.options.devices);
+        let device = self.random.below(self.options.device_count);
         Some(Arrival {
-            due,
+            scheduled_at,
             operation,
             device,
             value_selector: self.random.0.next_u64(),
         })
     }
 
-    /// Ends the schedule at `end`, and returns how many due requests were never returned by
-    /// [`Self::next`].
+    /// Ends the schedule at `end`, and returns how many requests were missed: scheduled before
+    /// `end`, but never returned by [`Self::next`].
     pub fn end_and_count_missed(&mut self, end: Duration) -> u64 {
-        self.options.length = self.options.length.min(end);
+        self.options.duration = self.options.duration.min(end);
         if self.options.is_sequential {
-            return self.options.devices - self.next_device;
+            return self.options.device_count - self.next_device;
         }
-        if self.options.rate == 0 {
+        if self.options.requests_per_s == 0 {
             return 0;
         }
 
-        let mut missed = 0;
+        let mut missed_count = 0;
         while self.next(end).is_some() {
-            missed += 1;
+            missed_count += 1;
         }
-        missed
+        missed_count
     }
 
     /// Draws the time between two arrivals, which is exponentially distributed with mean `1/rate`.
     fn draw_gap(&mut self) -> Duration {
-        Duration::from_secs_f64(-self.random.fraction().ln() / f64::from(self.options.rate))
+        Duration::from_secs_f64(
+            -self.random.fraction().ln() / f64::from(self.options.requests_per_s),
+        )
     }
 }
 

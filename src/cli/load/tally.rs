@@ -1,6 +1,6 @@
-//! The measurements of a load run: the latencies of successful requests, and counts of all others.
-//! Every due request is counted as answered (successful), failed, unanswered (still in flight) or
-//! missed (never sent).
+//! The measurements of a load run: the latencies of successful requests, and counts of all other
+//! requests. Every request whose scheduled time has come (a due request) is counted as answered
+//! (successful), failed, unanswered (still in flight) or missed (never sent).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,8 +28,8 @@ pub enum RequestError {
     /// The node refused the request with this HTTP status.
     Status(u16),
     /// The connection broke before the response was complete.
-    Broken,
-    /// No response arrived within [`ringfort_base::limits::LOAD_ANSWER_TIMEOUT`].
+    ConnectionBroken,
+    /// No response arrived within [`ringfort_base::limits::LOAD_TEST_RESPONSE_TIMEOUT`].
     TimedOut,
 }
 
@@ -37,7 +37,7 @@ impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status(status) => write!(f, "{status}"),
-            Self::Broken => f.write_str("broken"),
+            Self::ConnectionBroken => f.write_str("broken"),
             Self::TimedOut => f.write_str("timed_out"),
         }
     }
@@ -45,7 +45,7 @@ impl fmt::Display for RequestError {
 
 /// The measurements of either reads or writes.
 struct OperationStats {
-    /// Microseconds from a request's due time to the last byte of its response.
+    /// Microseconds from a request's scheduled time to the last byte of its response.
     latencies: Histogram<u64>,
     /// The number of reads that found no value. They also count as answered.
     not_found: u64,
@@ -129,8 +129,8 @@ pub fn format_milliseconds(micros: u64) -> String {
 pub struct Tally {
     reads: OperationStats,
     writes: OperationStats,
-    sent: u64,
-    /// The number of requests that were due, but for which no connection was free.
+    sent_count: u64,
+    /// The number of scheduled requests that were never sent, because no connection was free.
     pub missed: u64,
     /// How often a response redirected a connection to another node.
     pub redirects: u64,
@@ -144,14 +144,15 @@ impl Tally {
     /// Creates an empty tally.
     ///
     /// # Errors
-    /// No failure is expected, because the histogram's bounds are constants.
+    /// Fails if the histogram library rejects the bounds. They are constants, so this should not
+    /// happen.
     pub fn new() -> Result<Self, Failure> {
         let reads = OperationStats::new()?;
         let writes = OperationStats::new()?;
         Ok(Self {
             reads,
             writes,
-            sent: 0,
+            sent_count: 0,
             missed: 0,
             redirects: 0,
             elapsed: Duration::ZERO,
@@ -168,10 +169,10 @@ impl Tally {
 
     /// Records that a request was sent.
     pub fn record_sent(&mut self) {
-        self.sent += 1;
+        self.sent_count += 1;
     }
 
-    /// Records a successful response. `latency` counts from the request's due time.
+    /// Records a successful response. `latency` counts from the request's scheduled time.
     pub fn record_success(&mut self, operation: Operation, latency: Duration, bytes: usize) {
         let stats = self.stats(operation);
         stats
@@ -181,7 +182,7 @@ impl Tally {
     }
 
     /// Records that an answered request found no value.
-    pub fn record_absent(&mut self, operation: Operation) {
+    pub fn record_not_found(&mut self, operation: Operation) {
         self.stats(operation).not_found += 1;
     }
 
@@ -191,41 +192,42 @@ impl Tally {
     }
 
     /// Returns the number of successful responses so far.
-    pub fn successes(&self) -> u64 {
+    pub fn success_count(&self) -> u64 {
         self.reads.latencies.len() + self.writes.latencies.len()
     }
 
     /// Returns the number of failed requests so far.
-    pub fn failures(&self) -> u64 {
+    pub fn failure_count(&self) -> u64 {
         self.reads.failure_count() + self.writes.failure_count()
     }
 
     /// Returns the number of requests that are still in flight.
-    fn unanswered(&self) -> u64 {
-        self.sent.saturating_sub(self.successes() + self.failures())
+    fn in_flight_count(&self) -> u64 {
+        self.sent_count
+            .saturating_sub(self.success_count() + self.failure_count())
     }
 
     /// Returns the successful responses per second.
-    pub fn rate(&self) -> f64 {
-        self.successes() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
+    pub fn successes_per_s(&self) -> f64 {
+        self.success_count() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
     /// Returns the latency at `percentile` over reads and writes together, in microseconds.
     pub fn latency_us(&self, percentile: f64) -> u64 {
         let mut combined = self.reads.latencies.clone();
         // Adding cannot fail, because both histograms have the same bounds.
-        let _cannot_fail = combined.add(&self.writes.latencies);
+        let _add_result = combined.add(&self.writes.latencies);
         combined.value_at_percentile(percentile)
     }
 
     /// Rates the run by its share of failed and missed requests.
     pub fn verdict(&self) -> LoadVerdict {
-        let unsuccessful = self.failures() + self.missed;
-        let due = self.sent + self.missed;
+        let unsuccessful = self.failure_count() + self.missed;
+        let due_count = self.sent_count + self.missed;
 
         if unsuccessful == 0 {
             LoadVerdict::Good
-        } else if unsuccessful * 1000 <= due * UNSUCCESSFUL_PER_MILLE_MAX {
+        } else if unsuccessful * 1000 <= due_count * UNSUCCESSFUL_PER_MILLE_MAX {
             LoadVerdict::Degraded
         } else {
             LoadVerdict::Failed
@@ -237,37 +239,37 @@ impl Tally {
         json!({
             "elapsed_s": self.elapsed.as_secs_f64(),
             "interrupted": self.interrupted,
-            "due": self.sent + self.missed,
-            "answered": self.successes(),
-            "failed": self.failures(),
+            "due": self.sent_count + self.missed,
+            "answered": self.success_count(),
+            "failed": self.failure_count(),
             "missed": self.missed,
-            "unanswered": self.unanswered(),
+            "unanswered": self.in_flight_count(),
             "moved": self.redirects,
-            "rate_achieved": self.rate(),
+            "rate_achieved": self.successes_per_s(),
             "reads": self.reads.json(),
             "writes": self.writes.json(),
         })
     }
 
     /// Returns the rows of the latency table.
-    pub fn rows(&self) -> Vec<Vec<String>> {
-        let head = [
+    pub fn table_rows(&self) -> Vec<Vec<String>> {
+        let header = [
             "", "ANSWERED", "P50", "P90", "P99", "P99.9", "MAX", "FAILED",
         ]
         .map(str::to_owned)
         .to_vec();
-        vec![head, self.reads.row("reads"), self.writes.row("writes")]
+        vec![header, self.reads.row("reads"), self.writes.row("writes")]
     }
 
     /// Returns the summary that is printed below the table.
     pub fn summary_lines(&self) -> Vec<String> {
         let mut lines = vec![format!(
             "{} requests were due in {:.1} s: {} answered ({:.1}/s), {} failed, {} missed",
-            self.sent + self.missed,
+            self.sent_count + self.missed,
             self.elapsed.as_secs_f64(),
-            self.successes(),
-            self.rate(),
-            self.failures(),
+            self.success_count(),
+            self.successes_per_s(),
+            self.failure_count(),
             self.missed
         )];
 
@@ -310,10 +312,10 @@ impl Tally {
                     .to_owned(),
             );
         }
-        if self.unanswered() > 0 {
+        if self.in_flight_count() > 0 {
             lines.push(format!(
                 "{} had no answer yet when the run was ended",
-                self.unanswered()
+                self.in_flight_count()
             ));
         }
         lines

@@ -35,9 +35,9 @@ impl Timer {
         AsyncFd::with_interest(timer, Interest::READABLE).map(Self)
     }
 
-    /// Waits until `due`. Returns at once if that time has passed.
-    pub async fn sleep_until(&self, due: Instant) -> io::Result<()> {
-        let remaining = due.saturating_duration_since(time::mono());
+    /// Waits until `deadline`. Returns at once if that time has passed.
+    pub async fn sleep_until(&self, deadline: Instant) -> io::Result<()> {
+        let remaining = deadline.saturating_duration_since(time::mono());
         // A duration of zero would disarm the timer.
         if remaining.is_zero() {
             return Ok(());

@@ -14,15 +14,15 @@ use serde::Serialize;
 
 use super::lanes::Workload;
 use crate::client::Client;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::time;
 
-/// The shortest pause before a device retries. Each device adds an offset of up to the same length,
-/// so that retries are spread out.
+/// The shortest pause before a device retries. Depending on its number, a device waits up to twice
+/// as long, so that retries are spread out.
 const RETRY_PAUSE_MS: u64 = 1000;
 
-pub struct Waiters<'a> {
+pub struct LongPollingDevices<'a> {
     client: &'a Client,
     workload: &'a Workload,
     started_at: Instant,
@@ -34,7 +34,7 @@ pub struct WaiterStats {
     devices: usize,
     /// The number of devices whose first read was answered.
     served: usize,
-    /// The seconds until the last of those first reads was answered.
+    /// The seconds from the start until the last served device got the answer to its first read.
     served_after_s: f64,
     /// The number of long polls that were answered, either with a change or at their timeout.
     answered: u64,
@@ -42,7 +42,7 @@ pub struct WaiterStats {
     retries: u64,
 }
 
-impl<'a> Waiters<'a> {
+impl<'a> LongPollingDevices<'a> {
     pub fn new(client: &'a Client, workload: &'a Workload) -> Self {
         Self {
             client,
@@ -52,8 +52,8 @@ impl<'a> Waiters<'a> {
         }
     }
 
-    pub async fn run(&self, devices: usize) -> Infallible {
-        (0..devices as u64)
+    pub async fn run(&self, device_count: usize) -> Infallible {
+        (0..device_count as u64)
             .map(|device| self.run_device(device))
             .collect::<FuturesUnordered<_>>()
             .count()
@@ -71,7 +71,7 @@ impl<'a> Waiters<'a> {
     async fn run_device(&self, device: u64) {
         let mut is_served = false;
         loop {
-            let _any_failure = self.poll_until_refused(device, &mut is_served).await;
+            let _poll_result = self.poll_until_refused(device, &mut is_served).await;
             self.stats.update(|stats| WaiterStats {
                 retries: stats.retries + 1,
                 ..stats
@@ -85,7 +85,7 @@ impl<'a> Waiters<'a> {
 
     /// Reads the device's key, and then long-polls it. Returns when the node refuses a request, or
     /// has reached its limit of long polls.
-    async fn poll_until_refused(&self, device: u64, is_served: &mut bool) -> Done {
+    async fn poll_until_refused(&self, device: u64, is_served: &mut bool) -> CommandResult {
         let mut connection = Box::pin(self.client.open()).await?;
         let mut query = "";
         let mut etag = None::<String>;
@@ -128,14 +128,14 @@ impl<'a> Waiters<'a> {
 }
 
 impl WaiterStats {
-    pub fn check_all_served(&self) -> Done {
-        let unserved = self.devices - self.served;
-        if unserved == 0 {
+    pub fn check_all_served(&self) -> CommandResult {
+        let unserved_count = self.devices - self.served;
+        if unserved_count == 0 {
             Ok(())
         } else {
             Err(Failure::new(
                 Exit::CheckFailed,
-                format!("{unserved} waiting devices were never served"),
+                format!("{unserved_count} waiting devices were never served"),
             ))
         }
     }

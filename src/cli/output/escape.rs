@@ -7,11 +7,11 @@ use ringfort_observe::logline::text;
 /// Escapes control characters and invisible characters, except line ends and tabs. JSON output
 /// needs this too, because `serde_json` does not escape C1 controls and bidirectional marks. The
 /// escapes use JSON syntax, so a JSON document keeps its meaning.
-pub(super) fn lines(text: impl Display) -> String {
+pub(super) fn multiline_text(text: impl Display) -> String {
     let text = text.to_string();
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if text::is_harmless(c) || matches!(c, '\n' | '\t') {
+        if text::is_safe_to_display(c) || matches!(c, '\n' | '\t') {
             escaped.push(c);
         } else {
             escaped.extend(
@@ -24,15 +24,19 @@ pub(super) fn lines(text: impl Display) -> String {
     escaped
 }
 
-/// Escapes stored bytes as [`lines`] does. They need not be UTF-8.
+/// Escapes stored bytes as [`multiline_text`] does. The bytes need not be UTF-8.
 pub(super) fn bytes(bytes: &[u8]) -> String {
-    lines(text::from_bytes(bytes).replace("\r\n", "\n"))
+    multiline_text(text::escape_invalid_utf8(bytes).replace("\r\n", "\n"))
 }
 
 /// Escapes the cells of a table, including their line ends, so that no cell can look like an extra
 /// row.
 pub(super) fn cells(rows: &[Vec<String>]) -> Vec<Vec<String>> {
     rows.iter()
-        .map(|row| row.iter().map(|cell| text::one_line(cell)).collect())
+        .map(|row| {
+            row.iter()
+                .map(|cell| text::escape_single_line(cell))
+                .collect()
+        })
         .collect()
 }

@@ -1,5 +1,5 @@
-//! Collects the files of the app's web directory as package entries, and warns of common mistakes
-//! in them.
+//! Collects an app's static web files (its pages) for the app's package. It refuses files that must
+//! not be served, such as private keys, and warns of common mistakes.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -10,7 +10,7 @@ use ringfort_apps::manifest::web::{RESERVED_PREFIX, WebSection, is_handler_path}
 use ringfort_apps::package::{Entries, TOO_LARGE_MESSAGE, UNPACKED_BYTES_MAX, WEB_DIRECTORY};
 use ringfort_base::units;
 
-/// The maximum depth of directories. It also ends a loop of symbolic links.
+/// The maximum depth of directories. The limit also stops endless recursion through symbolic links.
 const DEPTH_MAX: usize = 16;
 /// A file above this size gets a warning. It is half of the size limit of a package.
 const LARGE_FILE_BYTES: usize = 4 << 20;
@@ -19,11 +19,11 @@ const LARGE_FILE_BYTES: usize = 4 << 20;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PagesError {
     #[error("{web_dir}: {source}; build the pages first")]
-    Missing { web_dir: String, source: io::Error },
+    WebDirMissing { web_dir: String, source: io::Error },
     #[error("{web_dir} has no files; build the pages first")]
-    Empty { web_dir: String },
+    WebDirEmpty { web_dir: String },
     #[error(transparent)]
-    AppDir(io::Error),
+    AppDirUnreadable(io::Error),
     #[error("this would serve the app's code and keys; give the pages a directory of their own")]
     ContainsApp,
     #[error("{path}: {source}")]
@@ -33,7 +33,7 @@ pub(super) enum PagesError {
     #[error("the name of {path} is not UTF-8")]
     NameNotUtf8 { path: PathBuf },
     #[error("{path} is not a regular file")]
-    NotRegular { path: PathBuf },
+    NotRegularFile { path: PathBuf },
     #[error("{url_path} cannot be served, because /app/ and {RESERVED_PREFIX} are taken; move it")]
     ReservedPath { url_path: String },
     #[error("{TOO_LARGE_MESSAGE}; {path} exceeds that")]
@@ -45,18 +45,18 @@ pub(super) enum PagesError {
 #[derive(Default)]
 struct PageCollector {
     entries: Entries,
-    bytes: u64,
+    total_bytes: u64,
 }
 
-pub(super) fn read(app_dir: &Path, web_dir: &str) -> Result<Entries, PagesError> {
+pub(super) fn collect_entries(app_dir: &Path, web_dir: &str) -> Result<Entries, PagesError> {
     let dir = app_dir.join(web_dir).canonicalize();
-    let dir = dir.map_err(|source| PagesError::Missing {
+    let dir = dir.map_err(|source| PagesError::WebDirMissing {
         web_dir: web_dir.into(),
         source,
     })?;
     if app_dir
         .canonicalize()
-        .map_err(PagesError::AppDir)?
+        .map_err(PagesError::AppDirUnreadable)?
         .starts_with(&dir)
     {
         return Err(PagesError::ContainsApp);
@@ -65,7 +65,7 @@ pub(super) fn read(app_dir: &Path, web_dir: &str) -> Result<Entries, PagesError>
     let mut collector = PageCollector::default();
     collector.add_directory(&dir, "")?;
     if collector.entries.is_empty() {
-        return Err(PagesError::Empty {
+        return Err(PagesError::WebDirEmpty {
             web_dir: web_dir.into(),
         });
     }
@@ -89,13 +89,13 @@ impl PageCollector {
 
             // Files such as .env and .git must not reach a browser.
             if !name.starts_with('.') || name == ".well-known" {
-                self.add(&path, &format!("{url_path}/{name}"))?;
+                self.add_path(&path, &format!("{url_path}/{name}"))?;
             }
         }
         Ok(())
     }
 
-    fn add(&mut self, path: &Path, url_path: &str) -> Result<(), PagesError> {
+    fn add_path(&mut self, path: &Path, url_path: &str) -> Result<(), PagesError> {
         let io_error = |source| PagesError::Io {
             path: path.into(),
             source,
@@ -106,7 +106,7 @@ impl PageCollector {
         }
 
         if !metadata.is_file() {
-            return Err(PagesError::NotRegular { path: path.into() });
+            return Err(PagesError::NotRegularFile { path: path.into() });
         }
         if is_handler_path(url_path) || url_path.starts_with(RESERVED_PREFIX) {
             return Err(PagesError::ReservedPath {
@@ -114,8 +114,8 @@ impl PageCollector {
             });
         }
 
-        self.bytes += metadata.len();
-        if self.bytes > UNPACKED_BYTES_MAX as u64 {
+        self.total_bytes += metadata.len();
+        if self.total_bytes > UNPACKED_BYTES_MAX as u64 {
             return Err(PagesError::TooLarge { path: path.into() });
         }
 
@@ -167,10 +167,10 @@ fn has_private_jwk(json: &serde_json::Value) -> bool {
     }
 }
 
-/// Whether a file contains a private key. The formats of `ringfort app keygen`, DER and JWK must
-/// make up the whole file. PEM, PGP, age and PuTTY keys are found anywhere in it, by their markers.
-/// The code of a library that parses keys contains those markers too, so a marker counts only if
-/// key material follows it.
+/// Whether a file contains a private key. A key in DER, JWK or the format of `ringfort app keygen`
+/// is recognized only if it makes up the whole file. PEM, PGP, age and PuTTY keys are found
+/// anywhere in it, by their markers. The code of a library that parses keys contains those markers
+/// too, so a marker counts only if key material follows it.
 fn is_private_key(content: &[u8]) -> bool {
     const MARKERS: [&str; 5] = [
         "PRIVATE KEY-----",
@@ -185,7 +185,7 @@ fn is_private_key(content: &[u8]) -> bool {
     const KEY_CHARS_MIN: usize = 40;
 
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/');
-    let has_key = |rest: &str| {
+    let has_key_material = |rest: &str| {
         let window = rest.split_at(rest.floor_char_boundary(HEADER_CHARS_MAX)).0;
         let before_next_marker = window.split("-----").next().unwrap_or_default();
         let mut base64_runs = before_next_marker.split(|c| !is_base64(c));
@@ -201,7 +201,7 @@ fn is_private_key(content: &[u8]) -> bool {
             .rsplit("-----")
             .next()
             .is_some_and(|label| label.starts_with("END "));
-        !is_end_marker && rest.strip_prefix(marker).is_some_and(has_key)
+        !is_end_marker && rest.strip_prefix(marker).is_some_and(has_key_material)
     };
 
     let first_line = text.lines().next().unwrap_or_default().trim();
@@ -218,8 +218,8 @@ fn is_private_key(content: &[u8]) -> bool {
             .is_ok_and(|pair| SigningKey::from_keypair_bytes(pair).is_ok())
 }
 
-/// Finds mistakes that would otherwise show only in a browser.
-pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
+/// Returns a warning for each mistake that the developer would otherwise notice only in a browser.
+pub(super) fn find_mistakes(web: &WebSection, entries: &Entries) -> Vec<String> {
     let files = || {
         entries
             .iter()
@@ -230,8 +230,8 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
         let prefix = format!("{entry}/");
         !web.is_public(&prefix) && files().any(|(path, _)| path.starts_with(&prefix))
     };
-    let entries_without_slash = web.public.iter().filter(is_directory_without_slash);
-    let directory_warnings = entries_without_slash.map(|entry| {
+    let public_dirs_without_slash = web.public.iter().filter(is_directory_without_slash);
+    let directory_warnings = public_dirs_without_slash.map(|entry| {
         format!("public: \"{entry}\" does not open that directory; write \"{entry}/\"")
     });
 
@@ -256,7 +256,7 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
         files().any(|(path, _)| path.contains("manifest") && web.is_public(path));
     let manifest_warning = files()
         .filter(|(path, _)| path.ends_with(".html") && !has_public_manifest)
-        .find(|(_, html)| tags(&String::from_utf8_lossy(html), "link").any(links_manifest_without_credentials))
+        .find(|(_, html)| tag_attributes(&String::from_utf8_lossy(html), "link").any(links_manifest_without_credentials))
         .map(|(path, _)| {
             format!(
                 "browsers fetch the web manifest of {path} without the session; add crossorigin=\"use-credentials\" \
@@ -294,13 +294,16 @@ const BLOCKED_BY_DEFAULT: [BlockedFeature; 5] = [
     BlockedFeature {
         is_used_in: |path, html| {
             path.ends_with(".html")
-                && tags(html, "script").any(|tag| !tag.contains("src=") && !tag.contains("json"))
+                && tag_attributes(html, "script")
+                    .any(|tag| !tag.contains("src=") && !tag.contains("json"))
         },
         description: "the inline script of",
         remedy: "move it into a file, or set `content_security_policy`",
     },
     BlockedFeature {
-        is_used_in: |path, html| path.ends_with(".html") && tags(html, "").any(has_event_handler),
+        is_used_in: |path, html| {
+            path.ends_with(".html") && tag_attributes(html, "").any(has_event_handler)
+        },
         description: "attributes such as `onload` in",
         remedy: "use addEventListener; in Angular, set `inlineCritical` to false",
     },
@@ -334,7 +337,7 @@ fn is_script(path: &str) -> bool {
 }
 
 /// Returns the attributes of each start tag whose name begins with `name`.
-fn tags<'h>(html: &'h str, name: &str) -> impl Iterator<Item = &'h str> {
+fn tag_attributes<'h>(html: &'h str, name: &str) -> impl Iterator<Item = &'h str> {
     html.split('<')
         .skip(1)
         .filter_map(move |rest| rest.split_once('>')?.0.strip_prefix(name))

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::queue_api_path;
 use crate::client::{Client, IF_ABSENT};
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use crate::table::{print_pairs, text_or_empty};
 use crate::{bucket, prompt};
 use ringfort_api::bucket::BucketView;
@@ -28,7 +28,7 @@ pub enum ManageCommand {
         #[arg(long)]
         n: Option<u8>,
     },
-    /// Change a queue's number of copies
+    /// Change how many machines keep a copy of each job of a queue
     Set {
         /// The queue
         queue: String,
@@ -44,15 +44,15 @@ pub enum ManageCommand {
     },
 }
 
-pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool) -> Done {
+pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool) -> CommandResult {
     match command {
         ManageCommand::Show { queue } => {
             client
-                .show(&queue_api_path(queue, "", &[]), as_json, print_queue)
+                .get_and_print(&queue_api_path(queue, "", &[]), as_json, print_queue)
                 .await
         }
         ManageCommand::Create { queue, n } => {
-            require_unused(client, queue).await?;
+            require_unused_name(client, queue).await?;
             let definition = json!({ "kind": Kind::Queue, "n": n });
             let response = client
                 .put_if(&bucket::path(queue), IF_ABSENT, &definition)
@@ -81,8 +81,8 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
     }
 }
 
-async fn require_unused(client: &Client, name: &str) -> Done {
-    match kind_of(client, name).await? {
+async fn require_unused_name(client: &Client, name: &str) -> CommandResult {
+    match fetch_bucket_kind(client, name).await? {
         Some(kind) => {
             let message =
                 format!("`{name}` already exists as a bucket of kind {kind}; nothing was changed");
@@ -94,8 +94,8 @@ async fn require_unused(client: &Client, name: &str) -> Done {
 
 /// Fails unless `name` is a queue, so that a mistyped name cannot change or remove a bucket of
 /// another kind.
-async fn require_queue(client: &Client, name: &str) -> Done {
-    match kind_of(client, name).await? {
+async fn require_queue(client: &Client, name: &str) -> CommandResult {
+    match fetch_bucket_kind(client, name).await? {
         Some(kind) if kind == Kind::Queue.name() => Ok(()),
         Some(kind) => {
             let message =
@@ -106,7 +106,7 @@ async fn require_queue(client: &Client, name: &str) -> Done {
     }
 }
 
-async fn kind_of(client: &Client, name: &str) -> Result<Option<String>, Failure> {
+async fn fetch_bucket_kind(client: &Client, name: &str) -> Result<Option<String>, Failure> {
     match client.get::<BucketView>(&bucket::path(name)).await {
         Ok(bucket) => Ok(Some(bucket.kind)),
         Err(Failure {

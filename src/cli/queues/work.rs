@@ -1,5 +1,7 @@
 //! `ringfort queue work NAME -- COMMAND` dequeues one job at a time and runs the command for it.
-//! While the command runs, the worker renews its lease on the job.
+//! Dequeuing a job gives this worker a lease: for a limited time, no other worker gets the job. The
+//! worker renews the lease while the command runs. It identifies the lease to the node by an opaque
+//! string, the receipt.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -23,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::{parse_jobs, queue_api_path};
 use crate::alone::is_temporary;
 use crate::client::Client;
-use crate::output::{self, Done, Failure};
+use crate::output::{self, CommandResult, Failure};
 use ringfort_api::queues::{JobDone, JobFailure, JobRelease, LeaseExtension, NextJob};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::OPERATION_BUDGET;
@@ -34,8 +36,8 @@ use ringfort_net::client::full_body;
 
 /// How long one dequeue request waits for a job. This is below the timeouts of common proxies.
 const LONG_POLL_MS: u64 = 30_000;
-/// The delay between two attempts to report on a job to the node. The other short waits are
-/// multiples of it.
+/// The delay before a failed request about a job, such as a lease renewal, is retried. The other
+/// short waits are multiples of it.
 const BASE_DELAY: Duration = Duration::from_millis(250);
 /// How long a stopping worker waits for its pending dequeue request, which may already have leased
 /// a job.
@@ -68,7 +70,7 @@ struct Worker<'w> {
     /// before Ringfort does.
     connect: &'w dyn Fn() -> Result<Client, Failure>,
     options: &'w WorkArguments,
-    /// The deduplication key of the message that was printed last.
+    /// Identifies the message that was printed last, so that it is not printed twice in a row.
     last_message_key: RefCell<String>,
 }
 
@@ -80,9 +82,9 @@ struct StopSignals {
 }
 
 /// A job, with the time at which this worker sent the request that dequeued it.
-type TakenJob = (JobView, BootTime);
+type DequeuedJob = (JobView, BootTime);
 
-/// Why an attempt to run a job has not succeeded, and what becomes of the job.
+/// The error text of an unsuccessful attempt to run a job, and what becomes of the job.
 type AttemptFailure = (String, Disposition);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -121,10 +123,10 @@ impl StopSignals {
     }
 
     fn has_received_any(&mut self) -> bool {
-        self.wait_for(1).now_or_never().is_some()
+        self.wait_for_count(1).now_or_never().is_some()
     }
 
-    async fn wait_for(&mut self, count: usize) {
+    async fn wait_for_count(&mut self, count: usize) {
         while self.count < count {
             select_all(
                 self.signals
@@ -143,7 +145,7 @@ impl StopSignals {
 pub(super) async fn run(
     connect: &dyn Fn() -> Result<Client, Failure>,
     options: &WorkArguments,
-) -> Done {
+) -> CommandResult {
     let mut stop_signals =
         StopSignals::listen().map_err(|error| Failure::io("listening for signals", &error))?;
     let worker = Worker {
@@ -151,25 +153,25 @@ pub(super) async fn run(
         options,
         last_message_key: RefCell::default(),
     };
-    check_program(&options.command)?;
+    check_executable(&options.command)?;
 
     let mut consecutive_failures = 0;
     while !stop_signals.has_received_any() {
-        // The boot clock keeps running while the machine is suspended, as do the job's lease and
-        // TTL.
+        // Use the boot clock, because it keeps running while this machine is suspended, and so do
+        // the job's lease and TTL.
         let requested_at = BootTime::now();
-        let taken = tokio::select! {
+        let dequeued = tokio::select! {
             biased;
-            taken = worker.take_job() => taken,
-            () = stop_signals.wait_for(1).then(|()| sleep(DEQUEUE_GRACE)) => break,
+            dequeued = worker.dequeue_job() => dequeued,
+            () = stop_signals.wait_for_count(1).then(|()| sleep(DEQUEUE_GRACE)) => break,
         };
 
-        consecutive_failures = if taken.is_ok() {
+        consecutive_failures = if dequeued.is_ok() {
             0
         } else {
             consecutive_failures + 1
         };
-        match taken {
+        match dequeued {
             Ok(Some(job)) => {
                 let mut next = Some((job, requested_at));
                 while let Some((job, requested_at)) = next {
@@ -196,7 +198,7 @@ pub(super) async fn run(
 
 /// Checks that the program is executable before any job is dequeued, so that a typo does not use up
 /// the attempts of jobs.
-fn check_program(command: &[OsString]) -> Done {
+fn check_executable(command: &[OsString]) -> CommandResult {
     let program = command.first().cloned().unwrap_or_default();
     let is_a_path = program.as_encoded_bytes().contains(&b'/');
     let search_path = if is_a_path {
@@ -229,14 +231,14 @@ async fn forward_stderr(pipe: Option<&mut ChildStderr>, stderr_tail: &mut Vec<u8
         .await
         .is_ok_and(|read_bytes| read_bytes > 0)
     {
-        let _stderr_may_be_closed = io::stderr().write_all(&chunk);
+        let _write_result = io::stderr().write_all(&chunk);
         stderr_tail.append(&mut chunk);
         stderr_tail.drain(..stderr_tail.len().saturating_sub(ERROR_BYTES_MAX));
     }
 }
 
-/// Builds a job's error text from the command's output and the reason. Truncates from the front, so
-/// the reason is kept.
+/// Builds a job's error text from the command's `output`, followed by `reason`. Text that is too
+/// long is truncated at the front, so that the reason is kept.
 fn error_text(output: &[u8], reason: &str) -> String {
     let error = format!(
         "{} ({reason})",
@@ -258,7 +260,7 @@ async fn wait_for_exit(
     let mut stderr = child.stderr.take();
 
     let status = {
-        // A command need not read its input.
+        // Write errors are ignored, because a command need not read its input.
         let write_stdin = async move { stdin?.write_all(&input).await.ok() };
         let mut pipes =
             pin!(async { tokio::join!(write_stdin, forward_stderr(stderr.as_mut(), stderr_tail)) });
@@ -300,7 +302,7 @@ impl Worker<'_> {
         Duration::from_millis(self.options.lease)
     }
 
-    async fn take_job(&self) -> Result<Option<JobView>, Failure> {
+    async fn dequeue_job(&self) -> Result<Option<JobView>, Failure> {
         let WorkArguments {
             queue,
             group,
@@ -320,7 +322,7 @@ impl Worker<'_> {
             ],
         );
 
-        let take = async {
+        let dequeue_request = async {
             let response = (self.connect)()?
                 .send(Method::POST, &path, &[], full_body(""))
                 .await?;
@@ -333,7 +335,7 @@ impl Worker<'_> {
         };
         timeout(
             Duration::from_millis(LONG_POLL_MS) + 2 * OPERATION_BUDGET,
-            Box::pin(take),
+            Box::pin(dequeue_request),
         )
         .await
         .unwrap_or_else(|_elapsed| Err(no_response_error()))
@@ -387,11 +389,11 @@ impl Worker<'_> {
 
     /// Posts a report that also dequeues the next job. The request is never retried, because the
     /// node may have leased a job even if the response was lost.
-    async fn report_and_take(
+    async fn report_and_dequeue(
         &self,
         suffix: &str,
         body: &Value,
-    ) -> Result<Option<TakenJob>, Failure> {
+    ) -> Result<Option<DequeuedJob>, Failure> {
         let path = queue_api_path(&self.options.queue, suffix, &[]);
         let requested_at = BootTime::now();
         let send = async {
@@ -415,8 +417,8 @@ impl Worker<'_> {
     }
 
     /// Renews the lease periodically. Returns only when the lease is lost or is about to expire.
-    /// `lease_left` is how long the lease is certain to last, which is short if the job arrived
-    /// late.
+    /// `lease_left` is how long the lease is certain to last, which is short if the response with
+    /// the job was delayed.
     async fn keep_renewing_lease(&self, receipt: &str, mut lease_left: Duration) -> Failure {
         let extension = json!(LeaseExtension {
             receipt: receipt.to_owned(),
@@ -470,25 +472,25 @@ impl Worker<'_> {
             .options
             .timeout
             .map_or(Duration::MAX, Duration::from_millis);
-        let (why, disposition) = tokio::select! {
+        let (reason, disposition) = tokio::select! {
             biased;
             outcome = wait_for_exit(child, input, &mut stderr_tail) => return outcome,
             failure = self.keep_renewing_lease(receipt, lease_left) => {
                 (format!("its lease could not be extended: {}", failure.message), Disposition::Release)
             }
             () = sleep(command_timeout) => ("it ran longer than --timeout".to_owned(), Disposition::Retry),
-            () = stop_signals.wait_for(2) => ("its worker was stopped".to_owned(), Disposition::Release),
+            () = stop_signals.wait_for_count(2) => ("its worker was stopped".to_owned(), Disposition::Release),
         };
 
         let process_group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
-        let _may_have_exited = process_group
+        let _kill_result = process_group
             .map(|process_group| rustix::process::kill_process_group(process_group, Signal::KILL));
         let has_succeeded = child.wait().await.is_ok_and(|status| status.success());
         if has_succeeded {
             Ok(())
         } else {
             Err((
-                error_text(&stderr_tail, &format!("killed, because {why}")),
+                error_text(&stderr_tail, &format!("killed, because {reason}")),
                 disposition,
             ))
         }
@@ -500,7 +502,7 @@ impl Worker<'_> {
         receipt: String,
         outcome: Result<(), AttemptFailure>,
         next: Option<NextJob>,
-    ) -> Result<Option<TakenJob>, Failure> {
+    ) -> Result<Option<DequeuedJob>, Failure> {
         let deadline = Instant::now() + self.lease().max(OPERATION_BUDGET);
         if let Err((error, disposition)) = &outcome {
             let verb = if *disposition == Disposition::Release {
@@ -549,9 +551,9 @@ impl Worker<'_> {
         // Only the first request also asks for the next job. The retries do not, because a request
         // whose response was lost may already have leased a job.
         if next.is_some()
-            && let Ok(taken) = self.report_and_take(suffix, &report_body(next)).await
+            && let Ok(dequeued) = self.report_and_dequeue(suffix, &report_body(next)).await
         {
-            return Ok(taken);
+            return Ok(dequeued);
         }
         self.report(suffix, &report_body(None), deadline)
             .await
@@ -565,7 +567,7 @@ impl Worker<'_> {
         job: &JobView,
         requested_at: BootTime,
         stop_signals: &mut StopSignals,
-    ) -> Result<Option<TakenJob>, Failure> {
+    ) -> Result<Option<DequeuedJob>, Failure> {
         let incomplete_job_failure =
             || Failure::bad_data("the response has a job without a receipt or a body");
         let (receipt, input) = job
@@ -576,28 +578,28 @@ impl Worker<'_> {
 
         let time_left =
             |within_ms| (requested_at + Duration::from_millis(within_ms)).since(BootTime::now());
-        let start_within = || job.start_within_ms.map_or(self.lease(), time_left);
-        let mut lease_left = start_within().max(time_left(self.options.lease));
+        let time_left_to_start = || job.start_within_ms.map_or(self.lease(), time_left);
+        let mut lease_left = time_left_to_start().max(time_left(self.options.lease));
 
-        // If the job has a short TTL, the response does not show how long the lease lasts. If
-        // little of the lease is certain to remain, renew it first, so that the command is not
-        // killed just after it starts.
-        if !start_within().is_zero() && lease_left < (self.lease() / 2).min(4 * BASE_DELAY) {
+        // `start_within_ms` ends with the job's lease or its TTL, whichever is first, so with a
+        // short TTL it underestimates the lease. If little of the lease is certain to remain, renew
+        // it first, so that the command is not killed just after it starts.
+        if !time_left_to_start().is_zero() && lease_left < (self.lease() / 2).min(4 * BASE_DELAY) {
             let extension = json!(LeaseExtension {
                 receipt: receipt.clone(),
                 lease: None
             });
             let extension_result = self
-                .report("/extend", &extension, Instant::now() + start_within())
+                .report("/extend", &extension, Instant::now() + time_left_to_start())
                 .await;
             lease_left = extension_result.map_or(Duration::ZERO, |sent_at| {
                 self.lease().saturating_sub(sent_at.elapsed())
             });
         }
 
-        let is_in_time = !start_within().is_zero() && !lease_left.is_zero();
+        let may_still_start = !time_left_to_start().is_zero() && !lease_left.is_zero();
         let is_stopping = stop_signals.has_received_any();
-        let child = if is_in_time && !is_stopping {
+        let child = if may_still_start && !is_stopping {
             self.spawn_command(job).map(Some)
         } else {
             Ok(None)
@@ -631,17 +633,17 @@ impl Worker<'_> {
         let next = (!stop_signals.has_received_any()).then_some(next);
         let report_result = tokio::select! {
             report_result = self.report_outcome(job, receipt, outcome, next) => report_result,
-            () = stop_signals.wait_for(2).then(|()| sleep(4 * BASE_DELAY)) => Err(no_response_error()),
+            () = stop_signals.wait_for_count(2).then(|()| sleep(4 * BASE_DELAY)) => Err(no_response_error()),
         };
 
-        let taken = report_result.unwrap_or_else(|failure| {
+        let dequeued = report_result.unwrap_or_else(|failure| {
             self.log(&format!(
                 "job {} may run again, because its report failed: {}",
                 job.id, failure.message
             ));
             None
         });
-        child.map(|_| taken)
+        child.map(|_| dequeued)
     }
 }
 

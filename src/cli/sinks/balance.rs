@@ -1,5 +1,5 @@
-//! `ringfort sink balance` shows a sink's event counts per hour, or compares the delivered events
-//! with the ids that the receiver has.
+//! `ringfort sink balance` shows how many events a sink has delivered in each hour. With `--have`,
+//! it instead lists the delivered events that the receiving system lacks.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use super::ids::IdFile;
 use super::{SinkName, format_event_count};
 use crate::client::{Client, escape, with_query};
 use crate::output;
-use crate::output::{Done, Failure, read};
+use crate::output::{CommandResult, Failure, parse_response};
 use crate::table::print_table;
 use ringfort_api::sinks::SinkBalance;
 use ringfort_base::exit::Exit;
@@ -41,7 +41,11 @@ pub struct BalanceArguments {
     have: Option<PathBuf>,
 }
 
-pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_json: bool) -> Done {
+pub(super) async fn balance(
+    client: &Client,
+    arguments: &BalanceArguments,
+    as_json: bool,
+) -> CommandResult {
     let BalanceArguments {
         sink,
         from,
@@ -62,10 +66,10 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
     let response = client.request(Method::GET, &path).await?;
 
     if let Some(received_ids) = received_ids {
-        return compare(
+        return report_missing_ids(
             client,
             sink,
-            &read::<SinkBalance>(&response)?.hours,
+            &parse_response::<SinkBalance>(&response)?.hours,
             &received_ids,
             as_json,
         )
@@ -101,15 +105,17 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
 
 /// Compares the delivered events with the receiver's ids. Only the missing ids go to standard
 /// output, so that `resend --ids` can read that output.
-async fn compare(
+async fn report_missing_ids(
     client: &Client,
     sink: &SinkName,
     hours: &[HourView],
     received_ids: &BTreeSet<&str>,
     as_json: bool,
-) -> Done {
-    let mut missing = Vec::new();
+) -> CommandResult {
+    let mut missing_ids = Vec::new();
     for hour in hours {
+        // Each id begins with its hour. The delivered ids are fetched only for an hour in which
+        // their count or checksum differs from that of the receiver's ids.
         let ids_of_hour = received_ids
             .range(hour.hour.as_str()..)
             .take_while(|id| id.starts_with(&hour.hour));
@@ -125,14 +131,14 @@ async fn compare(
                 "{hour}: {delivered} delivered, {count} in the file, {} missing",
                 missing_in_hour.len()
             ));
-            missing.extend(missing_in_hour);
+            missing_ids.extend(missing_in_hour);
         }
     }
 
     if as_json {
-        output::json(&json!({ "hours": hours, "missing": missing }));
+        output::json(&json!({ "hours": hours, "missing": missing_ids }));
     } else {
-        missing.iter().for_each(output::line);
+        missing_ids.iter().for_each(output::line);
     }
 
     let total = |count: fn(&HourView) -> u64| hours.iter().map(count).sum::<u64>();
@@ -144,12 +150,12 @@ async fn compare(
         "{delivered} delivered, {waiting} waiting, {parked} parked, {dropped} dropped"
     ));
 
-    if missing.is_empty() {
+    if missing_ids.is_empty() {
         output::note("the receiver has every delivered event");
         return Ok(());
     }
 
-    let missing_text = format_event_count(missing.len() as u64);
+    let missing_text = format_event_count(missing_ids.len() as u64);
     let message = format!(
         "the receiver lacks {missing_text}; `ringfort sink resend {} --ids FILE` takes this list",
         sink.name
@@ -163,7 +169,7 @@ async fn fetch_missing_ids(
     hour: &str,
     received_ids: &BTreeSet<&str>,
 ) -> Result<Vec<String>, Failure> {
-    let mut missing = Vec::new();
+    let mut missing_ids = Vec::new();
     let mut cursor_query = String::new();
     loop {
         let path = sink.path(&format!(
@@ -171,14 +177,14 @@ async fn fetch_missing_ids(
             escape(hour.as_bytes())
         ));
         let page: IdsView = client.get(&path).await?;
-        missing.extend(
+        missing_ids.extend(
             page.ids
                 .into_iter()
                 .filter(|id| !received_ids.contains(id.as_str())),
         );
 
         let Some(next) = page.next else {
-            return Ok(missing);
+            return Ok(missing_ids);
         };
         cursor_query = format!("&after={}", escape(next.as_bytes()));
     }

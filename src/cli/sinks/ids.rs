@@ -9,10 +9,10 @@ use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError};
 use ringfort_base::text;
 use ringfort_proto::change_log::entry;
 
-/// This limit allows about 25 million ids.
+/// The size limit of an id file. It allows about 25 million ids.
 const FILE_BYTES_MAX: usize = 1 << 30;
 /// The length of the hour with which each event id begins, such as `2026-12-01T14`.
-const HOUR_BYTES: usize = 13;
+const HOUR_PREFIX_BYTES: usize = 13;
 
 pub(super) struct IdFile {
     name: String,
@@ -22,7 +22,7 @@ pub(super) struct IdFile {
 impl IdFile {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
         let name = path.display().to_string();
-        let mut bytes = secret::read_whole(path, FILE_BYTES_MAX)?;
+        let mut bytes = secret::read_bytes(path, FILE_BYTES_MAX)?;
         if bytes.starts_with(GZIP_MAGIC) {
             bytes = compressed::gunzip(&bytes, FILE_BYTES_MAX).map_err(|error| match error {
                 GunzipError::TooLarge => {
@@ -40,7 +40,7 @@ impl IdFile {
 
     /// Returns the ids in the file. A header, its underline and a footer in parentheses are
     /// skipped. Any other line must be an id, because a file with several columns would otherwise
-    /// look as if all ids were missing.
+    /// yield no ids, and every event would be reported as missing.
     pub(super) fn ids(&self) -> Result<BTreeSet<&str>, Failure> {
         let lines = self
             .text
@@ -79,7 +79,7 @@ fn is_id(line: &str) -> bool {
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
     };
-    line.split_at_checked(HOUR_BYTES)
+    line.split_at_checked(HOUR_PREFIX_BYTES)
         .is_some_and(|(hour, rest)| entry::parse_hour(hour).is_some() && is_valid_suffix(rest))
 }
 

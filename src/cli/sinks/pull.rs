@@ -1,5 +1,5 @@
-//! `ringfort sink pull` writes each batch of events to its own file, and confirms the batch only
-//! once that file is durable.
+//! `ringfort sink pull` fetches the events (bucket changes) of a sink and writes each batch to its
+//! own file. It confirms a batch to the server only once that file is durable.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -15,14 +15,14 @@ use tokio::time::timeout;
 use super::{SinkName, format_event_count};
 use crate::client::Client;
 use crate::output;
-use crate::output::{Done, Failure};
+use crate::output::{CommandResult, Failure};
 use ringfort_api::sinks::SinkConfirmation;
 use ringfort_base::exit::Exit;
 use ringfort_base::rng;
 use ringfort_base::time::{self, WallTime};
 use ringfort_features::sinks::view::{BatchView, SinkView};
 use ringfort_net::client::full_body;
-use ringfort_proto::change_log::pace::{BatchSizer, Load};
+use ringfort_proto::change_log::pace::{BatchSize, BatchSizer};
 
 /// The timeout for each read of a response. It exceeds the longest `wait` of a long poll.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,13 +37,14 @@ pub struct PullArguments {
     /// The directory for the files; several processes may share the directory
     #[arg(long, value_name = "DIRECTORY")]
     into: PathBuf,
-    /// Keep running and wait for new events when the sink is empty
+    /// Keep running and wait for new events when none are left
     #[arg(long)]
     follow: bool,
 }
 
-/// Builds the part of a request's path that follows the sink's path, for the current batch size.
-type PathSuffix<'r> = &'r (dyn Fn(BatchSizer) -> String + Sync);
+/// Builds the end of a request's path, after `/v1/sinks/NAME`. It takes the current batch size
+/// limit, because a retry may have to ask for a smaller batch.
+type PathSuffixFn<'r> = &'r (dyn Fn(BatchSizer) -> String + Sync);
 
 struct Consumer<'a> {
     client: &'a Client,
@@ -55,7 +56,11 @@ struct Consumer<'a> {
     batch_sizer: BatchSizer,
 }
 
-pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bool) -> Done {
+pub(super) async fn pull(
+    client: &Client,
+    arguments: &PullArguments,
+    as_json: bool,
+) -> CommandResult {
     let PullArguments { sink, into, follow } = arguments;
     let to_io_failure = |error: io::Error| Failure::io(into.display(), &error);
     make_directory(into).map_err(to_io_failure)?;
@@ -64,14 +69,15 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
         client,
         arguments,
         has_responded: false,
-        batch_sizer: BatchSizer::FULL,
+        batch_sizer: BatchSizer::FULL_SIZE,
     };
 
     let mut event_count = 0;
     let mut file_count = 0_u64;
+    // How long the server may hold the next request while it has no events (long polling).
     let mut wait = "0s";
     loop {
-        let began = time::mono();
+        let request_start = time::mono();
         let next_batch_path = |batch_sizer: BatchSizer| {
             format!("/next?wait={wait}&limit={}", batch_sizer.entries_max())
         };
@@ -82,12 +88,12 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
                 .flat_map(|event| [event.get(), "\n"])
                 .collect();
             if wait == "0s" {
-                consumer.batch_sizer.succeeded(
-                    Load {
+                consumer.batch_sizer.record_success(
+                    BatchSize {
                         entries: events.len(),
                         bytes: lines.len(),
                     },
-                    time::millis(began.elapsed()),
+                    time::millis(request_start.elapsed()),
                 );
             }
 
@@ -102,7 +108,8 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
             break;
         }
         if wait != "0s" {
-            // A drained or busy machine answers a long poll at once, so avoid a busy loop.
+            // A machine that is draining or overloaded answers a long poll at once. Pause, so that
+            // this loop does not spin.
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         wait = if *follow { "30s" } else { "1s" };
@@ -145,7 +152,7 @@ impl Consumer<'_> {
         Ok(is_empty)
     }
 
-    async fn confirm(&mut self, batch: &str) -> Done {
+    async fn confirm(&mut self, batch: &str) -> CommandResult {
         let confirmation = json!(SinkConfirmation {
             batch: batch.to_owned(),
             refused: None
@@ -169,20 +176,20 @@ impl Consumer<'_> {
     async fn read<T: DeserializeOwned>(
         &mut self,
         method: Method,
-        suffix: PathSuffix<'_>,
+        suffix: PathSuffixFn<'_>,
     ) -> Result<T, Failure> {
         let bytes = self
             .request(method, suffix, "")
             .await
             .map_err(|(_, failure)| failure)?;
-        output::parse(&bytes)
+        output::parse_body(&bytes)
     }
 
     /// Sends a request, and retries it while the machine is unreachable or busy.
     async fn request(
         &mut self,
         method: Method,
-        suffix: PathSuffix<'_>,
+        suffix: PathSuffixFn<'_>,
         body: &str,
     ) -> Result<Vec<u8>, (Option<StatusCode>, Failure)> {
         let began = time::mono();
@@ -226,8 +233,8 @@ impl Consumer<'_> {
 
             let result = attempt.await;
             if result.is_err() && status.is_some_and(|status| status.is_success()) {
-                self.batch_sizer.failed(
-                    Load {
+                self.batch_sizer.record_failure(
+                    BatchSize {
                         entries: self.batch_sizer.entries_max(),
                         bytes: 0,
                     },

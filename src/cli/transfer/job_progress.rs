@@ -1,5 +1,5 @@
-//! Shows the progress of a backup or a restore. The command cannot see the file's size and content,
-//! so it polls the node during the transfer.
+//! Shows the progress of a backup or a restore. The CLI cannot derive that progress from the
+//! transferred file, so it polls the node during the transfer.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use ringfort_api::backup::Backups;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs `work`. Meanwhile the bar shows the progress of the backup or restore that `job` names,
-/// instead of the transferred bytes.
+/// Runs `work`. `job` holds the name of a backup or restore, and a progress bar. While `work` runs,
+/// that bar shows the job's progress instead of the transferred bytes.
 pub(super) async fn with_job_progress<T>(
     client: &Client,
     job: Option<(String, TransferProgress)>,

@@ -1,4 +1,5 @@
-//! A file that a command uploads. It is opened and read only once, because it may be a pipe.
+//! Opens a file that a command uploads, and detects its format for an import. The file is opened
+//! and read only once, because it may be a pipe.
 
 use std::io::{Cursor, Read};
 use std::path::Path;
@@ -12,13 +13,13 @@ use ringfort_transfer::import::text::ZIP_MAGIC;
 /// The number of leading bytes that are read to detect the format.
 const SAMPLE_BYTES: u64 = 4096;
 
-pub struct Source {
+pub struct UploadSource {
     pub(crate) reader: Box<dyn Read + Send>,
     /// The size in bytes, or `None` for a pipe.
     pub(crate) len: Option<u64>,
 }
 
-impl Source {
+impl UploadSource {
     pub fn open(path: &Path) -> Result<Self, Failure> {
         let file = user_file::open(path).map_err(|error| Failure::io(path.display(), &error))?;
         let len = match file.metadata() {
@@ -34,7 +35,7 @@ impl Source {
 
 /// A file to import, with its format.
 pub struct ImportFile {
-    pub(super) source: Source,
+    pub(super) source: UploadSource,
     pub(super) format: FileFormat,
 }
 
@@ -42,10 +43,10 @@ impl ImportFile {
     /// Takes the format from `--format`, else from the extension, else from the first character.
     pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
         let path = &arguments.file;
-        let mut source = Source::open(&arguments.file)?;
+        let mut source = UploadSource::open(&arguments.file)?;
 
-        // An empty NDJSON file is valid, because the export of an empty bucket is one. An empty
-        // JSON file is invalid.
+        // An empty NDJSON file is valid, because exporting an empty bucket produces such a file. An
+        // empty JSON file is invalid.
         if source.len == Some(0)
             && path
                 .extension()

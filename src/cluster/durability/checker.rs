@@ -1,7 +1,7 @@
 //! The steps of the task that checks whether this node has lost acknowledged writes. They ask the
-//! peers for the journal positions that they last saw, verify the data and control journals against
-//! those, and advance the refill that copies lost data back. The parent module states the
-//! invariants that determine the order of the steps.
+//! peers for the journal positions that they last saw, verify the data journal and the control
+//! (Raft) journal against those positions, and advance the refill that copies lost data back. The
+//! parent module states the invariants that determine the order of the steps.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::durability::{ALL_PEERS_TIMEOUT, Durability};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::REPORT_RETRY_DELAY;
+use ringfort_base::limits::CONTROL_REPORT_RETRY_DELAY;
 use ringfort_base::rng;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
@@ -24,7 +24,7 @@ use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_store::marks::Marks;
 use ringfort_store::memory::{JournalState, Loss};
 
@@ -35,14 +35,14 @@ const PEER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The state of the durability task between its checks.
 pub struct DurabilityChecker {
     durability: Arc<Durability>,
-    /// This node's copy of the control state counts as current once the node has had contact with
-    /// the leader after this time.
-    contact_since: Instant,
+    /// The node's copy of the control state (the metadata that Raft replicates) is trusted to be up
+    /// to date only once the node has had contact with the leader after this time.
+    leader_contact_required_after: Instant,
     loss_reported_at: Option<Instant>,
-    term_floor_requested_at: Option<Instant>,
+    safe_term_requested_at: Option<Instant>,
     /// The other voters, according to a peer with a newer Raft log. The control journal accepts no
-    /// entries until it is verified, so this node cannot learn from its own log that a recovery has
-    /// replaced the voters.
+    /// entries until it is verified, so this node cannot learn from its own log that a forced
+    /// recovery of the Raft group has replaced the voters.
     newer_voters: Option<BTreeSet<NodeId>>,
     voters_requested_at: Option<Instant>,
 }
@@ -51,9 +51,9 @@ impl DurabilityChecker {
     pub(super) fn new(durability: Arc<Durability>) -> Self {
         Self {
             durability,
-            contact_since: time::mono(),
+            leader_contact_required_after: time::mono(),
             loss_reported_at: None,
-            term_floor_requested_at: None,
+            safe_term_requested_at: None,
             newer_voters: None,
             voters_requested_at: Some(time::mono()),
         }
@@ -64,14 +64,14 @@ impl DurabilityChecker {
         pending_checks.data.is_none()
             && pending_checks.control.is_none()
             && self.durability.cluster.has_all_acknowledged_data()
-            && self.durability.control.group.vote_guard() == VoteGuard::Unrestricted
+            && self.durability.control.raft.vote_guard() == VoteGuard::Unrestricted
     }
 
     pub(super) async fn check(&mut self) -> Result<(), NodeError> {
         self.query_peers().await;
         self.verify_data_journal().await?;
         self.verify_control_journal().await?;
-        self.advance_vote_guard().await?;
+        self.recover_right_to_vote().await?;
         self.advance_refill().await
     }
 
@@ -90,16 +90,16 @@ impl DurabilityChecker {
 
         let durability = &self.durability;
         let query = async |to: NodeId| {
-            let left_ms = time::millis(PEER_REQUEST_TIMEOUT);
+            let time_left_ms = time::millis(PEER_REQUEST_TIMEOUT);
             let steady_ms = SteadyTime::now().as_millis();
-            let stamp = durability.cluster.log_timestamp();
+            let log_timestamp = durability.cluster.log_timestamp();
             let frame = RequestFrame {
                 epoch: 0,
                 view_index: 0,
                 steady_ms,
-                time_left_ms: left_ms,
+                time_left_ms,
                 purge_floor: 0,
-                log_stamp: stamp,
+                log_stamp: log_timestamp,
                 request: Request::LastSeenPositions,
             };
             let response = durability
@@ -119,12 +119,15 @@ impl DurabilityChecker {
         for (from, last_seen) in responses.into_iter().flatten() {
             let mut pending_checks = self.durability.pending_checks.lock();
             if let Some(check) = &mut pending_checks.data {
-                check.record_report(from, last_seen.data.map(|claimed| claimed.reach).as_ref());
+                check.record_report(
+                    from,
+                    last_seen.data.map(|claimed| claimed.position).as_ref(),
+                );
             }
             if let Some(check) = &mut pending_checks.control {
                 check.record_report(
                     from,
-                    last_seen.control.map(|claimed| claimed.reach).as_ref(),
+                    last_seen.control.map(|claimed| claimed.position).as_ref(),
                 );
             }
         }
@@ -139,7 +142,7 @@ impl DurabilityChecker {
             .copied()
             .filter(|id| state.member(*id).is_some())
             .collect();
-        peers.extend(self.durability.control.group.voters());
+        peers.extend(self.durability.control.raft.voters());
         peers.extend(self.newer_voters.iter().flatten());
         peers.remove(&me);
         peers
@@ -167,7 +170,7 @@ impl DurabilityChecker {
             None | Some(JournalVerdict::Wait) => {}
             Some(JournalVerdict::Intact) => {
                 self.durability
-                    .mark_verified(|saved| &mut saved.data)
+                    .mark_verified(|saved| &mut saved.data_journal)
                     .await?;
 
                 let mut pending_checks = self.durability.pending_checks.lock();
@@ -205,7 +208,7 @@ impl DurabilityChecker {
 
     async fn verify_control_journal(&mut self) -> Result<(), NodeError> {
         let me = self.durability.cluster.identity.node;
-        let group = &self.durability.control.group;
+        let group = &self.durability.control.raft;
         let other_voters: BTreeSet<NodeId> = match &self.newer_voters {
             Some(voters) => voters.clone(),
             None => group
@@ -226,7 +229,7 @@ impl DurabilityChecker {
         match verdict {
             None => self.newer_voters = None,
             Some(JournalVerdict::Wait) => {
-                if is_due(
+                if should_retry_now(
                     &mut self.voters_requested_at,
                     ALL_PEERS_TIMEOUT + PEER_REQUEST_TIMEOUT,
                 ) {
@@ -235,7 +238,7 @@ impl DurabilityChecker {
             }
             Some(JournalVerdict::Intact) => {
                 self.durability
-                    .mark_verified(|saved| &mut saved.control)
+                    .mark_verified(|saved| &mut saved.control_journal)
                     .await?;
 
                 let mut pending_checks = self.durability.pending_checks.lock();
@@ -269,28 +272,28 @@ impl DurabilityChecker {
 
     /// Takes the next recovery step if this node has lost Raft votes or log entries. The node
     /// requests the terms of the other voters, and votes again once its log has caught up.
-    async fn advance_vote_guard(&mut self) -> Result<(), NodeError> {
-        let memory = &self.durability.cluster.durability;
-        if !memory.read(|saved| saved.has_lost_raft_state) {
+    async fn recover_right_to_vote(&mut self) -> Result<(), NodeError> {
+        let saved_state = &self.durability.cluster.durability;
+        if !saved_state.read(|saved| saved.has_lost_raft_state) {
             return Ok(());
         }
 
-        let group = &self.durability.control.group;
+        let group = &self.durability.control.raft;
         match group.vote_guard() {
             VoteGuard::Checking => {}
             VoteGuard::CollectingTerms => {
-                if is_due(&mut self.term_floor_requested_at, PEER_REQUEST_TIMEOUT)
-                    && let Some(floor) = group.lowest_safe_term(PEER_REQUEST_TIMEOUT).await
+                if should_retry_now(&mut self.safe_term_requested_at, PEER_REQUEST_TIMEOUT)
+                    && let Some(safe_term) = group.lowest_safe_term(PEER_REQUEST_TIMEOUT).await
                 {
-                    group.set_vote_guard(VoteGuard::CatchingUp { safe_term: floor });
+                    group.set_vote_guard(VoteGuard::CatchingUp { safe_term });
                 }
             }
             VoteGuard::CatchingUp { .. } => {}
             VoteGuard::Unrestricted => {
-                self.durability.opened.lock().control = group.durable_group();
+                self.durability.at_start.lock().control_position = group.durable_journal_group();
                 self.durability
                     .update_saved_state(|saved| {
-                        saved.control = refilled_journal(saved.control);
+                        saved.control_journal = journal_state_after_refill(saved.control_journal);
                         saved.has_lost_raft_state = false;
                     })
                     .await?;
@@ -300,24 +303,25 @@ impl DurabilityChecker {
         Ok(())
     }
 
-    /// Takes the next step of a refill. The module `handoff` pulls the partitions. The layout must
-    /// record the loss before any partition is merged.
+    /// Takes the next step of a refill. The module `handoff` pulls the partitions. The layout (the
+    /// assignment of partitions to nodes) must record the loss before any partition is merged.
     async fn advance_refill(&mut self) -> Result<(), NodeError> {
-        let memory = &self.durability.cluster.durability;
-        let Some(loss) = memory.read(|saved| saved.loss.clone()) else {
+        let saved_state = &self.durability.cluster.durability;
+        let Some(loss) = saved_state.read(|saved| saved.loss.clone()) else {
             return Ok(());
         };
 
         if !loss.is_refill_begun {
             // The remaining data may be older than the tombstone purges that this node agreed to.
-            let clear_marks = |marks: &mut Marks| {
-                marks.synced.clear();
-                marks.purge_floors.clear();
+            // So forget those agreements, and also which partitions are synced.
+            let clear_ring_state = |ring_state: &mut Marks| {
+                ring_state.merged_partitions.clear();
+                ring_state.purge_floors.clear();
             };
             *self.durability.pruned_layout_version.lock() = None;
             self.durability
                 .cluster
-                .change_ring_state(clear_marks)
+                .change_ring_state(clear_ring_state)
                 .await?;
             self.durability
                 .update_saved_state(|saved| {
@@ -333,10 +337,10 @@ impl DurabilityChecker {
         let durability = &self.durability;
         let last_leader_contact = durability
             .control
-            .group
+            .raft
             .contact_age()
             .and_then(|age| time::mono().checked_sub(age));
-        if last_leader_contact.is_none_or(|at| at < self.contact_since) {
+        if last_leader_contact.is_none_or(|at| at < self.leader_contact_required_after) {
             return Ok(());
         }
 
@@ -346,7 +350,7 @@ impl DurabilityChecker {
             return Ok(());
         }
         if !view.state.layout.is_lost(me) {
-            if is_due(&mut self.loss_reported_at, REPORT_RETRY_DELAY) {
+            if should_retry_now(&mut self.loss_reported_at, CONTROL_REPORT_RETRY_DELAY) {
                 self.report_loss().await;
             }
             return Ok(());
@@ -354,13 +358,15 @@ impl DurabilityChecker {
 
         let (merged, partitions) = refill_progress(durability, &view);
         *self.durability.refill_progress.lock() = (merged, partitions);
-        if merged < partitions || !durability.is_pruned(&view) {
+        if merged < partitions || !durability.has_dropped_unowned_keys(&view) {
             return Ok(());
         }
 
         let is_partial = view.state.layout.assignments().any(|(_, assignment)| {
             durability.is_loss_accepted(&view, assignment)
-                && durability.partial_refill(&view, assignment).is_some()
+                && durability
+                    .partial_refill_sources(&view, assignment)
+                    .is_some()
         });
         if is_partial {
             self.raise_fencing_tokens(&view).await?;
@@ -369,16 +375,16 @@ impl DurabilityChecker {
         self.finish_refill().await
     }
 
-    /// Raises the fencing tokens of all registers. A partial refill may restore an outdated
-    /// register row, and a fencing token could then be issued twice.
+    /// Raises the fencing tokens of all registers. A partial refill, which copies from too few
+    /// replicas, may restore an outdated register row. A fencing token could then be issued twice.
     async fn raise_fencing_tokens(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {
-                let command = Command::RaiseFences {
+                let command = Command::RaiseFencingTokens {
                     register: name.clone(),
                     floor: 0,
                 };
-                self.durability.control.group.propose(command).await?;
+                self.durability.control.raft.propose(command).await?;
             }
         }
         Ok(())
@@ -393,40 +399,43 @@ impl DurabilityChecker {
             at_ms: WallTime::now().as_millis(),
         };
         let audit_text = "recovers from incomplete copies after `--accept-loss`; acknowledged writes may be lost".to_owned();
-        let entry =
-            Command::NoteAccess.with_audit(attribution, audit_text, AuditAction::Recover.into());
-        self.durability.control.group.propose(entry).await?;
+        let entry = Command::AccessAuditOnly.with_audit(
+            attribution,
+            audit_text,
+            AuditAction::Recover.into(),
+        );
+        self.durability.control.raft.propose(entry).await?;
         Ok(())
     }
 
     async fn report_loss(&self) {
-        let command = Command::Cluster(ClusterChange::Lost {
+        let command = Command::Cluster(ClusterChange::DataLost {
             node: self.durability.cluster.identity.node,
         });
-        if let Err(error) = self.durability.control.group.propose(command).await {
+        if let Err(error) = self.durability.control.raft.propose(command).await {
             tracing::debug!(%error, "this node's data loss could not be reported yet");
         }
     }
 
     async fn finish_refill(&self) -> Result<(), NodeError> {
-        let opened = self.durability.store.journal().durable_group();
+        let data_position = self.durability.store.journal().durable_group();
 
         self.durability
             .update_saved_state(|saved| {
-                saved.data = refilled_journal(saved.data);
+                saved.data_journal = journal_state_after_refill(saved.data_journal);
                 saved.loss = None;
             })
             .await?;
 
-        self.durability.opened.lock().data = opened;
+        self.durability.at_start.lock().data_position = data_position;
         self.durability.cluster.set_has_all_acknowledged_data(true);
         tracing::info!("this node has back what it had lost, and serves");
         Ok(())
     }
 }
 
-fn refilled_journal(previous: JournalState) -> JournalState {
-    let random = rng::nonzero_u64().unwrap_or_else(|_no_entropy| draw());
+fn journal_state_after_refill(previous: JournalState) -> JournalState {
+    let random = rng::nonzero_u64().unwrap_or_else(|_no_entropy| random_u64());
     JournalState {
         journal_id: refilled_journal_id(previous.journal_id, random),
         unconfirmed_group: None,
@@ -435,12 +444,12 @@ fn refilled_journal(previous: JournalState) -> JournalState {
 
 /// Returns whether the interval has passed since `last_at`, and if so sets `last_at` to the current
 /// time.
-fn is_due(last_at: &mut Option<Instant>, interval: Duration) -> bool {
-    let due = last_at.is_none_or(|at| at.elapsed() >= interval);
-    if due {
+fn should_retry_now(last_at: &mut Option<Instant>, interval: Duration) -> bool {
+    let has_elapsed = last_at.is_none_or(|at| at.elapsed() >= interval);
+    if has_elapsed {
         *last_at = Some(time::mono());
     }
-    due
+    has_elapsed
 }
 
 /// Returns the number of merged partitions and the total.
@@ -448,22 +457,25 @@ fn refill_progress(durability: &Durability, view: &View) -> (usize, usize) {
     let synced = durability
         .cluster
         .ring_state
-        .read(|marks| marks.synced.clone());
-    let required: Vec<_> = view
+        .read(|ring_state| ring_state.merged_partitions.clone());
+    let required_versions: Vec<_> = view
         .state
         .layout
         .assignments()
         .filter_map(|(partition, assignment)| {
             Some((
                 partition,
-                durability.refill_sources(view, assignment)?.target_list,
+                durability.refill_sources(view, assignment)?.target_list_id,
             ))
         })
         .collect();
-    let is_done = |(partition, since): &&(_, u64)| {
+    let is_done = |(partition, required_version): &&(_, u64)| {
         synced
             .get(partition)
-            .is_some_and(|version| version >= since)
+            .is_some_and(|version| version >= required_version)
     };
-    (required.iter().filter(is_done).count(), required.len())
+    (
+        required_versions.iter().filter(is_done).count(),
+        required_versions.len(),
+    )
 }

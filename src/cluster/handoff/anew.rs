@@ -1,18 +1,19 @@
 //! Prepares a partition for a refill, which copies it back from the other owners (the sources)
-//! after this node has lost data. Stale local objects are replaced first, because the other owners
-//! may have deleted those keys and purged their tombstones.
+//! after this node has lost data. Stale local objects are replaced first instead of being merged.
+//! The other owners may have deleted those keys and purged their tombstones, so a merge would bring
+//! the deleted values back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::handoff::pull::{PullSlot, Transfer, limit_rate};
+use crate::handoff::pull::{PartitionTransfer, PullSlot, limit_rate};
 use crate::handoff::{DROP_RETRY_AFTER, Handoff};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::HANDOFF_BUSY_PAUSE;
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_proto::cluster::handoff::RETRY_MS;
-use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::cluster::handoff::RETRY_PAUSE_MS;
+use ringfort_proto::cluster::ring::sources::MergeSources;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -25,17 +26,18 @@ use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
 /// The sources' copies of a list of keys.
-pub(super) struct Copies {
-    /// How many keys, from the start of the list, all responses cover. A response ends when its
-    /// page is full.
+pub(super) struct SourceCopies {
+    /// The number of keys, counted from the start of the list, that every source's response covers.
+    /// A response covers fewer keys than requested if its page is full.
     pub covered_count: usize,
-    pub merged: BTreeMap<IndexKey, Object>,
+    /// For each key, the merge of the sources' copies.
+    pub merged_objects: BTreeMap<IndexKey, Object>,
     /// The lowest purge floor among the sources. A purge floor rises with each purge of tombstones,
     /// so that copies read before a purge can be refused.
     pub purge_floor: u64,
 }
 
-impl Transfer {
+impl PartitionTransfer {
     /// Replaces each local object that matches no source's copy with the merge of the sources'
     /// copies, or removes the object if no source has a copy. Each replacement is a single write,
     /// so the key survives if a source is lost in the meantime. Returns whether the pull of the
@@ -45,26 +47,29 @@ impl Transfer {
     /// a deleted value may come back, but no acknowledged value is lost.
     pub(super) async fn replace_stale_objects(
         &self,
-        sources: &Sources,
+        sources: &MergeSources,
         slot: &mut PullSlot<'_>,
     ) -> bool {
         let assignment = self.view.assignment(self.partition);
         let durability = &self.handoff.durability;
-        if durability.partial_refill(&self.view, assignment).is_some() {
+        if durability
+            .partial_refill_sources(&self.view, assignment)
+            .is_some()
+        {
             return true;
         }
 
         let me = self.handoff.cluster.identity.node;
         for bucket in self.view.state.buckets.values() {
-            let is_refillable = assignment.is_owner(me, bucket.numbers)
-                && assignment.is_elsewhere(me, bucket.numbers);
+            let is_refillable = assignment.is_owner(me, bucket.replication)
+                && assignment.is_copy_redundant(me, bucket.replication);
             if !is_refillable {
                 continue;
             }
 
             let kind = bucket.definition.kind;
             match self
-                .replace_stale_objects_of(bucket.id, kind, sources, slot)
+                .replace_stale_objects_in_bucket(bucket.id, kind, sources, slot)
                 .await
             {
                 Ok(true) => {}
@@ -81,11 +86,11 @@ impl Transfer {
 
     /// Replaces the stale objects of one bucket, page by page. Returns false if the pull is
     /// cancelled.
-    async fn replace_stale_objects_of(
+    async fn replace_stale_objects_in_bucket(
         &self,
         bucket: BucketId,
         kind: Kind,
-        sources: &Sources,
+        sources: &MergeSources,
         slot: &mut PullSlot<'_>,
     ) -> Result<bool, NodeError> {
         let mut after = None;
@@ -106,13 +111,13 @@ impl Transfer {
                     continue;
                 }
             } else if let Some(copies) = self.fetch_copies(sources, &stale_keys, kind).await {
-                let replaced = self.replace(&stale_keys, copies, kind).await?;
-                stale_keys.drain(..replaced);
+                let replaced_count = self.replace(&stale_keys, copies, kind).await?;
+                stale_keys.drain(..replaced_count);
                 continue;
             }
 
             // Too few sources responded, so the same step is repeated after a pause.
-            slot.sleep(Duration::from_millis(RETRY_MS)).await;
+            slot.sleep(Duration::from_millis(RETRY_PAUSE_MS)).await;
         }
         Ok(false)
     }
@@ -121,14 +126,14 @@ impl Transfer {
     /// read them.
     pub(super) async fn fetch_digests(
         &self,
-        sources: &Sources,
+        sources: &MergeSources,
         keys: &[IndexKey],
     ) -> Option<Vec<(WireKey, u64)>> {
         let mut responding_sources = BTreeSet::new();
         let mut all_digests = Vec::new();
 
         for source in sources.nodes() {
-            let request = Request::DigestsOf {
+            let request = Request::DigestsByKey {
                 partition: self.partition,
                 keys: keys.iter().map(WireKey::from).collect(),
             };
@@ -154,11 +159,11 @@ impl Transfer {
     ) -> Result<Vec<IndexKey>, NodeError> {
         let store = Arc::clone(&self.handoff.store);
         let compare = move || {
-            let matches = |(key, source_fingerprint): (WireKey, u64)| {
-                key.get()
+            let matching_key = |(key, source_fingerprint): (WireKey, u64)| {
+                key.to_index_key()
                     .filter(|key| store.has_durable_fingerprint(key, source_fingerprint))
             };
-            let matching: BTreeSet<_> = digests.into_iter().filter_map(matches).collect();
+            let matching: BTreeSet<_> = digests.into_iter().filter_map(matching_key).collect();
             keys.retain(|key| !matching.contains(key));
             Ok(keys)
         };
@@ -170,14 +175,14 @@ impl Transfer {
     /// the last copy of an acknowledged write.
     pub(super) async fn fetch_copies(
         &self,
-        sources: &Sources,
+        sources: &MergeSources,
         keys: &[IndexKey],
         kind: Kind,
-    ) -> Option<Copies> {
+    ) -> Option<SourceCopies> {
         let mut responding_sources = BTreeSet::new();
-        let mut copies = Copies {
+        let mut copies = SourceCopies {
             covered_count: keys.len(),
-            merged: BTreeMap::new(),
+            merged_objects: BTreeMap::new(),
             purge_floor: u64::MAX,
         };
 
@@ -193,32 +198,32 @@ impl Transfer {
             };
             let frame = self.send_request(source, request).await;
             let Some(ResponseFrame {
-                response: Response::Objects { objects, more },
+                response: Response::Objects { objects, has_more },
                 steady_ms,
-                purge_floor: floor,
+                purge_floor,
                 ..
             }) = frame
             else {
                 continue;
             };
 
-            if more {
-                let last_key = objects.last()?.0.get()?;
+            if has_more {
+                let last_key = objects.last()?.0.to_index_key()?;
                 copies.covered_count = keys.iter().position(|key| *key == last_key)? + 1;
             }
             for (key, sealed) in &objects {
-                let key = key.get()?;
+                let key = key.to_index_key()?;
                 let mut object = sealed.open(&key).ok()?;
                 object.convert_op_expiry(steady_ms, SteadyTime::now().as_millis());
                 copies
-                    .merged
+                    .merged_objects
                     .entry(key)
                     .and_modify(|merged_object| {
                         *merged_object = merge(merged_object, &object, kind)
                     })
                     .or_insert(object);
             }
-            copies.purge_floor = copies.purge_floor.min(floor);
+            copies.purge_floor = copies.purge_floor.min(purge_floor);
             responding_sources.insert(source);
 
             let bytes = objects.iter().map(|(_, sealed)| sealed.len() as u64).sum();
@@ -235,7 +240,7 @@ impl Transfer {
     async fn replace(
         &self,
         keys: &[IndexKey],
-        mut copies: Copies,
+        mut copies: SourceCopies,
         kind: Kind,
     ) -> Result<usize, NodeError> {
         let keys: Vec<_> = keys.iter().take(copies.covered_count).cloned().collect();
@@ -243,44 +248,49 @@ impl Transfer {
         let submit = move || {
             let mut pending_writes = Vec::new();
             for key in &keys {
-                match store.replace(key, copies.merged.remove(key), kind, copies.purge_floor) {
+                match store.replace(
+                    key,
+                    copies.merged_objects.remove(key),
+                    kind,
+                    copies.purge_floor,
+                ) {
                     Err(StoreError::Busy) => break,
-                    replaced => pending_writes.push(replaced?),
+                    write_result => pending_writes.push(write_result?),
                 }
             }
             Ok(pending_writes)
         };
         let pending_writes = worker::block("merging a partition", submit).await?;
 
-        let replaced = pending_writes.len();
+        let replaced_count = pending_writes.len();
         for pending in pending_writes.into_iter().flatten() {
             pending.durable().await?;
         }
-        if replaced == 0 {
+        if replaced_count == 0 {
             tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
         }
-        Ok(replaced)
+        Ok(replaced_count)
     }
 }
 
-/// Drops the keys that this node does not own. No refill updates them, and tombstones may have been
-/// purged without regard to these copies. If the node became their owner again, anti-entropy would
-/// spread the stale values.
+/// Drops the keys that this node does not own. A refill does not update these copies, and the
+/// owners may have deleted the keys and purged the tombstones. If the node became an owner of these
+/// keys again, anti-entropy would spread the stale values.
 pub(super) async fn drop_unowned(handoff: &Arc<Handoff>, view: &View) -> Result<(), NodeError> {
     let me = handoff.cluster.identity.node;
     for (partition, assignment) in view.state.layout.assignments() {
         for bucket in view.state.buckets.values() {
-            if !assignment.is_owner(me, bucket.numbers)
-                && assignment.is_elsewhere(me, bucket.numbers)
+            if !assignment.is_owner(me, bucket.replication)
+                && assignment.is_copy_redundant(me, bucket.replication)
             {
-                drop_bucket(handoff, partition, bucket.id).await?;
+                drop_bucket_keys(handoff, partition, bucket.id).await?;
             }
         }
     }
     Ok(())
 }
 
-async fn drop_bucket(
+async fn drop_bucket_keys(
     handoff: &Arc<Handoff>,
     partition: PartitionId,
     bucket: BucketId,

@@ -1,66 +1,70 @@
 //! Refills gaps from the other owners, while the node serves all other keys. A gap is a range of
 //! keys that disk damage has destroyed in this node's storage index (`store::gaps`).
 //!
-//! This node joins no quorum for a lost key, so its copy does not change meanwhile. As after a
-//! larger loss (`durability`), the key is copied from N-W+1 other owners (the sources), because at
-//! least one of them has each acknowledged write. A bucket with no other owner keeps its gaps until
-//! an operator accepts the loss.
+//! This node takes part in no quorum for a lost key, so its copy does not change during the refill.
+//! As after a larger loss (see the module `durability`), the key is copied from N-W+1 other owners
+//! (the sources), where N is the number of replicas and W the write quorum. At least one of these
+//! owners has each acknowledged write. A bucket with no other owner keeps its gaps until an
+//! operator accepts the loss.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::handoff::Handoff;
-use crate::handoff::pull::Transfer;
+use crate::handoff::pull::PartitionTransfer;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, OPERATION_BUDGET};
-use ringfort_proto::cluster::merkle::Scope;
-use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::cluster::merkle::SearchScope;
+use ringfort_proto::cluster::ring::sources::MergeSources;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::message::{RangeSum, Request, Response};
+use ringfort_proto::message::{RangeChecksum, Request, Response};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
-use ringfort_store::gaps::{Extent, Gap};
+use ringfort_store::gaps::{Gap, GapExtent};
 use ringfort_store::partition::StoreError;
 use ringfort_store::partition::salvage::Refill;
 
-const TICK: Duration = Duration::from_secs(2);
+const GAP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Refilled gaps are closed in batches of this size, because each batch rewrites the file that
 /// lists the gaps.
-const CLOSE_EVERY: usize = 32;
+const GAPS_PER_BATCH: usize = 32;
 
-pub struct Refiller {
+pub struct GapRefiller {
     handoff: Arc<Handoff>,
     /// The gaps for which [`Self::prepare`] has run.
-    prepared: Vec<Gap>,
+    prepared_gaps: Vec<Gap>,
 }
 
-impl Refiller {
+impl GapRefiller {
     async fn refill_all(&mut self) -> Result<(), NodeError> {
         let mut gaps = self.handoff.store.gaps().all();
-        gaps.retain(|gap| gap.extent != Extent::Unverified);
+        gaps.retain(|gap| gap.extent != GapExtent::Unverified);
 
-        // Catch up first. With an outdated list of buckets, a gap in a new bucket would be closed
-        // as if that bucket had been removed.
-        self.handoff.control.group.catch_up().await?;
+        // Catch up with the Raft log first. With an outdated list of buckets, a gap in a new bucket
+        // would be closed as if that bucket had been removed.
+        self.handoff.control.raft.catch_up().await?;
 
-        for batch in gaps.chunks(CLOSE_EVERY) {
-            let mut closed = Vec::new();
+        for batch in gaps.chunks(GAPS_PER_BATCH) {
+            let mut refill_results = Vec::new();
             for gap in batch {
-                closed.push((gap.clone(), self.refill(gap, &gaps).await?));
+                refill_results.push((gap.clone(), self.refill(gap, &gaps).await?));
             }
 
             let store = Arc::clone(&self.handoff.store);
-            worker::block("closing gaps", move || Ok(store.close_gaps(&closed)?)).await?;
+            worker::block("closing gaps", move || {
+                Ok(store.close_gaps(&refill_results)?)
+            })
+            .await?;
         }
 
         // Forget the closed gaps, so that `prepare` runs again if the same keys are lost again.
         let open_gaps = self.handoff.store.gaps().all();
-        self.prepared
-            .retain(|prepared| open_gaps.iter().any(|gap| prepared.includes(gap)));
+        self.prepared_gaps
+            .retain(|prepared_gap| open_gaps.iter().any(|gap| prepared_gap.includes(gap)));
         if open_gaps.is_empty() {
             tracing::info!("no key is lost on this node any more");
         }
@@ -79,10 +83,10 @@ impl Refiller {
                 continue;
             };
 
-            // If this node does not own the bucket, it needs no source: it only drops the remaining
-            // keys.
-            let sources = assignment.refill_sources(me, &[bucket.numbers]);
-            let is_owner = assignment.is_owner(me, bucket.numbers);
+            // If this node is not a replica of the bucket in this partition, it needs no source: it
+            // only drops the remaining keys.
+            let sources = assignment.refill_sources(me, &[bucket.replication]);
+            let is_owner = assignment.is_owner(me, bucket.replication);
             let has_sources = !sources.nodes().is_empty()
                 && sources.is_satisfied_by(&self.handoff.cluster.live_nodes());
             if is_owner && !has_sources {
@@ -91,8 +95,8 @@ impl Refiller {
             }
 
             self.prepare(gap, all_gaps).await?;
-            let transfer = Transfer::new(&self.handoff, &view, gap.partition());
-            let is_complete = !is_owner || assignment.is_elsewhere(me, bucket.numbers);
+            let transfer = PartitionTransfer::new(&self.handoff, &view, gap.partition());
+            let is_complete = !is_owner || assignment.is_copy_redundant(me, bucket.replication);
             let refill = GapRefill {
                 transfer,
                 gap: bucket_gap,
@@ -110,17 +114,21 @@ impl Refiller {
     /// Waits for writes in flight and switches to a new actor (the writer id in version vectors)
     /// before a gap is refilled. This runs once for gaps that appear together.
     async fn prepare(&mut self, gap: &Gap, all_gaps: &[Gap]) -> Result<(), NodeError> {
-        if self.prepared.iter().any(|prepared| prepared.includes(gap)) {
+        if self
+            .prepared_gaps
+            .iter()
+            .any(|prepared_gap| prepared_gap.includes(gap))
+        {
             return Ok(());
         }
 
         // A write that this node acknowledged before the loss may still be on its way to the
         // sources.
         tokio::time::sleep(OPERATION_BUDGET).await;
-        // An actor must know all of its earlier writes to a key, and the current one may have lost
-        // some.
+        // An actor must know all of its earlier writes to a key, and the current actor may have
+        // lost some of them in the gap.
         self.handoff.store.renew_actor().await?;
-        self.prepared = all_gaps.to_vec();
+        self.prepared_gaps = all_gaps.to_vec();
         Ok(())
     }
 }
@@ -128,21 +136,21 @@ impl Refiller {
 /// The refill of one gap in one bucket. Its methods return `Ok(None)` if too few sources could read
 /// the gap.
 struct GapRefill<'a> {
-    transfer: Transfer,
+    transfer: PartitionTransfer,
     gap: Gap,
     bucket: &'a Bucket,
-    sources: Sources,
-    /// See [`Refill::is_complete`].
+    sources: MergeSources,
+    /// Whether the sources together hold every acknowledged write. See [`Refill::is_complete`].
     is_complete: bool,
 }
 
 impl GapRefill<'_> {
     async fn run(&self) -> Result<Option<()>, NodeError> {
-        // A listing excludes its lower bound, but that key may be lost too, so it is refilled
-        // separately.
+        // A range request to a source excludes its lower bound. That key may be lost too, so it is
+        // refilled separately.
         let [lower_bound, _] = self.gap.listing_bounds();
         let lost_keys = self
-            .lost_without_match(Vec::from_iter(lower_bound), Vec::new())
+            .lost_keys_without_match(Vec::from_iter(lower_bound), Vec::new())
             .await?;
         if self.fetch_and_store(lost_keys).await?.is_none() {
             return Ok(None);
@@ -158,7 +166,7 @@ impl GapRefill<'_> {
         }
 
         if self.sources.is_satisfied_by(&listed_sources) {
-            self.replace_leftovers().await
+            self.replace_unlisted_objects().await
         } else {
             Ok(None)
         }
@@ -167,11 +175,12 @@ impl GapRefill<'_> {
     /// Fetches each lost key that a source holds in another version than this node.
     async fn copy_keys_from(&self, source: NodeId) -> Result<Option<()>, NodeError> {
         let partition = self.gap.partition();
-        let scope = Scope {
+        let scope = SearchScope {
             buckets: [self.bucket.id].into(),
             leaves: self.gap.leaves,
         };
-        // A source refuses a range in which it has a gap itself.
+        // The request names exact bounds, because a source refuses any range that overlaps a gap of
+        // its own.
         let [mut after, until] = self
             .gap
             .listing_bounds()
@@ -180,36 +189,39 @@ impl GapRefill<'_> {
         loop {
             // Zero is the checksum of an empty range. A source therefore responds with `Received`
             // if it has no more keys in the range, and otherwise with a page of digests.
-            let range = Box::new(RangeSum {
+            let range = Box::new(RangeChecksum {
                 scope: scope.clone(),
                 after: after.take(),
-                until: until.clone(),
+                last_key: until.clone(),
                 sum: 0,
             });
             let response = self
                 .transfer
-                .send_request(source, Request::Range { partition, range })
+                .send_request(source, Request::CompareRange { partition, range })
                 .await;
-            let (digests, more) = match response.map(|frame| frame.response) {
+            let (digests, has_more) = match response.map(|frame| frame.response) {
                 Some(Response::Received) => return Ok(Some(())),
-                Some(Response::Digests { digests, more }) => (digests, more),
+                Some(Response::Digests { digests, has_more }) => (digests, has_more),
                 Some(_) | None => return Ok(None),
             };
 
             after = digests.last().map(|(key, _)| key.clone());
-            let keys = digests.iter().filter_map(|(key, _)| key.get()).collect();
-            let lost_keys = self.lost_without_match(keys, digests).await?;
+            let keys = digests
+                .iter()
+                .filter_map(|(key, _)| key.to_index_key())
+                .collect();
+            let lost_keys = self.lost_keys_without_match(keys, digests).await?;
             if self.fetch_and_store(lost_keys).await?.is_none() {
                 return Ok(None);
             }
-            if !more {
+            if !has_more {
                 return Ok(Some(()));
             }
         }
     }
 
     /// Replaces or removes the damaged and outdated objects that no source has listed.
-    async fn replace_leftovers(&self) -> Result<Option<()>, NodeError> {
+    async fn replace_unlisted_objects(&self) -> Result<Option<()>, NodeError> {
         let [mut after, until] = self.gap.listing_bounds();
         while until.is_none() || after < until {
             let mut keys = self
@@ -230,7 +242,7 @@ impl GapRefill<'_> {
             let Some(digests) = self.transfer.fetch_digests(&self.sources, &keys).await else {
                 return Ok(None);
             };
-            let lost_keys = self.lost_without_match(keys, digests).await?;
+            let lost_keys = self.lost_keys_without_match(keys, digests).await?;
             if self.fetch_and_store(lost_keys).await?.is_none() {
                 return Ok(None);
             }
@@ -239,7 +251,7 @@ impl GapRefill<'_> {
     }
 
     /// Returns the lost keys of the gap whose local object has none of these fingerprints.
-    async fn lost_without_match(
+    async fn lost_keys_without_match(
         &self,
         mut keys: Vec<IndexKey>,
         digests: Vec<(WireKey, u64)>,
@@ -250,7 +262,7 @@ impl GapRefill<'_> {
         worker::block("refilling lost keys", move || {
             keys.retain(|key| store.is_lost(key));
             for (key, fingerprint) in digests {
-                if let Some(key) = key.get()
+                if let Some(key) = key.to_index_key()
                     && let Ok(index) = keys.binary_search(&key)
                     && store.has_stored_fingerprint(&key, fingerprint)
                 {
@@ -265,7 +277,7 @@ impl GapRefill<'_> {
     /// Fetches these keys from the sources, and durably stores the merged copies.
     async fn fetch_and_store(&self, mut keys: Vec<IndexKey>) -> Result<Option<()>, NodeError> {
         let kind = self.bucket.definition.kind;
-        let is_complete = self.is_complete;
+        let has_all_acked_writes = self.is_complete;
 
         while !keys.is_empty() {
             let Some(mut copies) = self.transfer.fetch_copies(&self.sources, &keys, kind).await
@@ -279,22 +291,22 @@ impl GapRefill<'_> {
                 let mut pending_writes = Vec::new();
                 for key in &page {
                     let refill = Refill {
-                        object: copies.merged.remove(key),
+                        object: copies.merged_objects.remove(key),
                         kind,
-                        floor: copies.purge_floor,
-                        is_complete,
+                        purge_floor: copies.purge_floor,
+                        has_all_acked_writes,
                     };
                     match store.refill(key, refill) {
                         Err(StoreError::Busy) => break,
-                        stored => pending_writes.push(stored?),
+                        write_result => pending_writes.push(write_result?),
                     }
                 }
                 Ok(pending_writes)
             };
             let pending_writes = worker::block("refilling lost keys", submit).await?;
 
-            let stored = keys.drain(..pending_writes.len()).len();
-            if stored == 0 {
+            let stored_count = keys.drain(..pending_writes.len()).len();
+            if stored_count == 0 {
                 tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
             }
             for pending in pending_writes.into_iter().flatten() {
@@ -305,15 +317,15 @@ impl GapRefill<'_> {
     }
 }
 
-impl Worker<Option<Refiller>> for Handoff {
+impl Worker<Option<GapRefiller>> for Handoff {
     const NAME: &str = "lost keys";
     const STOP: Stop = Stop::Cancel;
-    const START: Wake = Wake::Tick(TICK);
+    const START: Wake = Wake::Tick(GAP_CHECK_INTERVAL);
 
-    async fn work(self: &Arc<Self>, refiller: &mut Option<Refiller>) -> Wake {
-        let refiller = refiller.get_or_insert_with(|| Refiller {
+    async fn work(self: &Arc<Self>, refiller: &mut Option<GapRefiller>) -> Wake {
+        let refiller = refiller.get_or_insert_with(|| GapRefiller {
             handoff: Arc::clone(self),
-            prepared: Vec::new(),
+            prepared_gaps: Vec::new(),
         });
         if !self.store.gaps().is_empty()
             && let Err(error) = refiller.refill_all().await
@@ -321,6 +333,6 @@ impl Worker<Option<Refiller>> for Handoff {
             tracing::debug!(%error, "lost keys are not refilled yet");
             worker::record_error(&error);
         }
-        Wake::Tick(TICK)
+        Wake::Tick(GAP_CHECK_INTERVAL)
     }
 }

@@ -1,9 +1,10 @@
-//! Serves pages of a partition to its new owner.
+//! Serves the objects of a partition, page by page, to a node that is becoming an owner of that
+//! partition.
 //!
 //! Each partition has an ordered list of owners, and a bucket with `n` replicas is stored on the
 //! first `n` of them. So the new owner may replicate only some buckets, and receives only those
-//! (`Assignment::gives`). It can become a replica of another bucket only through a new layout
-//! transition, in which it requests the pages again.
+//! (`Assignment::gives`). That owner can become a replica of another bucket only through another
+//! layout change, and then requests the pages again.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -14,7 +15,7 @@ use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::HANDOFF_PAGE_OBJECTS;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::wire::{Sealed, WireKey};
+use ringfort_proto::kv::wire::{SealedObject, WireKey};
 use ringfort_proto::message::{RefusalReason, Response};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -22,7 +23,8 @@ use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;
 use ringfort_store::partition::open::DiskStore;
 
-/// The most bytes of stored objects in one page. With its overhead, a page fits in one frame.
+/// The most bytes of stored objects in one page. A page of this size, with its encoding overhead,
+/// still fits in one network frame.
 pub(super) const HANDOFF_PAGE_BYTES: usize = 512 * 1024;
 /// The most bytes of stored objects that are read for one page of digests.
 const DIGESTED_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -35,8 +37,9 @@ struct ScanRange {
 }
 
 impl Handoff {
-    /// Whether this node may be a source of a partition: it has the partition's data (is synced),
-    /// and has durably adopted the layout version in which the partition last changed (its epoch).
+    /// Whether other nodes may copy a partition from this node. This node must have the partition's
+    /// data, and must have durably adopted the layout version in which the partition last changed
+    /// (the partition's epoch).
     pub(crate) fn may_be_source(&self, view: &View, partition: PartitionId) -> bool {
         let adopted = self
             .cluster
@@ -47,9 +50,9 @@ impl Handoff {
     }
 
     /// Whether this node may serve pages. A node that is marked as having lost data still serves
-    /// what it has left, so that other nodes can recover from incomplete copies. That is safe,
-    /// because the loss raises the epoch, so a request that assumes the node is synced is refused
-    /// as stale.
+    /// what it has left, so that other nodes can recover from incomplete copies. That is safe: the
+    /// loss raises the partition's epoch, so a requester that does not know of the loss sends an
+    /// old epoch and is refused.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
             self.may_be_source(view, partition)
@@ -60,7 +63,7 @@ impl Handoff {
 
     /// Responds with a page of the objects that `receiver` should have, or of their digests if
     /// `with_objects` is false.
-    pub async fn handle_page(
+    pub async fn handle_page_request(
         self: &Arc<Self>,
         view: &View,
         receiver: NodeId,
@@ -69,9 +72,9 @@ impl Handoff {
         with_objects: bool,
     ) -> Response {
         if !self.may_send_pages(view, partition) {
-            return Response::Refused(RefusalReason::NotYet);
+            return Response::Refused(RefusalReason::Unavailable);
         }
-        let after = match after.as_ref().map(WireKey::get) {
+        let after = match after.as_ref().map(WireKey::to_index_key) {
             Some(None) => return into_peer_response(Err(PeerError::MalformedKey)),
             Some(Some(after)) => Some(after),
             None => None,
@@ -83,7 +86,7 @@ impl Handoff {
             .state
             .buckets
             .values()
-            .filter(|bucket| assignment.gives(me, receiver, bucket.numbers));
+            .filter(|bucket| assignment.sends_bucket(me, receiver, bucket.replication));
         let range = ScanRange {
             partition,
             buckets: buckets_to_send.map(|bucket| bucket.id).collect(),
@@ -105,8 +108,8 @@ impl Handoff {
     fn read_object_page(&self, range: &ScanRange) -> Result<Response, NodeError> {
         let mut objects = Vec::new();
         let mut bytes = 0;
-        let more = range.visit(&self.store, &mut |key, object| {
-            let sealed = Sealed::of(key, &object);
+        let has_more = range.visit(&self.store, &mut |key, object| {
+            let sealed = SealedObject::of(key, &object);
             let is_full =
                 objects.len() >= HANDOFF_PAGE_OBJECTS || bytes + sealed.len() > HANDOFF_PAGE_BYTES;
             if is_full && !objects.is_empty() {
@@ -117,13 +120,13 @@ impl Handoff {
             objects.push((WireKey::from(key), sealed));
             ControlFlow::Continue(())
         })?;
-        Ok(Response::Objects { objects, more })
+        Ok(Response::Objects { objects, has_more })
     }
 
     fn read_digest_page(&self, range: &ScanRange) -> Result<Response, NodeError> {
         let mut digests = Vec::new();
         let mut bytes = 0;
-        let more = range.visit(&self.store, &mut |key, object| {
+        let has_more = range.visit(&self.store, &mut |key, object| {
             if digests.len() >= HANDOFF_PAGE_OBJECTS || bytes >= DIGESTED_BYTES_MAX {
                 return ControlFlow::Break(());
             }
@@ -132,7 +135,7 @@ impl Handoff {
             digests.push((WireKey::from(key), object.fingerprint()));
             ControlFlow::Continue(())
         })?;
-        Ok(Response::Digests { digests, more })
+        Ok(Response::Digests { digests, has_more })
     }
 
     /// Responds with the objects of these keys, up to one page.
@@ -146,7 +149,7 @@ impl Handoff {
             return into_peer_response(Err(PeerError::TooLarge));
         }
         if !self.may_send_pages(view, partition) {
-            return Response::Refused(RefusalReason::NotYet);
+            return Response::Refused(RefusalReason::Unavailable);
         }
 
         let this = Arc::clone(self);
@@ -159,22 +162,22 @@ impl Handoff {
     fn read_objects_by_key(&self, keys: &[WireKey]) -> Response {
         let mut objects = Vec::new();
         let mut bytes = 0;
-        let mut more = false;
+        let mut has_more = false;
         for index_key in keys {
-            let sealed = match self.replica.object(index_key) {
+            let sealed = match self.replica.read_object(index_key) {
                 Ok(Some(sealed)) => sealed,
                 Ok(None) => continue,
-                Err(why) => return Response::Refused(why),
+                Err(reason) => return Response::Refused(reason),
             };
 
             if !objects.is_empty() && bytes + sealed.len() > HANDOFF_PAGE_BYTES {
-                more = true;
+                has_more = true;
                 break;
             }
             bytes += sealed.len();
             objects.push((index_key.clone(), sealed));
         }
-        Response::Objects { objects, more }
+        Response::Objects { objects, has_more }
     }
 }
 

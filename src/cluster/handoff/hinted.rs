@@ -1,5 +1,5 @@
-//! Hinted handoff sends a returning owner the keys whose writes it missed. A hint records one such
-//! key.
+//! Hinted handoff: when an owner that was unreachable returns, this node sends it the keys whose
+//! writes it missed. A hint records one such key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use ringfort_store::partition::skip_damaged;
 /// The retry delay after a partial delivery. An immediate retry would most likely fail again.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
-/// The outcome of one request, which covers as many keys from the start of a list as fit.
+/// The outcome of one merge request. A request covers as many keys from the start of a list as fit
+/// into it.
 pub(crate) struct SentKeys {
     /// For each covered key, whether it is finished: the receiver has merged it, or there was
     /// nothing to send.
@@ -32,7 +33,7 @@ pub(crate) struct SentKeys {
 /// The objects of one request.
 #[derive(Default)]
 struct MergeBatch {
-    /// The value of [`SentKeys::record_deliveries`] if the receiver accepts all merges.
+    /// The value of [`SentKeys::delivered`] if the receiver accepts all merges.
     delivered: Vec<bool>,
     merges: Vec<Merge>,
     /// For each merge, its position in `delivered` and its partition.
@@ -41,20 +42,23 @@ struct MergeBatch {
 }
 
 /// Delivers a node's hints until none is left or a delivery fails.
-pub(super) async fn run(handoff: Arc<Handoff>, to: NodeId) {
-    let load = || {
+pub(super) async fn deliver_all(handoff: Arc<Handoff>, to: NodeId) {
+    let load_hints = || {
         let cluster = Arc::clone(&handoff.cluster);
-        worker::block("loading hints", move || Ok(cluster.hints.load(to)))
+        worker::block("loading hints", move || {
+            Ok(cluster.hints.load_next_segment(to))
+        })
     };
 
-    while let Ok(Some(count)) = load().await {
+    while let Ok(Some(count)) = load_hints().await {
         if !deliver(&handoff, to, count).await {
             return tokio::time::sleep(RETRY_AFTER).await;
         }
     }
 }
 
-/// Tries each loaded hint once. Returns whether all were delivered.
+/// Makes one attempt to deliver each hint that was loaded from disk. Returns whether all were
+/// delivered.
 async fn deliver(handoff: &Arc<Handoff>, to: NodeId, mut remaining: usize) -> bool {
     let hints = &handoff.cluster.hints;
     let mut is_complete = true;
@@ -98,11 +102,11 @@ impl Handoff {
         let mut outcomes = self.request_merges(&view, to, merges).await.into_iter();
         for (index, partition) in positions {
             let outcome = outcomes.next();
-            if let Some(MergeResult::BelowFloor(floor)) = outcome {
-                self.store.raise_floor(partition, floor);
+            if let Some(MergeResult::BelowPurgeFloor(purge_floor)) = outcome {
+                self.store.raise_purge_floor(partition, purge_floor);
             }
             if let Some(is_delivered) = delivered.get_mut(index) {
-                *is_delivered &= matches!(outcome, Some(MergeResult::Held(_)));
+                *is_delivered &= matches!(outcome, Some(MergeResult::Stored(_)));
             }
         }
         Ok(SentKeys {
@@ -118,18 +122,19 @@ impl Handoff {
             // key that it no longer owns, and that the owners have since deleted and purged.
             let assignment = view.assignment(key.partition());
             let owns = |node| {
-                view.bucket(key.bucket())
-                    .is_some_and(|bucket| assignment.is_owner(node, bucket.numbers))
+                view.bucket_info(key.bucket())
+                    .is_some_and(|bucket| assignment.is_owner(node, bucket.replication))
             };
             if !owns(to) || !owns(self.cluster.identity.node) {
                 batch.delivered.push(true);
                 continue;
             }
 
-            // Read the partition's purge floor (which rises with each tombstone purge) and the
-            // key's durability before the object. If the missed write is not yet durable on this
-            // node, its hint must stay.
-            let floor = self.store.purge_floor(key.partition());
+            // Read the partition's purge floor before the object. The floor rises with each
+            // tombstone purge, and lets the receiver refuse an object that was read before a purge.
+            // Also check first whether the key is durable: if the missed write is not yet durable
+            // on this node, its hint must stay.
+            let purge_floor = self.store.purge_floor(key.partition());
             let is_durable = self.store.is_durable(key);
 
             let Ok(stored) = skip_damaged(self.store.read_sealed(key)) else {
@@ -151,7 +156,7 @@ impl Handoff {
                     key: WireKey::from(key),
                     object,
                     epoch: assignment.epoch,
-                    purge_floor: floor,
+                    purge_floor,
                 });
             }
             batch.delivered.push(is_durable);

@@ -1,4 +1,5 @@
-//! Pulls one partition to this node by driving the state machine in `proto::cluster::handoff`.
+//! Copies one partition from its other owners (the sources) to this node. This module does the I/O
+//! for the state machine in `proto::cluster::handoff`, which decides what to request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,19 +14,19 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::handoff::{LocalCopy, PAGE_TIMEOUT_MS, Pull, PullEffect};
-use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::cluster::ring::sources::MergeSources;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::wire::{Sealed, WireKey};
+use ringfort_proto::kv::wire::{SealedObject, WireKey};
 use ringfort_proto::message::{Request, Response, ResponseFrame};
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
-use ringfort_store::partition::{Pending, StoreError};
+use ringfort_store::partition::{PendingCommit, StoreError};
 
 /// A running pull.
 pub(super) struct PullTask {
-    pub(super) sources: Sources,
+    pub(super) sources: MergeSources,
     task: JoinHandle<LocalCopy>,
     /// Dropping this sender cancels the pull after its current page.
     _cancel_guard: watch::Sender<()>,
@@ -96,10 +97,11 @@ impl PullSlot<'_> {
 }
 
 impl PullTask {
-    /// Starts a pull. It waits for `previous` to finish its last page, and then for a permit.
+    /// Starts a pull. The pull first waits for `previous`, an earlier pull of the same partition,
+    /// to finish its last page, and then for a permit.
     pub(super) fn begin(
-        transfer: Transfer,
-        sources: Sources,
+        transfer: PartitionTransfer,
+        sources: MergeSources,
         limiter: Arc<PullLimiter>,
         local_data: LocalCopy,
         previous: Option<Self>,
@@ -136,33 +138,33 @@ impl PullTask {
     }
 }
 
-/// The sender's state when it read the objects.
+/// The source node's monotonic time and purge floor when it read the objects.
 #[derive(Clone, Copy)]
-struct SenderState {
+struct SourceState {
     steady_ms: u64,
-    /// The sender's purge floor for the partition. It rises with each purge of tombstones, so that
+    /// The source's purge floor for the partition. It rises with each purge of tombstones, so that
     /// copies read before a purge can be refused.
-    floor: u64,
+    purge_floor: u64,
 }
 
-impl SenderState {
-    fn of(frame: &ResponseFrame) -> Self {
+impl SourceState {
+    fn from_frame(frame: &ResponseFrame) -> Self {
         Self {
             steady_ms: frame.steady_ms,
-            floor: frame.purge_floor,
+            purge_floor: frame.purge_floor,
         }
     }
 }
 
 /// Fetches objects of one partition from other nodes, under one snapshot of the control state.
 #[derive(Clone)]
-pub(crate) struct Transfer {
+pub(crate) struct PartitionTransfer {
     pub(super) handoff: Arc<Handoff>,
     pub(super) view: Arc<View>,
     pub(super) partition: PartitionId,
 }
 
-impl Transfer {
+impl PartitionTransfer {
     pub fn new(handoff: &Arc<Handoff>, view: &Arc<View>, partition: PartitionId) -> Self {
         Self {
             handoff: handoff.clone(),
@@ -172,11 +174,11 @@ impl Transfer {
     }
 
     /// Merges the partition from enough of its owners, then marks it synced. Ends early when the
-    /// sender of `cancel` is dropped. If the assignment changes, a new pull starts and skips what
-    /// this pull fetched.
+    /// sender of `cancel` is dropped. Returns how much data this node then has, so that a later
+    /// pull of the partition can skip what this pull fetched.
     async fn pull_partition(
         self,
-        sources: Sources,
+        sources: MergeSources,
         limiter: &PullLimiter,
         local_data: LocalCopy,
         cancel: watch::Receiver<()>,
@@ -202,10 +204,10 @@ impl Transfer {
 
         let mut pull = Pull::new(
             me,
-            self.handoff.cluster.in_contact_order(sources.nodes()),
+            self.handoff.cluster.sort_in_contact_order(sources.nodes()),
             local_data,
         );
-        while !sources.is_satisfied_by(pull.merged()) {
+        while !sources.is_satisfied_by(pull.merged_sources()) {
             if slot.acquire().await.is_none() {
                 return pull.local_copy();
             }
@@ -223,26 +225,29 @@ impl Transfer {
             }
         }
 
-        // Saving the ring state (`Marks`) takes two disk syncs, so the permit is released first.
-        // Other pulls continue meanwhile, and the next save records all that have finished.
+        // Recording the finished pull in the ring state file takes two disk syncs, so the permit is
+        // released first. Other pulls continue meanwhile, and the next save records all pulls that
+        // have finished by then.
         drop(slot);
         let partition = self.partition;
         let highest_purged = self.handoff.store.highest_purged(partition);
-        self.handoff
-            .unsaved_merges
-            .lock()
-            .push((partition, sources.target_list, highest_purged));
+        self.handoff.unsaved_merges.lock().push((
+            partition,
+            sources.target_list_id,
+            highest_purged,
+        ));
 
         let handoff = Arc::clone(&self.handoff);
-        let saved = self.handoff.cluster.change_ring_state(move |marks| {
-            for (partition, since, highest_purged) in handoff.unsaved_merges.lock().drain(..) {
-                marks.synced.insert(partition, since);
-                marks
-                    .highest_purged
-                    .extend(highest_purged.map(|stamp| (partition, stamp)));
+        let save = self.handoff.cluster.change_ring_state(move |ring_state| {
+            for (partition, list_version, highest_purged) in handoff.unsaved_merges.lock().drain(..)
+            {
+                ring_state.merged_partitions.insert(partition, list_version);
+                ring_state
+                    .highest_purged_timestamps
+                    .extend(highest_purged.map(|timestamp| (partition, timestamp)));
             }
         });
-        if let Err(error) = saved.await {
+        if let Err(error) = save.await {
             tracing::warn!(%partition, %error, "a merged partition could not be recorded; it is merged again");
         }
         LocalCopy::Partial
@@ -269,16 +274,16 @@ impl Transfer {
                 let Some(frame) = self.send_request(from, request).await else {
                     return pull.handle_refusal(request_id, now_ms());
                 };
-                let sender_state = SenderState::of(&frame);
-                let Response::Objects { objects, more } = frame.response else {
+                let source_state = SourceState::from_frame(&frame);
+                let Response::Objects { objects, has_more } = frame.response else {
                     return pull.handle_refusal(request_id, now_ms());
                 };
 
-                let last_key = objects.last().and_then(|(key, _)| key.get());
+                let last_key = objects.last().and_then(|(key, _)| key.to_index_key());
                 let count = objects.len();
-                pull.handle_objects(request_id, count, last_key, more, now_ms());
+                pull.handle_objects(request_id, count, last_key, has_more, now_ms());
 
-                let Some(bytes) = self.store(objects, sender_state, cancel).await else {
+                let Some(bytes) = self.store_page(objects, source_state, cancel).await else {
                     return pull.handle_refusal(request_id, now_ms());
                 };
                 self.count_received(bytes);
@@ -297,13 +302,13 @@ impl Transfer {
                     .send_request(from, request)
                     .await
                     .map(|frame| frame.response);
-                let Some(Response::Digests { digests, more }) = response else {
+                let Some(Response::Digests { digests, has_more }) = response else {
                     return pull.handle_refusal(request_id, now_ms());
                 };
 
-                let last_key = digests.last().and_then(|(key, _)| key.get());
+                let last_key = digests.last().and_then(|(key, _)| key.to_index_key());
                 match self.differing_keys(digests).await {
-                    Ok(keys) => pull.handle_digests(request_id, keys, last_key, more, now_ms()),
+                    Ok(keys) => pull.handle_digests(request_id, keys, last_key, has_more, now_ms()),
                     Err(_) => pull.handle_refusal(request_id, now_ms()),
                 }
             }
@@ -311,14 +316,14 @@ impl Transfer {
                 from,
                 request_id,
                 keys,
-            } => match self.fetch(from, &keys, cancel).await {
+            } => match self.fetch_keys(from, &keys, cancel).await {
                 Some(bytes) => {
                     self.count_received(bytes);
                     pull.handle_objects(request_id, 0, None, false, now_ms());
                 }
                 None => pull.handle_refusal(request_id, now_ms()),
             },
-            PullEffect::Merged { .. } => {}
+            PullEffect::SourceMerged { .. } => {}
         }
     }
 
@@ -330,7 +335,7 @@ impl Transfer {
     ) -> Result<Vec<IndexKey>, NodeError> {
         let store = Arc::clone(&self.handoff.store);
         let differs = move |(key, source_fingerprint): (WireKey, u64)| {
-            key.get()
+            key.to_index_key()
                 .filter(|key| !store.has_durable_fingerprint(key, source_fingerprint))
         };
         worker::block("merging a partition", move || {
@@ -348,7 +353,7 @@ impl Transfer {
     /// Fetches these keys in as many pages as needed. Each page is durable before the next is
     /// requested, so only one page is in memory. Returns the bytes received, or `None` if the fetch
     /// is incomplete.
-    pub async fn fetch(
+    pub async fn fetch_keys(
         &self,
         from: NodeId,
         keys: &[IndexKey],
@@ -362,18 +367,18 @@ impl Transfer {
                 keys: remaining.iter().map(WireKey::from).collect(),
             };
             let frame = self.send_request(from, request).await?;
-            let sender_state = SenderState::of(&frame);
-            let Response::Objects { objects, more } = frame.response else {
+            let source_state = SourceState::from_frame(&frame);
+            let Response::Objects { objects, has_more } = frame.response else {
                 return None;
             };
 
-            let last_key = objects.last().and_then(|(key, _)| key.get());
-            bytes += self.store(objects, sender_state, cancel).await?;
+            let last_key = objects.last().and_then(|(key, _)| key.to_index_key());
+            bytes += self.store_page(objects, source_state, cancel).await?;
 
             let last_index =
                 last_key.and_then(|last_key| remaining.iter().position(|key| *key == last_key));
             match last_index.and_then(|index| remaining.get(index + 1..)) {
-                Some(rest) if more && !rest.is_empty() => remaining = rest,
+                Some(rest) if has_more && !rest.is_empty() => remaining = rest,
                 _ => return Some(bytes),
             }
             if cancel.has_changed().is_err() {
@@ -409,8 +414,8 @@ impl Transfer {
             .await
             .ok()?;
 
-        // Adopt the source's highest purged timestamp before this node writes to a purged key, so
-        // that the new write gets a higher timestamp than the purged tombstone.
+        // Adopt the highest timestamp among the tombstones that the source has purged. A later
+        // write to a purged key on this node then gets a higher timestamp than the tombstone had.
         self.handoff
             .store
             .raise_highest_purged(self.partition, frame.highest_purged);
@@ -419,10 +424,10 @@ impl Transfer {
 
     /// Merges the objects durably, within the rate limit of handoff. Returns their total size in
     /// bytes, or `None` on failure.
-    async fn store(
+    async fn store_page(
         &self,
-        objects: Vec<(WireKey, Sealed)>,
-        sender_state: SenderState,
+        objects: Vec<(WireKey, SealedObject)>,
+        source_state: SourceState,
         cancel: &watch::Receiver<()>,
     ) -> Option<u64> {
         let began = time::mono();
@@ -433,7 +438,7 @@ impl Transfer {
         let mut pending_writes = Vec::new();
         while !remaining.is_empty() {
             let this = self.clone();
-            let merge = move || Ok((this.merge(&mut remaining, sender_state), remaining));
+            let merge = move || Ok((this.merge(&mut remaining, source_state), remaining));
             let (submitted, rest) = worker::block("merging a partition", merge).await.ok()?;
             pending_writes.extend(submitted?);
 
@@ -455,24 +460,26 @@ impl Transfer {
     /// wait for, or `None` on failure. May block on disk I/O.
     fn merge(
         &self,
-        objects: &mut VecDeque<(WireKey, Sealed)>,
-        sender_state: SenderState,
-    ) -> Option<Vec<Pending>> {
+        objects: &mut VecDeque<(WireKey, SealedObject)>,
+        source_state: SourceState,
+    ) -> Option<Vec<PendingCommit>> {
         let mut pending_writes = Vec::new();
         while let Some((key, object)) = objects.front() {
-            let key = key.get().filter(|key| key.partition() == self.partition)?;
+            let key = key
+                .to_index_key()
+                .filter(|key| key.partition() == self.partition)?;
             let view = self.handoff.control.view();
 
             // A response may arrive after the bucket was removed or this node dropped the key. Such
-            // an object is skipped, because nothing would remove that copy.
-            if let Some(bucket) = view.bucket(key.bucket())
+            // an object is skipped, because once stored, it would never be removed again.
+            if let Some(bucket) = view.bucket_info(key.bucket())
                 && !super::may_drop_key(&view, self.handoff.cluster.identity.node, &key)
             {
                 let mut object = object.open(&key).ok()?;
-                object.convert_op_expiry(sender_state.steady_ms, SteadyTime::now().as_millis());
+                object.convert_op_expiry(source_state.steady_ms, SteadyTime::now().as_millis());
 
                 let store = &self.handoff.store;
-                match store.merge(&key, &object, bucket.kind, sender_state.floor) {
+                match store.merge(&key, &object, bucket.kind, source_state.purge_floor) {
                     Err(StoreError::Busy) => break,
                     merged => pending_writes.extend(merged.ok()?),
                 }
@@ -483,7 +490,7 @@ impl Transfer {
     }
 }
 
-/// Waits until the rate limit of handoff allows these bytes.
+/// Sleeps until `bytes`, divided by the time since `began`, is within the rate limit of handoff.
 pub(super) async fn limit_rate(bytes: u64, began: Instant) {
     let duration_min = Duration::from_micros(bytes * 1_000_000 / HANDOFF_BYTES_PER_SECOND);
     tokio::time::sleep(duration_min.saturating_sub(began.elapsed())).await;

@@ -1,5 +1,5 @@
-//! Removes data from this node page by page, within the budget for background work: the keys that
-//! it no longer owns, and removed buckets.
+//! Removes two kinds of data from this node: the keys that it no longer owns, and removed buckets.
+//! It works page by page, within the resource budget for background work.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -20,9 +20,9 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::{Decision, StoreError};
 
-/// The maximum total size of the objects whose keys form one page. With this limit, large objects
-/// stay in the block cache until their keys are removed.
-const PAGE_BYTES: usize = 4 * 1024 * 1024;
+/// The maximum total size of the objects whose keys form one page. Removing a key reads its object
+/// again, and with this limit the object is then still in the block cache.
+const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The retry delay after a part of a removed bucket could not be read.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
@@ -30,18 +30,19 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 struct BucketSnapshot {
     existing: BTreeSet<BucketId>,
-    next_number: u32,
+    next_bucket_number: u32,
 }
 
 impl BucketSnapshot {
-    /// Whether the bucket was removed before this snapshot. A bucket whose number is `next_number`
-    /// or higher is newer than the snapshot.
+    /// Whether the bucket was removed before this snapshot. Buckets are numbered in order of
+    /// creation, so a number of `next_bucket_number` or higher belongs to a bucket that is newer
+    /// than the snapshot.
     fn is_removed(&self, bucket: BucketId) -> bool {
-        bucket::number_of(bucket) < self.next_number && !self.existing.contains(&bucket)
+        bucket::number_of(bucket) < self.next_bucket_number && !self.existing.contains(&bucket)
     }
 
     fn removed_count(&self) -> usize {
-        (self.next_number as usize).saturating_sub(self.existing.len())
+        (self.next_bucket_number as usize).saturating_sub(self.existing.len())
     }
 }
 
@@ -63,8 +64,8 @@ impl Handoff {
                 let mut keys = Vec::new();
                 let mut bytes = 0;
                 this.store
-                    .scan_keys(partition, bucket, after.as_ref(), &mut |stored| {
-                        if keys.len() >= HANDOFF_PAGE_OBJECTS || bytes >= PAGE_BYTES {
+                    .scan_bucket_raw(partition, bucket, after.as_ref(), &mut |stored| {
+                        if keys.len() >= HANDOFF_PAGE_OBJECTS || bytes >= PAGE_BYTES_MAX {
                             return Ok(ControlFlow::Break(()));
                         }
                         if let Some(key) = IndexKey::parse(stored.key) {
@@ -86,7 +87,7 @@ impl Handoff {
         should_remove: impl Fn(&IndexKey, &Object) -> bool + Send + Sync + 'static,
     ) -> Result<usize, NodeError> {
         let should_remove = Arc::new(should_remove);
-        let mut removed = 0;
+        let mut removed_count = 0;
 
         loop {
             let store = Arc::clone(&self.store);
@@ -112,13 +113,13 @@ impl Handoff {
                 });
             let (pending_writes, busy_keys) = submit.await?;
 
-            removed += pending_writes.len();
+            removed_count += pending_writes.len();
             for pending in pending_writes {
                 pending.durable().await?;
             }
 
             if busy_keys.is_empty() {
-                return Ok(removed);
+                return Ok(removed_count);
             }
             if self.stopping.has_begun() {
                 return Err(NodeError::Stopping);
@@ -137,13 +138,13 @@ impl Handoff {
         loop {
             let store = Arc::clone(&self.store);
             let buckets = Arc::clone(buckets);
-            let page = move || {
+            let remove_page = move || {
                 Ok(store
                     .remove_buckets_page(partition, cursor, &|bucket| buckets.is_removed(bucket))?)
             };
             cursor = self
                 .budget
-                .run(Priority::Urgent, "removing a bucket", page)
+                .run(Priority::Urgent, "removing a bucket", remove_page)
                 .await?;
             if cursor.is_none() {
                 return Ok(());
@@ -152,12 +153,12 @@ impl Handoff {
     }
 }
 
-/// The number of removed buckets at the last complete pass.
+/// How many buckets had been removed when the last complete pass over all partitions began.
 #[derive(Default)]
 pub struct FinishedRemovals(Option<usize>);
 
-/// Deletes the data of removed buckets. The first pass covers removals that this node has missed or
-/// not finished.
+/// Deletes the data of removed buckets. The first pass after a start also covers removals that this
+/// node missed or did not finish.
 impl Worker<FinishedRemovals> for Handoff {
     const NAME: &str = "removed buckets";
     const STOP: Stop = Stop::Cancel;
@@ -167,7 +168,7 @@ impl Worker<FinishedRemovals> for Handoff {
         let existing = state.buckets.values().map(|bucket| bucket.id).collect();
         let buckets = Arc::new(BucketSnapshot {
             existing,
-            next_number: state.next_bucket,
+            next_bucket_number: state.next_bucket_id,
         });
         if finished.0 == Some(buckets.removed_count()) {
             return Wake::ControlChange;
@@ -201,18 +202,25 @@ impl Worker<FinishedRemovals> for Handoff {
 
 #[cfg(test)]
 mod tests {
-    use ringfort_proto::kv::bucket::LOG_BIT;
+    use ringfort_proto::kv::bucket::CHANGE_LOG_BIT;
 
     use super::*;
 
     #[test]
     fn a_bucket_or_log_created_after_the_snapshot_does_not_count_as_removed() {
         let buckets = BucketSnapshot {
-            existing: [BucketId(1), BucketId(2 | LOG_BIT)].into(),
-            next_number: 5,
+            existing: [BucketId(1), BucketId(2 | CHANGE_LOG_BIT)].into(),
+            next_bucket_number: 5,
         };
-        let removed = [1, 2 | LOG_BIT, 3, 4 | LOG_BIT, 5, 6 | LOG_BIT]
-            .map(|id| buckets.is_removed(BucketId(id)));
+        let removed = [
+            1,
+            2 | CHANGE_LOG_BIT,
+            3,
+            4 | CHANGE_LOG_BIT,
+            5,
+            6 | CHANGE_LOG_BIT,
+        ]
+        .map(|id| buckets.is_removed(BucketId(id)));
         assert_eq!(removed, [false, false, true, true, false, false]);
     }
 }

@@ -9,11 +9,11 @@ use crate::repair::{Repair, add_count};
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, PARTITIONS};
 use ringfort_base::time;
-use ringfort_proto::cluster::exchange::Root;
-use ringfort_proto::cluster::merkle::{self, BucketTree, Scope};
+use ringfort_proto::cluster::exchange::MerkleRoot;
+use ringfort_proto::cluster::merkle::{self, BucketTree, SearchScope};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::message::{RangeSum, RefusalReason, Response};
+use ringfort_proto::message::{RangeChecksum, RefusalReason, Response};
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -23,13 +23,13 @@ use ringfort_store::partition::StoreError;
 
 /// A page ends after scanning this many bytes, which is about 20,000 small keys.
 const SCANNED_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// On a slow disk, a page ends after this time instead.
+/// A page also ends after this time, so that a slow disk does not delay the response.
 const PAGE_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// A range of a partition's keys to scan, limited to the buckets and Merkle leaves in `scope`.
 pub(super) struct DigestScan {
     pub partition: PartitionId,
-    pub scope: Scope,
+    pub scope: SearchScope,
     pub after: Option<IndexKey>,
     /// The inclusive upper bound. `None` means the end of the partition.
     pub until: Option<IndexKey>,
@@ -50,8 +50,8 @@ impl DigestPage {
         })
     }
 
-    /// Builds the response. The cursor is sent as the last digest, because a peer resumes after the
-    /// last key of a response.
+    /// Builds the response. The cursor is sent as the last digest, even if it is outside the
+    /// scope's leaves, because a peer resumes after the last key of a response.
     fn into_response(self) -> Response {
         let unlisted_cursor = match &self.cursor {
             Some(cursor) if self.digests.last() != Some(cursor) => Some(cursor),
@@ -65,7 +65,7 @@ impl DigestPage {
             .collect();
         Response::Digests {
             digests,
-            more: self.cursor.is_some(),
+            has_more: self.cursor.is_some(),
         }
     }
 }
@@ -83,17 +83,17 @@ impl Repair {
             return into_peer_response(Err(PeerError::TooLarge));
         }
         if self.wait_for_index().await.is_none() {
-            return Response::Refused(RefusalReason::NotYet);
+            return Response::Refused(RefusalReason::Unavailable);
         }
 
-        let root = |(partition, epoch): &(PartitionId, u64)| -> Option<Root> {
+        let root = |(partition, epoch): &(PartitionId, u64)| -> Option<MerkleRoot> {
             if view.assignment(*partition).epoch == *epoch {
-                self.root(view, peer, *partition)
+                self.merkle_root(view, peer, *partition)
             } else {
                 None
             }
         };
-        Response::Roots(partitions.iter().map(root).collect())
+        Response::MerkleRoots(partitions.iter().map(root).collect())
     }
 
     /// Responds with the Merkle trees of the buckets that both nodes own in this partition.
@@ -103,9 +103,9 @@ impl Repair {
         peer: NodeId,
         partition: PartitionId,
     ) -> Response {
-        match self.trees(view, peer, partition).await {
-            Some(trees) => Response::Trees(trees),
-            None => Response::Refused(RefusalReason::NotYet),
+        match self.shared_merkle_trees(view, peer, partition).await {
+            Some(trees) => Response::MerkleTrees(trees),
+            None => Response::Refused(RefusalReason::Unavailable),
         }
     }
 
@@ -116,9 +116,9 @@ impl Repair {
         view: &View,
         peer: NodeId,
         partition: PartitionId,
-        range: RangeSum,
+        range: RangeChecksum,
     ) -> Response {
-        let bounds = [range.after, range.until];
+        let bounds = [range.after, range.last_key];
         let page = self
             .page_for_peer(view, peer, partition, range.scope, bounds)
             .await;
@@ -130,8 +130,8 @@ impl Repair {
         }
     }
 
-    /// Responds with the fingerprints of the newest versions of these keys. Reporting a version
-    /// that is not durable yet is safe: at worst it delays the comparison.
+    /// Responds with the fingerprints of the newest versions of these keys. It is safe to report a
+    /// version that is not durable yet: at worst, that delays the comparison.
     pub async fn handle_digests_by_key(
         &self,
         view: &View,
@@ -156,7 +156,7 @@ impl Repair {
 
         let parsed_keys = keys
             .iter()
-            .map(WireKey::get)
+            .map(WireKey::to_index_key)
             .collect::<Option<_>>()
             .ok_or(PeerError::MalformedKey)?;
 
@@ -168,7 +168,7 @@ impl Repair {
         }
         Ok(Response::Digests {
             digests,
-            more: false,
+            has_more: false,
         })
     }
 
@@ -181,7 +181,7 @@ impl Repair {
         let store = Arc::clone(&self.store);
         let read = move |key: &IndexKey| {
             store
-                .newest(key)
+                .read_newest(key)
                 .map(|newest| newest.map(|object| object.fingerprint()))
         };
         worker::block("comparing keys", move || {
@@ -191,7 +191,7 @@ impl Repair {
     }
 
     /// Returns the current trees of the buckets that both nodes own.
-    pub(super) async fn trees(
+    pub(super) async fn shared_merkle_trees(
         &self,
         view: &View,
         peer: NodeId,
@@ -211,8 +211,8 @@ impl Repair {
         view: &View,
         peer: NodeId,
         partition: PartitionId,
-        mut scope: Scope,
-    ) -> Option<Scope> {
+        mut scope: SearchScope,
+    ) -> Option<SearchScope> {
         let is_shared = self.shared_bucket_filter(view, peer, partition)?;
         scope.buckets.retain(|bucket| is_shared(*bucket));
         self.store.summaries().read(partition, |_| scope)
@@ -223,22 +223,22 @@ impl Repair {
         view: &View,
         peer: NodeId,
         partition: PartitionId,
-        scope: Scope,
+        scope: SearchScope,
         bounds: [Option<WireKey>; 2],
     ) -> Result<DigestPage, PeerError> {
         let [after, until] = bounds.map(|bound| {
             bound
-                .map(|key| key.get().ok_or(PeerError::MalformedKey))
+                .map(|key| key.to_index_key().ok_or(PeerError::MalformedKey))
                 .transpose()
         });
 
-        // The scope also includes buckets that the peer is about to own, because the peer recovers
-        // damaged key ranges in those too. It would conclude from an empty page that nothing is
-        // lost.
+        // Include the buckets that the peer is only about to own, because the peer also recovers
+        // damaged key ranges in those buckets. If they were left out, the peer would conclude from
+        // the empty page that it has lost no keys.
         let (me, assignment) = (self.cluster.identity.node, view.assignment(partition));
         let is_sent_to_peer = |id: &BucketId| {
-            view.bucket(*id)
-                .is_some_and(|bucket| assignment.gives(me, peer, bucket.numbers))
+            view.bucket_info(*id)
+                .is_some_and(|bucket| assignment.sends_bucket(me, peer, bucket.replication))
         };
         let buckets = scope
             .buckets
@@ -249,7 +249,7 @@ impl Repair {
         let shared_scope = self
             .shared_scope(view, peer, partition, scope)
             .ok_or(PeerError::NotReady)?;
-        let scope = Scope {
+        let scope = SearchScope {
             buckets,
             ..shared_scope
         };
@@ -268,13 +268,13 @@ impl Repair {
             .run_now(
                 Priority::Urgent,
                 "searching for differing keys",
-                move || this.read_page(&scan),
+                move || this.scan_digest_page(&scan),
             )
             .await?)
     }
 
     /// Scans one page of digests from the store. Blocks on disk reads.
-    pub(super) fn read_page(&self, scan: &DigestScan) -> Result<DigestPage, NodeError> {
+    pub(super) fn scan_digest_page(&self, scan: &DigestScan) -> Result<DigestPage, NodeError> {
         let began = time::mono();
         let until = scan.until.as_ref().map(IndexKey::as_bytes);
         let mut page = DigestPage::default();
@@ -288,14 +288,14 @@ impl Repair {
             if self
                 .store
                 .gaps()
-                .affects(scan.partition, *bucket, scan.scope.leaves, bounds)
+                .affects_listing(scan.partition, *bucket, scan.scope.leaves, bounds)
             {
                 return Err(NodeError::Corrupt {
                     detail: format!("a part of partition {} is lost", scan.partition),
                 });
             }
 
-            let scan_result = self.store.scan_keys(
+            let scan_result = self.store.scan_bucket_raw(
                 scan.partition,
                 *bucket,
                 scan.after.as_ref(),
@@ -308,7 +308,7 @@ impl Repair {
                     bytes += stored.key.len() + stored.sealed.len();
                     if scan.scope.leaves.contains_key(stored.key) {
                         page.digests
-                            .push((IndexKey::of_record(stored.key), stored.fingerprint()?));
+                            .push((IndexKey::from_validated(stored.key), stored.fingerprint()?));
                     }
 
                     has_ended = page.digests.len() >= HANDOFF_PAGE_OBJECTS
@@ -316,7 +316,7 @@ impl Repair {
                         || began.elapsed() >= PAGE_TIME_MAX;
                     if has_ended && until != Some(stored.key) {
                         page.cursor =
-                            Some((IndexKey::of_record(stored.key), stored.fingerprint()?));
+                            Some((IndexKey::from_validated(stored.key), stored.fingerprint()?));
                     }
                     Ok(if has_ended {
                         ControlFlow::Break(())
@@ -325,7 +325,7 @@ impl Repair {
                     })
                 },
             );
-            scan_result.inspect_err(|_| self.scrubber.request(scan.partition))?;
+            scan_result.inspect_err(|_| self.scrubber.request_scrub(scan.partition))?;
             if has_ended {
                 break;
             }

@@ -1,5 +1,5 @@
-//! Compares one partition with one other owner by driving the state machine
-//! `proto::cluster::exchange::Compare`.
+//! Compares this node's copy of one partition with that of one other owner, and exchanges the keys
+//! that differ. This module does the I/O for the state machine `proto::cluster::exchange::Compare`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,30 +8,33 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
 
-use crate::handoff::pull::Transfer;
+use crate::handoff::pull::PartitionTransfer;
 use crate::repair::answer::{DigestPage, DigestScan};
 use crate::repair::{Repair, add_count, record_comparison};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::cluster::exchange::{Compare, ExchangeEffect, Mode, Pair, RESPONSE_TIMEOUT_MS};
-use ringfort_proto::cluster::merkle::{Difference, Leaves, Scope};
+use ringfort_proto::cluster::exchange::{
+    CompareMode, ExchangeEffect, FingerprintPair, RESPONSE_TIMEOUT_MS, ReplicaComparison,
+};
+use ringfort_proto::cluster::merkle::{Difference, LeafSet, SearchScope};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::message::{RangeSum, Request, Response};
+use ringfort_proto::message::{RangeChecksum, Request, Response};
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::transport::{Lane, NoResponse};
 use ringfort_runtime::control::view::View;
 use ringfort_store::partition::skip_damaged;
 
-/// The most attempts per request, so that one lost message does not restart a comparison.
+/// The maximum number of attempts per request. With retries, one lost message does not restart a
+/// comparison.
 const ATTEMPTS_MAX: usize = 3;
 
 /// One comparison of a partition with its copy on `peer`.
 pub(super) struct Comparison {
     repair: Arc<Repair>,
-    /// A snapshot of the control state. The peer answers only while the partition's owners are the
-    /// same as in this snapshot (the same epoch).
+    /// A snapshot of the cluster state. The peer answers only while the partition's owners are the
+    /// same as in this snapshot.
     view: Arc<View>,
     peer: NodeId,
     partition: PartitionId,
@@ -55,8 +58,8 @@ impl Comparison {
         }
     }
 
-    pub(super) async fn run(self, mode: Mode) {
-        let mut state_machine = Compare::begin(mode, SteadyTime::now().as_millis());
+    pub(super) async fn run(self, mode: CompareMode) {
+        let mut state_machine = ReplicaComparison::begin(mode, SteadyTime::now().as_millis());
         while !state_machine.has_ended() && !self.repair.stopping.has_begun() {
             if let Some(effect) = state_machine.poll_effect() {
                 // The permit is held for one step only, so that a waiting comparison does not block
@@ -75,13 +78,13 @@ impl Comparison {
             self.peer,
             self.partition,
             state_machine.outcome(),
-            state_machine.pages(),
+            state_machine.pages_compared(),
         );
     }
 
     async fn perform_effect(
         &self,
-        state_machine: &mut Compare<IndexKey>,
+        state_machine: &mut ReplicaComparison<IndexKey>,
         effect: ExchangeEffect<IndexKey>,
     ) {
         let now_ms = || SteadyTime::now().as_millis();
@@ -91,13 +94,13 @@ impl Comparison {
                 Some(leaves) => state_machine.handle_leaves(request_id, leaves, now_ms()),
                 None => state_machine.handle_failure(request_id),
             },
-            ExchangeEffect::RequestDigests {
+            ExchangeEffect::RequestFingerprints {
                 request_id,
                 scope,
                 after,
-            } => match self.digests(scope, after).await {
+            } => match self.fetch_digest_pages(scope, after).await {
                 Some((local, remote, last_key)) => {
-                    state_machine.handle_digests(request_id, local, remote, last_key, now_ms())
+                    state_machine.handle_fingerprints(request_id, local, remote, last_key, now_ms())
                 }
                 None => state_machine.handle_failure(request_id),
             },
@@ -106,11 +109,13 @@ impl Comparison {
                 None => state_machine.handle_failure(request_id),
             },
             ExchangeEffect::Fetch { request_id, keys } => match self.pull_keys(&keys).await {
-                Some(changed) => state_machine.handle_fetched(request_id, changed, now_ms()),
+                Some(changed_count) => {
+                    state_machine.handle_fetched(request_id, changed_count, now_ms())
+                }
                 None => state_machine.handle_failure(request_id),
             },
             ExchangeEffect::Send { request_id, keys } => match self.push_keys(&keys).await {
-                Some(sent) => state_machine.handle_sent(request_id, sent, now_ms()),
+                Some(sent_count) => state_machine.handle_sent(request_id, sent_count, now_ms()),
                 None => state_machine.handle_failure(request_id),
             },
         }
@@ -144,9 +149,14 @@ impl Comparison {
 
     async fn differing_leaves(&self) -> Option<Difference> {
         let partition = self.partition;
-        let local = self.repair.trees(&self.view, self.peer, partition);
+        let local = self
+            .repair
+            .shared_merkle_trees(&self.view, self.peer, partition);
 
-        let Response::Trees(remote) = self.send_request(Request::Trees { partition }).await? else {
+        let Response::MerkleTrees(remote) = self
+            .send_request(Request::MerkleTrees { partition })
+            .await?
+        else {
             return None;
         };
         Some(Difference::between(&local.await?, &remote))
@@ -154,9 +164,9 @@ impl Comparison {
 
     /// Returns both nodes' fingerprints of the same range, and the range's last key if more may
     /// follow.
-    async fn digests(
+    async fn fetch_digest_pages(
         &self,
-        scope: Scope,
+        scope: SearchScope,
         after: Option<IndexKey>,
     ) -> Option<(Vec<(IndexKey, u64)>, Vec<(IndexKey, u64)>, Option<IndexKey>)> {
         let partition = self.partition;
@@ -179,7 +189,7 @@ impl Comparison {
         let repair = Arc::clone(&self.repair);
         let read_page = move || {
             repair.kv.wait_for_index_to_catch_up()?;
-            repair.read_page(&scan)
+            repair.scan_digest_page(&scan)
         };
         let mut local = self
             .repair
@@ -190,15 +200,15 @@ impl Comparison {
 
         let from = after.as_ref().map(WireKey::from);
         let until = local.cursor.as_ref().map(|(key, _)| WireKey::from(key));
-        let range = Box::new(RangeSum {
+        let range = Box::new(RangeChecksum {
             scope,
             after: from,
-            until,
+            last_key: until,
             sum: local.checksum(),
         });
 
         let response = self
-            .send_request(Request::Range { partition, range })
+            .send_request(Request::CompareRange { partition, range })
             .await?;
         let mut remote = if response == Response::Received {
             local.clone()
@@ -223,10 +233,10 @@ impl Comparison {
     fn parse_page(
         &self,
         response: Response,
-        leaves: Leaves,
+        leaves: LeafSet,
         after: Option<IndexKey>,
     ) -> Option<DigestPage> {
-        let Response::Digests { digests, more } = response else {
+        let Response::Digests { digests, has_more } = response else {
             return None;
         };
         let mut digests = self.parse_digests(digests)?;
@@ -237,7 +247,7 @@ impl Comparison {
             return None;
         }
 
-        let cursor = if more {
+        let cursor = if has_more {
             Some(digests.last()?.clone())
         } else {
             None
@@ -250,17 +260,17 @@ impl Comparison {
     /// partition.
     fn parse_digests(&self, digests: Vec<(WireKey, u64)>) -> Option<Vec<(IndexKey, u64)>> {
         let parse = |(key, digest): (WireKey, u64)| {
-            let key = key.get()?;
+            let key = key.to_index_key()?;
             (key.partition() == self.partition).then_some((key, digest))
         };
         digests.into_iter().map(parse).collect()
     }
 
     /// Reads the fingerprints of these keys again on both nodes.
-    async fn recheck_keys(&self, keys: &[IndexKey]) -> Option<BTreeMap<IndexKey, Pair>> {
+    async fn recheck_keys(&self, keys: &[IndexKey]) -> Option<BTreeMap<IndexKey, FingerprintPair>> {
         let mut pairs = BTreeMap::new();
         for chunk in keys.chunks(HANDOFF_PAGE_OBJECTS) {
-            let request = Request::DigestsOf {
+            let request = Request::DigestsByKey {
                 partition: self.partition,
                 keys: chunk.iter().map(WireKey::from).collect(),
             };
@@ -272,7 +282,7 @@ impl Comparison {
 
             let fingerprints = self.repair.fingerprints(chunk.to_vec()).await.ok()?;
             for (key, local) in chunk.iter().zip(fingerprints) {
-                let pair = Pair {
+                let pair = FingerprintPair {
                     mine: local.ok()?,
                     theirs: remote.get(key).copied(),
                 };
@@ -299,24 +309,24 @@ impl Comparison {
         let counts = &self.repair.counts;
         // Nothing cancels this fetch.
         let (_cancel_guard, cancel) = watch::channel(());
-        let transfer = Transfer::new(&self.repair.handoff, &self.view, self.partition);
+        let transfer = PartitionTransfer::new(&self.repair.handoff, &self.view, self.partition);
 
-        let mut changed = 0;
+        let mut changed_count = 0;
         for chunk in keys.chunks(HANDOFF_PAGE_OBJECTS) {
-            let before = self.readable_fingerprints(chunk.to_vec()).await?;
-            let bytes = transfer.fetch(self.peer, chunk, &cancel).await?;
-            let after = self.readable_fingerprints(chunk.to_vec()).await?;
+            let fingerprints_before = self.readable_fingerprints(chunk.to_vec()).await?;
+            let bytes = transfer.fetch_keys(self.peer, chunk, &cancel).await?;
+            let fingerprints_after = self.readable_fingerprints(chunk.to_vec()).await?;
 
-            let changed_in_chunk = before
+            let changed_in_chunk = fingerprints_before
                 .iter()
-                .zip(&after)
+                .zip(&fingerprints_after)
                 .filter(|(before, after)| before != after)
                 .count();
-            add_count(&counts.pulled, changed_in_chunk);
-            counts.bytes.fetch_add(bytes, Ordering::Relaxed);
-            changed += changed_in_chunk;
+            add_count(&counts.pulled_keys, changed_in_chunk);
+            counts.transferred_bytes.fetch_add(bytes, Ordering::Relaxed);
+            changed_count += changed_in_chunk;
         }
-        Some(changed)
+        Some(changed_count)
     }
 
     /// Sends the peer the keys that still differ, and returns their number.
@@ -326,15 +336,15 @@ impl Comparison {
         let local = self
             .readable_fingerprints(keys.iter().map(|(key, _)| key.clone()).collect())
             .await?;
-        let differing: Vec<_> = keys
+        let differing_keys: Vec<_> = keys
             .iter()
             .zip(local)
             .filter_map(|((key, remote), local)| (local != *remote).then_some(key))
             .collect();
 
         let mut sent_count = 0;
-        while sent_count < differing.len() {
-            let batch = differing
+        while sent_count < differing_keys.len() {
+            let batch = differing_keys
                 .iter()
                 .skip(sent_count)
                 .take(HINTS_AT_ONCE)
@@ -346,10 +356,12 @@ impl Comparison {
                 return None;
             }
 
-            add_count(&counts.sent, sent.delivered.len());
-            counts.bytes.fetch_add(sent.bytes, Ordering::Relaxed);
+            add_count(&counts.sent_keys, sent.delivered.len());
+            counts
+                .transferred_bytes
+                .fetch_add(sent.bytes, Ordering::Relaxed);
             sent_count += sent.delivered.len();
         }
-        Some(differing.len())
+        Some(differing_keys.len())
     }
 }

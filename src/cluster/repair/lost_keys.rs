@@ -4,21 +4,21 @@ use std::collections::BTreeSet;
 
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::change_log::entry::is_log;
+use ringfort_proto::change_log::entry::is_log_bucket;
 use ringfort_proto::control::State;
-use ringfort_proto::control::restore::quoted;
+use ringfort_proto::control::restore::quoted_list;
 use ringfort_proto::kv::key::is_internal_bucket;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_store::gaps::Gap;
 
 const REFILL_ADVICE: &str = "Check the disk, and start any machine that is down: this one copies the keys back from the \
     others. If they have lost them too, stop each damaged machine and run `ringfort doctor --accept-loss`.";
-const BLOCKED_ADVICE: &str = "Check the disk. Another owner has lost its data too, so each waits for the other. To go on \
+const OTHER_OWNER_LOST_ADVICE: &str = "Check the disk. Another owner has lost its data too, so each waits for the other. To go on \
     with the copies that are left, stop this machine and run `ringfort doctor --accept-loss`.";
 const RESTORE_ADVICE: &str = "Check the disk, and restore each of these buckets: `ringfort restore FILE --bucket NAME \
     --replace`. That also undoes its changes since the backup. To give up only the destroyed keys, stop the machine and \
     run `ringfort doctor --accept-loss`.";
-const LINKED_ADVICE: &str = "Check the disk. Stop the machine, run `ringfort doctor --accept-loss`, and start it. Then run \
+const SECOND_SITE_ADVICE: &str = "Check the disk. Stop the machine, run `ringfort doctor --accept-loss`, and start it. Then run \
     `ringfort site copy` at the second site, which sends its keys of the linked buckets back. Restore any other bucket.";
 const GIVE_UP_ADVICE: &str = "Check the disk. No restore of a bucket brings these keys back, and backups may fail \
     meanwhile. To give them up, stop the machine and run `ringfort doctor --accept-loss`.";
@@ -30,31 +30,34 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
         .buckets
         .iter()
         .filter(|(_, bucket)| gaps.iter().any(|gap| gap.in_bucket(bucket.id).is_some()));
-    let mut restorable = BTreeSet::new();
-    let mut with_damaged_log = BTreeSet::new();
-    let mut internal = BTreeSet::new();
-    let mut has_copies = state.layout.nodes.len() > 1;
+    let mut restorable_buckets = BTreeSet::new();
+    let mut buckets_with_damaged_log = BTreeSet::new();
+    let mut internal_buckets = BTreeSet::new();
+    let mut has_other_replicas = state.layout.candidates.len() > 1;
 
     for (name, bucket) in affected_buckets {
-        has_copies &= bucket.definition.n > 1;
+        has_other_replicas &= bucket.definition.n > 1;
         match state.owner_of_internal_bucket(name) {
             // Restoring a bucket does not replace its change log, so a restore cannot repair the
             // log.
-            Some(parent) if is_log(bucket.id) => with_damaged_log.insert(parent),
-            Some(parent) => restorable.insert(parent),
-            None if is_internal_bucket(name) => internal.insert(name),
-            None => restorable.insert(name),
+            Some(parent) if is_log_bucket(bucket.id) => buckets_with_damaged_log.insert(parent),
+            Some(parent) => restorable_buckets.insert(parent),
+            None if is_internal_bucket(name) => internal_buckets.insert(name),
+            None => restorable_buckets.insert(name),
         };
     }
 
     let kinds = [
-        ("keys of bucket", &restorable),
-        ("changes that wait for the sinks of", &with_damaged_log),
-        ("internal keys of", &internal),
+        ("keys of bucket", &restorable_buckets),
+        (
+            "changes that wait for the sinks of",
+            &buckets_with_damaged_log,
+        ),
+        ("internal keys of", &internal_buckets),
     ];
     let nonempty_kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
     let losses: Vec<_> = nonempty_kinds
-        .map(|(description, names)| format!("{description} {}", quoted(names.iter().copied())))
+        .map(|(description, names)| format!("{description} {}", quoted_list(names.iter().copied())))
         .collect();
     if losses.is_empty() {
         return None;
@@ -73,25 +76,25 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
     };
     let is_received_from_site = state.site_link().is_some_and(|link| {
         link.terms.direction.receives()
-            && restorable
+            && restorable_buckets
                 .iter()
                 .any(|name| link.terms.buckets.contains(*name))
     });
 
-    let to_do = if has_copies && gaps.iter().any(has_lost_owner) {
-        BLOCKED_ADVICE
-    } else if has_copies {
+    let advice = if has_other_replicas && gaps.iter().any(has_lost_owner) {
+        OTHER_OWNER_LOST_ADVICE
+    } else if has_other_replicas {
         REFILL_ADVICE
     } else if is_received_from_site {
-        LINKED_ADVICE
-    } else if restorable.is_empty() {
+        SECOND_SITE_ADVICE
+    } else if restorable_buckets.is_empty() {
         GIVE_UP_ADVICE
     } else {
         RESTORE_ADVICE
     };
 
-    let buckets = restorable
-        .union(&with_damaged_log)
+    let buckets = restorable_buckets
+        .union(&buckets_with_damaged_log)
         .map(|name| ResourceKind::Bucket.named(name));
-    Some(Finding::new(Code::ScrubFailed, me, cause, to_do).with_resources(buckets))
+    Some(Finding::new(Code::ScrubFailed, me, cause, advice).with_resources(buckets))
 }

@@ -1,5 +1,6 @@
 //! Computes this node's digests and collects those of its peers, so that any node can show whether
-//! all nodes have the same control state and data.
+//! all nodes have the same data and the same control state (the cluster metadata that Raft
+//! replicates).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,11 +15,11 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::release;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_observe::agree;
-use ringfort_observe::agree::{AgreementVerdict, Comparison, NodeClaim, Part};
+use ringfort_observe::agree::{AgreementVerdict, Comparison, NodeStateReport, Part};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::cluster::exchange::heals::Backlog;
+use ringfort_proto::cluster::exchange::heals::RepairBacklog;
 use ringfort_proto::cluster::exchange::ledger::UNCOMPARED_AFTER_MS;
-use ringfort_proto::cluster::member::message::Digests;
+use ringfort_proto::cluster::member::message::StateDigests;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
 use ringfort_runtime::control::view::View;
@@ -33,27 +34,27 @@ pub struct NodeConvergence {
     /// The parts of the state in which the node differs from the majority of comparable nodes. The
     /// data counts as differing if it differs from that of any other owner.
     pub differs_in: Vec<Part>,
-    /// The number of control commands that another node has applied and this one has not.
+    /// The number of Raft log entries that another node has applied and this node has not.
     pub behind: u64,
     /// Seconds since the node's report last changed.
     pub said_s: Option<u64>,
-    /// The index of the last control command that the node has applied.
+    /// The index of the last Raft log entry that the node has applied.
     pub applied: Option<u64>,
-    /// The index of the last command that the node's digests cover. The digests of two nodes are
-    /// comparable if this index is equal.
+    /// The index of the last Raft log entry that the node's digests cover. The digests of two nodes
+    /// are comparable if this index is equal.
     pub digested: Option<u64>,
     /// A digest of the control state.
     pub control: Option<String>,
     pub layout_version: Option<u64>,
-    /// A digest of the layout.
+    /// A digest of the layout, which assigns partitions to nodes.
     pub layout: Option<String>,
     /// A digest of the members, and of which of them the node sees as up.
     pub members: Option<String>,
     /// A digest of all the data that the node owns. It is equal on nodes that own the same
     /// partitions and have identical copies.
     pub data: Option<String>,
-    /// The number of the node's copies that differ from another owner's, counted once for each such
-    /// owner.
+    /// The number of the node's partitions that differ from another owner's copy. A partition
+    /// counts once for each owner from which it differs.
     pub differing: Option<u32>,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
@@ -62,10 +63,11 @@ pub struct NodeConvergence {
     pub unsettled: Option<u32>,
     /// The node's estimate of the seconds until all its differences are repaired.
     pub heals_s: Option<u64>,
-    /// Seconds for which the reporting node has failed to compare data with this node; null if that
-    /// is less than a minute. This does not affect `verdict`.
+    /// Seconds for which the reporting node has been unable to compare its data with this node's;
+    /// null if that is less than a minute. This does not affect `verdict`.
     pub uncompared_s: Option<u64>,
-    /// Whether the node has the alarm `scrub_failed`.
+    /// Whether the node has raised the alarm `scrub_failed`, which reports damaged data on its
+    /// disk.
     #[serde(default)]
     pub scrub_failed: bool,
 }
@@ -84,7 +86,7 @@ struct NodeReport {
     release: String,
     applied: u64,
     layout_version: u64,
-    digests: Digests,
+    digests: StateDigests,
 }
 
 pub(super) fn to_hex(digest: u64) -> String {
@@ -96,36 +98,36 @@ fn saturating_u32(count: usize) -> u32 {
 }
 
 impl Repair {
-    pub fn current_digests(&self) -> Digests {
+    pub fn current_digests(&self) -> StateDigests {
         self.digests_of(&self.partition_convergence())
     }
 
-    pub(super) fn digests_of(&self, partitions: &[PartitionConvergence]) -> Digests {
+    pub(super) fn digests_of(&self, partitions: &[PartitionConvergence]) -> StateDigests {
         let view = self.control.view();
-        let (control, layout) = self.digests_of_control(&view);
+        let (control, layout) = self.control_and_layout_digests(&view);
         let other_copies = partitions.iter().flat_map(|partition| &partition.others);
         let difference_ages_s: Vec<u64> =
             other_copies.filter_map(|other| other.differs_s).collect();
 
-        Digests {
-            applied: view.index,
+        StateDigests {
+            applied_index: view.index,
             control,
             layout,
             members: digest_of_members(&view.state, &self.cluster.live_nodes()),
             data: self.combined_digest(partitions),
-            differing: saturating_u32(difference_ages_s.len()),
-            oldest_s: difference_ages_s.into_iter().max(),
-            unsettled: saturating_u32(
+            differing_copies: saturating_u32(difference_ages_s.len()),
+            oldest_difference_age_s: difference_ages_s.into_iter().max(),
+            unsettled_partitions: saturating_u32(
                 partitions
                     .iter()
                     .filter(|partition| !partition.settled)
                     .count(),
             ),
-            heals_s: self.repair_eta_s(),
+            repair_eta_s: self.repair_eta_s(),
         }
     }
 
-    fn digests_of_control(&self, view: &View) -> (u64, u64) {
+    fn control_and_layout_digests(&self, view: &View) -> (u64, u64) {
         let mut control_digests = self.control_digests.lock();
         if let Some(cached) = &*control_digests
             && Arc::ptr_eq(&cached.state, &view.state)
@@ -144,57 +146,68 @@ impl Repair {
     }
 
     /// Estimates the seconds until this node's differences are repaired. Returns `None` if there
-    /// are none, or if a differing owner is down.
+    /// are none, or if an owner whose copy differs is down.
     pub(super) fn repair_eta_s(&self) -> Option<u64> {
         let now = SteadyTime::now();
-        let differing: Vec<(PartitionId, NodeId, u64)> = self
+        let differing_copies: Vec<(PartitionId, NodeId, u64)> = self
             .ledger
             .lock()
-            .copies()
-            .filter_map(|(partition, other, copy)| Some((partition, other, copy.differs_since_ms?)))
+            .copy_states()
+            .filter_map(|(partition, other_owner, copy)| {
+                Some((partition, other_owner, copy.differs_since_ms?))
+            })
             .collect();
-        let since_ms = differing.iter().map(|(.., since_ms)| *since_ms).max()?;
+        let last_found_ms = differing_copies
+            .iter()
+            .map(|(.., last_found_ms)| *last_found_ms)
+            .max()?;
 
         let live = self.cluster.live_nodes();
-        if differing.iter().any(|(_, other, _)| !live.contains(other)) {
+        if differing_copies
+            .iter()
+            .any(|(_, other_owner, _)| !live.contains(other_owner))
+        {
             return None;
         }
 
         let view = self.control.view();
         let bytes_of = |partition: &PartitionId| {
-            self.totals(&view, *partition)
+            self.partition_totals(&view, *partition)
                 .map_or(0, |totals| totals.bytes)
         };
-        let partitions: BTreeSet<PartitionId> =
-            differing.iter().map(|(partition, ..)| *partition).collect();
-        let backlog = Backlog {
-            pairs: differing.len(),
-            pair_bytes: differing
+        let partitions: BTreeSet<PartitionId> = differing_copies
+            .iter()
+            .map(|(partition, ..)| *partition)
+            .collect();
+        let backlog = RepairBacklog {
+            pair_count: differing_copies.len(),
+            pair_bytes: differing_copies
                 .iter()
                 .map(|(partition, ..)| bytes_of(partition))
                 .sum(),
-            bytes: partitions.iter().map(bytes_of).sum(),
-            since_ms,
+            partition_bytes: partitions.iter().map(bytes_of).sum(),
+            last_found_ms,
         };
 
-        let next_round =
+        let time_to_next_round =
             SteadyTime::from_millis(self.next_round_ms.load(Ordering::Relaxed)).since(now);
-        let repair_eta_ms = backlog.heals_in_ms(now.as_millis(), time::millis(next_round));
+        let repair_eta_ms =
+            backlog.time_to_repair_ms(now.as_millis(), time::millis(time_to_next_round));
         Some(repair_eta_ms.div_ceil(1000))
     }
 
     /// Compares the reports of all nodes.
-    pub(super) fn compare_nodes(&self, own_digests: Digests) -> Vec<NodeConvergence> {
+    pub(super) fn compare_nodes(&self, own_digests: StateDigests) -> Vec<NodeConvergence> {
         let state = self.control.state();
         let reports: Vec<(NodeId, &str, Option<NodeReport>)> = current_members(&state)
             .map(|(id, name)| (id, name, self.report_of(id, own_digests)))
             .collect();
-        let claims: Vec<Option<NodeClaim<'_>>> = reports
+        let claims: Vec<Option<NodeStateReport<'_>>> = reports
             .iter()
-            .map(|(.., report)| claim_of(report.as_ref()))
+            .map(|(.., report)| comparable_report(report.as_ref()))
             .collect();
 
-        let verdicts = agree::classify(&claims);
+        let verdicts = agree::compare_nodes(&claims);
         reports
             .iter()
             .zip(verdicts)
@@ -215,7 +228,7 @@ impl Repair {
         let Comparison {
             verdict,
             differs_in,
-            behind,
+            commands_behind,
         } = comparison;
         let uncompared_ms = self
             .uncompared_since
@@ -228,19 +241,19 @@ impl Repair {
             name: name.to_owned(),
             verdict,
             differs_in,
-            behind,
+            behind: commands_behind,
             said_s: report.and_then(|report| report.age_s),
             applied: report.map(|report| report.applied),
-            digested: digests.map(|digests| digests.applied),
+            digested: digests.map(|digests| digests.applied_index),
             control: digests.map(|digests| to_hex(digests.control)),
             layout_version: report.map(|report| report.layout_version),
             layout: digests.map(|digests| to_hex(digests.layout)),
             members: digests.map(|digests| to_hex(digests.members)),
             data: digests.and_then(|digests| digests.data).map(to_hex),
-            differing: digests.map(|digests| digests.differing),
-            oldest_s: digests.and_then(|digests| digests.oldest_s),
-            unsettled: digests.map(|digests| digests.unsettled),
-            heals_s: digests.and_then(|digests| digests.heals_s),
+            differing: digests.map(|digests| digests.differing_copies),
+            oldest_s: digests.and_then(|digests| digests.oldest_difference_age_s),
+            unsettled: digests.map(|digests| digests.unsettled_partitions),
+            heals_s: digests.and_then(|digests| digests.repair_eta_s),
             uncompared_s: uncompared_ms
                 .filter(|ms| *ms >= UNCOMPARED_AFTER_MS)
                 .map(|ms| ms / 1000),
@@ -248,7 +261,7 @@ impl Repair {
         }
     }
 
-    fn report_of(&self, id: NodeId, own_digests: Digests) -> Option<NodeReport> {
+    fn report_of(&self, id: NodeId, own_digests: StateDigests) -> Option<NodeReport> {
         if id == self.cluster.identity.node {
             let view = self.control.view();
             return Some(NodeReport {
@@ -263,15 +276,15 @@ impl Repair {
 
         let peer_status = self.cluster.peer_status();
         let peer_state = peer_status.get(&id)?;
-        let news = peer_state.news.as_ref()?;
+        let news = peer_state.report.as_ref()?;
         Some(NodeReport {
             is_live: self.cluster.live_nodes().contains(&id),
             age_s: peer_state
                 .reported_ms
                 .map(|at_ms| SteadyTime::from_millis(at_ms).elapsed().as_secs()),
             release: news.release.clone(),
-            applied: news.applied,
-            layout_version: news.layout,
+            applied: news.applied_index,
+            layout_version: news.layout_version,
             digests: news.digests?,
         })
     }
@@ -286,11 +299,11 @@ fn current_members(state: &State) -> impl Iterator<Item = (NodeId, &str)> {
         .map(|(id, member)| (*id, member.name.as_str()))
 }
 
-fn claim_of(report: Option<&NodeReport>) -> Option<NodeClaim<'_>> {
+fn comparable_report(report: Option<&NodeReport>) -> Option<NodeStateReport<'_>> {
     let report = report.filter(|report| report.is_live)?;
-    Some(NodeClaim {
+    Some(NodeStateReport {
         release: &report.release,
-        applied: report.applied,
+        applied_index: report.applied,
         digests: report.digests,
     })
 }

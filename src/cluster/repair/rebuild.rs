@@ -1,6 +1,7 @@
 //! Restarts this node if some of its files were deleted while it is running. The next start detects
-//! what is lost, and copies it back from the other owners (a refill). Until then the process may
-//! still serve from the open files, so it restarts only when the cluster can do without it.
+//! what is lost, and copies it back from the other owners (a refill). Until the restart, the
+//! process may still serve from the files that it has open. So it restarts only when the cluster
+//! can do without this node.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// The interval between two checks of the conditions for a restart.
-const TICK: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The time that an operator has to put back a file that was only renamed.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The timeout of a request to the peers. It is short, because a peer responds from memory.
@@ -45,14 +46,14 @@ enum RebuildError {
     Restart(NodeError),
 }
 
-pub struct Rebuilder {
+pub struct MissingFilesRecovery {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
     restarts: Arc<Restarts>,
 }
 
-impl Rebuilder {
+impl MissingFilesRecovery {
     pub fn new(runtime: &Runtime, restarts: Arc<Restarts>) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -62,16 +63,16 @@ impl Rebuilder {
         }
     }
 
-    /// Restarts this node if all conditions hold, and otherwise returns the reason. The peers' disk
-    /// checks count only if they began after `possible_since`, the time since which all other
-    /// conditions have held.
+    /// Restarts this node if all conditions hold, and otherwise returns the reason. One condition
+    /// is that the peers have checked their disks. Those checks count only if they began after
+    /// `possible_since`, the time since which all other conditions have held.
     async fn try_restart(&self, possible_since: &mut Option<Instant>) -> Result<(), RebuildError> {
         let since = possible_since.take().unwrap_or_else(time::mono);
-        self.check_cluster()?;
+        self.check_cluster_can_spare_node()?;
         self.restarts.check_configuration().await?;
 
         *possible_since = Some(since);
-        self.check_peers(since).await?;
+        self.check_peer_disks(since).await?;
 
         if let Err(error) = self
             .restarts
@@ -86,9 +87,9 @@ impl Rebuilder {
     }
 
     /// Requires that all peers have checked their disks since the time `since`. A peer may have
-    /// damage that its daily disk check (scrub) has not found yet, and the refill reads all of that
-    /// peer's data.
-    async fn check_peers(&self, since: Instant) -> Result<(), RebuildError> {
+    /// damage that its daily disk check (scrub) has not found yet, and the refill depends on
+    /// reading all of that peer's data.
+    async fn check_peer_disks(&self, since: Instant) -> Result<(), RebuildError> {
         let request = DiagnosisQuery::TablesIntact {
             max_age_ms: time::millis(since.elapsed()),
         };
@@ -106,7 +107,7 @@ impl Rebuilder {
         Ok(())
     }
 
-    fn check_cluster(&self) -> Result<(), RebuildError> {
+    fn check_cluster_can_spare_node(&self) -> Result<(), RebuildError> {
         if !self.restarts.can_spare_this_node() {
             return Err(RebuildError::StillNeeded);
         }
@@ -119,7 +120,7 @@ impl Rebuilder {
             |node| serving.contains(&node) && !self.cluster.has_alarm(node, Code::FilesGone);
         if !state
             .layout
-            .nodes
+            .candidates
             .keys()
             .all(|node| *node == self.cluster.identity.node || is_healthy(*node))
         {
@@ -130,42 +131,41 @@ impl Rebuilder {
 }
 
 #[derive(Default)]
-pub struct MissingFiles {
-    since: Option<Instant>,
+pub struct MissingFilesState {
+    missing_since: Option<Instant>,
     restart_possible_since: Option<Instant>,
-    /// The last logged reason against a restart.
+    /// Why the node could not restart, as last logged.
     logged_reason: Option<String>,
 }
 
-impl Worker<MissingFiles> for Rebuilder {
+impl Worker<MissingFilesState> for MissingFilesRecovery {
     const NAME: &str = "missing files";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, missing: &mut MissingFiles) -> Wake {
-        // Restart only for a missing file (`taken`), not for a missing directory (`gone`). A
-        // directory is more likely hidden by a mount, and a restart would create a new node in its
-        // place.
+    async fn work(self: &Arc<Self>, state: &mut MissingFilesState) -> Wake {
+        // Restart only for a missing file, not for a missing directory. A missing directory is more
+        // likely hidden by a mount, and a restart would then create a new, empty node in its place.
         let health = self.disk.health();
         if health.missing_file.is_none() || health.missing_directory.is_some() {
-            *missing = MissingFiles::default();
-            return Wake::Tick(TICK);
+            *state = MissingFilesState::default();
+            return Wake::Tick(CHECK_INTERVAL);
         }
-        if missing.since.get_or_insert_with(time::mono).elapsed() < GRACE_PERIOD {
-            return Wake::Tick(TICK);
+        if state.missing_since.get_or_insert_with(time::mono).elapsed() < GRACE_PERIOD {
+            return Wake::Tick(CHECK_INTERVAL);
         }
 
-        let Err(error) = self.try_restart(&mut missing.restart_possible_since).await else {
+        let Err(error) = self.try_restart(&mut state.restart_possible_since).await else {
             return Wake::Never;
         };
         let reason = error.to_string();
-        if missing.logged_reason.as_ref() != Some(&reason) {
+        if state.logged_reason.as_ref() != Some(&reason) {
             tracing::warn!(
                 reason,
                 "this node does not restart to recover its missing files now"
             );
             worker::record_error(&reason);
-            missing.logged_reason = Some(reason);
+            state.logged_reason = Some(reason);
         }
-        Wake::Tick(TICK)
+        Wake::Tick(CHECK_INTERVAL)
     }
 }

@@ -1,6 +1,7 @@
 //! Schedules the scrub (`store::partition::summaries::scrub`), which reads all stored data to find
-//! disk damage. It first determines the extent of new gaps (destroyed key ranges) and rebuilds
-//! missing summaries (Merkle trees). Otherwise it checks all partitions once a day.
+//! disk damage. Its urgent work is to determine the extent of new gaps (destroyed key ranges) and
+//! to rebuild missing Merkle trees (`summaries`). When there is none, it checks all partitions in
+//! one pass a day.
 //!
 //! The scrub is also the only code that replaces a damaged table (a file of the LSM tree) on a
 //! running node. A read or a merge (compaction) that finds damage only triggers a check of the
@@ -35,13 +36,14 @@ use ringfort_store::partition::StoreError;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::summaries::scrub::ScrubOutcome;
 
-const TICK: Duration = Duration::from_secs(1);
-/// The time from the start of one pass to the next. It is meant to find damage on one disk before a
-/// second copy is damaged.
-const PASS_EVERY_MS: u64 = 24 * 3_600_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time from the start of one pass to the next. It should be short enough that damage to one
+/// copy is found before a second copy is damaged.
+const PASS_INTERVAL_MS: u64 = 24 * 3_600_000;
 /// The interval between saves of the progress. A killed process loses at most this much progress.
 const SAVE_EVERY: Duration = Duration::from_secs(600);
-/// The retry delay after a partition could not be read. Damage does not go away by itself.
+/// The retry delay after a partition could not be read. It is long, because damage does not go away
+/// by itself.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 const LOGGED_FAILURES_MAX: usize = 3;
 
@@ -65,7 +67,7 @@ pub struct ScrubProgress {
 /// The state of a check of all files. Such a check runs after damage to a chunk (a piece of a large
 /// value), or for a peer that is about to copy its lost data from this node.
 #[derive(Clone, Copy, Default)]
-enum Verification {
+enum FullCheck {
     #[default]
     None,
     Requested,
@@ -74,9 +76,9 @@ enum Verification {
     },
 }
 
-/// What [`Scrubber::follow_up_damage`] keeps between its calls.
+/// The state of [`Scrubber::check_after_failed_read`] between its calls.
 #[derive(Default)]
-struct DamageFollowUp {
+struct FailedReadCheck {
     /// The number of failed reads at the end of the previous check.
     failed_reads: u64,
     /// The time of the previous check, if it found no damage.
@@ -88,14 +90,14 @@ pub struct Scrubber {
     control: Arc<Control>,
     disk: Arc<DataDisk>,
     store: Arc<DiskStore>,
-    /// Partitions to check before the pass reaches them.
+    /// Partitions to check now, without waiting for the daily pass to reach them.
     requested_partitions: Mutex<Partitions>,
     /// When each unreadable partition last failed.
     failed_partitions: Mutex<BTreeMap<PartitionId, Instant>>,
     /// The tables and chunks that matched their checksums in this pass. They are not checked again,
     /// although one table can hold many partitions.
     intact_tables: Mutex<BTreeSet<CheckId>>,
-    verification: Mutex<Verification>,
+    full_check: Mutex<FullCheck>,
     scrubbed_partitions: AtomicU64,
     scrubbed_bytes: AtomicU64,
     mismatches: AtomicU64,
@@ -112,7 +114,7 @@ impl Scrubber {
             requested_partitions: Mutex::default(),
             failed_partitions: Mutex::default(),
             intact_tables: Mutex::default(),
-            verification: Mutex::default(),
+            full_check: Mutex::default(),
             scrubbed_partitions: AtomicU64::default(),
             scrubbed_bytes: AtomicU64::default(),
             mismatches: AtomicU64::default(),
@@ -121,21 +123,21 @@ impl Scrubber {
     }
 
     /// Schedules a partition ahead of the current pass.
-    pub(super) fn request(&self, partition: PartitionId) {
+    pub(super) fn request_scrub(&self, partition: PartitionId) {
         self.requested_partitions.lock().insert(partition);
     }
 
     /// Whether a check of all files that began within the last `max_age_ms` found no damage. If no
     /// check is that recent, this requests one and returns false.
     pub fn are_tables_intact(&self, max_age_ms: u64) -> bool {
-        let mut verification = self.verification.lock();
-        if let Verification::Ended { began } = *verification
+        let mut full_check = self.full_check.lock();
+        if let FullCheck::Ended { began } = *full_check
             && time::millis(began.elapsed()) <= max_age_ms
         {
             return self.failed_partitions.lock().is_empty() && self.store.gaps().is_empty();
         }
 
-        *verification = Verification::Requested;
+        *full_check = FullCheck::Requested;
         false
     }
 
@@ -146,43 +148,44 @@ impl Scrubber {
 
     /// Checks a partition in which a read has failed, so that its repair does not wait for the next
     /// pass.
-    async fn follow_up_damage(&self, previous: &mut DamageFollowUp) {
+    async fn check_after_failed_read(&self, previous: &mut FailedReadCheck) {
         let damage = self.store.damage().summary();
-        let is_due = damage.count > previous.failed_reads
+        let should_check = damage.count > previous.failed_reads
             && previous
                 .found_nothing_at
                 .is_none_or(|at| at.elapsed() >= RETRY_AFTER);
-        if !is_due {
+        if !should_check {
             return;
         }
-        let Some((partition, _)) = damage.last else {
+        let Some((partition, _)) = damage.latest_damage else {
             return;
         };
 
         self.intact_tables.lock().clear();
         let salvaged_before = self.salvaged_tables.load(Ordering::Relaxed);
-        let repairs_before = self.store.damage().repairs();
+        let repairs_before = self.store.damage().repair_count();
         if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
             self.record_failure(partition, &error);
         }
-        self.request(partition);
+        self.request_scrub(partition);
 
-        let has_found_nothing = self.store.damage().repairs() == repairs_before;
-        // If the damage was not in a table, check all files. A file of chunks spans all partitions,
-        // but unlike a table it is checked only one partition at a time.
+        let has_found_nothing = self.store.damage().repair_count() == repairs_before;
+        // If the damage was not in a table, it was in a file of chunks, so check all files. A file
+        // of chunks spans all partitions, but unlike a table it is checked only one partition at a
+        // time.
         if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged_before {
-            *self.verification.lock() = Verification::Requested;
+            *self.full_check.lock() = FullCheck::Requested;
         }
 
-        *previous = DamageFollowUp {
+        *previous = FailedReadCheck {
             failed_reads: self.store.damage().summary().count,
             found_nothing_at: has_found_nothing.then(time::mono),
         };
     }
 
-    /// Searches for the table that a merge of the index could not read. If all tables are intact,
-    /// it resumes the merges.
-    async fn follow_up_merge(&self, last_at: &mut Option<Instant>) {
+    /// While compactions (merges) are suspended after a read error, searches for the damaged table.
+    /// Resumes the compactions if all tables are intact.
+    async fn check_after_failed_compaction(&self, last_at: &mut Option<Instant>) {
         if !self.store.are_merges_suspended()
             || last_at.is_some_and(|at| at.elapsed() < RETRY_AFTER)
         {
@@ -209,7 +212,7 @@ impl Scrubber {
     }
 
     async fn begin_pass_if_due(&self) {
-        let pass = self.store.summaries().pass();
+        let pass = self.store.summaries().scrub_pass();
         let now_ms = WallTime::now().as_millis();
 
         // The pass counts as finished if only unreadable partitions remain, so that they do not
@@ -219,7 +222,7 @@ impl Scrubber {
                 .iter()
                 .all(|partition| self.failed_partitions.lock().contains_key(&partition))
         };
-        if now_ms.abs_diff(pass.began_ms) >= PASS_EVERY_MS && has_ended() {
+        if now_ms.abs_diff(pass.began_ms) >= PASS_INTERVAL_MS && has_ended() {
             self.intact_tables.lock().clear();
 
             let store = Arc::clone(&self.store);
@@ -227,12 +230,13 @@ impl Scrubber {
                 store.summaries().begin_pass(now_ms);
                 Ok(())
             });
-            let _retried_at_next_tick = begin.await;
+            // If this fails, the next tick retries it.
+            let _begin_result = begin.await;
         }
     }
 
-    async fn verify_if_requested(&self) {
-        if !matches!(*self.verification.lock(), Verification::Requested) {
+    async fn run_full_check_if_requested(&self) {
+        if !matches!(*self.full_check.lock(), FullCheck::Requested) {
             return;
         }
 
@@ -244,7 +248,7 @@ impl Scrubber {
                 break;
             }
         }
-        *self.verification.lock() = Verification::Ended { began };
+        *self.full_check.lock() = FullCheck::Ended { began };
     }
 
     fn record_failure(&self, partition: PartitionId, error: &NodeError) {
@@ -259,8 +263,9 @@ impl Scrubber {
         }
     }
 
-    /// Chooses the partition to scrub next. Unverified gaps and missing summaries come first, then
-    /// requested partitions, then the current pass, and last the retry of a failed partition.
+    /// Chooses the partition to scrub next. Partitions with a gap of unknown extent or without a
+    /// Merkle tree come first, then requested partitions, then the current pass, and last the retry
+    /// of a failed partition.
     fn next_partition(&self) -> Option<(PartitionId, Priority)> {
         let failed_partitions = self.failed_partitions.lock();
         let first_readable = |partitions: Partitions| {
@@ -269,8 +274,8 @@ impl Scrubber {
                 .find(|partition| !failed_partitions.contains_key(partition))
         };
 
-        if let Some(partition) = first_readable(self.store.gaps().unverified())
-            .or_else(|| first_readable(self.store.summaries().missing()))
+        if let Some(partition) = first_readable(self.store.gaps().unverified_partitions())
+            .or_else(|| first_readable(self.store.summaries().partitions_without_summary()))
         {
             return Some((partition, Priority::Urgent));
         }
@@ -280,7 +285,9 @@ impl Scrubber {
             .filter(|(_, at)| at.elapsed() >= RETRY_AFTER)
             .map(|(partition, _)| *partition);
         let partition = first_readable(*self.requested_partitions.lock())
-            .or(first_readable(self.store.summaries().pass().unchecked))
+            .or(first_readable(
+                self.store.summaries().scrub_pass().unchecked,
+            ))
             .or(retry)?;
         Some((partition, Priority::Routine))
     }
@@ -310,8 +317,8 @@ impl Scrubber {
         partition: PartitionId,
         priority: Priority,
     ) -> Result<ScrubOutcome, NodeError> {
-        // An urgent scrub builds a summary that is needed soon, so it leaves the check of the files
-        // to the next pass.
+        // An urgent scrub builds a Merkle tree that is needed soon, so it leaves the verification
+        // of file checksums to the next pass.
         if priority == Priority::Routine {
             self.check_tables(partition, priority).await?;
         }
@@ -339,14 +346,14 @@ impl Scrubber {
         }
 
         match self.salvage(damaged.clone()).await {
-            // A salvage opens all tables, and has failed on another damaged one. Search all
-            // partitions for damaged tables, and try again.
+            // The salvage opens all tables, so it has failed on a damaged table that is not in
+            // `damaged`. Search all partitions for damaged tables, and try again.
             Err(NodeError::Corrupt { .. }) => self.intact_tables.lock().clear(),
             salvage_result => return salvage_result,
         }
 
         for partition in PartitionId::all() {
-            let _checked_after_the_salvage = self
+            let _search_result = self
                 .find_damaged_tables(partition, priority, &mut damaged)
                 .await;
         }
@@ -384,7 +391,7 @@ impl Scrubber {
                     damaged.insert(table);
                 }
                 (Err(NodeError::Corrupt { detail }), CheckId::FieldTable(_)) => {
-                    self.store.rebuild_fields(&detail)
+                    self.store.rebuild_field_indexes(&detail)
                 }
                 // Continue with the other files: the pointers to chunks may be in a damaged table
                 // that has yet to be found.
@@ -421,15 +428,15 @@ impl Scrubber {
         };
 
         tracing::warn!(%error, "a table of the index failed its check, and is read again");
-        tokio::time::sleep(TICK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         self.read_table(check, priority).await
     }
 
     async fn read_table(&self, mut check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
         loop {
             let store = Arc::clone(&self.store);
-            let page = move || Ok(store.check_page(check)?);
-            let (bytes, rest) = self.budget.run(priority, "scrubbing", page).await?;
+            let check_page = move || Ok(store.check_page(check)?);
+            let (bytes, rest) = self.budget.run(priority, "scrubbing", check_page).await?;
             self.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
 
             let Some(rest) = rest else { return Ok(()) };
@@ -445,7 +452,9 @@ impl Scrubber {
         let store = Arc::clone(&self.store);
         let control = Arc::clone(&self.control);
         let page = move || {
-            Ok(store.scrub_page(partition, &|bucket| control.view().bucket(bucket).is_some())?)
+            Ok(store.scrub_page(partition, &|bucket| {
+                control.view().bucket_info(bucket).is_some()
+            })?)
         };
 
         let (outcome, bytes) = self.budget.run(priority, "scrubbing", page).await?;
@@ -454,17 +463,17 @@ impl Scrubber {
     }
 
     pub(super) fn progress(&self) -> ScrubProgress {
-        let pass = self.store.summaries().pass();
+        let pass = self.store.summaries().scrub_pass();
         let mut unreadable: Partitions =
             self.store.gaps().all().iter().map(Gap::partition).collect();
         unreadable.extend(self.failed_partitions.lock().keys().copied().collect());
 
         ScrubProgress {
             checked: (!pass.unchecked.is_empty()).then(|| PARTITIONS - pass.unchecked.len()),
-            rebuilding: self.store.summaries().missing().len(),
+            rebuilding: self.store.summaries().partitions_without_summary().len(),
             unreadable: unreadable.len(),
             last_pass: pass.completed_ms.map(time::rfc3339),
-            last_mismatch: pass.mismatch.map(|(_, at_ms)| time::rfc3339(at_ms)),
+            last_mismatch: pass.last_mismatch.map(|(_, at_ms)| time::rfc3339(at_ms)),
         }
     }
 
@@ -473,7 +482,7 @@ impl Scrubber {
         let completed_s = self
             .store
             .summaries()
-            .pass()
+            .scrub_pass()
             .completed_ms
             .map_or(0, |ms| ms / 1000);
         [
@@ -495,7 +504,7 @@ impl Scrubber {
             (
                 "ringfort_scrub_field_index_mismatches_total",
                 "Indexes on fields that lacked rows, and were built again.",
-                self.store.fields().missing_row_rebuilds(),
+                self.store.field_indexes().missing_row_rebuilds(),
             ),
             (
                 "ringfort_salvaged_tables_total",
@@ -515,19 +524,24 @@ impl Scrubber {
             (
                 "ringfort_scrub_rebuilding_partitions",
                 "Partitions that have no Merkle tree yet.",
-                self.store.summaries().missing().len() as u64,
+                self.store.summaries().partitions_without_summary().len() as u64,
             ),
         ]
         .map(|(name, help, value)| Gauge { name, help, value })
     }
 
     /// Reports an unreadable partition, or else lost keys, or else a recent mismatch. The text does
-    /// not quote an error, because that may name a key.
+    /// not quote an error, because an error may contain a user's key.
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
         if !self.failed_partitions.lock().is_empty() {
             let cause = "The scrub cannot read all stored data. A machine that joins, leaves or recovers may wait for it.";
-            let to_do = "Check the disk, and that it has room. The machine's log says why it does not repair itself.";
-            return Some(Finding::new(Code::ScrubFailed, me, cause.to_owned(), to_do));
+            let remedy = "Check the disk, and that it has room. The machine's log says why it does not repair itself.";
+            return Some(Finding::new(
+                Code::ScrubFailed,
+                me,
+                cause.to_owned(),
+                remedy,
+            ));
         }
         if let Some(finding) =
             lost_keys::finding(&self.control.state(), &self.store.gaps().all(), me)
@@ -535,8 +549,8 @@ impl Scrubber {
             return Some(finding);
         }
 
-        let (partition, at_ms) = self.store.summaries().pass().mismatch?;
-        if at_ms.abs_diff(WallTime::now().as_millis()) >= PASS_EVERY_MS {
+        let (partition, at_ms) = self.store.summaries().scrub_pass().last_mismatch?;
+        if at_ms.abs_diff(WallTime::now().as_millis()) >= PASS_INTERVAL_MS {
             return None;
         }
 
@@ -553,20 +567,20 @@ impl Scrubber {
 }
 
 #[derive(Default)]
-pub struct ScrubberProgress {
+pub struct ScrubTaskState {
     has_started: bool,
     unsaved_since: Option<Instant>,
-    merges_resumed_at: Option<Instant>,
-    damage: DamageFollowUp,
+    compaction_checked_at: Option<Instant>,
+    damage: FailedReadCheck,
 }
 
-impl Worker<ScrubberProgress> for Scrubber {
+impl Worker<ScrubTaskState> for Scrubber {
     const NAME: &str = "scrub";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, progress: &mut ScrubberProgress) -> Wake {
-        if !std::mem::replace(&mut progress.has_started, true) {
-            let partitions = self.store.summaries().missing().len();
+    async fn work(self: &Arc<Self>, state: &mut ScrubTaskState) -> Wake {
+        if !std::mem::replace(&mut state.has_started, true) {
+            let partitions = self.store.summaries().partitions_without_summary().len();
             if partitions > 0 && self.store.index_bytes() > 0 {
                 tracing::info!(
                     partitions,
@@ -576,27 +590,28 @@ impl Worker<ScrubberProgress> for Scrubber {
         }
 
         // The scrub pauses while files are missing, because it must not treat a file that was only
-        // renamed as lost. `rebuild` handles a file that stays missing.
+        // renamed as lost. The module `rebuild` handles a file that stays missing.
         if self.are_files_gone() {
-            return Wake::Tick(TICK);
+            return Wake::Tick(POLL_INTERVAL);
         }
 
-        self.follow_up_damage(&mut progress.damage).await;
-        self.follow_up_merge(&mut progress.merges_resumed_at).await;
+        self.check_after_failed_read(&mut state.damage).await;
+        self.check_after_failed_compaction(&mut state.compaction_checked_at)
+            .await;
         self.begin_pass_if_due().await;
-        self.verify_if_requested().await;
+        self.run_full_check_if_requested().await;
 
-        let next = self.next_partition();
-        if let Some((partition, priority)) = next
+        let next_partition = self.next_partition();
+        if let Some((partition, priority)) = next_partition
             && self.scrub(partition, priority).await
         {
-            progress.unsaved_since.get_or_insert_with(time::mono);
+            state.unsaved_since.get_or_insert_with(time::mono);
         }
 
-        if let Some(since) = progress.unsaved_since
-            && (next.is_none() || since.elapsed() >= SAVE_EVERY)
+        if let Some(since) = state.unsaved_since
+            && (next_partition.is_none() || since.elapsed() >= SAVE_EVERY)
         {
-            progress.unsaved_since = None;
+            state.unsaved_since = None;
             let store = Arc::clone(&self.store);
             if let Err(error) =
                 worker::block("scrubbing", move || Ok(store.save_summaries()?)).await
@@ -606,10 +621,10 @@ impl Worker<ScrubberProgress> for Scrubber {
             }
         }
 
-        if next.is_some() {
+        if next_partition.is_some() {
             Wake::Now
         } else {
-            Wake::Tick(TICK)
+            Wake::Tick(POLL_INTERVAL)
         }
     }
 }

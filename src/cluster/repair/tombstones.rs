@@ -1,6 +1,7 @@
-//! Purges tombstones by driving the state machine `proto::cluster::purge`, and answers the purge
-//! requests of peers. The first owner of a partition starts its purges. No other owner needs to
-//! take over, because a purge requires all members to be up.
+//! Purges tombstones, the markers of deleted and expired keys, by driving the state machine
+//! `proto::cluster::purge`. It also answers the purge requests of peers. The first owner of a
+//! partition starts its purges. No other owner takes over if that node is down, because a purge
+//! requires all members to be up anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,30 +32,30 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::skip_damaged;
 
 const PURGE_TICK: Duration = Duration::from_secs(1);
-/// On a slow disk a member checks only as many tombstones as it can in this time. The others stay
-/// for the next sweep.
+/// The time limit for checking the tombstones of one purge request. On a slow disk, the unchecked
+/// tombstones stay for the next sweep (scan for tombstones).
 const CHECK_TIME_MAX: Duration = Duration::from_millis(purge::RESPONSE_TIMEOUT_MS / 2);
 /// The most tombstones in one purge request. With the longest keys they take 512 KiB.
-const TOMBSTONES_AT_ONCE: usize = 500;
-/// A busy node pauses this long after a purge of very few tombstones, and not at all after a full
-/// batch.
+const BATCH_LEN_MAX: usize = 500;
+/// The longest pause of a busy node after a purge. The pause shrinks as the batch grows, and is
+/// zero after a full batch.
 const BUSY_PAUSE_MS: usize = 2000;
-const LOAD_WINDOW: Duration = Duration::from_secs(3);
+const JOURNAL_LOAD_WINDOW: Duration = Duration::from_secs(3);
 
 /// Whether the journal has recently received more than 1,000 records per second.
 #[derive(Default)]
 struct JournalLoad {
     /// The journal's position and the time, when the current measurement began.
-    since: Option<(u64, SteadyTime)>,
+    window_start: Option<(u64, SteadyTime)>,
     is_high: bool,
 }
 
 impl JournalLoad {
     fn sample(&mut self, position: u64, now: SteadyTime) {
-        let (start_position, began) = *self.since.get_or_insert((position, now));
-        if now >= began + LOAD_WINDOW {
+        let (start_position, began) = *self.window_start.get_or_insert((position, now));
+        if now >= began + JOURNAL_LOAD_WINDOW {
             *self = Self {
-                since: Some((position, now)),
+                window_start: Some((position, now)),
                 is_high: position.saturating_sub(start_position) > time::millis(now.since(began)),
             };
         }
@@ -64,19 +65,19 @@ impl JournalLoad {
 /// Returns how long a busy node pauses after a batch, so that the next batches are larger. Each
 /// purge syncs a file on every member, whatever the size of the batch, and that delays the
 /// journal's syncs.
-fn pause_after(batch_len: usize) -> Duration {
+fn pause_after_batch(batch_len: usize) -> Duration {
     Duration::from_millis(
-        (BUSY_PAUSE_MS * TOMBSTONES_AT_ONCE.saturating_sub(batch_len) / TOMBSTONES_AT_ONCE) as u64,
+        (BUSY_PAUSE_MS * BATCH_LEN_MAX.saturating_sub(batch_len) / BATCH_LEN_MAX) as u64,
     )
 }
 
 /// Keys with the fingerprints of their objects.
 type Tombstones = Vec<(IndexKey, u64)>;
 
-/// One page of the due index, which lists tombstones and expiring objects by the time at which they
-/// may be purged.
+/// One page of the expiry index (`due` in the store), which lists tombstones and expiring objects
+/// by the time at which they may be purged.
 #[derive(Default)]
-struct DuePage {
+struct ExpiryPage {
     rows: Vec<DueRow>,
     next: Option<DueRow>,
     /// The tombstones in `rows` that this node is willing to purge.
@@ -114,8 +115,8 @@ impl Repair {
             .collect()
     }
 
-    /// Purges the next page of a sweep over the due index. Returns the number of tombstones that it
-    /// proposed to purge, or `None` if the page failed.
+    /// Purges the next page of a sweep over the expiry index. Returns the number of tombstones that
+    /// it proposed to purge, or `None` if the page failed.
     async fn sweep_page(self: &Arc<Self>, sweep: &mut Sweep) -> Option<usize> {
         let partition = sweep.partition;
         let view = self.control.view();
@@ -128,10 +129,10 @@ impl Repair {
         let page = self
             .budget
             .run(Priority::Urgent, "looking for tombstones", move || {
-                this.read_due(&from)
+                this.read_expiry_page(&from)
             })
             .await;
-        let DuePage {
+        let ExpiryPage {
             mut rows,
             next,
             tombstones,
@@ -147,10 +148,10 @@ impl Repair {
         let batch_len = tombstones.len();
         let visited_rows = rows.len();
         if batch_len > 0 {
-            let purged = self
+            let purged_keys = self
                 .purge(&view, partition, tombstones, highest_timestamp)
                 .await?;
-            rows.retain(|row| !purged.contains(&row.key));
+            rows.retain(|row| !purged_keys.contains(&row.key));
         }
 
         sweep.page_done(
@@ -167,19 +168,19 @@ impl Repair {
     /// and this node has durably adopted the layout version in which it last changed.
     fn is_purgeable(&self, view: &View, partition: PartitionId) -> bool {
         let assignment = view.assignment(partition);
-        let adopted = self
+        let adopted_version = self
             .cluster
             .ring_state
-            .read(|marks| marks.adopted_layout_version);
-        let synced = assignment
+            .read(|ring_state| ring_state.adopted_layout_version);
+        let are_all_owners_synced = assignment
             .current
             .owners
             .iter()
             .all(|owner| assignment.current.is_synced(*owner));
         self.cluster.is_serving()
             && assignment.next.is_none()
-            && synced
-            && adopted >= assignment.epoch
+            && are_all_owners_synced
+            && adopted_version >= assignment.epoch
     }
 
     /// Runs one purge. Returns the keys that all members agreed to, or `None` if a member failed.
@@ -198,7 +199,7 @@ impl Repair {
             SteadyTime::now().as_millis(),
         );
         let mut responses: FuturesUnordered<BoxedFuture<PurgeResponse>> = FuturesUnordered::new();
-        let mut purged = None;
+        let mut purged_keys = None;
         let to_wire = |tombstones: Tombstones| {
             tombstones
                 .iter()
@@ -213,30 +214,31 @@ impl Repair {
                     floor,
                     tombstones,
                 }) => {
-                    let request = Request::Tombstones {
+                    let request = Request::CheckTombstones {
                         partition,
                         floor,
                         tombstones: to_wire(tombstones),
                     };
                     responses.push(self.send_purge_request(view, partition, to, request));
                 }
-                Some(PurgeEffect::Raise { floor }) => {
+                Some(PurgeEffect::RaiseFloor { floor }) => {
                     if self.raise_floor(partition, floor, highest_timestamp).await {
                         state_machine.handle_floor_raised(SteadyTime::now().as_millis());
                     } else {
                         state_machine.abort();
                     }
                 }
-                Some(PurgeEffect::Remove { tombstones }) => match self
-                    .remove_tombstones(&tombstones)
-                    .await
-                {
-                    Ok(()) => purged = Some(tombstones.into_iter().map(|(key, _)| key).collect()),
-                    Err(error) => {
-                        tracing::warn!(%partition, %error, "tombstones could not be removed; they go another time");
-                        ringfort_runtime::worker::record_error(&error);
+                Some(PurgeEffect::Remove { tombstones }) => {
+                    match self.remove_tombstones(&tombstones).await {
+                        Ok(()) => {
+                            purged_keys = Some(tombstones.into_iter().map(|(key, _)| key).collect())
+                        }
+                        Err(error) => {
+                            tracing::warn!(%partition, %error, "tombstones could not be removed; they go another time");
+                            ringfort_runtime::worker::record_error(&error);
+                        }
                     }
-                },
+                }
                 Some(PurgeEffect::RequestRemoval {
                     to,
                     floor,
@@ -264,10 +266,10 @@ impl Repair {
             }
         }
 
-        if purged.is_none() && state_machine.has_nothing_to_purge() {
+        if purged_keys.is_none() && state_machine.has_nothing_to_purge() {
             return Some(BTreeSet::new());
         }
-        purged
+        purged_keys
     }
 
     fn send_purge_request(
@@ -294,8 +296,8 @@ impl Repair {
             };
             match frame.response {
                 Response::Purgeable(agreed) => PurgeResponse::Agreed(to, agreed),
-                Response::Removed => PurgeResponse::Removed(to),
-                Response::Held { .. }
+                Response::Purged => PurgeResponse::Removed(to),
+                Response::Stored { .. }
                 | Response::Retired1(_)
                 | Response::Object(_)
                 | Response::Received
@@ -304,7 +306,7 @@ impl Repair {
                 | Response::Digests { .. }
                 | Response::ReplicaSummary(_)
                 | Response::Rows { .. }
-                | Response::Roots(_)
+                | Response::MerkleRoots(_)
                 | Response::Retired2(_)
                 | Response::LastSeenPositions(_)
                 | Response::Diagnosis(_)
@@ -312,53 +314,51 @@ impl Repair {
                 | Response::Changes(_)
                 | Response::Lease(_)
                 | Response::Sink(_)
-                | Response::Votes(_)
+                | Response::Paxos(_)
                 | Response::Decided(_)
                 | Response::Contexts(_)
-                | Response::Called(_)
+                | Response::CallResult(_)
                 | Response::Queue(_)
-                | Response::Trees(_)
+                | Response::MerkleTrees(_)
                 | Response::Index(_)
                 | Response::Task(_) => {
-                    // The next attempt must propose a higher purge floor than this peer already
-                    // has.
-                    this.store.raise_floor(partition, frame.purge_floor);
+                    // The peer may have refused because its purge floor (see `raise_floor`) is
+                    // higher. Adopt that floor, so that the next attempt proposes a higher one.
+                    this.store.raise_purge_floor(partition, frame.purge_floor);
                     PurgeResponse::Refused(to)
                 }
             }
         })
     }
 
-    /// Reads one page of the due index, and selects the tombstones that this node could purge. May
-    /// block on disk I/O.
-    fn read_due(&self, from: &DueRow) -> Result<DuePage, NodeError> {
+    /// Reads one page of the expiry index, and selects the tombstones that this node could purge.
+    /// May block on disk I/O.
+    fn read_expiry_page(&self, from: &DueRow) -> Result<ExpiryPage, NodeError> {
         self.kv.wait_for_index_to_catch_up()?;
         let began = time::mono();
         let view = self.control.view();
-        let time = self.clock.time_for_removal();
-        let until_second = from.lane.due_until(WallTime::now().as_millis());
+        let removal_time = self.clock.time_for_removal();
+        let until_second = from.lane.last_due_second(WallTime::now().as_millis());
 
-        let rows = self
-            .store
-            .due_rows(from, until_second, TOMBSTONES_AT_ONCE)?;
+        let rows = self.store.due_rows(from, until_second, BATCH_LEN_MAX)?;
         self.store
             .enlarge_cache_for_purge(from.key.partition(), rows.len());
 
-        let mut page = DuePage::default();
+        let mut page = ExpiryPage::default();
         for row in rows {
             let is_slow = !page.rows.is_empty() && began.elapsed() >= CHECK_TIME_MAX / 2;
-            if row.second > until_second || page.rows.len() >= TOMBSTONES_AT_ONCE || is_slow {
+            if row.due_second > until_second || page.rows.len() >= BATCH_LEN_MAX || is_slow {
                 page.next = Some(row);
                 break;
             }
 
             // A damaged object is not purged. The damage raises its own alarm.
             if let Some(object) = skip_damaged(self.store.due_object(&row))?
-                && let Some(bucket) = view.bucket(row.key.bucket())
+                && let Some(bucket) = view.bucket_info(row.key.bucket())
                 && !(bucket.kind.is_strong()
-                    && purge::may_have_a_proposer(&object, WallTime::now().as_millis()))
-                && purge::may_purge(&object, op_expiry_clock(), time)
-                && view.tombstone_retention_left_ms(&row.key, &object, time) == 0
+                    && purge::may_have_running_proposal(&object, WallTime::now().as_millis()))
+                && purge::may_purge(&object, op_expiry_clock(), removal_time)
+                && view.tombstone_retention_left_ms(&row.key, &object, removal_time) == 0
             {
                 page.tombstones
                     .push((row.key.clone(), object.fingerprint()));
@@ -368,8 +368,8 @@ impl Repair {
         }
 
         if !page.tombstones.is_empty() {
-            // The changes not yet sent to a linked cluster are read after the tombstones, so that
-            // they include the log entry of every tombstone that was read.
+            // A tombstone must stay until a linked cluster has received it. The unsent changes are
+            // read after the tombstones, so that they include the change of each tombstone here.
             let unsent = (self.find_unsent)(from.key.partition());
             page.tombstones.retain(|(key, _)| !unsent.contains(key));
         }
@@ -377,8 +377,9 @@ impl Repair {
     }
 
     /// Durably raises a partition's purge floor and its highest purged timestamp. Returns whether
-    /// that succeeded. Every copy in transit carries its sender's floor, so the new floor
-    /// identifies copies that were read before this purge.
+    /// that succeeded. The purge floor is a counter that rises with each purge. Every object sent
+    /// between nodes carries its sender's floor, so a lower floor reveals a copy that was read
+    /// before this purge.
     async fn raise_floor(
         &self,
         partition: PartitionId,
@@ -386,21 +387,21 @@ impl Repair {
         highest_timestamp: Option<Stamp>,
     ) -> bool {
         // From here on, a copy that was read under a lower floor cannot bring back a purged key.
-        if !self.store.agree_to_floor(partition, floor) {
+        if !self.store.agree_to_purge_floor(partition, floor) {
             return false;
         }
 
         self.store
             .raise_highest_purged(partition, highest_timestamp);
-        let purged = self.store.highest_purged(partition);
-        let saved = self.cluster.change_ring_state(move |marks| {
-            let saved_floor = marks.purge_floors.entry(partition).or_default();
+        let highest_purged = self.store.highest_purged(partition);
+        let save = self.cluster.change_ring_state(move |ring_state| {
+            let saved_floor = ring_state.purge_floors.entry(partition).or_default();
             *saved_floor = floor.max(*saved_floor);
-            marks
-                .highest_purged
-                .extend(purged.map(|stamp| (partition, stamp)));
+            ring_state
+                .highest_purged_timestamps
+                .extend(highest_purged.map(|timestamp| (partition, timestamp)));
         });
-        saved.await.is_ok()
+        save.await.is_ok()
     }
 
     /// Responds with which of these tombstones this member agrees to purge. It checks them first,
@@ -415,20 +416,23 @@ impl Repair {
         // A node that has only just started would agree to no tombstone. Refusing the request
         // instead costs no disk sync, and is retried sooner.
         let is_ready = self.is_purgeable(view, partition) && !op_expiry_clock().has_just_started;
-        if !is_ready || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
-            return Response::Refused(RefusalReason::NotYet);
+        if !is_ready || tombstones.len() > BATCH_LEN_MAX || floor == u64::MAX {
+            return Response::Refused(RefusalReason::Unavailable);
         }
 
         let assignment = view.assignment(partition);
         let me = self.cluster.identity.node;
         let mut proposed = Vec::with_capacity(tombstones.len());
         for (key, fingerprint) in tombstones {
-            let Some(key) = key.get().filter(|key| key.partition() == partition) else {
-                return Response::Refused(RefusalReason::NotYet);
+            let Some(key) = key
+                .to_index_key()
+                .filter(|key| key.partition() == partition)
+            else {
+                return Response::Refused(RefusalReason::Unavailable);
             };
             let is_owned = view
-                .bucket(key.bucket())
-                .is_some_and(|bucket| assignment.is_owner(me, bucket.numbers));
+                .bucket_info(key.bucket())
+                .is_some_and(|bucket| assignment.is_owner(me, bucket.replication));
             proposed.push((key, fingerprint, is_owned));
         }
 
@@ -446,7 +450,7 @@ impl Repair {
         if self.raise_floor(partition, floor, highest_timestamp).await {
             Response::Purgeable(agreed)
         } else {
-            Response::Refused(RefusalReason::NotYet)
+            Response::Refused(RefusalReason::Unavailable)
         }
     }
 
@@ -472,8 +476,8 @@ impl Repair {
         }
         agreed.resize(tombstones.len(), false);
 
-        // The changes not yet sent to a linked cluster are read after the tombstones, so that they
-        // include the log entry of every tombstone that was read.
+        // A tombstone must stay until a linked cluster has received it. The unsent changes are read
+        // after the tombstones, so that they include the change of each tombstone here.
         let unsent = (self.find_unsent)(partition);
         let agreed = tombstones
             .iter()
@@ -494,7 +498,7 @@ impl Repair {
         highest_timestamp: &mut Option<Stamp>,
     ) -> bool {
         let store = &self.store;
-        let Ok(newest) = store.newest(key) else {
+        let Ok(newest) = store.read_newest(key) else {
             return false;
         };
         match newest {
@@ -519,20 +523,20 @@ impl Repair {
         tombstones: &[(WireKey, u64)],
     ) -> Response {
         let parse = |(key, fingerprint): &(WireKey, u64)| {
-            let key = key.get()?;
+            let key = key.to_index_key()?;
             (key.partition() == partition).then_some((key, *fingerprint))
         };
         let tombstones: Option<Tombstones> = tombstones.iter().map(parse).collect();
         let Some(tombstones) = tombstones else {
-            return Response::Refused(RefusalReason::NotYet);
+            return Response::Refused(RefusalReason::Unavailable);
         };
-        if tombstones.len() > TOMBSTONES_AT_ONCE || self.store.purge_floor(partition) < floor {
-            return Response::Refused(RefusalReason::NotYet);
+        if tombstones.len() > BATCH_LEN_MAX || self.store.purge_floor(partition) < floor {
+            return Response::Refused(RefusalReason::Unavailable);
         }
 
         match self.remove_tombstones(&tombstones).await {
-            Ok(()) => Response::Removed,
-            Err(_) => Response::Refused(RefusalReason::NotYet),
+            Ok(()) => Response::Purged,
+            Err(_) => Response::Refused(RefusalReason::Unavailable),
         }
     }
 
@@ -543,25 +547,26 @@ impl Repair {
         let removed = self.handoff.remove_keys(keys, move |key, object| {
             agreed.get(key) == Some(&object.fingerprint())
         });
-        add_count(&self.counts.purged, removed.await?);
+        add_count(&self.counts.purged_tombstones, removed.await?);
         Ok(())
     }
 }
 
 #[derive(Default)]
-pub struct Purges {
+pub struct PurgeTaskState {
     sweeps: Vec<Sweep>,
     load: JournalLoad,
 }
 
-impl Worker<Purges> for Repair {
+impl Worker<PurgeTaskState> for Repair {
     const NAME: &str = "tombstones";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, purges: &mut Purges) -> Wake {
-        let Purges { sweeps, load } = purges;
+    async fn work(self: &Arc<Self>, purges: &mut PurgeTaskState) -> Wake {
+        let PurgeTaskState { sweeps, load } = purges;
         if sweeps.is_empty() {
-            let sweeps_of = |partition| sweep::Lane::ALL.map(|lane| Sweep::new(partition, lane));
+            let sweeps_of =
+                |partition| sweep::PurgeLane::ALL.map(|lane| Sweep::new(partition, lane));
             sweeps.extend(PartitionId::all().flat_map(sweeps_of));
         }
         let failures = &self.handoff.cleanup_failures;
@@ -581,21 +586,21 @@ impl Worker<Purges> for Repair {
         // per iteration, so a backlog in one sweep does not delay the others.
         let mut has_worked = false;
         for sweep in sweeps {
-            sweep.include(
+            sweep.cover_from_second(
                 self.store
                     .summaries()
-                    .due()
-                    .take_earliest(sweep.partition, sweep.lane),
+                    .due_index()
+                    .take_earliest_added(sweep.partition, sweep.lane),
             );
             if is_space_short {
-                sweep.hurry(steady_ms);
+                sweep.shorten_pause(steady_ms);
             }
             if !sweep.is_due(wall_ms, steady_ms) {
                 continue;
             }
 
-            // A purge that waits for an absent member does not count as failing, because that
-            // member has its own alarm.
+            // A purge that waits for a member that is down does not count as failing, because that
+            // member raises a separate alarm.
             let job = CleanupJob::Purge(sweep.partition, sweep.lane);
             if !self.may_start_purge(&view, sweep.partition) {
                 failures.clear(job);
@@ -612,7 +617,7 @@ impl Worker<Purges> for Repair {
 
             load.sample(self.store.journal().durable_sequence(), SteadyTime::now());
             if batch_len > 0 && load.is_high {
-                tokio::time::sleep(pause_after(batch_len)).await;
+                tokio::time::sleep(pause_after_batch(batch_len)).await;
             }
         }
 

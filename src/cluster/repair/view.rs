@@ -1,5 +1,6 @@
-//! Reports whether the owners of each partition hold the same data. The report combines this node's
-//! own comparisons with a summary from every other node.
+//! Reports whether the nodes that own a partition hold the same data (have converged). Anti-entropy
+//! repair compares their copies by Merkle tree. The report combines this node's own comparisons
+//! with the results that every other node has sent.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,11 +14,12 @@ use crate::repair::scrub::ScrubProgress;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::cluster::summary::Totals;
+use ringfort_proto::cluster::summary::BucketTotals;
 use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_runtime::control::view::View;
 
+/// Whether the replicas of the data are equal, as one node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Convergence {
     /// The reporting node.
@@ -39,10 +41,11 @@ pub struct Convergence {
     /// How many seconds the most recently repaired difference lasted; null if none was repaired
     /// since the node started.
     pub healed_s: Option<u64>,
-    /// The summary that each node reports about its own copies.
+    /// What each node reports about its own copies.
     pub nodes: Vec<NodeConvergence>,
     /// The work that repair has done since the node started.
     pub done: Done,
+    /// The progress of the scrub, which checks the stored data for damage.
     #[serde(default)]
     pub scrub: ScrubProgress,
     /// The partitions that the node owns.
@@ -73,8 +76,8 @@ pub struct PartitionConvergence {
     pub owners: Vec<NodeId>,
     /// A digest of this node's copy; null while it has no Merkle tree.
     pub root: Option<String>,
-    /// Whether the Merkle tree includes all writes, and no recent write may still be on its way to
-    /// other owners.
+    /// True if the Merkle tree includes all writes, and no write is so recent that it might still
+    /// be on its way to other owners.
     pub settled: bool,
     /// The number of keys, including deleted keys while their tombstones are kept.
     pub keys: u64,
@@ -82,6 +85,7 @@ pub struct PartitionConvergence {
     pub others: Vec<OtherOwner>,
 }
 
+/// The result of comparing this node's copy of a partition with another owner's copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OtherOwner {
     pub node: NodeId,
@@ -98,10 +102,10 @@ impl Repair {
         let difference_ages_s: Vec<u64> = others.filter_map(|other| other.differs_s).collect();
 
         let counts = &self.counts;
-        // The ledger's lock must be released after this statement, because the calls below take it
-        // too.
+        // The ledger records the results of comparisons. Its lock must be released after this
+        // statement, because the calls below take that lock too.
         let healed_ms = self.ledger.lock().last_difference_duration_ms();
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let load_count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
 
         Convergence {
             node: self.cluster.identity.node,
@@ -117,31 +121,37 @@ impl Repair {
             nodes: self.compare_nodes(self.digests_of(&partitions)),
             scrub: self.scrubber.progress(),
             done: Done {
-                compared: read(&counts.compared),
-                differing: read(&counts.differing),
-                brought: read(&counts.pulled),
-                sent: read(&counts.sent),
-                bytes: read(&counts.bytes),
+                compared: load_count(&counts.compared_roots),
+                differing: load_count(&counts.differing_keys),
+                brought: load_count(&counts.pulled_keys),
+                sent: load_count(&counts.sent_keys),
+                bytes: load_count(&counts.transferred_bytes),
             },
             partitions,
         }
     }
 
-    /// Sums a partition's totals over the buckets that still exist. Returns `None` while this
-    /// node's copy is incomplete or has no summary (Merkle tree and counts) yet.
-    pub(super) fn totals(&self, view: &View, partition: PartitionId) -> Option<Totals> {
+    /// Returns a partition's key count, size and root hash, over the buckets that still exist.
+    /// Returns `None` while this node's copy is incomplete or has no summary (Merkle tree and
+    /// counts) yet.
+    pub(super) fn partition_totals(
+        &self,
+        view: &View,
+        partition: PartitionId,
+    ) -> Option<BucketTotals> {
         let totals = self.store.summaries().read(partition, |summary| {
-            summary.totals(|bucket| view.bucket(bucket).is_some())
+            summary.totals(|bucket| view.bucket_info(bucket).is_some())
         })?;
-        self.is_complete(view, partition).then_some(totals)
+        self.has_complete_copy(view, partition).then_some(totals)
     }
 
-    fn is_complete(&self, view: &View, partition: PartitionId) -> bool {
+    fn has_complete_copy(&self, view: &View, partition: PartitionId) -> bool {
         self.cluster.is_serving() && self.handoff.may_be_source(view, partition)
     }
 
     /// Returns the bytes of data in the partitions that this node owns, or `None` until all of them
-    /// have a summary. The size of the index cannot be used instead, because it includes garbage.
+    /// have a Merkle tree. The size of the index cannot be used instead, because it includes
+    /// garbage.
     pub fn owned_bytes(&self) -> Option<u64> {
         let view = self.control.view();
         let me = self.cluster.identity.node;
@@ -149,13 +159,14 @@ impl Repair {
         let mut bytes = 0;
         for (partition, assignment) in view.state.layout.assignments() {
             if assignment.current.owners.contains(&me) {
-                bytes += self.totals(&view, partition)?.bytes;
+                bytes += self.partition_totals(&view, partition)?.bytes;
             }
         }
         Some(bytes)
     }
 
-    /// The size of each bucket in these partitions, and how many of the partitions have a summary.
+    /// Returns the size of each bucket in `partitions`, and the number of partitions that were
+    /// counted. A partition is skipped if this node's copy is incomplete or has no Merkle tree yet.
     pub fn local_bucket_sizes(
         &self,
         partitions: Partitions,
@@ -165,30 +176,30 @@ impl Repair {
         let mut summarized_partitions = 0;
 
         for partition in partitions.iter() {
-            if !self.is_complete(&view, partition) {
+            if !self.has_complete_copy(&view, partition) {
                 continue;
             }
             self.store.summaries().read(partition, |summary| {
                 summarized_partitions += 1;
                 for (bucket, totals) in summary.buckets() {
-                    sizes.entry(bucket).or_default().add(totals.size);
+                    sizes.entry(bucket).or_default().add(totals.live_size);
                 }
             });
         }
 
-        sizes.retain(|bucket, _| view.bucket(*bucket).is_some());
+        sizes.retain(|bucket, _| view.bucket_info(*bucket).is_some());
         (sizes, summarized_partitions)
     }
 
-    /// How many partitions have a summary.
+    /// The number of partitions whose summary (Merkle tree and counts) has been built.
     pub fn summarized_partitions(&self) -> usize {
-        PARTITIONS - self.store.summaries().missing().len()
+        PARTITIONS - self.store.summaries().partitions_without_summary().len()
     }
 
     pub(super) fn combined_digest(&self, partitions: &[PartitionConvergence]) -> Option<u64> {
         let view = self.control.view();
         partitions.iter().try_fold(0_u64, |sum, partition| {
-            Some(sum.wrapping_add(self.totals(&view, partition.id)?.root))
+            Some(sum.wrapping_add(self.partition_totals(&view, partition.id)?.merkle_root))
         })
     }
 
@@ -199,26 +210,26 @@ impl Repair {
         let copies: Vec<_> = self
             .ledger
             .lock()
-            .copies()
+            .copy_states()
             .map(|(partition, other, copy)| (partition, other, *copy))
             .collect();
         let seconds_since =
             |ms: Option<u64>| ms.map(|ms| now.since(SteadyTime::from_millis(ms)).as_secs());
 
-        let owned = view
+        let owned_assignments = view
             .state
             .layout
             .assignments()
             .filter(|(_, assignment)| assignment.current.owners.contains(&me));
-        owned
+        owned_assignments
             .map(|(id, assignment)| {
-                let totals = self.totals(&view, id);
+                let totals = self.partition_totals(&view, id);
                 let others = copies.iter().filter(|(partition, ..)| *partition == id);
                 PartitionConvergence {
                     id,
                     owners: assignment.current.owners.clone(),
-                    root: totals.map(|totals| to_hex(totals.root)),
-                    settled: totals.is_some() && self.store.is_settled(id),
+                    root: totals.map(|totals| to_hex(totals.merkle_root)),
+                    settled: totals.is_some() && self.store.is_merkle_tree_stable(id),
                     keys: totals.map_or(0, |totals| totals.keys),
                     others: others
                         .map(|(_, node, copy)| OtherOwner {

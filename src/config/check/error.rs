@@ -53,7 +53,7 @@ pub(crate) enum ValueError {
     #[error("`{item}` is not HOST, HOST:PORT or .DOMAIN, such as .site.example")]
     HostOrDomain { item: String },
     #[error("`{value}` is not a number from 512 to 16384")]
-    RecordBytes { value: String },
+    TlsRecordBytes { value: String },
     #[error(
         "`{item}` is not an origin; write SCHEME://HOST or SCHEME://HOST:PORT, such as \
          https://panel.example, without a wildcard, a default port or a slash at the end"
@@ -89,7 +89,7 @@ pub(crate) enum ValueError {
     #[error("`{value}` is no address that begins with https:// or http://")]
     Url { value: String },
     #[error("`{value}` is not `ask`, `always` or `never`")]
-    Consent { value: String },
+    BundleConsent { value: String },
     #[error("`{value}` is not between 5s and 1d")]
     CheckInInterval { value: String },
     #[error(
@@ -101,7 +101,7 @@ pub(crate) enum ValueError {
     #[error(
         "give only the issuer, such as https://login.example/realms/site, without /.well-known"
     )]
-    Issuer,
+    OidcIssuer,
     #[error("`{value}` is neither true nor false")]
     Bool { value: String },
     #[error("is no public key as age-keygen prints it; copy it whole, from age1 on")]
@@ -115,7 +115,7 @@ pub(crate) enum ValueError {
     #[error("must be a path such as sites/north, with up to 512 of A-Z a-z 0-9 . _ - /")]
     S3Folder,
     #[error("must be one word of up to 256 ASCII characters, without /")]
-    S3Word,
+    S3RegionOrKeyId,
     #[error("must be one of {}", S3_ENCRYPTION_METHODS.join(", "))]
     S3Encryption,
     #[error("must be the id or the ARN of a key, without spaces")]
@@ -133,13 +133,13 @@ pub(crate) enum ValueError {
     #[error("has `{item}`, which is no host name and no address; write it as a.example,10.0.0.5")]
     HostName { item: String },
     #[error("may have 16 names and addresses")]
-    TooManyNames,
+    TooManyClusterNames,
     #[error("has `{item}`, which is no host name and no address of a machine")]
     CertificateName { item: String },
     #[error("has `{item}`; write ALARM=ADDRESS for each recipient, or *=ADDRESS for all alarms")]
     AlarmRecipient { item: String },
     #[error("must be length or lines")]
-    Framing,
+    SyslogFraming,
     #[error("must be a whole number")]
     Number,
 }
@@ -147,6 +147,6 @@ pub(crate) enum ValueError {
 impl ValueError {
     /// The message, with passwords and signatures removed from the URLs in it.
     pub(crate) fn redacted(&self) -> String {
-        redact::addresses(&self.to_string())
+        redact::without_credentials(&self.to_string())
     }
 }

@@ -75,11 +75,11 @@ pub fn link(code: Code) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::link;
-    use ringfort_proto::alarm_code::CODES;
+    use ringfort_proto::alarm_code::ALL_CODES;
 
     #[test]
     fn each_alarm_links_to_a_section_that_names_it() {
-        for code in CODES {
+        for code in ALL_CODES {
             let text = ringfort_manual::section_text(link(code));
             assert!(
                 text.is_some_and(|text| text.contains(code.name())),

@@ -28,6 +28,7 @@ struct LogPage {
 
 struct LogRow {
     newest: Line,
+    /// The time of the oldest line that was merged into this row.
     oldest_at: String,
     count: usize,
     machines: BTreeSet<String>,
@@ -44,7 +45,7 @@ impl LogRow {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let search = Query::parse(&uri, &["text"])?
         .text_or_empty("text")?
         .to_owned();
@@ -60,7 +61,7 @@ pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
     let is_truncated = rows.len() > ROWS_SHOWN_MAX;
     rows.truncate(ROWS_SHOWN_MAX);
 
-    let page = Page::new(&node, &visit, Section::App, "Log of the app");
+    let page = Page::new(&node, &context, Section::App, "Log of the app");
     page::render(&LogPage {
         page,
         search,
@@ -74,18 +75,18 @@ pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
 /// its own row, because the order of those lines matters.
 fn group_into_rows(newest_first: impl Iterator<Item = Line>) -> Vec<LogRow> {
     let mut rows: Vec<LogRow> = Vec::new();
-    let mut positions = HashMap::new();
+    let mut row_index_by_message = HashMap::new();
 
     for line in newest_first {
-        let position = if matches!(line.level.as_str(), "warn" | "error") {
-            *positions
+        let row_index = if matches!(line.level.as_str(), "warn" | "error") {
+            *row_index_by_message
                 .entry((line.level.clone(), line.version.clone(), line.text.clone()))
                 .or_insert(rows.len())
         } else {
             rows.len()
         };
 
-        if let Some(row) = rows.get_mut(position) {
+        if let Some(row) = rows.get_mut(row_index) {
             row.count += 1;
             row.oldest_at = line.at;
             row.machines.insert(line.machine);

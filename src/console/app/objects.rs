@@ -1,5 +1,5 @@
-//! `/application/objects`: shows one of the app's stored objects, calls its methods, and wakes it.
-//! Without an id, the page lists the objects.
+//! `/application/objects`: shows one of the app's objects (a class instance with stored state),
+//! calls its methods, and wakes it as its timer would. Without an id, the page lists the objects.
 
 use askama::Template;
 use axum::extract::State;
@@ -40,9 +40,10 @@ struct ObjectsPage {
     rows: Option<Vec<ListedObject>>,
     first_url: Option<String>,
     next_url: Option<String>,
-    /// The URL that searches for the text anywhere in an id. Set if the list shows only the ids
-    /// that begin with the text.
+    /// The URL of a substring search for the user's search text. Set if the list shows only the ids
+    /// that begin with that text.
     scan_url: Option<String>,
+    /// The JSON result of the method that was just called.
     result: Option<String>,
     /// Why the object or the list cannot be shown.
     failure: Option<String>,
@@ -59,11 +60,11 @@ fn link(class: &str, id: &str) -> String {
 
 impl ObjectsPage {
     /// `form` has the class, and either an object's id or the prefix of the ids to list.
-    fn new(node: &Node, visit: &RequestContext, form: Form) -> Self {
+    fn new(node: &Node, context: &RequestContext, form: Form) -> Self {
         Self {
-            page: Page::new(node, visit, Section::App, "Objects"),
+            page: Page::new(node, context, Section::App, "Objects"),
             form,
-            classes: node.objects.classes(),
+            classes: node.objects.class_names(),
             object: None,
             raised: Vec::new(),
             class: String::new(),
@@ -76,7 +77,7 @@ impl ObjectsPage {
         }
     }
 
-    async fn add_list(&mut self, node: &Node) -> Result<(), NodeError> {
+    async fn load_object_list(&mut self, node: &Node) -> Result<(), NodeError> {
         let [class, prefix, after] = ["class", "prefix", "after"].map(|name| self.form.text(name));
         let Some(first_class) = self.classes.first() else {
             return Ok(());
@@ -87,23 +88,23 @@ impl ObjectsPage {
             class.to_owned()
         };
 
-        let list = async |search| {
+        let list_matching = async |search| {
             node.objects
-                .list_class(&self.class, (&search, after), ROWS_PER_PAGE)
+                .list_objects_of_class(&self.class, (&search, after), ROWS_PER_PAGE)
                 .await
         };
         let mut is_substring_search = self.form.has("scan");
-        let (mut rows, mut next) = if is_substring_search {
+        let (mut rows, mut next_cursor) = if is_substring_search {
             Default::default()
         } else {
-            list(IdSearch::Prefix(prefix)).await?
+            list_matching(IdSearch::Prefix(prefix)).await?
         };
 
-        // If no id begins with the text, search for it anywhere in the ids, ignoring case.
+        // If no id begins with the search text, search for it anywhere in the ids, ignoring case.
         is_substring_search |=
-            rows.is_empty() && next.is_none() && after.is_empty() && !prefix.is_empty();
+            rows.is_empty() && next_cursor.is_none() && after.is_empty() && !prefix.is_empty();
         if is_substring_search {
-            (rows, next) = list(IdSearch::Phrase(Phrase::new(prefix))).await?;
+            (rows, next_cursor) = list_matching(IdSearch::Phrase(Phrase::new(prefix))).await?;
         }
 
         let scan_parameter = if is_substring_search { "&scan=1" } else { "" };
@@ -115,7 +116,7 @@ impl ObjectsPage {
         self.rows = Some(rows);
         self.scan_url =
             (!is_substring_search && !prefix.is_empty()).then(|| format!("{url}&scan=1"));
-        self.next_url = next.map(|after| format!("{url}&after={}", show::escaped(&after)));
+        self.next_url = next_cursor.map(|after| format!("{url}&after={}", show::escaped(&after)));
         self.first_url = (!after.is_empty()).then_some(url);
 
         self.raised = node.objects.raised_alarms().await?;
@@ -123,14 +124,17 @@ impl ObjectsPage {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
-    let mut objects_page =
-        ObjectsPage::new(&node, &visit, Form::parse(uri.query().unwrap_or_default())?);
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let mut objects_page = ObjectsPage::new(
+        &node,
+        &context,
+        Form::parse(uri.query().unwrap_or_default())?,
+    );
     let load_result = match objects_page.form.text("id") {
-        "" => objects_page.add_list(&node).await,
+        "" => objects_page.load_object_list(&node).await,
         id => node
             .objects
-            .view(&visit.caller, objects_page.form.text("class"), id)
+            .view(&context.caller, objects_page.form.text("class"), id)
             .await
             .map(|object| objects_page.object = Some(object)),
     };
@@ -142,18 +146,18 @@ pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
     page::render_refused(
         &problem,
         &ObjectsPage {
-            failure: Some(advice::of_problem(&problem)),
+            failure: Some(advice::problem_sentence(&problem)),
             ..objects_page
         },
     )
 }
 
-pub async fn call(State(node): State<Node>, visit: RequestContext, form: Form) -> HandlerResult {
+pub async fn call(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
     let [class, id] = ["class", "id"].map(|name| form.text(name).to_owned());
     let result = node
         .objects
         .call(
-            &visit.caller,
+            &context.caller,
             class.clone(),
             id.clone(),
             parse_trigger(&form)?,
@@ -161,13 +165,13 @@ pub async fn call(State(node): State<Node>, visit: RequestContext, form: Form) -
         .await?;
 
     // Ignore a failed lookup, because the call may have removed the object.
-    let object = node.objects.view(&visit.caller, &class, &id).await.ok();
+    let object = node.objects.view(&context.caller, &class, &id).await.ok();
     let objects_page = ObjectsPage {
         object,
         result: Some(result),
-        ..ObjectsPage::new(&node, &visit, form)
+        ..ObjectsPage::new(&node, &context, form)
     };
-    page::render_at(link(&class, &id), &objects_page)
+    page::render_at_url(link(&class, &id), &objects_page)
 }
 
 fn parse_trigger(form: &Form) -> Result<Trigger, Problem> {
@@ -177,7 +181,7 @@ fn parse_trigger(form: &Form) -> Result<Trigger, Problem> {
 
     let argument = form.non_empty("argument");
     if let Some(Err(error)) = argument.map(serde_json::from_str::<Json>) {
-        return Err(form::invalid(
+        return Err(form::field_error(
             "argument",
             format!("the argument is no JSON ({error})"),
         ));

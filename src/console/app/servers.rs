@@ -17,14 +17,15 @@ pub struct ServerForm {
     /// Empty if the URL has a path, because a path may contain a secret.
     pub url: String,
     pub has_path: bool,
-    /// Stands in for the server's secrets, so that a save can detect that they changed after the
-    /// form was opened.
+    /// An opaque tag that changes with the server's secrets, so that a save can detect that they
+    /// changed after the form was opened.
     pub secrets_tag: String,
+    /// The name of the HTTP header in which the secret is sent.
     pub header: String,
 }
 
 impl ServerForm {
-    pub fn of(node: &Node, name: &str) -> Self {
+    pub fn from_stored(node: &Node, name: &str) -> Self {
         let mut form = Self::default();
         if let Some(server) = stored_server(node, name) {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
@@ -45,29 +46,29 @@ fn stored_server(node: &Node, name: &str) -> Option<Server> {
 /// Saves the form, and returns whether anything has changed.
 pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, NodeError> {
     node.control.catch_up_if_possible().await;
-    let old = stored_server(node, form.text("name"));
+    let old_server = stored_server(node, form.text("name"));
     let non_empty_field =
         |name| Some(form.text(name).trim().to_owned()).filter(|text| !text.is_empty());
 
     let url = non_empty_field("url")
-        .or_else(|| old.as_ref().map(|server| server.url.clone()))
+        .or_else(|| old_server.as_ref().map(|server| server.url.clone()))
         .unwrap_or_default();
-    let header =
-        non_empty_field("header").or_else(|| old.as_ref().map(|server| server.header.clone()));
+    let header = non_empty_field("header")
+        .or_else(|| old_server.as_ref().map(|server| server.header.clone()));
     let secret =
         non_empty_field("secret").or_else(|| non_empty_field("no_secret").map(|_| String::new()));
 
     let has_same_header = header
         .as_ref()
-        .zip(old.as_ref())
-        .is_some_and(|(header, old)| header.eq_ignore_ascii_case(&old.header));
-    if let Some(old) = old
+        .zip(old_server.as_ref())
+        .is_some_and(|(header, old_server)| header.eq_ignore_ascii_case(&old_server.header));
+    if let Some(old_server) = old_server
         && secret.is_none()
     {
-        if url == old.url && has_same_header {
+        if url == old_server.url && has_same_header {
             return Ok(false);
         }
-        if old.secret.is_some() {
+        if old_server.secret.is_some() {
             let reason =
                 "the stored secret is never sent to another URL or header, so enter it again"
                     .to_owned();
@@ -95,7 +96,7 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
 }
 
 /// Sends a test request to a server. Returns the CSS class and the text of the result.
-pub async fn test(
+pub async fn send_test_request(
     node: &Node,
     caller: &Caller,
     name: &str,

@@ -27,15 +27,17 @@ pub struct Tick {
     pub text: String,
     /// The format in which the browser's script shows the local time: `second`, `minute` or `day`.
     pub form: &'static str,
-    /// False near the left edge, where the label would overlap the vertical axis on a phone.
+    /// Whether there is room for the label. False near the left edge, where the label would overlap
+    /// the vertical axis on a phone.
     pub has_room: bool,
 }
 
 /// Returns at least three evenly spaced values for the vertical axis, in descending order. The
 /// first is at or above `highest`, and the last is 0.
-pub(super) fn levels(unit: Unit, highest: f64) -> Vec<f64> {
+pub(super) fn grid_values(unit: Unit, highest: f64) -> Vec<f64> {
     let step_min = highest / f64::from(STEPS_MAX);
-    // Smaller steps would be rounded to equal labels.
+    // Each unit has a minimum step, below which neighbouring labels would be rounded to the same
+    // text.
     let step = match unit {
         Unit::Bytes => step_min.max(1.0).log2().ceil().exp2(),
         Unit::PerSecond => round_up(step_min.max(0.5)),
@@ -57,7 +59,7 @@ fn round_up(value: f64) -> f64 {
     [1.0, 2.0, 5.0, 10.0]
         .into_iter()
         .map(|step| step * power)
-        .find(|round| *round >= value)
+        .find(|round_value| *round_value >= value)
         .unwrap_or(value)
 }
 
@@ -96,13 +98,19 @@ pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
 
 #[cfg(test)]
 mod tests {
-    use super::{DAY_MS, HOUR_MS, MINUTE_MS, Unit, levels, ticks};
+    use super::{DAY_MS, HOUR_MS, MINUTE_MS, Unit, grid_values, ticks};
 
     #[test]
     fn value_labels_are_round_numbers_in_their_unit() {
-        assert_eq!(levels(Unit::Count, 0.0), [2.0, 1.0, 0.0]);
-        assert_eq!(levels(Unit::PerSecond, 101.0), [150.0, 100.0, 50.0, 0.0]);
-        assert_eq!(levels(Unit::Bytes, 3000.0), [3072.0, 2048.0, 1024.0, 0.0]);
+        assert_eq!(grid_values(Unit::Count, 0.0), [2.0, 1.0, 0.0]);
+        assert_eq!(
+            grid_values(Unit::PerSecond, 101.0),
+            [150.0, 100.0, 50.0, 0.0]
+        );
+        assert_eq!(
+            grid_values(Unit::Bytes, 3000.0),
+            [3072.0, 2048.0, 1024.0, 0.0]
+        );
     }
 
     #[test]

@@ -14,8 +14,8 @@ use ringfort_runtime::control::buckets::BucketOptions;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::data::flow::Flow;
-use crate::data::promise::Promise;
+use crate::data::flow::DataFlows;
+use crate::data::promise::Guarantees;
 use crate::data::{promise, snippets};
 use crate::definition::{FieldNames, Fields};
 use crate::form::Form;
@@ -26,8 +26,8 @@ use ringfort_node::Node;
 use ringfort_proto::kv::bucket::Kind;
 
 const FIELDS: FieldNames = FieldNames {
-    texts: &["ttl"],
-    numbers: &["n", "r", "w"],
+    text_fields: &["ttl"],
+    number_fields: &["n", "r", "w"],
 };
 #[derive(Template)]
 #[template(path = "data/about.html")]
@@ -40,67 +40,76 @@ struct AboutPage {
     numbers: [u8; 3],
     ttl: Option<String>,
     /// The description of what the bucket guarantees.
-    promise: Promise,
-    /// The header of the bucket's last CSV import.
+    promise: Guarantees,
+    /// The column names from the bucket's last CSV import.
     columns: Vec<String>,
+    /// The fields of a map bucket that are strongly consistent, instead of being merged.
     strong_fields: Vec<String>,
     partition_by: PartitionBy,
     success_message: &'static str,
-    /// The largest partition, only for a bucket that is partitioned by prefix.
+    /// The bucket's largest partition. Set only if keys are assigned to partitions by their prefix.
     largest: Option<LargestPartition>,
     /// Example commands that import a file.
     import_lines: String,
-    /// False for registers, file buckets and queues, which cannot be filled by an import.
+    /// Whether a file can be imported. False for buckets of the kinds `register`, `file` and
+    /// `queue`.
     takes_imports: bool,
-    /// Whether the app declares the bucket, in which case the bucket cannot be removed.
+    /// Whether the manifest of the deployed app declares the bucket, in which case the bucket
+    /// cannot be removed.
     is_declared: bool,
-    flow: Flow,
+    /// Where the bucket's data comes from, and where its changes are sent.
+    flow: DataFlows,
     holds_files: bool,
+    /// The initial values of the form that edits the definition.
     fields: Fields,
     /// Whether the bucket is strongly consistent: its quorums are majorities, and its values never
     /// expire.
     is_strong: bool,
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, parts: Parts) -> HandlerResult {
-    let bucket = &data::bucket_of(&parts.uri)?;
-    let view = node.control.find_bucket(bucket).await?;
-    let largest = if PartitionBy::of(view.id).is_key() {
+pub async fn show(
+    State(node): State<Node>,
+    context: RequestContext,
+    parts: Parts,
+) -> HandlerResult {
+    let bucket = &data::bucket_from_uri(&parts.uri)?;
+    let stored_bucket = node.control.find_bucket(bucket).await?;
+    let largest = if PartitionBy::of(stored_bucket.id).is_key() {
         None
     } else {
-        node.key_skew.largest_partition(view.id).await
+        node.key_skew.largest_partition(stored_bucket.id).await
     };
 
-    let definition = &view.definition;
+    let definition = &stored_bucket.definition;
     let ttl = definition.ttl_ms.map(units::short_duration);
     let stored_values =
         json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl });
     page::render(&AboutPage {
-        page: Page::new(&node, &visit, Section::Data, bucket),
+        page: Page::new(&node, &context, Section::Data, bucket),
         url: data::bucket_url(bucket),
         kind: promise::describe_kind(definition.kind),
         numbers: [definition.n, definition.r, definition.w],
         ttl: promise::describe_ttl(definition.ttl_ms),
-        promise: promise::of(definition),
-        columns: view.columns.clone(),
+        promise: promise::describe_guarantees(definition),
+        columns: stored_bucket.csv_columns.clone(),
         strong_fields: node
             .control
             .state()
-            .schema(view.id)
-            .strong
+            .schema(stored_bucket.id)
+            .strong_fields
             .iter()
             .cloned()
             .collect(),
-        partition_by: PartitionBy::of(view.id),
+        partition_by: PartitionBy::of(stored_bucket.id),
         success_message: page::success_message(&parts.uri, &[("changed", "The bucket is saved.")])?,
         largest,
-        import_lines: snippets::import(&host::origin(&node, &parts), bucket),
+        import_lines: snippets::import_commands(&host::request_origin(&node, &parts), bucket),
         takes_imports: !matches!(definition.kind, Kind::Register | Kind::File | Kind::Queue),
         is_declared: node
             .app
             .package()
             .is_some_and(|app| app.manifest.declared_buckets().all.contains(bucket)),
-        flow: Flow::of(&node, bucket),
+        flow: DataFlows::of(&node, bucket),
         holds_files: definition.kind == Kind::File,
         fields: FIELDS.fields_from_stored(&stored_values),
         is_strong: definition.kind.is_strong(),
@@ -116,13 +125,13 @@ struct BucketChange {
     ttl: Option<String>,
 }
 
-pub async fn change(
+pub async fn save_definition(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+    let bucket = data::bucket_from_uri(&uri)?;
     // Fail if the bucket was just removed, because `put_bucket` would create it again.
     node.control.find_bucket(&bucket).await?;
 
@@ -136,7 +145,7 @@ pub async fn change(
         ..BucketOptions::default()
     };
     node.control
-        .put_bucket(&visit.caller, &bucket, options)
+        .put_bucket(&context.caller, &bucket, options)
         .await?;
     let url = format!("{}/about", data::bucket_url(&bucket));
     Ok(page::redirect_with_success(&url, "changed"))
@@ -146,23 +155,23 @@ pub async fn change(
 /// typing the bucket's name.
 pub async fn remove(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
-    form.confirm("name", "bucket", &bucket)?;
+    let bucket = data::bucket_from_uri(&uri)?;
+    form.require_typed_name("name", "bucket", &bucket)?;
 
     node.kv
         .remove_bucket(
-            &visit.caller,
+            &context.caller,
             &bucket,
             &node.deployments.declared_buckets().await?,
         )
         .await?;
     Ok(page::see_other(&format!(
         "{}?removed={}",
-        data::BUCKETS,
+        data::BUCKETS_PATH,
         data::escape(bucket.as_bytes())
     )))
 }
@@ -174,6 +183,6 @@ mod tests {
     #[test]
     fn the_bucket_name_in_a_url_is_percent_decoded() {
         let uri: Uri = "/data/%6eew/about".parse().unwrap();
-        assert_eq!(super::data::bucket_of(&uri), Ok("new".to_owned()));
+        assert_eq!(super::data::bucket_from_uri(&uri), Ok("new".to_owned()));
     }
 }

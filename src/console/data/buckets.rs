@@ -4,7 +4,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::data::flow::Flow;
+use crate::data::flow::DataFlows;
 use crate::data::promise;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page};
@@ -37,8 +37,10 @@ struct BucketRow {
     url: String,
     size: BucketSize,
     kind: Kind,
-    flow: Flow,
+    /// Where the bucket's data comes from, and where its changes are sent.
+    flow: DataFlows,
     ttl: Option<String>,
+    /// The number of replicas.
     copies: u8,
     /// Whether a read may miss an acknowledged write.
     weak: bool,
@@ -50,35 +52,35 @@ impl BucketRow {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["after", "removed"])?;
     let after = query.text("after")?;
     let removed_bucket = query.text("removed")?.map(str::to_owned);
     let buckets = node.control.buckets();
-    let activity = node.activities.recent(Range::Fine).await;
+    let activity = node.activities.recent(Range::FifteenMinutes).await;
 
-    let remaining = buckets
+    let buckets_after_cursor = buckets
         .iter()
         .filter(|(name, _)| after.is_none_or(|after| name.as_str() > after));
-    let mut rows: Vec<BucketRow> = remaining
+    let mut rows: Vec<BucketRow> = buckets_after_cursor
         .take(PAGE_ROWS_MAX + 1)
         .map(|(name, bucket)| row(&node, name, bucket, &activity))
         .collect();
     let has_more = rows.len() > PAGE_ROWS_MAX;
     rows.truncate(PAGE_ROWS_MAX);
 
-    let last = if has_more { rows.last() } else { None };
-    let next_url = last.map(|last| {
+    let last_row = if has_more { rows.last() } else { None };
+    let next_url = last_row.map(|last_row| {
         format!(
             "{}?after={}",
-            data::BUCKETS,
-            data::escape(last.name.as_bytes())
+            data::BUCKETS_PATH,
+            data::escape(last_row.name.as_bytes())
         )
     });
 
-    let page = Page::new(&node, &visit, Section::Data, "Data");
+    let page = Page::new(&node, &context, Section::Data, "Data");
     let bucket_count = buckets.len() as u64;
-    let is_counting = activity.uncounted > 0;
+    let is_counting = activity.uncounted_partitions > 0;
     page::render(&BucketsPage {
         page,
         rows,
@@ -92,13 +94,17 @@ pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
 
 fn row(node: &Node, name: &str, bucket: &Bucket, activity: &Activity) -> BucketRow {
     let definition = &bucket.definition;
-    let promise = promise::of(definition);
+    let promise = promise::describe_guarantees(definition);
     BucketRow {
         name: name.to_owned(),
         url: data::bucket_url(name),
-        size: activity.sizes.get(&bucket.id).copied().unwrap_or_default(),
+        size: activity
+            .bucket_sizes
+            .get(&bucket.id)
+            .copied()
+            .unwrap_or_default(),
         kind: definition.kind,
-        flow: Flow::of(node, name),
+        flow: DataFlows::of(node, name),
         ttl: promise::describe_ttl(definition.ttl_ms),
         copies: definition.n,
         weak: promise.weak,

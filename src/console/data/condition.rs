@@ -1,5 +1,5 @@
-//! The second and third conditions of a search. A query uses only one index, so these conditions
-//! filter the values that the index returns.
+//! The optional second and third conditions of a search in a bucket's values. Only the first
+//! condition can use an index, so these two filter the values that the first has matched.
 
 use std::cmp::Ordering;
 
@@ -17,6 +17,7 @@ use ringfort_proto::kv::pointer;
 pub const PARAMETERS: [[&str; 3]; 2] =
     [["column2", "test2", "text2"], ["column3", "test3", "text3"]];
 
+/// How a column's value is compared with the condition's text.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Test {
     Contains,
@@ -31,6 +32,7 @@ pub struct Condition {
     pub column: String,
     pub test: Test,
     pub text: String,
+    /// The column, parsed as the path of a field in a JSON value.
     pub path: Vec<String>,
     parameters: [&'static str; 3],
 }
@@ -57,7 +59,7 @@ impl Test {
 
 impl Condition {
     /// Parses one condition for each entry of [`PARAMETERS`].
-    pub fn all_of(query: &Query) -> Result<Vec<Self>, Problem> {
+    pub fn parse_all(query: &Query) -> Result<Vec<Self>, Problem> {
         PARAMETERS
             .into_iter()
             .map(|parameters| Self::of(query, parameters))
@@ -78,7 +80,7 @@ impl Condition {
                 .find(|candidate| candidate.name() == name)
                 .ok_or_else(unknown_test_error)?,
             text: query.text_or_empty(text)?.trim().to_owned(),
-            path: pointer::of_field(column)
+            path: pointer::parse_field_path(column)
                 .map_err(|error| Problem::bad_parameter(error.to_string()))?,
             parameters,
         })
@@ -120,14 +122,14 @@ impl Condition {
     }
 
     /// Whether `accepts` holds for the comparison with any value of the column. As in an index, any
-    /// sibling and any element of a JSON array may match.
+    /// of the key's concurrent values (siblings) and any element of a JSON array may match.
     fn any_value_matches(&self, object: &Object, accepts: fn(Ordering) -> bool) -> bool {
         let now_ms = WallTime::now().as_millis();
         let matches = |json: &str| self.compare(json).is_some_and(accepts);
         let mut fields = object
             .siblings
             .iter()
-            .filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, &self.path));
+            .filter_map(|sibling| pointer::find(&sibling.live_value(now_ms)?.1.0, &self.path));
         fields.any(|json| match serde_json::from_str::<Vec<&RawValue>>(json) {
             Ok(elements) => elements.iter().any(|element| matches(element.get())),
             Err(_) => matches(json),
@@ -138,7 +140,7 @@ impl Condition {
     /// is numeric, and a stored value that is not a number gives `None`.
     fn compare(&self, json: &str) -> Option<Ordering> {
         let stored =
-            serde_json::from_str::<String>(json).unwrap_or_else(|_no_string| json.to_owned());
+            serde_json::from_str::<String>(json).unwrap_or_else(|_not_a_string| json.to_owned());
         match Type::Number.encode_value(&self.text) {
             Some(entered_number) => Some(Type::Number.encode_value(&stored)?.cmp(&entered_number)),
             None => Some(stored.cmp(&self.text)).filter(|order| json != "null" || order.is_eq()),

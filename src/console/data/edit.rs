@@ -10,10 +10,10 @@ use axum::response::Response;
 use serde::de::IgnoredAny;
 
 use crate::data::fields::Field;
-use crate::data::flow::Flow;
+use crate::data::flow::DataFlows;
 use crate::data::preview::{PreviewMode, Verbatim};
 use crate::data::value::KeyPage;
-use crate::data::value::{Base, KeyQuery};
+use crate::data::value::{KeyPageOptions, SeenVersion};
 use crate::data::{fields, preview};
 use crate::form;
 use crate::form::stale;
@@ -49,6 +49,7 @@ const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 /// A form for one value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Editor {
+    /// The URL to which the form is submitted.
     pub action: String,
     /// The URL of the cancel link.
     pub cancel: String,
@@ -59,7 +60,7 @@ pub struct Editor {
     /// The time to live that the user entered, counted from the save. If it is empty, the bucket's
     /// default applies.
     pub ttl: String,
-    /// The rounded time to live that the form showed at first. If `ttl` is unchanged, the value
+    /// The rounded time to live that the form showed at first. If `ttl` still equals it, the value
     /// keeps its exact expiry time.
     pub ttl_shown: String,
     /// Whether an empty content type is inferred from the text, as JSON or plain text.
@@ -71,8 +72,8 @@ pub struct Editor {
     pub merges: bool,
     /// Why the editor opens empty although a value is stored.
     pub hint: Option<&'static str>,
-    /// The version of the key that the user saw.
-    pub base: Base,
+    /// The version of the key that the user saw. The save fails if the key has changed since.
+    pub base: SeenVersion,
     /// The members of a flat JSON object, each with its own input. If there are none, the form
     /// edits `text`.
     pub fields: Vec<Field>,
@@ -92,7 +93,7 @@ fn format_ttl(seconds: u64) -> String {
 impl Editor {
     /// Switches the editor from separate fields to the whole text.
     #[must_use]
-    pub fn as_text(self) -> Self {
+    pub fn into_text_editor(self) -> Self {
         Self {
             fields: Vec::new(),
             ..self
@@ -104,15 +105,19 @@ impl Editor {
     pub fn of(bucket: &str, key: &Key, value: Option<&Value>, sibling_index: usize) -> Self {
         let url = data::key_url(bucket, "key", key.as_bytes());
         let live_content = value.and_then(|value| {
-            let sibling = value.object.live(value.now_ms).nth(sibling_index)?;
+            let sibling = value
+                .object
+                .live_siblings(value.now_ms)
+                .nth(sibling_index)?;
             let remaining_ttl_s = sibling
                 .expires_ms
                 .map(|at| at.saturating_sub(value.now_ms) / 1000);
             sibling
-                .live(value.now_ms)
+                .live_value(value.now_ms)
                 .map(|(content_type, body)| (content_type, body, remaining_ttl_s))
         });
-        let has_siblings = value.is_some_and(|value| value.object.live(value.now_ms).count() > 1);
+        let has_siblings =
+            value.is_some_and(|value| value.object.live_siblings(value.now_ms).count() > 1);
 
         let blank_editor = Self {
             cancel: if live_content.is_some() {
@@ -123,7 +128,7 @@ impl Editor {
             action: url,
             infers: true,
             merges: has_siblings,
-            base: Base::of(value),
+            base: SeenVersion::of(value),
             ..Self::default()
         };
 
@@ -139,13 +144,13 @@ impl Editor {
 
         match editable_text(
             &body.0,
-            EDIT_BYTES_MAX.min(data::body_budget_bytes(bucket, key) / 3),
+            EDIT_BYTES_MAX.min(data::values_budget_bytes(bucket, key) / 3),
         ) {
             Ok((text, crlf)) => {
                 let fields = if has_siblings {
                     Vec::new()
                 } else {
-                    fields::of(&text)
+                    fields::from_json(&text)
                 };
                 Self {
                     text,
@@ -176,30 +181,31 @@ impl Editor {
             crlf: form.text("lines") == "crlf",
             merges: false,
             hint: None,
-            base: Base::from_form(form),
+            base: SeenVersion::from_form(form),
             fields: fields::from_form(form),
         }
     }
 
     /// The write that this form asks for, or `None` if the user changed nothing. A form cannot show
     /// every value and expiry time exactly, so unchanged parts are taken from the stored value.
-    fn change(
+    fn write_if_changed(
         &self,
         target: &EditedKey,
         value: Option<&Value>,
     ) -> Result<Option<(Action, Option<u64>)>, Problem> {
         let initial_form = Self::of(&target.bucket, &target.key, value, 0);
-        // Never skip the write if the form merges siblings, or if it is stale and must fail as a
-        // conflict.
-        let edited_value = if initial_form.merges || initial_form.base.state != self.base.state {
-            None
-        } else {
-            value
-        };
+        // The write must never be skipped if it replaces several siblings, or if the key has
+        // changed since the form was opened, which must be reported as a conflict.
+        let unchanged_stored_value =
+            if initial_form.merges || initial_form.base.state != self.base.state {
+                None
+            } else {
+                value
+            };
         let Some((stored_action, remaining_ttl_ms)) =
-            edited_value.and_then(|value| sibling_write(value, 0))
+            unchanged_stored_value.and_then(|value| write_that_keeps_sibling(value, 0))
         else {
-            return self.action().map(Some);
+            return self.to_write().map(Some);
         };
 
         let keeps_body = if self.fields.is_empty() {
@@ -217,22 +223,22 @@ impl Editor {
         let action = if keeps_content {
             stored_action
         } else {
-            self.action()?.0
+            self.to_write()?.0
         };
         let ttl_ms = if keeps_expiry {
             remaining_ttl_ms
         } else {
-            data::ttl_ms(&self.ttl)?
+            data::parse_ttl_ms(&self.ttl)?
         };
         Ok(Some((action, ttl_ms)))
     }
 
     /// Validates the form, and returns the write with its time to live.
-    fn action(&self) -> Result<(Action, Option<u64>), Problem> {
+    fn to_write(&self) -> Result<(Action, Option<u64>), Problem> {
         if self.content_type.len() > CONTENT_TYPE_BYTES_MAX
             || !self.content_type.bytes().all(|b| (32..127).contains(&b))
         {
-            return Err(form::invalid(
+            return Err(form::field_error(
                 "content_type",
                 format!("a content type is plain text of {CONTENT_TYPE_BYTES_MAX} bytes at most"),
             ));
@@ -242,11 +248,11 @@ impl Editor {
             // A browser submits every line end as CR LF, whatever the original was.
             [] if !self.crlf => self.text.replace("\r\n", "\n"),
             [] => self.text.clone(),
-            fields => fields::join(fields)
+            fields => fields::to_json(fields)
                 .map_err(|error| Problem::unprocessable("out_of_range", error.to_string()))?,
         };
         if text.len() > VALUE_BYTES_MAX {
-            return Err(form::invalid(
+            return Err(form::field_error(
                 "value",
                 format!(
                     "a value has {VALUE_BYTES_MAX} bytes at most; this one has {}",
@@ -262,7 +268,7 @@ impl Editor {
             ("", Ok(_)) if self.infers => JSON_CONTENT_TYPE,
             ("", Err(_)) if self.infers => TEXT_CONTENT_TYPE,
             (entered_type, Err(error)) if preview::is_json_type(entered_type) => {
-                return Err(form::invalid(
+                return Err(form::field_error(
                     "value",
                     format!(
                         "this is not JSON: {error}; correct it, or choose another content type"
@@ -272,7 +278,7 @@ impl Editor {
             (entered_type, Ok(_) | Err(_)) => entered_type,
         };
 
-        let ttl_ms = data::ttl_ms(&self.ttl)?;
+        let ttl_ms = data::parse_ttl_ms(&self.ttl)?;
         let content_type = content_type.to_owned();
         Ok((
             Action::Put {
@@ -285,9 +291,13 @@ impl Editor {
     }
 }
 
-/// The write that stores one of a key's live siblings again, with its remaining time to live.
-fn sibling_write(value: &Value, sibling_index: usize) -> Option<(Action, Option<u64>)> {
-    let sibling = value.object.live(value.now_ms).nth(sibling_index)?;
+/// Builds the write that stores one of a key's siblings again, and returns it with the sibling's
+/// remaining time to live in milliseconds.
+fn write_that_keeps_sibling(value: &Value, sibling_index: usize) -> Option<(Action, Option<u64>)> {
+    let sibling = value
+        .object
+        .live_siblings(value.now_ms)
+        .nth(sibling_index)?;
     let Content::Value { content_type, body } = &sibling.content else {
         return None;
     };
@@ -310,7 +320,7 @@ fn editable_text(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'sta
     if bytes.len() > bytes_max {
         return Err(TOO_LONG_HINT);
     }
-    let text = std::str::from_utf8(bytes).map_err(|_bytes| NOT_TEXT_HINT)?;
+    let text = std::str::from_utf8(bytes).map_err(|_utf8_error| NOT_TEXT_HINT)?;
 
     let line_count = text.matches('\n').count();
     let crlf_count = text.matches("\r\n").count();
@@ -347,14 +357,14 @@ struct EditorPage {
 impl EditorPage {
     fn new(
         node: &Node,
-        visit: &RequestContext,
+        context: &RequestContext,
         bucket: &str,
         editor: Editor,
     ) -> Result<Self, NodeError> {
         Ok(Self {
             page: Page::new(
                 node,
-                visit,
+                context,
                 Section::Data,
                 if editor.key.is_some() {
                     "New key"
@@ -372,14 +382,14 @@ impl EditorPage {
 
 pub async fn show_new_key(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+    let bucket = data::bucket_from_uri(&uri)?;
     let url = data::bucket_url(&bucket);
     let kind = node.control.find_bucket(&bucket).await?.definition.kind;
     if matches!(kind, Kind::Register | Kind::File | Kind::Queue)
-        || Flow::of(&node, &bucket).mirror.is_some()
+        || DataFlows::of(&node, &bucket).mirror.is_some()
     {
         return Ok(page::see_other(&url));
     }
@@ -391,30 +401,31 @@ pub async fn show_new_key(
         infers: true,
         ..Editor::default()
     };
-    page::render(&EditorPage::new(&node, &visit, &bucket, editor)?)
+    page::render(&EditorPage::new(&node, &context, &bucket, editor)?)
 }
 
 /// `POST /data/{bucket}/new`: creates the key that the form names.
 pub async fn create(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let key = Key::new(form.text("key").into()).map_err(|error| form::invalid("key", error))?;
+    let key = Key::new(form.text("key").into()).map_err(|error| form::field_error("key", error))?;
     let target = EditedKey {
-        bucket: data::bucket_of(&uri)?,
+        bucket: data::bucket_from_uri(&uri)?,
         key,
     };
-    let change = Editor::from_form(&form, String::new(), String::new()).action()?;
+    let write = Editor::from_form(&form, String::new(), String::new()).to_write()?;
 
-    // A deleted key still has a causal context. The write must carry it to replace the tombstone.
+    // A deleted key still has a causal context (a version vector). The write must carry it to
+    // replace the tombstone.
     let old_value = target.read(&node).await?;
-    let base = Base {
+    let seen_version = SeenVersion {
         state: String::new(),
-        context: Base::of(old_value.as_ref()).context,
+        context: SeenVersion::of(old_value.as_ref()).context,
     };
-    match store(&node, &visit, &target, change, &base).await {
+    match store_if_unchanged(&node, &context, &target, write, &seen_version).await {
         Err(error) if data::is_conflict(&error) => Err(form::name_taken_error(
             "key",
             &data::shown_short(target.key.as_bytes()),
@@ -429,7 +440,7 @@ pub async fn create(
 /// carry any bytes.
 pub async fn save(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     parts: Parts,
     form: Form,
 ) -> HandlerResult {
@@ -438,10 +449,10 @@ pub async fn save(
 
     let save_future = async {
         let value = target.read(&node).await?;
-        let Some(change) = editor.change(&target, value.as_ref())? else {
+        let Some(write) = editor.write_if_changed(&target, value.as_ref())? else {
             return Ok("same");
         };
-        let result = store(&node, &visit, &target, change, &editor.base).await;
+        let result = store_if_unchanged(&node, &context, &target, write, &editor.base).await;
         result
             .map(|()| "saved")
             .map_err(|error| to_problem(error, SAVE_AGAIN_ADVICE))
@@ -449,21 +460,21 @@ pub async fn save(
     match Box::pin(save_future).await {
         Ok(message_key) => Ok(target.redirect(message_key)),
         Err(problem) => {
-            Box::pin(target.show_refusal(&node, &visit, &parts, problem, Some(editor))).await
+            Box::pin(target.show_refusal(&node, &context, &parts, problem, Some(editor))).await
         }
     }
 }
 
 /// `POST /data/{bucket}/keep`: keeps one sibling. It is written again with the causal context of
 /// all siblings, which drops the others.
-pub async fn keep(
+pub async fn keep_sibling(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     parts: Parts,
     form: Form,
 ) -> HandlerResult {
     let target = EditedKey::of(&parts)?;
-    let base = Base::from_form(&form);
+    let seen_version = SeenVersion::from_form(&form);
     let Ok(sibling_index) = form.text("sibling").parse::<usize>() else {
         return Err(Problem::bad_request(
             "bad_form",
@@ -473,27 +484,27 @@ pub async fn keep(
     };
 
     let value = target.read(&node).await?;
-    let current = Base::of(value.as_ref());
-    let chosen = value
+    let current = SeenVersion::of(value.as_ref());
+    let chosen_write = value
         .as_ref()
-        .and_then(|value| sibling_write(value, sibling_index));
+        .and_then(|value| write_that_keeps_sibling(value, sibling_index));
     // A sibling's index is valid only if the key has not changed since the user saw it.
-    let chosen = if base.state == current.state {
-        chosen
+    let chosen_write = if seen_version.state == current.state {
+        chosen_write
     } else {
         None
     };
-    let Some((action, ttl_ms)) = chosen else {
+    let Some((action, ttl_ms)) = chosen_write else {
         return target
-            .show_refusal(&node, &visit, &parts, conflict(""), None)
+            .show_refusal(&node, &context, &parts, conflict_problem(""), None)
             .await;
     };
 
-    match store(&node, &visit, &target, (action, ttl_ms), &base).await {
+    match store_if_unchanged(&node, &context, &target, (action, ttl_ms), &seen_version).await {
         Ok(()) => Ok(target.redirect("kept")),
         Err(error) => {
             target
-                .show_refusal(&node, &visit, &parts, to_problem(error, ""), None)
+                .show_refusal(&node, &context, &parts, to_problem(error, ""), None)
                 .await
         }
     }
@@ -501,47 +512,65 @@ pub async fn keep(
 
 pub async fn delete(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     parts: Parts,
     form: Form,
 ) -> HandlerResult {
     let target = EditedKey::of(&parts)?;
-    let base = Base::from_form(&form);
+    let seen_version = SeenVersion::from_form(&form);
 
-    match store(&node, &visit, &target, (Action::Delete, None), &base).await {
+    match store_if_unchanged(
+        &node,
+        &context,
+        &target,
+        (Action::Delete, None),
+        &seen_version,
+    )
+    .await
+    {
         Ok(()) => Ok(page::redirect_with_success(
             &data::bucket_url(&target.bucket),
             "deleted",
         )),
         Err(error) => {
             target
-                .show_refusal(&node, &visit, &parts, to_problem(error, ""), None)
+                .show_refusal(&node, &context, &parts, to_problem(error, ""), None)
                 .await
         }
     }
 }
 
-/// Deletes one of the keys that the user selected, if its values still match `state`, which
-/// identifies the values that the user saw. A key that is already deleted counts as success.
-pub(super) async fn delete_unchanged(
+/// Deletes one of the keys that the user selected, if the key is unchanged. `seen_tag` identifies
+/// the values that the user saw. A key that is already deleted counts as success.
+pub(super) async fn delete_if_unchanged(
     node: &Node,
-    visit: &RequestContext,
+    context: &RequestContext,
     bucket: &str,
     key: &Key,
-    state: String,
+    seen_tag: String,
 ) -> Result<(), NodeError> {
-    node.control.recheck_access(&visit.caller)?;
+    node.control.recheck_access(&context.caller)?;
     let target = EditedKey {
         bucket: bucket.to_owned(),
         key: key.clone(),
     };
-    let current = Base::of(target.read(node).await?.as_ref());
+    let current = SeenVersion::of(target.read(node).await?.as_ref());
     if current.state.is_empty() {
         return Ok(());
     }
 
-    let base = Base { state, ..current };
-    store(node, visit, &target, (Action::Delete, None), &base).await
+    let seen_version = SeenVersion {
+        state: seen_tag,
+        ..current
+    };
+    store_if_unchanged(
+        node,
+        context,
+        &target,
+        (Action::Delete, None),
+        &seen_version,
+    )
+    .await
 }
 
 /// The key that a request changes.
@@ -553,8 +582,8 @@ struct EditedKey {
 impl EditedKey {
     fn of(parts: &Parts) -> Result<Self, Problem> {
         Ok(Self {
-            bucket: data::bucket_of(&parts.uri)?,
-            key: data::key_of(&Query::parse(&parts.uri, &["k"])?)?,
+            bucket: data::bucket_from_uri(&parts.uri)?,
+            key: data::key_from_query(&Query::parse(&parts.uri, &["k"])?)?,
         })
     }
 
@@ -571,12 +600,12 @@ impl EditedKey {
         page::redirect_with_success(&self.url(), message_key)
     }
 
-    /// Shows `problem` beside the key's current values. The editor is rebased on those values, so
-    /// saving again after a conflict overwrites them.
+    /// Shows `problem` beside the key's current values. The editor takes over the version of those
+    /// values, so saving again after a conflict overwrites them.
     async fn show_refusal(
         &self,
         node: &Node,
-        visit: &RequestContext,
+        context: &RequestContext,
         parts: &Parts,
         problem: Problem,
         editor: Option<Editor>,
@@ -585,56 +614,56 @@ impl EditedKey {
             (Ok(value), _) => value,
             (Err(_), None) => return Err(problem.into()),
             (Err(_), Some(editor)) => {
-                return page::refuse_on(
+                return page::refuse_on_page(
                     problem,
-                    &EditorPage::new(node, visit, &self.bucket, editor.clone())?,
+                    &EditorPage::new(node, context, &self.bucket, editor.clone())?,
                 );
             }
         };
 
-        let query = KeyQuery {
-            visit,
-            origin: host::origin(node, parts),
+        let query = KeyPageOptions {
+            request_context: context,
+            origin: host::request_origin(node, parts),
             bucket: &self.bucket,
             key: &self.key,
-            view: PreviewMode::Formatted,
-            from: 0,
+            preview_mode: PreviewMode::Formatted,
+            first_sibling: 0,
             notice: None,
             editor: editor.map(|editor| Editor {
-                base: Base::of(value.as_ref()),
+                base: SeenVersion::of(value.as_ref()),
                 ..editor
             }),
         };
-        page::refuse_on(problem, &KeyPage::new(node, query, value.as_ref())?)
+        page::refuse_on_page(problem, &KeyPage::new(node, query, value.as_ref())?)
     }
 }
 
-async fn store(
+async fn store_if_unchanged(
     node: &Node,
-    visit: &RequestContext,
+    context: &RequestContext,
     target: &EditedKey,
     (action, ttl_ms): (Action, Option<u64>),
-    base: &Base,
+    seen_version: &SeenVersion,
 ) -> Result<(), NodeError> {
-    let context = Some(base.context.clone()).filter(|context| !context.is_empty());
+    let causal_context = Some(seen_version.context.clone()).filter(|text| !text.is_empty());
     let options = WriteOptions {
-        context,
+        context: causal_context,
         ttl_ms,
         ..WriteOptions::default()
     };
     let bucket = &target.bucket;
     let key = target.key.clone();
-    let change = if matches!(action, Action::Delete) {
+    let audited_change = if matches!(action, Action::Delete) {
         ManualChange::DeleteValue
     } else {
         ManualChange::EditValue
     };
 
     node.kv
-        .put_unchanged(bucket, key, action, base.state.clone(), options)
+        .put_if_unchanged(bucket, key, action, seen_version.state.clone(), options)
         .await?;
     node.control
-        .audit_manual_change(&visit.caller, change, bucket, &target.key)
+        .audit_manual_change(&context.caller, audited_change, bucket, &target.key)
         .await;
     Ok(())
 }
@@ -642,7 +671,7 @@ async fn store(
 const SAVE_AGAIN_ADVICE: &str =
     " Your text is still in the form: if you save it now, it replaces what is there.";
 
-fn conflict(advice: &str) -> Problem {
+fn conflict_problem(advice: &str) -> Problem {
     let detail = format!(
         "Somebody changed this key after you opened it. Nothing was written: this page shows what is there now.{advice}"
     );
@@ -651,7 +680,7 @@ fn conflict(advice: &str) -> Problem {
 
 fn to_problem(error: NodeError, advice: &str) -> Problem {
     if data::is_conflict(&error) {
-        conflict(advice)
+        conflict_problem(advice)
     } else {
         error.into()
     }
@@ -688,10 +717,10 @@ mod tests {
 
     #[test]
     fn the_form_is_validated_and_converted_to_a_write() {
-        let action = |form: &str| {
-            Editor::from_form(&Form::parse(form).unwrap(), String::new(), String::new()).action()
+        let parse_write = |form: &str| {
+            Editor::from_form(&Form::parse(form).unwrap(), String::new(), String::new()).to_write()
         };
-        let stored_body = |form: &str| match action(form).unwrap().0 {
+        let stored_body = |form: &str| match parse_write(form).unwrap().0 {
             Action::Put { body, .. } => body.0,
             Action::Delete | Action::Patch(_) => unreachable!(),
         };
@@ -704,15 +733,20 @@ mod tests {
             "a\r\nb"
         );
         assert!(
-            action("value=%7B&content_type=application/json")
+            parse_write("value=%7B&content_type=application/json")
                 .unwrap_err()
                 .detail
                 .contains("line 1")
         );
-        assert!(action("value=1&content_type=a%0Ab").is_err());
-        assert!(action("value=1&ttl=5").unwrap_err().detail.contains("unit"));
-        assert_eq!(action("value=1&ttl=5s").unwrap().1, Some(5000));
-        let stored_content_type = |form: &str| match action(form).unwrap().0 {
+        assert!(parse_write("value=1&content_type=a%0Ab").is_err());
+        assert!(
+            parse_write("value=1&ttl=5")
+                .unwrap_err()
+                .detail
+                .contains("unit")
+        );
+        assert_eq!(parse_write("value=1&ttl=5s").unwrap().1, Some(5000));
+        let stored_content_type = |form: &str| match parse_write(form).unwrap().0 {
             Action::Put { content_type, .. } => content_type,
             Action::Delete | Action::Patch(_) => unreachable!(),
         };
@@ -729,6 +763,6 @@ mod tests {
             "",
             "a value without a type stays so"
         );
-        assert!(action(&format!("value={}", "x".repeat((1 << 20) + 1))).is_err());
+        assert!(parse_write(&format!("value={}", "x".repeat((1 << 20) + 1))).is_err());
     }
 }

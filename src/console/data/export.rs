@@ -1,5 +1,5 @@
-//! `/data/{bucket}/about/export`: downloads a bucket. Unlike the API's export, this route shows an
-//! error on the bucket's page.
+//! `/data/{bucket}/about/export`: downloads a bucket. This route exists beside the API's export so
+//! that an error is shown on the bucket's page.
 
 use axum::extract::State;
 use axum::http::Uri;
@@ -15,10 +15,10 @@ use ringfort_transfer::export::table::CsvStyle;
 pub const PATH: &str = "/data/{bucket}/about/export";
 
 pub async fn download(State(node): State<Node>, uri: Uri) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+    let bucket = data::bucket_from_uri(&uri)?;
     let query = Query::parse(&uri, &["as", "spreadsheet"])?;
     let for_spreadsheet = query.flag("spreadsheet")?;
-    let csv = |separator| {
+    let csv_format = |separator| {
         (
             ExportFormat::Csv(CsvStyle {
                 separator,
@@ -30,13 +30,13 @@ pub async fn download(State(node): State<Node>, uri: Uri) -> HandlerResult {
     };
     let (format, extension, content_type) = match query.text("as")? {
         Some("ndjson") => (ExportFormat::Ndjson, "ndjson", "application/x-ndjson"),
-        Some("commas") => csv(b','),
-        Some("semicolons") => csv(b';'),
+        Some("commas") => csv_format(b','),
+        Some("semicolons") => csv_format(b';'),
         _ => return Err(query::bad_parameter("as", "ndjson, commas or semicolons").into()),
     };
 
     let chunks = node.exports.export(&bucket, Vec::new(), format).await?;
-    Ok(attachment::stream(
+    Ok(attachment::stream_as_download(
         &format!("{bucket}.{extension}"),
         content_type,
         chunks,

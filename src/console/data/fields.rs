@@ -24,34 +24,34 @@ pub struct Field {
 
 /// The members of a JSON object, in their original order and spelling. A map type would hide
 /// duplicate names, which a form must not merge.
-pub(super) struct Members(pub Vec<(String, Box<RawValue>)>);
+pub(super) struct JsonMembers(pub Vec<(String, Box<RawValue>)>);
 
-impl<'de> Deserialize<'de> for Members {
+impl<'de> Deserialize<'de> for JsonMembers {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct MembersVisitor;
         impl<'de> Visitor<'de> for MembersVisitor {
-            type Value = Members;
+            type Value = JsonMembers;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Members, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<JsonMembers, A::Error> {
                 let mut members = Vec::new();
                 while let Some(member) = map.next_entry()? {
                     members.push(member);
                 }
-                Ok(Members(members))
+                Ok(JsonMembers(members))
             }
         }
         deserializer.deserialize_map(MembersVisitor)
     }
 }
 
-/// Returns the fields of a value. The list is empty if the value is not a flat object, or if a
-/// round trip through a form would alter it.
-pub fn of(text: &str) -> Vec<Field> {
-    let members = serde_json::from_str::<Members>(text)
+/// Converts a JSON text to form fields. The list is empty if the value is not a flat object, or if
+/// a round trip through a form would alter it.
+pub fn from_json(text: &str) -> Vec<Field> {
+    let members = serde_json::from_str::<JsonMembers>(text)
         .map(|members| members.0)
         .unwrap_or_default();
     let names: BTreeSet<&str> = members.iter().map(|(name, _)| name.as_str()).collect();
@@ -61,12 +61,12 @@ pub fn of(text: &str) -> Vec<Field> {
 
     members
         .iter()
-        .map(|(name, value)| field(name, value.get()))
+        .map(|(name, value)| parse_field(name, value.get()))
         .collect::<Option<_>>()
         .unwrap_or_default()
 }
 
-fn field(name: &str, raw: &str) -> Option<Field> {
+fn parse_field(name: &str, raw: &str) -> Option<Field> {
     let text = serde_json::from_str::<String>(raw).ok();
     let is_text = text.is_some();
     let value = text.unwrap_or_else(|| raw.to_owned());
@@ -83,9 +83,9 @@ fn field(name: &str, raw: &str) -> Option<Field> {
 /// Returns the fields of a submitted form. The list is empty if the form edits the whole text.
 pub fn from_form(form: &Form) -> Vec<Field> {
     let fields = form
-        .all("name")
-        .zip(form.all("field"))
-        .zip(form.all("kind"));
+        .values("name")
+        .zip(form.values("field"))
+        .zip(form.values("kind"));
     fields
         .map(|((name, value), kind)| Field {
             name: name.to_owned(),
@@ -106,9 +106,9 @@ pub struct InvalidField {
 }
 
 /// Serializes the fields as a JSON object. Fails at the first invalid field.
-pub fn join(fields: &[Field]) -> Result<String, InvalidField> {
+pub fn to_json(fields: &[Field]) -> Result<String, InvalidField> {
     let quoted = |text: &str| Value::from(text).to_string();
-    let member = |field: &Field| {
+    let format_member = |field: &Field| {
         let Field {
             name,
             value,
@@ -133,7 +133,7 @@ pub fn join(fields: &[Field]) -> Result<String, InvalidField> {
         "{{{}}}",
         fields
             .iter()
-            .map(member)
+            .map(format_member)
             .collect::<Result<Vec<_>, _>>()?
             .join(",")
     ))
@@ -141,19 +141,19 @@ pub fn join(fields: &[Field]) -> Result<String, InvalidField> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Field, from_form, join, of};
+    use super::{Field, from_form, from_json, to_json};
     use crate::form::Form;
 
     #[test]
     fn a_flat_object_round_trips_through_a_form_with_its_number_formatting() {
         let text =
             r#"{"name":"Frankfurt \"Main\"","runways":1.50,"open":true,"id":"007","none":null}"#;
-        let fields = of(text);
+        let fields = from_json(text);
         assert_eq!(
             fields.iter().map(|field| field.is_text).collect::<Vec<_>>(),
             [true, false, false, true, false]
         );
-        assert_eq!(join(&fields).as_deref(), Ok(text));
+        assert_eq!(to_json(&fields).as_deref(), Ok(text));
         for unsupported in [
             "[1]",
             "12",
@@ -164,7 +164,7 @@ mod tests {
             "{}",
             "no",
         ] {
-            assert!(of(unsupported).is_empty(), "{unsupported}");
+            assert!(from_json(unsupported).is_empty(), "{unsupported}");
         }
     }
 
@@ -174,7 +174,7 @@ mod tests {
             .unwrap();
         let mut fields = from_form(&form);
         assert!(
-            join(&fields)
+            to_json(&fields)
                 .unwrap_err()
                 .to_string()
                 .starts_with("runways: \"12a\" is not a number")
@@ -184,7 +184,7 @@ mod tests {
             ..fields[0].clone()
         };
         assert_eq!(
-            join(&fields).as_deref(),
+            to_json(&fields).as_deref(),
             Ok(r#"{"runways":12,"city":"R&D"}"#)
         );
     }

@@ -25,7 +25,8 @@ use ringfort_runtime::error::NodeError;
 pub const UPLOAD_PATH: &str = "/data/{bucket}/upload";
 pub const DELETE_FILE_PATH: &str = "/data/{bucket}/delete-file";
 
-/// A size budget for the table's rows, which keeps a page within 150 KiB even with long keys.
+/// The limit on the HTML size of the table's rows. It keeps the whole page within 150 KiB, even
+/// with long keys.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
 /// The estimated size of a row's HTML, without its key.
 const ROW_MARKUP_BYTES: usize = 1024;
@@ -58,6 +59,7 @@ struct FileRow {
     saved_as: String,
     size: u64,
     sha256: String,
+    /// When the file was stored, in RFC 3339.
     at: String,
 }
 
@@ -69,18 +71,23 @@ impl FileRow {
             saved_as: data::shown_short(key.rsplit(|byte| *byte == b'/').next().unwrap_or(key)),
             size: version.size,
             sha256: codec::hex(&version.sha256),
-            at: time::rfc3339(version.at_ms),
+            at: time::rfc3339(version.uploaded_ms),
         }
     }
 }
 
 /// Handles `GET /data/{bucket}` if the bucket stores files.
-pub async fn list(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String) -> HandlerResult {
+pub async fn list(
+    node: &Node,
+    context: &RequestContext,
+    uri: &Uri,
+    bucket: String,
+) -> HandlerResult {
     let query = Query::parse(uri, &["prefix", "after", "done"])?;
     let parameter_bytes = |name| query.bytes(name).unwrap_or_default().to_vec();
     let files_page = FilesPage::read(
         node,
-        visit,
+        context,
         bucket,
         parameter_bytes("prefix"),
         parameter_bytes("after"),
@@ -95,7 +102,7 @@ pub async fn list(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String
 impl FilesPage {
     async fn read(
         node: &Node,
-        visit: &RequestContext,
+        context: &RequestContext,
         bucket: String,
         prefix: Vec<u8>,
         after: Vec<u8>,
@@ -113,7 +120,7 @@ impl FilesPage {
             .list(&node.files.bucket(&bucket).await?, range, PAGE_ROWS_MAX)
             .await?;
 
-        let mut next_key = file_list.next;
+        let mut next_key = file_list.next_after;
         let mut rows = Vec::new();
         let mut html_bytes = 0;
         for (file, version) in &file_list.files {
@@ -127,7 +134,7 @@ impl FilesPage {
         }
 
         Ok(Self {
-            page: Page::new(node, visit, Section::Data, &bucket),
+            page: Page::new(node, context, Section::Data, &bucket),
             bucket,
             url,
             prefix: String::from_utf8(prefix).unwrap_or_default(),
@@ -141,14 +148,14 @@ impl FilesPage {
 
 pub async fn upload(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
     upload: Upload,
 ) -> HandlerResult {
-    let bucket = &data::bucket_of(&uri)?;
+    let bucket = &data::bucket_from_uri(&uri)?;
     if upload.file_name().is_empty() {
-        return Err(form::invalid("file", "choose a file first").into());
+        return Err(form::field_error("file", "choose a file first").into());
     }
 
     let mut key = form.text("key").trim().to_owned();
@@ -156,7 +163,7 @@ pub async fn upload(
         key += upload.file_name();
     }
     if key == "." || key == ".." {
-        return Err(form::invalid(
+        return Err(form::field_error(
             "key",
             "a browser cannot download a file with this key; choose another",
         )
@@ -165,31 +172,35 @@ pub async fn upload(
     let key = Key::new(key.into_bytes()).map_err(NodeError::from)?;
 
     // A line pasted from `sha256sum` has the file's name after the digest.
-    let malformed_digest_error = || form::invalid("sha256", "a SHA-256 has 64 hexadecimal digits");
-    let sha256 = form.text("sha256").split_whitespace().next();
-    let sha256 = sha256
+    let malformed_digest_error =
+        || form::field_error("sha256", "a SHA-256 has 64 hexadecimal digits");
+    let expected_sha256 = form.text("sha256").split_whitespace().next();
+    let expected_sha256 = expected_sha256
         .map(|hex| codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(malformed_digest_error))
         .transpose()?;
     let options = UploadOptions {
         content_type: upload.content_type(),
-        sha256,
+        expected_sha256,
         ..UploadOptions::default()
     };
 
     let file = node.files.bucket(bucket).await?.file(key.clone());
-    let old_version = node.file_changes.version_before(&visit.caller, &file).await;
+    let old_version = node
+        .file_changes
+        .version_before(&context.caller, &file)
+        .await;
     let version = node
         .files
-        .begin_upload(&visit.caller, file.clone(), options)
+        .begin_upload(&context.caller, file.clone(), options)
         .await?
         .receive(upload.stream_file())
         .await?;
 
     node.file_changes
-        .record(&visit.caller, &file, old_version, Some(&version))
+        .record(&context.caller, &file, old_version, Some(&version))
         .await;
     node.control
-        .audit_manual_change(&visit.caller, ManualChange::UploadFile, bucket, &key)
+        .audit_manual_change(&context.caller, ManualChange::UploadFile, bucket, &key)
         .await;
     Ok(page::redirect_with_success(
         &data::bucket_url(bucket),
@@ -199,12 +210,12 @@ pub async fn upload(
 
 pub async fn delete(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
-    let key = data::key_of(&Query::parse(&uri, &["k"])?)?;
+    let bucket = data::bucket_from_uri(&uri)?;
+    let key = data::key_from_query(&Query::parse(&uri, &["k"])?)?;
 
     let precondition = Precondition {
         if_match: Some(vec![format!("\"{}\"", form.text("sha256"))]),
@@ -220,7 +231,7 @@ pub async fn delete(
     })?;
 
     node.control
-        .audit_manual_change(&visit.caller, ManualChange::DeleteFile, &bucket, &key)
+        .audit_manual_change(&context.caller, ManualChange::DeleteFile, &bucket, &key)
         .await;
     Ok(page::redirect_with_success(
         &data::bucket_url(&bucket),

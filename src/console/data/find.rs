@@ -1,5 +1,5 @@
-//! Filters the table of keys by a column. The search uses the column's index if that gives a match,
-//! and otherwise scans values for a limited time.
+//! Searches a bucket's values by a column, which is a field of the JSON values. The search uses the
+//! column's index if the index has a match, and otherwise scans values for a limited time.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::data::table::{self, COLUMNS_MAX};
 use ringfort_base::search::Phrase;
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_features::indexes::query::Query;
-use ringfort_kv::list::{Bounds, PAGE_VALUE_BYTES, Range, ResultPage};
+use ringfort_kv::list::{Bounds, PAGE_VALUE_BYTES_MAX, Range, ResultPage};
 use ringfort_node::Node;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::index::Type;
@@ -20,9 +20,9 @@ use ringfort_runtime::error::NodeError;
 use serde_json::Value;
 
 /// The special column name that selects a search in all columns.
-pub const ANY: &str = "*";
-/// How long one page may keep reading from an index while the additional conditions reject most
-/// matches.
+pub const ANY_COLUMN: &str = "*";
+/// The time limit for filling one page from an index, when the search's further conditions reject
+/// most of the index's matches.
 const FILTERING_TIME_MAX: Duration = Duration::from_secs(2);
 /// A column with a longer name is not offered for a search.
 const NAME_BYTES_MAX: usize = 64;
@@ -30,6 +30,7 @@ const NAME_BYTES_MAX: usize = 64;
 /// them.
 const SAMPLE_VALUES: usize = 10;
 
+/// A field of the JSON values, as a display name, a JSON pointer and a list of path segments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Column {
     pub name: String,
@@ -41,7 +42,7 @@ impl Column {
     pub fn of(path: &[String]) -> Self {
         Self {
             name: path.join("/"),
-            pointer: pointer::join(path),
+            pointer: pointer::format_path(path),
             path: path.to_vec(),
         }
     }
@@ -49,9 +50,11 @@ impl Column {
 
 /// Returns the searchable columns: the columns that imports recorded (or else the fields of the
 /// first values), plus every column that has an index.
-pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError> {
+pub async fn searchable_columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError> {
     let Bucket {
-        id, columns: names, ..
+        id,
+        csv_columns: names,
+        ..
     } = node.control.find_bucket(bucket).await?;
     let mut searchable: Vec<_> = names
         .into_iter()
@@ -65,14 +68,14 @@ pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError
             after: Vec::new(),
             direction: ScanOrder::Forward,
         };
-        // Ignore a failure. The columns are only suggestions, and the indexes page must also open
-        // without a quorum.
-        if let Ok(found) = node
+        // Ignore a failed read. The columns are only suggestions, and the page of a bucket's
+        // indexes, which shows them, must open even without a read quorum.
+        if let Ok(sample_page) = node
             .kv
             .list_between(bucket, range, Bounds::default(), SAMPLE_VALUES, true)
             .await
         {
-            searchable = table::columns(&listing::entries(&found), None).0;
+            searchable = table::columns(&listing::table_entries(&sample_page), None).0;
         }
     }
 
@@ -83,7 +86,7 @@ pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError
         .schema(id)
         .indexes
         .values()
-        .filter_map(|index| pointer::of_field(&index.field).ok())
+        .filter_map(|index| pointer::parse_field_path(&index.field).ok())
     {
         let column = Column::of(&path);
         if !searchable.contains(&column) {
@@ -95,7 +98,7 @@ pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError
 
 /// The search that the user has entered.
 #[derive(Clone, Copy)]
-pub struct Filter<'f> {
+pub struct ValueSearch<'f> {
     pub bucket: &'f str,
     /// The path of the column to search, or `None` for any column.
     pub path: Option<&'f [String]>,
@@ -139,14 +142,14 @@ impl TextSearch {
         }
     }
 
-    /// Whether the field at `path` contains the text, in any sibling. An empty path means the whole
-    /// value.
+    /// Whether the field at `path` contains the text, in any of the key's concurrent values
+    /// (siblings). An empty path means the whole value.
     pub fn is_in(&self, object: &Object, path: &[String]) -> bool {
         let now_ms = WallTime::now().as_millis();
         let mut fields = object
             .siblings
             .iter()
-            .filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, path));
+            .filter_map(|sibling| pointer::find(&sibling.live_value(now_ms)?.1.0, path));
         fields.any(|json| self.is_in_json(json))
     }
 
@@ -154,8 +157,8 @@ impl TextSearch {
         let Ok(value) = serde_json::from_str(json) else {
             return self.is_in_text(json);
         };
-        // Search the raw JSON only for cell notation, because an ordinary word would match member
-        // names there.
+        // Search the raw JSON only if the text looks like JSON or has escapes (`is_cell_notation`).
+        // An ordinary word would also match member names there.
         self.is_in_value(&value) || (self.is_cell_notation && self.phrase.is_in(json))
     }
 
@@ -177,19 +180,19 @@ impl TextSearch {
             return false;
         }
 
-        let mut shown = String::new();
+        let mut escaped_text = String::new();
         for character in text.chars() {
-            crate::data::push_visible(&mut shown, character);
+            crate::data::push_visible(&mut escaped_text, character);
         }
-        self.phrase.is_in(&shown)
+        self.phrase.is_in(&escaped_text)
     }
 }
 
-impl Filter<'_> {
+impl ValueSearch<'_> {
     /// The name and type of the column's index.
     pub fn index(&self, node: &Node) -> Option<(String, Type)> {
         let id = node.control.local_bucket(self.bucket).ok()?.id;
-        let field = pointer::join(self.path?);
+        let field = pointer::format_path(self.path?);
         let state = node.control.state();
         state
             .schema(id)
@@ -235,16 +238,17 @@ impl Filter<'_> {
                 .query(self.bucket, &self.query(name.clone(), of_type, limit))
                 .await
             {
-                // An index matches only case-sensitive prefixes, so a scan may still find the text.
-                Ok(found)
-                    if self.after.is_none() && found.rows.is_empty() && of_type == Type::Text => {}
+                // The index has no match. It matches only case-sensitive prefixes, so a scan may
+                // still find the text.
+                Ok(page)
+                    if self.after.is_none() && page.rows.is_empty() && of_type == Type::Text => {}
                 Err(NodeError::OutOfRange { .. } | NodeError::IndexBuilding(_))
                     if self.after.is_none() => {}
-                found => {
-                    let filtered = self
-                        .filter_hits(node, found?, self.query(name.clone(), of_type, limit))
+                page => {
+                    let filtered_page = self
+                        .filter_hits(node, page?, self.query(name.clone(), of_type, limit))
                         .await?;
-                    return Ok((filtered, Method::Index { name, of_type }));
+                    return Ok((filtered_page, Method::Index { name, of_type }));
                 }
             }
         }
@@ -263,8 +267,11 @@ impl Filter<'_> {
         let is_match =
             |key: &[u8], object: &Object| has_text(key, object) && self.meets_conditions(object);
 
-        let (found, scanned_count) = node.kv.scan(self.bucket, range, limit, is_match).await?;
-        Ok((found, Method::Scan(scanned_count)))
+        let (page, scanned_count) = node
+            .kv
+            .scan_values(self.bucket, range, limit, is_match)
+            .await?;
+        Ok((page, Method::Scan(scanned_count)))
     }
 
     fn meets_conditions(&self, object: &Object) -> bool {
@@ -273,41 +280,41 @@ impl Filter<'_> {
             .all(|condition| condition.is_met_by(object))
     }
 
-    /// Keeps the index matches that meet the additional conditions, and reads more until the page
-    /// is nearly full. Filling the page completely would take many queries for the last few rows.
+    /// Keeps the index matches that meet `self.conditions`, and reads more until the page is nearly
+    /// full. Filling the page completely would take many queries for the last few rows.
     async fn filter_hits(
         &self,
         node: &Node,
-        mut found: ResultPage,
+        mut page: ResultPage,
         query: Query,
     ) -> Result<ResultPage, NodeError> {
         let deadline = SteadyTime::now() + FILTERING_TIME_MAX;
         let mut matching_rows = Vec::new();
         loop {
-            found.rows.retain(|(_, object)| {
+            page.rows.retain(|(_, object)| {
                 object
                     .as_deref()
                     .is_some_and(|object| self.meets_conditions(object))
             });
-            matching_rows.append(&mut found.rows);
+            matching_rows.append(&mut page.rows);
 
             let rows_left = query.limit.saturating_sub(matching_rows.len());
             let bytes: u64 = matching_rows.iter().map(|(listed, _)| listed.size).sum();
-            if found.next.is_none()
+            if page.resume_after.is_none()
                 || rows_left <= query.limit / 4
-                || bytes >= PAGE_VALUE_BYTES
+                || bytes >= PAGE_VALUE_BYTES_MAX
                 || SteadyTime::now() >= deadline
             {
-                found.rows = matching_rows;
-                return Ok(found);
+                page.rows = matching_rows;
+                return Ok(page);
             }
 
-            found = node
+            page = node
                 .indexes
                 .query(
                     self.bucket,
                     &Query {
-                        after: found.next,
+                        after: page.resume_after,
                         limit: rows_left,
                         ..query.clone()
                     },

@@ -1,26 +1,28 @@
-//! Which sources fill a bucket, and where its changes go.
+//! Finds the data flows of a bucket: the sources that import external data into it, and the sinks
+//! that deliver its changes to other systems.
 
 use ringfort_node::Node;
-use ringfort_proto::change_log::sink::SITE;
+use ringfort_proto::change_log::sink::SITE_SINK_NAME;
 use ringfort_proto::sources::definition::Mode;
 
 /// The data flows into and out of a bucket.
-pub struct Flow {
+pub struct DataFlows {
     /// The source that mirrors its data into the bucket, and is the bucket's only writer.
     pub mirror: Option<String>,
     /// The sources that only add keys.
     pub sources: Vec<String>,
     pub sinks: Vec<String>,
+    /// Whether the bucket is replicated to another cluster (the second site).
     pub goes_to_second_site: bool,
-    /// Whether the app stores its objects in the bucket. Only the objects' methods should change
-    /// those values.
+    /// Whether the deployed app stores the state of its objects in the bucket. Only the objects'
+    /// methods should change those values.
     pub holds_objects: bool,
 }
 
-impl Flow {
+impl DataFlows {
     pub fn of(node: &Node, bucket: &str) -> Self {
         let state = node.control.state();
-        let sources = |mode: Mode| {
+        let source_names = |mode: Mode| {
             let all_sources = state.sections.sources.iter();
             all_sources
                 .filter(move |(_, source)| {
@@ -37,9 +39,9 @@ impl Flow {
             .filter(|(_, sink)| sink.feeds.contains_key(bucket));
         let (site_sinks, sinks): (Vec<_>, Vec<_>) = sinks
             .map(|(name, _)| name.clone())
-            .partition(|name| name == SITE);
+            .partition(|name| name == SITE_SINK_NAME);
 
-        let mirror = sources(Mode::Mirror).next();
+        let mirror = source_names(Mode::Mirror).next();
         let holds_objects = node
             .app
             .package()
@@ -47,7 +49,7 @@ impl Flow {
 
         Self {
             mirror,
-            sources: sources(Mode::Add).collect(),
+            sources: source_names(Mode::Add).collect(),
             sinks,
             goes_to_second_site: !site_sinks.is_empty(),
             holds_objects,

@@ -20,7 +20,7 @@ use ringfort_base::time;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::worker;
 use ringfort_transfer::export::table;
 use ringfort_transfer::import::{Import, ImportProgress, ImportReport, RowError};
@@ -47,7 +47,7 @@ struct ImportJob {
     id: u64,
     bucket: String,
     file: String,
-    started: Instant,
+    started_at: Instant,
     state: Mutex<ImportState>,
 }
 
@@ -74,7 +74,7 @@ struct ImportPage {
     file: String,
     url: String,
     state: ImportState,
-    /// The rows per second, and the estimated seconds until the end.
+    /// The rate in rows per second, and the estimated seconds left. `None` while the rate is 0.
     estimate: Option<(u64, u64)>,
 }
 
@@ -85,6 +85,7 @@ impl ImportPage {
             .unwrap_or(0)
     }
 
+    /// Whether the download of the rejected rows is incomplete, because a limit was reached.
     fn is_download_cut(&self) -> bool {
         self.state.rejected.len() >= REJECTED_MAX || self.state.rejected_bytes >= REJECTED_BYTES_MAX
     }
@@ -116,19 +117,19 @@ impl ImportJob {
 
 impl Imports {
     /// Starts storing the rows of an uploaded file. Returns the URL of its progress page.
-    pub async fn begin(&self, bucket: &str, file: &str, import: Import) -> String {
+    pub async fn start_job(&self, bucket: &str, file: &str, import: Import) -> String {
         let job = {
             let mut jobs = self.0.lock();
             // The id is random, because a counter would repeat ids on another machine or after a
             // restart.
-            let id = draw();
+            let id = random_u64();
             let bucket = bucket.to_owned();
             let file = file.to_owned();
             let job = Arc::new(ImportJob {
                 id,
                 bucket,
                 file,
-                started: time::mono(),
+                started_at: time::mono(),
                 state: Mutex::default(),
             });
             jobs.push_back(Arc::clone(&job));
@@ -148,16 +149,16 @@ impl Imports {
             };
             let (result, ()) = tokio::join!(import.run(sender), record_progress);
             let result = result.map_err(|error| advice::sentence(&error.to_string()));
-            job.state.lock().ended = Some((job.started.elapsed(), result));
+            job.state.lock().ended = Some((job.started_at.elapsed(), result));
         });
 
         // The import continues in the background after the timeout.
-        let _may_time_out = tokio::time::timeout(RESPONSE_TIMEOUT, import_task).await;
+        let _timeout_result = tokio::time::timeout(RESPONSE_TIMEOUT, import_task).await;
         url
     }
 
     fn find(&self, uri: &Uri) -> Result<Arc<ImportJob>, Problem> {
-        let bucket = data::bucket_of(uri)?;
+        let bucket = data::bucket_from_uri(uri)?;
         let id = IMPORT_PARAM.extract(uri)?;
 
         let jobs = self.0.lock();
@@ -175,18 +176,18 @@ impl Imports {
 pub async fn show(
     State(node): State<Node>,
     Extension(imports): Extension<Arc<Imports>>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
 ) -> HandlerResult {
     let job = imports.find(&uri)?;
     let state = job.state.lock().clone();
-    let elapsed_s = job.started.elapsed().as_secs().max(1);
+    let elapsed_s = job.started_at.elapsed().as_secs().max(1);
     let rows_per_s = state.done / elapsed_s;
 
     page::render(&ImportPage {
         page: Page::new(
             &node,
-            &visit,
+            &context,
             Section::Data,
             format!("Import of {}", job.file),
         ),
@@ -206,10 +207,13 @@ pub async fn show(
 
 /// `GET /data/{bucket}/import/{id}/errors.csv`: downloads the rejected rows as CSV, for a
 /// spreadsheet.
-pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> HandlerResult {
+pub async fn download_rejected_rows(
+    Extension(imports): Extension<Arc<Imports>>,
+    uri: Uri,
+) -> HandlerResult {
     let job = imports.find(&uri)?;
 
-    let mut lines = "\u{feff}line,column,reason,row\r\n".to_owned();
+    let mut csv = "\u{feff}line,column,reason,row\r\n".to_owned();
     for (
         RowError {
             line,
@@ -220,8 +224,8 @@ pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> Ha
     ) in &job.state.lock().rejected
     {
         let reason = reason.replace('"', "\"\"");
-        let row = table::quote_cell(row.trim_end());
-        lines.push_str(&format!("{line},{column},\"{reason}\",{row}\r\n"));
+        let row = table::quote_for_spreadsheet(row.trim_end());
+        csv.push_str(&format!("{line},{column},\"{reason}\",{row}\r\n"));
     }
 
     let headers = [
@@ -234,5 +238,5 @@ pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> Ha
             HeaderValue::from_static("attachment; filename=\"import-errors.csv\""),
         ),
     ];
-    Ok((headers, lines).into_response())
+    Ok((headers, csv).into_response())
 }

@@ -32,12 +32,12 @@ struct IndexesPage {
 }
 
 impl IndexesPage {
-    async fn of(node: &Node, visit: &RequestContext, bucket: String) -> Result<Self, NodeError> {
+    async fn of(node: &Node, context: &RequestContext, bucket: String) -> Result<Self, NodeError> {
         Ok(Self {
-            page: Page::new(node, visit, Section::Data, format!("Indexes of {bucket}")),
+            page: Page::new(node, context, Section::Data, format!("Indexes of {bucket}")),
             url: data::bucket_url(&bucket),
             indexes: node.indexes.views(&bucket).await?,
-            columns: find::columns(node, &bucket).await?,
+            columns: find::searchable_columns(node, &bucket).await?,
             bucket,
             warnings: Vec::new(),
             success_message: "",
@@ -57,7 +57,7 @@ impl IndexesPage {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let success_message = page::success_message(
         &uri,
         &[
@@ -67,17 +67,17 @@ pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
     )?;
     page::render(&IndexesPage {
         success_message,
-        ..IndexesPage::of(&node, &visit, data::bucket_of(&uri)?).await?
+        ..IndexesPage::of(&node, &context, data::bucket_from_uri(&uri)?).await?
     })
 }
 
 pub async fn create(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+    let bucket = data::bucket_from_uri(&uri)?;
     let number_types = [Type::Number, Type::NumberWithComma];
     let of_type = number_types
         .into_iter()
@@ -90,7 +90,12 @@ pub async fn create(
 
     let DefinedIndex { warnings, .. } = node
         .indexes
-        .put(&visit.caller, &bucket, &name, Definition { field, of_type })
+        .put(
+            &context.caller,
+            &bucket,
+            &name,
+            Definition { field, of_type },
+        )
         .await?;
     if warnings.is_empty() {
         let url = format!("{}/indexes", data::bucket_url(&bucket));
@@ -104,19 +109,19 @@ pub async fn create(
     page::render(&IndexesPage {
         warnings,
         success_message: "The index is created.",
-        ..IndexesPage::of(&node, &visit, bucket).await?
+        ..IndexesPage::of(&node, &context, bucket).await?
     })
 }
 
 pub async fn remove(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+    let bucket = data::bucket_from_uri(&uri)?;
     node.indexes
-        .remove(&visit.caller, &bucket, form.text("name"))
+        .remove(&context.caller, &bucket, form.text("name"))
         .await?;
     let url = format!("{}/indexes", data::bucket_url(&bucket));
     Ok(page::redirect_with_success(&url, "removed"))

@@ -7,7 +7,7 @@ use axum::http::Uri;
 
 use crate::data::condition::{self, Condition, Test};
 use crate::data::find::{self, Column, Method};
-use crate::data::flow::Flow;
+use crate::data::flow::DataFlows;
 use crate::data::listing::{ListOptions, Listing};
 use crate::data::register;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
@@ -23,13 +23,13 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind};
 use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::pointer;
 
-/// The table's size budget. It has room for a hundred keys as long as UUIDs, and keeps the page
-/// with its assets within 150 KiB.
+/// The limit on the size of the table's HTML. It has room for a hundred keys as long as UUIDs, and
+/// keeps the page with its assets within 150 KiB.
 const TABLE_BYTES_MAX: usize = 64 * 1024;
-/// The size budget for one drop-down list of columns in the search form.
+/// The limit on the HTML size of one drop-down list of columns in the search form.
 const CHOICES_BYTES_MAX: usize = 5 * 1024;
-/// The size of one option's markup in that list.
-const CHOICE_BYTES: usize = 29;
+/// The size of the markup around one option in a drop-down list of columns.
+const CHOICE_MARKUP_BYTES: usize = 29;
 
 const PARAMETERS: [&str; 10] = [
     "prefix", "after", "before", "done", "column", "scan", "order", "written", "select", "deleted",
@@ -42,7 +42,8 @@ struct KeysPage {
     bucket: String,
     url: String,
     kind: Kind,
-    flow: Flow,
+    /// Where the bucket's data comes from, and where its changes are sent.
+    flow: DataFlows,
     /// The prefix for the search field, or empty if it is not UTF-8.
     prefix: String,
     /// The prefix, escaped for display.
@@ -62,7 +63,7 @@ struct KeysPage {
     selects_all: bool,
     /// The number of keys and bytes in the whole bucket, as of a few seconds ago.
     size: BucketSize,
-    /// Whether to suggest creating a token: none exists yet, and the user may create one.
+    /// Whether to suggest creating an API token: none exists yet, and the user may create one.
     needs_token: bool,
     success_message: String,
 }
@@ -100,14 +101,18 @@ fn parse_query(uri: &Uri) -> Result<Query, Problem> {
     )
 }
 
-/// `GET /data/{bucket}/changes`: streams the changes for a table of keys. It takes the same
-/// parameters as the table's page.
-pub async fn changes(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+/// `GET /data/{bucket}/changes`: streams the changes of the listed keys, so that the page can
+/// update its table. It takes the same parameters as that page.
+pub async fn stream_changes(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
     let query = parse_query(&uri)?;
-    let is_filtered = query
+    let searches_column = query
         .bytes("column")
         .is_some_and(|column| !column.is_empty());
-    let prefix = if is_filtered {
+    let prefix = if searches_column {
         Vec::new()
     } else {
         query.bytes("prefix").unwrap_or_default().to_vec()
@@ -115,35 +120,35 @@ pub async fn changes(State(node): State<Node>, visit: RequestContext, uri: Uri) 
 
     let subscription = node
         .watches
-        .subscribe(&visit.caller, &data::bucket_of(&uri)?, prefix, None)
+        .subscribe(&context.caller, &data::bucket_from_uri(&uri)?, prefix, None)
         .await?;
     Ok(change_stream::respond(
         node,
-        visit.caller,
-        change_stream::Keys {
+        context.caller,
+        change_stream::KeyChangeSource {
             subscription,
             with_values: false,
         },
     )?)
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let bucket = data::bucket_from_uri(&uri)?;
     let Bucket { id, definition, .. } = node.control.find_bucket(&bucket).await?;
     match definition.kind {
-        Kind::File => return Box::pin(data::files::list(&node, &visit, &uri, bucket)).await,
-        Kind::Queue => return Box::pin(data::queue::show(&node, &visit, &uri, bucket)).await,
-        Kind::Register => return Box::pin(register::ids(&node, &visit, &uri, bucket)).await,
+        Kind::File => return Box::pin(data::files::list(&node, &context, &uri, bucket)).await,
+        Kind::Queue => return Box::pin(data::queue::show(&node, &context, &uri, bucket)).await,
+        Kind::Register => return Box::pin(register::list_ids(&node, &context, &uri, bucket)).await,
         Kind::Siblings | Kind::Lww | Kind::Strong | Kind::Map => {}
     }
 
     let query = parse_query(&uri)?;
-    let conditions = Condition::all_of(&query)?;
+    let conditions = Condition::parse_all(&query)?;
     let size = node
         .activities
-        .recent(series::Range::Fine)
+        .recent(series::Range::FifteenMinutes)
         .await
-        .sizes
+        .bucket_sizes
         .get(&id)
         .copied()
         .unwrap_or_default();
@@ -158,18 +163,22 @@ pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
         conditions: &conditions,
         is_by_time: query.text("order")? == Some("newest"),
         estimated_keys: size.keys,
-        // The links around the table repeat the prefix.
+        // Leave room for the links around the table, each of which contains the prefix.
         table_bytes_max: TABLE_BYTES_MAX.saturating_sub(4 * data::escape(prefix).len()),
     };
     let listing = Box::pin(options.read()).await?;
-    let choices = choices(&options, find::columns(&node, &bucket).await?, &listing);
+    let choices = choices(
+        &options,
+        find::searchable_columns(&node, &bucket).await?,
+        &listing,
+    );
 
     let parameter = |name: &str| Some(format!("&{name}={}", data::escape(query.bytes(name)?)));
     page::render(&KeysPage {
-        page: Page::new(&node, &visit, Section::Data, bucket.clone()),
+        page: Page::new(&node, &context, Section::Data, bucket.clone()),
         url: data::bucket_url(&bucket),
         kind: definition.kind,
-        flow: Flow::of(&node, &bucket),
+        flow: DataFlows::of(&node, &bucket),
         prefix: String::from_utf8(prefix.to_vec()).unwrap_or_default(),
         prefix_shown: data::shown(prefix),
         choices,
@@ -182,7 +191,7 @@ pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
             .collect(),
         selects_all: query.text("select")? == Some("all"),
         size,
-        needs_token: visit.caller.may(Need::Admin) && node.access.tokens().is_empty(),
+        needs_token: context.caller.may(Need::Admin) && node.access.tokens().is_empty(),
         success_message: match (query.text("done")?, query.number::<u64>("deleted")?) {
             (_, Some(count)) => format!("{} deleted.", show::plural(count, "key is", "keys are")),
             (Some("made"), _) => "The bucket is made.".to_owned(),
@@ -211,7 +220,7 @@ fn choices(
             .iter()
             .map(|heading| heading.column.clone()),
     ) {
-        let option_bytes = CHOICE_BYTES + 2 * bytes_in_html(&column.pointer);
+        let option_bytes = CHOICE_MARKUP_BYTES + 2 * bytes_in_html(&column.pointer);
         if !column.path.is_empty()
             && !choices.contains(&column)
             && bytes + option_bytes <= CHOICES_BYTES_MAX
@@ -227,8 +236,8 @@ fn choices(
         .map(|condition| condition.column.as_str())
         .chain([options.column]);
     for path in searched_columns
-        .filter(|column| !["", find::ANY].contains(column))
-        .filter_map(|column| pointer::of_field(column).ok())
+        .filter(|column| !["", find::ANY_COLUMN].contains(column))
+        .filter_map(|column| pointer::parse_field_path(column).ok())
     {
         if choices.iter().all(|choice| choice.path != path) {
             choices.push(Column::of(&path));
@@ -237,13 +246,13 @@ fn choices(
     choices
 }
 
-/// Returns the search as a query string. It records whether a scan or an index was used, because a
-/// position in an index cannot be used to continue a scan.
+/// Returns the search as a query string. It records whether a scan or an index was used, so that
+/// later pages use the same method: a position in an index cannot continue a scan.
 fn search_query(options: &ListOptions<'_>, listing: &Listing) -> String {
     let method_parameters = match &listing.search {
         Some(search) => {
             let column = if search.is_fallback {
-                find::ANY
+                find::ANY_COLUMN
             } else {
                 options.column
             };

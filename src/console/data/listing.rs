@@ -1,10 +1,10 @@
 //! Reads one page of a bucket's keys, and counts the keys. Keys are selected by prefix or by a
-//! search, and ordered by their bytes or newest first. Paging in both directions continues from a
-//! key, so every page costs the same.
+//! search, and ordered by their bytes or newest first. Paging continues from a key instead of an
+//! offset, in both directions, so every page costs the same.
 
 use crate::data::condition::Condition;
-use crate::data::find::{self, Column, Filter, Method};
-use crate::data::survey::{Budget, KeyScope, Survey};
+use crate::data::find::{self, Column, Method, ValueSearch};
+use crate::data::survey::{KeyScope, Survey, SurveyBudget};
 use crate::data::table::{self, Table, TableEntry};
 use crate::{data, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
@@ -21,8 +21,8 @@ use ringfort_runtime::error::NodeError;
 /// A search that is ordered by time first fetches this many rows, to find out whether it can use an
 /// index.
 const PROBE_ROWS: usize = 16;
-/// The internal fields of an app's object. They are hidden, because their columns would push the
-/// object's own state off the screen.
+/// The bookkeeping fields that Ringfort stores with each object of the deployed app. They are
+/// hidden, because their columns would push the object's own state off the screen.
 const INTERNAL_FIELDS: [&str; 5] = ["due", "format", "wake_at", "out", "done"];
 
 /// The parameters of one listing.
@@ -36,7 +36,7 @@ pub struct ListOptions<'a> {
     pub conditions: &'a [Condition],
     /// Whether to order the keys newest first, instead of by key.
     pub is_by_time: bool,
-    /// The number of keys in the whole bucket, which can be minutes old.
+    /// The number of keys in the whole bucket. This count can be minutes out of date.
     pub estimated_keys: u64,
     pub table_bytes_max: usize,
 }
@@ -58,16 +58,17 @@ pub struct Listing {
 /// How a search found its rows.
 pub struct Search {
     pub method: Method,
-    /// Whether the values were searched because no key begins with the text.
+    /// Whether the values were searched because no key begins with the search text.
     pub is_fallback: bool,
     /// The last key that an unfinished scan has read.
     pub reached: Option<String>,
-    /// A column that contains the text and has no index. The page offers to create the index.
+    /// A column that contains the search text and has no index. The page offers to create the
+    /// index.
     pub offer: Option<Column>,
 }
 
-/// One page of rows in the order in which they were read, with the first key and the position to
-/// continue from. A page without rows may also have such a position.
+/// One page of rows in the order in which they were read. `first` is the first row's key, and
+/// `next` is the key from which to continue. `next` may be set even if the page has no rows.
 struct RangePage {
     table: Table,
     first: Option<Vec<u8>>,
@@ -83,7 +84,7 @@ impl ListOptions<'_> {
 
         let scope = KeyScope::Prefix(self.prefix);
         let listing = if self.is_by_time {
-            self.newest(scope, None).await?
+            self.read_newest_first(scope, None).await?
         } else {
             Box::pin(self.read_in_key_order()).await?
         };
@@ -104,7 +105,7 @@ impl ListOptions<'_> {
                 mut table,
                 first,
                 next,
-            } = self.read_range(before, ScanOrder::Back).await?;
+            } = self.read_range(before, ScanOrder::Backward).await?;
             table.rows.reverse();
             if next.is_some() {
                 let previous = paging_parameter("before", next.clone());
@@ -126,8 +127,8 @@ impl ListOptions<'_> {
         let RangePage { table, first, next } = self.read_range(after, ScanOrder::Forward).await?;
         Ok(Listing {
             total: match (after, &next) {
-                ([], None) => total(table.rows.len() as u64, true),
-                ([], Some(_)) => self.count(KeyScope::Prefix(self.prefix)).await?,
+                ([], None) => format_key_count(table.rows.len() as u64, true),
+                ([], Some(_)) => self.count_and_format(KeyScope::Prefix(self.prefix)).await?,
                 _ => String::new(),
             },
             table,
@@ -159,24 +160,24 @@ impl ListOptions<'_> {
         Table::of(self.bucket, &entries, searched_column, self.table_bytes_max)
     }
 
-    async fn read_range(&self, from: &[u8], way: ScanOrder) -> Result<RangePage, NodeError> {
+    async fn read_range(&self, from: &[u8], scan_order: ScanOrder) -> Result<RangePage, NodeError> {
         let range = Range {
             prefix: self.prefix.to_vec(),
             after: from.to_vec(),
-            direction: way,
+            direction: scan_order,
         };
-        let found = self
+        let page = self
             .node
             .kv
             .list_between(self.bucket, range, Bounds::default(), PAGE_ROWS_MAX, true)
             .await?;
 
-        let table = self.table(entries(&found), None);
+        let table = self.table(table_entries(&page), None);
         let key = |row: &table::KeyRow| row.listed.key.clone();
-        let next = if table.rows.len() < found.rows.len() {
+        let next = if table.rows.len() < page.rows.len() {
             table.rows.last().map(key)
         } else {
-            found.next
+            page.resume_after
         };
         Ok(RangePage {
             first: table.rows.first().map(key),
@@ -185,79 +186,97 @@ impl ListOptions<'_> {
         })
     }
 
-    async fn count(&self, scope: KeyScope<'_>) -> Result<String, NodeError> {
+    async fn count_and_format(&self, scope: KeyScope<'_>) -> Result<String, NodeError> {
         let budget = match scope {
-            KeyScope::Prefix([]) if self.estimated_keys > Budget::COUNT.keys => {
-                return Ok(self.total_of(scope, &Survey::default()));
+            KeyScope::Prefix([]) if self.estimated_keys > SurveyBudget::FOR_COUNTING.keys_max => {
+                return Ok(self.format_total(scope, &Survey::default()));
             }
-            // Just after a restart, the estimate for a large bucket is still 0. Count few keys
-            // then, so that the page opens quickly.
-            KeyScope::Prefix([]) => Budget {
-                keys: Budget::COUNT.keys.min(2 * self.estimated_keys),
-                ..Budget::COUNT
+            // Count at most twice the estimate. Just after a restart, the estimate is 0 even for a
+            // large bucket, and a full count would delay the page.
+            KeyScope::Prefix([]) => SurveyBudget {
+                keys_max: SurveyBudget::FOR_COUNTING
+                    .keys_max
+                    .min(2 * self.estimated_keys),
+                ..SurveyBudget::FOR_COUNTING
             },
-            KeyScope::Prefix(_) | KeyScope::Matches(_) => Budget::COUNT,
+            KeyScope::Prefix(_) | KeyScope::Matches(_) => SurveyBudget::FOR_COUNTING,
         };
-        Ok(self.total_of(
+        Ok(self.format_total(
             scope,
-            &Survey::of(self.node, self.bucket, scope, budget, None).await?,
+            &Survey::run(self.node, self.bucket, scope, budget, None).await?,
         ))
     }
 
-    fn total_of(&self, scope: KeyScope<'_>, survey: &Survey) -> String {
+    fn format_total(&self, scope: KeyScope<'_>, survey: &Survey) -> String {
         if matches!(scope, KeyScope::Prefix([]))
             && !survey.is_complete
-            && self.estimated_keys > survey.count
+            && self.estimated_keys > survey.key_count
         {
-            return format!("about {}", total(self.estimated_keys, true));
+            return format!("about {}", format_key_count(self.estimated_keys, true));
         }
-        total(survey.count, survey.is_complete)
+        format_key_count(survey.key_count, survey.is_complete)
     }
 
-    async fn newest(
+    async fn read_newest_first(
         &self,
         scope: KeyScope<'_>,
         searched_column: Option<&Column>,
     ) -> Result<Listing, Problem> {
         let older_than = self.query.number("written")?.zip(self.query.bytes("after"));
-        let survey = Survey::of(self.node, self.bucket, scope, Budget::NEWEST, older_than).await?;
+        let survey = Survey::run(
+            self.node,
+            self.bucket,
+            scope,
+            SurveyBudget::FOR_NEWEST_KEYS,
+            older_than,
+        )
+        .await?;
         let entries = survey
-            .entries(self.node, self.bucket, PAGE_ROWS_MAX)
+            .read_entries(self.node, self.bucket, PAGE_ROWS_MAX)
             .await?;
         let table = self.table(entries, searched_column);
 
-        // Continue from the time that the survey saw, because the key may have been rewritten
-        // since.
-        let last = if table.rows.len() < survey.newest.len() {
-            survey.newest.get(table.rows.len().saturating_sub(1))
+        // The next page starts after the last row. Take that row's write time from the key listing
+        // instead of from its value, because the key may have been rewritten in between.
+        let last_listed_key = if table.rows.len() < survey.newest_keys.len() {
+            survey.newest_keys.get(table.rows.len().saturating_sub(1))
         } else {
             None
         };
         Ok(Listing {
             table,
-            next: last
-                .map(|last| format!("written={}&after={}", last.at_ms, data::escape(&last.key))),
-            total: self.total_of(scope, &survey),
-            newest_of: (!survey.is_complete).then_some(survey.count),
+            next: last_listed_key.map(|last| {
+                format!(
+                    "written={}&after={}",
+                    last.modified_ms,
+                    data::escape(&last.key)
+                )
+            }),
+            total: self.format_total(scope, &survey),
+            newest_of: (!survey.is_complete).then_some(survey.key_count),
             ..Listing::default()
         })
     }
 
-    /// Searches the values. If `is_by_key` is true, the user's text is a key prefix instead, and
-    /// only the additional conditions test values.
-    async fn search(&self, is_by_key: bool) -> Result<Listing, Problem> {
-        let path = if ["", find::ANY].contains(&self.column) {
+    /// Searches the values. If `is_key_prefix` is true, the user's text is a key prefix instead,
+    /// and only `self.conditions` test the values.
+    async fn search(&self, is_key_prefix: bool) -> Result<Listing, Problem> {
+        let path = if ["", find::ANY_COLUMN].contains(&self.column) {
             None
         } else {
-            let path = pointer::of_field(self.column);
+            let path = pointer::parse_field_path(self.column);
             Some(path.map_err(|why| Problem::bad_parameter(why.to_string()))?)
         };
         let search_text = String::from_utf8_lossy(self.prefix);
-        let filter = Filter {
+        let filter = ValueSearch {
             bucket: self.bucket,
             path: path.as_deref(),
-            text: if is_by_key { "" } else { search_text.trim() },
-            prefix: if is_by_key { self.prefix } else { &[] },
+            text: if is_key_prefix {
+                ""
+            } else {
+                search_text.trim()
+            },
+            prefix: if is_key_prefix { self.prefix } else { &[] },
             conditions: self.conditions,
             after: if self.is_by_time {
                 None
@@ -272,55 +291,57 @@ impl ListOptions<'_> {
         } else {
             PAGE_ROWS_MAX
         };
-        let (found, method, matched_column, table) = loop {
-            let (found, method) = filter.find(self.node, limit).await?;
-            let entries = entries(&found);
+        let (page, method, matched_column, table) = loop {
+            let (page, method) = filter.find(self.node, limit).await?;
+            let entries = table_entries(&page);
             let matched_column = filter
                 .path
                 .map(Column::of)
-                .or_else(|| column_with(filter.text, &found, &entries));
+                .or_else(|| column_containing(filter.text, &page, &entries));
             let table = self.table(entries, matched_column.as_ref());
-            if table.rows.len() == found.rows.len() {
-                break (found, method, matched_column, table);
+            if table.rows.len() == page.rows.len() {
+                break (page, method, matched_column, table);
             }
             // Not all rows fit. Search again with a lower limit, to get the position of the next
             // page.
             limit = table.rows.len();
         };
 
-        let filter = Filter {
+        let filter = ValueSearch {
             forces_scan: matches!(method, Method::Scan(_)),
             ..filter
         };
         let reached = if filter.forces_scan {
-            found.next.as_deref().map(data::shown_short)
+            page.resume_after.as_deref().map(data::shown_short)
         } else {
             None
         };
 
         let listing = if self.is_by_time {
-            self.newest(KeyScope::Matches(&filter), matched_column.as_ref())
+            self.read_newest_first(KeyScope::Matches(&filter), matched_column.as_ref())
                 .await?
         } else {
             let row_count = table.rows.len();
-            let total = match (filter.after, &found.next) {
+            let total = match (filter.after, &page.resume_after) {
                 (Some(_), _) => String::new(),
-                (None, None) => total(row_count as u64, true),
+                (None, None) => format_key_count(row_count as u64, true),
                 // A scan that did not fill the page ran out of time, and counting would get no
                 // further.
-                _ if filter.forces_scan && row_count < limit => total(row_count as u64, false),
-                _ => self.count(KeyScope::Matches(&filter)).await?,
+                _ if filter.forces_scan && row_count < limit => {
+                    format_key_count(row_count as u64, false)
+                }
+                _ => self.count_and_format(KeyScope::Matches(&filter)).await?,
             };
             Listing {
                 table,
-                next: paging_parameter("after", found.next),
+                next: paging_parameter("after", page.resume_after),
                 total,
                 ..Listing::default()
             }
         };
 
         let offer = matched_column.filter(|column| {
-            Filter {
+            ValueSearch {
                 path: Some(&column.path),
                 ..filter
             }
@@ -329,7 +350,7 @@ impl ListOptions<'_> {
         });
         let search = Search {
             method,
-            is_fallback: self.column.is_empty() && !is_by_key,
+            is_fallback: self.column.is_empty() && !is_key_prefix,
             reached,
             offer,
         };
@@ -340,21 +361,20 @@ impl ListOptions<'_> {
     }
 }
 
-pub fn entries(found: &ResultPage) -> Vec<TableEntry> {
-    found
-        .rows
+pub fn table_entries(page: &ResultPage) -> Vec<TableEntry> {
+    page.rows
         .iter()
         .map(|(listed, object)| TableEntry::of(listed.clone(), object.as_deref()))
         .collect()
 }
 
 /// The column of the first matching row that contains `text`.
-fn column_with(text: &str, found: &ResultPage, entries: &[TableEntry]) -> Option<Column> {
+fn column_containing(text: &str, page: &ResultPage, entries: &[TableEntry]) -> Option<Column> {
     if text.is_empty() {
         return None;
     }
 
-    let first_object = found.rows.first()?.1.as_deref()?;
+    let first_object = page.rows.first()?.1.as_deref()?;
     let (columns, _) = table::columns(entries.get(..1)?, None);
     let search = find::TextSearch::new(text);
     columns
@@ -366,7 +386,7 @@ fn paging_parameter(name: &str, key: Option<Vec<u8>>) -> Option<String> {
     key.map(|key| format!("{name}={}", data::escape(&key)))
 }
 
-pub fn total(count: u64, is_complete: bool) -> String {
+pub fn format_key_count(count: u64, is_complete: bool) -> String {
     format!(
         "{}{}",
         if is_complete { "" } else { "at least " },

@@ -1,4 +1,4 @@
-//! Renders the preview of a value: indented JSON, text with invisible characters escaped, a picture
+//! Renders the preview of a value: indented JSON, text with invisible characters escaped, an image
 //! or a hex dump. The code does no I/O, and its output is bounded for any value.
 
 use std::fmt;
@@ -52,17 +52,17 @@ impl PreviewMode {
 pub struct Preview {
     /// The label, such as `JSON`, `Text`, `PNG picture`, `Bytes` or `Empty`.
     pub name: &'static str,
-    /// The content of the `pre` element. It is empty for a picture.
+    /// The content of the `pre` element. It is empty for an image.
     pub text: Verbatim,
-    /// Whether the value is a picture in a format that cannot contain scripts.
+    /// Whether the value is an image in a format that cannot contain scripts.
     pub picture: bool,
     /// A note that the preview is truncated, or that the value does not match its content type.
     pub note: Option<String>,
 }
 
-/// Returns the media type and the label of a picture that is safe to show. Returns `None` unless
-/// the file signature matches the content type.
-pub fn picture_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str, &'static str)> {
+/// Returns the media type and the label of an image whose format cannot contain scripts. Returns
+/// `None` unless the file signature matches the content type.
+pub fn safe_image_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str, &'static str)> {
     let is_webp = bytes.starts_with(b"RIFF") && bytes.get(8..12) == Some(b"WEBP");
     let formats = [
         (
@@ -83,15 +83,15 @@ pub fn picture_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str, &
         ("image/webp", "WebP picture", is_webp),
     ];
 
-    let essence = essence(content_type);
+    let media_type = base_media_type(content_type);
     formats
         .into_iter()
-        .find(|(name, _, has_signature)| *name == essence && *has_signature)
+        .find(|(name, _, has_signature)| *name == media_type && *has_signature)
         .map(|(name, label, _)| (name, label))
 }
 
 /// The media type in lower case, without parameters such as `charset`.
-fn essence(content_type: &str) -> String {
+fn base_media_type(content_type: &str) -> String {
     content_type
         .split(';')
         .next()
@@ -102,8 +102,8 @@ fn essence(content_type: &str) -> String {
 
 /// Whether a content type denotes JSON.
 pub fn is_json_type(content_type: &str) -> bool {
-    let essence = essence(content_type);
-    essence == "application/json" || essence == "text/json" || essence.ends_with("+json")
+    let media_type = base_media_type(content_type);
+    media_type == "application/json" || media_type == "text/json" || media_type.ends_with("+json")
 }
 
 /// Text for the content of an HTML element. Only `<`, `>` and `&` are escaped, because quotes have
@@ -137,14 +137,14 @@ impl Verbatim {
     /// `true` if nothing was cut off.
     fn truncated(mut text: String, bytes_max: usize) -> (Self, bool) {
         let mut total_bytes = 0;
-        let cut = text.char_indices().find_map(|(at, character)| {
+        let cut_offset = text.char_indices().find_map(|(at, character)| {
             total_bytes += Self::escape(character).map_or(character.len_utf8(), str::len);
             (total_bytes > bytes_max).then_some(at)
         });
-        if let Some(at) = cut {
+        if let Some(at) = cut_offset {
             text.truncate(at);
         }
-        (Self(text), cut.is_none())
+        (Self(text), cut_offset.is_none())
     }
 }
 
@@ -168,13 +168,13 @@ impl fmt::Display for Verbatim {
 impl HtmlSafe for Verbatim {}
 
 /// Returns the preview of a value, with at most `bytes_max` bytes of escaped text.
-pub fn of(content_type: &str, bytes: &[u8], mode: PreviewMode, bytes_max: usize) -> Preview {
+pub fn render(content_type: &str, bytes: &[u8], mode: PreviewMode, bytes_max: usize) -> Preview {
     let DraftPreview {
         name,
         text,
         picture,
         note,
-    } = draft(content_type, bytes, mode, bytes_max);
+    } = draft_preview(content_type, bytes, mode, bytes_max);
 
     let (text, is_complete) = Verbatim::truncated(text, bytes_max);
     let note = if is_complete || note.is_some() {
@@ -198,7 +198,12 @@ struct DraftPreview {
     note: Option<String>,
 }
 
-fn draft(content_type: &str, bytes: &[u8], mode: PreviewMode, bytes_max: usize) -> DraftPreview {
+fn draft_preview(
+    content_type: &str,
+    bytes: &[u8],
+    mode: PreviewMode,
+    bytes_max: usize,
+) -> DraftPreview {
     let text_preview = |name, text, note| DraftPreview {
         name,
         text,
@@ -213,15 +218,15 @@ fn draft(content_type: &str, bytes: &[u8], mode: PreviewMode, bytes_max: usize) 
         .ok()
         .filter(|text| is_mostly_printable(text));
     match (mode, text) {
-        (PreviewMode::Hex, _) => hex(bytes, bytes_max),
-        (PreviewMode::Formatted, _) if picture_type(content_type, bytes).is_some() => {
-            let name = picture_type(content_type, bytes).map_or("Picture", |(_, label)| label);
+        (PreviewMode::Hex, _) => hex_dump(bytes, bytes_max),
+        (PreviewMode::Formatted, _) if safe_image_type(content_type, bytes).is_some() => {
+            let name = safe_image_type(content_type, bytes).map_or("Picture", |(_, label)| label);
             DraftPreview {
                 picture: true,
                 ..text_preview(name, String::new(), None)
             }
         }
-        (PreviewMode::Formatted | PreviewMode::Text, None) => hex(bytes, bytes_max),
+        (PreviewMode::Formatted | PreviewMode::Text, None) => hex_dump(bytes, bytes_max),
         (PreviewMode::Text, Some(text)) => plain_text(text, bytes_max, None),
         (PreviewMode::Formatted, Some(text)) => match serde_json::from_str::<IgnoredAny>(text) {
             // A lone JSON scalar needs no indentation, so it is shown as text unless the content
@@ -262,20 +267,20 @@ fn is_mostly_printable(text: &str) -> bool {
 }
 
 fn plain_text(text: &str, bytes_max: usize, note: Option<String>) -> DraftPreview {
-    let mut shown = String::with_capacity(text.len().min(bytes_max));
+    let mut escaped_text = String::with_capacity(text.len().min(bytes_max));
     let mut characters = text.chars().peekable();
     let mut is_complete = true;
 
     while let Some(character) = characters.next() {
-        if shown.len() >= bytes_max {
+        if escaped_text.len() >= bytes_max {
             is_complete = false;
             break;
         }
         match character {
-            '\n' | '\t' => shown.push(character),
+            '\n' | '\t' => escaped_text.push(character),
             // CR LF counts as one line end, so its CR is not escaped.
             '\r' if characters.peek() == Some(&'\n') => {}
-            other => data::push_visible(&mut shown, other),
+            other => data::push_visible(&mut escaped_text, other),
         }
     }
 
@@ -286,7 +291,7 @@ fn plain_text(text: &str, bytes_max: usize, note: Option<String>) -> DraftPrevie
     };
     DraftPreview {
         name: "Text",
-        text: shown,
+        text: escaped_text,
         picture: false,
         note,
     }
@@ -353,13 +358,13 @@ fn new_line(text: &mut String, depth: usize) {
 }
 
 /// Returns a hex dump with sixteen bytes per line, such as `00000010  68 65 6c 6c 6f …  hello…`.
-fn hex(bytes: &[u8], bytes_max: usize) -> DraftPreview {
-    let shown = bytes
+fn hex_dump(bytes: &[u8], bytes_max: usize) -> DraftPreview {
+    let shown_bytes = bytes
         .get(..HEX_BYTES_MAX.min(bytes_max / 4))
         .unwrap_or(bytes);
-    let mut text = String::with_capacity(shown.len() * 5);
+    let mut text = String::with_capacity(shown_bytes.len() * 5);
 
-    for (number, line) in shown.chunks(LINE_BYTES).enumerate() {
+    for (number, line) in shown_bytes.chunks(LINE_BYTES).enumerate() {
         // Writing to a String cannot fail.
         let _infallible = write!(text, "{:08x} ", number * LINE_BYTES);
         for at in 0..LINE_BYTES {
@@ -380,7 +385,7 @@ fn hex(bytes: &[u8], bytes_max: usize) -> DraftPreview {
         text.push('\n');
     }
 
-    let note = (shown.len() < bytes.len()).then(|| truncation_note(bytes.len()));
+    let note = (shown_bytes.len() < bytes.len()).then(|| truncation_note(bytes.len()));
     DraftPreview {
         name: "Bytes",
         text,
@@ -391,10 +396,10 @@ fn hex(bytes: &[u8], bytes_max: usize) -> DraftPreview {
 
 #[cfg(test)]
 mod tests {
-    use super::{PreviewMode, of, picture_type};
+    use super::{PreviewMode, render, safe_image_type};
 
     fn label_and_text(content_type: &str, bytes: &[u8]) -> (&'static str, String) {
-        let preview = of(content_type, bytes, PreviewMode::Formatted, 1000);
+        let preview = render(content_type, bytes, PreviewMode::Formatted, 1000);
         (preview.name, preview.text.0)
     }
 
@@ -412,7 +417,7 @@ mod tests {
             label_and_text("text/plain", b"12"),
             ("Text", "12".to_owned())
         );
-        let broken = of("application/json", b"{\"a\":", PreviewMode::Formatted, 1000);
+        let broken = render("application/json", b"{\"a\":", PreviewMode::Formatted, 1000);
         assert_eq!(broken.name, "Text");
         assert!(broken.note.unwrap().contains("line 1 column 5"));
         // JSON that is nested too deeply is shown as text, without a stack overflow.
@@ -452,7 +457,7 @@ mod tests {
         assert!(text.ends_with("  gain\n"));
         // Indentation makes this JSON many times longer than the limit.
         let nested = format!("{}1{}", "[".repeat(120), "]".repeat(120));
-        let preview = of(
+        let preview = render(
             "application/json",
             nested.as_bytes(),
             PreviewMode::Formatted,
@@ -467,7 +472,7 @@ mod tests {
             "é".repeat(1 << 19).into_bytes(),
         ] {
             for mode in [PreviewMode::Formatted, PreviewMode::Text, PreviewMode::Hex] {
-                let preview = of("application/json", &large, mode, 1000);
+                let preview = render("application/json", &large, mode, 1000);
                 assert!(
                     preview.text.0.len() < 2000,
                     "{} {}",
@@ -481,7 +486,7 @@ mod tests {
 
     #[test]
     fn markup_is_escaped_and_the_size_limit_applies_to_the_escaped_text() {
-        let preview = of(
+        let preview = render(
             "text/plain",
             b"</code><script>&amp; \"'",
             PreviewMode::Formatted,
@@ -492,7 +497,7 @@ mod tests {
             "&#60;/code&#62;&#60;script&#62;&#38;amp; \"'"
         );
         for value in ["<".repeat(400), "&".repeat(5000), "[\"<\"]".repeat(300)] {
-            let preview = of("text/plain", value.as_bytes(), PreviewMode::Formatted, 1000);
+            let preview = render("text/plain", value.as_bytes(), PreviewMode::Formatted, 1000);
             let html = preview.text.to_string();
             assert!((990..=1000).contains(&html.len()), "{} bytes", html.len());
             assert!(preview.note.is_some(), "{} bytes", html.len());
@@ -501,13 +506,13 @@ mod tests {
     }
 
     #[test]
-    fn a_picture_needs_a_matching_content_type_and_file_signature() {
+    fn an_image_needs_a_matching_content_type_and_file_signature() {
         assert_eq!(
-            picture_type("image/png", b"\x89PNG\r\n\x1a\n...").map(|(name, _)| name),
+            safe_image_type("image/png", b"\x89PNG\r\n\x1a\n...").map(|(name, _)| name),
             Some("image/png")
         );
         assert_eq!(
-            picture_type("image/webp", b"RIFF1234WEBPVP8 ").map(|(name, _)| name),
+            safe_image_type("image/webp", b"RIFF1234WEBPVP8 ").map(|(name, _)| name),
             Some("image/webp")
         );
         for (content_type, bytes) in [
@@ -516,7 +521,7 @@ mod tests {
             ("text/html", b"GIF89a<script>"),
             ("image/gif", b""),
         ] {
-            assert_eq!(picture_type(content_type, bytes), None, "{content_type}");
+            assert_eq!(safe_image_type(content_type, bytes), None, "{content_type}");
         }
     }
 }

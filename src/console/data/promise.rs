@@ -6,7 +6,7 @@ use ringfort_proto::kv::bucket::{Definition, Kind};
 
 /// The guarantees of a bucket's definition, as sentences for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Promise {
+pub struct Guarantees {
     /// When a write is confirmed to the client.
     pub ack: String,
     /// What a read may miss.
@@ -24,7 +24,7 @@ pub struct Promise {
 }
 
 /// Describes the guarantees of a definition.
-pub fn of(definition: &Definition) -> Promise {
+pub fn describe_guarantees(definition: &Definition) -> Guarantees {
     let Definition {
         kind,
         n,
@@ -33,8 +33,8 @@ pub fn of(definition: &Definition) -> Promise {
         ttl_ms,
         ..
     } = *definition;
-    let weak = definition.is_weak();
-    Promise {
+    let weak = definition.has_weak_quorums();
+    Guarantees {
         ack: match (n, w) {
             (1, _) => "A write is confirmed when it is on the disk of one machine. There is no other copy.".to_owned(),
             (n, 1) => format!("A write is confirmed when it is on the disk of one of {n} machines."),
@@ -67,14 +67,14 @@ pub fn of(definition: &Definition) -> Promise {
             None => "A value stays until it is deleted.".to_owned(),
             Some(ttl) => format!("A value is deleted {ttl} after it was written."),
         },
-        survives: survives(n, w),
+        survives: describe_fault_tolerance(n, w),
         weak,
     }
 }
 
-/// Describes how many machines may fail without the loss of a confirmed write, provided that the
-/// cluster has `n` machines.
-fn survives(n: u8, w: u8) -> String {
+/// Describes how many machines may fail without the loss of a confirmed write, for `n` replicas and
+/// the write quorum `w`. Assumes that the cluster has at least `n` machines.
+fn describe_fault_tolerance(n: u8, w: u8) -> String {
     match w.saturating_sub(1) {
         0 => "none for certain".to_owned(),
         1 => format!("any one of {n}"),
@@ -108,24 +108,24 @@ pub fn describe_kind(kind: Kind) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::of;
+    use super::describe_guarantees;
     use ringfort_proto::kv::bucket::Definition;
 
     #[test]
     fn a_bucket_is_weak_only_if_a_read_may_miss_a_confirmed_write() {
-        let strong = of(&Definition::default());
-        assert!(!strong.weak);
-        assert!(strong.read.contains("always sees"));
-        assert!(strong.survives == "any one of 3");
-        let weak = of(&Definition {
+        let default_bucket = describe_guarantees(&Definition::default());
+        assert!(!default_bucket.weak);
+        assert!(default_bucket.read.contains("always sees"));
+        assert!(default_bucket.survives == "any one of 3");
+        let weak_bucket = describe_guarantees(&Definition {
             r: 1,
             w: 1,
             ..Definition::default()
         });
-        assert!(weak.weak);
-        assert!(weak.read.contains("may miss"));
-        assert!(weak.survives.contains("none for certain"));
-        let five_replicas = of(&Definition {
+        assert!(weak_bucket.weak);
+        assert!(weak_bucket.read.contains("may miss"));
+        assert!(weak_bucket.survives.contains("none for certain"));
+        let five_replicas = describe_guarantees(&Definition {
             n: 5,
             r: 3,
             w: 3,

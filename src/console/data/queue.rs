@@ -1,5 +1,6 @@
 //! The page of a bucket that is a queue. Instead of keys, it shows the job counts, a form for a new
-//! job, and one list: the waiting jobs, the dead jobs, or the jobs of one group.
+//! job, and one list: the waiting jobs, the dead jobs (which are no longer retried), or the jobs of
+//! one group. A group is a set of jobs that run in order.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
 
-use crate::curves::{Charts, Curves};
+use crate::curves::{ChartBuilder, Charts};
 use crate::form::Form;
 use crate::page::Refused;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
@@ -28,7 +29,7 @@ use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::options::JobOptions;
 use ringfort_proto::queue::step::JobCommand;
 use ringfort_runtime::control::edits::ManualChange;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 
 pub const PUT_JOB_PATH: &str = "/data/{bucket}/put-job";
 pub const CHANGE_JOBS_PATH: &str = "/data/{bucket}/jobs";
@@ -37,8 +38,8 @@ pub const CHANGE_JOBS_PATH: &str = "/data/{bucket}/jobs";
 /// fields.
 pub const FORM_BYTES_MAX: usize = 8 * JOB_BYTES_MAX;
 
-/// The target number of jobs per page. A page lists whole groups, so the request is repeated with
-/// fewer groups until the jobs fit.
+/// The target number of jobs per page. The queue is listed in whole groups of jobs, so if a listing
+/// has too many jobs, it is repeated with fewer groups.
 const PAGE_JOBS_TARGET: usize = 40;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -62,7 +63,8 @@ pub(crate) struct QueuePage {
     /// The group whose jobs are listed, or empty.
     group: String,
     jobs: Vec<JobView>,
-    /// If `group` has no job: the groups whose names contain that text, and whether more may exist.
+    /// Suggestions for a search that found no group named `group`: the groups whose names contain
+    /// that text, and whether more such groups may exist.
     similar_groups: (BTreeSet<String>, bool),
     first_url: Option<String>,
     next_url: Option<String>,
@@ -91,7 +93,12 @@ impl Listing {
 }
 
 /// Handles `GET /data/{bucket}` if the bucket is a queue.
-pub async fn show(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String) -> HandlerResult {
+pub async fn show(
+    node: &Node,
+    context: &RequestContext,
+    uri: &Uri,
+    bucket: String,
+) -> HandlerResult {
     let query = Query::parse(uri, &["show", "group", "find", "after", "done"])?;
     let group = query.text_or_empty("group")?;
     let after = query.text("after")?;
@@ -139,15 +146,15 @@ pub async fn show(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String
     // A search reads the whole queue, which is too costly to repeat for each live update of the
     // page.
     let mut page = if is_search {
-        Page::new(node, visit, Section::App, &bucket)
+        Page::new(node, context, Section::App, &bucket)
     } else {
-        Page::live(node, visit, Section::App, &bucket)
+        Page::live(node, context, Section::App, &bucket)
     };
     if listing == Listing::Group && query.text("find")?.is_some() {
         page.current_url = format!("{url}?group={}", show::escaped(group));
     }
-    // Pin the list in the URL. Otherwise a live update could switch between waiting and dead jobs,
-    // and put a different button under the mouse pointer.
+    // Record in the URL which list is shown. Otherwise a live update could switch between waiting
+    // and dead jobs, and put a different button under the mouse pointer.
     if listing != Listing::Group && query.text("show")?.is_none() {
         page.current_url = format!("{list_url}&{}", uri.query().unwrap_or_default())
             .trim_end_matches('&')
@@ -157,7 +164,7 @@ pub async fn show(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String
     page::render(&QueuePage {
         page,
         counts,
-        charts: Curves::new(node.trends.snapshot().await, Range::Hour).queue_charts(&bucket),
+        charts: ChartBuilder::new(node.trends.snapshot().await, Range::Hour).queue_charts(&bucket),
         listing,
         group: group.to_owned(),
         jobs: job_list.jobs,
@@ -167,7 +174,7 @@ pub async fn show(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String
         bucket,
         url,
         success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
-        idempotency_key: draw().to_string(),
+        idempotency_key: random_u64().to_string(),
     })
 }
 
@@ -210,13 +217,13 @@ fn redirect_to_list(bucket: &str, form: &Form, message_key: &str) -> Response {
     page::redirect_with_success(&format!("{}?{list}", data::bucket_url(bucket)), message_key)
 }
 
-pub async fn put(
+pub async fn put_job(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+    let bucket = data::bucket_from_uri(&uri)?;
     let options = JobOptions {
         group: form
             .non_empty("group")
@@ -246,7 +253,7 @@ pub async fn put(
 
     if let Some(key) = JobId::parse(&new_job.id).and_then(|id| Key::new(id.key.into()).ok()) {
         node.control
-            .audit_manual_change(&visit.caller, ManualChange::PutJob, &bucket, &key)
+            .audit_manual_change(&context.caller, ManualChange::PutJob, &bucket, &key)
             .await;
     }
     Ok(redirect_to_list(&bucket, &form, "put"))
@@ -256,11 +263,11 @@ pub async fn put(
 /// is a job id or `all`.
 pub async fn change_jobs(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+    let bucket = data::bucket_from_uri(&uri)?;
     let commands = [
         ("retry", JobCommand::Retry),
         ("retry_now", JobCommand::RetryNow),
@@ -281,7 +288,7 @@ pub async fn change_jobs(
 
     match Box::pin(
         node.queues
-            .apply_command(&visit.caller, &bucket, command, selection),
+            .apply_command(&context.caller, &bucket, command, selection),
     )
     .await?
     {

@@ -1,4 +1,5 @@
-//! `/data/{bucket}/fields`: edits a value of a map bucket (a record) field by field, so that
+//! `/data/{bucket}/fields`: edits a record, which is the value of a key in a map bucket. Such a
+//! bucket merges concurrent writes field by field. The page writes one field at a time, so that
 //! concurrent changes to other fields are not overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +26,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::data;
-use crate::data::flow::Flow;
+use crate::data::flow::DataFlows;
 use crate::data::keys::bytes_in_html;
 use crate::data::value::Notice;
 use crate::form::Form;
@@ -33,8 +34,8 @@ use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use ringfort_runtime::control::edits::ManualChange;
 
 pub const PATH: &str = "/data/{bucket}/fields";
-/// The size budget for the rows of one page. Fields that do not fit can still be edited by name,
-/// with the form at the end of the page.
+/// The limit on the HTML size of one page's rows. Fields that do not fit can still be edited by
+/// name, with the form at the end of the page.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
 const ROW_MARKUP_BYTES: usize = 1000;
 /// A longer value is shown truncated, and can be replaced but not edited.
@@ -68,8 +69,10 @@ struct FieldRow {
     shown: String,
     /// The initial value of the input, or empty if a browser would not submit the value unchanged.
     editable: String,
-    /// The digest of the whole value. A save compares it to detect a concurrent change.
+    /// The digest of the field's untruncated value. A save compares it with the stored value's
+    /// digest to detect a concurrent change.
     digest: String,
+    /// Whether the field is strongly consistent, instead of being merged.
     is_strong: bool,
 }
 
@@ -108,7 +111,7 @@ fn collect_rows(
         && !value.contains(char::is_control);
 
     rows.push(FieldRow {
-        pointer: pointer::join(path),
+        pointer: pointer::format_path(path),
         name: data::shown_short(path.join("/").as_bytes()),
         kind,
         shown: data::shown_within(value.as_bytes(), VALUE_BYTES_MAX),
@@ -124,10 +127,10 @@ fn collect_rows(
     });
 }
 
-/// Returns a warning that lists the strongly consistent fields that are missing from a read because
-/// too few machines answered.
+/// Returns a warning if strongly consistent fields are missing from `value` because too few
+/// machines answered the read. The warning lists those fields.
 pub fn unavailable_fields_notice(value: Option<&Value>) -> Option<Notice> {
-    let names = value?.unavailable.join(", ");
+    let names = value?.unavailable_fields.join(", ");
     if names.is_empty() {
         return None;
     }
@@ -140,16 +143,20 @@ pub fn unavailable_fields_notice(value: Option<&Value>) -> Option<Notice> {
 
 fn parse_url(uri: &Uri) -> Result<(String, Key, Query), Problem> {
     let query = Query::parse(uri, &["k", "done"])?;
-    Ok((data::bucket_of(uri)?, data::key_of(&query)?, query))
+    Ok((
+        data::bucket_from_uri(uri)?,
+        data::key_from_query(&query)?,
+        query,
+    ))
 }
 
 impl RecordPage {
     /// Returns the row of `field`, or the rows of all fields nested in it.
     fn named_rows(&self, field: &str) -> Vec<&FieldRow> {
-        let Ok(path) = pointer::of_field(field) else {
+        let Ok(path) = pointer::parse_field_path(field) else {
             return Vec::new();
         };
-        let field_pointer = pointer::join(&path);
+        let field_pointer = pointer::format_path(&path);
         let is_within = |rest: &str| rest.is_empty() || rest.starts_with('/');
         self.rows
             .iter()
@@ -180,7 +187,7 @@ impl RecordPage {
 
     async fn of(
         node: &Node,
-        visit: &RequestContext,
+        context: &RequestContext,
         bucket: String,
         key: &Key,
     ) -> Result<Self, NodeError> {
@@ -191,9 +198,9 @@ impl RecordPage {
             Some(
                 &value
                     .object
-                    .live(value.now_ms)
+                    .live_siblings(value.now_ms)
                     .next()?
-                    .live(value.now_ms)?
+                    .live_value(value.now_ms)?
                     .1
                     .0,
             )
@@ -202,34 +209,34 @@ impl RecordPage {
         collect_rows(
             &[],
             &String::from_utf8_lossy(json.map_or(&[], |json| json)),
-            &node.control.state().schema(id).strong,
+            &node.control.state().schema(id).strong_fields,
             &mut rows,
         );
 
         let url = data::key_url(&bucket, "fields", key.as_bytes());
-        let count = rows.len();
-        let mut bytes = 0;
+        let field_count = rows.len();
+        let mut html_bytes = 0;
         rows.retain(|row| {
-            bytes += ROW_MARKUP_BYTES
+            html_bytes += ROW_MARKUP_BYTES
                 + 2 * url.len()
                 + bytes_in_html(
                     &[&row.pointer, &row.shown, &row.editable]
                         .map(String::as_str)
                         .concat(),
                 );
-            bytes += 5 * bytes_in_html(&row.name) + bytes_in_html(&row.editable);
-            bytes <= ROWS_BYTES_MAX
+            html_bytes += 5 * bytes_in_html(&row.name) + bytes_in_html(&row.editable);
+            html_bytes <= ROWS_BYTES_MAX
         });
 
         let name = data::shown_short(key.as_bytes());
         Ok(Self {
-            page: Page::new(node, visit, Section::Data, &name),
+            page: Page::new(node, context, Section::Data, &name),
             bucket_url: data::bucket_url(&bucket),
             key: name,
             key_url: data::key_url(&bucket, "key", key.as_bytes()),
             url,
             bucket,
-            left_out: (count - rows.len()) as u64,
+            left_out: (field_count - rows.len()) as u64,
             rows,
             notice: unavailable_fields_notice(value.as_ref()),
             visit_id: rng::nonzero_u64().unwrap_or_else(|_| WallTime::now().as_millis()),
@@ -238,16 +245,16 @@ impl RecordPage {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let (bucket, key, query) = parse_url(&uri)?;
     if node.control.find_bucket(&bucket).await?.definition.kind != Kind::Map
-        || Flow::of(&node, &bucket).mirror.is_some()
+        || DataFlows::of(&node, &bucket).mirror.is_some()
     {
         let url = data::key_url(&bucket, "key", key.as_bytes());
         return Ok(page::see_other(&url));
     }
 
-    let mut record = RecordPage::of(&node, &visit, bucket, &key).await?;
+    let mut record = RecordPage::of(&node, &context, bucket, &key).await?;
     if let Some(message_key) = query.text("done")? {
         let text = if message_key == "same" {
             "Nothing was changed."
@@ -280,7 +287,7 @@ enum PatchFormError {
 }
 
 /// Builds the patch that a form requests.
-fn patch(form: &Form) -> Result<Patch, PatchFormError> {
+fn patch_from_form(form: &Form) -> Result<Patch, PatchFormError> {
     let value = form.text("value").trim();
     let text = json!(form.text("value"));
     let is_json = serde_json::from_str::<&RawValue>(value).is_ok();
@@ -303,12 +310,12 @@ fn patch(form: &Form) -> Result<Patch, PatchFormError> {
     };
 
     let body = format!("{{{}:{operation}}}", json!(form.text("field")));
-    Ok(Patch::of_operations(body.as_bytes())?)
+    Ok(Patch::parse_operations(body.as_bytes())?)
 }
 
-pub async fn change(
+pub async fn save_field(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
@@ -317,14 +324,17 @@ pub async fn change(
         let to_remove = Some(form.text("field").to_owned());
         return page::render(&RecordPage {
             to_remove,
-            ..RecordPage::of(&node, &visit, bucket, &key).await?
+            ..RecordPage::of(&node, &context, bucket, &key).await?
         });
     }
 
     let url = data::key_url(&bucket, "fields", key.as_bytes());
     // Skip the write if the input is unchanged. A long or multi-line value has an empty input, so
     // writing it would erase the value.
-    if form.all("shown").any(|shown| shown == form.text("value")) {
+    if form
+        .values("shown")
+        .any(|shown| shown == form.text("value"))
+    {
         return Ok(page::redirect_with_success(&url, "same"));
     }
 
@@ -333,14 +343,14 @@ pub async fn change(
         .join("\0")
         .into_bytes();
     let options = WriteOptions {
-        idempotency: (!form.text("visit").is_empty()).then_some(idempotency_key),
+        idempotency_key: (!form.text("visit").is_empty()).then_some(idempotency_key),
         ..WriteOptions::default()
     };
-    let patch = patch(&form).map_err(|error| {
+    let patch = patch_from_form(&form).map_err(|error| {
         Problem::from(NodeError::BadPatch(error.to_string())).with_field("value")
     })?;
     if form.has("digest") {
-        RecordPage::of(&node, &visit, bucket.clone(), &key)
+        RecordPage::of(&node, &context, bucket.clone(), &key)
             .await?
             .check_not_stale(&form)?;
     }
@@ -351,7 +361,7 @@ pub async fn change(
     )
     .await?;
     node.control
-        .audit_manual_change(&visit.caller, ManualChange::EditValue, &bucket, &key)
+        .audit_manual_change(&context.caller, ManualChange::EditValue, &bucket, &key)
         .await;
     Ok(page::redirect_with_success(&url, "saved"))
 }

@@ -1,6 +1,7 @@
-//! The pages of a bucket that is a register, in which a program acquires an id and saves state
-//! under it. One page lists the ids with their holders. The other shows one id's current state
-//! beside the states whose save was refused.
+//! The pages of a bucket that is a register, in which a program acquires an id, like a lock, and
+//! saves state under it. A save by a former holder is refused, but its state is stored for
+//! comparison. One page lists the ids with their holders. The other shows one id's current state
+//! beside its refused states.
 
 use askama::Template;
 use axum::extract::State;
@@ -29,9 +30,9 @@ use ringfort_runtime::error::NodeError;
 
 const ACTION_PARAM: Param = Param::from_pattern("/data/{bucket}/{action}");
 
-pub const RESTORE: &str = "/data/{bucket}/restore";
-pub const FREE: &str = "/data/{bucket}/free";
-pub const DISCARD: &str = "/data/{bucket}/discard";
+pub const RESTORE_PATH: &str = "/data/{bucket}/restore";
+pub const FREE_PATH: &str = "/data/{bucket}/free";
+pub const DISCARD_PATH: &str = "/data/{bucket}/discard";
 
 /// This limit and the next three keep a page within 150 KiB, even if each id is 1 KiB long.
 const TABLE_BYTES_MAX: usize = 56 * 1024;
@@ -39,7 +40,7 @@ const REFUSED_LISTED_MAX: usize = 8;
 const REFUSED_COMPARED_MAX: usize = 5;
 const PREVIEWS_BYTES_MAX: usize = 24 * 1024;
 
-/// The list does not read a state that is larger than this.
+/// The list of ids shows a remark instead of a state that is larger than this.
 const LISTED_STATE_BYTES_MAX: u64 = 64 * 1024;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -111,7 +112,12 @@ fn link(bucket: &str, id: &[u8]) -> Link {
 }
 
 /// Handles `GET /data/{bucket}` if the bucket is a register.
-pub async fn ids(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String) -> HandlerResult {
+pub async fn list_ids(
+    node: &Node,
+    context: &RequestContext,
+    uri: &Uri,
+    bucket: String,
+) -> HandlerResult {
     let query = Query::parse(uri, &["prefix", "by", "after", "refused", "done"])?;
     let [prefix, after] =
         ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
@@ -132,8 +138,8 @@ pub async fn ids(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String)
         holder_name: Some(by.clone()).filter(|by| !by.is_empty()),
         limit: PAGE_ROWS_MAX,
     };
-    let (ids, next) = node.registers.list(&bucket, filter).await?;
-    let states = stream::iter(ids.clone()).map(|view| state_of(node, &bucket, view));
+    let (ids, next) = node.registers.list_ids(&bucket, filter).await?;
+    let states = stream::iter(ids.clone()).map(|view| read_state_entry(node, &bucket, view));
     let states: Vec<_> = states.buffered(CONCURRENCY_MAX).collect().await;
     let table = Table::of(&bucket, &states, None, TABLE_BYTES_MAX);
     let next = if table.rows.len() < ids.len() {
@@ -143,7 +149,7 @@ pub async fn ids(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String)
     };
 
     let refused_after = query.text_or_empty("refused")?;
-    let (refused, more) = node
+    let (refused, refused_cursor) = node
         .registers
         .list_refused(&bucket, None, refused_after, REFUSED_LISTED_MAX)
         .await?;
@@ -153,11 +159,12 @@ pub async fn ids(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String)
     };
 
     page::render(&IdListPage {
-        page: Page::new(node, visit, Section::Data, bucket.clone()),
+        page: Page::new(node, context, Section::Data, bucket.clone()),
         success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
         next_url: next.map(|next| format!("{list_url}&after={}", data::escape(&next))),
         refused: refused.into_iter().map(with_link).collect(),
-        more_refused: more.map(|more| format!("{list_url}&refused={}", show::escaped(&more))),
+        more_refused: refused_cursor
+            .map(|cursor| format!("{list_url}&refused={}", show::escaped(&cursor))),
         prefix: prefix_text,
         bucket,
         url,
@@ -170,18 +177,18 @@ pub async fn ids(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String)
 
 /// Reads an id's state for the table. An error is shown in that id's row, so that the page can
 /// still list the holders of all ids.
-async fn state_of(node: &Node, bucket: &str, view: IdView) -> TableEntry {
+async fn read_state_entry(node: &Node, bucket: &str, view: IdView) -> TableEntry {
     let key = id_bytes(view.id.as_deref(), view.id_b64.as_deref());
     let listed = ListedKey {
         key: key.clone(),
         size: view.size.unwrap_or(0),
-        at_ms: 0,
+        modified_ms: 0,
     };
 
     match view.size {
         None => return TableEntry::of(listed, None),
         Some(size) if size > LISTED_STATE_BYTES_MAX => {
-            return TableEntry::unread(listed, "too large for this list");
+            return TableEntry::with_remark(listed, "too large for this list");
         }
         Some(_) => {}
     }
@@ -189,19 +196,19 @@ async fn state_of(node: &Node, bucket: &str, view: IdView) -> TableEntry {
     match async { node.registers.lookup(bucket, &Key::new(key)?).await }.await {
         Ok((_, Some(state))) => TableEntry::of_body(listed, &state.content_type, &state.body.0),
         Ok((_, None)) => TableEntry::of(listed, None),
-        Err(_) => TableEntry::unread(listed, "cannot be read now"),
+        Err(_) => TableEntry::with_remark(listed, "cannot be read now"),
     }
 }
 
 /// Handles `GET /data/{bucket}/key` if the bucket is a register.
 pub async fn show_id(
     node: &Node,
-    visit: &RequestContext,
+    context: &RequestContext,
     uri: &Uri,
     bucket: String,
 ) -> HandlerResult {
     let query = Query::parse(uri, &["k", "after", "done"])?;
-    let id = data::key_of(&query)?;
+    let id = data::key_from_query(&query)?;
     let after = query.text_or_empty("after")?;
     let registers = &node.registers;
     let (view, current_state) = registers.lookup(&bucket, &id).await?;
@@ -212,11 +219,11 @@ pub async fn show_id(
     let bytes_max = PREVIEWS_BYTES_MAX / (refused_entries.len() + 1);
     let preview = |state: SavedState| {
         let content_type = coding::split(&state.content_type).0;
-        let is_picture = preview::picture_type(content_type, &state.body.0).is_some();
-        preview::of(
+        let is_image = preview::safe_image_type(content_type, &state.body.0).is_some();
+        preview::render(
             content_type,
             &state.body.0,
-            if is_picture {
+            if is_image {
                 PreviewMode::Hex
             } else {
                 PreviewMode::Formatted
@@ -236,7 +243,12 @@ pub async fn show_id(
     }
 
     page::render(&IdPage {
-        page: Page::new(node, visit, Section::Data, data::shown_short(id.as_bytes())),
+        page: Page::new(
+            node,
+            context,
+            Section::Data,
+            data::shown_short(id.as_bytes()),
+        ),
         bucket_url: data::bucket_url(&bucket),
         id: data::shown(id.as_bytes()),
         escaped_id: data::escape(id.as_bytes()),
@@ -244,38 +256,39 @@ pub async fn show_id(
         current_state: current_state.map(preview),
         has_previous_page: !after.is_empty(),
         next: next.map(|next| show::escaped(&next)),
-        may_operate: visit.caller.may(Need::Operate),
+        may_operate: context.caller.may(Need::Operate),
         bucket,
         view,
         refused,
     })
 }
 
-/// Handles a `POST` to [`RESTORE`], [`FREE`] or [`DISCARD`].
+/// Handles a `POST` to [`RESTORE_PATH`], [`FREE_PATH`] or [`DISCARD_PATH`]. They make a refused
+/// state the current state, release the id from its holder, and delete a refused state.
 pub async fn submit_action(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+    let bucket = data::bucket_from_uri(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
-    let id = data::key_of(&Query::parse(&uri, &["k"])?)?;
+    let id = data::key_from_query(&Query::parse(&uri, &["k"])?)?;
 
     let registers = &node.registers;
-    let caller = &visit.caller;
+    let caller = &context.caller;
     let refused_state_name = form.text("kept");
     let shown_etag = Some(form.text("etag")).filter(|etag| !etag.is_empty());
     let result = match action.as_str() {
         "restore" => {
             registers
-                .restore(caller, &bucket, &id, refused_state_name, shown_etag)
+                .restore_refused_state(caller, &bucket, &id, refused_state_name, shown_etag)
                 .await
         }
-        "free" => registers.free(caller, &bucket, &id).await,
+        "free" => registers.force_release(caller, &bucket, &id).await,
         _ => {
             registers
-                .discard(caller, &bucket, &id, refused_state_name)
+                .discard_refused_state(caller, &bucket, &id, refused_state_name)
                 .await
         }
     };

@@ -12,7 +12,7 @@ use axum::http::Uri;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::data::edit;
-use crate::data::flow::Flow;
+use crate::data::flow::DataFlows;
 use crate::data::survey::CONCURRENCY_MAX;
 use crate::data::table::{Table, TableEntry};
 use crate::form::Form;
@@ -29,7 +29,8 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/data/{bucket}/delete-keys";
-/// The size limit of a submitted form: a page of the longest keys in base64, with their states.
+/// The size limit of a submitted form: a page of the longest keys in base64, each with the tag that
+/// identifies its values.
 pub const FORM_BYTES_MAX: usize = 2 * PAGE_ROWS_MAX * KEY_BYTES_MAX;
 /// No further delete is started after this time, so that the response arrives before a proxy times
 /// out.
@@ -43,13 +44,15 @@ struct SelectionPage {
     url: String,
     /// The query string of the page on which the keys were selected, to return to it.
     back: String,
-    flow: Flow,
+    /// Where the bucket's data comes from, and where its changes are sent.
+    flow: DataFlows,
     table: Table,
-    /// For each row, `KEY.STATE`: the key in base64, and the state that identifies the values
-    /// shown.
+    /// For each row, `KEY.TAG`: the key in base64, and a tag that identifies the values shown. The
+    /// key is deleted only if its tag is still the same.
     seen: Vec<String>,
     /// The number of selected keys that no longer have a value.
     gone: u64,
+    /// The number of keys that were deleted.
     deleted: u64,
     failures: Vec<DeleteFailure>,
 }
@@ -68,21 +71,21 @@ impl DeleteFailure {
 
 pub async fn delete(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+    let bucket = data::bucket_from_uri(&uri)?;
     node.control.find_bucket(&bucket).await?;
     node.control.view().check_writable(&bucket)?;
 
     let selected = form
-        .all("k")
+        .values("k")
         .map(decode_key)
         .collect::<Result<BTreeSet<_>, _>>()?;
     let confirmed = form
-        .all("seen")
-        .map(key_and_state)
+        .values("seen")
+        .map(parse_key_and_tag)
         .collect::<Result<BTreeMap<_, _>, _>>()?;
     if selected.len().max(confirmed.len()) > PAGE_ROWS_MAX {
         let why = format!("select at most {PAGE_ROWS_MAX} keys; nothing was changed");
@@ -90,10 +93,10 @@ pub async fn delete(
     }
 
     let selection = SelectionPage {
-        page: Page::new(&node, &visit, Section::Data, "Delete keys"),
+        page: Page::new(&node, &context, Section::Data, "Delete keys"),
         url: data::bucket_url(&bucket),
         back: form.text("back").to_owned(),
-        flow: Flow::of(&node, &bucket),
+        flow: DataFlows::of(&node, &bucket),
         bucket,
         table: Table::default(),
         seen: Vec::new(),
@@ -104,7 +107,7 @@ pub async fn delete(
     if confirmed.is_empty() {
         selection.show_confirmation(&node, selected).await
     } else {
-        selection.delete_confirmed(&node, &visit, confirmed).await
+        selection.delete_confirmed(&node, &context, confirmed).await
     }
 }
 
@@ -116,11 +119,11 @@ fn decode_key(base64: &str) -> Result<Vec<u8>, Problem> {
     codec::from_base64url(base64).ok_or_else(malformed_selection)
 }
 
-fn key_and_state(key_dot_state: &str) -> Result<(Vec<u8>, String), Problem> {
-    let (key, state) = key_dot_state
+fn parse_key_and_tag(key_dot_tag: &str) -> Result<(Vec<u8>, String), Problem> {
+    let (key, tag) = key_dot_tag
         .split_once('.')
         .ok_or_else(malformed_selection)?;
-    Ok((decode_key(key)?, state.to_owned()))
+    Ok((decode_key(key)?, tag.to_owned()))
 }
 
 impl SelectionPage {
@@ -129,7 +132,7 @@ impl SelectionPage {
         let read = |key: Vec<u8>| async move {
             let key = Key::new(key)?;
             let value = node.kv.get(bucket, &key, ReadOptions::default()).await?;
-            let key_dot_state = format!(
+            let key_dot_tag = format!(
                 "{}.{}",
                 codec::base64url(key.as_bytes()),
                 Keys::state_tag(value.as_ref())
@@ -137,7 +140,7 @@ impl SelectionPage {
             Ok::<_, NodeError>(
                 value
                     .and_then(|value| TableEntry::of_value(&key, &value))
-                    .map(|entry| (entry, key_dot_state)),
+                    .map(|entry| (entry, key_dot_tag)),
             )
         };
 
@@ -150,7 +153,7 @@ impl SelectionPage {
         let gone = read_results.iter().filter(|entry| entry.is_none()).count() as u64;
         let (entries, seen): (Vec<_>, Vec<_>) = read_results.into_iter().flatten().unzip();
         // The table has no size limit, because the user must see every key before it is deleted.
-        // All of them fitted on the previous page.
+        // The keys did fit on the page on which they were selected.
         let table = Table::of(bucket, &entries, None, usize::MAX);
         page::render(&Self {
             table,
@@ -163,17 +166,17 @@ impl SelectionPage {
     async fn delete_confirmed(
         self,
         node: &Node,
-        visit: &RequestContext,
+        context: &RequestContext,
         confirmed: BTreeMap<Vec<u8>, String>,
     ) -> HandlerResult {
         let mut keys = Vec::new();
-        for (key, state) in confirmed {
-            keys.push((Key::new(key).map_err(NodeError::from)?, state));
+        for (key, tag) in confirmed {
+            keys.push((Key::new(key).map_err(NodeError::from)?, tag));
         }
 
         let bucket = self.bucket.as_str();
         let deadline = SteadyTime::now() + DELETING_TIME_MAX;
-        let delete = |(key, state): (Key, String)| async move {
+        let delete = |(key, tag): (Key, String)| async move {
             if SteadyTime::now() >= deadline {
                 let why = "it was not tried, because the others took too long";
                 return Some(DeleteFailure {
@@ -181,7 +184,7 @@ impl SelectionPage {
                     problem: Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", why),
                 });
             }
-            let error = Box::pin(edit::delete_unchanged(node, visit, bucket, &key, state))
+            let error = Box::pin(edit::delete_if_unchanged(node, context, bucket, &key, tag))
                 .await
                 .err()?;
             Some(DeleteFailure {
@@ -203,7 +206,7 @@ impl SelectionPage {
                 "{}?{}&deleted={deleted}",
                 self.url, self.back
             ))),
-            Some(status) => page::render_as(
+            Some(status) => page::render_with_status(
                 status,
                 &Self {
                     deleted,

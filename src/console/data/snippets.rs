@@ -1,16 +1,17 @@
-//! Example programs that read and write one key, and work when pasted. The bucket and the key are
-//! percent-encoded, so they need no quoting in any language. The programs read the token from the
-//! environment, so that it is never stored in a file. A very long URL is also read from the
-//! environment, so that it appears on the page only once.
+//! Generates the client code snippets on a key's page: small programs that read and write the key,
+//! and run as pasted. The bucket and the key are percent-encoded, so they need no quoting in any
+//! language. The programs read the token from the environment, so that it is never stored in a
+//! file. A very long URL is also read from the environment, so that it appears on the page only
+//! once.
 
 use crate::data;
 
 /// The placeholder URL in the files under `templates/snippets`. It is a valid URL, so that each
 /// file is a valid program.
-const PLACEHOLDER: &str = "http://127.0.0.1:7480/v1/kv/bucket/key";
-/// The host and port of [`PLACEHOLDER`].
+const PLACEHOLDER_URL: &str = "http://127.0.0.1:7480/v1/kv/bucket/key";
+/// The host and port of [`PLACEHOLDER_URL`].
 const PLACEHOLDER_HOST: &str = "127.0.0.1:7480";
-/// The path of [`PLACEHOLDER`].
+/// The path of [`PLACEHOLDER_URL`].
 const PLACEHOLDER_PATH: &str = "/v1/kv/bucket/key";
 
 /// The maximum length of a URL that is written into the programs. A longer URL is read from the
@@ -38,14 +39,14 @@ pub struct Snippet {
 }
 
 /// The URL of a key in the API.
-struct Address {
+struct KeyUrl {
     origin: String,
     path: String,
     /// The host with its port, for a program that opens a socket.
     host: String,
 }
 
-impl Address {
+impl KeyUrl {
     fn of(origin: &str, bucket: &str, key: &[u8]) -> Self {
         let path = format!(
             "/v1/kv/{}/{}",
@@ -71,23 +72,23 @@ impl Address {
     }
 
     /// Returns the shell command that sets `KEY_URL`, if the URL is long.
-    fn export(&self) -> Option<String> {
+    fn export_command(&self) -> Option<String> {
         (!self.is_short()).then(|| format!("export KEY_URL='{}{}'", self.origin, self.path))
     }
 
     /// Writes the URL into a program. For a long URL, inserts `read_url_expression` instead, which
     /// reads `KEY_URL` in the program's language.
-    fn fill(&self, program: &str, read_url_expression: &str) -> String {
+    fn insert_url(&self, program: &str, read_url_expression: &str) -> String {
         let Self { origin, path, host } = self;
         let program = if self.is_short() {
             program
-                .replace(PLACEHOLDER, &format!("{origin}{path}"))
+                .replace(PLACEHOLDER_URL, &format!("{origin}{path}"))
                 .replace(PLACEHOLDER_PATH, path)
         } else {
             let path = format!("{read_url_expression}.replacen(\"{origin}\", \"\", 1)");
             program
-                .replace(&format!("\"{PLACEHOLDER}\""), read_url_expression)
-                .replace(&format!("'{PLACEHOLDER}'"), read_url_expression)
+                .replace(&format!("\"{PLACEHOLDER_URL}\""), read_url_expression)
+                .replace(&format!("'{PLACEHOLDER_URL}'"), read_url_expression)
                 .replace(&format!("\"{PLACEHOLDER_PATH}\""), &path)
         };
         program.replace(PLACEHOLDER_HOST, host)
@@ -95,17 +96,17 @@ impl Address {
 }
 
 /// Returns the example programs for one key in every language.
-pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
-    let address = Address::of(origin, bucket, key);
-    let fill =
-        |program: &str, read_url_expression: &str| address.fill(program, read_url_expression);
-    let tls = origin.starts_with("https:");
+pub fn for_key(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
+    let key_url = KeyUrl::of(origin, bucket, key);
+    let insert_url =
+        |program: &str, read_url_expression: &str| key_url.insert_url(program, read_url_expression);
+    let uses_tls = origin.starts_with("https:");
 
     // HTTP clients resolve the path segments `.` and `..` even if they are percent-encoded. curl
     // can turn that off, but `fetch` cannot.
     let is_dot_segment = key == b"." || key == b"..";
     let curl = |program: &str| {
-        fill(program, "\"$KEY_URL\"").replace(
+        insert_url(program, "\"$KEY_URL\"").replace(
             "curl -sS",
             if is_dot_segment {
                 "curl -sS --path-as-is"
@@ -118,7 +119,7 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
         if is_dot_segment {
             DOT_SEGMENT_NOTE.to_owned()
         } else {
-            fill(program, "process.env.KEY_URL")
+            insert_url(program, "process.env.KEY_URL")
         }
     };
 
@@ -141,11 +142,11 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
             "python",
             "Python",
             "Python 3.9 or newer, nothing else",
-            fill(
+            insert_url(
                 include_str!("../../../templates/snippets/read.py"),
                 "os.environ[\"KEY_URL\"]",
             ),
-            fill(
+            insert_url(
                 include_str!("../../../templates/snippets/write.py"),
                 "os.environ[\"KEY_URL\"]",
             ),
@@ -161,36 +162,36 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
             "go",
             "Go",
             "Go 1.20 or newer, nothing else",
-            fill(
+            insert_url(
                 include_str!("../../../templates/snippets/read.go"),
                 "os.Getenv(\"KEY_URL\")",
             ),
-            fill(
+            insert_url(
                 include_str!("../../../templates/snippets/write.go"),
                 "os.Getenv(\"KEY_URL\")",
             ),
         ),
-        rust_snippet(&address, tls),
+        rust_snippet(&key_url, uses_tls),
     ];
 
     Snippets {
-        export: address.export(),
+        export: key_url.export_command(),
         programs,
     }
 }
 
 /// Returns the Rust programs. They need a crate for TLS, because the standard library has none.
-fn rust_snippet(address: &Address, tls: bool) -> Snippet {
-    if tls {
+fn rust_snippet(key_url: &KeyUrl, uses_tls: bool) -> Snippet {
+    if uses_tls {
         Snippet {
             id: "rust",
             language: "Rust",
             needs: "Rust 1.85 or newer, and `cargo add ureq@3 --features platform-verifier`",
-            read: address.fill(
+            read: key_url.insert_url(
                 include_str!("../../../templates/snippets/read_tls.rs"),
                 "&std::env::var(\"KEY_URL\")?",
             ),
-            write: address.fill(
+            write: key_url.insert_url(
                 include_str!("../../../templates/snippets/write_tls.rs"),
                 "&std::env::var(\"KEY_URL\")?",
             ),
@@ -200,11 +201,11 @@ fn rust_snippet(address: &Address, tls: bool) -> Snippet {
             id: "rust",
             language: "Rust",
             needs: "Rust 1.85 or newer, nothing else",
-            read: address.fill(
+            read: key_url.insert_url(
                 include_str!("../../../templates/snippets/read.rs"),
                 "std::env::var(\"KEY_URL\")?",
             ),
-            write: address.fill(
+            write: key_url.insert_url(
                 include_str!("../../../templates/snippets/write.rs"),
                 "std::env::var(\"KEY_URL\")?",
             ),
@@ -216,7 +217,7 @@ fn rust_snippet(address: &Address, tls: bool) -> Snippet {
 const DOT_SEGMENT_NOTE: &str = "// fetch takes a key that is only dots for a way up in the path. Ask for it through POST /v1/batch.\n";
 
 /// Returns the shell commands that import a file into a bucket.
-pub fn import(origin: &str, bucket: &str) -> String {
+pub fn import_commands(origin: &str, bucket: &str) -> String {
     let name = data::escape(bucket.as_bytes());
     format!(
         "ringfort import {bucket} FILE.csv --key FIELD\n\n\
@@ -227,14 +228,14 @@ pub fn import(origin: &str, bucket: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::of;
+    use super::for_key;
 
     #[test]
     fn no_byte_of_a_key_reaches_a_program_unencoded() {
         let key: Vec<u8> = (0..128).map(|number| number * 2 + 1).collect();
         for origin in ["http://127.0.0.1:7480", "https://store.example"] {
-            let hostile = of(origin, "b", &key);
-            let plain = of(origin, "b", b"k");
+            let hostile = for_key(origin, "b", &key);
+            let plain = for_key(origin, "b", b"k");
             assert_eq!((&hostile.export, &plain.export), (&None, &None));
             for (hostile_snippet, plain_snippet) in hostile.programs.iter().zip(plain.programs) {
                 let path = crate::data::escape(&key);
@@ -254,7 +255,7 @@ mod tests {
     #[test]
     fn a_long_url_is_passed_to_the_programs_in_an_environment_variable() {
         for origin in ["http://127.0.0.1:7480", "https://store.example"] {
-            let snippets = of(origin, "b", &[0xff; 1024]);
+            let snippets = for_key(origin, "b", &[0xff; 1024]);
             assert_eq!(
                 snippets.export,
                 Some(format!(

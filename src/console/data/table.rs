@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::data;
-use crate::data::fields::Members;
+use crate::data::fields::JsonMembers;
 use crate::data::find::Column;
 use crate::data::keys::bytes_in_html;
 use ringfort_base::time::{self, WallTime};
@@ -23,13 +23,14 @@ pub const COLUMNS_MAX: usize = 48;
 /// in one cell, so that it does not displace other columns.
 const DEPTH_MAX: usize = 3;
 const INNER_FIELDS_MAX: usize = 12;
-/// This limit and the next two bound the work for one value.
+/// This limit and the next two bound the work for one value: its number of fields, its decompressed
+/// size, and the length of a field's name.
 const FIELDS_MAX: usize = 4 * COLUMNS_MAX;
-const UNPACKED_BYTES_MAX: usize = 64 * 1024;
+const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024;
 const NAME_BYTES_MAX: usize = 256;
-/// The maximum number of characters shown of a field's value or name. A value without fields gets
-/// twice as many.
-const CHARS_MAX: usize = 40;
+/// The maximum number of characters shown of a field's value or name. A value that is not a JSON
+/// object gets twice as many.
+const CELL_CHARS_MAX: usize = 40;
 /// The estimated sizes of the markup of a row and of a cell.
 const ROW_MARKUP_BYTES: usize = 380;
 const CELL_MARKUP_BYTES: usize = 21;
@@ -45,6 +46,7 @@ pub struct Cell {
 /// The data that a table shows for one key.
 pub struct TableEntry {
     pub listed: ListedKey,
+    /// The number of the key's concurrent values.
     siblings: usize,
     /// The cells by field path, in the order of the JSON text. A value that is not a JSON object is
     /// a single cell with the empty path.
@@ -62,6 +64,7 @@ pub struct Table {
 pub struct Heading {
     pub column: Column,
     pub text: String,
+    /// Whether the column is numeric: it has a number, and no cell with other data.
     pub has_numbers: bool,
 }
 
@@ -71,7 +74,9 @@ pub struct KeyRow {
     pub key: String,
     /// The key in base64, because a form carries only text.
     pub in_form: String,
+    /// When the key was last written, in RFC 3339.
     pub at: String,
+    /// The number of the key's concurrent values.
     pub siblings: usize,
     pub cells: Vec<Cell>,
 }
@@ -90,7 +95,7 @@ impl Cell {
             return Self::remark(json);
         }
 
-        let full_text = serde_json::from_str::<String>(json).unwrap_or_else(|_no_string| {
+        let full_text = serde_json::from_str::<String>(json).unwrap_or_else(|_not_a_string| {
             json.lines()
                 .map(str::trim)
                 .take(chars_max)
@@ -120,22 +125,26 @@ impl TableEntry {
     /// shows the latest.
     pub fn of(listed: ListedKey, object: Option<&Object>) -> Self {
         let now_ms = WallTime::now().as_millis();
-        let live = || object.into_iter().flat_map(|object| object.live(now_ms));
+        let live_siblings = || {
+            object
+                .into_iter()
+                .flat_map(|object| object.live_siblings(now_ms))
+        };
         let mut entry = Self {
             listed,
-            siblings: live().count(),
+            siblings: live_siblings().count(),
             fields: Vec::new(),
         };
-        if let Some(latest) = live().max_by_key(|sibling| sibling.at_ms())
-            && let Some((_, body)) = latest.live(now_ms)
+        if let Some(latest) = live_siblings().max_by_key(|sibling| sibling.written_ms())
+            && let Some((_, body)) = latest.live_value(now_ms)
         {
             entry.add_body(latest.coding(), &body.0);
         }
         entry
     }
 
-    /// Returns the entry for a single value. `stored_type` is the content type together with the
-    /// content encoding.
+    /// Returns the entry for a single value. `stored_type` is the content type as it is stored,
+    /// which includes the content encoding, such as gzip.
     pub fn of_body(listed: ListedKey, stored_type: &str, body: &[u8]) -> Self {
         let mut entry = Self {
             listed,
@@ -147,23 +156,23 @@ impl TableEntry {
     }
 
     /// Returns an entry that shows a remark in place of its value.
-    pub fn unread(listed: ListedKey, why: &str) -> Self {
+    pub fn with_remark(listed: ListedKey, remark: &str) -> Self {
         Self {
             listed,
             siblings: 1,
-            fields: vec![(Vec::new(), Cell::remark(why))],
+            fields: vec![(Vec::new(), Cell::remark(remark))],
         }
     }
 
     /// Returns the entry for a value that was read, or `None` if the key is deleted or has expired.
     pub fn of_value(key: &Key, value: &Value) -> Option<Self> {
-        value.object.live(value.now_ms).next()?;
-        let (size, at_ms) = value.object.size_and_time(value.now_ms);
+        value.object.live_siblings(value.now_ms).next()?;
+        let (size, modified_ms) = value.object.size_and_modified_ms(value.now_ms);
         Some(Self::of(
             ListedKey {
                 key: key.as_bytes().to_vec(),
                 size,
-                at_ms,
+                modified_ms,
             },
             Some(&value.object),
         ))
@@ -177,14 +186,14 @@ impl TableEntry {
 
     fn add_body(&mut self, coding: &str, body: &[u8]) {
         let is_gzip = coding.eq_ignore_ascii_case("gzip");
-        let unpacked = if is_gzip {
-            compressed::gunzip_prefix(body, UNPACKED_BYTES_MAX).ok()
+        let decompressed = if is_gzip {
+            compressed::gunzip_prefix(body, DECOMPRESSED_BYTES_MAX).ok()
         } else {
             None
         };
 
-        let remark = match std::str::from_utf8(unpacked.as_deref().unwrap_or(body)) {
-            _ if !coding.is_empty() && unpacked.is_none() => "compressed",
+        let remark = match std::str::from_utf8(decompressed.as_deref().unwrap_or(body)) {
+            _ if !coding.is_empty() && decompressed.is_none() => "compressed",
             Ok("") => "empty",
             Ok(text) if !text.contains('\0') => {
                 return self.add_fields(Vec::new(), text.trim_start_matches('\u{feff}'));
@@ -195,24 +204,24 @@ impl TableEntry {
     }
 
     fn add_fields(&mut self, path: Vec<String>, json: &str) {
-        let has_columns = |Members(members): &Members| {
+        let has_columns = |JsonMembers(members): &JsonMembers| {
             !members.is_empty()
                 && (path.is_empty() || members.len() <= INNER_FIELDS_MAX)
                 && members.iter().all(|(name, _)| name.len() <= NAME_BYTES_MAX)
         };
         let object = if path.len() < DEPTH_MAX {
-            serde_json::from_str::<Members>(json).ok()
+            serde_json::from_str::<JsonMembers>(json).ok()
         } else {
             None
         };
 
-        let Some(Members(members)) = object.filter(has_columns) else {
+        let Some(JsonMembers(members)) = object.filter(has_columns) else {
             let cell = Cell::of(
                 json,
                 if path.is_empty() {
-                    2 * CHARS_MAX
+                    2 * CELL_CHARS_MAX
                 } else {
-                    CHARS_MAX
+                    CELL_CHARS_MAX
                 },
             );
             self.fields.push((path, cell));
@@ -324,7 +333,7 @@ impl Heading {
         let text = if name.is_empty() {
             "\"\"".to_owned()
         } else {
-            data::shown_within(name.as_bytes(), CHARS_MAX)
+            data::shown_within(name.as_bytes(), CELL_CHARS_MAX)
         };
         Self {
             column,
@@ -341,7 +350,7 @@ impl KeyRow {
             url: data::key_url(bucket, "key", &listed.key),
             key: data::shown_short(&listed.key),
             in_form: codec::base64url(&listed.key),
-            at: time::rfc3339(listed.at_ms),
+            at: time::rfc3339(listed.modified_ms),
             siblings: entry.siblings,
             cells: headings
                 .iter()

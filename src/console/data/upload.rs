@@ -18,7 +18,7 @@ use ringfort_proto::kv::key;
 use ringfort_proto::sources::definition::TableOptions;
 
 use ringfort_http::problem::Problem;
-use ringfort_kv::row_write::ExistingRow;
+use ringfort_kv::row_write::ExistingValuePolicy;
 use ringfort_node::Node;
 use ringfort_transfer::import::ImportOptions;
 use ringfort_transfer::import::rows::{Format, ParseOptions};
@@ -27,14 +27,14 @@ use ringfort_transfer::import::text::Encoding;
 pub async fn import(
     State(node): State<Node>,
     Extension(imports): Extension<Arc<Imports>>,
-    visit: RequestContext,
+    context: RequestContext,
     uri: Uri,
     form: Form,
     upload: Upload,
 ) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+    let bucket = data::bucket_from_uri(&uri)?;
     node.control.find_bucket(&bucket).await?;
-    start_import(&node, &imports, &visit, &bucket, &form, upload).await
+    start_import(&node, &imports, &context, &bucket, &form, upload).await
 }
 
 #[derive(Template)]
@@ -43,30 +43,30 @@ struct NewImportPage {
     page: Page,
 }
 
-pub async fn show_form(State(node): State<Node>, visit: RequestContext) -> HandlerResult {
-    let page = Page::new(&node, &visit, Section::Data, "Import a file");
+pub async fn show_form(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    let page = Page::new(&node, &context, Section::Data, "Import a file");
     page::render(&NewImportPage { page })
 }
 
 /// `POST /data/new/import`: imports into the bucket that the form names, and creates the bucket if
 /// it is missing.
-pub async fn import_new(
+pub async fn import_into_new_bucket(
     State(node): State<Node>,
     Extension(imports): Extension<Arc<Imports>>,
-    visit: RequestContext,
+    context: RequestContext,
     form: Form,
     upload: Upload,
 ) -> HandlerResult {
     let bucket = form.text("bucket").trim();
-    key::check_bucket_name(bucket).map_err(|error| form::invalid("bucket", error))?;
-    start_import(&node, &imports, &visit, bucket, &form, upload).await
+    key::check_bucket_name(bucket).map_err(|error| form::field_error("bucket", error))?;
+    start_import(&node, &imports, &context, bucket, &form, upload).await
 }
 
 /// Receives the file, starts the import, and redirects to its progress page.
 async fn start_import(
     node: &Node,
     imports: &Imports,
-    visit: &RequestContext,
+    context: &RequestContext,
     bucket: &str,
     form: &Form,
     upload: Upload,
@@ -75,20 +75,20 @@ async fn start_import(
     let import = node
         .imports
         .begin(
-            &visit.caller,
+            &context.caller,
             bucket,
             import_options(form, &file_name)?,
             upload.stream_file(),
         )
         .await?;
     Ok(page::see_other(
-        &imports.begin(bucket, &file_name, import).await,
+        &imports.start_job(bucket, &file_name, import).await,
     ))
 }
 
 fn import_options(form: &Form, file_name: &str) -> Result<ImportOptions, Problem> {
     if file_name.is_empty() {
-        return Err(form::invalid("file", "choose a file first"));
+        return Err(form::field_error("file", "choose a file first"));
     }
 
     let format = match (
@@ -99,7 +99,7 @@ fn import_options(form: &Form, file_name: &str) -> Result<ImportOptions, Problem
         ("ndjson", _) => Format::Ndjson,
         ("", Some(format)) => format,
         _ => {
-            return Err(form::invalid(
+            return Err(form::field_error(
                 "format",
                 "the file's name does not say whether it is CSV or NDJSON: choose",
             ));
@@ -121,6 +121,6 @@ fn import_options(form: &Form, file_name: &str) -> Result<ImportOptions, Problem
     };
     Ok(ImportOptions {
         parse_options,
-        existing: ExistingRow::Replace,
+        on_existing_key: ExistingValuePolicy::Replace,
     })
 }

@@ -1,5 +1,6 @@
 //! `/data/{bucket}/key`: shows one key's concurrent values (siblings) side by side, its metadata,
-//! and example programs. This file also serves the bytes of a value, as a download or a picture.
+//! and client code snippets. This file also serves the bytes of a value, as a download or an inline
+//! image.
 
 use askama::Template;
 use axum::body::Body;
@@ -10,7 +11,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_runtime::error::NodeError;
 
 use crate::data::edit::Editor;
-use crate::data::flow::Flow;
+use crate::data::flow::DataFlows;
 use crate::data::preview::{Preview, PreviewMode};
 use crate::data::snippets::Snippets;
 use crate::data::{preview, register, snippets};
@@ -36,11 +37,11 @@ const VALUE_MARKUP_BYTES: usize = 1800;
 /// the beginning of a value can download it.
 const PREVIEW_BYTES_MAX: usize = 16 * 1024;
 
-/// The number of characters of the causal context that the page shows. The copy button copies the
-/// whole context.
+/// The number of characters of the key's causal context (its encoded version vector) that the page
+/// shows. The copy button copies the whole context.
 const CONTEXT_CHARS_MAX: usize = 24;
-/// The maximum delay between a manual change and its audit record. A later record is not attributed
-/// to the write.
+/// The longest delay between a write made in the console and its audit record. A later record is
+/// taken to belong to another write.
 const AUDIT_DELAY_MS_MAX: u64 = 30_000;
 /// The maximum length of a download's file name.
 const FILE_NAME_CHARS_MAX: usize = 64;
@@ -60,43 +61,45 @@ pub struct KeyPage {
     bucket: String,
     bucket_url: String,
     key: String,
-    flow: Flow,
+    /// Where the bucket's data comes from, and where its changes are sent.
+    flow: DataFlows,
     may_write: bool,
     notice: Option<Notice>,
-    /// The number of live siblings.
+    /// The number of siblings that are neither deleted nor expired.
     count: usize,
     values: Vec<ValueView>,
     sibling_pager: Option<SiblingPager>,
     /// The display modes, each with its label, its URL, and whether it is selected.
     views: Vec<(&'static str, String, bool)>,
     /// The version of the key that this page shows, which its forms send back.
-    base: Base,
+    base: SeenVersion,
     editor: Option<Editor>,
     takes_ttl: bool,
+    /// The URL of the form that keeps one sibling and drops the others.
     keep_url: String,
     delete_url: String,
     owners: String,
-    /// The user who last wrote the key, if that write was a manual change.
+    /// The user who last wrote the key, if that write was made in the console.
     edited_by: Option<String>,
     /// The URL of the page that shows each owner's copy of the key.
     where_url: String,
     etag: String,
     snippets: Snippets,
-    /// Whether the example programs use HTTPS, and so need the certificate authority.
+    /// Whether the code snippets use HTTPS, and so must trust the cluster's certificate authority.
     tls: bool,
 }
 
 /// The version of a key that the user saw. A change is applied only if the key still has this
 /// version.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Base {
+pub struct SeenVersion {
     /// Identifies the values that the user saw; see [`Keys::state_tag`].
     pub state: String,
-    /// The causal context of those values, with which a write replaces them; see [`Value`].
+    /// The causal context of those values, which a write must carry to replace them; see [`Value`].
     pub context: String,
 }
 
-impl Base {
+impl SeenVersion {
     /// Returns the version of a value that was read.
     pub fn of(value: Option<&Value>) -> Self {
         Self {
@@ -124,6 +127,7 @@ struct ValueView {
     number: usize,
     content_type: String,
     size: u64,
+    /// When the value was written, in RFC 3339.
     at: String,
     expires: Option<String>,
     preview: Preview,
@@ -141,16 +145,16 @@ struct SiblingPager {
 }
 
 /// The parameters of a key's page.
-pub struct KeyQuery<'a> {
-    pub visit: &'a RequestContext,
+pub struct KeyPageOptions<'a> {
+    pub request_context: &'a RequestContext,
     /// The origin under which the browser reached this node.
     pub origin: String,
     pub bucket: &'a str,
     pub key: &'a Key,
     /// How the values are displayed.
-    pub view: PreviewMode,
+    pub preview_mode: PreviewMode,
     /// The index of the first sibling to show.
-    pub from: usize,
+    pub first_sibling: usize,
     /// A message above the values.
     pub notice: Option<Notice>,
     /// An editor below the values.
@@ -159,25 +163,27 @@ pub struct KeyQuery<'a> {
 
 pub async fn show(
     State(node): State<Node>,
-    visit: RequestContext,
+    context: RequestContext,
     request: Request,
 ) -> HandlerResult {
-    let (parts, _no_body) = request.into_parts();
-    let bucket = data::bucket_of(&parts.uri)?;
+    let (parts, _body) = request.into_parts();
+    let bucket = data::bucket_from_uri(&parts.uri)?;
     if register::is_register(&node, &bucket).await? {
-        return Box::pin(register::show_id(&node, &visit, &parts.uri, bucket)).await;
+        return Box::pin(register::show_id(&node, &context, &parts.uri, bucket)).await;
     }
 
     let query = Query::parse(&parts.uri, &["k", "view", "from", "edit", "as", "done"])?;
-    let key = data::key_of(&query)?;
+    let key = data::key_from_query(&query)?;
     let value = node.kv.get(&bucket, &key, ReadOptions::default()).await?;
 
     let editor = match (query.number::<usize>("edit")?, &value) {
-        _ if !visit.caller.may(Need::Data) || Flow::of(&node, &bucket).mirror.is_some() => None,
-        (Some(number), _) => {
-            let editor = Editor::of(&bucket, &key, value.as_ref(), number);
+        _ if !context.caller.may(Need::Data) || DataFlows::of(&node, &bucket).mirror.is_some() => {
+            None
+        }
+        (Some(sibling_index), _) => {
+            let editor = Editor::of(&bucket, &key, value.as_ref(), sibling_index);
             Some(if query.text("as")? == Some("text") {
-                editor.as_text()
+                editor.into_text_editor()
             } else {
                 editor
             })
@@ -189,17 +195,17 @@ pub async fn show(
         (None, _) => None,
     };
 
-    let key_query = KeyQuery {
-        visit: &visit,
-        origin: host::origin(&node, &parts),
+    let page_options = KeyPageOptions {
+        request_context: &context,
+        origin: host::request_origin(&node, &parts),
         bucket: &bucket,
         key: &key,
-        view: PreviewMode::parse(query.text_or_empty("view")?),
-        from: query.number("from")?.unwrap_or(0),
+        preview_mode: PreviewMode::parse(query.text_or_empty("view")?),
+        first_sibling: query.number("from")?.unwrap_or(0),
         notice: success_notice(query.text_or_empty("done")?),
         editor,
     };
-    page::render(&KeyPage::new(&node, key_query, value.as_ref())?)
+    page::render(&KeyPage::new(&node, page_options, value.as_ref())?)
 }
 
 fn success_notice(message_key: &str) -> Option<Notice> {
@@ -218,26 +224,26 @@ fn success_notice(message_key: &str) -> Option<Notice> {
 impl KeyPage {
     pub fn new(
         node: &Node,
-        key_query: KeyQuery<'_>,
+        page_options: KeyPageOptions<'_>,
         value: Option<&Value>,
     ) -> Result<Self, NodeError> {
-        let KeyQuery {
-            visit,
+        let KeyPageOptions {
+            request_context: context,
             origin,
             bucket,
             key,
-            view,
-            from,
+            preview_mode,
+            first_sibling,
             notice,
             editor,
-        } = key_query;
+        } = page_options;
 
         let placement = node.kv.key_owners(bucket, key)?;
         let live_siblings: Vec<&Sibling> = value
-            .map(|value| value.object.live(value.now_ms).collect())
+            .map(|value| value.object.live_siblings(value.now_ms).collect())
             .unwrap_or_default();
 
-        let budget_bytes = data::body_budget_bytes(bucket, key);
+        let budget_bytes = data::values_budget_bytes(bucket, key);
         let page_size =
             values_per_page(budget_bytes, &data::key_url(bucket, "key", key.as_bytes()));
         let bytes_max =
@@ -247,24 +253,28 @@ impl KeyPage {
             bucket,
             key,
             is_map,
-            view,
+            view: preview_mode,
             bytes_max,
             now_ms: value.map_or(0, |value| value.now_ms),
         };
 
-        let base = Base::of(value);
+        let base = SeenVersion::of(value);
         let names = node.control.node_names();
         let name_of = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
-        let from = from.min(live_siblings.len().saturating_sub(1));
-        let shown_siblings = live_siblings.iter().enumerate().skip(from).take(page_size);
-        let flow = Flow::of(node, bucket);
+        let first_sibling = first_sibling.min(live_siblings.len().saturating_sub(1));
+        let shown_siblings = live_siblings
+            .iter()
+            .enumerate()
+            .skip(first_sibling)
+            .take(page_size);
+        let flow = DataFlows::of(node, bucket);
 
         Ok(Self {
-            may_write: visit.caller.may(Need::Data) && flow.mirror.is_none(),
+            may_write: context.caller.may(Need::Data) && flow.mirror.is_none(),
             flow,
             page: Page::new(
                 node,
-                visit,
+                context,
                 Section::Data,
                 data::shown_short(key.as_bytes()),
             ),
@@ -275,7 +285,7 @@ impl KeyPage {
             values: shown_siblings
                 .filter_map(|(number, sibling)| renderer.value_view(number, sibling))
                 .collect(),
-            sibling_pager: renderer.sibling_pager(from, page_size, live_siblings.len()),
+            sibling_pager: renderer.sibling_pager(first_sibling, page_size, live_siblings.len()),
             views: renderer.views(),
             editor,
             takes_ttl: data::takes_ttl(node, bucket)?,
@@ -292,7 +302,7 @@ impl KeyPage {
             etag: base.state.clone(),
             base,
             tls: origin.starts_with("https:"),
-            snippets: snippets::of(&origin, bucket, key.as_bytes()),
+            snippets: snippets::for_key(&origin, bucket, key.as_bytes()),
             bucket: bucket.to_owned(),
         })
     }
@@ -301,7 +311,10 @@ impl KeyPage {
 /// Returns the user who wrote the key's latest value in the console, if any did. The audit log
 /// records such an edit shortly after the write, so the record is matched to the write by time.
 fn edited_by(node: &Node, bucket: &str, key: &Key, live_siblings: &[&Sibling]) -> Option<String> {
-    let written_ms = live_siblings.iter().map(|sibling| sibling.at_ms()).max()?;
+    let written_ms = live_siblings
+        .iter()
+        .map(|sibling| sibling.written_ms())
+        .max()?;
     let edit = node.control.last_edit(bucket, key)?;
     let is_same_write = edit.at_ms + time::millis(CLOCK_SKEW_MAX) >= written_ms
         && edit.at_ms < written_ms + AUDIT_DELAY_MS_MAX;
@@ -318,7 +331,7 @@ struct ValueRenderer<'a> {
     now_ms: u64,
 }
 
-/// Each value has three URLs: its editor, its download and its picture.
+/// Each value has three URLs: edit, download and inline image.
 const URLS_PER_VALUE: usize = 3;
 
 /// Returns how many values fit on a page, at least one. Their markup may take two fifths of
@@ -363,14 +376,14 @@ impl ValueRenderer<'_> {
     }
 
     fn value_view(&self, number: usize, sibling: &Sibling) -> Option<ValueView> {
-        let (content_type, body) = sibling.live(self.now_ms)?;
+        let (content_type, body) = sibling.live_value(self.now_ms)?;
         Some(ValueView {
             number,
             content_type: content_type.to_owned(),
             size: body.0.len() as u64,
-            at: time::rfc3339(sibling.at_ms()),
+            at: time::rfc3339(sibling.written_ms()),
             expires: sibling.expires_ms.map(time::rfc3339),
-            preview: preview::of(content_type, &body.0, self.view, self.bytes_max),
+            preview: preview::render(content_type, &body.0, self.view, self.bytes_max),
             picture_url: format!("{}&sibling={number}&as=picture", self.url("raw")),
             download_url: format!("{}&sibling={number}", self.url("raw")),
             edit_url: if self.is_map {
@@ -383,11 +396,11 @@ impl ValueRenderer<'_> {
 }
 
 /// `GET /data/{bucket}/raw`: serves the bytes of one value as a download. With `as=picture`, serves
-/// them as a picture, provided that the value is a safe picture.
-pub async fn raw(State(node): State<Node>, uri: Uri) -> HandlerResult {
-    let bucket = data::bucket_of(&uri)?;
+/// them inline, provided that the value is an image in a format that cannot contain scripts.
+pub async fn serve_raw_value(State(node): State<Node>, uri: Uri) -> HandlerResult {
+    let bucket = data::bucket_from_uri(&uri)?;
     let query = Query::parse(&uri, &["k", "sibling", "as"])?;
-    let key = data::key_of(&query)?;
+    let key = data::key_from_query(&query)?;
     let not_found = || {
         Problem::new(
             StatusCode::NOT_FOUND,
@@ -401,17 +414,17 @@ pub async fn raw(State(node): State<Node>, uri: Uri) -> HandlerResult {
         .get(&bucket, &key, ReadOptions::default())
         .await?
         .ok_or_else(not_found)?;
-    let number = query.number::<usize>("sibling")?.unwrap_or(0);
+    let sibling_index = query.number::<usize>("sibling")?.unwrap_or(0);
     let sibling = value
         .object
-        .live(value.now_ms)
-        .nth(number)
+        .live_siblings(value.now_ms)
+        .nth(sibling_index)
         .ok_or_else(not_found)?;
-    let (content_type, body) = sibling.live(value.now_ms).ok_or_else(not_found)?;
+    let (content_type, body) = sibling.live_value(value.now_ms).ok_or_else(not_found)?;
 
-    let picture_media_type = match query.text("as")? {
+    let image_media_type = match query.text("as")? {
         Some("picture") => Some(
-            preview::picture_type(content_type, &body.0)
+            preview::safe_image_type(content_type, &body.0)
                 .ok_or_else(not_found)?
                 .0,
         ),
@@ -419,14 +432,14 @@ pub async fn raw(State(node): State<Node>, uri: Uri) -> HandlerResult {
     };
 
     let mut response = Response::new(Body::from(body.0.clone()));
-    set_safe_headers(response.headers_mut(), picture_media_type, &key);
+    set_safe_headers(response.headers_mut(), image_media_type, &key);
     Ok(response)
 }
 
 /// Sets the headers that keep a browser from executing a value, whatever its bytes are.
-fn set_safe_headers(headers: &mut HeaderMap, picture_media_type: Option<&'static str>, key: &Key) {
+fn set_safe_headers(headers: &mut HeaderMap, image_media_type: Option<&'static str>, key: &Key) {
     let content_type =
-        HeaderValue::from_static(picture_media_type.unwrap_or("application/octet-stream"));
+        HeaderValue::from_static(image_media_type.unwrap_or("application/octet-stream"));
     headers.insert(header::CONTENT_TYPE, content_type);
     headers.insert(
         header::X_CONTENT_TYPE_OPTIONS,
@@ -437,7 +450,7 @@ fn set_safe_headers(headers: &mut HeaderMap, picture_media_type: Option<&'static
         HeaderValue::from_static("default-src 'none'; sandbox"),
     );
 
-    if picture_media_type.is_none()
+    if image_media_type.is_none()
         && let Ok(name) = HeaderValue::from_str(&format!(
             "attachment; filename=\"{}\"",
             file_name(key.as_bytes())

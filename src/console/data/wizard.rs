@@ -11,7 +11,7 @@ use ringfort_http::problem::Problem;
 use ringfort_proto::control::schemas;
 
 use crate::data::promise;
-use crate::data::promise::Promise;
+use crate::data::promise::Guarantees;
 use crate::form::Form;
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page};
@@ -27,7 +27,7 @@ struct Answers {
     loss: Loss,
     /// Whether a read may be stale.
     allows_stale: bool,
-    /// The kind of bucket, chosen by the answer about who else writes the same key.
+    /// The kind of bucket, which decides how concurrent writes of one key are resolved.
     kind: Kind,
     /// The strongly consistent fields of a map bucket, separated by commas.
     strong: String,
@@ -47,7 +47,7 @@ enum Loss {
 /// The bucket that the answers lead to.
 struct BucketProposal {
     definition: Definition,
-    promise: Promise,
+    promise: Guarantees,
     /// The CLI command that creates the same bucket.
     command: String,
 }
@@ -126,18 +126,18 @@ impl Answers {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = uri.query().unwrap_or_default();
     let answers = Answers::of(&Form::parse(query)?);
 
-    // The first visit has no answers to validate.
+    // When the wizard is first opened, there are no answers to validate.
     let proposal = if query.is_empty() {
         None
     } else {
         Some(validate(&node, &answers)?)
     };
 
-    let page = Page::new(&node, &visit, Section::Data, "New bucket");
+    let page = Page::new(&node, &context, Section::Data, "New bucket");
     page::render(&WizardPage {
         page,
         answers,
@@ -145,8 +145,12 @@ pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> 
     })
 }
 
-pub async fn create(State(node): State<Node>, visit: RequestContext, form: Form) -> HandlerResult {
-    let visit = visit.conditional(&node).await;
+pub async fn create(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let context = context.with_conflict_check(&node).await;
     let answers = Answers::of(&form);
     let Definition {
         kind,
@@ -168,7 +172,7 @@ pub async fn create(State(node): State<Node>, visit: RequestContext, form: Form)
         partition_by: Some(answers.partition_by),
     };
     node.control
-        .put_bucket(&visit.caller, &answers.name, options)
+        .put_bucket(&context.caller, &answers.name, options)
         .await?;
     Ok(page::redirect_with_success(
         &data::bucket_url(&answers.name),
@@ -178,32 +182,32 @@ pub async fn create(State(node): State<Node>, visit: RequestContext, form: Form)
 
 /// Validates the answers, and returns the bucket that they lead to.
 fn validate(node: &Node, answers: &Answers) -> Result<BucketProposal, Problem> {
-    key::check_bucket_name(&answers.name).map_err(|error| form::invalid("name", error))?;
+    key::check_bucket_name(&answers.name).map_err(|error| form::field_error("name", error))?;
     if node.control.local_bucket(&answers.name).is_ok() {
         return Err(form::name_taken_error("bucket", &answers.name));
     }
 
-    let ttl_ms = data::ttl_ms(&answers.ttl)?;
+    let ttl_ms = data::parse_ttl_ms(&answers.ttl)?;
     if ttl_ms.is_some() && answers.kind == Kind::Queue {
-        return Err(form::invalid(
+        return Err(form::field_error(
             "ttl",
             "each job has its own time to live; leave this empty",
         ));
     }
     if ttl_ms.is_some() && answers.kind.is_strong() {
-        return Err(form::invalid(
+        return Err(form::field_error(
             "ttl",
             "a strong bucket or a register cannot delete values by time; leave this empty",
         ));
     }
 
     if let Some(why) =
-        schemas::why_not_strong(&answers.definition(ttl_ms), &answers.strong_fields())
+        schemas::strong_fields_error(&answers.definition(ttl_ms), &answers.strong_fields())
     {
-        return Err(form::invalid("strong", why));
+        return Err(form::field_error("strong", why));
     }
     if let Some(why) = answers.partition_by.unsupported_reason(answers.kind) {
-        return Err(form::invalid("partition_by", why));
+        return Err(form::field_error("partition_by", why));
     }
     Ok(propose(answers, ttl_ms))
 }
@@ -212,18 +216,18 @@ fn propose(answers: &Answers, ttl_ms: Option<u64>) -> BucketProposal {
     let definition = answers.definition(ttl_ms);
     let kind = definition.kind.name();
     let Definition { n, r, w, .. } = definition;
-    let ttl = if answers.ttl.is_empty() {
+    let ttl_option = if answers.ttl.is_empty() {
         String::new()
     } else {
         format!(" --ttl {}", answers.ttl)
     };
     let name = &answers.name;
-    let quorums = if definition.kind.is_strong() {
+    let quorum_options = if definition.kind.is_strong() {
         String::new()
     } else {
         format!(" --r {r} --w {w}")
     };
-    let fields: String = answers
+    let field_options: String = answers
         .strong_fields()
         .iter()
         .flat_map(|field| [" --field ", field, "=strong"])
@@ -235,10 +239,10 @@ fn propose(answers: &Answers, ttl_ms: Option<u64>) -> BucketProposal {
     };
 
     let command = format!(
-        "ringfort bucket create {name} --kind {kind} --n {n}{quorums}{ttl}{fields}{partition_option}"
+        "ringfort bucket create {name} --kind {kind} --n {n}{quorum_options}{ttl_option}{field_options}{partition_option}"
     );
     BucketProposal {
-        promise: promise::of(&definition),
+        promise: promise::describe_guarantees(&definition),
         definition,
         command,
     }
@@ -262,7 +266,7 @@ mod tests {
                     let definition = Answers::of(&form).definition(None);
                     assert_eq!(definition.check(), Ok(()), "{loss} {stale}");
                     assert_eq!(
-                        definition.is_weak(),
+                        definition.has_weak_quorums(),
                         stale == "yes" && !definition.kind.is_strong(),
                         "{loss} {stale}"
                     );

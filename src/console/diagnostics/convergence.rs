@@ -1,5 +1,5 @@
-//! `/convergence`: shows whether all copies of the data are equal, which have differed for how
-//! long, and when they will be repaired. Every machine shows this for the whole cluster.
+//! `/convergence`: shows whether all copies of the data are equal, and if not, which copies differ,
+//! since when, and when they will be repaired. Every machine shows this for the whole cluster.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +22,8 @@ use ringfort_observe::agree::{AgreementVerdict, Part};
 #[cfg(test)]
 mod tests;
 
-/// The maximum number of partitions that the page lists, which take about 15 KiB. `/v1/convergence`
-/// returns all partitions.
+/// The maximum number of partitions that the page lists. That many rows take about 15 KiB.
+/// `/v1/convergence` returns all partitions.
 const CONVERGENCE_ROWS_MAX: usize = 50;
 
 pub const CONVERGENCE_PATH: &str = "/convergence";
@@ -46,9 +46,10 @@ struct ConvergenceView {
     /// The number of machines that are not listed.
     more_rows: usize,
     partitions: Vec<PartitionRow>,
-    /// The number of differing or unsummarized partitions that are not listed.
+    /// The number of partitions that differ or have no Merkle tree yet, and are not listed.
     more_partitions: usize,
     owned_partitions: usize,
+    /// The work that repair has done since this machine started.
     done: Done,
     scrub: ScrubProgress,
     /// How many seconds the most recently repaired difference lasted.
@@ -89,7 +90,7 @@ pub fn light(row: &NodeConvergence) -> StatusIndicator {
     }
 }
 
-/// Returns the explanation that follows the label of [`light`].
+/// Returns the text that follows the label from [`light`] and explains the machine's state.
 pub fn why(row: &NodeConvergence) -> String {
     let describe = |part: &Part| match part {
         Part::Control => "the settings of the cluster",
@@ -226,7 +227,9 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
         match names.as_slice() {
             [] => None,
             [one] => Some(format!("Machine {one}")),
-            [first @ .., last] => Some(format!("Machines {} and {last}", first.join(", "))),
+            [leading_names @ .., last] => {
+                Some(format!("Machines {} and {last}", leading_names.join(", ")))
+            }
         }
     };
     let conjugate = |names: &str, singular: &'static str, plural: &'static str| {
@@ -326,14 +329,14 @@ fn describe_data_difference(nodes: &[NodeConvergence]) -> Option<String> {
         .collect();
     // Both nodes of a pair report the same difference, so halve the sum. Round up, because one of
     // them may not have noticed it yet.
-    let pairs = differing
+    let differing_pairs = differing
         .iter()
         .filter_map(|row| row.differing)
         .map(u64::from)
         .sum::<u64>()
         .div_ceil(2);
-    let since = differing.iter().filter_map(|row| row.oldest_s).max();
-    if pairs == 0 {
+    let oldest_difference_s = differing.iter().filter_map(|row| row.oldest_s).max();
+    if differing_pairs == 0 {
         return None;
     }
 
@@ -341,12 +344,12 @@ fn describe_data_difference(nodes: &[NodeConvergence]) -> Option<String> {
         .iter()
         .map(|row| row.heals_s)
         .collect::<Option<Vec<u64>>>();
-    let (noun, verb) = if pairs == 1 {
+    let (noun, verb) = if differing_pairs == 1 {
         ("pair", "differs")
     } else {
         ("pairs", "differ")
     };
-    let since = since
+    let duration_text = oldest_difference_s
         .map(|since_s| format!(" for {}", units::duration(since_s)))
         .unwrap_or_default();
     let when_equal = match repair_estimates_s
@@ -356,13 +359,13 @@ fn describe_data_difference(nodes: &[NodeConvergence]) -> Option<String> {
         None => "when all machines with their data are up".to_owned(),
     };
     Some(format!(
-        "{} {noun} of copies {verb}{since}. They will be equal {when_equal}.",
-        units::count(pairs)
+        "{} {noun} of copies {verb}{duration_text}. They will be equal {when_equal}.",
+        units::count(differing_pairs)
     ))
 }
 
-pub async fn show(State(node): State<Node>, visit: RequestContext) -> HandlerResult {
-    let page = Page::live(&node, &visit, Section::Machines, "Copies");
+pub async fn show(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    let page = Page::live(&node, &context, Section::Machines, "Copies");
     page::render(&ConvergencePage {
         page,
         view: view(&node),

@@ -1,5 +1,6 @@
-//! Shows the last minutes of a machine that is down: the final, lowest and highest value of each
-//! metric, charts of the most useful ones, and the end of its log.
+//! Shows what happened in the last minutes before a machine went down, from the records that its
+//! peers store: the final, lowest and highest value of each metric, charts of the most useful
+//! metrics, and the end of the machine's log.
 
 use crate::chart;
 use crate::chart::{Chart, Line, Plot, Unit};
@@ -10,7 +11,7 @@ use ringfort_observe::logline::text;
 /// A log line is truncated to this size. The log page shows more of it.
 const LINE_BYTES_MAX: usize = 300;
 
-/// The label, the key in a sample and the formatter of each metric in the table.
+/// For each metric in the table: its label, its key in a sample, and its formatter.
 const TABLE_METRICS: [(&str, &str, Formatter); 20] = [
     ("Memory", "memory_bytes", format_bytes),
     (
@@ -55,6 +56,7 @@ pub struct MetricRow {
 
 /// A line of the machine's log.
 pub struct LogRow {
+    /// The time of the line, in RFC 3339 format.
     pub at: String,
     /// The CSS class and the icon of the level.
     pub level_style: (&'static str, &'static str),
@@ -74,13 +76,13 @@ pub struct LastMinutes {
 }
 
 /// Builds the table, the charts and the log rows.
-pub fn draw(view: &LastView) -> LastMinutes {
+pub fn build_last_minutes(view: &LastView) -> LastMinutes {
     let samples = view.figures.as_slice();
     LastMinutes {
         rows: TABLE_METRICS
             .iter()
             .filter_map(|(label, metric_key, format_value)| {
-                row(samples, label, metric_key, *format_value)
+                metric_row(samples, label, metric_key, *format_value)
             })
             .collect(),
         charts: if samples.len() > 1 {
@@ -106,7 +108,7 @@ fn log_row(line: &ringfort_diagnostics::log_search::LineView) -> LogRow {
 }
 
 /// Returns a metric's row, or `None` if the metric was always 0.
-fn row(
+fn metric_row(
     samples: &[LookView],
     label: &'static str,
     metric_key: &str,
@@ -173,29 +175,29 @@ fn charts(samples: &[LookView]) -> Vec<Chart> {
         ),
     ];
 
-    let instants: Vec<u64> = samples
+    let sample_times_ms: Vec<u64> = samples
         .iter()
         .map(|sample| time::parse_rfc3339(&sample.at).unwrap_or_default())
         .collect();
-    let first_ms = instants.first().copied().unwrap_or_default();
-    let last_ms = instants.last().copied().unwrap_or_default();
+    let first_ms = sample_times_ms.first().copied().unwrap_or_default();
+    let last_ms = sample_times_ms.last().copied().unwrap_or_default();
     let span_ms = last_ms.saturating_sub(first_ms);
 
-    let plot = |(id, title, unit, lines)| {
-        let instants = instants.clone();
+    let draw_chart = |(id, title, unit, lines)| {
+        let instants = sample_times_ms.clone();
         let marks = Vec::new();
         chart::draw(&Plot {
             id,
             title,
             unit,
-            instants,
+            sample_times_ms: instants,
             end_ms: last_ms,
             span_ms,
             lines,
             marks,
         })
     };
-    chart_specs.into_iter().map(plot).collect()
+    chart_specs.into_iter().map(draw_chart).collect()
 }
 
 #[expect(
@@ -245,7 +247,7 @@ fn format_millis(value: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{charts, row};
+    use super::{charts, metric_row};
     use ringfort_base::time;
     use ringfort_diagnostics::inside::last_minutes::LookView;
 
@@ -264,7 +266,7 @@ mod tests {
     #[test]
     fn a_metric_has_its_final_and_extreme_values_unless_it_was_always_zero() {
         let samples = samples(&[2048.0, 8192.0, 4096.0]);
-        let memory = row(&samples, "Memory", "memory_bytes", super::format_bytes).unwrap();
+        let memory = metric_row(&samples, "Memory", "memory_bytes", super::format_bytes).unwrap();
         assert_eq!(
             (
                 memory.final_value.as_str(),
@@ -273,7 +275,7 @@ mod tests {
             ),
             ("4.0 KiB", "2.0 KiB", "8.0 KiB")
         );
-        let disk_change = row(
+        let disk_change = metric_row(
             &samples,
             "Rate",
             "disk_free_bytes_per_s",
@@ -287,8 +289,8 @@ mod tests {
             ),
             ("−4.0 KiB", "−8.0 KiB")
         );
-        assert!(row(&samples, "Lag", "lag_ms", super::format_millis).is_none());
-        assert!(row(&[], "Memory", "memory_bytes", super::format_bytes).is_none());
+        assert!(metric_row(&samples, "Lag", "lag_ms", super::format_millis).is_none());
+        assert!(metric_row(&[], "Memory", "memory_bytes", super::format_bytes).is_none());
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! `/runtime` shows a machine's process, threads and tasks, with their load, failures and restarts.
-//! `/members/{id}/inside` shows the resources of that process, the configuration in force, the
-//! machine's black box (its recent log and metrics, which its peers store), and its last minutes if
-//! it is down. Every machine can serve both pages for every other machine.
+//! `/runtime` shows a machine's process, threads and async tasks, with their load, failures and
+//! restarts. `/members/{id}/inside` shows the resources of that process, the configuration in
+//! force, and the state of the machine's black box (its recent log and metrics, which its peers
+//! store). If the machine is down, that page also shows the black box's last minutes. Every machine
+//! can serve both pages for every other machine.
 
 use std::sync::Arc;
 
@@ -37,9 +38,10 @@ pub struct RuntimeView {
     id: u64,
     name: String,
     report: Option<Arc<Inside>>,
-    /// Why the last request for the report failed, or `None` if it succeeded.
+    /// Why the last request for the report failed, or `None` if it succeeded. After a failure,
+    /// `report` may still hold an earlier report.
     fetch_error: Option<&'static str>,
-    /// What the other machines have stored about this machine.
+    /// The copies of this machine's black box that its peers store.
     peer_records: Arc<PeerRecords>,
 }
 
@@ -85,8 +87,9 @@ impl RuntimeView {
 
         let failed_tasks: Vec<&TaskView> =
             report.tasks.iter().filter(|task| task.failed > 0).collect();
-        let with_errors = report.tasks.iter().filter(|task| task.last_error.is_some());
-        let workers_with_errors: Vec<&str> = with_errors.map(|task| task.name.as_str()).collect();
+        let tasks_with_errors = report.tasks.iter().filter(|task| task.last_error.is_some());
+        let workers_with_errors: Vec<&str> =
+            tasks_with_errors.map(|task| task.name.as_str()).collect();
 
         match failed_tasks.as_slice() {
             [] if workers_with_errors.is_empty() => (
@@ -108,11 +111,11 @@ impl RuntimeView {
                     self.name, failed_task.name
                 ),
             ),
-            several => (
+            all_failed => (
                 "warn",
                 format!(
                     "{} kinds of routines have failed since {} started.",
-                    several.len(),
+                    all_failed.len(),
                     self.name
                 ),
             ),
@@ -123,7 +126,10 @@ impl RuntimeView {
     /// respond.
     fn last_minutes(&self) -> Option<LastMinutes> {
         if self.fetch_error.is_some() {
-            self.peer_records.last.as_ref().map(last::draw)
+            self.peer_records
+                .last_minutes
+                .as_ref()
+                .map(last::build_last_minutes)
         } else {
             None
         }
@@ -151,14 +157,14 @@ fn cached_view(node: &Node, id: NodeId) -> RuntimeView {
     let (report, fetch_error) = node.introspection.cached_report(id);
     RuntimeView {
         id: id.0,
-        name: name_of(node, id),
+        name: machine_name(node, id),
         report,
         fetch_error,
         peer_records: Arc::default(),
     }
 }
 
-fn name_of(node: &Node, id: NodeId) -> String {
+fn machine_name(node: &Node, id: NodeId) -> String {
     node.control
         .state()
         .members
@@ -215,7 +221,7 @@ pub async fn show_details(
     let id = id_text
         .parse()
         .map(NodeId)
-        .map_err(|_no_number| not_found())?;
+        .map_err(|_parse_error| not_found())?;
 
     let mut view = fetch_view(&node, id).await?;
     node.last_minutes

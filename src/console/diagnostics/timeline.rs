@@ -16,7 +16,7 @@ use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::show::Prose;
 use crate::{alarms, page, show};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::TIMELINE_PAGE;
+use ringfort_base::limits::TIMELINE_PAGE_DEFAULT;
 use ringfort_diagnostics::timeline::{EntryView, Filter};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -25,8 +25,8 @@ use ringfort_observe::event::Kind;
 
 pub const TIMELINE: &str = "/timeline";
 
-/// Two alarms count as having a common cause only if both are raised, or both are cleared, within
-/// this time.
+/// An alarm counts as the consequence of another alarm only if both are raised, or both are
+/// cleared, within this time.
 const SAME_CAUSE_WINDOW_MS: u64 = 60_000;
 /// The periods that the page offers, each as its `since` value and its label.
 pub const PERIODS: [(&str, &str); 5] = [
@@ -37,7 +37,7 @@ pub const PERIODS: [(&str, &str); 5] = [
     ("", "All"),
 ];
 
-/// The kinds that the filter offers, with their labels.
+/// The event kinds that the filter offers, each as its `kind` value and its label.
 pub const KINDS: [(&str, &str); 11] = [
     ("", "Everything"),
     ("alarm_raised", "Alarms raised"),
@@ -156,7 +156,7 @@ impl TimelineFilterForm {
             node: self.node.map(NodeId),
             kind,
             phrase,
-            limit: TIMELINE_PAGE,
+            limit: TIMELINE_PAGE_DEFAULT,
         }
     }
 }
@@ -174,9 +174,11 @@ struct TimelineView {
     form: TimelineFilterForm,
     /// The matching entries, newest first.
     entries: Vec<EntryView>,
+    /// Whether more entries match than the page shows.
     has_more: bool,
     /// The name of each machine that did not respond, with the reason.
     unanswered: Vec<(String, String)>,
+    /// The name of each machine.
     names: BTreeMap<NodeId, String>,
 }
 
@@ -186,9 +188,9 @@ impl TimelineView {
     }
 }
 
-/// Drops the alarms that are only a consequence of another alarm, so that a machine failure takes
-/// one row.
-pub fn fold_alarms(entries: &mut Vec<EntryView>) {
+/// Drops the entries of alarms that are only a consequence of another alarm, so that a machine
+/// failure takes one row.
+pub fn drop_consequent_alarms(entries: &mut Vec<EntryView>) {
     let parse_alarm = |entry: &EntryView| {
         Some((
             Code::from_name(entry.code.as_deref()?)?,
@@ -201,7 +203,7 @@ pub fn fold_alarms(entries: &mut Vec<EntryView>) {
     entries.retain(|entry| {
         parse_alarm(entry).is_none_or(|(code, kind, at_ms)| {
             !all_alarms.iter().any(|(cause_code, cause_kind, cause_ms)| {
-                code.follows_from().contains(cause_code)
+                code.possible_causes().contains(cause_code)
                     && *cause_kind == kind
                     && cause_ms.abs_diff(at_ms) <= SAME_CAUSE_WINDOW_MS
             })
@@ -221,16 +223,16 @@ pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
             | Kind::MemberUp
             | Kind::Repaired
             | Kind::RecoveryEnded
-            | Kind::LayoutAtRest
+            | Kind::LayoutSettled
             | Kind::HandoffResumed,
         ) => ("ok", "ok"),
         Some(
             Kind::NodeStarted
             | Kind::NodeStopped
             | Kind::MemberJoined
-            | Kind::MemberMoved
+            | Kind::MemberAddressChanged
             | Kind::MemberStopping
-            | Kind::MemberGone
+            | Kind::MemberStopped
             | Kind::MemberLeaving
             | Kind::MemberRemoved
             | Kind::MemberDrained
@@ -238,7 +240,7 @@ pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
             | Kind::PlanStaged
             | Kind::PlanCleared
             | Kind::LayoutCommitted
-            | Kind::LayoutPhase
+            | Kind::LayoutPhaseChanged
             | Kind::OperatorCommand
             | Kind::DataChanged
             | Kind::ConfigReloaded
@@ -256,12 +258,12 @@ pub fn kind_label(entry: &EntryView) -> String {
         Some(Kind::NodeStarted) => "Started",
         Some(Kind::NodeStopped) => "Stopped",
         Some(Kind::MemberJoined) => "Joined",
-        Some(Kind::MemberMoved) => "New address",
+        Some(Kind::MemberAddressChanged) => "New address",
         Some(Kind::MemberUp) => "Up",
         Some(Kind::MemberSuspect) => "No answer",
         Some(Kind::MemberDown) => "Down",
         Some(Kind::MemberStopping) => "Stopping",
-        Some(Kind::MemberGone) => "Stopped",
+        Some(Kind::MemberStopped) => "Stopped",
         Some(Kind::MemberLeaving) => "Leaving",
         Some(Kind::MemberRemoved) => "Removed",
         Some(Kind::MemberDrained) => "Drained",
@@ -269,8 +271,8 @@ pub fn kind_label(entry: &EntryView) -> String {
         Some(Kind::PlanStaged) => "Plan waits",
         Some(Kind::PlanCleared) => "Plan dropped",
         Some(Kind::LayoutCommitted) => "Data moves",
-        Some(Kind::LayoutPhase) => "Data moving",
-        Some(Kind::LayoutAtRest) => "Data in place",
+        Some(Kind::LayoutPhaseChanged) => "Data moving",
+        Some(Kind::LayoutSettled) => "Data in place",
         Some(Kind::Crash) => "Crash",
         Some(Kind::Failure) => "Failure",
         Some(Kind::OperatorCommand) => "Change",
@@ -292,8 +294,9 @@ pub fn entry_prose(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
-/// Returns the first entry in search text that was copied from a table cell. A cell can hold two
-/// entries: an event and, after "Because:", its cause.
+/// Returns the part of the search text that belongs to one entry. Text that the user copied from a
+/// table cell can span two entries (an event and, after "Because:", its cause), and would match
+/// neither as a whole.
 fn first_entry_of(cell_text: &str) -> &str {
     let mut entries = cell_text.split("Because:");
     entries
@@ -301,7 +304,7 @@ fn first_entry_of(cell_text: &str) -> &str {
         .unwrap_or(cell_text)
 }
 
-/// Returns the URL fragment of an entry.
+/// Returns the URL fragment that links to the entry with this id.
 pub fn anchor(id: &str) -> String {
     format!("e{}", id.replace('.', "-"))
 }
@@ -330,9 +333,10 @@ async fn view(node: &Node, form: TimelineFilterForm) -> TimelineView {
         .map(|(id, reason)| (alarms::name_of(&names, *id), reason.clone()))
         .collect();
 
-    let active_alarms = alarms::of_all(&node.alarms.collect_from_all_nodes().await.alarms, &names);
+    let active_alarms =
+        alarms::views_of_cluster(&node.alarms.collect_from_all_nodes().await.alarms, &names);
     if form.kind.is_empty() && form.text.is_empty() {
-        fold_alarms(&mut timeline.entries);
+        drop_consequent_alarms(&mut timeline.entries);
     }
     TimelineView {
         active_alarms,
@@ -349,7 +353,7 @@ mod tests {
     use super::first_entry_of;
 
     #[test]
-    fn a_copied_cell_is_searched_by_its_first_entry() {
+    fn search_text_copied_from_a_cell_is_cut_to_its_first_entry() {
         assert_eq!(
             first_entry_of("n4 is up. Because: n4 started."),
             "n4 is up. "

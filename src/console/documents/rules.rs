@@ -1,4 +1,5 @@
-//! The rules of a routing table as rows, and the form that adds, changes or removes one of them.
+//! Lists the rules of the routing table, and handles the form that adds, changes or removes one
+//! rule. A rule maps a path that devices request to a stored value or a redirect.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +31,7 @@ pub struct RuleForm {
     /// path, because their numbers may shift before the form is submitted.
     pub original_path: String,
     pub path: String,
+    /// The rule's target: a bucket, or the URL of a redirect.
     pub to: String,
 }
 
@@ -38,7 +40,7 @@ impl Rules {
         self.missing_buckets.contains(bucket)
     }
 
-    /// Returns the rules that match the search, each with its number from 1.
+    /// Returns the rules that match the search, each with its 1-based position in the table.
     pub fn matching(&self) -> impl Iterator<Item = (usize, &Rule)> {
         let phrase = Phrase::new(&self.search_text);
         (1..)
@@ -93,32 +95,32 @@ impl RuleForm {
             to: self.to.clone(),
         };
         rule.check_path()
-            .map_err(|reason| form::invalid("path", reason))?;
+            .map_err(|reason| form::field_error("path", reason))?;
         rule.check_target()
-            .map_err(|reason| form::invalid("to", reason))?;
+            .map_err(|reason| form::field_error("to", reason))?;
         if rule.path != self.original_path
             && table.rules.iter().any(|other| other.path == rule.path)
         {
-            return Err(form::invalid("path", "another rule has the same path"));
+            return Err(form::field_error("path", "another rule has the same path"));
         }
 
         if self.original_path.is_empty() {
             table.rules.push(rule);
         } else {
-            let index = self.position(&table)?;
+            let index = self.original_index(&table)?;
             table.rules.splice(index..=index, [rule]);
         }
-        Ok(table.text())
+        Ok(table.to_stored_json())
     }
 
     /// Returns the text of the table without this rule.
     pub fn remove_from(&self, mut table: Table) -> Result<String, NodeError> {
-        let index = self.position(&table)?;
+        let index = self.original_index(&table)?;
         table.rules.remove(index);
-        Ok(table.text())
+        Ok(table.to_stored_json())
     }
 
-    fn position(&self, table: &Table) -> Result<usize, NodeError> {
+    fn original_index(&self, table: &Table) -> Result<usize, NodeError> {
         let not_found = || {
             Reason::Conflict.because(format!(
                 "there is no rule for `{}` any more",

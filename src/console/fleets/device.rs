@@ -1,7 +1,7 @@
 //! `/fleets/{name}/device`: one device with its presence (online status), latest values, jobs and
-//! app objects. A *part* is the data that one of the fleet's access patterns grants to the device.
-//! An unreadable part shows its error instead of failing the page, so the device can still be
-//! blocked.
+//! app objects. A *part* is the set of keys to which one of the fleet's access patterns gives this
+//! device access. An unreadable part shows its error instead of failing the page, so that an admin
+//! can still block the device.
 
 use askama::Template;
 use axum::extract::State;
@@ -11,7 +11,7 @@ use super::devices::{Sighting, Standing};
 use crate::data::listing;
 use crate::data::preview::{self, Preview, PreviewMode};
 use crate::data::queue::QueuePage;
-use crate::data::survey::{Budget, KeyScope, Survey};
+use crate::data::survey::{KeyScope, Survey, SurveyBudget};
 use crate::data::table::{Table, TableEntry};
 use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
@@ -33,11 +33,12 @@ use ringfort_runtime::join::join_all;
 
 const FLEET_PARAM: Param = Param::from_pattern("/fleets/{name}");
 
-/// The most values, jobs or departures shown per part. A link leads to the rest.
+/// The most values, jobs or departures (ids that went offline) shown per part. A link leads to the
+/// rest.
 const ROWS_MAX: usize = 10;
 /// The size budget that the tables of all parts share.
 const TABLES_BYTES_MAX: usize = 48 * 1024;
-/// The size budget that the states of all objects share.
+/// The size budget that the previews of all app objects' states share.
 const STATES_BYTES_MAX: usize = 12 * 1024;
 
 #[derive(Template)]
@@ -45,11 +46,14 @@ const STATES_BYTES_MAX: usize = 12 * 1024;
 struct DevicePage {
     page: Page,
     device: DeviceView,
+    /// The device's entry in the device list, with the time of its last request.
     contact: DeviceRow,
+    /// The machines that did not respond to the query for `contact`.
     unanswered: Vec<Unanswered>,
     /// The content of each entry of `device.parts`, in the same order.
     contents: Vec<Content>,
     presence: Vec<PresenceRow>,
+    /// The app objects that have the device's id, each with a preview of its state.
     objects: Vec<(ObjectView, Option<Preview>)>,
     /// The access patterns that contain no device id, and so are shared by the whole fleet. Each
     /// comes with the URL of its bucket or document.
@@ -59,6 +63,7 @@ struct DevicePage {
     success_message: &'static str,
 }
 
+/// What the page shows for one part.
 enum Content {
     /// The latest values. `total` is the formatted count of all keys in the part.
     Values {
@@ -72,14 +77,15 @@ enum Content {
         jobs: Vec<JobView>,
         count: u64,
     },
-    /// Only the keys that the part already lists: files, or ids of a register.
+    /// The part is in a file or register bucket. Nothing is loaded, because the page shows only the
+    /// keys in [`PatternView::keys`].
     Keys,
     /// The part has no keys, and its bucket is used for presence.
     OnlyPresence,
     Failed(String),
 }
 
-/// The presence of one of the device's ids.
+/// The online status of one id that the device uses in a presence bucket.
 struct PresenceRow {
     bucket: String,
     id: String,
@@ -89,11 +95,11 @@ struct PresenceRow {
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
-    let name = FLEET_PARAM.extract(&uri)?;
+    let fleet_name = FLEET_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["id", "done"])?;
     let mut device = node
         .fleets
-        .device_view(&name, query.text_or_empty("id")?)
+        .device_view(&fleet_name, query.text_or_empty("id")?)
         .await?;
 
     // Show the parts that the device writes before those that it only reads.
@@ -104,7 +110,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         contents.push(content.unwrap_or_else(|error| Content::Failed(error.to_string())));
     }
 
-    let (contact, unanswered) = node.devices.get(&name, &device.id).await;
+    let (contact, unanswered) = node.devices.get(&fleet_name, &device.id).await;
     let mut device_page = DevicePage {
         contact,
         unanswered,
@@ -118,7 +124,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         contents,
         presence: Vec::new(),
         objects: Vec::new(),
-        shared_patterns: shared_patterns(&node, &name)?,
+        shared_patterns: shared_patterns(&node, &fleet_name)?,
         errors: Vec::new(),
         success_message: page::success_message_of(&query, super::SUCCESS_MESSAGES)?,
     };
@@ -164,7 +170,7 @@ async fn load_content(
         Kind::Queue => load_jobs(node, part).await,
         _ if part.keys.is_empty()
             && part.is_one_key
-            && node.presence.bucket_names().contains(&part.bucket) =>
+            && node.presence.enabled_bucket_names().contains(&part.bucket) =>
         {
             Ok(Content::OnlyPresence)
         }
@@ -185,17 +191,17 @@ async fn load_values(
         let entries =
             Vec::from_iter(TableEntry::read(node, bucket, prefix.clone().into_bytes()).await?);
         let survey = Survey {
-            count: entries.len() as u64,
+            key_count: entries.len() as u64,
             is_complete: true,
             ..Survey::default()
         };
         (entries, survey)
     } else {
-        let budget = Budget {
-            time_ms: Budget::NEWEST.time_ms / part_count as u64,
-            ..Budget::NEWEST
+        let budget = SurveyBudget {
+            duration_ms_max: SurveyBudget::FOR_NEWEST_KEYS.duration_ms_max / part_count as u64,
+            ..SurveyBudget::FOR_NEWEST_KEYS
         };
-        let survey = Survey::of(
+        let survey = Survey::run(
             node,
             bucket,
             KeyScope::Prefix(prefix.as_bytes()),
@@ -203,17 +209,18 @@ async fn load_values(
             None,
         )
         .await?;
-        (survey.entries(node, bucket, ROWS_MAX).await?, survey)
+        (survey.read_entries(node, bucket, ROWS_MAX).await?, survey)
     };
 
     Ok(Content::Values {
         table: Table::of(bucket, &entries, None, TABLES_BYTES_MAX / part_count),
-        total: listing::total(survey.count, survey.is_complete),
-        scanned_keys: (!survey.is_complete).then_some(survey.count),
+        total: listing::format_key_count(survey.key_count, survey.is_complete),
+        scanned_keys: (!survey.is_complete).then_some(survey.key_count),
     })
 }
 
-/// Lists the jobs in a part of a queue. Each of the part's keys names a job group.
+/// Lists the jobs of a part that is in a queue bucket. Each of the part's keys is the name of a
+/// group of jobs in that queue.
 async fn load_jobs(node: &Node, part: &PatternView) -> Result<Content, NodeError> {
     let queue = node.queues.by_name(&part.bucket).await?;
     let mut jobs = Vec::new();
@@ -229,18 +236,18 @@ async fn load_jobs(node: &Node, part: &PatternView) -> Result<Content, NodeError
 
 impl DevicePage {
     async fn add_presence(&mut self, node: &Node) -> Result<(), NodeError> {
-        let buckets = node.presence.bucket_names();
+        let presence_buckets = node.presence.enabled_bucket_names();
         for part in &self.device.parts {
-            if part.error.is_some() || !buckets.contains(&part.bucket) {
+            if part.error.is_some() || !presence_buckets.contains(&part.bucket) {
                 continue;
             }
 
-            let mut departed = node
+            let mut departures = node
                 .presence
                 .recent_departures(&part.bucket, &part.prefix)
                 .await?;
-            departed.retain(|departure| !part.is_one_key || *departure.id == *part.prefix);
-            departed.retain(|departure| {
+            departures.retain(|departure| !part.is_one_key || *departure.id == *part.prefix);
+            departures.retain(|departure| {
                 part.present
                     .iter()
                     .all(|present| *present.id != *departure.id)
@@ -254,14 +261,18 @@ impl DevicePage {
                     machines: present.machines.join(", "),
                     value: data::shown_short(present.shown().as_bytes()),
                 }));
-            self.presence
-                .extend(departed.iter().take(ROWS_MAX).map(|departure| PresenceRow {
-                    bucket: part.bucket.clone(),
-                    id: departure.id.to_string(),
-                    sighting: Sighting::of_departure(departure),
-                    machines: String::new(),
-                    value: String::new(),
-                }));
+            self.presence.extend(
+                departures
+                    .iter()
+                    .take(ROWS_MAX)
+                    .map(|departure| PresenceRow {
+                        bucket: part.bucket.clone(),
+                        id: departure.id.to_string(),
+                        sighting: Sighting::of_departure(departure),
+                        machines: String::new(),
+                        value: String::new(),
+                    }),
+            );
         }
         Ok(())
     }
@@ -269,7 +280,7 @@ impl DevicePage {
     /// Adds the app objects that have the device's id. Every object class is searched, because
     /// nothing ties a class to a fleet.
     async fn add_objects(&mut self, node: &Node, context: &RequestContext) {
-        let classes = node.objects.classes();
+        let classes = node.objects.class_names();
         let views = join_all(
             classes
                 .iter()
@@ -283,11 +294,11 @@ impl DevicePage {
                 Ok(view) => {
                     let json = view.state.as_ref().map(|state| state.get().as_bytes());
                     let state = json.map(|json| {
-                        preview::of("application/json", json, PreviewMode::Formatted, bytes_max)
+                        preview::render("application/json", json, PreviewMode::Formatted, bytes_max)
                     });
                     self.objects.push((view, state));
                 }
-                Err(NodeError::Object(ObjectError::Refused(Refusal::Absent))) => {}
+                Err(NodeError::AppObject(ObjectError::Refused(Refusal::NoSuchObject))) => {}
                 Err(error) => self.errors.push(format!(
                     "its object of class {class} could not be read: {error}"
                 )),

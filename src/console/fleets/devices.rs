@@ -11,11 +11,11 @@ use ringfort_features::presence::view::Present;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_proto::access::fleet::{self, Definition, Pattern};
+use ringfort_proto::access::fleet::{self, FleetDefinition, Pattern};
 use ringfort_runtime::error::NodeError;
 
-/// The most online ids that one page reads, summed over all access patterns.
-const PRESENT_MAX: usize = 10_000;
+/// The most online ids that are read for one page, summed over all access patterns.
+const ONLINE_IDS_MAX: usize = 10_000;
 /// The rows per page. The list of blocked devices follows below, and more rows would push it too
 /// far down.
 const ROWS_MAX: usize = 25;
@@ -29,11 +29,12 @@ pub struct IdPattern {
     after_id: String,
 }
 
-/// The presence status of an id. A device with several ids gets the highest status, in the order of
-/// these variants.
+/// The online status of an id. The variants are in ascending order, and a device with several ids
+/// gets the highest status among them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
     Departed,
+    /// The id last reported to a machine that is now unreachable.
     Unknown,
     Online,
 }
@@ -42,29 +43,31 @@ pub enum Standing {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sighting {
     pub standing: Standing,
-    /// The time of the id's arrival or departure.
+    /// When the id came online or, if it has departed, went offline.
     pub at: String,
-    /// The time to live of the presence record, so the id was renewed at most this long ago. Only
-    /// the machine that holds the record knows the exact time.
+    /// The time to live of the presence record. The page shows it as an upper bound on the time
+    /// since the last renewal, because only the machine that holds the record knows that time.
     pub ttl: String,
 }
 
 #[derive(Default)]
 pub struct PresenceFilter {
     pub prefix: String,
-    /// `online`, `departed`, or empty for all.
+    /// The status to list: `online`, `departed`, or empty for all.
     pub only: String,
     /// The first id of the page.
     pub from: String,
 }
 
+/// One page of a fleet's devices that have reported presence, with the counts by status.
 #[derive(Default)]
 pub struct Devices {
     pub rows: Vec<PresenceDeviceRow>,
+    /// The number of devices that are online, or whose status is unknown.
     pub online: u64,
     /// Whether some of the devices counted in `online` last reported to a machine that is
     /// unreachable.
-    has_unknown: bool,
+    has_unknown_status: bool,
     pub departed: u64,
     /// Whether more ids are online than were read.
     pub is_partial: bool,
@@ -79,16 +82,16 @@ pub struct PresenceDeviceRow {
     pub is_blocked: bool,
 }
 
-pub fn url(fleet: &str, id: &str) -> String {
+pub fn device_url(fleet: &str, id: &str) -> String {
     format!(
         "{}/{fleet}/device?id={}",
-        super::LIST,
+        super::LIST_PATH,
         data::escape(id.as_bytes())
     )
 }
 
 impl IdPattern {
-    pub fn all_of(definition: &Definition) -> Vec<Self> {
+    pub fn all_in_fleet(definition: &FleetDefinition) -> Vec<Self> {
         let mut patterns: Vec<_> = definition.patterns().filter_map(Self::of).collect();
         patterns.sort();
         patterns.dedup();
@@ -110,12 +113,12 @@ impl IdPattern {
     pub fn device_id<'i>(&self, id: &'i str) -> Option<&'i str> {
         let rest = id.strip_prefix(&self.before_id)?;
         let (device, remainder) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let is_match = if self.after_id.is_empty() {
+        let matches_suffix = if self.after_id.is_empty() {
             remainder.is_empty()
         } else {
             remainder.starts_with(&self.after_id)
         };
-        (is_match && fleet::check_id(device).is_ok()).then_some(device)
+        (matches_suffix && fleet::check_id(device).is_ok()).then_some(device)
     }
 }
 
@@ -170,7 +173,7 @@ impl Devices {
             ("", "known", self.online + self.departed),
             (
                 "online",
-                if self.has_unknown {
+                if self.has_unknown_status {
                     "online or unknown"
                 } else {
                     "online"
@@ -181,26 +184,31 @@ impl Devices {
         ]
     }
 
-    pub async fn of(node: &Node, name: &str, filter: &PresenceFilter) -> Result<Self, NodeError> {
-        let fleet = node.control.state().fleet(name)?.clone();
-        let (by_device, is_partial) = sightings(node, &fleet.definition, &filter.prefix).await?;
+    pub async fn of(
+        node: &Node,
+        fleet_name: &str,
+        filter: &PresenceFilter,
+    ) -> Result<Self, NodeError> {
+        let fleet = node.control.state().fleet(fleet_name)?.clone();
+        let (sightings_by_id, is_partial) =
+            load_sightings(node, &fleet.definition, &filter.prefix).await?;
 
-        let departed = by_device
+        let departed = sightings_by_id
             .values()
             .filter(|sighting| sighting.standing == Standing::Departed)
             .count() as u64;
-        let has_unknown = by_device
+        let has_unknown_status = sightings_by_id
             .values()
             .any(|sighting| sighting.standing == Standing::Unknown);
         let mut devices = Self {
-            online: by_device.len() as u64 - departed,
-            has_unknown,
+            online: sightings_by_id.len() as u64 - departed,
+            has_unknown_status,
             departed,
             is_partial,
             ..Self::default()
         };
 
-        for (id, sighting) in by_device
+        for (id, sighting) in sightings_by_id
             .into_iter()
             .filter(|(id, sighting)| *id >= filter.from && filter.accepts(sighting.standing))
         {
@@ -209,9 +217,9 @@ impl Devices {
                 break;
             }
 
-            let is_blocked = fleet.blocked.contains(id.as_str());
+            let is_blocked = fleet.blocked_ids.contains(id.as_str());
             let row = PresenceDeviceRow {
-                url: url(name, &id),
+                url: device_url(fleet_name, &id),
                 id: data::shown(id.as_bytes()),
                 sighting,
                 is_blocked,
@@ -224,22 +232,27 @@ impl Devices {
 
 /// Returns one sighting per device, preferring the highest status and then the latest time. Also
 /// returns whether the limit left some online ids unread.
-async fn sightings(
+async fn load_sightings(
     node: &Node,
-    definition: &Definition,
+    definition: &FleetDefinition,
     prefix: &str,
 ) -> Result<(BTreeMap<String, Sighting>, bool), NodeError> {
-    let buckets = node.presence.bucket_names();
-    let mut patterns = IdPattern::all_of(definition);
-    patterns.retain(|pattern| buckets.contains(&pattern.bucket));
+    let presence_buckets = node.presence.enabled_bucket_names();
+    let mut patterns = IdPattern::all_in_fleet(definition);
+    patterns.retain(|pattern| presence_buckets.contains(&pattern.bucket));
 
-    let mut by_device = BTreeMap::<String, Sighting>::new();
+    let mut sightings_by_id = BTreeMap::<String, Sighting>::new();
     let mut is_partial = false;
     for pattern in &patterns {
         let prefix = format!("{}{prefix}", pattern.before_id);
         let listing = node
             .presence
-            .list(&pattern.bucket, &prefix, "", PRESENT_MAX / patterns.len())
+            .list(
+                &pattern.bucket,
+                &prefix,
+                "",
+                ONLINE_IDS_MAX / patterns.len(),
+            )
             .await?;
         let departed = node
             .presence
@@ -256,11 +269,11 @@ async fn sightings(
             .map(|departure| (&*departure.id, Sighting::of_departure(departure)));
         for (id, sighting) in present.chain(departed) {
             if let Some(device) = pattern.device_id(id)
-                && by_device.get(device) < Some(&sighting)
+                && sightings_by_id.get(device) < Some(&sighting)
             {
-                by_device.insert(device.to_owned(), sighting);
+                sightings_by_id.insert(device.to_owned(), sighting);
             }
         }
     }
-    Ok((by_device, is_partial))
+    Ok((sightings_by_id, is_partial))
 }

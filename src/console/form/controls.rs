@@ -34,8 +34,8 @@ pub enum ControlKind {
     File,
     /// A hidden field. Its value distinguishes this form from others with the same action.
     Hidden,
-    /// A hidden field with `data-version`. Its value may differ each time that the same form is
-    /// rendered.
+    /// A hidden field with the attribute `data-version`, which records the version of the edited
+    /// data. Unlike [`Self::Hidden`], its value may differ each time that the form is rendered.
     Version,
     Button,
 }
@@ -47,7 +47,7 @@ impl ControlKind {
 }
 
 impl PageForm {
-    pub fn all(document: &Document<'_>) -> Vec<Self> {
+    pub fn all_in(document: &Document<'_>) -> Vec<Self> {
         let parse = |element| {
             let controls = document
                 .descendants(element)
@@ -58,7 +58,11 @@ impl PageForm {
                 controls: controls.collect(),
             }
         };
-        document.all("form").into_iter().map(parse).collect()
+        document
+            .elements_by_tag("form")
+            .into_iter()
+            .map(parse)
+            .collect()
     }
 
     /// Finds the form that most likely sent a request with these fields. For a `GET` form, `url` is
@@ -69,9 +73,9 @@ impl PageForm {
         url: &str,
         submitted: &Form,
     ) -> Option<Self> {
-        let mut forms = Self::all(document);
+        let mut forms = Self::all_in(document);
         forms.retain(|form| {
-            form.has_target(document, method, url) && !form.contradicts(document, submitted)
+            form.submits_to(document, method, url) && !form.contradicts(document, submitted)
         });
         forms.retain(|form| form.has_most_fields_of(submitted));
 
@@ -90,7 +94,7 @@ impl PageForm {
             .collect()
     }
 
-    fn has_target(&self, document: &Document<'_>, method: &str, url: &str) -> bool {
+    fn submits_to(&self, document: &Document<'_>, method: &str, url: &str) -> bool {
         let form = &document[self.element];
         let buttons = document
             .descendants(self.element)
@@ -99,10 +103,10 @@ impl PageForm {
 
         buttons.chain([form]).any(|element| {
             let form_method = element
-                .get("formmethod")
-                .or(form.get("method"))
+                .attr("formmethod")
+                .or(form.attr("method"))
                 .unwrap_or("get".into());
-            let action = element.get("formaction").or(form.get("action"));
+            let action = element.attr("formaction").or(form.attr("action"));
             form_method.eq_ignore_ascii_case(method)
                 && action.is_none_or(|action| is_same_url(&action, url))
         })
@@ -118,7 +122,7 @@ impl PageForm {
 
         fixed_controls.any(|control| {
             let offered_values = self.values(document, &control.name);
-            submitted.all(&control.name).any(|value| {
+            submitted.values(&control.name).any(|value| {
                 !offered_values
                     .iter()
                     .any(|offered| super::is_same_text(value, offered))
@@ -164,23 +168,24 @@ impl PageForm {
 impl Control {
     fn parse(document: &Document<'_>, id: ElementId) -> Option<Self> {
         let element = &document[id];
-        let kind = match (element.name, element.get("type").as_deref()) {
-            _ if element.has("disabled") => return None,
-            _ if element.has("data-secret") => ControlKind::Secret,
+        let kind = match (element.name, element.attr("type").as_deref()) {
+            _ if element.has_attr("disabled") => return None,
+            _ if element.has_attr("data-secret") => ControlKind::Secret,
             ("button", _) => ControlKind::Button,
             ("textarea", _) => ControlKind::TextArea,
             ("select", _) => ControlKind::Select,
             ("input", Some("checkbox" | "radio")) => ControlKind::Toggle,
             ("input", Some("password")) => ControlKind::Secret,
             ("input", Some("file")) => ControlKind::File,
-            ("input", Some("hidden")) if element.has("data-version") => ControlKind::Version,
+            ("input", Some("hidden")) if element.has_attr("data-version") => ControlKind::Version,
             ("input", Some("hidden")) => ControlKind::Hidden,
             ("input", _) => ControlKind::TextInput,
             _ => return None,
         };
 
-        // The middleware's own fields begin with an underscore.
-        let name = element.get("name").filter(|name| !name.starts_with('_'))?;
+        // Skip the hidden fields that the console's middleware adds. Their names begin with an
+        // underscore.
+        let name = element.attr("name").filter(|name| !name.starts_with('_'))?;
         Some(Self {
             element: id,
             name: name.into_owned(),
@@ -191,7 +196,7 @@ impl Control {
     /// Returns the value that a browser submits if the user does not change the control.
     fn value(&self, document: &Document<'_>) -> Option<String> {
         let element = &document[self.element];
-        let value = element.get("value").unwrap_or_default();
+        let value = element.attr("value").unwrap_or_default();
 
         match self.kind {
             ControlKind::Hidden | ControlKind::Version | ControlKind::Button => {
@@ -199,7 +204,7 @@ impl Control {
             }
             ControlKind::TextInput => Some(value.replace(['\r', '\n'], "")),
             ControlKind::Toggle => element
-                .has("checked")
+                .has_attr("checked")
                 .then(|| toggle_value(document, self.element)),
             ControlKind::Secret | ControlKind::File => None,
             ControlKind::TextArea => {
@@ -211,7 +216,7 @@ impl Control {
                 let options = document.descendants(self.element);
                 let selected = options
                     .iter()
-                    .find(|id| document[**id].has("selected"))
+                    .find(|id| document[**id].has_attr("selected"))
                     .or(options.first())?;
                 Some(option_value(document, *selected))
             }
@@ -219,9 +224,10 @@ impl Control {
     }
 }
 
+/// Returns the value that a check box or radio button submits when it is checked.
 pub fn toggle_value(document: &Document<'_>, input: ElementId) -> String {
     document[input]
-        .get("value")
+        .attr("value")
         .unwrap_or("on".into())
         .into_owned()
 }
@@ -235,7 +241,7 @@ fn is_same_url(action: &str, requested_url: &str) -> bool {
 
 pub fn option_value(document: &Document<'_>, option: ElementId) -> String {
     document[option]
-        .get("value")
+        .attr("value")
         .unwrap_or_else(|| document.text(option))
         .into_owned()
 }

@@ -1,8 +1,8 @@
-//! Serializes the submissions of each form, and recognises a form that is submitted twice.
+//! Runs the submissions of each form one at a time, and recognises a form that is submitted twice.
 //!
-//! Across machines, the control group (the consensus group that stores metadata) orders the edits
-//! of definitions. The locks here also protect data that has no conditional write, such as a value
-//! in an `lww` bucket, but only from edits on this machine.
+//! The locks here cover only this machine. Across machines, the Raft group that stores the
+//! cluster's metadata orders the edits of that metadata. For data that has no conditional write,
+//! such as a value in a last-write-wins bucket, these locks are the only protection.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -11,8 +11,8 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::form::Form;
 use ringfort_base::checksum;
 
-/// The number of locks. Form actions are hashed onto them, and a collision only makes two forms
-/// wait for each other.
+/// The number of locks. A hash of a form's action URL selects the lock. A collision only makes two
+/// forms wait for each other.
 const LOCK_COUNT: usize = 64;
 
 pub struct EditLocks([Mutex<LastEdit>; LOCK_COUNT]);
@@ -22,7 +22,7 @@ pub struct EditLocks([Mutex<LastEdit>; LOCK_COUNT]);
 pub struct LastEdit(Option<(EditId, HeaderValue)>);
 
 /// Identifies a submission. Two ids are equal if the same user sent the same fields to the same
-/// action, and the audit log has not grown in between.
+/// action URL, and the audit log, which records changes, has not grown in between.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct EditId(u64);
 
@@ -54,8 +54,8 @@ impl LastEdit {
         self.0 = location.map(|location| (id, location.clone()));
     }
 
-    /// Returns the redirect of the last edit again, if `id` shows that this submission is a
-    /// duplicate of it.
+    /// If `id` equals the last edit's id, the submission is a duplicate, and this returns that
+    /// edit's redirect again.
     pub fn replay_if_duplicate(&self, id: EditId) -> Option<Response> {
         let (_, location) = self.0.as_ref().filter(|(last_id, _)| *last_id == id)?;
         Some(

@@ -15,20 +15,25 @@ use ringfort_http::problem::Problem;
 /// The id of the element that holds the reason.
 const REFUSAL_ID: &str = "refusal";
 
-/// Edits `document` to show `problem` at `form`. Without a form, as after a stale link or button,
-/// the reason appears at the top of the page.
+/// Edits `document` to show `problem` inside `form`. If `form` is `None`, as after a click on an
+/// outdated link or button, the reason appears at the top of the page.
 pub fn show_refusal(
     document: &mut Document<'_>,
     form: Option<&PageForm>,
     submitted: &Form,
     problem: &Problem,
 ) {
-    for id in [document.all("input"), document.all("textarea")].concat() {
-        document[id].remove("autofocus");
+    for id in [
+        document.elements_by_tag("input"),
+        document.elements_by_tag("textarea"),
+    ]
+    .concat()
+    {
+        document[id].remove_attr("autofocus");
     }
 
     let Some(form) = form else {
-        if let Some(main) = document.all("main").first() {
+        if let Some(main) = document.elements_by_tag("main").first() {
             document.prepend(*main, reason_html(problem, " autofocus"));
         }
         return;
@@ -44,7 +49,7 @@ pub fn show_refusal(
     .concat();
     for id in related_elements {
         if document[id].name == "details" {
-            document[id].toggle("open", true);
+            document[id].toggle_attr("open", true);
         }
     }
 
@@ -65,7 +70,7 @@ pub fn show_refusal(
 
 fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, problem: &Problem) {
     let is_conflict = problem.code == stale::CONFLICT_CODE;
-    let mut positions = BTreeMap::<&str, usize>::new();
+    let mut seen_by_name = BTreeMap::<&str, usize>::new();
 
     for Control {
         element: id,
@@ -73,9 +78,9 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
         kind,
     } in &form.controls
     {
-        let position = positions.entry(name).or_default();
-        let submitted_value = submitted.all(name).nth(*position);
-        *position += 1;
+        let occurrence = seen_by_name.entry(name).or_default();
+        let submitted_value = submitted.values(name).nth(*occurrence);
+        *occurrence += 1;
 
         // An untouched field keeps the stored value, which somebody else may have changed
         // meanwhile.
@@ -86,15 +91,18 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
         match (kind, submitted_value) {
             (ControlKind::Toggle, _) => {
                 let value = toggle_value(document, *id);
-                document[*id].toggle("checked", submitted.all(name).any(|sent| sent == value));
+                document[*id]
+                    .toggle_attr("checked", submitted.values(name).any(|sent| sent == value));
             }
             (_, None) | (ControlKind::File | ControlKind::Hidden | ControlKind::Button, _) => {}
-            // Keep the page's current version: the user has now seen the conflict, so the next
-            // submission may build on that version.
+            // Keep the new version that the page was just rendered with. The user has now seen the
+            // conflict, so the next submission may overwrite that version.
             (ControlKind::Version, _) if is_conflict => {}
             (ControlKind::Secret, Some("")) => {}
             (ControlKind::Secret, Some(_)) => clear_secret(&mut document[*id], name, problem),
-            (ControlKind::TextInput, Some(submitted_value)) if has_password(submitted_value) => {
+            (ControlKind::TextInput, Some(submitted_value))
+                if is_url_with_password(submitted_value) =>
+            {
                 clear_secret(&mut document[*id], name, problem);
             }
             // Never echo a private key that was pasted into the wrong field.
@@ -102,12 +110,12 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
                 if submitted_value.contains("PRIVATE KEY-----")
                     || submitted_value.contains("AGE-SECRET-KEY-") => {}
             (ControlKind::TextInput | ControlKind::Version, Some(submitted_value)) => {
-                document[*id].set("value", submitted_value);
+                document[*id].set_attr("value", submitted_value);
                 // Make a date input a text input, because it would drop the time of day.
-                if document[*id].get("type").as_deref() == Some("date")
+                if document[*id].attr("type").as_deref() == Some("date")
                     && !submitted_value.is_empty()
                 {
-                    document[*id].remove("type");
+                    document[*id].remove_attr("type");
                 }
             }
             (ControlKind::TextArea, Some(submitted_value)) => {
@@ -116,7 +124,7 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
             (ControlKind::Select, Some(submitted_value)) => {
                 for option in document.descendants(*id) {
                     let is_selected = option_value(document, option) == submitted_value;
-                    document[option].toggle("selected", is_selected);
+                    document[option].toggle_attr("selected", is_selected);
                 }
             }
         }
@@ -125,7 +133,7 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
 
 /// Whether a text resembles a URL with a password. The text is not parsed as a URL, because it may
 /// be invalid.
-fn has_password(submitted_value: &str) -> bool {
+fn is_url_with_password(submitted_value: &str) -> bool {
     let user_info = submitted_value
         .split_once("://")
         .and_then(|(_, rest)| rest.rsplit_once('@'));
@@ -138,11 +146,11 @@ fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
     // may have caused the refusal, the user must be able to leave it out.
     let blames_other_field = problem.field.as_deref().is_some_and(|field| field != name);
     if blames_other_field {
-        control.toggle("required", true);
+        control.toggle_attr("required", true);
     }
 
-    control.remove("value");
-    control.set("placeholder", "Enter it again");
+    control.remove_attr("value");
+    control.set_attr("placeholder", "Enter it again");
 }
 
 /// Finds the control that caused the problem. If the problem is invalid input and names no field,
@@ -157,7 +165,7 @@ fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Contr
     let named_control = problem
         .field
         .as_deref()
-        .or_else(|| advice::field(&problem.detail))
+        .or_else(|| advice::field_named_in(&problem.detail))
         .and_then(|field| {
             // An error may name a list such as `scopes`, whose check boxes are each named `scope`.
             visible_controls.iter().find(|control| {
@@ -188,33 +196,33 @@ fn mark_invalid(
     problem: &Problem,
 ) {
     let hint_ids = document[control]
-        .get("aria-describedby")
+        .attr("aria-describedby")
         .unwrap_or_default()
         .into_owned();
-    document[control].set(
+    document[control].set_attr(
         "aria-describedby",
         format!("{REFUSAL_ID} {hint_ids}").trim_end(),
     );
-    document[control].set("aria-invalid", "true");
-    document[control].toggle("autofocus", true);
+    document[control].set_attr("aria-invalid", "true");
+    document[control].toggle_attr("autofocus", true);
 
     let mut ancestors_in_form = document
         .ancestors(control)
         .into_iter()
         .take_while(|id| *id != form.element);
-    let group = ancestors_in_form
+    let container = ancestors_in_form
         .find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
-    match group {
-        // Put the reason before a fieldset's controls, because the first one has the focus and the
-        // last one may be off the screen.
-        Some(group) if document[group].name == "fieldset" => {
-            document.prepend(group, reason_html(problem, ""))
+    match container {
+        // Put the reason at the start of a fieldset, because the fieldset's first control has the
+        // focus and its end may be off the screen.
+        Some(container) if document[container].name == "fieldset" => {
+            document.prepend(container, reason_html(problem, ""))
         }
-        _ => document.append(group.unwrap_or(form.element), reason_html(problem, "")),
+        _ => document.append(container.unwrap_or(form.element), reason_html(problem, "")),
     }
 }
 
 fn reason_html(problem: &Problem, attributes: &str) -> String {
-    let notice = parts::notice("bad", show::with_code(advice::of_problem(problem)));
+    let notice = parts::notice("bad", show::with_code(advice::problem_sentence(problem)));
     format!("<div id=\"{REFUSAL_ID}\" tabindex=\"-1\"{attributes}>{notice}</div>")
 }

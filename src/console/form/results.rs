@@ -1,5 +1,6 @@
-//! Redirects a submitted form to its result page, such as the one with a new token's secret. A
-//! reload then shows the form's own page, and does not repeat the action.
+//! Delivers the page that results from a `POST`, such as the page with a new token's secret. The
+//! page is stored, and the browser is redirected to fetch it once. A reload then shows the form's
+//! own page, and does not repeat the action.
 
 use axum::http::{StatusCode, Uri};
 use axum::response::{Html, IntoResponse};
@@ -13,7 +14,7 @@ use ringfort_runtime::caller::Caller;
 const RESULT_PARAMETER: &str = "result=";
 
 /// Stores the result page, and redirects to the current URL with the id of the result added.
-pub fn redirect_to(node: &Node, context: &RequestContext, html: String) -> HandlerResult {
+pub fn store_and_redirect(node: &Node, context: &RequestContext, html: String) -> HandlerResult {
     let id = node.form_results.store(&context.caller.name, html)?;
     let parameter = format!("{RESULT_PARAMETER}{id}");
     Ok(page::redirect_with_parameter(

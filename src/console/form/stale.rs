@@ -1,9 +1,10 @@
-//! Refuses a form that would undo a change which somebody else has made since it was shown.
+//! Refuses a stale form: a form that would undo a change that somebody else made after the form was
+//! shown.
 //!
-//! A form with `data-edit` gets a hidden field with a digest of each of its values. When the form
-//! is submitted, its page is rendered again, and any value whose digest is not in that field has
-//! changed. If somebody makes a change after this check, the control group refuses the edit: see
-//! `Caller::based_on`.
+//! A form with the HTML attribute `data-edit` gets a hidden field with a digest of each of its
+//! values. When the form is submitted, its page is rendered again, and any value whose digest is
+//! not in that field has changed. A change that arrives after this check is caught by the Raft
+//! group that stores the metadata, because the edit is conditional: see `Caller::based_on`.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -54,7 +55,7 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
     let mut conflicts = names.into_iter().filter(|name| {
         let current_digest = digest(name, form.values(document, name));
         !was_shown(submitted, &current_digest)
-            && current_digest != digest(name, submitted.all(name))
+            && current_digest != digest(name, submitted.values(name))
     });
     let Some(name) = conflicts.next() else {
         return Ok(());
@@ -114,9 +115,9 @@ pub fn repeated_conflict_error() -> Problem {
     conflict(detail)
 }
 
-/// Builds the error for a form that runs several commands, if a conflict occurs after the first
-/// command has taken effect.
-pub fn partly_saved(conflict: Problem) -> Problem {
+/// Builds the error for a form that is saved in several steps, if a conflict occurs after the first
+/// step has taken effect.
+pub fn partial_save_conflict(conflict: Problem) -> Problem {
     let detail = "somebody changed this at the same time, so only a part of your changes was saved; check the form, \
                   and save again to replace their change";
     Problem {
@@ -125,8 +126,9 @@ pub fn partly_saved(conflict: Problem) -> Problem {
     }
 }
 
-/// Like [`partly_saved`], for a later command that is refused for a reason other than a conflict.
-pub fn partly_refused(refusal: &Problem) -> Problem {
+/// Builds the error for a form that is saved in several steps, if a later step is refused for a
+/// reason other than a conflict.
+pub fn partial_save_refusal(refusal: &Problem) -> Problem {
     let detail = format!(
         "{}; the rest of your changes was saved",
         message::without_outcome(&refusal.detail)
@@ -139,7 +141,7 @@ pub fn partly_refused(refusal: &Problem) -> Problem {
 
 /// Whether the user submitted a field with the value that the form showed.
 pub fn is_untouched(submitted: &Form, name: &str) -> bool {
-    was_shown(submitted, &digest(name, submitted.all(name)))
+    was_shown(submitted, &digest(name, submitted.values(name)))
 }
 
 fn was_shown(submitted: &Form, digest: &str) -> bool {

@@ -7,15 +7,15 @@ use axum::http::{HeaderMap, HeaderValue, Uri, header};
 use super::{ForwardPage, render_sign_on_failure};
 use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use crate::under_path;
-use ringfort_admin::access::session::sign_on::{CallbackParams, Flow};
+use ringfort_admin::access::session::sign_on::{CallbackParams, SignOnFlow};
 use ringfort_http::cookie;
 use ringfort_http::query::{self, Query};
 use ringfort_node::Node;
 
-pub use ringfort_admin::access::session::sign_on::CALLBACK;
+pub use ringfort_admin::access::session::sign_on::CALLBACK_PATH;
 
-/// Limits the path to open after the sign-in. The path is stored in a cookie, and browsers drop
-/// cookies larger than 4 KiB.
+/// The size limit of `next`, the path to open after the sign-in. The path is stored in a cookie,
+/// and browsers drop cookies larger than 4 KiB.
 const NEXT_BYTES_MAX: usize = 2048;
 
 /// Returns the base URL under which the browser reaches this console. Forging the host headers
@@ -30,7 +30,7 @@ fn base_url(context: &RequestContext, headers: &HeaderMap, uri: &Uri) -> String 
     format!(
         "{scheme}://{}{}",
         host.unwrap_or_default(),
-        under_path::prefix_of(headers).unwrap_or_default()
+        under_path::forwarded_prefix(headers).unwrap_or_default()
     )
 }
 
@@ -45,21 +45,21 @@ pub async fn begin(
     }
 
     let query = Query::parse(&uri, &["next"])?;
-    let next = page::local_path(
+    let next = page::safe_redirect_path(
         query
             .text("next")?
             .filter(|next| next.len() <= NEXT_BYTES_MAX)
             .unwrap_or("/"),
     );
 
-    let flow = Flow::new(&base_url(&context, &headers, &uri), next)?;
+    let flow = SignOnFlow::new(&base_url(&context, &headers, &uri), next)?;
     let mut response = match node.sign_on.begin(&flow).await {
         Ok(url) => page::see_other(&url),
         Err(error) => return render_sign_on_failure(&node, &context, error, next),
     };
     response.headers_mut().insert(
         header::SET_COOKIE,
-        cookie::begin_flow(
+        cookie::begin_sign_on(
             &flow,
             &headers,
             context.is_https,
@@ -83,27 +83,27 @@ pub async fn finish(
     }
 
     // Read the parameters one by one and ignore unknown ones, because providers add their own.
-    let text = |name| {
-        query::bytes_of(&uri, name)
+    let parameter = |name| {
+        query::parameter_bytes(&uri, name)
             .map(|value| value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     };
     let callback_params = CallbackParams {
-        state: text("state")?,
-        code: text("code")?,
-        issuer: text("iss")?,
-        error: text("error")?,
-        error_description: text("error_description")?,
+        state: parameter("state")?,
+        code: parameter("code")?,
+        issuer: parameter("iss")?,
+        error: parameter("error")?,
+        error_description: parameter("error_description")?,
     };
 
     let cluster = node.cluster.identity.cluster;
     let state = callback_params.state.as_deref().unwrap_or_default();
     let (flow, clear_flow_cookie) =
-        cookie::find_flow(state, &headers, context.is_https, cluster).unzip();
+        cookie::find_sign_on(state, &headers, context.is_https, cluster).unzip();
 
-    let prefix = under_path::prefix_of(&headers).unwrap_or_default();
+    let path_prefix = under_path::forwarded_prefix(&headers).unwrap_or_default();
     let next = flow.as_ref().map_or("/", |flow| &flow.next);
-    let next = page::local_path(
-        next.strip_prefix(&prefix)
+    let next = page::safe_redirect_path(
+        next.strip_prefix(&path_prefix)
             .filter(|rest| rest.starts_with('/'))
             .unwrap_or(next),
     );
@@ -118,19 +118,19 @@ pub async fn finish(
     };
 
     let mut response = page::render(&ForwardPage {
-        page: Page::new(&node, &context, Section::Outside, "Sign in"),
+        page: Page::new(&node, &context, Section::Standalone, "Sign in"),
         next,
     })?;
     let headers = response.headers_mut();
     headers.append(
         header::SET_COOKIE,
-        cookie::set(&session, context.is_https, cluster),
+        cookie::set_session(&session, context.is_https, cluster),
     );
     if let Some(cookie) = clear_flow_cookie {
         headers.append(header::SET_COOKIE, cookie);
     }
     headers.extend(
-        HeaderValue::try_from(format!("0; url={prefix}{next}").into_bytes())
+        HeaderValue::try_from(format!("0; url={path_prefix}{next}").into_bytes())
             .map(|refresh| (header::REFRESH, refresh)),
     );
     Ok(response)

@@ -20,13 +20,13 @@ const BARS_MIN: u64 = 8;
 const TICKS_MAX: u64 = 4;
 /// The positions at which a tick may stand, in percent of the plot's width. A label is centred on
 /// its tick, so nearer to an edge it would overflow the plot on a phone.
-const TICK_PERCENTS: RangeInclusive<f64> = 12.5..=87.5;
+const TICK_POSITIONS_PERCENT: RangeInclusive<f64> = 12.5..=87.5;
 /// The minimum height of a segment, so that a single error is visible among many other lines.
 const HEIGHT_PERCENT_MIN: f64 = 3.0;
 
 const DAY_S: u64 = 86_400;
 /// The round periods that one bar can cover, in seconds. Longer periods are multiples of a day.
-const STEPS_S: [u64; 16] = [
+const BAR_PERIODS_S: [u64; 16] = [
     1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200,
 ];
 
@@ -36,6 +36,7 @@ pub(super) struct Histogram {
     /// The period of one bar, as in `5 min`.
     pub(super) step: String,
     pub(super) line_count: u64,
+    /// The number of lines of each level.
     pub(super) totals: Vec<(Level, u64)>,
     /// The number of lines in the highest bar.
     pub(super) peak: u64,
@@ -46,23 +47,28 @@ pub(super) struct Histogram {
 }
 
 pub(super) struct Bar {
+    /// The bar's index from the left.
     pub(super) x: u64,
     pub(super) since: String,
+    /// The URL of the log page for this bar's period.
     pub(super) link: String,
     /// The counts by level, as in `2 error, 40 info`.
     pub(super) summary: String,
     pub(super) segments: Vec<Segment>,
 }
 
-/// The lines of one level in a bar. Lengths are in percent of the plot's height.
+/// The part of a bar that stands for one log level. `y` (the top edge) and `height` are in percent
+/// of the plot's height.
 pub(super) struct Segment {
     pub(super) level: Level,
     pub(super) y: f64,
     pub(super) height: f64,
 }
 
+/// A label on the time axis.
 pub(super) struct Tick {
     pub(super) at_ms: u64,
+    /// The position, in percent of the plot's width.
     pub(super) percent: f64,
     /// The label in UTC.
     pub(super) text: String,
@@ -129,7 +135,9 @@ impl Histogram {
 
 fn step_ms(span_ms: u64) -> u64 {
     let min_step_s = span_ms.div_ceil(BARS_MAX * 1000);
-    let round_step_s = STEPS_S.into_iter().find(|step_s| *step_s >= min_step_s);
+    let round_step_s = BAR_PERIODS_S
+        .into_iter()
+        .find(|step_s| *step_s >= min_step_s);
     round_step_s.unwrap_or(min_step_s.next_multiple_of(DAY_S)) * 1000
 }
 
@@ -162,8 +170,8 @@ fn segments(counts: &[(Level, u64)], peak: u64) -> Vec<Segment> {
 fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
     let bars_per_tick = width.div_ceil(TICKS_MAX);
 
-    // `range` selects the part of an RFC 3339 time that the label shows.
-    let (label_format, range) = match step_ms / 1000 {
+    // `label_range` selects the part of an RFC 3339 time that the label shows.
+    let (label_format, label_range) = match step_ms / 1000 {
         ..60 => ("second", 11..19),
         step_s if step_s * bars_per_tick < DAY_S => ("minute", 11..16),
         _ => ("day", 5..10),
@@ -172,7 +180,7 @@ fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
     let tick = |x: u64| {
         let at_ms = start_ms + x * step_ms;
         let text = time::rfc3339(at_ms)
-            .get(range.clone())
+            .get(label_range.clone())
             .unwrap_or_default()
             .to_owned();
         Tick {
@@ -187,7 +195,7 @@ fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
         .filter(|x| x % bars_per_tick == bars_per_tick / 2)
         .map(tick);
     ticks
-        .filter(|tick| TICK_PERCENTS.contains(&tick.percent))
+        .filter(|tick| TICK_POSITIONS_PERCENT.contains(&tick.percent))
         .collect()
 }
 

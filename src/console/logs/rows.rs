@@ -1,5 +1,5 @@
-//! Turns log lines into the rows of a table. An event that several machines log becomes one row,
-//! and so do the repeats of a line.
+//! Turns log lines into the rows of a table. An event that several machines log becomes one row.
+//! Repeats of the same line also become one row.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,17 +14,18 @@ use ringfort_observe::crash::CrashId;
 use ringfort_observe::logline::LogRecord;
 use ringfort_proto::diagnostics::search::Key;
 
-use super::{AUDIT_TARGET, LogRow, row};
+use super::{AUDIT_TARGET, LogRow, to_row};
 
 /// A repeat that follows after a longer pause than this starts a new row, so that separate
 /// incidents stay apart.
 const REPEAT_GAP_MS: u64 = 5 * 60_000;
 
-/// Fields that differ between the repeats of a line.
+/// The fields to ignore when deciding whether a line repeats another, because they differ every
+/// time.
 const VARYING_FIELDS: [&str; 2] = ["request_id", "said_at"];
 
 /// A line and its repeats.
-pub(super) struct Group {
+pub(super) struct RepeatGroup {
     pub(super) newest: LogRow,
     /// The crash report that the newest line announces.
     pub(super) report: Option<CrashId>,
@@ -33,9 +34,12 @@ pub(super) struct Group {
     pub(super) oldest: LineView,
 }
 
+/// How the repeats of a line are shown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Repeats {
+    /// In one row, with a count.
     Fold,
+    /// Each in its own row.
     List,
 }
 
@@ -56,12 +60,12 @@ pub(super) fn remove_duplicates(lines: &mut Vec<LineView>) {
 }
 
 /// Returns the rows of one page, newest first, and the cursor for the lines that did not fit.
-pub(super) fn group(
+pub(super) fn group_repeats(
     lines: Vec<LineView>,
     repeats: Repeats,
     names: &BTreeMap<NodeId, String>,
-) -> (Vec<Group>, Option<Key>) {
-    let mut groups: Vec<Group> = Vec::new();
+) -> (Vec<RepeatGroup>, Option<Key>) {
+    let mut groups: Vec<RepeatGroup> = Vec::new();
     let mut cursor = None;
 
     for line in lines.into_iter().rev() {
@@ -74,11 +78,11 @@ pub(super) fn group(
         match matching_group {
             Some(group) => {
                 group.count += 1;
-                group.machines.extend([machine(&line, names)]);
+                group.machines.extend([subject_machine(&line, names)]);
                 group.oldest = line;
             }
             None if is_full => return (groups, cursor),
-            None => groups.push(Group::new(line, names)),
+            None => groups.push(RepeatGroup::new(line, names)),
         }
         cursor = Some(key);
     }
@@ -112,7 +116,7 @@ pub(super) fn with_times(text: &str) -> Safe<String> {
     Safe(html)
 }
 
-impl Group {
+impl RepeatGroup {
     fn new(line: LineView, names: &BTreeMap<NodeId, String>) -> Self {
         let report = crash_report(&line.record);
 
@@ -123,9 +127,9 @@ impl Group {
         }
 
         Self {
-            newest: row(displayed_line),
+            newest: to_row(displayed_line),
             report: report.map(|(id, _)| id),
-            machines: BTreeMap::from([machine(&line, names)]),
+            machines: BTreeMap::from([subject_machine(&line, names)]),
             count: 1,
             oldest: line,
         }
@@ -142,7 +146,7 @@ fn crash_report(record: &LogRecord) -> Option<(CrashId, &str)> {
 
 /// Returns the machine that a line is about. For a crash, that is the crashed machine, even if a
 /// peer wrote the line.
-fn machine(line: &LineView, names: &BTreeMap<NodeId, String>) -> (NodeId, String) {
+fn subject_machine(line: &LineView, names: &BTreeMap<NodeId, String>) -> (NodeId, String) {
     let crashed_machine =
         crash_report(&line.record).and_then(|(id, _)| names.get_key_value(&id.node()));
     let (node, name) = crashed_machine.unwrap_or((&line.record.node, &line.name));

@@ -29,18 +29,18 @@ use ringfort_proto::control::members::MemberState;
 use ringfort_proto::refusal::Refused;
 use ringfort_runtime::error::NodeError;
 
-const MEMBER_PARAM: Param = Param::from_pattern(ONE);
+const MEMBER_PARAM: Param = Param::from_pattern(DETAIL_PATH);
 
 /// The route of one machine's page.
-pub const ONE: &str = "/members/{id}";
-/// The action that directs devices to other machines.
+pub const DETAIL_PATH: &str = "/members/{id}";
+/// The action that drains the machine, that is, asks devices to use other machines.
 pub const DRAIN: &str = "/members/{id}/drain";
 pub const RESTART: &str = "/members/{id}/restart";
 /// The action that ends a drain.
 pub const UNDRAIN: &str = "/members/{id}/undrain";
-/// The action that hands off the machine's partitions and then removes it.
+/// The action that transfers the machine's partitions to other machines, and then removes it.
 pub const LEAVE: &str = "/members/{id}/leave";
-/// The action that removes a permanently lost machine without handing off its partitions.
+/// The action that removes a permanently lost machine without transferring its partitions.
 pub const REMOVE: &str = "/members/{id}/remove";
 /// The action that gives the machine's partitions to a member that owns none yet.
 pub const REPLACE: &str = "/members/{id}/replace";
@@ -86,7 +86,8 @@ struct MemberPage {
     charts: Charts,
     may_operate: bool,
     may_invite: bool,
-    /// The ids and names of the machines that own nothing yet, and so can replace this one.
+    /// The ids and names of the machines that own no partitions yet, and so can replace this
+    /// machine.
     candidates: Vec<(u64, String)>,
     join_commands: Option<JoinCommands>,
     /// Whether a removal was just refused because acknowledged writes would be lost.
@@ -109,17 +110,19 @@ struct MemberDetails {
     serving: StatusIndicator,
     explanation: String,
     drain: Option<DrainView>,
-    /// A sentence on whether the machine votes in the control group, the consensus group for
+    /// A sentence on whether the machine is a voter in the Raft group that stores the cluster's
     /// metadata.
     voter_note: String,
     owned_partitions: usize,
     incoming_partitions: usize,
     outgoing_partitions: usize,
+    /// The ids of the owned partitions, as in `0–3, 7`.
     partition_ranges: String,
     transfer: Option<TransferView>,
     /// The bytes per second that the machine receives, or `None` if it receives nothing.
     received_bytes_per_s: Option<u64>,
     partitions_to_receive: usize,
+    /// Whether the transfer of partitions between machines is paused.
     is_handoff_paused: bool,
     past_states: Vec<PastStatusView>,
     is_leaving: bool,
@@ -136,7 +139,7 @@ struct MemberDetails {
 }
 
 /// Finds the machine with the id from a URL's path.
-pub fn find(node: &Node, id: &str) -> Result<MemberView, Problem> {
+pub fn find_member(node: &Node, id: &str) -> Result<MemberView, Problem> {
     let member = node
         .membership
         .list()
@@ -149,7 +152,7 @@ fn view(node: &Node, member: MemberView) -> MemberDetails {
     let ring = node.ring.view();
     let id = member.id;
     let is_owned = |partition: &&PartitionView| is_counted_owner(&partition.now, id);
-    let ids: Vec<u8> = ring
+    let owned_ids: Vec<u8> = ring
         .partitions
         .iter()
         .filter(is_owned)
@@ -170,9 +173,9 @@ fn view(node: &Node, member: MemberView) -> MemberDetails {
         link: members::link_indicator(&member),
         serving: members::serving_indicator(&member),
         explanation: members::explanation(&member),
-        drain: members::drain(&member),
+        drain: members::active_drain(&member),
         voter_note: describe_vote(node, &member),
-        owned_partitions: ids.len(),
+        owned_partitions: owned_ids.len(),
         incoming_partitions: ring
             .nodes
             .iter()
@@ -184,11 +187,11 @@ fn view(node: &Node, member: MemberView) -> MemberDetails {
             .filter(is_owned)
             .filter(is_outgoing)
             .count(),
-        partition_ranges: format_ranges(&ids),
-        received_bytes_per_s: transfer(&ring, id)
+        partition_ranges: format_ranges(&owned_ids),
+        received_bytes_per_s: incoming_transfer(&ring, id)
             .and_then(|transfer| transfer.bytes_per_s)
             .filter(|rate| *rate > 0),
-        transfer: transfer(&ring, id),
+        transfer: incoming_transfer(&ring, id),
         partitions_to_receive: ring.arriving_at(id),
         is_handoff_paused: ring.pause.is_some(),
         past_states: node.membership.status_history_of(id),
@@ -200,7 +203,7 @@ fn view(node: &Node, member: MemberView) -> MemberDetails {
             .all(|other| *other == id),
         is_leaving: member.part == MemberState::Leaving,
         is_up: may_return == Some(MayReturn::IsUp),
-        loss_note: describe_loss(node.ring.partitions_lost_with(id)),
+        loss_note: describe_loss(node.ring.partitions_held_only_by(id)),
         may_return_warning: may_return.and_then(|may_return| may_return_warning(node, may_return)),
         member,
     }
@@ -214,19 +217,19 @@ fn may_return_warning(node: &Node, may_return: MayReturn) -> Option<String> {
         MayReturn::WasUpRecently { ago_ms } => {
             format!("It was up {} ago and may come back.", format_age(ago_ms))
         }
-        MayReturn::ObservedTooBriefly { watched_ms } => {
+        MayReturn::ObservedTooBriefly { observed_ms } => {
             let name = &node.cluster.identity.name;
             format!(
                 "{name} started only {} ago and cannot tell whether it comes back.",
-                format_age(watched_ms)
+                format_age(observed_ms)
             )
         }
     };
     Some(format!("{reason} Start it again, or replace it."))
 }
 
-fn describe_loss(partitions: usize) -> String {
-    match partitions {
+fn describe_loss(lost_partition_count: usize) -> String {
+    match lost_partition_count {
         0 => "No data is lost: the other machines have all of it.".to_owned(),
         count => {
             format!("Data may be lost: {count} of its 256 parts are complete on this machine only.")
@@ -258,7 +261,7 @@ impl MemberDetails {
     }
 }
 
-fn transfer(ring: &RingView, id: NodeId) -> Option<TransferView> {
+fn incoming_transfer(ring: &RingView, id: NodeId) -> Option<TransferView> {
     ring.transfers
         .iter()
         .find(|transfer| transfer.to == id)
@@ -334,18 +337,18 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     let id = MEMBER_PARAM.extract(&uri)?;
 
     let state = node.control.state();
-    let mut departed = state
+    let mut removed_members = state
         .members
         .iter()
         .filter(|(_, member)| member.state == MemberState::Removed);
-    if let Some((id, member)) = departed.find(|(member_id, _)| member_id.to_string() == id) {
+    if let Some((id, member)) = removed_members.find(|(member_id, _)| member_id.to_string() == id) {
         let title = format!("Machine {}", member.name);
         let page = Page::new(&node, &context, Section::Machines, title);
         return page::render(&DepartedPage { page, id: *id });
     }
 
-    let member = find(&node, &id)?;
-    let charts = machine_charts::of_machine(&node, member.id).await;
+    let member = find_member(&node, &id)?;
+    let charts = machine_charts::charts_of_machine(&node, member.id).await;
     page::render(&MemberPage {
         success_message,
         charts,
@@ -353,8 +356,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     })
 }
 
-fn member_of(node: &Node, uri: &Uri) -> Result<MemberView, Problem> {
-    find(node, &MEMBER_PARAM.extract(uri)?)
+fn member_from_uri(node: &Node, uri: &Uri) -> Result<MemberView, Problem> {
+    find_member(node, &MEMBER_PARAM.extract(uri)?)
 }
 
 fn redirect_to_member(member: &MemberView, success_key: &str) -> Response {
@@ -367,7 +370,7 @@ pub async fn drain(
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let member = member_of(&node, &uri)?;
+    let member = member_from_uri(&node, &uri)?;
     let duration = form
         .non_empty("for")
         .map(|duration| query::ttl_ms("for", duration))
@@ -389,7 +392,7 @@ pub async fn drain(
 }
 
 pub async fn undrain(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
-    let member = member_of(&node, &uri)?;
+    let member = member_from_uri(&node, &uri)?;
     node.ring
         .set_drain(&context.caller, &member.id.to_string(), None)
         .await?;
@@ -397,7 +400,7 @@ pub async fn undrain(State(node): State<Node>, context: RequestContext, uri: Uri
 }
 
 pub async fn restart(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
-    let member = member_of(&node, &uri)?;
+    let member = member_from_uri(&node, &uri)?;
     node.restarts
         .restart_node(&context.caller, member.id)
         .await?;
@@ -410,8 +413,8 @@ pub async fn leave(
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let member = member_of(&node, &uri)?;
-    form.confirm("name", "machine", &member.name)?;
+    let member = member_from_uri(&node, &uri)?;
+    form.require_typed_name("name", "machine", &member.name)?;
 
     let leave_result = node
         .ring
@@ -431,8 +434,8 @@ pub async fn remove(
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let member = member_of(&node, &uri)?;
-    form.confirm("name", "machine", &member.name)?;
+    let member = member_from_uri(&node, &uri)?;
+    form.require_typed_name("name", "machine", &member.name)?;
 
     let removal = Removal {
         accept_loss: form.text("loss") == "yes",
@@ -446,7 +449,7 @@ pub async fn remove(
     match result {
         Ok(_) => Ok(page::redirect_with_success(members::LIST, "removed")),
         // Offer the check box that accepts data loss only after this refusal.
-        Err(error @ NodeError::Control(Refused::WouldLoseData { .. })) => page::refuse_on(
+        Err(error @ NodeError::Control(Refused::WouldLoseData { .. })) => page::refuse_on_page(
             Problem::from(error).with_field("loss"),
             &MemberPage {
                 would_lose_data: true,
@@ -457,19 +460,19 @@ pub async fn remove(
     }
 }
 
-/// `POST /members/{id}/replace`: replaces the machine with a member that owns nothing yet.
+/// `POST /members/{id}/replace`: replaces the machine with a member that owns no partitions yet.
 pub async fn replace(
     State(node): State<Node>,
     context: RequestContext,
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let member = member_of(&node, &uri)?;
+    let member = member_from_uri(&node, &uri)?;
     let replacement_id = form
         .number("by")?
         .map(NodeId)
-        .ok_or_else(|| form::invalid("by", "choose a machine"))?;
-    form.confirm("name", "machine", &member.name)?;
+        .ok_or_else(|| form::field_error("by", "choose a machine"))?;
+    form.require_typed_name("name", "machine", &member.name)?;
 
     node.ring
         .replace(
@@ -489,7 +492,7 @@ pub async fn invite(
     uri: Uri,
     form: Form,
 ) -> HandlerResult {
-    let member = member_of(&node, &uri)?;
+    let member = member_from_uri(&node, &uri)?;
     let join_commands =
         members::create_invites(&node, &context, &form, 1, Some(&member.id.to_string())).await?;
     page::render(&MemberPage {

@@ -93,7 +93,7 @@ fn filter_of(url: &str) -> MemberFilter {
     MemberFilter::of(&query.unwrap()).unwrap()
 }
 
-fn page(rows: Vec<MemberRow>, filter: MemberFilter) -> String {
+fn render_page(rows: Vec<MemberRow>, filter: MemberFilter) -> String {
     let page = Page::for_test(Section::Machines);
     let view = view_of_rows(rows, &filter);
     MembersPage {
@@ -111,33 +111,33 @@ fn page(rows: Vec<MemberRow>, filter: MemberFilter) -> String {
 
 #[test]
 fn a_newly_admitted_machine_is_shown_as_joining_instead_of_down() {
-    let sentence = |is_arriving| {
+    let status_summary = |is_joining| {
         let unreachable_member = MemberView {
             name: "n2".to_owned(),
             state: Liveness::Down,
             serving: ServingState::No,
             link: PeerLink::Broken,
-            is_arriving,
+            is_arriving: is_joining,
             ..member(2)
         };
         let rows = [member(1), unreachable_member].map(|member| row(NodeId(1), member));
         view_of_rows(rows.into(), &filter_of("/")).sentence
     };
 
-    assert_eq!(sentence(false), "n2 is down.");
-    assert_eq!(sentence(true), "n2 is joining.");
+    assert_eq!(status_summary(false), "n2 is down.");
+    assert_eq!(status_summary(true), "n2 is joining.");
 }
 
 /// Returns the URL of the page's `prev` or `next` link.
-fn link<'h>(html: &'h str, rel: &str) -> Option<&'h str> {
+fn link_url<'h>(html: &'h str, rel: &str) -> Option<&'h str> {
     html.split_once(&format!("rel=\"{rel}\" href=\""))?
         .1
         .split('"')
         .next()
 }
 
-fn unescape_url(link: &str) -> String {
-    link.replace("&amp;", "&").replace("&#38;", "&")
+fn unescape_url(url: &str) -> String {
+    url.replace("&amp;", "&").replace("&#38;", "&")
 }
 
 /// Returns the ids of the machines on a page, in the order shown.
@@ -152,7 +152,7 @@ fn shown_ids(html: &str) -> Vec<u64> {
 #[ignore = "measures speed; `tests/run --performance` runs it"]
 fn timed_a_page_of_ten_thousand_machines_is_made_within_two_seconds() {
     let start = time::mono();
-    let html = page(rows(10_000), filter_of("/members"));
+    let html = render_page(rows(10_000), filter_of("/members"));
     let elapsed = time::mono() - start;
     assert!(
         elapsed < Duration::from_secs(2),
@@ -163,7 +163,7 @@ fn timed_a_page_of_ten_thousand_machines_is_made_within_two_seconds() {
 
 #[test]
 fn ten_thousand_machines_are_paged_within_the_size_limit() {
-    let html = page(rows(10_000), filter_of("/members"));
+    let html = render_page(rows(10_000), filter_of("/members"));
     assert!(
         transfer_size(&html) <= PAGE_BYTES_MAX,
         "{} bytes",
@@ -175,18 +175,18 @@ fn ten_thousand_machines_are_paged_within_the_size_limit() {
         "{html}"
     );
     assert!(html.contains("1 to 50 of 10000"), "{html}");
-    assert_eq!(link(&html, "prev"), None);
+    assert_eq!(link_url(&html, "prev"), None);
     // Check a page in the middle, and the last page.
-    let html = page(rows(10_000), filter_of("/members?after=5000"));
+    let html = render_page(rows(10_000), filter_of("/members?after=5000"));
     assert_eq!(shown_ids(&html), (5001..=5050).collect::<Vec<_>>());
-    let html = page(
+    let html = render_page(
         rows(10_000),
-        filter_of(&unescape_url(link(&html, "prev").unwrap())),
+        filter_of(&unescape_url(link_url(&html, "prev").unwrap())),
     );
     assert_eq!(shown_ids(&html), (4951..=5000).collect::<Vec<_>>());
-    let html = page(rows(10_000), filter_of("/members?after=9950"));
+    let html = render_page(rows(10_000), filter_of("/members?after=9950"));
     assert_eq!(
-        (shown_ids(&html).len(), link(&html, "next")),
+        (shown_ids(&html).len(), link_url(&html, "next")),
         (MEMBERS_ROWS_MAX, None)
     );
     assert!(
@@ -212,52 +212,58 @@ fn next_links_list_each_machine_once_and_previous_links_retrace_the_pages() {
     };
     let mut url = "/members?show=trouble&find=MACHINE".to_owned();
     let mut seen_ids = Vec::new();
-    let mut pages = Vec::new();
+    let mut ids_by_page = Vec::new();
     loop {
-        let html = page(rows_needing_attention(), filter_of(&url));
+        let html = render_page(rows_needing_attention(), filter_of(&url));
         assert!(
             transfer_size(&html) <= PAGE_BYTES_MAX,
             "{} bytes",
             transfer_size(&html)
         );
         seen_ids.extend(shown_ids(&html));
-        pages.push(shown_ids(&html));
-        let Some(next) = link(&html, "next") else {
+        ids_by_page.push(shown_ids(&html));
+        let Some(next) = link_url(&html, "next") else {
             break;
         };
         url = unescape_url(next);
         assert!(url.contains("show=trouble&find=machine&after="), "{url}");
     }
     assert_eq!(
-        (pages.len(), seen_ids),
+        (ids_by_page.len(), seen_ids),
         (3, (1..=150).map(|id| id * 100).collect())
     );
-    for expected in pages.iter().rev().skip(1) {
-        let html = page(rows_needing_attention(), filter_of(&url));
-        url = unescape_url(link(&html, "prev").unwrap());
+    for expected in ids_by_page.iter().rev().skip(1) {
+        let html = render_page(rows_needing_attention(), filter_of(&url));
+        url = unescape_url(link_url(&html, "prev").unwrap());
         assert_eq!(
-            &shown_ids(&page(rows_needing_attention(), filter_of(&url))),
+            &shown_ids(&render_page(rows_needing_attention(), filter_of(&url))),
             expected
         );
     }
     assert_eq!(
-        link(&page(rows_needing_attention(), filter_of(&url)), "prev"),
+        link_url(
+            &render_page(rows_needing_attention(), filter_of(&url)),
+            "prev"
+        ),
         None
     );
     // A page past the end has no rows, and only a link back.
-    let html = page(rows(60), filter_of("/members?after=60"));
+    let html = render_page(rows(60), filter_of("/members?after=60"));
     assert!(shown_ids(&html).is_empty());
-    assert!(link(&html, "next").is_none());
+    assert!(link_url(&html, "next").is_none());
     assert_eq!(
-        unescape_url(link(&html, "prev").unwrap()),
+        unescape_url(link_url(&html, "prev").unwrap()),
         "/members?show=all&find=&after=10"
     );
-    assert_eq!(link(&page(rows(50), filter_of("/members")), "next"), None);
+    assert_eq!(
+        link_url(&render_page(rows(50), filter_of("/members")), "next"),
+        None
+    );
 }
 
 #[test]
-fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
-    let html = page(rows(3), filter_of("/members"));
+fn only_the_local_machine_is_shown_with_its_uptime() {
+    let html = render_page(rows(3), filter_of("/members"));
     assert_eq!(
         (
             html.matches(">for <time").count(),
@@ -269,13 +275,13 @@ fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
 }
 
 #[test]
-fn the_uptime_is_not_shown_as_the_age_of_a_drain() {
+fn a_draining_status_is_shown_without_a_duration() {
     let mut rows = rows(3);
     for row in &mut rows {
         row.state = super::serving_indicator(&member(100));
     }
 
-    let html = page(rows, filter_of("/members"));
+    let html = render_page(rows, filter_of("/members"));
 
     assert_eq!(html.matches(">for <time").count(), 0, "{html}");
 }

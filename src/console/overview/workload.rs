@@ -1,12 +1,14 @@
-//! The overview's statistics on requests, the app and the backlog. All come from the time series of
-//! request outcomes.
+//! The overview page's statistics on requests, the deployed app, and the backlog of queues and
+//! sinks. All come from the time series that count requests by their result.
 
 use crate::chart::Unit;
-use crate::curves::{Charts, Curves, NONE, Select, Spark, TrafficRow, TrafficTable};
+use crate::curves::{
+    ChartBuilder, Charts, NONE, SeriesFilter, Sparkline, TrafficRow, TrafficTable,
+};
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
-    APP_CALLS, DELETES, EXPORT, HANDLER, METHOD_CALLS, OBJECT_CALLS, READS, SERVER, Series,
-    WAITING, WRITES,
+    APP_CALLS, DELETES, HTTP_HANDLER_EXPORT, KIND_EXPORT, KIND_SERVER, METHOD_CALLS, OBJECT_CALLS,
+    READS, Series, WAITING, WRITES,
 };
 
 const MINUTE_S: u64 = 60;
@@ -22,29 +24,34 @@ pub struct Workload {
     pub delayed_jobs: String,
     /// The number of changes that sinks have yet to deliver.
     pub waiting_changes: String,
-    pub backlog: Spark,
+    /// The sparkline of all waiting jobs and changes.
+    pub backlog: Sparkline,
     pub traffic_by_kind: TrafficTable,
 }
 
 /// Returns the name of the chart line that a series of requests belongs to, or `None` for any other
 /// series.
 fn kind_of_request(series: &Series) -> Option<&'static str> {
-    series.is_request().then(|| match series.activity.as_str() {
-        APP_CALLS | OBJECT_CALLS => "App",
-        _ if series.kind == "queue" => "Jobs",
-        READS | "lists" | "queries" | "downloads" | "fetches" => "Reads",
-        WRITES | DELETES | "uploads" => "Writes",
-        _ => "Other",
-    })
+    series
+        .is_client_request()
+        .then(|| match series.activity.as_str() {
+            APP_CALLS | OBJECT_CALLS => "App",
+            _ if series.kind == "queue" => "Jobs",
+            READS | "lists" | "queries" | "downloads" | "fetches" => "Reads",
+            WRITES | DELETES | "uploads" => "Writes",
+            _ => "Other",
+        })
 }
 
 /// Whether a series counts the app's runs of jobs, timers, tasks or sinks.
 fn is_background_run(series: &Series) -> bool {
-    series.kind == EXPORT && series.object != HANDLER && series.activity != METHOD_CALLS
+    series.kind == KIND_EXPORT
+        && series.object != HTTP_HANDLER_EXPORT
+        && series.activity != METHOD_CALLS
 }
 
 impl Workload {
-    pub fn of(node: &Node, curves: &Curves) -> Self {
+    pub fn of(node: &Node, time_series: &ChartBuilder) -> Self {
         let request_filters = ["Reads", "Writes", "App", "Jobs", "Other"].map(|name| {
             (name, move |series: &Series| {
                 kind_of_request(series) == Some(name)
@@ -53,14 +60,12 @@ impl Workload {
         let lines = Vec::from_iter(
             request_filters
                 .iter()
-                .map(|(name, select)| (*name, select as Select<'_>)),
+                .map(|(name, matches_series)| (*name, matches_series as SeriesFilter<'_>)),
         );
 
-        let mut rows = Vec::from_iter(
-            lines
-                .iter()
-                .map(|(name, select)| curves.row(&format!("Requests: {name}"), None, select)),
-        );
+        let mut rows = Vec::from_iter(lines.iter().map(|(name, matches_series)| {
+            time_series.traffic_row(&format!("Requests: {name}"), None, matches_series)
+        }));
         for activity in [
             METHOD_CALLS,
             "timers",
@@ -69,15 +74,20 @@ impl Workload {
             "sink deliveries",
             "outgoing calls",
         ] {
-            let select = |series: &Series| {
-                [EXPORT, SERVER].contains(&series.kind.as_str()) && series.activity == activity
+            let matches_series = |series: &Series| {
+                [KIND_EXPORT, KIND_SERVER].contains(&series.kind.as_str())
+                    && series.activity == activity
             };
-            rows.push(curves.row(&format!("The app: {activity}"), None, &select));
+            rows.push(time_series.traffic_row(
+                &format!("The app: {activity}"),
+                None,
+                &matches_series,
+            ));
         }
         rows.retain(|row| row.total.calls > 0.0);
 
-        // Count the app's calls on the caller's side, because a refused call never reaches an
-        // exported function.
+        // Count the requests to the app instead of the runs of its functions, because a refused
+        // request never reaches a function.
         let belongs_to_app =
             |series: &Series| kind_of_request(series) == Some("App") || is_background_run(series);
         let app = node
@@ -85,10 +95,10 @@ impl Workload {
             .state()
             .sections
             .app
-            .current()
+            .active_version()
             .map(|app| TrafficRow {
-                total: curves.total(&belongs_to_app, MINUTE_S),
-                ..curves.row(
+                total: time_series.total(&belongs_to_app, MINUTE_S),
+                ..time_series.traffic_row(
                     &format!("{} {}", app.name, app.version),
                     None,
                     &belongs_to_app,
@@ -96,21 +106,22 @@ impl Workload {
             });
 
         let format_gauge = |kind: &str, result: &str| {
-            let count = curves.level(&|series| series.kind == kind && series.result == result);
+            let count =
+                time_series.latest_gauge(&|series| series.kind == kind && series.result == result);
             count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.format_value(count))
         };
         Self {
-            charts: curves.charts_with_failures(
+            charts: time_series.charts_with_failures(
                 "Requests",
                 &lines,
                 Some(("Background", &is_background_run)),
             ),
-            uncounted_machines: curves.unanswered().join(", "),
+            uncounted_machines: time_series.unanswered_machines().join(", "),
             app,
             waiting_jobs: format_gauge("queue", WAITING),
             delayed_jobs: format_gauge("queue", "delayed"),
             waiting_changes: format_gauge("sink", WAITING),
-            backlog: curves.level_spark(&|series| series.result == WAITING),
+            backlog: time_series.gauge_sparkline(&|series| series.result == WAITING),
             traffic_by_kind: TrafficTable {
                 id: "operations",
                 title: "Work by kind",

@@ -1,4 +1,5 @@
-//! The rescue console's handlers for `/sign-in`, `/sign-out` and `/theme`.
+//! The handlers for `/sign-in`, `/sign-out` and `/theme` in the rescue console, which is served
+//! when a node cannot start.
 
 use askama::Template;
 use axum::extract::{Request, State};
@@ -30,7 +31,7 @@ pub async fn sign_in_form(
     uri: Uri,
 ) -> HandlerResult {
     let query = Query::parse(&uri, &["next"])?;
-    let next = page::local_path(query.text("next")?.unwrap_or("/")).to_owned();
+    let next = page::safe_redirect_path(query.text("next")?.unwrap_or("/")).to_owned();
 
     let page = RescueFrame::new(&rescue, &context, "", "Sign in");
     page::render(&SignInPage {
@@ -49,7 +50,7 @@ pub async fn sign_in(
     let (parts, body) = request.into_parts();
     let form = Form::read_small(&parts.headers, body).await?;
     let name = form.text("name");
-    let next = page::local_path(form.text("next"));
+    let next = page::safe_redirect_path(form.text("next"));
     let password = Redacted::new(form.text("password").to_owned());
 
     match rescue
@@ -58,7 +59,7 @@ pub async fn sign_in(
     {
         Ok(session) => {
             let mut response = page::see_other(next);
-            let cookie = cookie::set_rescue(&session, context.is_https, rescue.cluster());
+            let cookie = cookie::set_rescue_session(&session, context.is_https, rescue.cluster());
             response.headers_mut().insert(header::SET_COOKIE, cookie);
             Ok(response)
         }
@@ -85,7 +86,7 @@ pub async fn sign_out(State(rescue): State<Rescue>, context: RequestContext) -> 
     let mut response = page::see_other("/sign-in");
     response.headers_mut().insert(
         header::SET_COOKIE,
-        cookie::clear_rescue(context.is_https, rescue.cluster()),
+        cookie::clear_rescue_session(context.is_https, rescue.cluster()),
     );
     Ok(response)
 }

@@ -1,5 +1,5 @@
-//! The pages of the rescue console: the failure, crash reports, the log and the disk, and the
-//! actions that restart the node or roll back its release.
+//! The pages of the rescue console, which is served when a node cannot start: the failure, crash
+//! reports, the log and the disk. Also the actions that restart the node or roll back its release.
 
 use askama::Template;
 use axum::extract::State;
@@ -18,7 +18,7 @@ use ringfort_diagnostics::log_search::LogPage;
 use ringfort_diagnostics::rescue::Rescue;
 use ringfort_diagnostics::rescue::examine::ExaminationView;
 use ringfort_diagnostics::rescue::summary::Overview;
-use ringfort_http::logs::read_with_node_lookup;
+use ringfort_http::logs::parse_filter_with_lookup;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -70,7 +70,7 @@ pub async fn roll_back(State(rescue): State<Rescue>, context: RequestContext) ->
 /// `POST /support`: downloads a support bundle of this machine.
 pub async fn download_support_bundle(State(rescue): State<Rescue>) -> HandlerResult {
     let bundle = rescue.make_bundle(BundleOptions::default()).await?;
-    let disposition = format!("attachment; filename=\"{}\"", bundle.name());
+    let disposition = format!("attachment; filename=\"{}\"", bundle.file_name());
     let headers = [
         (header::CONTENT_TYPE, "application/zip".to_owned()),
         (header::CONTENT_DISPOSITION, disposition),
@@ -92,7 +92,7 @@ pub async fn crashes(
 ) -> HandlerResult {
     let query = Query::parse(&uri, &ringfort_http::crashes::PARAMETERS)?;
     let view = CrashListView::of(&query, async |filter| Ok(rescue.crashes(filter).await?)).await?;
-    let page = RescueFrame::new(&rescue, &context, crashes::LIST, "Crashes");
+    let page = RescueFrame::new(&rescue, &context, crashes::LIST_PATH, "Crashes");
     page::render(&CrashesPage { page, view })
 }
 
@@ -101,6 +101,7 @@ pub async fn crashes(
 struct CrashPage {
     page: RescueFrame,
     report: Report,
+    /// The sections of the report, each as a heading and its lines.
     parts: Vec<(&'static str, Vec<String>)>,
 }
 
@@ -110,8 +111,8 @@ pub async fn crash(
     uri: Uri,
 ) -> HandlerResult {
     let report = rescue.crash(&REPORT_PARAM.extract(&uri)?).await?;
-    let page = RescueFrame::new(&rescue, &context, crashes::LIST, "Crash report");
-    let parts = crashes::parts(&report);
+    let page = RescueFrame::new(&rescue, &context, crashes::LIST_PATH, "Crash report");
+    let parts = crashes::report_sections(&report);
     page::render(&CrashPage {
         page,
         report,
@@ -156,10 +157,10 @@ pub async fn logs(
     let query_string = filter_form.query();
     let url_before = |cursor| format!("{LOGS}?{query_string}&before={cursor}").replace("?&", "?");
     let earlier_url = log_page.next.map(url_before).unwrap_or_default();
-    let rows = log_page.lines.into_iter().rev().map(logs::row).collect();
+    let rows = log_page.lines.into_iter().rev().map(logs::to_row).collect();
 
     let page = RescueFrame::new(&rescue, &context, LOGS, "Log");
-    let search_error = text::one_line(&search_error);
+    let search_error = text::escape_single_line(&search_error);
     page::render(&LogsPage {
         page,
         filter_form,
@@ -171,7 +172,7 @@ pub async fn logs(
     })
 }
 
-pub async fn download(State(rescue): State<Rescue>, uri: Uri) -> HandlerResult {
+pub async fn download_log(State(rescue): State<Rescue>, uri: Uri) -> HandlerResult {
     logs::check_download_name(&uri)?;
     let query = Query::parse(&uri, &[&logs::parameter_names()[..], &["limit"]].concat())?;
     Ok(logs::download_response(
@@ -186,7 +187,7 @@ async fn search_log(
     query: &Query,
     lines_max: Option<usize>,
 ) -> Result<LogPage, Problem> {
-    let mut log_query = read_with_node_lookup(query, |_node_name| Ok(None))?;
+    let mut log_query = parse_filter_with_lookup(query, |_node_name| Ok(None))?;
     log_query.lines_max = lines_max.unwrap_or(log_query.lines_max);
     Ok(rescue.log_page(log_query).await?)
 }
@@ -199,6 +200,7 @@ struct DiskPage {
     /// The progress or result of verifying all stored data, if that check was started.
     full_check: Option<ExaminationView>,
     is_check_running: bool,
+    /// Whether the visitor may start the check of all stored data.
     may_examine: bool,
 }
 

@@ -1,7 +1,8 @@
-//! Draws the ring as 256 partitions around a circle, with one concentric band for each of a
-//! partition's first three owners. An outer band marks the partitions that need attention. Each
-//! machine has its own colour, and is hatched while it is down. Partitions with the same owners are
-//! drawn side by side, because drawing them in numeric order would produce thin stripes.
+//! Draws the ring (the assignment of partitions to machines) as 256 partitions around a circle,
+//! with one concentric band for each of a partition's first three owners. An outer band marks the
+//! partitions that need attention. Each machine has its own colour, and is hatched while it is
+//! down. Partitions with the same owners are drawn side by side, because drawing them in numeric
+//! order would produce thin stripes.
 //!
 //! A machine's arcs in one band are a single dashed SVG circle. Its path length is declared as 256,
 //! so a dash of length one is one partition.
@@ -66,9 +67,12 @@ pub struct Drawing {
 }
 
 /// Returns the style of each machine in the ring.
-pub fn styles(ring: &RingView, live: &BTreeSet<NodeId>) -> BTreeMap<NodeId, MachineStyle> {
+pub fn machine_styles(
+    ring: &RingView,
+    live_nodes: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, MachineStyle> {
     let style = |id: NodeId| {
-        if live.contains(&id) {
+        if live_nodes.contains(&id) {
             MachineStyle::Up {
                 colour: show::colour(id.0),
             }
@@ -91,12 +95,12 @@ pub fn draw(
 ) -> Drawing {
     let mut arcs = Vec::new();
     let mut partitions: Vec<&PartitionView> = ring.partitions.iter().collect();
-    partitions.sort_by_cached_key(|partition| owners(partition));
+    partitions.sort_by_cached_key(|partition| drawn_owners(partition));
 
     for (band, radius) in BAND_RADII.into_iter().enumerate() {
         let mut positions_by_style = BTreeMap::<(&str, MachineStyle), Vec<usize>>::new();
         for (position, partition) in partitions.iter().copied().enumerate() {
-            if let Some((owner, is_incoming)) = owners(partition).get(band).copied()
+            if let Some((owner, is_incoming)) = drawn_owners(partition).get(band).copied()
                 && let Some(style) = styles.get(&owner)
             {
                 let shade = match (selected, is_incoming) {
@@ -130,7 +134,7 @@ pub fn draw(
 
 /// Returns the owners to draw, sorted by id, each with whether it is a future owner that is still
 /// receiving the partition. Future owners get only the bands that the current owners leave free.
-fn owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
+fn drawn_owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
     let current_owners = &partition.now.owners;
     let incoming_owners = partition
         .next
@@ -142,9 +146,9 @@ fn owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
         .map(|owner| (*owner, false))
         .chain(incoming_owners.map(|owner| (*owner, true)));
 
-    let mut drawn_owners: Vec<_> = all_owners.take(BAND_RADII.len()).collect();
-    drawn_owners.sort_unstable();
-    drawn_owners
+    let mut owners: Vec<_> = all_owners.take(BAND_RADII.len()).collect();
+    owners.sort_unstable();
+    owners
 }
 
 fn status_arcs(partitions: &[&PartitionView]) -> Vec<Arc> {
@@ -215,7 +219,8 @@ fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Ve
     partitions.iter().copied().enumerate().map(wedge).collect()
 }
 
-/// Returns the angle at which a position begins. Each partition takes 360/256 degrees.
+/// Returns the angle at which the partition at `position` begins. Each partition takes 360/256
+/// degrees.
 fn degrees(position: usize) -> String {
     let thousandths = position * 360_000 / PARTITIONS;
     let text = format!("{}.{:03}", thousandths / 1000, thousandths % 1000);
@@ -227,33 +232,33 @@ fn degrees(position: usize) -> String {
 /// be sorted.
 fn dashes(positions: &[usize]) -> String {
     let mut text = String::new();
-    let mut end = 0;
+    let mut previous_end = 0;
     let mut rest = positions;
     let mut is_first = true;
 
-    while let Some(&begin) = rest.first() {
+    while let Some(&run_start) = rest.first() {
         let run_length = rest
             .iter()
-            .zip(begin..)
+            .zip(run_start..)
             .take_while(|(position, expected)| **position == *expected)
             .count();
 
-        if is_first && begin > 0 {
+        if is_first && run_start > 0 {
             text.push('0');
         }
-        let gap = if is_first && begin == 0 {
+        let gap = if is_first && run_start == 0 {
             String::new()
         } else {
-            format!(" {} ", begin - end)
+            format!(" {} ", run_start - previous_end)
         };
-        let _written = write!(text, "{gap}{run_length}");
+        let _write_result = write!(text, "{gap}{run_length}");
 
-        end = begin + run_length;
+        previous_end = run_start + run_length;
         rest = rest.get(run_length..).unwrap_or_default();
         is_first = false;
     }
 
-    let _written = write!(text, " {}", PARTITIONS - end);
+    let _write_result = write!(text, " {}", PARTITIONS - previous_end);
     text
 }
 

@@ -1,6 +1,6 @@
-//! The *What if…* panel of the ring page. It simulates adding a machine, losing one, or changing
-//! its weight, and does not change the cluster. The scenario is in the URL, so that it can be
-//! shared.
+//! The *What if…* panel of the ring page. It simulates adding a machine, losing a machine, or
+//! changing a machine's weight (its relative share of the partitions), and does not change the
+//! cluster. The scenario is in the URL, so that it can be shared.
 
 use crate::show;
 use ringfort_base::id::NodeId;
@@ -10,7 +10,7 @@ use ringfort_http::query::Query;
 use ringfort_http::query::bad_parameter;
 use ringfort_node::Node;
 use ringfort_proto::cluster::ring::layout::Candidate;
-use ringfort_proto::cluster::ring::survives::Survives;
+use ringfort_proto::cluster::ring::survives::FaultTolerance;
 use ringfort_proto::cluster::ring::what_if::{ChangeOutcome, RingChange};
 
 /// The query parameters that describe a scenario.
@@ -61,7 +61,7 @@ impl WhatIf {
 
         let is_requested = query.text("if")?.is_some();
         let outcome = if is_requested {
-            node.ring.what_if(&change)
+            node.ring.simulate_change(&change)
         } else {
             None
         };
@@ -78,7 +78,7 @@ impl WhatIf {
 }
 
 /// Describes how many machines the cluster can lose.
-pub fn describe_tolerance(fault_tolerance: &Survives) -> String {
+pub fn describe_tolerance(fault_tolerance: &FaultTolerance) -> String {
     let margins = fault_tolerance.strict.or(fault_tolerance.weak);
     match margins.and_then(|margins| margins.machines.tolerated_failures) {
         None => "none: some requests would be refused".to_owned(),

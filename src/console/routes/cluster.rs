@@ -27,7 +27,7 @@ pub(super) fn routes() -> Vec<Route> {
             members::invite,
         ),
         Route::get(
-            one::ONE,
+            one::DETAIL_PATH,
             Need::Observe,
             "One machine: its partitions, transfers and history",
             one::show,

@@ -27,16 +27,16 @@ pub(super) fn routes() -> Vec<Route> {
             login::sign_in,
         ),
         Route::get(
-            login::LINK,
+            login::LINK_PATH,
             Need::Nothing,
             "Sign in with a one-time link",
             login::open_link,
         ),
         Route::post(
-            login::LINK,
+            login::LINK_PATH,
             Need::Nothing,
             "Confirm a sign-in link that was opened indirectly",
-            login::use_link,
+            login::confirm_link,
         ),
         Route::get(
             "/sign-in/oidc",
@@ -45,13 +45,13 @@ pub(super) fn routes() -> Vec<Route> {
             login::sign_on::begin,
         ),
         Route::get(
-            login::sign_on::CALLBACK,
+            login::sign_on::CALLBACK_PATH,
             Need::Nothing,
             "Finish a single sign-on",
             login::sign_on::finish,
         ),
         Route::get(
-            login::TO_APP,
+            login::TO_APP_PATH,
             Need::SignedIn,
             "Continue to the app's pages",
             login::continue_to_app,
@@ -112,13 +112,13 @@ pub(super) fn routes() -> Vec<Route> {
             monitoring::show_availability,
         ),
         Route::get(
-            crashes::LIST,
+            crashes::LIST_PATH,
             Need::Observe,
             "Crash reports, grouped by cause",
             crashes::list,
         ),
         Route::get(
-            crashes::REPORT,
+            crashes::REPORT_PATH,
             Need::Observe,
             "One crash report",
             crashes::show,
@@ -166,10 +166,10 @@ pub(super) fn routes() -> Vec<Route> {
             support::send,
         ),
         Route::post(
-            support::DECIDE_PATH,
+            support::ANSWER_REQUEST_PATH,
             Need::Operate,
             "Send or decline a requested bundle",
-            support::decide,
+            support::answer_request,
         ),
         Route::get(
             check_ins::PATH,

@@ -55,7 +55,7 @@ pub async fn bill_of_materials() -> HandlerResult {
 }
 
 pub async fn notices() -> HandlerResult {
-    file_response("text/plain; charset=utf-8", legal::notices(TARGET))
+    file_response("text/plain; charset=utf-8", legal::licence_notices(TARGET))
 }
 
 fn file_response(media_type: &'static str, bytes: Option<Cow<'static, [u8]>>) -> HandlerResult {

@@ -9,7 +9,7 @@ use crate::page::{HandlerResult, Page, RequestContext, Section};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_proto::access::audit::{AuditEntryView, Chain, Via};
+use ringfort_proto::access::audit::{AuditChain, AuditEntryView, Via};
 
 /// A page of this many entries fills one or two screens.
 const ENTRIES_PER_PAGE: usize = 50;
@@ -18,7 +18,9 @@ const ENTRIES_PER_PAGE: usize = 50;
 #[template(path = "settings/audit.html")]
 struct AuditPage {
     page: Page,
-    chain: Chain,
+    /// The selected hash chain. The audit log has one for all changes, one for changes of access,
+    /// and one for sessions.
+    chain: AuditChain,
     entries: Vec<AuditEntryView>,
     /// Whether the hash chain of the entries is intact.
     is_intact: bool,
@@ -26,6 +28,7 @@ struct AuditPage {
     older_cursor: Option<u64>,
     is_first_page: bool,
     oldest_retained_seq: u64,
+    /// The hash of the chain's newest entry.
     head_hash: String,
 }
 
@@ -46,27 +49,33 @@ pub fn via_label(via: &Via) -> &'static str {
 }
 
 /// Returns the URL of the newest entries of `chain`, which is one of the audit log's hash chains.
-pub fn chain_url(chain: Chain) -> &'static str {
+pub fn chain_url(chain: AuditChain) -> &'static str {
     match chain {
-        Chain::All => "/settings/audit?chain=all",
-        Chain::Access => "/settings/audit?chain=access",
-        Chain::Sessions => "/settings/audit?chain=sessions",
+        AuditChain::All => "/settings/audit?chain=all",
+        AuditChain::Access => "/settings/audit?chain=access",
+        AuditChain::Sessions => "/settings/audit?chain=sessions",
     }
 }
 
 pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["chain", "before"])?;
-    let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);
+    let chain = query
+        .text("chain")?
+        .map_or(Some(AuditChain::All), AuditChain::parse);
     let chain = chain.ok_or_else(|| Problem::bad_parameter("chain is all, access or sessions"))?;
-    let before = query.number::<u64>("before")?;
+    let before_seq = query.number::<u64>("before")?;
 
-    let end_seq = before
-        .unwrap_or(u64::MAX)
-        .min(node.access.audit(chain, 0, 0).head.seq.saturating_add(1));
+    let end_seq = before_seq.unwrap_or(u64::MAX).min(
+        node.access
+            .audit_page(chain, 0, 0)
+            .head
+            .seq
+            .saturating_add(1),
+    );
     let after_seq = end_seq
         .saturating_sub(1)
         .saturating_sub(ENTRIES_PER_PAGE as u64);
-    let audit_page = node.access.audit(chain, after_seq, ENTRIES_PER_PAGE);
+    let audit_page = node.access.audit_page(chain, after_seq, ENTRIES_PER_PAGE);
 
     let oldest_retained_seq = audit_page.anchor.seq.saturating_add(1);
     let entries: Vec<AuditEntryView> = audit_page
@@ -82,7 +91,7 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
 
     let is_intact = node.access.is_audit_intact(chain);
     let page = Page::new(&node, &context, Section::Settings, "Audit");
-    let is_first_page = before.is_none();
+    let is_first_page = before_seq.is_none();
     let head_hash = audit_page.head.hash;
     page::render(&AuditPage {
         page,

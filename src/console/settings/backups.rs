@@ -40,10 +40,11 @@ pub(super) struct BackupsPage {
     s3_backups: Option<Vec<S3Backup>>,
     s3_failure: Option<String>,
     s3_notes: Vec<String>,
+    /// Whether the cluster has a recent backup.
     coverage: CoverageView,
     has_restore_result: bool,
-    /// The backup that this cluster was restored from, until the cluster is promoted to replace the
-    /// original site.
+    /// Set while this cluster is a restored copy of another cluster: the backup that it was
+    /// restored from. Promoting the copy to replace the original cluster clears this field.
     restored_copy: Option<RestoredCopy>,
 }
 
@@ -118,8 +119,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
     page::render(&BackupsPage::of(&node, &context, forms).await)
 }
 
-/// Downloads the stored backup that `?name=` selects, or a new backup without that parameter.
-/// Unlike the API, this handler shows an error on the page.
+/// Downloads the stored backup that `?name=` selects. Without that parameter, it creates a new
+/// backup and downloads that. Unlike the API, this handler shows an error on the page.
 pub async fn download(
     State(node): State<Node>,
     context: RequestContext,
@@ -132,10 +133,10 @@ pub async fn download(
         )
     } else {
         let backup = node.backups.start_backup(&context.caller).await?;
-        (backup.name, backup.pieces)
+        (backup.name, backup.chunks)
     };
 
-    Ok(attachment::stream(
+    Ok(attachment::stream_as_download(
         &name,
         "application/octet-stream",
         chunks,
@@ -172,22 +173,24 @@ pub async fn restore(
     form: Form,
     upload: Upload,
 ) -> HandlerResult {
-    let text = |name| form.non_empty(name).map(str::to_owned);
+    let field_value = |name| form.non_empty(name).map(str::to_owned);
     let options = RestoreOptions {
-        bucket: text("bucket"),
-        new_name: text("as"),
-        replace: text("replace").is_some(),
-        promote: text("promote").is_some(),
-        without_app: text("without_app").is_some(),
+        bucket: field_value("bucket"),
+        new_name: field_value("as"),
+        replace: field_value("replace").is_some(),
+        promote: field_value("promote").is_some(),
+        without_app: field_value("without_app").is_some(),
         excluded_buckets: RestoreOptions::parse_bucket_names(form.text("without")),
-        hold_app: text("hold_app").is_some(),
-        key: text("key").map(Redacted::new),
-        encrypted_to: Vec::new(),
+        hold_app: field_value("hold_app").is_some(),
+        key_file_text: field_value("key").map(Redacted::new),
+        public_keys: Vec::new(),
     };
 
-    if let Some(name) = text("listed") {
+    if let Some(name) = field_value("listed") {
         if !upload.file_name().is_empty() {
-            return Err(form::invalid("listed", "choose either a listed backup or a file").into());
+            return Err(
+                form::field_error("listed", "choose either a listed backup or a file").into(),
+            );
         }
         node.backups.restore_detached(restore_listed(
             node.clone(),
@@ -229,7 +232,7 @@ async fn restore_listed(
         None => {
             Box::pin(without_progress(|progress| {
                 node.backups
-                    .restore_listed(&caller, &backup_name, options, progress)
+                    .restore_from_backup_dir(&caller, &backup_name, options, progress)
             }))
             .await
         }

@@ -19,8 +19,8 @@ use ringfort_proto::control::trust::TrustStep;
 use ringfort_runtime::certificate::{CertificateOrigin, CertificateView};
 
 pub const PATH: &str = "/settings/certificates";
-pub const REMOVE: &str = "/settings/certificates/remove";
-pub const REPLACE: &str = "/settings/certificates/authority";
+pub const REMOVE_PATH: &str = "/settings/certificates/remove";
+pub const REPLACE_CA_PATH: &str = "/settings/certificates/authority";
 const SUCCESS_MESSAGES: [(&str, &str); 2] = [
     (
         "uploaded",
@@ -51,10 +51,10 @@ struct CertificateDetails {
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
-    let details = |view: CertificateView| CertificateDetails {
+    let to_details = |view: CertificateView| CertificateDetails {
         from: time::rfc3339(view.not_before_ms),
         until: time::rfc3339(view.not_after_ms),
-        warning: view.warning(WallTime::now().as_millis()),
+        warning: view.expiry_warning(WallTime::now().as_millis()),
         view,
     };
 
@@ -68,7 +68,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
             .current()
             .certificate
             .clone()
-            .map(details),
+            .map(to_details),
         success_message: page::success_message(&uri, &SUCCESS_MESSAGES)?,
     })
 }
@@ -112,10 +112,10 @@ pub async fn replace_authority(
     form: Form,
 ) -> HandlerResult {
     let step = TrustStep::parse(form.text("step"))
-        .ok_or_else(|| form::invalid("step", "there is no such step"))?;
+        .ok_or_else(|| form::field_error("step", "there is no such step"))?;
     if step == TrustStep::Switch && form.non_empty("ready").is_none() {
         return Err(
-            form::invalid("ready", "confirm that the devices have both certificates").into(),
+            form::field_error("ready", "confirm that the devices have both certificates").into(),
         );
     }
 

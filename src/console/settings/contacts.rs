@@ -15,7 +15,7 @@ struct ContactsPage {
 }
 
 pub async fn show(State(node): State<Node>, context: RequestContext) -> HandlerResult {
-    let list = node.contacted_addresses.of_all().await;
+    let list = node.contacted_addresses.collect_from_all_nodes().await;
     page::render(&ContactsPage {
         page: Page::new(&node, &context, Section::Settings, "Outgoing"),
         list,

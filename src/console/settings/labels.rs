@@ -1,13 +1,15 @@
 //! The console's labels for the cluster's settings, and the page on which each group of settings
 //! appears.
 
-pub const MAIL: &str = "/settings/mail";
-pub const VENDOR: &str = "/settings/vendor";
-pub const CONNECTIONS: &str = "/settings/connections";
-pub const SIGN_ON: &str = "/settings/sign-on";
+pub const MAIL_PATH: &str = "/settings/mail";
+pub const VENDOR_PATH: &str = "/settings/vendor";
+pub const CONNECTIONS_PATH: &str = "/settings/connections";
+pub const SIGN_ON_PATH: &str = "/settings/sign-on";
 
+/// The texts of one group of settings. Each group has its own form.
 pub struct GroupLabel {
     pub name: &'static str,
+    /// The path of the page that contains the form.
     pub path: &'static str,
     /// The title of the page at `path`.
     pub page_title: &'static str,
@@ -32,84 +34,84 @@ pub static GROUPS: [GroupLabel; 14] = [
     },
     GroupLabel {
         name: "mail",
-        path: MAIL,
+        path: MAIL_PATH,
         page_title: "Mail",
         title: "Alarm mail",
         description: "The cluster mails you each new alarm and crash. The test sends one mail from each machine.",
     },
     GroupLabel {
         name: "hub",
-        path: VENDOR,
+        path: VENDOR_PATH,
         page_title: "Vendor",
         title: "Your vendor's hub",
         description: "The site checks in there with a summary, and learns of new versions and of requests for bundles. The hub can run no command and change no setting. The test sends no summary.",
     },
     GroupLabel {
         name: "support",
-        path: VENDOR,
+        path: VENDOR_PATH,
         page_title: "Vendor",
         title: "Support",
         description: "Where the page Support sends its file, when you tell it to. The test sends no file and no mail.",
     },
     GroupLabel {
         name: "updates",
-        path: VENDOR,
+        path: VENDOR_PATH,
         page_title: "Vendor",
         title: "New releases",
         description: "Without a hub, the cluster reads this list once a day. The test reads the list and installs nothing.",
     },
     GroupLabel {
         name: "address",
-        path: CONNECTIONS,
+        path: CONNECTIONS_PATH,
         page_title: "Connections",
         title: "One address for the cluster",
         description: "For a DNS name with several records, a floating address or a load balancer. The test checks each machine's certificate.",
     },
     GroupLabel {
         name: "snmp",
-        path: CONNECTIONS,
+        path: CONNECTIONS_PATH,
         page_title: "Connections",
         title: "SNMP",
         description: "Each machine answers walks and sends traps through its own snmpd. The test opens a session there.",
     },
     GroupLabel {
         name: "web",
-        path: CONNECTIONS,
+        path: CONNECTIONS_PATH,
         page_title: "Connections",
         title: "The app's pages",
         description: "Every machine serves the app's own web pages on a second port, with the console's addresses and certificate.",
     },
     GroupLabel {
         name: "cors",
-        path: CONNECTIONS,
+        path: CONNECTIONS_PATH,
         page_title: "Connections",
         title: "Web pages (CORS)",
         description: "Web pages on other hosts that may read and write values with a token.",
     },
     GroupLabel {
         name: "calls",
-        path: CONNECTIONS,
+        path: CONNECTIONS_PATH,
         page_title: "Connections",
         title: "Outgoing calls",
         description: "For sinks, sources, tasks, the app, the second site, single sign-on and S3. The test connects to each allowed server and sends no data.",
     },
     GroupLabel {
         name: "syslog",
-        path: CONNECTIONS,
+        path: CONNECTIONS_PATH,
         page_title: "Connections",
         title: "Syslog",
         description: "Each machine sends the audit and its alarms. The test sends one message from each machine.",
     },
     GroupLabel {
         name: "oidc",
-        path: SIGN_ON,
+        path: SIGN_ON_PATH,
         page_title: "Single sign-on",
         title: "OpenID Connect",
         description: "At the provider, register each machine's address with the path /sign-in/oidc/callback as a redirect URI. Local users and one-time links keep working. The test reads the provider's keys and tries the client's secret.",
     },
     GroupLabel {
         name: "guards",
-        path: CONNECTIONS,
+        path: CONNECTIONS_PATH,
         page_title: "Connections",
         title: "Set by the owner of the machines",
         description: "These settings guard the machines from whoever signs in here. To change one for the cluster, run its command on any machine. A new list replaces the old one.",
@@ -373,8 +375,8 @@ const FIELDS: [(&str, &str, &str); 57] = [
     ),
 ];
 
-/// Returns the label and the hint of a setting. For a setting that only the machine's owner can
-/// change, on the command line, the hint is the syntax of the value.
+/// Returns the label and the hint of a setting. Some settings can be changed only on the command
+/// line, by the machine's owner; their hint is the syntax of the value.
 pub fn field(key: &str) -> (&'static str, &'static str) {
     FIELDS
         .iter()

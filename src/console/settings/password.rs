@@ -29,6 +29,7 @@ enum Credential {
 struct PasswordPage {
     page: Page,
     credential: Credential,
+    /// Whether the user has a scope for the app's web pages. The page then links to them.
     uses_app: bool,
     success_message: &'static str,
 }
@@ -71,10 +72,14 @@ pub async fn change(
     context: RequestContext,
     form: Form,
 ) -> HandlerResult {
-    let current = Redacted::new(form.text("current").to_owned());
+    let current_password = Redacted::new(form.text("current").to_owned());
     let session = node
         .access
-        .change_own_password(&context.caller, current, login::confirmed_password(&form)?)
+        .change_own_password(
+            &context.caller,
+            current_password,
+            login::confirmed_password(&form)?,
+        )
         .await
         .map_err(Problem::from)?;
 

@@ -28,9 +28,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::secrets;
 use ringfort_runtime::settings::shared::SettingView;
 
-const GROUP_PARAM: Param = Param::from_pattern(CHANGE);
+const GROUP_PARAM: Param = Param::from_pattern(SAVE_PATH);
 
-pub const CHANGE: &str = "/settings/shared/{group}";
+pub const SAVE_PATH: &str = "/settings/shared/{group}";
 /// The size limit of these forms. It allows for the longest value with every byte percent-encoded,
 /// plus the other, short values.
 pub const FORM_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
@@ -41,6 +41,7 @@ pub const FORM_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 pub struct SettingsForms {
     groups: Vec<&'static GroupLabel>,
     settings: Vec<SettingView>,
+    /// The machines that did not report their settings.
     unanswered: Vec<Unanswered>,
     machine_count: usize,
     may_change: bool,
@@ -128,7 +129,8 @@ impl SettingsForms {
         self.groups.len() == 1 && (is_unset || has_failed)
     }
 
-    /// Whether every machine overrides the setting, so that changing it would have no effect.
+    /// Whether every machine's own configuration overrides the setting, so that changing it here
+    /// would have no effect.
     fn is_locked(&self, setting: &SettingView) -> bool {
         setting.locked.len() >= self.machine_count
     }
@@ -136,7 +138,7 @@ impl SettingsForms {
 
 /// Returns the path of the page that contains the form with this action.
 pub fn page_of_action(action: &str) -> Option<&'static str> {
-    let name = action.strip_prefix(CHANGE.trim_end_matches("{group}"))?;
+    let name = action.strip_prefix(SAVE_PATH.trim_end_matches("{group}"))?;
     labels::GROUPS
         .iter()
         .find(|group| group.name == name)
@@ -180,7 +182,7 @@ pub async fn change(
         .find(|group| group.name == name)
         .ok_or_else(|| NodeError::not_found("group of settings", &name))?;
 
-    let save_result = save(&node, &context, group.name, &form).await;
+    let save_result = save_group(&node, &context, group.name, &form).await;
     save_result.map_err(|problem| Problem {
         detail: labels::replace_key_with_label(&problem.detail),
         ..problem
@@ -207,7 +209,7 @@ pub async fn change(
     .await
 }
 
-async fn save(
+async fn save_group(
     node: &Node,
     context: &RequestContext,
     group: &str,
@@ -220,15 +222,15 @@ async fn save(
     for (key, _) in
         shared::keys().filter(|(_, key_group)| key_group.name == group && *key_group != GUARDS)
     {
-        let Some(submitted_value) = form.all(key).next() else {
+        let Some(submitted_value) = form.values(key).next() else {
             continue;
         };
         let is_changed = match key {
             _ if shared::is_password(key) => {
                 !submitted_value.is_empty() || !form.text("no_password").is_empty()
             }
-            // Do not write an untouched field, because somebody may have changed it since the check
-            // for a stale form.
+            // Do not write a field that the user left untouched, because somebody else may have
+            // changed it after the middleware checked that the form is not stale.
             _ if stale::is_untouched(form, key) => false,
             // The form showed the value without its secrets. If it comes back unchanged, keep the
             // stored value with its secrets.
@@ -245,17 +247,18 @@ async fn save(
         }
     }
 
-    // A stored password belongs to one server, so a change of the server needs a new password.
+    // A stored password is valid for one server, such as the mail relay. So refuse a change of that
+    // server unless the password is entered again or removed.
     let non_empty_changes = changes
         .iter()
         .filter(|(key, value)| shared::is_password(key) || !value.trim().is_empty());
     let new_values = non_empty_changes
         .map(|(key, value)| ((*key).to_owned(), Some(Secret::new((*value).to_owned()))))
         .collect();
-    if let Some(key) = secrets::dropped_passwords(
+    if let Some(key) = secrets::passwords_to_drop(
         &stored_settings,
         &new_values,
-        context.caller.may(Need::Owner),
+        context.caller.may(Need::NodeOwner),
     )
     .pop()
     {

@@ -35,7 +35,7 @@ static CARDS: [Card; 11] = [
     Card {
         title: "Alarm mail",
         description: "Mails you each new alarm and crash.",
-        path: labels::MAIL,
+        path: labels::MAIL_PATH,
         need: Need::Observe,
         setting_keys: &["mail_to"],
     },
@@ -154,9 +154,10 @@ struct SummaryPage {
 }
 
 impl SummaryPage {
+    /// Returns the value to show on a card, or `None` if its feature is not set up.
     fn value(&self, card: &Card) -> Option<&str> {
-        // Mail is not set up without a relay, even if it has recipients.
-        if card.path == labels::MAIL && self.settings.configured().mail.is_none() {
+        // Mail counts as not set up if it has no SMTP relay, even if it has recipients.
+        if card.path == labels::MAIL_PATH && self.settings.configured().mail.is_none() {
             return None;
         }
 
@@ -169,8 +170,9 @@ impl SummaryPage {
             .map(|entry| entry.value.as_str())
             .find(|value| !["", BACKUPS_OFF].contains(value));
 
-        let has_default = card.path == super::backups::PATH && self.settings.backups.is_some();
-        value.or(has_default.then_some("In the data directory"))
+        let has_default_backups =
+            card.path == super::backups::PATH && self.settings.backups.is_some();
+        value.or(has_default_backups.then_some("In the data directory"))
     }
 
     fn needs_restart(&self) -> bool {

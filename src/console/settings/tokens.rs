@@ -16,16 +16,16 @@ use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_node::Node;
-use ringfort_proto::access::rights::{Area, Rights, Subject};
+use ringfort_proto::access::rights::{Area, AreaResource, Rights};
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::error::NodeError;
 
-const TOKEN_PARAM: Param = Param::from_pattern(ONE);
+const TOKEN_PARAM: Param = Param::from_pattern(DETAIL_PATH);
 
 /// The route of one token's page.
-pub const ONE: &str = "/settings/tokens/{id}";
+pub const DETAIL_PATH: &str = "/settings/tokens/{id}";
 /// The action that removes a token.
-pub const REMOVE: &str = "/settings/tokens/{id}/remove";
+pub const REMOVE_PATH: &str = "/settings/tokens/{id}/remove";
 
 /// The lifetimes that the form offers, each as a value and a label. The first is the default.
 pub const LIFETIMES: [(&str, &str); 4] = [
@@ -50,7 +50,8 @@ struct TokensPage {
     /// An example command that uses the new token.
     example_command: String,
     buckets: Vec<String>,
-    /// Warnings about resources that are listed in the new token, but that the token cannot access.
+    /// Warnings about buckets and other resources to which the new token is limited, but which it
+    /// cannot access.
     warnings: Vec<String>,
 }
 
@@ -102,7 +103,7 @@ pub async fn add(State(node): State<Node>, context: RequestContext, form: Form) 
         .map(str::trim)
         .filter(|line| !line.is_empty());
     let rights = Rights::new(settings::parse_scopes(&form)?, allowed_areas)
-        .map_err(|reason| form::invalid("only", reason))?;
+        .map_err(|reason| form::field_error("only", reason))?;
 
     let (_, secret) = node
         .access
@@ -133,7 +134,7 @@ fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
 
     let ttl_ms = until.last_ms.saturating_sub(WallTime::now().as_millis());
     if !(1..=TTL_MS_MAX).contains(&ttl_ms) {
-        return Err(form::invalid(
+        return Err(form::field_error(
             "until",
             "a token must end within the next ten years",
         ));
@@ -141,13 +142,15 @@ fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
     Ok(Some(ttl_ms))
 }
 
-/// Builds example commands for a new token. They write a key within its rights, and read the key
-/// back if the token may read. For a read-only token, they list keys.
+/// Builds example commands for a new token. They write a key that the token may write, and read the
+/// key back if the token may read. For a read-only token, they list keys.
 fn example_commands(node: &Node, rights: &Rights) -> String {
-    match rights.only.first().map(Area::subject) {
-        Some(Subject::Document(name)) => return format!("ringfort document get {name}"),
-        Some(Subject::Sink(name)) => return format!("ringfort sink pull {name} --into events"),
-        Some(Subject::Bucket(_)) | None => {}
+    match rights.only.first().map(Area::resource) {
+        Some(AreaResource::Document(name)) => return format!("ringfort document get {name}"),
+        Some(AreaResource::Sink(name)) => {
+            return format!("ringfort sink pull {name} --into events");
+        }
+        Some(AreaResource::Bucket(_)) | None => {}
     }
 
     let buckets = node.control.buckets();
@@ -159,8 +162,8 @@ fn example_commands(node: &Node, rights: &Rights) -> String {
     let (bucket, prefix) = area.split_once('/').unwrap_or((&area, ""));
     let key = format!("{bucket}/{}first", show::escaped(prefix));
 
-    let may_read = Need::ReadValues.met_by(&rights.scopes);
-    if !Need::WriteValues.met_by(&rights.scopes) {
+    let may_read = Need::ReadValues.is_met_by(&rights.scopes);
+    if !Need::WriteValues.is_met_by(&rights.scopes) {
         return overview::curl_command(
             node,
             "",

@@ -13,17 +13,17 @@ use ringfort_admin::update::OperatorCommand;
 use ringfort_admin::update::view::{MachineState, RolloutState};
 use ringfort_admin::update::view::{MachineView, UpdateView};
 use ringfort_http::problem::Problem;
-use ringfort_hub::view::Pending;
+use ringfort_hub::view::PendingDecisions;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::level::Level;
-use ringfort_runtime::vendor::Channel;
+use ringfort_runtime::vendor::ReleaseChannel;
 
 /// The path of the page, and the action that uploads a release.
 pub const PATH: &str = "/settings/updates";
 /// The action of the buttons that control an update.
-pub const COMMAND: &str = "/settings/updates/order";
+pub const COMMAND_PATH: &str = "/settings/updates/order";
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("newest", "The vendor has no newer release."),
@@ -38,15 +38,17 @@ struct UpdatesPage {
     manual_steps: Vec<String>,
     may_update: bool,
     success_message: &'static str,
-    vendor_pending: Pending,
+    /// The software vendor's pending requests and offers of new versions.
+    vendor_pending: PendingDecisions,
 }
 
-/// Returns the manual steps that remain for machines whose installed executable is outdated.
+/// Returns what an operator must still do by hand on the machines whose installed executable is
+/// outdated.
 async fn manual_steps(node: &Node) -> Vec<String> {
     let mut alarms = node.alarms.list();
     alarms.retain(|alarm| alarm.code == Code::ProgramOutdated);
     node.alarms
-        .with_causes(alarms)
+        .fetch_causes(alarms)
         .await
         .iter()
         .map(|alarm| show::sentence(&alarm.text))
@@ -60,7 +62,7 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
         manual_steps: manual_steps(&node).await,
         may_update: context.caller.may(Need::Admin),
         success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
-        vendor_pending: node.vendor_hub.pending(),
+        vendor_pending: node.vendor_hub.pending_decisions(),
     })
 }
 
@@ -86,7 +88,7 @@ pub async fn run_command(
     if command == "fetch" {
         let fetched_release = node
             .updates
-            .fetch_release(&context.caller, Channel::Stable, true)
+            .fetch_release(&context.caller, ReleaseChannel::Stable, true)
             .await?;
         let url = match fetched_release {
             Some(_) => PATH,
@@ -134,6 +136,8 @@ fn minutes_rounded_up(seconds: &u64) -> u64 {
     seconds.div_ceil(60).max(1)
 }
 
+/// Whether the cluster can switch to a newer format level, which is the version of its stored data
+/// and messages.
 fn can_raise_format_level(view: &UpdateView) -> bool {
     view.level < Level::NEWEST.0
         && view

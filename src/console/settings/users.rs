@@ -17,20 +17,21 @@ use ringfort_proto::access::scope::Scope;
 use ringfort_proto::control::editable::Editable;
 use ringfort_runtime::error::NodeError;
 
-const USER_PARAM: Param = Param::from_pattern(ONE);
+const USER_PARAM: Param = Param::from_pattern(DETAIL_PATH);
 
 /// The route of one user's page.
-pub const ONE: &str = "/settings/users/{name}";
+pub const DETAIL_PATH: &str = "/settings/users/{name}";
 /// The action that sets a user's password.
-pub const PASSWORD: &str = "/settings/users/{name}/password";
+pub const PASSWORD_PATH: &str = "/settings/users/{name}/password";
 /// The action that changes a user's scopes and groups.
-pub const SCOPES: &str = "/settings/users/{name}/scopes";
+pub const SCOPES_PATH: &str = "/settings/users/{name}/scopes";
 /// The action that creates a one-time sign-in link for a user.
-pub const LINK: &str = "/settings/users/{name}/link";
+pub const LINK_PATH: &str = "/settings/users/{name}/link";
 /// The action that removes a user.
-pub const REMOVE: &str = "/settings/users/{name}/remove";
+pub const REMOVE_PATH: &str = "/settings/users/{name}/remove";
 
-/// The scopes that the form offers for users. The `device:*` scopes are for tokens of devices.
+/// The scopes (sets of permissions) that the form offers for users. The `device:*` scopes are left
+/// out, because they are for the tokens of devices.
 pub const USER_SCOPES: [Scope; 7] = [
     Scope::Admin,
     Scope::Data,
@@ -73,7 +74,7 @@ pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -
 }
 
 pub async fn add(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
-    let context = context.conditional(&node).await;
+    let context = context.with_conflict_check(&node).await;
     let name = form.text("name");
     if node.access.users().iter().any(|user| user.name == name) {
         return Err(form::name_taken_error("user", name).into());
@@ -170,7 +171,7 @@ pub async fn change_scopes(
 
     // Save the groups before the scopes, because admins may remove their own admin scope, and could
     // not save the groups afterwards.
-    if let Some(groups_text) = form.all("groups").next() {
+    if let Some(groups_text) = form.values("groups").next() {
         let groups = groups_text
             .split(',')
             .map(str::trim)
@@ -184,10 +185,10 @@ pub async fn change_scopes(
 
     // Compare the scopes as sets, because the form may list them in a different order than the
     // stored user does.
-    let has_changed = Scope::ALL
+    let scopes_changed = Scope::ALL
         .iter()
         .any(|scope| scopes.contains(scope) != user.scopes.contains(scope));
-    if has_changed {
+    if scopes_changed {
         node.access
             .set_scopes(&context.caller, &user.name, scopes)
             .await?;
@@ -205,7 +206,7 @@ pub async fn create_link(
     let user = find_user(&node, &parts.uri)?;
     let new_link = node
         .access
-        .make_link(
+        .create_sign_in_link(
             &context.caller,
             &user.name,
             ringfort_base::limits::SIGN_IN_LINK_TTL,
@@ -218,7 +219,7 @@ pub async fn create_link(
         .web
         .console_url
         .clone()
-        .unwrap_or_else(|| host::origin(&node, &parts));
+        .unwrap_or_else(|| host::request_origin(&node, &parts));
     let link = format!("{console_url}/sign-in/link/{}", new_link.code.reveal());
 
     let title = format!("User {}", user.name);

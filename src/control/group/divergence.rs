@@ -1,8 +1,11 @@
-//! Detects diverged histories of the control state, and never merges them
-//! (`proto::control::history`). Before its first entry, each leader begins a branch: a section of
-//! the history with a random id. A follower accepts entries only from a leader whose log contains
-//! everything that the follower has applied. A node without a leader compares its history with
-//! those of its peers.
+//! Detects nodes whose Raft logs (histories) have diverged, and never merges such logs. Logs
+//! diverge if a majority of the voters is reset to older disk contents: those voters reuse terms
+//! and indexes, so Raft itself does not notice. See `proto::control::history`.
+//!
+//! Before its first command, each leader begins a branch: a run of entries with a random id. A
+//! lineage lists the branches of a log. A follower accepts entries only after the leader's lineage
+//! has shown that the leader has everything that the follower has applied. A node without a leader
+//! compares its lineage with those of its peers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,13 +20,13 @@ use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::history::Lineage;
+use ringfort_proto::control::history::LogSummary;
 use ringfort_proto::level::Level;
 
 /// How often a node without a leader compares its history, and the timeout of that request.
 pub const COMPARE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a divergence is reported after it was last seen. The time is longer than a restart of
-/// the peer takes.
+/// How long a divergence is reported after it was last seen. This is long enough to span a restart
+/// of the peer.
 const DIVERGENCE_TTL: Duration = Duration::from_secs(15);
 
 /// A peer whose history differs from this node's.
@@ -36,16 +39,17 @@ pub struct Divergence {
 
 /// What this node knows about the histories of its peers.
 #[derive(Default)]
-pub struct Histories {
-    /// The ballot of the leader whose history this node has accepted.
+pub struct PeerHistories {
+    /// The ballot (term and node) of the leader whose history this node has accepted.
     accepted_ballot: Option<Ballot>,
     /// The peers that have another history.
-    diverged: BTreeMap<NodeId, SeenDivergence>,
+    diverged_peers: BTreeMap<NodeId, SeenDivergence>,
 }
 
 struct SeenDivergence {
     divergence: Divergence,
-    /// This node's generation when it last saw the divergence.
+    /// This node's generation (a number that rises with each recovery) when it last saw the
+    /// divergence. After a recovery the divergence is no longer reported.
     generation: u64,
     seen_at: Instant,
 }
@@ -54,10 +58,10 @@ impl Group {
     /// The peers that were recently found to have another history.
     pub fn divergences(&self) -> BTreeMap<NodeId, Divergence> {
         let generation = self.0.link.generation();
-        let histories = self.0.histories.lock();
+        let histories = self.0.peer_histories.lock();
 
         histories
-            .diverged
+            .diverged_peers
             .iter()
             .filter(|(_, seen)| {
                 seen.generation == generation && seen.seen_at.elapsed() < DIVERGENCE_TTL
@@ -84,6 +88,7 @@ impl Inner {
     /// Begins this leader's branch of the history, unless it has one. Returns false if the entry
     /// that begins the branch was not committed.
     pub(super) async fn begin_branch(&self) -> bool {
+        // Branches exist only from format level 4 (a version of the cluster's data formats) on.
         if self.view.borrow().state.level() < Level::FOUR {
             return true;
         }
@@ -108,7 +113,7 @@ impl Inner {
     pub(super) fn needs_introduction(&self, ballot: Ballot) -> bool {
         let has_history = !self.view.borrow().state.sections.history.is_empty();
         has_history
-            && self.histories.lock().accepted_ballot != Some(ballot)
+            && self.peer_histories.lock().accepted_ballot != Some(ballot)
             && !self.is_outdated_ballot(ballot)
     }
 
@@ -125,8 +130,8 @@ impl Inner {
     pub(super) fn handle_introduction(
         &self,
         ballot: Ballot,
-        generation: u64,
-        leader_lineage: &Lineage,
+        leader_generation: u64,
+        leader_lineage: &LogSummary,
     ) -> Response {
         if self.is_outdated_ballot(ballot) {
             return Response::Ack;
@@ -135,14 +140,17 @@ impl Inner {
         // A later generation means that an operator has chosen the leader's history in a recovery.
         // The leader's snapshot then replaces this node's state.
         let own_lineage = self.link.lineage();
-        let is_chosen_by_recovery =
-            generation > self.link.generation() && leader_lineage.contains(&own_lineage).is_some();
+        let is_chosen_by_recovery = leader_generation > self.link.generation()
+            && leader_lineage.contains(&own_lineage).is_some();
         let is_accepted =
             is_chosen_by_recovery || leader_lineage.contains(&own_lineage) == Some(true);
 
-        self.histories.lock().accepted_ballot = is_accepted.then_some(ballot);
+        self.peer_histories.lock().accepted_ballot = is_accepted.then_some(ballot);
         if is_accepted {
-            self.histories.lock().diverged.remove(&NodeId(ballot.node));
+            self.peer_histories
+                .lock()
+                .diverged_peers
+                .remove(&NodeId(ballot.node));
             self.reset_election_timer(ballot);
             return Response::Ack;
         }
@@ -153,7 +161,7 @@ impl Inner {
 
     /// Describes this node's history, and the buckets that it has created since its history forked
     /// from `peer_lineage`.
-    pub(super) fn handle_compare(&self, peer_lineage: &Lineage) -> Response {
+    pub(super) fn handle_compare(&self, peer_lineage: &LogSummary) -> Response {
         let lineage = self.link.lineage();
         let state = Arc::clone(&self.view.borrow().state);
 
@@ -161,58 +169,64 @@ impl Inner {
             .history
             .first_disputed_bucket(&peer_lineage.history)
             .unwrap_or(u32::MAX);
-        let last_change = state.last_change();
-        let own_buckets = state.buckets_from(first_disputed_bucket);
+        let last_change = state.describe_last_change();
+        let buckets_since_fork = state.bucket_names_from_number(first_disputed_bucket);
         let buckets = state
             .user_buckets()
             .map(|(name, bucket)| (name.clone(), bucket.id))
             .collect();
 
-        Response::Compared(Box::new(Comparison {
+        Response::HistoryComparison(Box::new(Comparison {
             lineage,
-            buckets_since_fork: own_buckets,
+            buckets_since_fork,
             buckets,
             last_change,
         }))
     }
 
     /// Compares this node's history with a peer's, and records a divergence if they conflict.
-    pub(super) async fn compare_with(self: Arc<Self>, peer: NodeId) {
+    pub(super) async fn compare_history_with(self: Arc<Self>, peer: NodeId) {
         let own_lineage = self.link.lineage();
         let response = self
             .link
             .send(
                 peer,
-                Request::Compare(own_lineage.clone()),
+                Request::CompareHistory(own_lineage.clone()),
                 COMPARE_INTERVAL,
             )
             .await;
-        let Ok(Response::Compared(comparison)) = response else {
+        let Ok(Response::HistoryComparison(comparison)) = response else {
             return;
         };
 
         // The comparison is stale if this node has applied more in the meantime, such as the
         // snapshot of a recovery.
         if own_lineage.diverges_from(&comparison.lineage)
-            && self.next_to_apply() == own_lineage.applied
+            && self.next_index_to_apply() == own_lineage.applied_end_index
         {
             self.record_divergence(peer, &own_lineage, &comparison.lineage);
         }
     }
 
-    fn record_divergence(&self, peer: NodeId, own_lineage: &Lineage, peer_lineage: &Lineage) {
+    fn record_divergence(&self, peer: NodeId, own_lineage: &LogSummary, peer_lineage: &LogSummary) {
         let divergence = Divergence {
             first_disputed_bucket: own_lineage
                 .history
                 .first_disputed_bucket(&peer_lineage.history),
         };
-        let seen = SeenDivergence {
+        let seen_divergence = SeenDivergence {
             divergence,
             generation: self.link.generation(),
             seen_at: time::mono(),
         };
 
-        if self.histories.lock().diverged.insert(peer, seen).is_none() {
+        if self
+            .peer_histories
+            .lock()
+            .diverged_peers
+            .insert(peer, seen_divergence)
+            .is_none()
+        {
             tracing::error!(%peer, "that node has another history of the control state; the two are not merged");
         }
     }

@@ -1,4 +1,5 @@
-//! Handles requests from peers on the control lane, the connection for Raft traffic.
+//! Handles the Raft requests of other nodes: votes, entries, snapshots, forwarded commands and
+//! status queries.
 
 use std::time::Duration;
 
@@ -10,12 +11,14 @@ use openraft::{SnapshotMeta, Vote};
 
 use crate::group::{Group, Inner};
 use crate::machine;
-use crate::message::{Appended, Proposed, Request, RequestFrame, Response, ResponseFrame};
+use crate::message::{
+    AppendOutcome, ProposalOutcome, Request, RequestFrame, Response, ResponseFrame,
+};
 use crate::random::random_u64;
 use crate::types::{Ballot, EntryId, LogEntry, MembershipEntry, index_after};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TIMEOUT};
+use ringfort_base::limits::{CONTROL_LEADER_TIMEOUT, CONTROL_LEASE, CONTROL_STALL_MAX};
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::ClusterChange;
@@ -27,7 +30,7 @@ pub(crate) const CONTROL_STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 impl Group {
     /// Handles a request from `from`, the node that the peer's certificate names.
-    pub async fn handle(&self, from: NodeId, body: Vec<u8>) -> Vec<u8> {
+    pub async fn handle_request(&self, from: NodeId, body: Vec<u8>) -> Vec<u8> {
         let frame = self.decode_request(from, &body);
         drop(body);
 
@@ -43,15 +46,15 @@ impl Group {
         .seal()
     }
 
-    /// Decodes a request. For [`Request::Assembled`], it decodes the request that has arrived in
+    /// Decodes a request. For [`Request::FinishTransfer`], it decodes the request that has arrived in
     /// fragments instead.
     fn decode_request(&self, from: NodeId, body: &[u8]) -> Option<RequestFrame> {
         let frame = RequestFrame::unseal(body)?;
-        let Request::Assembled { transfer } = frame.request else {
+        let Request::FinishTransfer { transfer_id } = frame.request else {
             return Some(frame);
         };
 
-        let assembled = self.0.transfers.lock().take(from, transfer)?;
+        let assembled = self.0.incoming_transfers.lock().take(from, transfer_id)?;
         RequestFrame::unseal(&assembled)
     }
 }
@@ -64,25 +67,27 @@ fn unable_response(reason: impl ToString) -> Response {
     Response::Unable(reason.to_string())
 }
 
-/// Whether a command is a node's report about itself but comes from another node. A command that is
-/// attributed to an operator may concern any node, unless it wraps a `ClusterChange::Report`.
+/// Whether `from` has sent a command that only another node may send, because the command reports
+/// on that node. Such a command is allowed on behalf of an operator, except for
+/// `ClusterChange::Report`.
 fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     if let Command::IfUnchanged { command, .. } = command {
         return is_report_for_another_node(command, from);
     }
 
     if let Command::Cluster(
-        ClusterChange::Report { node, .. }
-        | ClusterChange::Lost { node }
+        ClusterChange::ReportProgress { node, .. }
+        | ClusterChange::DataLost { node }
         | ClusterChange::Announce { node, .. }
-        | ClusterChange::Alter { node, .. },
+        | ClusterChange::SetZoneOrWeight { node, .. },
     )
-    | Command::Trust(TrustCommand::Pin { node, .. } | TrustCommand::Done { node, .. }) = command
+    | Command::Trust(TrustCommand::Pin { node, .. } | TrustCommand::StepDone { node, .. }) =
+        command
     {
         return *node != from;
     }
 
-    if let Command::Cluster(ClusterChange::Report { node, .. }) = command.innermost() {
+    if let Command::Cluster(ClusterChange::ReportProgress { node, .. }) = command.innermost() {
         return *node != from;
     }
 
@@ -93,10 +98,12 @@ impl Inner {
     /// Checks a request and passes it to its handler. The order of the arms matters: the arms that
     /// refuse a request come before the arm that handles it.
     async fn dispatch(self: &std::sync::Arc<Self>, from: NodeId, frame: RequestFrame) -> Response {
-        let generation = frame.generation;
+        // The generation rises with each recovery of the cluster, so a lower one shows that the
+        // sender has missed a recovery.
+        let sender_generation = frame.generation;
         let request = frame.request;
         let own_generation = self.link.generation();
-        if generation < own_generation && !matches!(request, Request::Fragment { .. }) {
+        if sender_generation < own_generation && !matches!(request, Request::Fragment { .. }) {
             return Response::OutdatedGeneration;
         }
 
@@ -104,19 +111,20 @@ impl Inner {
         let may_accept = |ballot: Ballot| self.vote_guard().may_accept_entries(ballot.term);
         match request {
             Request::Introduce { ballot, lineage } if is_senders_ballot(ballot) => {
-                self.handle_introduction(ballot, generation, &lineage)
+                self.handle_introduction(ballot, sender_generation, &lineage)
             }
-            Request::Compare(_) if generation > own_generation => {
+            Request::CompareHistory(_) if sender_generation > own_generation => {
                 unable_response("this node does not know of that generation yet")
             }
-            Request::Compare(lineage) => self.handle_compare(&lineage),
+            Request::CompareHistory(lineage) => self.handle_compare(&lineage),
 
-            // Entries and snapshot chunks are accepted only if the vote guard allows the leader's
-            // term, and this node has checked the leader's history.
+            // Entries and snapshot chunks are accepted only under two conditions. The vote guard,
+            // which restricts a node that may have lost data, must allow the leader's term. And the
+            // leader must have shown that its log continues this node's (`Request::Introduce`).
             Request::Append { ballot, .. } if is_senders_ballot(ballot) && !may_accept(ballot) => {
                 match self.promised_ballot() {
                     Some(promised_ballot) => {
-                        Response::Appended(Appended::HigherVote(promised_ballot))
+                        Response::Appended(AppendOutcome::HigherVote(promised_ballot))
                     }
                     None => refused_by_vote_guard(),
                 }
@@ -132,26 +140,34 @@ impl Inner {
             Request::Append { ballot, .. } | Request::SnapshotChunk { ballot, .. }
                 if is_senders_ballot(ballot) && self.needs_introduction(ballot) =>
             {
-                Response::NotIntroduced
+                Response::NeedsIntroduction
             }
             Request::Append {
                 ballot,
-                previous_entry: before,
-                entries: lines,
-                committed,
+                previous_entry,
+                entries,
+                last_committed,
             } if is_senders_ballot(ballot) => {
-                self.handle_append(ballot, before, lines, committed).await
+                self.handle_append(ballot, previous_entry, entries, last_committed)
+                    .await
             }
             Request::SnapshotChunk {
                 ballot,
-                last,
+                last_entry,
                 membership,
                 offset,
                 bytes,
-                is_last_chunk: done,
+                is_last_chunk,
             } if is_senders_ballot(ballot) => {
-                self.handle_snapshot_chunk(ballot, last, membership, offset, bytes, done)
-                    .await
+                self.handle_snapshot_chunk(
+                    ballot,
+                    last_entry,
+                    membership,
+                    offset,
+                    bytes,
+                    is_last_chunk,
+                )
+                .await
             }
             Request::SlowDiskHeartbeat(ballot) if is_senders_ballot(ballot) => {
                 self.reset_election_timer(ballot);
@@ -163,11 +179,13 @@ impl Inner {
             | Request::Introduce { .. } => unable_response("nobody leads for somebody else"),
 
             Request::Fragment {
-                transfer,
+                transfer_id,
                 offset,
                 bytes,
-            } => self.handle_fragment(from, transfer, offset, &bytes.0),
-            Request::Assembled { .. } => unable_response("a transfer cannot stand for another one"),
+            } => self.handle_fragment(from, transfer_id, offset, &bytes.0),
+            Request::FinishTransfer { .. } => {
+                unable_response("a transfer cannot stand for another one")
+            }
             Request::HasLostVote => Response::HasLostVote(self.vote_guard().has_lost_vote()),
             Request::Status => Response::Status(Box::new(self.status())),
 
@@ -176,27 +194,30 @@ impl Inner {
             | Request::PreVoteCheck { .. }
             | Request::Propose(_)
             | Request::ReadIndex
-            | Request::Contact
-                if generation > own_generation =>
+            | Request::LeaderContact
+                if sender_generation > own_generation =>
             {
                 unable_response("this node does not know of that generation yet")
             }
             Request::Vote { .. } if !self.vote_guard().may_vote() => {
                 unable_response("this node may have voted, and does not know for whom")
             }
-            Request::Vote { ballot, last } if is_senders_ballot(ballot) => {
-                self.handle_vote(ballot, last).await
+            Request::Vote { ballot, last_entry } if is_senders_ballot(ballot) => {
+                self.handle_vote(ballot, last_entry).await
             }
             Request::Vote { .. } => unable_response("nobody stands for somebody else"),
-            Request::PreVoteCheck { last } => self.handle_pre_vote(last),
+            Request::PreVoteCheck { last_entry } => self.handle_pre_vote(last_entry),
             Request::Propose(command) => self.handle_proposal(from, &command.0).await,
             Request::ReadIndex => self.handle_read_index().await,
-            Request::Contact => self.handle_contact(),
+            Request::LeaderContact => self.handle_contact(),
         }
     }
 
     fn handle_fragment(&self, from: NodeId, transfer: u64, offset: u32, bytes: &[u8]) -> Response {
-        let is_stored = self.transfers.lock().store(from, transfer, offset, bytes);
+        let is_stored = self
+            .incoming_transfers
+            .lock()
+            .store(from, transfer, offset, bytes);
         if is_stored {
             Response::Ack
         } else {
@@ -218,15 +239,15 @@ impl Inner {
     ) -> Response {
         // A removed node can still send requests, because it stays connected until it is no longer
         // a voter.
-        if self.view.borrow().state.is_gone(from) {
-            return Response::Proposed(Proposed::Unavailable(
+        if self.view.borrow().state.was_removed(from) {
+            return Response::Proposed(ProposalOutcome::Unavailable(
                 "this node is no member any more".to_owned(),
             ));
         }
 
         match Command::from_bytes(command) {
             Ok(command) if is_report_for_another_node(&command, from) => Response::Proposed(
-                Proposed::Unavailable("a node speaks for itself only".to_owned()),
+                ProposalOutcome::Unavailable("a node speaks for itself only".to_owned()),
             ),
             Ok(command) => Response::Proposed(self.propose_forwarded(command).await),
             Err(_) => unable_response("this is no command that is known here"),
@@ -234,23 +255,24 @@ impl Inner {
     }
 
     async fn handle_read_index(&self) -> Response {
-        match self.read_index(time::mono() + CONTROL_TIMEOUT).await {
-            Ok(next) => Response::ReadIndex(next),
+        match self.read_index(time::mono() + CONTROL_LEADER_TIMEOUT).await {
+            Ok(next_index) => Response::ReadIndex(next_index),
             Err(_) => unable_response("no majority confirms that this node leads"),
         }
     }
 
     fn handle_contact(&self) -> Response {
-        // Read the commit index before the contact age. That age does not vouch for entries that
-        // are committed after it was measured.
-        let next = index_after(self.log.committed());
+        // Respond with the commit index, and the time since a majority last confirmed this leader
+        // (the contact age). Read the index first, because the confirmation does not cover entries
+        // that are committed after the age was measured.
+        let next_index = index_after(self.log.last_committed());
 
         if self.leader_ballot().is_some()
             && let Some(age) = self.contact_age()
         {
-            Response::Contact {
+            Response::LeaderContact {
                 age_ms: time::millis(age),
-                next,
+                next_index,
             }
         } else {
             unable_response("this node does not lead")
@@ -275,17 +297,17 @@ impl Inner {
     /// Resets the election timer after a message from a leader, unless its ballot is outdated.
     pub(super) fn reset_election_timer(&self, ballot: Ballot) {
         let is_current_leader =
-            ballot.committed && Vote::from(ballot) >= self.raft.metrics().borrow().vote;
+            ballot.is_committed && Vote::from(ballot) >= self.raft.metrics().borrow().vote;
         if is_current_leader {
             self.election_timer()
                 .record_leader_contact(Uptime::now().as_millis(), random_u64());
         }
     }
 
-    async fn handle_vote(&self, ballot: Ballot, last: Option<EntryId>) -> Response {
+    async fn handle_vote(&self, ballot: Ballot, candidate_last_entry: Option<EntryId>) -> Response {
         let request = VoteRequest {
             vote: ballot.into(),
-            last_log_id: last.map(Into::into),
+            last_log_id: candidate_last_entry.map(Into::into),
         };
 
         match self.raft.vote(request).await {
@@ -298,7 +320,7 @@ impl Inner {
                 Response::Vote {
                     ballot: response.vote.into(),
                     granted: response.vote_granted,
-                    last: response.last_log_id.map(Into::into),
+                    last_entry: response.last_log_id.map(Into::into),
                 }
             }
             Err(error) => unable_response(error),
@@ -310,7 +332,7 @@ impl Inner {
         ballot: Ballot,
         previous_entry: Option<EntryId>,
         entries: Vec<LogEntry>,
-        committed: Option<EntryId>,
+        last_committed: Option<EntryId>,
     ) -> Response {
         if !are_consecutive(previous_entry, &entries) {
             return unable_response("these entries do not follow on each other");
@@ -326,13 +348,15 @@ impl Inner {
             vote: ballot.into(),
             prev_log_id: previous_entry.map(Into::into),
             entries,
-            leader_commit: committed.map(Into::into),
+            leader_commit: last_committed.map(Into::into),
         };
         Response::Appended(match self.raft.append_entries(request).await {
-            Ok(AppendEntriesResponse::Success) => Appended::All,
-            Ok(AppendEntriesResponse::PartialSuccess(upto)) => Appended::UpTo(upto.map(Into::into)),
-            Ok(AppendEntriesResponse::Conflict) => Appended::Conflict,
-            Ok(AppendEntriesResponse::HigherVote(vote)) => Appended::HigherVote(vote.into()),
+            Ok(AppendEntriesResponse::Success) => AppendOutcome::All,
+            Ok(AppendEntriesResponse::PartialSuccess(last_matched)) => {
+                AppendOutcome::UpTo(last_matched.map(Into::into))
+            }
+            Ok(AppendEntriesResponse::Conflict) => AppendOutcome::Conflict,
+            Ok(AppendEntriesResponse::HigherVote(vote)) => AppendOutcome::HigherVote(vote.into()),
             Err(error) => return unable_response(error),
         })
     }
@@ -340,17 +364,17 @@ impl Inner {
     async fn handle_snapshot_chunk(
         &self,
         ballot: Ballot,
-        last: Option<EntryId>,
+        last_entry: Option<EntryId>,
         membership: MembershipEntry,
         offset: u64,
         bytes: Blob,
         is_last_chunk: bool,
     ) -> Response {
-        let end = offset.saturating_add(bytes.0.len() as u64);
-        if end > CONTROL_STATE_BYTES_MAX as u64 {
+        let end_offset = offset.saturating_add(bytes.0.len() as u64);
+        if end_offset > CONTROL_STATE_BYTES_MAX as u64 {
             return unable_response("this snapshot is larger than a control state may be");
         }
-        let Some(meta) = chunk_meta(last, &membership) else {
+        let Some(meta) = chunk_meta(last_entry, &membership) else {
             return unable_response("this snapshot names no group");
         };
 
@@ -380,7 +404,7 @@ impl Inner {
         timeout: Duration,
     ) -> Option<u64> {
         match self.link.send(leader, Request::ReadIndex, timeout).await {
-            Ok(Response::ReadIndex(next)) => Some(next),
+            Ok(Response::ReadIndex(next_index)) => Some(next_index),
             Ok(_) | Err(_) => None,
         }
     }
@@ -388,17 +412,18 @@ impl Inner {
 
 /// Returns the metadata for a snapshot chunk, or `None` if the snapshot is invalid.
 fn chunk_meta(
-    last: Option<EntryId>,
+    last_entry: Option<EntryId>,
     membership: &MembershipEntry,
 ) -> Option<SnapshotMeta<u64, openraft::EmptyNode>> {
     // A snapshot without entries would replace nothing.
-    let last = last?;
-    machine::snapshot_meta(Some(last), membership).ok()
+    let last_entry = last_entry?;
+    machine::snapshot_meta(Some(last_entry), membership).ok()
 }
 
-/// Whether the entries follow `before` and each other without gaps, and with increasing ids.
-fn are_consecutive(before: Option<EntryId>, entries: &[LogEntry]) -> bool {
-    let mut previous = before;
+/// Whether the entries follow `previous_entry` and each other without gaps, and with increasing
+/// ids.
+fn are_consecutive(previous_entry: Option<EntryId>, entries: &[LogEntry]) -> bool {
+    let mut previous = previous_entry;
     for entry in entries {
         let expected_index = index_after(previous);
         if entry.id.index != expected_index || Some(entry.id) <= previous {

@@ -1,4 +1,5 @@
-//! The leader changes the Raft membership one step at a time, as `proto::control::voters` decides.
+//! Keeps the voters and learners of the Raft group (the control group) in line with the members of
+//! the cluster. The leader makes one change at a time, and `proto::control::voters` decides which.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,7 +38,7 @@ impl Group {
     ///
     /// Call this on every node every few seconds, and whenever members or their liveness change,
     /// because it also tracks how long voters are down.
-    pub async fn reconcile(
+    pub async fn reconcile_membership(
         &self,
         members: &BTreeMap<NodeId, Candidate>,
         live_nodes: &BTreeSet<NodeId>,
@@ -68,7 +69,7 @@ impl Group {
     }
 
     /// Checks that removing `node` does not put the control group's majority at risk.
-    pub fn may_remove(
+    pub fn check_removal(
         &self,
         state: &State,
         node: NodeId,
@@ -81,7 +82,7 @@ impl Group {
             .copied()
             .collect();
 
-        voters::may_remove(state, node, &voters, &down_voters)
+        voters::check_removal(state, node, &voters, &down_voters)
     }
 }
 
@@ -125,7 +126,7 @@ impl Inner {
 
         GroupMembership {
             voters: members.voter_sets(),
-            caught_up: members
+            caught_up_learners: members
                 .learners
                 .iter()
                 .filter(|node| is_caught_up(node))
@@ -151,7 +152,7 @@ impl Inner {
                     .change_membership(ChangeMembers::ReplaceAllVoters(voters), true)
                     .await
             }
-            VoterChange::Remove(node) => {
+            VoterChange::RemoveLearner(node) => {
                 self.raft
                     .change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([node.0])), true)
                     .await

@@ -1,6 +1,6 @@
-//! Sends a command to the leader, which accepts it at most once. The leader checks the command
-//! against all committed state, and logs it only if it changes something. The proposing node
-//! applies the change before the caller gets the result.
+//! Proposes commands to the Raft group. A command goes to the leader, which accepts it at most
+//! once. The leader checks the command against all committed state, and logs it only if it changes
+//! something. The proposing node applies the change before the caller gets the result.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,23 +9,24 @@ use openraft::error::{CheckIsLeaderError, RaftError};
 use tokio::sync::{RwLockReadGuard, RwLockWriteGuard};
 use tokio::time::timeout;
 
-use crate::consensus::{Consensus, Proposal, ProposeError};
+use crate::consensus::{Consensus, ProposalFuture, ProposeError};
 use crate::group::{Group, Inner};
 use crate::lane::{LaneError, transfer_time};
-use crate::message::{Proposed, Request, Response};
+use crate::message::{ProposalOutcome, Request, Response};
 use crate::task::spawn;
 use crate::types::index_after;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_TIMEOUT,
+    CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT_INTERVAL,
+    CONTROL_LEADER_TIMEOUT,
 };
 use ringfort_base::{checksum, codec, time};
 use ringfort_proto::applied::Applied;
 use ringfort_proto::control::{Command, State};
 
 impl Consensus for Group {
-    fn propose(&self, command: Command) -> Proposal<'_> {
+    fn propose(&self, command: Command) -> ProposalFuture<'_> {
         let inner = Arc::clone(&self.0);
         // The proposal runs in its own task, so that it continues if the caller is dropped.
         let task = spawn(
@@ -59,14 +60,14 @@ impl Group {
 
         let next_index = match inner.leader() {
             Some(leader) if leader == inner.me.0 => inner
-                .read_index(time::mono() + CONTROL_TIMEOUT)
+                .read_index(time::mono() + CONTROL_LEADER_TIMEOUT)
                 .await
                 .map_err(|_unconfirmed| unavailable(NO_MAJORITY))?,
             Some(_) | None if !inner.has_live_leader() => return Err(unavailable(NO_LEADER)),
             None => return Err(unavailable(NO_LEADER)),
             Some(leader) => {
                 let next_index = inner
-                    .request_read_index(NodeId(leader), CONTROL_TIMEOUT)
+                    .request_read_index(NodeId(leader), CONTROL_LEADER_TIMEOUT)
                     .await;
                 next_index.ok_or_else(|| unavailable("its leader does not answer"))?
             }
@@ -83,7 +84,8 @@ impl Group {
     }
 }
 
-// These reasons complete the message of `ProposeError::Unavailable`, so "it" is the control group.
+// These reasons complete the message of `ProposeError::Unavailable`, so "it" is the Raft group,
+// which that message calls the control group.
 const NO_LEADER: &str = "it has no leader";
 const NO_MAJORITY: &str = "no majority of its voters answers";
 const TOO_MANY_PROPOSALS: &str = "too many changes are under way";
@@ -91,8 +93,8 @@ const COMMAND_TOO_LARGE: &str = "this change is too large";
 const SLOW_DISK: &str = "the disk of its leader does not answer";
 const LEADER_STOPPING: &str = "its leader is stopping";
 
-fn unavailable(reason: &str) -> Proposed {
-    Proposed::Unavailable(reason.to_owned())
+fn unavailable(reason: &str) -> ProposalOutcome {
+    ProposalOutcome::Unavailable(reason.to_owned())
 }
 
 fn time_left(deadline: Instant) -> Duration {
@@ -113,7 +115,7 @@ impl Inner {
     /// Proposes a command on this node or forwards it to the leader. It retries only while no
     /// leader has accepted the command.
     async fn propose(self: Arc<Self>, command: Command) -> Result<Applied, ProposeError> {
-        let deadline = time::mono() + CONTROL_TIMEOUT;
+        let deadline = time::mono() + CONTROL_LEADER_TIMEOUT;
         let Ok(_permit) = Arc::clone(&self.proposal_permits).try_acquire_owned() else {
             return Err(ProposeError::unavailable(TOO_MANY_PROPOSALS));
         };
@@ -125,30 +127,36 @@ impl Inner {
 
         loop {
             let leader = self.leader();
-            let proposed = match leader {
+            let outcome = match leader {
                 Some(leader) if leader == self.me.0 => {
                     self.propose_as_leader(command.clone(), deadline).await
                 }
                 Some(leader) if self.has_live_leader() => {
                     self.forward(leader, command.clone(), deadline).await
                 }
-                Some(_) | None => Proposed::NotLeader,
+                Some(_) | None => ProposalOutcome::NotLeader,
             };
 
-            match proposed {
-                Proposed::Done { applied, next }
-                    if self
-                        .wait_until_applied(next, self.commit_timeout(command_bytes))
-                        .await =>
+            match outcome {
+                ProposalOutcome::Done {
+                    applied,
+                    next_index,
+                } if self
+                    .wait_until_applied(next_index, self.commit_timeout(command_bytes))
+                    .await =>
                 {
                     return Ok(applied);
                 }
-                Proposed::Done { .. } | Proposed::Unknown => return Err(ProposeError::Unknown),
-                Proposed::Refused(refused) => return Err(ProposeError::Refused(refused)),
-                Proposed::NoSpace => return Err(ProposeError::NoSpace),
-                Proposed::Unavailable(reason) => return Err(ProposeError::Unavailable { reason }),
+                ProposalOutcome::Done { .. } | ProposalOutcome::Unknown => {
+                    return Err(ProposeError::Unknown);
+                }
+                ProposalOutcome::Refused(refused) => return Err(ProposeError::Refused(refused)),
+                ProposalOutcome::NoSpace => return Err(ProposeError::NoSpace),
+                ProposalOutcome::Unavailable(reason) => {
+                    return Err(ProposeError::Unavailable { reason });
+                }
                 // No node has accepted the command, so it is safe to retry until the deadline.
-                Proposed::NotLeader if time_left(deadline).is_zero() => {
+                ProposalOutcome::NotLeader if time_left(deadline).is_zero() => {
                     let reason = if self.has_live_leader() {
                         NO_MAJORITY
                     } else {
@@ -156,7 +164,7 @@ impl Inner {
                     };
                     return Err(ProposeError::unavailable(reason));
                 }
-                Proposed::NotLeader => self.wait_for_new_leader(leader, deadline).await,
+                ProposalOutcome::NotLeader => self.wait_for_new_leader(leader, deadline).await,
             }
         }
     }
@@ -167,12 +175,15 @@ impl Inner {
         let new_leader = metrics.wait_for(|metrics| {
             metrics.current_leader.is_some() && metrics.current_leader != previous_leader
         });
-        let _changed_or_elapsed =
-            timeout(CONTROL_HEARTBEAT.min(time_left(deadline)), new_leader).await;
+        let _changed_or_elapsed = timeout(
+            CONTROL_HEARTBEAT_INTERVAL.min(time_left(deadline)),
+            new_leader,
+        )
+        .await;
     }
 
     /// Sends a command to the leader. Without a response, the result is `Unknown`.
-    async fn forward(&self, leader: u64, command: Command, deadline: Instant) -> Proposed {
+    async fn forward(&self, leader: u64, command: Command, deadline: Instant) -> ProposalOutcome {
         let bytes = command.to_bytes();
         let response_timeout = time_left(deadline) + self.commit_timeout(bytes.len());
         let request = Request::Propose(Blob(bytes.into()));
@@ -182,19 +193,19 @@ impl Inner {
             .send(NodeId(leader), request, response_timeout)
             .await
         {
-            Ok(Response::Proposed(proposed)) => proposed,
-            Ok(Response::Unable(reason)) => Proposed::Unavailable(reason),
+            Ok(Response::Proposed(outcome)) => outcome,
+            Ok(Response::Unable(reason)) => ProposalOutcome::Unavailable(reason),
             Ok(Response::OutdatedGeneration) => {
                 unavailable("it went on without this node, which must join again")
             }
-            Err(LaneError::NotSent) => Proposed::NotLeader,
-            Ok(_) | Err(LaneError::NoAnswer) => Proposed::Unknown,
+            Err(LaneError::NotSent) => ProposalOutcome::NotLeader,
+            Ok(_) | Err(LaneError::NoAnswer) => ProposalOutcome::Unknown,
         }
     }
 
     /// Handles a forwarded command as the leader. The proposal continues even if the sender stops
     /// waiting.
-    pub(super) async fn propose_forwarded(self: &Arc<Self>, command: Command) -> Proposed {
+    pub(super) async fn propose_forwarded(self: &Arc<Self>, command: Command) -> ProposalOutcome {
         let Ok(permit) = Arc::clone(&self.proposal_permits).try_acquire_owned() else {
             return unavailable(TOO_MANY_PROPOSALS);
         };
@@ -203,27 +214,29 @@ impl Inner {
         let task = spawn("control command", async move {
             let _permit = permit;
             inner
-                .propose_as_leader(command, time::mono() + CONTROL_TIMEOUT)
+                .propose_as_leader(command, time::mono() + CONTROL_LEADER_TIMEOUT)
                 .await
         });
-        task.await.unwrap_or(Proposed::Unknown)
+        task.await.unwrap_or(ProposalOutcome::Unknown)
     }
 
     /// Locks the resource that `command` changes, or returns `None` at the deadline. A conditional
-    /// command waits until no other change of its resource is in progress. The leader's validation
-    /// then decides the condition, so a command that has lost a race is not logged. The repair of a
-    /// damaged log relies on this, because it cannot check conditions after a lost entry.
+    /// command applies only if its resource has not changed since the caller read it. Such a
+    /// command waits until no other change of the resource is in progress. The leader can then
+    /// evaluate the condition before logging, so a command that has lost a race is never logged.
+    /// The repair of a damaged log relies on this, because it cannot evaluate conditions after a
+    /// lost entry.
     async fn lock_resource(
         &self,
         command: &Command,
         deadline: Instant,
     ) -> Option<ResourceGuard<'_>> {
-        let Some(key) = command.conflict_key() else {
+        let Some(conflict_key) = command.conflict_key() else {
             return Some(ResourceGuard::NotNeeded);
         };
         // One byte of the hash selects one of the 256 locks.
-        let [byte, ..] = checksum::sha256_u64(&[key.as_bytes()]).to_le_bytes();
-        let lock = self.conflict_locks.get(usize::from(byte))?;
+        let [lock_index, ..] = checksum::sha256_u64(&[conflict_key.as_bytes()]).to_le_bytes();
+        let lock = self.conflict_locks.get(usize::from(lock_index))?;
 
         if command.is_conditional() {
             let guard = timeout(time_left(deadline), lock.write()).await.ok()?;
@@ -242,7 +255,11 @@ impl Inner {
     }
 
     /// Validates a command, appends it to the log and waits for its commit.
-    async fn propose_as_leader(self: &Arc<Self>, command: Command, deadline: Instant) -> Proposed {
+    async fn propose_as_leader(
+        self: &Arc<Self>,
+        command: Command,
+        deadline: Instant,
+    ) -> ProposalOutcome {
         let command_bytes = codec::seal(0, b"", &command).len();
         if command_bytes > CONTROL_COMMAND_BYTES_MAX {
             return unavailable(COMMAND_TOO_LARGE);
@@ -255,19 +272,19 @@ impl Inner {
             return unavailable(TOO_MANY_PROPOSALS);
         };
 
-        // Try the command on a clone first, so that a refusal or a no-op is not logged. The state
-        // includes every acknowledged command, and the clone shares the parts that the command does
-        // not change.
-        let (next, mut state) = {
+        // Try the command on a clone of the state first, so that a refusal or a no-op is not
+        // logged. The state includes every acknowledged command, and the clone shares the parts
+        // that the command does not change.
+        let (next_index, mut state) = {
             let view = self.view.borrow();
             (view.next_index, State::clone(&view.state))
         };
         match state.apply(command.clone()) {
-            Err(refused) => return Proposed::Refused(refused),
+            Err(refused) => return ProposalOutcome::Refused(refused),
             Ok(Applied::Unchanged) => {
-                return Proposed::Done {
+                return ProposalOutcome::Done {
                     applied: Applied::Unchanged,
-                    next,
+                    next_index,
                 };
             }
             Ok(_) => {}
@@ -276,13 +293,13 @@ impl Inner {
         // Reserve space first, because the log would retry an append on a full disk indefinitely.
         match timeout(time_left(deadline), self.log.reserve_space(command_bytes)).await {
             Ok(Some(true)) => {}
-            Ok(Some(false)) => return Proposed::NoSpace,
+            Ok(Some(false)) => return ProposalOutcome::NoSpace,
             Ok(None) => return unavailable(LEADER_STOPPING),
             Err(_elapsed) => return unavailable(SLOW_DISK),
         }
 
-        // A leader begins its branch of the history before its first command. The command is not
-        // logged if this fails.
+        // Before its first command, a leader logs an entry with a random branch id, by which nodes
+        // detect diverged logs (see `divergence`). If that fails, the command is not logged.
         if timeout(self.commit_timeout(0), self.begin_branch()).await != Ok(true) {
             return self.unconfirmed_leadership_failure();
         }
@@ -296,16 +313,16 @@ impl Inner {
 
         match write_result {
             Ok(Ok(response)) => match response.data {
-                Some(Ok(applied)) => Proposed::Done {
+                Some(Ok(applied)) => ProposalOutcome::Done {
                     applied,
-                    next: response.log_id.index + 1,
+                    next_index: response.log_id.index + 1,
                 },
-                Some(Err(refused)) => Proposed::Refused(refused),
-                None => Proposed::Unknown,
+                Some(Err(refused)) => ProposalOutcome::Refused(refused),
+                None => ProposalOutcome::Unknown,
             },
             // The command may have been logged before leadership was lost, so another leader may
             // commit it.
-            Ok(Err(_)) | Err(_) => Proposed::Unknown,
+            Ok(Err(_)) | Err(_) => ProposalOutcome::Unknown,
         }
     }
 
@@ -317,7 +334,7 @@ impl Inner {
 
     /// Waits until a majority confirms that this node leads, and this node has applied all entries
     /// that were committed until then.
-    async fn confirm_leadership(&self, deadline: Instant) -> Result<(), Proposed> {
+    async fn confirm_leadership(&self, deadline: Instant) -> Result<(), ProposalOutcome> {
         let next_index = self.read_index(deadline).await?;
         if self
             .wait_until_applied(next_index, time_left(deadline))
@@ -331,14 +348,14 @@ impl Inner {
 
     /// Waits until a majority confirms that this node leads. Returns the read index: every entry
     /// that was committed before the call has a lower index.
-    pub(super) async fn read_index(&self, deadline: Instant) -> Result<u64, Proposed> {
+    pub(super) async fn read_index(&self, deadline: Instant) -> Result<u64, ProposalOutcome> {
         let started_at = time::mono();
         while !time_left(deadline).is_zero() {
-            let retry_at = time::mono() + CONTROL_HEARTBEAT;
+            let retry_at = time::mono() + CONTROL_HEARTBEAT_INTERVAL;
             match timeout(time_left(deadline), self.raft.get_read_log_id()).await {
                 Ok(Ok((read_log_id, _))) => return Ok(read_log_id.map_or(0, |id| id.index + 1)),
                 Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_)))) => {
-                    return Err(Proposed::NotLeader);
+                    return Err(ProposalOutcome::NotLeader);
                 }
                 Ok(Err(RaftError::Fatal(_))) => return Err(unavailable(LEADER_STOPPING)),
                 Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) | Err(_) => {}
@@ -364,18 +381,18 @@ impl Inner {
             return None;
         }
 
-        // A leader knows all that its predecessors have committed only after it has committed an
-        // entry of its own term.
-        let committed = self.log.committed()?;
-        if (committed.term, committed.node) != (ballot.term, ballot.node) {
+        // A new leader's commit index may be too low until the leader has committed an entry of its
+        // own term.
+        let last_committed = self.log.last_committed()?;
+        if (last_committed.term, last_committed.node) != (ballot.term, ballot.node) {
             return None;
         }
-        Some(committed.index + 1)
+        Some(last_committed.index + 1)
     }
 
     /// Returns the failure for a leadership that was not confirmed in time, with the likely cause.
-    fn unconfirmed_leadership_failure(&self) -> Proposed {
-        unavailable(if self.log.stalled_for() >= CONTROL_HEARTBEAT {
+    fn unconfirmed_leadership_failure(&self) -> ProposalOutcome {
+        unavailable(if self.log.stalled_for() >= CONTROL_HEARTBEAT_INTERVAL {
             SLOW_DISK
         } else {
             NO_MAJORITY

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::{Group, StartMode};
 use crate::consensus::{Consensus, ProposeError};
-use crate::lane::{Call, LaneError, NoPeers, RaftLane};
+use crate::lane::{CallFuture, LaneError, NoPeers, RaftLane};
 use crate::message::{Request, Response, ResponseFrame};
 use crate::recover;
 use crate::task::spawn;
@@ -49,18 +49,18 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 struct NetworkFaults {
     cut_links: BTreeSet<(u64, u64)>,
     frozen_nodes: BTreeSet<u64>,
-    /// The node behind the slow link, and until when the link is busy in each direction: to the
-    /// node, then from it.
+    /// The node behind the slow link, and the times until which the link is busy:
+    /// `[to the node, from the node]`.
     slow_link: Option<(u64, [Instant; 2])>,
 }
 
 #[derive(Default)]
-struct Net {
+struct SimulatedNetwork {
     nodes: Mutex<BTreeMap<u64, Group>>,
     faults: Mutex<NetworkFaults>,
 }
 
-impl Net {
+impl SimulatedNetwork {
     fn can_deliver(&self, from: u64, to: u64) -> bool {
         let faults = self.faults.lock();
         !faults.cut_links.contains(&(from, to))
@@ -92,13 +92,13 @@ impl Net {
     }
 }
 
-struct Lane {
+struct SimulatedLane {
     me: u64,
-    net: Arc<Net>,
+    net: Arc<SimulatedNetwork>,
 }
 
-impl RaftLane for Lane {
-    fn call(&self, to: NodeId, body: Vec<u8>, _timeout: Duration) -> Call<'_> {
+impl RaftLane for SimulatedLane {
+    fn call(&self, to: NodeId, body: Vec<u8>, _timeout: Duration) -> CallFuture<'_> {
         Box::pin(async move {
             if !self.net.can_deliver(self.me, to.0) {
                 // The request is lost, so the caller waits until its timeout.
@@ -113,7 +113,7 @@ impl RaftLane for Lane {
             let net = Arc::clone(&self.net);
             let exchange = async move {
                 net.wait_for_arrival(from.0, to.0, body.len()).await;
-                let response = group.handle(from, body).await;
+                let response = group.handle_request(from, body).await;
                 net.wait_for_arrival(to.0, from.0, response.len()).await;
                 response
             };
@@ -129,7 +129,7 @@ impl RaftLane for Lane {
 /// A test cluster, whose node ids count from 1.
 #[derive(Default)]
 struct Cluster {
-    net: Arc<Net>,
+    net: Arc<SimulatedNetwork>,
     dirs: BTreeMap<u64, TempDir>,
 }
 
@@ -150,20 +150,20 @@ fn put_bucket(name: impl Into<String>) -> Command {
 }
 
 fn begin_cluster() -> Command {
-    Command::Begin(control::ClusterIdentity {
+    Command::Bootstrap(control::ClusterIdentity {
         cluster: ClusterId(5),
-        node: NodeId(1),
-        at_ms: 0,
+        first_node: NodeId(1),
+        created_ms: 0,
         context_secret: [1; 32],
     })
 }
 
-fn recovery(generation: u64, lost: &[u64]) -> Recovery {
-    let by = Attribution::local("local owner", 7);
+fn recovery_params(generation: u64, lost_nodes: &[u64]) -> Recovery {
+    let author = Attribution::local("local owner", 7);
     Recovery {
         generation,
-        lost: lost.iter().copied().map(NodeId).collect(),
-        by,
+        lost_voters: lost_nodes.iter().copied().map(NodeId).collect(),
+        author,
     }
 }
 
@@ -206,7 +206,7 @@ fn put_admin() -> Command {
 fn session() -> Session {
     Session {
         user: "ann".into(),
-        made_ms: 1,
+        created_ms: 1,
         expires_ms: 2,
     }
 }
@@ -222,41 +222,45 @@ fn leader_ballot(term: u64, node: u64) -> Ballot {
     Ballot {
         term,
         node,
-        committed: true,
+        is_committed: true,
     }
 }
 
-fn append_request(ballot: Ballot, lines: Vec<LogEntry>) -> Request {
+fn append_request(ballot: Ballot, entries: Vec<LogEntry>) -> Request {
     Request::Append {
         ballot,
         previous_entry: None,
-        entries: lines,
-        committed: None,
+        entries,
+        last_committed: None,
     }
 }
 
 /// Sends `request` to `group` as if from the node `from`, with the group's current generation.
 async fn send_request(group: &Group, from: u64, request: Request) -> Response {
     let body = request.seal(group.state().generation);
-    let response = group.handle(NodeId(from), body).await;
+    let response = group.handle_request(NodeId(from), body).await;
     ResponseFrame::unseal(&response).unwrap().response
 }
 
 /// Opens node 1 without peers. The node creates a new group, unless `dir` already holds a group.
-async fn open_with(dir: &Path, on_poison: OnPoison) -> Group {
+async fn open_with_error_callback(dir: &Path, on_fatal_error: OnPoison) -> Group {
     let mode = StartMode::Bootstrap(journal_identity(1));
-    let opened = Group::open(dir, NodeId(1), mode, Arc::new(NoPeers), on_poison).await;
-    opened.unwrap().0
+    let open_result = Group::open(dir, NodeId(1), mode, Arc::new(NoPeers), on_fatal_error).await;
+    open_result.unwrap().0
 }
 
-async fn open(dir: &Path) -> Group {
-    open_with(dir, Box::new(|error: &_| panic!("{error}"))).await
+async fn open_single_node(dir: &Path) -> Group {
+    open_with_error_callback(dir, Box::new(|error: &_| panic!("{error}"))).await
 }
 
-/// Repairs the control directory of node 1, without any evidence about the lost entries.
-fn accept_loss(dir: &Path, aside: &Path) -> Vec<String> {
+/// Repairs the damaged Raft files of node 1 as if it had no stored data, and returns a description
+/// of each loss.
+fn accept_loss(dir: &Path, aside_dir: &Path) -> Vec<String> {
     let identity = journal_identity(1);
-    recover::accept_loss(dir, aside, NodeId(1), identity, &|| Ok(Default::default())).unwrap()
+    recover::accept_loss(dir, aside_dir, NodeId(1), identity, &|| {
+        Ok(Default::default())
+    })
+    .unwrap()
 }
 
 fn copy_files(from: &Path, to: &Path) {
@@ -287,7 +291,7 @@ async fn eventually<T>(description: &str, mut probe: impl FnMut() -> Option<T>) 
 }
 
 impl Cluster {
-    /// Starts a single node, and commits `Command::Begin`.
+    /// Starts a single node, and commits `Command::Begin`, which initializes the cluster.
     async fn single_node() -> Self {
         let mut cluster = Self::default();
         let group = cluster
@@ -314,7 +318,8 @@ impl Cluster {
     }
 
     async fn start(&mut self, node: u64, mode: StartMode) -> Group {
-        self.start_with(node, mode, VoteGuard::Unrestricted).await
+        self.start_with_vote_guard(node, mode, VoteGuard::Unrestricted)
+            .await
     }
 
     async fn join(&mut self, node: u64) -> Group {
@@ -322,17 +327,22 @@ impl Cluster {
         self.start(node, mode).await
     }
 
-    async fn start_with(&mut self, node: u64, mode: StartMode, vote_guard: VoteGuard) -> Group {
+    async fn start_with_vote_guard(
+        &mut self,
+        node: u64,
+        mode: StartMode,
+        vote_guard: VoteGuard,
+    ) -> Group {
         if let std::collections::btree_map::Entry::Vacant(vacant_entry) = self.dirs.entry(node) {
             let dir = vacant_entry.insert(tempfile::tempdir().unwrap());
             std::fs::create_dir(dir.path().join("control")).unwrap();
         }
-        let lane = Arc::new(Lane {
+        let lane = Arc::new(SimulatedLane {
             me: node,
             net: Arc::clone(&self.net),
         });
-        let on_poison = Box::new(move |error: &_| panic!("node {node}: {error}"));
-        let (group, _) = Group::open(&self.dir(node), NodeId(node), mode, lane, on_poison)
+        let on_fatal_error = Box::new(move |error: &_| panic!("node {node}: {error}"));
+        let (group, _) = Group::open(&self.dir(node), NodeId(node), mode, lane, on_fatal_error)
             .await
             .unwrap();
         group.set_vote_guard(vote_guard);
@@ -381,12 +391,12 @@ impl Cluster {
     /// Reconciles the membership until every running node in `nodes` sees the expected number of
     /// voters and learners.
     async fn set_members(&self, nodes: &[u64]) {
-        let (members, live) = candidates(nodes);
+        let (members, live_nodes) = reconcile_arguments(nodes);
         let voter_count = if nodes.len() < 3 { 1 } else { 3 };
         let deadline = time::mono() + TIMEOUT;
         loop {
             for group in self.running_nodes() {
-                let _result = group.reconcile(&members, &live).await;
+                let _result = group.reconcile_membership(&members, &live_nodes).await;
             }
             let has_final_membership = |group: &Group| {
                 let raft_members = group.status().members;
@@ -419,14 +429,19 @@ impl Cluster {
         }
     }
 
-    fn cut(&self, from: u64, to: u64) {
+    fn cut_link(&self, from: u64, to: u64) {
         self.net.faults.lock().cut_links.insert((from, to));
     }
 
     fn isolate(&self, node: u64) {
-        for other in self.dirs.keys().copied().filter(|other| *other != node) {
-            self.cut(node, other);
-            self.cut(other, node);
+        for other_node in self
+            .dirs
+            .keys()
+            .copied()
+            .filter(|other_node| *other_node != node)
+        {
+            self.cut_link(node, other_node);
+            self.cut_link(other_node, node);
         }
     }
 
@@ -434,16 +449,16 @@ impl Cluster {
         self.net.faults.lock().frozen_nodes.insert(node);
     }
 
-    fn slow_down(&self, node: u64) {
+    fn slow_down_link(&self, node: u64) {
         self.net.faults.lock().slow_link = Some((node, [time::mono(); 2]));
     }
 
-    async fn raise_level(&self) {
-        let format = Level::NEWEST.format().unwrap();
-        self.commit(1, Command::RaiseLevel(format)).await;
+    async fn raise_format_level(&self) {
+        let format = Level::NEWEST.to_format().unwrap();
+        self.commit(1, Command::RaiseFormatLevel(format)).await;
     }
 
-    fn heal(&self) {
+    fn heal_network(&self) {
         *self.net.faults.lock() = NetworkFaults::default();
     }
 
@@ -488,9 +503,9 @@ impl Cluster {
     }
 }
 
-/// The arguments of `Group::reconcile` for a cluster in which `nodes` are the members, and all are
-/// live.
-fn candidates(nodes: &[u64]) -> (BTreeMap<NodeId, Candidate>, BTreeSet<NodeId>) {
+/// The arguments of `Group::reconcile_membership` for a cluster in which `nodes` are the members,
+/// and all are live.
+fn reconcile_arguments(nodes: &[u64]) -> (BTreeMap<NodeId, Candidate>, BTreeSet<NodeId>) {
     let ids = nodes.iter().copied().map(NodeId);
     (
         ids.clone()

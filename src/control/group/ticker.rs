@@ -1,6 +1,6 @@
-//! Runs the periodic work of the group: elections, heartbeats of a leader with a slow disk, queries
-//! for the leader's progress, comparisons of histories, and snapshots. The ticker ends the process
-//! if Raft has stopped with a fatal error.
+//! Runs the periodic work of the Raft group: elections, heartbeats of a leader with a slow disk,
+//! queries for the leader's progress, checks for diverged logs, and snapshots. The ticker ends the
+//! process if Raft has stopped with a fatal error.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -13,13 +13,16 @@ use crate::random::random_u64;
 use crate::task::spawn;
 use crate::types::{Ballot, Members};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK};
+use ringfort_base::limits::{
+    CONTROL_HEARTBEAT_INTERVAL, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK,
+};
 use ringfort_base::tick;
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::election::ElectionAction;
 
-/// How often a node requests the leader's progress. Authorizing an operator needs a response that
-/// is at most two seconds old, so three responses in a row may be lost.
+/// How often a node asks the leader for its commit index and for when a majority last confirmed it.
+/// To authorize an operator, the node needs a response that is at most two seconds old. This
+/// interval tolerates three lost responses in a row.
 const CONTROL_CONTACT_INTERVAL: Duration = Duration::from_millis(500);
 /// The tick interval of an idle node: a follower whose election timer cannot expire within it, or a
 /// leader that is not waiting for its disk.
@@ -32,7 +35,7 @@ pub async fn run(group: Weak<Inner>) {
     let mut ticker = Ticker::default();
     loop {
         let Some(group) = group.upgrade() else { return };
-        if group.closing.load(Ordering::Relaxed) {
+        if group.is_closing.load(Ordering::Relaxed) {
             return;
         }
         if let Err(fatal) = group.raft.metrics().borrow().running_state.clone() {
@@ -42,11 +45,11 @@ pub async fn run(group: Weak<Inner>) {
             return;
         }
 
-        let pause = ticker.tick(&group);
+        let time_to_next_tick = ticker.tick(&group);
 
-        // Release the group before the pause, so that the ticker does not keep it alive.
+        // Release the group before sleeping, so that the ticker does not keep it alive.
         drop(group);
-        tick::next(pause).await;
+        tick::next(time_to_next_tick).await;
     }
 }
 
@@ -56,12 +59,12 @@ struct Ticker {
     leader: Option<u64>,
     contact_requested_at: Option<Instant>,
     heartbeat_sent_at: Option<Instant>,
-    compared_at: Option<Instant>,
+    history_compared_at: Option<Instant>,
 }
 
 /// Whether `interval` has passed since `last_run_at`. If so, `last_run_at` is set to the current
 /// time.
-fn is_due(last_run_at: &mut Option<Instant>, interval: Duration) -> bool {
+fn restart_if_elapsed(last_run_at: &mut Option<Instant>, interval: Duration) -> bool {
     let now = time::mono();
 
     // Allow half a tick of slack, because the last tick may have been late.
@@ -93,11 +96,16 @@ impl Ticker {
         let members = group.members();
         group.update_vote_guard();
 
-        // A node may lack a leader because its peers have another history.
-        if !group.has_live_leader() && is_due(&mut self.compared_at, COMPARE_INTERVAL) {
+        // A node may lack a leader because its log has diverged from those of its peers.
+        if !group.has_live_leader()
+            && restart_if_elapsed(&mut self.history_compared_at, COMPARE_INTERVAL)
+        {
             for peer in members.other_voters(group.me) {
-                if group.link.supports_level_four(peer) {
-                    spawn("control contact", Arc::clone(group).compare_with(peer));
+                if group.link.supports_format_level_4(peer) {
+                    spawn(
+                        "control contact",
+                        Arc::clone(group).compare_history_with(peer),
+                    );
                 }
             }
         }
@@ -120,18 +128,18 @@ impl Ticker {
         }
 
         if let Some(leader) = leader
-            && is_due(&mut self.contact_requested_at, CONTROL_CONTACT_INTERVAL)
+            && restart_if_elapsed(&mut self.contact_requested_at, CONTROL_CONTACT_INTERVAL)
         {
             spawn(
                 "control contact",
-                request_contact(Arc::clone(group), leader),
+                request_leader_contact(Arc::clone(group), leader),
             );
         }
 
-        // A long pause is safe if the leader's lease outlasts it.
+        // The longer tick interval delays no election if the leader's lease outlasts that interval.
         let is_idle = leader.is_some()
             && group.vote_guard().may_vote()
-            && *members != Members::sole(group.me.0)
+            && *members != Members::with_sole_voter(group.me.0)
             && group
                 .election_timer()
                 .has_recent_leader((Uptime::now() + CONTROL_TICK_IDLE).as_millis());
@@ -156,15 +164,15 @@ impl Ticker {
 
         // openraft sends no heartbeats while it waits for the disk, so send them here.
         let stalled_for = group.log.stalled_for();
-        if (CONTROL_HEARTBEAT..CONTROL_STALL_MAX).contains(&stalled_for)
-            && is_due(&mut self.heartbeat_sent_at, CONTROL_HEARTBEAT)
+        if (CONTROL_HEARTBEAT_INTERVAL..CONTROL_STALL_MAX).contains(&stalled_for)
+            && restart_if_elapsed(&mut self.heartbeat_sent_at, CONTROL_HEARTBEAT_INTERVAL)
         {
             for peer in members.other_voters(group.me) {
                 spawn_heartbeat(group, peer, Request::SlowDiskHeartbeat(ballot));
             }
         }
 
-        if *members == Members::sole(group.me.0) {
+        if *members == Members::with_sole_voter(group.me.0) {
             CONTROL_TICK_ALONE
         } else if stalled_for.is_zero() {
             CONTROL_TICK_IDLE
@@ -209,7 +217,7 @@ fn start_election(group: &Arc<Inner>) {
 /// Requests one voter's pre-vote, and starts the election once a majority has granted it.
 async fn request_pre_vote(group: Arc<Inner>, peer: NodeId, attempt: u64) {
     let request = Request::PreVoteCheck {
-        last: group.last_entry(),
+        last_entry: group.last_entry(),
     };
     let response = group.link.send(peer, request, CONTROL_LEASE).await;
 
@@ -228,19 +236,24 @@ async fn request_pre_vote(group: Arc<Inner>, peer: NodeId, attempt: u64) {
     }
 }
 
-/// Asks the leader when it last had contact with a majority, and records that time. The reported
-/// age is subtracted from the time of the request, so the contact time is a lower bound.
-async fn request_contact(group: Arc<Inner>, leader: u64) {
+/// Asks the leader when it last had contact with a majority, and records that time. The leader
+/// reports an age, which is subtracted from the time at which the request was sent. So the recorded
+/// time is never later than the real one.
+async fn request_leader_contact(group: Arc<Inner>, leader: u64) {
     let sent_at = time::mono();
     let response = group
         .link
         .send(
             NodeId(leader),
-            Request::Contact,
+            Request::LeaderContact,
             2 * CONTROL_CONTACT_INTERVAL,
         )
         .await;
-    let Ok(Response::Contact { age_ms, next }) = response else {
+    let Ok(Response::LeaderContact {
+        age_ms,
+        next_index: leader_next_index,
+    }) = response
+    else {
         return;
     };
     let Some(contact_at) = sent_at.checked_sub(Duration::from_millis(age_ms)) else {
@@ -248,19 +261,19 @@ async fn request_contact(group: Arc<Inner>, leader: u64) {
     };
 
     // The contact counts only once this node has applied what the leader had committed.
-    let mut contact = group.contact.lock();
-    let next_to_apply = group.next_to_apply();
-    if next_to_apply >= next {
+    let mut contact = group.leader_contact.lock();
+    let next_to_apply = group.next_index_to_apply();
+    if next_to_apply >= leader_next_index {
         contact.confirmed_at = contact.confirmed_at.max(Some(contact_at));
     } else if contact
-        .pending
+        .unconfirmed
         .is_none_or(|(_, required_index)| required_index <= next_to_apply)
     {
         // A pending contact is replaced only after it is confirmed. Otherwise a node that always
         // lags slightly would never confirm any contact.
-        let previous_at = contact.pending.map(|(previous_at, _)| previous_at);
+        let previous_at = contact.unconfirmed.map(|(previous_at, _)| previous_at);
         contact.confirmed_at = contact.confirmed_at.max(previous_at);
-        contact.pending = Some((contact_at, next));
+        contact.unconfirmed = Some((contact_at, leader_next_index));
     }
 }
 
@@ -268,6 +281,6 @@ async fn request_contact(group: Arc<Inner>, leader: u64) {
 fn spawn_heartbeat(group: &Arc<Inner>, peer: NodeId, request: Request) {
     let link = Arc::clone(&group.link);
     spawn("heartbeat", async move {
-        link.send(peer, request, CONTROL_HEARTBEAT).await
+        link.send(peer, request, CONTROL_HEARTBEAT_INTERVAL).await
     });
 }

@@ -1,6 +1,7 @@
-//! The vote guard stops a node from voting while it may have lost earlier votes or entries
-//! (`proto::cluster::durability::VoteGuard`). The crate `node` detects such a loss by comparing
-//! this node's journals with what its peers have recorded about them.
+//! The vote guard (`proto::cluster::durability::VoteGuard`) keeps a node from voting in Raft while
+//! it may have lost earlier votes or log entries, for example because its disk was rolled back. The
+//! crate `node` detects such a loss by comparing this node's journals with what its peers have
+//! recorded about them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,9 +19,10 @@ impl Group {
         !self.0.members().is_sole_voter(self.0.me)
     }
 
-    /// The number of the control journal's last durable group of records (the records of one sync).
-    pub fn durable_group(&self) -> u64 {
-        self.0.log.durable_group()
+    /// The sequence number of the last durable group commit (the records written with one sync) in
+    /// the journal that stores the Raft log.
+    pub fn durable_journal_group(&self) -> u64 {
+        self.0.log.durable_journal_group()
     }
 
     pub fn vote_guard(&self) -> VoteGuard {
@@ -42,13 +44,13 @@ impl Group {
         statuses.values().map(|status| status.term + 1).max()
     }
 
-    /// Returns the other voters according to a peer whose log is newer than this node's, if such a
-    /// peer responds.
+    /// If a peer responds whose log is newer than this node's, returns the voters that the peer
+    /// knows of, without this node.
     pub async fn voters_from_newer_peer(&self, timeout: Duration) -> Option<BTreeSet<NodeId>> {
         let (voters, statuses) = self.poll_voters(timeout).await;
         let has_newer_peer = statuses
             .values()
-            .any(|status| status.last > self.0.last_entry());
+            .any(|status| status.last_entry > self.0.last_entry());
         has_newer_peer.then_some(voters)
     }
 
@@ -67,7 +69,7 @@ impl Group {
                 .copied()
                 .filter(|node| !statuses.contains_key(node));
             let request_status =
-                async |node| Some((node, self.status_of(node, timeout).await.ok()?));
+                async |node| Some((node, self.request_status(node, timeout).await.ok()?));
             let responses: Vec<(NodeId, Status)> =
                 join_all(voters_without_status.map(request_status))
                     .await
@@ -80,7 +82,7 @@ impl Group {
 
             // The newest log may name further voters, which the next round polls.
             statuses.extend(responses);
-            if let Some(newest) = statuses.values().max_by_key(|status| status.last) {
+            if let Some(newest) = statuses.values().max_by_key(|status| status.last_entry) {
                 voters = newest.members.other_voters(self.0.me);
             }
         }
@@ -103,14 +105,15 @@ impl Inner {
         }
     }
 
-    /// The lowest ballot that this node accepts while it catches up. The node may have voted in any
-    /// earlier term before it lost its data.
+    /// The vote (ballot) that this node claims to have cast while it catches up, so that leaders of
+    /// earlier terms step down. The node may have voted in any of those terms before it lost its
+    /// data.
     pub(super) fn promised_ballot(&self) -> Option<Ballot> {
         match self.vote_guard() {
-            VoteGuard::CatchingUp { safe_term: floor } => Some(Ballot {
-                term: floor,
+            VoteGuard::CatchingUp { safe_term } => Some(Ballot {
+                term: safe_term,
                 node: self.me.0,
-                committed: false,
+                is_committed: false,
             }),
             VoteGuard::Checking | VoteGuard::CollectingTerms | VoteGuard::Unrestricted => None,
         }

@@ -1,6 +1,7 @@
-//! Sends a large request in fragments, a few at a time. In one piece the request would occupy a
-//! slow link for seconds. Heartbeats and pings would wait behind it, so the leader would lose its
-//! leadership, and the connection would be considered dead.
+//! Sends a large Raft request in fragments, a few at a time. The fragments of one request are
+//! called a transfer. In one piece the request would occupy a slow link for seconds. Heartbeats and
+//! pings would wait behind it, so the leader would lose its leadership, and the connection would be
+//! considered dead.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -29,7 +30,7 @@ const MEASURED_BYTES_MIN: usize = 2 * FRAGMENTS_IN_FLIGHT_MAX * FRAGMENT_BYTES;
 /// not come soon.
 const THROUGHPUT_TTL: Duration = Duration::from_secs(600);
 /// The maximum number of incoming transfers that are buffered for each peer. A peer sends one at a
-/// time, but may begin the next before its [`Request::Assembled`] for the previous one has arrived.
+/// time, but may begin the next before its [`Request::FinishTransfer`] for the previous one has arrived.
 const TRANSFERS_PER_PEER_MAX: usize = 4;
 
 /// The transfers to one peer.
@@ -42,7 +43,7 @@ pub struct OutgoingTransfers {
 }
 
 impl OutgoingTransfers {
-    /// Sends the request `body` in fragments. Returns an encoded [`Request::Assembled`], which the
+    /// Sends the request `body` in fragments. Returns an encoded [`Request::FinishTransfer`], which the
     /// caller must send so that the peer handles the request.
     pub async fn send(
         &self,
@@ -52,18 +53,18 @@ impl OutgoingTransfers {
     ) -> Result<Vec<u8>, LaneError> {
         let _send_guard = self.send_lock.lock().await;
         let started_at = time::mono();
-        let transfer = random_u64();
+        let transfer_id = random_u64();
 
-        // The generation is 0 here, because the peer checks only the generation of the assembled
-        // request.
-        let seal = |request: Request| request.seal(0);
+        // Every request carries the cluster's generation (a number that rises with each recovery).
+        // Fragments use 0, because the peer checks only the generation of the assembled request.
+        let encode = |request: Request| request.seal(0);
 
         let fragments: Vec<Vec<u8>> = (0..)
             .step_by(FRAGMENT_BYTES)
             .zip(body.chunks(FRAGMENT_BYTES))
             .map(|(offset, bytes)| {
-                seal(Request::Fragment {
-                    transfer,
+                encode(Request::Fragment {
+                    transfer_id,
                     offset,
                     bytes: Blob(bytes.to_vec().into()),
                 })
@@ -85,7 +86,7 @@ impl OutgoingTransfers {
             let bytes_per_s = body.len() as u64 * 1000 / time::millis(started_at.elapsed()).max(1);
             *self.throughput.lock() = Some((bytes_per_s, time::mono()));
         }
-        Ok(seal(Request::Assembled { transfer }))
+        Ok(encode(Request::FinishTransfer { transfer_id }))
     }
 
     /// The last measured throughput in bytes per second, unless it is older than `THROUGHPUT_TTL`.
@@ -138,7 +139,7 @@ impl IncomingTransfers {
     /// Whether a transfer is under way or has just ended.
     pub fn is_active(&self) -> bool {
         self.last_fragment_at
-            .is_some_and(|at| at.elapsed() < FRAGMENT_TIMEOUT)
+            .is_some_and(|arrived_at| arrived_at.elapsed() < FRAGMENT_TIMEOUT)
     }
 
     /// Removes a transfer and returns its bytes. If a fragment is missing, the checksum of the
@@ -147,7 +148,7 @@ impl IncomingTransfers {
         let transfers = self.transfers.get_mut(&from)?;
         let position = transfers
             .iter()
-            .position(|pending| pending.id == transfer_id)?;
-        transfers.remove(position).map(|pending| pending.bytes)
+            .position(|transfer| transfer.id == transfer_id)?;
+        transfers.remove(position).map(|transfer| transfer.bytes)
     }
 }

@@ -1,6 +1,7 @@
-//! Implements openraft's network. openraft gives up on an append after one heartbeat interval, and
-//! at once sends the same entries again. So each append runs in a task that outlives the call, and
-//! a retry waits for that task.
+//! Implements openraft's network traits, which send entries, snapshots and vote requests to other
+//! nodes. openraft gives up on an append after one heartbeat interval, and at once sends the same
+//! entries again. So each append runs in a task that outlives the call, and a retry waits for that
+//! task.
 
 #![expect(
     clippy::wildcard_enum_match_arm,
@@ -24,28 +25,29 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::lane::{LaneError, Link};
-use crate::message::{Appended, Request, Response};
+use crate::message::{AppendOutcome, Request, Response};
 use crate::task::spawn;
-use crate::types::{Ballot, EntryId, LogEntry, Types};
+use crate::types::{Ballot, EntryId, LogEntry, RaftTypes};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::CONTROL_HEARTBEAT;
+use ringfort_base::limits::CONTROL_HEARTBEAT_INTERVAL;
 use ringfort_base::time;
 
 /// The timeout of an append is three round trips, within these bounds. A heartbeat always gets the
 /// maximum, because it measures the round trip.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
-/// The minimum timeout of [`Request::Introduce`]. It is a leader's first request, so no round trip
-/// may have been measured yet.
+/// The minimum timeout of [`Request::Introduce`], which lets the peer check that its log has not
+/// diverged from the leader's. That is a leader's first request, so no round trip may have been
+/// measured yet.
 const INTRODUCTION_TIMEOUT_MIN: Duration = Duration::from_millis(1500);
 
 /// Creates openraft's connections to other nodes.
 pub struct Network(pub Arc<Link>);
 
 /// openraft's connection to one node.
-pub struct Peer {
-    to: u64,
+pub struct PeerConnection {
+    node_id: u64,
     link: Arc<Link>,
     /// The last append that had entries. It stays here until openraft has received the response.
     pending_append: Option<PendingAppend>,
@@ -68,12 +70,12 @@ impl Drop for PendingAppend {
     }
 }
 
-impl RaftNetworkFactory<Types> for Network {
-    type Network = Peer;
+impl RaftNetworkFactory<RaftTypes> for Network {
+    type Network = PeerConnection;
 
-    async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Peer {
-        Peer {
-            to: target,
+    async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> PeerConnection {
+        PeerConnection {
+            node_id: target,
             link: Arc::clone(&self.0),
             pending_append: None,
             higher_vote: Arc::default(),
@@ -82,7 +84,8 @@ impl RaftNetworkFactory<Types> for Network {
 }
 
 impl Link {
-    /// Sends entries or a snapshot chunk, once the peer has checked that they continue its history.
+    /// Sends entries or a snapshot chunk, once the peer has checked that this leader's log
+    /// continues its own.
     async fn replicate(
         &self,
         to: NodeId,
@@ -90,24 +93,26 @@ impl Link {
         request: Request,
         timeout: Duration,
     ) -> Result<Response, LaneError> {
-        if self.supports_level_four(to) {
+        if self.supports_format_level_4(to) {
             self.introduce(to, ballot).await?;
         }
 
         let response = self.send(to, request, timeout).await?;
-        if response == Response::NotIntroduced {
-            // The peer has restarted, or it was updated and this node has not yet applied the entry
-            // that announces the peer's new release.
+        if response == Response::NeedsIntroduction {
+            // Either the peer has restarted and forgotten the introduction, or this node has
+            // skipped the introduction because it does not know yet that the peer was updated to a
+            // release that supports it.
             *self.peer(to).introduced_ballot.lock().await = None;
             self.introduce(to, ballot).await?;
         }
         Ok(response)
     }
 
-    /// Sends this leader's history to the peer, unless the peer has accepted it under this ballot.
+    /// Sends a summary of this leader's log (its lineage) to the peer, unless the peer has already
+    /// accepted it under this ballot (term and leader).
     async fn introduce(&self, to: NodeId, ballot: Ballot) -> Result<(), LaneError> {
         let peer = self.peer(to);
-        let exchange = async {
+        let introduction = async {
             let mut introduced_ballot = peer.introduced_ballot.lock().await;
             if *introduced_ballot == Some(ballot) {
                 return Ok(());
@@ -119,7 +124,8 @@ impl Link {
             };
             let timeout = self.append_timeout(to).max(INTRODUCTION_TIMEOUT_MIN);
             match self.send(to, request, timeout).await? {
-                // An older release does not know the request, and has no history.
+                // `Unable` comes from an older release, which does not know the request and has no
+                // lineage to compare.
                 Response::Ack | Response::Unable(_) => *introduced_ballot = Some(ballot),
                 _ => return Err(LaneError::NotSent),
             }
@@ -128,7 +134,7 @@ impl Link {
 
         // The timeout includes the wait for the lock, because heartbeats queue up behind an
         // introduction in progress.
-        tokio::time::timeout(APPEND_TIMEOUT_MAX, exchange)
+        tokio::time::timeout(APPEND_TIMEOUT_MAX, introduction)
             .await
             .unwrap_or(Err(LaneError::NotSent))
     }
@@ -145,10 +151,10 @@ impl Link {
         ballot: Ballot,
         previous_entry: Option<EntryId>,
         entries: Vec<LogEntry>,
-        committed: Option<EntryId>,
+        last_committed: Option<EntryId>,
     ) -> Result<Response, LaneError> {
         let is_heartbeat = entries.is_empty();
-        let last = entries.last().map(|entry| entry.id).or(previous_entry);
+        let last_entry = entries.last().map(|entry| entry.id).or(previous_entry);
         let timeout = if is_heartbeat {
             APPEND_TIMEOUT_MAX
         } else {
@@ -160,7 +166,7 @@ impl Link {
             ballot,
             previous_entry,
             entries,
-            committed,
+            last_committed,
         };
         let response = self.replicate(to, ballot, request, timeout).await?;
         if is_heartbeat {
@@ -170,9 +176,9 @@ impl Link {
         // Record the match index before openraft sees the response, because
         // `MatchIndexes::check_commit` needs it when openraft commits.
         let last_matched = match response {
-            Response::Appended(Appended::All) => last,
-            Response::Appended(Appended::UpTo(upto)) => upto,
-            Response::Appended(Appended::Conflict) => None,
+            Response::Appended(AppendOutcome::All) => last_entry,
+            Response::Appended(AppendOutcome::UpTo(last_matched)) => last_matched,
+            Response::Appended(AppendOutcome::Conflict) => None,
             _ => return Ok(response),
         };
         self.match_indexes
@@ -181,7 +187,7 @@ impl Link {
     }
 }
 
-impl Peer {
+impl PeerConnection {
     fn spawn_append(
         &self,
         ballot: Ballot,
@@ -189,7 +195,7 @@ impl Peer {
         entries: Vec<LogEntry>,
         committed: Option<EntryId>,
     ) -> JoinHandle<Result<Response, LaneError>> {
-        let to = NodeId(self.to);
+        let to = NodeId(self.node_id);
         let link = Arc::clone(&self.link);
         let higher_vote = Arc::clone(&self.higher_vote);
 
@@ -197,7 +203,7 @@ impl Peer {
             let response = link
                 .append(to, ballot, previous_entry, entries, committed)
                 .await;
-            if let Ok(Response::Appended(Appended::HigherVote(vote))) = response {
+            if let Ok(Response::Appended(AppendOutcome::HigherVote(vote))) = response {
                 *higher_vote.lock() = Some(vote);
             }
             response
@@ -209,15 +215,15 @@ impl Peer {
     /// pending append.
     async fn append(
         &mut self,
-        rpc: &AppendEntriesRequest<Types>,
+        rpc: &AppendEntriesRequest<RaftTypes>,
     ) -> Result<(Response, Option<EntryId>), LaneError> {
         let ballot = Ballot::from(rpc.vote);
         let previous_entry = rpc.prev_log_id.map(EntryId::from);
         let committed = rpc.leader_commit.map(EntryId::from);
-        let last = rpc.entries.last().map(|entry| EntryId::from(entry.log_id));
+        let last_entry = rpc.entries.last().map(|entry| EntryId::from(entry.log_id));
 
         // A heartbeat does not replace the pending append.
-        if last.is_none() {
+        if last_entry.is_none() {
             let response = self
                 .spawn_append(ballot, previous_entry, Vec::new(), committed)
                 .await;
@@ -227,7 +233,7 @@ impl Peer {
         let is_retry = |pending_append: &PendingAppend| {
             pending_append.ballot == ballot
                 && pending_append.previous_entry == previous_entry
-                && pending_append.last_entry <= last
+                && pending_append.last_entry <= last_entry
         };
         let pending_append = match self.pending_append.take().filter(is_retry) {
             Some(pending_append) => {
@@ -245,7 +251,7 @@ impl Peer {
                 PendingAppend {
                     ballot,
                     previous_entry,
-                    last_entry: last,
+                    last_entry,
                     task,
                 }
             }
@@ -281,10 +287,10 @@ fn unexpected_response<E: std::error::Error>(response: &Response) -> RpcError<E>
     RPCError::Network(NetworkError::new(&cause))
 }
 
-impl RaftNetwork<Types> for Peer {
+impl RaftNetwork<RaftTypes> for PeerConnection {
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<Types>,
+        rpc: AppendEntriesRequest<RaftTypes>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
         let higher_vote = self.higher_vote.lock().take();
@@ -297,17 +303,17 @@ impl RaftNetwork<Types> for Peer {
         let (response, last_sent) = self.append(&rpc).await.map_err(lane_error)?;
         let covers_all_entries = last_sent == rpc.entries.last().map(|entry| entry.log_id.into());
         match response {
-            Response::Appended(Appended::All) if covers_all_entries => {
+            Response::Appended(AppendOutcome::All) if covers_all_entries => {
                 Ok(AppendEntriesResponse::Success)
             }
-            Response::Appended(Appended::All) => Ok(AppendEntriesResponse::PartialSuccess(
+            Response::Appended(AppendOutcome::All) => Ok(AppendEntriesResponse::PartialSuccess(
                 last_sent.map(Into::into),
             )),
-            Response::Appended(Appended::UpTo(upto)) => {
-                Ok(AppendEntriesResponse::PartialSuccess(upto.map(Into::into)))
-            }
-            Response::Appended(Appended::Conflict) => Ok(AppendEntriesResponse::Conflict),
-            Response::Appended(Appended::HigherVote(vote)) if Vote::from(vote) > rpc.vote => {
+            Response::Appended(AppendOutcome::UpTo(last_matched)) => Ok(
+                AppendEntriesResponse::PartialSuccess(last_matched.map(Into::into)),
+            ),
+            Response::Appended(AppendOutcome::Conflict) => Ok(AppendEntriesResponse::Conflict),
+            Response::Appended(AppendOutcome::HigherVote(vote)) if Vote::from(vote) > rpc.vote => {
                 Ok(AppendEntriesResponse::HigherVote(vote.into()))
             }
             response => Err(unexpected_response(&response)),
@@ -316,37 +322,37 @@ impl RaftNetwork<Types> for Peer {
 
     async fn install_snapshot(
         &mut self,
-        rpc: InstallSnapshotRequest<Types>,
+        rpc: InstallSnapshotRequest<RaftTypes>,
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<u64>, RpcError<InstallSnapshotError>> {
         let ballot = Ballot::from(rpc.vote);
-        let last = rpc.meta.last_log_id.map(EntryId::from);
+        let last_entry = rpc.meta.last_log_id.map(EntryId::from);
         let offset = rpc.offset;
-        let done = rpc.done;
+        let is_last_chunk = rpc.done;
         let membership = (&rpc.meta.last_membership).into();
         let request = Request::SnapshotChunk {
             ballot,
-            last,
+            last_entry,
             membership,
             offset,
             bytes: Blob(rpc.data.into()),
-            is_last_chunk: done,
+            is_last_chunk,
         };
 
         let sent_at = time::mono();
         let response = self
             .link
-            .replicate(NodeId(self.to), ballot, request, option.hard_ttl())
+            .replicate(NodeId(self.node_id), ballot, request, option.hard_ttl())
             .await
             .map_err(lane_error)?;
 
         match response {
             Response::SnapshotChunk(vote) => {
-                if done && vote == ballot {
+                if is_last_chunk && vote == ballot {
                     self.link.match_indexes.record_response(
                         ballot,
-                        self.to,
-                        last.map(|id| id.index),
+                        self.node_id,
+                        last_entry.map(|id| id.index),
                         sent_at,
                     );
                 }
@@ -362,7 +368,10 @@ impl RaftNetwork<Types> for Peer {
                     got: segment(offset),
                 };
                 let source = RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch));
-                Err(RPCError::RemoteError(RemoteError::new(self.to, source)))
+                Err(RPCError::RemoteError(RemoteError::new(
+                    self.node_id,
+                    source,
+                )))
             }
             response => Err(unexpected_response(&response)),
         }
@@ -375,11 +384,11 @@ impl RaftNetwork<Types> for Peer {
     ) -> Result<VoteResponse<u64>, RpcError> {
         let request = Request::Vote {
             ballot: rpc.vote.into(),
-            last: rpc.last_log_id.map(Into::into),
+            last_entry: rpc.last_log_id.map(Into::into),
         };
         let response = self
             .link
-            .send(NodeId(self.to), request, option.hard_ttl())
+            .send(NodeId(self.node_id), request, option.hard_ttl())
             .await
             .map_err(lane_error)?;
 
@@ -387,11 +396,11 @@ impl RaftNetwork<Types> for Peer {
             Response::Vote {
                 ballot,
                 granted,
-                last,
+                last_entry,
             } => Ok(VoteResponse {
                 vote: ballot.into(),
                 vote_granted: granted,
-                last_log_id: last.map(Into::into),
+                last_log_id: last_entry.map(Into::into),
             }),
             response => Err(unexpected_response(&response)),
         }
@@ -400,6 +409,6 @@ impl RaftNetwork<Types> for Peer {
     /// Retries an unreachable node at every heartbeat. With a longer backoff, a node that comes
     /// back would consider the leader's lease expired before the leader reaches it.
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(CONTROL_HEARTBEAT))
+        Backoff::new(std::iter::repeat(CONTROL_HEARTBEAT_INTERVAL))
     }
 }

@@ -1,5 +1,6 @@
-//! Holds the log entries since the last purge in memory. Their positions in the journal determine
-//! which part of the journal can be removed.
+//! Holds the Raft log in memory: the entries that have not been purged after a snapshot. It also
+//! tracks where each entry is in the journal (the log's files on disk), to determine which part of
+//! the journal can be removed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
@@ -7,21 +8,21 @@ use std::ops::RangeBounds;
 use openraft::{Entry, EntryPayload};
 
 use crate::log::record::{Base, RaftRecord};
-use crate::types::{Ballot, EntryId, Members, Types, index_after};
+use crate::types::{Ballot, EntryId, Members, RaftTypes, index_after};
 use ringfort_proto::control::State;
-use ringfort_proto::control::history::{History, Lineage};
+use ringfort_proto::control::history::{History, LogSummary};
 use ringfort_store::journal::writer::Sequence;
 use ringfort_store::journal::{JournalError, Position};
 
 struct LoggedEntry {
-    entry: Entry<Types>,
+    entry: Entry<RaftTypes>,
     /// The size of the entry's journal record.
-    bytes: usize,
+    record_bytes: usize,
     group: JournalGroup,
 }
 
-/// Locates the journal group that holds a record. A group is the set of records that the journal
-/// writes with one sync.
+/// Locates the journal group that holds a record. A journal group is one group commit: the records
+/// that are written with one sync.
 #[derive(Clone, Copy)]
 enum JournalGroup {
     /// The first replayed group, which begins where the journal does.
@@ -39,22 +40,22 @@ enum JournalGroup {
 pub struct LogCache {
     /// The retained entries, by index.
     entries: BTreeMap<u64, LoggedEntry>,
-    /// The membership changes among `entries`.
-    members: BTreeMap<u64, Members>,
+    /// The membership changes among `entries`, by index.
+    memberships: BTreeMap<u64, Members>,
     /// The last entry in the snapshot when the journal was opened.
     last_in_snapshot: Option<EntryId>,
     /// The last purged entry.
-    pub purged: Option<EntryId>,
+    pub last_purged: Option<EntryId>,
     pub ballot: Option<Ballot>,
     /// The last entry known to be committed.
-    pub committed: Option<EntryId>,
+    pub last_committed: Option<EntryId>,
     /// Bytes of records since the last snapshot.
     pub logged_bytes: u64,
     /// Where the next journal group begins, once that is known.
     next_group_start: Option<Position>,
     /// For each group written since the journal was opened, the sequence number of its last record
     /// and its start position.
-    groups: VecDeque<(Sequence, Position)>,
+    written_groups: VecDeque<(Sequence, Position)>,
 }
 
 impl LogCache {
@@ -84,7 +85,7 @@ impl LogCache {
     fn replay_record(
         &mut self,
         record: RaftRecord,
-        bytes: usize,
+        record_bytes: usize,
         group: JournalGroup,
     ) -> Result<(), JournalError> {
         match record {
@@ -103,27 +104,28 @@ impl LogCache {
                 let entry = log_entry
                     .into_raft_entry()
                     .ok_or_else(|| corruption_error(format!("entry {index} names no group")))?;
-                self.append_one(entry, bytes, group);
+                self.append_one(entry, record_bytes, group);
             }
             RaftRecord::Ballot(ballot) => self.ballot = Some(ballot),
-            RaftRecord::Truncate { since } => self.truncate(since),
+            RaftRecord::Truncate { from_index } => self.truncate(from_index),
             RaftRecord::Base(Base {
-                purged,
+                last_purged,
                 ballot,
-                committed,
+                last_committed,
             }) => {
-                self.purge(purged);
+                self.purge(last_purged);
                 self.ballot = ballot;
-                self.committed = committed;
+                self.last_committed = last_committed;
             }
-            RaftRecord::Committed(id) => self.committed = Some(id),
+            RaftRecord::Committed(id) => self.last_committed = Some(id),
         }
         Ok(())
     }
 
-    /// Returns whether the snapshot covers the gap before the entry `index`, and if so discards the
-    /// entries before the gap. Such gaps exist because releases before 0.6.0 wrote no `Base` record
-    /// when they found a snapshot beside an empty log.
+    /// Handles missing entries (a gap) before the entry `index`. Returns whether the snapshot
+    /// covers the gap, and if so discards the entries before the gap. Such gaps exist because
+    /// releases before 0.6.0 wrote no `Base` record (the record of a purge) when they found a
+    /// snapshot beside an empty log.
     fn bridge_gap(&mut self, index: u64) -> bool {
         let is_ahead = self.last_entry().is_none_or(|last| last.index < index);
         let is_covered = is_ahead
@@ -133,7 +135,7 @@ impl LogCache {
 
         if is_covered {
             self.truncate(0);
-            self.purged = None;
+            self.last_purged = None;
         }
         is_covered
     }
@@ -142,8 +144,8 @@ impl LogCache {
     /// snapshot and the log. A log that ends before the snapshot stays as it is, so that openraft
     /// purges it and thereby writes a `Base` record.
     pub fn finish_replay(&mut self) -> Result<(), JournalError> {
-        if index_after(self.purged) > index_after(self.last_in_snapshot) {
-            let last_purged_index = index_after(self.purged) - 1;
+        if index_after(self.last_purged) > index_after(self.last_in_snapshot) {
+            let last_purged_index = index_after(self.last_purged) - 1;
             return Err(corruption_error(format!(
                 "entries up to {last_purged_index} are in a snapshot that is not there"
             )));
@@ -151,7 +153,7 @@ impl LogCache {
 
         // As in `bridge_gap`, a gap before the first entry is valid if the snapshot covers it.
         if let Some(&first_index) = self.entries.keys().next()
-            && first_index != index_after(self.purged)
+            && first_index != index_after(self.last_purged)
         {
             match self.last_in_snapshot {
                 Some(last_in_snapshot) if first_index <= last_in_snapshot.index + 1 => {
@@ -173,7 +175,7 @@ impl LogCache {
     pub fn bytes_after(&self, id: Option<EntryId>) -> usize {
         self.entries
             .range(index_after(id)..)
-            .map(|(_, logged_entry)| logged_entry.bytes)
+            .map(|(_, logged_entry)| logged_entry.record_bytes)
             .sum()
     }
 
@@ -189,12 +191,12 @@ impl LogCache {
             // Check the order, because these positions decide which segments are removed.
             assert!(start.group < group_end.group, "groups end in their order");
             assert!(
-                self.groups
+                self.written_groups
                     .back()
                     .is_none_or(|(previous_sequence, _)| *previous_sequence <= last_sequence),
                 "sequences never go back"
             );
-            self.groups.push_back((last_sequence, start));
+            self.written_groups.push_back((last_sequence, start));
         }
     }
 
@@ -211,43 +213,43 @@ impl LogCache {
             .values()
             .next_back()
             .map(|logged_entry| logged_entry.entry.log_id.into())
-            .or(self.purged)
+            .or(self.last_purged)
     }
 
     /// The latest membership in the retained entries, if they have one.
     pub fn members(&self) -> Option<&Members> {
-        self.members.values().next_back()
+        self.memberships.values().next_back()
     }
 
-    /// Describes this log's history, for comparison with a peer's. `state` is the result of the
-    /// entries before the index `applied`.
-    pub fn lineage(&self, state: &State, applied: u64) -> Lineage {
+    /// Summarizes this log, so that a peer can detect whether its own log has diverged. `state` is
+    /// the result of applying the entries before `next_index`.
+    pub fn lineage(&self, state: &State, next_index: u64) -> LogSummary {
         let mut history = History::clone(&state.sections.history);
-        for (index, logged_entry) in self.entries.range(applied..) {
+        for (index, logged_entry) in self.entries.range(next_index..) {
             match &logged_entry.entry.payload {
                 EntryPayload::Blank => {}
-                EntryPayload::Membership(_) => history.add(*index, None, state.next_bucket),
+                EntryPayload::Membership(_) => history.add(*index, None, state.next_bucket_id),
                 EntryPayload::Normal(command) => {
-                    history.add(*index, command.begins_branch(), state.next_bucket)
+                    history.add(*index, command.new_branch_id(), state.next_bucket_id)
                 }
             }
         }
 
-        Lineage {
+        LogSummary {
             history,
-            applied,
-            end: index_after(self.last_entry()).max(applied),
+            applied_end_index: next_index,
+            end_index: index_after(self.last_entry()).max(next_index),
         }
     }
 
     /// Returns the entries in a range, up to a size of `bytes_max`. The first entry is returned
     /// even if it is larger.
-    pub fn entries(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Vec<Entry<Types>> {
-        let mut bytes = 0;
+    pub fn entries(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Vec<Entry<RaftTypes>> {
+        let mut total_bytes = 0;
         let mut entries = Vec::new();
         for (_, logged_entry) in self.entries.range(range) {
-            bytes += logged_entry.bytes;
-            if bytes > bytes_max && !entries.is_empty() {
+            total_bytes += logged_entry.record_bytes;
+            if total_bytes > bytes_max && !entries.is_empty() {
                 break;
             }
             entries.push(logged_entry.entry.clone());
@@ -256,49 +258,53 @@ impl LogCache {
     }
 
     /// Appends entries that are not durable yet, each with the size of its record.
-    pub fn append(&mut self, entries: impl Iterator<Item = (Entry<Types>, usize)>) {
-        for (entry, bytes) in entries {
-            self.append_one(entry, bytes, JournalGroup::Unknown);
+    pub fn append(&mut self, entries: impl Iterator<Item = (Entry<RaftTypes>, usize)>) {
+        for (entry, record_bytes) in entries {
+            self.append_one(entry, record_bytes, JournalGroup::Unknown);
         }
     }
 
-    fn append_one(&mut self, entry: Entry<Types>, bytes: usize, group: JournalGroup) {
+    fn append_one(&mut self, entry: Entry<RaftTypes>, record_bytes: usize, group: JournalGroup) {
         if let EntryPayload::Membership(membership) = &entry.payload {
-            self.members.insert(entry.log_id.index, membership.into());
+            self.memberships
+                .insert(entry.log_id.index, membership.into());
         }
 
         self.entries.insert(
             entry.log_id.index,
             LoggedEntry {
                 entry,
-                bytes,
+                record_bytes,
                 group,
             },
         );
     }
 
-    /// Removes the entry at index `since` and all later ones.
-    pub fn truncate(&mut self, since: u64) {
-        self.entries.split_off(&since);
-        self.members.split_off(&since);
+    /// Removes the entry at `from_index` and all later ones.
+    pub fn truncate(&mut self, from_index: u64) {
+        self.entries.split_off(&from_index);
+        self.memberships.split_off(&from_index);
     }
 
-    /// Removes the entries up to and including `upto`.
-    pub fn purge(&mut self, upto: EntryId) {
-        if self.purged.is_none_or(|purged| purged.index <= upto.index) {
-            self.purged = Some(upto);
+    /// Removes the entries up to and including `last_purged`.
+    pub fn purge(&mut self, last_purged: EntryId) {
+        if self
+            .last_purged
+            .is_none_or(|purged| purged.index <= last_purged.index)
+        {
+            self.last_purged = Some(last_purged);
         }
-        self.remove_upto(upto.index);
+        self.remove_entries_through(last_purged.index);
     }
 
-    fn remove_upto(&mut self, upto: u64) {
-        self.entries = self.entries.split_off(&(upto + 1));
-        self.members = self.members.split_off(&(upto + 1));
+    fn remove_entries_through(&mut self, last_index: u64) {
+        self.entries = self.entries.split_off(&(last_index + 1));
+        self.memberships = self.memberships.split_off(&(last_index + 1));
     }
 
-    /// Returns the position from which the journal must be replayed, now that a base record has
-    /// replaced older records. `base_sequences` holds the sequence number of that record. Returns
-    /// `None` if the position is unknown or is the start of the journal.
+    /// Returns the position from which the journal must be replayed, now that a purge has written a
+    /// `Base` record, which replaces older records. `base_sequences` holds the sequence number of
+    /// the `Base` record. Returns `None` if the position is unknown or is the start of the journal.
     pub fn advance_replay_start(&mut self, base_sequences: &[Sequence]) -> Option<Position> {
         // A replay needs both the base record and the oldest retained entry.
         let base_start = self.group_start(JournalGroup::BySequence(*base_sequences.first()?))?;
@@ -312,11 +318,11 @@ impl LogCache {
 
         // Forget the groups before that position.
         while self
-            .groups
+            .written_groups
             .get(1)
             .is_some_and(|(_, start)| start.group <= replay_start.group)
         {
-            self.groups.pop_front();
+            self.written_groups.pop_front();
         }
 
         Some(replay_start)
@@ -327,7 +333,7 @@ impl LogCache {
             JournalGroup::First | JournalGroup::Unknown => None,
             JournalGroup::At(position) => Some(position),
             JournalGroup::BySequence(sequence) => self
-                .groups
+                .written_groups
                 .iter()
                 .find(|(last_sequence, _)| *last_sequence >= sequence)
                 .map(|(_, position)| *position),

@@ -1,4 +1,5 @@
-//! The records of the control journal, one for each change to the Raft log.
+//! The records of the journal (write-ahead log) that stores the Raft log. Each change to the Raft
+//! log is one record.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,23 +21,24 @@ pub enum RaftRecord {
     Entry(LogEntry),
     /// This node's new vote.
     Ballot(Ballot),
-    /// The entry at index `since` and all later ones are removed.
-    Truncate { since: u64 },
-    /// The entries up to [`Base::purged`] are in a snapshot. The record repeats the vote and the
+    /// The entry at `from_index` and all later ones are removed.
+    Truncate { from_index: u64 },
+    /// The entries up to [`Base::last_purged`] are in a snapshot. The record repeats the vote and the
     /// commit index, so that the earlier records of the journal can be removed.
     Base(Base),
     /// The entries up to and including this one are committed.
     Committed(EntryId),
 }
 
-/// The state of the log at a purge.
+/// The state of the log at a purge (the removal of old entries that a snapshot covers). A replay of
+/// the journal can start from this state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Base {
     /// The last purged entry.
-    pub purged: EntryId,
+    pub last_purged: EntryId,
     pub ballot: Option<Ballot>,
     /// The last entry known to be committed.
-    pub committed: Option<EntryId>,
+    pub last_committed: Option<EntryId>,
 }
 
 impl RaftRecord {

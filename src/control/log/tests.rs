@@ -1,4 +1,4 @@
-//! Runs openraft's storage test suite on [`Log`] and [`Machine`].
+//! Runs openraft's storage test suite on [`Log`] and [`StateMachine`].
 
 use std::sync::Arc;
 
@@ -7,18 +7,18 @@ use openraft::testing::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 use super::Log;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::match_index::MatchIndexes;
 use crate::snapshot;
 use crate::snapshot::SnapshotWriter;
-use crate::types::Types;
+use crate::types::RaftTypes;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_store::journal::recovery::JournalIdentity;
 
 struct TempStoreBuilder;
 
-impl StoreBuilder<Types, Log, Machine, TempDir> for TempStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<u64>> {
+impl StoreBuilder<RaftTypes, Log, StateMachine, TempDir> for TempStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, Log, StateMachine), StorageError<u64>> {
         let dir = tempfile::tempdir().unwrap();
         let journal_identity = JournalIdentity {
             cluster: ClusterId(5),
@@ -27,17 +27,17 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for TempStoreBuilder {
             tag: 9,
         };
         let match_indexes = Arc::new(MatchIndexes::new(0));
-        let on_poison = Box::new(|error: &_| panic!("{error}"));
+        let on_fatal_error = Box::new(|error: &_| panic!("{error}"));
         let (log, _) = Log::open(
             dir.path(),
             Some(journal_identity),
             None,
             Arc::clone(&match_indexes),
-            on_poison,
+            on_fatal_error,
         )
         .unwrap();
         let writer = Arc::new(SnapshotWriter::new(dir.path().join(snapshot::FILE_NAME)));
-        let machine = Machine::new(
+        let machine = StateMachine::new(
             snapshot::Snapshot::default(),
             writer,
             match_indexes,

@@ -1,5 +1,6 @@
-//! Rebuilds a damaged control directory from the snapshot, the [copy] and the intact groups of
-//! records in the journal.
+//! Rebuilds a damaged control directory (the Raft log and snapshot). It uses the snapshot, the
+//! second [copy] of the state, and the intact groups in the log's journal. A group is the records
+//! that were written with one sync.
 //!
 //! A node with peers (a member) keeps only the entries that are certainly committed, stops voting
 //! until it has caught up, and gets the rest from the leader. Nothing is lost, so the node does
@@ -14,8 +15,8 @@ use std::sync::Arc;
 
 use crate::log::record::RaftRecord;
 use crate::recover::{
-    Evidence, FindEvidence, corrupt_directory_error, examine, finish_interrupted_replace,
-    is_outdated, new_group_snapshot, replace_directory,
+    FindEvidence, LossEvidence, corrupt_directory_error, finish_interrupted_replace, is_outdated,
+    new_group_snapshot, read_state, replace_directory,
 };
 use crate::snapshot::Snapshot;
 use crate::types::{
@@ -46,25 +47,25 @@ const ADVICE_AFTER_LOSS: &str = "check buckets, tokens, users, fleets, documents
 
 /// Replaces the control directory of a member if it is damaged, and returns the corruption error
 /// and the new path of the damaged files. Damage on a single node is an error.
-pub fn heal_member(
+pub fn repair_member_if_damaged(
     dir: &Path,
     identity: JournalIdentity,
 ) -> Result<Option<(JournalError, PathBuf)>, JournalError> {
     finish_interrupted_replace(dir)?;
-    let damage = match examine(dir) {
+    let corruption = match read_state(dir) {
         Ok(_) => return Ok(None),
-        Err(damage @ JournalError::Corrupt { .. }) => damage,
+        Err(corruption @ JournalError::Corrupt { .. }) => corruption,
         Err(error) => return Err(error),
     };
 
-    let damaged = DamagedDirectory::read(dir, identity)?;
-    let Some(start_snapshot) = damaged.member_snapshot()? else {
-        return Err(damage);
+    let damaged_dir = DamagedDirectory::read(dir, identity)?;
+    let Some(start_snapshot) = damaged_dir.member_snapshot()? else {
+        return Err(corruption);
     };
 
     let aside_dir = data_dir::unused_lost_name(dir);
-    damaged.rejoin(&aside_dir, &start_snapshot)?;
-    Ok(Some((damage, aside_dir)))
+    damaged_dir.repair_member(&aside_dir, &start_snapshot)?;
+    Ok(Some((corruption, aside_dir)))
 }
 
 /// Returns the losses of the repair that produced this state, as its last audit entry names them. A
@@ -87,16 +88,16 @@ pub(super) struct DamagedDirectory {
     entries: BTreeMap<u64, SalvagedEntry>,
     ballot: Option<Ballot>,
     /// The last entry that is known to have been committed.
-    committed: Option<EntryId>,
+    last_committed: Option<EntryId>,
     /// Whether the journal was closed cleanly, and its last group is intact.
     has_intact_end: bool,
 }
 
 struct SalvagedEntry {
     entry: LogEntry,
-    /// The number of gaps in the journal before this entry. A gap after the entry may hide a record
-    /// that removed it.
-    gap_count: u64,
+    /// The number of gaps (missing or unreadable parts) in the journal before this entry's record.
+    /// A gap after the record may hide a truncation that removed the entry.
+    gaps_before: u64,
     is_committed: bool,
 }
 
@@ -108,7 +109,7 @@ impl DamagedDirectory {
             Err(error) => return Err(error),
             Ok(snapshot) => Some(snapshot),
         };
-        let newest = snapshot
+        let newest_snapshot = snapshot
             .into_iter()
             .chain(copy::read(dir, identity.cluster))
             .max_by_key(next_index);
@@ -123,43 +124,44 @@ impl DamagedDirectory {
             superblock.is_closed_cleanly && last_group == Some(superblock.durable_group)
         });
 
-        let mut damaged = Self {
+        let mut damaged_dir = Self {
             dir: dir.to_owned(),
             identity: JournalIdentity {
                 generation,
                 ..identity
             },
-            base_snapshot: newest.unwrap_or_default(),
+            base_snapshot: newest_snapshot.unwrap_or_default(),
             entries: BTreeMap::new(),
             ballot: None,
-            committed: None,
+            last_committed: None,
             has_intact_end: is_closed && !is_outdated(dir)?,
         };
 
         // Replay the intact records, and count each missing group or unreadable record as a gap.
-        let mut gap_count = 0;
+        let mut gaps_before = 0;
         for (group, records) in &journal.groups {
             if !journal.groups.contains_key(&group.saturating_sub(1)) {
-                gap_count += 1;
+                gaps_before += 1;
             }
 
             for bytes in records {
                 let Ok(record) = RaftRecord::unseal(bytes) else {
-                    gap_count += 1;
+                    gaps_before += 1;
                     continue;
                 };
 
-                // A base record counts as a gap, because a received snapshot replaces entries too.
+                // A base record (the record of a purge) counts as a gap, because it may stand for a
+                // leader's snapshot that replaced earlier entries.
                 if matches!(record, RaftRecord::Base(_)) {
-                    gap_count += 1;
+                    gaps_before += 1;
                 }
-                damaged.replay(record, gap_count);
+                damaged_dir.replay(record, gaps_before);
             }
         }
-        Ok(damaged)
+        Ok(damaged_dir)
     }
 
-    fn replay(&mut self, record: RaftRecord, gap_count: u64) {
+    fn replay(&mut self, record: RaftRecord, gaps_before: u64) {
         match record {
             RaftRecord::Entry(entry) => {
                 self.entries.split_off(&entry.id.index);
@@ -167,37 +169,40 @@ impl DamagedDirectory {
                     entry.id.index,
                     SalvagedEntry {
                         entry,
-                        gap_count,
+                        gaps_before,
                         is_committed: false,
                     },
                 );
             }
-            RaftRecord::Truncate { since } => drop(self.entries.split_off(&since)),
+            RaftRecord::Truncate { from_index } => drop(self.entries.split_off(&from_index)),
             RaftRecord::Ballot(ballot) => self.ballot = Some(ballot),
             RaftRecord::Base(base) => {
                 self.ballot = base.ballot;
-                self.committed = self.committed.max(Some(base.purged));
+                self.last_committed = self.last_committed.max(Some(base.last_purged));
             }
             RaftRecord::Committed(id) => {
-                self.committed = self.committed.max(Some(id));
+                self.last_committed = self.last_committed.max(Some(id));
 
                 // An entry before a gap may have been replaced in that gap. It is certainly
                 // committed only if it comes from the same leader as the committed entry.
-                for (_, salvaged) in self.entries.range_mut(..=id.index).rev() {
-                    if salvaged.is_committed {
+                for (_, salvaged_entry) in self.entries.range_mut(..=id.index).rev() {
+                    if salvaged_entry.is_committed {
                         break;
                     }
 
                     let has_same_leader =
-                        (salvaged.entry.id.term, salvaged.entry.id.node) == (id.term, id.node);
-                    salvaged.is_committed = salvaged.gap_count == gap_count || has_same_leader;
+                        (salvaged_entry.entry.id.term, salvaged_entry.entry.id.node)
+                            == (id.term, id.node);
+                    salvaged_entry.is_committed =
+                        salvaged_entry.gaps_before == gaps_before || has_same_leader;
                 }
             }
         }
     }
 
-    /// The directory of the data journal, which also holds this node's local metadata: the files
-    /// `memory` and `marks`.
+    /// The directory of the data journal, which also holds this node's local metadata: the file
+    /// `memory` records its peers and any loss of Raft state, and `marks` records its layout
+    /// version.
     fn journal_dir(&self) -> PathBuf {
         self.dir.with_file_name("journal")
     }
@@ -207,13 +212,13 @@ impl DamagedDirectory {
     pub fn member_snapshot(&self) -> Result<Option<Snapshot>, JournalError> {
         let me = self.identity.node;
         let mut start_snapshot = self.base_snapshot.clone();
-        while let Some(salvaged) = self.entries.get(&next_index(&start_snapshot))
-            && salvaged.is_committed
+        while let Some(salvaged_entry) = self.entries.get(&next_index(&start_snapshot))
+            && salvaged_entry.is_committed
         {
-            apply(&mut start_snapshot, &salvaged.entry);
+            apply_entry(&mut start_snapshot, &salvaged_entry.entry);
         }
 
-        let is_peer = |node: &NodeId| *node != me && !start_snapshot.state.is_gone(*node);
+        let is_peer = |node: &NodeId| *node != me && !start_snapshot.state.was_removed(*node);
         let Members { voters, learners } = &start_snapshot.membership.members;
         let mut peers = other_members(&start_snapshot.state, Some(me));
         peers.extend(
@@ -255,7 +260,11 @@ impl DamagedDirectory {
     }
 
     /// Replaces the directory of a member with one that starts from `start_snapshot`.
-    pub fn rejoin(&self, aside_dir: &Path, start_snapshot: &Snapshot) -> Result<(), JournalError> {
+    pub fn repair_member(
+        &self,
+        aside_dir: &Path,
+        start_snapshot: &Snapshot,
+    ) -> Result<(), JournalError> {
         // Record the loss first, because the new journal holds none of the votes and entries that
         // this node has acknowledged.
         DurabilityFile::open(&self.journal_dir())
@@ -269,20 +278,20 @@ impl DamagedDirectory {
 
     /// Replaces the directory of a single node with all that is readable, and returns a description
     /// of each loss.
-    pub fn repair_alone(
+    pub fn repair_single_node(
         self,
         aside_dir: &Path,
         find_evidence: &FindEvidence<'_>,
     ) -> Result<Vec<String>, JournalError> {
-        // Read the layout version that this node had adopted from `journal/marks`. Damage to that
-        // file is ignored here: `ringfort doctor` reports it next, and the version matters only if
-        // there is no copy of the control state.
+        // Read from `journal/marks` which version of the layout (the assignment of partitions to
+        // nodes) this node had adopted. Damage to that file is ignored here: `ringfort doctor`
+        // reports it next, and the version matters only if there is no copy of the control state.
         let adopted_layout_version = MarksFile::open(&self.journal_dir())
             .map_or(0, |marks| marks.read(|marks| marks.adopted_layout_version));
         let mut repair = SingleNodeRepair {
             snapshot: self.base_snapshot.clone(),
             adopted_layout_version,
-            unknown_buckets: None,
+            skipped_bucket_numbers: None,
             losses: Vec::new(),
             replay: None,
         };
@@ -291,23 +300,24 @@ impl DamagedDirectory {
         for (_, SalvagedEntry { entry, .. }) in
             self.entries.range(next_index(&self.base_snapshot)..)
         {
-            // No command precedes `Command::Begin`, so a gap before it has lost nothing.
+            // `Command::Begin` initializes the cluster, and no command precedes it. So a gap before
+            // it has lost nothing.
             let is_first_entry = match &entry.content {
-                EntryContent::Command(command) => matches!(**command, Command::Begin(_)),
+                EntryContent::Command(command) => matches!(**command, Command::Bootstrap(_)),
                 EntryContent::Blank | EntryContent::Members(_) => {
                     repair.snapshot.state.cluster_identity.is_none()
                 }
             };
             if !is_first_entry {
-                repair.skip_to(entry.id.index, self.identity)?;
+                repair.record_loss_before(entry.id.index, self.identity)?;
             }
             repair.apply(entry);
         }
 
         // Entries may also be missing at the end of the log.
-        repair.skip_to(index_after(self.committed), self.identity)?;
+        repair.record_loss_before(index_after(self.last_committed), self.identity)?;
         if !self.has_intact_end || repair.snapshot.state.cluster_identity.is_none() {
-            let last_change = repair.snapshot.state.last_change();
+            let last_change = repair.snapshot.state.describe_last_change();
             repair.losses.push(format!(
                 "any change of the control state after {last_change}, if there was one: {ADVICE_AFTER_LOSS}"
             ));
@@ -315,33 +325,40 @@ impl DamagedDirectory {
         }
 
         let SingleNodeRepair {
-            snapshot: Snapshot {
-                last, mut state, ..
-            },
-            unknown_buckets,
+            snapshot:
+                Snapshot {
+                    last_entry,
+                    mut state,
+                    ..
+                },
+            skipped_bucket_numbers,
             mut losses,
             ..
         } = repair;
 
-        // After a gap, the node's data shows which buckets and format level the lost entries had
-        // created.
-        if let Some(unknown_numbers) = unknown_buckets {
-            let Evidence { buckets, format } =
+        // After a gap, the node's data shows which buckets the lost entries had created, and to
+        // which format level (version of the data formats) they had raised the cluster.
+        if let Some(skipped_numbers) = skipped_bucket_numbers {
+            let LossEvidence { buckets, format } =
                 find_evidence().map_err(JournalError::io("reading the node's data"))?;
             if let Some(format) = format
                 && format.level > state.level()
             {
                 state.sections.format = Some(format);
             }
-            losses.extend(keep_orphans(&mut state, &buckets, unknown_numbers));
+            losses.extend(adopt_orphaned_buckets(
+                &mut state,
+                &buckets,
+                skipped_numbers,
+            ));
 
-            // Skip the ids again, because the entries after the gap may have reset fencing tokens
-            // to values that were already issued.
+            // Advance the id counters again, because the entries after the gap may have reset
+            // fencing tokens to values that were already issued.
             state.skip_lost_ids(adopted_layout_version);
         }
 
-        // Record the repair in the audit.
-        let listed_losses = losses
+        // Record the repair in the audit log.
+        let audited_losses = losses
             .iter()
             .take(AUDITED_LOSSES_MAX)
             .map(String::as_str)
@@ -351,7 +368,7 @@ impl DamagedDirectory {
         let losses_text = if losses.is_empty() {
             "nothing"
         } else {
-            &listed_losses
+            &audited_losses
         };
         state.audit_recovery(
             by,
@@ -360,7 +377,7 @@ impl DamagedDirectory {
 
         let start_snapshot = new_group_snapshot(
             self.identity.node,
-            last.max(self.committed),
+            last_entry.max(self.last_committed),
             self.ballot,
             state,
         );
@@ -374,9 +391,9 @@ struct SingleNodeRepair {
     snapshot: Snapshot,
     /// The layout version that the node had adopted.
     adopted_layout_version: u64,
-    /// The bucket numbers that were skipped at the first lost entry. It is unknown which of them
-    /// the log has issued.
-    unknown_buckets: Option<Range<u32>>,
+    /// The bucket numbers that the repair skipped at the first gap, because the lost entries may
+    /// have issued any of them.
+    skipped_bucket_numbers: Option<Range<u32>>,
     /// A description of each loss.
     losses: Vec<String>,
     /// Adapts the commands that follow a lost entry. `None` until an entry is lost.
@@ -385,13 +402,17 @@ struct SingleNodeRepair {
 
 impl SingleNodeRepair {
     /// Records the missing entries before `index` as lost, if there are any.
-    fn skip_to(&mut self, index: u64, identity: JournalIdentity) -> Result<(), JournalError> {
+    fn record_loss_before(
+        &mut self,
+        index: u64,
+        identity: JournalIdentity,
+    ) -> Result<(), JournalError> {
         let first_missing = next_index(&self.snapshot);
         if index <= first_missing {
             return Ok(());
         }
 
-        let last_change = self.snapshot.state.last_change();
+        let last_change = self.snapshot.state.describe_last_change();
         self.losses.push(format!(
             "entries {first_missing} to {} of the control log, after {last_change}: {ADVICE_AFTER_LOSS}",
             index - 1
@@ -403,28 +424,29 @@ impl SingleNodeRepair {
     /// `Command::Begin` is lost.
     fn begin_gap(&mut self, identity: JournalIdentity) -> Result<(), JournalError> {
         let state = &mut self.snapshot.state;
-        if self.unknown_buckets.is_none() {
+        if self.skipped_bucket_numbers.is_none() {
             self.replay = Some(LossyReplay::new(state));
-            let first_skipped = state.next_bucket;
+            let first_skipped = state.next_bucket_id;
             state.skip_lost_ids(self.adopted_layout_version);
-            self.unknown_buckets = Some(first_skipped..state.next_bucket);
+            self.skipped_bucket_numbers = Some(first_skipped..state.next_bucket_id);
         }
 
         if state.cluster_identity.is_some() {
             return Ok(());
         }
 
-        // A new secret invalidates all causal contexts that were sealed with the old secret.
+        // The old secret is lost. The new one invalidates all causal contexts (the version tokens
+        // that clients send back with a write) that were issued before.
         let context_secret = rng::array().map_err(JournalError::io("asking for randomness"))?;
-        let at_ms = WallTime::now().as_millis();
+        let created_ms = WallTime::now().as_millis();
         let cluster_identity = ClusterIdentity {
             cluster: identity.cluster,
-            node: identity.node,
-            at_ms,
+            first_node: identity.node,
+            created_ms,
             context_secret,
         };
         state
-            .apply(Command::Begin(cluster_identity))
+            .apply(Command::Bootstrap(cluster_identity))
             .map_err(|refused| {
                 JournalError::io("beginning the cluster again")(io::Error::other(refused))
             })?;
@@ -437,29 +459,35 @@ impl SingleNodeRepair {
     /// the id of a node, token or invite.
     fn apply(&mut self, entry: &LogEntry) {
         let (EntryContent::Command(command), Some(replay)) = (&entry.content, &self.replay) else {
-            return apply(&mut self.snapshot, entry);
+            return apply_entry(&mut self.snapshot, entry);
         };
-        self.snapshot.last = Some(entry.id);
+        self.snapshot.last_entry = Some(entry.id);
 
         let old_state = &self.snapshot.state;
         let mut new_state = old_state.clone();
 
         // Raise the format level first, because the entry that raised it may be among the lost
         // ones.
-        let raise_result = match command.level().format() {
-            Some(format) => new_state.apply(Command::RaiseLevel(format)).map(drop),
+        let raise_result = match command.level().to_format() {
+            Some(format) => new_state.apply(Command::RaiseFormatLevel(format)).map(drop),
             None => Ok(()),
         };
 
-        let change = format!("the change that {}", command.describe_at(old_state));
-        let adapted = replay.adapt(old_state, Command::clone(command));
-        if let Err(refused) = raise_result.and_then(|()| new_state.apply(adapted)) {
+        let change_description = format!(
+            "the change that {}",
+            command.describe_with_old_values(old_state)
+        );
+        let adapted_command = replay.adapt(old_state, Command::clone(command));
+        if let Err(refused) = raise_result.and_then(|()| new_state.apply(adapted_command)) {
             // Report only an operator's changes. The node's own records, such as the runs of a
             // task, would be too many.
-            let is_by_operator =
-                matches!(**command, Command::Ordered { .. } | Command::Audited { .. });
+            let is_by_operator = matches!(
+                **command,
+                Command::LegacyAudited { .. } | Command::Audited { .. }
+            );
             if is_by_operator {
-                self.losses.push(format!("{change} ({refused})"));
+                self.losses
+                    .push(format!("{change_description} ({refused})"));
             }
             return;
         }
@@ -468,17 +496,18 @@ impl SingleNodeRepair {
         // unknown, and a later entry may have revoked that id.
         if new_state.next_ids().node_token_invite != old_state.next_ids().node_token_invite {
             self.losses.push(format!(
-                "{change}, because its number is unknown; make it again"
+                "{change_description}, because its number is unknown; make it again"
             ));
             return;
         }
 
-        // The restore of a whole cluster first marks it as a restored copy, which must not contact
-        // the original's external servers. Set that mark again if its entry is lost.
-        if new_state.sections.restored_ms > old_state.sections.restored_ms
+        // Restoring a whole cluster from a backup first marks the cluster as a restored copy, so
+        // that it does not contact the original cluster's external servers. Set the mark again if
+        // the entry that set it is lost.
+        if new_state.sections.last_full_restore_ms > old_state.sections.last_full_restore_ms
             && !new_state.is_restored_copy()
         {
-            let restored_at = time::rfc3339(new_state.sections.restored_ms);
+            let restored_at = time::rfc3339(new_state.sections.last_full_restore_ms);
             new_state.sections.restored_copy = Some(RestoredCopy {
                 cluster: "unknown".to_owned(),
                 made: restored_at,
@@ -493,23 +522,24 @@ impl SingleNodeRepair {
     }
 }
 
-/// Defines the stored buckets whose numbers are in `unknown_numbers` under new names, and returns a
-/// description of each loss.
-fn keep_orphans(
+/// Defines a bucket with a new name for each orphan: stored data whose bucket number is in
+/// `skipped_numbers`, so that the bucket's definition is lost. Returns a description of each loss.
+fn adopt_orphaned_buckets(
     state: &mut State,
     stored_buckets: &StoredBuckets,
-    unknown_numbers: Range<u32>,
+    skipped_numbers: Range<u32>,
 ) -> Vec<String> {
-    // Find the recreated buckets by their ids, because a restore in place gives a new id to an old
+    // A bucket that was created after the gap got a new id in this repair, so it has lost its data.
+    // Find such buckets by id, not by name, because a restore in place gives a new id to an old
     // name.
     let recreated_buckets = state
         .user_buckets()
-        .filter(|(_, bucket)| number_of(bucket.id) >= unknown_numbers.end);
+        .filter(|(_, bucket)| number_of(bucket.id) >= skipped_numbers.end);
     let mut losses: Vec<_> = recreated_buckets
         .map(|(name, _)| format!("the id of bucket `{name}`, which is therefore empty"))
         .collect();
 
-    let adopted_buckets = state.adopt_orphans(stored_buckets, unknown_numbers);
+    let adopted_buckets = state.adopt_orphans(stored_buckets, skipped_numbers);
     losses.extend(adopted_buckets.iter().map(|(name, kind)| {
         format!(
             "the name and settings of a bucket, whose values are now in `{name}` (kind {})",
@@ -517,20 +547,21 @@ fn keep_orphans(
         )
     }));
 
-    // Suspend the app, because it would otherwise create every object again with an empty state.
-    if !adopted_buckets.is_empty() && state.sections.app.current().is_some() {
-        state.sections.app_site.is_held = true;
+    // Suspend the deployed app. The state of its objects may be in a renamed bucket, so the app
+    // would otherwise create every object again with an empty state.
+    if !adopted_buckets.is_empty() && state.sections.app.active_version().is_some() {
+        state.sections.site_app_state.is_suspended = true;
     }
     losses
 }
 
 fn next_index(snapshot: &Snapshot) -> u64 {
-    index_after(snapshot.last)
+    index_after(snapshot.last_entry)
 }
 
 /// Applies an entry as the state machine does.
-pub(super) fn apply(snapshot: &mut Snapshot, entry: &LogEntry) {
-    snapshot.last = Some(entry.id);
+pub(super) fn apply_entry(snapshot: &mut Snapshot, entry: &LogEntry) {
+    snapshot.last_entry = Some(entry.id);
     match &entry.content {
         EntryContent::Blank => {}
         EntryContent::Members(members) => {

@@ -1,5 +1,6 @@
-//! A child process that is known only by its pid, so that a launcher can adopt the child of the
-//! launcher that it has replaced.
+//! A handle for a child process that needs only the pid. When the launcher (the node's first
+//! process) replaces itself with a newer release through `exec`, the new program uses this handle
+//! to adopt the running child.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -18,8 +19,8 @@ pub struct Child {
 }
 
 impl Child {
-    pub fn adopt(id: u32) -> io::Result<Self> {
-        let pid = i32::try_from(id)
+    pub fn adopt(raw_pid: u32) -> io::Result<Self> {
+        let pid = i32::try_from(raw_pid)
             .ok()
             .and_then(Pid::from_raw)
             .ok_or(io::ErrorKind::InvalidInput)?;
@@ -29,7 +30,7 @@ impl Child {
         })
     }
 
-    pub fn id(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.pid.as_raw_pid().cast_unsigned()
     }
 
@@ -46,17 +47,17 @@ impl Child {
         }
     }
 
-    pub fn signal(&self, signal: Signal) {
+    pub fn send_signal(&self, signal: Signal) {
         let _just_exited = rustix::process::kill_process(self.pid, signal);
     }
 
     pub async fn stop(&mut self) {
-        self.signal(Signal::TERM);
+        self.send_signal(Signal::TERM);
         if tokio::time::timeout(STOP_TIMEOUT, self.wait())
             .await
             .is_err()
         {
-            self.signal(Signal::KILL);
+            self.send_signal(Signal::KILL);
             let _exit_status = self.wait().await;
         }
     }

@@ -1,5 +1,6 @@
-//! Keeps the last output of a release that the launcher started. If the release crashes together
-//! with its supervisor, this output is all that a crash report can show.
+//! Buffers the last lines of standard error of a release that the launcher (the node's first
+//! process) has started. Normally the release's supervisor process reports crashes. If the
+//! supervisor itself crashes, these lines are all that the crash report can show.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
@@ -16,7 +17,7 @@ use ringfort_base::memory;
 use ringfort_diagnostics::crashes::whole_program;
 use ringfort_diagnostics::logs;
 
-const LINES_KEPT: usize = 50;
+const TAIL_LINES_MAX: usize = 50;
 /// A longer line is split into several lines.
 const LINE_BYTES_MAX: u64 = 4096;
 /// How long to wait for the rest of the output. A child of the release may keep the pipe open.
@@ -46,7 +47,8 @@ impl StderrTail {
         tail
     }
 
-    /// Continues with the pipe that an earlier launcher has passed on.
+    /// Continues to read the pipe that this process has inherited from the previous launcher,
+    /// across its `exec`.
     pub fn adopt(descriptor: Option<i32>) -> io::Result<Self> {
         match descriptor.and_then(memory::inherited_pipe) {
             // Unlike the inherited descriptor, the clone is closed in child processes.
@@ -97,7 +99,7 @@ impl StderrTail {
         status: ExitStatus,
         uptime: Duration,
     ) -> String {
-        whole_program::report(
+        whole_program::store_report(
             data_dir,
             release,
             status,
@@ -113,16 +115,16 @@ fn forward_lines(reader: &PipeReader, last_lines: &Mutex<VecDeque<String>>) {
     while (&mut reader)
         .take(LINE_BYTES_MAX)
         .read_until(b'\n', &mut line)
-        .is_ok_and(|bytes| bytes > 0)
+        .is_ok_and(|bytes_read| bytes_read > 0)
     {
         {
             let mut last_lines = last_lines.lock();
-            if last_lines.len() == LINES_KEPT {
+            if last_lines.len() == TAIL_LINES_MAX {
                 last_lines.pop_front();
             }
             last_lines.push_back(String::from_utf8_lossy(&line).trim_end().to_owned());
         }
-        let _closed = io::stderr().write_all(&line);
+        let _write_result = io::stderr().write_all(&line);
         line.clear();
     }
 }

@@ -1,7 +1,7 @@
 //! Probation is a series of health checks after a new release's first start, from a client's point
 //! of view. The release must respond, be ready, serve reads and stay within its error limit. Its
 //! memory must stay within twice that of the previous release, plus a margin. The checks use the
-//! control socket.
+//! control socket, the node's local Unix socket.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use hyper::StatusCode;
 use serde_json::Value;
 
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::PROBATION;
+use ringfort_base::limits::RELEASE_PROBATION;
 use ringfort_base::time;
 use ringfort_cli::client::{Client, escape};
 use ringfort_cli::output::Failure;
@@ -25,9 +25,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How many consecutive checks may fail transiently, for example because another machine is briefly
 /// unreachable.
 const TRANSIENT_FAILURES_MAX: u32 = 5;
-/// Fewer errors than this never fail the probation. From this count on, at most one request in
-/// [`REQUESTS_PER_ERROR`] may fail.
-const ERRORS_MIN: u64 = 10;
+/// The probation fails if at least this many requests have failed, and they are more than one in
+/// [`REQUESTS_PER_ERROR`].
+const ERRORS_TO_FAIL_MIN: u64 = 10;
 const REQUESTS_PER_ERROR: u64 = 50;
 /// A release may use twice the previous release's memory, plus this margin.
 const MEMORY_MARGIN_BYTES: u64 = 512 * 1024 * 1024;
@@ -87,7 +87,7 @@ impl ProbationError {
 /// probation (`trial` is `None`).
 pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), ProbationError> {
     let Some(trial) = trial else { return Ok(()) };
-    let (probation_length, start_timeout) = durations();
+    let (probation_length, start_timeout) = length_and_start_timeout();
     let started_at = time::mono();
     while let Err(source) = check_ready(client).await {
         if started_at.elapsed() > start_timeout {
@@ -102,7 +102,7 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), Probation
     let initial_worker_pid = worker_pid(client).await?;
     // Take a baseline, so that requests which were refused before the release was ready do not
     // count.
-    let baseline_counts = request_counts(&get(client, "/metrics").await?);
+    let baseline_counts = request_and_error_counts(&get_text(client, "/metrics").await?);
 
     let deadline = time::mono() + probation_length;
     let mut transient_failures = 0;
@@ -121,7 +121,7 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), Probation
 }
 
 /// The length of the probation, and the timeout for becoming ready.
-fn durations() -> (Duration, Duration) {
+fn length_and_start_timeout() -> (Duration, Duration) {
     let test_length = if cfg!(debug_assertions) {
         std::env::var(PROBATION_SECONDS_ENV).ok()
     } else {
@@ -131,8 +131,8 @@ fn durations() -> (Duration, Duration) {
         .and_then(|seconds| seconds.parse().ok())
         .map(Duration::from_secs);
     (
-        test_length.unwrap_or(PROBATION),
-        test_length.map_or(START_TIMEOUT, |probation| 5 * probation),
+        test_length.unwrap_or(RELEASE_PROBATION),
+        test_length.map_or(START_TIMEOUT, |length| 5 * length),
     )
 }
 
@@ -149,7 +149,7 @@ async fn check_health(
         return Err(ProbationError::WorkerRestarted);
     }
 
-    let resident_bytes = procfs::memory(initial_worker_pid, None)
+    let resident_bytes = procfs::memory_usage(initial_worker_pid, None)
         .resident
         .unwrap_or_default();
     if resident_bytes > 2 * trial.memory + MEMORY_MARGIN_BYTES {
@@ -159,17 +159,17 @@ async fn check_health(
         });
     }
 
-    let (requests, errors) = request_counts(&get(client, "/metrics").await?);
+    let (requests, errors) = request_and_error_counts(&get_text(client, "/metrics").await?);
     let requests = requests.saturating_sub(baseline_counts.0);
     let errors = errors.saturating_sub(baseline_counts.1);
-    if errors >= ERRORS_MIN && errors * REQUESTS_PER_ERROR > requests {
+    if errors >= ERRORS_TO_FAIL_MIN && errors * REQUESTS_PER_ERROR > requests {
         return Err(ProbationError::TooManyErrors { errors, requests });
     }
 
     read_first_key(client).await
 }
 
-async fn get(client: &Client, path: &str) -> Result<String, Failure> {
+async fn get_text(client: &Client, path: &str) -> Result<String, Failure> {
     let response = tokio::time::timeout(REQUEST_TIMEOUT, client.get_bytes(path)).await;
     let response = response.map_err(|_elapsed| {
         Failure::new(
@@ -181,15 +181,17 @@ async fn get(client: &Client, path: &str) -> Result<String, Failure> {
 }
 
 async fn get_json(client: &Client, path: &str) -> Result<Value, ProbationError> {
-    serde_json::from_str(&get(client, path).await?).map_err(|source| ProbationError::InvalidJson {
-        path: path.to_owned(),
-        source,
+    serde_json::from_str(&get_text(client, path).await?).map_err(|source| {
+        ProbationError::InvalidJson {
+            path: path.to_owned(),
+            source,
+        }
     })
 }
 
-/// A node that an operator has drained counts as ready.
+/// Checks `/readyz`. A node that an operator has drained (taken out of service) counts as ready.
 async fn check_ready(client: &Client) -> Result<(), Failure> {
-    match get(client, "/readyz").await {
+    match get_text(client, "/readyz").await {
         Err(failure) if !failure.has_code("draining") => Err(failure),
         Ok(_) | Err(_) => Ok(()),
     }
@@ -244,7 +246,7 @@ async fn read_first_key(client: &Client) -> Result<(), ProbationError> {
 }
 
 /// The number of completed data requests, and of 5xx responses among them, from `/metrics`.
-fn request_counts(metrics: &str) -> (u64, u64) {
+fn request_and_error_counts(metrics: &str) -> (u64, u64) {
     let mut counts = (0, 0);
     let is_data_request =
         |line: &&str| line.starts_with("ringfort_requests_total{") && !line.contains("\"other\"");
@@ -264,12 +266,12 @@ fn request_counts(metrics: &str) -> (u64, u64) {
 
 #[cfg(test)]
 mod tests {
-    use super::request_counts;
+    use super::request_and_error_counts;
 
     #[test]
     fn the_request_count_includes_the_errors() {
         let metrics = "# TYPE ringfort_requests_total counter\nringfort_requests_total{operation=\"get\",class=\"2xx\"} 90\n\
                        ringfort_requests_total{operation=\"put\",class=\"5xx\"} 10\nringfort_tasks 7\n";
-        assert_eq!(request_counts(metrics), (100, 10));
+        assert_eq!(request_and_error_counts(metrics), (100, 10));
     }
 }

@@ -1,10 +1,10 @@
 //! Replaces this process by the program of a newer release, once a rollback from that release is no
-//! longer possible. This keeps the launcher and the commands current where the service cannot write
-//! the installed program, as in a container.
+//! longer possible. This keeps the launcher (the node's first process) and the CLI commands up to
+//! date where the service cannot overwrite the originally installed program, as in a container.
 //!
-//! The program in a slot (the directory of one updated release) runs only as the user who owns it.
-//! To update the commands that root runs, root replaces the installed program instead
-//! (`cli::install::replace`).
+//! An update stores each release in a slot, a directory under the data directory. The program in a
+//! slot is executed only by the user who owns it. So to update the commands that root runs, root
+//! replaces the installed program instead (`cli::install::replace`).
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -17,11 +17,11 @@ use std::process::{Command, Stdio};
 use serde::{Deserialize, Serialize};
 
 use crate::daemon::launch::LAUNCHER_PID_ENV;
-use ringfort_admin::update::machine::PREFLIGHT;
+use ringfort_admin::update::machine::PREFLIGHT_VAR;
 use ringfort_base::{program, release};
 use ringfort_cli::output;
 use ringfort_cli::place::RunArguments;
-use ringfort_diagnostics::rescue::RESCUE;
+use ringfort_diagnostics::rescue::RESCUE_ENV_VAR;
 use ringfort_runtime::program::WORKER_OF_VAR;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::slots::launcher::{self, Takeover};
@@ -33,8 +33,8 @@ const STATE_ENV: &str = "RINGFORT_LAUNCHER_STATE";
 /// What a running launcher passes to the launcher of the next release. Fields may only be added,
 /// with a default.
 ///
-/// It includes what the launcher needs of the configuration, because an invalid edit of the
-/// configuration file must not stop a running service.
+/// It includes the settings that the launcher needs, so that the new launcher does not read the
+/// configuration file. An invalid edit of that file must not stop a running service.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LauncherState {
     /// The launcher's pid. Child processes inherit the environment variable too, and ignore it
@@ -69,11 +69,16 @@ impl LauncherState {
 ///
 /// This runs before the command line and the configuration are parsed, because both may be valid
 /// only for that release.
-pub fn delegate(arguments: &[OsString]) {
+pub fn exec_newer_release(arguments: &[OsString]) {
     // A process of the service runs the release that its parent has chosen.
-    if [WORKER_OF_VAR, LAUNCHER_PID_ENV, PREFLIGHT, RESCUE]
-        .iter()
-        .any(|name| std::env::var_os(name).is_some())
+    if [
+        WORKER_OF_VAR,
+        LAUNCHER_PID_ENV,
+        PREFLIGHT_VAR,
+        RESCUE_ENV_VAR,
+    ]
+    .iter()
+    .any(|name| std::env::var_os(name).is_some())
     {
         return;
     }
@@ -83,40 +88,42 @@ pub fn delegate(arguments: &[OsString]) {
         config: option_value(arguments, "--config"),
         ..RunArguments::default()
     };
-    let data = run_args.lenient_data_dir();
-    let owns_slots_dir = data
+    let data_dir = run_args.lenient_data_dir();
+    let owns_slots_dir = data_dir
         .join("slots")
         .metadata()
         .is_ok_and(|slots| slots.uid() == rustix::process::geteuid().as_raw());
-    if !owns_slots_dir || data_dir::refuse_root_in_foreign_dir(&data).is_err() {
+    if !owns_slots_dir || data_dir::refuse_root_in_foreign_dir(&data_dir).is_err() {
         return;
     }
 
-    // A second `ringfort run` must not change the takeover record of the running service.
-    let is_running = || matches!(data_dir::lock(&data), Err(DataDirError::InUse { .. }));
+    // A second `ringfort run` must not change the takeover record (the file that names the release
+    // of the launcher) of the running service.
+    let is_running = || matches!(data_dir::lock(&data_dir), Err(DataDirError::InUse { .. }));
     let is_run_command = arguments.first().is_some_and(|command| command == "run");
-    let (release, error) = if is_run_command && newer_launcher(&data).is_some() && !is_running() {
-        let Some(release) = newer_launcher(&data) else {
-            return;
-        };
-        if data_dir::verify_and_restrict(&data).is_err() {
-            return;
-        }
+    let (release, error) =
+        if is_run_command && newer_settled_release(&data_dir).is_some() && !is_running() {
+            let Some(release) = newer_settled_release(&data_dir) else {
+                return;
+            };
+            if data_dir::verify_and_restrict(&data_dir).is_err() {
+                return;
+            }
 
-        let error = match check_program_runs(&data, &release) {
-            Ok(()) => become_launcher(&data, &release, arguments, &[]),
-            Err(error) => error,
+            let error = match check_program_runs(&data_dir, &release) {
+                Ok(()) => become_launcher(&data_dir, &release, arguments, &[]),
+                Err(error) => error,
+            };
+            (release, error)
+        } else {
+            let Some(release) = newer_release_for_commands(&data_dir) else {
+                return;
+            };
+            let error = Command::new(slots::program_path(&data_dir, &release))
+                .args(arguments)
+                .exec();
+            (release, error)
         };
-        (release, error)
-    } else {
-        let Some(release) = newer_release_for_commands(&data) else {
-            return;
-        };
-        let error = Command::new(slots::program_path(&data, &release))
-            .args(arguments)
-            .exec();
-        (release, error)
-    };
 
     output::note(format_args!(
         "release {release} cannot be started ({error}); this is release {}",
@@ -124,25 +131,27 @@ pub fn delegate(arguments: &[OsString]) {
     ));
 }
 
-/// The latest release that can no longer be rolled back, if it is newer than this program.
-pub fn newer_launcher(data: &Path) -> Option<String> {
-    launcher::settled_release(data).filter(|settled| release::is_newer(settled, release::own()))
+/// The latest settled release (one that can no longer be rolled back), if it is newer than this
+/// program.
+pub fn newer_settled_release(data_dir: &Path) -> Option<String> {
+    launcher::settled_release(data_dir)
+        .filter(|settled_release| release::is_newer(settled_release, release::own()))
 }
 
-/// The newer release that runs commands in place of this program. Only the installed program
-/// delegates; another copy, such as a download, runs its own release.
-fn newer_release_for_commands(data: &Path) -> Option<String> {
-    let takeover = Takeover::read(data)?;
+/// The newer release that runs commands in place of this program. Only the installed program is
+/// replaced in this way. Another copy, such as a download, runs the commands itself.
+fn newer_release_for_commands(data_dir: &Path) -> Option<String> {
+    let takeover = Takeover::read(data_dir)?;
     let is_replaced = release::is_newer(&takeover.release, release::own())
         && program::own_path().is_ok_and(|own_path| own_path == takeover.installed)
-        && takeover.is_intact(data);
+        && takeover.is_intact(data_dir);
     is_replaced.then_some(takeover.release)
 }
 
 /// Fails if a slot's program is damaged. As the launcher, a damaged program would crash without a
 /// report, and every command that is delegated to it would fail too.
-pub fn check_program_runs(data: &Path, release: &str) -> io::Result<()> {
-    let program = slots::program_path(data, release);
+pub fn check_program_runs(data_dir: &Path, release: &str) -> io::Result<()> {
+    let program = slots::program_path(data_dir, release);
     let mut command = Command::new(&program);
     command.arg("version").arg("--help").stdin(Stdio::null());
 
@@ -158,52 +167,54 @@ pub fn check_program_runs(data: &Path, release: &str) -> io::Result<()> {
 
 /// Replaces this process by the launcher of `release`. Returns only if that fails.
 pub fn become_launcher(
-    data: &Path,
+    data_dir: &Path,
     release: &str,
     arguments: &[OsString],
     environment: &[(&str, String)],
 ) -> io::Error {
-    let previous_takeover = Takeover::read(data);
-    let new_takeover = installed_program(data, previous_takeover.as_ref())
-        .and_then(|path| Takeover::new(data, release, path));
-    if let Err(error) = new_takeover.and_then(|takeover| takeover.write(data)) {
+    let previous_takeover = Takeover::read(data_dir);
+    let new_takeover = installed_program(data_dir, previous_takeover.as_ref())
+        .and_then(|path| Takeover::new(data_dir, release, path));
+    if let Err(error) = new_takeover.and_then(|takeover| takeover.write(data_dir)) {
         // A full disk must not keep the service from starting.
         output::note(format_args!(
             "commands stay those of the installed program until the next start: {error}"
         ));
     }
 
-    let error = Command::new(slots::program_path(data, release))
+    let error = Command::new(slots::program_path(data_dir, release))
         .args(arguments)
         .envs(environment.iter().cloned())
         .exec();
 
+    // `exec` has failed, so undo the change of the takeover record. An error is ignored, because
+    // the next start checks the record again.
     let takeover_to_restore =
         previous_takeover.filter(|previous_takeover| previous_takeover.release != release);
-    let _checked_at_the_next_start = match takeover_to_restore {
-        Some(previous_takeover) => previous_takeover.write(data),
-        None => Takeover::remove(data),
+    let _restore_result = match takeover_to_restore {
+        Some(previous_takeover) => previous_takeover.write(data_dir),
+        None => Takeover::remove(data_dir),
     };
     error
 }
 
 /// Removes the takeover record if it names another release than the one that runs now.
-pub fn remove_stale_record(data: &Path) {
-    if Takeover::read(data).is_some_and(|takeover| takeover.release != release::own())
-        && let Err(error) = Takeover::remove(data)
+pub fn remove_stale_record(data_dir: &Path) {
+    if Takeover::read(data_dir).is_some_and(|takeover| takeover.release != release::own())
+        && let Err(error) = Takeover::remove(data_dir)
     {
         tracing::warn!(%error, "cannot remove the record of an earlier launcher");
     }
 }
 
 /// The path of the installed program. That is this program, unless it runs from a slot.
-fn installed_program(data: &Path, previous_takeover: Option<&Takeover>) -> io::Result<PathBuf> {
+fn installed_program(data_dir: &Path, previous_takeover: Option<&Takeover>) -> io::Result<PathBuf> {
     // This program's file may be gone, because a later update removes the slot of the running
     // launcher.
     let own_path =
         program::path_if_replaced().map_or_else(program::own_path, |path| Ok(path.into()))?;
     match previous_takeover {
-        Some(previous_takeover) if own_path.starts_with(data.join("slots").canonicalize()?) => {
+        Some(previous_takeover) if own_path.starts_with(data_dir.join("slots").canonicalize()?) => {
             Ok(previous_takeover.installed.clone())
         }
         Some(_) | None => Ok(own_path),
@@ -212,10 +223,10 @@ fn installed_program(data: &Path, previous_takeover: Option<&Takeover>) -> io::R
 
 /// Returns the value of the command-line option `name`, given as `NAME VALUE` or `NAME=VALUE`.
 fn option_value(arguments: &[OsString], name: &str) -> Option<PathBuf> {
-    let mut remaining = arguments.iter().take_while(|argument| *argument != "--");
-    while let Some(argument) = remaining.next() {
+    let mut remaining_arguments = arguments.iter().take_while(|argument| *argument != "--");
+    while let Some(argument) = remaining_arguments.next() {
         match argument.as_bytes().strip_prefix(name.as_bytes()) {
-            Some([]) => return remaining.next().map(PathBuf::from),
+            Some([]) => return remaining_arguments.next().map(PathBuf::from),
             Some([b'=', value @ ..]) => return Some(OsStr::from_bytes(value).into()),
             Some(_) | None => {}
         }

@@ -7,12 +7,13 @@ use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_features::fleets::NAME_PREFIX;
 use ringfort_observe::alarm::Finding;
 use ringfort_observe::refusals::TokenState;
-use ringfort_observe::refusals::recent::{Fault, RefusedTokens};
+use ringfort_observe::refusals::recent::{RefusalCause, RefusedTokens};
 use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
-    /// Reports the groups of requests that keep failing because of their token, and a high overall
-    /// rate of refused tokens.
+    /// Reports requests that keep failing because of their token, and a high overall rate of
+    /// refused tokens. Each of `failing_groups` is the refused requests that share an error code,
+    /// token and bucket.
     pub(super) fn access_refused_finding(&self, failing_groups: &[RefusalView]) -> Option<Finding> {
         let group_text = (!failing_groups.is_empty())
             .then(|| groups::describe(failing_groups, &self.control.state()));
@@ -20,8 +21,8 @@ impl Alarms {
             .into_iter()
             .chain(
                 self.refusals
-                    .many_tokens()
-                    .map(|refused_tokens| describe(&refused_tokens)),
+                    .alarming_token_refusals()
+                    .map(|refused_tokens| describe_refused_tokens(&refused_tokens)),
             )
             .reduce(|text, next_text| format!("{text} {next_text}"))?;
 
@@ -43,12 +44,12 @@ impl Alarms {
             Some(("forbidden", _)) => "Give that program a token that allows these requests.",
             Some(_) | None => "Give those clients a token that this cluster accepts.",
         };
-        let to_do = format!(
+        let full_remedy = format!(
             "{remedy} `ringfort audit --access` shows who changed tokens, and `ringfort refused` all refusals."
         );
 
         Some(groups::add_facts(
-            self.own_finding(Code::AccessRefused, cause, to_do),
+            self.own_finding(Code::AccessRefused, cause, full_remedy),
             failing_groups,
             &self.control.state(),
         ))
@@ -56,12 +57,12 @@ impl Alarms {
 }
 
 /// Describes how many requests were refused, why, and where they came from.
-fn describe(RefusedTokens { by_fault, total }: &RefusedTokens) -> String {
+fn describe_refused_tokens(RefusedTokens { by_fault, total }: &RefusedTokens) -> String {
     let count = |fault| by_fault.get(&fault).copied().unwrap_or(0);
     let [missing, unknown, forbidden] = [
-        Fault::MissingToken,
-        Fault::UnknownToken,
-        Fault::ForbiddenToken,
+        RefusalCause::MissingToken,
+        RefusalCause::UnknownToken,
+        RefusalCause::ForbiddenToken,
     ]
     .map(count);
     let reason = match (missing, unknown, forbidden) {
@@ -104,11 +105,11 @@ fn describe(RefusedTokens { by_fault, total }: &RefusedTokens) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Fault, RefusedTokens, describe};
+    use super::{RefusalCause, RefusedTokens, describe_refused_tokens};
 
     /// Describes the refusals in `by_fault`. `counts_by_address` has the number of refusals for
     /// each tracked client address.
-    fn describe_refusals(by_fault: &[(Fault, u64)], counts_by_address: &[u64]) -> String {
+    fn describe_refusals(by_fault: &[(RefusalCause, u64)], counts_by_address: &[u64]) -> String {
         let mut tokens = RefusedTokens::default();
         tokens.by_fault.extend(by_fault.iter().copied());
         tokens.total.count = tokens.by_fault.values().sum();
@@ -118,14 +119,14 @@ mod tests {
                 .by_address
                 .insert([10, 0, 0, host].into(), *count);
         }
-        describe(&tokens)
+        describe_refused_tokens(&tokens)
     }
 
     #[test]
     fn the_description_gives_count_reason_and_origin() {
-        let unknown = (Fault::UnknownToken, 412);
-        let forbidden = (Fault::ForbiddenToken, 8);
-        let missing = (Fault::MissingToken, 3);
+        let unknown = (RefusalCause::UnknownToken, 412);
+        let forbidden = (RefusalCause::ForbiddenToken, 8);
+        let missing = (RefusalCause::MissingToken, 3);
         let mixed_reasons = describe_refusals(&[unknown, forbidden], &[400, 6, 6]);
 
         for (text, expected) in [

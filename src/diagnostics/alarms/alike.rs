@@ -1,5 +1,6 @@
-//! Detects an alarm that all machines raise at once. A shared cause is then likelier than
-//! independent failures.
+//! Handles alarms that several machines raise at once. Alarms that usually have one external cause
+//! are merged into a single alarm. Any other alarm that all machines raise gets a note, because a
+//! shared cause is then likelier than independent failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +27,7 @@ impl Alarms {
     }
 
     /// Adds a note to each alarm that every machine raises about itself.
-    pub(super) fn note_cluster_wide(&self, alarms: &mut [Alarm]) {
+    pub(super) fn add_cluster_wide_notes(&self, alarms: &mut [Alarm]) {
         let machines = self.member_ids();
         let me = self.cluster.identity.node;
         let node_if_self_reported = |alarm: &Alarm| {
@@ -53,14 +54,15 @@ impl Alarms {
     pub(crate) fn merge_shared_alarms(&self, sorted_alarms: Vec<Alarm>) -> Vec<Alarm> {
         let mut alarms = merge_shared(sorted_alarms);
         for alarm in alarms.iter_mut().filter(|alarm| !alarm.also_on.is_empty()) {
-            alarm.cause += &self.describe_also_on(&alarm.also_on);
+            alarm.cause += &self.describe_other_machines(&alarm.also_on);
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
         alarms
     }
 
-    /// A sentence to append to the cause of a merged alarm.
-    fn describe_also_on(&self, nodes: &[NodeId]) -> String {
+    /// Names the other machines that raise a merged alarm, in a sentence to append to the alarm's
+    /// cause.
+    fn describe_other_machines(&self, nodes: &[NodeId]) -> String {
         let names = self.control.node_names();
         let names: Vec<&str> = nodes
             .iter()
@@ -78,14 +80,14 @@ impl Alarms {
         }
     }
 
-    /// Merges the collected alarms that have the same code, if that code usually has one cause for
-    /// all machines ([`Code::is_shared`]). Two alarms stay separate if each names a sink, token or
-    /// bucket that the other does not.
-    pub(super) fn merge_shared_collected(&self, all: &mut AllAlarms) {
+    /// Merges those alarms from all nodes that have the same code, if that code usually has one
+    /// cause for all machines ([`Code::has_common_cause`]). Two alarms stay separate if each names a
+    /// resource, such as a token or bucket, that the other does not.
+    pub(super) fn merge_collected_shared_alarms(&self, all_alarms: &mut AllAlarms) {
         let is_shared = |alarm: &AlarmDocument| {
             alarm.node.is_some()
                 && alarm.follows_from.is_none()
-                && Code::from_name(&alarm.code).is_some_and(Code::is_shared)
+                && Code::from_name(&alarm.code).is_some_and(Code::has_common_cause)
         };
         let names_all_resources_of = |merged: &ReportedAlarm, candidate: &ReportedAlarm| {
             resource::contains_all(
@@ -94,52 +96,52 @@ impl Alarms {
             )
         };
 
-        for mut reported in std::mem::take(&mut all.alarms) {
-            let has_same_cause = |existing: &&mut ReportedAlarm| {
-                existing.alarm.code == reported.alarm.code
-                    && is_shared(&existing.alarm)
+        for mut reported in std::mem::take(&mut all_alarms.alarms) {
+            let has_same_cause = |earlier_alarm: &&mut ReportedAlarm| {
+                earlier_alarm.alarm.code == reported.alarm.code
+                    && is_shared(&earlier_alarm.alarm)
                     && Code::from_name(&reported.alarm.code).is_some_and(|code| {
-                        is_same_cause(code, &existing.alarm.facts(), &reported.alarm.facts())
+                        is_same_cause(code, &earlier_alarm.alarm.facts(), &reported.alarm.facts())
                     })
             };
-            let existing = if is_shared(&reported.alarm) {
-                all.alarms.iter_mut().find(has_same_cause)
+            let earlier_alarm = if is_shared(&reported.alarm) {
+                all_alarms.alarms.iter_mut().find(has_same_cause)
             } else {
                 None
             };
-            let Some(existing) = existing else {
-                all.alarms.push(reported);
+            let Some(earlier_alarm) = earlier_alarm else {
+                all_alarms.alarms.push(reported);
                 continue;
             };
 
             // Keep the details of the earlier alarm only if it names all resources of the later
             // alarm.
-            if !names_all_resources_of(existing, &reported) {
-                std::mem::swap(existing, &mut reported);
+            if !names_all_resources_of(earlier_alarm, &reported) {
+                std::mem::swap(earlier_alarm, &mut reported);
             }
-            existing.alarm.since = reported.alarm.since.min(existing.alarm.since.clone());
-            existing.alarm.also_on.extend(
+            earlier_alarm.alarm.since = reported.alarm.since.min(earlier_alarm.alarm.since.clone());
+            earlier_alarm.alarm.also_on.extend(
                 reported
                     .alarm
                     .node
                     .into_iter()
                     .chain(reported.alarm.also_on),
             );
-            existing.told_by.extend(reported.told_by);
+            earlier_alarm.told_by.extend(reported.told_by);
         }
 
-        for ReportedAlarm { alarm, .. } in all
+        for ReportedAlarm { alarm, .. } in all_alarms
             .alarms
             .iter_mut()
             .filter(|reported| !reported.alarm.also_on.is_empty())
         {
-            alarm.cause += &self.describe_also_on(&alarm.also_on);
+            alarm.cause += &self.describe_other_machines(&alarm.also_on);
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
     }
 
-    /// Like [`Self::note_cluster_wide`], for the alarms collected from all nodes.
-    pub(super) fn note_cluster_wide_collected(&self, all: &mut AllAlarms) {
+    /// Like [`Self::add_cluster_wide_notes`], for the alarms collected from all nodes.
+    pub(super) fn add_cluster_wide_notes_to_collected(&self, all_alarms: &mut AllAlarms) {
         let machines = self.member_ids();
         let node_if_self_reported = |reported: &ReportedAlarm| {
             reported
@@ -148,18 +150,18 @@ impl Alarms {
                 .filter(|node| reported.told_by.contains(node))
         };
 
-        let reported = all.alarms.iter().filter_map(|reported| {
+        let self_reported_codes = all_alarms.alarms.iter().filter_map(|reported| {
             Some((
                 reported.alarm.code.as_str(),
                 node_if_self_reported(reported)?,
             ))
         });
-        let codes: BTreeSet<String> = cluster_wide_codes(&machines, reported)
+        let codes: BTreeSet<String> = cluster_wide_codes(&machines, self_reported_codes)
             .into_iter()
             .map(ToOwned::to_owned)
             .collect();
 
-        for reported in all.alarms.iter_mut().filter(|reported| {
+        for reported in all_alarms.alarms.iter_mut().filter(|reported| {
             node_if_self_reported(reported).is_some() && codes.contains(&reported.alarm.code)
         }) {
             reported.alarm.cause += &cluster_wide_note(machines.len());
@@ -178,23 +180,23 @@ fn cluster_wide_note(machine_count: usize) -> String {
 /// The codes that each of `machines` reports about itself.
 fn cluster_wide_codes<'c>(
     machines: &BTreeSet<NodeId>,
-    reported: impl Iterator<Item = (&'c str, NodeId)>,
+    self_reported_codes: impl Iterator<Item = (&'c str, NodeId)>,
 ) -> BTreeSet<&'c str> {
     if machines.len() < CLUSTER_WIDE_MACHINES_MIN {
         return BTreeSet::new();
     }
 
-    let mut by_code: BTreeMap<&str, BTreeSet<NodeId>> = BTreeMap::new();
-    for (code, node) in reported {
-        by_code.entry(code).or_default().insert(node);
+    let mut nodes_by_code: BTreeMap<&str, BTreeSet<NodeId>> = BTreeMap::new();
+    for (code, node) in self_reported_codes {
+        nodes_by_code.entry(code).or_default().insert(node);
     }
 
     // Skip problems such as a wrong token or mail relay. They affect all machines anyway, and do
     // not point to a shared disk or host.
-    by_code.retain(|code, _| {
-        !Code::from_name(code).is_some_and(|code| code.is_about_usage() || code.is_shared())
+    nodes_by_code.retain(|code, _| {
+        !Code::from_name(code).is_some_and(|code| code.is_about_usage() || code.has_common_cause())
     });
-    by_code
+    nodes_by_code
         .into_iter()
         .filter(|(_, nodes)| machines.is_subset(nodes))
         .map(|(code, _)| code)
@@ -211,7 +213,7 @@ mod tests {
     #[test]
     fn only_codes_that_all_machines_report_are_cluster_wide() {
         let machines = |count: u64| (1..=count).map(NodeId).collect::<BTreeSet<_>>();
-        let reported = [
+        let self_reported_codes = [
             ("slow_disk", 1),
             ("slow_disk", 3),
             ("starved", 1),
@@ -222,7 +224,7 @@ mod tests {
         let codes_for_cluster_of = |count| {
             cluster_wide_codes(
                 &machines(count),
-                reported
+                self_reported_codes
                     .into_iter()
                     .map(|(code, node)| (code, NodeId(node))),
             )

@@ -1,5 +1,5 @@
-//! Raises an alarm if the latest configuration was rejected, or the control socket could not be
-//! created.
+//! Raises an alarm if the latest configuration was rejected, or the control socket (the local Unix
+//! socket for the CLI) could not be created.
 
 use crate::alarms::Alarms;
 use ringfort_observe::alarm::Finding;
@@ -22,9 +22,9 @@ impl Alarms {
             "It has no local control socket ({reason}): on that machine the command `ringfort` works only with `--url` \
              and a token. All else goes on."
         );
-        let to_do = "Look at that path and its rights, and whether its service may make Unix sockets (AF_UNIX in \
+        let remedy = "Look at that path and its rights, and whether its service may make Unix sockets (AF_UNIX in \
                      `RestrictAddressFamilies=`); then restart it.";
-        Some(self.own_finding(Code::ConfigRefused, cause, to_do))
+        Some(self.own_finding(Code::ConfigRefused, cause, remedy))
     }
 
     fn invalid_config_finding(&self) -> Option<Finding> {
@@ -33,8 +33,8 @@ impl Alarms {
             "The new configuration has an error and is not used: {reason}. The old one stays in use, but after a \
              restart Ringfort may not start."
         );
-        let to_do = "Correct the error, then run `ringfort config reload`. Do not restart the machine or the service \
+        let remedy = "Correct the error, then run `ringfort config reload`. Do not restart the machine or the service \
             before that.";
-        Some(self.own_finding(Code::ConfigRefused, cause, to_do))
+        Some(self.own_finding(Code::ConfigRefused, cause, remedy))
     }
 }

@@ -1,24 +1,25 @@
-//! Reads the alarm codes that peers gossip. The codes arrive without a request, and are all that is
-//! known once a peer stops responding to requests.
+//! Builds alarms from the alarm codes that peers send in their gossip messages. The codes arrive
+//! without a request, so they are the only information about a peer that no longer responds to
+//! requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
 use ringfort_base::time::{self, WallTime};
-use ringfort_observe::alarm::{Alarm, AlarmDocument, Finding, Key, Subject};
+use ringfort_observe::alarm::{Alarm, AlarmDocument, AlarmKey, Finding, Subject};
 use ringfort_proto::alarm_code::CodeSet;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::join::join_all;
 
 /// When each alarm first arrived by gossip.
-pub(super) type FirstReported = BTreeMap<Key, WallTime>;
+pub(super) type ArrivalTimes = BTreeMap<AlarmKey, WallTime>;
 
 impl Alarms {
     /// Fills in the details of gossiped alarms, because gossip carries only codes. Sends one
     /// request to each reporting node.
-    pub async fn with_causes(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
+    pub async fn fetch_causes(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
         let reporters: BTreeSet<NodeId> = alarms
             .iter()
             .filter_map(|alarm| alarm.gossiped_by)
@@ -66,11 +67,11 @@ impl Alarms {
         let peer_status = self.cluster.peer_status();
         let now = WallTime::now();
 
-        let mut first_gossiped = self.first_gossiped.lock();
+        let mut first_gossiped = self.gossip_arrival_times.lock();
         // Rebuild the map, so that it forgets the alarms that have ended.
         let previous_times = std::mem::take(&mut *first_gossiped);
 
-        let mut gossiped = Vec::new();
+        let mut gossiped_alarms = Vec::new();
         for (node, codes) in peer_status
             .iter()
             .filter_map(|(node, peer)| Some((*node, gossiped_codes(peer)?)))
@@ -80,7 +81,7 @@ impl Alarms {
                 .get(&node)
                 .map_or("", |member| member.name.as_str());
             for code in codes.iter() {
-                let key = Key {
+                let key = AlarmKey {
                     code,
                     subject: Subject::Node(node),
                 };
@@ -91,16 +92,16 @@ impl Alarms {
                     "Machine `{name}` {}, as it says itself.",
                     code.description()
                 );
-                let to_do = "Ask it for the details: `ringfort status`, or Activity, Timeline.";
-                let mut finding = Finding::new(code, key.subject, cause, to_do);
+                let remedy = "Ask it for the details: `ringfort status`, or Activity, Timeline.";
+                let mut finding = Finding::new(code, key.subject, cause, remedy);
                 finding.facts.digest = None;
-                gossiped.push(Alarm {
+                gossiped_alarms.push(Alarm {
                     gossiped_by: Some(node),
                     ..Alarm::new(finding, first_arrived_at.as_millis())
                 });
             }
         }
-        gossiped
+        gossiped_alarms
     }
 }
 
@@ -108,13 +109,14 @@ impl Alarms {
 fn gossiped_codes(peer: &PeerState) -> Option<CodeSet> {
     let is_alive = matches!(peer.status, Status::Up | Status::Suspect | Status::Leaving);
     if is_alive {
-        peer.news.as_ref().map(|news| news.alarms)
+        peer.report.as_ref().map(|news| news.alarms)
     } else {
         None
     }
 }
 
-/// Describes the last alarms that a vanished node gossiped, as a sentence to append to other text.
+/// Describes the last alarms that a node gossiped before it stopped responding, as a sentence to
+/// append to other text.
 pub(super) fn describe_last_alarms(codes: CodeSet) -> String {
     let phrases: Vec<&str> = codes.iter().map(|code| code.description()).collect();
     if phrases.is_empty() {
@@ -126,8 +128,8 @@ pub(super) fn describe_last_alarms(codes: CodeSet) -> String {
 
 impl AllAlarms {
     /// Adds the gossiped alarms of the nodes that did not respond.
-    pub(super) fn add_gossiped(&mut self, gossiped: Vec<Alarm>) {
-        for alarm in gossiped {
+    pub(super) fn add_gossiped(&mut self, gossiped_alarms: Vec<Alarm>) {
+        for alarm in gossiped_alarms {
             let Some(node) = alarm
                 .gossiped_by
                 .filter(|node| self.unanswered.contains_key(node))

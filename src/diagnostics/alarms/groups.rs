@@ -1,4 +1,5 @@
-//! Describes groups of refused requests, for the alarms `access_refused` and `requests_refused`.
+//! Describes groups of refused requests, for the alarms `access_refused` and `requests_refused`. A
+//! group consists of the refusals with the same error code, token and bucket.
 
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_base::time;
@@ -8,11 +9,11 @@ use ringfort_observe::refusals::TokenState;
 use ringfort_proto::control::State;
 use ringfort_proto::resource::{CallerName, ResourceKind};
 
-/// The maximum number of causes that one alarm describes. The table of refusals lists all groups.
-const GROUPS_DESCRIBED_MAX: usize = 4;
+/// The maximum number of causes that one alarm's text describes.
+const CAUSES_DESCRIBED_MAX: usize = 4;
 
-/// Describes each cause once. Groups with the same cause are merged, because a removed token may be
-/// refused in many buckets.
+/// Describes why the groups are refused. Groups with the same cause are merged: a removed token,
+/// for example, has a group for each bucket in which it is used.
 pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
     let mut causes: Vec<(String, u64, &RefusalView)> = Vec::new();
     for group in groups {
@@ -28,11 +29,11 @@ pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
 
     let overflow_note = causes
         .len()
-        .checked_sub(GROUPS_DESCRIBED_MAX + 1)
-        .map(|excess| format!("{} more groups fail.", excess + 1));
+        .checked_sub(CAUSES_DESCRIBED_MAX + 1)
+        .map(|omitted_after_first| format!("{} more groups fail.", omitted_after_first + 1));
     let descriptions = causes
         .into_iter()
-        .take(GROUPS_DESCRIBED_MAX)
+        .take(CAUSES_DESCRIBED_MAX)
         .map(|(cause, count, group)| describe_group(&cause, count, group));
     descriptions
         .chain(overflow_note)
@@ -44,13 +45,13 @@ pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
 fn describe_group(cause: &str, count: u64, group: &RefusalView) -> String {
     let RefusalView {
         first: first_at,
-        from,
+        from: last_address,
         route,
         reason,
         ..
     } = group;
 
-    let from_clause = from
+    let from_clause = last_address
         .map(|address| format!(", the last from {address}"))
         .unwrap_or_default();
     let reason = reason
@@ -64,21 +65,23 @@ fn describe_group(cause: &str, count: u64, group: &RefusalView) -> String {
     format!("{cause}: {count} refused since {first_at}{from_clause}.{last_request}")
 }
 
-/// Adds the callers, buckets and start times of the groups to the finding.
+/// Adds the callers, buckets and start times of the groups to the finding. If a fleet (a set of
+/// devices with common rights and limits) may have caused the refusals, adds that fleet too.
 pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &State) -> Finding {
     for group in groups {
         let caller = group
             .token
             .as_deref()
             .map(|name| CallerName(name).resource());
-        let may_break_fleet_rule = group.is_caused_by_token()
+        let may_be_due_to_fleet = group.is_caused_by_token()
             || ["too_many_requests", "volume_used_up"].contains(&group.code.as_str());
-        if may_break_fleet_rule
+        if may_be_due_to_fleet
             && let Some(fleet) = caller
                 .as_ref()
                 .filter(|caller| caller.kind == ResourceKind::Fleet)
         {
-            let name = if state.sections.fleets.contains_key(&fleet.name) {
+            // An empty name means that the fleet was removed.
+            let fleet_name = if state.sections.fleets.contains_key(&fleet.name) {
                 &fleet.name
             } else {
                 ""
@@ -86,7 +89,7 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
             finding
                 .facts
                 .limiting_fleet
-                .get_or_insert_with(|| ResourceKind::Fleet.named(name));
+                .get_or_insert_with(|| ResourceKind::Fleet.named(fleet_name));
         }
 
         // A removed or expired token fails in every bucket, so the bucket is not part of the
@@ -102,7 +105,7 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
 
     finding.facts.onsets_ms = groups
         .iter()
-        .take(GROUPS_DESCRIBED_MAX)
+        .take(CAUSES_DESCRIBED_MAX)
         .filter_map(|group| time::parse_rfc3339(&group.first))
         .collect();
     finding
@@ -131,35 +134,35 @@ fn describe_cause(group: &RefusalView, state: &State) -> String {
             }
         });
 
-    let with_token = token
+    let token_clause = token
         .as_ref()
         .map(|token| format!(" with {token}"))
         .unwrap_or_default();
-    let in_bucket = bucket
+    let bucket_clause = bucket
         .as_ref()
         .map(|name| format!(" in bucket `{name}`"))
         .unwrap_or_default();
 
     match (code.as_str(), token_state, token, bucket) {
-        (_, TokenState::Removed, ..) if is_fleet_token => format!("Devices come{with_token} that is no longer valid"),
-        (_, TokenState::Expired, ..) if is_fleet_token => format!("Devices come{with_token} that has expired"),
-        (_, TokenState::Unknown, ..) if is_fleet_token => format!("Devices come{with_token} that is not accepted"),
-        ("forbidden", ..) if is_fleet_token => format!("Devices{with_token} ask for more than it allows{in_bucket}"),
+        (_, TokenState::Removed, ..) if is_fleet_token => format!("Devices come{token_clause} that is no longer valid"),
+        (_, TokenState::Expired, ..) if is_fleet_token => format!("Devices come{token_clause} that has expired"),
+        (_, TokenState::Unknown, ..) if is_fleet_token => format!("Devices come{token_clause} that is not accepted"),
+        ("forbidden", ..) if is_fleet_token => format!("Devices{token_clause} ask for more than it allows{bucket_clause}"),
         (_, TokenState::Removed, Some(token), _) => format!("The {token} was removed, and is still in use"),
         (_, TokenState::Expired, Some(token), _) => format!("The {token} has expired, and is still in use"),
         (_, TokenState::Unknown, ..) => {
-            format!("Requests{in_bucket} come with a token that this cluster does not know")
+            format!("Requests{bucket_clause} come with a token that this cluster does not know")
         }
         ("too_many_requests", ..) => {
-            format!("At least one device{with_token} sends more requests than its fleet allows")
+            format!("At least one device{token_clause} sends more requests than its fleet allows")
         }
-        ("stale_receipt", ..) => format!("Workers{with_token} report jobs{in_bucket} after losing their lease"),
-        ("unauthorized", ..) => format!("Requests{in_bucket} come without a token"),
-        ("forbidden", _, Some(token), _) => format!("The {token} does not allow what is asked{in_bucket}"),
+        ("stale_receipt", ..) => format!("Workers{token_clause} report jobs{bucket_clause} after losing their lease"),
+        ("unauthorized", ..) => format!("Requests{bucket_clause} come without a token"),
+        ("forbidden", _, Some(token), _) => format!("The {token} does not allow what is asked{bucket_clause}"),
         ("no_such_bucket", .., Some(name)) => {
             let was_removed = state.was_bucket_removed(name);
             format!(
-                "Requests{with_token} name bucket `{name}`, which {}",
+                "Requests{token_clause} name bucket `{name}`, which {}",
                 if was_removed { "was removed" } else { "does not exist" }
             )
         }
@@ -171,6 +174,6 @@ fn describe_cause(group: &RefusalView, state: &State) -> String {
         }
         ("busy", ..) => "This machine has reached its limit of requests at once, and answers `busy`".to_owned(),
         ("tls_handshake", ..) => "TLS handshakes fail".to_owned(),
-        _ => format!("Requests{with_token}{in_bucket} are answered with `{code}`"),
+        _ => format!("Requests{token_clause}{bucket_clause} are answered with `{code}`"),
     }
 }

@@ -7,19 +7,19 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_ROUND_TRIP_MAX, CONTROL_THROUGHPUT_MIN, FLAPS_WINDOW};
 use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
+use ringfort_proto::cluster::member::view::{ConnectionState, PeerState, Status};
 use ringfort_proto::control::members::Member;
 
 /// A node that is suspected to be down this many times within [`FLAPS_WINDOW`] raises an alarm. One
 /// suspicion may be a load spike, and two may be the same event as seen by two nodes.
-const FLAPS_MIN: usize = 3;
+const SUSPICIONS_ALARM_THRESHOLD: usize = 3;
 /// A round trip this long raises an alarm. For scale, a round trip between continents takes 200 ms.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(250);
 /// This many broken connections in a minute raise an alarm. A restart causes one or two.
-const BREAKS_MIN: usize = 6;
+const BREAKS_ALARM_THRESHOLD: usize = 6;
 
 /// Reports a node that is up but cannot be reached from this node. `reason_suffix` is appended to
-/// the cause, so it must be empty or begin with a space.
+/// the alarm's text, so it must be empty or begin with a space.
 pub(super) fn broken_link(
     node: NodeId,
     member: &Member,
@@ -27,7 +27,7 @@ pub(super) fn broken_link(
     own_label: &str,
     reason_suffix: &str,
 ) -> Option<Finding> {
-    if peer.status != Status::Up || peer.link != Link::Broken {
+    if peer.status != Status::Up || peer.link != ConnectionState::Broken {
         return None;
     }
 
@@ -35,9 +35,9 @@ pub(super) fn broken_link(
         "{own_label} cannot reach machine `{}`, although both are up.{reason_suffix} Nothing is lost.",
         member.name
     );
-    let to_do = "Check the network and the firewalls between them, in both directions, also with large packets. Until \
+    let advice = "Check the network and the firewalls between them, in both directions, also with large packets. Until \
         then, the failure of one more machine may stop requests.";
-    Some(Finding::of_node(Code::LinkBroken, node, cause, to_do))
+    Some(Finding::of_node(Code::LinkBroken, node, cause, advice))
 }
 
 /// Reports a link whose connections keep breaking. `break_count` is the number of connections to
@@ -49,7 +49,7 @@ pub(super) fn flapping_link(
     own_label: &str,
     break_count: usize,
 ) -> Option<Finding> {
-    if break_count < BREAKS_MIN || peer.status != Status::Up {
+    if break_count < BREAKS_ALARM_THRESHOLD || peer.status != Status::Up {
         return None;
     }
 
@@ -59,12 +59,12 @@ pub(super) fn flapping_link(
         member.name,
         FLAPS_WINDOW.as_secs()
     );
-    let to_do = "Look for a firewall, a proxy or an inspection of packets between the two, then at the cable and the switch.";
-    Some(Finding::of_node(Code::LinkFlaps, node, cause, to_do))
+    let advice = "Look for a firewall, a proxy or an inspection of packets between the two, then at the cable and the switch.";
+    Some(Finding::of_node(Code::LinkFlaps, node, cause, advice))
 }
 
-/// Reports a slow link. `round_trip` is the latency of the smallest request. `throughput` is in
-/// bytes per second, measured on the control group's last large request to `node`.
+/// Reports a slow link. `round_trip` is the median latency of recent pings to `node`. `throughput`
+/// is in bytes per second, measured on the last large Raft message to `node`.
 pub(super) fn slow_link(
     node: NodeId,
     member: &Member,
@@ -82,9 +82,9 @@ pub(super) fn slow_link(
         "The network between {own_label} and machine `{}` is slow: {slowness} Nothing is lost.",
         member.name
     );
-    let to_do = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and \
+    let advice = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and \
         at what else runs on both machines.";
-    Some(Finding::of_node(Code::LinkSlow, node, cause, to_do))
+    Some(Finding::of_node(Code::LinkSlow, node, cause, advice))
 }
 
 /// Describes how slow a link is. Returns `None` if it is fast enough.
@@ -122,35 +122,35 @@ fn describe_slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> O
 }
 
 /// Reports members that often fail to respond. `suspicions` counts how often each peer was
-/// suspected to be down in the last [`FLAPS_WINDOW`]. If this node has several peers and suspects
-/// them all, it reports its own network instead.
+/// suspected to be down in the last [`FLAPS_WINDOW`]. If this node has several peers and often
+/// suspects them all, the finding blames this node's own network instead.
 pub(super) fn flapping_members<'n>(
     own_node: NodeId,
     suspicions: &BTreeMap<NodeId, usize>,
     name_of: impl Fn(&NodeId) -> &'n str,
 ) -> Vec<Finding> {
     let window_s = FLAPS_WINDOW.as_secs();
-    let flapping: Vec<_> = suspicions
+    let flapping_peers: Vec<_> = suspicions
         .iter()
-        .filter(|(_, suspicions)| **suspicions >= FLAPS_MIN)
+        .filter(|(_, count)| **count >= SUSPICIONS_ALARM_THRESHOLD)
         .collect();
-    let to_do = "Look at its cable, its port and the switch, and at what else runs on it.";
+    let advice = "Look at its cable, its port and the switch, and at what else runs on it.";
     let to_finding =
-        |node: NodeId, cause: String| Finding::of_node(Code::MemberFlaps, node, cause, to_do);
+        |node: NodeId, cause: String| Finding::of_node(Code::MemberFlaps, node, cause, advice);
 
-    if flapping.len() > 1 && flapping.len() == suspicions.len() {
+    if flapping_peers.len() > 1 && flapping_peers.len() == suspicions.len() {
         let cause = format!(
             "Machine `{}` has a bad connection to all other machines: in the last {window_s} s each of them gave it \
-             no answer {FLAPS_MIN} times or more. Either its own network is bad, or it is overloaded. Nothing is \
+             no answer {SUSPICIONS_ALARM_THRESHOLD} times or more. Either its own network is bad, or it is overloaded. Nothing is \
              lost, but requests may be slow.",
             name_of(&own_node)
         );
         return vec![to_finding(own_node, cause)];
     }
 
-    let findings = flapping.into_iter().map(|(node, suspicions)| {
+    let findings = flapping_peers.into_iter().map(|(node, suspicion_count)| {
         let cause = format!(
-            "Machine `{}` does not always answer: in the last {window_s} s it gave no answer {suspicions} times. \
+            "Machine `{}` does not always answer: in the last {window_s} s it gave no answer {suspicion_count} times. \
              Either the network to it is bad, or it is overloaded. Nothing is lost, but requests may be slow.",
             name_of(node)
         );

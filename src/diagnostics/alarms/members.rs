@@ -2,28 +2,28 @@
 
 use crate::alarms::{gossiped, to_mib};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{RECENT_CONTACT, SILENCE_SUSPECT_AFTER};
+use ringfort_base::limits::{FIRST_CONTACT_GRACE, RECENT_CONTACT_WINDOW};
 use ringfort_base::release;
 use ringfort_base::time::millis;
-use ringfort_net::peer::trouble::{Kind, Trouble};
+use ringfort_net::peer::trouble::{ConnectionFailure, Kind};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
+use ringfort_proto::cluster::member::view::{PeerState, Status, StatusReason};
 use ringfort_proto::control::members::Member;
 
-/// What is known about a node besides its [`PeerState`].
+/// What is known about a node besides its [`PeerState`], which is the failure detector's view.
 #[derive(Debug, Default)]
 pub(super) struct PeerEvidence {
     /// How the node's process ended, if that was reported.
     pub(super) exit_reason: Option<String>,
     /// Why the last attempt to connect to the node failed.
-    pub(super) connect_failure: Option<Trouble>,
+    pub(super) connect_failure: Option<ConnectionFailure>,
     /// Whether messages from the node have arrived recently.
     pub(super) is_sending: bool,
 }
 
-/// Reports a member that is down. A member that stopped responding without a known reason is also
-/// reported as vanished.
+/// Reports a member that is down. If the member stopped responding without a known reason, also
+/// returns a `member_vanished` finding.
 pub(super) fn down_findings(
     node: NodeId,
     member: &Member,
@@ -32,32 +32,32 @@ pub(super) fn down_findings(
 ) -> Vec<Finding> {
     let PeerEvidence {
         exit_reason,
-        connect_failure: trouble,
+        connect_failure,
         is_sending,
     } = evidence;
     let subject = Subject::Node(node);
     let name = &member.name;
     let mut findings = Vec::new();
 
-    if peer.reason == Reason::Unsupported
-        && let Some(news) = &peer.news
+    if peer.reason == StatusReason::Unsupported
+        && let Some(last_gossip) = &peer.report
     {
         let cause = format!(
             "Machine `{name}` runs release {}, which is too old for this cluster. The other machines refuse its \
              requests, and it learns of no change to tokens or buckets.",
-            news.release
+            last_gossip.release
         );
-        let to_do = format!(
+        let advice_text = format!(
             "Stop it, and start it with release {}. Its data stays.",
             release::own()
         );
-        return vec![Finding::new(Code::MemberDown, subject, cause, to_do)];
+        return vec![Finding::new(Code::MemberDown, subject, cause, advice_text)];
     }
 
     let fails_at_startup = peer.status == Status::Leaving && exit_reason.is_some();
     // A different node at the member's address is reported regardless of how the member went down.
-    let wrong_node_failure = trouble.clone().filter(|trouble| {
-        matches!(trouble.kind, Kind::WrongIdentity | Kind::Untrusted) && !is_alive(peer)
+    let wrong_node_failure = connect_failure.clone().filter(|connect_failure| {
+        matches!(connect_failure.kind, Kind::WrongIdentity | Kind::Untrusted) && !is_alive(peer)
     });
     if !matches!(peer.status, Status::Down | Status::Gone)
         && !fails_at_startup
@@ -66,45 +66,56 @@ pub(super) fn down_findings(
         return findings;
     }
 
-    if peer.reason == Reason::NoAnswer && exit_reason.is_none() && is_sending {
+    if peer.reason == StatusReason::NoAnswer && exit_reason.is_none() && is_sending {
         let cause = format!(
             "Machine `{name}` does not answer the other machines, although messages from it still arrive. Nothing \
              is lost.{}",
-            trouble
+            connect_failure
                 .as_ref()
                 .map(describe_connect_failure)
                 .unwrap_or_default()
         );
-        let to_do = "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
-        // Delay the alarm: a machine that was just killed or frozen also has recent messages for a
-        // moment.
+        let advice_text = "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
+        // Delay the alarm, because `is_sending` also stays true for a moment after a machine is
+        // killed or frozen.
         findings.push(Finding {
-            raise_delay_ms: 2 * millis(RECENT_CONTACT),
-            ..Finding::new(Code::MemberDown, subject, cause, to_do)
+            raise_delay_ms: 2 * millis(RECENT_CONTACT_WINDOW),
+            ..Finding::new(Code::MemberDown, subject, cause, advice_text)
         });
         return findings;
     }
 
-    if peer.reason == Reason::NoAnswer && exit_reason.is_none() {
-        let last_report = match &peer.news {
-            Some(news) => {
+    if peer.reason == StatusReason::NoAnswer && exit_reason.is_none() {
+        let last_gossip_text = match &peer.report {
+            Some(last_gossip) => {
                 format!(
                     " Its last figures: {} requests a second, load {} %, {} MiB of disk free.",
-                    news.requests_per_s,
-                    news.load,
-                    to_mib(news.disk.free)
-                ) + &gossiped::describe_last_alarms(news.alarms)
+                    last_gossip.requests_per_s,
+                    last_gossip.load_percent,
+                    to_mib(last_gossip.disk.free)
+                ) + &gossiped::describe_last_alarms(last_gossip.alarms)
             }
             None => String::new(),
         };
-        let cause_details = trouble.as_ref().map_or_else(
+        let cause_details = connect_failure.as_ref().map_or_else(
             || " The cause is not known yet.".to_owned(),
             describe_connect_failure,
         );
-        let cause =
-            format!("Machine `{name}` suddenly stopped answering.{cause_details}{last_report}");
-        let to_do = advice(trouble.as_ref().map(|trouble| trouble.kind), name);
-        findings.push(Finding::new(Code::MemberVanished, subject, cause, to_do));
+        let cause = format!(
+            "Machine `{name}` suddenly stopped answering.{cause_details}{last_gossip_text}"
+        );
+        let advice_text = advice(
+            connect_failure
+                .as_ref()
+                .map(|connect_failure| connect_failure.kind),
+            name,
+        );
+        findings.push(Finding::new(
+            Code::MemberVanished,
+            subject,
+            cause,
+            advice_text,
+        ));
     }
 
     let down_reason = exit_reason.unwrap_or_else(|| peer.reason.describe().to_owned());
@@ -115,7 +126,7 @@ pub(super) fn down_findings(
             .map(describe_connect_failure)
             .unwrap_or_default()
     );
-    let to_do = match &wrong_node_failure {
+    let advice_text = match &wrong_node_failure {
         Some(wrong_node_failure) => advice(Some(wrong_node_failure.kind), name),
         None => format!(
             "Start it again: on {name}, `systemctl restart ringfort`. If it runs but has a new address, run `ringfort \
@@ -124,11 +135,12 @@ pub(super) fn down_findings(
         ),
     };
 
-    let down_finding = Finding::new(Code::MemberDown, subject, cause, to_do);
-    let is_never_seen = peer.reason == Reason::NoContact;
+    let down_finding = Finding::new(Code::MemberDown, subject, cause, advice_text);
+    // A member that this node has not reached yet may still be starting, so delay its alarm.
+    let is_never_seen = peer.reason == StatusReason::NoContact;
     findings.push(Finding {
         raise_delay_ms: if is_never_seen {
-            millis(SILENCE_SUSPECT_AFTER)
+            millis(FIRST_CONTACT_GRACE)
         } else {
             0
         },
@@ -143,11 +155,11 @@ fn is_alive(peer: &PeerState) -> bool {
 
 /// Describes why the last connection attempt failed, with a leading space. The text states only
 /// what was observed, and does not guess at a cause.
-fn describe_connect_failure(trouble: &Trouble) -> String {
-    let observation = match trouble.kind {
-        Kind::Refused => "Its machine is up, and refuses connections to Ringfort's port",
+fn describe_connect_failure(failure: &ConnectionFailure) -> String {
+    let observation = match failure.kind {
+        Kind::ConnectionRefused => "Its machine is up, and refuses connections to Ringfort's port",
         Kind::Unreachable => "No machine on the network has its address",
-        Kind::NoAnswer => "Nothing answers at its address",
+        Kind::ConnectTimedOut => "Nothing answers at its address",
         Kind::HandshakeTimedOut => {
             "Its machine accepts connections, but Ringfort on it does not answer"
         }
@@ -156,7 +168,7 @@ fn describe_connect_failure(trouble: &Trouble) -> String {
             "Another node answers at its address: another machine has the address now, or Ringfort was started there \
              with an empty or a wrong data directory"
         }
-        Kind::LocalLimit => {
+        Kind::LocalConnectionLimit => {
             "This machine opens no further connections: its local ports are used up, or it has lost its address"
         }
         Kind::NoSuchName => "DNS does not know its name",
@@ -166,17 +178,17 @@ fn describe_connect_failure(trouble: &Trouble) -> String {
         }
         Kind::Other => "The last try to connect failed",
     };
-    format!(" {observation} (\"{trouble}\").")
+    format!(" {observation} (\"{failure}\").")
 }
 
 /// What the operator should do after a failure to connect to the machine `name`.
 fn advice(kind: Option<Kind>, name: &str) -> String {
     let restart_advice = format!("Start it again: on {name}, `systemctl restart ringfort`.");
     match kind {
-        Some(Kind::Refused) => {
+        Some(Kind::ConnectionRefused) => {
             format!("{restart_advice} Then look why it ended: `ringfort crashes`.")
         }
-        None | Some(Kind::NoAnswer | Kind::Other) => {
+        None | Some(Kind::ConnectTimedOut | Kind::Other) => {
             format!(
                 "{restart_advice} If {name} does not answer at all, look at its power, its cable and the network."
             )
@@ -202,7 +214,7 @@ fn advice(kind: Option<Kind>, name: &str) -> String {
                 "Wait while {name} starts. If this lasts, look at its log: it may run from an old data directory."
             )
         }
-        Some(Kind::LocalLimit) => {
+        Some(Kind::LocalConnectionLimit) => {
             "Look at this machine first: at its addresses, and at who uses its ports.".to_owned()
         }
         Some(Kind::NoSuchName) => {
@@ -214,16 +226,16 @@ fn advice(kind: Option<Kind>, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::describe_connect_failure;
-    use ringfort_net::peer::trouble::{Kind, Trouble};
+    use ringfort_net::peer::trouble::{ConnectionFailure, Kind};
 
     #[test]
     fn not_admitted_error_is_not_quoted() {
-        let trouble = Trouble {
+        let failure = ConnectionFailure {
             kind: Kind::NotAdmitted,
             text: "it refuses: this key is not known here".to_owned(),
         };
         assert_eq!(
-            describe_connect_failure(&trouble),
+            describe_connect_failure(&failure),
             " Ringfort runs there, but has not admitted this machine yet."
         );
     }
@@ -231,13 +243,13 @@ mod tests {
     #[test]
     fn last_connection_error_is_quoted_and_explained() {
         let describe = |kind| {
-            describe_connect_failure(&Trouble {
+            describe_connect_failure(&ConnectionFailure {
                 kind,
                 text: "10.0.0.3:7400 does so".to_owned(),
             })
         };
         assert!(
-            describe(Kind::Refused)
+            describe(Kind::ConnectionRefused)
                 .contains("refuses connections to Ringfort's port (\"10.0.0.3:7400 does so\").")
         );
         assert!(describe(Kind::Unreachable).contains("No machine on the network has its address"));

@@ -12,15 +12,15 @@ use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::procfs;
 
-/// The alarm lasts this long after the node hit its limit of open files. While connections are
-/// waiting, the node keeps hitting the limit, so the alarm stays raised.
+/// The alarm lasts this long after the node hit its limit of open files. As long as new connections
+/// wait to be accepted, the node keeps hitting the limit, so the alarm stays raised.
 const FILE_LIMIT_WINDOW: Duration = Duration::from_secs(5);
 /// The percentage of time spent waiting for a processor at which a node counts as starved. For
-/// scale, a node waits 10 % of the time if two programs share each core.
+/// scale, a node waits 10 % of the time if two programs share each CPU core.
 const STARVED_PERCENT: u64 = 40;
 /// This rate of major page faults raises an alarm. Each fault waits some milliseconds for the disk,
 /// which slows requests.
-const MAJOR_FAULTS_PER_S_MIN: u64 = 50;
+const MAJOR_FAULTS_PER_S_THRESHOLD: u64 = 50;
 
 impl Alarms {
     pub(super) fn process_findings(&self) -> Vec<Finding> {
@@ -44,16 +44,19 @@ impl Alarms {
             "It can open no more files or connections ({limit} are allowed): devices get no answer from it. What is \
              stored is safe."
         );
-        let to_do = "See who holds so many connections, or raise LimitNOFILE of the service and start it again.";
-        Some(self.own_finding(Code::FilesUsedUp, cause, to_do))
+        let advice = "See who holds so many connections, or raise LimitNOFILE of the service and start it again.";
+        Some(self.own_finding(Code::FilesUsedUp, cause, advice))
     }
 
     fn thread_limit_finding(&self) -> Option<Finding> {
-        let ThreadLimit { limit, refused } = cgroup::thread_limit()?;
+        let ThreadLimit {
+            limit,
+            refusal_count: refused_count,
+        } = cgroup::thread_limit()?;
         if !self
             .refused_threads
             .lock()
-            .observe(SteadyTime::now().as_millis(), refused)
+            .observe(SteadyTime::now().as_millis(), refused_count)
         {
             return None;
         }
@@ -62,8 +65,8 @@ impl Alarms {
             "It cannot start more threads: its service or container may have only {limit} threads and processes. \
              Requests are slow or get no answer. Stored data is safe."
         );
-        let to_do = "Raise that limit (`TasksMax=` of the service, `--pids-limit` of the container) and start it again.";
-        Some(self.own_finding(Code::ThreadsUsedUp, cause, to_do))
+        let advice = "Raise that limit (`TasksMax=` of the service, `--pids-limit` of the container) and start it again.";
+        Some(self.own_finding(Code::ThreadsUsedUp, cause, advice))
     }
 
     fn memory_shortage_finding(&self) -> Option<Finding> {
@@ -72,7 +75,7 @@ impl Alarms {
             .page_faults
             .lock()
             .observe(SteadyTime::now().as_millis(), faults);
-        if faults_per_s < MAJOR_FAULTS_PER_S_MIN {
+        if faults_per_s < MAJOR_FAULTS_PER_S_THRESHOLD {
             return None;
         }
 
@@ -81,14 +84,14 @@ impl Alarms {
              MiB of it are in swap. Requests are slow. Stored data is safe.",
             procfs::swapped_bytes().unwrap_or(0) / (1024 * 1024)
         );
-        let to_do = "Look what else takes the memory of that machine, or raise what its service or container may have \
+        let advice = "Look what else takes the memory of that machine, or raise what its service or container may have \
                      (`MemoryHigh=`, `MemoryMax=`).";
-        Some(self.own_finding(Code::MemoryShort, cause, to_do))
+        Some(self.own_finding(Code::MemoryShort, cause, advice))
     }
 
     fn replaced_program_finding(&self) -> Option<Finding> {
         let path = program::path_if_replaced()?;
-        let (change, to_do) = if Path::new(&path).exists() {
+        let (change, advice) = if Path::new(&path).exists() {
             (
                 "replaced",
                 "If this was an update, restart its service. If not, put the old program back first.",
@@ -104,33 +107,33 @@ impl Alarms {
              restarts. Stored data is safe.",
             release::own()
         );
-        Some(self.own_finding(Code::ProgramReplaced, cause, to_do))
+        Some(self.own_finding(Code::ProgramReplaced, cause, advice))
     }
 
     fn cpu_shortage_finding(&self) -> Option<Finding> {
-        // A limit of the cgroup is the more specific cause, so check it first.
+        // Check the cgroup's CPU quota first, because it is a more specific cause than late timers.
         if let Some(ProcessorLimit {
             percent: limit_percent,
-            throttled_ms: held_back_ms,
+            throttled_ms,
         }) = cgroup::processor_limit()
         {
             let throttled_percent = self
                 .cpu_throttling
                 .lock()
-                .observe(SteadyTime::now().as_millis(), held_back_ms);
+                .observe(SteadyTime::now().as_millis(), throttled_ms);
             if throttled_percent >= STARVED_PERCENT {
                 let cause = format!(
                     "It gets too little processor time: its service or container may use only {limit_percent} % of one processor, \
                  and needed more for {throttled_percent} % of the last seconds. Requests are slow. Stored data is safe.{}",
-                    self.clients.describe_dominant_client()
+                    self.client_counter.describe_dominant_client()
                 );
-                let to_do =
+                let advice =
                     "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container).";
-                return Some(self.own_finding(Code::Starved, cause, to_do));
+                return Some(self.own_finding(Code::Starved, cause, advice));
             }
         }
 
-        let (late_percent, longest_delay_ms) = self.membership.lateness();
+        let (late_percent, longest_delay_ms) = self.membership.timer_lateness();
         if late_percent < STARVED_PERCENT {
             return None;
         }
@@ -138,9 +141,9 @@ impl Alarms {
         let cause = format!(
             "It gets too little processor time: for {late_percent} % of the last seconds it had to wait, up to \
              {longest_delay_ms} ms. Requests are slow. Stored data is safe.{}",
-            self.clients.describe_dominant_client()
+            self.client_counter.describe_dominant_client()
         );
-        let to_do = "Look what else uses the processor, or whether the host of a virtual machine holds it back.";
-        Some(self.own_finding(Code::Starved, cause, to_do))
+        let advice = "Look what else uses the processor, or whether the host of a virtual machine holds it back.";
+        Some(self.own_finding(Code::Starved, cause, advice))
     }
 }

@@ -1,28 +1,29 @@
-//! Detects that too few partition owners or control group voters are up for a quorum. Each alarm
-//! names the missing nodes.
+//! Detects that too few nodes are up for a quorum, either of a partition's replicas or of the
+//! voters in the Raft group that replicates the cluster's configuration. Each alarm names the
+//! missing nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::alarms::Alarms;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::SILENCE_SUSPECT_AFTER;
+use ringfort_base::limits::FIRST_CONTACT_GRACE;
 use ringfort_base::time::{SteadyTime, millis};
 use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::cluster::ring::survives::{Cause, Margin};
+use ringfort_proto::cluster::ring::survives::{LimitingQuorum, Margin};
 use ringfort_proto::control::State;
 use ringfort_runtime::cluster::status::failure_margin;
 
 /// The maximum number of machines or buckets that one alarm names, so that the list stays short.
 const ALARM_NAMES_MAX: usize = 5;
-/// How long the control group may lack a leader before the alarm is raised. An election takes far
+/// How long the Raft group may lack a leader before the alarm is raised. An election takes far
 /// less, even after a start with a damaged journal.
 const NO_LEADER_GRACE: Duration = Duration::from_secs(20);
 
 impl Alarms {
     pub(super) fn quorum_findings(&self, state: &State) -> Vec<Finding> {
-        let voters = self.control.group.voters().into_iter().collect();
+        let voters = self.control.raft.voters().into_iter().collect();
         let mut findings = voter_findings(state, &voters, &self.cluster.live_nodes());
         findings.extend(replica_finding(state, &self.cluster.reachable_nodes()));
 
@@ -33,18 +34,19 @@ impl Alarms {
             .cluster
             .peer_status()
             .values()
-            .any(|peer| peer.is_awaited(now_ms))
+            .any(|peer| peer.may_be_starting(now_ms))
         {
             for finding in &mut findings {
-                finding.raise_delay_ms = millis(SILENCE_SUSPECT_AFTER);
+                finding.raise_delay_ms = millis(FIRST_CONTACT_GRACE);
             }
         }
 
-        // Report a missing leader only if neither missing voters nor a diverged history explain it.
+        // Report a missing leader only if neither missing voters nor a diverged Raft log explain
+        // it.
         let is_explained = findings
             .iter()
             .any(|finding| finding.key.code == Code::NoControl);
-        let is_explained = is_explained || !self.control.group.divergences().is_empty();
+        let is_explained = is_explained || !self.control.raft.divergences().is_empty();
         if !is_explained
             && self.control.contact_age_if_stale().is_some()
             && self.control.check_membership().is_ok()
@@ -54,10 +56,10 @@ impl Alarms {
         findings
     }
 
-    /// Reports that this node's control history has diverged from the history of some peers, or
-    /// that the histories cannot be compared.
+    /// Reports that this node's Raft log has diverged from the logs of some peers, or that the logs
+    /// cannot be compared.
     pub(super) fn divergence_finding(&self) -> Option<Finding> {
-        let divergences = self.control.group.divergences();
+        let divergences = self.control.raft.divergences();
         let first_disputed_bucket = divergences
             .values()
             .map(|divergence| divergence.first_disputed_bucket)
@@ -65,17 +67,17 @@ impl Alarms {
         let state = self.control.state();
         let peers = list_nodes(&state, &divergences.into_keys().collect::<Vec<_>>());
 
-        let Some(first_disputed) = first_disputed_bucket else {
+        let Some(first_disputed_id) = first_disputed_bucket else {
             let cause = format!(
                 "It has been away for so many changes of the leader that its history cannot be compared with that of \
                  {peers}. It takes no changes from there."
             );
-            let to_do = "Stop it, `ringfort remove` it, and let it join again with an empty data directory. Writes that \
+            let advice = "Stop it, `ringfort remove` it, and let it join again with an empty data directory. Writes that \
                 only this machine has are lost.";
-            return Some(self.own_finding(Code::ControlDiverged, cause, to_do));
+            return Some(self.own_finding(Code::ControlDiverged, cause, advice));
         };
 
-        let buckets = state.buckets_from(first_disputed);
+        let buckets = state.bucket_names_from_number(first_disputed_id);
         let quoted_names: Vec<String> = buckets
             .iter()
             .take(ALARM_NAMES_MAX)
@@ -95,10 +97,10 @@ impl Alarms {
                 ""
             },
         );
-        let to_do = "Stop one machine whose history is to stay, and run `ringfort recover control` there while the others \
+        let advice = "Stop one machine whose history is to stay, and run `ringfort recover control` there while the others \
             run. The other history's changes are lost, and so are its new buckets with their data; the command lists them \
             first.";
-        Some(self.own_finding(Code::ControlDiverged, cause, to_do))
+        Some(self.own_finding(Code::ControlDiverged, cause, advice))
     }
 }
 
@@ -106,43 +108,44 @@ fn no_leader_finding() -> Finding {
     let cause = "Enough of the machines that decide on settings are up, but this machine reaches no leader among them, so \
         buckets, users and machines cannot be changed here. A machine whose control journal has lost entries votes \
         again only after the others have elected a leader.";
-    let to_do = "Start any machine that is down, and see the alarms about links. If none applies, stop one machine, an \
+    let advice = "Start any machine that is down, and see the alarms about links. If none applies, stop one machine, an \
         undamaged one if there is one, and run `ringfort recover control` there while the others run.";
-    let finding = Finding::of_cluster(Code::NoControl, cause.to_owned(), to_do);
+    let finding = Finding::of_cluster(Code::NoControl, cause.to_owned(), advice);
     Finding {
         raise_delay_ms: millis(NO_LEADER_GRACE),
         ..finding
     }
 }
 
-/// Reports each missing voter, and also reports if the live voters are no longer a majority.
+/// Returns a finding for each Raft voter that is down, and one more if the live voters are no
+/// longer a majority.
 fn voter_findings(
     state: &State,
     voters: &BTreeSet<NodeId>,
-    live: &BTreeSet<NodeId>,
+    live_nodes: &BTreeSet<NodeId>,
 ) -> Vec<Finding> {
-    let missing: Vec<NodeId> = voters.difference(live).copied().collect();
+    let missing_voters: Vec<NodeId> = voters.difference(live_nodes).copied().collect();
     let mut findings = Vec::new();
-    if 2 * missing.len() >= voters.len() {
+    if 2 * missing_voters.len() >= voters.len() {
         let cause = format!(
             "{} of the {} machines that decide on settings are missing ({}), so buckets, users and machines cannot be \
              changed. This alone does not stop devices from reading and writing.",
-            missing.len(),
+            missing_voters.len(),
             voters.len(),
-            list_nodes(state, &missing)
+            list_nodes(state, &missing_voters)
         );
-        let to_do = "Start the missing machines. If they run but have new addresses, run `ringfort members find \
+        let advice = "Start the missing machines. If they run but have new addresses, run `ringfort members find \
             ADDRESS...`. Only if they will never come back, run `ringfort recover control`.";
-        findings.push(Finding::of_cluster(Code::NoControl, cause, to_do));
+        findings.push(Finding::of_cluster(Code::NoControl, cause, advice));
     }
 
-    for voter in &missing {
+    for voter in &missing_voters {
         let cause = format!(
             "{} is missing. It is one of the machines that decide on settings.",
-            node_label(state, *voter)
+            capitalized_node_label(state, *voter)
         );
-        let to_do = "Start it again. If there are enough machines, another one takes over this task by itself.";
-        findings.push(Finding::of_node(Code::VoterLost, *voter, cause, to_do));
+        let advice = "Start it again. If there are enough machines, another one takes over this task by itself.";
+        findings.push(Finding::of_node(Code::VoterLost, *voter, cause, advice));
     }
     findings
 }
@@ -151,37 +154,37 @@ fn voter_findings(
 /// one more failure.
 fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Finding> {
     let Margin {
-        tolerated_failures: spare_nodes,
+        tolerated_failures,
         cause,
     } = failure_margin(state, reachable)?;
-    let Cause {
+    let LimitingQuorum {
         partition,
-        owners,
-        need,
+        live_owner_count: available_copies,
+        required: needed_copies,
         ..
     } = cause;
     let partition_owners = &state.layout.assignment(partition).read_list().owners;
-    let missing: Vec<NodeId> = partition_owners
+    let missing_owners: Vec<NodeId> = partition_owners
         .iter()
         .filter(|owner| !reachable.contains(owner))
         .copied()
         .collect();
 
     // The words "some" and "the" are capitalized only if no leading clause precedes them.
-    let (leading_clause, some, the) = match missing.as_slice() {
+    let (leading_clause, word_some, word_the) = match missing_owners.as_slice() {
         [] => (String::new(), "Some", "The"),
         [_] => (
-            format!("While {} is missing, ", list_nodes(state, &missing)),
+            format!("While {} is missing, ", list_nodes(state, &missing_owners)),
             "some",
             "the",
         ),
         _ => (
-            format!("While {} are missing, ", list_nodes(state, &missing)),
+            format!("While {} are missing, ", list_nodes(state, &missing_owners)),
             "some",
             "the",
         ),
     };
-    let (reassurance, to_do) = if missing.iter().any(|owner| state.is_gone(*owner)) {
+    let (reassurance, advice) = if missing_owners.iter().any(|owner| state.was_removed(*owner)) {
         (
             "",
             "A recovery has excluded these machines. Give up their copies with `ringfort remove NAME --accept-loss`.",
@@ -201,32 +204,32 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
         )
     };
 
-    if spare_nodes.is_none() {
+    if tolerated_failures.is_none() {
         let cause = format!(
-            "{leading_clause}{some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs \
-             {need} complete copies and has only {owners}.{reassurance}"
+            "{leading_clause}{word_some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs \
+             {needed_copies} complete copies and has only {available_copies}.{reassurance}"
         );
-        return Some(Finding::of_cluster(Code::NoQuorum, cause, to_do));
+        return Some(Finding::of_cluster(Code::NoQuorum, cause, advice));
     }
 
     // Raise no alarm if the cluster could not survive a failure even with all nodes up. It was
     // configured that way, and the console's status badge already shows this.
     let all_members = state.members.keys().copied().collect();
-    if spare_nodes == Some(0)
+    if tolerated_failures == Some(0)
         && failure_margin(state, &all_members)
             .is_some_and(|margin| margin.tolerated_failures > Some(0))
     {
         let cause = format!(
-            "{leading_clause}{the} failure of one more machine would stop some requests. Some data has no spare copy on the \
+            "{leading_clause}{word_the} failure of one more machine would stop some requests. Some data has no spare copy on the \
              machines that are up. Nothing is lost."
         );
-        return Some(Finding::of_cluster(Code::QuorumAtRisk, cause, to_do));
+        return Some(Finding::of_cluster(Code::QuorumAtRisk, cause, advice));
     }
     None
 }
 
-/// A node's label, capitalized for the start of a sentence.
-pub(super) fn node_label(state: &State, node: NodeId) -> String {
+/// The text by which alarms name a node ("machine ..."), capitalized for the start of a sentence.
+pub(super) fn capitalized_node_label(state: &State, node: NodeId) -> String {
     state.machine_label(node).replacen('m', "M", 1)
 }
 

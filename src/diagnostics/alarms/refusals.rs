@@ -1,27 +1,32 @@
 //! Detects that many requests from devices are refused. Usually another alarm names the cause, and
-//! this alarm shows the effect. It also names the error code and the clients, for when no other
-//! alarm applies. It never quotes a request.
+//! this alarm shows the effect. In case there is no other alarm, its text also names the error code
+//! and the clients. The text never quotes a request.
 
 use super::groups;
 use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_observe::alarm::Finding;
-use ringfort_observe::refusals::recent::{Fault, RefusedShare};
+use ringfort_observe::refusals::recent::{RefusalCause, RefusedShare};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 
 impl Alarms {
-    pub(super) fn requests_refused(&self, failing_groups: &[RefusalView]) -> Option<Finding> {
+    /// Reports a large share of refused requests, and the `failing_groups`: the combinations of
+    /// error code, token and bucket that keep being refused.
+    pub(super) fn refused_requests_finding(
+        &self,
+        failing_groups: &[RefusalView],
+    ) -> Option<Finding> {
         let state = self.control.state();
-        let refused_share = self.refusals.large_share();
+        let refused_share = self.refusals.alarming_refused_share();
         let (code, fault) = match (&refused_share, failing_groups.first()) {
             (Some(refused_share), _) => (refused_share.code, refused_share.fault),
-            (None, largest_group) => (largest_group?.code.as_str(), Fault::Client),
+            (None, largest_group) => (largest_group?.code.as_str(), RefusalCause::Client),
         };
 
         let dominant_client_text = if matches!(code, "busy" | "too_slow") {
-            self.clients.describe_dominant_client()
+            self.client_counter.describe_dominant_client()
         } else {
             String::new()
         };
@@ -32,7 +37,7 @@ impl Alarms {
             .chain(
                 refused_share
                     .as_ref()
-                    .map(|refused_share| describe(refused_share, &state)),
+                    .map(|refused_share| describe_share(refused_share, &state)),
             )
             .collect();
 
@@ -41,21 +46,21 @@ impl Alarms {
             cause.join(" ") + &dominant_client_text,
             advice(code, fault),
         );
-        let removed_name = refused_share
+        let removed_bucket_name = refused_share
             .as_ref()
             .and_then(|refused_share| removed_bucket(refused_share, &state));
         Some(
             groups::add_facts(finding, failing_groups, &state)
-                .with_resources(removed_name.map(|name| ResourceKind::Bucket.named(name))),
+                .with_resources(removed_bucket_name.map(|name| ResourceKind::Bucket.named(name))),
         )
     }
 }
 
 /// The reason for the refusals, free of text that a device supplied. If the client is at fault, the
 /// error message is usually omitted, because it may quote a value or a token.
-fn reason(share: &RefusedShare, state: &State) -> Option<String> {
+fn refusal_reason(share: &RefusedShare, state: &State) -> Option<String> {
     match (share.code, share.fault) {
-        (_, Fault::Cluster)
+        (_, RefusalCause::Cluster)
         | (
             "tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected",
             _,
@@ -64,8 +69,8 @@ fn reason(share: &RefusedShare, state: &State) -> Option<String> {
     }
 }
 
-/// The name of the requested bucket, if that bucket has been removed. A misspelt name is reported
-/// by [`groups`] instead, once the refusals recur.
+/// The name of the requested bucket, if that bucket has been removed. A bucket name that never
+/// existed is reported by [`groups`] instead, once its refusals recur.
 fn removed_bucket<'m>(share: &'m RefusedShare, state: &State) -> Option<&'m str> {
     share
         .tally
@@ -74,7 +79,7 @@ fn removed_bucket<'m>(share: &'m RefusedShare, state: &State) -> Option<&'m str>
         .filter(|name| share.code == "no_such_bucket" && state.was_bucket_removed(name))
 }
 
-fn describe(share: &RefusedShare, state: &State) -> String {
+fn describe_share(share: &RefusedShare, state: &State) -> String {
     let RefusedShare {
         requests,
         refused,
@@ -84,14 +89,14 @@ fn describe(share: &RefusedShare, state: &State) -> String {
     } = share;
     let code_count = tally.count;
 
-    let reason = reason(share, state)
+    let reason = refusal_reason(share, state)
         .map(|reason| format!(" ({reason})"))
         .unwrap_or_default();
 
     // The two counts are read a moment apart, so `refused` may exceed `requests`.
     let requests = requests.max(refused);
     let percent = refused.saturating_mul(100) / (*requests).max(1);
-    let blame_clause = if *fault == Fault::Cluster {
+    let blame_clause = if *fault == RefusalCause::Cluster {
         "though nothing was wrong with them"
     } else {
         "for what was asked"
@@ -102,7 +107,7 @@ fn describe(share: &RefusedShare, state: &State) -> String {
         .top_address()
         .filter(|(_, count)| count * 2 > code_count);
     let top_address = top_address
-        .map(|(from, _)| format!(", most of these from {from}"))
+        .map(|(address, _)| format!(", most of these from {address}"))
         .unwrap_or_default();
     format!(
         "In the last minute {refused} of {requests} requests of devices ({percent} %) were refused, {blame_clause}: {code_count} \
@@ -110,7 +115,7 @@ fn describe(share: &RefusedShare, state: &State) -> String {
     )
 }
 
-fn advice(code: &str, fault: Fault) -> &'static str {
+fn advice(code: &str, fault: RefusalCause) -> &'static str {
     match (code, fault) {
         ("busy" | "too_slow", _) => {
             "Find the busiest clients, spread their load over more machines, or add one."
@@ -135,7 +140,7 @@ fn advice(code: &str, fault: Fault) -> &'static str {
         ("stale_receipt", _) => {
             "Give the workers a lease that is longer than their work, or let them extend it."
         }
-        (_, Fault::Cluster) => "Look at the other alarms, then at the warnings in the log.",
+        (_, RefusalCause::Cluster) => "Look at the other alarms, then at the warnings in the log.",
         _ => {
             "Compare what these clients send with the definitions and limits here. The answer that they get names \
              the mistake."
@@ -145,11 +150,11 @@ fn advice(code: &str, fault: Fault) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::{Fault, advice};
+    use super::{RefusalCause, advice};
 
     #[test]
     fn advice_for_a_full_queue_group_points_to_the_worker() {
-        let text = advice("group_full", Fault::Client);
+        let text = advice("group_full", RefusalCause::Client);
         assert!(text.contains("worker"), "{text}");
     }
 }

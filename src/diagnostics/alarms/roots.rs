@@ -1,4 +1,5 @@
-//! Detects directories that were removed or replaced after this node opened them.
+//! Detects data directories and data files that were removed or replaced after this node opened
+//! them.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -9,8 +10,8 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_store::roots::LostFile;
 
 /// Reports a directory that was removed, renamed or hidden by a mount.
-pub(super) fn missing_directory(former_path: &str, subject: Subject) -> Finding {
-    let (change, to_do) = match is_mounted_over(Path::new(former_path)) {
+pub(super) fn missing_directory_finding(former_path: &str, subject: Subject) -> Finding {
+    let (what_happened, advice) = match is_mount_point(Path::new(former_path)) {
         true => (
             "is hidden: another file system was mounted over it",
             "Unmount that one. Do not restart the node before: it would not find its data.",
@@ -24,14 +25,14 @@ pub(super) fn missing_directory(former_path: &str, subject: Subject) -> Finding 
     };
 
     let cause = format!(
-        "{former_path} {change} while the node runs. Ringfort can use the data there only until it stops. New writes are \
+        "{former_path} {what_happened} while the node runs. Ringfort can use the data there only until it stops. New writes are \
          refused here."
     );
-    Finding::new(Code::FilesGone, subject, cause, to_do)
+    Finding::new(Code::FilesGone, subject, cause, advice)
 }
 
 /// Whether `path` is the root of a file system.
-fn is_mounted_over(path: &Path) -> bool {
+fn is_mount_point(path: &Path) -> bool {
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
     let own_device = device(path);
     let parent_device = path.parent().and_then(device);
@@ -39,8 +40,8 @@ fn is_mounted_over(path: &Path) -> bool {
 }
 
 impl Alarms {
-    /// Detects a missing file in directories that still exist.
-    pub(super) fn missing_file(&self) -> Option<Finding> {
+    /// Reports a missing data file, unless a whole directory is missing, which has its own finding.
+    pub(super) fn missing_file_finding(&self) -> Option<Finding> {
         let health = self.disk.health();
         if health.missing_directory.is_some() {
             return None;
@@ -81,8 +82,8 @@ impl Alarms {
             ),
         };
 
-        let to_do = format!("If it was renamed, put it back. {advice_if_deleted}");
-        Some(self.own_finding(Code::FilesGone, cause, to_do))
+        let advice = format!("If it was renamed, put it back. {advice_if_deleted}");
+        Some(self.own_finding(Code::FilesGone, cause, advice))
     }
 }
 
@@ -90,14 +91,14 @@ impl Alarms {
 mod tests {
     use std::path::Path;
 
-    use super::{is_mounted_over, missing_directory};
+    use super::{is_mount_point, missing_directory_finding};
     use ringfort_observe::alarm::Subject;
 
     #[test]
     fn hidden_directory_is_distinguished_from_a_removed_one() {
-        assert!(is_mounted_over(Path::new("/proc")));
-        assert!(!is_mounted_over(Path::new("/usr/bin")));
-        let finding_for = |path: &str| missing_directory(path, Subject::Cluster);
+        assert!(is_mount_point(Path::new("/proc")));
+        assert!(!is_mount_point(Path::new("/usr/bin")));
+        let finding_for = |path: &str| missing_directory_finding(path, Subject::Cluster);
         assert!(
             finding_for("/proc")
                 .cause

@@ -1,6 +1,6 @@
-//! Writes a sample of this node's metrics ([`ringfort_observe::figures`]) to `blackbox/figures`
-//! every ten seconds. The black box replicates the samples to peers. If the disk is full or slow,
-//! samples are lost, but nothing blocks.
+//! Writes a sample of this node's metrics, called *figures* ([`ringfort_observe::figures`]), to
+//! `blackbox/figures` every ten seconds. The black box, which copies a node's logs to peers,
+//! replicates the samples too. If the disk is full or slow, samples are lost, but nothing blocks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,24 +9,24 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::blackbox::{BlackBox, LOGS};
+use crate::blackbox::{BlackBox, REPLICATED_LOGS};
 use crate::latency::quantile_us;
 use crate::logs;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{LOG_PAGE_LINES_MAX, RUNTIME_BEAT};
+use ringfort_base::limits::{LOG_PAGE_LINES_MAX, RUNTIME_HEARTBEAT_INTERVAL};
 use ringfort_base::time;
 use ringfort_observe::alarm::detect;
 use ringfort_observe::figures::{Figure, FigureSample};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisResponse;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::drill::spare;
-use ringfort_runtime::telemetry::{Counts, OPERATION_COUNT};
+use ringfort_runtime::telemetry::{OPERATION_COUNT, ResponseCounts};
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{procfs, worker};
 use ringfort_store::log_file::{SizeLimits, Writer};
 
-/// The sampling interval. It is short enough that a growth in resource use that kills the process
-/// shows in several samples. A day of samples takes 5 MiB.
+/// The sampling interval. It is short, so that a fatal growth in resource use shows in several
+/// samples before the process dies. A day of samples takes 5 MiB.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The size limit of a node's figures on its own disk, enough for three days of samples.
 const FIGURES_LOG_BYTES: u64 = 16 * 1024 * 1024;
@@ -36,23 +36,23 @@ const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// The directory of the figures, under `blackbox`.
 pub const FIGURES_DIR: &str = "figures";
 
-const BOUNDS: SizeLimits = SizeLimits {
+const SIZE_LIMITS: SizeLimits = SizeLimits {
     segment_bytes: FIGURES_SEGMENT_BYTES,
     total_bytes: FIGURES_LOG_BYTES,
 };
 
 /// The figure for the rate of each request kind, in the order of the request counters.
-const RATES: [Figure; OPERATION_COUNT] = [
-    Figure::Gets,
-    Figure::Puts,
-    Figure::Deletes,
-    Figure::Lists,
-    Figure::Batches,
-    Figure::OtherRequests,
+const RATE_FIGURES: [Figure; OPERATION_COUNT] = [
+    Figure::GetRate,
+    Figure::PutRate,
+    Figure::DeleteRate,
+    Figure::ListRate,
+    Figure::BatchRate,
+    Figure::OtherRequestRate,
 ];
 
 /// Latencies of reads and writes: the index of the request kind, the figure and the percentile.
-const LATENCIES: [(usize, Figure, u64); 4] = [
+const LATENCY_FIGURES: [(usize, Figure, u64); 4] = [
     (0, Figure::GetP50, 50),
     (0, Figure::GetP99, 99),
     (1, Figure::PutP50, 50),
@@ -61,16 +61,17 @@ const LATENCIES: [(usize, Figure, u64); 4] = [
 
 /// A snapshot of the counters from which rates are computed.
 struct CounterSnapshot {
-    at: Instant,
-    operations: [Counts; OPERATION_COUNT],
+    taken_at: Instant,
+    operations: [ResponseCounts; OPERATION_COUNT],
+    /// The histogram of the durations of the journal's disk syncs.
     sync_histogram: Vec<u64>,
-    disk_free: Option<u64>,
+    disk_free_bytes: Option<u64>,
 }
 
 /// The open log of figures, and the sequence number of its next line.
 struct FiguresLog {
     writer: Writer,
-    next_number: u64,
+    next_line_number: u64,
 }
 
 impl BlackBox {
@@ -83,14 +84,14 @@ impl BlackBox {
             .iter()
             .map(|count| count.load(Ordering::Relaxed));
         CounterSnapshot {
-            at: time::mono(),
+            taken_at: time::mono(),
             operations: self.telemetry.counts(),
             sync_histogram: sync_histogram.collect(),
-            disk_free: self.disk.space().map(|space| space.free),
+            disk_free_bytes: self.disk.space().map(|space| space.free_bytes),
         }
     }
 
-    /// Computes all figures except those that need file reads.
+    /// Computes all figures except those that are read from `/proc`, which [`append_sample`] adds.
     fn figures_since(
         &self,
         before: &CounterSnapshot,
@@ -98,17 +99,20 @@ impl BlackBox {
     ) -> BTreeMap<Figure, f64> {
         let mut figures = figures_between(before, now);
         figures.extend([
-            (Figure::Load, f64::from(self.cluster.own_load().load)),
+            (
+                Figure::LoadPercent,
+                f64::from(self.cluster.own_load().cpu_load),
+            ),
             (Figure::UnindexedBytes, self.store.overlay_bytes() as f64),
             (
                 Figure::RequestsInProgress,
-                self.permits.requests_now() as f64,
+                self.permits.active_requests() as f64,
             ),
             (
                 Figure::QueuedPeerBytes,
                 self.cluster.queued_peer_bytes() as f64,
             ),
-            (Figure::Tasks, worker::running_count() as f64),
+            (Figure::RunningTasks, worker::running_count() as f64),
         ]);
         figures
     }
@@ -121,7 +125,7 @@ impl BlackBox {
         log: &str,
         lines_max: u32,
     ) -> DiagnosisResponse {
-        let Some(log) = LOGS.into_iter().find(|name| *name == log) else {
+        let Some(log) = REPLICATED_LOGS.into_iter().find(|name| *name == log) else {
             return DiagnosisResponse::Unavailable;
         };
 
@@ -143,24 +147,24 @@ impl BlackBox {
 }
 
 /// Sleeps for `duration`, and returns the async runtime's largest timer delay during that time.
-async fn measure_lag(duration: Duration) -> Duration {
+async fn measure_timer_lag(duration: Duration) -> Duration {
     let end = time::mono() + duration;
     let mut lag_max = Duration::ZERO;
     loop {
-        let due = time::mono() + RUNTIME_BEAT;
-        if due > end {
+        let wake_at = time::mono() + RUNTIME_HEARTBEAT_INTERVAL;
+        if wake_at > end {
             return lag_max;
         }
-        tokio::time::sleep_until(due.into()).await;
-        lag_max = lag_max.max(due.elapsed());
+        tokio::time::sleep_until(wake_at.into()).await;
+        lag_max = lag_max.max(wake_at.elapsed());
     }
 }
 
 /// Computes rates and latencies from two snapshots of the counters.
 fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<Figure, f64> {
     let seconds = now
-        .at
-        .saturating_duration_since(before.at)
+        .taken_at
+        .saturating_duration_since(before.taken_at)
         .as_secs_f64()
         .max(0.001);
     let per_second = |count: u64| count as f64 / seconds;
@@ -168,13 +172,13 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
     let counts = Vec::from_iter(pairs.map(|(now, before)| now.since(before)));
 
     let rates = counts.iter().map(|counts| per_second(counts.total()));
-    let mut figures: BTreeMap<Figure, f64> = RATES.into_iter().zip(rates).collect();
-    let [refused, failed] =
-        [Counts::refused, Counts::failed].map(|count_of| counts.iter().map(count_of).sum());
-    figures.insert(Figure::Refused, per_second(refused));
-    figures.insert(Figure::Failed, per_second(failed));
+    let mut figures: BTreeMap<Figure, f64> = RATE_FIGURES.into_iter().zip(rates).collect();
+    let [refused, failed] = [ResponseCounts::client_errors, ResponseCounts::server_errors]
+        .map(|count_of| counts.iter().map(count_of).sum());
+    figures.insert(Figure::ClientErrorRate, per_second(refused));
+    figures.insert(Figure::ServerErrorRate, per_second(failed));
 
-    for (operation, figure, percent) in LATENCIES {
+    for (operation, figure, percent) in LATENCY_FIGURES {
         let latency_us = counts
             .get(operation)
             .and_then(|counts| quantile_us(&counts.latency, percent));
@@ -189,16 +193,19 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
         .collect();
     figures.extend(detect::sync_p99_ms(&sync_histogram).map(|ms| (Figure::SyncP99, ms as f64)));
 
-    if let (Some(before), Some(now)) = (before.disk_free, now.disk_free) {
+    if let (Some(before), Some(now)) = (before.disk_free_bytes, now.disk_free_bytes) {
         figures.extend([
-            (Figure::DiskFree, now as f64),
-            (Figure::DiskRate, (now as f64 - before as f64) / seconds),
+            (Figure::DiskFreeBytes, now as f64),
+            (
+                Figure::DiskFreeChange,
+                (now as f64 - before as f64) / seconds,
+            ),
         ]);
     }
     figures
 }
 
-/// Adds the figures that need file reads to the sample, and appends it to the log.
+/// Adds the figures that are read from `/proc` to the sample, and appends it to the log.
 fn append_sample(
     log: Option<FiguresLog>,
     dir: PathBuf,
@@ -211,51 +218,56 @@ fn append_sample(
     };
 
     let pid = std::process::id();
-    let memory = procfs::memory(pid, None);
-    let measured = [
-        (Figure::Memory, memory.resident),
-        (Figure::MachineFree, memory.machine_free),
+    let memory = procfs::memory_usage(pid, None);
+    let process_figures = [
+        (Figure::ResidentBytes, memory.resident),
+        (Figure::MachineFreeBytes, memory.machine_free),
         (Figure::OpenFiles, procfs::open_file_count(pid)),
     ];
     sample.figures.extend(
-        measured
+        process_figures
             .into_iter()
             .filter_map(|(figure, value)| Some((figure, value? as f64))),
     );
 
-    logs::append(&mut log.writer, &sample.to_record(node, log.next_number))?;
-    // No sync is needed, because the nodes that hold this node's black box get the line sooner than
-    // a sync would finish.
+    logs::append(
+        &mut log.writer,
+        &sample.to_record(node, log.next_line_number),
+    )?;
+    // No fsync is needed, because peers get their copy of the line sooner than an fsync would
+    // finish.
     log.writer.flush()?;
-    log.next_number += 1;
+    log.next_line_number += 1;
     Ok(log)
 }
 
 fn open_log(dir: PathBuf) -> io::Result<FiguresLog> {
-    let writer = Writer::open(&dir, BOUNDS, logs::read_mark)?;
-    let last_head = logs::last_head(&writer.reader())?;
+    let writer = Writer::open(&dir, SIZE_LIMITS, logs::indexed_properties)?;
+    let last_line_header = logs::last_line_header(&writer.reader())?;
     Ok(FiguresLog {
         writer,
-        next_number: last_head.map_or(1, |last_head| last_head.key.n + 1),
+        next_line_number: last_line_header.map_or(1, |last_line_header| last_line_header.key.n + 1),
     })
 }
 
+/// The state of the background worker that samples the figures.
 #[derive(Default)]
 pub struct FigureSampling {
     previous_snapshot: Option<CounterSnapshot>,
     /// The async runtime's largest timer delay since `previous_snapshot`.
-    lag: Duration,
+    timer_lag: Duration,
     log: Option<FiguresLog>,
 }
 
 impl Worker<FigureSampling> for BlackBox {
     const NAME: &str = "figures";
-    const STOP: Stop = Stop::AtClose;
+    const STOP: Stop = Stop::CancelAfterLastRequest;
 
     async fn work(self: &Arc<Self>, sampling: &mut FigureSampling) -> Wake {
         if self.logs().is_none() {
             return Wake::Never;
         }
+        // Fault injection can turn the black box off.
         if spare::skips_blackbox() {
             return Wake::Signal;
         }
@@ -269,7 +281,10 @@ impl Worker<FigureSampling> for BlackBox {
         let Some(mut figures) = figures else {
             return Wake::Signal;
         };
-        figures.insert(Figure::Lag, sampling.lag.as_secs_f64() * 1000.0);
+        figures.insert(
+            Figure::SchedulingDelay,
+            sampling.timer_lag.as_secs_f64() * 1000.0,
+        );
 
         let node = self.cluster.identity.node;
         let dir = self.blackbox_dir().join(FIGURES_DIR);
@@ -293,7 +308,7 @@ impl Worker<FigureSampling> for BlackBox {
     }
 
     async fn signal(&self, sampling: &mut FigureSampling) {
-        sampling.lag = measure_lag(SAMPLE_INTERVAL).await;
+        sampling.timer_lag = measure_timer_lag(SAMPLE_INTERVAL).await;
     }
 }
 
@@ -309,47 +324,47 @@ mod tests {
     use ringfort_observe::figures::{Figure, FigureSample};
     use ringfort_observe::logline::LogRecord;
     use ringfort_proto::diagnostics::stamp::Stamp;
-    use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS};
+    use ringfort_runtime::telemetry::{LATENCY_BUCKETS, ResponseCounts};
 
     #[test]
     fn figures_cover_the_time_between_two_snapshots() {
-        let counts = Counts {
-            classes: [0; 5],
+        let counts = ResponseCounts {
+            status_classes: [0; 5],
             latency: [0; LATENCY_BUCKETS],
         };
-        let at = time::mono();
+        let taken_at = time::mono();
         let before = CounterSnapshot {
-            at,
+            taken_at,
             operations: [counts; OPERATION_COUNT],
             sync_histogram: vec![5; 16],
-            disk_free: Some(10_000_000),
+            disk_free_bytes: Some(10_000_000),
         };
         let mut operations = before.operations;
         (
-            operations[0].classes[1],
-            operations[0].classes[3],
-            operations[1].classes[4],
+            operations[0].status_classes[1],
+            operations[0].status_classes[3],
+            operations[1].status_classes[4],
         ) = (70, 20, 10);
         operations[0].latency[8] = 89;
         operations[0].latency[12] = 1;
         let mut sync_histogram = vec![5; 16];
         (sync_histogram[2], sync_histogram[7]) = (8, 6);
         let now = CounterSnapshot {
-            at: at + Duration::from_secs(10),
+            taken_at: taken_at + Duration::from_secs(10),
             operations,
             sync_histogram,
-            disk_free: Some(9_000_000),
+            disk_free_bytes: Some(9_000_000),
         };
         let figures = figures_between(&before, &now);
         let expected = [
-            (Figure::Gets, 9.0),
-            (Figure::Puts, 1.0),
-            (Figure::Refused, 2.0),
-            (Figure::Failed, 1.0),
+            (Figure::GetRate, 9.0),
+            (Figure::PutRate, 1.0),
+            (Figure::ClientErrorRate, 2.0),
+            (Figure::ServerErrorRate, 1.0),
             (Figure::SyncP99, 128.0),
-            (Figure::DiskFree, 9_000_000.0),
-            (Figure::DiskRate, -100_000.0),
-            (Figure::OtherRequests, 0.0),
+            (Figure::DiskFreeBytes, 9_000_000.0),
+            (Figure::DiskFreeChange, -100_000.0),
+            (Figure::OtherRequestRate, 0.0),
         ];
         for (figure, value) in expected {
             assert!(
@@ -365,8 +380,8 @@ mod tests {
     fn samples_continue_after_a_restart_and_describe_this_process() {
         let dir = tempfile::tempdir().unwrap();
         let sample = |ms| FigureSample {
-            stamp: Stamp::of_ms(ms),
-            figures: BTreeMap::from([(Figure::Tasks, 5.0)]),
+            stamp: Stamp::start_of_ms(ms),
+            figures: BTreeMap::from([(Figure::RunningTasks, 5.0)]),
         };
         let log = append_sample(None, dir.path().join("figures"), NodeId(2), sample(1)).unwrap();
         drop(append_sample(Some(log), dir.path().join("figures"), NodeId(2), sample(2)).unwrap());
@@ -380,9 +395,9 @@ mod tests {
             records.iter().map(|record| record.n).collect::<Vec<_>>(),
             [1, 2, 3]
         );
-        let last = FigureSample::of_record(&records[2]).unwrap();
-        assert!(last.value(Figure::Memory) > 1e6, "{last:?}");
+        let last = FigureSample::from_record(&records[2]).unwrap();
+        assert!(last.value(Figure::ResidentBytes) > 1e6, "{last:?}");
         assert!(last.value(Figure::OpenFiles) >= 3.0, "{last:?}");
-        assert!((last.value(Figure::Tasks) - 5.0).abs() < 1e-9);
+        assert!((last.value(Figure::RunningTasks) - 5.0).abs() < 1e-9);
     }
 }

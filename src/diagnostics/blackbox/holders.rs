@@ -1,5 +1,5 @@
-//! Reports which nodes hold whose black box (the copy of a node's logs and crash reports), with the
-//! size, limit and age of each copy.
+//! Lists the black boxes in the cluster, with the size, limit and age of each. A black box is the
+//! copy of one node's logs and crash reports that another node stores.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,7 @@ use std::path::Path;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::blackbox::{BlackBox, DIR, LOGS, PEERS_DIR};
+use crate::blackbox::{BLACKBOX_DIR, BlackBox, PEERS_DIR, REPLICATED_LOGS};
 use crate::logs;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
@@ -16,9 +16,9 @@ use ringfort_base::limits::{BLACK_BOX_BYTES_MAX, BLACK_BOXES_MAX};
 use ringfort_base::{sort, time};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::worker;
-use ringfort_store::crashes::Crashes;
+use ringfort_store::crashes::CrashReportDir;
 
-/// The copy that one node keeps of another node's black box.
+/// A description of the black box that one node stores for another node. Nodes exchange it as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBox {
     /// The node whose logs were copied.
@@ -47,7 +47,7 @@ pub struct StoredBoxView {
     pub newest: Option<String>,
 }
 
-/// The copies of a node's black box, and the copies that the node keeps for others.
+/// The copies of a node's logs on other nodes, and the copies that the node stores for others.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct BoxesView {
     /// The nodes that hold a copy of this node's logs. Nodes that did not respond are omitted.
@@ -57,10 +57,10 @@ pub struct BoxesView {
 }
 
 impl BlackBox {
-    /// This node's response to a request for the boxes that it keeps.
+    /// This node's response to a request for the black boxes that it stores.
     pub async fn boxes_response(&self) -> DiagnosisResponse {
         let peers_dir = self.blackbox_dir().join(PEERS_DIR);
-        let crashes = Crashes::in_data_dir(self.disk.dir());
+        let crashes = CrashReportDir::in_data_dir(self.disk.dir());
         let listing = worker::block("looking at black boxes", move || {
             Ok(list_boxes(&peers_dir, &crashes))
         });
@@ -68,7 +68,7 @@ impl BlackBox {
         DiagnosisResponse::BlackBoxes(
             stored_boxes
                 .iter()
-                .filter_map(|stored| Some(Blob(serde_json::to_vec(stored).ok()?.into())))
+                .filter_map(|stored_box| Some(Blob(serde_json::to_vec(stored_box).ok()?.into())))
                 .collect(),
         )
     }
@@ -83,12 +83,12 @@ impl BlackBox {
                 .cloned()
                 .unwrap_or_else(|| format!("machine {id}"))
         };
-        let to_view = |peer: NodeId, stored: StoredBox| StoredBoxView {
+        let to_view = |peer: NodeId, stored_box: StoredBox| StoredBoxView {
             node: peer,
             name: name_of(peer),
-            bytes: stored.bytes,
-            bytes_max: stored.bytes_max,
-            newest: stored.newest,
+            bytes: stored_box.bytes,
+            bytes_max: stored_box.bytes_max,
+            newest: stored_box.newest,
         };
 
         let mut boxes = BoxesView::default();
@@ -97,18 +97,18 @@ impl BlackBox {
             .diagnose_all(&DiagnosisRequest::BlackBoxes, self.boxes_response())
             .await
         {
-            let Ok(DiagnosisResponse::BlackBoxes(encoded)) = response.response else {
+            let Ok(DiagnosisResponse::BlackBoxes(encoded_boxes)) = response.response else {
                 continue;
             };
-            for stored in encoded
+            for stored_box in encoded_boxes
                 .iter()
                 .take(2 * BLACK_BOXES_MAX)
-                .filter_map(|stored| serde_json::from_slice::<StoredBox>(&stored.0).ok())
+                .filter_map(|stored_box| serde_json::from_slice::<StoredBox>(&stored_box.0).ok())
             {
                 if response.node == node {
-                    boxes.keeps.push(to_view(stored.of, stored));
-                } else if stored.of == node {
-                    boxes.kept_by.push(to_view(response.node, stored));
+                    boxes.keeps.push(to_view(stored_box.of, stored_box));
+                } else if stored_box.of == node {
+                    boxes.kept_by.push(to_view(response.node, stored_box));
                 }
             }
         }
@@ -116,31 +116,31 @@ impl BlackBox {
     }
 
     /// The time of the newest log line of `node` in the copies on other nodes.
-    pub async fn last_logged(&self, node: NodeId) -> Option<String> {
+    pub async fn last_log_time(&self, node: NodeId) -> Option<String> {
         // These RFC 3339 times all have the same time zone and length, so they sort as text.
         self.boxes_of(node)
             .await
             .kept_by
             .into_iter()
-            .filter_map(|stored| stored.newest)
+            .filter_map(|stored_box| stored_box.newest)
             .max()
     }
 }
 
 /// For each other node, the time of its newest log line that is stored in this data directory.
 pub fn last_log_times(data_dir: &Path) -> BTreeMap<NodeId, String> {
-    let stored = list_boxes(
-        &data_dir.join(DIR).join(PEERS_DIR),
-        &Crashes::in_data_dir(data_dir),
+    let boxes = list_boxes(
+        &data_dir.join(BLACKBOX_DIR).join(PEERS_DIR),
+        &CrashReportDir::in_data_dir(data_dir),
     );
-    stored
+    boxes
         .into_iter()
-        .filter_map(|stored| Some((stored.of, stored.newest?)))
+        .filter_map(|stored_box| Some((stored_box.of, stored_box.newest?)))
         .collect()
 }
 
 /// The boxes in the directory `peers_dir`, sorted by node.
-fn list_boxes(peers_dir: &Path, crashes: &Crashes) -> Vec<StoredBox> {
+fn list_boxes(peers_dir: &Path, crashes: &CrashReportDir) -> Vec<StoredBox> {
     let entries = fs::read_dir(peers_dir).into_iter().flatten().flatten();
     let nodes = entries.filter_map(|entry| {
         Some((
@@ -149,30 +149,31 @@ fn list_boxes(peers_dir: &Path, crashes: &Crashes) -> Vec<StoredBox> {
         ))
     });
 
-    let mut stored: Vec<StoredBox> = nodes
-        .map(|(of, dir)| {
-            let logs = LOGS.map(|log| dir.join(log));
-            let last_stamp = |log: &std::path::PathBuf| {
-                let head = logs::last_head(&logs::reader(log.clone())).ok()??;
+    let mut boxes: Vec<StoredBox> = nodes
+        .map(|(node, dir)| {
+            let logs = REPLICATED_LOGS.map(|log| dir.join(log));
+            let last_timestamp = |log: &std::path::PathBuf| {
+                let head = logs::last_line_header(&logs::reader(log.clone())).ok()??;
                 Some(head.key.stamp)
             };
             StoredBox {
-                of,
-                bytes: logs.iter().map(|log| bytes_in(log)).sum::<u64>() + crashes.bytes_of(of),
+                of: node,
+                bytes: logs.iter().map(|log| directory_bytes(log)).sum::<u64>()
+                    + crashes.bytes_of(node),
                 bytes_max: BLACK_BOX_BYTES_MAX,
                 newest: logs
                     .iter()
-                    .filter_map(last_stamp)
+                    .filter_map(last_timestamp)
                     .max()
                     .map(|stamp| time::rfc3339(stamp.ms())),
             }
         })
         .collect();
-    sort::by_key(&mut stored, |stored| stored.of);
-    stored
+    sort::by_key(&mut boxes, |stored_box| stored_box.of);
+    boxes
 }
 
-fn bytes_in(dir: &Path) -> u64 {
+fn directory_bytes(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     files
         .filter_map(|file| file.metadata().ok())
@@ -188,14 +189,14 @@ mod tests {
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::BLACK_BOX_BYTES_MAX;
     use ringfort_proto::diagnostics::stamp::Stamp;
-    use ringfort_store::crashes::Crashes;
+    use ringfort_store::crashes::CrashReportDir;
 
     #[test]
     fn box_reports_its_total_size_and_the_time_of_its_newest_line() {
         let dir = tempfile::tempdir().unwrap();
         let peers_dir = dir.path().join("peers");
         let line = |ms| {
-            let stamp = Stamp::of_ms(ms);
+            let stamp = Stamp::start_of_ms(ms);
             format!(
                 "{{\"stamp\":\"{stamp}\",\"node\":3,\"n\":1,\"level\":\"info\",\"target\":\"t\"}}\n"
             )
@@ -213,7 +214,7 @@ mod tests {
         }
         fs::create_dir_all(peers_dir.join("7")).unwrap();
         fs::create_dir_all(peers_dir.join("no-node")).unwrap();
-        let stored = list_boxes(&peers_dir, &Crashes::in_data_dir(dir.path()));
+        let stored = list_boxes(&peers_dir, &CrashReportDir::in_data_dir(dir.path()));
         assert_eq!(
             stored.iter().map(|stored| stored.of).collect::<Vec<_>>(),
             [NodeId(3), NodeId(7)]
@@ -228,7 +229,10 @@ mod tests {
         );
         assert_eq!((stored[1].bytes, stored[1].newest.as_deref()), (0, None));
         assert_eq!(
-            list_boxes(&dir.path().join("none"), &Crashes::in_data_dir(dir.path())),
+            list_boxes(
+                &dir.path().join("none"),
+                &CrashReportDir::in_data_dir(dir.path())
+            ),
             []
         );
     }

@@ -1,5 +1,5 @@
-//! The buckets, indexes and tokens of the cluster, for a bundle. Other features add their
-//! definitions as separate files of the bundle.
+//! Lists the definitions of the cluster's buckets, indexes and tokens for a diagnostics bundle.
+//! Each other feature adds its definitions to the bundle as a separate file.
 
 use serde_json::{Value, json};
 
@@ -15,10 +15,10 @@ pub fn to_document(state: &State) -> Value {
     for (name, bucket) in state.visible_buckets() {
         let definition = &bucket.definition;
         let schema = state.sections.schemas.get(&bucket.id);
-        let copies = format!("n {}, r {}, w {}", definition.n, definition.r, definition.w);
+        let replication = format!("n {}, r {}, w {}", definition.n, definition.r, definition.w);
         let ttl = definition.ttl_ms.map(short_duration);
-        let strong_fields = schema.map(|schema| &schema.strong);
-        buckets.push(json!({ "bucket": name, "kind": definition.kind, "copies": copies, "ttl": ttl, "class": definition.class, "field": strong_fields }));
+        let strong_fields = schema.map(|schema| &schema.strong_fields);
+        buckets.push(json!({ "bucket": name, "kind": definition.kind, "copies": replication, "ttl": ttl, "class": definition.class, "field": strong_fields }));
         for (index, definition) in schema.iter().flat_map(|schema| &schema.indexes) {
             indexes.push(
                 json!({ "bucket": name, "object": index, "field": definition.field, "kind": definition.of_type }),

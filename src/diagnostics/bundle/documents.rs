@@ -1,14 +1,15 @@
-//! Reads the documents of a bundle. Any document or field may be missing, because a collector
-//! failed or a node of another release responded.
+//! Helpers for reading the JSON documents of a diagnostics bundle. Any document or field may be
+//! missing, because collecting it failed or because a node with a different release supplied it.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// The bundle's JSON documents by name, after the data that must not leave the site was removed.
+/// The bundle's JSON documents by name, after the data that must not leave the customer's site was
+/// removed.
 pub type Documents = BTreeMap<&'static str, Value>;
 
-/// The text at a JSON pointer, or an empty string if it is missing.
+/// The value at a JSON pointer as text, or an empty string if it is missing.
 pub fn text(value: &Value, pointer: &str) -> String {
     match value.pointer(pointer) {
         None | Some(Value::Null) => String::new(),
@@ -28,7 +29,7 @@ pub fn number(value: &Value, pointer: &str) -> Option<u64> {
 }
 
 /// Formats the byte count at a JSON pointer.
-pub fn mib(value: &Value, pointer: &str) -> Option<String> {
+pub fn format_mib(value: &Value, pointer: &str) -> Option<String> {
     Some(format!(
         "{:.1} MiB",
         value.pointer(pointer)?.as_f64()? / f64::from(1 << 20)
@@ -44,7 +45,7 @@ pub fn items<'d>(value: &'d Value, pointer: &str) -> &'d [Value] {
 }
 
 /// Like [`items`], but first finds the document named `document`.
-pub fn list<'d>(documents: &'d Documents, document: &str, pointer: &str) -> &'d [Value] {
+pub fn document_items<'d>(documents: &'d Documents, document: &str, pointer: &str) -> &'d [Value] {
     documents
         .get(document)
         .map_or(&[], |document| items(document, pointer))

@@ -1,4 +1,4 @@
-//! The errors of collecting and packing a bundle.
+//! The errors of collecting and packing a diagnostics bundle.
 
 use std::io;
 
@@ -41,6 +41,6 @@ pub(crate) enum PackError {
 
 impl From<PackError> for NodeError {
     fn from(error: PackError) -> Self {
-        Self::Unsuitable(error.to_string())
+        Self::Unprocessable(error.to_string())
     }
 }

@@ -1,17 +1,17 @@
-//! Decides which fields of a bundle's documents may leave the customer's site. The value of a field
-//! that `fields.txt` does not declare is removed, so that a new field cannot leak a secret
-//! unnoticed.
+//! Decides which fields of a diagnostics bundle's JSON documents may leave the customer's site. The
+//! value of a field that `fields.txt` does not declare is removed, so that a new field cannot leak
+//! a secret unnoticed.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::bundle::names::Names;
+use crate::bundle::names::NameRedactor;
 use crate::secrets;
 use ringfort_base::redact;
 
 /// The placeholder that replaces the value of an undeclared field.
-pub const UNDECLARED: &str = "[not declared]";
+pub const UNDECLARED_PLACEHOLDER: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
 const IDENTIFYING_KEYS: [&str; 35] = [
@@ -54,21 +54,23 @@ const IDENTIFYING_KEYS: [&str; 35] = [
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FieldClass {
-    /// The value may leave the site. Names in its text are hidden on request.
+    /// The value may leave the site. If the bundle hides names, any names within the text become
+    /// pseudonyms.
     Public,
     /// A single-word value is one of Ringfort's own keywords, so it is never replaced with a
     /// pseudonym. Any other value is treated like [`Self::Public`].
     Keyword,
-    /// The value identifies a person or thing at the customer.
+    /// The value identifies one of the customer's people or systems. If the bundle hides names, the
+    /// whole value becomes a pseudonym.
     Identifying,
     /// The value is an object whose keys are data, not field names.
     Map,
 }
 
 /// The class of each declared field, by its name.
-pub struct Fields(BTreeMap<&'static str, FieldClass>);
+pub struct FieldClasses(BTreeMap<&'static str, FieldClass>);
 
-impl Fields {
+impl FieldClasses {
     /// Parses `fields.txt`.
     pub fn declared() -> Self {
         let mut fields = BTreeMap::new();
@@ -90,10 +92,10 @@ impl Fields {
     }
 
     /// Removes or hides everything that must not leave the site.
-    pub fn clean(&self, value: &mut Value, names: &mut Names) {
+    pub fn redact(&self, value: &mut Value, names: &mut NameRedactor) {
         match value {
             Value::String(text) => *text = names.redact_text(&without_secrets(text)),
-            Value::Array(items) => items.iter_mut().for_each(|item| self.clean(item, names)),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.redact(item, names)),
             Value::Object(object) => {
                 // In a configuration entry, the field `key` decides whether the field `value` is
                 // hidden.
@@ -102,17 +104,17 @@ impl Fields {
                     .and_then(Value::as_str)
                     .is_some_and(|key| IDENTIFYING_KEYS.contains(&key));
                 if is_identifying && let Some(value) = object.get_mut("value") {
-                    hide(value, names);
+                    redact_as_names(value, names);
                 }
 
-                // The reason for a drain or a pause is free text from an admin, and may name
-                // anybody.
+                // The reason for draining a node or for pausing data transfers is free text from an
+                // admin, and may name anybody.
                 for command in ["drain", "pause"] {
                     if let Some(reason) = object
                         .get_mut(command)
                         .and_then(|command| command.get_mut("reason"))
                     {
-                        hide(reason, names);
+                        redact_as_names(reason, names);
                     }
                 }
 
@@ -121,20 +123,20 @@ impl Fields {
                         Some(FieldClass::Keyword)
                             if field_value.as_str().is_some_and(is_keyword) => {}
                         Some(FieldClass::Public | FieldClass::Keyword) => {
-                            self.clean(field_value, names)
+                            self.redact(field_value, names)
                         }
-                        Some(FieldClass::Identifying) => hide(field_value, names),
+                        Some(FieldClass::Identifying) => redact_as_names(field_value, names),
                         Some(FieldClass::Map) => {
-                            // The map's keys are data and not declared fields, so clean only its
+                            // The map's keys are data and not declared fields, so redact only its
                             // values.
                             match field_value.as_object_mut() {
-                                Some(inner) => inner
+                                Some(map) => map
                                     .values_mut()
-                                    .for_each(|inner| self.clean(inner, names)),
-                                None => self.clean(field_value, names),
+                                    .for_each(|map_value| self.redact(map_value, names)),
+                                None => self.redact(field_value, names),
                             }
                         }
-                        None => *field_value = UNDECLARED.into(),
+                        None => *field_value = UNDECLARED_PLACEHOLDER.into(),
                     }
                 }
             }
@@ -145,7 +147,7 @@ impl Fields {
 
 /// Removes tokens, and the passwords and signatures of URLs, from a text.
 pub fn without_secrets(text: &str) -> String {
-    redact::addresses(&secrets::mask_tokens(text))
+    redact::without_credentials(&secrets::mask_tokens(text))
 }
 
 fn is_keyword(text: &str) -> bool {
@@ -154,10 +156,12 @@ fn is_keyword(text: &str) -> bool {
 }
 
 /// Treats each string in `value` as one name, which becomes a pseudonym if names are hidden.
-fn hide(value: &mut Value, names: &mut Names) {
+fn redact_as_names(value: &mut Value, names: &mut NameRedactor) {
     match value {
         Value::String(text) => *text = names.redact_name(&without_secrets(text)),
-        Value::Array(items) => items.iter_mut().for_each(|item| hide(item, names)),
+        Value::Array(items) => items
+            .iter_mut()
+            .for_each(|item| redact_as_names(item, names)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => {}
     }
 }
@@ -166,13 +170,13 @@ fn hide(value: &mut Value, names: &mut Names) {
 mod tests {
     use serde_json::json;
 
-    use super::Fields;
-    use crate::bundle::names::Names;
+    use super::FieldClasses;
+    use crate::bundle::names::NameRedactor;
 
     #[test]
     fn value_of_an_undeclared_field_is_replaced() {
         let mut document = json!({ "alarms": [{ "code": "twin", "password": "hunter2" }], "unanswered": { "3": "silent" } });
-        Fields::declared().clean(&mut document, &mut Names::Shown);
+        FieldClasses::declared().redact(&mut document, &mut NameRedactor::Shown);
         let expected = json!({ "alarms": [{ "code": "twin", "password": "[not declared]" }], "unanswered": { "3": "silent" } });
         assert_eq!(document, expected);
     }

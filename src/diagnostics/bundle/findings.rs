@@ -1,6 +1,7 @@
-//! The first section of a bundle's report: each cause once, with its evidence, its consequences and
-//! what remains unknown. An alarm is one machine's view of one moment, so this module combines the
-//! views and history of all machines. Its only input is the bundle's JSON documents.
+//! Builds the first section of a diagnostics bundle's report. The section lists each cause of
+//! problems once, with its evidence, its consequences and what remains unknown. An alarm is one
+//! machine's view of one moment, so this module combines the views and history of all machines. Its
+//! only input is the bundle's JSON documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,10 +10,10 @@ use ringfort_base::sort;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::bundle::documents::{Documents, items, list, mib, number, text};
+use crate::bundle::documents::{Documents, document_items, format_mib, items, number, text};
 use ringfort_base::flight::truncate_text;
 use ringfort_observe::alarm::machine_prefix;
-use ringfort_proto::alarm_code::{CODES, Code, Severity};
+use ringfort_proto::alarm_code::{ALL_CODES, Code, Severity};
 use ringfort_proto::diagnostics::facts::AlarmFacts;
 use ringfort_proto::resource::Resource;
 
@@ -28,13 +29,14 @@ const PAST_EVENTS_MAX: usize = 8;
 const FRAMES_MAX: usize = 3;
 /// Stack frames are truncated to this length, which drops their generic type parameters.
 const FRAME_BYTES_MAX: usize = 100;
-/// A pool, such as that of connections, is reported as full at this percentage of its limit.
+/// A limited resource, such as the pool of connections, is reported as full at this percentage of
+/// its limit.
 const POOL_FULL_PERCENT: u64 = 95;
 /// The exit status after `SIGKILL`.
 const SIGKILL_EXIT_STATUS: i32 = 128 + 9;
 
-/// A CPU limit below this percentage of one processor is reported, because it slows requests before
-/// the load is high enough for an alarm.
+/// A CPU limit below this percentage of one processor is reported, because it slows requests even
+/// at a load that raises no alarm.
 const CPU_LIMIT_LOW_PERCENT: u64 = 50;
 
 /// One cause of problems. The report omits empty fields.
@@ -46,19 +48,22 @@ pub struct Finding {
     /// Whether that alarm, or any alarm that it caused, is critical.
     pub is_critical: bool,
     pub resources: Vec<Resource>,
+    /// When the problem began, in RFC 3339 format.
     pub since: String,
     /// Changes to data or settings that may have caused the problem.
     pub linked_changes: Vec<String>,
-    /// Error messages of the app and of the external servers that it calls.
+    /// Error messages of the app (the code that the customer has deployed to the cluster) and of
+    /// the external servers that it calls.
     pub errors: Vec<String>,
     pub evidence: Vec<String>,
     /// What the evidence cannot determine.
     pub unknown: String,
+    /// Advice for the operator.
     pub to_do: String,
     /// The consequences of this cause.
     pub consequences: Vec<String>,
-    /// Lasting changes in the request outcomes of the same resources, which began at about the same
-    /// time.
+    /// Sustained changes in the request outcomes (rates, errors or latency) of the same resources
+    /// that began at about the same time as the problem.
     pub concurrent_changes: Vec<String>,
     /// Changes made shortly before the problem began, with no known link to it.
     pub shortly_before: Vec<String>,
@@ -69,9 +74,10 @@ pub struct Finding {
 pub struct Findings {
     /// The current problems.
     pub current: Vec<Finding>,
-    /// Lasting changes in request outcomes that no alarm covers.
+    /// Sustained changes in request outcomes that no alarm covers.
     pub trends: Vec<Finding>,
-    /// Staged document versions, and paused tasks, sources and sinks.
+    /// Document versions that are scheduled to take effect later, and paused tasks, import sources
+    /// and sinks.
     pub pending: Vec<String>,
     /// The latest changes to data or settings that are not among `removals`, newest first.
     pub latest_changes: Vec<String>,
@@ -105,7 +111,7 @@ impl Findings {
         let mut trends = causes::correlate(documents, &mut current);
         let mut unalarmed_changes = changes::column_changes(documents);
         unalarmed_changes.extend(changes::buckets_dropped_from_sinks(documents));
-        // Drop the changes that another finding already links to.
+        // Drop the changes that another finding already lists as a possible cause.
         unalarmed_changes.retain(|change| {
             !current
                 .iter()
@@ -122,10 +128,10 @@ impl Findings {
         Self {
             current,
             trends,
-            pending: changes::pending(documents),
-            latest_changes: changes::latest(documents),
+            pending: changes::describe_staged_and_paused(documents),
+            latest_changes: changes::latest_other_changes(documents),
             past_events,
-            removals: changes::removals(documents),
+            removals: changes::destructive_changes(documents),
             cleared_alarms: cleared_alarms(documents),
         }
     }
@@ -180,11 +186,11 @@ impl fmt::Display for Findings {
 /// Makes one finding for each root alarm, which is an alarm that no other alarm caused. The alarms
 /// that it caused become its consequences.
 fn alarm_findings(documents: &Documents) -> Vec<Finding> {
-    let alarms: Vec<&Value> = list(documents, "alarms", "/alarms")
+    let alarms: Vec<&Value> = document_items(documents, "alarms", "/alarms")
         .iter()
         .filter_map(|reported| reported.get("alarm"))
         .collect();
-    let mut lossy_links = network::packet_loss(documents);
+    let mut lossy_links = network::find_lossy_links(documents);
 
     // Group root alarms that have the same code and that several machines raise about themselves.
     let mut groups: Vec<Vec<&Value>> = Vec::new();
@@ -193,9 +199,9 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         .copied()
         .filter(|alarm| causing_alarm(&alarms, alarm).is_none())
     {
-        // Some codes usually have one cause across machines. Alarms with such a code were already
-        // merged by cause during collection, so do not group them again.
-        let is_shared = Code::from_name(&text(root, "/code")).is_some_and(Code::is_shared);
+        // A shared code is one that usually has a single cause across machines. Alarms with a
+        // shared code were already merged during collection, so do not group them again.
+        let is_shared = Code::from_name(&text(root, "/code")).is_some_and(Code::has_common_cause);
         let is_same_problem = |other: &&Value| {
             !is_shared
                 && other.get("code") == root.get("code")
@@ -213,10 +219,13 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
     }
 
     let mut findings = Vec::new();
-    for roots in groups {
-        let Some(root) = roots.first() else { continue };
-        let is_consequence =
-            |alarm: &&&Value| !roots.contains(alarm) && roots.contains(&root_of(&alarms, alarm));
+    for root_alarms in groups {
+        let Some(root) = root_alarms.first() else {
+            continue;
+        };
+        let is_consequence = |alarm: &&&Value| {
+            !root_alarms.contains(alarm) && root_alarms.contains(&root_of(&alarms, alarm))
+        };
         let consequences = alarms
             .iter()
             .filter(is_consequence)
@@ -235,8 +244,8 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
             continue;
         }
 
-        let mut finding = network::explain_silence(documents, root)
-            .unwrap_or_else(|| merge_same_alarms(root, &roots));
+        let mut finding = network::explain_vanished_member(documents, root)
+            .unwrap_or_else(|| merge_same_alarms(root, &root_alarms));
         finding.consequences.extend(consequences);
         finding.code = Code::from_name(&text(root, "/code"));
 
@@ -263,7 +272,7 @@ fn causing_alarm<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
     let is_same_machine = |other: &Value| {
         number(alarm, "/node")
             .zip(number(other, "/node"))
-            .is_none_or(|(one, other)| one == other)
+            .is_none_or(|(node, other_node)| node == other_node)
     };
     alarms
         .iter()
@@ -274,7 +283,7 @@ fn causing_alarm<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
 /// Follows the chain of causes from `alarm` to the root alarm.
 fn root_of<'d>(alarms: &[&'d Value], alarm: &'d Value) -> &'d Value {
     // A chain of causes cannot be longer than the number of codes.
-    (0..CODES.len()).fold(alarm, |current, _| {
+    (0..ALL_CODES.len()).fold(alarm, |current, _| {
         causing_alarm(alarms, current).unwrap_or(current)
     })
 }
@@ -298,16 +307,16 @@ fn split_machine_name(alarm: &Value) -> Option<(String, &str)> {
 
 /// Merges the same alarm from several machines into one finding. Texts that differ from the first
 /// alarm's text become evidence.
-fn merge_same_alarms(first: &Value, alarms: &[&Value]) -> Finding {
+fn merge_same_alarms(first_alarm: &Value, alarms: &[&Value]) -> Finding {
     let since = alarms
         .iter()
         .map(|alarm| text(alarm, "/since"))
         .min()
         .unwrap_or_default();
     let mut finding = Finding {
-        cause: text(first, "/cause"),
+        cause: text(first_alarm, "/cause"),
         since,
-        to_do: text(first, "/to_do"),
+        to_do: text(first_alarm, "/to_do"),
         ..Finding::default()
     };
 
@@ -324,17 +333,17 @@ fn merge_same_alarms(first: &Value, alarms: &[&Value]) -> Finding {
                 .collect::<Vec<_>>()
                 .join(", ")
         );
-        let differing = causes.iter().filter(|(_, other)| other != details);
-        finding.evidence = differing
+        let differing_causes = causes.iter().filter(|(_, other)| other != details);
+        finding.evidence = differing_causes
             .map(|(name, details)| format!("{name}: {details}"))
             .collect();
     }
     finding
 }
 
-/// The timeline's entries of one kind, newest first.
-fn entries<'d>(documents: &'d Documents, kind: &str) -> impl Iterator<Item = &'d Value> {
-    list(documents, "timeline", "/entries")
+/// The timeline's entries of one kind, newest first. The timeline is the log of cluster events.
+fn timeline_entries<'d>(documents: &'d Documents, kind: &str) -> impl Iterator<Item = &'d Value> {
+    document_items(documents, "timeline", "/entries")
         .iter()
         .rev()
         .filter(move |entry| text(entry, "/kind") == kind)
@@ -342,8 +351,8 @@ fn entries<'d>(documents: &'d Documents, kind: &str) -> impl Iterator<Item = &'d
 
 /// Describes the operator's command that the timeline records as the cause of `entry`.
 fn causing_command(documents: &Documents, entry: &Value) -> Option<String> {
-    let command =
-        entries(documents, "ordered").find(|command| command.get("id") == entry.get("cause"))?;
+    let command = timeline_entries(documents, "ordered")
+        .find(|command| command.get("id") == entry.get("cause"))?;
     Some(format!(
         "It began after this order, at {}: {}",
         text(command, "/at"),
@@ -358,7 +367,7 @@ fn flooding_log_line(documents: &Documents, alarm: &Value) -> Option<String> {
     }
 
     let mut counts = BTreeMap::<_, usize>::new();
-    for line in list(documents, "log", "/lines")
+    for line in document_items(documents, "log", "/lines")
         .iter()
         .filter(|line| line.get("node") == alarm.get("node"))
     {
@@ -374,10 +383,10 @@ fn flooding_log_line(documents: &Documents, alarm: &Value) -> Option<String> {
 
 /// Reports machines with a low processor limit, unless they already raise the alarm `starved`.
 fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
-    let alarms = list(documents, "alarms", "/alarms");
+    let alarms = document_items(documents, "alarms", "/alarms");
 
     let mut findings = Vec::new();
-    for machine in list(documents, "machines", "/machines") {
+    for machine in document_items(documents, "machines", "/machines") {
         let Some(percent) = number(machine, "/process/cpu_limit_percent") else {
             continue;
         };
@@ -402,10 +411,10 @@ fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
     findings
 }
 
-/// Reports pools that are nearly full. A full pool closes idle connections or ends long polls
-/// early, which no client reports as an error.
+/// Reports pools that are nearly full. A node with a full pool closes idle connections or ends long
+/// polls early. Clients see no error, so nothing else reveals the problem.
 fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
-    let full_pools = list(documents, "requests", "/pools")
+    let full_pools = document_items(documents, "requests", "/pools")
         .iter()
         .filter_map(|pool| {
             let (used, limit) = number(pool, "/used").zip(number(pool, "/limit"))?;
@@ -429,8 +438,8 @@ fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
     }]
 }
 
-/// Reports operators' commands that are still in force, such as a drain or a pause. They raise no
-/// alarm and are easily forgotten.
+/// Reports operators' commands that are still in force, such as the drain of a node or a pause of
+/// data transfers. They raise no alarm and are easily forgotten.
 fn operator_findings(documents: &Documents) -> Vec<Finding> {
     let to_finding = |cause: String, entry: Option<&Value>, to_do: &str| Finding {
         cause,
@@ -444,11 +453,11 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     };
 
     let mut findings = Vec::new();
-    for member in list(documents, "members", "/members") {
+    for member in document_items(documents, "members", "/members") {
         let [name, state, serving, reason] =
             ["/name", "/state", "/serving", "/drain/reason"].map(|pointer| text(member, pointer));
         if member.get("drain").is_some_and(Value::is_object) {
-            let entry = entries(documents, "member_drained")
+            let entry = timeline_entries(documents, "member_drained")
                 .find(|entry| entry.get("node") == member.get("id"));
             let cause = format!("{name} sends devices away, because somebody drained it: {reason}");
             findings.push(to_finding(
@@ -477,7 +486,7 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
         );
         findings.push(to_finding(
             cause,
-            entries(documents, "handoff_paused").next(),
+            timeline_entries(documents, "handoff_paused").next(),
             "`ringfort ring resume`.",
         ));
     }
@@ -485,11 +494,12 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     let is_plan_event = |entry: &&Value| {
         ["plan_staged", "plan_cleared", "layout_committed"].contains(&text(entry, "/kind").as_str())
     };
-    let last_plan_event = list(documents, "timeline", "/entries")
+    let last_plan_event = document_items(documents, "timeline", "/entries")
         .iter()
         .rfind(is_plan_event);
-    if let Some(staged) = last_plan_event.filter(|entry| text(entry, "/kind") == "plan_staged") {
-        let cause = format!("Data does not move: {}.", text(staged, "/text"));
+    if let Some(staged_plan) = last_plan_event.filter(|entry| text(entry, "/kind") == "plan_staged")
+    {
+        let cause = format!("Data does not move: {}.", text(staged_plan, "/text"));
         findings.push(to_finding(
             cause,
             last_plan_event,
@@ -499,21 +509,21 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     findings
 }
 
-/// Makes one finding for each combination of machine and crash fingerprint. Skips crashes whose
-/// error already appears in one of `current_findings`.
+/// Makes one finding for each combination of machine and crash fingerprint (a hash that identifies
+/// the cause). Skips crashes whose error already appears in one of `current_findings`.
 fn crash_findings(documents: &Documents, current_findings: &[Finding]) -> Vec<Finding> {
-    let crashes = list(documents, "crashes", "/crashes");
+    let crashes = document_items(documents, "crashes", "/crashes");
     let key = |crash: &Value| (text(crash, "/name"), text(crash, "/fingerprint"));
-    let mut seen = BTreeSet::new();
-    let is_current = |crash: &Value| {
+    let mut seen_keys = BTreeSet::new();
+    let is_already_reported = |crash: &Value| {
         current_findings
             .iter()
             .any(|finding| finding.errors.contains(&text(crash, "/reason")))
     };
 
-    let newest = crashes
+    let newest_crashes = crashes
         .iter()
-        .filter(|crash| !is_current(crash) && seen.insert(key(crash)))
+        .filter(|crash| !is_already_reported(crash) && seen_keys.insert(key(crash)))
         .take(PAST_EVENTS_MAX);
     let count_occurrences = |crash: &Value| {
         let same_crashes = crashes.iter().filter(|other| key(other) == key(crash));
@@ -521,7 +531,7 @@ fn crash_findings(documents: &Documents, current_findings: &[Finding]) -> Vec<Fi
             .map(|other| number(other, "/repeats").unwrap_or(0).saturating_add(1))
             .fold(0, u64::saturating_add)
     };
-    newest
+    newest_crashes
         .map(|crash| crash_finding(crash, count_occurrences(crash)))
         .collect()
 }
@@ -639,10 +649,10 @@ fn relevant_frames(crash: &Value) -> Vec<String> {
             .unwrap_or(0);
         thread_frames.skip(first_ringfort_frame).collect()
     } else {
-        let from_panic = lines
+        let frames_from_panic = lines
             .iter()
             .skip_while(|frame| !frame.contains("core::panicking::"));
-        from_panic
+        frames_from_panic
             .skip_while(|frame| frame.contains(": core::"))
             .collect()
     };
@@ -656,18 +666,18 @@ fn relevant_frames(crash: &Value) -> Vec<String> {
 fn describe_memory(document: &Value, used_pointer: &str, free_pointer: &str) -> Option<String> {
     Some(format!(
         "Shortly before, it used {} of memory, and its machine had {} free.",
-        mib(document, used_pointer)?,
-        mib(document, free_pointer)?
+        format_mib(document, used_pointer)?,
+        format_mib(document, free_pointer)?
     ))
 }
 
-/// Reports lost data and removed machines. The cluster recovers in seconds, but the cause of the
-/// loss may remain.
+/// Reports lost data and removed machines. They are worth reporting although the cluster recovers
+/// in seconds, because the cause of the loss may remain.
 fn loss_findings(documents: &Documents) -> Vec<Finding> {
-    let data_losses = entries(documents, "recovery_begun")
+    let data_losses = timeline_entries(documents, "recovery_begun")
         .take(PAST_EVENTS_MAX)
         .map(|entry| {
-            let recovery_end = entries(documents, "recovery_ended")
+            let recovery_end = timeline_entries(documents, "recovery_ended")
                 .find(|end| end.get("cause") == entry.get("id"));
             Finding {
                 cause: format!(
@@ -681,7 +691,7 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
             }
         });
 
-    let removed_machines = entries(documents, "member_removed")
+    let removed_machines = timeline_entries(documents, "member_removed")
         .take(PAST_EVENTS_MAX)
         .map(|entry| Finding {
             cause: text(entry, "/text"),
@@ -696,7 +706,7 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
         text(line, "/target").starts_with("ringfort::node::open")
             && line.pointer("/fields/kept_as").is_some()
     };
-    let repaired_damage = list(documents, "log", "/lines")
+    let repaired_damage = document_items(documents, "log", "/lines")
         .iter()
         .rev()
         .filter(is_damage)
@@ -722,17 +732,17 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
 /// being down.
 fn cleared_alarms(documents: &Documents) -> Vec<String> {
     let key = |entry: &Value| (text(entry, "/code"), number(entry, "/node"));
-    let vanished = entries(documents, "alarm_cleared")
+    let vanished_keys = timeline_entries(documents, "alarm_cleared")
         .map(key)
         .filter(|(code, _)| code == "member_vanished");
-    let mut seen: BTreeSet<_> = vanished
+    let mut seen_keys: BTreeSet<_> = vanished_keys
         .map(|(_, node)| ("member_down".to_owned(), node))
         .collect();
-    let cleared = entries(documents, "alarm_cleared").filter(|entry| {
+    let cleared_entries = timeline_entries(documents, "alarm_cleared").filter(|entry| {
         !["quorum_at_risk", "voter_lost"].contains(&text(entry, "/code").as_str())
-            && seen.insert(key(entry))
+            && seen_keys.insert(key(entry))
     });
-    cleared
+    cleared_entries
         .take(PAST_EVENTS_MAX)
         .map(format_with_time)
         .collect()

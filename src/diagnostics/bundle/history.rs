@@ -1,6 +1,6 @@
-//! Records in the audit log who created, downloaded or sent each bundle, and when. Each such
-//! operation is called a step. Bundles are often made while the cluster has no majority and cannot
-//! write the audit log. The machine then records the step in a local file.
+//! Records in the audit log who created, downloaded or sent each diagnostics bundle, and when. Each
+//! such operation is called a step. Bundles are often made while the cluster has no Raft majority
+//! and cannot write the audit log. The machine then records the step in a local file.
 
 use std::fs;
 use std::io;
@@ -26,7 +26,7 @@ use ringfort_store::data_dir;
 
 /// The timeout for accessing the audit log or the disk. Either may be affected by the very fault
 /// that the bundle is meant to explain.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const IO_TIMEOUT: Duration = Duration::from_secs(2);
 /// The steps that could not be written to the audit log, as a JSON list of [`BundleStep`].
 const UNAUDITED_FILE: &str = "bundles/unaudited.json";
 /// The maximum number of steps that are stored in [`UNAUDITED_FILE`] or shown. It is enough for
@@ -41,7 +41,7 @@ pub struct BundleStep {
     pub at: String,
     /// Who performed the step.
     pub by: String,
-    /// The client's address. Null for the control socket.
+    /// The client's address. Null if the request came through the node's local control socket.
     pub from: Option<IpAddr>,
     /// A description of the step.
     pub what: String,
@@ -56,7 +56,7 @@ impl Bundles {
         let path = self.disk.dir().join(UNAUDITED_FILE);
         let description = "reading who got bundles";
         let read_task = worker::block_io(description, move || read_steps(&path));
-        let mut steps = tokio::time::timeout(TIMEOUT, read_task)
+        let mut steps = tokio::time::timeout(IO_TIMEOUT, read_task)
             .await
             .ok()
             .and_then(Result::ok)
@@ -64,11 +64,11 @@ impl Bundles {
 
         let state = self.control.state();
         let actions = [AuditAction::ShareBundle, AuditAction::ReadBundleFile];
-        let audited = state
+        let audit_entries = state
             .audit
             .entries()
             .filter(|entry| actions.contains(&entry.record.action));
-        steps.extend(audited.map(|entry| BundleStep {
+        steps.extend(audit_entries.map(|entry| BundleStep {
             at: time::rfc3339(entry.by.at_ms),
             by: entry.by.name.clone(),
             from: entry.by.from,
@@ -81,10 +81,10 @@ impl Bundles {
     }
 
     /// Records the download of a whole bundle, or of one of its files.
-    pub async fn note_download(self: &Arc<Self>, caller: &Caller, id: &str, file: Option<&str>) {
+    pub async fn audit_download(self: &Arc<Self>, caller: &Caller, id: &str, file: Option<&str>) {
         match file {
             Some(file) => {
-                self.record(
+                self.record_step(
                     caller,
                     AuditAction::ReadBundleFile,
                     format!("reads diagnostics bundle {id}, file {file}"),
@@ -92,24 +92,25 @@ impl Bundles {
                 .await
             }
             None => {
-                self.note_bundle(caller, format!("downloads diagnostics bundle {id}"))
+                self.audit_step(caller, format!("downloads diagnostics bundle {id}"))
                     .await
             }
         }
     }
 
     /// Records that the caller has requested, made, downloaded, sent or withheld a whole bundle.
-    pub async fn note_bundle(self: &Arc<Self>, caller: &Caller, what: String) {
-        self.record(caller, AuditAction::ShareBundle, what).await;
+    pub async fn audit_step(self: &Arc<Self>, caller: &Caller, audit_text: String) {
+        self.record_step(caller, AuditAction::ShareBundle, audit_text)
+            .await;
     }
 
     /// Moves the oldest step from the local file into the audit log, if the audit log is writable
     /// again.
-    pub async fn audit_earlier_steps(self: &Arc<Self>) {
-        if !self.may_have_unaudited.load(Ordering::Relaxed) {
+    pub async fn audit_oldest_pending_step(self: &Arc<Self>) {
+        if !self.may_have_unaudited_steps.load(Ordering::Relaxed) {
             return;
         }
-        let Some(step) = self.oldest_unaudited(None).await else {
+        let Some(step) = self.next_unaudited_step(None).await else {
             return;
         };
 
@@ -117,7 +118,7 @@ impl Bundles {
             name: self.cluster.identity.name.as_str().into(),
             ..Caller::local()
         };
-        let what = format!(
+        let audit_text = format!(
             "records a step that {} took at {}: {}",
             mark_private(&step.by),
             step.at,
@@ -125,18 +126,19 @@ impl Bundles {
         );
         let action = step.action.unwrap_or(AuditAction::ShareBundle);
         if let Ok(Ok(())) = tokio::time::timeout(
-            TIMEOUT,
-            self.control.record_audit(&machine_caller, action, what),
+            IO_TIMEOUT,
+            self.control
+                .record_audit(&machine_caller, action, audit_text),
         )
         .await
         {
-            self.oldest_unaudited(Some(step)).await;
+            self.next_unaudited_step(Some(step)).await;
         }
     }
 
     /// Removes `audited_step` from the local file, and returns the oldest remaining step. Returns
     /// `None` if no step remains, or if the disk fails.
-    async fn oldest_unaudited(
+    async fn next_unaudited_step(
         self: &Arc<Self>,
         audited_step: Option<BundleStep>,
     ) -> Option<BundleStep> {
@@ -146,9 +148,10 @@ impl Bundles {
             let _guard = this.history_lock.lock();
             let path = this.disk.dir().join(UNAUDITED_FILE);
 
-            // Clear the flag first. If the file cannot be rewritten, the same step must not enter
-            // the audit log repeatedly.
-            this.may_have_unaudited.store(false, Ordering::Relaxed);
+            // Clear the flag first, so that it stays clear if the file cannot be rewritten.
+            // Otherwise the same step would enter the audit log again and again.
+            this.may_have_unaudited_steps
+                .store(false, Ordering::Relaxed);
             let mut steps = read_steps(&path).map_err(NodeError::io(description))?;
             if let Some(audited_step) = audited_step
                 && steps.contains(&audited_step)
@@ -157,21 +160,24 @@ impl Bundles {
                 write_steps(&path, &steps).map_err(NodeError::io(description))?;
             }
 
-            this.may_have_unaudited
+            this.may_have_unaudited_steps
                 .store(!steps.is_empty(), Ordering::Relaxed);
             Ok(steps.into_iter().next())
         });
-        tokio::time::timeout(TIMEOUT, read_task).await.ok()?.ok()?
+        tokio::time::timeout(IO_TIMEOUT, read_task)
+            .await
+            .ok()?
+            .ok()?
     }
 
     /// Writes a step to the audit log, or to the local file if that fails.
-    async fn record(self: &Arc<Self>, caller: &Caller, action: AuditAction, what: String) {
-        let recorded = tokio::time::timeout(
-            TIMEOUT,
+    async fn record_step(self: &Arc<Self>, caller: &Caller, action: AuditAction, what: String) {
+        let audit_result = tokio::time::timeout(
+            IO_TIMEOUT,
             self.control.record_audit(caller, action, what.clone()),
         )
         .await;
-        if matches!(recorded, Ok(Ok(_))) {
+        if matches!(audit_result, Ok(Ok(_))) {
             return;
         }
 
@@ -188,10 +194,11 @@ impl Bundles {
         let description = "recording who got a bundle";
         let write_task = worker::block_io(description, move || {
             let _guard = this.history_lock.lock();
-            this.may_have_unaudited.store(true, Ordering::Relaxed);
+            this.may_have_unaudited_steps.store(true, Ordering::Relaxed);
             append_step(&this.disk.dir().join(UNAUDITED_FILE), step)
         });
-        let _already_logged = tokio::time::timeout(TIMEOUT, write_task).await;
+        // A failure is ignored, because the warning above has already logged the step.
+        let _write_result = tokio::time::timeout(IO_TIMEOUT, write_task).await;
     }
 }
 
@@ -201,7 +208,7 @@ fn newest_steps(steps: Vec<BundleStep>) -> Vec<BundleStep> {
     let mut read_quota = 0..STEPS_MAX / 2;
     let action = |step: &BundleStep| {
         step.action
-            .unwrap_or_else(|| migrate::record(&step.what).action)
+            .unwrap_or_else(|| migrate::record_from_text(&step.what).action)
     };
     let is_within_quota = |step: &BundleStep| {
         action(step) != AuditAction::ReadBundleFile || read_quota.next().is_some()

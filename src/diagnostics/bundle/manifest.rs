@@ -1,5 +1,5 @@
-//! Builds the files of a bundle, each with its manifest entry: size, hash, source, collection time,
-//! and what is missing from it.
+//! Builds the files of a diagnostics bundle, each with its manifest entry: size, hash, source,
+//! collection time, and what is missing from it.
 
 use std::collections::BTreeMap;
 
@@ -7,27 +7,27 @@ use serde_json::Value;
 
 use crate::bundle::documents::{Documents, items, text};
 use crate::bundle::error::PackError;
-use crate::bundle::{FileView, SUMMARY, report};
+use crate::bundle::{FileView, SUMMARY_DOCUMENT, report};
 use ringfort_base::{checksum, codec, time};
 
 /// The source of a document that was collected from the whole cluster.
-pub const ALL_MACHINES: &str = "all machines";
+pub const SOURCE_ALL_MACHINES: &str = "all machines";
 /// The source of a document that holds only this node's view.
-pub const THIS_MACHINE: &str = "the machine that made the bundle";
+pub const SOURCE_THIS_MACHINE: &str = "the machine that made the bundle";
 /// The source of a document that was read from files while no node ran.
-pub const LOCAL_DISK: &str = "the disk of the machine that made the bundle";
+pub const SOURCE_LOCAL_DISK: &str = "the disk of the machine that made the bundle";
 
 /// How a document was collected.
 pub struct Origin {
     pub source: &'static str,
     pub took_ms: u64,
-    /// Why the collector failed.
+    /// Why the document could not be collected.
     pub failure: Option<String>,
 }
 
-/// Builds the files of a bundle: the documents, the logs and the report. A file whose collector
-/// failed has no bytes and no hash.
-pub fn files(
+/// Builds the files of a bundle: the documents, the logs and the report. A file whose document
+/// could not be collected has no bytes and no hash.
+pub fn build_files(
     documents: &Documents,
     origins: &BTreeMap<&'static str, Origin>,
     machine_name: &str,
@@ -39,9 +39,9 @@ pub fn files(
         let Origin {
             source,
             took_ms,
-            failure: failed,
+            failure,
         } = origin;
-        let path = if *name == SUMMARY {
+        let path = if *name == SUMMARY_DOCUMENT {
             format!("{name}.json")
         } else {
             format!("data/{name}.json")
@@ -49,19 +49,20 @@ pub fn files(
         let document = documents.get(name);
         let bytes = document.map(serde_json::to_vec_pretty).transpose()?;
 
-        // The report lists unresponsive machines by itself, so `gaps` omits them.
+        // `gaps` goes into the report. It omits unresponsive machines, because the report lists
+        // those separately.
         gaps.extend(
-            failed
+            failure
                 .clone()
                 .or_else(|| describe_truncation(document?))
-                .map(|why| format!("{path}: {why}")),
+                .map(|reason| format!("{path}: {reason}")),
         );
         files.push(file_entry(
             path,
             bytes.unwrap_or_default(),
             source,
             *took_ms,
-            failed.clone().or_else(|| describe_gaps(document?)),
+            failure.clone().or_else(|| describe_gaps(document?)),
         ));
     }
 
@@ -81,10 +82,10 @@ pub fn files(
 
     let started = time::mono();
     let report_gaps = join_reasons(&gaps);
-    let page = report::render(documents, gaps, machine_name, now_ms)?;
+    let report_html = report::render(documents, gaps, machine_name, now_ms)?;
     files.push(file_entry(
         "report.html".to_owned(),
-        page.into(),
+        report_html.into(),
         "data/*.json",
         time::millis(started.elapsed()),
         report_gaps,
@@ -117,20 +118,21 @@ fn file_entry(
     )
 }
 
-/// Describes the gaps that a document reports: truncated older entries, and the data of machines
+/// Describes what a document marks as missing: truncated older entries, and the data of machines
 /// that did not respond or have left.
 fn describe_gaps(document: &Value) -> Option<String> {
-    let unanswered = document
+    let unanswered_machines = document
         .get("unanswered")
         .and_then(Value::as_object)
         .into_iter()
         .flatten();
-    let unanswered = unanswered.map(|(node, why)| format!("machine {node}: {}", text(why, "")));
+    let unanswered_machines =
+        unanswered_machines.map(|(node, reason)| format!("machine {node}: {}", text(reason, "")));
 
-    let silent = items(document, "/silent")
+    let silent_machines = items(document, "/silent")
         .iter()
         .chain(items(document, "/unheard"));
-    let silent = silent.map(|machine| {
+    let silent_machines = silent_machines.map(|machine| {
         format!(
             "machine {}: {}",
             text(machine, "/node"),
@@ -138,27 +140,28 @@ fn describe_gaps(document: &Value) -> Option<String> {
         )
     });
 
-    let gone = items(document, "/machines")
+    let down_machines = items(document, "/machines")
         .iter()
         .filter(|machine| machine.get("why").is_some());
-    let gone = gone.map(|machine| format!("{}: {}", text(machine, "/name"), text(machine, "/why")));
+    let down_machines = down_machines
+        .map(|machine| format!("{}: {}", text(machine, "/name"), text(machine, "/why")));
 
-    let departed = items(document, "/departed")
+    let departed_machines = items(document, "/departed")
         .iter()
         .map(|node| format!("machine {node}: it has left the cluster"));
 
     join_reasons(
         &describe_truncation(document)
             .into_iter()
-            .chain(unanswered)
-            .chain(silent)
-            .chain(gone)
-            .chain(departed)
+            .chain(unanswered_machines)
+            .chain(silent_machines)
+            .chain(down_machines)
+            .chain(departed_machines)
             .collect::<Vec<_>>(),
     )
 }
 
-/// Reports that a document was truncated.
+/// Returns a note if older entries were dropped from the document.
 fn describe_truncation(document: &Value) -> Option<String> {
     document
         .get("more")?

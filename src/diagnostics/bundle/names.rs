@@ -1,5 +1,6 @@
-//! Replaces the customer's names and addresses with pseudonyms. A name has the same pseudonym in
-//! every bundle of a cluster. Only the bundle's creator and admins can see the real names.
+//! Replaces the customer's names and addresses in a diagnostics bundle with pseudonyms. A name has
+//! the same pseudonym in every bundle of a cluster. Only the bundle's creator and admins can see
+//! the real names.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,18 +9,18 @@ use aho_corasick::{AhoCorasick, MatchKind};
 use serde_json::Value;
 
 use ringfort_base::checksum::HmacKey;
-use ringfort_proto::access::audit::Chain;
+use ringfort_proto::access::audit::AuditChain;
 use ringfort_proto::control::State;
-use ringfort_proto::control::TOKEN_AREAS;
-use ringfort_proto::resource::{USERS, VISITORS};
+use ringfort_proto::control::TOKEN_AREAS_MARKER;
+use ringfort_proto::resource::{USERS_LABEL, VISITORS_LABEL};
 
 /// Shorter names are not hidden, because they would also match ordinary words.
-const NAME_LETTERS_MIN: usize = 2;
-/// The common words of Ringfort's messages. A name that equals one of them is hidden only where it
-/// is used as a name. Any other name is hidden everywhere.
+const NAME_BYTES_MIN: usize = 2;
+/// The common words of Ringfort's messages. A customer's name that equals one of these words is
+/// hidden only where the context shows that it is a name. Any other name is hidden everywhere.
 const COMMON_WORDS: &str = include_str!("words.txt");
 /// The phrases that precede a name in Ringfort's messages. They are a fallback for finding names in
-/// log lines and old records, which have no typed resource fields.
+/// log lines and old records, which do not list their resources in structured fields.
 const NAME_PREFIXES: [&str; 14] = [
     "document `",
     "index `",
@@ -38,24 +39,26 @@ const NAME_PREFIXES: [&str; 14] = [
 ];
 
 /// Whether a bundle shows the customer's names, or replaces them with pseudonyms.
-pub enum Names {
+pub enum NameRedactor {
     Shown,
     Hidden(Box<Pseudonyms>),
 }
 
 /// The names of one cluster, and their pseudonyms.
 pub struct Pseudonyms {
+    /// Derives the pseudonyms. It is based on a secret of the cluster, so they are the same in
+    /// every bundle.
     key: HmacKey,
     /// Finds all known names in a text.
     finder: Option<AhoCorasick>,
     known_names: Vec<String>,
     /// The name behind each pseudonym that was used so far.
-    table: BTreeMap<String, String>,
+    name_by_pseudonym: BTreeMap<String, String>,
 }
 
-impl Names {
-    /// Prepares to hide every name in the cluster's state, and every name in the typed fields of
-    /// the bundle's `documents`.
+impl NameRedactor {
+    /// Prepares to hide every name in the cluster's state, and every name in the structured fields
+    /// of the bundle's `documents`.
     pub fn hidden<'d>(state: &State, documents: impl Iterator<Item = &'d Value>) -> Self {
         let members = state.members.values().flat_map(|member| {
             let host = member.url.iter().flat_map(|url| hosts_of_urls(url));
@@ -67,7 +70,7 @@ impl Names {
             .users
             .keys()
             .chain(state.buckets.keys())
-            .chain(state.tasks.all.keys())
+            .chain(state.tasks.by_name.keys())
             .chain(state.sections.documents.all.keys())
             .chain(state.sections.sinks.by_name.keys())
             .cloned();
@@ -83,15 +86,16 @@ impl Names {
                 .sections
                 .schemas
                 .values()
-                .flat_map(|schema| &schema.strong)
+                .flat_map(|schema| &schema.strong_fields)
                 .map(|field| field.trim_start_matches('/').to_owned()),
         );
         for document in documents {
             collect_names(document, &mut known_names);
         }
 
-        // Log fields still name removed buckets, tokens and users, with no sentence around them.
-        for entry in [Chain::All, Chain::Sessions]
+        // Also take names from the audit log. Log lines still name removed buckets, tokens and
+        // users, often in a bare field that no phrase of `NAME_PREFIXES` precedes.
+        for entry in [AuditChain::All, AuditChain::Sessions]
             .into_iter()
             .flat_map(|chain| state.audit_chain(chain).entries())
         {
@@ -102,10 +106,10 @@ impl Names {
                     .iter()
                     .map(|resource| resource.name.clone()),
             );
-            let quoted = NAME_PREFIXES
+            let quoted_names = NAME_PREFIXES
                 .iter()
                 .filter_map(|prefix| entry.what.split_once(prefix)?.1.split_once('`'));
-            known_names.extend(quoted.map(|(name, _)| name.to_owned()));
+            known_names.extend(quoted_names.map(|(name, _)| name.to_owned()));
 
             // URLs in the entry name the servers of sinks, sources, tasks and the app.
             known_names.extend(hosts_of_urls(&entry.what));
@@ -123,7 +127,7 @@ impl Names {
         );
 
         known_names.retain(|name| {
-            name.len() >= NAME_LETTERS_MIN && name != "default" && name.parse::<IpAddr>().is_err()
+            name.len() >= NAME_BYTES_MIN && name != "default" && name.parse::<IpAddr>().is_err()
         });
         known_names.sort_unstable();
         known_names.dedup();
@@ -142,7 +146,7 @@ impl Names {
             key,
             finder,
             known_names,
-            table: BTreeMap::new(),
+            name_by_pseudonym: BTreeMap::new(),
         }))
     }
 
@@ -151,12 +155,13 @@ impl Names {
         let Self::Hidden(pseudonyms) = self else {
             return text.to_owned();
         };
-        let text = &pseudonyms.without_private(text);
+        let text = &pseudonyms.redact_private_spans(text);
 
-        // `TOKEN_AREAS` introduces a token's key prefixes. These may contain any character, and the
-        // text may be truncated, so hide everything that follows it.
-        let Some((before, key_prefixes)) = text.split_once(TOKEN_AREAS) else {
-            return pseudonyms.without_names(text);
+        // In an audit text, the marker below precedes the key prefixes to which a token is limited.
+        // A prefix may contain any character, and the text may be truncated, so hide everything
+        // after the marker.
+        let Some((before, key_prefixes)) = text.split_once(TOKEN_AREAS_MARKER) else {
+            return pseudonyms.redact_names(text);
         };
 
         let key_prefixes = key_prefixes
@@ -167,8 +172,8 @@ impl Names {
             .map(|key_prefix| pseudonyms.pseudonym("name", key_prefix))
             .collect();
         format!(
-            "{}{TOKEN_AREAS}{}`",
-            pseudonyms.without_names(before),
+            "{}{TOKEN_AREAS_MARKER}{}`",
+            pseudonyms.redact_names(before),
             key_prefixes.join("`, `")
         )
     }
@@ -177,24 +182,25 @@ impl Names {
     pub fn redact_name(&mut self, name: &str) -> String {
         match self {
             Self::Shown => name.to_owned(),
-            Self::Hidden(_) if ["", USERS, VISITORS].contains(&name) => name.to_owned(),
+            Self::Hidden(_) if ["", USERS_LABEL, VISITORS_LABEL].contains(&name) => name.to_owned(),
             Self::Hidden(pseudonyms) => pseudonyms.pseudonym("name", name),
         }
     }
 
     /// The real name behind each pseudonym used so far.
-    pub fn table(&self) -> BTreeMap<String, String> {
+    pub fn pseudonym_table(&self) -> BTreeMap<String, String> {
         if let Self::Hidden(pseudonyms) = self {
-            pseudonyms.table.clone()
+            pseudonyms.name_by_pseudonym.clone()
         } else {
             BTreeMap::new()
         }
     }
 }
 
-/// Whether the word between `before` and `after` is an ordinary word, although it equals both a
-/// customer's name and one of [`COMMON_WORDS`]. Ringfort's messages use a word as a name only in
-/// quotes, as the author before a colon, as a whole value, or within a path or a command.
+/// Whether the word between `before` and `after` is used as an ordinary word and not as a name. The
+/// word equals both a customer's name and one of [`COMMON_WORDS`]. In Ringfort's messages, a name
+/// appears only in quotes, as the author before a colon, as a whole value, or within a path or a
+/// command.
 fn is_ordinary_word(before: &str, after: &str) -> bool {
     if ["ringfort ", "ringfort::", "--", "/v1/"]
         .iter()
@@ -224,7 +230,7 @@ fn hosts_of_urls(text: &str) -> impl Iterator<Item = String> {
 }
 
 /// Collects the names of the resources of alarms and events, and of the buckets in refused
-/// requests. These resources may not exist in the cluster.
+/// requests. The cluster's state may lack these names, because the resources need not exist.
 fn collect_names(value: &Value, names: &mut Vec<String>) {
     if let Some(fields) = value.as_object() {
         let resources = fields
@@ -232,8 +238,8 @@ fn collect_names(value: &Value, names: &mut Vec<String>) {
             .and_then(Value::as_array)
             .into_iter()
             .flatten();
-        // An export is a function of the app. The vendor chose its name, which is often an ordinary
-        // word, so do not hide it.
+        // An export is a function of the deployed app. Its vendor chose its name, which is often an
+        // ordinary word, so do not hide it.
         let resources =
             resources.filter(|resource| resource.get("kind").is_none_or(|kind| kind != "export"));
         let name_values = resources
@@ -255,13 +261,14 @@ impl Pseudonyms {
     fn pseudonym(&mut self, kind: &str, name: &str) -> String {
         let [a, b, c, ..] = self.key.mac_16(&[b"pseudonym", name.as_bytes()]);
         let pseudonym = format!("{kind}-{a:02x}{b:02x}{c:02x}");
-        self.table.insert(pseudonym.clone(), name.to_owned());
+        self.name_by_pseudonym
+            .insert(pseudonym.clone(), name.to_owned());
         pseudonym
     }
 
-    /// Hides the text that `privacy::private` has enclosed in curly quotes. A truncated text may
-    /// lack the closing quote.
-    fn without_private(&mut self, text: &str) -> String {
+    /// Hides the text that `privacy::mark_private` has enclosed in curly quotes. A truncated text
+    /// may lack the closing quote.
+    fn redact_private_spans(&mut self, text: &str) -> String {
         let mut parts = text.split('“');
         let mut redacted = parts.next().unwrap_or_default().to_owned();
         for part in parts {
@@ -272,7 +279,7 @@ impl Pseudonyms {
     }
 
     /// Hides the known names, quoted names and addresses in a text.
-    fn without_names(&mut self, text: &str) -> String {
+    fn redact_names(&mut self, text: &str) -> String {
         let is_part_of_word = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
         let matches: Vec<_> = self
             .finder
@@ -308,12 +315,12 @@ impl Pseudonyms {
         }
 
         redacted.push_str(text.get(copied_end..).unwrap_or_default());
-        let redacted = self.without_quoted(redacted);
-        self.without_addresses(&redacted)
+        let redacted = self.redact_quoted_names(redacted);
+        self.redact_addresses(&redacted)
     }
 
     /// Hides whatever a sentence quotes as a name, even if that name is no longer in use.
-    fn without_quoted(&mut self, mut text: String) -> String {
+    fn redact_quoted_names(&mut self, mut text: String) -> String {
         for prefix in NAME_PREFIXES {
             let mut search_from = 0;
             while let Some(begin) = text
@@ -342,7 +349,7 @@ impl Pseudonyms {
     }
 
     /// Hides IPv4 and IPv6 addresses, except loopback and unspecified ones.
-    fn without_addresses(&mut self, text: &str) -> String {
+    fn redact_addresses(&mut self, text: &str) -> String {
         let is_address_char = |c: char| c.is_ascii_hexdigit() || c == '.' || c == ':';
         let mut redacted = String::with_capacity(text.len());
         let mut rest = text;
@@ -353,12 +360,13 @@ impl Pseudonyms {
             redacted.push_str(before);
 
             let is_letter = |c: char| c.is_alphanumeric() || c == '_';
-            // Module paths contain colons too.
+            // Skip a match within a longer word, because module paths also contain colons and hex
+            // digits.
             let is_inside_word = redacted.ends_with(is_letter) || after.starts_with(is_letter);
             redacted.push_str(&if is_inside_word {
                 word.to_owned()
             } else {
-                self.without_address(word)
+                self.redact_leading_address(word)
             });
             rest = after;
         }
@@ -366,13 +374,13 @@ impl Pseudonyms {
     }
 
     /// Hides the address at the start of `word`. A port or the end of a sentence may follow it.
-    fn without_address(&mut self, word: &str) -> String {
-        let ends = word
+    fn redact_leading_address(&mut self, word: &str) -> String {
+        let candidate_ends = word
             .char_indices()
             .filter(|(_, c)| matches!(c, ':' | '.'))
-            .map(|(at, _)| at)
+            .map(|(offset, _)| offset)
             .chain([word.len()]);
-        for end in ends.collect::<Vec<_>>().into_iter().rev() {
+        for end in candidate_ends.collect::<Vec<_>>().into_iter().rev() {
             let (address, after) = word.split_at(end);
             match address.parse::<IpAddr>() {
                 Ok(ip) if ip.is_loopback() || ip.is_unspecified() => return word.to_owned(),
@@ -386,7 +394,7 @@ impl Pseudonyms {
 
 #[cfg(test)]
 mod tests {
-    use super::Names;
+    use super::NameRedactor;
     use ringfort_base::id::{ClusterId, NodeId};
     use ringfort_proto::app::Server;
     use ringfort_proto::control::{ClusterIdentity, Command, NO_PASSWORD, State, User};
@@ -394,7 +402,7 @@ mod tests {
     #[test]
     fn resource_name_of_an_alarm_is_hidden_in_any_text() {
         let alarms = serde_json::json!([{ "facts": { "resources": [{ "kind": "bucket", "object": "raedings" }] } }]);
-        let mut names = Names::hidden(&State::default(), [alarms].iter());
+        let mut names = NameRedactor::hidden(&State::default(), [alarms].iter());
         assert_eq!(
             names.redact_text("raedings is unknown"),
             format!("{} is unknown", names.redact_name("raedings"))
@@ -405,7 +413,7 @@ mod tests {
     fn a_name_that_is_an_ordinary_word_is_hidden_only_where_it_is_a_name() {
         let documents =
             ["app", "backup", "release"].map(|name| serde_json::json!({ "bucket": name }));
-        let mut names = Names::hidden(&State::default(), documents.iter());
+        let mut names = NameRedactor::hidden(&State::default(), documents.iter());
         let pseudonym = names.redact_name("backup");
 
         for sentence in [
@@ -441,7 +449,7 @@ mod tests {
         };
         state.sections.app.servers.insert("erp".to_owned(), server);
 
-        let mut names = Names::hidden(&state, [].iter());
+        let mut names = NameRedactor::hidden(&state, [].iter());
         assert_eq!(
             names.redact_text("resolving erp.example:8443"),
             format!("resolving {}:8443", names.redact_name("erp.example"))
@@ -453,11 +461,11 @@ mod tests {
         let mut state = State::default();
         let identity = ClusterIdentity {
             cluster: ClusterId(1),
-            node: NodeId(1),
-            at_ms: 1,
+            first_node: NodeId(1),
+            created_ms: 1,
             context_secret: [3; 32],
         };
-        state.apply(Command::Begin(identity)).unwrap();
+        state.apply(Command::Bootstrap(identity)).unwrap();
         let user = User {
             password_hash: NO_PASSWORD.to_owned(),
             scopes: Vec::new(),
@@ -469,7 +477,7 @@ mod tests {
                 user,
             })
             .unwrap();
-        let mut names = Names::hidden(&state, [].iter());
+        let mut names = NameRedactor::hidden(&state, [].iter());
         let redacted =
             names.redact_text("anna signs in from 10.1.2.3:7480, and annabel from 127.0.0.1 at 12:30:01. See fd00::7.");
         assert!(!redacted.contains("anna "), "{redacted}");
@@ -496,13 +504,16 @@ mod tests {
             "gone before the bundle was made"
         );
         assert!(
-            names.table().values().any(|name| name == "10.1.2.3"),
+            names
+                .pseudonym_table()
+                .values()
+                .any(|name| name == "10.1.2.3"),
             "{:?}",
-            names.table()
+            names.pseudonym_table()
         );
 
         let mut member = serde_json::json!({ "drain": { "reason": "Roe swaps a disk" }, "text": "“to:roe@host in Kiel”" });
-        crate::bundle::fields::Fields::declared().clean(&mut member, &mut names);
+        crate::bundle::fields::FieldClasses::declared().redact(&mut member, &mut names);
         assert!(
             ["Roe", "Kiel"]
                 .iter()
@@ -510,7 +521,7 @@ mod tests {
             "{member}"
         );
         assert_eq!(
-            Names::Shown.redact_text("anna at 10.1.2.3"),
+            NameRedactor::Shown.redact_text("anna at 10.1.2.3"),
             "anna at 10.1.2.3"
         );
     }

@@ -1,6 +1,6 @@
-//! Renders the HTML report of a bundle, which opens in any browser without a network or Ringfort's
-//! software. Problems come first, ordered by cause. The report uses only the bundle's redacted JSON
-//! documents, so it cannot reveal more than they do.
+//! Renders the HTML report of a diagnostics bundle, which opens in any browser without a network or
+//! Ringfort's software. Problems come first, ordered by cause. The report uses only the bundle's
+//! redacted JSON documents, so it cannot reveal more than they do.
 
 mod features;
 
@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use askama::Template;
 use serde_json::Value;
 
-use crate::bundle::documents::{Documents, items, list, mib, number, text};
+use crate::bundle::documents::{Documents, document_items, format_mib, items, number, text};
 use crate::bundle::findings::Findings;
 use ringfort_base::time;
 use ringfort_cluster::members::Liveness;
@@ -23,7 +23,7 @@ const CHART_HEIGHT: f64 = 60.0;
 /// Declares a table: its HTML id, its title, the name of a document, the JSON pointer to an array
 /// in that document, and the columns. Columns have the form `Heading=/pointer`, and are separated
 /// by `|`.
-type Section = (
+type TableSpec = (
     &'static str,
     &'static str,
     &'static str,
@@ -31,14 +31,14 @@ type Section = (
     &'static str,
 );
 
-const CHECKS: Section = (
+const CHECKS_TABLE: TableSpec = (
     "checks",
     "What its disk shows at a first look",
     "rescue",
     "/checks",
     "What=/name|Verdict=/verdict|Found=/detail",
 );
-const REFUSED: Section = (
+const REFUSED_TABLE: TableSpec = (
     "refused",
     "Refused requests",
     "refused",
@@ -46,28 +46,28 @@ const REFUSED: Section = (
     "Code=/code|Token=/token|The token is=/token_state|Bucket=/bucket|Count=/count|First=/first|\
      Last=/last|Last from=/from|Keeps failing=/keeps_failing|Last request=/route|Reason=/reason",
 );
-const OUTAGES: Section = (
+const OUTAGES_TABLE: TableSpec = (
     "outages",
     "Outages of the last 30 days",
     "availability",
     "/outages",
     "Began=/at|Seconds=/seconds|Cause=/cause",
 );
-const MACHINES: Section = (
+const MACHINES_TABLE: TableSpec = (
     "machines",
     "Machines",
     "members",
     "/members",
     "Machine=/name|State=/state|Since=/since|Serves=/serving|Why=/reason|Release=/release",
 );
-const TIMELINE: Section = (
+const TIMELINE_TABLE: TableSpec = (
     "timeline",
     "What changed in the last three days",
     "timeline",
     "/entries",
     "When=/at|What=/text|Because of=/cause_text|By=/by",
 );
-const REPLICA_COMPARISON: Section = (
+const REPLICA_COMPARISON_TABLE: TableSpec = (
     "views",
     "How alike the machines are",
     "copies",
@@ -132,25 +132,25 @@ struct LogLine {
     text: String,
 }
 
-/// Renders the report as HTML. `missing` lists what the collectors left out.
+/// Renders the report as HTML. `missing` lists the data that could not be collected.
 pub fn render(
     documents: &Documents,
     mut missing: Vec<String>,
     machine_name: &str,
     now_ms: u64,
 ) -> Result<String, askama::Error> {
-    missing.extend(gaps(documents));
+    missing.extend(describe_missing_data(documents));
     let tables = all_tables(documents);
     let created_at = time::rfc3339(now_ms);
     let findings = Findings::of(documents);
     let charts = charts(documents);
-    let crashes = crashes(documents);
-    let lines = lines(documents);
+    let crashes = crash_sections(documents);
+    let lines = log_lines(documents);
     Report {
         machine_name,
         created_at,
         findings,
-        availability: availability(documents),
+        availability: describe_availability(documents),
         tables,
         charts,
         crashes,
@@ -163,19 +163,19 @@ pub fn render(
 /// The tables of the report in the order in which it shows them, without the empty ones.
 fn all_tables(documents: &Documents) -> Vec<Table> {
     let mut tables = vec![
-        table(documents, CHECKS),
-        table(documents, REFUSED),
-        table(documents, OUTAGES),
-        task_runs(documents),
+        build_table(documents, CHECKS_TABLE),
+        build_table(documents, REFUSED_TABLE),
+        build_table(documents, OUTAGES_TABLE),
+        task_runs_table(documents),
     ];
     tables.extend(features::tables(documents));
     tables.extend([
-        table(documents, MACHINES),
+        build_table(documents, MACHINES_TABLE),
         links_table(documents),
-        table(documents, TIMELINE),
-        table(documents, REPLICA_COMPARISON),
+        build_table(documents, TIMELINE_TABLE),
+        build_table(documents, REPLICA_COMPARISON_TABLE),
     ]);
-    for machine in list(documents, "machines", "/machines") {
+    for machine in document_items(documents, "machines", "/machines") {
         tables.push(machine_table(machine));
     }
 
@@ -189,7 +189,7 @@ fn all_tables(documents: &Documents) -> Vec<Table> {
     tables
 }
 
-fn availability(documents: &Documents) -> String {
+fn describe_availability(documents: &Documents) -> String {
     let Some(document) = documents.get("availability") else {
         return String::new();
     };
@@ -201,20 +201,20 @@ fn availability(documents: &Documents) -> String {
     )
 }
 
-fn task_runs(documents: &Documents) -> Table {
+fn task_runs_table(documents: &Documents) -> Table {
     let headings = ["Task", "Due", "Outcome", "Why", "By", "Took, ms"];
     let pointers = ["/at", "/verdict", "/failure", "/by", "/took_ms"];
-    let rows = run_rows(list(documents, "tasks", "/tasks"), &pointers);
+    let rows = run_rows(document_items(documents, "tasks", "/tasks"), &pointers);
     Table::new("tasks", "Latest runs of tasks", &headings, rows)
 }
 
 /// One row for each run of the given tasks or sources: the name of the task or source, then the
 /// run's fields at `pointers`.
-fn run_rows(owners: &[Value], pointers: &[&str]) -> Vec<Vec<String>> {
+fn run_rows(tasks_or_sources: &[Value], pointers: &[&str]) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
-    for owner in owners {
-        for run in items(owner, "/runs") {
-            rows.push([cells(owner, &["/name"]), cells(run, pointers)].concat());
+    for task_or_source in tasks_or_sources {
+        for run in items(task_or_source, "/runs") {
+            rows.push([cells(task_or_source, &["/name"]), cells(run, pointers)].concat());
         }
     }
     rows
@@ -225,21 +225,23 @@ fn cells(row: &Value, pointers: &[&str]) -> Vec<String> {
 }
 
 /// Describes the data that is missing because machines did not respond.
-fn gaps(documents: &Documents) -> Vec<String> {
-    let log = list(documents, "log", "/silent").iter().map(|machine| {
-        let until = Some(text(machine, "/box_until")).filter(|until| !until.is_empty());
-        let until = until.map_or_else(
-            || "is missing".to_owned(),
-            |until| format!("ends at {until}, as other machines keep it"),
-        );
-        format!(
-            "the log of {} {until}: {}",
-            text(machine, "/name"),
-            text(machine, "/reason")
-        )
-    });
+fn describe_missing_data(documents: &Documents) -> Vec<String> {
+    let log = document_items(documents, "log", "/silent")
+        .iter()
+        .map(|machine| {
+            let until = Some(text(machine, "/box_until")).filter(|until| !until.is_empty());
+            let until = until.map_or_else(
+                || "is missing".to_owned(),
+                |until| format!("ends at {until}, as other machines keep it"),
+            );
+            format!(
+                "the log of {} {until}: {}",
+                text(machine, "/name"),
+                text(machine, "/reason")
+            )
+        });
 
-    let crashes = list(documents, "crashes", "/unheard").iter();
+    let crashes = document_items(documents, "crashes", "/unheard").iter();
     let crashes = crashes.map(|node| {
         format!(
             "crash reports that only machine {} keeps: {}",
@@ -252,11 +254,11 @@ fn gaps(documents: &Documents) -> Vec<String> {
 
 /// One row for each machine's view of each of its peers.
 fn links_table(documents: &Documents) -> Table {
-    let rows = list(documents, "machines", "/machines")
+    let rows = document_items(documents, "machines", "/machines")
         .iter()
         .flat_map(|machine| {
             items(machine, "/peers").iter().map(move |peer| {
-                let [name, state, round_trip, late, pings, breaks, detail] = [
+                let [name, state, round_trip, late_pings, pings, breaks, detail] = [
                     "/name",
                     "/state",
                     "/round_trip_ms",
@@ -271,7 +273,7 @@ fn links_table(documents: &Documents) -> Table {
                     name,
                     state,
                     round_trip,
-                    format!("{late} of {pings}"),
+                    format!("{late_pings} of {pings}"),
                     breaks,
                     detail,
                 ]
@@ -290,8 +292,8 @@ fn links_table(documents: &Documents) -> Table {
     Table::new("links", title, &headings, rows.collect())
 }
 
-/// A table with a row for each item of the section's array.
-fn table(documents: &Documents, (id, title, document, pointer, columns): Section) -> Table {
+/// A table with a row for each item of the declared array.
+fn build_table(documents: &Documents, (id, title, document, pointer, columns): TableSpec) -> Table {
     let columns = columns
         .split('|')
         .filter_map(|column| column.split_once('='));
@@ -313,7 +315,10 @@ fn table(documents: &Documents, (id, title, document, pointer, columns): Section
     };
 
     let row = |item: &Value| pointers.iter().map(|pointer| cell(item, pointer)).collect();
-    let rows = list(documents, document, pointer).iter().map(row).collect();
+    let rows = document_items(documents, document, pointer)
+        .iter()
+        .map(row)
+        .collect();
     Table::new(id, title, &headings, rows)
 }
 
@@ -343,10 +348,13 @@ fn machine_table(machine: &Value) -> Table {
     ];
     let sizes = sizes
         .into_iter()
-        .map(|(label, pointer)| (label.to_owned(), mib(machine, pointer)));
-    let parts = items(machine, "/disk/parts")
-        .iter()
-        .map(|part| (format!("On disk: {}", text(part, "/0")), mib(part, "/1")));
+        .map(|(label, pointer)| (label.to_owned(), format_mib(machine, pointer)));
+    let parts = items(machine, "/disk/parts").iter().map(|part| {
+        (
+            format!("On disk: {}", text(part, "/0")),
+            format_mib(part, "/1"),
+        )
+    });
     rows.extend(
         sizes
             .chain(parts)
@@ -369,9 +377,9 @@ fn machine_table(machine: &Value) -> Table {
     Table::new("", &format!("Inside {name}"), &headings, rows)
 }
 
-/// The charts. Each entry has a title, the value's JSON pointer in the document `figures`, its
-/// pointer in the last samples of a machine that is gone, and the divisor that converts the value
-/// to the unit in the title.
+/// The charts. Each entry has a title, two JSON pointers to the value, and the divisor that
+/// converts the value to the unit in the title. The first pointer is for the samples of a
+/// responding machine, and the second for the last known samples of a machine that is down.
 const CHARTS: [(&str, &str, &str, f64); 5] = [
     ("requests a second", "/requests_per_s", "", 1.0),
     ("errors a second", "/failed_per_s", "/failed_per_s", 1.0),
@@ -387,18 +395,18 @@ const CHARTS: [(&str, &str, &str, f64); 5] = [
 
 fn charts(documents: &Documents) -> Vec<Chart> {
     let mut charts = Vec::new();
-    for (label, field, gone_field, divisor) in CHARTS {
-        let responding = list(documents, "figures", "/machines")
+    for (label, pointer, down_pointer, divisor) in CHARTS {
+        let responding_machines = document_items(documents, "figures", "/machines")
             .iter()
-            .map(|machine| (machine, "/points", field));
-        let gone = list(documents, "machines", "/machines")
+            .map(|machine| (machine, "/points", pointer));
+        let down_machines = document_items(documents, "machines", "/machines")
             .iter()
-            .map(|machine| (machine, "/figures", gone_field));
+            .map(|machine| (machine, "/figures", down_pointer));
 
-        for (machine, points, field) in responding.chain(gone) {
-            let points: Vec<ChartPoint> = items(machine, points)
+        for (machine, points_pointer, pointer) in responding_machines.chain(down_machines) {
+            let points: Vec<ChartPoint> = items(machine, points_pointer)
                 .iter()
-                .filter_map(|point| ChartPoint::of(point, field))
+                .filter_map(|point| ChartPoint::of(point, pointer))
                 .collect();
 
             let value_max = points.iter().map(|point| point.value).fold(0.0, f64::max);
@@ -426,8 +434,8 @@ struct ChartPoint {
 
 impl ChartPoint {
     fn of(point: &Value, pointer: &str) -> Option<Self> {
-        // The samples of a machine that is gone come from its black box. They are ten seconds apart
-        // and have no field `seconds`.
+        // The samples of a machine that is down come from the copy of its logs on other machines.
+        // They are ten seconds apart and have no field `seconds`.
         let span_ms = number(point, "/seconds")
             .unwrap_or(10)
             .max(1)
@@ -462,7 +470,7 @@ fn svg_path(points: &[ChartPoint], value_max: f64) -> String {
     path
 }
 
-fn crashes(documents: &Documents) -> Vec<CrashSection> {
+fn crash_sections(documents: &Documents) -> Vec<CrashSection> {
     let to_section = |report: &Value| CrashSection {
         title: format!(
             "{} on {}: {}",
@@ -476,7 +484,7 @@ fn crashes(documents: &Documents) -> Vec<CrashSection> {
             .map(|line| text(line, ""))
             .collect(),
     };
-    list(documents, "crashes", "/crashes")
+    document_items(documents, "crashes", "/crashes")
         .iter()
         .map(to_section)
         .collect()
@@ -500,8 +508,8 @@ fn format_line(line: &Value) -> String {
     )
 }
 
-fn lines(documents: &Documents) -> Vec<LogLine> {
-    list(documents, "log", "/lines")
+fn log_lines(documents: &Documents) -> Vec<LogLine> {
+    document_items(documents, "log", "/lines")
         .iter()
         .map(|line| LogLine {
             level: text(line, "/level"),
@@ -513,7 +521,7 @@ fn lines(documents: &Documents) -> Vec<LogLine> {
 /// The log of each machine as plain text, by the name of the machine.
 pub fn plain_logs(documents: &Documents) -> BTreeMap<String, String> {
     let mut logs: BTreeMap<String, String> = BTreeMap::new();
-    for line in list(documents, "log", "/lines") {
+    for line in document_items(documents, "log", "/lines") {
         // The name becomes a file name, in which a slash would start a directory.
         let log = logs
             .entry(text(line, "/name").replace(['/', '\\'], "-"))

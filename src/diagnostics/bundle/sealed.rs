@@ -1,4 +1,5 @@
-//! Encrypts a bundle with the vendor's public age key, and decrypts it at the vendor.
+//! Encrypts a diagnostics bundle in the `age` format with the vendor's public key, so that only the
+//! vendor can decrypt it.
 
 use std::io::{self, Read, Write};
 

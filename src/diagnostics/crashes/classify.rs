@@ -1,5 +1,7 @@
-//! Builds crash reports. Each has the kind of exit, its reason as text, and what the process
-//! recorded before it ended.
+//! Builds crash reports. A report has the kind of exit, its reason as text, and the *crash
+//! context*: the log lines, events and panic that the process recorded before it ended. The
+//! supervisor, which is the parent process, reads the context from shared memory called the crash
+//! buffer.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
@@ -25,10 +27,10 @@ const SIGKILL: i32 = 9;
 /// The phrase in a report that rules out the OOM killer, which is the usual cause of `SIGKILL`.
 pub const NO_OOM_KILL: &str = "the kernel killed no process for memory in that time";
 
-/// A shortened report (see [`brief`]) keeps this many log lines, which take at most 16 KiB.
-const BRIEF_LINES: usize = 8;
+/// A shortened report (see [`shorten`]) keeps this many log lines, which take at most 16 KiB.
+const SHORTENED_LOG_LINES: usize = 8;
 
-/// Everything known about the end of a process.
+/// Everything that is known about how a process ended.
 #[derive(Debug)]
 pub struct ExitFindings<'a> {
     /// The exit status, or `None` while the process hangs.
@@ -36,19 +38,19 @@ pub struct ExitFindings<'a> {
     /// Whether the supervisor killed the process because it hung.
     pub killed_by_watchdog: bool,
     /// What the threads of the hung process were waiting for.
-    pub threads: &'a [String],
+    pub thread_states: &'a [String],
     /// `Some` if the kernel's OOM killer ended the process. The inner value is the cgroup's memory
     /// limit in bytes, if there is a limit.
-    pub out_of_memory: Option<Option<u64>>,
+    pub oom_kill_with_limit: Option<Option<u64>>,
     /// Whether it is certain that the OOM killer ended no process while this process ran.
-    pub no_oom_kill: bool,
+    pub is_oom_kill_ruled_out: bool,
     pub stop_requested: bool,
     /// The limit on the size of the process's files, in bytes.
-    pub file_limit: Option<u64>,
+    pub file_size_limit: Option<u64>,
     /// The thread limit, if the system refused to start threads while the process ran.
     pub thread_limit: Option<u64>,
     /// The limit on the process's address space, in bytes.
-    pub address_limit: Option<u64>,
+    pub address_space_limit: Option<u64>,
     pub crash_context: &'a CrashContext,
 }
 
@@ -66,12 +68,12 @@ impl ExitFindings<'_> {
             ));
         }
 
-        let aborted = self
+        let is_abort = self
             .status
             .is_some_and(|status| status.signal() == Some(SIGABRT))
             || kind == Kind::Panic;
-        if let Some(limit) = self.address_limit
-            && aborted
+        if let Some(limit) = self.address_space_limit
+            && is_abort
             && !self.killed_by_watchdog
         {
             reason.push_str(&format!(
@@ -94,7 +96,7 @@ impl ExitFindings<'_> {
 
         let signal = self.status.and_then(|status| status.signal());
         let code = self.status.and_then(|status| status.code());
-        if let Some(limit) = self.out_of_memory
+        if let Some(limit) = self.oom_kill_with_limit
             && signal == Some(SIGKILL)
         {
             let limit = limit
@@ -115,7 +117,7 @@ impl ExitFindings<'_> {
         }
 
         match (signal, code) {
-            (Some(SIGKILL), _) if self.no_oom_kill => (
+            (Some(SIGKILL), _) if self.is_oom_kill_ruled_out => (
                 Kind::Signal,
                 format!(
                     "SIGKILL: a person or a program killed it from outside (`kill -9`); {NO_OOM_KILL}"
@@ -129,7 +131,7 @@ impl ExitFindings<'_> {
     fn describe_hang(&self) -> String {
         let seconds = RUNTIME_SILENCE_MAX.as_secs();
         let disk_waiters: Vec<&str> = self
-            .threads
+            .thread_states
             .iter()
             .filter_map(|thread| disk_waiter_name(thread))
             .collect();
@@ -148,7 +150,7 @@ impl ExitFindings<'_> {
         )
     }
 
-    /// Returns the panic that the process could not report itself.
+    /// Returns the last panic, if the process ended before it could report that panic.
     pub fn unreported_panic(&self) -> Option<&PanicRecord> {
         self.crash_context
             .panic
@@ -166,15 +168,16 @@ impl ExitFindings<'_> {
             None => "none of ours: something in it called exit",
         };
 
-        // Do not quote the log. The crash buffer, which the supervisor reads the log from, is a
-        // file too, so the file size limit also kept the last lines out of it.
-        if let Some(limit_note) = file_size::explain_failed_writes(self.file_limit)
+        // Do not quote the last logged error, because it may be an old one. The crash buffer that
+        // holds the log is itself a file, so the file size limit also blocked the newest lines.
+        if let Some(limit_note) = file_size::explain_failed_writes(self.file_size_limit)
             && code == i32::from(Exit::Io.code())
         {
             return format!("exit status {code}: {meaning}; {limit_note}");
         }
 
-        // An unknown status means that a library called `exit`, which logs no reason.
+        // Quote the last logged error only for an exit status that Ringfort uses. Any other status
+        // means that a library called `exit` without logging a reason.
         let is_known_status = Exit::from_code(code).is_some();
         let last_error = self
             .crash_context
@@ -190,7 +193,7 @@ impl ExitFindings<'_> {
 }
 
 /// Returns the name of the thread if it is in an uninterruptible wait, usually for a disk. `thread`
-/// is a line of [`ringfort_runtime::procfs::threads`].
+/// is a line of [`ringfort_runtime::procfs::thread_states`].
 fn disk_waiter_name(thread: &str) -> Option<&str> {
     let (name, state) = thread.split_once(' ')?.1.split_once(": ")?;
     state.starts_with('D').then_some(name)
@@ -235,17 +238,17 @@ pub fn build_report(
     report.events.clone_from(&crash_context.events);
     report.members.clone_from(&crash_context.members);
     report.doing.clone_from(&crash_context.work_in_progress);
-    if let Some(who) = &crash_context.identity {
-        report.name.clone_from(&who.name);
+    if let Some(identity) = &crash_context.identity {
+        report.name.clone_from(&identity.name);
     }
     Some(report)
 }
 
-/// Drops the large parts of a report, so that it fits into a channel of small capacity.
-pub fn brief(mut report: Report) -> Report {
+/// Drops the large parts of a report, so that it fits into the buffer of a pipe.
+pub fn shorten(mut report: Report) -> Report {
     report
         .log
-        .drain(..report.log.len().saturating_sub(BRIEF_LINES));
+        .drain(..report.log.len().saturating_sub(SHORTENED_LOG_LINES));
 
     for rows in [
         &mut report.events,
@@ -282,18 +285,18 @@ mod tests {
         ExitFindings {
             status: None,
             killed_by_watchdog: false,
-            threads: &[],
-            out_of_memory: None,
-            no_oom_kill: false,
+            thread_states: &[],
+            oom_kill_with_limit: None,
+            is_oom_kill_ruled_out: false,
             stop_requested: false,
-            file_limit: None,
+            file_size_limit: None,
             thread_limit: None,
-            address_limit: None,
+            address_space_limit: None,
             crash_context,
         }
     }
 
-    fn exited(wait_status: i32, crash_context: &CrashContext) -> ExitFindings<'_> {
+    fn findings_after_exit(wait_status: i32, crash_context: &CrashContext) -> ExitFindings<'_> {
         ExitFindings {
             status: Some(ExitStatus::from_raw(wait_status)),
             ..empty_findings(crash_context)
@@ -304,8 +307,8 @@ mod tests {
     fn sigkill_is_reported_as_external_only_if_an_oom_kill_is_ruled_out() {
         let crash_context = CrashContext::default();
         let reason_for = |no_oom_kill| {
-            let mut findings = exited(9, &crash_context);
-            findings.no_oom_kill = no_oom_kill;
+            let mut findings = findings_after_exit(9, &crash_context);
+            findings.is_oom_kill_ruled_out = no_oom_kill;
             findings.classify().1
         };
         assert!(
@@ -324,7 +327,7 @@ mod tests {
     fn the_reason_names_the_limit_that_refused_threads() {
         let crash_context = CrashContext::default();
         let reason_for = |thread_limit| {
-            let mut findings = exited(70 << 8, &crash_context);
+            let mut findings = findings_after_exit(70 << 8, &crash_context);
             findings.thread_limit = thread_limit;
             findings.classify().1
         };
@@ -336,8 +339,8 @@ mod tests {
     fn the_reason_of_an_abort_names_the_address_space_limit() {
         let crash_context = CrashContext::default();
         let reason_for = |wait_status, address_limit| {
-            let mut findings = exited(wait_status, &crash_context);
-            findings.address_limit = address_limit;
+            let mut findings = findings_after_exit(wait_status, &crash_context);
+            findings.address_space_limit = address_limit;
             findings.classify().1
         };
         assert!(
@@ -351,21 +354,21 @@ mod tests {
 
     #[test]
     fn hang_is_blamed_on_the_disk_if_threads_wait_for_it() {
-        let threads = [
+        let thread_states = [
             "7 journal: D (disk sleep), in percpu_rwsem_wait".to_owned(),
             "8 index: S (sleeping), in futex_wait_queue".to_owned(),
             "9 worker: D (disk sleep)".to_owned(),
         ];
         let crash_context = CrashContext::default();
-        let classify_hang = |threads: &[String]| {
+        let classify_hang = |thread_states: &[String]| {
             let findings = ExitFindings {
                 killed_by_watchdog: true,
-                threads,
+                thread_states,
                 ..empty_findings(&crash_context)
             };
             findings.classify()
         };
-        let (kind, reason) = classify_hang(&threads);
+        let (kind, reason) = classify_hang(&thread_states);
         assert_eq!(kind, Kind::Watchdog);
         assert!(
             reason.starts_with(
@@ -373,13 +376,17 @@ mod tests {
             ),
             "{reason}"
         );
-        assert!(classify_hang(&threads[1..2]).1.contains("as in a deadlock"));
+        assert!(
+            classify_hang(&thread_states[1..2])
+                .1
+                .contains("as in a deadlock")
+        );
     }
 
     #[test]
     fn each_exit_is_classified_with_its_kind_and_reason() {
         let empty_context = CrashContext::default();
-        let with_error_log = CrashContext {
+        let error_log_context = CrashContext {
             log: vec!["ERROR the journal failed".to_owned(), "INFO x".to_owned()],
             ..CrashContext::default()
         };
@@ -388,14 +395,14 @@ mod tests {
             message: "no".to_owned(),
             ..PanicRecord::default()
         };
-        let with_unreported_panic = CrashContext {
+        let unreported_panic_context = CrashContext {
             panic: Some(panic),
             last_reported_panic: 1,
             ..CrashContext::default()
         };
-        let with_reported_panic = CrashContext {
+        let reported_panic_context = CrashContext {
             last_reported_panic: 2,
-            ..with_unreported_panic.clone()
+            ..unreported_panic_context.clone()
         };
         let oom_kill = Some(Some(1 << 28));
         let exit_status = |code: i32| code << 8;
@@ -424,7 +431,7 @@ mod tests {
                 6,
                 false,
                 None,
-                &with_unreported_panic,
+                &unreported_panic_context,
                 Kind::Panic,
                 "panic: no",
             ),
@@ -432,7 +439,7 @@ mod tests {
                 6,
                 false,
                 None,
-                &with_reported_panic,
+                &reported_panic_context,
                 Kind::Signal,
                 "SIGABRT",
             ),
@@ -440,7 +447,7 @@ mod tests {
                 9,
                 false,
                 None,
-                &with_unreported_panic,
+                &unreported_panic_context,
                 Kind::Signal,
                 "SIGKILL",
             ),
@@ -448,7 +455,7 @@ mod tests {
                 exit_status(101),
                 false,
                 None,
-                &with_unreported_panic,
+                &unreported_panic_context,
                 Kind::Panic,
                 "panic: no",
             ),
@@ -464,18 +471,19 @@ mod tests {
                 exit_status(74),
                 false,
                 None,
-                &with_error_log,
+                &error_log_context,
                 Kind::Exit,
                 "its last error: ERROR the journal failed",
             ),
         ];
-        for (wait_status, killed_by_watchdog, out_of_memory, context, kind, text) in cases {
-            let mut findings = exited(wait_status, context);
+        for (wait_status, killed_by_watchdog, out_of_memory, context, kind, expected_text) in cases
+        {
+            let mut findings = findings_after_exit(wait_status, context);
             findings.killed_by_watchdog = killed_by_watchdog;
-            findings.out_of_memory = out_of_memory;
+            findings.oom_kill_with_limit = out_of_memory;
             let (actual_kind, reason) = findings.classify();
             assert_eq!(actual_kind, kind, "{wait_status}: {reason}");
-            assert!(reason.contains(text), "{wait_status}: {reason}");
+            assert!(reason.contains(expected_text), "{wait_status}: {reason}");
         }
     }
 
@@ -486,8 +494,8 @@ mod tests {
             ..CrashContext::default()
         };
         let classify = |code: i32, file_limit| {
-            let mut findings = exited(code << 8, &crash_context);
-            findings.file_limit = file_limit;
+            let mut findings = findings_after_exit(code << 8, &crash_context);
+            findings.file_size_limit = file_limit;
             findings.classify().1
         };
         let reason = classify(74, Some(16_384));

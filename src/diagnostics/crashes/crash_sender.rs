@@ -1,6 +1,7 @@
-//! The crash sender is a short-lived process that sends a crash report to other nodes while its
-//! node has no worker process. It gets the report on standard input. From the data directory it
-//! reads only the node's identity and the peer list, and it does not take the directory's lock.
+//! The crash sender is a short-lived process that sends a crash report to other nodes after the
+//! worker process (the server itself) has died. The sender gets the report on standard input. From
+//! the data directory it reads only the node's identity and the peer list, and it does not take the
+//! directory's lock.
 
 use std::io::Read;
 use std::path::Path;
@@ -13,8 +14,8 @@ use ringfort_base::codec::Blob;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SENDER_BUDGET, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX,
-    PEERS_MAX,
+    CRASH_COPIES, CRASH_REPORT_BYTES_MAX, CRASH_SENDER_BUDGET, PEER_ADDRESS_BYTES_MAX,
+    PEER_ADDRESSES_MAX, PEERS_MAX,
 };
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_net::peer::crash_sender;
@@ -22,7 +23,7 @@ use ringfort_net::tls::PeerIdentity;
 use ringfort_observe::crash::{CrashError, Report};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
-use ringfort_store::crashes::Crashes;
+use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::identity::{IdentityError, peer};
 use ringfort_store::{data_dir, identity};
 
@@ -31,9 +32,8 @@ use ringfort_store::{data_dir, identity};
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const PEER_LIST_BYTES_MAX: usize = 256 * 1024;
 
-/// The environment variable that makes a process a crash sender. The report is on its standard
-/// input.
-pub const CRASH_SENDER: &str = "RINGFORT_COURIER";
+/// If this environment variable is set, the program runs as a crash sender.
+pub const CRASH_SENDER_ENV: &str = "RINGFORT_COURIER";
 
 const PEER_LIST_FILE: &str = "blackbox/peers.json";
 
@@ -53,7 +53,7 @@ pub(crate) enum DeliveryError {
     #[error(transparent)]
     Send(crash_sender::SendError),
     #[error("it did not keep it")]
-    NotKept,
+    NotStored,
 }
 
 /// The peers to which a crash report is sent, in order of preference.
@@ -173,37 +173,37 @@ pub async fn run(data_path: &Path) -> Exit {
 fn read_report_from_stdin() -> Result<Report, DeliveryError> {
     let mut bytes = Vec::new();
     std::io::stdin()
-        .take(CRASH_BYTES_MAX as u64 + 1)
+        .take(CRASH_REPORT_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes)?;
     Ok(Report::parse(&bytes)?)
 }
 
-/// Sends a report to two peers, or to all if there are fewer, and returns whether they have it.
-/// Fails before sending if the identity or the peer list is unreadable.
+/// Sends a report to two peers, or to all if there are fewer, and returns whether that many have
+/// stored it. Fails before sending if the identity or the peer list is unreadable.
 pub(crate) async fn deliver(data_path: &Path, report: &Report) -> Result<bool, DeliveryError> {
     let id = &report.id;
     let list = PeerList::read(data_path)?;
 
-    let dir = data_path.join("identity");
-    let node_identity = identity::read(&dir)?.ok_or(DeliveryError::NoIdentity)?;
-    let files = peer::read(&dir, &node_identity)?;
+    let identity_dir = data_path.join("identity");
+    let node_identity = identity::read(&identity_dir)?.ok_or(DeliveryError::NoIdentity)?;
+    let tls_files = peer::read(&identity_dir, &node_identity)?;
     let peer_identity = PeerIdentity {
         cluster: node_identity.cluster,
         node: node_identity.node,
-        authority: files.authority,
-        certificate: files.certificate,
-        key: files.key,
+        authority: tls_files.authority,
+        certificate: tls_files.certificate,
+        key: tls_files.key,
     };
 
     let request = DiagnosisRequest::StoreCrash(Blob(report.encode().into()));
-    let mut copies = 0;
+    let mut delivered_copies = 0;
     let copies_needed = CRASH_COPIES.min(list.peers.len());
     for peer in &list.peers {
-        if copies >= copies_needed {
+        if delivered_copies >= copies_needed {
             break;
         }
         match send_to_peer(&peer_identity, peer, &request).await {
-            Ok(()) => copies += 1,
+            Ok(()) => delivered_copies += 1,
             Err(error) => {
                 tracing::debug!(
                     node = %peer.node,
@@ -214,16 +214,16 @@ pub(crate) async fn deliver(data_path: &Path, report: &Report) -> Result<bool, D
         }
     }
 
-    if copies >= copies_needed {
-        Crashes::in_data_dir(data_path).mark_delivered(id);
+    if delivered_copies >= copies_needed {
+        CrashReportDir::in_data_dir(data_path).mark_delivered(id);
     }
 
     tracing::info!(
         id = id.as_str(),
-        kept = copies,
+        kept = delivered_copies,
         "other nodes keep the crash report"
     );
-    Ok(copies >= copies_needed)
+    Ok(delivered_copies >= copies_needed)
 }
 
 /// Tries the peer's addresses in order, until the peer has stored the report.
@@ -245,7 +245,7 @@ async fn send_to_peer(
                 }) if *diagnosis == DiagnosisResponse::Stored => {
                     return Ok(());
                 }
-                Ok(_) | Err(_) => last_error = DeliveryError::NotKept,
+                Ok(_) | Err(_) => last_error = DeliveryError::NotStored,
             },
             Err(error) => last_error = DeliveryError::Send(error),
         }
@@ -255,12 +255,12 @@ async fn send_to_peer(
 
 fn encode_request(request: DiagnosisRequest, timeout: Duration) -> Vec<u8> {
     let steady_ms = SteadyTime::now().as_millis();
-    let left_ms = time::millis(timeout);
+    let time_left_ms = time::millis(timeout);
     RequestFrame {
         epoch: 0,
         view_index: 0,
         steady_ms,
-        time_left_ms: left_ms,
+        time_left_ms,
         purge_floor: 0,
         log_stamp: 0,
         request: Request::Diagnosis(Box::new(request)),

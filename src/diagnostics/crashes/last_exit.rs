@@ -1,5 +1,5 @@
-//! Finds out how this node's previous run ended, from the last entry of its timeline and the crash
-//! reports since then.
+//! Finds out how this node's previous run ended, from the last entry of its timeline (its log of
+//! events) and the crash reports made after that entry.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::facts::CrashCause;
 use ringfort_runtime::worker;
 
-/// How long a starting node waits for its supervisor to report how the previous run ended. This
-/// spans a few of the supervisor's polling intervals.
+/// How long a starting node waits for its supervisor (the parent process) to report how the
+/// previous run ended. This spans a few of the supervisor's polling intervals.
 const CRASH_REPORT_WAIT: Duration = Duration::from_secs(1);
 
 impl Timeline {
@@ -52,10 +52,10 @@ impl Timeline {
         }
     }
 
-    /// The last fatal report of this node since `since_ms`.
+    /// The latest report since `since_ms` of a crash that ended this node's process.
     async fn fatal_report_since(&self, since_ms: u64) -> Option<Short> {
         let own_node = self.cluster.identity.node;
-        let reports = crashes::list(self.disk.dir())
+        let reports = crashes::list_stored(self.disk.dir())
             .await
             .map(|listing| listing.reports)
             .unwrap_or_default();
@@ -65,7 +65,8 @@ impl Timeline {
             .rev()
             .filter(|report| report.node == own_node && report.fatal);
         let valid_range_ms = since_ms
-            ..=dates::latest_ms(WallTime::now().as_millis().max(since_ms)).unwrap_or(u64::MAX);
+            ..=dates::latest_plausible_ms(WallTime::now().as_millis().max(since_ms))
+                .unwrap_or(u64::MAX);
         own_reports.find(|report| valid_range_ms.contains(&parse_ms(&report.at)))
     }
 }

@@ -1,6 +1,7 @@
-//! The panic hook records each panic in the crash buffer (memory shared with the supervisor), logs
-//! it, and passes it to the task that reports panics. A panic in a request or a task ends only that
-//! request or task. If a panic ends the process, the supervisor reports it from the buffer.
+//! The panic hook records each panic in the crash buffer (memory shared with the supervising parent
+//! process), logs it, and passes it to the task that reports panics. A panic in a request or a task
+//! ends only that request or task. If a panic ends the process, the supervisor reports it from the
+//! buffer.
 
 use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
@@ -18,16 +19,16 @@ use ringfort_runtime::worker;
 const QUEUED_PANICS_MAX: usize = 16;
 
 /// At most this many of Ringfort's own frames are logged with a panic.
-const FRAMES_LOGGED: usize = 8;
+const LOGGED_FRAMES_MAX: usize = 8;
 
-static QUEUE: OnceLock<mpsc::Sender<PanicRecord>> = OnceLock::new();
+static PANIC_QUEUE: OnceLock<mpsc::Sender<PanicRecord>> = OnceLock::new();
 static PANIC_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// Installs the hook and returns a receiver of the panics. A panic that does not fit into the queue
 /// is only logged.
 pub fn install() -> mpsc::Receiver<PanicRecord> {
     let (queue, receiver) = mpsc::channel(QUEUED_PANICS_MAX);
-    let _already_set = QUEUE.set(queue);
+    let _already_set = PANIC_QUEUE.set(queue);
     std::panic::set_hook(Box::new(handle_panic));
     receiver
 }
@@ -43,17 +44,20 @@ fn handle_panic(panic: &PanicHookInfo<'_>) {
         task: worker::name().map(ToOwned::to_owned),
         backtrace: backtrace.to_string(),
     };
-    let record = record.bounded();
+    let record = record.truncated();
 
     // Write to the crash buffer first, because the process may end at any moment.
     flight::note_panic(&record);
 
-    // Log only one line, so that it does not push useful earlier lines out of the crash report's
-    // log. The report has the whole backtrace anyway.
+    // Log the panic on a single line, so that its backtrace does not push useful earlier lines out
+    // of the crash report's log. The report has the whole backtrace anyway.
     let frames = crash::parse_backtrace(&record.backtrace)
         .into_iter()
         .filter(|frame| frame.contains("ringfort::"));
-    let frames = frames.take(FRAMES_LOGGED).collect::<Vec<_>>().join(" < ");
+    let frames = frames
+        .take(LOGGED_FRAMES_MAX)
+        .collect::<Vec<_>>()
+        .join(" < ");
     tracing::error!(
         thread = record.thread,
         task = record.task,
@@ -62,9 +66,10 @@ fn handle_panic(panic: &PanicHookInfo<'_>) {
         record.message
     );
 
-    if let Some(queue) = QUEUE.get() {
-        // If the queue is full, it most likely holds the same panic, and this panic is in the log.
-        let _full = queue.try_send(record);
+    if let Some(queue) = PANIC_QUEUE.get() {
+        // Ignore a full queue. It most likely holds an identical panic, and the lines above have
+        // logged this one.
+        let _send_result = queue.try_send(record);
     }
 }
 

@@ -1,6 +1,7 @@
-//! Reports to peers that this node refused to start, before any worker process ran. Peers get the
-//! error message that the terminal shows. Each reason is reported only once per interval, because a
-//! service manager retries every few seconds.
+//! Reports to peers that this node refused to start, for example because its configuration is
+//! invalid, before the worker process (the server itself) ran. Peers get the error message that the
+//! terminal shows. Each reason is reported only once per interval, because a service manager
+//! retries every few seconds.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,7 +14,7 @@ use ringfort_base::limits::CRASH_SENDER_BUDGET;
 use ringfort_base::{checksum, time};
 use ringfort_observe::crash::{CrashId, Kind, Report};
 use ringfort_proto::diagnostics::dates;
-use ringfort_store::crashes::Crashes;
+use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::{data_dir, identity};
 
@@ -30,9 +31,10 @@ pub async fn report_refusal(data_path: &Path, exit: Exit, message: &str) {
     }
 }
 
-/// Works like [`report_refusal`], for a worker process that ended before it locked the data
-/// directory and that is not restarted.
+/// Like [`report_refusal`], but takes a finished report. It is for a worker process that ended
+/// before it locked the data directory and that will not be restarted.
 pub async fn deliver_report(data_path: &Path, report: Report) {
+    // Node id 0 means that the node's identity is unknown.
     if report.node.0 == 0 || !may_report(data_path) {
         return;
     }
@@ -87,10 +89,10 @@ fn may_report(data_path: &Path) -> bool {
         && !matches!(data_dir::lock(data_path), Err(DataDirError::InUse { .. }))
 }
 
-/// Stores the report if possible, and returns the report to send. Returns `None` if peers already
-/// got the same report since the node last ran, and within [`REFUSAL_REPORT_INTERVAL`].
+/// Stores the report if possible, and returns the report to send. Returns `None` if an identical
+/// report was delivered within [`REFUSAL_REPORT_INTERVAL`], and the node has not run since.
 fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
-    let crashes = Crashes::in_data_dir(data_path);
+    let crashes = CrashReportDir::in_data_dir(data_path);
 
     // Each worker process writes the peer list when it starts, so the file's modification time
     // shows when the node last ran.
@@ -103,18 +105,18 @@ fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
     } else {
         last_run_ms
     };
-    let from_ms = report
+    let earliest_ms = report
         .at_ms
         .saturating_sub(time::millis(REFUSAL_REPORT_INTERVAL))
         .max(last_run_ms);
 
-    let is_same = |other: &Report| {
+    let is_same_refusal = |other: &Report| {
         other.node == report.node
             && other.fingerprint == report.fingerprint
-            && (from_ms..=latest_ms).contains(&other.at_ms)
+            && (earliest_ms..=latest_ms).contains(&other.at_ms)
     };
     let earlier_report = crashes
-        .find(&is_same, None)
+        .find(&is_same_refusal, None)
         .ok()
         .and_then(|listing| listing.reports.into_iter().next());
     if let Some(earlier_report) = earlier_report {
@@ -131,7 +133,8 @@ fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
         return Some(report);
     }
 
-    // The report cannot be stored here, so derive a stable id by which peers recognise a repeat.
+    // The report cannot be stored here, so this node cannot detect a repeat. Give repeats within
+    // one interval the same id, so that the peers detect them.
     let interval_ms = time::millis(REFUSAL_REPORT_INTERVAL);
     let modified_s = peer_list_metadata.mtime().to_le_bytes();
     let modified_ns = peer_list_metadata.mtime_nsec().to_le_bytes();
@@ -153,7 +156,7 @@ mod tests {
     use ringfort_base::exit::Exit;
     use ringfort_base::id::NodeId;
     use ringfort_observe::crash::Report;
-    use ringfort_store::crashes::Crashes;
+    use ringfort_store::crashes::CrashReportDir;
     use ringfort_store::{data_dir, identity};
 
     #[test]
@@ -165,7 +168,7 @@ mod tests {
         std::fs::create_dir(data_path.join("identity")).unwrap();
         std::fs::create_dir(data_path.join("blackbox")).unwrap();
         let node_identity = identity::create(&data_path.join("identity"), "n").unwrap();
-        identity::confirm(&data_path.join("identity"), &node_identity).unwrap();
+        identity::mark_initialized(&data_path.join("identity"), &node_identity).unwrap();
         assert_eq!(report_of("no"), None, "nobody is to be told");
         PeerList::of_one(NodeId(9), "127.0.0.1:1")
             .write(data_path)
@@ -182,7 +185,7 @@ mod tests {
             Some(first_report.clone()),
             "it is not delivered yet"
         );
-        Crashes::in_data_dir(data_path).mark_delivered(&first_report.id);
+        CrashReportDir::in_data_dir(data_path).mark_delivered(&first_report.id);
         assert_eq!(
             (report_to_send("no"), report_to_send("other").is_some()),
             (None, true)

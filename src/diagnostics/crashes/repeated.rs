@@ -1,5 +1,6 @@
-//! Keeps the repeat counts in the app's crash reports up to date. While one version of the app
-//! runs, each distinct failure gets one report, and its recurrences are only counted.
+//! Keeps the repeat counts up to date in the crash reports of the app (the customer's deployed
+//! code). While one version of the app runs, each distinct failure gets one report, and its
+//! recurrences are only counted.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -9,10 +10,10 @@ use ringfort_base::time;
 use ringfort_observe::crash::repeats::RepeatCounter;
 use ringfort_observe::crash::{CrashId, Report};
 use ringfort_runtime::worker;
-use ringfort_store::crashes::Crashes;
+use ringfort_store::crashes::CrashReportDir;
 
-/// The count is saved rarely, because each save rewrites the report on three machines, and an app
-/// may fail for months.
+/// How often a repeat count is saved. The interval is long, because each save rewrites the report
+/// on three machines, and an app may fail for months.
 pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The repeat count of one reported failure, and the count that was last saved to disk.
@@ -21,17 +22,17 @@ pub(super) struct TrackedRepeats {
     counter: RepeatCounter,
     saved_count: u64,
     /// The report, if it could not be stored yet.
-    unsaved: Option<Report>,
-    last_attempt: Option<Instant>,
+    unsaved_report: Option<Report>,
+    last_save_attempt: Option<Instant>,
 }
 
 impl TrackedRepeats {
-    pub(super) fn new(counter: RepeatCounter, unsaved: Option<Report>) -> Self {
+    pub(super) fn new(counter: RepeatCounter, unsaved_report: Option<Report>) -> Self {
         Self {
             counter,
             saved_count: 0,
-            unsaved,
-            last_attempt: None,
+            unsaved_report,
+            last_save_attempt: None,
         }
     }
 }
@@ -46,40 +47,40 @@ impl CrashReports {
     /// Saves each report that has changed, at most once per `interval`, and marks it for delivery
     /// to peers.
     pub(super) async fn save_repeats(&self, interval: Duration) {
-        let mut due_reports = Vec::new();
+        let mut reports_to_save = Vec::new();
         self.tracked_repeats.lock().retain(|id, tracked| {
             let is_final = tracked.counter.is_final();
             let count = tracked.counter.count();
-            let has_changed = count > tracked.saved_count || tracked.unsaved.is_some();
+            let has_changed = count > tracked.saved_count || tracked.unsaved_report.is_some();
             if has_changed
                 && (is_final
                     || tracked
-                        .last_attempt
+                        .last_save_attempt
                         .is_none_or(|at| at.elapsed() >= interval))
             {
-                tracked.last_attempt = Some(time::mono());
-                due_reports.push((
+                tracked.last_save_attempt = Some(time::mono());
+                reports_to_save.push((
                     id.clone(),
-                    tracked.unsaved.clone(),
+                    tracked.unsaved_report.clone(),
                     count,
-                    tracked.counter.last_ms(),
+                    tracked.counter.last_repeat_ms(),
                 ));
             }
             !is_final
         });
 
-        for (id, unsaved, count, last_ms) in due_reports {
+        for (id, unsaved_report, count, last_repeat_ms) in reports_to_save {
             let (crashes, report_id) = (self.crash_files(), id.clone());
             let description = "counting the repeats of a crash";
             let save_task = worker::block_io(description, move || {
-                save(&crashes, &report_id, unsaved, count, last_ms)
+                save_repeat_count(&crashes, &report_id, unsaved_report, count, last_repeat_ms)
             });
 
             match save_task.await {
                 Ok(()) => {
                     if let Some(tracked) = self.tracked_repeats.lock().get_mut(&id) {
                         tracked.saved_count = count;
-                        tracked.unsaved = None;
+                        tracked.unsaved_report = None;
                     }
                 }
                 Err(error) => {
@@ -90,19 +91,19 @@ impl CrashReports {
     }
 }
 
-fn save(
-    crashes: &Crashes,
+fn save_repeat_count(
+    crashes: &CrashReportDir,
     id: &CrashId,
-    unsaved: Option<Report>,
+    unsaved_report: Option<Report>,
     repeats: u64,
-    last_ms: u64,
+    last_repeat_ms: u64,
 ) -> io::Result<()> {
     // Newer reports may have evicted this report. Do not store it again in that case.
-    let Some(report) = crashes.read(id)?.or(unsaved) else {
+    let Some(report) = crashes.read(id)?.or(unsaved_report) else {
         return Ok(());
     };
 
-    let repeated_at = (repeats > 0).then(|| time::rfc3339(last_ms));
+    let repeated_at = (repeats > 0).then(|| time::rfc3339(last_repeat_ms));
     crashes.store(&Report {
         repeats,
         repeated_at,
@@ -113,7 +114,7 @@ fn save(
 
 #[cfg(test)]
 mod tests {
-    use super::{CrashId, Crashes, Report, save};
+    use super::{CrashId, CrashReportDir, Report, save_repeat_count};
     use ringfort_base::id::NodeId;
     use ringfort_observe::crash::Kind;
 
@@ -121,10 +122,10 @@ mod tests {
     fn unsaved_report_is_stored_later_but_an_evicted_report_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let (crashes, id) = (
-            Crashes::in_data_dir(dir.path()),
+            CrashReportDir::in_data_dir(dir.path()),
             CrashId::new(1, NodeId(1), 1),
         );
-        save(&crashes, &id, None, 4, 9).unwrap();
+        save_repeat_count(&crashes, &id, None, 4, 9).unwrap();
         assert_eq!(crashes.read(&id).unwrap(), None);
 
         let report = Report::new(
@@ -134,7 +135,7 @@ mod tests {
             Kind::App,
             "it threw".to_owned(),
         );
-        save(&crashes, &id, Some(report), 4, 9).unwrap();
+        save_repeat_count(&crashes, &id, Some(report), 4, 9).unwrap();
         assert_eq!(crashes.read(&id).unwrap().unwrap().repeats, 4);
     }
 }

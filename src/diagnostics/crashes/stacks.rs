@@ -1,11 +1,16 @@
-//! Backtraces of a worker process that hangs or gets a fatal signal (ADR 49). The worker's signal
-//! handler copies registers and raw stack memory into the *stack buffer*, a sparse in-memory file.
-//! The supervisor process unwinds these snapshots. They may hold customer data, so only the names
-//! of functions and threads leave this module. The process that runs the app sends its snapshot to
-//! the worker instead, as a [`StackCopy`].
+//! Produces backtraces of a worker process (the server itself) that hangs or gets a fatal signal.
+//! The worker's signal handler copies registers and raw stack memory into the *stack buffer*, a
+//! sparse in-memory file. The worker's parent process, the supervisor, unwinds these snapshots.
+//! They may hold customer data, so only the names of functions and threads leave this module. ADR
+//! 49 explains the design.
+//!
+//! The deployed app runs in a child process of the worker. That process does not use the buffer,
+//! but sends a [`StackCopy`] to the worker.
+//!
+//! The buffer has one slot per snapshot, with this layout:
 //!
 //! ```text
-//! one slot per snapshot:  0 header words | 64 thread name | 4096 stack memory, from `stack_start(sp)` upwards
+//! byte 0: header | byte 64: thread name | byte 4096: stack memory, from `stack_start(sp)` upwards
 //! ```
 
 use std::fs::File;
@@ -27,13 +32,13 @@ mod handler;
 mod tests;
 mod unwind;
 
-/// The environment variable with the stack buffer's file descriptor. It does not begin with
-/// `RINGFORT_`, because the preflight check of another release inherits it and would mistake it for
-/// an unknown setting.
-pub const STACK_BUFFER: &str = "_RINGFORT_STACKS";
+/// The environment variable with the stack buffer's file descriptor. It lacks the prefix
+/// `RINGFORT_` because, during an upgrade, the new binary inherits the environment for its
+/// preflight check, and would report the variable as an unknown setting.
+pub const STACK_BUFFER_FD_ENV: &str = "_RINGFORT_STACKS";
 
 /// The name of the async runtime's threads.
-pub const RUNTIME_THREAD: &str = "worker";
+pub const RUNTIME_THREAD_NAME: &str = "worker";
 
 /// At most this many threads of a hung worker take a snapshot. Their slots take at most 17 MiB.
 const THREADS_MAX: usize = 128;
@@ -68,7 +73,7 @@ pub struct Backtrace {
 pub struct StackCopy {
     registers: Registers,
     /// The address of the first byte of `memory`.
-    start: u64,
+    start_address: u64,
     memory: Vec<u8>,
 }
 
@@ -105,7 +110,7 @@ struct UnwoundStack {
 
 /// Installs the worker's signal handlers, if it has inherited a stack buffer. Call it once.
 pub fn install_handlers() -> io::Result<()> {
-    let descriptor = std::env::var(STACK_BUFFER)
+    let descriptor = std::env::var(STACK_BUFFER_FD_ENV)
         .ok()
         .and_then(|number| number.parse().ok());
     let Some(file) = descriptor.and_then(memory::inherited_memory_file) else {
@@ -151,7 +156,7 @@ impl StackBuffer {
     }
 
     /// Lets the child process that `spawn_child` starts inherit this buffer. `spawn_child` gets the
-    /// value for [`STACK_BUFFER`].
+    /// value for [`STACK_BUFFER_FD_ENV`].
     pub fn share_with_child<T>(
         &self,
         spawn_child: impl FnOnce(String) -> io::Result<T>,
@@ -213,10 +218,10 @@ impl StackBuffer {
 }
 
 impl StackCopy {
-    pub fn new([pc, sp, fp, lr]: [u64; 4], start: u64, memory: Vec<u8>) -> Self {
+    pub fn new([pc, sp, fp, lr]: [u64; 4], start_address: u64, memory: Vec<u8>) -> Self {
         Self {
             registers: Registers { pc, sp, fp, lr },
-            start,
+            start_address,
             memory,
         }
     }
@@ -243,7 +248,7 @@ fn run_with_timeout<T: Send + 'static>(
     thread::Builder::new()
         .name("unwind".to_owned())
         .spawn(move || {
-            let _timed_out = sender.send(unwind());
+            let _send_result = sender.send(unwind());
         })?;
     receiver
         .recv_timeout(UNWIND_TIMEOUT)
@@ -260,9 +265,10 @@ impl Backtrace {
     }
 }
 
-/// Finishes a report, and keeps `backtrace` out of its fingerprint. A signal can interrupt a loop
-/// at any instruction, and corrupt memory can fault anywhere. One cause would otherwise get many
-/// fingerprints, and trigger an email for each.
+/// Finishes a report, and keeps `backtrace` out of its fingerprint (the hash that groups reports by
+/// cause). A signal can interrupt a loop at any instruction, and corrupt memory can fault anywhere.
+/// With the backtrace included, one cause would get many fingerprints, and each would trigger an
+/// email.
 pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
     let Some(Backtrace {
         thread,
@@ -281,7 +287,7 @@ pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report
 
     let report = report.finish();
     let fingerprint = report.fingerprint.clone();
-    let with_backtrace = Report {
+    let report_with_backtrace = Report {
         thread,
         backtrace: lines,
         ..report
@@ -289,7 +295,7 @@ pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report
     .finish();
     Report {
         fingerprint,
-        ..with_backtrace
+        ..report_with_backtrace
     }
 }
 
@@ -347,7 +353,7 @@ fn unwind_all(file: &File) -> io::Result<Vec<UnwoundStack>> {
         file.read_exact_at(&mut memory, offset + PAGE_BYTES as u64)?;
         let copy = StackCopy {
             registers: header.registers,
-            start: stack_start(header.registers.sp),
+            start_address: stack_start(header.registers.sp),
             memory,
         };
 
@@ -393,16 +399,16 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
     backtrace
 }
 
-/// A sort key that puts the likely cause of a hang first. No task has been polled for seconds, so a
-/// runtime thread that is inside Ringfort's code is stuck. Among stuck threads, one that spins or
-/// waits for a disk probably blocks the sleeping threads.
+/// A sort key that puts the likely cause of a hang first. In a hang, no async task has been polled
+/// for seconds, so a runtime thread that is inside Ringfort's code is stuck. Among stuck threads,
+/// one that spins or waits for a disk probably blocks the sleeping threads.
 fn hang_rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     let is_asleep = thread.state == ProcState::Sleeping;
     let is_idle = is_asleep
         && !functions
             .iter()
             .any(|function| function.contains("ringfort::"));
-    let is_stuck = thread.name == RUNTIME_THREAD && !is_idle;
+    let is_stuck = thread.name == RUNTIME_THREAD_NAME && !is_idle;
     (!is_stuck, is_asleep)
 }
 

@@ -19,7 +19,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 /// At most this many reports are listed, which is enough for every node of a large cluster.
-const SHOWN_MAX: usize = 5000;
+const LISTED_REPORTS_MAX: usize = 5000;
 
 /// The summary of a report, and the nodes that store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -63,7 +63,8 @@ pub struct CrashQuery {
 }
 
 impl CrashQuery {
-    /// Returns whether the summary matches. `search` is not checked here.
+    /// Returns whether the summary matches. `search` is not checked here, because it needs the full
+    /// report.
     pub(crate) fn matches(&self, crash: &Short) -> bool {
         let at_ms = time::parse_rfc3339(&crash.at).unwrap_or_default();
         self.kind.is_none_or(|kind| crash.kind == kind)
@@ -77,12 +78,12 @@ impl CrashQuery {
 }
 
 impl CrashReports {
-    pub(crate) async fn all(&self) -> CrashesView {
+    pub(crate) async fn collect_all(&self) -> CrashesView {
         self.collect_matching(&CrashQuery::default()).await
     }
 
     /// Returns the latest report since `since_ms` of a failure that ended a machine's process.
-    pub(crate) async fn latest_crash(&self, since_ms: u64) -> Option<Short> {
+    pub(crate) async fn latest_fatal_crash(&self, since_ms: u64) -> Option<Short> {
         const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
         // Ignore reports that a wrong clock dated in the future. Such a report would otherwise stay
@@ -95,7 +96,8 @@ impl CrashReports {
         };
 
         let local_reports = self.local_reports_since(since_ms);
-        // In a small cluster each machine has a copy of every report.
+        // Ask the other nodes only in a large cluster. In a small cluster, each node has a copy of
+        // every report.
         let reports = if self.control.node_names().len() > CRASH_COPIES + 1 {
             self.cluster
                 .ask_all(
@@ -121,9 +123,9 @@ impl CrashReports {
     /// number does not affect the cost.
     pub async fn local_reports_since(&self, since_ms: u64) -> Vec<Short> {
         let (files, description) = (self.crash_files(), "listing crash reports");
-        let list = move || files.made_since(since_ms);
-        let listed = worker::block_io(description, list).await;
-        listed
+        let list = move || files.created_since(since_ms);
+        let list_result = worker::block_io(description, list).await;
+        list_result
             .inspect_err(|error| tracing::warn!(%error, "the verdict may lack a crash"))
             .unwrap_or_default()
     }
@@ -134,14 +136,14 @@ impl CrashReports {
             CrashSearch {
                 text: None,
                 regex: None,
-            } => DiagnosisRequest::Crashes,
+            } => DiagnosisRequest::ListCrashes,
             search => DiagnosisRequest::FindCrashes(search.clone()),
         };
         let local_response = async {
             if let DiagnosisRequest::FindCrashes(search) = &request {
                 return self.search_crashes(search).await;
             }
-            self.find_crashes().await
+            self.local_crash_summaries().await
         };
 
         let mut crash_views = BTreeMap::<CrashId, CrashView>::new();
@@ -158,9 +160,9 @@ impl CrashReports {
                 Ok(DiagnosisResponse::Crashes(reports)) => reports,
                 Ok(DiagnosisResponse::CrashesFound {
                     reports,
-                    is_truncated: cut,
+                    is_truncated,
                 }) => {
-                    if cut {
+                    if is_truncated {
                         mark_unresponsive(
                             "it has too many reports to look through in time: older ones are missing",
                         );
@@ -183,7 +185,7 @@ impl CrashReports {
 
             let summaries = reports
                 .iter()
-                .take(SHOWN_MAX)
+                .take(LISTED_REPORTS_MAX)
                 .filter_map(|summary| Short::parse(&summary.0));
             for crash in summaries.filter(|crash| query.matches(crash)) {
                 let new_view = || CrashView {
@@ -200,7 +202,7 @@ impl CrashReports {
             }
         }
 
-        let damaged = crashes::list(self.disk.dir())
+        let damaged_files = crashes::list_stored(self.disk.dir())
             .await
             .map(|listing| listing.damaged)
             .unwrap_or_default();
@@ -208,19 +210,23 @@ impl CrashReports {
         let now_ms = WallTime::now().as_millis();
         crash_views.sort_by_cached_key(|view| view.crash.id.sort_key(now_ms));
         CrashesView {
-            crashes: crash_views.into_iter().rev().take(SHOWN_MAX).collect(),
+            crashes: crash_views
+                .into_iter()
+                .rev()
+                .take(LISTED_REPORTS_MAX)
+                .collect(),
             unheard: unresponsive_nodes,
-            damaged,
+            damaged: damaged_files,
         }
     }
 
     /// Returns a whole report from any node that stores it. Fails with [`NodeError::NotFound`] if
     /// no node that responds has it.
-    pub async fn report(&self, id: &str) -> Result<Report, NodeError> {
+    pub async fn fetch_report(&self, id: &str) -> Result<Report, NodeError> {
         let not_found = || NodeError::not_found("crash report", id);
         let id = CrashId::parse(id).ok_or_else(not_found)?;
 
-        let mut responses = vec![Ok(self.find_crash(id.as_str()).await)];
+        let mut responses = vec![Ok(self.local_crash_report(id.as_str()).await)];
         if !matches!(
             responses.as_slice(),
             [Ok(DiagnosisResponse::Crash(Some(_)))]
@@ -231,7 +237,7 @@ impl CrashReports {
                     &DiagnosisRequest::Crash {
                         id: id.as_str().to_owned(),
                     },
-                    self.find_crash(id.as_str()),
+                    self.local_crash_report(id.as_str()),
                 )
                 .await;
             responses.extend(all_responses.into_iter().map(|response| response.response));

@@ -1,5 +1,6 @@
-//! Reports a crash that ended both the worker process and its supervisor. The launcher, which
-//! starts the supervisor of a release, knows only the exit status and the output.
+//! Reports a crash that ended both the worker process and its supervisor. The launcher, which is
+//! the supervisor's parent process, makes the report. It knows only the supervisor's exit status
+//! and output.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -11,14 +12,14 @@ use ringfort_base::flight::CrashContext;
 use ringfort_base::time;
 use ringfort_observe::crash;
 use ringfort_observe::crash::Kind;
-use ringfort_store::crashes::Crashes;
+use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::identity;
 
-/// The reason quotes at most this many bytes of the last output line.
+/// The report's reason quotes at most this many bytes of the last output line.
 const LAST_LINE_BYTES: usize = 200;
 
 /// Stores a report for the next worker process to deliver, and returns the report's reason.
-pub fn report(
+pub fn store_report(
     data_dir: &Path,
     release: &str,
     status: ExitStatus,
@@ -59,7 +60,7 @@ pub fn report(
         (node_identity.name, release.to_owned(), String::new());
     report.uptime_ms = time::millis(uptime);
 
-    let crashes = Crashes::in_data_dir(data_dir);
+    let crashes = CrashReportDir::in_data_dir(data_dir);
     let report = report.finish();
     if let Err(error) = store_for_delivery(&crashes, &report) {
         tracing::error!(%error, reason, "a crash report could not be kept");

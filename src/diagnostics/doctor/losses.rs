@@ -1,6 +1,6 @@
-//! Describes the data that a repair discards, in terms of buckets and keys. Each loss is recorded
-//! on disk before the step that causes it, so a repair that is interrupted and repeated still
-//! reports all losses.
+//! Describes the data that a repair with `ringfort doctor --accept-loss` discards, in terms of
+//! buckets and keys. Each loss is recorded on disk before the step that causes it, so a repair that
+//! is interrupted and repeated still reports all losses.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use ringfort_base::time;
 use ringfort_proto::control::{Bucket, State};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_store::data_dir;
-use ringfort_store::gaps::{Extent, Gap};
+use ringfort_store::gaps::{Gap, GapExtent};
 use ringfort_store::repair::journal::LostWrites;
 
 /// This file in the data directory holds the report until the repair ends.
@@ -45,7 +45,7 @@ pub enum Loss {
         after: Option<String>,
         before: Option<String>,
     },
-    /// A part of the control state is lost.
+    /// A part of the cluster's configuration (the Raft-replicated control state) is lost.
     Control { text: String },
 }
 
@@ -61,25 +61,27 @@ impl Loss {
 
     /// Describes a period of lost writes. The period is widened to whole seconds, because a write
     /// gets its timestamp a moment before it is appended to the journal.
-    pub(super) fn of_writes(lost: LostWrites) -> Self {
+    pub(super) fn of_writes(lost_writes: LostWrites) -> Self {
         Self::Writes {
-            after: lost
+            after: lost_writes
                 .after_ms
                 .map(|ms| time::rfc3339((ms / 1000).saturating_sub(1) * 1000)),
-            before: lost
+            before: lost_writes
                 .before_ms
                 .map(|ms| time::rfc3339((ms / 1000 + 2) * 1000)),
         }
     }
 
-    /// Returns one loss for each bucket that has gaps, which are ranges of lost keys. Gaps of
-    /// single keys are left to [`Self::of_key`].
+    /// Returns one loss for each bucket that has gaps, which are ranges of lost keys. Gaps of a
+    /// single key are skipped, because [`Self::of_key`] describes those.
     pub(super) fn of_gaps(state: &State, gaps: &[Gap]) -> Vec<Self> {
         let loss_of_bucket = |(name, bucket): (&String, &Bucket)| {
-            let ranges = gaps.iter().filter(|gap| gap.extent != Extent::OneKey);
-            let bucket_gaps: Vec<_> = ranges.filter_map(|gap| gap.in_bucket(bucket.id)).collect();
+            let range_gaps = gaps.iter().filter(|gap| gap.extent != GapExtent::OneKey);
+            let bucket_gaps: Vec<_> = range_gaps
+                .filter_map(|gap| gap.in_bucket(bucket.id))
+                .collect();
             let missing_count = |gap: &Gap| {
-                if let Extent::Missing(count) = gap.extent {
+                if let GapExtent::MissingKeys(count) = gap.extent {
                     Some(count)
                 } else {
                     None
@@ -91,7 +93,7 @@ impl Loss {
                 part_of: state.owner_of_internal_bucket(name).cloned(),
                 partitions: bucket_gaps.iter().map(|gap| gap.partition().0).collect(),
                 missing: bucket_gaps.iter().map(missing_count).sum(),
-                may_be_outdated: bucket_gaps.iter().any(|gap| gap.hides_newer),
+                may_be_outdated: bucket_gaps.iter().any(|gap| gap.may_hide_newer),
             })
         };
         state.buckets.iter().filter_map(loss_of_bucket).collect()
@@ -209,7 +211,7 @@ impl RepairLedger {
         data_dir::write_atomically(&self.path, &serde_json::to_vec_pretty(&self.report)?)
     }
 
-    pub fn note(&mut self, note: String) {
+    pub fn add_note(&mut self, note: String) {
         self.report.notes.push(note);
     }
 
@@ -217,15 +219,15 @@ impl RepairLedger {
         self.report.lost.len()
     }
 
-    /// Ends the repair, but only after `show` has delivered the report. The report stays in the
-    /// data directory under another name.
+    /// Ends the repair, but only after `show` has shown the report to the operator. The report
+    /// stays in the data directory under another name.
     pub fn finish<T>(mut self, show: impl FnOnce(&RepairReport) -> T) -> io::Result<T> {
         self.record([])?;
         let final_path = data_dir::unused_lost_name(&self.path);
-        self.note(format!("this report is kept as {}", final_path.display()));
+        self.add_note(format!("this report is kept as {}", final_path.display()));
 
         let show_result = show(&self.report);
-        data_dir::set_aside(&self.path)?;
+        data_dir::rename_as_lost(&self.path)?;
         Ok(show_result)
     }
 }
@@ -253,14 +255,14 @@ mod tests {
                 text: "entries 4 to 4".to_owned(),
             }])
             .unwrap();
-        let shown = ledger.finish(|report| {
+        let show_result = ledger.finish(|report| {
             (
                 serde_json::json!(report.lost),
                 RepairLedger::is_unfinished(data_dir.path()),
             )
         });
 
-        assert_eq!(shown.unwrap(), (golden["lost"].clone(), true));
+        assert_eq!(show_result.unwrap(), (golden["lost"].clone(), true));
         assert!(!RepairLedger::is_unfinished(data_dir.path()));
     }
 }

@@ -14,14 +14,14 @@ use ringfort_store::disk::FsDisk;
 use ringfort_store::gaps::Gaps;
 use ringfort_store::index::IndexError;
 use ringfort_store::index::directory::{self, DamagedTable, ExamineOutcome};
-use ringfort_store::journal::{JournalError, Report, recovery};
+use ringfort_store::journal::{JournalError, RecoveryReport, recovery};
 use ringfort_store::marks::MarksFile;
-use ringfort_store::partition::open::checkpoint_of;
+use ringfort_store::partition::open::read_checkpoint_group;
 use ringfort_store::repair::{self, PositionComparison};
 use ringfort_store::{identity, memory, space};
 
 /// An operator types this phrase to confirm that unreadable data may be discarded.
-pub const CONFIRMATION: &str = "accept loss";
+pub const CONFIRMATION_PHRASE: &str = "accept loss";
 
 const JOURNAL_ADVICE: &str = "A member of a cluster repairs this when it starts. Otherwise restore a backup, or run \
     `ringfort doctor --accept-loss`, which keeps all that is readable and lists what is lost.";
@@ -43,11 +43,12 @@ pub fn to_offline_error(error: impl std::fmt::Display) -> OfflineError {
 /// The progress of an examination.
 #[derive(Debug)]
 pub enum CheckStep<'a> {
-    /// The check of this part begins.
-    Begins(&'static str),
-    /// A group (a batch of journal records) or a stored object was read.
-    Read,
-    Done(&'a Check),
+    /// The check of the named part of the data directory begins.
+    PartStarted(&'static str),
+    /// A batch of journal records or a stored object was read.
+    ItemRead,
+    /// A check has finished with this result.
+    CheckFinished(&'a Check),
 }
 
 /// Receives the progress of an examination. If it returns `Break`, the examination ends soon after.
@@ -66,24 +67,24 @@ pub fn examine_locked(data_dir: &Path, on_progress: &mut ProgressCallback<'_>) -
     let mut examiner = Examiner {
         on_progress,
         checks: Vec::new(),
-        stopped: false,
+        is_cancelled: false,
     };
-    let damaged = examiner.run(data_dir);
+    let damaged_keys = examiner.run(data_dir);
 
-    if examiner.stopped {
-        let unfinished = "not everything was read: the examination was ended before; what is named was found until then";
-        examiner.checks.push(Check::warn("unfinished", unfinished));
+    if examiner.is_cancelled {
+        let detail = "not everything was read: the examination was ended before; what is named was found until then";
+        examiner.checks.push(Check::warn("unfinished", detail));
     }
     Examination {
         checks: examiner.checks,
-        damaged,
+        damaged: damaged_keys,
     }
 }
 
 struct Examiner<'w, 'a> {
     on_progress: &'w mut ProgressCallback<'a>,
     checks: Vec<Check>,
-    stopped: bool,
+    is_cancelled: bool,
 }
 
 impl Examiner<'_, '_> {
@@ -112,7 +113,7 @@ impl Examiner<'_, '_> {
             ));
             return Vec::new();
         }
-        if let Err(error) = identity::peer::check(&data_dir.join("identity")) {
+        if let Err(error) = identity::peer::check_files(&data_dir.join("identity")) {
             self.add_check(Check::fail(
                 "identity",
                 format!("{error}. {IDENTITY_ADVICE}"),
@@ -122,15 +123,15 @@ impl Examiner<'_, '_> {
         self.add_check(check_space(data_dir));
 
         self.begin_part("control");
-        let control = recover::examine(&data_dir.join("control"));
+        let control_result = recover::read_state(&data_dir.join("control"));
         self.add_check(check_journal(
             "control",
-            control.as_ref().map(|(_, report)| report),
+            control_result.as_ref().map(|(_, report)| report),
         ));
-        let state = control.map_or_else(|_damaged| State::default(), |(state, _)| state);
+        let state = control_result.map_or_else(|_damaged| State::default(), |(state, _)| state);
 
-        let last_group = self.examine_journal(&data_dir.join("journal"));
-        if self.stopped {
+        let last_batch = self.examine_journal(&data_dir.join("journal"));
+        if self.is_cancelled {
             return Vec::new();
         }
 
@@ -153,41 +154,41 @@ impl Examiner<'_, '_> {
             ));
         }
 
-        self.examine_objects(data_dir, &state, last_group)
+        self.examine_objects(data_dir, &state, last_batch)
     }
 
-    /// Checks the journal. If the journal is intact, returns the number of its last group (batch of
-    /// records).
+    /// Checks the journal. If the journal is intact, returns the number of its last batch of
+    /// records.
     fn examine_journal(&mut self, dir: &Path) -> Option<u64> {
         self.begin_part("journal");
-        let examined = recovery::examine(&FsDisk::new(dir.to_owned()), &mut |_, _| {
+        let scan_result = recovery::examine(&FsDisk::new(dir.to_owned()), &mut |_, _| {
             self.notify_read().map_err(|source| JournalError::Io {
                 doing: "examining",
                 source,
             })
         });
 
-        if !self.stopped {
+        if !self.is_cancelled {
             self.add_check(check_journal(
                 "journal",
-                examined.as_ref().map(|(_, report)| report),
+                scan_result.as_ref().map(|(_, report)| report),
             ));
         }
-        examined.ok().map(|(_, report)| report.last_group)
+        scan_result.ok().map(|(_, report)| report.last_group)
     }
 
     fn examine_objects(
         &mut self,
         data_dir: &Path,
         state: &State,
-        last_group: Option<u64>,
+        last_batch: Option<u64>,
     ) -> Vec<DamagedKey> {
         self.begin_part("index");
         let (journal_dir, index_dir) = (data_dir.join("journal"), data_dir.join("index"));
         let mut tally = DamageTally::default();
-        let examined = directory::examine(
+        let scan_result = directory::examine(
             &index_dir,
-            checkpoint_of(&journal_dir),
+            read_checkpoint_group(&journal_dir),
             &mut |key, object| {
                 tally.check_object(state, key, object);
                 self.notify_read().map_err(|error| IndexError::Io {
@@ -199,46 +200,47 @@ impl Examiner<'_, '_> {
         match Gaps::open(&index_dir) {
             Ok(gaps) => tally.add_gaps(state, &gaps.all()),
             Err(error) => tally
-                .unreadable
+                .unreadable_parts
                 .push(format!("the record of lost keys ({error})")),
         }
 
-        let has_read_objects = !matches!(examined, Ok(ExamineOutcome::DamagedTables(_)));
-        match examined {
+        let has_read_objects = !matches!(scan_result, Ok(ExamineOutcome::DamagedTables(_)));
+        match scan_result {
             Ok(ExamineOutcome::DamagedTables(tables)) => self.add_check(check_tables(&tables)),
             Ok(intact @ ExamineOutcome::Intact { .. }) => {
-                match last_group.map(|last_group| {
-                    repair::compare_positions(&journal_dir, &index_dir, &intact, last_group)
+                match last_batch.map(|last_batch| {
+                    repair::compare_positions(&journal_dir, &index_dir, &intact, last_batch)
                 }) {
-                    None | Some(Ok(PositionComparison::Current)) => {}
+                    None | Some(Ok(PositionComparison::Consistent)) => {}
                     Some(Ok(PositionComparison::JournalIsOlder(error))) => {
                         self.add_check(Check::fail("journal", error.to_string()))
                     }
                     Some(Ok(PositionComparison::IndexIsOlder)) => tally
-                        .unreadable
+                        .unreadable_parts
                         .push("all that this older index lacks".to_owned()),
                     Some(Err(error)) => self.add_check(Check::fail("journal", error.to_string())),
                 }
             }
-            Err(_interrupted) if self.stopped => {}
-            Err(error) => tally.unreadable.push(format!("the index ({error})")),
+            Err(_interrupted) if self.is_cancelled => {}
+            Err(error) => tally.unreadable_parts.push(format!("the index ({error})")),
         }
 
-        let (objects_check, damaged) = tally.into_check();
+        let (objects_check, damaged_keys) = tally.into_check();
         if has_read_objects || objects_check.verdict != CheckVerdict::Ok {
             self.add_check(objects_check);
         }
-        damaged
+        damaged_keys
     }
 
     fn begin_part(&mut self, part: &'static str) {
-        self.stopped |= (self.on_progress)(CheckStep::Begins(part)).is_break();
+        self.is_cancelled |= (self.on_progress)(CheckStep::PartStarted(part)).is_break();
     }
 
-    /// Reports progress. Fails once the callback has stopped the examination, which ends the scan.
+    /// Reports progress. Once the callback has cancelled the examination, returns an error in order
+    /// to end the scan.
     fn notify_read(&mut self) -> std::io::Result<()> {
-        self.stopped |= (self.on_progress)(CheckStep::Read).is_break();
-        if self.stopped {
+        self.is_cancelled |= (self.on_progress)(CheckStep::ItemRead).is_break();
+        if self.is_cancelled {
             Err(std::io::ErrorKind::Interrupted.into())
         } else {
             Ok(())
@@ -246,7 +248,7 @@ impl Examiner<'_, '_> {
     }
 
     fn add_check(&mut self, check: Check) {
-        self.stopped |= (self.on_progress)(CheckStep::Done(&check)).is_break();
+        self.is_cancelled |= (self.on_progress)(CheckStep::CheckFinished(&check)).is_break();
         self.checks.push(check);
     }
 }
@@ -268,9 +270,12 @@ pub fn lock_data_dir(data_dir: &Path) -> Result<DataDir, OfflineError> {
 
 fn check_space(data_dir: &Path) -> Check {
     match space::measure(data_dir) {
-        Ok(space) if space.free < DISK_RESERVE_BYTES => Check::fail(
+        Ok(space) if space.free_bytes < DISK_RESERVE_BYTES => Check::fail(
             "disk",
-            format!("only {} MiB are free: writes are refused", space.free >> 20),
+            format!(
+                "only {} MiB are free: writes are refused",
+                space.free_bytes >> 20
+            ),
         ),
         Ok(space) => match space.free_inodes_if_short() {
             Some(free_inodes) => Check::fail(
@@ -279,17 +284,17 @@ fn check_space(data_dir: &Path) -> Check {
                     "no room for more files (inodes), {free_inodes} are left: writes are refused"
                 ),
             ),
-            None => Check::ok("disk", format!("{} MiB free", space.free >> 20)),
+            None => Check::ok("disk", format!("{} MiB free", space.free_bytes >> 20)),
         },
         Err(error) => Check::fail("disk", error.to_string()),
     }
 }
 
-fn check_journal(name: &'static str, report: Result<&Report, &JournalError>) -> Check {
+fn check_journal(name: &'static str, report: Result<&RecoveryReport, &JournalError>) -> Check {
     match report {
         Ok(report) if report.repairs.is_empty() => Check::ok(
             name,
-            format!("{} groups to replay, all whole", report.groups),
+            format!("{} groups to replay, all whole", report.replayed_groups),
         ),
         Ok(report) => Check::warn(name, report.repairs.join("; ")),
         Err(error @ JournalError::Corrupt { .. }) => {
@@ -324,7 +329,7 @@ fn check_tables(tables: &[DamagedTable]) -> Check {
     }
 }
 
-/// Returns an unused path beside `dir`, to which it can be moved.
+/// Returns an unused path beside `dir`, to which `dir` can be moved.
 pub(crate) fn unused_sibling_path(dir: &Path) -> std::path::PathBuf {
     let numbered_path = |n: u32| dir.with_extension(format!("lost-{n}"));
     (1..)

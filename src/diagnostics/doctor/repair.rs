@@ -16,7 +16,7 @@ use ringfort_base::rng;
 use ringfort_control::consensus::{Consensus, ProposeError};
 use ringfort_control::group::Group;
 use ringfort_control::lane::NoPeers;
-use ringfort_control::recover::Evidence;
+use ringfort_control::recover::LossEvidence;
 use ringfort_control::{group, recover};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::{Command, State};
@@ -29,7 +29,7 @@ use ringfort_store::journal::JournalError;
 use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::marks::{MarksError, MarksFile};
 use ringfort_store::memory::{self, DurabilityFile};
-use ringfort_store::partition::open::Owner;
+use ringfort_store::partition::open::StoreOwner;
 use ringfort_store::repair::journal::{self, JournalRepair};
 use ringfort_store::repair::{self, LostKeys};
 
@@ -45,23 +45,24 @@ pub async fn accept_loss<T>(
     let identity = identity.ok_or_else(|| to_offline_error("there is no node here"))?;
     let mut ledger = RepairLedger::open(dir.path()).map_err(to_offline_error)?;
 
-    // A node that does not listen for peers runs without the peer certificate files, so continue
-    // the repair.
-    if let Err(error) = identity::peer::check(&dir.subdir("identity")) {
-        ledger.note(format!("this is not repaired: {error}. {IDENTITY_ADVICE}"));
+    // Missing or damaged peer certificate files do not stop the repair, because a node that does
+    // not listen for peers runs without them.
+    if let Err(error) = identity::peer::check_files(&dir.subdir("identity")) {
+        ledger.add_note(format!("this is not repaired: {error}. {IDENTITY_ADVICE}"));
     }
 
     journal::finish_replacement(&dir.subdir("journal")).map_err(to_offline_error)?;
     repair_marks(&dir, &mut ledger)?;
     repair_control(&dir, &identity, &mut ledger)?;
-    let (state, _) = recover::examine(&dir.subdir("control")).map_err(to_offline_error)?;
+    let (state, _) = recover::read_state(&dir.subdir("control")).map_err(to_offline_error)?;
 
-    // Before any data is dropped, request the refill from peers, or invalidate the fencing tokens
-    // of registers. Otherwise an interruption would leave lost keys unrefilled, or lost register
-    // rows with tokens that are still valid. A stopped member cannot reach a control majority, so
-    // its refill invalidates the tokens later if necessary.
+    // Prepare for the loss before any data is dropped, because the repair may be interrupted. A
+    // cluster member records that its peers must refill it. A standalone node invalidates the
+    // fencing tokens of its registers, whose latest tokens may be lost. A member cannot do that
+    // here, because a stopped node has no Raft majority. Its refill invalidates the tokens later if
+    // necessary.
     let is_member = !state.layout.co_owners_of(identity.node).is_empty();
-    let has_lost_data = examination.checks.iter().any(is_loss_of_data);
+    let has_lost_data = examination.checks.iter().any(indicates_data_loss);
     let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
     if !is_member && has_lost_data {
         invalidate_fencing_tokens(&dir, identity.node)
@@ -69,7 +70,7 @@ pub async fn accept_loss<T>(
             .map_err(|reason| to_offline_error(format!("ending the fences: {reason}")))?;
     }
 
-    let owner = Owner {
+    let owner = StoreOwner {
         cluster: identity.cluster,
         node: identity.node,
         is_first_start: false,
@@ -86,25 +87,26 @@ pub async fn accept_loss<T>(
         DurabilityFile::open(&dir.subdir("journal"))
             .and_then(|(metadata_file, _)| metadata_file.accept_loss())
             .map_err(to_offline_error)?;
-        ledger.note(
+        ledger.add_note(
             "before it serves again, this node recovers what the other machines have".to_owned(),
         );
     } else if !is_member
         && let Err(reason) = record_in_audit(&dir, identity.node, ledger.loss_count()).await
     {
-        ledger.note(format!(
+        ledger.add_note(format!(
             "the audit has no entry about this repair: {reason}"
         ));
     }
     ledger.finish(show).map_err(to_offline_error)
 }
 
-fn is_loss_of_data(check: &Check) -> bool {
+fn indicates_data_loss(check: &Check) -> bool {
     check.verdict == CheckVerdict::Fail
         && !matches!(check.name.as_str(), "disk" | "control" | "identity")
 }
 
-/// Sets aside `journal/marks`, the file with this node's ring state, if it is damaged.
+/// If the file `journal/marks` is damaged, renames it out of the way. It holds this node's own
+/// state in the partition ring.
 fn repair_marks(dir: &DataDir, ledger: &mut RepairLedger) -> Result<(), OfflineError> {
     let journal_dir = dir.subdir("journal");
     if matches!(
@@ -112,7 +114,7 @@ fn repair_marks(dir: &DataDir, ledger: &mut RepairLedger) -> Result<(), OfflineE
         Err(MarksError::Damaged { .. })
     ) {
         let backup_path = MarksFile::set_aside(&journal_dir).map_err(to_offline_error)?;
-        ledger.note(format!(
+        ledger.add_note(format!(
             "the damaged marks of this node's part in the ring are kept as {}",
             backup_path.display()
         ));
@@ -126,7 +128,7 @@ fn repair_control(
     ledger: &mut RepairLedger,
 ) -> Result<(), OfflineError> {
     let control_dir = dir.subdir("control");
-    if recover::examine(&control_dir).is_ok() {
+    if recover::read_state(&control_dir).is_ok() {
         return Ok(());
     }
 
@@ -142,9 +144,9 @@ fn repair_control(
     let find_evidence = || {
         let buckets = repair::stored_buckets(&dir.subdir("journal"), &dir.subdir("index"))
             .map_err(io::Error::other)?;
-        Ok(Evidence {
+        Ok(LossEvidence {
             buckets,
-            format: identity::level(&dir.subdir("identity")).format(),
+            format: identity::format_level(&dir.subdir("identity")).to_format(),
         })
     };
     let loss_descriptions = recover::accept_loss(
@@ -156,7 +158,7 @@ fn repair_control(
     )
     .map_err(to_offline_error)?;
 
-    ledger.note(format!(
+    ledger.add_note(format!(
         "the damaged control journal is kept as {}",
         backup_path.display()
     ));
@@ -169,11 +171,12 @@ fn repair_control(
         .map_err(to_offline_error)
 }
 
-/// Repairs the journal and the index, and records each loss first. This blocks on disk I/O.
+/// Repairs the journal and the index, and records each loss in `ledger` before it drops the data.
+/// This blocks on disk I/O.
 fn repair_store(
     journal_dir: &Path,
     index_dir: &Path,
-    owner: Owner,
+    owner: StoreOwner,
     state: &State,
     ledger: &mut RepairLedger,
 ) -> Result<(), OfflineError> {
@@ -188,14 +191,17 @@ fn repair_store(
         let backup_path = repair
             .install(journal_dir, index_dir, owner)
             .map_err(to_offline_error)?;
-        ledger.note(format!(
+        ledger.add_note(format!(
             "the damaged journal is kept as {}",
             backup_path.display()
         ));
     }
 
     let lost_keys = LostKeys::find(journal_dir, index_dir, owner).map_err(to_offline_error)?;
-    let key_losses = lost_keys.damaged.iter().map(|key| Loss::of_key(state, key));
+    let key_losses = lost_keys
+        .damaged_keys
+        .iter()
+        .map(|key| Loss::of_key(state, key));
     ledger
         .record(key_losses.chain(Loss::of_gaps(state, &lost_keys.gaps)))
         .map_err(to_offline_error)?;
@@ -219,33 +225,33 @@ fn request_refill(dir: &DataDir, has_lost_data: bool) -> Result<bool, OfflineErr
     Ok(metadata_file.read(|metadata| metadata.loss.is_some()))
 }
 
-/// Why a command could not be committed to the control group of the stopped node.
+/// Why a command could not be committed to the Raft group of the stopped node.
 #[derive(Debug, thiserror::Error)]
-enum GroupError {
+enum RaftGroupError {
     #[error(transparent)]
     Open(#[from] JournalError),
     #[error(transparent)]
     Propose(#[from] ProposeError),
 }
 
-async fn open_group(dir: &DataDir, node: NodeId) -> Result<Group, GroupError> {
-    let on_poison =
+async fn open_raft_group(dir: &DataDir, node: NodeId) -> Result<Group, RaftGroupError> {
+    let on_journal_failure =
         Box::new(|error: &JournalError| tracing::error!(%error, "the control journal failed"));
-    let opened = Group::open(
+    let open_result = Group::open(
         &dir.subdir("control"),
         node,
         group::StartMode::Existing,
         Arc::new(NoPeers),
-        on_poison,
+        on_journal_failure,
     )
     .await;
-    Ok(opened?.0)
+    Ok(open_result?.0)
 }
 
 /// Invalidates the fencing tokens of all registers. A repair may revert a register's row to an
 /// earlier token, and the same token would then be issued twice.
-async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), GroupError> {
-    let group = open_group(dir, node).await?;
+async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), RaftGroupError> {
+    let group = open_raft_group(dir, node).await?;
     let state = group.state();
 
     let mut result = Ok(());
@@ -255,7 +261,7 @@ async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), Gr
         }
 
         result = group
-            .propose(Command::RaiseFences {
+            .propose(Command::RaiseFencingTokens {
                 register: name.clone(),
                 floor: 0,
             })
@@ -271,8 +277,12 @@ async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), Gr
 
 /// Records the repair in the audit log, to explain why audit entries may be missing. The control
 /// journal must already be repaired.
-async fn record_in_audit(dir: &DataDir, node: NodeId, loss_count: usize) -> Result<(), GroupError> {
-    let group = open_group(dir, node).await?;
+async fn record_in_audit(
+    dir: &DataDir,
+    node: NodeId,
+    loss_count: usize,
+) -> Result<(), RaftGroupError> {
+    let group = open_raft_group(dir, node).await?;
     let author = Caller::local().attribution();
     let description =
         format!("accepts the loss of damaged data with `ringfort doctor`: {loss_count} findings");
@@ -281,12 +291,12 @@ async fn record_in_audit(dir: &DataDir, node: NodeId, loss_count: usize) -> Resu
     // rights.
     let entry = ringfort_proto::migrate::with_audit(
         &group.state(),
-        Command::NoteAccess,
+        Command::AccessAuditOnly,
         author,
         description,
         AuditAction::Recover.into(),
     );
-    let recorded = group.propose(entry).await.map(drop);
+    let propose_result = group.propose(entry).await.map(drop);
     group.close();
-    Ok(recorded?)
+    Ok(propose_result?)
 }

@@ -12,13 +12,13 @@ impl DiskMonitor {
         let this = self.clone();
         let check_task = worker::block("looking for its files", move || {
             let store = &this.store;
-            let journal = this.disk.dir().join("journal");
-            let mut files = this.files.lock();
+            let journal_dir = this.disk.dir().join("journal");
+            let mut files = this.watched_files.lock();
             Ok(files.first_lost(|| {
-                let mut needed_files = store.files(&journal);
+                let mut needed_files = store.needed_files(&journal_dir);
                 needed_files
                     .journal
-                    .insert(this.disk.dir().join("control").join(superblock::NAME));
+                    .insert(this.disk.dir().join("control").join(superblock::FILE_NAME));
                 needed_files
             }))
         });
@@ -33,10 +33,10 @@ impl DiskMonitor {
         if lost_file.is_some() {
             // A file system that was mounted over the data directory also hides the files. Check
             // for that first, because it is the better explanation.
-            self.check_roots();
-            // Mark the store as damaged, so that writes of keys that can no longer be read here go
-            // to another owner.
-            self.store.damage().anticipate();
+            self.check_directories();
+            // Some keys may now be unreadable here. Mark the store as damaged, so that writes of
+            // such keys go to another replica.
+            self.store.damage().mark_damaged();
         }
 
         let mut health = self.disk.health.write();
@@ -47,7 +47,7 @@ impl DiskMonitor {
             drop(health);
             // Request a checkpoint, so that the next start needs no journal segment for writes that
             // are already in the index.
-            self.store.progress().request_checkpoint();
+            self.store.index_progress().request_checkpoint();
         }
     }
 }

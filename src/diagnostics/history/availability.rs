@@ -1,6 +1,7 @@
-//! Drives `observe::availability`: checks each second whether all data can be read and written
-//! through this machine, keeps the record in `blackbox/availability.json`, and merges the records
-//! of all machines.
+//! Measures the cluster's availability. Each machine checks every second whether all data can be
+//! read and written through it, and saves the results (its *record*) in
+//! `blackbox/availability.json`. A view merges the records of all machines. The calculations are in
+//! `observe::availability`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -33,7 +34,7 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker::{Wake, Worker};
 
-const TICK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A longer gap between two checks means that the process was frozen or suspended, and observed
 /// nothing.
 const CHECK_GAP_MS_MAX: u64 = 5000;
@@ -53,8 +54,8 @@ pub struct Availability {
     disk: Arc<DataDisk>,
     sinks: Arc<SinkService>,
     record: Arc<HistoryFile<AvailabilityRecord>>,
-    is_up: AtomicBool,
-    cached: Mutex<Option<(Instant, AvailabilityView)>>,
+    is_available: AtomicBool,
+    cached_view: Mutex<Option<(Instant, AvailabilityView)>>,
 }
 
 /// How much of the time the cluster was available, and its outages.
@@ -73,7 +74,8 @@ pub struct AvailabilityView {
     pub outage_count: usize,
     /// The outages, newest first.
     pub outages: Vec<OutageView>,
-    /// The machines that did not respond. Time that only they observed counts as downtime.
+    /// The machines that did not respond. Their records are missing, so a period that no other
+    /// machine observed counts as downtime.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -123,8 +125,8 @@ impl Availability {
             disk: runtime.disk.clone(),
             sinks,
             record,
-            is_up: AtomicBool::new(false),
-            cached: Mutex::default(),
+            is_available: AtomicBool::new(false),
+            cached_view: Mutex::default(),
         }
     }
 
@@ -137,7 +139,7 @@ impl Availability {
 
         if state
             .unfinished_restores()
-            .any(|restore| !restore.closed.is_empty())
+            .any(|restore| !restore.closed_buckets.is_empty())
         {
             return Some("a restore kept buckets closed".to_owned());
         }
@@ -149,7 +151,7 @@ impl Availability {
             if *node == self.cluster.identity.node {
                 return health.disk_full || health.would_lose_writes();
             }
-            let peer_report = peer_status.get(node).and_then(|peer| peer.news.as_ref());
+            let peer_report = peer_status.get(node).and_then(|peer| peer.report.as_ref());
             peer_report.is_some_and(|peer_report| {
                 peer_report
                     .alarms
@@ -157,12 +159,13 @@ impl Availability {
                     .any(|code| UNWRITABLE_ALARMS.contains(&code))
             })
         };
-        let (unwritable, writable): (BTreeSet<NodeId>, BTreeSet<NodeId>) = self
+        let (unwritable_nodes, writable_nodes): (BTreeSet<NodeId>, BTreeSet<NodeId>) = self
             .cluster
             .serving_nodes()
             .into_iter()
             .partition(cannot_write);
-        let margins = survives::survives(&state.layout, &writable, &state.user_numbers());
+        let margins =
+            survives::fault_tolerance(&state.layout, &writable_nodes, &state.user_bucket_quorums());
         if [margins.strict, margins.weak]
             .into_iter()
             .flatten()
@@ -186,11 +189,13 @@ impl Availability {
 
         let clauses = [
             (
-                join_names(&|node| !writable.contains(node) && !unwritable.contains(node)),
+                join_names(&|node| {
+                    !writable_nodes.contains(node) && !unwritable_nodes.contains(node)
+                }),
                 "did not serve",
             ),
             (
-                join_names(&|node| unwritable.contains(node)),
+                join_names(&|node| unwritable_nodes.contains(node)),
                 "could not write to disk",
             ),
         ];
@@ -218,7 +223,7 @@ impl Availability {
                 self.record()
             })
             .await;
-        let summary = Summary::of(&records, self.cluster.time_ms());
+        let summary = Summary::from_records(&records, self.cluster.earliest_time_ms());
 
         let to_outage_view = |span: &Span| OutageView {
             at: time::rfc3339(span.from_ms),
@@ -242,26 +247,26 @@ impl Availability {
         }
     }
 
-    /// Like [`Self::view`], but up to `CACHE_TTL` old.
+    /// Like [`Self::view`], but may return a cached view that is up to `CACHE_TTL` old.
     pub async fn recent_view(&self) -> AvailabilityView {
         if let Some((_, view)) = self
-            .cached
+            .cached_view
             .lock()
             .clone()
-            .filter(|(at, _)| at.elapsed() < CACHE_TTL)
+            .filter(|(cached_at, _)| cached_at.elapsed() < CACHE_TTL)
         {
             return view;
         }
 
         let view = self.view().await;
-        *self.cached.lock() = Some((time::mono(), view.clone()));
+        *self.cached_view.lock() = Some((time::mono(), view.clone()));
         view
     }
 }
 
 impl Subsystem for Availability {
     fn gauges(&self) -> Vec<Gauge> {
-        let value = self.is_up.load(Ordering::Relaxed).into();
+        let value = self.is_available.load(Ordering::Relaxed).into();
         vec![Gauge {
             name: "ringfort_available",
             help: "1 if all data can be read and written through this machine.",
@@ -278,44 +283,44 @@ impl Subsystem for Availability {
 
 /// The times of the availability worker's last check and last save.
 #[derive(Default)]
-pub struct AvailabilityChecks {
+pub struct CheckTimes {
     checked_at: Option<BootTime>,
     saved_at: Option<Instant>,
 }
 
 /// Checks the availability every second, and saves the record.
-impl Worker<AvailabilityChecks> for Availability {
+impl Worker<CheckTimes> for Availability {
     const NAME: &str = "availability";
 
-    async fn work(self: &Arc<Self>, progress: &mut AvailabilityChecks) -> Wake {
+    async fn work(self: &Arc<Self>, check_times: &mut CheckTimes) -> Wake {
         let boot_time = BootTime::now();
-        let now_ms = self.cluster.time_ms();
+        let now_ms = self.cluster.earliest_time_ms();
         let cause = self.outage_cause();
 
-        let was_running = progress
+        let was_running = check_times
             .checked_at
             .replace(boot_time)
             .is_some_and(|previous| {
                 boot_time.since(previous) <= Duration::from_millis(CHECK_GAP_MS_MAX)
             });
-        self.is_up.store(cause.is_none(), Ordering::Relaxed);
+        self.is_available.store(cause.is_none(), Ordering::Relaxed);
         let since_last_check = if was_running {
             SinceLastCheck::Running
         } else {
             SinceLastCheck::Stopped
         };
-        let is_new = !dates::is_too_early(now_ms)
+        let has_new_span = !dates::is_too_early(now_ms)
             && self.record.lock().observe(now_ms, since_last_check, cause);
 
-        let saved_at = progress.saved_at.get_or_insert_with(time::mono);
-        if (is_new || saved_at.elapsed() >= SAVE_INTERVAL) && self.record.spawn_save() {
+        let saved_at = check_times.saved_at.get_or_insert_with(time::mono);
+        if (has_new_span || saved_at.elapsed() >= SAVE_INTERVAL) && self.record.spawn_save() {
             *saved_at = time::mono();
         }
-        Wake::Tick(TICK)
+        Wake::Tick(CHECK_INTERVAL)
     }
 
-    async fn finish(self: &Arc<Self>, progress: &mut AvailabilityChecks) {
-        self.work(progress).await;
+    async fn finish(self: &Arc<Self>, check_times: &mut CheckTimes) {
+        self.work(check_times).await;
         self.record.save().await;
     }
 }

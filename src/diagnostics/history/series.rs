@@ -1,7 +1,8 @@
-//! Samples the counters for the charts: every five seconds for fifteen minutes, every minute for a
-//! day, and every hour for a month. Fixed-size ring buffers hold the differences between successive
-//! counter values. A background task does the sampling, so it adds no cost to requests. [`kept`]
-//! stores the longer series across restarts.
+//! Samples this node's request and disk counters for the console's charts: every five seconds for
+//! fifteen minutes, every minute for a day, and every hour for a month. Fixed-size ring buffers
+//! hold the differences between successive counter values. A background task does the sampling, so
+//! it adds no cost to requests. The module [`kept`] saves the one-minute and one-hour samples
+//! across restarts.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,31 +16,31 @@ use tokio::sync::watch;
 use crate::history::HistoryFile;
 use crate::latency::quantile_us;
 use ringfort_base::busy::CpuLoad;
-use ringfort_base::limits::SAMPLE_EVERY;
+use ringfort_base::limits::METRICS_SAMPLE_INTERVAL;
 use ringfort_base::tasks;
 use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
-use ringfort_observe::alarm::detect::Syncs;
+use ringfort_observe::alarm::detect::SyncDurations;
 use ringfort_proto::diagnostics::dates;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
-use ringfort_runtime::telemetry::{Counts, OPERATION_COUNT, Telemetry};
+use ringfort_runtime::telemetry::{OPERATION_COUNT, ResponseCounts, Telemetry};
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_store::partition::open::DiskStore;
 
 /// The number of five-second samples. They cover fifteen minutes and take about 35 KiB.
-const SAMPLES_FINE: usize = 180;
-const COARSE_SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
+const FINE_SAMPLES_MAX: usize = 180;
+const MINUTE_SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of one-minute samples. They cover a day and take about 280 KiB.
-const SAMPLES_COARSE: usize = 1440;
+const MINUTE_SAMPLES_MAX: usize = 1440;
 /// The number of one-hour samples. They cover a month and take about 140 KiB.
-const SAMPLES_HOURLY: usize = 720;
+const HOUR_SAMPLES_MAX: usize = 720;
 /// How often the one-minute and one-hour samples (about 150 KiB) are saved. After a crash, the
 /// charts lack at most this much time.
 const HISTORY_SAVE_INTERVAL: Duration = Duration::from_secs(600);
-const SAMPLES_LAST_MINUTE: usize = 12;
+const FINE_SAMPLES_PER_MINUTE: usize = 12;
 /// The shortest history that allows a forecast of disk usage. With less, the preallocation of one
 /// journal segment would look like a trend.
 const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
@@ -59,26 +60,26 @@ pub struct Counters {
     pub at_ms: u64,
     /// Milliseconds since the node's start. Rates are computed from this.
     pub mono_ms: u64,
-    pub operations: [Counts; OPERATION_COUNT],
-    /// Records written to the journal.
-    pub records: u64,
-    pub syncs: u64,
-    /// Free bytes, if known.
+    pub operations: [ResponseCounts; OPERATION_COUNT],
+    /// The number of records written to the journal.
+    pub journal_records: u64,
+    pub journal_syncs: u64,
+    /// Free disk space in bytes, if known.
     pub disk_free: Option<u64>,
 }
 
-/// The requests of one operation between two instants.
+/// The requests of one operation (such as get or put) between two instants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationSample {
     pub count: u32,
     /// Responses with status 5xx.
-    pub failed: u32,
+    pub failed_count: u32,
     pub p50_us: Option<u32>,
     pub p99_us: Option<u32>,
 }
 
-/// What happened between two instants. [`kept`] stores this type and sends it to other nodes, so
-/// changing its fields changes the disk and wire format.
+/// What happened between two instants. The module [`kept`] saves this type and sends it to other
+/// nodes, so changing its fields changes the disk and wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     pub at_ms: u64,
@@ -88,8 +89,8 @@ pub struct Sample {
     pub span_ms: u64,
     /// One entry for each operation, in the order of [`ringfort_runtime::telemetry::OPERATIONS`].
     pub operations: [OperationSample; OPERATION_COUNT],
-    pub records: u64,
-    pub syncs: u64,
+    pub journal_records: u64,
+    pub journal_syncs: u64,
     /// Free bytes at the end of the sample.
     pub disk_free: Option<u64>,
 }
@@ -106,20 +107,26 @@ impl Sample {
             mono_ms: to.mono_ms,
             span_ms: to.mono_ms.saturating_sub(from.mono_ms),
             operations,
-            records: to.records.saturating_sub(from.records),
-            syncs: to.syncs.saturating_sub(from.syncs),
+            journal_records: to.journal_records.saturating_sub(from.journal_records),
+            journal_syncs: to.journal_syncs.saturating_sub(from.journal_syncs),
             disk_free: to.disk_free,
         }
     }
 
     /// The requests of all operations.
     pub(crate) fn requests(&self) -> u64 {
-        self.operations.iter().map(|it| u64::from(it.count)).sum()
+        self.operations
+            .iter()
+            .map(|operation| u64::from(operation.count))
+            .sum()
     }
 
     /// The failed requests of all operations.
     pub(crate) fn failures(&self) -> u64 {
-        self.operations.iter().map(|it| u64::from(it.failed)).sum()
+        self.operations
+            .iter()
+            .map(|operation| u64::from(operation.failed_count))
+            .sum()
     }
 
     pub fn per_second(&self, count: u64) -> f64 {
@@ -139,8 +146,8 @@ impl Sample {
                 *sum = sum.merged_with(addend);
             }
             merged.span_ms += next.span_ms;
-            merged.records += next.records;
-            merged.syncs += next.syncs;
+            merged.journal_records += next.journal_records;
+            merged.journal_syncs += next.journal_syncs;
             (merged.at_ms, merged.mono_ms) = (next.at_ms, next.mono_ms);
             merged.disk_free = next.disk_free.or(merged.disk_free);
         }
@@ -159,7 +166,7 @@ impl OperationSample {
         };
         Self {
             count: self.count.saturating_add(other.count),
-            failed: self.failed.saturating_add(other.failed),
+            failed_count: self.failed_count.saturating_add(other.failed_count),
             p50_us: match (self.p50_us, other.p50_us) {
                 (Some(own_us), Some(other_us)) => Some(weighted_mean(own_us, other_us)),
                 (own_us, other_us) => own_us.or(other_us),
@@ -168,12 +175,12 @@ impl OperationSample {
         }
     }
 
-    fn between(from: &Counts, to: &Counts) -> Self {
+    fn between(from: &ResponseCounts, to: &ResponseCounts) -> Self {
         let counts = to.since(from);
         let saturating_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         Self {
             count: saturating_u32(counts.total()),
-            failed: saturating_u32(counts.failed()),
+            failed_count: saturating_u32(counts.server_errors()),
             p50_us: quantile_us(&counts.latency, 50).map(saturating_u32),
             p99_us: quantile_us(&counts.latency, 99).map(saturating_u32),
         }
@@ -182,14 +189,14 @@ impl OperationSample {
 
 /// The samples of this node, in one ring buffer for each resolution.
 pub struct Series {
-    fine: VecDeque<Sample>,
-    coarse: VecDeque<Sample>,
-    hourly: VecDeque<Sample>,
+    fine_samples: VecDeque<Sample>,
+    minute_samples: VecDeque<Sample>,
+    hour_samples: VecDeque<Sample>,
     /// This offset is added to the monotonic time of each sample, so that the time continues from
     /// the node's earlier runs.
     mono_offset_ms: u64,
     /// Counters of the last minute, oldest first.
-    recent: VecDeque<Counters>,
+    recent_counters: VecDeque<Counters>,
     /// The counters at the beginning of the next one-minute sample.
     minute_start: Option<Counters>,
 }
@@ -198,11 +205,11 @@ impl Default for Series {
     /// Allocates all the memory that the series will ever use.
     fn default() -> Self {
         Self {
-            fine: VecDeque::with_capacity(SAMPLES_FINE),
-            coarse: VecDeque::with_capacity(SAMPLES_COARSE),
-            hourly: VecDeque::with_capacity(SAMPLES_HOURLY),
+            fine_samples: VecDeque::with_capacity(FINE_SAMPLES_MAX),
+            minute_samples: VecDeque::with_capacity(MINUTE_SAMPLES_MAX),
+            hour_samples: VecDeque::with_capacity(HOUR_SAMPLES_MAX),
             mono_offset_ms: 0,
-            recent: VecDeque::with_capacity(SAMPLES_LAST_MINUTE + 1),
+            recent_counters: VecDeque::with_capacity(FINE_SAMPLES_PER_MINUTE + 1),
             minute_start: None,
         }
     }
@@ -212,76 +219,88 @@ impl Series {
     /// Records what happened since the previous call.
     pub fn add(&mut self, mut now: Counters) {
         now.mono_ms += self.mono_offset_ms;
-        if let Some(last) = self.recent.back() {
-            push_bounded(&mut self.fine, SAMPLES_FINE, Sample::between(last, &now));
+        if let Some(last) = self.recent_counters.back() {
+            push_bounded(
+                &mut self.fine_samples,
+                FINE_SAMPLES_MAX,
+                Sample::between(last, &now),
+            );
         }
 
         let minute_start = self.minute_start.get_or_insert_with(|| now.clone());
-        if now.mono_ms.saturating_sub(minute_start.mono_ms) >= time::millis(COARSE_SAMPLE_INTERVAL)
+        if now.mono_ms.saturating_sub(minute_start.mono_ms) >= time::millis(MINUTE_SAMPLE_INTERVAL)
         {
             let minute = Sample::between(minute_start, &now);
             *minute_start = now.clone();
             self.add_minute(minute);
         }
-        push_bounded(&mut self.recent, SAMPLES_LAST_MINUTE + 1, now);
+        push_bounded(&mut self.recent_counters, FINE_SAMPLES_PER_MINUTE + 1, now);
     }
 
-    /// Adds a one-minute sample. The first sample of an hour also closes the previous hour.
+    /// Adds a one-minute sample. If it begins a new hour, first merges the previous hour's samples
+    /// into a one-hour sample.
     fn add_minute(&mut self, minute: Sample) {
         let begins_new_hour = self
-            .coarse
+            .minute_samples
             .back()
             .is_some_and(|last| hour_number(last) != hour_number(&minute));
         if begins_new_hour && let Some(full_hour) = self.last_hour() {
-            push_bounded(&mut self.hourly, SAMPLES_HOURLY, full_hour);
+            push_bounded(&mut self.hour_samples, HOUR_SAMPLES_MAX, full_hour);
         }
-        push_bounded(&mut self.coarse, SAMPLES_COARSE, minute);
+        push_bounded(&mut self.minute_samples, MINUTE_SAMPLES_MAX, minute);
     }
 
     /// Merges the one-minute samples of the newest hour.
     fn last_hour(&self) -> Option<Sample> {
-        let newest_hour = hour_number(self.coarse.back()?);
+        let newest_hour = hour_number(self.minute_samples.back()?);
         // Take only the last consecutive samples. If the clock has jumped, earlier samples of the
-        // same hour are in `hourly` already.
+        // same hour have already been merged into a one-hour sample.
         let begin = self
-            .coarse
+            .minute_samples
             .iter()
             .rposition(|sample| hour_number(sample) != newest_hour)
             .map_or(0, |index| index + 1);
-        Sample::merge_consecutive(self.coarse.iter().skip(begin))
+        Sample::merge_consecutive(self.minute_samples.iter().skip(begin))
     }
 
     /// The samples within `range`, oldest first.
     fn samples(&self, range: Range) -> Vec<Sample> {
-        let newest = |ring: &VecDeque<Sample>, count: usize| {
-            ring.iter()
-                .skip(ring.len().saturating_sub(count))
+        let newest = |ring_buffer: &VecDeque<Sample>, count: usize| {
+            ring_buffer
+                .iter()
+                .skip(ring_buffer.len().saturating_sub(count))
                 .copied()
                 .collect::<Vec<_>>()
         };
         let mut samples = match range {
-            Range::Fine => newest(&self.fine, SAMPLES_FINE),
-            Range::Hour => newest(&self.coarse, 60),
-            Range::Day => newest(&self.coarse, SAMPLES_COARSE),
-            Range::Week => newest(&self.hourly, 7 * 24),
-            Range::Month => newest(&self.hourly, SAMPLES_HOURLY),
+            Range::FifteenMinutes => newest(&self.fine_samples, FINE_SAMPLES_MAX),
+            Range::Hour => newest(&self.minute_samples, 60),
+            Range::Day => newest(&self.minute_samples, MINUTE_SAMPLES_MAX),
+            Range::Week => newest(&self.hour_samples, 7 * 24),
+            Range::Month => newest(&self.hour_samples, HOUR_SAMPLES_MAX),
         };
         if matches!(range, Range::Week | Range::Month) {
             samples.extend(self.last_hour());
         }
 
-        let now_ms = self.recent.back().map_or(u64::MAX, |now| now.at_ms);
+        let now_ms = self
+            .recent_counters
+            .back()
+            .map_or(u64::MAX, |now| now.at_ms);
         samples.retain(|sample| !dates::is_future(sample.at_ms, now_ms));
         samples
     }
 
     /// The last minute as one sample, or the time since the start if that is shorter.
     pub fn last_minute(&self) -> Option<Sample> {
-        Some(Sample::between(self.recent.front()?, self.recent.back()?))
+        Some(Sample::between(
+            self.recent_counters.front()?,
+            self.recent_counters.back()?,
+        ))
     }
 
-    pub fn forecast(&self, reserve: u64) -> Forecast {
-        forecast(&self.coarse, reserve)
+    pub fn forecast(&self, reserve_bytes: u64) -> Forecast {
+        forecast(&self.minute_samples, reserve_bytes)
     }
 }
 
@@ -290,23 +309,23 @@ fn hour_number(sample: &Sample) -> u64 {
     sample.at_ms / 3_600_000
 }
 
-/// Appends `item`, and drops the oldest item if the ring already holds `capacity` items.
-fn push_bounded<T>(ring: &mut VecDeque<T>, capacity: usize, item: T) {
-    if ring.len() >= capacity {
-        ring.pop_front();
+/// Appends `item`, and drops the oldest item if the buffer already holds `capacity` items.
+fn push_bounded<T>(ring_buffer: &mut VecDeque<T>, capacity: usize, item: T) {
+    if ring_buffer.len() >= capacity {
+        ring_buffer.pop_front();
     }
-    ring.push_back(item);
+    ring_buffer.push_back(item);
 }
 
-/// When free disk space will shrink to the reserve at the current rate.
+/// A forecast of when free disk space will shrink to the reserve, below which writes are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Forecast {
     /// The history is too short for a forecast.
     NotEnoughHistory {
         /// Seconds of history available.
-        have_s: u64,
+        available_s: u64,
         /// Seconds of history needed.
-        need_s: u64,
+        needed_s: u64,
     },
     /// Free space does not shrink enough to matter.
     Steady {
@@ -324,8 +343,8 @@ pub enum Forecast {
     ReserveReached,
 }
 
-/// Fits a least-squares line to the free space, and extrapolates when it reaches `reserve` bytes.
-fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
+/// Fits a least-squares line to the free space, and extrapolates when it reaches `reserve_bytes`.
+fn forecast(samples: &VecDeque<Sample>, reserve_bytes: u64) -> Forecast {
     let window_ms = time::millis(FORECAST_WINDOW);
     let last_ms = samples.back().map_or(0, |last| last.mono_ms);
     let recent = samples
@@ -335,31 +354,38 @@ fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
         .filter_map(|sample| Some((sample.mono_ms as f64 / 1000.0, sample.disk_free? as f64)))
         .collect();
 
-    let need_s = FORECAST_HISTORY_MIN.as_secs();
+    let needed_s = FORECAST_HISTORY_MIN.as_secs();
     let span_s = points
         .last()
         .zip(points.first())
         .map_or(0.0, |(last, first)| last.0 - first.0);
-    let have_s = saturating_u64(span_s);
+    let available_s = saturating_u64(span_s);
 
     let free = samples.back().and_then(|last| last.disk_free);
-    if free.is_some_and(|free| free <= reserve) {
+    if free.is_some_and(|free| free <= reserve_bytes) {
         return Forecast::ReserveReached;
     }
     let free = match free {
-        Some(free) if have_s >= need_s => free,
-        Some(_) | None => return Forecast::NotEnoughHistory { have_s, need_s },
+        Some(free) if available_s >= needed_s => free,
+        Some(_) | None => {
+            return Forecast::NotEnoughHistory {
+                available_s,
+                needed_s,
+            };
+        }
     };
 
     let shrink_bytes_per_s = -slope(&points);
-    let seconds = (free.saturating_sub(reserve)) as f64 / shrink_bytes_per_s;
+    let seconds = (free.saturating_sub(reserve_bytes)) as f64 / shrink_bytes_per_s;
     if shrink_bytes_per_s <= 0.0 || seconds > FORECAST_MAX.as_secs_f64() {
-        return Forecast::Steady { history_s: have_s };
+        return Forecast::Steady {
+            history_s: available_s,
+        };
     }
     Forecast::ReachesReserve {
         seconds: saturating_u64(seconds),
         bytes_per_day: saturating_u64(shrink_bytes_per_s * 86_400.0),
-        history_s: have_s,
+        history_s: available_s,
     }
 }
 
@@ -387,11 +413,11 @@ fn saturating_u64(number: f64) -> u64 {
     number as u64
 }
 
-/// How far back a view reaches.
+/// The time range that a chart shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Range {
     /// Fifteen minutes, in samples of five seconds.
-    Fine,
+    FifteenMinutes,
     Hour,
     Day,
     Week,
@@ -400,12 +426,18 @@ pub enum Range {
 
 impl Range {
     /// All ranges, shortest first.
-    pub const ALL: [Self; 5] = [Self::Fine, Self::Hour, Self::Day, Self::Week, Self::Month];
+    pub const ALL: [Self; 5] = [
+        Self::FifteenMinutes,
+        Self::Hour,
+        Self::Day,
+        Self::Week,
+        Self::Month,
+    ];
 
     /// The name in URLs.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Fine => "15m",
+            Self::FifteenMinutes => "15m",
             Self::Hour => "1h",
             Self::Day => "24h",
             Self::Week => "7d",
@@ -415,7 +447,7 @@ impl Range {
 
     pub fn span(self) -> Duration {
         let hours = match self {
-            Self::Fine => return Duration::from_secs(15 * 60),
+            Self::FifteenMinutes => return Duration::from_secs(15 * 60),
             Self::Hour => 1,
             Self::Day => 24,
             Self::Week => 7 * 24,
@@ -436,7 +468,7 @@ pub struct History {
     pub forecast: Forecast,
 }
 
-/// Samples this node's counters for the charts and for its load report.
+/// Samples this node's counters for the charts, and for the load report that it sends to its peers.
 pub struct Sampler {
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
@@ -446,8 +478,8 @@ pub struct Sampler {
     repair: Arc<Repair>,
     series: Arc<HistoryFile<Series>>,
     sample_counter: watch::Sender<u64>,
-    busy: Mutex<CpuLoad>,
-    syncs: Mutex<Syncs>,
+    cpu_load: Mutex<CpuLoad>,
+    sync_durations: Mutex<SyncDurations>,
 }
 
 impl Sampler {
@@ -461,8 +493,8 @@ impl Sampler {
             repair,
             series: HistoryFile::open(runtime.disk.dir(), "history"),
             sample_counter: watch::Sender::default(),
-            busy: Mutex::default(),
-            syncs: Mutex::default(),
+            cpu_load: Mutex::default(),
+            sync_durations: Mutex::default(),
         }
     }
 
@@ -491,15 +523,15 @@ impl Sampler {
             at_ms: WallTime::now().as_millis(),
             mono_ms: time::millis(time::mono().saturating_duration_since(self.cluster.started_at)),
             operations: self.telemetry.counts(),
-            records: stats.records.load(Ordering::Relaxed),
-            syncs: stats.groups.load(Ordering::Relaxed),
+            journal_records: stats.records.load(Ordering::Relaxed),
+            journal_syncs: stats.groups.load(Ordering::Relaxed),
             // The automatic local backups count as free space, because the node deletes them when
             // it needs room. Otherwise each backup would look like growth of the data, and distort
             // the forecast.
             disk_free: self
                 .disk
                 .space()
-                .map(|space| space.free + self.disk.reclaimable_bytes()),
+                .map(|space| space.free_bytes + self.disk.reclaimable_bytes()),
         }
     }
 }
@@ -523,14 +555,14 @@ impl Worker<SamplingTimes> for Sampler {
             .is_none_or(|at| at.elapsed() >= TASK_SAMPLE_INTERVAL)
         {
             times.tasks_sampled_at = Some(time::mono());
-            tasks::sample();
+            tasks::record_sample();
         }
 
         let now = self.counters();
         self.series.lock().add(now);
         self.publish_load_report();
         self.sample_counter.send_modify(|count| *count += 1);
-        Wake::After(SAMPLE_EVERY)
+        Wake::After(METRICS_SAMPLE_INTERVAL)
     }
 
     async fn finish(self: &Arc<Self>, _: &mut SamplingTimes) {

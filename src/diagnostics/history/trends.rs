@@ -1,5 +1,7 @@
 //! Records this machine's history of outcomes (the results that clients got), in steps of ten
-//! seconds. On request, merges the histories of all machines and searches them for lasting changes.
+//! seconds. On request, merges the histories of all machines and searches them for trends: lasting
+//! changes, such as a rise in failures. A series counts the outcomes that have the same activity,
+//! object, access token and result.
 
 mod advice;
 mod evidence;
@@ -18,7 +20,7 @@ use crate::history::{HistoryFile, Stored};
 use crate::timeline::Timeline;
 use ringfort_base::sort;
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_observe::outcomes::history::{History, PARTS, STEP_S};
+use ringfort_observe::outcomes::history::{HISTORY_PARTS, History, STEP_S};
 use ringfort_observe::outcomes::{Measure, Series};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
@@ -34,8 +36,8 @@ use ringfort_runtime::worker::{Wake, Worker};
 /// The number of steps between two saves: five minutes, which a crash may lose.
 const SAVE_EVERY_STEPS: u64 = 30;
 
-/// The lists of the slowest requests and busiest keys begin a new period after this many steps:
-/// half an hour.
+/// The number of steps (half an hour) after which the "extremes", the lists of the slowest requests
+/// and busiest keys, begin a new collection period.
 const EXTREMES_PERIOD_STEPS: u64 = 180;
 
 /// The timeout for fetching a peer's history, which may have several megabytes.
@@ -50,17 +52,21 @@ pub struct Trends {
     subsystems: Subsystems,
     timeline: Arc<Timeline>,
     crash_reports: Arc<CrashReports>,
+    /// The number of outcomes in each series.
     history: Arc<HistoryFile<History>>,
     /// The summed durations of each series, in milliseconds.
     durations: Arc<HistoryFile<History>>,
     /// Allows one analysis at a time, because each holds the histories of all machines in memory.
-    comparison_lock: tokio::sync::Mutex<()>,
+    analysis_lock: tokio::sync::Mutex<()>,
     cache: Mutex<snapshot::SnapshotCache>,
 }
 
 impl Stored for History {
     fn to_bytes(&self) -> Option<Vec<u8>> {
-        self.latest().next().is_some().then(|| self.encode())
+        self.current_values()
+            .next()
+            .is_some()
+            .then(|| self.encode())
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
@@ -73,7 +79,7 @@ impl Stored for History {
 fn open_history(runtime: &Runtime, name: &'static str) -> Arc<HistoryFile<History>> {
     let file = HistoryFile::<History>::open(runtime.disk.dir(), name);
     let mut history = file.lock();
-    if history.latest().next().is_some() {
+    if history.current_values().next().is_some() {
         history.add(SteadyTime::now().as_millis() / 1000 / STEP_S, []);
     }
     drop(history);
@@ -97,15 +103,16 @@ impl Trends {
             crash_reports,
             history: open_history(runtime, "outcomes"),
             durations: open_history(runtime, "outcome-times"),
-            comparison_lock: tokio::sync::Mutex::default(),
+            analysis_lock: tokio::sync::Mutex::default(),
             cache: Mutex::default(),
         }
     }
 
-    /// Returns one part of this machine's history. Numbers below [`PARTS`] select counts, and
-    /// higher numbers select durations.
-    pub fn part(&self, number: u8) -> History {
-        match number.checked_sub(PARTS) {
+    /// Returns one part of this machine's history. A history is split into [`HISTORY_PARTS`] parts so that
+    /// each fits into a network frame. Numbers below [`HISTORY_PARTS`] select counts, and higher numbers
+    /// select durations.
+    pub fn history_part(&self, number: u8) -> History {
+        match number.checked_sub(HISTORY_PARTS) {
             Some(number) => self.durations.lock().part(number),
             None => self.history.lock().part(number),
         }
@@ -113,12 +120,15 @@ impl Trends {
 
     /// Fetches the given parts of the history from all machines. Also returns the machines that did
     /// not respond, without duplicates.
-    async fn gather(&self, parts: std::ops::Range<u8>) -> (Vec<History>, Vec<Unanswered>) {
+    async fn gather_histories(
+        &self,
+        parts: std::ops::Range<u8>,
+    ) -> (Vec<History>, Vec<Unanswered>) {
         let request = |number| {
             self.cluster.ask_all(
-                DiagnosisQuery::Outcomes(number),
+                DiagnosisQuery::OutcomeHistoryPart(number),
                 HISTORY_REQUEST_TIMEOUT,
-                async move { self.part(number) },
+                async move { self.history_part(number) },
             )
         };
         let (histories, unanswered): (Vec<_>, Vec<_>) =
@@ -163,7 +173,7 @@ impl Trends {
         for (history, name, metric_type, help, is_duration) in metrics {
             let history = history.lock();
             let _infallible = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {metric_type}");
-            for (series, value) in history.latest() {
+            for (series, value) in history.current_values() {
                 if (series.measure == Measure::Count) != (metric_type == "counter") {
                     continue;
                 }
@@ -195,22 +205,24 @@ impl Trends {
     }
 }
 
+/// The state of the background task that adds a step to the history every ten seconds.
 #[derive(Default)]
-pub struct StepCount {
+pub struct StepCounter {
     count: u64,
-    /// The offset of the first tick within its step.
+    /// How far past a step boundary the task's first timer tick came.
     phase_ms: Option<u64>,
 }
 
 /// Adds the outcomes of each step to the history.
-impl Worker<StepCount> for Trends {
+impl Worker<StepCounter> for Trends {
     const NAME: &str = "outcomes";
     const START: Wake = Wake::Tick(Duration::from_secs(STEP_S));
 
-    async fn work(self: &Arc<Self>, steps: &mut StepCount) -> Wake {
+    async fn work(self: &Arc<Self>, steps: &mut StepCounter) -> Wake {
         const STEP_MS: u64 = STEP_S * 1000;
 
-        // Round relative to the first tick, so that a late tick still gets its own step.
+        // Round to the nearest step, measured from the first tick. Otherwise timer jitter near a
+        // step boundary could put two ticks into the same step.
         let now_ms = SteadyTime::now().as_millis();
         let step =
             (now_ms - *steps.phase_ms.get_or_insert(now_ms % STEP_MS) + STEP_MS / 2) / STEP_MS;
@@ -222,7 +234,7 @@ impl Worker<StepCount> for Trends {
         self.durations.lock().add(
             step,
             sums.iter()
-                .map(|(series, sum)| (series.clone(), to_ms_rounded_up(sum.took))),
+                .map(|(series, sum)| (series.clone(), to_ms_rounded_up(sum.total_duration))),
         );
 
         let mut samples = Vec::from_iter(sums.into_iter().map(|(series, sum)| (series, sum.count)));
@@ -233,7 +245,7 @@ impl Worker<StepCount> for Trends {
         );
         samples.push((
             Series::new("connections", ("", ""), "open", Measure::Level),
-            self.permits.connections_now() as u64,
+            self.permits.active_connections() as u64,
         ));
         self.history.lock().add(step, samples);
         self.cache.lock().handle_step();
@@ -249,7 +261,7 @@ impl Worker<StepCount> for Trends {
         Wake::Tick(Duration::from_secs(STEP_S))
     }
 
-    async fn finish(self: &Arc<Self>, steps: &mut StepCount) {
+    async fn finish(self: &Arc<Self>, steps: &mut StepCounter) {
         // End the current step early at shutdown, so that its outcomes are saved too.
         self.work(steps).await;
         tokio::join!(self.history.save(), self.durations.save());

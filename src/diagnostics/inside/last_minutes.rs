@@ -1,6 +1,7 @@
-//! Reconstructs the last minutes of an unresponsive node from the copies of its black box (its
-//! diagnostic files) on other nodes: its metrics ("figures"), the end of its log and timeline, and
-//! its crash reports. Any node can do this on request.
+//! Reconstructs the last minutes of an unresponsive node: its metrics (called "figures"), the end
+//! of its log and event timeline, and its crash reports. The data comes from the copies that other
+//! nodes store of its black box (its directory of diagnostic files). Any node can do this on
+//! request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,6 +45,7 @@ const ENTRIES_MAX: usize = 10;
 #[serde(untagged)]
 #[schemars(rename = "InsideOrLast")]
 pub enum InsideView {
+    /// The node answers, so the data is its own current report.
     There(Box<ThereView>),
     /// The node does not answer, so the data comes from other nodes.
     Gone(Box<LastView>),
@@ -95,19 +97,20 @@ pub struct LookView {
 /// What other nodes know about a node.
 #[derive(Debug, Clone, Default)]
 pub struct PeerRecords {
+    /// Where the node's black box is copied to, and whose copies the node stores.
     pub boxes: BoxesView,
     /// The node's last minutes, if it does not respond.
-    pub last: Option<LastView>,
+    pub last_minutes: Option<LastView>,
 }
 
 #[derive(Default)]
 struct CachedRecords {
-    at: Option<Instant>,
+    fetched_at: Option<Instant>,
     records: Arc<PeerRecords>,
     is_refreshing: bool,
 }
 
-/// Adds each figure to the schema as a numeric property.
+/// Adds each metric to the schema as a numeric property.
 fn add_figure_properties(schema: &mut Schema) {
     if let Some(fields) = schema
         .get_mut("properties")
@@ -119,7 +122,7 @@ fn add_figure_properties(schema: &mut Schema) {
     }
 }
 
-/// Writes whole numbers without a decimal point.
+/// Serializes the metrics as a map of JSON numbers. Whole numbers get no decimal point.
 fn as_numbers<S: Serializer>(
     figures: &BTreeMap<String, f64>,
     serializer: S,
@@ -131,7 +134,7 @@ fn as_numbers<S: Serializer>(
 }
 
 impl LookView {
-    fn of(sample: &FigureSample) -> Self {
+    fn from_sample(sample: &FigureSample) -> Self {
         let name_of = |figure| {
             FIGURES
                 .iter()
@@ -148,7 +151,7 @@ impl LookView {
         }
     }
 
-    /// Returns 0 for a missing figure.
+    /// Returns the metric with this name, or 0 if the sample lacks it.
     pub fn get(&self, name: &str) -> f64 {
         self.figures.get(name).copied().unwrap_or_default()
     }
@@ -163,7 +166,7 @@ pub struct LastMinutes {
     timeline: Arc<Timeline>,
     crash_reports: Arc<CrashReports>,
     introspection: Arc<Introspection>,
-    /// The last result for each node, for live pages.
+    /// The last result for each node, for the console pages that update live.
     cache: Mutex<BTreeMap<NodeId, CachedRecords>>,
 }
 
@@ -204,10 +207,10 @@ impl LastMinutes {
             Err(why) => why,
         };
 
-        let last = self.last_minutes_of(node, why).await;
+        let last_minutes = self.last_minutes_of(node, why).await;
         let machine = self.control.state().machine_label(node);
-        match last {
-            Some(last) => Ok(InsideView::Gone(Box::new(last))),
+        match last_minutes {
+            Some(last_minutes) => Ok(InsideView::Gone(Box::new(last_minutes))),
             None => Err(NodeError::PeerUnavailable { machine, why }),
         }
     }
@@ -235,7 +238,7 @@ impl LastMinutes {
             self.last_figures(node),
             self.log_search.page(&log_query),
             self.timeline.view(&timeline_filter),
-            self.crash_reports.all(),
+            self.crash_reports.collect_all(),
         );
 
         let log = log.map(|page| page.lines).unwrap_or_default();
@@ -257,7 +260,8 @@ impl LastMinutes {
                 .cloned()
                 .unwrap_or_default(),
             why: why.to_owned(),
-            // Times in RFC 3339 with one zone and one length sort as text.
+            // These RFC 3339 times all have the same zone and length, so the greatest string is the
+            // latest time.
             heard: boxes
                 .kept_by
                 .iter()
@@ -275,7 +279,7 @@ impl LastMinutes {
     async fn last_figures(&self, node: NodeId) -> Vec<LookView> {
         let lines_max = u32::try_from(SAMPLES_MAX).unwrap_or(u32::MAX);
         let request = DiagnosisRequest::LogTail {
-            of_node: Some(node),
+            source_node: Some(node),
             log: FIGURES_DIR.to_owned(),
             lines_max,
         };
@@ -298,12 +302,16 @@ impl LastMinutes {
             }
         }
 
-        let skip = samples.len().saturating_sub(SAMPLES_MAX);
-        samples.values().skip(skip).map(LookView::of).collect()
+        let excess_count = samples.len().saturating_sub(SAMPLES_MAX);
+        samples
+            .values()
+            .skip(excess_count)
+            .map(LookView::from_sample)
+            .collect()
     }
 
-    /// Returns the cached records of `node` without waiting, as live pages need. Refreshes stale
-    /// records in the background.
+    /// Returns the cached records of `node` without waiting, so that a live console page never
+    /// blocks. Refreshes stale records in the background.
     pub fn recent_records(self: &Arc<Self>, node: NodeId) -> Arc<PeerRecords> {
         let state = self.control.state();
         let mut cache = self.cache.lock();
@@ -315,8 +323,8 @@ impl LastMinutes {
         let cached = cache.entry(node).or_default();
         if !cached.is_refreshing
             && cached
-                .at
-                .is_none_or(|at| at.elapsed() >= INTERNAL_STATE_CACHE_TTL)
+                .fetched_at
+                .is_none_or(|fetched_at| fetched_at.elapsed() >= INTERNAL_STATE_CACHE_TTL)
         {
             cached.is_refreshing = true;
             let this = self.clone();
@@ -334,18 +342,18 @@ impl LastMinutes {
         let records = match failure {
             None => PeerRecords {
                 boxes: self.black_box.boxes_of(node).await,
-                last: None,
+                last_minutes: None,
             },
             Some(failure) => PeerRecords {
                 boxes: BoxesView::default(),
-                last: self.last_minutes_of(node, failure).await,
+                last_minutes: self.last_minutes_of(node, failure).await,
             },
         };
 
         self.cache.lock().insert(
             node,
             CachedRecords {
-                at: Some(time::mono()),
+                fetched_at: Some(time::mono()),
                 records: Arc::new(records),
                 is_refreshing: false,
             },
@@ -361,6 +369,6 @@ fn parse_samples(node: NodeId, lines: &[Blob]) -> Vec<FigureSample> {
         .filter_map(|line| LogRecord::parse(&line.0));
     records
         .filter(|record| record.node == node)
-        .filter_map(|record| FigureSample::of_record(&record))
+        .filter_map(|record| FigureSample::from_record(&record))
         .collect()
 }

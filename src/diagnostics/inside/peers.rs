@@ -1,5 +1,6 @@
-//! Describes this node's view of each peer. One view shows that a link is bad, and the views of all
-//! nodes together show which end is at fault.
+//! Describes this node's view of each peer: its state and the quality of the network link. One
+//! node's view shows that a link is bad, and the views of all nodes together show which end is at
+//! fault.
 
 use std::cell::LazyCell;
 use std::net::SocketAddr;
@@ -53,7 +54,7 @@ pub enum Connect {
 impl Introspection {
     /// Describes each peer. This may read `/proc`, so call it on a blocking thread.
     pub(super) fn peer_views(&self) -> Vec<PeerView> {
-        let reach = &self.membership.link_monitor;
+        let link_monitor = &self.membership.link_monitor;
         let connecting_ips = LazyCell::new(half_open::remote_addresses);
         let is_connecting_to_us = |address: &String| {
             address
@@ -68,22 +69,24 @@ impl Introspection {
             .filter(|member| member.id != self.cluster.identity.node);
         let views = other_members.map(|member| {
             let pings = self.cluster.pings(member.id);
-            let trouble = reach.last_dial_failure(member.id);
-            let connect = trouble.as_ref().map(|trouble| match trouble.kind {
-                Kind::Refused => Connect::Refused,
-                Kind::HandshakeTimedOut => Connect::Mute,
-                Kind::Unreachable => Connect::Unreachable,
-                Kind::NoAnswer if member.addresses.iter().any(is_connecting_to_us) => {
-                    Connect::OneWay
-                }
-                Kind::NoAnswer => Connect::Timeout,
-                Kind::WrongIdentity
-                | Kind::Untrusted
-                | Kind::NotAdmitted
-                | Kind::LocalLimit
-                | Kind::NoSuchName
-                | Kind::Other => Connect::Other,
-            });
+            let dial_failure = link_monitor.last_dial_failure(member.id);
+            let connect = dial_failure
+                .as_ref()
+                .map(|dial_failure| match dial_failure.kind {
+                    Kind::ConnectionRefused => Connect::Refused,
+                    Kind::HandshakeTimedOut => Connect::Mute,
+                    Kind::Unreachable => Connect::Unreachable,
+                    Kind::ConnectTimedOut if member.addresses.iter().any(is_connecting_to_us) => {
+                        Connect::OneWay
+                    }
+                    Kind::ConnectTimedOut => Connect::Timeout,
+                    Kind::WrongIdentity
+                    | Kind::Untrusted
+                    | Kind::NotAdmitted
+                    | Kind::LocalConnectionLimit
+                    | Kind::NoSuchName
+                    | Kind::Other => Connect::Other,
+                });
             let round_trip = match connect {
                 None => self.cluster.round_trip(member.id),
                 Some(_) => None,
@@ -96,9 +99,9 @@ impl Introspection {
                 round_trip_ms: round_trip.map(time::millis),
                 pings: pings.answered,
                 pings_late: pings.late,
-                breaks: reach.break_count(member.id),
+                breaks: link_monitor.break_count(member.id),
                 connect,
-                detail: trouble.map(|trouble| trouble.text),
+                detail: dial_failure.map(|dial_failure| dial_failure.text),
             }
         });
         views.collect()

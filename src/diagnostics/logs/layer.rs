@@ -35,8 +35,8 @@ const SECRET_FIELDS: [&str; 14] = [
     "value",
 ];
 
-/// This secret field goes to standard error, but not into the log, because whoever starts the
-/// program must read the code that creates the first user.
+/// This secret field is redacted in the log file but not on standard error. It holds the setup
+/// code, which the person who starts the server needs to create the first user.
 const SETUP_CODE_FIELD: &str = "code";
 
 const REDACTED: &str = "(not written)";
@@ -105,10 +105,10 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
         });
         let spans: Vec<String> = spans.collect();
 
-        let target = module_name::for_users(metadata.target());
-        let mut stderr_line = format!("{}: ", text::one_line(&target));
+        let target = module_name::to_public_names(metadata.target());
+        let mut stderr_line = format!("{}: ", text::escape_single_line(&target));
         for span in &spans {
-            stderr_line.push_str(&format!("{}: ", text::one_line(span)));
+            stderr_line.push_str(&format!("{}: ", text::escape_single_line(span)));
         }
         stderr_line.push_str(&text::escape_multiline(&visitor.message));
         stderr_line.push_str(&visitor.stderr_fields);
@@ -117,7 +117,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
             stamp: Stamp(0),
             node: NodeId(0),
             n: 0,
-            level: level(*metadata.level()),
+            level: convert_level(*metadata.level()),
             target,
             message: visitor.message,
             fields: visitor.fields,
@@ -127,7 +127,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
     }
 }
 
-fn level(level: tracing::Level) -> Level {
+fn convert_level(level: tracing::Level) -> Level {
     match level {
         tracing::Level::ERROR => Level::Error,
         tracing::Level::WARN => Level::Warn,

@@ -28,7 +28,8 @@ pub(super) struct StderrWriter {
 
 #[derive(Debug)]
 enum Destination {
-    /// A file, where a write succeeds or fails at once.
+    /// A regular file, or a descriptor that could not be reopened. It gets ordinary blocking
+    /// writes.
     Plain,
     /// A socket, such as the journal's.
     Socket,
@@ -44,7 +45,7 @@ impl StderrWriter {
 
     /// Creates a writer for `fd`. `path` must name the same file, and is used to reopen it.
     fn for_descriptor(fd: BorrowedFd<'_>, path: &str) -> Self {
-        let kind = rustix::fs::fstat(fd).map(|stat| FileType::from_raw_mode(stat.st_mode));
+        let file_type = rustix::fs::fstat(fd).map(|stat| FileType::from_raw_mode(stat.st_mode));
         let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOCTTY).bits()).unwrap_or(0);
         let open = || {
             OpenOptions::new()
@@ -53,7 +54,7 @@ impl StderrWriter {
                 .open(path)
         };
 
-        let destination = match kind {
+        let destination = match file_type {
             Ok(FileType::Socket) => Destination::Socket,
             Ok(FileType::Fifo | FileType::CharacterDevice) => {
                 open().map_or(Destination::Plain, Destination::Reopened)
@@ -67,10 +68,10 @@ impl StderrWriter {
         }
     }
 
-    /// Writes a line that includes its newline. Waits briefly for a slow reader, and not at all for
-    /// a stalled one. Returns false if the line was dropped. The next line that is written is
-    /// preceded by the number of dropped lines.
-    pub(super) fn show(&mut self, line: &str) -> bool {
+    /// Writes `line`, which must end with a newline. Waits briefly for a slow reader, but not at
+    /// all if the previous line was dropped. Returns false if this line was dropped. The next line
+    /// that is written is preceded by the number of dropped lines.
+    pub(super) fn write_line(&mut self, line: &str) -> bool {
         let mut text = if self.is_mid_line {
             "\n".to_owned()
         } else {
@@ -161,15 +162,15 @@ mod tests {
         let line = format!("{}\n", "x".repeat(999));
         let mut dropped = 0_usize;
         for _ in 0..100 {
-            if !stderr_writer.show(&line) {
+            if !stderr_writer.write_line(&line) {
                 dropped += 1;
             }
         }
         assert!((30..=40).contains(&dropped), "64 KiB fit: {dropped}");
         let mut drained_bytes = vec![0; 32 * 1024];
         reader.read_exact(&mut drained_bytes).unwrap();
-        assert!(stderr_writer.show("later\n"));
-        assert!(stderr_writer.show("last\n"));
+        assert!(stderr_writer.write_line("later\n"));
+        assert!(stderr_writer.write_line("last\n"));
         drop((stderr_writer, writer));
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();

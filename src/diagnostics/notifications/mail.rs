@@ -1,6 +1,7 @@
-//! Sends mail through the site's own SMTP relay: alarms, and support bundles for the vendor if the
-//! site allows no other outgoing traffic. Mails are queued on disk until the relay accepts them.
-//! The first machine that is up mails the alarms of the whole cluster.
+//! Sends mail through the site's own SMTP relay: alarms, and support bundles (archives of
+//! diagnostic data) for the vendor if the site allows no other outgoing traffic. Mails are queued
+//! on disk until the relay accepts them. Of the machines that are up, only one mails the alarms of
+//! the whole cluster: the one for which `works_for_cluster` is true.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -24,7 +25,7 @@ use crate::notifications::mail::digests::Digests;
 use crate::notifications::mail::ledger::MailLedger;
 use crate::notifications::mail::outbox::Outbox;
 use crate::notifications::mail::relay::{Relay, RelayFailure};
-use ringfort_observe::alarm::{Alarm, Key};
+use ringfort_observe::alarm::{Alarm, AlarmKey};
 use ringfort_observe::crash::Short;
 use ringfort_runtime::app_alarms::AppAlarms;
 use ringfort_runtime::caller::Caller;
@@ -67,21 +68,21 @@ pub(crate) enum SendError {
 
 impl From<SendError> for NodeError {
     fn from(error: SendError) -> Self {
-        Self::Unsuitable(error.to_string())
+        Self::Unprocessable(error.to_string())
     }
 }
 
 /// One mail carries at most this many bytes of a file. After base64 encoding this is below the 10
 /// MB that most relays accept.
 const MAIL_PART_BYTES: usize = 7 * 1000 * 1000;
-/// The minimum size of a bundle's part, whatever limit the relay announces. The largest bundle then
-/// has fewer than 1,000 parts.
+/// The minimum size of each part when a bundle is split over several mails, whatever limit the
+/// relay announces. Even the largest bundle then has fewer than 1,000 parts.
 const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
 /// A machine that takes over the mailing of alarms also mails the alarms that began within this
 /// period, because its predecessor may have missed them.
 const HANDOVER_WINDOW: Duration = Duration::from_secs(120);
 
-const TICK: Duration = Duration::from_secs(10);
+const MAIL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between scans for new crash reports. Each scan reads all reports.
 const CRASH_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout for each reply when the relay is asked for its size limit. It is short, because a
@@ -92,14 +93,15 @@ const HEADER_BYTES: usize = 16 * 1024;
 
 /// What this machine has already mailed, and when the periodic mails are due.
 pub struct MailState {
-    mailed_alarms: BTreeSet<Key>,
+    mailed_alarms: BTreeSet<AlarmKey>,
     digests: Digests,
     ledger: MailLedger,
     next_crash_scan_at: Instant,
+    /// The number of the current week, from [`week_of`]. The weekly mail is due when it advances.
     week: u64,
 }
 
-/// Mails alarms, and sends bundles to the vendor.
+/// Mails alarms, and sends support bundles to the vendor.
 pub struct Mailer {
     pub(crate) clock: Arc<WallClock>,
     pub(crate) cluster: Arc<Cluster>,
@@ -141,19 +143,19 @@ impl Mailer {
     }
 
     /// Sends a test mail at once. An error contains the relay's reply.
-    pub async fn test(&self) -> Result<(), NodeError> {
-        self.control.state().check_not_copy()?;
+    pub async fn send_test_mail(&self) -> Result<(), NodeError> {
+        self.control.state().check_not_restored_copy()?;
         let settings = self.configuration.current();
         let no_relay_error =
-            || NodeError::Unsuitable("`mail_server` is not set; nothing was sent".to_owned());
+            || NodeError::Unprocessable("`mail_server` is not set; nothing was sent".to_owned());
         self.outbox
-            .test(
+            .send_test_mail(
                 settings.mail.as_ref().ok_or_else(no_relay_error)?,
                 &self.cluster.identity.name,
             )
             .await
             .map(drop)
-            .map_err(|error| NodeError::Unsuitable(error.to_string()))
+            .map_err(|error| NodeError::Unprocessable(error.to_string()))
     }
 
     /// Mails a bundle: its findings as text, and the file in as many mails as it needs. With
@@ -173,39 +175,39 @@ impl Mailer {
             .as_ref()
             .and_then(|mail| mail.for_bundles(&settings.support));
         let options =
-            options.ok_or_else(|| NodeError::Unsuitable(not_configured_message.to_owned()))?;
+            options.ok_or_else(|| NodeError::Unprocessable(not_configured_message.to_owned()))?;
         if let Some(why) = self.outbox.pause_reason() {
-            return Err(NodeError::Unsuitable(format!(
+            return Err(NodeError::Unprocessable(format!(
                 "mail is paused: {why}; nothing was sent"
             )));
         }
 
-        let limit =
+        let size_limit =
             Relay::with_session(&options, SIZE_QUERY_TIMEOUT, |relay| Ok(relay.size_limit()))
                 .await
                 .ok()
                 .flatten();
         let part_bytes = {
             // A resent part must have the same size as the parts that were sent before.
-            let mut last_size = bundle.part_bytes.lock();
+            let mut stored_part_bytes = bundle.email_chunk_bytes.lock();
             let bytes = only_part
-                .and(*last_size)
-                .unwrap_or_else(|| part_bytes(limit, bundle.findings.len()));
-            *last_size.insert(bytes)
+                .and(*stored_part_bytes)
+                .unwrap_or_else(|| part_bytes(size_limit, bundle.findings_text.len()));
+            *stored_part_bytes.insert(bytes)
         };
 
         let part_count = bundle.bytes.len().div_ceil(part_bytes);
         if only_part.is_some_and(|number| !(1..=part_count).contains(&number)) {
-            return Err(NodeError::Unsuitable(format!(
+            return Err(NodeError::Unprocessable(format!(
                 "its parts have the numbers 1 to {part_count}; nothing was sent"
             )));
         }
 
-        let numbers = match only_part {
+        let part_numbers = match only_part {
             Some(number) => number..=number,
             None => 1..=part_count,
         };
-        for number in numbers {
+        for number in part_numbers {
             let sender_options = options.clone();
             let bundle = Arc::clone(&bundle);
             let compose_part = move || {
@@ -232,14 +234,14 @@ impl Mailer {
         }
         self.outbox.wake.notify_one();
 
-        let part = only_part
+        let part_text = only_part
             .map(|number| format!(", part {number} of {part_count},"))
             .unwrap_or_default();
         self.bundles
-            .note_bundle(
+            .audit_step(
                 caller,
                 format!(
-                    "mails diagnostics bundle {id}{part} to {}",
+                    "mails diagnostics bundle {id}{part_text} to {}",
                     mark_private(&options.to.join(", "))
                 ),
             )
@@ -248,17 +250,17 @@ impl Mailer {
     }
 
     async fn record_refused_bundles(&self, rejected_mails: Vec<(PathBuf, String)>) {
-        let mut refused = BTreeMap::new();
+        let mut refused_bundles = BTreeMap::new();
         for (file, why) in rejected_mails {
             let bundle_mail = self.bundle_mails.lock().remove(&file);
             if let Some((caller, id)) = bundle_mail {
-                refused.insert(id, (caller, why));
+                refused_bundles.insert(id, (caller, why));
             }
         }
 
-        for (id, (caller, why)) in refused {
+        for (id, (caller, why)) in refused_bundles {
             self.bundles
-                .note_bundle(
+                .audit_step(
                     &caller,
                     format!("fails to mail diagnostics bundle {id}: {why}"),
                 )
@@ -270,6 +272,7 @@ impl Mailer {
             .retain(|_, (_, id)| self.bundles.get(id).is_ok());
     }
 
+    /// Queues the digest mails, which list the app's objects that have raised an app-defined alarm.
     async fn queue_digests(
         &self,
         options: &MailOptions,
@@ -285,7 +288,7 @@ impl Mailer {
         {
             digests.scan(&*self.app_alarms).await;
         } else {
-            digests.forget_all_but(&[]);
+            digests.reset_scans_except(&[]);
         }
 
         let previous_ledger = ledger.clone();
@@ -329,8 +332,8 @@ impl Mailer {
         let last_week = std::mem::replace(week, week_of(WallTime::now().as_millis()));
         // If the week advanced by more than one, the clock has jumped and no mail is due.
         if last_week + 1 == *week
-            && options.is_weekly
-            && let Err(error) = self.mail_week(options).await
+            && options.sends_weekly_mail
+            && let Err(error) = self.mail_weekly_status(options).await
         {
             tracing::warn!(%error, "the weekly mail could not be written");
             worker::record_error(&error);
@@ -341,17 +344,17 @@ impl Mailer {
     async fn mail_alarms(
         &self,
         options: &MailOptions,
-        mailed: &mut BTreeSet<Key>,
+        mailed_keys: &mut BTreeSet<AlarmKey>,
         ledger: &mut MailLedger,
     ) -> Result<(), NodeError> {
         let alarms = self.alarms.unmerged_alarms();
-        mailed.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
+        mailed_keys.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
 
         if !self.cluster.works_for_cluster() {
-            // Another machine mails the alarms. Recent alarms still count as new here, in case that
-            // machine dies before it mails them.
+            // Another machine mails the alarms. Mark only the older alarms as mailed, so that this
+            // machine mails the recent ones if that machine dies before it has sent them.
             let cutoff_ms = (WallTime::now() - HANDOVER_WINDOW).as_millis();
-            mailed.extend(
+            mailed_keys.extend(
                 alarms
                     .iter()
                     .filter(|alarm| alarm.since_ms < cutoff_ms)
@@ -361,7 +364,7 @@ impl Mailer {
         }
 
         // A mail about this machine's own mail failure would arrive only after the failure is over.
-        let own_failure = Key {
+        let own_failure = AlarmKey {
             code: Code::MailFailing,
             subject: Subject::Node(self.cluster.identity.node),
         };
@@ -369,18 +372,21 @@ impl Mailer {
             .into_iter()
             .filter(|alarm| alarm.key() != own_failure)
             .collect();
-        if alarms.iter().all(|alarm| mailed.contains(&alarm.key())) {
+        if alarms
+            .iter()
+            .all(|alarm| mailed_keys.contains(&alarm.key()))
+        {
             return Ok(());
         }
 
         // A new alarm needs no mail if an alarm with the same cause was already mailed.
         let (mailed_alarms, mut new_alarms): (Vec<_>, Vec<_>) = self
             .alarms
-            .with_causes(alarms)
+            .fetch_causes(alarms)
             .await
             .into_iter()
-            .partition(|it| mailed.contains(&it.key()));
-        mailed.extend(
+            .partition(|it| mailed_keys.contains(&it.key()));
+        mailed_keys.extend(
             new_alarms
                 .extract_if(.., |alarm| {
                     mailed_alarms.iter().any(|it| it.has_same_cause_as(alarm))
@@ -388,7 +394,7 @@ impl Mailer {
                 .map(|alarm| alarm.key()),
         );
 
-        let keys: Vec<Key> = new_alarms.iter().map(Alarm::key).collect();
+        let keys: Vec<AlarmKey> = new_alarms.iter().map(Alarm::key).collect();
         let new_alarms = self.alarms.merge_shared_alarms(new_alarms);
         let Some(first_alarm) = new_alarms.first() else {
             return Ok(());
@@ -403,7 +409,7 @@ impl Mailer {
             .mail_within_limit(options, ledger, &subject, describe_alarms(&new_alarms))
             .await?
         {
-            mailed.extend(keys);
+            mailed_keys.extend(keys);
         }
         Ok(())
     }
@@ -415,7 +421,7 @@ impl Mailer {
         options: &MailOptions,
         ledger: &mut MailLedger,
     ) -> Result<(), NodeError> {
-        let mut crashes = crashes::list(self.disk.dir()).await?.reports;
+        let mut crashes = crashes::list_stored(self.disk.dir()).await?.reports;
         crashes.retain(|crash| crash.node == self.cluster.identity.node);
 
         for Short {
@@ -476,7 +482,7 @@ impl Mailer {
     }
 
     /// Queues the weekly status mail, even if all is well.
-    async fn mail_week(&self, options: &MailOptions) -> Result<(), NodeError> {
+    async fn mail_weekly_status(&self, options: &MailOptions) -> Result<(), NodeError> {
         if !self.cluster.works_for_cluster() {
             return Ok(());
         }
@@ -542,18 +548,18 @@ fn bundle_mail_part(
     part_bytes: usize,
     number: usize,
 ) -> Result<Vec<u8>, SendError> {
-    let mut file = bundle.name();
+    let mut file_name = bundle.file_name();
 
-    let count = bundle.bytes.len().div_ceil(part_bytes);
+    let part_count = bundle.bytes.len().div_ceil(part_bytes);
     let mut text = if number == 1 && !bundle.view.encrypted {
-        bundle.findings.clone()
+        bundle.findings_text.clone()
     } else {
         String::new()
     };
-    if count > 1 {
-        file += &format!(".part{number:03}of{count:03}");
+    if part_count > 1 {
+        file_name += &format!(".part{number:03}of{part_count:03}");
         text += &format!(
-            "This is part {number} of {count}: `ringfort bundle open` takes all of them together.\n"
+            "This is part {number} of {part_count}: `ringfort bundle open` takes all of them together.\n"
         );
     }
 
@@ -563,11 +569,14 @@ fn bundle_mail_part(
         .nth(number - 1)
         .unwrap_or_default()
         .to_vec();
-    let parts = MultiPart::mixed()
+    let multipart_body = MultiPart::mixed()
         .singlepart(SinglePart::plain(text))
-        .singlepart(attachment(&file, part)?);
-    let subject = format!("Ringfort: bundle {} ({number}/{count})", bundle.view.id);
-    Ok(options.compose(&subject, parts)?)
+        .singlepart(attachment(&file_name, part)?);
+    let subject = format!(
+        "Ringfort: bundle {} ({number}/{part_count})",
+        bundle.view.id
+    );
+    Ok(options.compose(&subject, multipart_body)?)
 }
 
 fn attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, SendError> {
@@ -581,18 +590,18 @@ fn attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, SendError> {
 impl Worker<Option<MailState>> for Mailer {
     const NAME: &str = "mail";
 
-    async fn work(self: &Arc<Self>, progress: &mut Option<MailState>) -> Wake {
+    async fn work(self: &Arc<Self>, loaded_state: &mut Option<MailState>) -> Wake {
         let settings = self.configuration.current();
         let Some(options) = &settings.mail else {
             self.outbox.clear_failures();
             return Wake::SettingsChange;
         };
-        let Some(state) = progress else {
+        let Some(state) = loaded_state else {
             let directory = self.outbox.directory.clone();
             let ledger =
                 worker::block("looking for mail", move || Ok(MailLedger::read(&directory)));
             let ledger = ledger.await.unwrap_or_default();
-            *progress = Some(MailState {
+            *loaded_state = Some(MailState {
                 mailed_alarms: BTreeSet::new(),
                 digests: Digests::load(&ledger),
                 ledger,
@@ -606,13 +615,13 @@ impl Worker<Option<MailState>> for Mailer {
         if !options.to.is_empty() {
             self.queue_due_mails(options, state).await;
         }
-        let sending = self.outbox.send(
+        let sending = self.outbox.send_queued(
             options,
             self.clock.time_for_removal(),
             self.cluster.works_for_cluster(),
         );
         self.record_refused_bundles(sending.await).await;
-        Wake::SettingsChangeOrTick(TICK)
+        Wake::SettingsChangeOrTick(MAIL_CHECK_INTERVAL)
     }
 
     async fn signal(&self, _: &mut Option<MailState>) {

@@ -20,7 +20,7 @@ use tokio::net::unix::OwnedReadHalf;
 use crate::alarms::Alarms;
 use crate::status::StatusReporter;
 use ringfort_cluster::members::Membership;
-use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
+use ringfort_observe::alarm::{Alarm, AlarmKey, Finding, Subject};
 use ringfort_proto::alarm_code::{Code, Severity};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::settings::Configuration;
@@ -29,13 +29,13 @@ use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
-/// The root of all objects. It lies in net-snmp's experimental subtree (`netSnmpPlaypen`), under
-/// the product's port number.
-const ROOT: [u32; 11] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 1];
+/// The OID under which all of Ringfort's objects lie. It is in net-snmp's experimental subtree
+/// (`netSnmpPlaypen`), followed by 7480, Ringfort's port number.
+const ROOT_OID: [u32; 11] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 1];
 /// The OID of the notification that reports an alarm.
-const ALARM_TRAP: [u32; 12] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 0, 1];
+const ALARM_TRAP_OID: [u32; 12] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 0, 1];
 /// The standard variable `snmpTrapOID.0`, whose value identifies a notification.
-const TRAP_OID: [u32; 11] = [1, 3, 6, 1, 6, 3, 1, 1, 4, 1, 0];
+const SNMP_TRAP_OID_VARIABLE: [u32; 11] = [1, 3, 6, 1, 6, 3, 1, 1, 4, 1, 0];
 const HEADER_BYTES: usize = 20;
 /// The limit on a message's payload. It is ample, because a manager's request has only a few OIDs.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
@@ -48,8 +48,8 @@ pub const MIB: &str = include_str!("../../../installer/RINGFORT-MIB.txt");
 type Oid = Vec<u32>;
 type ObjectTree = BTreeMap<Oid, Value>;
 
-fn to_agentx_id(name: &[u32]) -> io::Result<ID> {
-    let text = name
+fn to_agentx_id(oid: &[u32]) -> io::Result<ID> {
+    let text = oid
         .iter()
         .map(ToString::to_string)
         .collect::<Vec<_>>()
@@ -97,10 +97,10 @@ fn resolve_ranges(tree: &ObjectTree, request_type: &Type, ranges: &[SearchRange]
 
 /// Returns the first object after `start` and before `end`. An empty `end` sets no limit.
 fn next_object(tree: &ObjectTree, start: &Oid, include_start: bool, end: &Oid) -> Option<VarBind> {
-    let mut following = tree
+    let mut later_objects = tree
         .range(start.clone()..)
         .filter(|(name, _)| include_start || *name != start);
-    let (name, data) = following
+    let (name, data) = later_objects
         .next()
         .filter(|(name, _)| end.is_empty() || *name < end)?;
     Some(VarBind {
@@ -137,7 +137,7 @@ fn resolve_bulk(tree: &ObjectTree, bulk: &GetBulk) -> Vec<VarBind> {
     results
 }
 
-/// Why `snmpd` is unreachable. This is separate from the agent to avoid a dependency cycle: the
+/// Why `snmpd` is unreachable. This is separate from [`SnmpAgent`] to avoid a dependency cycle: the
 /// agent reads the alarms, and the alarms read this failure.
 #[derive(Default)]
 pub struct SnmpFailure(Mutex<Option<String>>);
@@ -193,11 +193,11 @@ impl SnmpAgent {
     async fn run_session(
         &self,
         master_socket: &Path,
-        reported_alarms: &mut BTreeSet<Key>,
+        reported_alarms: &mut BTreeSet<AlarmKey>,
     ) -> io::Result<()> {
-        let (mut stream, session) = open_session(master_socket).await?;
-        let mut register = Register::new(to_agentx_id(&ROOT)?);
-        register.header.session_id = session;
+        let (mut stream, session_id) = open_session(master_socket).await?;
+        let mut register = Register::new(to_agentx_id(&ROOT_OID)?);
+        register.header.session_id = session_id;
         stream.write_all(&register.to_bytes()?).await?;
         let register_response = Response::from_bytes(&read_message(&mut stream).await?)?;
         if register_response.res_error != ResError::NoAgentXError {
@@ -212,25 +212,26 @@ impl SnmpAgent {
 
         let mut tick = tokio::time::interval(ALARM_POLL_INTERVAL);
         let (reader, mut writer) = stream.into_split();
-        // The read future outlives the ticks, so that half a message is never lost.
-        let mut reading = Box::pin(read_owned(reader));
+        // The read future lives outside the loop, because a timer tick that cancelled it would lose
+        // a partly read message.
+        let mut read_future = Box::pin(read_owned(reader));
         loop {
             tokio::select! {
-                message = &mut reading => {
+                message = &mut read_future => {
                     let (reader, message) = message?;
                     if let Some(response) = self.handle_message(&message)? {
                         writer.write_all(&response).await?;
                     }
-                    reading = Box::pin(read_owned(reader));
+                    read_future = Box::pin(read_owned(reader));
                 }
                 _at = tick.tick() => {
                     let alarms = self.alarms.list();
                     for (row, alarm) in (1..).zip(&alarms) {
-                        if !reported_alarms.contains(&alarm.key_of_cause()) {
-                            writer.write_all(&encode_trap(alarm, row, session)?).await?;
+                        if !reported_alarms.contains(&alarm.deduplication_key()) {
+                            writer.write_all(&encode_trap(alarm, row, session_id)?).await?;
                         }
                     }
-                    *reported_alarms = alarms.iter().map(Alarm::key_of_cause).collect();
+                    *reported_alarms = alarms.iter().map(Alarm::deduplication_key).collect();
                 }
             }
         }
@@ -272,7 +273,7 @@ impl SnmpAgent {
         let status = self.status.view();
         let mut tree = ObjectTree::new();
         let mut put =
-            |suffix: &[u32], value| drop(tree.insert([&ROOT[..], suffix].concat(), value));
+            |suffix: &[u32], value| drop(tree.insert([&ROOT_OID[..], suffix].concat(), value));
 
         put(&[1, 0], display_string(&status.name));
         put(&[2, 0], display_string(&status.release));
@@ -308,14 +309,15 @@ impl SnmpAgent {
 async fn open_session(master_socket: &Path) -> io::Result<(UnixStream, u32)> {
     let mut stream = UnixStream::connect(master_socket).await?;
     stream
-        .write_all(&Open::new(to_agentx_id(&ROOT)?, "ringfort").to_bytes()?)
+        .write_all(&Open::new(to_agentx_id(&ROOT_OID)?, "ringfort").to_bytes()?)
         .await?;
-    let session = Response::from_bytes(&read_message(&mut stream).await?)?
+    let session_id = Response::from_bytes(&read_message(&mut stream).await?)?
         .header
         .session_id;
-    Ok((stream, session))
+    Ok((stream, session_id))
 }
 
+/// Checks that `snmpd`, the AgentX master agent, accepts a session on its socket.
 pub(crate) async fn test_master(master_socket: &Path) -> Result<String, MasterError> {
     open_session(master_socket)
         .await
@@ -360,17 +362,17 @@ fn advice_for(error: &io::Error) -> &'static str {
 }
 
 /// Encodes the trap for an alarm. `row` is the alarm's row in the table of alarms.
-fn encode_trap(alarm: &Alarm, row: u32, session: u32) -> io::Result<Vec<u8>> {
+fn encode_trap(alarm: &Alarm, row: u32, session_id: u32) -> io::Result<Vec<u8>> {
     let column = |column: u32, value| {
         Ok::<_, io::Error>(VarBind {
-            name: to_agentx_id(&[&ROOT[..], &[9, 1, column, row]].concat())?,
+            name: to_agentx_id(&[&ROOT_OID[..], &[9, 1, column, row]].concat())?,
             data: value,
         })
     };
     let bindings = vec![
         VarBind {
-            name: to_agentx_id(&TRAP_OID)?,
-            data: Value::ObjectIdentifier(to_agentx_id(&ALARM_TRAP)?),
+            name: to_agentx_id(&SNMP_TRAP_OID_VARIABLE)?,
+            data: Value::ObjectIdentifier(to_agentx_id(&ALARM_TRAP_OID)?),
         },
         column(2, display_string(alarm.code.name()))?,
         column(4, display_string(&alarm.text))?,
@@ -378,7 +380,7 @@ fn encode_trap(alarm: &Alarm, row: u32, session: u32) -> io::Result<Vec<u8>> {
     ];
 
     let mut notify = Notify::new(VarBindList(bindings));
-    notify.header.session_id = session;
+    notify.header.session_id = session_id;
     notify.to_bytes()
 }
 
@@ -407,13 +409,13 @@ async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u
 /// Handles the requests of `snmpd`, and sends it alarms as traps. The worker's state is the set of
 /// alarms already reported. The set starts empty, so alarms that are active at startup become traps
 /// too.
-impl Worker<BTreeSet<Key>> for SnmpAgent {
+impl Worker<BTreeSet<AlarmKey>> for SnmpAgent {
     const NAME: &str = "snmp";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, reported_alarms: &mut BTreeSet<Key>) -> Wake {
+    async fn work(self: &Arc<Self>, reported_alarms: &mut BTreeSet<AlarmKey>) -> Wake {
         let mut settings = self.configuration.watch();
-        let master_socket = settings.borrow_and_update().snmp.clone();
+        let master_socket = settings.borrow_and_update().snmp_socket.clone();
         *self.snmp_failure.0.lock() = None;
         let Some(address) = &master_socket else {
             return Wake::SettingsChange;
@@ -426,8 +428,9 @@ impl Worker<BTreeSet<Key>> for SnmpAgent {
                 if let Some(why) = &why {
                     worker::record_error(why);
                 }
-                let previous = std::mem::replace(&mut *self.snmp_failure.0.lock(), why.clone());
-                if previous != why {
+                let previous_failure =
+                    std::mem::replace(&mut *self.snmp_failure.0.lock(), why.clone());
+                if previous_failure != why {
                     tracing::warn!(why, "snmpd is not reached");
                 }
                 tokio::time::sleep(RECONNECT_DELAY).await;
@@ -435,7 +438,7 @@ impl Worker<BTreeSet<Key>> for SnmpAgent {
         };
         tokio::select! {
             () = serve => {}
-            _changed = async { settings.wait_for(|it| it.snmp != master_socket).await.is_ok() } => {}
+            _changed = async { settings.wait_for(|it| it.snmp_socket != master_socket).await.is_ok() } => {}
         }
         Wake::Now
     }

@@ -1,6 +1,9 @@
 //! Sends the audit log and this machine's alarms to a syslog server. The audit log itself serves as
 //! the queue, so no request waits for the server. Every machine sends every entry, which needs no
 //! coordination and survives any loss of machines.
+//!
+//! The audit log consists of several hash chains: `all` is the main log, and `sessions` records
+//! sign-ins. An [`Anchor`] identifies an entry of a chain by its sequence number and hash.
 
 pub(crate) mod transport;
 
@@ -18,8 +21,8 @@ use tokio::time::sleep;
 use crate::alarms::Alarms;
 use ringfort_base::time;
 use ringfort_base::{codec, tick};
-use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
-use ringfort_proto::access::audit::{Anchor, AuditEntryView, Chain, Log};
+use ringfort_observe::alarm::{Alarm, AlarmKey, Finding, Subject};
+use ringfort_proto::access::audit::{Anchor, AuditChain, AuditEntryView, AuditLog};
 use ringfort_proto::alarm_code::{Code, Severity};
 use ringfort_proto::control::State;
 use ringfort_runtime::control::Control;
@@ -34,7 +37,7 @@ use transport::{
     WARNING,
 };
 
-const TICK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(4);
 /// The maximum number of audit entries sent in one connection.
 const BATCH_ENTRIES_MAX: usize = 5000;
@@ -46,13 +49,14 @@ const RESEND_WINDOW: Duration = Duration::from_secs(60);
 /// The limit on alarm messages that wait for the server. Further alarm changes are queued once the
 /// backlog is below this limit again.
 const PENDING_ALARMS_MAX: usize = 1000;
-/// The file that stores the cursor. Its first line has `URL SEQ HASH` of the last entry that the
-/// server has read, followed by any `syslog_resend_from` that has already taken effect. A second
-/// line has `SEQ HASH` for the chain of sessions. Without the file, the whole audit log is sent.
+/// The file that stores the [`Cursor`]. Its first line has `URL SEQ HASH` for the last entry of the
+/// main chain that the server has read, followed by the value of the setting `syslog_resend_from`
+/// if that has already taken effect. A second line has `SEQ HASH` for the `sessions` chain. Without
+/// the file, the whole audit log is sent.
 const CURSOR_FILE: &str = "identity/syslog";
 
-/// The last sent entry of each hash chain of the audit log. The access chain needs no position,
-/// because it only repeats entries of the chain `all`.
+/// The last sent entry of each hash chain of the audit log. The third chain, of access changes,
+/// needs no position, because it only repeats entries of the chain `all`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Cursor {
     all: Anchor,
@@ -63,12 +67,12 @@ impl Cursor {
     fn at_heads(state: &State) -> Self {
         Self {
             all: state.audit.head(),
-            sessions: state.audit_chain(Chain::Sessions).head(),
+            sessions: state.audit_chain(AuditChain::Sessions).head(),
         }
     }
 
     /// Returns the number of entries in both chains up to the cursor.
-    fn entries(self) -> u64 {
+    fn entry_count(self) -> u64 {
         self.all.seq + self.sessions.seq
     }
 }
@@ -84,7 +88,7 @@ fn parse_anchor<'t>(fields: &mut impl Iterator<Item = &'t str>) -> Option<Anchor
 pub struct Syslog {
     control: Arc<Control>,
     configuration: Arc<Configuration>,
-    machine: String,
+    machine_name: String,
     cursor_file: PathBuf,
     /// The alarm messages that the server has not yet confirmed.
     pending_alarms: Mutex<Vec<String>>,
@@ -93,31 +97,32 @@ pub struct Syslog {
     sent_entries: AtomicU64,
 }
 
-/// Returns the sequence number after which sending continues. It is 0 if a recovery of the control
-/// group has removed the last sent entry, or has given its number to another entry.
-fn resume_after(audit: &Log, sent: Anchor) -> u64 {
+/// Returns the sequence number after which sending continues. Returns 0, to resend everything, if a
+/// disaster recovery of the Raft group has removed the last sent entry or has reused its number for
+/// another entry.
+fn resume_after(audit: &AuditLog, last_sent: Anchor) -> u64 {
     let is_replaced = audit
         .entries()
-        .rfind(|entry| entry.seq == sent.seq)
-        .is_some_and(|entry| entry.hash != sent.hash);
-    if is_replaced || audit.head().seq < sent.seq {
+        .rfind(|entry| entry.seq == last_sent.seq)
+        .is_some_and(|entry| entry.hash != last_sent.hash);
+    if is_replaced || audit.head().seq < last_sent.seq {
         0
     } else {
-        sent.seq
+        last_sent.seq
     }
 }
 
 /// Sends a test message, and waits until the server has read it.
 pub(crate) async fn test_server(
     server: &SyslogServer,
-    machine: &str,
+    machine_name: &str,
 ) -> Result<String, SyslogError> {
     let text = json!({ "text": "This is a test of the syslog settings." });
-    let to_send_error = |source| SyslogError::send(server, source);
+    let to_send_error = |source| SyslogError::from_send_failure(server, source);
 
     let mut timing = ServerTiming::WITH_KEEPALIVES;
-    let mut connection = Connection::open(server, machine, &mut timing).await?;
-    let message = transport::message_now(FACILITY_DAEMON + NOTICE, machine, "test", &text);
+    let mut connection = Connection::open(server, machine_name, &mut timing).await?;
+    let message = transport::message_now(FACILITY_DAEMON + NOTICE, machine_name, "test", &text);
     connection.write(&[message]).await.map_err(to_send_error)?;
     connection.confirm().await.map_err(to_send_error)?;
     Ok(format!("{} has read a test message", server.url))
@@ -128,7 +133,7 @@ impl Syslog {
         Self {
             control: runtime.control.clone(),
             configuration: runtime.configuration.clone(),
-            machine: runtime.cluster.identity.name.clone(),
+            machine_name: runtime.cluster.identity.name.clone(),
             cursor_file: runtime.disk.dir().join(CURSOR_FILE),
             pending_alarms: Mutex::default(),
             failure: Mutex::default(),
@@ -138,10 +143,10 @@ impl Syslog {
 
     /// Queues a message for each alarm of this machine that is raised or cleared.
     async fn queue_alarm_changes(&self, alarms: &Alarms) {
-        let mut reported_alarms = BTreeMap::<Key, Alarm>::new();
+        let mut reported_alarms = BTreeMap::<AlarmKey, Alarm>::new();
         loop {
-            tick::next(TICK).await;
-            let current: BTreeMap<_, _> = alarms
+            tick::next(POLL_INTERVAL).await;
+            let current_alarms: BTreeMap<_, _> = alarms
                 .local_alarms()
                 .into_iter()
                 .map(|alarm| (alarm.key(), alarm))
@@ -152,16 +157,16 @@ impl Syslog {
                 pending_alarms.extend(
                     reported_alarms
                         .values()
-                        .filter(|alarm| !current.contains_key(&alarm.key()))
+                        .filter(|alarm| !current_alarms.contains_key(&alarm.key()))
                         .map(|alarm| self.alarm_message(alarm, false)),
                 );
                 pending_alarms.extend(
-                    current
+                    current_alarms
                         .values()
                         .filter(|alarm| !reported_alarms.contains_key(&alarm.key()))
                         .map(|alarm| self.alarm_message(alarm, true)),
                 );
-                reported_alarms = current;
+                reported_alarms = current_alarms;
             }
         }
     }
@@ -181,7 +186,7 @@ impl Syslog {
         });
         transport::message_now(
             FACILITY_DAEMON + severity,
-            &self.machine,
+            &self.machine_name,
             "alarm",
             &document,
         )
@@ -192,15 +197,17 @@ impl Syslog {
     async fn send_until_replaced(&self, server: &SyslogServer) {
         self.control.catch_up_if_possible().await;
         let mut cursor = self.read_cursor(server).await.unwrap_or_default();
-        // Store the cursor now, so that a resend continues even if `syslog_resend_from` is removed
-        // again right away.
+        // Store the cursor now, so that a resend requested with the setting `syslog_resend_from`
+        // continues even if that setting is removed again right away.
         self.write_cursor(server, cursor).await;
 
         let mut timing = ServerTiming::DEFAULT;
-        // This holds the time of each recently confirmed batch, and the cursor from before it.
+        // The time of each recently confirmed batch and the cursor from before that batch. After a
+        // failure, sending restarts from the oldest of these cursors.
         let mut recent_batches = VecDeque::<(Instant, Cursor)>::new();
         loop {
-            self.sent_entries.store(cursor.entries(), Ordering::Relaxed);
+            self.sent_entries
+                .store(cursor.entry_count(), Ordering::Relaxed);
             let mut is_last_batch = self.is_replaced(server);
             let result = self
                 .send_batch(server, &mut timing, cursor, &mut is_last_batch)
@@ -215,8 +222,8 @@ impl Syslog {
                     cursor = *confirmed;
                 }
                 Err(_) => {
-                    if let Some((_, oldest)) = std::mem::take(&mut recent_batches).front() {
-                        cursor = *oldest;
+                    if let Some((_, oldest_cursor)) = std::mem::take(&mut recent_batches).front() {
+                        cursor = *oldest_cursor;
                     }
                 }
             }
@@ -240,7 +247,7 @@ impl Syslog {
                 Some(_) => sleep(RETRY_AFTER).await,
                 None => {}
             }
-            tick::next(TICK).await;
+            tick::next(POLL_INTERVAL).await;
         }
     }
 
@@ -263,8 +270,8 @@ impl Syslog {
             return Ok(confirmed);
         }
 
-        let to_send_error = |source| SyslogError::send(server, source);
-        let mut connection = Connection::open(server, &self.machine, timing).await?;
+        let to_send_error = |source| SyslogError::from_send_failure(server, source);
+        let mut connection = Connection::open(server, &self.machine_name, timing).await?;
         let mut entries_left = if self.failure.lock().is_some() {
             RETRY_BATCH_ENTRIES_MAX
         } else {
@@ -277,9 +284,9 @@ impl Syslog {
             *is_last_batch |= self.is_replaced(server);
             let alarms =
                 Vec::from_iter(self.pending_alarms.lock().iter().skip(alarms_sent).cloned());
-            let mut entries = self.audit_messages(Chain::All, &mut sent.all, entries_left);
+            let mut entries = self.audit_messages(AuditChain::All, &mut sent.all, entries_left);
             entries.extend(self.audit_messages(
-                Chain::Sessions,
+                AuditChain::Sessions,
                 &mut sent.sessions,
                 entries_left.saturating_sub(entries.len()),
             ));
@@ -298,7 +305,10 @@ impl Syslog {
                     .map(|()| confirmed)
                     .map_err(to_send_error);
             }
-            connection.hold(TICK).await.map_err(to_send_error)?;
+            connection
+                .hold(POLL_INTERVAL)
+                .await
+                .map_err(to_send_error)?;
         }
 
         connection.confirm().await.map_err(to_send_error)?;
@@ -308,7 +318,7 @@ impl Syslog {
 
     /// Returns the messages for up to `limit` entries after `sent`, and advances `sent` to the last
     /// of those entries.
-    fn audit_messages(&self, chain: Chain, sent: &mut Anchor, limit: usize) -> Vec<String> {
+    fn audit_messages(&self, chain: AuditChain, sent: &mut Anchor, limit: usize) -> Vec<String> {
         #[derive(Serialize)]
         struct Message {
             #[serde(flatten)]
@@ -326,20 +336,20 @@ impl Syslog {
             let gap = json!({ "chain": chain.name(), "from": resume_seq + 1, "to": audit.anchor().seq, "text": "The cluster no longer has these entries." });
             messages.push(transport::message_now(
                 FACILITY_LOG_AUDIT + WARNING,
-                &self.machine,
+                &self.machine_name,
                 "gap",
                 &gap,
             ));
         }
-        for (before, entry) in audit.entries_after(resume_seq).take(limit) {
+        for (previous_hash, entry) in audit.entries_after(resume_seq).take(limit) {
             let document = Message {
-                entry: AuditEntryView::new(before, entry),
-                chain: (chain != Chain::All).then(|| chain.name()),
+                entry: AuditEntryView::new(previous_hash, entry),
+                chain: (chain != AuditChain::All).then(|| chain.name()),
             };
             messages.push(transport::message(
                 FACILITY_LOG_AUDIT + NOTICE,
                 entry.by.at_ms,
-                &self.machine,
+                &self.machine_name,
                 "audit",
                 &document,
             ));
@@ -367,15 +377,15 @@ impl Syslog {
             .lines()
             .map(|line| line.split(' '));
         let mut fields = lines.next()?;
-        let sent = parse_anchor(&mut fields)?;
+        let last_sent = parse_anchor(&mut fields)?;
         let sessions = lines
             .next()
             .and_then(|mut fields| parse_anchor(&mut fields))
             .unwrap_or_default();
 
-        let resent_from = fields.next().and_then(|number| number.parse().ok());
+        let applied_resend_from = fields.next().and_then(|number| number.parse().ok());
         match server.resend_from {
-            Some(from) if resent_from != Some(from) && from <= sent.seq => {
+            Some(from) if applied_resend_from != Some(from) && from <= last_sent.seq => {
                 let seq = from.checked_sub(1)?;
                 let hash = self
                     .control
@@ -383,16 +393,16 @@ impl Syslog {
                     .audit
                     .entries()
                     .rfind(|entry| entry.seq == seq)
-                    .map_or(sent.hash, |entry| entry.hash);
-                // The sequence number does not apply to the chain of sessions, so all of that chain
-                // is sent again.
+                    .map_or(last_sent.hash, |entry| entry.hash);
+                // `syslog_resend_from` is a sequence number of the main chain and has no
+                // counterpart in the `sessions` chain, so all of that chain is sent again.
                 Some(Cursor {
                     all: Anchor { seq, hash },
                     sessions: Anchor::default(),
                 })
             }
             Some(_) | None => Some(Cursor {
-                all: sent,
+                all: last_sent,
                 sessions,
             }),
         }
@@ -426,7 +436,7 @@ impl Subsystem for Syslog {
     fn gauges(&self) -> Vec<Gauge> {
         let value = if self.configuration.current().syslog.is_some() {
             Cursor::at_heads(&self.control.state())
-                .entries()
+                .entry_count()
                 .saturating_sub(self.sent_entries.load(Ordering::Relaxed))
         } else {
             0
@@ -486,7 +496,7 @@ mod tests {
     fn audit_log_is_resent_if_a_recovery_rewrote_it() {
         let by = Caller::local().attribution();
         let log = |texts: &str| {
-            let mut log = Log::default();
+            let mut log = AuditLog::default();
             texts.chars().for_each(|text| {
                 drop(log.push(by.clone(), text.into(), None, AuditOutcome::Noted))
             });

@@ -1,4 +1,5 @@
-//! Tests of which node may continue alone.
+//! Tests the decision whether a surviving node may continue alone after Raft voters are lost, and
+//! which voters count as lost.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use super::{PeerResponse, Refusal, find_lost_voters};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_control::recover::SurvivorState;
 use ringfort_control::types::{EntryId, Members};
-use ringfort_proto::control::history::Lineage;
+use ringfort_proto::control::history::LogSummary;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 
 fn entry_id(index: u64) -> Option<EntryId> {
@@ -17,27 +18,27 @@ fn entry_id(index: u64) -> Option<EntryId> {
     })
 }
 
-/// Builds the state of node 1, whose last log entry has index 5, in a group with these voters and
-/// the learner 9.
+/// Builds the state of node 1, whose last log entry has index 5, in a Raft group with these voters
+/// and the learner 9.
 fn survivor_with_voters(voters: &[u64]) -> SurvivorState {
     let mut state = State::default();
     let identity = ClusterIdentity {
         cluster: ClusterId(1),
-        node: NodeId(1),
-        at_ms: 1,
+        first_node: NodeId(1),
+        created_ms: 1,
         context_secret: [3; 32],
     };
-    state.apply(Command::Begin(identity)).unwrap();
+    state.apply(Command::Bootstrap(identity)).unwrap();
     let members = Members {
         voters: vec![voters.iter().copied().collect()],
         learners: [9].into(),
     };
     SurvivorState {
-        last: entry_id(5),
-        committed: entry_id(5),
+        last_entry: entry_id(5),
+        last_committed: entry_id(5),
         members,
         state,
-        lineage: Lineage::default(),
+        lineage: LogSummary::default(),
     }
 }
 
@@ -66,8 +67,7 @@ fn unresponsive_voters_count_as_lost() {
         lost_voters(&three_voters, &[(2, silent()), (3, silent())]),
         Ok(vec![2, 3])
     );
-    // A learner never counts as lost, whether it responds or not, because it could not have
-    // continued alone.
+    // A learner never counts as lost, whether it responds or not, because it has no vote.
     assert_eq!(
         lost_voters(
             &three_voters,

@@ -1,5 +1,6 @@
-//! Builds a support bundle from the files of a machine that fails at every start. A bundle from a
-//! healthy peer is more complete, but a cluster of one machine has no such peer.
+//! Builds a support bundle (an archive of diagnostic data for the vendor) from the files of a
+//! machine that fails at every start. A bundle from a healthy peer is more complete, but a cluster
+//! of one machine has no such peer.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use serde_json::{Value, json};
 use super::Rescue;
 use super::summary::Overview;
 use crate::bundle::error::CollectError;
-use crate::bundle::{Bundle, BundleOptions, SUMMARY, pack_files};
+use crate::bundle::{Bundle, BundleOptions, SUMMARY_DOCUMENT, pack_files};
 use crate::crashes::view::CrashQuery;
 use crate::log_search::LogQuery;
 use crate::summary::Summary;
@@ -18,13 +19,13 @@ use ringfort_runtime::worker;
 
 impl Rescue {
     /// Builds a bundle and keeps it for download. Fails if the bundle would contain a secret. Also
-    /// fails with `hide_names`, because the list of names to hide is in the control state, which
-    /// this process does not open.
+    /// fails with `hide_names`, because the list of names to hide is in the replicated Raft state,
+    /// which this process does not open.
     pub async fn make_bundle(&self, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
         if options.hide_names {
             let reason = "a machine that does not serve cannot tell which names to hide; make the file on another machine, or \
                           leave that out";
-            return Err(NodeError::Unsuitable(reason.to_owned()));
+            return Err(NodeError::Unprocessable(reason.to_owned()));
         }
 
         let overview = self.overview().await?;
@@ -45,8 +46,8 @@ impl Rescue {
                 ..LogQuery::default()
             })
             .await;
-        // Continue without the log, because the other parts may explain why the disk does not
-        // respond.
+        // If the log is unreadable, build the bundle anyway, because its other parts may explain
+        // why the disk does not respond.
         let log = log
             .map(|page| json!({ "lines": page.lines, "more": page.next.is_some() }))
             .map_err(CollectError::from);
@@ -54,7 +55,7 @@ impl Rescue {
         let has_more_crashes = listing.crashes.len() > BUNDLE_CRASHES;
         let documents = vec![
             (
-                SUMMARY,
+                SUMMARY_DOCUMENT,
                 Ok(json!(Summary::of_rescue(self.0.cluster, &crashes))),
             ),
             (
@@ -76,13 +77,13 @@ impl Rescue {
             ("log", log),
         ];
 
-        let data = self.0.location.data.clone();
+        let data_dir = self.0.location.data_dir.clone();
         let name = self.0.name.clone();
         let age_key = self.0.age_key.clone();
         let pack = move || {
             Ok(pack_files(
                 documents,
-                &data,
+                &data_dir,
                 options,
                 &name,
                 age_key.as_ref(),

@@ -1,5 +1,6 @@
-//! Runs [`crate::doctor::offline`] over all stored data when an operator asks. This examination has
-//! its own thread and a time limit, and reports its progress. It changes nothing.
+//! Runs an examination from the rescue console: a read-only integrity check
+//! ([`crate::doctor::offline`]) of all stored data. It runs when an operator asks, on its own
+//! thread and with a time limit, and reports its progress.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -21,9 +22,9 @@ use ringfort_store::data_dir;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct ExaminationView {
     pub running: bool,
-    /// The part that is being read, or was read last.
+    /// The part of the data directory that is being read, or was read last.
     pub part: &'static str,
-    /// The number of journal commit groups and objects that have been read so far.
+    /// The number of journal batches and stored objects that have been read so far.
     pub read: u64,
     /// How long the examination has run so far.
     pub seconds: u64,
@@ -52,9 +53,9 @@ impl ExaminationTask {
     fn record_step(&self, step: &CheckStep<'_>) -> ControlFlow<()> {
         let mut state = self.state();
         match step {
-            CheckStep::Begins(part) => state.part = part,
-            CheckStep::Read => state.read += 1,
-            CheckStep::Done(check) => state.checks.push((*check).clone()),
+            CheckStep::PartStarted(part) => state.part = part,
+            CheckStep::ItemRead => state.read += 1,
+            CheckStep::CheckFinished(check) => state.checks.push((*check).clone()),
         }
         state.seconds = self.started_at.elapsed().as_secs();
 
@@ -67,10 +68,10 @@ impl ExaminationTask {
         }
     }
 
-    fn run(&self, data: &Path) {
-        let examination = match data_dir::lock(data) {
+    fn run(&self, data_dir: &Path) {
+        let examination = match data_dir::lock(data_dir) {
             // Hold the lock until the end, so that no other process changes the directory.
-            Ok(_lock) => offline::examine_locked(data, &mut |step| self.record_step(&step)),
+            Ok(_lock) => offline::examine_locked(data_dir, &mut |step| self.record_step(&step)),
             Err(error) => Examination {
                 checks: vec![Check::warn("directory", error.to_string())],
                 damaged: Vec::new(),
@@ -85,8 +86,8 @@ impl ExaminationTask {
 }
 
 impl Examiner {
-    /// Starts an examination of the directory `data`, unless one is already running.
-    pub(super) fn start(&mut self, data: &Path) {
+    /// Starts an examination of the directory `data_dir`, unless one is already running.
+    pub(super) fn start(&mut self, data_dir: &Path) {
         if self.view().is_some_and(|view| view.running) {
             return;
         }
@@ -102,11 +103,11 @@ impl Examiner {
         });
         self.0 = Some(Arc::clone(&task));
 
-        let data: PathBuf = data.to_owned();
+        let data_dir: PathBuf = data_dir.to_owned();
         worker::spawn("examining", async move {
             let thread_task = Arc::clone(&task);
             let result = worker::block("examining the store", move || {
-                thread_task.run(&data);
+                thread_task.run(&data_dir);
                 Ok(())
             });
             if let Err(error) = result.await {
@@ -146,7 +147,7 @@ mod tests {
         let data = dir.path().join("data");
         let dir = data.join("identity");
         std::fs::create_dir_all(&dir).unwrap();
-        identity::confirm(&dir, &identity::create(&dir, "n1").unwrap()).unwrap();
+        identity::mark_initialized(&dir, &identity::create(&dir, "n1").unwrap()).unwrap();
         let mut examiner = Examiner::default();
         assert!(examiner.view().is_none());
         assert!(!examiner.stop());

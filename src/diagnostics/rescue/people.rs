@@ -1,5 +1,7 @@
-//! Signs operators in to the rescue console. It checks the passwords that the node stored during
-//! its last run, with the usual throttling. Sessions are kept in memory and end with the process.
+//! Signs operators in to the rescue console, which runs when the server fails at every start.
+//! Passwords are checked against the hashes that the node saved to a file during its last run, with
+//! the same throttling as in the normal console. Sessions are kept in memory and end with the
+//! process.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -9,8 +11,8 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use crate::rescue::Rescue;
-use ringfort_admin::access::hasher::Hasher;
-use ringfort_admin::access::session::guard::Guard;
+use ringfort_admin::access::hasher::PasswordHashPool;
+use ringfort_admin::access::session::guard::SignInGuard;
 use ringfort_admin::access::session::{Session, SignInError};
 use ringfort_base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, SESSION_TTL};
 use ringfort_base::redact::Redacted;
@@ -30,8 +32,8 @@ const RESCUE_SESSIONS_MAX: usize = 64;
 /// Throttles sign-ins to the rescue console, and holds its sessions.
 pub(super) struct SignIns {
     identity_dir: PathBuf,
-    hasher: Hasher,
-    throttle: Mutex<Guard>,
+    hasher: PasswordHashPool,
+    throttle: Mutex<SignInGuard>,
     /// The open sessions, oldest first.
     sessions: Mutex<VecDeque<RescueSession>>,
     started_at: Instant,
@@ -48,8 +50,8 @@ impl SignIns {
     pub(super) fn new(identity_dir: PathBuf) -> Result<Self, NodeError> {
         Ok(Self {
             identity_dir,
-            hasher: Hasher::default(),
-            throttle: Mutex::new(Guard::new(&random_secret()?)),
+            hasher: PasswordHashPool::default(),
+            throttle: Mutex::new(SignInGuard::new(&random_secret()?)),
             sessions: Mutex::default(),
             started_at: time::mono(),
         })
@@ -89,13 +91,13 @@ impl Rescue {
         &self,
         name: &str,
         password: Redacted<String>,
-        from: Option<IpAddr>,
+        client_ip: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
         let sign_ins = &self.0.sign_ins;
         let attempt = sign_ins
             .throttle
             .lock()
-            .begin(name, from, sign_ins.now_ms())?;
+            .begin_attempt(name, client_ip, sign_ins.now_ms())?;
 
         // An overlong name or password is replaced by empty strings, so the attempt fails like any
         // other wrong sign-in.
@@ -107,10 +109,10 @@ impl Rescue {
             ("", Redacted::new(String::new()))
         };
 
-        let operator = match self.operator(name).await {
+        let operator = match self.find_operator(name).await {
             Ok(operator) => operator,
             Err(error) => {
-                sign_ins.throttle.lock().cancel(&attempt);
+                sign_ins.throttle.lock().cancel_attempt(&attempt);
                 return Err(error.into());
             }
         };
@@ -120,7 +122,7 @@ impl Rescue {
             .map(|operator| operator.password_hash.clone());
         match sign_ins.hasher.verify(password, hash).await {
             Ok(true) => {
-                sign_ins.throttle.lock().succeeded(&attempt);
+                sign_ins.throttle.lock().record_success(&attempt);
                 tracing::warn!(operator = name, "somebody signed in to the rescue console");
                 Ok(sign_ins.open_session(
                     name,
@@ -132,10 +134,10 @@ impl Rescue {
                     known = operator.is_some(),
                     "somebody failed to sign in to the rescue console"
                 );
-                Err(SignInError::Wrong)
+                Err(SignInError::WrongNameOrPassword)
             }
             Err(error) => {
-                sign_ins.throttle.lock().cancel(&attempt);
+                sign_ins.throttle.lock().cancel_attempt(&attempt);
                 Err(error.into())
             }
         }
@@ -143,7 +145,7 @@ impl Rescue {
 
     /// Looks up an operator. The file is read at each sign-in, because sign-ins are rare and the
     /// file may have been repaired meanwhile.
-    async fn operator(&self, name: &str) -> Result<Option<Operator>, NodeError> {
+    async fn find_operator(&self, name: &str) -> Result<Option<Operator>, NodeError> {
         let identity_dir = self.0.sign_ins.identity_dir.clone();
         let name = name.to_owned();
         self.run_on_disk("reading who may sign in", move |_location| {
@@ -159,7 +161,7 @@ impl Rescue {
     }
 
     /// Returns the caller that owns a session, or `None` if the session is unknown or has ended.
-    pub fn caller_of_session(&self, secret: &str, from: Option<IpAddr>) -> Option<Caller> {
+    pub fn caller_of_session(&self, secret: &str, client_ip: Option<IpAddr>) -> Option<Caller> {
         let key = checksum::sha256(&[secret.as_bytes()]);
         let now = time::mono();
         let sessions = self.0.sign_ins.sessions.lock();
@@ -172,7 +174,7 @@ impl Rescue {
             scopes: session.scopes.as_slice().into(),
             via: Via::Session,
             session: Some(key),
-            ..Caller::anonymous(from)
+            ..Caller::anonymous(client_ip)
         })
     }
 
@@ -191,7 +193,7 @@ mod tests {
 
     use super::RESCUE_SESSIONS_MAX;
     use crate::rescue::{Rescue, RescueOptions};
-    use ringfort_admin::access::hasher::Hasher;
+    use ringfort_admin::access::hasher::PasswordHashPool;
     use ringfort_admin::access::session::SignInError;
     use ringfort_base::redact::Redacted;
     use ringfort_observe::rescue::RescueHandover;
@@ -201,13 +203,13 @@ mod tests {
 
     fn rescue(data: &Path) -> Rescue {
         let name = "n1".to_owned();
-        let names = Vec::new();
+        let host_names = Vec::new();
         let handover = RescueHandover::default();
         Rescue::open(RescueOptions {
-            data: data.to_owned(),
-            names,
+            data_dir: data.to_owned(),
+            host_names,
             name,
-            reserve: 0,
+            reserve_bytes: 0,
             handover,
             age_key: None,
         })
@@ -216,7 +218,7 @@ mod tests {
 
     async fn rescue_with_operator_ann(data: &Path) -> Rescue {
         std::fs::create_dir(data.join("identity")).unwrap();
-        let password_hash = Hasher::default()
+        let password_hash = PasswordHashPool::default()
             .hash(Redacted::new("tall ships".to_owned()))
             .await
             .unwrap();
@@ -240,7 +242,7 @@ mod tests {
         for (name, password) in [("ann", "tall ship"), ("bob", "tall ships"), ("", "")] {
             std::assert_matches!(
                 sign_in(name, password).await,
-                Err(SignInError::Wrong),
+                Err(SignInError::WrongNameOrPassword),
                 "{name}"
             );
         }
@@ -273,7 +275,7 @@ mod tests {
         }
         std::assert_matches!(
             last_error,
-            Some(SignInError::TooMany { .. }),
+            Some(SignInError::TooManyAttempts { .. }),
             "{last_error:?}"
         );
     }

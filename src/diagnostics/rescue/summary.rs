@@ -1,5 +1,6 @@
-//! Summarises a stopped node from its data directory: why it ended, its log, obvious disk problems
-//! and advice. It only reads. The rescue console and the command line both use it.
+//! Summarises a stopped node from its data directory: why its process exited, its log, obvious disk
+//! problems and advice. Building the summary changes nothing. It is used by the command line and by
+//! the rescue console, which runs when the server fails at every start.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,11 +19,11 @@ use ringfort_base::{release, schema, time};
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::{Kind, Short};
 use ringfort_observe::logline::{LogRecord, text};
-use ringfort_observe::rescue::{Cause, LastExit, RescueHandover};
+use ringfort_observe::rescue::{LastExit, RescueHandover, StartFailureCause};
 use ringfort_proto::diagnostics::search::Direction;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::program::COMMIT;
-use ringfort_store::crashes::Crashes;
+use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::identity::{Identity, operators};
 use ringfort_store::log_file::read::{MatchAll, PageQuery, ReadFrom};
@@ -31,14 +32,15 @@ use ringfort_store::{data_dir, identity, slots, space};
 
 /// The number of log lines that the rescue console's overview and the command line show.
 const RESCUE_LOG_LINES: usize = 20;
-/// The number of lines that are read to select those to show. It exceeds the number of lines that a
-/// worker under load logs in a short run about one kind of refused request.
+/// The number of log lines that are read to select the [`RESCUE_LOG_LINES`] to show. It is large
+/// because a short run under load can log many lines about refused requests, which are mostly
+/// skipped.
 const RESCUE_LOG_LINES_READ: usize = 4096;
-/// The free bytes that a start needs, because it writes a journal segment and some tables. On a
-/// small disk, a twentieth of the disk is enough.
+/// The free bytes that a start needs, because it writes a journal segment and some index files. On
+/// a small disk, a twentieth of the disk is enough.
 const START_FREE_BYTES: u64 = 64 * 1024 * 1024;
-/// If free space grows by this much, a restart is worth trying, because somebody must have freed
-/// the space.
+/// If the free space on a full disk grows by this much, a restart is worth trying, because somebody
+/// must have deleted files.
 const FREE_BYTES_GAIN_MIN: u64 = 16 * 1024 * 1024;
 
 /// The number of crash reports in the overview: those of a crash loop, and a few earlier ones.
@@ -47,12 +49,12 @@ const CRASHES_SHOWN: usize = 10;
 /// The name of the check that reports that another process has locked the data directory.
 pub(super) const LOCK_CHECK: &str = "lock";
 
-/// The data directory of a node whose worker is not running.
+/// The data directory of a node whose server process is not running.
 #[derive(Debug, Clone)]
 pub struct DataLocation {
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// Bytes of the disk that are kept free.
-    pub reserve: u64,
+    pub reserve_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -145,40 +147,44 @@ impl DataLocation {
     /// Selects the previous release for the next start, and returns its version. Fails if a
     /// rollback is not possible.
     pub fn roll_back_release(&self) -> Result<String, NodeError> {
-        let previous = slots::fall_back(&self.data, "an operator took this machine back");
+        let previous = slots::roll_back(&self.data_dir, "an operator took this machine back");
         let refusal = "this machine has no previous release to go back to; nothing was changed";
         let previous = previous.map_err(NodeError::io("choosing the previous release"))?;
-        previous.ok_or_else(|| NodeError::Unsuitable(refusal.to_owned()))
+        previous.ok_or_else(|| NodeError::Unprocessable(refusal.to_owned()))
     }
 
     pub(super) fn overview(&self, handover: Option<&RescueHandover>) -> Overview {
-        let dir = self.data.join("identity");
-        let identity = identity::read(&dir).ok().flatten();
+        let identity_dir = self.data_dir.join("identity");
+        let identity = identity::read(&identity_dir).ok().flatten();
         let node = identity.as_ref().map(|identity| identity.node);
         let crashes = self.crashes_of(node);
-        let last = match handover {
+        let last_exit = match handover {
             Some(handover) => handover.last.clone(),
-            None => crashes.iter().find(|short| short.fatal).map(last_exit_of),
+            None => crashes.iter().find(|crash| crash.fatal).map(last_exit_of),
         };
-        let cause = Cause::classify(last.as_ref(), self.is_short_of_space());
+        let cause = StartFailureCause::classify(last_exit.as_ref(), self.is_short_of_space());
 
-        let id = last
+        let report_id = last_exit
             .as_ref()
-            .and_then(|last| last.id.as_deref())
+            .and_then(|last_exit| last_exit.id.as_deref())
             .unwrap_or("ID");
         let name = identity.map(|identity| identity.name).unwrap_or_default();
         // Replace the placeholders only as whole words. No other word of a command is `ID` or
         // `NAME`.
         let fill_placeholders = |command: &str| {
-            let word = |word| match word {
-                "ID" => id,
+            let fill_word = |word| match word {
+                "ID" => report_id,
                 "NAME" if !name.is_empty() => &name,
                 other => other,
             };
-            command.split(' ').map(word).collect::<Vec<_>>().join(" ")
+            command
+                .split(' ')
+                .map(fill_word)
+                .collect::<Vec<_>>()
+                .join(" ")
         };
 
-        let steps = cause.steps().iter();
+        let steps = cause.advice().iter();
         Overview {
             state: if handover.is_some() {
                 RescueState::Rescue
@@ -187,7 +193,7 @@ impl DataLocation {
             },
             node,
             release: release::own().to_owned(),
-            way_back: slots::rollback_release(&self.data),
+            way_back: slots::rollback_release(&self.data_dir),
             build: COMMIT.to_owned(),
             ends: handover.map_or(0, |handover| handover.ends),
             since: handover.map(|handover| time::rfc3339(handover.since_ms)),
@@ -199,7 +205,7 @@ impl DataLocation {
                     command: fill_placeholders(step.command),
                 })
                 .collect(),
-            last: last.map(|last| LastView {
+            last: last_exit.map(|last| LastView {
                 id: last.id,
                 kind: last.kind,
                 reason: last.reason,
@@ -208,7 +214,7 @@ impl DataLocation {
             checks: self.checks(),
             crashes: crashes.into_iter().take(CRASHES_SHOWN).collect(),
             log: self.log_tail(&name),
-            operators: operators::read(&dir)
+            operators: operators::read(&identity_dir)
                 .ok()
                 .flatten()
                 .map(|operators_by_name| operators_by_name.len()),
@@ -218,11 +224,11 @@ impl DataLocation {
 
     /// Returns the crash reports of `node`, or of all nodes if it is `None`, newest first.
     fn crashes_of(&self, node: Option<NodeId>) -> Vec<Short> {
-        let mut reports = Crashes::in_data_dir(&self.data)
+        let mut reports = CrashReportDir::in_data_dir(&self.data_dir)
             .list()
             .unwrap_or_default()
             .reports;
-        reports.retain(|short| node.is_none_or(|node| short.node == node));
+        reports.retain(|crash| node.is_none_or(|node| crash.node == node));
         reports.reverse();
         reports
     }
@@ -233,11 +239,11 @@ impl DataLocation {
         let filter =
             Filter::new(&query.search).map_err(|error| to_node_error(io::Error::other(error)))?;
         let deadline = Some(time::mono() + CRASH_SEARCH_BUDGET);
-        let search_result = Crashes::in_data_dir(&self.data)
+        let search_result = CrashReportDir::in_data_dir(&self.data_dir)
             .find(&|report| filter.matches(report), deadline)
             .map_err(to_node_error)?;
 
-        let this_node = identity::read(&self.data.join("identity"))
+        let this_node = identity::read(&self.data_dir.join("identity"))
             .ok()
             .flatten()
             .map(|identity| identity.node);
@@ -268,52 +274,54 @@ impl DataLocation {
     }
 
     pub(crate) fn is_short_of_space(&self) -> bool {
-        space::measure(&self.data).is_ok_and(|space| space.is_short(self.free_bytes_needed(space)))
+        space::measure(&self.data_dir)
+            .is_ok_and(|space| space.is_short(self.free_bytes_needed(space)))
     }
 
     /// Returns the free bytes that a start needs.
     fn free_bytes_needed(&self, space: Space) -> u64 {
-        self.reserve.max(START_FREE_BYTES.min(space.total / 20))
+        self.reserve_bytes
+            .max(START_FREE_BYTES.min(space.total_bytes / 20))
     }
 
     /// Returns the free bytes at which a new start is worth trying, or `None` if the disk is not
     /// short of space.
     pub(super) fn free_bytes_target(&self) -> Option<u64> {
-        let space = space::measure(&self.data).ok()?;
+        let space = space::measure(&self.data_dir).ok()?;
         let needed = self.free_bytes_needed(space);
         space
             .is_short(needed)
-            .then(|| needed.min(space.free.saturating_add(FREE_BYTES_GAIN_MIN)))
+            .then(|| needed.min(space.free_bytes.saturating_add(FREE_BYTES_GAIN_MIN)))
     }
 
     pub(super) fn has_free_bytes(&self, bytes: u64) -> bool {
-        space::measure(&self.data).is_ok_and(|space| !space.is_short(bytes))
+        space::measure(&self.data_dir).is_ok_and(|space| !space.is_short(bytes))
     }
 
     fn checks(&self) -> Vec<Check> {
         let mut checks = vec![self.check_free_space()];
 
-        let troubles = data_dir::access_problems(&self.data);
-        if troubles.is_empty() {
+        let access_problems = data_dir::access_problems(&self.data_dir);
+        if access_problems.is_empty() {
             checks.push(Check::ok("rights", "all of it can be read and written"));
         }
-        for trouble in troubles {
-            checks.push(Check::fail("rights", trouble));
+        for problem in access_problems {
+            checks.push(Check::fail("rights", problem));
         }
 
-        let dir = self.data.join("identity");
-        checks.push(match identity::read(&dir) {
+        let identity_dir = self.data_dir.join("identity");
+        checks.push(match identity::read(&identity_dir) {
             Ok(Some(Identity { node, cluster, .. })) => {
                 Check::ok("identity", format!("node {node} of cluster {cluster}"))
             }
             Ok(None) => Check::fail(
                 "identity",
-                format!("no node was born in {}", self.data.display()),
+                format!("no node was born in {}", self.data_dir.display()),
             ),
             Err(error) => Check::fail("identity", error.to_string()),
         });
 
-        checks.push(match operators::read(&dir) {
+        checks.push(match operators::read(&identity_dir) {
             Ok(Some(operators_by_name)) if !operators_by_name.is_empty() => Check::ok(
                 "operators",
                 format!("{} can sign in here", operators_by_name.len()),
@@ -325,8 +333,8 @@ impl DataLocation {
             Err(error) => Check::warn("operators", format!("nobody can sign in here: {error}")),
         });
 
-        if self.data.join("LOCK").exists()
-            && let Err(error @ DataDirError::InUse { .. }) = data_dir::lock(&self.data)
+        if self.data_dir.join("LOCK").exists()
+            && let Err(error @ DataDirError::InUse { .. }) = data_dir::lock(&self.data_dir)
         {
             checks.push(Check::warn(LOCK_CHECK, error.to_string()));
         }
@@ -335,9 +343,9 @@ impl DataLocation {
 
     fn check_free_space(&self) -> Check {
         let mib = |bytes: u64| bytes / (1024 * 1024);
-        match space::measure(&self.data) {
-            Ok(space) if space.free < self.free_bytes_needed(space) => {
-                let free = mib(space.free);
+        match space::measure(&self.data_dir) {
+            Ok(space) if space.free_bytes < self.free_bytes_needed(space) => {
+                let free = mib(space.free_bytes);
                 let needed = mib(self.free_bytes_needed(space));
                 Check::fail(
                     "room",
@@ -345,16 +353,20 @@ impl DataLocation {
                 )
             }
             Ok(space) => match space.free_inodes_if_short() {
-                Some(left) => Check::fail(
+                Some(free_inodes) => Check::fail(
                     "room",
-                    format!("no room for more files (inodes), {left} are left: remove some"),
+                    format!("no room for more files (inodes), {free_inodes} are left: remove some"),
                 ),
                 None => Check::ok(
                     "room",
-                    format!("{} of {} MiB free", mib(space.free), mib(space.total)),
+                    format!(
+                        "{} of {} MiB free",
+                        mib(space.free_bytes),
+                        mib(space.total_bytes)
+                    ),
                 ),
             },
-            Err(error) => Check::fail("room", format!("{}: {error}", self.data.display())),
+            Err(error) => Check::fail("room", format!("{}: {error}", self.data_dir.display())),
         }
     }
 
@@ -367,13 +379,14 @@ impl DataLocation {
             ..PageQuery::default()
         };
         let page = logs::reader(self.log_dir())
-            .page(ReadFrom::Before(u64::MAX), &query, &MatchAll)
+            .read_page(ReadFrom::Before(u64::MAX), &query, &MatchAll)
             .unwrap_or_default();
 
         let mut seen_kinds = BTreeSet::new();
         let is_shown = |record: &LogRecord| {
-            // A line about a refused request has the field `problem`, and a line that counts
-            // dropped lines has `place`.
+            // Identify the kind of a repetitive line. A line about a refused request has its error
+            // code in the field `problem`. A line that counts rate-limited lines has their call
+            // site in `place`.
             let kind = record
                 .fields
                 .get("problem")
@@ -395,16 +408,18 @@ impl DataLocation {
     }
 
     pub(super) fn log_dir(&self) -> PathBuf {
-        self.data.join(blackbox::DIR).join(logs::LOG_DIR)
+        self.data_dir
+            .join(blackbox::BLACKBOX_DIR)
+            .join(logs::LOG_DIR)
     }
 
-    pub(super) fn log(&self, query: &LogQuery, name: &str) -> Result<LogPage, NodeError> {
-        let request = query.request(query.after);
+    pub(super) fn log_page(&self, query: &LogQuery, name: &str) -> Result<LogPage, NodeError> {
+        let request = query.to_lines_request(query.after);
 
-        let search_result = log_search::find(&logs::reader(self.log_dir()), &request);
+        let search_result = log_search::search_log(&logs::reader(self.log_dir()), &request);
         let search_result = search_result.map_err(|source| {
             if source.kind() == std::io::ErrorKind::InvalidInput {
-                NodeError::Unsuitable(source.to_string())
+                NodeError::Unprocessable(source.to_string())
             } else {
                 NodeError::Io {
                     doing: "looking through the log",
@@ -423,8 +438,8 @@ impl DataLocation {
 
         // More lines exist if the search stopped early or the page is full.
         let has_more = search_result.stopped_at.is_some() || records.len() >= query.lines_max;
-        let last = records.last().map(|record| record.key().to_string());
-        let next = if has_more { last } else { None };
+        let last_key = records.last().map(|record| record.key().to_string());
+        let next = if has_more { last_key } else { None };
 
         if request.direction == Direction::Backward {
             records.reverse();
@@ -445,13 +460,13 @@ impl DataLocation {
     }
 }
 
-fn last_exit_of(short: &Short) -> LastExit {
+fn last_exit_of(crash: &Short) -> LastExit {
     LastExit {
-        id: Some(short.id.as_str().to_owned()),
-        kind: short.kind,
-        reason: short.reason.clone(),
-        exit_status: short.exit_status,
-        at_ms: time::parse_rfc3339(&short.at).unwrap_or_default(),
+        id: Some(crash.id.as_str().to_owned()),
+        kind: crash.kind,
+        reason: crash.reason.clone(),
+        exit_status: crash.exit_status,
+        at_ms: time::parse_rfc3339(&crash.at).unwrap_or_default(),
     }
 }
 
@@ -469,12 +484,15 @@ mod tests {
     use ringfort_observe::rescue::RescueHandover;
     use ringfort_proto::diagnostics::search::Level;
     use ringfort_proto::diagnostics::stamp::Stamp;
-    use ringfort_store::crashes::Crashes;
+    use ringfort_store::crashes::CrashReportDir;
     use ringfort_store::log_file::{SizeLimits, Writer};
 
-    fn location(data: &Path, reserve: u64) -> DataLocation {
-        let data = data.to_owned();
-        DataLocation { data, reserve }
+    fn location(data_dir: &Path, reserve_bytes: u64) -> DataLocation {
+        let data_dir = data_dir.to_owned();
+        DataLocation {
+            data_dir,
+            reserve_bytes,
+        }
     }
 
     fn store_crash_report(data: &Path, at_ms: u64, kind: Kind, fatal: bool) {
@@ -484,7 +502,9 @@ mod tests {
             fatal,
             ..Report::new(id, at, at_ms, kind, "a reason".to_owned())
         };
-        Crashes::in_data_dir(data).store(&report.finish()).unwrap();
+        CrashReportDir::in_data_dir(data)
+            .store(&report.finish())
+            .unwrap();
     }
 
     #[test]
@@ -542,7 +562,7 @@ mod tests {
     fn missing_log_gives_an_empty_page() {
         let dir = tempfile::tempdir().unwrap();
         let location = location(dir.path(), 0);
-        let page = location.log(&LogQuery::default(), "n1").unwrap();
+        let page = location.log_page(&LogQuery::default(), "n1").unwrap();
         assert!(page.lines.is_empty(), "{page:?}");
         assert!(page.next.is_none(), "{page:?}");
     }
@@ -551,11 +571,12 @@ mod tests {
     fn repeated_refusals_do_not_hide_the_lines_before_the_crash() {
         let dir = tempfile::tempdir().unwrap();
         let location = location(dir.path(), 0);
-        let bounds = SizeLimits {
+        let size_limits = SizeLimits {
             segment_bytes: 1 << 20,
             total_bytes: 1 << 22,
         };
-        let mut writer = Writer::open(&location.log_dir(), bounds, logs::read_mark).unwrap();
+        let mut writer =
+            Writer::open(&location.log_dir(), size_limits, logs::indexed_properties).unwrap();
         let refusals = std::iter::repeat_n(("a request was not served", Some("recovering")), 2000);
         let lines = [("the disk fails", None)]
             .into_iter()
@@ -563,7 +584,7 @@ mod tests {
             .chain([("the worker ended", None)]);
         for (n, (message, problem)) in (1..).zip(lines) {
             let record = LogRecord {
-                stamp: Stamp::of_ms(n),
+                stamp: Stamp::start_of_ms(n),
                 node: NodeId(1),
                 n,
                 level: Level::Warn,

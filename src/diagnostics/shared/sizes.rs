@@ -1,4 +1,6 @@
-//! Divides the stored size of the control state among the pieces of shared state.
+//! Attributes the serialized size of the replicated Raft [`State`] to the pieces that operators
+//! see, such as "users" or "buckets". The state has fixed fields and optional [`Sections`], which
+//! are stored only if they are used.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +9,8 @@ use serde::Serialize;
 use ringfort_proto::control::State;
 use ringfort_proto::control::stored::Sections;
 
-/// The number of settings that are fields of the state itself: `layout_commit` and `pause`.
+/// The number of settings that are fixed fields of [`State`], not entries of the settings section:
+/// `layout_commit` and `pause`.
 const ALWAYS_STORED_SETTINGS: u64 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -17,35 +20,35 @@ pub(super) struct PieceSize {
     pub bytes: u64,
 }
 
-/// The size of each piece of the control state, by the name of the piece.
+/// Returns the size of each piece of the Raft state, by the name of the piece.
 pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
-    // Naming every field makes a new one a compile error until it is counted here.
+    // Name every field, so that a new field is a compile error until it is counted here.
     let State {
         cluster_identity: identity,
         buckets,
-        next_bucket,
+        next_bucket_id,
         tokens,
         tokens_by_hash,
-        next_token,
+        next_token_id,
         users,
         sessions,
         audit,
         access_audit,
         members,
-        next_node,
+        next_node_id,
         generation,
         layout,
-        staged,
-        next_plan,
-        gone,
+        staged_plan,
+        next_plan_id,
+        accepted_lost_nodes,
         invites,
-        next_invite,
-        partings,
+        next_invite_id,
+        departure_count,
         tasks,
         sections,
         // Counted as settings below.
         layout_commit: _,
-        pause: _,
+        handoff_pause: _,
         update: _,
     } = state;
 
@@ -65,34 +68,34 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
             usize::from(identity.is_some()),
             bytes(&(identity, generation)),
         ),
-        ("buckets", buckets.len(), bytes(&(buckets, next_bucket))),
+        ("buckets", buckets.len(), bytes(&(buckets, next_bucket_id))),
         (
             "tokens",
             tokens.len(),
-            bytes(&(tokens, tokens_by_hash, next_token)),
+            bytes(&(tokens, tokens_by_hash, next_token_id)),
         ),
         ("users", users.len(), bytes(users)),
         ("sessions", sessions.len(), bytes(sessions)),
         (
             "members",
             members.len(),
-            bytes(&(members, next_node, partings)),
+            bytes(&(members, next_node_id, departure_count)),
         ),
         (
             "layout",
             layout.assignments().count(),
-            bytes(&(layout, gone)),
+            bytes(&(layout, accepted_lost_nodes)),
         ),
         (
             "plan",
-            usize::from(staged.is_some()),
-            bytes(&(staged, next_plan)),
+            usize::from(staged_plan.is_some()),
+            bytes(&(staged_plan, next_plan_id)),
         ),
-        ("invites", invites.len(), bytes(&(invites, next_invite))),
+        ("invites", invites.len(), bytes(&(invites, next_invite_id))),
         ("audit", audit_entries, audit_bytes),
         (
             "tasks",
-            tasks.all.len(),
+            tasks.by_name.len(),
             bytes_if_used(tasks) + bytes_if_used(&tasks.sessions),
         ),
         // These pieces are stored only in sections, whose bytes are added below.
@@ -104,18 +107,19 @@ pub(super) fn piece_sizes(state: &State) -> BTreeMap<&'static str, PieceSize> {
         ("site", usize::from(state.site_link().is_some()), 0),
     ];
 
-    let in_sections = section_bytes(sections);
+    let section_bytes_by_piece = section_bytes(sections);
     let mut pieces = BTreeMap::from(sizes_outside_sections.map(|(name, entries, bytes)| {
         (
             name,
             PieceSize {
                 entries: entries as u64,
-                bytes: bytes + in_sections.get(name).unwrap_or(&0),
+                bytes: bytes + section_bytes_by_piece.get(name).unwrap_or(&0),
             },
         )
     }));
 
-    // The settings take the remainder, which includes the tags and lengths of the sections.
+    // All remaining bytes count as settings. They include the tags and lengths that frame the
+    // sections.
     let remainder = bytes(state).saturating_sub(pieces.values().map(|size| size.bytes).sum());
     let entries = ALWAYS_STORED_SETTINGS + sections.settings.len() as u64;
     pieces.insert(
@@ -136,7 +140,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
         sources,
         sinks,
         site,
-        fences,
+        fence_floors,
         schemas,
         removed_tokens,
         fleets,
@@ -145,8 +149,8 @@ fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
         app,
         sink_authorizations,
         trust,
-        app_site,
-        stamp_floors,
+        site_app_state,
+        timestamp_floors,
         app_secrets,
         user_groups,
         history,
@@ -158,14 +162,14 @@ fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
         hub: _,
         operations: _,
         rolled_back_package: _,
-        restored_ms: _,
+        last_full_restore_ms: _,
         first_bucket_scoped_by_name: _,
     } = sections;
 
     BTreeMap::from([
         (
             "buckets",
-            bytes_if_used(schemas) + bytes_if_used(fences) + bytes_if_used(stamp_floors),
+            bytes_if_used(schemas) + bytes_if_used(fence_floors) + bytes_if_used(timestamp_floors),
         ),
         ("identity", bytes_if_used(history)),
         ("tokens", bytes_if_used(removed_tokens)),
@@ -173,7 +177,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
         (
             "app",
             bytes_if_used(app)
-                + bytes_if_used(app_site)
+                + bytes_if_used(site_app_state)
                 + bytes_if_used(app_secrets)
                 + bytes_if_used(app_buckets),
         ),
@@ -190,7 +194,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<&'static str, u64> {
         ),
         (
             "site",
-            bytes_if_used(site) + bytes_if_used(&site.without_ttl),
+            bytes_if_used(site) + bytes_if_used(&site.buckets_without_ttl),
         ),
     ])
 }
@@ -204,7 +208,7 @@ fn bytes_if_used<T: Serialize + Default + PartialEq>(part: &T) -> u64 {
     }
 }
 
-/// The serialized size, computed without serializing.
+/// Returns the size of `value` in the postcard encoding, without allocating the encoded bytes.
 fn bytes(value: &impl Serialize) -> u64 {
     postcard::serialized_size(value).unwrap_or_default() as u64
 }
@@ -243,11 +247,15 @@ mod tests {
     }
 
     #[test]
-    fn pins_and_the_app_do_not_count_as_settings() {
+    fn pinned_keys_and_the_app_do_not_count_as_settings() {
         let mut state = State::default();
-        state.sections.trust.pins.insert(NodeId(1), vec![0; 1000]);
+        state
+            .sections
+            .trust
+            .pinned_keys
+            .insert(NodeId(1), vec![0; 1000]);
         state.sections.app.revision = 1;
-        state.sections.app.paused.insert("j".repeat(2000));
+        state.sections.app.paused_jobs.insert("j".repeat(2000));
 
         let sizes = piece_sizes(&state);
         assert!((1000..1100).contains(&sizes["members"].bytes));

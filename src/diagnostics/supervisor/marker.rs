@@ -16,7 +16,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{Kind, Report, UNRECORDED_EXIT_REASON};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::procfs;
-use ringfort_store::crashes::Crashes;
+use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::identity::Identity;
 use ringfort_store::{data_dir, identity};
 
@@ -28,11 +28,15 @@ const MARKER_FILE: &str = "blackbox/running.json";
 /// The content of the marker.
 #[derive(Debug, Serialize, Deserialize)]
 struct MarkerContent {
+    /// The kernel's boot id, which shows whether the machine has rebooted since.
     boot: String,
+    /// The supervisor's pid.
     supervisor: u32,
+    /// The worker's pid.
     worker: u32,
     started: String,
-    /// See [`procfs::oom_kills`]. Markers of older releases lack this field.
+    /// The kernel's count of OOM kills when the marker was written; see [`procfs::oom_kills`].
+    /// Markers of older releases lack this field.
     #[serde(default)]
     oom_kills: Option<u64>,
 }
@@ -48,10 +52,10 @@ pub struct Marker {
 impl Marker {
     /// Reads when the previous run was last active. Call it before the first worker starts, because
     /// that worker writes to the same logs.
-    pub fn open(data: &Path) -> Self {
-        let path = data.join(MARKER_FILE);
+    pub fn open(data_dir: &Path) -> Self {
+        let path = data_dir.join(MARKER_FILE);
         let last_active_ms = if path.exists() {
-            last_activity_ms(data)
+            last_activity_ms(data_dir)
         } else {
             None
         };
@@ -67,26 +71,27 @@ impl Marker {
     pub fn write_if_locked(
         &mut self,
         holds_data_dir: bool,
-        worker: u32,
-        data: &Path,
+        worker_pid: u32,
+        data_dir: &Path,
     ) -> Option<Report> {
-        if !holds_data_dir || self.worker_pid == Some(worker) {
+        if !holds_data_dir || self.worker_pid == Some(worker_pid) {
             return None;
         }
 
-        let previous = if self.worker_pid.is_none() {
+        let previous_marker = if self.worker_pid.is_none() {
             self.read_previous()
         } else {
             None
         };
-        let report = previous
-            .and_then(|previous| report_unobserved_exit(&previous, self.last_active_ms, data));
+        let report = previous_marker.and_then(|previous_marker| {
+            report_unobserved_exit(&previous_marker, self.last_active_ms, data_dir)
+        });
 
-        self.worker_pid = Some(worker);
+        self.worker_pid = Some(worker_pid);
         let content = MarkerContent {
             boot: procfs::boot_id(),
             supervisor: std::process::id(),
-            worker,
+            worker: worker_pid,
             started: WallTime::now().rfc3339(),
             oom_kills: procfs::oom_kills(),
         };
@@ -110,18 +115,19 @@ impl Marker {
 
     /// Removes the marker. Call it after a clean stop, or once the crash is reported.
     pub fn remove(&mut self) {
-        // Remove only this supervisor's marker: another process may hold the directory.
+        // Remove the marker only if this supervisor has written it, because another process may
+        // hold the data directory.
         if self.worker_pid.is_some() {
-            let _missing = std::fs::remove_file(&self.path);
+            let _remove_result = std::fs::remove_file(&self.path);
         }
     }
 }
 
 /// Returns when the node last wrote its metrics (every ten seconds) or its timeline. The log does
 /// not count, because a worker that refuses to start writes to the log too.
-fn last_activity_ms(data: &Path) -> Option<u64> {
+fn last_activity_ms(data_dir: &Path) -> Option<u64> {
     let last_line = |log: &str| {
-        logs::reader(data.join(blackbox::DIR).join(log))
+        logs::reader(data_dir.join(blackbox::BLACKBOX_DIR).join(log))
             .tail(1)
             .ok()?
             .pop()
@@ -137,10 +143,10 @@ fn last_activity_ms(data: &Path) -> Option<u64> {
 fn report_unobserved_exit(
     previous: &MarkerContent,
     last_active_ms: Option<u64>,
-    data: &Path,
+    data_dir: &Path,
 ) -> Option<Report> {
-    // A report without a node would be useless to peers.
-    let Identity { node, name, .. } = identity::read(&data.join("identity")).ok().flatten()?;
+    // A report without a node id would be useless to peers.
+    let Identity { node, name, .. } = identity::read(&data_dir.join("identity")).ok().flatten()?;
 
     let MarkerContent {
         boot,
@@ -184,7 +190,7 @@ fn report_unobserved_exit(
         "the run before ended as a whole"
     );
 
-    let crashes = Crashes::in_data_dir(data);
+    let crashes = CrashReportDir::in_data_dir(data_dir);
     if let Err(error) = store_for_delivery(&crashes, &report) {
         tracing::error!(%error, "a crash report could not be kept; others are given it");
     }
@@ -205,7 +211,7 @@ mod tests {
     use ringfort_observe::crash::Kind;
     use ringfort_observe::figures::FigureSample;
     use ringfort_runtime::procfs;
-    use ringfort_store::crashes::Crashes;
+    use ringfort_store::crashes::CrashReportDir;
     use ringfort_store::identity;
     use ringfort_store::log_file::{SizeLimits, Writer};
 
@@ -216,19 +222,23 @@ mod tests {
         std::fs::create_dir(dir.path().join("blackbox")).unwrap();
         std::fs::create_dir(&identity_dir).unwrap();
         let node_identity = identity::create(&identity_dir, "n").unwrap();
-        identity::confirm(&identity_dir, &node_identity).unwrap();
+        identity::mark_initialized(&identity_dir, &node_identity).unwrap();
         dir
     }
 
     fn write_line(data: &Path, log: &str, at_ms: u64) {
-        let bounds = SizeLimits {
+        let size_limits = SizeLimits {
             segment_bytes: 1 << 20,
             total_bytes: 1 << 22,
         };
-        let mut writer =
-            Writer::open(&data.join("blackbox").join(log), bounds, logs::read_mark).unwrap();
+        let mut writer = Writer::open(
+            &data.join("blackbox").join(log),
+            size_limits,
+            logs::indexed_properties,
+        )
+        .unwrap();
         let sample = FigureSample {
-            stamp: Stamp::of_ms(at_ms),
+            stamp: Stamp::start_of_ms(at_ms),
             figures: BTreeMap::new(),
         };
         logs::append(&mut writer, &sample.to_record(NodeId(1), 1)).unwrap();
@@ -247,7 +257,8 @@ mod tests {
         write_line(data, TIMELINE_DIR, started_ms);
         write_line(data, FIGURES_DIR, last_active_ms);
         let mut marker = Marker::open(data);
-        // The new worker writes before its supervisor sees that it holds the directory.
+        // The new worker writes to the timeline before its supervisor notices that the worker has
+        // locked the data directory.
         write_line(data, TIMELINE_DIR, now_ms);
         let report = marker.write_if_locked(true, 7, data).unwrap();
         assert_eq!((report.at_ms, report.uptime_ms), (last_active_ms, 480_000));
@@ -276,7 +287,7 @@ mod tests {
             None,
             "its own worker before"
         );
-        let report = Crashes::in_data_dir(data)
+        let report = CrashReportDir::in_data_dir(data)
             .read(&returned_report.id)
             .unwrap()
             .unwrap();

@@ -1,7 +1,7 @@
-//! Supervises the rescue console, a child that replaces a worker that failed at every start. The
-//! console ends when a worker is to be tried again: after a timeout, at an operator's request, or
-//! at SIGHUP. A failed console is restarted with the same backoff as a worker, and does not prevent
-//! the next attempt to start a worker.
+//! Supervises the rescue console: a child process that shows operators what went wrong, in place of
+//! a worker (the server) that failed at every start. The console ends when a worker is to be tried
+//! again: after a timeout, at an operator's request, or at SIGHUP. A failed console is restarted
+//! with the same backoff as a worker, and does not prevent the next attempt to start a worker.
 
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tokio::process::Child;
 
-use crate::rescue::{EXIT_RETRY, RESCUE};
+use crate::rescue::{EXIT_RETRY, RESCUE_ENV_VAR};
 use crate::supervisor::{Supervisor, send_signal};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::SUPERVISOR_TICK;
@@ -20,8 +20,8 @@ use ringfort_store::data_dir;
 use ringfort_store::data_dir::DataDirError;
 
 /// How long the console runs before a worker is tried again. A longer time would delay recovery
-/// from a transient cause, such as a full disk or a shortage of memory. A shorter time would
-/// interrupt an operator on every page.
+/// from a transient cause, such as a full disk or a shortage of memory. A shorter time would too
+/// often interrupt an operator who is using the console.
 const WORKER_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// How long the console may take to stop. It holds nothing that must be saved.
 const RESCUE_STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +38,7 @@ enum RescueExit {
 impl Supervisor<'_> {
     /// Serves the rescue console until a worker is to be tried again. Returns the exit status if a
     /// stop is requested.
-    pub(super) async fn rescue(&mut self) -> Option<u8> {
+    pub(super) async fn run_rescue_console(&mut self) -> Option<u8> {
         let ends_in_a_row = self.early_exits.count();
         tracing::error!(
             ends_in_a_row,
@@ -78,7 +78,7 @@ impl Supervisor<'_> {
         let remaining_ms = time::millis(retry_at.saturating_duration_since(time::mono()));
         let handover = RescueHandover {
             ends: self.early_exits.count(),
-            since_ms: self.early_exits.since_ms(),
+            since_ms: self.early_exits.first_exit_ms(),
             next_ms: WallTime::now().as_millis().saturating_add(remaining_ms),
             last: self
                 .last_exit
@@ -88,7 +88,7 @@ impl Supervisor<'_> {
 
         self.child_command()?
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
-            .env(RESCUE, handover.encode())
+            .env(RESCUE_ENV_VAR, handover.encode())
             .spawn()
     }
 
@@ -111,14 +111,15 @@ impl Supervisor<'_> {
                 }
                 signal = self.signals.next() => {
                     terminate(child).await;
-                    // The configuration may have changed at SIGHUP, so try a worker.
+                    // SIGHUP signals that the configuration may have changed, so try a worker
+                    // again.
                     return Ok(if signal == Signal::HUP { RescueExit::Retry } else { RescueExit::Stopped });
                 }
                 _at = tick.tick() => {
                     self.reap_crash_senders();
 
-                    // A worker could not lock the data directory while somebody examines or repairs
-                    // it.
+                    // Wait while another process has locked the data directory, for example to
+                    // examine or repair it, because a worker could not start then.
                     if time::mono() >= retry_at && !self.is_data_dir_locked() {
                         tracing::info!("a worker is tried again");
                         terminate(child).await;
@@ -130,7 +131,10 @@ impl Supervisor<'_> {
     }
 
     pub(super) fn is_data_dir_locked(&self) -> bool {
-        matches!(data_dir::lock(self.data), Err(DataDirError::InUse { .. }))
+        matches!(
+            data_dir::lock(self.data_dir),
+            Err(DataDirError::InUse { .. })
+        )
     }
 }
 
@@ -142,6 +146,6 @@ async fn terminate(child: &mut Child) {
         .await
         .is_err()
     {
-        let _ended = child.kill().await;
+        let _kill_result = child.kill().await;
     }
 }

@@ -10,13 +10,13 @@ pub fn notify_ready() {
     let _best_effort = sd_notify::notify(&[NotifyState::Ready]);
 }
 
-/// Feeds systemd's watchdog until it is dropped.
+/// Sends keepalives to systemd's watchdog until this value is dropped.
 pub struct SystemdWatchdog(JoinHandle<()>);
 
 impl SystemdWatchdog {
-    /// Starts the task that feeds the watchdog. Returns `None` if systemd's watchdog is off.
+    /// Starts the task that sends the keepalives. Returns `None` if systemd's watchdog is off.
     #[must_use]
-    pub fn start_feeding() -> Option<Self> {
+    pub fn start_keepalives() -> Option<Self> {
         let period = sd_notify::watchdog_enabled()? / 3;
         Some(Self(worker::spawn("watchdog of systemd", async move {
             let mut tick = tokio::time::interval(period);

@@ -1,6 +1,6 @@
-//! Watches one worker from outside: its crash buffer (shared memory that survives the worker), the
-//! progress of its async runtime and its use of resources. Builds the crash report when the worker
-//! ends.
+//! The supervisor's monitoring of one worker process (the server) from outside: its crash buffer
+//! (shared memory that survives the worker), the progress of its async runtime and its use of
+//! resources. Builds the crash report when the worker ends.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -16,23 +16,24 @@ use crate::crashes::classify::ExitFindings;
 use crate::crashes::stacks::{self, Backtrace, StackBuffer, Thread};
 use crate::crashes::{classify, store_for_delivery};
 use crate::logs::Logs;
-use ringfort_base::cgroup::Group;
+use ringfort_base::cgroup::MemoryCgroup;
 use ringfort_base::flight::{CrashBuffer, CrashContext, Stage};
 use ringfort_base::id::NodeId;
 use ringfort_observe::crash::{Disk, Kind, Memory, Report};
 use ringfort_observe::rescue::LastExit;
 use ringfort_observe::watchdog::Watchdog;
 use ringfort_runtime::procfs;
-use ringfort_store::crashes::Crashes;
+use ringfort_store::crashes::CrashReportDir;
 use ringfort_store::{data_dir, identity, space};
 
 /// How long a process may take after SIGABRT before it is killed.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The number of ticks between two samples of the worker's resource use, which is two seconds.
+/// The worker's resource use is sampled once in this many ticks, so every two seconds. A tick is
+/// one call of [`WatchedWorker::check`], which the supervisor makes every 250 ms.
 const RESOURCE_SAMPLE_TICKS: u32 = 8;
 
-/// What the supervisor remembers of a worker's last unclean exit.
+/// The supervisor's record of a worker's last unclean exit.
 pub(super) struct UncleanExit {
     /// The report that has not yet been sent to peers, whether or not it was stored on disk.
     pub(super) unsent_report: Option<Report>,
@@ -62,28 +63,30 @@ impl UncleanExit {
 
 /// What the supervisor observes of one worker process.
 pub(super) struct WatchedWorker {
-    data: PathBuf,
+    data_dir: PathBuf,
     crash_buffer: Option<CrashBuffer>,
-    stacks: Option<StackBuffer>,
+    /// The shared memory into which the worker's threads write snapshots of their stacks.
+    stack_buffer: Option<StackBuffer>,
     /// The threads whose stack snapshots were requested at the last tick, because the worker hangs.
     snapshot_threads: Option<io::Result<Vec<Thread>>>,
     /// The stacks of the worker while it hung.
     hang_backtrace: Option<Backtrace>,
-    started: Instant,
+    started_at: Instant,
     watchdog: Watchdog,
     check_count: u32,
     /// When the worker was sent SIGABRT because it hung.
     aborted_at: Option<Instant>,
     pid: u32,
     /// The worker's cgroup, and the number of OOM kills in it when it was first seen.
-    cgroup: Option<(Group, u64)>,
+    cgroup: Option<(MemoryCgroup, u64)>,
     /// The value of [`procfs::oom_kills`] at the worker's start.
-    oom_kills: Option<u64>,
-    /// How many threads the cgroup's limit had refused before the worker started.
+    oom_kills_at_start: Option<u64>,
+    /// How many thread creations the cgroup's limit had refused before the worker started.
     refused_threads_at_start: Option<u64>,
     memory: Memory,
     open_files: Option<u64>,
     address_limit: Option<u64>,
+    /// What each thread was waiting for when the worker was found to hang.
     threads: Vec<String>,
     /// The report that was made while the worker hung.
     hang_report: Option<Report>,
@@ -92,30 +95,30 @@ pub(super) struct WatchedWorker {
 }
 
 impl WatchedWorker {
-    pub(super) fn new(data: &Path) -> Self {
+    pub(super) fn new(data_dir: &Path) -> Self {
         let crash_buffer = flight::create_buffer();
         if let Err(error) = &crash_buffer {
             tracing::warn!(%error, "no crash buffer; a report of the worker's failure will lack details");
         }
 
-        let stacks = StackBuffer::create();
-        if let Err(error) = &stacks {
+        let stack_buffer = StackBuffer::create();
+        if let Err(error) = &stack_buffer {
             tracing::warn!(%error, "no stack buffer; a hang or a fault will leave no stack");
         }
 
         Self {
-            data: data.to_owned(),
+            data_dir: data_dir.to_owned(),
             crash_buffer: crash_buffer.ok(),
-            stacks: stacks.ok(),
+            stack_buffer: stack_buffer.ok(),
             snapshot_threads: None,
             hang_backtrace: None,
-            started: time::mono(),
+            started_at: time::mono(),
             watchdog: Watchdog::default(),
             check_count: 0,
             aborted_at: None,
             pid: 0,
             cgroup: None,
-            oom_kills: None,
+            oom_kills_at_start: None,
             refused_threads_at_start: None,
             memory: Memory::default(),
             open_files: None,
@@ -132,12 +135,12 @@ impl WatchedWorker {
         start: impl FnOnce(Vec<(&'static str, String)>) -> io::Result<T>,
     ) -> io::Result<T> {
         self.refresh_cgroup();
-        self.oom_kills = procfs::oom_kills();
-        self.refused_threads_at_start = cgroup::thread_limit().map(|limit| limit.refused);
+        self.oom_kills_at_start = procfs::oom_kills();
+        self.refused_threads_at_start = cgroup::thread_limit().map(|limit| limit.refusal_count);
 
-        let start_with_stack_buffer = |mut variables: Vec<_>| match &self.stacks {
+        let start_with_stack_buffer = |mut variables: Vec<_>| match &self.stack_buffer {
             Some(buffer) => buffer.share_with_child(|descriptor_number| {
-                variables.push((stacks::STACK_BUFFER, descriptor_number));
+                variables.push((stacks::STACK_BUFFER_FD_ENV, descriptor_number));
                 start(variables)
             }),
             None => start(variables),
@@ -151,18 +154,18 @@ impl WatchedWorker {
     }
 
     /// Takes a new baseline of OOM kills if the cgroup has changed. An operator may move the
-    /// process to another cgroup, and the baseline must belong to the current one.
+    /// process to another cgroup, and the baseline must belong to the current cgroup.
     fn refresh_cgroup(&mut self) {
-        let group = Group::own();
-        if group.as_ref()
+        let current_cgroup = MemoryCgroup::own();
+        if current_cgroup.as_ref()
             != self
                 .cgroup
                 .as_ref()
                 .map(|(baseline_group, _)| baseline_group)
         {
-            self.cgroup = group.map(|group| {
-                let oom_kills_now = group.oom_kills();
-                (group, oom_kills_now)
+            self.cgroup = current_cgroup.map(|current_cgroup| {
+                let oom_kills_now = current_cgroup.oom_kills();
+                (current_cgroup, oom_kills_now)
             });
         }
     }
@@ -181,27 +184,28 @@ impl WatchedWorker {
         {
             for record in &logs.take_queued_records() {
                 self.log_bytes_forwarded =
-                    crash_buffer.write(self.log_bytes_forwarded, &record.encode());
+                    crash_buffer.append_supervisor_line(self.log_bytes_forwarded, &record.encode());
             }
         }
     }
 
     /// Whether the directory for crash reports exists, and no other process has locked the data
     /// directory.
-    pub(super) fn may_write(&self) -> bool {
-        self.data.join("crashes").is_dir() && data_dir::lock(&self.data).is_ok()
+    pub(super) fn may_store_report(&self) -> bool {
+        self.data_dir.join("crashes").is_dir() && data_dir::lock(&self.data_dir).is_ok()
     }
 
-    /// Checks the worker. Returns the signal to send if it hangs.
+    /// Samples the worker's resource use and checks whether it hangs. Returns the signal to send to
+    /// a hung worker: first SIGABRT, and SIGKILL after [`ABORT_TIMEOUT`].
     pub(super) fn check(&mut self, pid: u32) -> Option<Signal> {
         self.pid = pid;
-        if let Some(since) = self.aborted_at {
-            return (since.elapsed() >= ABORT_TIMEOUT).then_some(Signal::KILL);
+        if let Some(aborted_at) = self.aborted_at {
+            return (aborted_at.elapsed() >= ABORT_TIMEOUT).then_some(Signal::KILL);
         }
 
         if let Some(threads) = self.snapshot_threads.take() {
             let backtrace = self
-                .stacks
+                .stack_buffer
                 .as_ref()
                 .map(|buffer| buffer.backtrace_during_hang(&threads?));
             self.hang_backtrace =
@@ -216,7 +220,7 @@ impl WatchedWorker {
 
         if self.check_count.is_multiple_of(RESOURCE_SAMPLE_TICKS) {
             self.refresh_cgroup();
-            self.memory = procfs::memory(pid, self.cgroup.as_ref().map(|(group, _)| group));
+            self.memory = procfs::memory_usage(pid, self.cgroup.as_ref().map(|(group, _)| group));
             self.open_files = procfs::open_file_count(pid);
             self.address_limit = procfs::address_space_limit(pid);
         }
@@ -228,7 +232,7 @@ impl WatchedWorker {
             .filter(|crash_buffer| crash_buffer.stage() == Stage::HoldsDataDir)?;
         let is_hung = self
             .watchdog
-            .observe(Uptime::now().as_millis(), crash_buffer.beats());
+            .observe(Uptime::now().as_millis(), crash_buffer.heartbeats());
         if !is_hung || procfs::is_stopped(pid) {
             return None;
         }
@@ -241,8 +245,9 @@ impl WatchedWorker {
         None
     }
 
-    /// Returns the report about a hung worker, but only once. Peers get it immediately, because the
-    /// worker may not exit until its disk responds. This does not touch the disk.
+    /// Returns the report about a hung worker, but only once. The report is sent to peers at once,
+    /// because a worker that is blocked in disk I/O might not exit for a long time. This function
+    /// does no disk I/O.
     pub(super) fn hang_report(&mut self) -> Option<Report> {
         if self.aborted_at.is_none() || self.hang_report.is_some() {
             return None;
@@ -265,23 +270,25 @@ impl WatchedWorker {
         buffer.map(CrashBuffer::crash_context).unwrap_or_default()
     }
 
+    /// Collects the evidence from which an exit or a hang is classified. `oom_kill_with_limit` is
+    /// `Some` after an OOM kill, and then holds the cgroup's memory limit, if there is one.
     fn findings<'f>(
         &'f self,
         status: Option<ExitStatus>,
-        out_of_memory: Option<Option<u64>>,
+        oom_kill_with_limit: Option<Option<u64>>,
         was_stop_requested: bool,
         crash_context: &'f CrashContext,
     ) -> ExitFindings<'f> {
         ExitFindings {
             status,
             killed_by_watchdog: self.aborted_at.is_some(),
-            threads: &self.threads,
-            out_of_memory,
-            no_oom_kill: procfs::no_oom_kill_since(self.oom_kills),
+            thread_states: &self.threads,
+            oom_kill_with_limit,
+            is_oom_kill_ruled_out: procfs::no_oom_kill_since(self.oom_kills_at_start),
             stop_requested: was_stop_requested,
-            file_limit: file_size::limit(),
+            file_size_limit: file_size::limit(),
             thread_limit: self.exceeded_thread_limit(),
-            address_limit: self.address_limit,
+            address_space_limit: self.address_limit,
             crash_context,
         }
     }
@@ -290,27 +297,27 @@ impl WatchedWorker {
     fn exceeded_thread_limit(&self) -> Option<u64> {
         let refused_before = self.refused_threads_at_start?;
         let current = cgroup::thread_limit()?;
-        (current.refused > refused_before).then_some(current.limit)
+        (current.refusal_count > refused_before).then_some(current.limit)
     }
 
     fn add_resource_use(&self, report: &mut Report) {
-        report.uptime_ms = time::millis(self.started.elapsed());
+        report.uptime_ms = time::millis(self.started_at.elapsed());
         report.memory = self.memory;
         report.open_files = self.open_files;
         report.threads.clone_from(&self.threads);
     }
 
     pub(super) fn uptime(&self) -> Duration {
-        self.started.elapsed()
+        self.started_at.elapsed()
     }
 
     /// Writes and syncs the report if `may_write` is set, and returns the record of the exit.
     pub(super) fn store_report(&self, report: Report, may_write: bool) -> UncleanExit {
-        let crashes = Crashes::in_data_dir(&self.data);
+        let crashes = CrashReportDir::in_data_dir(&self.data_dir);
         let mut stored_id = None;
         if may_write {
-            let stored = store_for_delivery(&crashes, &report);
-            match stored {
+            let store_result = store_for_delivery(&crashes, &report);
+            match store_result {
                 Ok(()) => {
                     let id = report.id.as_str();
                     let kind = report.kind.name();
@@ -324,7 +331,7 @@ impl WatchedWorker {
             }
         }
 
-        let end = LastExit {
+        let last_exit = LastExit {
             id: stored_id,
             kind: report.kind,
             reason: report.reason.clone(),
@@ -335,7 +342,7 @@ impl WatchedWorker {
         UncleanExit {
             unsent_report: may_write.then_some(report),
             is_reported: may_write,
-            details: end,
+            details: last_exit,
             fingerprint,
         }
     }
@@ -349,7 +356,7 @@ impl WatchedWorker {
         let crash_context = self.crash_context();
 
         let kernel_lines = procfs::oom_kill_log_lines(self.pid);
-        let group = Group::own();
+        let group = MemoryCgroup::own();
         // There is no baseline for a cgroup that the process has only just entered.
         let oom_kills_before = self
             .cgroup
@@ -359,22 +366,25 @@ impl WatchedWorker {
         let has_new_oom_kills = group
             .as_ref()
             .is_some_and(|group| group.oom_kills() > oom_kills_before);
-        let limit = group.as_ref().and_then(Group::limit);
-        let out_of_memory = (has_new_oom_kills || !kernel_lines.is_empty()).then_some(limit);
+        let memory_limit = group.as_ref().and_then(MemoryCgroup::limit_bytes);
+        let oom_kill_with_limit =
+            (has_new_oom_kills || !kernel_lines.is_empty()).then_some(memory_limit);
 
         let findings = self.findings(
             Some(status),
-            out_of_memory,
+            oom_kill_with_limit,
             was_stop_requested,
             &crash_context,
         );
         let (kind, reason) = findings.classify();
 
-        let identity = identity::read(&self.data.join("identity")).ok().flatten();
+        let identity = identity::read(&self.data_dir.join("identity"))
+            .ok()
+            .flatten();
         let node = crash_context
             .identity
             .as_ref()
-            .map(|who| NodeId(who.node))
+            .map(|buffer_identity| NodeId(buffer_identity.node))
             .or(identity.as_ref().map(|identity| identity.node));
         let mut report =
             classify::build_report(node.unwrap_or(NodeId(0)), kind, reason, &crash_context)?;
@@ -399,9 +409,9 @@ impl WatchedWorker {
             );
         }
 
-        report.disk = space::measure(&self.data).ok().map(|space| Disk {
-            free: space.free,
-            total: space.total,
+        report.disk = space::measure(&self.data_dir).ok().map(|space| Disk {
+            free: space.free_bytes,
+            total: space.total_bytes,
         });
         report.exit_status = status.code().or(status.signal().map(|signal| 128 + signal));
         report.kernel = kernel_lines;
@@ -413,7 +423,7 @@ impl WatchedWorker {
             ));
         }
 
-        let backtrace = match (&self.stacks, status.signal()) {
+        let backtrace = match (&self.stack_buffer, status.signal()) {
             (Some(buffer), Some(signal)) if kind == Kind::Signal => Some(
                 buffer
                     .backtrace_after_signal(signal)

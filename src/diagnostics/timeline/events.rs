@@ -1,6 +1,6 @@
-//! Serves the event stream from the timeline's latest events, which are held in memory. A restart
-//! discards them, and subscribers learn that they missed events. [`crate::event_watcher`] produces
-//! the events.
+//! Serves the API's event stream from the latest events of the timeline (the cluster's history of
+//! events), which are held in memory. A restart discards them, and subscribers learn that they
+//! missed events. [`crate::event_watcher`] produces the events.
 
 use std::fmt;
 
@@ -14,12 +14,12 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::event::{Event, Kind, NumberedEvent};
 use ringfort_proto::access::audit::record::AuditAction;
 
-/// Identifies an event, as `NODE.START.SEQ`. `start` is the node's incarnation number (how often it
-/// has started), and `seq` counts the events of that run.
+/// Identifies an event, as `NODE.START.SEQ`. `START` is the node's incarnation number (how often it
+/// has started), and `SEQ` counts the events of that run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId {
     pub node: NodeId,
-    pub start: u64,
+    pub incarnation: u64,
     pub seq: u64,
 }
 
@@ -27,11 +27,11 @@ impl EventId {
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.').map(str::parse::<u64>);
         let node = parts.next()?.ok()?;
-        let start = parts.next()?.ok()?;
+        let incarnation = parts.next()?.ok()?;
         let seq = parts.next()?.ok()?;
         parts.next().is_none().then_some(Self {
             node: NodeId(node),
-            start,
+            incarnation,
             seq,
         })
     }
@@ -39,7 +39,7 @@ impl EventId {
 
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.node, self.start, self.seq)
+        write!(f, "{}.{}.{}", self.node, self.incarnation, self.seq)
     }
 }
 
@@ -59,27 +59,28 @@ pub struct EventView {
 /// The events that follow a given event id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventBatch {
-    /// Whether events are missing, because they are no longer kept or the given id is from another
-    /// node or run.
-    pub missed: bool,
+    /// Whether events are missing, because they are no longer in memory, or because the requested
+    /// id is from another node or an earlier run of this node.
+    pub has_missed_events: bool,
     /// The events, oldest first.
     pub events: Vec<EventView>,
     /// The id from which to continue.
-    pub last: EventId,
+    pub last_id: EventId,
 }
 
 impl Timeline {
     /// Records that this node reloaded its configuration.
-    pub(crate) fn record_reload(&self, by: &str, changed: &str) {
+    pub(crate) fn record_reload(&self, caller_name: &str, changes_text: &str) {
         let node = self.cluster.identity.node;
         let name = &self.cluster.identity.name;
-        let text =
-            format!("machine `{name}` reloaded its configuration, by order of `{by}`: {changed}");
+        let text = format!(
+            "machine `{name}` reloaded its configuration, by order of `{caller_name}`: {changes_text}"
+        );
 
         let mut event = Event::of_node(Kind::ConfigReloaded, node, text);
         event.facts.action = Some(AuditAction::Change);
         self.record_events(vec![Event {
-            by: Some(by.to_owned()),
+            requested_by: Some(caller_name.to_owned()),
             ..event
         }]);
     }
@@ -97,7 +98,7 @@ impl Timeline {
     }
 
     /// Returns a receiver that signals each new event.
-    pub fn new_events(&self) -> watch::Receiver<u64> {
+    pub fn watch_new_events(&self) -> watch::Receiver<u64> {
         self.last_seq.subscribe()
     }
 
@@ -105,14 +106,15 @@ impl Timeline {
     pub fn events_after(&self, id: Option<EventId>) -> EventBatch {
         let this_run = EventId {
             node: self.cluster.identity.node,
-            start: self.incarnation(),
+            incarnation: self.incarnation(),
             seq: 0,
         };
-        let resume_from = id.filter(|id| (id.node, id.start) == (this_run.node, this_run.start));
+        let resume_from =
+            id.filter(|id| (id.node, id.incarnation) == (this_run.node, this_run.incarnation));
 
         let recent = self.recent.lock();
-        let replay = recent.after(resume_from.map_or(0, |id| id.seq));
-        let last = EventId {
+        let replay = recent.replay_after(resume_from.map_or(0, |id| id.seq));
+        let last_id = EventId {
             seq: recent.last_seq(),
             ..this_run
         };
@@ -122,17 +124,19 @@ impl Timeline {
             .map(|numbered| event_view(this_run, numbered))
             .collect();
 
-        // A first request cannot have missed anything.
+        // A request without an id is a subscriber's first, so it cannot have missed anything.
         EventBatch {
-            missed: id.is_some() && (resume_from.is_none() || replay.missed),
+            has_missed_events: id.is_some() && (resume_from.is_none() || replay.has_gap),
             events,
-            last,
+            last_id,
         }
     }
 
     /// Returns how often this node has started, which identifies the current run.
     pub(super) fn incarnation(&self) -> u64 {
-        self.cluster.ring_state.read(|marks| marks.last_incarnation)
+        self.cluster
+            .ring_state
+            .read(|ring_state| ring_state.last_incarnation)
     }
 }
 
@@ -157,14 +161,14 @@ mod tests {
     fn event_id_round_trips_and_malformed_ids_are_rejected() {
         let id = EventId {
             node: NodeId(3),
-            start: 17,
+            incarnation: 17,
             seq: 42,
         };
         assert_eq!(
             (id.to_string().as_str(), EventId::parse("3.17.42")),
             ("3.17.42", Some(id))
         );
-        for bad in [
+        for malformed_id in [
             "",
             "3",
             "3.17",
@@ -173,7 +177,7 @@ mod tests {
             "a.b.c",
             "3.17.99999999999999999999",
         ] {
-            assert_eq!(EventId::parse(bad), None, "{bad}");
+            assert_eq!(EventId::parse(malformed_id), None, "{malformed_id}");
         }
     }
 }

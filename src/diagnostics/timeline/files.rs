@@ -1,5 +1,6 @@
-//! Records the replacement or deletion of a stored file in the timeline, if a fleet of devices may
-//! read the file or if a person makes the change.
+//! Records the replacement or deletion of a stored file in the timeline (the cluster's history of
+//! events), because such a change may explain a later problem. Only files that a fleet of devices
+//! may read, and changes that a person makes, are recorded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,10 +22,10 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 
-/// A node records at most this many changes of one bucket in a [`WINDOW`], so that a bulk upload
-/// cannot fill the timeline.
-const ENTRIES_MAX: u32 = 5;
-const WINDOW: Duration = Duration::from_secs(10 * 60);
+/// A node records at most this many changes of one bucket in a [`RATE_LIMIT_WINDOW`], so that a
+/// bulk upload cannot fill the timeline.
+const ENTRIES_PER_WINDOW_MAX: u32 = 5;
+const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(10 * 60);
 
 /// Records changes of files in the timeline, at a limited rate for each bucket.
 pub struct FileChanges {
@@ -86,7 +87,8 @@ impl FileChanges {
             return;
         }
 
-        // A retried request with the same idempotency key succeeds without changing the file.
+        // If the old version is still current, nothing has changed. This happens when a retried
+        // request with the same idempotency key succeeds without writing.
         if self
             .files
             .current_version(file)
@@ -116,11 +118,11 @@ impl FileChanges {
             None => (AuditAction::DeleteData, format!("deletes {subject}")),
         };
         self.timeline.record_events(vec![Event {
-            facts: action.on(ResourceKind::Bucket, bucket).into(),
-            by: Some(caller.name.to_string()),
-            // The timeline merges entries with the same epoch, so give each change a distinct
-            // epoch.
-            epoch: WallTime::now().as_millis(),
+            facts: action.on_resource(ResourceKind::Bucket, bucket).into(),
+            requested_by: Some(caller.name.to_string()),
+            // The timeline merges entries of the same kind and subject if their `epoch` is equal.
+            // Using the time as the epoch keeps the changes separate.
+            change_id: WallTime::now().as_millis(),
             ..Event::of_cluster(Kind::DataChanged, format!("{}: {text}", caller.name))
         }]);
     }
@@ -128,11 +130,11 @@ impl FileChanges {
     /// Counts one change of `bucket`, and returns whether it is within the limit of its window.
     fn admit_entry(&self, bucket: &str) -> bool {
         let mut windows = self.windows.lock();
-        windows.retain(|_, (started_at, _)| started_at.elapsed() < WINDOW);
-        let (_, entries) = windows
+        windows.retain(|_, (started_at, _)| started_at.elapsed() < RATE_LIMIT_WINDOW);
+        let (_, change_count) = windows
             .entry(bucket.to_owned())
             .or_insert((time::mono(), 0));
-        *entries = entries.saturating_add(1);
-        *entries <= ENTRIES_MAX
+        *change_count = change_count.saturating_add(1);
+        *change_count <= ENTRIES_PER_WINDOW_MAX
     }
 }

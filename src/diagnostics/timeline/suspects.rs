@@ -1,11 +1,12 @@
-//! Selects the timeline changes that are shown as possible causes of a problem. A change qualifies
-//! only if it altered an affected resource, and that resource did not keep working afterwards.
+//! Selects the changes in the cluster's event timeline that are shown as possible causes of a
+//! problem. A change is linked to the problem only if it altered an affected resource, and the
+//! problem began soon enough afterwards.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use ringfort_base::time;
-use ringfort_observe::timeline::changes::{self, Effects, Impact};
+use ringfort_observe::timeline::changes::{self, ActionEffects, Impact};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::facts::EventFacts;
@@ -18,7 +19,8 @@ pub const DEFINITION_EFFECT_DELAY_MS: u64 = 3_600_000;
 const CONTENT_EFFECT_DELAY_MS: u64 = 20_000;
 /// How long a change may take to reach all machines and to show in the sampled request counts.
 const PROPAGATION_MS: u64 = 5_000;
-/// An unrelated change is listed if it precedes the problem by at most this long.
+/// A change with no known link to the problem is listed if it precedes the problem by at most this
+/// long.
 const SHORTLY_BEFORE_MS: u64 = 30_000;
 const SUSPECTS_SHOWN_MAX: usize = 3;
 
@@ -26,7 +28,7 @@ const SUSPECTS_SHOWN_MAX: usize = 3;
 #[derive(Debug, Default)]
 pub struct Suspects {
     /// Changes to a resource that the problem is about, newest first.
-    pub linked: Vec<String>,
+    pub linked_changes: Vec<String>,
     /// The resources that the changes in `linked` have altered.
     pub changed_resources: BTreeSet<Resource>,
     /// Changes made shortly before the problem began, with no known link to it.
@@ -41,7 +43,7 @@ pub enum Onset {
     /// A request rate was normal until roughly the start.
     Approximate,
     /// Only the time of the alarm is known, and an alarm may be raised long after its cause.
-    Noticed,
+    AlarmTimeOnly,
 }
 
 /// A timeline entry about a change that a person or a schedule has made.
@@ -51,7 +53,7 @@ pub struct SuspectChange {
     pub at: String,
     pub text: String,
     pub facts: EventFacts,
-    pub effects: Effects,
+    pub effects: ActionEffects,
 }
 
 impl SuspectChange {
@@ -60,7 +62,7 @@ impl SuspectChange {
         Some(Self {
             at,
             text,
-            effects: Effects::of(facts.action?),
+            effects: ActionEffects::of(facts.action?),
             facts,
         })
     }
@@ -68,8 +70,8 @@ impl SuspectChange {
 
 impl Suspects {
     /// Selects the suspects from `history`, which is sorted newest first. `began_ms` is the time
-    /// range in which the problem began.
-    pub fn of(
+    /// range in which the problem began, and `code` is the code of its alarm, if any.
+    pub fn select_from(
         history: &[SuspectChange],
         affected_resources: &[Resource],
         code: Option<Code>,
@@ -95,13 +97,16 @@ impl Suspects {
                 _ if facts.action == Some(AuditAction::ChangeTtl) => DEFINITION_EFFECT_DELAY_MS,
                 // Values that a task has renewed also stay readable for a while after it is paused.
                 _ if is_lasting_pause_of_task(history, at, facts) => DEFINITION_EFFECT_DELAY_MS,
-                Onset::Noticed if effects.impact == Impact::Delayed => DEFINITION_EFFECT_DELAY_MS,
-                Onset::Noticed | Onset::Approximate => CONTENT_EFFECT_DELAY_MS,
+                Onset::AlarmTimeOnly if effects.impact == Impact::Delayed => {
+                    DEFINITION_EFFECT_DELAY_MS
+                }
+                Onset::AlarmTimeOnly | Onset::Approximate => CONTENT_EFFECT_DELAY_MS,
                 Onset::Exact => PROPAGATION_MS,
             };
 
             if lead_time_ms <= effect_delay_ms
-                && let Some(resource) = changes::shared_resource(facts, affected_resources, code)
+                && let Some(resource) =
+                    changes::find_implicated_resource(facts, affected_resources, code)
             {
                 let timing = if lead_time_ms > 0 {
                     "after"
@@ -113,8 +118,8 @@ impl Suspects {
                 } else {
                     format!("the same {}", resource.kind.name())
                 };
-                if suspects.linked.len() < SUSPECTS_SHOWN_MAX {
-                    suspects.linked.push(format!(
+                if suspects.linked_changes.len() < SUSPECTS_SHOWN_MAX {
+                    suspects.linked_changes.push(format!(
                         "It began {timing} a change of {subject}, at {at}: {text}"
                     ));
                     suspects.changed_resources.insert(resource);
@@ -127,7 +132,7 @@ impl Suspects {
         }
 
         // Unrelated changes are shown only if no change is linked to the problem.
-        if suspects.linked.is_empty() {
+        if suspects.linked_changes.is_empty() {
             suspects.shortly_before.truncate(SUSPECTS_SHOWN_MAX);
         } else {
             suspects.shortly_before.clear();

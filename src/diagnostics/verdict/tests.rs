@@ -6,10 +6,10 @@ use ringfort_observe::alarm::{Alarm, Finding, group_by_root_cause};
 use ringfort_proto::alarm_code::Code;
 
 fn healthy_evidence<'e>() -> Evidence<'e> {
-    let names = [(NodeId(3), "n3".to_owned())].into();
+    let machine_names = [(NodeId(3), "n3".to_owned())].into();
     Evidence {
         counts: Some(Assessment::new(ClusterHealth::Ok, "Requests succeed.")),
-        machine_names: names,
+        machine_names,
         ..Evidence::default()
     }
 }

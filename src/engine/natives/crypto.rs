@@ -18,7 +18,7 @@ use super::{Bytes, Text};
 /// The output limit of `crypto.getRandomValues` and of key derivation.
 const OUTPUT_BYTES_MAX: usize = 65_536;
 
-pub(super) fn add_to(bindings: &Object<'_>) -> Result<()> {
+pub(super) fn add_bindings(bindings: &Object<'_>) -> Result<()> {
     bindings.set("random", Func::from(random))?;
     bindings.set("digest", Func::from(digest))?;
     bindings.set("sign", Func::from(sign))?;
@@ -41,8 +41,8 @@ fn random(length: usize) -> Option<Bytes> {
         .map(|()| Bytes(bytes))
 }
 
-fn algorithms_for_hash(hash: &Text) -> Option<(hmac::Algorithm, pbkdf2::Algorithm)> {
-    match hash.0.as_str() {
+fn algorithms_for_hash(hash_name: &Text) -> Option<(hmac::Algorithm, pbkdf2::Algorithm)> {
+    match hash_name.0.as_str() {
         "SHA-1" => Some((
             hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
             pbkdf2::PBKDF2_HMAC_SHA1,
@@ -54,8 +54,8 @@ fn algorithms_for_hash(hash: &Text) -> Option<(hmac::Algorithm, pbkdf2::Algorith
     }
 }
 
-fn digest(hash: Text, data: Bytes) -> Option<Bytes> {
-    let algorithm = algorithms_for_hash(&hash)?.0.digest_algorithm();
+fn digest(hash_name: Text, data: Bytes) -> Option<Bytes> {
+    let algorithm = algorithms_for_hash(&hash_name)?.0.digest_algorithm();
     Some(Bytes(digest::digest(algorithm, &data.0).as_ref().to_vec()))
 }
 
@@ -75,7 +75,7 @@ fn sign(scheme: Text, secret: Bytes, data: Bytes) -> Option<Bytes> {
 /// supported. For RSA, `key` is the modulus; other schemes ignore `exponent`.
 fn verify(
     scheme: Text,
-    hash: Text,
+    hash_name: Text,
     List((key, exponent)): List<(Bytes, Bytes)>,
     data: Bytes,
     tag: Bytes,
@@ -91,9 +91,9 @@ fn verify(
         UnparsedPublicKey::new(curve, &key.0).verify(&data.0, &tag.0)
     };
 
-    let verified = match (scheme.0.as_str(), hash.0.as_str()) {
+    let verify_result = match (scheme.0.as_str(), hash_name.0.as_str()) {
         ("HMAC", _) => hmac::verify(
-            &hmac::Key::new(algorithms_for_hash(&hash)?.0, &key.0),
+            &hmac::Key::new(algorithms_for_hash(&hash_name)?.0, &key.0),
             &data.0,
             &tag.0,
         ),
@@ -108,7 +108,7 @@ fn verify(
         ("Ed25519", _) => verify_curve(&signature::ED25519),
         _ => return None,
     };
-    Some(verified.is_ok())
+    Some(verify_result.is_ok())
 }
 
 /// Returns the modulus and the exponent of an RSA public key in SubjectPublicKeyInfo form.
@@ -123,7 +123,7 @@ fn parse_rsa_key(spki: Bytes) -> Option<Vec<Bytes>> {
     ])
 }
 
-fn aes_gcm(key: &Bytes, nonce: &Bytes) -> Option<(aead::LessSafeKey, aead::Nonce)> {
+fn aes_gcm_key_and_nonce(key: &Bytes, nonce: &Bytes) -> Option<(aead::LessSafeKey, aead::Nonce)> {
     let algorithm = if key.0.len() == aead::AES_128_GCM.key_len() {
         &aead::AES_128_GCM
     } else {
@@ -134,14 +134,14 @@ fn aes_gcm(key: &Bytes, nonce: &Bytes) -> Option<(aead::LessSafeKey, aead::Nonce
 }
 
 fn encrypt(key: Bytes, nonce: Bytes, associated_data: Bytes, mut data: Bytes) -> Option<Bytes> {
-    let (key, nonce) = aes_gcm(&key, &nonce)?;
+    let (key, nonce) = aes_gcm_key_and_nonce(&key, &nonce)?;
     key.seal_in_place_append_tag(nonce, aead::Aad::from(associated_data.0), &mut data.0)
         .ok()?;
     Some(data)
 }
 
 fn decrypt(key: Bytes, nonce: Bytes, associated_data: Bytes, mut data: Bytes) -> Option<Bytes> {
-    let (key, nonce) = aes_gcm(&key, &nonce)?;
+    let (key, nonce) = aes_gcm_key_and_nonce(&key, &nonce)?;
     Some(Bytes(
         key.open_in_place(nonce, aead::Aad::from(associated_data.0), &mut data.0)
             .ok()?
@@ -150,7 +150,7 @@ fn decrypt(key: Bytes, nonce: Bytes, associated_data: Bytes, mut data: Bytes) ->
 }
 
 fn derive_pbkdf2(
-    hash: Text,
+    hash_name: Text,
     password: Bytes,
     salt: Bytes,
     iterations: u32,
@@ -162,7 +162,7 @@ fn derive_pbkdf2(
 
     let mut key = vec![0; length];
     pbkdf2::derive(
-        algorithms_for_hash(&hash)?.1,
+        algorithms_for_hash(&hash_name)?.1,
         NonZeroU32::new(iterations)?,
         &salt.0,
         &password.0,

@@ -14,7 +14,7 @@ use super::Text;
 /// The locale tables that `prelude/make-locales.js` generates. Each line is `["NAME",TABLE]`.
 const LOCALE_TABLES: &str = include_str!("../locales.ndjson");
 
-pub(super) fn add_to(bindings: &Object<'_>) -> Result<()> {
+pub(super) fn add_bindings(bindings: &Object<'_>) -> Result<()> {
     bindings.set("localeTable", Func::from(locale_table))?;
     bindings.set(
         "canonicalLocale",
@@ -25,7 +25,7 @@ pub(super) fn add_to(bindings: &Object<'_>) -> Result<()> {
         Func::from(|name: Text| find_time_zone(&name)?.iana_name().map(str::to_owned)),
     )?;
     bindings.set("zoneOffset", Func::from(zone_offset_seconds))?;
-    bindings.set("collator", Func::from(collator))
+    bindings.set("collator", Func::from(create_collator))
 }
 
 fn locale_table(Text(name): Text) -> Option<&'static str> {
@@ -47,7 +47,7 @@ fn zone_offset_seconds(name: Text, unix_seconds: i64) -> Option<i32> {
     )
 }
 
-fn collator(
+fn create_collator(
     ctx: Ctx<'_>,
     locale: Text,
     sensitivity: Text,

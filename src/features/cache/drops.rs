@@ -1,13 +1,13 @@
-//! Drops (explicitly invalidates) a cached result, and with it all earlier tickets to store that
-//! result. A drop first writes a marker and then deletes the result. A caller that stores a result
-//! reads the marker before and after its write. So in any interleaving, either the drop or that
-//! caller removes the outdated result.
+//! Drops (explicitly invalidates) a cached result, and with it all earlier tickets (signed
+//! permissions to store that result). A drop first writes a marker and then deletes the result. A
+//! caller that stores a result reads the marker before and after its write. So in any interleaving,
+//! either the drop or that caller removes the outdated result.
 
 use super::{Cache, CacheQuery, ComputationBasis};
 use crate::kv_requests::put_action;
 use ringfort_base::codec::Blob;
 use ringfort_kv::requests::WriteOptions;
-use ringfort_proto::cache::{DROPS_BUCKET, LastDrop};
+use ringfort_proto::cache::{INVALIDATIONS_BUCKET, LastInvalidation};
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -16,48 +16,51 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 impl Cache {
-    /// Creates the bucket of drop markers if it is missing. A failure, such as a control group
-    /// without a majority, is only logged, because the cache also works without markers.
+    /// Creates the bucket of drop markers if it is missing. A failure, such as the lack of a Raft
+    /// majority, is only logged, because the cache also works without markers.
     pub(super) async fn create_marker_bucket(&self, caller: &Caller) {
         let state = self.control.state();
-        if !state.buckets.contains_key(DROPS_BUCKET)
-            && let Err(error) = self.control.submit(caller, Command::StartCacheDrops).await
+        if !state.buckets.contains_key(INVALIDATIONS_BUCKET)
+            && let Err(error) = self
+                .control
+                .submit(caller, Command::AddCacheInvalidationBucket)
+                .await
         {
             tracing::debug!(%error, "a drop does not end the tickets of the cache yet");
         }
     }
 
-    /// Returns the bucket that holds the drop markers for the results in `bucket`. Returns `None`
-    /// if the marker bucket does not exist, or if `bucket` has `r + w ≤ n`: markers need a
-    /// majority, and such a bucket is meant to work without one.
+    /// Returns the bucket that holds the drop markers for the results in `bucket`, or `None` if it
+    /// does not exist. Also returns `None` if the read and write quorums of `bucket` do not overlap
+    /// (`r + w ≤ n`): such a bucket is meant to work without a majority, which markers need.
     fn marker_bucket(&self, bucket: &str) -> Option<Bucket> {
         let state = self.control.state();
         let Definition { n, r, w, .. } = state.buckets.get(bucket)?.definition;
         if r + w <= n {
             return None;
         }
-        state.buckets.get(DROPS_BUCKET).cloned()
+        state.buckets.get(INVALIDATIONS_BUCKET).cloned()
     }
 
     /// Reads the result's drop marker. Returns `None` if the result's bucket uses no markers.
-    pub(super) async fn last_drop(
+    pub(super) async fn read_last_invalidation(
         &self,
         query: &CacheQuery,
-    ) -> Result<Option<LastDrop>, NodeError> {
+    ) -> Result<Option<LastInvalidation>, NodeError> {
         let Some(marker_bucket) = self.marker_bucket(&query.bucket) else {
             return Ok(None);
         };
         let key = IndexKey::new(
             marker_bucket.id,
-            &Key::new(LastDrop::key_of(&query.index_key))?,
+            &Key::new(LastInvalidation::marker_key(&query.index_key))?,
         );
-        Ok(Some(LastDrop::of(
+        Ok(Some(LastInvalidation::of(
             self.kv.read_key(&key, None).await?.as_deref(),
         )))
     }
 
     /// Returns whether the result was dropped after `basis` was read.
-    pub(super) async fn was_dropped(
+    pub(super) async fn was_invalidated(
         &self,
         query: &CacheQuery,
         basis: ComputationBasis,
@@ -66,7 +69,7 @@ impl Cache {
             self.catch_up_on_marker_bucket().await;
         }
 
-        match self.last_drop(query).await? {
+        match self.read_last_invalidation(query).await? {
             Some(last_drop) => Ok(last_drop.is_after(basis.last_drop.unwrap_or_default())),
             None if basis.last_drop.is_some() => Err(NodeError::Busy),
             None => Ok(false),
@@ -74,17 +77,17 @@ impl Cache {
     }
 
     /// Deletes a result that was just written, if it was dropped meanwhile or the marker cannot be
-    /// read. Returns whether the result was dropped.
-    pub(super) async fn undo_if_dropped(
+    /// read. Returns whether the marker showed such a drop.
+    pub(super) async fn delete_if_invalidated(
         &self,
         query: &CacheQuery,
         basis: ComputationBasis,
     ) -> Result<bool, NodeError> {
-        let was_dropped = self.was_dropped(query, basis).await;
+        let was_dropped = self.was_invalidated(query, basis).await;
         if !matches!(was_dropped, Ok(false)) {
             let delete = self.kv.put(
                 &query.bucket,
-                query.id.clone(),
+                query.result_key.clone(),
                 Action::Delete,
                 WriteOptions::default(),
             );
@@ -97,10 +100,15 @@ impl Cache {
         was_dropped
     }
 
-    /// Refreshes this node's control state if it lacks the marker bucket, because another node may
-    /// have just created that bucket.
+    /// Refreshes this node's copy of the cluster configuration if it lacks the marker bucket,
+    /// because another node may have just created that bucket.
     async fn catch_up_on_marker_bucket(&self) {
-        if !self.control.state().buckets.contains_key(DROPS_BUCKET) {
+        if !self
+            .control
+            .state()
+            .buckets
+            .contains_key(INVALIDATIONS_BUCKET)
+        {
             self.control.catch_up_if_possible().await;
         }
     }
@@ -112,7 +120,9 @@ impl Cache {
         caller: &Caller,
         (bucket, id): (String, Key),
     ) -> Result<(), NodeError> {
-        let marker_key = Key::new(LastDrop::key_of(&self.index_key(&bucket, &id).await?))?;
+        let marker_key = Key::new(LastInvalidation::marker_key(
+            &self.index_key(&bucket, &id).await?,
+        ))?;
         self.catch_up_on_marker_bucket().await;
         Box::pin(self.create_marker_bucket(caller)).await;
 
@@ -134,7 +144,7 @@ impl Cache {
         self.kv
             .put(&bucket, id, Action::Delete, WriteOptions::default())
             .await?;
-        marker_result.map_err(|_tickets_stay_valid| NodeError::OutcomeUnknown {
+        marker_result.map_err(|_marker_error| NodeError::OutcomeUnknown {
             acked_by: Vec::new(),
         })
     }

@@ -1,6 +1,6 @@
-//! A lease lets only one caller at a time compute a result. The result's first live owner (its
-//! first reachable replica) manages the lease. The waiting callers on a node form a queue, and only
-//! the caller at the front sends requests to that owner.
+//! A lease lets only one caller at a time compute a missing cache result. The lease is managed by
+//! the result's owner, here meaning the first reachable node that replicates its key. The waiting
+//! callers on a node form a queue, and only the caller at the front sends requests to that owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use ringfort_proto::cache::{ComputationId, LeaseAction};
 use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::error::NodeError;
 
-/// How long an owner may delay its response to [`LeaseAction::Await`]. The caller then checks whether the
-/// sources have changed or the lease has expired.
+/// How long an owner may delay its response to [`LeaseAction::Await`]. The caller then checks
+/// whether the result's source keys have changed or the lease has expired.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The callers on this node that wait for one computation.
@@ -55,7 +55,7 @@ impl Cache {
     pub async fn handle_lease_request(
         &self,
         computation: ComputationId,
-        request: LeaseAction,
+        action: LeaseAction,
     ) -> bool {
         let signal = self
             .lease_released
@@ -65,9 +65,9 @@ impl Cache {
         let is_free = self
             .leases
             .lock()
-            .apply(computation, request, SteadyTime::now().as_millis());
+            .apply(computation, action, SteadyTime::now().as_millis());
 
-        match (request, signal.zip(released)) {
+        match (action, signal.zip(released)) {
             (LeaseAction::Release, Some((signal, _))) => signal.notify_waiters(),
             (LeaseAction::Await, Some((_, released))) if !is_free => {
                 drop(timeout(AWAIT_TIMEOUT, released).await)
@@ -83,11 +83,11 @@ impl Cache {
         &self,
         query: &CacheQuery,
         computation: ComputationId,
-        request: LeaseAction,
+        action: LeaseAction,
     ) -> Result<bool, NodeError> {
         for owner in self.cluster.live_owners(&query.index_key) {
             if owner == self.cluster.identity.node {
-                return Ok(self.handle_lease_request(computation, request).await);
+                return Ok(self.handle_lease_request(computation, action).await);
             }
 
             let response = self
@@ -96,7 +96,7 @@ impl Cache {
                     owner,
                     Request::Lease {
                         computation_id: computation,
-                        lease_action: request,
+                        lease_action: action,
                     },
                     AWAIT_TIMEOUT + REPLICA_RESPONSE_TIMEOUT,
                 )
@@ -113,14 +113,15 @@ impl Cache {
     }
 
     pub(super) async fn release_lease(&self, query: &CacheQuery, computation: ComputationId) {
-        let _lease_expires_on_failure = self
+        // If the release fails, the lease expires by itself.
+        let _release_result = self
             .request_lease(query, computation, LeaseAction::Release)
             .await;
     }
 
-    /// Waits for the result of a computation, or for the ticket to compute it. Returns
-    /// [`Lookup::Computing`] on timeout.
-    pub async fn wait(
+    /// Waits for the result of a computation, or for the ticket (the permission to compute and
+    /// store it). Returns [`Lookup::Computing`] on timeout.
+    pub async fn wait_for_result(
         &self,
         query: &CacheQuery,
         mut computation: ComputationId,
@@ -135,18 +136,20 @@ impl Cache {
                 queue,
             };
 
-            let front = tokio::select! {
-                front = caller.queue.front_lock.lock() => Some(front),
+            let front_guard = tokio::select! {
+                front_guard = caller.queue.front_lock.lock() => Some(front_guard),
                 () = caller.queue.finished.notified() => None,
                 () = tokio::time::sleep_until(deadline) => return Ok(Lookup::Computing(computation)),
             };
-            let lookup = match front {
+            let lookup = match front_guard {
                 Some(_front) => self.wait_at_front(query, &caller, deadline).await?,
                 None => self.lookup(query).await?,
             };
 
             match lookup {
-                Lookup::Computing(next) if Instant::now() < deadline => computation = next,
+                Lookup::Computing(next_computation) if Instant::now() < deadline => {
+                    computation = next_computation
+                }
                 Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(_) => return Ok(lookup),
             }
         }

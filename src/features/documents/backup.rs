@@ -1,5 +1,5 @@
-//! Saves documents to a backup and restores them. A backup has one line for each version, with its
-//! body.
+//! Saves documents (versioned configuration) to a backup and restores them. A backup has one line
+//! for each version, with its body.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,11 +24,13 @@ pub struct SavedVersion {
     /// made.
     pub sealed_ms: u64,
     pub author: String,
+    /// Whether the version was created ahead of the time at which it takes effect.
     pub staged: bool,
     pub cancelled: bool,
     /// The content type and the body in base64, or `None` if the version removes the document.
     pub content: Option<(String, String)>,
-    /// Describes the body if it was lost through data damage. `content` is then `None`.
+    /// The metadata of the body, if the body itself was lost through data damage. `content` is then
+    /// `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<Content>,
 }
@@ -53,7 +55,7 @@ impl DocumentService {
             document: name.to_owned(),
             number: version.number,
             from_ms: version.from_ms,
-            made_ms: version.made_ms,
+            made_ms: version.created_ms,
             sealed_ms,
             author: version.author.clone(),
             staged: version.was_staged,
@@ -66,7 +68,7 @@ impl DocumentService {
     /// Appends a saved version after the version `previous_number`, unless an earlier attempt has
     /// done so. Returns false, and changes nothing, if this cluster has a different document with
     /// the same name.
-    pub async fn restore(
+    pub async fn restore_version(
         &self,
         caller: &Caller,
         saved: SavedVersion,
@@ -76,7 +78,7 @@ impl DocumentService {
             document: name,
             number,
             from_ms,
-            made_ms,
+            made_ms: created_ms,
             sealed_ms,
             author,
             staged,
@@ -87,7 +89,7 @@ impl DocumentService {
 
         let decode = |(content_type, body): (String, String)| {
             let body = codec::from_base64(&body)
-                .ok_or_else(|| NodeError::Unsuitable(format!("document `{name}` is damaged")))?;
+                .ok_or_else(|| NodeError::Unprocessable(format!("document `{name}` is damaged")))?;
             Ok::<_, NodeError>(Content::new(content_type, Blob(body.into())))
         };
         let content = content
@@ -97,7 +99,7 @@ impl DocumentService {
         let version = Version {
             number,
             from_ms,
-            made_ms,
+            created_ms,
             author,
             was_staged: staged,
             is_cancelled: cancelled,
@@ -105,7 +107,7 @@ impl DocumentService {
         };
 
         if let Some(document) = self.documents().all.get(&name)
-            && document.last_number() != previous_number
+            && document.last_version_number() != previous_number
         {
             return Ok(document
                 .version(number)
@@ -122,11 +124,12 @@ impl DocumentService {
         if previous_number == 0 {
             self.control.submit(caller, command).await?;
         } else {
-            self.control.group.propose(command).await?;
+            self.control.raft.propose(command).await?;
         }
 
-        // Archive after each version, so that the control state never holds all old bodies.
-        self.archive().await?;
+        // Move old bodies to their bucket after each version, so that the Raft-replicated state
+        // never holds all of them.
+        self.archive_old_bodies().await?;
         Ok(true)
     }
 }

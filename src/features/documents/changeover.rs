@@ -1,6 +1,7 @@
-//! The background work for documents: it records each version switch, seals it (makes it final),
-//! and moves old bodies out of the control state. It sets no timer unless there is a staged version
-//! or an old body.
+//! The background work for documents (versioned configuration). When a new version takes effect,
+//! this module records that switch and seals it (makes it final). It also moves old bodies out of
+//! the control state, which Raft replicates. It sets no timer unless there is a future version or
+//! an old body.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,32 +15,37 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
-use ringfort_store::documents::Served;
+use ringfort_store::documents::ServedWatermark;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl DocumentService {
-    async fn save_last_switch(&self, served: Served) -> Result<(), NodeError> {
+    async fn save_last_switch(&self, switch: ServedWatermark) -> Result<(), NodeError> {
         const ACTIVITY: &str = "saving the versions of documents";
         let dir = self.data_dir.clone();
-        let write = move || ringfort_store::documents::write(&dir, served);
+        let write = move || ringfort_store::documents::write(&dir, switch);
         worker::block_io(ACTIVITY, write).await
     }
 
     /// Moves the bodies of old versions from the control state into the internal bucket.
-    pub(super) async fn archive(&self) -> Result<(), NodeError> {
+    pub(super) async fn archive_old_bodies(&self) -> Result<(), NodeError> {
         let view = self.control.view();
         let Some(bucket) = view.state.buckets.get(BUCKET) else {
             return Ok(());
         };
 
-        let old_versions: Vec<_> = view.state.sections.documents.to_archive().collect();
+        let old_versions: Vec<_> = view
+            .state
+            .sections
+            .documents
+            .versions_to_archive()
+            .collect();
         for (name, version) in old_versions {
             let Some((content, body)) = version.content.as_ref().zip(version.body()) else {
                 continue;
             };
 
-            let key = Key::new(content.key().into_bytes())?;
+            let key = Key::new(content.archive_key().into_bytes())?;
             let action = put_action("", body.clone());
             Box::pin(self.kv.put_internal(&view, bucket, &key, action)).await?;
 
@@ -48,7 +54,7 @@ impl DocumentService {
                 number: version.number,
             };
             self.control
-                .group
+                .raft
                 .propose(Command::Document(command))
                 .await?;
         }
@@ -56,27 +62,28 @@ impl DocumentService {
     }
 }
 
-/// Saves each version switch to this node's disk. Unlike sealing, this sends no command to the
-/// control group.
-impl Worker<Option<Served>> for DocumentService {
+/// Saves each version switch to this node's disk. Unlike sealing, this needs no Raft command.
+impl Worker<Option<ServedWatermark>> for DocumentService {
     const NAME: &str = "documents";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, saved_switch: &mut Option<Served>) -> Wake {
+    async fn work(self: &Arc<Self>, saved_switch: &mut Option<ServedWatermark>) -> Wake {
         let saved_switch = saved_switch.get_or_insert_with(|| *self.last_switch.lock());
         let documents = self.documents();
         let now_ms = self.synchronized_now_ms(&documents).await;
 
-        let served = *self.last_switch.lock();
-        if served != *saved_switch {
-            *saved_switch = served;
-            if let Err(error) = self.save_last_switch(served).await {
+        let switch = *self.last_switch.lock();
+        if switch != *saved_switch {
+            *saved_switch = switch;
+            if let Err(error) = self.save_last_switch(switch).await {
                 tracing::warn!(%error, "after a restart with a wrong clock this machine may serve an older version");
                 worker::record_error(&error);
             }
         }
 
-        let has_staged_version = documents.unsealed().any(|from_ms| from_ms > now_ms);
+        let has_staged_version = documents
+            .unsealed_start_times()
+            .any(|from_ms| from_ms > now_ms);
         if has_staged_version {
             Wake::ControlChangeOrTick(Duration::from_millis(CLOCK_POLL_MS))
         } else {
@@ -85,26 +92,28 @@ impl Worker<Option<Served>> for DocumentService {
     }
 }
 
-/// Seals each version switch and archives old bodies. Only the leader of the control group does
-/// this, to avoid duplicate commands.
+/// Seals each version switch and archives old bodies. Only the Raft leader does this, to avoid
+/// duplicate commands.
 impl Worker for DocumentService {
     const NAME: &str = "document archive";
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
         let documents = self.documents();
-        if documents.unsealed().next().is_none() && documents.to_archive().next().is_none() {
+        if documents.unsealed_start_times().next().is_none()
+            && documents.versions_to_archive().next().is_none()
+        {
             return Wake::ControlChange;
         }
 
-        if self.control.group.leadership().is_some() {
-            let first_unsealed_ms = documents.unsealed().min();
+        if self.control.raft.leadership().is_some() {
+            let first_unsealed_ms = documents.unsealed_start_times().min();
             if let Some(from_ms) = first_unsealed_ms
-                && from_ms <= self.cluster.time_ms()
+                && from_ms <= self.cluster.earliest_time_ms()
             {
                 self.seal(from_ms).await;
             }
-            if let Err(error) = self.archive().await {
+            if let Err(error) = self.archive_old_bodies().await {
                 tracing::debug!(%error, "old versions of documents are archived later");
                 worker::record_error(&error);
             }

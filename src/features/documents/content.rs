@@ -1,4 +1,5 @@
-//! Validates the body of a new version and determines its content type.
+//! Validates the body of a new version of a configuration document, and determines its content
+//! type.
 
 use std::io::Read;
 
@@ -17,45 +18,45 @@ const JSON: &str = "application/json";
 
 /// The most bytes that a request may send for this document.
 pub fn request_bytes_max(name: &str) -> usize {
-    if name == routes::NAME {
+    if name == routes::DOCUMENT_NAME {
         routes::SENT_BYTES_MAX
     } else {
         BODY_BYTES_MAX
     }
 }
 
-fn invalid(text: impl Into<String>) -> NodeError {
+fn invalid_error(text: impl Into<String>) -> NodeError {
     Reason::Invalid.because(text).into()
 }
 
 /// Validates a request body and builds the content of a version from it. `may_be_empty` allows an
 /// empty body, or a routing table without rules. Fails on invalid JSON, an oversized body or a bad
 /// routing rule.
-pub fn check(
+pub fn from_request_body(
     name: &str,
-    request_type: &str,
+    request_content_type: &str,
     request_body: &[u8],
     may_be_empty: bool,
 ) -> Result<Content, NodeError> {
-    check_content_type(request_type)?;
-    let media_type = request_type
+    check_content_type(request_content_type)?;
+    let media_type = request_content_type
         .split(';')
         .next()
         .unwrap_or_default()
         .trim()
         .to_ascii_lowercase();
 
-    let (content_type, body) = if name == routes::NAME {
-        (JSON, normalize_table(request_body, may_be_empty)?)
+    let (content_type, body) = if name == routes::DOCUMENT_NAME {
+        (JSON, normalize_routing_table(request_body, may_be_empty)?)
     } else if request_body.is_empty() && !may_be_empty {
-        return Err(invalid(
+        return Err(invalid_error(
             "the document is empty; if that is meant, add `?empty=yes` (`--empty`)",
         ));
     } else if media_type == JSON || media_type.ends_with("+json") {
-        (request_type, check_json(request_body)?)
+        (request_content_type, decode_and_check_json(request_body)?)
     } else if !["", "application/x-www-form-urlencoded"].contains(&media_type.as_str()) {
-        (request_type, request_body.to_vec())
-    } else if let Ok(text) = check_json(request_body) {
+        (request_content_type, request_body.to_vec())
+    } else if let Ok(text) = decode_and_check_json(request_body) {
         // By default curl sends no content type or the form type, so detect the real type.
         (JSON, text)
     } else if std::str::from_utf8(request_body).is_ok() {
@@ -64,8 +65,8 @@ pub fn check(
         ("application/octet-stream", request_body.to_vec())
     };
 
-    if name != routes::NAME && body.len() > BODY_BYTES_MAX {
-        return Err(invalid(format!(
+    if name != routes::DOCUMENT_NAME && body.len() > BODY_BYTES_MAX {
+        return Err(invalid_error(format!(
             "a document may have {} KiB; store larger data in a bucket",
             BODY_BYTES_MAX >> 10
         )));
@@ -80,7 +81,7 @@ fn decode_to_utf8(request_body: &[u8]) -> Result<Vec<u8>, NodeError> {
     let read_result =
         TextReader::open(request_body, None).and_then(|mut decoded| decoded.read_to_end(&mut text));
     read_result.map_err(|error| {
-        invalid(format!(
+        invalid_error(format!(
             "{}; JSON must be UTF-8 text",
             message::cause(error)
         ))
@@ -88,27 +89,27 @@ fn decode_to_utf8(request_body: &[u8]) -> Result<Vec<u8>, NodeError> {
     Ok(text)
 }
 
-fn check_json(request_body: &[u8]) -> Result<Vec<u8>, NodeError> {
+fn decode_and_check_json(request_body: &[u8]) -> Result<Vec<u8>, NodeError> {
     let text = decode_to_utf8(request_body)?;
     serde_json::from_slice::<IgnoredAny>(&text)
-        .map_err(|error| invalid(format!("the document is not JSON: {error}")))?;
+        .map_err(|error| invalid_error(format!("the document is not JSON: {error}")))?;
     Ok(text)
 }
 
-fn normalize_table(request_body: &[u8], may_be_empty: bool) -> Result<Vec<u8>, NodeError> {
-    let table =
-        Table::parse(&decode_to_utf8(request_body)?).map_err(|error| invalid(error.to_string()))?;
+fn normalize_routing_table(request_body: &[u8], may_be_empty: bool) -> Result<Vec<u8>, NodeError> {
+    let table = Table::parse(&decode_to_utf8(request_body)?)
+        .map_err(|error| invalid_error(error.to_string()))?;
     if table.rules.is_empty() && !may_be_empty {
-        return Err(invalid(
+        return Err(invalid_error(
             "the table has no rules, so every device would get 404; if that is meant, add `?empty=yes` (`--empty`)",
         ));
     }
 
-    let text = table.text();
+    let text = table.to_stored_json();
     if text.len() > routes::TABLE_BYTES_MAX {
         let size_kib = text.len().div_ceil(1024);
         let size_max_kib = routes::TABLE_BYTES_MAX >> 10;
-        return Err(invalid(format!(
+        return Err(invalid_error(format!(
             "the rules have {size_kib} KiB, and {size_max_kib} KiB is the most; put a large map into a bucket"
         )));
     }

@@ -11,14 +11,14 @@ use ringfort_runtime::error::NodeError;
 
 impl DocumentService {
     /// Returns the routing table in force and its version number, from this node's copy of the
-    /// control state.
-    pub async fn current_table(&self) -> Result<Option<(u64, Arc<Table>)>, NodeError> {
+    /// cluster configuration.
+    pub async fn current_routing_table(&self) -> Result<Option<(u64, Arc<Table>)>, NodeError> {
         let documents = self.documents();
         let now_ms = self.synchronized_now_ms(&documents).await;
         let version = documents
             .all
-            .get(routes::NAME)
-            .and_then(|document| document.in_force(now_ms));
+            .get(routes::DOCUMENT_NAME)
+            .and_then(|document| document.version_in_force(now_ms));
         let Some((number, content)) =
             version.and_then(|version| Some((version.number, version.content.as_ref()?)))
         else {

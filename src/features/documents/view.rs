@@ -1,5 +1,5 @@
-//! Builds the views of documents, their versions and their diffs for the API, the console and the
-//! CLI.
+//! Builds the views of documents (versioned configuration), their versions and their diffs for the
+//! API, the console and the CLI.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use similar::TextDiff;
 
-use super::{DocumentService, check_read};
+use super::{DocumentService, check_read_access};
 use ringfort_base::api_enum;
 use ringfort_base::{schema, sort};
 use ringfort_proto::documents::{Content, Document, Version};
@@ -92,29 +92,29 @@ impl VersionView {
             version: version.number,
             state,
             from: tick_text(version.from_ms),
-            made: tick_text(version.made_ms),
+            made: tick_text(version.created_ms),
             author: version.author.clone(),
             removes: content.is_none(),
             content_type: content.map(|content| content.content_type.clone()),
             bytes: content.map_or(0, |content| content.bytes),
-            sha256: content.map(Content::key),
+            sha256: content.map(Content::archive_key),
         }
     }
 }
 
 impl DocumentView {
     fn new(name: &str, document: &Document, now_ms: u64) -> Self {
-        let current = document.in_force(now_ms);
-        let view =
+        let current = document.version_in_force(now_ms);
+        let to_view =
             |version| VersionView::new(version, current.map(|current| current.number), now_ms);
         let mut staged: Vec<_> = document.staged(now_ms).collect();
         sort::by_key(&mut staged, |version| version.from_ms);
-        let staged = staged.into_iter().map(view).collect();
+        let staged = staged.into_iter().map(to_view).collect();
 
         let versions = document.versions.len() as u64;
         Self {
             name: name.to_owned(),
-            current: current.map(view),
+            current: current.map(to_view),
             staged,
             versions,
         }
@@ -133,20 +133,20 @@ impl DocumentService {
             .collect()
     }
 
-    /// Returns the time for which documents are shown. A node that does not know the cluster's time
-    /// yet uses the end of the sealed (final) history, so that viewing cannot make it switch
-    /// versions.
+    /// Returns the time that decides which version is shown as current. Reading the time with
+    /// `now_ms` can switch this node to a newer version. So a node that does not know the cluster's
+    /// time yet uses the end of the sealed (final) history instead.
     fn display_time_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
-        if self.cluster.knows_time() {
+        if self.cluster.has_waited_for_clocks() {
             self.now_ms(documents)
         } else {
-            documents.sealed_ms
+            documents.sealed_until_ms
         }
     }
 
     pub async fn view(&self, caller: &Caller, name: &str) -> Result<DocumentView, NodeError> {
-        check_read(caller, name)?;
-        let documents = self.documents_for(name).await;
+        check_read_access(caller, name)?;
+        let documents = self.documents_refreshed_for(name).await;
         Ok(DocumentView::new(
             name,
             documents.by_name(name)?,
@@ -161,11 +161,13 @@ impl DocumentService {
         before: Option<u64>,
         limit: usize,
     ) -> Result<VersionsView, NodeError> {
-        check_read(caller, name)?;
-        let documents = self.documents_for(name).await;
+        check_read_access(caller, name)?;
+        let documents = self.documents_refreshed_for(name).await;
         let document = documents.by_name(name)?;
         let now_ms = self.synchronized_now_ms(&documents).await;
-        let current_number = document.in_force(now_ms).map(|version| version.number);
+        let current_number = document
+            .version_in_force(now_ms)
+            .map(|version| version.number);
 
         let page = document
             .versions
@@ -196,8 +198,8 @@ impl DocumentService {
         old: Option<u64>,
         new: Option<u64>,
     ) -> Result<String, NodeError> {
-        check_read(caller, name)?;
-        let documents = self.documents_for(name).await;
+        check_read_access(caller, name)?;
+        let documents = self.documents_refreshed_for(name).await;
         let document = documents.by_name(name)?;
 
         let latest_number = document
@@ -250,13 +252,13 @@ impl DocumentService {
             return Ok(format!(
                 "{} bytes that are not text, SHA-256 {}\n",
                 content.bytes,
-                content.key()
+                content.archive_key()
             ));
         };
 
-        let is_one_line = !text.trim_end().contains('\n')
+        let is_one_line_json = !text.trim_end().contains('\n')
             && serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
-        Ok(if is_one_line {
+        Ok(if is_one_line_json {
             split_json_into_lines(text.trim_end())
         } else {
             text.to_owned()
@@ -286,16 +288,19 @@ impl Subsystem for DocumentService {
             gauge(
                 "ringfort_document_versions_staged",
                 "Versions that wait for their time.",
-                documents.unsealed().filter(|ms| *ms > now_ms).count(),
+                documents
+                    .unsealed_start_times()
+                    .filter(|from_ms| *from_ms > now_ms)
+                    .count(),
             ),
         ]
     }
 
-    /// Lists the documents without their content. For the routing table, it adds path prefixes and
-    /// target servers.
+    /// Lists the documents, without their content, for the support bundle. For the routing table,
+    /// it adds path prefixes and target servers.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("documents", async {
-            let row = |name: &str, version: &VersionView| {
+            let version_to_json = |name: &str, version: &VersionView| {
                 let description = if version.removes {
                     "removes it".to_owned()
                 } else {
@@ -307,7 +312,9 @@ impl Subsystem for DocumentService {
             let views = self.views();
             let current: Vec<_> = views
                 .iter()
-                .filter_map(|document| Some(row(&document.name, document.current.as_ref()?)))
+                .filter_map(|document| {
+                    Some(version_to_json(&document.name, document.current.as_ref()?))
+                })
                 .collect();
             let staged: Vec<_> = views
                 .iter()
@@ -315,11 +322,11 @@ impl Subsystem for DocumentService {
                     document
                         .staged
                         .iter()
-                        .map(|version| row(&document.name, version))
+                        .map(|version| version_to_json(&document.name, version))
                 })
                 .collect();
 
-            let table = self.current_table().await;
+            let table = self.current_routing_table().await;
             let rules = table.iter().flatten().flat_map(|(_, table)| &table.rules);
             // A table may have a rule for each device, so rules are grouped by the first segment of
             // their path.
@@ -331,13 +338,12 @@ impl Subsystem for DocumentService {
                     .split_once('/')
                     .map_or_else(String::new, |(first, _)| format!("/{first}"));
                 *routes
-                    .entry((format!("{first_segment}/…"), rule.public_target()))
+                    .entry((format!("{first_segment}/…"), rule.redacted_target()))
                     .or_default() += 1;
             }
-            let routes = routes
-                .into_iter()
-                .take(BUNDLE_ROUTES_MAX)
-                .map(|((path, to), count)| json!({ "patterns": path, "to": to, "count": count }));
+            let routes = routes.into_iter().take(BUNDLE_ROUTES_MAX).map(
+                |((path, target), count)| json!({ "patterns": path, "to": target, "count": count }),
+            );
 
             let failure = table
                 .as_ref()
@@ -351,21 +357,21 @@ impl Subsystem for DocumentService {
 /// Breaks valid JSON into lines and leaves its numbers and the order of its members as they are.
 fn split_json_into_lines(json: &str) -> String {
     let mut text = String::new();
-    let mut is_quoted = false;
+    let mut is_in_string = false;
     let mut is_escaped = false;
     for character in json.chars() {
-        if !is_quoted && matches!(character, '}' | ']') && !text.ends_with('\n') {
+        if !is_in_string && matches!(character, '}' | ']') && !text.ends_with('\n') {
             text.push('\n');
         }
-        if is_quoted || !character.is_whitespace() {
+        if is_in_string || !character.is_whitespace() {
             text.push(character);
         }
-        if !is_quoted && matches!(character, '{' | '[' | ',') {
+        if !is_in_string && matches!(character, '{' | '[' | ',') {
             text.push('\n');
         }
 
-        is_quoted ^= character == '"' && !is_escaped;
-        is_escaped = is_quoted && character == '\\' && !is_escaped;
+        is_in_string ^= character == '"' && !is_escaped;
+        is_escaped = is_in_string && character == '\\' && !is_escaped;
     }
     text + "\n"
 }

@@ -1,6 +1,6 @@
-//! Registers the chunk buckets with the store, and schedules their garbage collection. A collection
-//! moves old chunks out of the LSM tree and frees the space of deleted chunks
-//! (`store::index::chunks`).
+//! Registers the chunk buckets, which hold the contents of stored files, with the store, and
+//! schedules their garbage collection. A collection moves old chunks out of the LSM tree and frees
+//! the space of deleted chunks (`store::index::chunks`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,24 +19,25 @@ use ringfort_store::index::chunks::collect::DiskSpace;
 use ringfort_store::partition::chunks::CollectionProgress;
 
 const ACTIVITY: &str = "collecting chunks";
-const TICK: Duration = Duration::from_secs(2);
-/// An unfinished collection is retried after `RETRY_AFTER` plus `RETRY_FACTOR` times its own
-/// duration.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// An unfinished collection is retried after `RETRY_AFTER` plus `RETRY_FACTOR` times the duration
+/// of the failed attempt.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 const RETRY_FACTOR: u32 = 10;
 /// After this many failures the retry delay starts to double, because damaged data stays damaged
 /// until someone repairs it, and each attempt scans the whole bucket.
-const QUICK_RETRIES: u64 = 5;
+const FAILURES_BEFORE_BACKOFF: u64 = 5;
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
 /// The scheduled retry of a collection that failed or lacked disk space.
 struct Retry {
-    at: Instant,
+    not_before: Instant,
     failures: u64,
 }
 
 fn backoff(failures: u64) -> Duration {
-    let doublings = u32::try_from(failures.saturating_sub(QUICK_RETRIES)).unwrap_or(u32::MAX);
+    let doublings =
+        u32::try_from(failures.saturating_sub(FAILURES_BEFORE_BACKOFF)).unwrap_or(u32::MAX);
     let [first_ms, max_ms] = [RETRY_AFTER, BACKOFF_MAX].map(ringfort_base::time::millis);
     Duration::from_millis(doubled_ms(first_ms, doublings, max_ms))
 }
@@ -44,14 +45,17 @@ fn backoff(failures: u64) -> Duration {
 impl Files {
     /// Returns the ids of all chunk buckets. Their chunks are stored outside the LSM tree.
     fn chunk_bucket_ids(&self) -> BTreeSet<BucketId> {
-        self.all_buckets()
+        self.all_file_buckets()
             .iter()
             .map(|bucket| bucket.chunks_bucket.id)
             .collect()
     }
 
     /// Registers the chunk buckets with the store, and returns the buckets that need a collection.
-    async fn register_and_find_due(&self, chunk_buckets: BTreeSet<BucketId>) -> BTreeSet<BucketId> {
+    async fn register_and_find_collectable(
+        &self,
+        chunk_buckets: BTreeSet<BucketId>,
+    ) -> BTreeSet<BucketId> {
         let store = Arc::clone(&self.store);
         match worker::block(
             ACTIVITY,
@@ -59,7 +63,7 @@ impl Files {
         )
         .await
         {
-            Ok(due_buckets) => due_buckets.into_iter().collect(),
+            Ok(buckets_to_collect) => buckets_to_collect.into_iter().collect(),
             Err(error) => {
                 tracing::debug!(%error, "chunks are collected at the next tick");
                 BTreeSet::new()
@@ -68,7 +72,7 @@ impl Files {
     }
 
     /// Runs one collection. Returns whether there was enough disk space to complete it.
-    async fn collect(&self, bucket: BucketId) -> Result<bool, NodeError> {
+    async fn collect_garbage(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let store = Arc::clone(&self.store);
         let chunk_buckets = self.chunk_bucket_ids();
         let mut collection = worker::block(ACTIVITY, move || {
@@ -79,8 +83,8 @@ impl Files {
         loop {
             let store = Arc::clone(&self.store);
             let disk_space = DiskSpace {
-                free: self.disk.space().map_or(0, |space| space.free),
-                reserve: self.disk.reserve_bytes(),
+                free_bytes: self.disk.space().map_or(0, |space| space.free_bytes),
+                reserve_bytes: self.disk.reserve_bytes(),
             };
             match self
                 .budget
@@ -89,7 +93,7 @@ impl Files {
                 })
                 .await?
             {
-                CollectionProgress::InProgress(rest) => collection = rest,
+                CollectionProgress::InProgress(remaining_work) => collection = remaining_work,
                 CollectionProgress::Complete => return Ok(true),
                 CollectionProgress::OutOfSpace => return Ok(false),
             }
@@ -116,12 +120,14 @@ impl Worker<CollectorState> for Files {
             was_low_on_space,
         } = state;
         *chunk_buckets = self.chunk_bucket_ids();
-        let mut due_buckets = self.register_and_find_due(chunk_buckets.clone()).await;
-        due_buckets.extend(retries.keys());
-        due_buckets.retain(|bucket| {
+        let mut buckets_to_collect = self
+            .register_and_find_collectable(chunk_buckets.clone())
+            .await;
+        buckets_to_collect.extend(retries.keys());
+        buckets_to_collect.retain(|bucket| {
             retries
                 .get(bucket)
-                .is_none_or(|retry| retry.at <= time::mono())
+                .is_none_or(|retry| retry.not_before <= time::mono())
         });
 
         // When disk space becomes low, collect every bucket, because even a little garbage is
@@ -129,13 +135,13 @@ impl Worker<CollectorState> for Files {
         let is_low_on_space = self.store.is_short_of_space();
         let was_low_on_space = std::mem::replace(was_low_on_space, is_low_on_space);
         if is_low_on_space && !was_low_on_space {
-            due_buckets.extend(&*chunk_buckets);
+            buckets_to_collect.extend(&*chunk_buckets);
         }
 
-        for bucket in due_buckets {
+        for bucket in buckets_to_collect {
             let began = time::mono();
             let earlier_failures = retries.remove(&bucket).map_or(0, |retry| retry.failures);
-            let failures = match self.collect(bucket).await {
+            let failures = match self.collect_garbage(bucket).await {
                 Ok(true) => continue,
                 Ok(false) => 0,
                 Err(error) => {
@@ -153,7 +159,7 @@ impl Worker<CollectorState> for Files {
             retries.insert(
                 bucket,
                 Retry {
-                    at: time::mono() + backoff(failures) + cooldown,
+                    not_before: time::mono() + backoff(failures) + cooldown,
                     failures,
                 },
             );
@@ -171,7 +177,7 @@ impl Worker<CollectorState> for Files {
         let needs_polling =
             !chunk_buckets.is_empty() || !retries.is_empty() || self.store.chunk_bytes() > 0;
         if needs_polling {
-            Wake::Tick(TICK)
+            Wake::Tick(POLL_INTERVAL)
         } else {
             Wake::Signal
         }

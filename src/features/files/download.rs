@@ -13,7 +13,7 @@ use futures_util::future;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
-use super::{FileRef, Files, Retries};
+use super::{FileRef, Files, RetryBackoff};
 use crate::errors::corrupt;
 use crate::kv_requests::forward_range;
 use ringfort_base::time;
@@ -39,13 +39,13 @@ const DISK_READS_MAX: usize = 4;
 const REMOTE_READS_MAX: usize = 16;
 
 /// Concurrency limits that all downloads of a node share.
-pub(super) struct Limits {
+pub(super) struct DownloadLimits {
     read_ahead: Arc<Semaphore>,
     disk_reads: Arc<Semaphore>,
     remote_reads: Semaphore,
 }
 
-impl Limits {
+impl DownloadLimits {
     pub(super) fn new() -> Self {
         Self {
             read_ahead: Arc::new(Semaphore::new(READ_AHEAD_DOWNLOADS_MAX)),
@@ -61,11 +61,11 @@ pub struct Download {
     version: Version,
     snapshot: Option<Arc<Snapshot>>,
     /// The byte range of the file that has not been read yet.
-    remaining: Range<u64>,
-    buffered: VecDeque<Bytes>,
+    unread_range: Range<u64>,
+    buffered_chunks: VecDeque<Bytes>,
     read_ahead_permit: Option<OwnedSemaphorePermit>,
-    last_read: Option<Instant>,
-    /// The background read of the chunks that follow `buffered`.
+    last_read_at: Option<Instant>,
+    /// The background read of the chunks that follow `buffered_chunks`.
     prefetch: Option<JoinHandle<Result<LocalChunks, NodeError>>>,
 }
 
@@ -73,34 +73,38 @@ pub struct Download {
 type LocalChunks = Vec<(IndexKey, Option<Bytes>)>;
 
 fn body_of(object: Option<Arc<Object>>) -> Option<Bytes> {
-    Some(object?.siblings.first()?.live(0)?.1.0.clone())
+    Some(object?.siblings.first()?.live_value(0)?.1.0.clone())
 }
 
 impl Files {
-    /// Creates a download without reading anything yet. The range `bytes` must lie within the file.
+    /// Creates a download without reading anything yet. `byte_range` must lie within the file.
     pub fn download(
         self: &Arc<Self>,
         file: FileRef,
         version: Version,
-        bytes: Range<u64>,
+        byte_range: Range<u64>,
     ) -> Download {
-        assert!(bytes.end <= version.size, "a download ends within its file");
+        assert!(
+            byte_range.end <= version.size,
+            "a download ends within its file"
+        );
         Download {
             files: Arc::clone(self),
             file,
             version,
             snapshot: None,
-            remaining: bytes,
-            buffered: VecDeque::new(),
+            unread_range: byte_range,
+            buffered_chunks: VecDeque::new(),
             read_ahead_permit: None,
-            last_read: None,
+            last_read_at: None,
             prefetch: None,
         }
     }
 }
 
 impl Download {
-    /// Makes the download fall back to `snapshot` for chunks that have since been deleted.
+    /// Makes the download read a chunk from `snapshot` if the chunk was deleted after that
+    /// snapshot.
     #[must_use]
     pub fn with_snapshot(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
         Self {
@@ -112,18 +116,18 @@ impl Download {
     /// Returns the next bytes, or `None` at the end. Fails with [`NodeError::FileChanged`] if the
     /// version was deleted during the download.
     pub async fn next(&mut self) -> Result<Option<Bytes>, NodeError> {
-        self.read_ahead().await?;
-        Ok(self.buffered.pop_front())
+        self.fill_buffer().await?;
+        Ok(self.buffered_chunks.pop_front())
     }
 
     /// Buffers the next chunks, unless some are buffered already or the download is complete.
-    pub async fn read_ahead(&mut self) -> Result<(), NodeError> {
-        if !self.buffered.is_empty() || self.remaining.is_empty() {
+    pub async fn fill_buffer(&mut self) -> Result<(), NodeError> {
+        if !self.buffered_chunks.is_empty() || self.unread_range.is_empty() {
             return Ok(());
         }
 
-        let is_fast = self
-            .last_read
+        let is_fast_client = self
+            .last_read_at
             .is_some_and(|at| at.elapsed() < FAST_CLIENT_THRESHOLD);
         let local_chunks = match self.prefetch.take() {
             Some(prefetch) => prefetch.await.unwrap_or(Err(NodeError::Stopping))?,
@@ -145,9 +149,9 @@ impl Download {
         chunks
             .into_iter()
             .try_for_each(|chunk| self.buffer_chunk(chunk))?;
-        self.last_read = Some(time::mono());
+        self.last_read_at = Some(time::mono());
 
-        if is_fast && !self.remaining.is_empty() {
+        if is_fast_client && !self.unread_range.is_empty() {
             if self.read_ahead_permit.is_none() {
                 self.read_ahead_permit = Arc::clone(&self.files.read_limits.read_ahead)
                     .try_acquire_owned()
@@ -171,8 +175,9 @@ impl Download {
         &self,
         count: usize,
     ) -> Result<impl Future<Output = Result<LocalChunks, NodeError>> + use<>, NodeError> {
-        let numbers = chunk_count(self.remaining.start + 1) - 1..chunk_count(self.remaining.end);
-        let keys = numbers.take(count).map(|number| {
+        let chunk_numbers =
+            chunk_count(self.unread_range.start + 1) - 1..chunk_count(self.unread_range.end);
+        let keys = chunk_numbers.take(count).map(|number| {
             let key = Chunk {
                 upload: self.version.upload,
                 number,
@@ -189,7 +194,7 @@ impl Download {
                 .await;
             worker::block("reading a file", move || {
                 let _permit = permit;
-                // Treat a damaged chunk as missing: the store reports the damage, and another owner
+                // Treat a damaged chunk as missing: the store reports the damage, and another node
                 // has a replica.
                 let read = |key: IndexKey| {
                     (
@@ -212,7 +217,7 @@ impl Download {
             return Ok(chunk);
         }
 
-        let mut retries = Retries::default();
+        let mut retries = RetryBackoff::default();
         let mut chunk_body = loop {
             let permit = self.files.read_limits.remote_reads.acquire().await;
             let read = Box::pin(self.files.kv.read_key(&key, None)).await;
@@ -260,7 +265,7 @@ impl Download {
         let range = forward_range(key.user_key(), "");
         self.files
             .kv
-            .visit_objects_at(Some(snapshot), key.bucket(), range, 1, take_first)
+            .visit_objects_in_snapshot(Some(snapshot), key.bucket(), range, 1, take_first)
             .await?;
         Ok(chunk)
     }
@@ -268,7 +273,7 @@ impl Download {
     /// Validates the length of the next chunk, and buffers the part that lies in the requested
     /// range.
     fn buffer_chunk(&mut self, chunk: Bytes) -> Result<(), NodeError> {
-        let chunk_start = self.remaining.start - self.remaining.start % CHUNK_BYTES as u64;
+        let chunk_start = self.unread_range.start - self.unread_range.start % CHUNK_BYTES as u64;
         let offset_in_chunk = |offset: u64| {
             usize::try_from(offset - chunk_start).map_or(CHUNK_BYTES, |at| at.min(CHUNK_BYTES))
         };
@@ -276,14 +281,15 @@ impl Download {
             return Err(self.report_damage());
         }
 
-        let requested =
-            chunk.slice(offset_in_chunk(self.remaining.start)..offset_in_chunk(self.remaining.end));
-        self.remaining.start += requested.len() as u64;
+        let requested_bytes = chunk.slice(
+            offset_in_chunk(self.unread_range.start)..offset_in_chunk(self.unread_range.end),
+        );
+        self.unread_range.start += requested_bytes.len() as u64;
         self.files
             .health
             .read_bytes
-            .fetch_add(requested.len() as u64, Ordering::Relaxed);
-        self.buffered.push_back(requested);
+            .fetch_add(requested_bytes.len() as u64, Ordering::Relaxed);
+        self.buffered_chunks.push_back(requested_bytes);
         Ok(())
     }
 

@@ -15,28 +15,28 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// This many consecutive failures of the sweeper or the chunk collector raise the alarm. The
-/// restart of another node causes fewer failures than this.
-const FAILED_SWEEPS_MAX: u64 = 5;
-/// The most damaged file versions that are tracked. Each costs a read in every sweep (the periodic
-/// cleanup).
+/// The alarm is raised after this many consecutive failures of the sweep (the periodic cleanup of
+/// old uploads) or of chunk garbage collection. The restart of another node causes fewer failures
+/// than this.
+const FAILURES_FOR_ALARM: u64 = 5;
+/// The most damaged file versions that are tracked. Each costs a read in every sweep.
 const DAMAGED_VERSIONS_MAX: usize = 64;
 
 /// Counters since the process started, and the current problems.
 #[derive(Default)]
 pub(super) struct Health {
     pub(super) completed_uploads: AtomicU64,
-    pub(super) broken_uploads: AtomicU64,
+    pub(super) aborted_uploads: AtomicU64,
     pub(super) read_bytes: AtomicU64,
     pub(super) deleted_chunks: AtomicU64,
     /// The number of partitions that the current search for orphaned chunks has yet to read.
     pub(super) unsearched_partitions: AtomicU64,
     /// Set when the next sweep must search for orphaned chunks, to which no file refers.
-    pub(super) has_orphans: AtomicBool,
+    pub(super) needs_orphan_search: AtomicBool,
     failed_sweeps: AtomicU64,
     pub(super) failed_collections: AtomicU64,
     /// The file versions that lack a chunk. The alarm names the first of them.
-    damaged: Mutex<Vec<(FileRef, Version)>>,
+    damaged_versions: Mutex<Vec<(FileRef, Version)>>,
 }
 
 /// Describes the damage. The message identifies the file by its digest, because keys must not
@@ -52,11 +52,13 @@ fn damage_message(file: &FileRef, version: &Version) -> String {
 impl Health {
     /// Records a damaged version, which raises the alarm. Returns the error message for the client.
     pub(super) fn record_damage(&self, file: &FileRef, version: &Version) -> String {
-        let mut damaged = self.damaged.lock();
-        if damaged.len() < DAMAGED_VERSIONS_MAX
-            && damaged.iter().all(|(_, recorded)| recorded != version)
+        let mut damaged_versions = self.damaged_versions.lock();
+        if damaged_versions.len() < DAMAGED_VERSIONS_MAX
+            && damaged_versions
+                .iter()
+                .all(|(_, recorded)| recorded != version)
         {
-            damaged.push((file.clone(), version.clone()));
+            damaged_versions.push((file.clone(), version.clone()));
         }
         damage_message(file, version)
     }
@@ -72,7 +74,7 @@ impl Health {
 
     pub(super) fn clear_problems(&self) {
         self.record_sweep(Ok(()));
-        self.damaged.lock().clear();
+        self.damaged_versions.lock().clear();
     }
 }
 
@@ -80,12 +82,12 @@ impl Files {
     /// Forgets each damaged version that has been replaced or deleted. The alarm ends when none is
     /// left.
     pub(super) async fn recheck_damage(&self) {
-        let damaged = self.health.damaged.lock().clone();
-        for (file, version) in damaged {
+        let damaged_versions = self.health.damaged_versions.lock().clone();
+        for (file, version) in damaged_versions {
             let is_bucket_removed = self
                 .control
                 .view()
-                .bucket(file.bucket.rows_bucket)
+                .bucket_info(file.bucket.rows_bucket)
                 .is_none();
             if is_bucket_removed
                 || self
@@ -94,9 +96,9 @@ impl Files {
                     .is_ok_and(|current| current.as_ref() != Some(&version))
             {
                 self.health
-                    .damaged
+                    .damaged_versions
                     .lock()
-                    .retain(|(_, damaged)| *damaged != version);
+                    .retain(|(_, recorded)| *recorded != version);
             }
         }
     }
@@ -104,12 +106,12 @@ impl Files {
 
 impl Subsystem for Files {
     fn gauges(&self) -> Vec<Gauge> {
-        let open_gauge = |name, help, count: usize| Gauge {
+        let transfers_gauge = |name, help, count: usize| Gauge {
             name,
             help,
             value: count as u64,
         };
-        let total = |name, help, count: &AtomicU64| Gauge {
+        let counter = |name, help, count: &AtomicU64| Gauge {
             name,
             help,
             value: count.load(Ordering::Relaxed),
@@ -120,37 +122,37 @@ impl Subsystem for Files {
                 help: "Bytes in this machine's files of chunks, including those not yet freed.",
                 value: self.store.chunk_bytes(),
             },
-            open_gauge(
+            transfers_gauge(
                 "ringfort_file_downloads_open",
                 "Downloads of files in progress.",
-                self.permits.downloads_now(),
+                self.permits.active_downloads(),
             ),
-            open_gauge(
+            transfers_gauge(
                 "ringfort_file_uploads_open",
                 "Uploads of files in progress.",
-                self.permits.uploads_now(),
+                self.permits.active_uploads(),
             ),
-            total(
+            counter(
                 "ringfort_file_uploads_total",
                 "Files that were stored through this machine.",
                 &self.health.completed_uploads,
             ),
-            total(
+            counter(
                 "ringfort_file_uploads_broken_total",
                 "Uploads that began and did not finish.",
-                &self.health.broken_uploads,
+                &self.health.aborted_uploads,
             ),
-            total(
+            counter(
                 "ringfort_file_read_bytes_total",
                 "Bytes of files read for downloads and backups.",
                 &self.health.read_bytes,
             ),
-            total(
+            counter(
                 "ringfort_file_chunks_deleted_total",
                 "Deleted chunks of old or broken uploads.",
                 &self.health.deleted_chunks,
             ),
-            total(
+            counter(
                 "ringfort_file_partitions_unsearched",
                 "Partitions left in the search for orphaned chunks.",
                 &self.health.unsearched_partitions,
@@ -160,8 +162,8 @@ impl Subsystem for Files {
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
         let failures = [&self.health.failed_sweeps, &self.health.failed_collections];
-        let damaged = self.health.damaged.lock().first().cloned();
-        let (cause, remedy) = if let Some((file, version)) = &damaged {
+        let first_damaged = self.health.damaged_versions.lock().first().cloned();
+        let (cause, remedy) = if let Some((file, version)) = &first_damaged {
             (
                 format!("A download found that {}.", damage_message(file, version)),
                 "Restore its bucket from a backup under another name, and upload that file again from there or from its \
@@ -169,7 +171,7 @@ impl Subsystem for Files {
             )
         } else if failures
             .into_iter()
-            .any(|count| count.load(Ordering::Relaxed) >= FAILED_SWEEPS_MAX)
+            .any(|count| count.load(Ordering::Relaxed) >= FAILURES_FOR_ALARM)
         {
             (
                 "It cannot free the space of old uploads.".to_owned(),
@@ -179,16 +181,16 @@ impl Subsystem for Files {
             return Vec::new();
         };
 
-        let bucket = damaged.map(|(file, _)| ResourceKind::Bucket.named(&file.bucket.name));
+        let bucket = first_damaged.map(|(file, _)| ResourceKind::Bucket.named(&file.bucket.name));
         vec![Finding::new(Code::FileBucketFailing, me, cause, remedy).with_resources(bucket)]
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("files", async move {
             json!({
-                "downloads_open": self.permits.downloads_now(),
+                "downloads_open": self.permits.active_downloads(),
                 "uploads": self.health.completed_uploads,
-                "broken_uploads": self.health.broken_uploads,
+                "broken_uploads": self.health.aborted_uploads,
                 "read_bytes": self.health.read_bytes,
                 "deleted_chunks": self.health.deleted_chunks,
                 "failed_sweeps": self.health.failed_sweeps,

@@ -1,9 +1,9 @@
-//! Frees the space of replaced versions and broken uploads. Each file has a row, which lists its
-//! versions and uploads. Every minute, the first reachable replica of each partition removes the
-//! expired uploads from that partition's rows. A separate search finds orphaned chunks, to which no
-//! row refers. That search reads all files, so it runs only after startup, after many failed
-//! deletions, and once a day. It runs at low priority, and each sweep resumes it where the previous
-//! sweep stopped.
+//! The sweep frees the space of replaced file versions and aborted uploads. Each file has a row (a
+//! metadata record), which lists its versions and uploads. Every minute, the first reachable
+//! replica of each partition removes the expired uploads from that partition's rows. A separate
+//! search finds orphaned chunks, to which no row refers. That search reads all files, so it runs
+//! only after startup, after many failed deletions, and once a day. It runs at low priority, and
+//! each sweep resumes it where the previous sweep stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -23,19 +23,19 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Object};
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
-const TICK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const SWEEP_INTERVAL_MS: u64 = 60_000;
 const ORPHAN_SEARCH_INTERVAL_MS: u64 = 24 * 3_600_000;
 /// The bytes that a scan reads before it pauses.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// After this time, a sweep leaves the orphan search of the remaining partitions to the next sweep.
 const SEARCH_TIME_PER_SWEEP: Duration = Duration::from_secs(50);
-/// A partition with more rows than this is scanned at low priority, because a single upload causes
-/// a rescan of all the partition's rows.
+/// A partition with more rows than this is scanned at low priority. Its scans are costly, because a
+/// single upload causes a rescan of all its rows.
 const URGENT_ROWS_MAX: u64 = 100;
 /// The most failed deletions that a node queues for a retry. Further failures trigger an orphan
 /// search.
@@ -47,11 +47,11 @@ pub struct SweepProgress {
     last_sweep_ms: Option<u64>,
     /// When the last orphan search began.
     last_orphan_search_ms: u64,
-    /// For each partition that had no upload that could expire, its Merkle root at that time. The
+    /// The Merkle root of each partition whose last scan found no upload that could expire. The
     /// partition is skipped until its root changes.
     clean_roots: BTreeMap<(BucketId, PartitionId), u64>,
     /// The partitions that the current orphan search has yet to read.
-    unsearched: BTreeSet<(BucketId, PartitionId)>,
+    unsearched_partitions: BTreeSet<(BucketId, PartitionId)>,
 }
 
 /// The position of a scan in one partition of a bucket.
@@ -64,7 +64,7 @@ struct PartitionScan {
 }
 
 impl Files {
-    pub(super) fn all_buckets(&self) -> Vec<Arc<FileBucket>> {
+    pub(super) fn all_file_buckets(&self) -> Vec<Arc<FileBucket>> {
         let state = self.control.state();
         let buckets = state
             .buckets
@@ -77,8 +77,8 @@ impl Files {
 
     /// Sweeps all partitions, continuing after failures. Returns the first error.
     async fn sweep(self: &Arc<Self>, progress: &mut SweepProgress) -> Result<(), NodeError> {
-        let buckets = self.all_buckets();
-        progress.unsearched.retain(|(bucket_id, _)| {
+        let buckets = self.all_file_buckets();
+        progress.unsearched_partitions.retain(|(bucket_id, _)| {
             buckets
                 .iter()
                 .any(|bucket| bucket.rows_bucket == *bucket_id)
@@ -86,7 +86,7 @@ impl Files {
 
         // Start at a random partition, so that every partition is searched even if no search ever
         // completes.
-        let [first_partition, ..] = draw().to_le_bytes();
+        let [first_partition, ..] = random_u64().to_le_bytes();
         let began = time::mono();
         let mut outcome = Ok(());
         for partition in
@@ -109,18 +109,19 @@ impl Files {
 
                 let bucket_partition = (bucket.rows_bucket, partition);
                 if began.elapsed() < SEARCH_TIME_PER_SWEEP
-                    && progress.unsearched.remove(&bucket_partition)
+                    && progress.unsearched_partitions.remove(&bucket_partition)
                     && owners.contains(&self.cluster.identity.node)
                     && let Err(error) = self.delete_orphans(bucket, partition).await
                 {
-                    progress.unsearched.insert(bucket_partition);
+                    progress.unsearched_partitions.insert(bucket_partition);
                     outcome = outcome.and(Err(error));
                 }
             }
         }
-        self.health
-            .unsearched_partitions
-            .store(progress.unsearched.len() as u64, Ordering::Relaxed);
+        self.health.unsearched_partitions.store(
+            progress.unsearched_partitions.len() as u64,
+            Ordering::Relaxed,
+        );
         outcome
     }
 
@@ -135,7 +136,7 @@ impl Files {
                 .control
                 .view()
                 .assignment(partition)
-                .write_owners(bucket.chunks_bucket.numbers)
+                .write_owners(bucket.chunks_bucket.replication)
                 .count()
     }
 
@@ -146,30 +147,36 @@ impl Files {
         progress: &mut SweepProgress,
     ) -> Result<(), NodeError> {
         let bucket_partition = (bucket.rows_bucket, partition);
-        let totals = self.store.summaries().bucket(partition, bucket.rows_bucket);
+        let totals = self
+            .store
+            .summaries()
+            .bucket_totals(partition, bucket.rows_bucket);
         if totals.is_some_and(|totals| {
-            totals.size.keys == 0
-                || progress.clean_roots.get(&bucket_partition) == Some(&totals.root)
+            totals.live_size.keys == 0
+                || progress.clean_roots.get(&bucket_partition) == Some(&totals.merkle_root)
         }) {
             return Ok(());
         }
 
         // The local replica only selects candidates. The edit then reads each row by quorum, and
         // fails if the row is unreadable.
-        let now_ms = self.cluster.time_ms();
-        let check_expiry = move |object: &Object| match decode_stored_row(object.live(0).next()) {
-            Ok(row) => row.has_retained_uploads().then(|| row.has_expired(now_ms)),
-            Err(_) => Some(true),
-        };
+        let now_ms = self.cluster.earliest_time_ms();
+        let check_expiry =
+            move |object: &Object| match decode_stored_row(object.live_siblings(0).next()) {
+                Ok(row) => row
+                    .has_retained_uploads()
+                    .then(|| row.has_expired_uploads(now_ms)),
+                Err(_) => Some(true),
+            };
 
-        let is_large = totals.is_some_and(|totals| totals.size.keys > URGENT_ROWS_MAX);
+        let is_large = totals.is_some_and(|totals| totals.live_size.keys > URGENT_ROWS_MAX);
         let priority = if is_large && !self.store.is_short_of_space() {
             Priority::Routine
         } else {
             Priority::Urgent
         };
 
-        let mut is_clean = true;
+        let mut has_nothing_to_expire = true;
         let mut scan = PartitionScan {
             partition,
             bucket: bucket.rows_bucket,
@@ -177,15 +184,15 @@ impl Files {
             after: Some(Vec::new()),
         };
         while let Some(candidates) = self.next_page(&mut scan, check_expiry).await? {
-            is_clean &= candidates.is_empty();
+            has_nothing_to_expire &= candidates.is_empty();
             let keys: Vec<_> = candidates
                 .into_iter()
                 .filter_map(|(key, has_expired)| has_expired.then_some(key))
                 .collect();
             let expire = |key| async move {
                 let file = bucket.file(key);
-                let (old, new) = self.compare_and_set(&file, &Edit::Expire, None).await?;
-                self.delete_or_defer(&file, old.uploads_dropped_by(&new))
+                let (old_row, new_row) = self.compare_and_set(&file, &Edit::Expire, None).await?;
+                self.delete_or_defer(&file, old_row.uploads_dropped_by(&new_row))
                     .await;
                 Ok::<_, NodeError>(())
             };
@@ -194,8 +201,10 @@ impl Files {
                 .await?;
         }
 
-        if is_clean && let Some(totals) = totals {
-            progress.clean_roots.insert(bucket_partition, totals.root);
+        if has_nothing_to_expire && let Some(totals) = totals {
+            progress
+                .clean_roots
+                .insert(bucket_partition, totals.merkle_root);
         }
         Ok(())
     }
@@ -212,8 +221,8 @@ impl Files {
         if self
             .store
             .summaries()
-            .bucket(partition, bucket.chunks_bucket.id)
-            .is_some_and(|totals| totals.size.keys == 0)
+            .bucket_totals(partition, bucket.chunks_bucket.id)
+            .is_some_and(|totals| totals.live_size.keys == 0)
         {
             return Ok(());
         }
@@ -225,7 +234,7 @@ impl Files {
             after: Some(Vec::new()),
         };
         while let Some(keys) = self
-            .next_page(&mut scan, |object| object.live(0).next().map(drop))
+            .next_page(&mut scan, |object| object.live_siblings(0).next().map(drop))
             .await?
         {
             let mut chunks_by_file = BTreeMap::<Key, Vec<Chunk>>::new();
@@ -289,7 +298,11 @@ impl Files {
         Ok(Some(keys))
     }
 
-    pub(super) fn delete_later(self: &Arc<Self>, file: &FileRef, dropped_uploads: Vec<Extent>) {
+    pub(super) fn delete_in_background(
+        self: &Arc<Self>,
+        file: &FileRef,
+        dropped_uploads: Vec<Extent>,
+    ) {
         if dropped_uploads.is_empty() {
             return;
         }
@@ -304,33 +317,36 @@ impl Files {
     /// sweep retries it.
     pub(super) async fn delete_or_defer(&self, file: &FileRef, dropped_uploads: Vec<Extent>) {
         for extent in dropped_uploads {
-            if self.try_delete(file, extent).await {
+            if self.try_delete_upload(file, extent).await {
                 continue;
             }
             let mut pending_deletions = self.pending_deletions.lock();
             if pending_deletions.len() < PENDING_DELETIONS_MAX {
                 pending_deletions.push((file.clone(), extent));
             } else {
-                self.health.has_orphans.store(true, Ordering::Relaxed);
+                self.health
+                    .needs_orphan_search
+                    .store(true, Ordering::Relaxed);
             }
         }
     }
 
-    /// Retries failed deletions, because an orphan search would find only the chunks on this node.
-    /// Stops at the first failure, because each failure takes seconds.
+    /// Retries failed deletions. Leaving them to the orphan search is not enough, because that
+    /// search finds only the chunks on this node. Stops at the first failure, because each failure
+    /// takes seconds.
     async fn retry_deletions(&self) {
         loop {
             let Some((file, extent)) = self.pending_deletions.lock().pop() else {
                 return;
             };
-            if !self.try_delete(&file, extent).await {
+            if !self.try_delete_upload(&file, extent).await {
                 return self.pending_deletions.lock().insert(0, (file, extent));
             }
         }
     }
 
     /// Deletes the chunks of an upload. Returns false if the deletion must be retried.
-    async fn try_delete(&self, file: &FileRef, extent: Extent) -> bool {
+    async fn try_delete_upload(&self, file: &FileRef, extent: Extent) -> bool {
         let delete_result = self
             .delete_chunks(file, extent.iter_chunks().collect())
             .await;
@@ -349,7 +365,9 @@ impl Files {
                 // A damaged chunk cannot be overwritten until it is repaired. Delete the other
                 // chunks anyway.
                 Err(NodeError::Corrupt { .. }) => {
-                    self.health.has_orphans.store(true, Ordering::Relaxed);
+                    self.health
+                        .needs_orphan_search
+                        .store(true, Ordering::Relaxed);
                     Ok(())
                 }
                 delete_result => delete_result,
@@ -370,9 +388,9 @@ impl Worker<SweepProgress> for Files {
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, progress: &mut SweepProgress) -> Wake {
-        let now_ms = self.cluster.time_ms();
+        let now_ms = self.cluster.earliest_time_ms();
         let last_sweep_ms = progress.last_sweep_ms.get_or_insert(now_ms);
-        if self.all_buckets().is_empty() {
+        if self.all_file_buckets().is_empty() {
             self.health.clear_problems();
             return Wake::ControlChange;
         }
@@ -380,20 +398,24 @@ impl Worker<SweepProgress> for Files {
             || self.cluster.time().is_none()
             || !self.cluster.is_serving()
         {
-            return Wake::Tick(TICK);
+            return Wake::Tick(POLL_INTERVAL);
         }
 
         *last_sweep_ms = now_ms;
         self.retry_deletions().await;
-        if self.health.has_orphans.swap(false, Ordering::Relaxed) {
+        if self
+            .health
+            .needs_orphan_search
+            .swap(false, Ordering::Relaxed)
+        {
             progress.last_orphan_search_ms = 0;
         }
         if now_ms.abs_diff(progress.last_orphan_search_ms) >= ORPHAN_SEARCH_INTERVAL_MS {
             progress.last_orphan_search_ms = now_ms;
             progress.clean_roots.clear();
-            for bucket in self.all_buckets() {
+            for bucket in self.all_file_buckets() {
                 progress
-                    .unsearched
+                    .unsearched_partitions
                     .extend(PartitionId::all().map(|partition| (bucket.rows_bucket, partition)));
             }
         }
@@ -401,6 +423,6 @@ impl Worker<SweepProgress> for Files {
         let sweep_result = self.sweep(progress).await;
         self.health.record_sweep(sweep_result);
         self.recheck_damage().await;
-        Wake::Tick(TICK)
+        Wake::Tick(POLL_INTERVAL)
     }
 }

@@ -11,7 +11,9 @@ use futures_util::{TryStreamExt, stream};
 use md5::{Digest, Md5};
 use tokio::time::timeout;
 
-use super::{CONCURRENT_WRITES_MAX, FileRef, Files, Retries, is_outcome_unknown, is_transient};
+use super::{
+    CONCURRENT_WRITES_MAX, FileRef, Files, RetryBackoff, is_outcome_unknown, is_transient,
+};
 use crate::kv_requests::put_action;
 use ringfort_base::checksum::IncrementalSha256;
 use ringfort_base::codec::Blob;
@@ -22,15 +24,16 @@ use ringfort_proto::files::{
 };
 use ringfort_runtime::admission::WaitPermit;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::disk::BodyChunks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 /// How long one chunk may take to arrive. This is enough for a link with a third of the bandwidth
 /// of NB-IoT (narrowband cellular).
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a running upload renews its entry in the file's row (its metadata). Even with the wait
-/// for a chunk added, this is far below `UPLOAD_STALL_TIMEOUT_MS`, after which the entry expires.
+/// How often a running upload renews its entry in the file's row (its metadata). A renewal may be
+/// late by the wait for one chunk, but still comes long before the entry expires after
+/// `UPLOAD_STALL_TIMEOUT_MS`.
 const RENEW_INTERVAL: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -38,14 +41,14 @@ const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub struct UploadOptions {
     pub content_type: String,
     /// The size that the file must have.
-    pub size: Option<u64>,
+    pub expected_size: Option<u64>,
     /// The digest that the file must have.
-    pub sha256: Option<[u8; 32]>,
-    pub md5: Option<[u8; 16]>,
+    pub expected_sha256: Option<[u8; 32]>,
+    pub expected_md5: Option<[u8; 16]>,
     pub precondition: Precondition,
     pub idempotency_key: Option<Vec<u8>>,
     /// When a file is restored from a backup, the time of its original upload.
-    pub at_ms: Option<u64>,
+    pub original_upload_ms: Option<u64>,
 }
 
 pub struct Upload {
@@ -60,8 +63,8 @@ pub struct Upload {
     md5: Option<Md5>,
     renewed_at: Instant,
     phase: UploadPhase,
-    /// The admission permit. It is held until a broken upload is cleaned up, so it also bounds
-    /// concurrent cleanups.
+    /// Counts this upload against the limit on concurrent uploads. The permit is held until an
+    /// aborted upload is cleaned up, so it also bounds concurrent cleanups.
     permit: Option<WaitPermit>,
 }
 
@@ -83,12 +86,12 @@ impl Files {
         file: FileRef,
         options: UploadOptions,
     ) -> Result<Upload, NodeError> {
-        file.check_key()?;
-        if options.size > Some(FILE_BYTES_MAX) {
+        file.check_key_length()?;
+        if options.expected_size > Some(FILE_BYTES_MAX) {
             return Err(NodeError::FileTooLarge);
         }
         if let Some(quota) = &caller.share {
-            quota.check_fits_volume(options.size.unwrap_or(0))?;
+            quota.check_fits_volume(options.expected_size.unwrap_or(0))?;
             quota.admit_write(file.key.as_bytes().len())?;
         }
         self.disk.check_space()?;
@@ -97,14 +100,14 @@ impl Files {
         let id = UploadId(rng::u128().map_err(NodeError::io("asking for randomness"))?);
         let extent = Extent {
             upload: id,
-            chunks: chunk_count(options.size.unwrap_or(FILE_BYTES_MAX)),
+            chunks_max: chunk_count(options.expected_size.unwrap_or(FILE_BYTES_MAX)),
         };
-        let begin = Edit::Begin(extent, options.precondition.clone());
+        let begin_edit = Edit::Begin(extent, options.precondition.clone());
         let mut upload = Upload {
             files: Arc::clone(self),
             caller: caller.clone(),
             file,
-            md5: options.md5.map(|_| Md5::new()),
+            md5: options.expected_md5.map(|_| Md5::new()),
             options,
             id,
             size: 0,
@@ -117,9 +120,9 @@ impl Files {
         // Run the edit in its own task, so that it finishes even if the client disconnects. The
         // abort that follows a disconnect then cannot overtake the edit.
         let begin_task = worker::spawn("file-begin", async move {
-            match upload.files.edit(&upload.file, &begin).await {
+            match upload.files.edit(&upload.file, &begin_edit).await {
                 Ok(_) => Ok(upload),
-                Err(error) if is_outcome_unknown(&error) => Err(NodeError::NotSettled),
+                Err(error) if is_outcome_unknown(&error) => Err(NodeError::ReadRepairFailed),
                 Err(error) => {
                     upload.phase = UploadPhase::Finished;
                     drop(upload);
@@ -133,7 +136,11 @@ impl Files {
     /// Removes an unfinished upload from the file's row, and returns the new row. Retries for as
     /// long as the upload would take to expire. Without retries, uploads broken by a short network
     /// partition would block their key until they expire.
-    async fn abort(&self, file: &FileRef, upload: UploadId) -> Result<FileMetadata, NodeError> {
+    async fn abort_upload(
+        &self,
+        file: &FileRef,
+        upload: UploadId,
+    ) -> Result<FileMetadata, NodeError> {
         let began = time::mono();
         loop {
             match self.compare_and_set(file, &Edit::Abort(upload), None).await {
@@ -151,8 +158,8 @@ impl Files {
 
 /// Cuts a body into chunks.
 struct Chunker {
-    body: Pieces,
-    rest: Bytes,
+    body: BodyChunks,
+    unconsumed_bytes: Bytes,
 }
 
 impl Chunker {
@@ -160,17 +167,17 @@ impl Chunker {
     async fn next(&mut self) -> Result<Bytes, NodeError> {
         let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
         while chunk.len() < CHUNK_BYTES {
-            if self.rest.is_empty() {
+            if self.unconsumed_bytes.is_empty() {
                 let Some(frame) = self.body.recv().await else {
                     break;
                 };
-                self.rest = frame
+                self.unconsumed_bytes = frame
                     .map_err(|error| NodeError::UploadBroken(message::without_outcome(error)))?;
             }
             chunk.extend_from_slice(
                 &self
-                    .rest
-                    .split_to(self.rest.len().min(CHUNK_BYTES - chunk.len())),
+                    .unconsumed_bytes
+                    .split_to(self.unconsumed_bytes.len().min(CHUNK_BYTES - chunk.len())),
             );
         }
         Ok(chunk.freeze())
@@ -180,13 +187,13 @@ impl Chunker {
 impl Upload {
     /// Stores the body, verifies its size and digests, and commits it. Returns once the upload is
     /// on disk and is the file's current version.
-    pub async fn receive(mut self, body: Pieces) -> Result<Version, NodeError> {
+    pub async fn receive(mut self, body: BodyChunks) -> Result<Version, NodeError> {
         Box::pin(self.store_chunks(Chunker {
             body,
-            rest: Bytes::new(),
+            unconsumed_bytes: Bytes::new(),
         }))
         .await?;
-        if let Some(size) = self.options.size
+        if let Some(size) = self.options.expected_size
             && size != self.size
         {
             return Err(NodeError::UploadBroken(format!(
@@ -199,9 +206,9 @@ impl Upload {
         let md5 = self.md5.take().map(|md5| md5.finalize().into());
         if self
             .options
-            .sha256
+            .expected_sha256
             .is_some_and(|expected| expected != sha256)
-            || self.options.md5 != md5
+            || self.options.expected_md5 != md5
         {
             return Err(NodeError::WrongDigest {
                 found: codec::hex(&sha256),
@@ -217,10 +224,10 @@ impl Upload {
             size: self.size,
             sha256,
             content_type: self.options.content_type.clone(),
-            at_ms: self
+            uploaded_ms: self
                 .options
-                .at_ms
-                .unwrap_or_else(|| self.files.cluster.time_ms()),
+                .original_upload_ms
+                .unwrap_or_else(|| self.files.cluster.earliest_time_ms()),
         };
         self.commit(&version).await?;
         self.files
@@ -240,7 +247,7 @@ impl Upload {
 
         // Divide the write permits among the running uploads, so that their queued chunks take
         // little memory.
-        let concurrency = (CONCURRENT_WRITES_MAX / files.permits.uploads_now().max(1)).max(1);
+        let concurrency = (CONCURRENT_WRITES_MAX / files.permits.active_uploads().max(1)).max(1);
         pin!(chunks)
             .try_for_each_concurrent(concurrency, |(chunk, bytes)| {
                 files.write_chunk(&file, chunk, put_action("", Blob(bytes)))
@@ -277,7 +284,7 @@ impl Upload {
             .map_or(Ok(()), |quota| quota.use_volume(bytes.len() as u64));
         // `begin_upload` checked that the file fits the write quota, but then also charged the
         // key's bytes. That extra charge must not make the last chunk fail.
-        if self.options.size != Some(self.size + bytes.len() as u64) {
+        if self.options.expected_size != Some(self.size + bytes.len() as u64) {
             charge_result?;
         }
 
@@ -311,7 +318,7 @@ impl Upload {
             .idempotency_key
             .as_ref()
             .map(|key| super::derive_operation_id(key, &version.sha256));
-        let mut retries = Retries::default();
+        let mut retries = RetryBackoff::default();
         self.phase = UploadPhase::CommitAttempted;
         let row = loop {
             match self.files.edit_once(&self.file, &commit, op_id).await {
@@ -320,8 +327,9 @@ impl Upload {
             }
         };
 
-        // If another version is current, either an earlier attempt has stored the file, or this
-        // version has already been replaced. `drop` cleans up in both cases.
+        // If a different version is current, either an earlier upload with the same idempotency key
+        // has stored the file, or this version has already been replaced. The phase then stays
+        // unfinished, so that `drop` cleans up.
         if row.current.as_ref() == Some(version) {
             self.phase = UploadPhase::Finished;
         }
@@ -336,20 +344,20 @@ impl Drop for Upload {
         }
         self.files
             .health
-            .broken_uploads
+            .aborted_uploads
             .fetch_add(1, Ordering::Relaxed);
         let files = Arc::clone(&self.files);
         let file = self.file.clone();
         let extent = Extent {
             upload: self.id,
-            chunks: chunk_count(self.size),
+            chunks_max: chunk_count(self.size),
         };
         let is_uncommitted = self.phase == UploadPhase::Uncommitted;
         let permit = self.permit.take();
 
         worker::spawn("file-abort", async move {
             let _permit = permit;
-            let abort_result = files.abort(&file, extent.upload).await;
+            let abort_result = files.abort_upload(&file, extent.upload).await;
             if is_uncommitted || abort_result.is_ok_and(|row| !row.refers_to(extent.upload)) {
                 files.delete_or_defer(&file, vec![extent]).await;
             }

@@ -1,4 +1,5 @@
-//! Verifies and issues the tokens of devices. `jsonwebtoken` parses and encodes them; `ring` and
+//! Verifies and issues the JWTs of devices. A token is signed with a key of the device's fleet (a
+//! set of devices with the same access rules). `jsonwebtoken` parses and encodes tokens; `ring` and
 //! `ed25519-dalek` do the cryptography.
 
 use std::sync::{Arc, Once};
@@ -38,13 +39,13 @@ pub enum TokenError {
     #[error("no key of the fleet in `iss` has signed this token")]
     UnknownSigner,
     #[error("this token's `aud` is not `{AUDIENCE}` or `{AUDIENCE}:SITE`")]
-    OtherAudience,
+    WrongAudience,
     #[error(transparent)]
     Id(#[from] InvalidDeviceId),
     #[error("this token has expired")]
     Expired,
     #[error("this token's `nbf` lies in the future")]
-    TooEarly,
+    NotYetValid,
     #[error("this token's `aud` does not name this site's setting `site_name`")]
     OtherSite,
     #[error("this token's fleet has changed")]
@@ -140,13 +141,14 @@ fn install_provider() {
     };
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
-        let _never_installed_elsewhere = PROVIDER.install_default();
+        // This cannot fail, because nothing else installs a provider.
+        let _install_result = PROVIDER.install_default();
     });
 }
 
 enum Verifier {
-    /// `ed25519-dalek` verifies in half the time of `ring`, and the check of software updates needs
-    /// it anyway.
+    /// Uses `ed25519-dalek`, which verifies in half the time of `ring`. The library is linked
+    /// anyway, to verify the signatures of software updates.
     Ed25519(ed25519_dalek::VerifyingKey),
     P256(UnparsedPublicKey<Vec<u8>>),
 }
@@ -264,7 +266,7 @@ impl TokenIssuer {
         let der = der.secret_pkcs8_der();
         let key_pair = SigningKey::from_pkcs8(der).ok_or(KeyError::UnsupportedPrivate)?;
 
-        let (key, public) = match &key_pair {
+        let (key, public_key) = match &key_pair {
             SigningKey::Ed25519(key_pair) => (
                 EncodingKey::from_ed_der(der),
                 PublicKey::Ed25519(key_pair.public_key().as_ref().to_vec()),
@@ -277,7 +279,7 @@ impl TokenIssuer {
         Ok(Self {
             header: Header::new(key_pair.algorithm()),
             key,
-            public_key: public,
+            public_key,
             site: None,
         })
     }
@@ -332,7 +334,7 @@ impl TokenIssuer {
 }
 
 /// Returns the fleet that a token names as its issuer, without verifying the token.
-pub fn issuer(token: &str) -> Option<String> {
+pub fn unverified_issuer(token: &str) -> Option<String> {
     jsonwebtoken::dangerous::insecure_decode_claims(token)
         .ok()
         .map(|claims: Claims| claims.iss)
@@ -351,7 +353,7 @@ pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
         nbf,
         aud,
     } = jsonwebtoken::dangerous::insecure_decode_claims(token)
-        .map_err(|_broken| TokenError::Malformed)?;
+        .map_err(|_decode_error| TokenError::Malformed)?;
 
     let definition = Arc::clone(
         state
@@ -387,7 +389,7 @@ pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
 
     let sites = aud.and_then(Audience::sites);
     if sites.as_ref().is_some_and(Vec::is_empty) {
-        return Err(TokenError::OtherAudience);
+        return Err(TokenError::WrongAudience);
     }
     fleet::check_id(&sub)?;
 

@@ -1,5 +1,5 @@
-//! Reads and writes the keys of a fleet as PEM text: Ed25519 and P-256, in the forms that OpenSSL
-//! and JWT libraries write.
+//! Reads and writes, as PEM text, the keys that sign and verify the tokens of a fleet of devices:
+//! Ed25519 and P-256, in the forms that OpenSSL and JWT libraries write.
 
 use std::io;
 
@@ -54,7 +54,7 @@ fn encode_pem(label: &str, der: &[u8]) -> String {
 
 /// Parses all public keys in a PEM text.
 pub fn parse_public_keys(text: &[u8]) -> Result<Vec<PublicKey>, KeyError> {
-    let text = ringfort_base::text::decode_keys(text);
+    let text = ringfort_base::text::decode_key_file(text);
     if text.contains("PRIVATE KEY") {
         return Err(KeyError::UnexpectedPrivate);
     }
@@ -68,9 +68,9 @@ pub fn parse_public_keys(text: &[u8]) -> Result<Vec<PublicKey>, KeyError> {
         _ => Err(KeyError::UnsupportedPublic),
     };
 
-    let parsed = SubjectPublicKeyInfoDer::pem_slice_iter(text.as_bytes())
-        .map(|der| parse_key(der.map_err(|_broken| KeyError::MalformedPublic)?));
-    let keys = parsed.collect::<Result<Vec<_>, _>>()?;
+    let key_results = SubjectPublicKeyInfoDer::pem_slice_iter(text.as_bytes())
+        .map(|der| parse_key(der.map_err(|_pem_error| KeyError::MalformedPublic)?));
+    let keys = key_results.collect::<Result<Vec<_>, _>>()?;
     if keys.is_empty() {
         return Err(KeyError::MalformedPublic);
     }
@@ -87,7 +87,7 @@ pub fn public_key_to_pem(key: &PublicKey) -> String {
 
 /// Parses a private key in unencrypted PKCS #8.
 pub(super) fn parse_private_key(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, KeyError> {
-    let text = ringfort_base::text::decode_keys(text);
+    let text = ringfort_base::text::decode_key_file(text);
     PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).map_err(|_parse_error| {
         if text.contains("EC PRIVATE KEY") || text.contains("ENCRYPTED") {
             KeyError::NotPlainPkcs8
@@ -98,7 +98,7 @@ pub(super) fn parse_private_key(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'stati
 }
 
 /// Generates a private Ed25519 key as PEM text.
-pub fn generate() -> io::Result<Redacted<String>> {
+pub fn generate_private_key() -> io::Result<Redacted<String>> {
     Ok(Redacted::new(encode_pem(
         "PRIVATE KEY",
         &[ED25519_PRIVATE_PREFIX, &rng::array::<32>()?].concat(),

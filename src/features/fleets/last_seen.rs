@@ -35,7 +35,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use std::time::Instant;
-use table::{Contact, ContactTable, DEVICES_MAX, Refusal, Sample};
+use table::{Contact, ContactTable, DEVICES_MAX, DeviceSample, Refusal};
 
 /// The most ids that one search returns.
 pub const SEARCH_RESULTS_MAX: usize = 500;
@@ -78,9 +78,9 @@ pub struct DeviceCounts {
 /// The last contacts, by device id and then by fleet name.
 pub type Contacts = BTreeMap<String, BTreeMap<String, Contact>>;
 
-/// Returns the key of a fleet in the table and its files. The key includes the fleet's generation,
-/// so that a node that missed a fleet's removal does not attribute the old contacts to a new fleet
-/// with the same name.
+/// Returns the key of a fleet (a named set of devices) in the table and its files. The key includes
+/// the fleet's generation, which distinguishes fleets that have had the same name. So a node that
+/// missed a fleet's removal does not attribute the old contacts to the new fleet.
 fn fleet_key(state: &State, name: &str) -> String {
     match state.fleet_generation(name) {
         0 => name.to_owned(),
@@ -100,9 +100,9 @@ impl LastSeen {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             path,
-            // Save soon if there are pending removals. Until then, a restart would also drop the
-            // new contact of a removed device that has returned.
-            has_unsaved_changes: removals.needs_save().into(),
+            // Save soon if there are pending removals. While a removal is pending, a restart drops
+            // that device's contact, even if the device has made a new request since its removal.
+            has_unsaved_changes: removals.needs_table_save().into(),
             removals: Mutex::new(removals),
             table: Mutex::default(),
             failed_saves: 0.into(),
@@ -110,7 +110,7 @@ impl LastSeen {
     }
 
     pub fn now_s(&self) -> u32 {
-        u32::try_from(self.cluster.time_ms() / 1000).unwrap_or(u32::MAX)
+        u32::try_from(self.cluster.earliest_time_ms() / 1000).unwrap_or(u32::MAX)
     }
 
     pub(super) fn record(&self, device: &Device, refusal: Option<Refusal>) {
@@ -126,11 +126,11 @@ impl LastSeen {
         self.has_unsaved_changes.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn local_count(&self) -> u64 {
+    pub(super) fn local_device_count(&self) -> u64 {
         self.table.lock().len() as u64
     }
 
-    pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
+    pub(super) fn save_failure_finding(&self, me: Subject) -> Option<Finding> {
         if self.failed_saves.load(Ordering::Relaxed) < 2 {
             return None;
         }
@@ -148,7 +148,7 @@ impl LastSeen {
     /// Returns the first [`SEARCH_RESULTS_MAX`] ids that match on any node, and the nodes that did not
     /// respond. An id may be a false positive, because another node may have a later contact that
     /// does not match.
-    pub async fn find(
+    pub async fn find_device_ids(
         self: &Arc<Self>,
         search: &DeviceSearch,
     ) -> Result<(Vec<String>, Vec<Unanswered>), NodeError> {
@@ -168,7 +168,7 @@ impl LastSeen {
     }
 
     /// Returns the latest contact that any node has of each id, and the nodes that did not respond.
-    pub async fn lookup(&self, ids: &[String]) -> (Contacts, Vec<Unanswered>) {
+    pub async fn last_contacts(&self, ids: &[String]) -> (Contacts, Vec<Unanswered>) {
         let request = DiagnosisQuery::Devices(DevicesRequest::Lookup(ids.to_vec()));
         let (contacts_by_node, unanswered) = self
             .cluster
@@ -185,7 +185,7 @@ impl LastSeen {
                 .or_default()
                 .entry(fleet)
                 .or_insert(contact);
-            if table::recency(contact.at_s, now_s) > table::recency(latest.at_s, now_s) {
+            if table::recency_rank(contact.at_s, now_s) > table::recency_rank(latest.at_s, now_s) {
                 *latest = contact;
             }
         }
@@ -193,7 +193,7 @@ impl LastSeen {
     }
 
     /// Counts the devices of one fleet, or of all fleets, across all nodes.
-    pub async fn count(&self, fleet: Option<&str>, timeout: Duration) -> DeviceCounts {
+    pub async fn count_devices(&self, fleet: Option<&str>, timeout: Duration) -> DeviceCounts {
         if self.fleet_keys(fleet).is_empty() {
             return DeviceCounts {
                 is_exact: true,
@@ -206,17 +206,17 @@ impl LastSeen {
             .cluster
             .ask_all(request, timeout, async { self.sample_locally(fleet) })
             .await;
-        let (samples, recent_samples, full_flags): (Vec<_>, Vec<_>, Vec<_>) =
+        let (samples, recent_samples, is_full_by_node): (Vec<_>, Vec<_>, Vec<_>) =
             responses.into_iter().collect();
 
         let now_s = self.now_s();
-        let sample = Sample::union(samples, now_s);
+        let sample = DeviceSample::union(samples, now_s);
         DeviceCounts {
-            known: sample.count(|_| true),
-            active: Sample::union(recent_samples, now_s)
-                .count(|at_s| table::is_active(at_s, now_s)),
+            known: sample.estimate_count(|_| true),
+            active: DeviceSample::union(recent_samples, now_s)
+                .estimate_count(|at_s| table::is_active(at_s, now_s)),
             is_exact: sample.is_exact(),
-            is_full: full_flags.contains(&true),
+            is_full: is_full_by_node.contains(&true),
             unanswered,
         }
     }
@@ -298,7 +298,7 @@ impl LastSeen {
             .collect()
     }
 
-    fn is_removed(&self, key: &str) -> bool {
+    fn is_fleet_removed(&self, key: &str) -> bool {
         self.fleet_keys(Some(fleet_name(key))) != [key]
     }
 
@@ -322,7 +322,7 @@ impl LastSeen {
     fn scan(&self, fleet: &str, search: &DeviceSearch) -> Vec<String> {
         let now_s = self.now_s();
         let mut matching_ids = Vec::new();
-        let mut after = search.after.clone();
+        let mut after = search.after_id.clone();
         while matching_ids.len() < SEARCH_RESULTS_MAX {
             let table = self.table.lock();
             let mut last_id = None;
@@ -355,39 +355,43 @@ impl LastSeen {
 
     /// Returns a sample of all devices, a sample of the recently seen devices, and whether the
     /// table is full.
-    fn sample_locally(&self, fleet: Option<&str>) -> (Sample, Sample, bool) {
+    fn sample_locally(&self, fleet: Option<&str>) -> (DeviceSample, DeviceSample, bool) {
         let (fleet_keys, now_s) = (self.fleet_keys(fleet), self.now_s());
-        let all = fleet_keys
+        let all_time_samples = fleet_keys
             .iter()
             .map(|fleet| self.table.lock().sample(fleet))
             .collect();
-        let recent = fleet_keys
+        let recent_samples = fleet_keys
             .iter()
             .map(|fleet| self.table.lock().recent_sample(fleet, now_s))
             .collect();
         (
-            Sample::union(all, now_s),
-            Sample::union(recent, now_s),
+            DeviceSample::union(all_time_samples, now_s),
+            DeviceSample::union(recent_samples, now_s),
             self.table.lock().len() >= DEVICES_MAX,
         )
     }
 
-    /// Waits until a fleet is removed. After a restart the control state may be behind, but that
-    /// does not look like a removal: it only lacks fleets that appear later.
+    /// Waits until a fleet is removed. After a restart this node's copy of the cluster
+    /// configuration may be out of date. Catching up is not mistaken for a removal, because only a
+    /// fleet that disappears counts.
     async fn wait_for_fleet_removal(&self) {
         let mut control_changes = self.control.watch_index();
         loop {
             let previous_fleets = self.fleet_keys(None);
             let _never_closed = control_changes.changed().await;
-            if previous_fleets.iter().any(|fleet| self.is_removed(fleet)) {
+            if previous_fleets
+                .iter()
+                .any(|fleet| self.is_fleet_removed(fleet))
+            {
                 return;
             }
         }
     }
 
     fn has_removed_fleet(&self) -> bool {
-        let fleets = self.table.lock().fleets();
-        fleets.iter().any(|fleet| self.is_removed(fleet))
+        let fleets = self.table.lock().fleet_keys();
+        fleets.iter().any(|fleet| self.is_fleet_removed(fleet))
     }
 
     async fn run_blocking(
@@ -405,7 +409,7 @@ impl LastSeen {
     fn load(&self) -> io::Result<()> {
         let mut reader = match File::open(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            opened => BufReader::new(opened?),
+            open_result => BufReader::new(open_result?),
         };
 
         let mut result = Ok(());
@@ -437,9 +441,9 @@ impl LastSeen {
     fn save(&self) -> io::Result<()> {
         let temp_path = self.path.with_extension("next");
         let write = || {
-            // Only the removals up to now may be dropped afterwards. A device that is removed later
-            // may already have been written to the new file.
-            let saved_removals = self.removals.lock().len();
+            // After the save, only the removals recorded so far may be dropped from the list. A
+            // device that is removed during the save may already have been written to the new file.
+            let saved_removal_count = self.removals.lock().len();
 
             let mut output = File::create(&temp_path)?;
             self.visit_pages(&mut |page| file::write_page(&mut output, page))?;
@@ -449,13 +453,13 @@ impl LastSeen {
             if let Some(dir) = self.path.parent() {
                 File::open(dir)?.sync_all()?;
             }
-            self.removals.lock().drop_oldest(saved_removals)
+            self.removals.lock().drop_oldest(saved_removal_count)
         };
 
         write().inspect_err(|_| {
             self.has_unsaved_changes.store(true, Ordering::Relaxed);
             self.failed_saves.fetch_add(1, Ordering::Relaxed);
-            let _may_not_exist = fs::remove_file(&temp_path);
+            let _remove_result = fs::remove_file(&temp_path);
         })?;
         self.failed_saves.store(0, Ordering::Relaxed);
         Ok(())
@@ -479,10 +483,11 @@ impl LastSeen {
         &self,
         visit: &mut dyn FnMut(&file::ContactPage) -> io::Result<()>,
     ) -> io::Result<()> {
-        let fleets = self.table.lock().fleets();
+        let fleets = self.table.lock().fleet_keys();
         for fleet in fleets {
-            if self.is_removed(&fleet) {
-                let _freed_after_unlock = self.table.lock().remove_fleet(&fleet);
+            if self.is_fleet_removed(&fleet) {
+                // Bind the rows, so that they are freed after the lock is released.
+                let _removed_rows = self.table.lock().remove_fleet(&fleet);
                 continue;
             }
 
@@ -508,11 +513,11 @@ impl LastSeen {
 pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
     // Unicode case folding allocates, which a scan of millions of ids should avoid. So ASCII takes
     // the fast path below.
-    if !id.is_ascii() || !search.text.is_ascii() {
-        return Phrase::new(&search.text).is_in(id);
+    if !id.is_ascii() || !search.id_substring.is_ascii() {
+        return Phrase::new(&search.id_substring).is_in(id);
     }
 
-    let text = search.text.as_bytes();
+    let text = search.id_substring.as_bytes();
     text.is_empty()
         || id
             .as_bytes()
@@ -556,7 +561,7 @@ impl Worker<Option<Instant>> for LastSeen {
                 }
             }
         }
-        let interval_for_size = Duration::from_secs(self.local_count() / SAVED_ROWS_PER_S);
+        let interval_for_size = Duration::from_secs(self.local_device_count() / SAVED_ROWS_PER_S);
         Wake::After(SAVE_INTERVAL_MIN.max(interval_for_size))
     }
 

@@ -1,5 +1,6 @@
-//! Defines fleets, blocks their devices, and shows what the cluster stores for one device. A
-//! fleet's patterns name the keys that each of its devices may read or write.
+//! Defines fleets (sets of devices with the same access rules), blocks their devices, and shows
+//! what the cluster stores for one device. A fleet's patterns name the data keys that each of its
+//! devices may read or write.
 
 use std::ops::Bound;
 
@@ -11,7 +12,7 @@ use super::{Fleets, keys};
 use crate::kv_requests::forward_range;
 use crate::presence::view::Present;
 use ringfort_base::{schema, time};
-use ringfort_proto::access::fleet::{self, Definition, Pattern, RATE_DEFAULT};
+use ringfort_proto::access::fleet::{self, FleetDefinition, Pattern, RATE_DEFAULT};
 use ringfort_proto::applied::Applied;
 use ringfort_proto::control::fleets::{Fleet, FleetCommand, IDS_PER_COMMAND_MAX};
 use ringfort_proto::control::{Command, State};
@@ -115,7 +116,7 @@ pub struct SavedFleet {
 }
 
 impl Document {
-    fn of(definition: &Definition) -> Self {
+    fn from_definition(definition: &FleetDefinition) -> Self {
         let to_strings = |patterns: &[Pattern]| patterns.iter().map(ToString::to_string).collect();
         Self {
             keys: definition
@@ -130,7 +131,7 @@ impl Document {
         }
     }
 
-    pub fn parse(&self) -> Result<Definition, NodeError> {
+    pub fn to_definition(&self) -> Result<FleetDefinition, NodeError> {
         let parse_patterns = |field: &str, texts: &[String]| {
             texts
                 .iter()
@@ -142,7 +143,7 @@ impl Document {
         });
         let keys = keys.collect::<Result<Vec<_>, _>>()?.concat();
 
-        Ok(Definition {
+        Ok(FleetDefinition {
             keys,
             read: parse_patterns("read", &self.read)?,
             write: parse_patterns("write", &self.write)?,
@@ -166,7 +167,7 @@ impl FleetView {
         let definition = &fleet.definition;
         let Document {
             keys, read, write, ..
-        } = Document::of(definition);
+        } = Document::from_definition(definition);
         Self {
             name: name.to_owned(),
             keys,
@@ -178,8 +179,8 @@ impl FleetView {
             read,
             write,
             rate: definition.rate,
-            volume: state.fleet_volume(name),
-            blocked: fleet.blocked.len(),
+            volume: state.fleet_bytes_per_hour(name),
+            blocked: fleet.blocked_ids.len(),
             warnings: state.warnings_of_fleet(definition),
         }
     }
@@ -196,8 +197,8 @@ impl Fleets {
             .collect()
     }
 
-    /// Refreshes the control state and returns a fleet, because another node may have just changed
-    /// the fleet.
+    /// Returns a fleet. First refreshes this node's copy of the cluster configuration, because
+    /// another node may have just changed the fleet.
     async fn latest_fleet(&self, name: &str) -> Result<Fleet, NodeError> {
         self.control.catch_up_if_possible().await;
         Ok(self.control.state().fleet(name)?.clone())
@@ -221,7 +222,7 @@ impl Fleets {
                 .into());
         }
 
-        let definition = document.parse()?;
+        let definition = document.to_definition()?;
         definition
             .check()
             .map_err(|reason| Reason::Invalid.because(reason.to_string()))?;
@@ -230,6 +231,7 @@ impl Fleets {
                 .map_err(|error| Reason::Invalid.because(error.to_string()))?;
         }
 
+        // Setting the definition and the write quota in one command needs data format level 4.
         if let Some(bytes_per_hour) = document.volume
             && self.control.state().level() >= Level::FOUR
         {
@@ -238,7 +240,7 @@ impl Fleets {
                 definition,
                 bytes_per_hour,
             };
-            return Ok(self.control.submit(caller, Command::Fleet(put)).await? == Applied::Made);
+            return Ok(self.control.submit(caller, Command::Fleet(put)).await? == Applied::Created);
         }
 
         let put = FleetCommand::Put {
@@ -247,9 +249,9 @@ impl Fleets {
         };
         let applied = self.control.submit(caller, Command::Fleet(put)).await?;
         if let Some(bytes_per_hour) = document.volume {
-            set_volume(&self.control, caller, name, bytes_per_hour).await?;
+            set_write_quota(&self.control, caller, name, bytes_per_hour).await?;
         }
-        Ok(applied == Applied::Made)
+        Ok(applied == Applied::Created)
     }
 
     pub async fn remove(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
@@ -295,7 +297,7 @@ impl Fleets {
     ) -> Result<(Vec<String>, bool), NodeError> {
         let fleet = self.latest_fleet(name).await?;
         let mut ids = fleet
-            .blocked
+            .blocked_ids
             .range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         Ok((
             ids.by_ref().take(limit).cloned().collect(),
@@ -308,7 +310,7 @@ impl Fleets {
     pub async fn device_view(&self, name: &str, id: &str) -> Result<DeviceView, NodeError> {
         let Fleet {
             definition,
-            blocked,
+            blocked_ids,
         } = self.latest_fleet(name).await?;
         fleet::check_id(id).map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
@@ -343,7 +345,7 @@ impl Fleets {
         Ok(DeviceView {
             fleet: name.to_owned(),
             id: id.to_owned(),
-            blocked: blocked.contains(id),
+            blocked: blocked_ids.contains(id),
             parts,
         })
     }
@@ -375,7 +377,7 @@ impl Fleets {
                 entries
                     .iter()
                     .map(|(file, version)| {
-                        key_view(file.key().as_bytes(), version.size, version.at_ms)
+                        key_view(file.key().as_bytes(), version.size, version.uploaded_ms)
                     })
                     .collect()
             }
@@ -387,7 +389,7 @@ impl Fleets {
                     .keys;
                 entries
                     .iter()
-                    .map(|entry| key_view(&entry.key, entry.size, entry.at_ms))
+                    .map(|entry| key_view(&entry.key, entry.size, entry.modified_ms))
                     .collect()
             }
         };
@@ -398,7 +400,10 @@ impl Fleets {
         pattern_view.more = pattern_view.keys.len() > KEYS_PER_PATTERN_MAX;
         pattern_view.keys.truncate(KEYS_PER_PATTERN_MAX);
 
-        pattern_view.present = match (self.presence.bucket_names().contains(bucket), is_one_key) {
+        pattern_view.present = match (
+            self.presence.enabled_bucket_names().contains(bucket),
+            is_one_key,
+        ) {
             (false, _) => Vec::new(),
             (true, true) => self
                 .presence
@@ -417,7 +422,7 @@ impl Fleets {
     }
 }
 
-async fn set_volume(
+async fn set_write_quota(
     control: &Control,
     caller: &Caller,
     name: &str,
@@ -436,14 +441,14 @@ async fn set_volume(
 /// Returns the backup lines of all fleets.
 pub fn backup_lines(state: &State) -> impl Iterator<Item = SavedFleet> {
     state.sections.fleets.iter().flat_map(|(name, fleet)| {
-        let mut ids = fleet.blocked.iter();
+        let mut ids = fleet.blocked_ids.iter();
         // A restore treats a missing `volume` as no limit.
-        let volume = Some(state.fleet_volume(name)).filter(|volume| *volume > 0);
-        (0..fleet.blocked.len().div_ceil(IDS_PER_COMMAND_MAX).max(1)).map(move |_| SavedFleet {
+        let volume = Some(state.fleet_bytes_per_hour(name)).filter(|volume| *volume > 0);
+        (0..fleet.blocked_ids.len().div_ceil(IDS_PER_COMMAND_MAX).max(1)).map(move |_| SavedFleet {
             name: name.clone(),
             definition: Document {
                 volume,
-                ..Document::of(&fleet.definition)
+                ..Document::from_definition(&fleet.definition)
             },
             blocked: ids.by_ref().take(IDS_PER_COMMAND_MAX).cloned().collect(),
         })
@@ -451,15 +456,15 @@ pub fn backup_lines(state: &State) -> impl Iterator<Item = SavedFleet> {
 }
 
 /// Returns the commands that restore the saved fleets, and the fleets that already exist with a
-/// different definition. An existing fleet keeps its definition, but the saved ids are blocked in
-/// it too.
+/// different definition. An existing fleet keeps its definition, but the saved blocked ids are
+/// added to its block list.
 fn plan_restore(
     state: &State,
-    saved: &[SavedFleet],
+    saved_fleets: &[SavedFleet],
 ) -> Result<(Vec<FleetCommand>, Vec<String>), NodeError> {
     let mut commands = Vec::new();
     let mut conflicting_fleets = Vec::new();
-    for lines in saved.chunk_by(|line, next| line.name == next.name) {
+    for lines in saved_fleets.chunk_by(|line, next| line.name == next.name) {
         let Some(SavedFleet {
             name, definition, ..
         }) = lines.first()
@@ -468,7 +473,7 @@ fn plan_restore(
         };
 
         let bytes_per_hour = definition.volume.unwrap_or(0);
-        let definition = definition.parse()?;
+        let definition = definition.to_definition()?;
         let existing = state
             .fleet(name)
             .ok()
@@ -481,7 +486,7 @@ fn plan_restore(
         // The fleet's public keys are restored last, so that no device is admitted before the block
         // list is complete.
         if existing.is_none() {
-            commands.push(put(Definition {
+            commands.push(put(FleetDefinition {
                 keys: Vec::new(),
                 ..definition.clone()
             }));
@@ -508,22 +513,22 @@ fn plan_restore(
 
 /// Simulates a restore on a copy of the state, because the fleets of a backup may conflict with
 /// existing fleets.
-pub fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeError> {
-    let mut copy = state.clone();
-    for command in plan_restore(state, saved)?.0 {
-        copy.apply(Command::Fleet(command))?;
+pub fn check_restore(state: &State, saved_fleets: &[SavedFleet]) -> Result<(), NodeError> {
+    let mut state_copy = state.clone();
+    for command in plan_restore(state, saved_fleets)?.0 {
+        state_copy.apply(Command::Fleet(command))?;
     }
     Ok(())
 }
 
-/// Restores fleets. Returns the fleets that already exist with a different definition, which they
-/// keep.
+/// Restores fleets. A fleet that already exists keeps its definition. Returns the existing fleets
+/// whose definition differs from the saved one.
 pub async fn restore(
     control: &Control,
     caller: &Caller,
-    saved: &[SavedFleet],
+    saved_fleets: &[SavedFleet],
 ) -> Result<Vec<String>, NodeError> {
-    let (commands, conflicting_fleets) = plan_restore(&control.state(), saved)?;
+    let (commands, conflicting_fleets) = plan_restore(&control.state(), saved_fleets)?;
     for command in commands {
         control.recheck_access(caller)?;
         control.submit(caller, Command::Fleet(command)).await?;

@@ -1,5 +1,5 @@
-//! Finds keys by an index. Each round requests candidates from a read quorum of every partition,
-//! and then reads each candidate to check that it still matches.
+//! Finds keys by an index on a JSON field. Each round requests candidate keys from a read quorum of
+//! every partition, and then reads each candidate to check that it still matches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{OPERATION_BUDGET, ROWS_BUDGET};
+use ringfort_base::limits::{OPERATION_BUDGET, PEER_ROWS_TIMEOUT};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::kv::index::{
     self, Candidates, Index, IndexRequest, IndexResponse, Search, Selection, Type,
@@ -50,7 +50,7 @@ pub struct Query {
     pub before: Option<String>,
     /// Selects only the keys with this prefix.
     pub prefix: Vec<u8>,
-    /// The cursor: [`ResultPage::next`] of the previous page.
+    /// The cursor: [`ResultPage::resume_after`] of the previous page.
     pub after: Option<Vec<u8>>,
     pub reverse: bool,
     pub limit: usize,
@@ -83,7 +83,7 @@ impl Query {
             starts_with: encode_value("starts", &self.starts_with)?,
             from: encode_value("from", &self.from)?,
             before: encode_value("before", &self.before)?,
-            prefix: self.prefix.clone(),
+            key_prefix: self.prefix.clone(),
         })
     }
 }
@@ -97,7 +97,7 @@ struct QueryRun<'r> {
     search: Search,
     began: SteadyTime,
     /// The partitions that each node has failed to search.
-    unserved: BTreeMap<NodeId, Partitions>,
+    failed_partitions: BTreeMap<NodeId, Partitions>,
     /// Whether a node has reported that it is still building the index.
     is_building: bool,
 }
@@ -113,28 +113,28 @@ impl Indexes {
             Err(not_found @ NodeError::NotFound { .. }) if default_name != query.index => self
                 .find_index(bucket, &default_name)
                 .await
-                .map_err(|_also_missing| not_found)?,
+                .map_err(|_fallback_error| not_found)?,
             result => result?,
         };
 
         let selection = query.selection(definition.of_type)?;
-        let mut span = selection.span(if query.reverse {
-            ScanOrder::Back
+        let mut range = selection.position_range(if query.reverse {
+            ScanOrder::Backward
         } else {
             ScanOrder::Forward
         });
         if let Some(after) = &query.after {
-            span.skip_through(after);
+            range.skip_through(after);
         }
 
-        let prefix = Blob(query.prefix.clone().into());
+        let key_prefix = Blob(query.prefix.clone().into());
         // One extra row shows whether there is another page.
         let limit = u32::try_from(query.limit + 1).unwrap_or(u32::MAX);
         let search = Search {
             index: Index::new(bucket.id, &definition),
             partitions: Partitions::ALL,
-            prefix,
-            span,
+            key_prefix,
+            range,
             limit,
         };
 
@@ -145,7 +145,7 @@ impl Indexes {
             selection,
             search,
             began: SteadyTime::now(),
-            unserved: BTreeMap::new(),
+            failed_partitions: BTreeMap::new(),
             is_building: false,
         };
         let page = Box::pin(run.collect_page()).await;
@@ -163,25 +163,27 @@ impl QueryRun<'_> {
     }
 
     async fn collect_page(mut self) -> Result<ResultPage, NodeError> {
-        // The returned cursor is always the position of a candidate. Any other position could
-        // reveal keys outside the prefix to which a token is limited.
+        // The returned cursor is always the index position of a candidate. A position contains a
+        // key, so any other position could reveal a key outside the prefix to which the caller's
+        // token is limited.
         let mut page = ResultPage::new(self.query.limit, self.query.with_values);
         let mut last_position = None;
         loop {
             let Candidates {
                 positions,
-                reached: resume_position,
-            } = self.candidates().await?;
+                scanned_through: resume_position,
+            } = self.fetch_candidates().await?;
             let concurrency = CONCURRENT_READS_MAX.min(self.query.limit + 1);
             let mut hits = stream::iter(positions)
-                .map(|position| self.read(position))
+                .map(|position| self.read_candidate(position))
                 .buffered(concurrency);
             while let Some((position, hit)) = hits.try_next().await? {
-                let is_full = hit.is_some_and(|(listed, object)| !page.push(listed, object));
+                let is_full =
+                    hit.is_some_and(|(listed_key, object)| !page.push(listed_key, object));
                 if is_full
                     || last_position.is_some() && SteadyTime::now() >= self.began + PAGE_TIME_MAX
                 {
-                    page.next = if is_full {
+                    page.resume_after = if is_full {
                         last_position
                     } else {
                         Some(position.0.to_vec())
@@ -196,20 +198,20 @@ impl QueryRun<'_> {
                 return Ok(page);
             };
             if last_position.is_some() && SteadyTime::now() >= self.began + PAGE_TIME_MAX {
-                page.next = last_position;
+                page.resume_after = last_position;
                 return Ok(page);
             }
-            self.search.span.skip_through(&resume_position.0);
+            self.search.range.skip_through(&resume_position.0);
         }
     }
 
     /// Reads the candidate at an index position. Returns the position, together with the key and
     /// its object if the key still matches the query.
-    async fn read(
+    async fn read_candidate(
         &self,
         position: Blob,
     ) -> Result<(Blob, Option<(ListedKey, Arc<Object>)>), NodeError> {
-        let Search { index, span, .. } = &self.search;
+        let Search { index, range, .. } = &self.search;
         let kv = &self.indexes.kv;
         let wall_ms = WallTime::now().as_millis();
         let key = Key::new(index::key_of(&position.0).unwrap_or_default().to_vec())?;
@@ -221,7 +223,7 @@ impl QueryRun<'_> {
         };
         if !self
             .selection
-            .is_hit(index, &position.0, &object, span.way, wall_ms)
+            .is_hit(index, &position.0, &object, range.order, wall_ms)
         {
             return Ok((position, None));
         }
@@ -241,22 +243,22 @@ impl QueryRun<'_> {
             ));
         }
 
-        let (size, at_ms) = object.size_and_time(wall_ms);
-        let listed = ListedKey {
+        let (size, modified_ms) = object.size_and_modified_ms(wall_ms);
+        let listed_key = ListedKey {
             key: key.as_bytes().to_vec(),
             size,
-            at_ms,
+            modified_ms,
         };
-        Ok((position, Some((listed, object))))
+        Ok((position, Some((listed_key, object))))
     }
 
     /// Collects the next candidates from a read quorum of every partition. Tries other replicas if
     /// a node fails, and starts over if partitions have been reassigned.
-    async fn candidates(&mut self) -> Result<Candidates, NodeError> {
+    async fn fetch_candidates(&mut self) -> Result<Candidates, NodeError> {
         while self.remaining_ms() > 0 {
             let view = self.indexes.control.view();
             let bucket = self.search.index.bucket;
-            let bucket_state = view.bucket(bucket).ok_or(NodeError::BucketGone)?;
+            let bucket_state = view.bucket_info(bucket).ok_or(NodeError::BucketGone)?;
             let quorum_rules: Vec<_> = view
                 .state
                 .layout
@@ -264,19 +266,19 @@ impl QueryRun<'_> {
                 .map(|(partition, assignment)| {
                     (
                         partition,
-                        to_owned_quorum(assignment.read_quorum(bucket_state.numbers)),
+                        to_owned_quorum(assignment.read_quorum(bucket_state.replication)),
                     )
                 })
                 .collect();
 
-            let plan = match rows::plan(
+            let plan = match rows::assign_partitions(
                 &quorum_rules,
                 &owners_by_preference(&self.indexes.kv, &quorum_rules),
-                &self.unserved,
+                &self.failed_partitions,
             ) {
                 Ok(plan) => plan,
                 Err(TooFewOwners { available, need }) if !self.is_building => {
-                    let is_single_node = view.state.layout.nodes.len() == 1;
+                    let is_single_node = view.state.layout.candidates.len() == 1;
                     let gap = self
                         .indexes
                         .store
@@ -298,7 +300,7 @@ impl QueryRun<'_> {
                     return Err(NodeError::IndexBuilding(self.query.index.clone()));
                 }
                 Err(_) => {
-                    self.unserved = BTreeMap::new();
+                    self.failed_partitions = BTreeMap::new();
                     self.is_building = false;
                     tokio::time::sleep(BUILD_POLL_INTERVAL).await;
                     continue;
@@ -311,15 +313,18 @@ impl QueryRun<'_> {
             )
             .await;
             let mut candidate_lists = Vec::with_capacity(plan.len());
-            for ((node, requested), response) in plan.iter().zip(responses) {
+            for ((node, requested_partitions), response) in plan.iter().zip(responses) {
                 self.is_building |= matches!(response, Ok(IndexResponse::Building(_)));
                 match response {
                     Ok(IndexResponse::Found(candidates)) => candidate_lists.push(candidates),
                     Ok(
                         IndexResponse::Building(partitions)
                         | IndexResponse::Unavailable(partitions),
-                    ) if !partitions.intersection(*requested).is_empty() => {
-                        self.unserved.entry(*node).or_default().extend(partitions);
+                    ) if !partitions.intersection(*requested_partitions).is_empty() => {
+                        self.failed_partitions
+                            .entry(*node)
+                            .or_default()
+                            .extend(partitions);
                     }
                     Err(Some(control_index)) => {
                         let deadline =
@@ -330,13 +335,13 @@ impl QueryRun<'_> {
                             .await;
                     }
                     Ok(_) | Err(None) => {
-                        self.unserved.insert(*node, Partitions::ALL);
+                        self.failed_partitions.insert(*node, Partitions::ALL);
                     }
                 }
             }
 
             if candidate_lists.len() == plan.len() {
-                return Ok(Candidates::join(candidate_lists, self.search.span.way));
+                return Ok(Candidates::merge(candidate_lists, self.search.range.order));
             }
         }
         Err(NodeError::TooSlow {
@@ -358,7 +363,8 @@ impl QueryRun<'_> {
         });
         let cluster = &self.indexes.cluster;
         let epoch = view.state.layout.version;
-        let timeout = Duration::from_millis(self.remaining_ms().min(time::millis(ROWS_BUDGET)));
+        let timeout =
+            Duration::from_millis(self.remaining_ms().min(time::millis(PEER_ROWS_TIMEOUT)));
 
         let (response, control_index) = if node == cluster.identity.node {
             (self.indexes.handle_request(epoch, request).await, 0)
@@ -377,7 +383,7 @@ impl QueryRun<'_> {
 
         if let Response::Index(response) = response {
             Ok(*response)
-        } else if response == Response::Refused(RefusalReason::Stale) {
+        } else if response == Response::Refused(RefusalReason::StaleEpoch) {
             Err(Some(control_index))
         } else {
             Err(None)

@@ -24,29 +24,31 @@ fn dotted_path(field: &str) -> Option<Vec<String>> {
     Some(field.split('.').map(str::to_owned).collect())
 }
 
-/// Turns a field name with dots into a nested path, if the sampled values have that path and no
-/// field with that literal name.
+/// Turns a field name with dots into a nested path, if the sampled values have that path and none
+/// has a field whose name contains the dots literally.
 pub(super) fn resolve_dotted_field(definition: Definition, values: &[Vec<u8>]) -> Definition {
-    let is_field_name =
+    let has_literal_field =
         || !field_values(values, std::slice::from_ref(&definition.field)).is_empty();
     match dotted_path(&definition.field) {
-        Some(path) if !is_field_name() && !field_values(values, &path).is_empty() => Definition {
-            field: pointer::join(&path),
-            ..definition
-        },
+        Some(path) if !has_literal_field() && !field_values(values, &path).is_empty() => {
+            Definition {
+                field: pointer::format_path(&path),
+                ..definition
+            }
+        }
         _ => definition,
     }
 }
 
 /// Returns warnings about the values that the index will leave out.
-pub(super) fn warnings(definition: &Definition, values: &[Vec<u8>]) -> Vec<String> {
+pub(super) fn unindexed_value_warnings(definition: &Definition, values: &[Vec<u8>]) -> Vec<String> {
     let field = definition.field.escape_debug();
-    let fields = field_values(
+    let sampled_field_values = field_values(
         values,
-        &pointer::of_field(&definition.field).unwrap_or_default(),
+        &pointer::parse_field_path(&definition.field).unwrap_or_default(),
     );
 
-    if fields.is_empty() {
+    if sampled_field_values.is_empty() {
         let mut warnings = Vec::new();
         if !values.is_empty() {
             warnings.push(format!(
@@ -57,13 +59,13 @@ pub(super) fn warnings(definition: &Definition, values: &[Vec<u8>]) -> Vec<Strin
         if let Some(path) = dotted_path(&definition.field) {
             warnings.push(format!(
                 "`{field}` is one name; for a field inside another, write `{}`",
-                pointer::join(&path).escape_debug()
+                pointer::format_path(&path).escape_debug()
             ));
         }
         return warnings;
     }
 
-    let texts = fields
+    let texts = sampled_field_values
         .iter()
         .filter_map(|json| serde_json::from_str::<String>(json).ok());
     let unindexed_values: Vec<_> = texts

@@ -1,5 +1,6 @@
-//! Records when the ids of one bucket went offline. The tombstones of their presence rows are soon
-//! purged, so each node keeps the latest departures in memory.
+//! Records when the ids (usually devices) of one bucket went offline. A departure deletes the id's
+//! presence rows, and their tombstones are soon purged. So each node keeps the latest departures in
+//! memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -50,10 +51,10 @@ impl Departures {
 
     /// Returns the departures of the ids with this prefix, sorted by id.
     pub(super) fn with_prefix(&self, prefix: &str) -> Vec<Departure> {
-        let from_prefix = self
+        let entries_from_prefix = self
             .by_id
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        let matching = from_prefix.take_while(|(id, _)| id.starts_with(prefix));
+        let matching = entries_from_prefix.take_while(|(id, _)| id.starts_with(prefix));
         matching
             .map(|(id, at_ms)| Departure {
                 at_ms: *at_ms,

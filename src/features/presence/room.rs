@@ -1,5 +1,6 @@
-//! Enforces the limits of presence on ids and buckets, and stops a single device or token from
-//! using them up.
+//! Presence tracks which ids (usually devices) are online. This module limits the number of ids in
+//! a bucket and the number of buckets with presence, and stops a single device or token from using
+//! up either limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,21 +18,22 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::Share;
 
-/// A device cannot make room by disabling presence in a bucket that has had it for less than this
-/// time. Each such change is audited, so a loop over many buckets must be slow.
-const DISPLACE_AFTER: Duration = Duration::from_secs(60);
+/// A request of a device may disable presence in an unused bucket, to free a slot, only after that
+/// bucket has been tracked for this long. Each such change is audited, so the delay keeps a loop
+/// over many buckets from flooding the audit log.
+const EVICTABLE_AFTER: Duration = Duration::from_secs(60);
 
 impl TrackedBucket {
     /// Checks the limits for an id that does not renew at this node yet.
     pub(super) fn check_capacity(&self, id: &str, quota: Option<&Share>) -> Result<(), NodeError> {
-        let cluster_count = self
-            .roster
+        let cluster_id_count = self
+            .present_ids
             .lock()
             .as_ref()
             .filter(|roster| !roster.has(id))
             .map_or(0, Roster::size);
-        let table = self.local_leases.lock();
-        let present_count = cluster_count.max(table.count());
+        let local_leases = self.local_leases.lock();
+        let present_count = cluster_id_count.max(local_leases.count());
         if present_count >= IDS_MAX {
             return Err(Reason::Full
                 .because(format!(
@@ -43,9 +45,11 @@ impl TrackedBucket {
         if let Some(quota) = quota
             && (quota.is_single_client() || present_count >= IDS_FOR_SHARED_TOKENS_MAX)
         {
-            let held_count = table.id_count_of(quota.number());
-            if held_count >= IDS_PER_DEVICE_MAX {
-                return Err(quota.refuse(&format!("{held_count} present ids of this bucket")));
+            let caller_id_count = local_leases.id_count_of(quota.owner_id());
+            if caller_id_count >= IDS_PER_DEVICE_MAX {
+                return Err(
+                    quota.refusal_error(&format!("{caller_id_count} present ids of this bucket"))
+                );
             }
         }
         Ok(())
@@ -53,8 +57,8 @@ impl TrackedBucket {
 }
 
 impl Presence {
-    /// Disables presence in buckets without present ids, until this caller may enable it in another
-    /// bucket.
+    /// Frees a slot under the limit on buckets with presence, by disabling presence in buckets that
+    /// have no present ids.
     pub(super) async fn free_bucket_slot(
         self: &Arc<Self>,
         caller: &Caller,
@@ -70,7 +74,7 @@ impl Presence {
             BUCKETS_MAX
         };
 
-        let names = self.bucket_names();
+        let names = self.enabled_bucket_names();
         let mut used_slots = names.len();
         for bucket in names {
             if used_slots >= buckets_max && self.is_unused(caller, &bucket).await? {
@@ -104,13 +108,15 @@ impl Presence {
             return Ok(false);
         };
 
-        let is_recent =
-            caller.share.is_some() && SteadyTime::now() < tracked.tracked_since + DISPLACE_AFTER;
+        let is_too_new_to_evict =
+            caller.share.is_some() && SteadyTime::now() < tracked.tracked_since + EVICTABLE_AFTER;
         let seems_empty = tracked
-            .roster
+            .present_ids
             .lock()
             .as_ref()
             .is_some_and(|roster| roster.size() == 0);
-        Ok(!is_recent && seems_empty && self.count(&tracked, "").await?.ids == 0)
+        Ok(!is_too_new_to_evict
+            && seems_empty
+            && self.count_present_ids(&tracked, "").await?.ids == 0)
     }
 }

@@ -1,6 +1,7 @@
-//! The background work for one bucket with presence. It applies row changes to the roster (the
-//! in-memory set of present ids), notifies the clients that watch the bucket, and removes the rows
-//! of ids that have stopped renewing.
+//! The background work for one bucket with presence, which tracks the ids (usually devices) that
+//! are online. An id has a stored row for each node at which it renews. This module applies row
+//! changes to the roster (the in-memory set of present ids), notifies the clients that watch the
+//! bucket, and removes the rows of ids that have stopped renewing.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::kv_requests::all_keys;
 use crate::watch::event::KeyChange;
 use crate::watch::subscription::{Event, Subscription};
 use ringfort_base::id::PartitionId;
-use ringfort_base::limits::ROWS_MAX;
+use ringfort_base::limits::PEER_ROWS_MAX;
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Sibling;
@@ -26,7 +27,7 @@ use ringfort_runtime::worker;
 use ringfort_store::gaps::Gap;
 use ringfort_store::partition::skip_damaged;
 
-const TICK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The retry delay after data corruption. It is long because each attempt reads all rows, and fails
 /// again until the lost rows are repaired or overwritten.
@@ -35,15 +36,20 @@ const DAMAGE_RETRY_DELAY: Duration = Duration::from_secs(120);
 /// leaves capacity for the requests of devices.
 const CONCURRENT_REMOVALS_MAX: usize = 128;
 /// A node that was cut off needs this long to receive a message from every peer again. Before that,
-/// it would wrongly remove their rows.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// it would take live peers for unreachable and remove their rows.
+const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
 impl Presence {
     /// Runs until the bucket is removed, its presence is disabled, or the node stops.
     pub(super) async fn run_sweeper(self: Arc<Self>, tracked: Arc<TrackedBucket>) {
         let mut control_changes = self.control.watch_index();
         let wait_for_removal = async {
-            while self.control.view().bucket(tracked.rows_bucket).is_some() {
+            while self
+                .control
+                .view()
+                .bucket_info(tracked.rows_bucket)
+                .is_some()
+            {
                 let _never_closed = control_changes.changed().await;
             }
         };
@@ -55,17 +61,17 @@ impl Presence {
             () = Box::pin(self.remove_expired(&tracked)) => {}
         }
 
-        // Compare the ids of the rows buckets, because presence may already have been enabled
-        // again.
+        // Match by the internal bucket that holds the rows. If presence has already been enabled
+        // again, the new entry has a different internal bucket, and must stay.
         self.buckets
             .lock()
             .retain(|_, other| other.rows_bucket != tracked.rows_bucket);
-        self.watches.announce_reset(tracked.bucket);
+        self.watches.publish_reset(tracked.bucket);
     }
 
     fn record_failure(&self, error: &NodeError) {
         // Log only at powers of two, because the quorum and disk alarms already report the cause.
-        if (self.failures.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two() {
+        if (self.failure_count.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two() {
             tracing::warn!(%error, "presence is out of date; it tries again");
             worker::record_error(&error);
         }
@@ -73,14 +79,14 @@ impl Presence {
 
     /// Keeps the roster up to date with the rows, and subscribes again after each failure.
     async fn follow_rows(&self, tracked: &TrackedBucket) {
-        // If presence was only just enabled, watching clients have missed only the current rows, so
-        // they can get one event per row instead of a reset.
+        // A reset event makes watching clients read everything again. If presence was only just
+        // enabled, they have missed only the current rows, so they get one event per row instead.
         let mut is_newly_enabled =
-            tracked.rows_bucket >= self.first_new_bucket && tracked.roster.lock().is_none();
+            tracked.rows_bucket >= self.first_new_bucket && tracked.present_ids.lock().is_none();
         loop {
-            // Read the gaps (key ranges that this node has lost) first. An attempt that finds a new
-            // gap ends before it has seen the intact rows, so the next attempt must not wait for
-            // another change of the gaps.
+            // Read the gaps (key ranges that this node has lost) before the attempt. An attempt
+            // that finds a new gap ends before it has seen the intact rows. That gap then counts as
+            // a change, so the next attempt starts without the long delay.
             let gaps = self.store.gaps().all();
             let error = match self.watches.subscribe_internal(tracked.rows_bucket) {
                 Ok(changes) => {
@@ -91,12 +97,13 @@ impl Presence {
             };
 
             self.record_failure(&error);
-            *tracked.roster.lock() = None;
-            self.watches.announce_reset(tracked.bucket);
+            *tracked.present_ids.lock() = None;
+            self.watches.publish_reset(tracked.bucket);
             sleep(RETRY_DELAY).await;
 
             if matches!(error, NodeError::Corrupt { .. }) {
-                let _unchanged = timeout(DAMAGE_RETRY_DELAY, self.wait_for_gap_change(&gaps)).await;
+                let _wait_result =
+                    timeout(DAMAGE_RETRY_DELAY, self.wait_for_gap_change(&gaps)).await;
             }
         }
     }
@@ -124,7 +131,7 @@ impl Presence {
                         .filter_map(|body| PresenceClaim::decode(&body.0))
                         .collect();
                     let id = String::from_utf8_lossy(&change.key);
-                    self.observe(tracked, &id, &rows);
+                    self.record_rows(tracked, &id, &rows);
 
                     if rows.is_empty() {
                         tracked
@@ -133,7 +140,7 @@ impl Presence {
                             .record(&id, WallTime::now().as_millis());
                     }
                     if tracked
-                        .roster
+                        .present_ids
                         .lock()
                         .as_mut()
                         .is_some_and(|roster| roster.update(&id, &rows))
@@ -168,52 +175,55 @@ impl Presence {
 
         let mut roster = Roster::default();
         let range = all_keys();
-        let visit_rows =
-            self.kv
-                .visit_objects(tracked.rows_bucket, range, 4 * ROWS_MAX, |key, object| {
-                    let id = String::from_utf8_lossy(key);
-                    let rows = PresenceClaim::all_of(object);
-                    self.observe(tracked, &id, &rows);
-                    if rows.is_empty()
-                        && let Some(at_ms) = object.siblings.iter().map(Sibling::at_ms).max()
-                    {
-                        // The id may have arrived and departed again unnoticed, so the tombstone's time
-                        // replaces the recorded departure time.
-                        let mut departures = tracked.departures.lock();
-                        departures.forget(&id);
-                        departures.record(&id, at_ms);
-                    }
-                    if roster.update(&id, &rows) && announces_each {
-                        self.announce(tracked, &id, &rows);
-                    }
-                    true
-                });
+        let visit_rows = self.kv.visit_objects(
+            tracked.rows_bucket,
+            range,
+            4 * PEER_ROWS_MAX,
+            |key, object| {
+                let id = String::from_utf8_lossy(key);
+                let rows = PresenceClaim::all_of(object);
+                self.record_rows(tracked, &id, &rows);
+                if rows.is_empty()
+                    && let Some(at_ms) = object.siblings.iter().map(Sibling::written_ms).max()
+                {
+                    // The id may have arrived and departed again unnoticed, so the tombstone's
+                    // time replaces the recorded departure time.
+                    let mut departures = tracked.departures.lock();
+                    departures.forget(&id);
+                    departures.record(&id, at_ms);
+                }
+                if roster.update(&id, &rows) && announces_each {
+                    self.announce(tracked, &id, &rows);
+                }
+                true
+            },
+        );
 
         let read_result = visit_rows.await;
         if matches!(read_result, Err(NodeError::Corrupt { .. })) {
-            self.observe_intact_rows(tracked).await?;
+            self.record_intact_rows(tracked).await?;
         }
         read_result?;
 
-        *tracked.roster.lock() = Some(roster);
+        *tracked.present_ids.lock() = Some(roster);
         tracked.sweep_not_before_ms.store(
-            (SteadyTime::now() + SETTLE_TIME).as_millis(),
+            (SteadyTime::now() + RECONNECT_GRACE).as_millis(),
             Ordering::Relaxed,
         );
         if !announces_each {
-            self.watches.announce_reset(tracked.bucket);
+            self.watches.publish_reset(tracked.bucket);
         }
         Ok(())
     }
 
-    /// Passes all readable local rows to [`Self::observe`]. A normal listing fails at the first
+    /// Passes all readable local rows to [`Self::record_rows`]. A normal listing fails at the first
     /// lost row, but the ids of all other rows must still time out.
-    async fn observe_intact_rows(&self, tracked: &TrackedBucket) -> Result<(), NodeError> {
+    async fn record_intact_rows(&self, tracked: &TrackedBucket) -> Result<(), NodeError> {
         let (store, bucket) = (Arc::clone(&self.store), tracked.rows_bucket);
         let read_task = worker::block("reading presence rows", move || {
             let mut keys = Vec::new();
             for partition in PartitionId::all() {
-                store.scan_keys(partition, bucket, None, &mut |stored| {
+                store.scan_bucket_raw(partition, bucket, None, &mut |stored| {
                     keys.extend(IndexKey::parse(stored.key));
                     Ok(ControlFlow::Continue(()))
                 })?;
@@ -228,17 +238,17 @@ impl Presence {
                 .as_deref()
                 .map(PresenceClaim::all_of)
                 .unwrap_or_default();
-            self.observe(tracked, &String::from_utf8_lossy(key.user_key()), &rows);
+            self.record_rows(tracked, &String::from_utf8_lossy(key.user_key()), &rows);
         }
         Ok(())
     }
 
     /// Updates the departures and this node's own renewal state from the current rows of an id.
-    fn observe(&self, tracked: &TrackedBucket, id: &str, rows: &[PresenceClaim]) {
+    fn record_rows(&self, tracked: &TrackedBucket, id: &str, rows: &[PresenceClaim]) {
         if !rows.is_empty() {
             tracked.departures.lock().forget(id);
         }
-        tracked.local_leases.lock().observe(
+        tracked.local_leases.lock().observe_own_row(
             id,
             rows.iter()
                 .find(|row| row.node == self.cluster.identity.node),
@@ -248,21 +258,22 @@ impl Presence {
 
     /// Notifies the clients that watch the bucket of an id's current state.
     fn announce(&self, tracked: &TrackedBucket, id: &str, rows: &[PresenceClaim]) {
-        self.watches.announce(tracked.bucket, id.as_bytes(), || {
-            let value = presence::arrival_and_value(rows)
-                .map(|(_, value)| value)
-                .filter(|value| !value.0.is_empty());
-            KeyChange {
-                key: id.into(),
-                etag: roster::version(rows).map(|version| format!("\"{version:016x}\"")),
-                expires_ms: None,
-                size: value.map_or(0, |value| value.0.len()),
-                value_count: rows.len().min(1),
-                value: value.map(|value| (String::new(), String::new(), value.clone())),
-                siblings: Vec::new(),
-                is_presence: true,
-            }
-        });
+        self.watches
+            .publish_change(tracked.bucket, id.as_bytes(), || {
+                let value = presence::arrival_and_value(rows)
+                    .map(|(_, value)| value)
+                    .filter(|value| !value.0.is_empty());
+                KeyChange {
+                    key: id.into(),
+                    etag: roster::version(rows).map(|version| format!("\"{version:016x}\"")),
+                    expires_ms: None,
+                    size_bytes: value.map_or(0, |value| value.0.len()),
+                    value_count: rows.len().min(1),
+                    single_value: value.map(|value| (String::new(), String::new(), value.clone())),
+                    sibling_bodies: Vec::new(),
+                    is_presence: true,
+                }
+            });
     }
 
     /// Removes the rows of ids that have stopped renewing at this node, and the rows of nodes that
@@ -288,7 +299,7 @@ impl Presence {
                 } else {
                     Vec::new()
                 };
-                self.remove_batch(abandoned, |id| self.sweep(tracked, id))
+                self.remove_batch(abandoned, |id| self.remove_unreachable_rows(tracked, id))
                     .await;
             }
         };
@@ -296,7 +307,7 @@ impl Presence {
         let track_contacts = async {
             loop {
                 self.update_last_contacts(tracked);
-                sleep(TICK).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
 
@@ -306,13 +317,14 @@ impl Presence {
     /// Returns the ids that have rows of nodes that have been unreachable for too long. The list is
     /// empty while there is no roster.
     fn abandoned_ids(&self, tracked: &TrackedBucket) -> Vec<Box<str>> {
-        match tracked.roster.lock().as_ref() {
-            Some(roster) => roster.abandoned(|node| self.unreachable_ms(tracked, node)),
+        match tracked.present_ids.lock().as_ref() {
+            Some(roster) => roster.abandoned_ids(|node| self.unreachable_ms(tracked, node)),
             None => Vec::new(),
         }
     }
 
-    /// Removes these ids, and then pauses until the next batch is due.
+    /// Calls `remove` for each id. Then pauses before the next batch, for longer if a removal
+    /// failed.
     async fn remove_batch<F: Future<Output = Result<(), NodeError>>>(
         &self,
         ids: Vec<Box<str>>,
@@ -321,7 +333,7 @@ impl Presence {
         let mut removals = stream::iter(ids)
             .map(remove)
             .buffer_unordered(CONCURRENT_REMOVALS_MAX);
-        let mut pause = TICK;
+        let mut pause = POLL_INTERVAL;
         while let Some(result) = removals.next().await {
             if let Err(error) = result {
                 self.record_failure(&error);
@@ -354,7 +366,11 @@ impl Presence {
 
     /// Removes the rows that unreachable nodes have left for an id, if this node is the id's first
     /// reachable replica.
-    async fn sweep(&self, tracked: &TrackedBucket, id: Box<str>) -> Result<(), NodeError> {
+    async fn remove_unreachable_rows(
+        &self,
+        tracked: &TrackedBucket,
+        id: Box<str>,
+    ) -> Result<(), NodeError> {
         if self.cluster.live_owners(&tracked.index_key(&id)?).first()
             == Some(&self.cluster.identity.node)
         {
@@ -364,11 +380,11 @@ impl Presence {
     }
 
     fn update_last_contacts(&self, tracked: &TrackedBucket) {
-        let Some(wire) = self.cluster.transport() else {
+        let Some(transport) = self.cluster.transport() else {
             return;
         };
         for node in self.cluster.peer_status().keys() {
-            if let Some(elapsed) = wire.time_since_received(*node) {
+            if let Some(elapsed) = transport.time_since_received(*node) {
                 tracked
                     .last_contact
                     .lock()

@@ -1,4 +1,5 @@
-//! Lists and counts the present (online) ids for the API, the CLI and the console.
+//! Lists and counts the ids (usually devices) that are present, or online, for the API, the CLI and
+//! the console.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_base::{schema, units};
 use ringfort_proto::kv::embed;
-use ringfort_proto::presence::roster::{Count, Roster};
+use ringfort_proto::presence::roster::{PresenceCount, Roster};
 use ringfort_proto::presence::{self, PresenceClaim};
 use ringfort_runtime::error::NodeError;
 
@@ -82,12 +83,12 @@ pub struct Listing {
 
 impl Presence {
     /// Returns the names of the buckets in which presence is enabled.
-    pub fn bucket_names(&self) -> Vec<String> {
+    pub fn enabled_bucket_names(&self) -> Vec<String> {
         let state = self.control.state();
         let enabled_buckets = state.visible_buckets().filter(|(_, bucket)| {
             state
                 .buckets
-                .contains_key(&presence::rows_bucket(bucket.id))
+                .contains_key(&presence::rows_bucket_name(bucket.id))
         });
         enabled_buckets.map(|(name, _)| name.clone()).collect()
     }
@@ -100,8 +101,8 @@ impl Presence {
         let Some(tracked) = self.find_tracked_bucket(bucket).await? else {
             return Ok(None);
         };
-        let stored = self.kv.read_key(&tracked.index_key(id)?, None).await?;
-        Ok(stored.and_then(|stored| self.present_view(id, &PresenceClaim::all_of(&stored))))
+        let object = self.kv.read_key(&tracked.index_key(id)?, None).await?;
+        Ok(object.and_then(|object| self.present_view(id, &PresenceClaim::all_of(&object))))
     }
 
     /// Returns a page of the present ids with a prefix. With a `limit` of 0 it returns only the
@@ -117,11 +118,11 @@ impl Presence {
             return Ok(Listing::default());
         };
 
-        let Count {
+        let PresenceCount {
             ids: count,
-            unreachable_ids: unknown,
+            unreachable_ids,
             by_node,
-        } = self.count(&tracked, prefix).await?;
+        } = self.count_present_ids(&tracked, prefix).await?;
         let machines = by_node
             .into_iter()
             .map(|(node, count)| AtMachine {
@@ -155,7 +156,7 @@ impl Presence {
 
         Ok(Listing {
             count,
-            unknown,
+            unknown: unreachable_ids,
             machines,
             ids,
             next,
@@ -177,15 +178,16 @@ impl Presence {
         Ok(departures)
     }
 
-    /// Counts the present ids with a prefix. The roster (the in-memory set of ids) lags slightly,
-    /// so a small bucket is counted by a quorum listing, which sees every acknowledged change.
-    pub(super) async fn count(
+    /// Counts the present ids with a prefix. A large bucket is counted from the roster (the
+    /// in-memory set of ids), which lags slightly. A small bucket is counted by a quorum listing,
+    /// which sees every acknowledged change.
+    pub(super) async fn count_present_ids(
         &self,
         tracked: &TrackedBucket,
         prefix: &str,
-    ) -> Result<Count, NodeError> {
+    ) -> Result<PresenceCount, NodeError> {
         let is_up = |node| self.cluster.is_up(node);
-        if let Some(roster) = tracked.roster.lock().as_ref()
+        if let Some(roster) = tracked.present_ids.lock().as_ref()
             && roster.size() > LIST_PAGE_MAX
         {
             return Ok(roster.count(prefix, is_up));
@@ -218,7 +220,7 @@ impl Presence {
 
     fn present_view(&self, id: &str, rows: &[PresenceClaim]) -> Option<Present> {
         let (since_ms, raw_value) = presence::arrival_and_value(rows)?;
-        let value = embed::Json::of(&raw_value.0)
+        let value = embed::Json::classify(&raw_value.0)
             .portable()
             .and_then(|json| serde_json::from_str(json.get()).ok());
 

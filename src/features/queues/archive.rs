@@ -1,5 +1,6 @@
-//! Moves dead jobs (those that have failed for good) into the [`archive`] and out of it. A group's
-//! row keeps only its latest dead jobs; the archive stores each older dead job in a separate row.
+//! Moves dead jobs (those that have failed for good) into the [`archive`] and out of it. The jobs
+//! of a group, which run in order, share one row (stored value). That row keeps only the latest
+//! dead jobs; the archive stores each older dead job in a separate row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -12,7 +13,7 @@ use crate::kv_requests::{forward_range, put_action};
 use ringfort_base::codec::Blob;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::{IndexKey, Key};
-use ringfort_proto::kv::map::JSON;
+use ringfort_proto::kv::map::JSON_CONTENT_TYPE;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling};
 use ringfort_proto::paxos::operation::{Operation, etag};
@@ -59,10 +60,10 @@ impl Queues {
         let row = decode_stored_row(value.as_ref())?;
 
         if self.has_outlived_retention(key, &row)
-            && let Some(archived) = ArchivedJob::decode(key.clone(), value.as_ref())?
+            && let Some(archived_job) = ArchivedJob::decode(key.clone(), value.as_ref())?
         {
             self.purged_jobs.fetch_add(
-                self.delete_archived(&archived).await?.into(),
+                self.delete_archived(&archived_job).await?.into(),
                 Ordering::Relaxed,
             );
         }
@@ -82,7 +83,10 @@ impl Queues {
     /// and the recent history of this node's clock must confirm that, so that a clock jump deletes
     /// nothing early.
     pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &QueueRow) -> bool {
-        if !key.user_key().starts_with(archive::PREFIX.as_bytes()) {
+        if !key
+            .user_key()
+            .starts_with(archive::ARCHIVE_KEY_PREFIX.as_bytes())
+        {
             return false;
         }
         let Some(died_ms) = row.died else {
@@ -91,13 +95,13 @@ impl Queues {
         archive::has_expired(
             died_ms,
             self.cluster
-                .time_ms()
-                .min(self.clock.time_for_removal().now_ms(died_ms)),
+                .earliest_time_ms()
+                .min(self.clock.time_for_removal().now_ms_for(died_ms)),
         )
     }
 
-    /// Copies a dead job to the archive. Like a worker's report, this write is allowed even when
-    /// disk space is low.
+    /// Copies a dead job to the archive. This write is allowed even when disk space is low, as is a
+    /// worker's report on a job.
     async fn copy_to_archive(
         &self,
         group_key: &IndexKey,
@@ -113,7 +117,7 @@ impl Queues {
         let body = Blob(row.encode().ok_or_else(corrupt_row_error)?.into());
 
         let write = Operation::Write {
-            action: put_action(JSON, body),
+            action: put_action(JSON_CONTENT_TYPE, body),
             condition: Condition::None,
             idempotency_key: None,
         };
@@ -126,14 +130,14 @@ impl Queues {
 
     /// Deletes an archived job. Returns false if its row has changed, for example because the job
     /// was retried and has died again.
-    async fn delete_archived(&self, archived: &ArchivedJob) -> Result<bool, NodeError> {
-        let condition = Condition::Matches(vec![etag(archived.version)]);
+    async fn delete_archived(&self, archived_job: &ArchivedJob) -> Result<bool, NodeError> {
+        let condition = Condition::MatchesEtag(vec![etag(archived_job.version)]);
         let delete = Operation::Write {
             action: Action::Delete,
             condition,
             idempotency_key: None,
         };
-        match self.kv.strong().write(&archived.key, delete).await {
+        match self.kv.strong().write(&archived_job.key, delete).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(false),
             outcome => outcome.map(|_| true),
         }
@@ -166,10 +170,10 @@ impl Queues {
             let key = String::from_utf8_lossy(key);
             match queue
                 .row_key(&key)
-                .and_then(|key| ArchivedJob::decode(key, object.live(0).next()))
+                .and_then(|key| ArchivedJob::decode(key, object.live_siblings(0).next()))
             {
                 Ok(decoded) => match (archive::group_of(&key), decoded) {
-                    (Some(group), Some(archived)) => visit(group, archived),
+                    (Some(group), Some(archived_job)) => visit(group, archived_job),
                     _ => true,
                 },
                 Err(error) => {
@@ -193,8 +197,13 @@ impl Queues {
             groups.insert(group.to_owned());
             true
         };
-        self.visit_archive(queue, archive::PREFIX.to_owned(), Vec::new(), &mut collect)
-            .await?;
+        self.visit_archive(
+            queue,
+            archive::ARCHIVE_KEY_PREFIX.to_owned(),
+            Vec::new(),
+            &mut collect,
+        )
+        .await?;
         Ok(groups)
     }
 
@@ -231,26 +240,26 @@ impl Queues {
         command: JobCommand,
     ) -> Result<JobsChanged, NodeError> {
         // Try the group's row first, so that a job which is archived concurrently is not missed.
-        let mut changed = self
+        let mut changes = self
             .apply_to_row(queue, key, command, TargetJobs::One(job))
             .await?;
         let id = JobId {
             job,
             key: key.to_owned(),
         };
-        let Some(archived) = self.read_archived(queue, &id).await? else {
-            return Ok(changed);
+        let Some(archived_job) = self.read_archived(queue, &id).await? else {
+            return Ok(changes);
         };
 
         if command == JobCommand::Retry {
-            changed = self
-                .apply_command_step(queue, key, QueueStep::Revive(archived.job.to_json()))
+            changes = self
+                .apply_command_step(queue, key, QueueStep::Revive(archived_job.job.to_json()))
                 .await?;
         }
-        if changed.left == 0 && self.delete_archived(&archived).await? {
-            changed.jobs = 1;
+        if changes.left == 0 && self.delete_archived(&archived_job).await? {
+            changes.jobs = 1;
         }
-        Ok(changed)
+        Ok(changes)
     }
 
     /// Applies a [`JobCommand`] to the row at `key`, and not to the archive.
@@ -272,35 +281,42 @@ impl Queues {
         key: &str,
         step: QueueStep,
     ) -> Result<JobsChanged, NodeError> {
-        let Reply::CommandApplied {
-            jobs,
-            still_dead: left,
-        } = self.apply_step(&queue.row_key(key)?, step).await?
+        let Reply::CommandApplied { jobs, still_dead } =
+            self.apply_step(&queue.row_key(key)?, step).await?
         else {
             return Err(NodeError::Unknown);
         };
-        Ok(JobsChanged { jobs, left })
+        Ok(JobsChanged {
+            jobs,
+            left: still_dead,
+        })
     }
 
     async fn drop_archived(&self, queue: &Queue, group: &str) -> Result<usize, NodeError> {
-        let mut dropped = 0;
+        let mut dropped_count = 0;
         let mut after = Vec::new();
         loop {
             let mut page = Vec::new();
-            let mut collect = |job_group: &str, archived| {
+            let mut collect = |job_group: &str, archived_job| {
                 if job_group == group {
-                    page.push(archived);
+                    page.push(archived_job);
                 }
                 page.len() < PAGE_ROWS
             };
             self.visit_archive(queue, archive::prefix_of(group), after, &mut collect)
                 .await?;
 
-            let deleted =
-                try_join_all(page.iter().map(|archived| self.delete_archived(archived))).await?;
-            dropped += deleted.into_iter().filter(|is_deleted| *is_deleted).count();
+            let delete_results = try_join_all(
+                page.iter()
+                    .map(|archived_job| self.delete_archived(archived_job)),
+            )
+            .await?;
+            dropped_count += delete_results
+                .into_iter()
+                .filter(|is_deleted| *is_deleted)
+                .count();
             let Some(last) = page.get(PAGE_ROWS - 1) else {
-                return Ok(dropped);
+                return Ok(dropped_count);
             };
             after = last.key.user_key().to_vec();
         }
@@ -308,19 +324,23 @@ impl Queues {
 
     /// Retries as many dead jobs as fit into the group, in the order in which they were enqueued.
     async fn retry_group(&self, queue: &Queue, group: &str) -> Result<JobsChanged, NodeError> {
-        // Finish archiving first, because jobs that are archived during the retry would lose their
-        // order.
+        // Finish archiving first, because jobs that are archived during the retry would be retried
+        // out of order.
         let key = queue.row_key(group)?;
         self.archive_or_purge(&key).await?;
 
         let mut oldest_jobs = BTreeMap::new();
         let mut dead_count = 0;
-        let mut collect = |job_group: &str, archived: ArchivedJob| {
+        let mut collect = |job_group: &str, archived_job: ArchivedJob| {
             if job_group == group {
                 dead_count += 1;
                 oldest_jobs.insert(
-                    (archived.job.put, archived.job.place, archived.job.id),
-                    Some(archived),
+                    (
+                        archived_job.job.put,
+                        archived_job.job.place,
+                        archived_job.job.id,
+                    ),
+                    Some(archived_job),
                 );
             }
             if oldest_jobs.len() > GROUP_JOBS_MAX {
@@ -338,31 +358,35 @@ impl Queues {
 
         for job in self.read_row(&key).await?.dead {
             // A job whose archived copy is in `oldest_jobs` was already counted above.
-            let archived = oldest_jobs.entry((job.put, job.place, job.id)).or_default();
-            if archived.is_none() {
+            let archived_job = oldest_jobs.entry((job.put, job.place, job.id)).or_default();
+            if archived_job.is_none() {
                 dead_count += 1;
             }
         }
 
         let mut retried_count = 0;
-        for ((.., id), archived) in oldest_jobs.into_iter().take(GROUP_JOBS_MAX) {
-            let changed = match &archived {
-                Some(archived) => {
-                    self.apply_command_step(queue, group, QueueStep::Revive(archived.job.to_json()))
-                        .await?
+        for ((.., id), archived_job) in oldest_jobs.into_iter().take(GROUP_JOBS_MAX) {
+            let changes = match &archived_job {
+                Some(archived_job) => {
+                    self.apply_command_step(
+                        queue,
+                        group,
+                        QueueStep::Revive(archived_job.job.to_json()),
+                    )
+                    .await?
                 }
                 None => {
                     self.apply_to_one_job(queue, group, id, JobCommand::Retry)
                         .await?
                 }
             };
-            if changed.left > 0 {
+            if changes.left > 0 {
                 break;
             }
 
             retried_count += 1;
-            if let Some(archived) = &archived {
-                self.delete_archived(archived).await?;
+            if let Some(archived_job) = &archived_job {
+                self.delete_archived(archived_job).await?;
             }
         }
         Ok(JobsChanged {

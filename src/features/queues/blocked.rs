@@ -1,8 +1,9 @@
-//! Finds the group in which the most jobs are stuck behind a delayed first job. A group's jobs run
-//! in order, so the stuck jobs count as delayed too, which hides why a queue's workers get no jobs.
+//! Finds the job group of a queue in which the most jobs are stuck behind a delayed first job. A
+//! group's jobs run in order, so the queue's counts show the stuck jobs as delayed too. Those
+//! counts alone do not explain why the workers get no jobs.
 
 use ringfort_base::time;
-use ringfort_observe::outcomes::dependencies::Obstacle;
+use ringfort_observe::outcomes::dependencies::BlockingCondition;
 use ringfort_proto::queue::row::{JobStage, QueueRow};
 use ringfort_proto::resource::ResourceKind;
 
@@ -18,16 +19,16 @@ pub(super) struct BlockedGroup {
     /// so that groups sort by severity.
     blocked_count: usize,
     /// When the first job was enqueued.
-    first_put_ms: u64,
+    first_enqueued_ms: u64,
     blocked_until_ms: u64,
     /// Whether the first job waits for a retry, as opposed to having been enqueued with a delay.
-    has_failed: bool,
+    is_first_job_retrying: bool,
 }
 
 impl BlockedGroup {
-    pub(super) fn of(row: &QueueRow) -> Option<Self> {
+    pub(super) fn from_row(row: &QueueRow) -> Option<Self> {
         let (first_job, later_jobs) = row.jobs.split_first()?;
-        if row.states().next() != Some(JobStage::Delayed) {
+        if row.job_stages().next() != Some(JobStage::Delayed) {
             return None;
         }
         let wait = first_job.wait.filter(|wait| wait.ms >= DELAY_MS_MIN)?;
@@ -38,18 +39,18 @@ impl BlockedGroup {
             .count();
         let group = Self {
             blocked_count,
-            first_put_ms: first_job.put,
+            first_enqueued_ms: first_job.put,
             blocked_until_ms: wait.end(),
-            has_failed: first_job.failed,
+            is_first_job_retrying: first_job.failed,
         };
         (blocked_count >= BLOCKED_JOBS_MIN).then_some(group)
     }
 
     /// Describes the blockage. The text names neither the group nor a job's error, which may be
     /// personal data.
-    pub(super) fn to_obstacle(self, queue: &str) -> Obstacle {
-        let [put_at, until] = [self.first_put_ms, self.blocked_until_ms].map(time::rfc3339);
-        let (reason, remedy) = if self.has_failed {
+    pub(super) fn to_obstacle(self, queue: &str) -> BlockingCondition {
+        let [put_at, until] = [self.first_enqueued_ms, self.blocked_until_ms].map(time::rfc3339);
+        let (reason, remedy) = if self.is_first_job_retrying {
             (
                 "has failed, and is retried at",
                 "Read that job's error on the queue's page. Fix its cause, or cancel it.",
@@ -61,7 +62,7 @@ impl BlockedGroup {
             )
         };
 
-        Obstacle {
+        BlockingCondition {
             resource: ResourceKind::Bucket.named(queue),
             text: format!(
                 "In one group, {} jobs wait behind a job that was put at {put_at} and {reason} {until}.",
@@ -87,25 +88,25 @@ mod tests {
             let job = NewJob {
                 content_type: String::new(),
                 body: Body::of(b"job"),
-                since_ms: None,
+                enqueued_ms: None,
                 delay_ms,
                 ttl_ms: None,
-                tries: 1,
+                attempts_max: 1,
                 backoff_ms: 0,
                 idempotency_key: None,
             };
             row.advance(job_number);
             row.apply(&QueueStep::Put(job), Tag(job_number));
         }
-        BlockedGroup::of(&row).map(|group| group.blocked_count)
+        BlockedGroup::from_row(&row).map(|group| group.blocked_count)
     }
 
     #[test]
-    fn only_due_jobs_behind_a_long_delay_are_blocked() {
+    fn only_ready_jobs_behind_a_long_delay_are_blocked() {
         assert_eq!(count_blocked_jobs(&[HOUR_MS, 0, 0, HOUR_MS, 0]), Some(3));
 
-        // Not blocked: all jobs are delayed; the first job's delay is short; the first job is
-        // ready.
+        // No job is blocked if all jobs are delayed, if the first job's delay is short, or if the
+        // first job is ready.
         assert_eq!(count_blocked_jobs(&[HOUR_MS; 5]), None);
         assert_eq!(count_blocked_jobs(&[1000, 0, 0, 0, 0]), None);
         assert_eq!(count_blocked_jobs(&[0, HOUR_MS, 0, 0, 0]), None);

@@ -17,8 +17,8 @@ use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
 
-/// A run may write this much without a charge to its device, so that ordinary jobs cost no extra
-/// messages.
+/// One run of a job may write this much without a charge to its device, so that ordinary jobs cause
+/// no messages between nodes.
 const UNCHARGED_BYTES: u64 = 2048;
 /// No job is deferred for a debt that is paid off sooner than this. Each deferral is a write, so a
 /// short deferral would cost more than it saves.
@@ -30,12 +30,12 @@ const DEBTORS_MAX: usize = 16_384;
 pub(super) struct Debtors(Mutex<BTreeMap<Tag, Instant>>);
 
 impl Debtors {
-    fn insert(&self, device: Tag, wait: Duration) {
+    fn insert(&self, device: Tag, paid_off_in: Duration) {
         let now = time::mono();
         let mut debtors = self.0.lock();
         debtors.retain(|_, paid_off_at| *paid_off_at > now);
         if debtors.len() < DEBTORS_MAX {
-            debtors.insert(device, now + wait);
+            debtors.insert(device, now + paid_off_in);
         }
     }
 }
@@ -54,7 +54,7 @@ impl Queues {
             let charge = async |node| {
                 let request = QueueRequest::Charge { device, bytes };
                 if let QueueResponse::Charged { wait_s } = queues
-                    .request_from(node, queue, request, REPLICA_RESPONSE_TIMEOUT)
+                    .send_request(node, queue, request, REPLICA_RESPONSE_TIMEOUT)
                     .await
                     && wait_s >= DEFERRAL_MIN.as_secs()
                 {
@@ -66,8 +66,8 @@ impl Queues {
     }
 
     /// Returns how long a job must wait until its device's debt is paid off. A job in a group never
-    /// waits, because it would hold up other devices, and the size limit of a group already bounds
-    /// its waiting jobs.
+    /// waits: a group's jobs run in order, so it would hold up the jobs of other devices. The size
+    /// limit of a group already bounds its waiting jobs.
     pub fn delay_for_debt(&self, job: &JobId, device: Tag) -> Option<Duration> {
         if job.group().is_some() {
             return None;

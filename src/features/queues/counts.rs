@@ -23,7 +23,7 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_observe::outcomes::{Measure, Series, WAITING};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::cluster::merkle::Leaves;
+use ringfort_proto::cluster::merkle::LeafSet;
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::Partitions;
@@ -45,21 +45,21 @@ const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
 const FAST_SCAN_THRESHOLD: Duration = Duration::from_millis(200);
 /// A queue that no worker has polled for this long counts as unattended. This is twice the maximum
 /// wait of a worker's poll.
-const UNATTENDED_MS: u64 = 10 * 60_000;
+const UNATTENDED_AFTER_MS: u64 = 10 * 60_000;
 /// The most rows that one scan passes to [`Queues::advance_row`].
 const ROWS_TO_ADVANCE_MAX: usize = 10_000;
 
-/// An unchanged partition is rescanned after this time, to find dead jobs whose retention has
-/// ended.
+/// An unchanged partition is rescanned after this time, to find dead (permanently failed) jobs
+/// whose retention period has ended.
 const RESCAN_AFTER_MS: u64 = 3_600_000;
 
 /// The counts of one partition.
 struct PartitionCounts {
     counts: JobCounts,
-    blocked: Option<BlockedGroup>,
+    most_blocked_group: Option<BlockedGroup>,
     /// The counts are valid while the partition has this Merkle root and the cluster time is within
     /// `valid_range_ms`.
-    root: Option<u64>,
+    merkle_root: Option<u64>,
     valid_range_ms: Range<u64>,
 }
 
@@ -99,7 +99,7 @@ impl Queues {
 
     pub async fn views(self: &Arc<Self>, is_included: impl Fn(&str) -> bool) -> QueueList {
         let mut list = QueueList::default();
-        let mut queues = self.open_queues();
+        let mut queues = self.available_queues();
         queues.retain(|queue| is_included(&queue.name));
         for queue in queues {
             match self.view(&queue).await {
@@ -116,7 +116,8 @@ impl Queues {
         loop {
             tick::next(COUNT_INTERVAL).await;
             for queue in queues {
-                let _failure_keeps_last_count = self.count_cluster_wide(queue, false).await;
+                // After a failure, the previous counts stay in use.
+                let _count_result = self.count_cluster_wide(queue, false).await;
             }
         }
     }
@@ -137,8 +138,8 @@ impl Queues {
                 .copied()
                 .unwrap_or_default()
         };
-        // Also query members that are the first owner of no partition, because workers may be
-        // polling them.
+        // Also query members that are the first owner of no partition, because their response
+        // includes when a worker last polled them.
         let should_query = |node: &_| {
             !first_owned_partitions(*node).is_empty() || self.kv.strong().is_reachable(*node)
         };
@@ -153,25 +154,26 @@ impl Queues {
 
         let mut sum = JobCounts::default();
         let mut counted_partitions = Partitions::default();
-        let mut assigned: BTreeMap<_, _> = nodes
+        let mut partitions_by_node: BTreeMap<_, _> = nodes
             .iter()
             .map(|node| (*node, first_owned_partitions(*node)))
             .collect();
         let mut responsive_nodes = nodes;
 
-        while !assigned.is_empty() {
+        while !partitions_by_node.is_empty() {
             let request_counts = |(node, partitions): (&NodeId, &Partitions)| {
                 let request = QueueRequest::Count {
                     partitions: *partitions,
                     is_interactive,
                 };
-                self.request_from(*node, queue.id, request, OPERATION_BUDGET)
+                self.send_request(*node, queue.id, request, OPERATION_BUDGET)
             };
-            let responses = join_all(assigned.iter().map(request_counts)).await;
+            let responses = join_all(partitions_by_node.iter().map(request_counts)).await;
 
             let mut failed_partitions = Vec::new();
-            for ((node, partitions), response) in
-                std::mem::take(&mut assigned).into_iter().zip(responses)
+            for ((node, partitions), response) in std::mem::take(&mut partitions_by_node)
+                .into_iter()
+                .zip(responses)
             {
                 if let QueueResponse::Counted(counts) = response {
                     sum.add(counts);
@@ -185,9 +187,9 @@ impl Queues {
             // Reassign the partitions of failed nodes to other replicas. A node that has just
             // failed remains the first owner until gossip declares it down.
             for (node, partition) in failed_partitions {
-                let replicas = view.bucket(queue.id).map(|bucket| {
+                let replicas = view.bucket_info(queue.id).map(|bucket| {
                     view.assignment(partition)
-                        .read_quorum(bucket.numbers)
+                        .read_quorum(bucket.replication)
                         .owners
                 });
                 let next_owner = replicas.and_then(|owners| {
@@ -199,7 +201,10 @@ impl Queues {
                 if let Some(next_owner) = next_owner
                     && view.check_read_quorums(queue.id, &responsive_nodes).is_ok()
                 {
-                    assigned.entry(next_owner).or_default().insert(partition);
+                    partitions_by_node
+                        .entry(next_owner)
+                        .or_default()
+                        .insert(partition);
                     continue;
                 }
 
@@ -220,7 +225,9 @@ impl Queues {
             }
         }
 
-        if counted_partitions != Partitions::ALL || self.control.view().bucket(queue.id).is_none() {
+        if counted_partitions != Partitions::ALL
+            || self.control.view().bucket_info(queue.id).is_none()
+        {
             return Err(NodeError::Busy);
         }
         self.latest_counts.lock().insert(queue.name.clone(), sum);
@@ -236,8 +243,8 @@ impl Queues {
         let now_ms = self.cluster.wait_for_time().await?.now_ms;
         let last_poll_ms = Some(queue.last_poll_ms.fetch_min(now_ms, Ordering::Relaxed));
         let this = Arc::clone(&self);
-        let mut cached = Arc::clone(&queue.cached_scan).lock_owned().await;
-        if let Some(scan) = cached.as_ref()
+        let mut cached_scan = Arc::clone(&queue.cached_scan).lock_owned().await;
+        if let Some(scan) = cached_scan.as_ref()
             && scan.is_reusable(partitions, is_interactive)
         {
             return Ok(JobCounts {
@@ -249,12 +256,12 @@ impl Queues {
         let (counts, rows_to_advance) = worker::block("counting jobs", move || {
             this.kv.wait_for_index_to_catch_up()?;
             let began = time::mono();
-            let mut by_partition = cached
+            let mut by_partition = cached_scan
                 .take()
                 .map(|scan| scan.by_partition)
                 .unwrap_or_default();
             let (counts, rows_to_advance) = this.scan(&queue, partitions, &mut by_partition)?;
-            *cached = Some(CachedScan {
+            *cached_scan = Some(CachedScan {
                 by_partition,
                 partitions,
                 counts,
@@ -274,9 +281,9 @@ impl Queues {
         })
     }
 
-    /// Counts the jobs in these partitions. Also returns the rows that need [`Queues::advance_row`]
-    /// but that the search for due rows misses: rows written by a clock that was ahead, and expired
-    /// archive rows. Blocks the thread.
+    /// Counts the jobs in these partitions. Also returns the rows (stored groups of jobs) that need
+    /// [`Queues::advance_row`], but that the search for expired timers misses: rows written by a
+    /// clock that was ahead, and archived dead jobs past their retention. Blocks the thread.
     fn scan(
         &self,
         queue: &Queue,
@@ -284,49 +291,49 @@ impl Queues {
         by_partition: &mut BTreeMap<PartitionId, PartitionCounts>,
     ) -> Result<(JobCounts, Vec<IndexKey>), NodeError> {
         let mut counts = JobCounts::default();
-        let mut blocked = None;
+        let mut most_blocked_group = None;
         let mut rows_to_advance = Vec::new();
         for partition in partitions.iter() {
             if self.stopping.has_begun() {
                 return Err(NodeError::Stopping);
             }
 
-            let totals = self.store.summaries().bucket(partition, queue.id);
-            let has_gap = self
-                .store
-                .gaps()
-                .affects(partition, queue.id, Leaves::ALL, [None, None]);
-            if totals.is_some_and(|totals| totals.size.keys == 0) && !has_gap {
+            let totals = self.store.summaries().bucket_totals(partition, queue.id);
+            let has_gap =
+                self.store
+                    .gaps()
+                    .affects_listing(partition, queue.id, LeafSet::ALL, [None, None]);
+            if totals.is_some_and(|totals| totals.live_size.keys == 0) && !has_gap {
                 continue;
             }
 
             let time = self.cluster.time_or_own();
-            let root = if time.uncertainty_ms == 0 {
-                totals.map(|totals| totals.root)
+            let merkle_root = if time.uncertainty_ms == 0 {
+                totals.map(|totals| totals.merkle_root)
             } else {
                 None
             };
             let partition_counts = match by_partition.remove(&partition) {
                 Some(partition_counts)
-                    if root.is_some()
-                        && partition_counts.root == root
+                    if merkle_root.is_some()
+                        && partition_counts.merkle_root == merkle_root
                         && partition_counts.valid_range_ms.contains(&time.now_ms) =>
                 {
                     partition_counts
                 }
                 Some(_) | None => PartitionCounts {
-                    root,
+                    merkle_root,
                     ..self.scan_partition(queue, partition, time, &mut rows_to_advance)?
                 },
             };
             counts.add(partition_counts.counts);
-            blocked = blocked.max(partition_counts.blocked);
+            most_blocked_group = most_blocked_group.max(partition_counts.most_blocked_group);
             by_partition.insert(partition, partition_counts);
         }
 
         let mut groups = self.blocked_groups.lock();
         groups.remove(&queue.name);
-        groups.extend(blocked.map(|group| (queue.name.clone(), group)));
+        groups.extend(most_blocked_group.map(|group| (queue.name.clone(), group)));
         Ok((counts, rows_to_advance))
     }
 
@@ -338,13 +345,13 @@ impl Queues {
         rows_to_advance: &mut Vec<IndexKey>,
     ) -> Result<PartitionCounts, NodeError> {
         let mut counts = JobCounts::default();
-        let mut blocked = None;
+        let mut most_blocked_group = None;
         let mut valid_range_ms = time.now_ms..time.now_ms + RESCAN_AFTER_MS;
 
         self.store
             .scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
                 match cell::value(&object)
-                    .and_then(|value| value.live(0))
+                    .and_then(|value| value.live_value(0))
                     .map(|(_, body)| QueueRow::decode(&body.0))
                 {
                     Some(Some(mut row)) => {
@@ -360,20 +367,20 @@ impl Queues {
 
                         row.advance_to(time);
                         counts.add(JobCounts::of(&row));
-                        blocked = blocked.max(BlockedGroup::of(&row));
+                        most_blocked_group = most_blocked_group.max(BlockedGroup::from_row(&row));
                         valid_range_ms.end = valid_range_ms
                             .end
                             .min(row.next_change_at_ms().unwrap_or(u64::MAX));
                     }
-                    Some(None) => counts.unreadable += 1,
+                    Some(None) => counts.unreadable_rows += 1,
                     None => {}
                 }
                 ControlFlow::Continue(())
             })?;
         Ok(PartitionCounts {
             counts,
-            blocked,
-            root: None,
+            most_blocked_group,
+            merkle_root: None,
             valid_range_ms,
         })
     }
@@ -414,11 +421,11 @@ impl Subsystem for Queues {
         for counts in self.latest_counts.lock().values() {
             sum.add(*counts);
         }
-        let oldest_s = sum.oldest_ms.map_or(0, |since| {
-            self.cluster.time_ms().saturating_sub(since) / 1000
+        let oldest_s = sum.oldest_ready_ms.map_or(0, |since| {
+            self.cluster.earliest_time_ms().saturating_sub(since) / 1000
         });
 
-        let total = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         [
             (
                 "ringfort_jobs_ready",
@@ -444,27 +451,27 @@ impl Subsystem for Queues {
             (
                 "ringfort_jobs_put_total",
                 "Jobs that were put through this machine.",
-                total(&self.puts),
+                load(&self.enqueued_jobs),
             ),
             (
                 "ringfort_jobs_taken_total",
                 "Tries that this machine handed out.",
-                total(&self.takes),
+                load(&self.leased_jobs),
             ),
             (
                 "ringfort_jobs_failed_total",
                 "Failures that workers reported to this machine.",
-                total(&self.failures),
+                load(&self.failed_attempts),
             ),
             (
                 "ringfort_jobs_released_total",
                 "Tries that jobs got back through this machine.",
-                total(&self.releases),
+                load(&self.released_leases),
             ),
             (
                 "ringfort_jobs_purged_total",
                 "Dead jobs that this machine deleted after 30 days.",
-                total(&self.purged_jobs),
+                load(&self.purged_jobs),
             ),
         ]
         .map(|(name, help, value)| Gauge { name, help, value })
@@ -476,28 +483,29 @@ impl Subsystem for Queues {
     fn findings(&self) -> Vec<Finding> {
         let latest_counts = self.latest_counts.lock();
         let is_long_ago = |at_ms: Option<u64>| {
-            at_ms.is_some_and(|at_ms| at_ms + UNATTENDED_MS <= self.cluster.time_ms())
+            at_ms
+                .is_some_and(|at_ms| at_ms + UNATTENDED_AFTER_MS <= self.cluster.earliest_time_ms())
         };
 
         let mut dead_job_causes = Vec::new();
         let mut unattended_causes = Vec::new();
         for (name, counts) in latest_counts.iter() {
             let jobs = if counts.dead == 1 { "job" } else { "jobs" };
-            let has_dead = counts.dead > 0 && !self.dead_handled_by_app.lock().contains(name);
+            let has_dead = counts.dead > 0 && !self.queues_with_dead_handler.lock().contains(name);
             if has_dead {
                 dead_job_causes.push((
                     name,
                     format!("Queue `{name}` has {} dead {jobs}.", counts.dead),
                 ));
             }
-            if counts.unreadable > 0 {
+            if counts.unreadable_rows > 0 {
                 dead_job_causes.push((
                     name,
                     format!("Queue `{name}` has values that are not jobs."),
                 ));
             }
             if counts.running == 0
-                && is_long_ago(counts.oldest_ms)
+                && is_long_ago(counts.oldest_ready_ms)
                 && is_long_ago(counts.last_poll_ms)
             {
                 unattended_causes.push((
@@ -532,7 +540,7 @@ impl Subsystem for Queues {
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         let queue_to_json = |(name, counts): (&String, &JobCounts)| {
-            let since = counts.oldest_ms.map(time::rfc3339);
+            let since = counts.oldest_ready_ms.map(time::rfc3339);
             json!({
                 "bucket": name,
                 "waiting": counts.ready,

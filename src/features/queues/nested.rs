@@ -1,6 +1,7 @@
-//! Handles the requests that a running job makes, such as enqueuing (putting) further jobs. A put
-//! into a full group needs care: the group must not deadlock on its own running job, and the job
-//! must not be retried for ever, repeating its earlier puts each time.
+//! Handles the requests that a running job makes, such as enqueuing (putting) further jobs. A group
+//! is a sequence of jobs that run in order, and has a size limit. A put into a full group needs
+//! care: the group must not deadlock on its own running job, and the job must not be retried for
+//! ever, repeating its earlier puts each time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -38,14 +39,14 @@ pub struct JobRun {
     call_permits: Semaphore,
     /// A hash of each group to which this run has added a job.
     target_groups: Mutex<BTreeSet<Tag>>,
-    /// The results that earlier runs of the job have saved.
+    /// The results of idempotent calls and puts that earlier runs of the job have saved.
     saved_progress: JobProgress,
     /// The saved results, plus those that this run has added.
     progress: Mutex<JobProgress>,
     /// For each idempotent call of this run, maps the hash of its identity to the hash of its
     /// argument.
     argument_hashes: Mutex<BTreeMap<Tag, Tag>>,
-    has_cancelled: AtomicBool,
+    has_cancelled_jobs: AtomicBool,
     written_bytes: AtomicU64,
 }
 
@@ -58,7 +59,7 @@ impl JobRun {
             progress: Mutex::new(saved_progress.clone()),
             saved_progress,
             argument_hashes: Mutex::default(),
-            has_cancelled: false.into(),
+            has_cancelled_jobs: false.into(),
             written_bytes: 0.into(),
         }
     }
@@ -79,30 +80,30 @@ impl JobRun {
     /// Records that this run has cancelled jobs. Cancelling frees their idempotency keys, so later
     /// puts of this run must be executed instead of returning a saved result.
     pub fn record_cancel(&self) {
-        self.has_cancelled.store(true, Ordering::Relaxed);
+        self.has_cancelled_jobs.store(true, Ordering::Relaxed);
     }
 
     /// Calls an app object, or returns the result that an earlier run has saved. `call_identity` is
     /// set for an idempotent call: it holds the class, object id, method, idempotency key and
     /// optionally the argument. Within one run, repeating such a call with a different `argument`
     /// is an error.
-    pub async fn call(
+    pub async fn call_object(
         &self,
         call_identity: Option<Vec<String>>,
         argument: Option<&str>,
         call: impl Future<Output = Result<String, NodeError>>,
     ) -> Result<String, NodeError> {
         let request_hash = call_identity.map(|call_identity| hash_of(&call_identity));
-        let argument = hash_of(&argument);
+        let argument_hash = hash_of(&argument);
         if let Some(request_hash) = request_hash
             && *self
                 .argument_hashes
                 .lock()
                 .entry(request_hash)
-                .or_insert(argument)
-                != argument
+                .or_insert(argument_hash)
+                != argument_hash
         {
-            return Err(ObjectError::Refused(Refusal::OnceReused).into());
+            return Err(ObjectError::Refused(Refusal::OnceKeyReused).into());
         }
         if let Some(result) =
             request_hash.and_then(|request_hash| self.saved_progress.result_of(request_hash))
@@ -126,9 +127,9 @@ fn hash_of(value: &impl Serialize) -> Tag {
 }
 
 impl Queues {
-    /// Whether this job's group is so full that a put may be waiting for the job to end. If the
-    /// worker runs outside the app, the job's queue is unknown, so this is true for every job that
-    /// has a group.
+    /// Whether this job's group is so full that a put may be waiting for the job to end. If the job
+    /// runs in an external worker and not in the app, its queue is unknown, so the result is true
+    /// for every job that has a group.
     pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
         Ok(self
             .read_group_row(job)
@@ -161,15 +162,15 @@ impl Queues {
     ) -> Result<Reply, NodeError> {
         let request_hash = job
             .idempotency_key
-            .map(|name| hash_of(&(&queue.name, group, name.0, &job.body)));
+            .map(|op_id| hash_of(&(&queue.name, group, op_id.0, &job.body)));
         if let Some(id) =
             request_hash.and_then(|request_hash| run.saved_progress.result_of(request_hash))
-            && !run.has_cancelled.load(Ordering::Relaxed)
+            && !run.has_cancelled_jobs.load(Ordering::Relaxed)
         {
             return id
                 .try_into()
                 .map(Reply::Duplicate)
-                .map_err(|_no_id| corrupt_row_error());
+                .map_err(|_parse_error| corrupt_row_error());
         }
 
         let key = queue.row_key(group)?;
@@ -185,12 +186,12 @@ impl Queues {
                 )
                 .await
             {
-                Err(NodeError::GroupFull) if reserve == Reserve::None => {
+                Err(NodeError::JobGroupFull) if reserve == Reserve::None => {
                     reserve = self.choose_reserve(run, &key, group_hash).await?
                 }
                 // Return a permanent error. A transient error would not count as an attempt, so the
                 // job would be retried for ever.
-                Err(NodeError::GroupFull)
+                Err(NodeError::JobGroupFull)
                     if began.elapsed() > GROUP_FULL_TIMEOUT
                         || run.job.blocks_group(&queue.name, Some(group)) =>
                 {
@@ -198,7 +199,7 @@ impl Queues {
                         .because("this job puts more jobs into a group than its reserve holds")
                         .into());
                 }
-                Err(NodeError::GroupFull) => tokio::time::sleep(RETRY_AFTER).await,
+                Err(NodeError::JobGroupFull) => tokio::time::sleep(RETRY_AFTER).await,
                 reply => break reply?,
             }
         };
@@ -213,7 +214,7 @@ impl Queues {
         Ok(reply)
     }
 
-    /// Chooses how far a put may overfill the group at `key`. Fails with [`NodeError::GroupFull`]
+    /// Chooses how far a put may overfill the group at `key`. Fails with [`NodeError::JobGroupFull`]
     /// if no reserve is needed, because the running job can simply be retried later.
     async fn choose_reserve(
         &self,
@@ -229,7 +230,7 @@ impl Queues {
         if run.target_groups.lock().contains(&group_hash) {
             Ok(Reserve::Single)
         } else {
-            Err(NodeError::GroupFull)
+            Err(NodeError::JobGroupFull)
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Keeps this node's [`Window`] of a queue's ready rows in sync with its store. A row holds the
-//! jobs of one group. An offer is a list of row keys from the window, which a worker may try to
-//! lease. The window is updated only when a worker polls for jobs, so a queue without workers costs
-//! nothing.
+//! Tells workers which jobs of a queue they may try to lease. A queue is stored as rows, one per
+//! job group, and the nodes that replicate a row are its owners. Each owner has a [`Window`]: an
+//! in-memory list of the rows that are ready next. This module syncs the window with the store, and
+//! answers a poll with an offer, which is a list of row keys from the window. The window is updated
+//! only when a worker polls for jobs, so a queue without workers costs nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::request::Offer;
-use ringfort_proto::queue::row::Head;
+use ringfort_proto::queue::row::RowHeader;
 use ringfort_proto::queue::window::{
     LOOKAHEAD_MS, OfferContext, Position, REFILL_ROWS_MAX, Window,
 };
@@ -42,12 +43,15 @@ const INDEX_BUILD_TIMEOUT: Duration = Duration::from_millis(1500);
 #[derive(Default)]
 pub(super) struct Offers {
     window: Window,
+    /// How far the store's stream of changed keys has been read.
     cursor: Option<Cursor>,
-    /// The layout version for which the window was filled. `None` forces a refill, for example
-    /// because the index was incomplete during the last fill.
+    /// The version of the cluster layout (the assignment of partitions to nodes) for which the
+    /// window was filled. `None` forces a refill, for example because the index was incomplete
+    /// during the last fill.
     layout_version: Option<u64>,
-    /// The store's count of repairs when the window was last reset.
-    repairs: u64,
+    /// How many repairs of damaged data the store had made when the window was last reset. A repair
+    /// makes rows readable again without reporting them as changed, so it forces a refill.
+    repair_count: u64,
     homes: Homes,
 }
 
@@ -65,15 +69,16 @@ pub(super) struct Owners {
     /// live owner, that is, the most preferred of the reachable replicas.
     pub(super) led_partitions: BTreeMap<NodeId, Partitions>,
     homes: Homes,
-    /// Whether this node has built the whole `ready` index.
+    /// Whether this node has built the whole `ready` index, which sorts the rows by the time at
+    /// which they become ready.
     is_indexed_locally: bool,
     /// When this cached value expires.
     expires_at: SteadyTime,
 }
 
-/// A row's key and partition, with its head and version if it is stored locally. These are the
+/// A row's key and partition, with its header and version if it is stored locally. These are the
 /// arguments of [`Window::update_row`].
-type LocalRow = (Blob, PartitionId, Option<(Head, u64)>);
+type LocalRow = (Blob, PartitionId, Option<(RowHeader, u64)>);
 
 impl Queues {
     /// Returns the owners of a queue, which are cached for [`OWNERS_CACHE_TTL`].
@@ -85,7 +90,7 @@ impl Queues {
             let mut homes = Homes::new();
             let mut replicas_min = usize::MAX;
             for (bucket, partition) in view
-                .bucket(queue.id)
+                .bucket_info(queue.id)
                 .into_iter()
                 .cycle()
                 .zip(PartitionId::all())
@@ -96,7 +101,7 @@ impl Queues {
                         .first_owner(&IndexKey::in_partition(partition, queue.id, &[]));
                 let replicas = view
                     .assignment(partition)
-                    .read_quorum(bucket.numbers)
+                    .read_quorum(bucket.replication)
                     .owners;
                 homes.extend(replicas.first().map(|preferred| (*preferred, partition)));
                 replicas_min = replicas_min.min(replicas.len());
@@ -114,7 +119,7 @@ impl Queues {
 
             let indexed_partitions = self
                 .store
-                .fields()
+                .field_indexes()
                 .built_partitions(&Index::new(queue.id, &due::time_index(READY_FIELD)));
             let is_indexed_locally = indexed_partitions == Partitions::ALL;
             *owners = Arc::new(Owners {
@@ -159,7 +164,8 @@ impl Queues {
             return None;
         }
 
-        // Waiting for the local index must not delay the offers of other owners.
+        // Give up while the local index is incomplete. `update_window` would wait for the index,
+        // although other owners can offer rows now.
         if !owners.is_indexed_locally {
             return None;
         }
@@ -176,7 +182,7 @@ impl Queues {
             .map(|(node, _)| *node)
     }
 
-    pub(super) async fn offer(
+    pub(super) async fn offer_rows(
         self: &Arc<Self>,
         queue: &Queue,
         now_ms: u64,
@@ -189,28 +195,30 @@ impl Queues {
             .offer(&self.offer_context(queue, now_ms), limit))
     }
 
-    /// Waits until this node has a row to offer, but at most [`POLL_WAIT_MS`]. `from_ms` is the
-    /// requester's cluster time.
+    /// Waits until this node has a row to offer, but at most [`POLL_WAIT_MS`]. `request_time_ms` is
+    /// the cluster time according to the requesting node.
     pub(super) async fn wait_for_offer(
         self: &Arc<Self>,
         queue: &Queue,
-        from_ms: u64,
+        request_time_ms: u64,
     ) -> Result<(), NodeError> {
         let started_at = SteadyTime::now();
         loop {
             let mut offers = queue.offers.lock().await;
-            let mut changes = self.update_window(queue, &mut offers, from_ms).await?;
+            let mut changes = self
+                .update_window(queue, &mut offers, request_time_ms)
+                .await?;
             let waited_ms = time::millis(started_at.elapsed());
             let next_in_ms = offers
                 .window
-                .next_offer_in_ms(&self.offer_context(queue, from_ms + waited_ms));
+                .next_offer_in_ms(&self.offer_context(queue, request_time_ms + waited_ms));
             drop(offers);
 
             let remaining_ms = next_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
             if remaining_ms == 0 {
                 return Ok(());
             }
-            let _nothing_changed =
+            let _timeout_result =
                 timeout(Duration::from_millis(remaining_ms), changes.changed()).await;
         }
     }
@@ -228,7 +236,7 @@ impl Queues {
         let value = cell.as_deref().and_then(cell::value);
         let head_and_version = value.and_then(|value| {
             Some((
-                Head::decode(&value.live(0)?.1.0)?,
+                RowHeader::decode(&value.live_value(0)?.1.0)?,
                 Tag::from_version(value.stamp, value.dot).0,
             ))
         });
@@ -256,11 +264,11 @@ impl Queues {
         let owners = self.owners(queue);
         let mut changes = self
             .store
-            .feeds()
+            .change_feeds()
             .drain(bucket, offers.cursor)
             .ok_or(NodeError::Busy)?;
         let layout_version = Some(self.control.view().state.layout.version);
-        let repairs = self.store.damage().repairs();
+        let repair_count = self.store.damage().repair_count();
         changes.keys.sort_unstable();
         changes.keys.dedup();
 
@@ -268,11 +276,11 @@ impl Queues {
             || changes.keys.len() > CHANGES_MAX
             || offers.layout_version != layout_version
             || offers.homes != owners.homes
-            || offers.repairs != repairs
+            || offers.repair_count != repair_count
         {
             *offers = Offers {
                 layout_version,
-                repairs,
+                repair_count,
                 homes: owners.homes.clone(),
                 ..Offers::default()
             };
@@ -285,7 +293,7 @@ impl Queues {
             offers.window.update_row(key, partition, head_and_version);
         }
         // Advance the cursor only after all reads have succeeded, so that a failed read is retried.
-        offers.cursor = Some(changes.next);
+        offers.cursor = Some(changes.next_cursor);
 
         while let Some(after) = offers.window.refill_position(now_ms).cloned() {
             if !Box::pin(self.wait_for_ready_index(bucket)).await? {
@@ -313,11 +321,11 @@ impl Queues {
         let index = Index::new(bucket, &due::time_index(READY_FIELD));
         let deadline = SteadyTime::now() + INDEX_BUILD_TIMEOUT;
         loop {
-            let built = self.store.fields().built_partitions(&index);
-            if built == Partitions::ALL {
+            let built_partitions = self.store.field_indexes().built_partitions(&index);
+            if built_partitions == Partitions::ALL {
                 return Ok(true);
             }
-            if !built.is_empty() && self.store.fields().failure().is_some() {
+            if !built_partitions.is_empty() && self.store.field_indexes().failure().is_some() {
                 return Ok(false);
             }
             if SteadyTime::now() >= deadline {
@@ -345,14 +353,14 @@ impl Queues {
             .ok_or(NodeError::Busy)?;
         search.limit = REFILL_ROWS_MAX;
         search
-            .span
+            .range
             .skip_through(&index::position_of_time(*from_ms, &after.0));
         let page = self
             .due_rows
-            .candidates(&mut search)
+            .search_local_index(&mut search)
             .ok_or(NodeError::Busy)?;
 
-        let end = match &page.reached {
+        let end = match &page.scanned_through {
             Some(last) => index::time_and_key_of(&last.0).ok_or_else(super::corrupt_row_error)?,
             None => (to_ms + 1, Blob::default()),
         };

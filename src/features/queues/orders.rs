@@ -1,5 +1,6 @@
 //! Lists the jobs of a group and the waiting or dead jobs of a queue, and retries, drops or cancels
-//! them.
+//! them. A job is dead once it has expired or failed for good. A queue is stored as rows, one per
+//! job group. Older dead jobs move from their group's row to separate rows, called the archive.
 
 use std::collections::BTreeSet;
 
@@ -26,6 +27,7 @@ use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
+/// The maximum number of job groups in one page of a list.
 pub const PAGE_GROUPS_MAX: usize = 100;
 
 /// Selects jobs. Set exactly one of `id`, `group` and `all`.
@@ -49,7 +51,7 @@ pub struct JobsChanged {
 /// Decodes a row, which holds the jobs of one group. A missing value gives an empty row.
 pub(super) fn decode_stored_row(value: Option<&Sibling>) -> Result<QueueRow, NodeError> {
     value
-        .and_then(|it| it.live(0))
+        .and_then(|it| it.live_value(0))
         .map_or(Some(QueueRow::default()), |(_, body)| {
             QueueRow::decode(&body.0)
         })
@@ -66,7 +68,7 @@ fn invalid_cursor() -> NodeError {
 
 /// A position in the list of waiting jobs.
 struct WaitingCursor {
-    /// The ready time that divides the list into two parts: the groups that become ready before it,
+    /// The horizon divides the list into two parts: the groups that become ready before this time,
     /// and all others. All pages use the same horizon, so that no group is listed twice or left
     /// out.
     horizon_ms: u64,
@@ -130,8 +132,8 @@ impl JobsChanged {
 }
 
 impl JobSelection {
-    /// Returns the group for the access check, the row's key, and the selected jobs of that row. A
-    /// key of `None` means all rows.
+    /// Returns `(group, row key, selected jobs of that row)`. The group is needed for the access
+    /// check. A row key of `None` means all rows.
     fn parse(
         self,
         command: JobCommand,
@@ -166,7 +168,7 @@ impl Queues {
         let mut row = self.read_row(&queue.row_key(group)?).await?;
         row.advance_to(self.cluster.time_or_own());
 
-        let states: Vec<_> = row.states().collect();
+        let states: Vec<_> = row.job_stages().collect();
         let all_jobs = row.jobs.into_iter().chain(row.dead).enumerate();
         Ok(Jobs {
             jobs: all_jobs
@@ -176,7 +178,7 @@ impl Queues {
         })
     }
 
-    pub async fn is_dead(&self, queue: &Queue, id: &str) -> Result<bool, NodeError> {
+    pub async fn is_job_dead(&self, queue: &Queue, id: &str) -> Result<bool, NodeError> {
         let id = JobId::parse(id).ok_or_else(corrupt_row_error)?;
         let row = self.read_row(&queue.row_key(&id.key)?).await?;
         Ok(row.dead.iter().any(|job| job.id == id.job)
@@ -198,16 +200,16 @@ impl Queues {
 
         let (page, _) = self
             .kv
-            .scan(&queue.name, all_keys(), PAGE_GROUPS_MAX, |key, _| {
+            .scan_values(&queue.name, all_keys(), PAGE_GROUPS_MAX, |key, _| {
                 group_of(key).is_some()
             })
             .await?;
         Ok((
             page.rows
                 .iter()
-                .filter_map(|(listed, _)| group_of(&listed.key))
+                .filter_map(|(listed_key, _)| group_of(&listed_key.key))
                 .collect(),
-            page.next.is_some(),
+            page.resume_after.is_some(),
         ))
     }
 
@@ -224,7 +226,7 @@ impl Queues {
         let mut cursor = Some(match after.filter(|text| !text.is_empty()) {
             Some(text) => WaitingCursor::parse(text).ok_or_else(invalid_cursor)?,
             None => WaitingCursor {
-                horizon_ms: self.cluster.time_ms() + BACKOFF_MS_MAX,
+                horizon_ms: self.cluster.earliest_time_ms() + BACKOFF_MS_MAX,
                 is_beyond_horizon: false,
                 after: None,
             },
@@ -238,9 +240,9 @@ impl Queues {
                 .await?;
             rows.extend(page.rows);
 
-            if page.next.is_some() {
+            if page.resume_after.is_some() {
                 cursor = Some(WaitingCursor {
-                    after: page.next,
+                    after: page.resume_after,
                     ..position
                 });
                 break;
@@ -253,13 +255,16 @@ impl Queues {
         }
 
         let mut jobs = Vec::new();
-        for (listed, object) in &rows {
-            let mut row =
-                decode_stored_row(object.as_ref().and_then(|object| object.live(0).next()))?;
+        for (listed_key, object) in &rows {
+            let mut row = decode_stored_row(
+                object
+                    .as_ref()
+                    .and_then(|object| object.live_siblings(0).next()),
+            )?;
             row.advance_to(self.cluster.time_or_own());
 
-            let key = String::from_utf8_lossy(&listed.key);
-            let states: Vec<_> = row.states().collect();
+            let key = String::from_utf8_lossy(&listed_key.key);
+            let states: Vec<_> = row.job_stages().collect();
             jobs.extend(
                 row.jobs
                     .into_iter()
@@ -295,10 +300,14 @@ impl Queues {
         let page = self.indexes.query(&queue.name, &query).await?;
 
         let mut jobs = Vec::new();
-        for (listed, object) in &page.rows {
-            let dead =
-                decode_stored_row(object.as_ref().and_then(|object| object.live(0).next()))?.dead;
-            let key = String::from_utf8_lossy(&listed.key);
+        for (listed_key, object) in &page.rows {
+            let dead = decode_stored_row(
+                object
+                    .as_ref()
+                    .and_then(|object| object.live_siblings(0).next()),
+            )?
+            .dead;
+            let key = String::from_utf8_lossy(&listed_key.key);
             let key = archive::group_of(&key).unwrap_or(&key);
             jobs.extend(
                 dead.into_iter()
@@ -312,7 +321,7 @@ impl Queues {
         jobs.retain(|job| seen_ids.insert(job.id.clone()));
         Ok(Jobs {
             jobs,
-            next: page.next.map(|next| codec::base64url(&next)),
+            next: page.resume_after.map(|next| codec::base64url(&next)),
         })
     }
 
@@ -331,8 +340,9 @@ impl Queues {
             Box::pin(self.control.require_level(caller, Level::FOUR)).await?;
         }
 
-        // Cancels by programs are not audited, because they can be as frequent as puts. The audit
-        // entry omits the group's name, which may be personal data.
+        // Do not audit the app's commands, or cancellations from outside a console session, because
+        // programs may cancel jobs as often as they enqueue them. The audit entry omits the group's
+        // name, which may be personal data.
         if command != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
             let (action, description) = match command {
                 JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),
@@ -347,7 +357,7 @@ impl Queues {
             self.control
                 .record_audit(
                     caller,
-                    action.on(ResourceKind::Bucket, name),
+                    action.on_resource(ResourceKind::Bucket, name),
                     format!("{description} of bucket `{name}`: {scope_text}"),
                 )
                 .await?;
@@ -401,7 +411,7 @@ impl Queues {
             let mut keys: Vec<_> = page
                 .rows
                 .iter()
-                .map(|(listed, _)| String::from_utf8_lossy(&listed.key).into_owned())
+                .map(|(listed_key, _)| String::from_utf8_lossy(&listed_key.key).into_owned())
                 .collect();
             keys.retain(|key| !archived_groups.contains(key) && archive::group_of(key).is_none());
 
@@ -412,7 +422,7 @@ impl Queues {
                 changed.add(row_changed);
             }
 
-            query.after = page.next;
+            query.after = page.resume_after;
             if query.after.is_none() {
                 return Ok(changed);
             }

@@ -1,6 +1,7 @@
-//! Finds jobs for a worker. A take is a worker's request to lease jobs. It gets candidate rows (a
-//! row holds one group's jobs) from the owners, the nodes that replicate them. It starts a Paxos
-//! round only for a row that appears ready, so an empty poll costs no fsync.
+//! Finds jobs for a worker. A take is a worker's request to lease jobs. A queue is stored as rows,
+//! one per job group, and the nodes that replicate a row are its owners. A take first asks the
+//! owners to offer the keys of ready rows. Leasing a job needs a Paxos round, which is started only
+//! for a row that appears ready, so an empty poll costs no fsync.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -25,7 +26,7 @@ use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::queue::options::{check_group, check_lease};
 use ringfort_proto::queue::progress::JobProgress;
 use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
-use ringfort_proto::queue::row::{Head, QueueRow, SKEW_MS};
+use ringfort_proto::queue::row::{QueueRow, RowHeader, SKEW_MS};
 use ringfort_proto::queue::step::{LeaseTerms, QueueStep, Reply, Report};
 use ringfort_proto::watch::feed::POLL_WAIT_MS;
 use ringfort_runtime::caller::Caller;
@@ -34,13 +35,14 @@ use ringfort_runtime::worker;
 
 pub const JOBS_PER_TAKE_MAX: usize = 64;
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
-/// How long a take keeps searching when all of its candidate jobs are leased by other workers
-/// first, or expire.
+/// How long a take keeps searching while every job that it finds has expired or has just been
+/// leased by another worker.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a worker's report may be delayed by the search for that worker's next job.
-const NEXT_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
-/// One search in this many ignores the preferred owner, because a stale local replica may have
-/// chosen the wrong owner. The period is prime, so that these searches rotate through all owners.
+const NEXT_JOB_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
+/// A search normally begins at the owner that the local replica suggests. One search in this many
+/// ignores that suggestion, because the local replica may be stale. The period is prime, so that
+/// these searches rotate through all owners.
 const ROUND_ROBIN_PERIOD: u64 = 17;
 
 pub struct TakeOptions {
@@ -48,10 +50,11 @@ pub struct TakeOptions {
     pub lease_ms: u64,
     pub limit: usize,
     /// How long the worker will wait if no job is ready.
-    pub wait: Duration,
+    pub wait_max: Duration,
     /// When the worker's request arrived. `JobView::start_within_ms` is measured from this time.
     pub requested_at: Instant,
-    /// Whether the app itself runs the job; see [`QueueStep::Lease`].
+    /// Whether the worker is the app that is deployed in the cluster. Its leases do not count as
+    /// attempts; see [`QueueStep::Lease`].
     pub is_for_app: bool,
 }
 
@@ -63,7 +66,7 @@ impl TakeOptions {
         Ok(check_lease(self.lease_ms)?)
     }
 
-    fn terms(&self) -> LeaseTerms {
+    fn lease_terms(&self) -> LeaseTerms {
         LeaseTerms {
             lease_ms: self.lease_ms,
             uses_an_attempt: !self.is_for_app,
@@ -103,8 +106,8 @@ impl Drop for WaitingGuard<'_> {
 }
 
 impl Queues {
-    /// Leases jobs that are ready now. If other takes are already waiting, a long poll without a
-    /// group gets no jobs here, and must wait behind them in [`Self::wait_for_jobs`].
+    /// Leases jobs that are ready now. A long poll that names no group gets no jobs here if other
+    /// takes are already waiting. It must queue behind them in [`Self::wait_for_jobs`].
     pub async fn take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -126,16 +129,16 @@ impl Queues {
                         Vec::new()
                     }
                 }
-                None if options.wait >= POLL_WAIT
+                None if options.wait_max >= POLL_WAIT
                     && queue.waiting_takes.load(Ordering::Relaxed) > 0 =>
                 {
                     Vec::new()
                 }
                 None => {
-                    self.candidates(
+                    self.find_candidate_rows(
                         queue,
                         options.limit,
-                        !options.wait.is_zero(),
+                        !options.wait_max.is_zero(),
                         &mut Vec::new(),
                     )
                     .await?
@@ -148,7 +151,7 @@ impl Queues {
             }
         }
 
-        if options.wait.is_zero() {
+        if options.wait_max.is_zero() {
             Err(NodeError::TooSlow {
                 budget: SEARCH_TIMEOUT,
             })
@@ -174,17 +177,22 @@ impl Queues {
         );
 
         let search = timeout(
-            NEXT_SEARCH_TIMEOUT,
+            NEXT_JOB_SEARCH_TIMEOUT,
             self.find_next_row(queue, receipt, options),
         );
         let next_row = search.await.unwrap_or(Err(NodeError::TooSlow {
-            budget: NEXT_SEARCH_TIMEOUT,
+            budget: NEXT_JOB_SEARCH_TIMEOUT,
         }));
 
         let is_same_row = matches!(&next_row, Ok(Some(key)) if *key == receipt.id.key);
         let proposed_at = time::mono();
         let reply = self
-            .apply_report(queue, receipt, report, is_same_row.then(|| options.terms()))
+            .apply_report(
+                queue,
+                receipt,
+                report,
+                is_same_row.then(|| options.lease_terms()),
+            )
             .await?;
 
         let leased = match next_row {
@@ -199,7 +207,7 @@ impl Queues {
             Ok(mut jobs) => Ok(jobs.pop()),
             // A job may have been leased, so return the error. The worker can safely repeat its
             // report.
-            Err(unknown @ NodeError::OutcomeUnknown { .. }) => Err(unknown),
+            Err(unknown_outcome @ NodeError::OutcomeUnknown { .. }) => Err(unknown_outcome),
             Err(error) => {
                 tracing::debug!(%error, "no job could be leased after a report");
                 Ok(None)
@@ -221,8 +229,8 @@ impl Queues {
             return Ok(is_worth_trying.then(|| group.clone()));
         }
 
-        // Do not search if the report is likely to be refused. An offer reserves its job, so that
-        // job would be hidden from all workers for a second.
+        // Do not search if the report is likely to be refused. An owner reserves each job that it
+        // offers for a second, so an unused offer would hide a job from all workers.
         if self.appears_stale(queue, receipt).await? {
             return Ok(None);
         }
@@ -231,7 +239,7 @@ impl Queues {
         // is ready. Search twice, because a lagging replica may still offer the finished job's row.
         for _ in 0..2 {
             match self
-                .candidates(queue, 1, true, &mut Vec::new())
+                .find_candidate_rows(queue, 1, true, &mut Vec::new())
                 .await?
                 .pop()
             {
@@ -248,14 +256,14 @@ impl Queues {
     async fn appears_stale(
         &self,
         queue: &Queue,
-        Receipt { take, id }: &Receipt,
+        Receipt { take_id, id }: &Receipt,
     ) -> Result<bool, NodeError> {
         let key = queue.row_key(&id.key)?;
         let value = match self.kv.strong().read_local(&key) {
             Some(value) => value,
             None => Box::pin(self.kv.strong().read(&key)).await?,
         };
-        let Some((_, body)) = value.as_ref().and_then(|it| it.live(0)) else {
+        let Some((_, body)) = value.as_ref().and_then(|it| it.live_value(0)) else {
             return Ok(false);
         };
 
@@ -263,19 +271,20 @@ impl Queues {
         Ok(row
             .jobs
             .iter()
-            .any(|job| job.id == id.job && job.take.is_some_and(|latest| latest != *take)))
+            .any(|job| job.id == id.job && job.take.is_some_and(|latest| latest != *take_id)))
     }
 
-    /// Whether the group has a ready job. Checks the local replica first, then a quorum. A stale
-    /// local "ready" is harmless, because the Paxos round checks again and updates the replica.
+    /// Whether the group has a ready job. Checks the local replica first, then a quorum. It is
+    /// harmless if a stale local replica wrongly shows a ready job, because the Paxos round checks
+    /// again and updates the replica.
     async fn appears_ready(&self, queue: &Queue, group: &str) -> Result<bool, NodeError> {
         let key = queue.row_key(group)?;
-        let local = match self.store.read(&key) {
+        let local_row = match self.store.read(&key) {
             Ok(Some(stored)) if self.cluster.is_serving() && self.kv.owns(&key) => Some(stored),
             _ => None,
         };
         if self
-            .time_until_ready(local.as_deref().and_then(cell::value))?
+            .time_until_ready(local_row.as_deref().and_then(cell::value))?
             .is_zero()
         {
             return Ok(true);
@@ -302,7 +311,7 @@ impl Queues {
                     Some(group) => Box::pin(self.wait_for_group(caller, queue, group))
                         .await
                         .map(|()| vec![group.clone()]),
-                    None => self.wait_for_any(queue, options).await,
+                    None => self.wait_for_any_row(queue, options).await,
                 }
             };
             let keys = tokio::select! {
@@ -323,12 +332,12 @@ impl Queues {
     /// Returns the time until the stored row has a job to lease, or `Duration::MAX` if no job is
     /// pending.
     fn time_until_ready(&self, value: Option<&Sibling>) -> Result<Duration, NodeError> {
-        let Some((_, body)) = value.and_then(|value| value.live(0)) else {
+        let Some((_, body)) = value.and_then(|value| value.live_value(0)) else {
             return Ok(Duration::MAX);
         };
 
-        let head = Head::decode(&body.0).ok_or_else(corrupt_row_error)?;
-        let ready_in_ms = head.ready_in_ms(self.cluster.time_ms());
+        let head = RowHeader::decode(&body.0).ok_or_else(corrupt_row_error)?;
+        let ready_in_ms = head.ready_in_ms(self.cluster.earliest_time_ms());
         Ok(ready_in_ms.map_or(Duration::MAX, Duration::from_millis))
     }
 
@@ -343,24 +352,26 @@ impl Queues {
             .watches
             .create_waiter(caller, &queue.name, &key)
             .await?;
-        let mut stored_row = Box::pin(self.kv.get_watched(&queue.name, &key)).await?;
+        let mut stored_row = Box::pin(self.kv.get_for_watch(&queue.name, &key)).await?;
         loop {
             let remaining = self.time_until_ready(
                 stored_row
                     .as_ref()
-                    .and_then(|value| value.object.live(0).next()),
+                    .and_then(|value| value.object.live_siblings(0).next()),
             )?;
             if remaining.is_zero() || waiter.has_ended() {
                 return Ok(());
             }
-            if let Ok(new_row) = timeout(remaining, waiter.changed(stored_row.as_ref())).await {
+            if let Ok(new_row) =
+                timeout(remaining, waiter.wait_for_change(stored_row.as_ref())).await
+            {
                 stored_row = new_row?;
             }
         }
     }
 
     /// Waits until an owner offers ready rows, and returns up to `options.limit` of their keys.
-    async fn wait_for_any(
+    async fn wait_for_any_row(
         self: &Arc<Self>,
         queue: &Queue,
         options: &TakeOptions,
@@ -376,14 +387,14 @@ impl Queues {
 
             let limit = (options.limit - 1 + queue.waiting_takes.load(Ordering::Relaxed))
                 .min(JOBS_PER_TAKE_MAX);
-            let mut responded = Vec::from_iter(poller.polled_owners.iter().copied());
+            let mut responders = Vec::from_iter(poller.polled_owners.iter().copied());
             poller.offered_keys =
-                Box::pin(self.candidates(queue, limit, true, &mut responded)).await?;
+                Box::pin(self.find_candidate_rows(queue, limit, true, &mut responders)).await?;
             if !poller.offered_keys.is_empty() {
                 break;
             }
 
-            for node in responded {
+            for node in responders {
                 if poller.polled_owners.insert(node) {
                     self.spawn_long_poll(node, queue, poller.poll_done_tx.clone());
                 }
@@ -406,33 +417,33 @@ impl Queues {
         let this = Arc::clone(self);
         worker::spawn_for_request("queue poll", async move {
             let request = QueueRequest::Wait {
-                now_ms: this.cluster.time_ms(),
+                now_ms: this.cluster.earliest_time_ms(),
             };
             if this
-                .request_from(node, id, request, POLL_WAIT + REPLICA_RESPONSE_TIMEOUT)
+                .send_request(node, id, request, POLL_WAIT + REPLICA_RESPONSE_TIMEOUT)
                 .await
-                != QueueResponse::Waited
+                != QueueResponse::WaitEnded
             {
                 sleep(POLL_WAIT / 4).await;
             }
-            let _queue_is_gone = poll_done_tx.send(node).await;
+            let _send_result = poll_done_tx.send(node).await;
         });
     }
 
-    /// Asks the owners that are not yet in `responded` for the keys of rows that appear ready, and
-    /// adds those that answer to `responded`. The result is empty only if a read quorum of every
+    /// Asks the owners that are not yet in `responders` for the keys of rows that appear ready, and
+    /// adds those that answer to `responders`. The result is empty only if a read quorum of every
     /// partition has responded.
-    async fn candidates(
+    async fn find_candidate_rows(
         self: &Arc<Self>,
         queue: &Queue,
         limit: usize,
         is_long_poll: bool,
-        responded: &mut Vec<NodeId>,
+        responders: &mut Vec<NodeId>,
     ) -> Result<Vec<String>, NodeError> {
         let view = self.control.view();
-        let now_ms = self.cluster.time_ms();
-        let search_number = queue.next_owner.fetch_add(1, Ordering::Relaxed);
-        let preferred = if search_number.is_multiple_of(ROUND_ROBIN_PERIOD) {
+        let now_ms = self.cluster.earliest_time_ms();
+        let search_number = queue.round_robin_counter.fetch_add(1, Ordering::Relaxed);
+        let preferred_node = if search_number.is_multiple_of(ROUND_ROBIN_PERIOD) {
             None
         } else {
             self.preferred_owner(queue, now_ms).await
@@ -446,18 +457,19 @@ impl Queues {
             .collect();
         let rotation = usize::try_from(search_number).unwrap_or(0) % owners.len().max(1);
         owners.rotate_left(rotation);
-        owners.sort_by_key(|(is_unreachable, node)| (*is_unreachable, Some(*node) != preferred));
+        owners
+            .sort_by_key(|(is_unreachable, node)| (*is_unreachable, Some(*node) != preferred_node));
 
         let mut keys = Vec::new();
         let mut fallback_offers = BTreeSet::new();
 
         for (is_unreachable, node) in owners.iter().copied() {
             if keys.len() >= limit
-                || is_unreachable && view.check_read_quorums(queue.id, responded).is_ok()
+                || is_unreachable && view.check_read_quorums(queue.id, responders).is_ok()
             {
                 break;
             }
-            if responded.contains(&node) {
+            if responders.contains(&node) {
                 continue;
             }
 
@@ -466,7 +478,7 @@ impl Queues {
                 limit: limit - keys.len(),
             };
             if let QueueResponse::Offer(offer) = self
-                .request_from(node, queue.id, request, REPLICA_RESPONSE_TIMEOUT)
+                .send_request(node, queue.id, request, REPLICA_RESPONSE_TIMEOUT)
                 .await
             {
                 keys.extend(offer.own_rows);
@@ -476,7 +488,7 @@ impl Queues {
                 fallback_offers.extend(offer.other_rows.into_iter().filter(|(_, ready_ms)| {
                     !is_long_poll || due::should_handle(*ready_ms, now_ms, false)
                 }));
-                responded.push(node);
+                responders.push(node);
             }
         }
 
@@ -490,9 +502,9 @@ impl Queues {
             );
         }
         if keys.is_empty()
-            && (owners.is_empty() || owners.iter().any(|(_, node)| !responded.contains(node)))
+            && (owners.is_empty() || owners.iter().any(|(_, node)| !responders.contains(node)))
         {
-            view.check_read_quorums(queue.id, responded)?;
+            view.check_read_quorums(queue.id, responders)?;
         }
         keys.into_iter()
             .map(|key| String::from_utf8(key.0.into()).map_err(|_not_utf8| corrupt_row_error()))
@@ -507,7 +519,7 @@ impl Queues {
         keys: &[String],
     ) -> Result<Vec<JobView>, NodeError> {
         let lease_from_row = |key| async move {
-            self.apply_step(&queue.row_key(key)?, options.terms().into())
+            self.apply_step(&queue.row_key(key)?, options.lease_terms().into())
                 .await
         };
         let proposed_at = time::mono();
@@ -543,9 +555,9 @@ impl Queues {
             };
 
             let receipt = Receipt {
-                take: taken.take,
+                take_id: taken.take_id,
                 id: JobId {
-                    job: taken.job,
+                    job: taken.job_id,
                     key: key.clone(),
                 },
             };
@@ -563,7 +575,8 @@ impl Queues {
                     1,
                 );
 
-                // The lease is already running while its write commits, which can take seconds.
+                // Count the lease from its proposal, not from now: the lease is already running
+                // while its write commits, which can take seconds.
                 let lease_end_ms =
                     time::millis(proposed_at.saturating_duration_since(options.requested_at))
                         + options.lease_ms;
@@ -580,7 +593,8 @@ impl Queues {
                 });
             }
         }
-        self.takes.fetch_add(jobs.len() as u64, Ordering::Relaxed);
+        self.leased_jobs
+            .fetch_add(jobs.len() as u64, Ordering::Relaxed);
 
         // These jobs are already leased, so return them even if another group failed.
         match failure {
@@ -595,7 +609,7 @@ impl Queues {
     fn fail_expired_job(
         self: &Arc<Self>,
         queue: &Queue,
-        Receipt { take, id }: &Receipt,
+        Receipt { take_id, id }: &Receipt,
     ) -> Result<(), NodeError> {
         let report = Report::Fail {
             error: "it expired before it reached its worker".to_owned(),
@@ -604,13 +618,14 @@ impl Queues {
         };
         let step = QueueStep::Report {
             job: id.job,
-            take: *take,
+            take: *take_id,
             report,
         };
         let key = queue.row_key(&id.key)?;
         let this = Arc::clone(self);
         worker::spawn_for_request("expired job", async move {
-            let _lease_expires_on_failure = this.apply_step(&key, step).await;
+            // If the report fails, the group is unblocked when the lease expires.
+            let _report_result = this.apply_step(&key, step).await;
         });
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Queues and jobs as the API and the console show them.
+//! Queues and jobs as the API and the console show them. Jobs of the same group run one at a time.
+//! A take is a worker's request to lease jobs, and a put enqueues a job.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use ringfort_proto::kv::object::coding;
 use ringfort_proto::queue::id::{JobId, Tag};
 use ringfort_proto::queue::progress::JobProgress;
 use ringfort_proto::queue::request::JobCounts;
-use ringfort_proto::queue::row::{Body, Cause, Job, JobStage, Span};
+use ringfort_proto::queue::row::{Body, CauseOfDeath, Job, JobStage, Span};
 use ringfort_proto::queue::step::LeasedJob;
 
 ringfort_base::api_enum! {
@@ -58,6 +59,7 @@ pub struct JobView {
     pub nth_try: u32,
     /// The maximum number of attempts.
     pub tries: u32,
+    /// When the job was enqueued.
     #[schemars(transform = schema::time)]
     pub put_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -120,6 +122,7 @@ pub struct QueueView {
     /// Jobs that wait for a delay or back-off to end: their own, or that of an earlier job in their
     /// group.
     pub delayed: u64,
+    /// Jobs that have expired or failed for good.
     pub dead: u64,
     /// Dead jobs that an earlier Ringfort release deleted to make room for newer dead jobs of the
     /// same group.
@@ -139,7 +142,7 @@ pub struct QueueList {
 
 /// Guesses the content type of a job body that a user has typed or piped in.
 pub fn guess_content_type(body: &[u8]) -> &'static str {
-    match (embed::Json::of(body), str::from_utf8(body)) {
+    match (embed::Json::classify(body), str::from_utf8(body)) {
         (embed::Json::Invalid, Ok(_)) => "text/plain; charset=utf-8",
         (embed::Json::Invalid, Err(_)) => "application/octet-stream",
         _ => "application/json",
@@ -155,7 +158,7 @@ impl QueueView {
             delayed: counts.delayed,
             dead: counts.dead,
             displaced: counts.displaced,
-            oldest: counts.oldest_ms.map(time::rfc3339),
+            oldest: counts.oldest_ready_ms.map(time::rfc3339),
         }
     }
 }
@@ -170,7 +173,7 @@ impl JobView {
         };
         match body {
             Body::Text(text) if coding::may_be_json(&view.content_type) => {
-                view.value = embed::Json::of(text.as_bytes())
+                view.value = embed::Json::classify(text.as_bytes())
                     .portable()
                     .map(RawValue::to_owned);
                 view.text = view
@@ -192,8 +195,8 @@ impl JobView {
     pub(super) fn from_leased(id: &JobId, job: LeasedJob) -> Self {
         Self {
             nth_try: job.attempt_number,
-            tries: job.tries,
-            put_at: time::rfc3339(job.put_ms),
+            tries: job.attempts_max,
+            put_at: time::rfc3339(job.enqueued_ms),
             expires_at: job.expires_ms.map(time::rfc3339),
             ..Self::new(id, job.content_type, job.body)
         }
@@ -201,16 +204,16 @@ impl JobView {
 
     /// The view of a job in a list. `state` is `None` for a dead job.
     pub(super) fn from_stored(key: &str, job: Job, state: Option<JobStage>) -> Self {
-        let shown_state = match state {
+        let api_state = match state {
             Some(JobStage::Ready) => JobState::Ready,
             Some(JobStage::Running) => JobState::Running,
             Some(JobStage::Delayed) => JobState::Delayed,
             None => JobState::Dead,
         };
         let cause = job.death.map(|death| match death.cause {
-            Cause::Expired => DeathCause::Expired,
-            Cause::Failed => DeathCause::Failed,
-            Cause::Abandoned => DeathCause::Abandoned,
+            CauseOfDeath::Expired => DeathCause::Expired,
+            CauseOfDeath::Failed => DeathCause::Failed,
+            CauseOfDeath::Abandoned => DeathCause::Abandoned,
         });
         let wait = if state == Some(JobStage::Ready) {
             None
@@ -223,7 +226,7 @@ impl JobView {
             tries: job.tries,
             put_at: time::rfc3339(job.put),
             expires_at: job.expires_ms().map(time::rfc3339),
-            state: Some(shown_state),
+            state: Some(api_state),
             until: wait.map(Span::end).map(time::rfc3339),
             died_at: job.death.map(|death| time::rfc3339(death.at)),
             cause,

@@ -1,4 +1,6 @@
-//! The registers' metrics, their alarm for refused saves, and their part of a support bundle.
+//! The metrics, the alarm and the support bundle part for registers. A register lets one program at
+//! a time hold an id and save state under it. The alarm reports saves that were refused because the
+//! program no longer held the id.
 
 use std::time::Duration;
 
@@ -49,9 +51,10 @@ impl Subsystem for Registers {
     }
 
     fn own_findings(&self, subject: Subject) -> Vec<Finding> {
-        let last_refused = self.counts().last_refused;
+        let last_refused = self.counts().last_refused_save;
         Vec::from_iter(
-            last_refused.and_then(|last| refused_save_finding(last, subject, SteadyTime::now())),
+            last_refused
+                .and_then(|last_save| refused_save_finding(last_save, subject, SteadyTime::now())),
         )
     }
 
@@ -71,8 +74,8 @@ fn refused_save_finding(
 ) -> Option<Finding> {
     (now.since(refused_at) < ALARM_DURATION).then(|| {
         let cause = format!("A program saved an id of the bucket `{register}` after it had lost that id. The refused state is kept.");
-        let to_do = format!("`ringfort register refused {register}` lists such states. Restore or discard them, and find out why the program was silent.");
-        Finding::new(Code::SavesFenced, subject, cause, to_do).with_resources([ResourceKind::Bucket.named(&register)])
+        let remedy = format!("`ringfort register refused {register}` lists such states. Restore or discard them, and find out why the program was silent.");
+        Finding::new(Code::SavesFenced, subject, cause, remedy).with_resources([ResourceKind::Bucket.named(&register)])
     })
 }
 

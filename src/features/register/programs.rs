@@ -1,6 +1,7 @@
-//! A node's cached list of the programs that hold ids. Only the leader of the control group
-//! receives their heartbeats. The cache avoids a request to the leader for each lookup and each
-//! refused take.
+//! A node's cached list of the client programs that may hold ids of a register. Only the Raft
+//! leader receives their heartbeats. The cache avoids a request to the leader for each lookup, and
+//! for each attempt to acquire an id that is already held. A session is one run of a program. The
+//! control state is the cluster's metadata, which Raft replicates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +32,9 @@ const LIST_RETRY_DELAY: Duration = Duration::from_secs(3);
 pub(super) struct Programs {
     control: Arc<Control>,
     tasks: Arc<TaskService>,
-    node: String,
+    node_name: String,
     /// The cached list, and the time at which it must be refreshed.
-    cached: Mutex<(Arc<ProgramList>, SteadyTime)>,
+    cached_list: Mutex<(Arc<ProgramList>, SteadyTime)>,
 }
 
 #[derive(Default)]
@@ -57,7 +58,11 @@ impl ProgramList {
     }
 
     /// Describes the program of a session. Returns `None` if the session has ended.
-    pub(super) fn holder(&self, sessions: &ProgramSessions, session: &str) -> Option<ProgramRef> {
+    pub(super) fn describe_holder(
+        &self,
+        sessions: &ProgramSessions,
+        session: &str,
+    ) -> Option<ProgramRef> {
         let enrolment = sessions.get(session)?;
         let cached_program = self.find(session);
         let url = cached_program
@@ -83,14 +88,14 @@ impl ProgramList {
     ) -> Option<ProgramRef> {
         let age_ms = time::millis(self.requested_at.elapsed());
         let seed = xxh3_64_with_seed(key.user_key(), 0);
-        let running = self
+        let running_programs = self
             .programs
             .iter()
             .filter(|(session, program, silent_ms)| {
                 Some(session.as_str()) != holder && silent_ms + age_ms < program.session.timeout_ms
             });
 
-        let (_, program, silent_ms) = running.max_by_key(|(session, program, _)| {
+        let (_, program, silent_ms) = running_programs.max_by_key(|(session, program, _)| {
             (
                 sessions.is_enrolled(session, key.bucket()),
                 program.url.is_some(),
@@ -109,32 +114,35 @@ impl ProgramList {
     }
 }
 
-/// Whether this copy of the control state lists the session as enrolled or retired. A lagging copy
-/// may not have the enrolment yet.
-pub(super) fn is_known(sessions: &ProgramSessions, session: &str) -> bool {
+/// Whether this copy of the control state lists the session, either as enrolled (it may hold ids)
+/// or as retired (it has ended). A lagging copy may not have the enrolment yet.
+pub(super) fn is_session_known(sessions: &ProgramSessions, session: &str) -> bool {
     sessions.get(session).is_some()
         || ProgramSession::parse("holder", session)
             .is_ok_and(|session| sessions.is_retired(&session))
 }
 
 impl Programs {
-    pub(super) fn new(control: Arc<Control>, tasks: Arc<TaskService>, node: String) -> Self {
+    pub(super) fn new(control: Arc<Control>, tasks: Arc<TaskService>, node_name: String) -> Self {
         Self {
             control,
             tasks,
-            node,
-            cached: Mutex::default(),
+            node_name,
+            cached_list: Mutex::default(),
         }
     }
 
     /// Returns the cached list, after an attempt to refresh it if it is stale.
     pub(super) async fn list_programs(&self) -> Arc<ProgramList> {
-        let mut cached = self.cached.lock().await;
+        let mut cached_list = self.cached_list.lock().await;
         let requested_at = SteadyTime::now();
-        if requested_at >= cached.1 && self.control.state().tasks.is_used() {
+        if requested_at >= cached_list.1 && self.control.state().tasks.was_ever_used() {
             let response = timeout(
                 LIST_TIMEOUT,
-                Box::pin(self.tasks.request_shared_scheduler(TaskRequest::Programs)),
+                Box::pin(
+                    self.tasks
+                        .request_cluster_scheduler(TaskRequest::ListPrograms),
+                ),
             )
             .await;
 
@@ -143,7 +151,7 @@ impl Programs {
                     .into_iter()
                     .map(|(program, silent_ms)| (program.session.to_string(), program, silent_ms))
                     .collect();
-                *cached = (
+                *cached_list = (
                     Arc::new(ProgramList {
                         requested_at,
                         programs,
@@ -151,28 +159,28 @@ impl Programs {
                     requested_at + LIST_TTL,
                 );
             } else {
-                cached.1 = SteadyTime::now() + LIST_RETRY_DELAY;
+                cached_list.1 = SteadyTime::now() + LIST_RETRY_DELAY;
             }
         }
 
-        Arc::clone(&cached.0)
+        Arc::clone(&cached_list.0)
     }
 
     /// Refuses a session that was not created by a heartbeat. Enrolling a session counts as a
     /// heartbeat, so without this check a caller with no right to send heartbeats could fill the
     /// list of programs.
-    pub(super) async fn check_is_known(
+    pub(super) async fn check_session_is_known(
         &self,
         session: &ProgramSession,
         session_id: &str,
     ) -> Result<(), NodeError> {
-        if is_known(&self.control.state().tasks.sessions, session_id) {
+        if is_session_known(&self.control.state().tasks.sessions, session_id) {
             return Ok(());
         }
 
         if let TaskResponse::Programs(programs) = self
             .tasks
-            .request_shared_scheduler(TaskRequest::Programs)
+            .request_cluster_scheduler(TaskRequest::ListPrograms)
             .await?
             && programs
                 .iter()
@@ -204,26 +212,29 @@ impl Programs {
 
         let program = Program {
             session: session.clone(),
-            node: self.node.clone(),
+            node: self.node_name.clone(),
             url: None,
         };
         Box::pin(
             self.tasks
-                .request_shared_scheduler(TaskRequest::Enrol { program, register }),
+                .request_cluster_scheduler(TaskRequest::Enrol { program, register }),
         )
         .await?;
 
         self.control.catch_up_if_possible().await;
-        self.cached.lock().await.1 = SteadyTime::ZERO;
+        self.cached_list.lock().await.1 = SteadyTime::ZERO;
         Ok(())
     }
 
     /// Checks whether the session `holder` is still alive, and asks the leader to end it if its
     /// heartbeats have timed out. Returns the milliseconds since its last heartbeat, or `None` if
     /// the session has ended.
-    pub(super) async fn challenge(&self, holder: &str) -> Result<Option<u64>, NodeError> {
-        if !is_known(&self.control.state().tasks.sessions, holder) {
-            self.control.group.catch_up().await?;
+    pub(super) async fn check_holder_liveness(
+        &self,
+        holder: &str,
+    ) -> Result<Option<u64>, NodeError> {
+        if !is_session_known(&self.control.state().tasks.sessions, holder) {
+            self.control.raft.catch_up().await?;
         }
 
         let Some(session) = self
@@ -249,7 +260,7 @@ impl Programs {
         let heartbeat_timeout_ms = session.timeout_ms;
         if let TaskResponse::Alive { silent_ms } = self
             .tasks
-            .request_shared_scheduler(TaskRequest::Challenge(session))
+            .request_cluster_scheduler(TaskRequest::Challenge(session))
             .await?
         {
             return Ok(Some(silent_ms));
@@ -257,7 +268,7 @@ impl Programs {
 
         // The response may come from a deposed leader with stale data, so check the control state
         // instead of trusting the response.
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         Ok(self
             .control
             .state()

@@ -1,5 +1,6 @@
-//! Stores the states whose save a register refused because of an outdated fencing token, and lets
-//! an operator restore or discard them.
+//! A register lets one program at a time hold an id and save state under it. It refuses a save with
+//! an outdated fencing token. This module stores the states of such saves ("refused states"), and
+//! lets an operator restore or discard them.
 //!
 //! The key of such a state is `HASH/FENCE-DIGEST`. `HASH` is a hash of the id, because the id
 //! itself may already have the maximum key length. `FENCE` is the fencing token. `DIGEST` is a
@@ -8,7 +9,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::view::id_texts;
+use super::view::id_as_text_or_base64;
 use super::{
     Registers, SavedState, check_retry_budget, from_json, json_put_action, register_bucket,
 };
@@ -24,7 +25,9 @@ use ringfort_runtime::error::NodeError;
 
 use ringfort_proto::kv::object::{Action, Object};
 use ringfort_proto::kv::rows::RowDetail;
-use ringfort_proto::register::{REFUSED_MAX, RefusedState, RegisterRow, refused_bucket};
+use ringfort_proto::register::{
+    REFUSED_STATES_MAX, RefusedState, RegisterRow, refused_states_bucket,
+};
 
 const PAGE_MAX: usize = 100;
 
@@ -33,21 +36,25 @@ pub struct RefusedView {
     /// The name of this state, which is unique among the refused states of its id.
     pub name: String,
     pub id: Option<String>,
+    /// The id in base64, if it is not UTF-8.
     #[schemars(transform = schema::base64)]
     pub id_b64: Option<String>,
     /// The fencing token that the refused save used.
     pub fence: u64,
     /// The access token or user that sent the save.
     pub by: String,
+    /// When the save was refused.
     #[schemars(transform = schema::time)]
     pub at: String,
+    /// The size of the state in bytes.
     pub size: u64,
     pub content_type: String,
 }
 
 impl RefusedView {
-    fn of(name: &str, refused: RefusedState) -> Self {
-        let (id, id_b64) = id_texts(&codec::from_base64(&refused.id_b64).unwrap_or_default());
+    fn from_stored(name: &str, refused: RefusedState) -> Self {
+        let (id, id_b64) =
+            id_as_text_or_base64(&codec::from_base64(&refused.id_b64).unwrap_or_default());
         Self {
             name: name.to_owned(),
             id,
@@ -71,8 +78,8 @@ fn refused_state_name(fence: u64, state: &SavedState) -> String {
 }
 
 impl Registers {
-    /// Deletes the oldest refused states of an id, so that `state` fits within [`REFUSED_MAX`].
-    pub(super) async fn drop_oldest_refused(
+    /// Deletes the oldest refused states of an id, so that `state` fits within [`REFUSED_STATES_MAX`].
+    pub(super) async fn evict_refused_states(
         &self,
         key: &IndexKey,
         fence: u64,
@@ -82,7 +89,7 @@ impl Registers {
             .control
             .state()
             .buckets
-            .get(&refused_bucket(key.bucket()))
+            .get(&refused_states_bucket(key.bucket()))
             .map(|bucket| bucket.id);
         let bucket = bucket.ok_or(NodeError::BucketGone)?;
 
@@ -94,10 +101,10 @@ impl Registers {
             .await?;
 
         let new_name = refused_state_name(fence, state);
-        let time_and_name = |listed: ListedKey| {
+        let time_and_name = |listed_key: ListedKey| {
             Some((
-                listed.at_ms,
-                String::from_utf8(listed.key)
+                listed_key.modified_ms,
+                String::from_utf8(listed_key.key)
                     .ok()?
                     .strip_prefix(&prefix)?
                     .to_owned(),
@@ -112,7 +119,7 @@ impl Registers {
             .collect();
         other_states.sort_unstable();
 
-        for (_, name) in other_states.iter().rev().skip(REFUSED_MAX - 1) {
+        for (_, name) in other_states.iter().rev().skip(REFUSED_STATES_MAX - 1) {
             self.write_refused(key, name, Action::Delete).await?;
             self.counts.lock().evicted_states += 1;
         }
@@ -129,7 +136,7 @@ impl Registers {
         let bucket = view
             .state
             .buckets
-            .get(&refused_bucket(key.bucket()))
+            .get(&refused_states_bucket(key.bucket()))
             .ok_or(NodeError::BucketGone)?;
         Box::pin(self.kv.put_internal(
             &view,
@@ -156,7 +163,7 @@ impl Registers {
         let refused = RefusedState {
             id_b64: codec::base64(key.user_key()),
             by: saved_by,
-            at: time::rfc3339(self.cluster.time_ms()),
+            at: time::rfc3339(self.cluster.earliest_time_ms()),
             row,
         };
         self.write_refused(key, &name, json_put_action(&refused))
@@ -179,7 +186,7 @@ impl Registers {
         let bucket = view
             .state
             .buckets
-            .get(&refused_bucket(register_bucket(&view, name)?.id));
+            .get(&refused_states_bucket(register_bucket(&view, name)?.id));
         let bucket = bucket
             .ok_or_else(|| NodeError::NoSuchBucket {
                 name: name.to_owned(),
@@ -193,11 +200,12 @@ impl Registers {
         let wall_ms = WallTime::now().as_millis();
         let visit = |key: &[u8], object: &Object| {
             let key = String::from_utf8_lossy(key);
-            let to_view =
-                |refused| RefusedView::of(key.rsplit('/').next().unwrap_or_default(), refused);
+            let to_view = |refused| {
+                RefusedView::from_stored(key.rsplit('/').next().unwrap_or_default(), refused)
+            };
             states.extend(
                 object
-                    .live(wall_ms)
+                    .live_siblings(wall_ms)
                     .next()
                     .map(|value| (key.to_string(), from_json(value).map(to_view))),
             );
@@ -228,7 +236,7 @@ impl Registers {
         id: &Key,
         state_name: &str,
     ) -> Result<(RefusedView, SavedState), NodeError> {
-        let bucket = refused_bucket(self.index_key(name, id).await?.bucket());
+        let bucket = refused_states_bucket(self.index_key(name, id).await?.bucket());
         let not_found_error = || NodeError::not_found("refused state", state_name.escape_debug());
         let key = Key::new(refused_state_key(id.as_bytes(), state_name).into())
             .map_err(|_too_long| not_found_error())?;
@@ -238,13 +246,13 @@ impl Registers {
 
         let refused: RefusedState = serde_json::from_slice(&body.0).map_err(corrupt)?;
         let state = refused.row.state().ok_or_else(not_found_error)?;
-        Ok((RefusedView::of(state_name, refused), state))
+        Ok((RefusedView::from_stored(state_name, refused), state))
     }
 
     /// Makes a refused state the current state, and stores the replaced state as a refused one.
     /// Also frees the id, because the holder's next save would undo the restore. Fails with
     /// [`Refusal::ConditionFailed`] if the row does not match `if_match`.
-    pub async fn restore(
+    pub async fn restore_refused_state(
         &self,
         caller: &Caller,
         name: &str,
@@ -254,32 +262,32 @@ impl Registers {
     ) -> Result<(), NodeError> {
         let (_, state) = self.refused_state(name, id, state_name).await?;
         let started_at = SteadyTime::now();
-        self.audit(caller, "restores a refused state", name, id)
+        self.record_audit(caller, "restores a refused state", name, id)
             .await?;
 
         loop {
-            let mut stored = self.read_row(name, id).await?;
+            let mut loaded = self.read_row(name, id).await?;
             if if_match.is_some_and(|expected| {
-                expected != "*" && expected != stored.etag.as_deref().unwrap_or_default()
+                expected != "*" && expected != loaded.etag.as_deref().unwrap_or_default()
             }) {
                 return Err(Refusal::ConditionFailed.into());
             }
 
-            if let Some(replaced) = stored.row.state().filter(|current| *current != state) {
+            if let Some(replaced) = loaded.row.state().filter(|current| *current != state) {
                 self.store_refused(
-                    &stored.key,
+                    &loaded.key,
                     format!("restore by {}", caller.name),
-                    stored.row.fence,
+                    loaded.row.fence,
                     &replaced,
                 )
                 .await?;
             }
 
-            stored.row.free();
-            stored.row.set_state(Some(&state));
-            if self.replace_row(name, &stored).await?.is_some() {
+            loaded.row.release();
+            loaded.row.set_state(Some(&state));
+            if self.replace_row(name, &loaded).await?.is_some() {
                 return self
-                    .write_refused(&stored.key, state_name, Action::Delete)
+                    .write_refused(&loaded.key, state_name, Action::Delete)
                     .await;
             }
 
@@ -287,7 +295,7 @@ impl Registers {
         }
     }
 
-    pub async fn discard(
+    pub async fn discard_refused_state(
         &self,
         caller: &Caller,
         name: &str,
@@ -295,7 +303,7 @@ impl Registers {
         state_name: &str,
     ) -> Result<(), NodeError> {
         self.refused_state(name, id, state_name).await?;
-        self.audit(caller, "discards a refused state", name, id)
+        self.record_audit(caller, "discards a refused state", name, id)
             .await?;
 
         self.write_refused(&self.index_key(name, id).await?, state_name, Action::Delete)

@@ -1,10 +1,11 @@
-//! Lookups and lists of ids, in the form that the API, the console and the CLI show.
+//! Looks up and lists the ids of a register, for the API, the console and the CLI. An id is a key
+//! that one client program at a time may hold ("take") and save state under.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::programs::{ProgramList, is_known};
-use super::{FoundRow, Registers, SavedState, fence_floor_of, from_json, register_bucket};
+use super::programs::{ProgramList, is_session_known};
+use super::{LoadedRow, Registers, SavedState, fence_floor_of, from_json, register_bucket};
 use crate::kv_requests::forward_range;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::{codec, schema};
@@ -43,12 +44,13 @@ pub struct IdView {
 #[schemars(rename = "RegisterProgram")]
 pub struct ProgramRef {
     pub name: String,
-    /// The id of the program's session. Set only for the holder, not for the next in line, because
-    /// anyone who knows a session id can send heartbeats for that session.
+    /// The id of the program's session. Set only for the program that holds the id. It is hidden
+    /// for the program that is next in line, because anyone who knows a session id can send
+    /// heartbeats for that session.
     pub life: Option<String>,
     pub url: Option<String>,
-    /// Milliseconds since the program's last heartbeat. Null if the leader has received no recent
-    /// heartbeat.
+    /// Milliseconds since the program's last heartbeat. Null if the cluster's leader has received
+    /// no recent heartbeat.
     pub silent_ms: Option<u64>,
 }
 
@@ -62,7 +64,7 @@ pub struct IdFilter {
 }
 
 /// Returns an id as the pair `(id, id_b64)`: as text if it is UTF-8, and otherwise as base64.
-pub(super) fn id_texts(id: &[u8]) -> (Option<String>, Option<String>) {
+pub(super) fn id_as_text_or_base64(id: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(id) {
         Ok(text) => (Some(text.to_owned()), None),
         Err(_) => (None, Some(codec::base64(id))),
@@ -70,8 +72,8 @@ pub(super) fn id_texts(id: &[u8]) -> (Option<String>, Option<String>) {
 }
 
 impl IdView {
-    fn of(id: &[u8], row: &RegisterRow, etag: Option<String>) -> Self {
-        let (id, id_b64) = id_texts(id);
+    fn from_row(id: &[u8], row: &RegisterRow, etag: Option<String>) -> Self {
+        let (id, id_b64) = id_as_text_or_base64(id);
         let since = row.since.clone();
         let content_type = row.content_type.clone();
         Self {
@@ -95,7 +97,7 @@ impl IdView {
         holder: Option<&str>,
     ) -> Self {
         let next = programs.next_holder(sessions, key, holder);
-        let holder = holder.and_then(|session| programs.holder(sessions, session));
+        let holder = holder.and_then(|session| programs.describe_holder(sessions, session));
         Self {
             since: if holder.is_some() { self.since } else { None },
             holder,
@@ -106,18 +108,20 @@ impl IdView {
 }
 
 impl Registers {
-    pub(super) async fn view_of(&self, id: &Key, stored: &FoundRow) -> IdView {
-        let holder = stored.row.holder(stored.fence_floor);
-        if holder.is_some_and(|session| !is_known(&stored.view.state.tasks.sessions, session)) {
+    pub(super) async fn view_of(&self, id: &Key, loaded: &LoadedRow) -> IdView {
+        let holder = loaded.row.holder(loaded.fence_floor);
+        if holder
+            .is_some_and(|session| !is_session_known(&loaded.view.state.tasks.sessions, session))
+        {
             self.control.catch_up_if_possible().await;
         }
 
         let programs = self.programs.list_programs().await;
         let state = self.control.state();
-        IdView::of(id.as_bytes(), &stored.row, stored.etag.clone()).with_programs(
+        IdView::from_row(id.as_bytes(), &loaded.row, loaded.etag.clone()).with_programs(
             &programs,
             &state.tasks.sessions,
-            &stored.key,
+            &loaded.key,
             holder,
         )
     }
@@ -127,13 +131,13 @@ impl Registers {
         name: &str,
         id: &Key,
     ) -> Result<(IdView, Option<SavedState>), NodeError> {
-        let stored = self.read_row(name, id).await?;
-        Ok((self.view_of(id, &stored).await, stored.row.state()))
+        let loaded = self.read_row(name, id).await?;
+        Ok((self.view_of(id, &loaded).await, loaded.row.state()))
     }
 
     /// Returns a page of ids, and the `after` cursor of the next page. A filtered page may be short
     /// or empty even though more pages follow.
-    pub async fn list(
+    pub async fn list_ids(
         &self,
         name: &str,
         filter: IdFilter,
@@ -172,7 +176,7 @@ impl Registers {
                     == holder_name.as_deref()
             {
                 rows.push((
-                    IdView::of(id, &row, Some(operation::etag(value.dot))),
+                    IdView::from_row(id, &row, Some(operation::etag(value.dot))),
                     key,
                     holder,
                 ));
@@ -182,7 +186,7 @@ impl Registers {
         };
 
         let visit = |id: &[u8], object: &ringfort_proto::kv::object::Object| {
-            let Some(value) = object.live(0).next() else {
+            let Some(value) = object.live_siblings(0).next() else {
                 return true;
             };
 
@@ -205,7 +209,7 @@ impl Registers {
         if rows
             .iter()
             .filter_map(|(.., holder)| holder.as_ref())
-            .any(|session| !is_known(&view.state.tasks.sessions, session))
+            .any(|session| !is_session_known(&view.state.tasks.sessions, session))
         {
             self.control.catch_up_if_possible().await;
         }

@@ -1,7 +1,9 @@
-//! The balance of a sink: for each hour, how many changes were delivered, parked, dropped or are
-//! still waiting. It is computed from the log entries and delivery progress that a read quorum
-//! holds. It does not need the entries' bodies, so it also covers hours older than the sink's
-//! `keep` period.
+//! Computes the balance of a sink (an outside receiver of a bucket's changes): for each hour, how
+//! many changes were delivered, parked (set aside), dropped or are still waiting. The inputs are
+//! the ids of the change log's entries and the saved delivery progress, both read from a quorum.
+//! Progress is saved per segment, which is the part of a log for one partition and one hour. The
+//! entries' bodies are not needed, so the balance also covers hours whose delivered entries have
+//! been removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -9,21 +11,23 @@ use std::sync::Arc;
 
 use super::view::{HourView, IdsView};
 use super::{BucketFeed, SinkService};
-use crate::errors::invalid;
+use crate::errors::invalid_field_error;
 use crate::kv_requests::forward_range;
 use ringfort_base::id::BucketId;
 use ringfort_base::sort;
 use ringfort_kv::snapshot::Snapshot;
-use ringfort_proto::change_log::entry::{self, EntryId, HOUR_MS, PROGRESS, Segment, Slot};
+use ringfort_proto::change_log::entry::{
+    self, EntryId, HOUR_MS, LogKey, PROGRESS_KEY_TAG, Segment,
+};
 use ringfort_proto::change_log::progress::{DeliveryOutcome, DeliveryProgress};
 use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
-use ringfort_proto::change_log::tally::Tally;
+use ringfort_proto::change_log::tally::EntryNumberSet;
 use ringfort_proto::kv::object::Object;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 /// The number of hours of the balance that are read at a time.
-const STEP_HOURS: usize = 24;
+const HOURS_PER_READ: usize = 24;
 const HOURS_MAX: u64 = 92 * 24;
 const IDS_MAX: usize = 100_000;
 
@@ -36,7 +40,7 @@ impl SinkService {
         to_ms: u64,
     ) -> Result<Vec<RangeInclusive<u64>>, NodeError> {
         if from_ms > to_ms {
-            return Err(invalid("from", "it is after `to`"));
+            return Err(invalid_field_error("from", "it is after `to`"));
         }
 
         let mut first_hour = from_ms / HOUR_MS;
@@ -47,44 +51,47 @@ impl SinkService {
                 .state()
                 .cluster_identity
                 .as_ref()
-                .map_or(0, |creation| creation.at_ms);
+                .map_or(0, |creation| creation.created_ms);
             (first_hour, last_hour) = (
                 first_hour.max(created_ms / HOUR_MS),
-                last_hour.min(self.cluster.time_ms() / HOUR_MS + 1),
+                last_hour.min(self.cluster.earliest_time_ms() / HOUR_MS + 1),
             );
         }
 
         if last_hour.saturating_sub(first_hour) > HOURS_MAX {
-            return Err(invalid("from", "ask for at most 92 days at a time"));
+            return Err(invalid_field_error(
+                "from",
+                "ask for at most 92 days at a time",
+            ));
         }
 
         Ok((first_hour..=last_hour)
-            .step_by(STEP_HOURS)
-            .map(|hour| hour..=last_hour.min(hour + STEP_HOURS as u64 - 1))
+            .step_by(HOURS_PER_READ)
+            .map(|hour| hour..=last_hour.min(hour + HOURS_PER_READ as u64 - 1))
             .collect())
     }
 
     /// Reads the saved delivery progress of a log's segments in these hours.
-    pub(super) async fn progress_of(
+    pub(super) async fn read_saved_progress(
         &self,
         snapshot: Option<&Arc<Snapshot>>,
         log: BucketId,
         hours: &RangeInclusive<u64>,
     ) -> Result<BTreeMap<Segment, DeliveryProgress>, NodeError> {
         let mut progress_by_segment = BTreeMap::new();
-        let after = entry::key_prefix(PROGRESS, *hours.start()).to_vec();
-        let collect = |key: &[u8], object: &Object| match Slot::from_key(log, key) {
-            Some(Slot::Progress(segment)) if hours.contains(&segment.hour) => {
+        let after = entry::key_prefix(PROGRESS_KEY_TAG, *hours.start()).to_vec();
+        let collect = |key: &[u8], object: &Object| match LogKey::from_key(log, key) {
+            Some(LogKey::Progress(segment)) if hours.contains(&segment.hour) => {
                 progress_by_segment.insert(segment, DeliveryProgress::from_object(Some(object)));
                 true
             }
             _ => false,
         };
         self.kv
-            .visit_objects_at(
+            .visit_objects_in_snapshot(
                 snapshot,
                 log,
-                forward_range([PROGRESS], after),
+                forward_range([PROGRESS_KEY_TAG], after),
                 512,
                 collect,
             )
@@ -93,14 +100,14 @@ impl SinkService {
         Ok(progress_by_segment)
     }
 
-    /// Returns the numbers of the log entries that any node holds for these hours, by segment.
-    /// Fails unless a read quorum of every partition responds.
+    /// Returns the sequence numbers of the log entries that any node holds for these hours, by
+    /// segment. Fails unless a read quorum of every partition responds.
     async fn entries_held_by_quorum(
         &self,
         log: BucketId,
         hours: &RangeInclusive<u64>,
-    ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
-        let mut entries_by_segment = BTreeMap::<Segment, Tally>::new();
+    ) -> Result<BTreeMap<Segment, EntryNumberSet>, NodeError> {
+        let mut entries_by_segment = BTreeMap::<Segment, EntryNumberSet>::new();
         let mut responders = BTreeSet::new();
         for (node, response) in self
             .request_all(SinkRequest::ListStored {
@@ -110,7 +117,7 @@ impl SinkService {
             })
             .await
         {
-            if let SinkResponse::Stored(held_entries) = response {
+            if let SinkResponse::StoredEntries(held_entries) = response {
                 responders.insert(node);
 
                 for (segment, tally) in &held_entries {
@@ -120,19 +127,19 @@ impl SinkService {
         }
 
         let view = self.control.view();
-        let numbers = view.bucket(log).ok_or(NodeError::Busy)?.numbers;
+        let replication = view.bucket_info(log).ok_or(NodeError::Busy)?.replication;
 
         for (_, assignment) in view.state.layout.assignments() {
-            let rule = assignment.read_quorum(numbers);
-            let answered = rule
+            let quorum = assignment.read_quorum(replication);
+            let answered = quorum
                 .owners
                 .iter()
                 .filter(|owner| responders.contains(owner))
                 .count();
-            if answered < rule.required {
+            if answered < quorum.required {
                 return Err(NodeError::TooFewOwners {
                     answered,
-                    need: rule.required,
+                    need: quorum.required,
                 });
             }
         }
@@ -141,7 +148,7 @@ impl SinkService {
 
     /// Returns the balance of each hour in which the sink had changes. It fails instead of
     /// returning a partial balance.
-    pub async fn balance(
+    pub async fn hourly_balance(
         &self,
         name: &str,
         from_ms: u64,
@@ -149,16 +156,16 @@ impl SinkService {
     ) -> Result<Vec<HourView>, NodeError> {
         let (_, feeds) = self.find_sink(name).await?;
 
-        // Save first, so that everything a receiver has accepted counts as delivered.
-        self.request_all(SinkRequest::Save).await;
+        // Save the progress first, so that all that a receiver accepted counts as delivered.
+        self.request_all(SinkRequest::SaveProgress).await;
 
         let mut hours = BTreeMap::<u64, (HourView, u64)>::new();
         for day in self.split_into_days(from_ms, to_ms)? {
             for BucketFeed { id: feed, log, .. } in feeds.iter().cloned() {
-                // Read the entries first, because an entry is removed only after its progress is
-                // saved.
+                // Read the entries before the progress. An entry is removed only after its progress
+                // is saved, so in this order no entry is missed by both reads.
                 let held_entries = self.entries_held_by_quorum(log, &day).await?;
-                let mut progress = self.progress_of(None, log, &day).await?;
+                let mut progress = self.read_saved_progress(None, log, &day).await?;
                 for segment in held_entries.keys() {
                     progress.entry(*segment).or_default();
                 }
@@ -177,7 +184,7 @@ impl SinkService {
                         hour.delivered += delivered.count();
 
                         let parked = progress.entries_with_outcome(feed, DeliveryOutcome::Parked);
-                        let retried = progress.waiting(feed, &parked).count();
+                        let retried = progress.waiting_entries(feed, &parked).count();
                         hour.parked += parked.count() - retried;
                         hour.waiting += retried;
                         hour.dropped += progress
@@ -209,8 +216,8 @@ impl SinkService {
             .collect())
     }
 
-    /// Returns a page of the ids that were delivered in one hour.
-    pub async fn ids(
+    /// Returns a page of the ids of the events that were delivered in one hour.
+    pub async fn delivered_ids(
         &self,
         name: &str,
         hour: &str,
@@ -219,16 +226,16 @@ impl SinkService {
     ) -> Result<IdsView, NodeError> {
         let (_, mut feeds) = self.find_sink(name).await?;
 
-        let hour =
-            entry::parse_hour(hour).ok_or_else(|| invalid("hour", "write it as 2026-12-01T14"))?;
-        let after = after.map(|id| parse_id("after", id)).transpose()?;
+        let hour = entry::parse_hour(hour)
+            .ok_or_else(|| invalid_field_error("hour", "write it as 2026-12-01T14"))?;
+        let after = after.map(|id| parse_event_id("after", id)).transpose()?;
         if !(1..=IDS_MAX).contains(&limit) {
-            return Err(invalid("limit", format!("1 to {IDS_MAX}")));
+            return Err(invalid_field_error("limit", format!("1 to {IDS_MAX}")));
         }
 
         if after.is_none() {
-            // Save first, so that everything a receiver has accepted counts as delivered.
-            self.request_all(SinkRequest::Save).await;
+            // Save the progress first, so that all that a receiver accepted counts as delivered.
+            self.request_all(SinkRequest::SaveProgress).await;
         }
 
         sort::by_key(&mut feeds, |bucket_feed| bucket_feed.log);
@@ -236,7 +243,7 @@ impl SinkService {
         let mut ids = Vec::new();
         for bucket_feed in feeds {
             for (segment, progress) in self
-                .progress_of(None, bucket_feed.log, &(hour..=hour))
+                .read_saved_progress(None, bucket_feed.log, &(hour..=hour))
                 .await?
             {
                 if after.is_none_or(|after| segment >= after.segment) {
@@ -264,10 +271,10 @@ impl SinkService {
     }
 }
 
-pub(super) fn parse_id(field: &str, text: &str) -> Result<EntryId, NodeError> {
+pub(super) fn parse_event_id(field: &str, text: &str) -> Result<EntryId, NodeError> {
     let excerpt: String = text.chars().take(80).collect();
     EntryId::parse(text.trim()).ok_or_else(|| {
-        invalid(
+        invalid_field_error(
             field,
             format!("`{}` is not the id of an event", excerpt.escape_debug()),
         )

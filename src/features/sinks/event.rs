@@ -1,4 +1,5 @@
-//! Renders a logged change as a CloudEvent in JSON.
+//! Renders a change of a key, taken from the change log, as the CloudEvent in JSON that a sink's
+//! receiver gets.
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use ringfort_proto::kv::embed::{self, Json};
@@ -27,13 +28,17 @@ pub(super) struct Event<'e> {
     time: String,
     bucket: &'e str,
     version: String,
+    /// The key in base64, if `subject` had to be percent-encoded.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
     keybase64: Option<String>,
+    /// Identifies the write request. A retried write can give a second event with the same `op`.
     #[serde(skip_serializing_if = "Option::is_none")]
     op: Option<String>,
+    /// Whether the event comes from a copy of the bucket, and not from a write.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     copy: bool,
+    /// In a bucket of siblings: the versions that this one replaced, separated by spaces.
     #[serde(skip_serializing_if = "String::is_empty")]
     replaces: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -61,14 +66,14 @@ fn format_version(stamp: Stamp, Dot { actor, counter }: Dot) -> String {
 
 /// Returns the key as text, unless it is not UTF-8 or has a control character, which CloudEvents
 /// forbids in an attribute.
-fn as_text(key: &[u8]) -> Option<&str> {
+fn key_as_text(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key)
         .ok()
         .filter(|text| !text.contains(char::is_control))
 }
 
-pub(super) fn subject(key: &[u8]) -> String {
-    as_text(key).map_or_else(
+pub(super) fn subject_of_key(key: &[u8]) -> String {
+    key_as_text(key).map_or_else(
         || percent_encode(key, NON_ALPHANUMERIC).to_string(),
         str::to_owned,
     )
@@ -98,7 +103,7 @@ impl<'e> Event<'e> {
         // carries the value as a string.
         let is_json_like = !declares_json && content_type.to_ascii_lowercase().contains("json");
         let json = if text.is_some() && coding::may_be_json(content_type) && !is_json_like {
-            Json::of(body)
+            Json::classify(body)
         } else {
             Json::Invalid
         };
@@ -133,11 +138,15 @@ impl<'e> Event<'e> {
 /// Returns the time of an event, which is normally the version's timestamp. After one write from a
 /// node whose clock was ahead, the timestamps of the key's later versions stay ahead too. Those
 /// events use the time at which the change was logged.
-fn written_ms(change: &LoggedChange) -> u64 {
-    let stamp_ms = change.version.at_ms();
+fn event_time_ms(change: &LoggedChange) -> u64 {
+    let version_time_ms = change.version.written_ms();
     let is_ahead =
-        stamp_ms > change.logged_ms + time::millis(ringfort_base::limits::CLOCK_SKEW_MAX);
-    if is_ahead { change.logged_ms } else { stamp_ms }
+        version_time_ms > change.logged_ms + time::millis(ringfort_base::limits::CLOCK_SKEW_MAX);
+    if is_ahead {
+        change.logged_ms
+    } else {
+        version_time_ms
+    }
 }
 
 pub(super) fn render(
@@ -153,19 +162,19 @@ pub(super) fn render(
         id: id.to_string(),
         source: format!("/ringfort/{cluster}/{bucket}"),
         r#type: "ringfort.delete",
-        subject: subject(key),
-        time: time::rfc3339(written_ms(change)),
+        subject: subject_of_key(key),
+        time: time::rfc3339(event_time_ms(change)),
         bucket,
         version: format_version(sibling.stamp, sibling.dot),
-        keybase64: as_text(key).is_none().then(|| codec::base64(key)),
+        keybase64: key_as_text(key).is_none().then(|| codec::base64(key)),
         op: if let Cause::Write(op) = change.cause {
             Some(format!("{:032x}", op.0))
         } else {
             None
         },
-        copy: change.cause == Cause::Copy,
+        copy: change.cause == Cause::FullCopy,
         replaces: change
-            .replaces
+            .replaced_versions
             .iter()
             .map(|(stamp, dot)| format_version(*stamp, *dot))
             .collect::<Vec<_>>()
@@ -173,7 +182,7 @@ pub(super) fn render(
         expirytime: sibling.expires_ms.map(time::rfc3339),
         ..Event::default()
     };
-    if let Some((content_type, body)) = sibling.live(0) {
+    if let Some((content_type, body)) = sibling.live_value(0) {
         event.r#type = "ringfort.put";
         event.set_value(content_type, sibling.coding(), &body.0);
     }
@@ -189,10 +198,10 @@ mod tests {
 
     #[test]
     fn a_value_is_rendered_on_one_line_as_json_text_or_base64() {
-        let form = "application/x-www-form-urlencoded";
+        let form_type = "application/x-www-form-urlencoded";
         for (content_type, coding, body, field, expected, expected_type) in [
             (
-                form,
+                form_type,
                 "",
                 &b"{\n\"a\": 1}\n"[..],
                 "data",
@@ -216,7 +225,14 @@ mod tests {
                 json!("ew=="),
                 "application/json",
             ),
-            (form, "", b"1e999", "data_base64", json!("MWU5OTk="), form),
+            (
+                form_type,
+                "",
+                b"1e999",
+                "data_base64",
+                json!("MWU5OTk="),
+                form_type,
+            ),
             (
                 "application/x-ndjson",
                 "",

@@ -1,4 +1,7 @@
-//! Reports the backlog of sinks in API views, alarms, metrics and the support bundle.
+//! Reports the backlog of sinks in API views, alarms, metrics and the support bundle. A sink
+//! delivers the changes of buckets to an outside receiver, and its backlog is the part of the
+//! change log that it has not delivered. A parked change is set aside until an operator retries or
+//! drops it.
 
 use std::sync::atomic::Ordering;
 
@@ -13,8 +16,8 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::{Measure, Series, WAITING};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::change_log::entry::HOUR_MS;
-use ringfort_proto::change_log::request::{Backlog, SinkRequest, SinkResponse, Status};
-use ringfort_proto::change_log::sink::{Document, SITE, Sink};
+use ringfort_proto::change_log::request::{NodeSinkStatus, SinkBacklog, SinkRequest, SinkResponse};
+use ringfort_proto::change_log::sink::{Document, SITE_SINK_NAME, Sink};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
@@ -23,18 +26,20 @@ use ringfort_runtime::telemetry::Gauge;
 /// The minimum age of a backlog for a forecast of when the log will be full. A younger backlog
 /// gives too little data on the log's growth.
 const FORECAST_AFTER_MS: u64 = 10_000;
+/// An alarm is raised if a write to a strongly consistent bucket takes longer than this to reach
+/// the change log.
 const OUTBOX_STUCK_MS: u64 = 60_000;
 
 fn describe_sink(sink: &str) -> String {
-    if sink == SITE {
+    if sink == SITE_SINK_NAME {
         "the second site".to_owned()
     } else {
         format!("sink `{sink}`")
     }
 }
 
-fn show_command(sink: &str) -> String {
-    if sink == SITE {
+fn show_command_text(sink: &str) -> String {
+    if sink == SITE_SINK_NAME {
         "ringfort site show".to_owned()
     } else {
         format!("ringfort sink show {sink}")
@@ -50,66 +55,68 @@ fn describe_time_left(hours: u64) -> String {
     }
 }
 
-fn parked_finding(backlog: &Backlog, subject: Subject) -> Finding {
-    let command = if backlog.sink == SITE {
-        show_command(SITE)
+fn parked_finding(backlog: &SinkBacklog, subject: Subject) -> Finding {
+    let command = if backlog.sink == SITE_SINK_NAME {
+        show_command_text(SITE_SINK_NAME)
     } else {
         format!("ringfort sink parked {}", backlog.sink)
     };
-    let to_do =
+    let remedy =
         format!("See them with `{command}`. Correct the receiver and retry them, or drop them.");
     let cause = format!(
         "Changes for {} are parked: the receiver rejected them, or an operator set them aside.",
         describe_sink(&backlog.sink)
     );
 
-    Finding::new(Code::SinkParked, subject, cause, to_do)
+    Finding::new(Code::SinkParked, subject, cause, remedy)
         .with_resources([ResourceKind::Sink.named(&backlog.sink)])
 }
 
 impl SinkService {
     /// Counts the backlog of the partitions whose changes this node delivers.
-    pub(super) fn count_backlog(&self) -> Status {
+    pub(super) fn count_backlog(&self) -> NodeSinkStatus {
         let state = self.control.state();
-        let bytes_max = self.bytes_max();
+        let log_bytes_max = self.log_bytes_max();
         let wall_ms = WallTime::now().as_millis();
         let members_up = self.last_seen_members_up.lock().clone();
-        let mut status = Status {
-            bytes: self.backlog().bytes().values().sum(),
-            bytes_max,
+        let mut status = NodeSinkStatus {
+            log_bytes: self.backlog().bytes_by_log().values().sum(),
+            log_bytes_max,
             sinks: Vec::new(),
-            up: members_up,
+            members_up,
         };
 
         let free_bytes = self.disk.health().space.map_or(u64::MAX, |space| {
-            space.free.saturating_sub(self.disk.reserve_bytes())
+            space.free_bytes.saturating_sub(self.disk.reserve_bytes())
         });
-        let room_bytes = bytes_max.saturating_sub(status.bytes).min(free_bytes);
+        let room_bytes = log_bytes_max
+            .saturating_sub(status.log_bytes)
+            .min(free_bytes);
 
         for (name, sink) in &state.sections.sinks.by_name {
-            let mut backlog = Backlog {
+            let mut backlog = SinkBacklog {
                 sink: name.clone(),
                 last_error: self.last_errors.lock().get(name).cloned(),
-                ..Backlog::default()
+                ..SinkBacklog::default()
             };
 
             let mut oldest_ids = Vec::new();
             for bucket_feed in feeds_of(&state, sink) {
-                let count = self.backlog().count(bucket_feed.id, bucket_feed.log);
+                let count = self.backlog().feed_counts(bucket_feed.id, bucket_feed.log);
                 backlog.waiting += count.waiting;
                 backlog.parked += count.parked;
-                oldest_ids.extend(count.oldest);
+                oldest_ids.extend(count.oldest_candidates);
             }
 
-            backlog.oldest_ms = oldest_ids
+            backlog.oldest_waiting_ms = oldest_ids
                 .into_iter()
                 .filter_map(|id| Some(self.read_entry(id).ok()??.logged_ms))
                 .min();
-            let since_ms = backlog.oldest_ms.filter(|since_ms| {
+            let since_ms = backlog.oldest_waiting_ms.filter(|since_ms| {
                 wall_ms.saturating_sub(*since_ms)
-                    >= FORECAST_AFTER_MS.min(sink.definition.behind_ms)
+                    >= FORECAST_AFTER_MS.min(sink.definition.lag_alarm_ms)
             });
-            backlog.hours_left = since_ms.map(|since_ms| {
+            backlog.hours_until_full = since_ms.map(|since_ms| {
                 let growth_bytes =
                     u128::from(self.backlog().bytes_since(since_ms / HOUR_MS).max(1));
                 u64::try_from(
@@ -169,9 +176,12 @@ impl SinkService {
                 None
             };
             statuses.extend(status);
-            if status
-                .is_none_or(|status| !status.up.iter().eq(responses.iter().map(|(node, _)| node)))
-            {
+            if status.is_none_or(|status| {
+                !status
+                    .members_up
+                    .iter()
+                    .eq(responses.iter().map(|(node, _)| node))
+            }) {
                 uncounted_nodes.extend(state.member(*node).map(|member| member.name.clone()));
             }
         }
@@ -182,25 +192,25 @@ impl SinkService {
                 .flat_map(|status| &status.sinks)
                 .filter(|backlog| backlog.sink == name)
         };
-        let copying = sink
+        let copying_buckets = sink
             .feeds
             .iter()
-            .filter(|(_, feed)| feed.copied_to.is_some())
+            .filter(|(_, feed)| feed.copy_cursor.is_some())
             .map(|(bucket, _)| bucket.clone());
-        let copying: Vec<_> = copying.collect();
+        let copying_buckets: Vec<_> = copying_buckets.collect();
         let waiting: u64 = backlogs().map(|it| it.waiting).sum();
         let last_error = backlogs().find_map(|it| it.last_error.clone());
-        let states = [
+        let state_conditions = [
             (sink.paused, SinkState::Paused),
             (last_error.is_some(), SinkState::Failing),
-            (!copying.is_empty(), SinkState::Copying),
+            (!copying_buckets.is_empty(), SinkState::Copying),
             (waiting > 0, SinkState::Sending),
         ];
 
         let fullest_node = statuses
             .iter()
-            .min_by_key(|status| status.bytes_max.saturating_sub(status.bytes));
-        let document = sink.document();
+            .min_by_key(|status| status.log_bytes_max.saturating_sub(status.log_bytes));
+        let document = sink.to_document();
         SinkView {
             name: name.to_owned(),
             definition: if may_define {
@@ -219,22 +229,22 @@ impl SinkService {
                 .sink_authorizations
                 .contains_key(name),
             secret: None,
-            state: states
+            state: state_conditions
                 .into_iter()
                 .find(|(applies, _)| *applies)
                 .map_or(SinkState::Idle, |(_, state)| state),
             paused: sink.paused,
-            copying,
+            copying: copying_buckets,
             waiting,
             parked: backlogs().map(|it| it.parked).sum(),
             oldest: backlogs()
-                .filter_map(|it| it.oldest_ms)
+                .filter_map(|it| it.oldest_waiting_ms)
                 .min()
                 .map(time::rfc3339),
             last_error,
-            log_bytes: fullest_node.map_or(0, |status| status.bytes),
-            log_bytes_max: fullest_node.map_or(0, |status| status.bytes_max),
-            hours_left: backlogs().filter_map(|it| it.hours_left).min(),
+            log_bytes: fullest_node.map_or(0, |status| status.log_bytes),
+            log_bytes_max: fullest_node.map_or(0, |status| status.log_bytes_max),
+            hours_left: backlogs().filter_map(|it| it.hours_until_full).min(),
             silent: uncounted_nodes,
         }
     }
@@ -242,20 +252,29 @@ impl SinkService {
 
 impl Subsystem for SinkService {
     fn levels(&self) -> Vec<(Series, u64)> {
-        let waiting_level = |backlog: &Backlog| {
+        let waiting_level = |backlog: &SinkBacklog| {
             (
                 Series::new("changes", ("sink", &backlog.sink), WAITING, Measure::Level),
                 backlog.waiting,
             )
         };
-        self.status.lock().sinks.iter().map(waiting_level).collect()
+        self.cached_status
+            .lock()
+            .sinks
+            .iter()
+            .map(waiting_level)
+            .collect()
     }
 
     fn gauges(&self) -> Vec<Gauge> {
-        let status = self.status.lock();
+        let status = self.cached_status.lock();
         let gauge = |name, help, value| Gauge { name, help, value };
-        let sum = |field: fn(&Backlog) -> u64| status.sinks.iter().map(field).sum();
-        let oldest_ms = status.sinks.iter().filter_map(|it| it.oldest_ms).min();
+        let sum = |field: fn(&SinkBacklog) -> u64| status.sinks.iter().map(field).sum();
+        let oldest_ms = status
+            .sinks
+            .iter()
+            .filter_map(|it| it.oldest_waiting_ms)
+            .min();
         let oldest_s =
             oldest_ms.map_or(0, |since| WallTime::from_millis(since).elapsed().as_secs());
         let [delivered, failed] = [&self.delivered_changes, &self.failed_requests]
@@ -299,12 +318,12 @@ impl Subsystem for SinkService {
             gauge(
                 "ringfort_change_log_bytes",
                 "Bytes of the change logs on this machine.",
-                status.bytes,
+                status.log_bytes,
             ),
             gauge(
                 "ringfort_change_log_bytes_max",
                 "Their limit; 0 without a sink.",
-                status.bytes_max,
+                status.log_bytes_max,
             ),
         ]
     }
@@ -313,7 +332,7 @@ impl Subsystem for SinkService {
     /// alarms too, because its log still grows.
     fn findings(&self) -> Vec<Finding> {
         let state = self.control.state();
-        let status = self.status.lock().clone();
+        let status = self.cached_status.lock().clone();
         let subject = Subject::Node(self.cluster.identity.node);
         let Some(first_backlog) = status.sinks.first() else {
             return Vec::new();
@@ -321,19 +340,19 @@ impl Subsystem for SinkService {
 
         let mut findings = Vec::new();
         let wall_ms = WallTime::now().as_millis();
-        let is_behind = |backlog: &&Backlog| {
+        let is_behind = |backlog: &&SinkBacklog| {
             let allowed_ms = state
                 .sink(&backlog.sink)
-                .map_or(u64::MAX, |sink| sink.definition.behind_ms);
-            backlog.hours_left.is_some()
+                .map_or(u64::MAX, |sink| sink.definition.lag_alarm_ms);
+            backlog.hours_until_full.is_some()
                 && backlog
-                    .oldest_ms
+                    .oldest_waiting_ms
                     .is_some_and(|since| wall_ms.saturating_sub(since) > allowed_ms)
         };
-        let late_backlogs: Vec<&Backlog> = status.sinks.iter().filter(is_behind).collect();
-        if let Some(worst) = late_backlogs
+        let late_backlogs: Vec<&SinkBacklog> = status.sinks.iter().filter(is_behind).collect();
+        if let Some(most_urgent) = late_backlogs
             .iter()
-            .min_by_key(|backlog| backlog.hours_left)
+            .min_by_key(|backlog| backlog.hours_until_full)
         {
             let causes = late_backlogs.iter().map(|backlog| {
                 let error_suffix = backlog
@@ -341,30 +360,36 @@ impl Subsystem for SinkService {
                     .as_ref()
                     .map(|error| format!(": {error}"))
                     .unwrap_or_default();
-                let since = backlog.oldest_ms.map(time::rfc3339).unwrap_or_default();
+                let since = backlog
+                    .oldest_waiting_ms
+                    .map(time::rfc3339)
+                    .unwrap_or_default();
                 format!(
                     "Changes for {} have waited since {since}{error_suffix}.",
                     describe_sink(&backlog.sink)
                 )
             });
-            let forecast = worst.hours_left.map(|hours| {
+            let forecast = most_urgent.hours_until_full.map(|hours| {
                 format!(
                     "At this rate the log is full in {}.",
                     describe_time_left(hours)
                 )
             });
-            let to_do = format!(
+            let remedy = format!(
                 "Start or correct the receiver; `{}` says more. Nothing is lost meanwhile.",
-                show_command(&worst.sink)
+                show_command_text(&most_urgent.sink)
             );
 
             let mut finding = Finding::new(
                 Code::SinkBehind,
                 subject,
                 causes.chain(forecast).collect::<Vec<_>>().join(" "),
-                to_do,
+                remedy,
             );
-            finding.facts.onsets_ms = late_backlogs.iter().filter_map(|it| it.oldest_ms).collect();
+            finding.facts.onsets_ms = late_backlogs
+                .iter()
+                .filter_map(|it| it.oldest_waiting_ms)
+                .collect();
             findings.push(
                 finding.with_resources(
                     late_backlogs
@@ -388,15 +413,15 @@ impl Subsystem for SinkService {
         }
 
         if !self.full_logs().is_empty() {
-            let largest = status
+            let largest_backlog = status
                 .sinks
                 .iter()
                 .max_by_key(|it| it.waiting + it.parked)
                 .unwrap_or(first_backlog);
             let cause = format!(
                 "The change logs have reached their limit of {} KiB; most changes wait for {}.",
-                status.bytes_max / 1024,
-                describe_sink(&largest.sink)
+                status.log_bytes_max / 1024,
+                describe_sink(&largest_backlog.sink)
             );
             findings.push(
                 Finding::new(
@@ -405,7 +430,7 @@ impl Subsystem for SinkService {
                     cause,
                     "Let the receiver catch up, raise `log_bytes_max`, or remove the sink.",
                 )
-                .with_resources([ResourceKind::Sink.named(&largest.sink)]),
+                .with_resources([ResourceKind::Sink.named(&largest_backlog.sink)]),
             );
         }
         findings
@@ -415,7 +440,7 @@ impl Subsystem for SinkService {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sinks", async {
             let sink_to_json = |view: SinkView| {
-                let kind = if view.definition.to == ringfort_proto::change_log::sink::PULL {
+                let kind = if view.definition.to == ringfort_proto::change_log::sink::PULL_TARGET {
                     "pull"
                 } else {
                     "push"

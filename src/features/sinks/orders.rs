@@ -1,27 +1,28 @@
-//! Lists a sink's parked and waiting log entries, and applies an operator's commands (resend,
-//! retry, drop, park) to entries. A parked entry is one that is set aside, usually because the
-//! receiver rejected it. A command is saved in the delivery progress of the entries' log segments,
-//! so it still applies if another node takes over the delivery.
+//! Lists a sink's parked and waiting events, and applies an operator's commands (resend, retry,
+//! drop, park) to them. Each event is an entry of a change log. A parked event is set aside,
+//! usually because the receiver rejected it. Delivery progress is stored per log segment (one
+//! partition and one hour). A command is saved in that progress, so it still applies if another
+//! node takes over the delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::balance::parse_id;
+use super::balance::parse_event_id;
 use super::view::{Affected, ParkedView};
 use super::{BucketFeed, CONCURRENCY_MAX, SinkService, event, feeds_by_name};
-use crate::errors::invalid;
+use crate::errors::invalid_field_error;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::{EntryId, Segment};
 use ringfort_proto::change_log::progress::{DeliveryOutcome, DeliveryProgress};
 use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
-use ringfort_proto::change_log::tally::Tally;
+use ringfort_proto::change_log::tally::EntryNumberSet;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sink_id::SinkId;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 
 const IDS_MAX: usize = 10_000;
 const PARKED_PAGE_MAX: usize = 100;
@@ -61,17 +62,17 @@ pub enum EventSelection {
 
 impl EventCommand {
     /// Returns the entries whose delivery outcome this command can change.
-    fn candidates(self, progress: &DeliveryProgress, feed: SinkId) -> Tally {
+    fn eligible_entries(self, progress: &DeliveryProgress, feed: SinkId) -> EntryNumberSet {
         if self == Self::Resend {
             progress.entries_with_outcome(feed, DeliveryOutcome::Delivered)
         } else {
-            progress.parked(feed)
+            progress.parked_entries(feed)
         }
     }
 }
 
-fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally> {
-    let mut numbers_by_segment = BTreeMap::<Segment, Tally>::new();
+fn group_by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, EntryNumberSet> {
+    let mut numbers_by_segment = BTreeMap::<Segment, EntryNumberSet>::new();
     for id in ids {
         numbers_by_segment
             .entry(id.segment)
@@ -82,7 +83,7 @@ fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally
 }
 
 impl SinkService {
-    pub(super) fn handle_parked(
+    pub(super) fn handle_list_parked(
         &self,
         name: &str,
         after: Option<EntryId>,
@@ -94,7 +95,7 @@ impl SinkService {
         let mut parked_entries = Vec::new();
         for bucket_feed in feeds_by_name(&state, name) {
             let later_entries = backlog
-                .parked(bucket_feed.id, bucket_feed.log)
+                .parked_entries(bucket_feed.id, bucket_feed.log)
                 .filter(|(id, _)| Some(*id) > after);
             parked_entries.extend(
                 later_entries
@@ -108,7 +109,7 @@ impl SinkService {
         SinkResponse::Parked(parked_entries)
     }
 
-    pub(super) fn handle_waiting(
+    pub(super) fn handle_list_waiting(
         &self,
         name: &str,
         after: Option<EntryId>,
@@ -120,7 +121,7 @@ impl SinkService {
             .into_iter()
             .flat_map(|bucket_feed| {
                 self.backlog()
-                    .waiting(bucket_feed.id, bucket_feed.log, after, limit)
+                    .waiting_entries(bucket_feed.id, bucket_feed.log, after, limit)
             })
             .collect();
         SinkResponse::Parked(
@@ -131,21 +132,21 @@ impl SinkService {
         )
     }
 
-    async fn listed_ids(
+    async fn list_ids_with_reasons(
         &self,
         name: &str,
-        listing: EventListKind,
+        list_kind: EventListKind,
         after: Option<EntryId>,
         limit: usize,
     ) -> Result<Vec<(EntryId, String)>, NodeError> {
         let mut reasons_by_id = BTreeMap::new();
-        let request = match listing {
-            EventListKind::Parked => SinkRequest::Parked {
+        let request = match list_kind {
+            EventListKind::Parked => SinkRequest::ListParked {
                 sink: name.to_owned(),
                 after,
                 limit,
             },
-            EventListKind::Waiting => SinkRequest::Waiting {
+            EventListKind::Waiting => SinkRequest::ListWaiting {
                 sink: name.to_owned(),
                 after,
                 limit,
@@ -164,21 +165,27 @@ impl SinkService {
     }
 
     /// Returns a page of the parked or waiting events, the oldest hour first.
-    pub async fn list(
+    pub async fn list_events(
         &self,
         name: &str,
-        listing: EventListKind,
+        list_kind: EventListKind,
         after: Option<&str>,
         limit: usize,
     ) -> Result<Vec<ParkedView>, NodeError> {
         let (_, feeds) = self.find_sink(name).await?;
-        let after = after.map(|id| parse_id("after", id)).transpose()?;
+        let after = after.map(|id| parse_event_id("after", id)).transpose()?;
         if !(1..=PARKED_PAGE_MAX).contains(&limit) {
-            return Err(invalid("limit", format!("1 to {PARKED_PAGE_MAX}")));
+            return Err(invalid_field_error(
+                "limit",
+                format!("1 to {PARKED_PAGE_MAX}"),
+            ));
         }
 
         let mut views = Vec::new();
-        for (id, reason) in self.listed_ids(name, listing, after, limit).await? {
+        for (id, reason) in self
+            .list_ids_with_reasons(name, list_kind, after, limit)
+            .await?
+        {
             let change = self
                 .kv
                 .read_key(&id.index_key(), None)
@@ -190,12 +197,12 @@ impl SinkService {
             };
 
             let full_change = self
-                .with_records(vec![((), id, change.clone())], LISTED_EVENT_BYTES_MAX)
+                .fill_in_map_records(vec![((), id, change.clone())], LISTED_EVENT_BYTES_MAX)
                 .await
                 .0
                 .pop();
             let event = full_change
-                .filter(|((), change)| change.bytes() <= LISTED_EVENT_BYTES_MAX)
+                .filter(|((), change)| change.payload_bytes() <= LISTED_EVENT_BYTES_MAX)
                 .map(|((), change)| {
                     event::render(
                         self.cluster.identity.cluster,
@@ -208,7 +215,7 @@ impl SinkService {
             views.push(ParkedView {
                 id: id.to_string(),
                 bucket: bucket_feed.bucket.clone(),
-                key: event::subject(&change.key.0),
+                key: event::subject_of_key(&change.key.0),
                 why: reason,
                 event,
             });
@@ -226,7 +233,9 @@ impl SinkService {
         selection: EventSelection,
     ) -> Result<Affected, NodeError> {
         let (_, feeds) = self.find_sink(name).await?;
-        let selected = self.select(name, &feeds, command, selection).await?;
+        let selected = self
+            .select_entries(name, &feeds, command, selection)
+            .await?;
 
         let (action, verb) = match command {
             EventCommand::Resend => (AuditAction::WriteData, "resends events"),
@@ -237,14 +246,14 @@ impl SinkService {
         self.control
             .record_audit(
                 caller,
-                action.on(ResourceKind::Sink, name),
+                action.on_resource(ResourceKind::Sink, name),
                 format!("{verb} of sink `{name}`"),
             )
             .await?;
 
         let feeds = &feeds;
-        let command_id = draw();
-        let apply_to_segment = |(segment, numbers): (Segment, Tally)| async move {
+        let command_id = random_u64();
+        let apply_to_segment = |(segment, numbers): (Segment, EntryNumberSet)| async move {
             let Some(bucket_feed) = feeds
                 .iter()
                 .find(|bucket_feed| bucket_feed.log == segment.bucket)
@@ -255,12 +264,12 @@ impl SinkService {
             let stored = self.kv.read_key(&segment.index_key(), None).await?;
             let mut progress = DeliveryProgress::from_object(stored.as_deref());
             let numbers = match command {
-                EventCommand::Park => progress.waiting(
+                EventCommand::Park => progress.waiting_entries(
                     bucket_feed.id,
                     &self.existing_entries(segment, &numbers).await?,
                 ),
                 EventCommand::Resend | EventCommand::Retry | EventCommand::Drop => {
-                    numbers.intersection(&command.candidates(&progress, bucket_feed.id))
+                    numbers.intersection(&command.eligible_entries(&progress, bucket_feed.id))
                 }
             };
 
@@ -274,7 +283,7 @@ impl SinkService {
                 }
                 EventCommand::Drop => {
                     for number in numbers.iter() {
-                        progress.record(bucket_feed.id, number, DeliveryOutcome::Dropped);
+                        progress.record_outcome(bucket_feed.id, number, DeliveryOutcome::Dropped);
                     }
                 }
                 EventCommand::Resend | EventCommand::Retry => {
@@ -288,10 +297,12 @@ impl SinkService {
                 let context = stored
                     .map(|stored| stored.context.clone())
                     .unwrap_or_default();
-                self.kv.save_progress(segment, &progress, context).await?;
+                self.kv
+                    .save_delivery_progress(segment, &progress, context)
+                    .await?;
 
                 // Notify all nodes, because the node that delivers these entries may not be among
-                // the owners that acknowledged the write.
+                // the replicas that acknowledged the write.
                 if command == EventCommand::Park {
                     self.request_all(SinkRequest::MergeProgress { segment, progress })
                         .await;
@@ -322,15 +333,15 @@ impl SinkService {
         affected
     }
 
-    /// Returns the entries among `numbers` that exist in the log. An outcome must not be recorded
-    /// for any other, because it would be counted in the sink's hourly balance.
+    /// Returns the entries among `entry_numbers` that exist in the log. No outcome may be recorded
+    /// for a missing entry, because it would inflate the sink's hourly counts of changes.
     async fn existing_entries(
         &self,
         segment: Segment,
-        numbers: &Tally,
-    ) -> Result<Tally, NodeError> {
-        let mut existing = Tally::default();
-        for number in numbers.iter().collect::<Vec<_>>() {
+        entry_numbers: &EntryNumberSet,
+    ) -> Result<EntryNumberSet, NodeError> {
+        let mut existing = EntryNumberSet::default();
+        for number in entry_numbers.iter().collect::<Vec<_>>() {
             if self
                 .kv
                 .read_key(&EntryId { segment, number }.index_key(), None)
@@ -343,32 +354,35 @@ impl SinkService {
         Ok(existing)
     }
 
-    async fn select(
+    async fn select_entries(
         &self,
         name: &str,
         feeds: &[BucketFeed],
         command: EventCommand,
         selection: EventSelection,
-    ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
+    ) -> Result<BTreeMap<Segment, EntryNumberSet>, NodeError> {
         // The delivering nodes may have outcomes that they have not saved yet.
-        self.request_all(SinkRequest::Save).await;
+        self.request_all(SinkRequest::SaveProgress).await;
 
         let mut selected = BTreeMap::new();
         match selection {
             EventSelection::Ids(ids) if ids.len() > IDS_MAX => {
-                return Err(invalid("ids", format!("at most {IDS_MAX} at a time")));
+                return Err(invalid_field_error(
+                    "ids",
+                    format!("at most {IDS_MAX} at a time"),
+                ));
             }
             EventSelection::Ids(ids) => {
-                selected = by_segment(
+                selected = group_by_segment(
                     ids.iter()
-                        .map(|id| parse_id("ids", id))
+                        .map(|id| parse_event_id("ids", id))
                         .collect::<Result<Vec<_>, _>>()?,
                 )
             }
             EventSelection::Between { .. } | EventSelection::All
                 if command == EventCommand::Park =>
             {
-                return Err(invalid(
+                return Err(invalid_field_error(
                     "ids",
                     "name the events to park; to hold back all of them, pause the sink",
                 ));
@@ -377,17 +391,17 @@ impl SinkService {
                 for day in self.split_into_days(from_ms, to_ms)? {
                     for bucket_feed in feeds {
                         let segments = self
-                            .progress_of(None, bucket_feed.log, &day)
+                            .read_saved_progress(None, bucket_feed.log, &day)
                             .await?
                             .into_iter();
                         selected.extend(segments.map(|(segment, progress)| {
-                            (segment, command.candidates(&progress, bucket_feed.id))
+                            (segment, command.eligible_entries(&progress, bucket_feed.id))
                         }));
                     }
                 }
             }
             EventSelection::All if command == EventCommand::Resend => {
-                return Err(invalid(
+                return Err(invalid_field_error(
                     "from",
                     "give the time from which to resend, or give `ids`",
                 ));
@@ -395,7 +409,7 @@ impl SinkService {
             EventSelection::All => {
                 let mut after = None;
                 while let page @ [.., (last, _)] = &self
-                    .listed_ids(name, EventListKind::Parked, after, PARKED_PER_REQUEST)
+                    .list_ids_with_reasons(name, EventListKind::Parked, after, PARKED_PER_REQUEST)
                     .await?[..]
                 {
                     for (id, _) in page {

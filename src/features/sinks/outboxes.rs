@@ -1,7 +1,9 @@
-//! The outbox of a strong key holds the versions that are not yet in the change log. The writing
-//! node normally logs them and empties the outbox. This module finds the outboxes for which that
-//! did not happen (leftovers), and logs their versions. Each owner scans the whole bucket once
-//! after it starts, and from then on checks each key shortly after the key changes.
+//! Each key of a strongly consistent ("strong") bucket has an outbox. It holds the key's versions
+//! that are not yet in the change log, from which sinks are served. The writing node normally logs
+//! them and empties the outbox. This module finds the outboxes for which that did not happen
+//! (leftovers), and logs their versions. Each owner (a node that replicates the key) scans the
+//! whole bucket once after it starts, and from then on checks each key shortly after the key
+//! changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -34,11 +36,11 @@ use ringfort_store::partition::{StoreError, skip_damaged};
 const TICK: Duration = Duration::from_millis(250);
 /// The delay before a changed key is checked. Most outboxes are empty by then.
 const CHECK_AFTER_MS: u64 = 500;
-/// How long the first live owner, and any other owner, waits for the writing node to log a version
-/// before treating it as a leftover.
+/// How long an owner waits for the writing node to log a version, before it treats the version as a
+/// leftover. The first value is for the key's first live owner, the second for its other owners.
 const LEFTOVER_AFTER_MS: [u64; 2] = [2_000, 8_000];
 /// How long one bucket is scanned per tick.
-const SCAN_MS: u64 = 100;
+const SCAN_MS_PER_TICK: u64 = 100;
 const CONCURRENCY_MAX: usize = 32;
 const PAGE_KEYS: usize = 1000;
 
@@ -47,7 +49,7 @@ pub(super) struct Outboxes {
     store: Arc<DiskStore>,
 
     /// This lock is held during reads of the disk, so only blocking threads take it.
-    buckets: Mutex<BTreeMap<BucketId, BucketScan>>,
+    scans: Mutex<BTreeMap<BucketId, BucketScan>>,
     /// The keys with leftovers, and the age of the oldest leftover in milliseconds.
     leftovers: Mutex<(Vec<IndexKey>, u64)>,
     logged_versions: AtomicU64,
@@ -55,10 +57,12 @@ pub(super) struct Outboxes {
 
 #[derive(Default)]
 struct BucketScan {
+    /// How far the store's stream of changed keys has been read.
     cursor: Option<Cursor>,
-    unscanned: Partitions,
-    /// The store's count of repairs when the last scan began.
-    repairs: u64,
+    unscanned_partitions: Partitions,
+    /// How many repairs of damaged data the store had made when the last scan began. A later repair
+    /// triggers a new scan.
+    repair_count: u64,
     /// The keys that may have an outbox. Each maps to the oldest version in its outbox at the last
     /// check, and to the time when that version was first seen.
     candidates: BTreeMap<Blob, (Option<Dot>, SteadyTime)>,
@@ -74,7 +78,7 @@ impl Outboxes {
             kv,
             store: runtime.store.clone(),
 
-            buckets: Mutex::default(),
+            scans: Mutex::default(),
             leftovers: Mutex::default(),
             logged_versions: AtomicU64::new(0),
         }
@@ -90,10 +94,10 @@ impl Outboxes {
 
     fn strong_buckets(&self) -> Vec<BucketId> {
         let view = self.kv.view();
-        view.logs
+        view.change_logs
             .keys()
             .copied()
-            .filter(|id| view.bucket(*id).is_some_and(|it| it.kind.is_strong()))
+            .filter(|id| view.bucket_info(*id).is_some_and(|it| it.kind.is_strong()))
             .collect()
     }
 
@@ -122,8 +126,8 @@ impl Outboxes {
             let versions = self.kv.strong().read_outbox(&key).await?;
             let count = versions.len() as u64;
 
-            // Call this even without versions: it trims the outbox, which replaces this node's
-            // outdated replica.
+            // Call this even if a quorum finds the outbox empty. This node's replica is then
+            // outdated, and the write that trims the outbox updates it.
             Box::pin(self.kv.log_versions(&key, versions)).await?;
             self.logged_versions.fetch_add(count, Ordering::Relaxed);
             Ok::<_, NodeError>(())
@@ -144,41 +148,41 @@ impl Outboxes {
     }
 
     /// Adds the changed keys of a bucket to its candidates, and continues the bucket's full scan.
-    /// The scan pauses after about `scan_ms`, because the change feeds of all buckets must be
-    /// drained regularly.
+    /// The scan pauses after about `scan_ms`, because the other buckets' streams of changed keys
+    /// must also be read regularly.
     fn update_candidates(
         &self,
         bucket: BucketId,
         scan_state: &mut BucketScan,
         scan_ms: u64,
     ) -> Result<(), NodeError> {
-        let changed = self
+        let changes = self
             .store
-            .feeds()
+            .change_feeds()
             .drain(bucket, scan_state.cursor.take())
             .ok_or(NodeError::Busy)?;
 
-        let mut keys = changed.keys;
-        let repairs = self.store.damage().repairs();
-        if changed.has_gap || scan_state.repairs != repairs {
+        let mut keys = changes.keys;
+        let repair_count = self.store.damage().repair_count();
+        if changes.has_gap || scan_state.repair_count != repair_count {
             self.kv.wait_for_index_to_catch_up()?;
-            scan_state.unscanned = Partitions::ALL;
-            scan_state.repairs = repairs;
+            scan_state.unscanned_partitions = Partitions::ALL;
+            scan_state.repair_count = repair_count;
         }
 
         let deadline = SteadyTime::now() + Duration::from_millis(scan_ms);
 
         for partition in scan_state
-            .unscanned
+            .unscanned_partitions
             .iter()
             .take_while(|_| SteadyTime::now() < deadline)
         {
-            scan_state.unscanned.remove(partition);
+            scan_state.unscanned_partitions.remove(partition);
             if self
                 .store
                 .summaries()
-                .bucket(partition, bucket)
-                .is_some_and(|totals| totals.outboxes == 0)
+                .bucket_totals(partition, bucket)
+                .is_some_and(|totals| totals.keys_with_outbox == 0)
             {
                 continue;
             }
@@ -194,7 +198,7 @@ impl Outboxes {
                     });
             match scan_result {
                 Ok(()) => {}
-                // The scan is repeated after the repair.
+                // The scan is repeated once the damaged data has been repaired.
                 Err(error @ StoreError::Corrupt { .. }) => {
                     tracing::warn!(%partition, %error, "a part of a strong bucket cannot be searched for outboxes");
                 }
@@ -209,7 +213,7 @@ impl Outboxes {
                 .or_insert((None, SteadyTime::now()));
         }
 
-        scan_state.cursor = Some(changed.next);
+        scan_state.cursor = Some(changes.next_cursor);
         Ok(())
     }
 
@@ -222,14 +226,14 @@ impl Outboxes {
     }
 
     fn find_leftovers(&self, buckets: &[BucketId]) -> Result<(), NodeError> {
-        let mut scans = self.buckets.lock();
+        let mut scans = self.scans.lock();
         scans.retain(|bucket, _| buckets.contains(bucket));
 
         let mut leftovers = Vec::new();
-        let mut longest_ms = 0;
+        let mut oldest_age_ms = 0;
         for bucket in buckets {
             let scan_state = scans.entry(*bucket).or_default();
-            self.update_candidates(*bucket, scan_state, SCAN_MS)?;
+            self.update_candidates(*bucket, scan_state, SCAN_MS_PER_TICK)?;
             let now = SteadyTime::now();
             scan_state
                 .candidates
@@ -262,7 +266,7 @@ impl Outboxes {
                         other_owner_ms
                     };
                     if age_ms >= delay_ms {
-                        longest_ms = longest_ms.max(age_ms);
+                        oldest_age_ms = oldest_age_ms.max(age_ms);
                         leftovers.push(key);
                     }
 
@@ -270,22 +274,22 @@ impl Outboxes {
                 });
         }
 
-        *self.leftovers.lock() = (leftovers, longest_ms);
+        *self.leftovers.lock() = (leftovers, oldest_age_ms);
         Ok(())
     }
 
     /// Returns the next page of keys that have an outbox in this node's replica.
-    pub(super) async fn page(
+    pub(super) async fn page_of_keys(
         self: &Arc<Self>,
         bucket: BucketId,
         after: Blob,
     ) -> Result<Vec<Blob>, NodeError> {
         let outboxes = Arc::clone(self);
         worker::block("finding outboxes", move || {
-            let mut scans = outboxes.buckets.lock();
+            let mut scans = outboxes.scans.lock();
             let scan_state = scans.entry(bucket).or_default();
-            outboxes.update_candidates(bucket, scan_state, 30 * SCAN_MS)?;
-            if !scan_state.unscanned.is_empty() {
+            outboxes.update_candidates(bucket, scan_state, 30 * SCAN_MS_PER_TICK)?;
+            if !scan_state.unscanned_partitions.is_empty() {
                 return Err(NodeError::Busy);
             }
 
@@ -319,10 +323,10 @@ impl SinkService {
         let mut responders = Vec::new();
         for node in self.members_up() {
             let mut after = Blob::default();
-            while let SinkResponse::Outboxes(page) = self
+            while let SinkResponse::OutboxKeys(page) = self
                 .request_node(
                     node,
-                    SinkRequest::Outboxes {
+                    SinkRequest::ListOutboxKeys {
                         bucket: bucket.id,
                         after,
                     },

@@ -1,6 +1,7 @@
-//! Serves pull consumers. The node that a consumer calls collects a batch from the nodes that
-//! deliver the partitions. Each of those nodes leases its part of the batch in memory. The batch id
-//! is the list of these leases.
+//! Serves pull consumers: clients that fetch a sink's events in batches and then confirm them. Each
+//! partition of a change log is delivered by one node. The node that a consumer calls collects a
+//! batch from those nodes, and each of them leases its part of the batch in memory. The batch id is
+//! the list of these leases.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use super::view::{BatchView, Refusal};
 use super::{BATCH_EVENTS_MAX, BucketFeed, SinkService, event, feeds_by_name};
-use crate::errors::invalid;
+use crate::errors::invalid_field_error;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::sort;
@@ -20,13 +21,13 @@ use ringfort_proto::change_log::entry::EntryId;
 use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::change_log::progress::{DeliveryOutcome, DeliveryProgress};
 use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
-use ringfort_proto::change_log::sink::SITE;
+use ringfort_proto::change_log::sink::SITE_SINK_NAME;
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_store::partition::{StoreError, skip_damaged};
 
 /// How often a node polls the other nodes while its consumer waits for events.
@@ -40,17 +41,17 @@ const WAITING_KEYS_MAX: usize = 10_000;
 #[derive(Debug, Clone, Copy)]
 pub struct PullOptions {
     pub limit: usize,
-    pub wait: Duration,
-    pub lease: Duration,
+    pub wait_max: Duration,
+    pub lease_duration: Duration,
 }
 
 /// Leased changes, each with the name of its bucket.
 pub struct LeasedBatch {
-    pub batch: Option<String>,
+    pub batch_id: Option<String>,
     pub changes: Vec<(EntryId, String, LoggedChange)>,
 }
 
-fn leases_of(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
+fn parse_batch_leases(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
     let parse_lease = |text: &str| {
         let (node, lease) = text.split_once('-')?;
         Some((
@@ -63,7 +64,7 @@ fn leases_of(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
         .map(parse_lease)
         .collect::<Option<Vec<_>>>()
         .filter(|leases| leases.len() <= BATCH_EVENTS_MAX);
-    leases.ok_or_else(|| invalid("batch", "give the `batch` that came with the events"))
+    leases.ok_or_else(|| invalid_field_error("batch", "give the `batch` that came with the events"))
 }
 
 impl SinkService {
@@ -75,37 +76,40 @@ impl SinkService {
         options: PullOptions,
     ) -> Result<BatchView, NodeError> {
         if !(1..=BATCH_EVENTS_MAX).contains(&options.limit) {
-            return Err(invalid("limit", format!("1 to {BATCH_EVENTS_MAX}")));
+            return Err(invalid_field_error(
+                "limit",
+                format!("1 to {BATCH_EVENTS_MAX}"),
+            ));
         }
 
-        if options.wait > WAIT_MAX {
-            return Err(invalid("wait", "at most 5m"));
+        if options.wait_max > WAIT_MAX {
+            return Err(invalid_field_error("wait", "at most 5m"));
         }
 
-        if !(LEASE_MIN..=LEASE_MAX).contains(&options.lease) {
-            return Err(invalid("lease", "1s to 1h"));
+        if !(LEASE_MIN..=LEASE_MAX).contains(&options.lease_duration) {
+            return Err(invalid_field_error("lease", "1s to 1h"));
         }
 
-        let deadline = time::mono() + options.wait;
+        let deadline = time::mono() + options.wait_max;
 
         loop {
             self.control.recheck_access(caller)?;
-            let LeasedBatch { batch, changes } = self
-                .take(
+            let LeasedBatch { batch_id, changes } = self
+                .lease_changes(
                     name,
                     options.limit,
-                    BatchSizer::FULL.bytes_max(),
-                    options.lease,
+                    BatchSizer::FULL_SIZE.bytes_max(),
+                    options.lease_duration,
                 )
                 .await?;
 
             let remaining = deadline.saturating_duration_since(time::mono());
-            if batch.is_some() || remaining.is_zero() || self.cluster.is_draining_or_stopping() {
+            if batch_id.is_some() || remaining.is_zero() || self.cluster.is_draining_or_stopping() {
                 let events = changes.iter().map(|(id, bucket, change)| {
                     event::render(self.cluster.identity.cluster, *id, bucket, change)
                 });
                 return Ok(BatchView {
-                    batch,
+                    batch: batch_id,
                     events: events.collect(),
                 });
             }
@@ -116,7 +120,7 @@ impl SinkService {
 
     /// Leases up to `limit` waiting changes from the nodes that are up, without waiting for new
     /// ones.
-    pub async fn take(
+    pub async fn lease_changes(
         &self,
         name: &str,
         limit: usize,
@@ -138,7 +142,7 @@ impl SinkService {
         } else {
             self.members_up()
         };
-        let start_index = usize::try_from(draw())
+        let start_index = usize::try_from(random_u64())
             .unwrap_or_default()
             .checked_rem(nodes.len())
             .unwrap_or(0);
@@ -158,10 +162,10 @@ impl SinkService {
             let sink = name.to_owned();
             let limit = limit - leased_changes.len();
             let lease_ms = time::millis(lease);
-            if let SinkResponse::Taken { lease, changes } = self
+            if let SinkResponse::Leased { lease, changes } = self
                 .request_node(
                     node,
-                    SinkRequest::Take {
+                    SinkRequest::LeaseEntries {
                         sink,
                         limit,
                         bytes_max,
@@ -171,8 +175,12 @@ impl SinkService {
                 .await
             {
                 leases.push(format!("{}-{lease:x}", node.0));
-                bytes_max = bytes_max
-                    .saturating_sub(changes.iter().map(|(_, change)| change.bytes()).sum());
+                bytes_max = bytes_max.saturating_sub(
+                    changes
+                        .iter()
+                        .map(|(_, change)| change.payload_bytes())
+                        .sum(),
+                );
                 leased_changes.extend(changes);
             }
         }
@@ -191,7 +199,7 @@ impl SinkService {
             .map(with_bucket_name)
             .collect::<Result<_, _>>()?;
         Ok(LeasedBatch {
-            batch: (!leases.is_empty()).then(|| leases.join("_")),
+            batch_id: (!leases.is_empty()).then(|| leases.join("_")),
             changes,
         })
     }
@@ -208,30 +216,32 @@ impl SinkService {
         let parse_refusal = |Refusal { id, why }| {
             EntryId::parse(&id)
                 .map(|id| (id, why))
-                .ok_or_else(|| invalid("refused", "an `id` is not that of an event"))
+                .ok_or_else(|| invalid_field_error("refused", "an `id` is not that of an event"))
         };
         let refused = refused
             .into_iter()
             .map(parse_refusal)
             .collect::<Result<Vec<_>, _>>()?;
-        self.check_refused(name, batch, &refused).await?;
+        self.check_refused_are_in_batch(name, batch, &refused)
+            .await?;
 
         let confirm = |(node, lease)| {
-            let request = SinkRequest::Confirm {
+            let request = SinkRequest::ConfirmLease {
                 sink: name.to_owned(),
                 lease,
                 refused: refused.clone(),
             };
             async move { (node, self.request_node(node, request).await) }
         };
-        let responses = join_all(leases_of(batch)?.into_iter().map(confirm)).await;
+        let responses = join_all(parse_batch_leases(batch)?.into_iter().map(confirm)).await;
 
         for (node, response) in responses {
             if response == SinkResponse::Done {
                 continue;
             }
 
-            // Report a dead node as a conflict, or the consumer would retry forever.
+            // Report a dead node as a conflict, because the consumer would retry an "unavailable"
+            // error forever.
             let is_gone = !self.members_up().contains(&node);
             if response == SinkResponse::UnknownLease || is_gone {
                 let reason = "a machine that held a part of this batch is down or has restarted; those events come again";
@@ -245,7 +255,7 @@ impl SinkService {
 
     /// Fails if a refused id is not in the batch. The consumer has then mistyped the id, and the
     /// event that it meant to refuse must not be recorded as delivered.
-    async fn check_refused(
+    async fn check_refused_are_in_batch(
         &self,
         name: &str,
         batch: &str,
@@ -258,7 +268,7 @@ impl SinkService {
         let request_leased = |(node, lease)| {
             self.request_node(
                 node,
-                SinkRequest::Leased {
+                SinkRequest::ListLeased {
                     sink: name.to_owned(),
                     lease,
                 },
@@ -266,9 +276,9 @@ impl SinkService {
         };
 
         let mut leased = BTreeSet::new();
-        for response in join_all(leases_of(batch)?.into_iter().map(request_leased)).await {
-            // A node returns no ids if the batch was already confirmed, or if the node will also
-            // fail the confirmation. The ids cannot be checked then.
+        for response in join_all(parse_batch_leases(batch)?.into_iter().map(request_leased)).await {
+            // Skip the check if a node returns no ids. Either the batch was already confirmed, or
+            // the confirmation will fail at that node too.
             let SinkResponse::Parked(ids) = response else {
                 return Ok(());
             };
@@ -281,7 +291,7 @@ impl SinkService {
         }
 
         match refused.iter().find(|(id, _)| !leased.contains(id)) {
-            Some((id, _)) => Err(invalid(
+            Some((id, _)) => Err(invalid_field_error(
                 "refused",
                 format!("event {id} is not in this batch"),
             )),
@@ -289,11 +299,11 @@ impl SinkService {
         }
     }
 
-    pub(super) fn handle_leased(&self, name: &str, lease: u64) -> SinkResponse {
+    pub(super) fn handle_list_leased(&self, name: &str, lease: u64) -> SinkResponse {
         let backlog = self.backlog();
         SinkResponse::Parked(
             backlog
-                .leased(name, lease)
+                .leased_entries(name, lease)
                 .into_iter()
                 .flatten()
                 .map(|(_, id)| (*id, String::new()))
@@ -302,23 +312,23 @@ impl SinkService {
     }
 
     /// Ends the leases of a batch, so that its events can be delivered again at once.
-    pub async fn release(&self, name: &str, batch: &str) -> Result<(), NodeError> {
+    pub async fn release_batch(&self, name: &str, batch: &str) -> Result<(), NodeError> {
         let release = |(node, lease)| {
             self.request_node(
                 node,
-                SinkRequest::Release {
+                SinkRequest::ReleaseLease {
                     sink: name.to_owned(),
                     lease,
                 },
             )
         };
-        join_all(leases_of(batch)?.into_iter().map(release)).await;
+        join_all(parse_batch_leases(batch)?.into_iter().map(release)).await;
         Ok(())
     }
 
     /// Removes the changes of these `(bucket, key)` pairs from a batch. They are delivered again a
     /// few seconds later. After an error the batch must not be confirmed.
-    pub(crate) async fn withhold(
+    pub(crate) async fn withhold_keys(
         &self,
         name: &str,
         batch: &str,
@@ -326,7 +336,7 @@ impl SinkService {
     ) -> Result<(), NodeError> {
         let state = self.control.state();
         let with_log_id =
-            |(bucket, key): &(&str, &Blob)| Some((state.log_id(bucket)?, (*key).clone()));
+            |(bucket, key): &(&str, &Blob)| Some((state.change_log_id(bucket)?, (*key).clone()));
         let keys: Vec<_> = keys
             .iter()
             .map(with_log_id)
@@ -334,7 +344,7 @@ impl SinkService {
             .ok_or(NodeError::Busy)?;
 
         let withhold = |(node, lease)| {
-            let request = SinkRequest::Withhold {
+            let request = SinkRequest::WithholdKeys {
                 sink: name.to_owned(),
                 lease,
                 keys: keys.clone(),
@@ -347,7 +357,7 @@ impl SinkService {
                 }
             }
         };
-        join_all(leases_of(batch)?.into_iter().map(withhold))
+        join_all(parse_batch_leases(batch)?.into_iter().map(withhold))
             .await
             .into_iter()
             .collect()
@@ -362,7 +372,7 @@ impl SinkService {
         // An unknown lease needs no error here, because its confirmation will fail.
         let mut items = self
             .backlog()
-            .leased(name, lease)
+            .leased_entries(name, lease)
             .unwrap_or_default()
             .to_vec();
         let keys: BTreeSet<_> = keys.iter().cloned().collect();
@@ -388,7 +398,7 @@ impl SinkService {
         bytes_max: usize,
         skipped: &[FeedEntry],
     ) -> Vec<(FeedEntry, LoggedChange)> {
-        self.read_new_progress().await;
+        self.read_taken_over_progress().await;
         let state = self.control.state();
         let feeds: Vec<_> = state
             .sink(name)
@@ -403,12 +413,12 @@ impl SinkService {
             skipped,
             SteadyTime::now().as_millis(),
         );
-        self.changes_of(name, items, bytes_max).await
+        self.read_changes(name, items, bytes_max).await
     }
 
     /// Reads the changes of these entries until their size reaches `bytes_max`. Entries that cannot
     /// be read now are left out.
-    pub(super) async fn changes_of(
+    pub(super) async fn read_changes(
         &self,
         name: &str,
         items: Vec<FeedEntry>,
@@ -424,7 +434,7 @@ impl SinkService {
                     self.backlog().on_removed(id);
                     continue;
                 }
-                // End the batch, so that a failing disk logs only one line for it.
+                // End the batch, so that a failing disk causes only one warning per batch.
                 Err(error) => {
                     tracing::warn!(%error, "an entry of a change log cannot be read; it is retried");
                     self.backlog()
@@ -432,7 +442,7 @@ impl SinkService {
                     break;
                 }
             };
-            bytes += change.bytes();
+            bytes += change.payload_bytes();
             changes.push(((feed, id), id, change));
             if bytes >= bytes_max {
                 break;
@@ -441,15 +451,16 @@ impl SinkService {
             tokio::task::coop::consume_budget().await;
         }
 
-        if name == SITE {
-            // Replication to the second site reads the current objects itself.
+        if name == SITE_SINK_NAME {
+            // The internal sink that replicates to another cluster needs no values filled in,
+            // because it reads the current values itself.
             return changes
                 .into_iter()
                 .map(|(item, _, change)| (item, change))
                 .collect();
         }
 
-        let (complete_changes, unreadable) = self.with_records(changes, bytes_max).await;
+        let (complete_changes, unreadable) = self.fill_in_map_records(changes, bytes_max).await;
 
         for item in unreadable {
             self.backlog
@@ -475,10 +486,10 @@ impl SinkService {
         let _lease_guard = self.lease_lock.lock().await;
         let changes = self.next_changes(name, limit, bytes_max, &[]).await;
 
-        let lease = draw();
+        let lease = random_u64();
         let items: Vec<FeedEntry> = changes.iter().map(|(item, _)| *item).collect();
         if items.is_empty()
-            || !self.backlog().lease(
+            || !self.backlog().start_lease(
                 name,
                 lease,
                 items,
@@ -489,7 +500,7 @@ impl SinkService {
             return SinkResponse::Unavailable;
         }
 
-        SinkResponse::Taken {
+        SinkResponse::Leased {
             lease,
             changes: changes
                 .into_iter()
@@ -533,13 +544,13 @@ impl SinkService {
     /// Records each entry as delivered, or as parked if it comes with a rejection reason.
     pub(super) fn record_deliveries<'w>(
         &self,
-        responses: impl Iterator<Item = (FeedEntry, Option<&'w str>)>,
+        results: impl Iterator<Item = (FeedEntry, Option<&'w str>)>,
     ) {
         let state = self.control.state();
         let mut backlog = self.backlog();
         let wall_ms = WallTime::now().as_millis();
 
-        for (item, rejection) in responses {
+        for (item, rejection) in results {
             let mut sinks = state.sections.sinks.by_name.iter();
             if let Some((name, _)) =
                 sinks.find(|(_, sink)| sink.feeds.values().any(|feed| feed.id == item.0))
@@ -565,45 +576,46 @@ impl SinkService {
         }
     }
 
-    /// Returns the keys that have a log entry on this node which the second site has not received.
-    /// Returns `None` if there are too many, or if they are not known yet. Blocks the thread.
+    /// Returns the keys with changes in this node's log that the second site (a linked cluster) has
+    /// not received. Returns `None` if there are too many, or if they are not known yet. Blocks the
+    /// thread.
     pub(crate) fn waiting_keys(
         &self,
         bucket: &str,
         partition: PartitionId,
     ) -> Option<BTreeSet<Vec<u8>>> {
         let state = self.control.state();
-        let mut feeds = feeds_by_name(&state, SITE).into_iter();
+        let mut feeds = feeds_by_name(&state, SITE_SINK_NAME).into_iter();
         let Some(BucketFeed { id: feed, log, .. }) =
             feeds.find(|bucket_feed| bucket_feed.bucket == bucket)
         else {
             return Some(BTreeSet::new());
         };
 
-        let is_copied = state
-            .sink(SITE)
+        let is_copy_finished = state
+            .sink(SITE_SINK_NAME)
             .ok()?
             .feeds
             .get(bucket)?
-            .copied_to
+            .copy_cursor
             .is_none();
-        if !is_copied || !self.is_loaded.load(Ordering::Acquire) {
+        if !is_copy_finished || !self.is_backlog_loaded.load(Ordering::Acquire) {
             return None;
         }
 
-        let held_entries: Vec<_> = self
+        let stored_entries: Vec<_> = self
             .backlog()
-            .held(log)
+            .held_entries(log)
             .filter(|(segment, _)| segment.partition == partition)
-            .map(|(segment, held_entries)| (segment, held_entries.clone()))
+            .map(|(segment, stored_entries)| (segment, stored_entries.clone()))
             .collect();
 
         let mut ids = Vec::new();
-        for (segment, held_entries) in held_entries {
+        for (segment, stored_entries) in stored_entries {
             let undelivered = DeliveryProgress::from_object(
                 self.store.read(&segment.index_key()).ok()?.as_deref(),
             )
-            .needed(feed, &held_entries);
+            .needed_entries(feed, &stored_entries);
             ids.extend(
                 undelivered
                     .iter()

@@ -1,6 +1,6 @@
-//! Delivers the log entries of the partitions that this node is responsible for. They are either
-//! posted to the sink's URL, signed according to the Standard Webhooks specification, or passed to
-//! the app.
+//! Pushes change log entries to sinks, for the partitions that this node delivers. The entries are
+//! posted to the sink's URL, with a Standard Webhooks signature. If the URL names a function of the
+//! app that is deployed in the cluster, they are passed to that function instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::Either;
 use hyper::{Method, header};
 use ring::hmac;
-use ringfort_proto::app::export_of;
+use ringfort_proto::app::export_name_of;
 use serde_json::value::RawValue;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -25,9 +25,9 @@ use ringfort_net::call::{self, Endpoint, EndpointError, RequestError};
 use ringfort_net::client::{BodyError, Response, Stream};
 use ringfort_proto::change_log::backlog::FeedEntry;
 use ringfort_proto::change_log::change::LoggedChange;
-use ringfort_proto::change_log::delivery::{Answer, Delivery, Suspects};
+use ringfort_proto::change_log::delivery::{Delivery, ReceiverResponse, Suspects};
 use ringfort_proto::change_log::entry::EntryId;
-use ringfort_proto::change_log::pace::{BatchSizer, Load};
+use ringfort_proto::change_log::pace::{BatchSize, BatchSizer};
 use ringfort_proto::change_log::progress::DeliveryOutcome;
 use ringfort_proto::change_log::sink::{self, Sink};
 use ringfort_proto::secret::Secret;
@@ -49,7 +49,7 @@ const UNSAVED_MAX: usize = 1000;
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 struct RenderedEvent {
-    item: FeedEntry,
+    entry: FeedEntry,
     json: Box<RawValue>,
     /// The size of the change's key and value.
     bytes: usize,
@@ -68,7 +68,7 @@ impl Drop for SenderTask {
 struct PushTarget {
     url: String,
     /// Whether each request carries one event instead of a batch.
-    single: bool,
+    is_single_event: bool,
     signing_key: Vec<u8>,
     authorization: Option<Secret>,
 }
@@ -76,14 +76,14 @@ struct PushTarget {
 impl PushTarget {
     fn of(sink: &Sink, authorization: Option<&Secret>) -> Option<Self> {
         let url = sink.definition.url.clone()?;
-        let signing_key = if export_of(&url).is_some() {
+        let signing_key = if export_name_of(&url).is_some() {
             Vec::new()
         } else {
             sink::signing_key(sink.secret.as_ref()?)?
         };
         (!sink.paused).then_some(Self {
             url,
-            single: sink.definition.single,
+            is_single_event: sink.definition.one_event_per_request,
             signing_key,
             authorization: authorization.cloned(),
         })
@@ -91,9 +91,9 @@ impl PushTarget {
 }
 
 struct DeliveryResult {
-    answer: Answer,
+    answer: ReceiverResponse,
     /// A description of the result. It never quotes the receiver's response, because everyone who
-    /// may view the cluster can read it.
+    /// may view the cluster can read the summary.
     summary: String,
     /// For a rejected batch, the summary followed by the receiver's text.
     rejection_reason: String,
@@ -122,7 +122,7 @@ enum DeliveryError {
 }
 
 impl DeliveryResult {
-    fn new(answer: Answer, summary: String) -> Self {
+    fn new(answer: ReceiverResponse, summary: String) -> Self {
         Self {
             answer,
             summary,
@@ -134,31 +134,31 @@ impl DeliveryResult {
 
     fn of(response: &Response, body: &[u8], batch: &[RenderedEvent]) -> Self {
         let summary = format!("the receiver answers {}", response.head.status);
-        match Answer::of_status(response.head.status.as_u16()) {
-            Answer::Accepted => match refusals_in_response(response, body, batch) {
+        match ReceiverResponse::from_http_status(response.head.status.as_u16()) {
+            ReceiverResponse::Accepted => match refusals_in_response(response, body, batch) {
                 Ok(refused) => Self {
                     refused,
-                    ..Self::new(Answer::Accepted, summary)
+                    ..Self::new(ReceiverResponse::Accepted, summary)
                 },
                 Err(problem) => Self::new(
-                    Answer::Failed,
+                    ReceiverResponse::Failed,
                     format!("{summary}, which confirms nothing: {problem}"),
                 ),
             },
-            Answer::Rejected => {
+            ReceiverResponse::Rejected => {
                 let reason = format!("{summary}: {}", String::from_utf8_lossy(body).trim());
                 Self {
                     rejection_reason: reason.trim_end_matches([':', ' ']).to_owned(),
-                    ..Self::new(Answer::Rejected, summary)
+                    ..Self::new(ReceiverResponse::Rejected, summary)
                 }
             }
-            Answer::Unavailable if response.head.status.is_redirection() => Self::new(
-                Answer::Unavailable,
+            ReceiverResponse::Unavailable if response.head.status.is_redirection() => Self::new(
+                ReceiverResponse::Unavailable,
                 format!("{summary}, and a sink follows no redirect"),
             ),
-            answer @ (Answer::Failed | Answer::Unavailable) => {
+            answer @ (ReceiverResponse::Failed | ReceiverResponse::Unavailable) => {
                 let retry_after = call::retry_after(&response.head.headers).unwrap_or_default();
-                let with_pause = format!(
+                let summary_with_pause = format!(
                     "{summary}, and asks for a pause of {} s",
                     retry_after.as_secs()
                 );
@@ -169,7 +169,7 @@ impl DeliveryResult {
                         if retry_after.is_zero() {
                             summary
                         } else {
-                            with_pause
+                            summary_with_pause
                         },
                     )
                 }
@@ -192,7 +192,7 @@ fn refusals_in_response(
     // Some servers compress although the request asks them not to.
     let body = if is_compressed && !body.is_empty() {
         &compressed::gunzip_prefix(body, RESPONSE_BYTES_MAX + 1)
-            .map_err(|_no_gzip| "its Content-Encoding cannot be read")?
+            .map_err(|_not_gzip| "its Content-Encoding cannot be read")?
     } else {
         body
     };
@@ -216,11 +216,11 @@ fn refusals_in_body(
     batch: &[RenderedEvent],
 ) -> Result<BTreeMap<EntryId, String>, &'static str> {
     let check_in_batch = |Refusal { id, why }| {
-        let id = EntryId::parse(&id).filter(|id| batch.iter().any(|event| event.item.1 == *id));
+        let id = EntryId::parse(&id).filter(|id| batch.iter().any(|event| event.entry.1 == *id));
         id.map(|id| (id, why))
             .ok_or("it refuses an id that is not in the batch")
     };
-    verdict::refused(body)?
+    verdict::refusals_in(body)?
         .into_iter()
         .map(check_in_batch)
         .collect()
@@ -228,11 +228,11 @@ fn refusals_in_body(
 
 struct Sender {
     service: Arc<SinkService>,
-    name: String,
+    sink_name: String,
     target: PushTarget,
     sizer: BatchSizer,
-    /// Events whose delivery failed in a batch of their own. They are retried separately, so that
-    /// they do not block the others.
+    /// Events whose delivery failed even when they were sent alone. They are retried separately, so
+    /// that they do not block the others.
     suspects: Suspects<FeedEntry>,
 }
 
@@ -258,9 +258,9 @@ impl SinkService {
 
             let mut targets: BTreeMap<String, PushTarget> = targets.collect();
 
-            // A cluster that is a restored copy of another must not call out, so its changes stay
-            // in the log. This includes changes for the app, whose handlers may call other servers
-            // too.
+            // A cluster that was restored as a copy of another cluster must not call outside
+            // servers, so its changes stay in the log. This includes changes for the app, whose
+            // handlers may call other servers too.
             if state.is_restored_copy() {
                 targets.clear();
             }
@@ -276,9 +276,9 @@ impl SinkService {
                 senders.entry(name.clone()).or_insert_with(|| {
                     let sender = Sender {
                         service: Arc::clone(self),
-                        name,
+                        sink_name: name,
                         target: target.clone(),
-                        sizer: BatchSizer::FULL,
+                        sizer: BatchSizer::FULL_SIZE,
                         suspects: Suspects::default(),
                     };
                     SenderTask(target, worker::spawn("sink", sender.run()))
@@ -304,29 +304,30 @@ impl Sender {
             }
 
             new_entries.mark_unchanged();
+            // After a rejection, `delivery` resends the batch in halves to find the bad events.
             let is_halving = delivery.is_halving();
             let waiting_events = if is_halving {
                 Vec::new()
             } else {
                 self.next_events().await
             };
-            let Some(batch) = delivery.next(SteadyTime::now().as_millis(), || waiting_events)
+            let Some(batch) = delivery.next_batch(SteadyTime::now().as_millis(), || waiting_events)
             else {
-                service.last_errors.lock().remove(&self.name);
+                service.last_errors.lock().remove(&self.sink_name);
                 let _changed_or_timed_out = timeout(POLL_INTERVAL, new_entries.changed()).await;
                 sleep(LINGER).await;
                 continue;
             };
 
-            let load = Load {
+            let load = BatchSize {
                 entries: batch.len(),
                 bytes: batch.iter().map(|event| event.bytes).sum(),
             };
             let is_full = is_halving
                 || load.entries >= self.batch_limit()
                 || load.bytes >= self.sizer.bytes_max();
-            let single_item = if let [only] = batch {
-                Some(only.item)
+            let single_entry = if let [only_event] = batch {
+                Some(only_event.entry)
             } else {
                 None
             };
@@ -334,13 +335,13 @@ impl Sender {
             let reply = self.send(batch, load).await;
             let completed = delivery.handle_response(reply.answer, SteadyTime::now().as_millis());
             delivery.pause_until((SteadyTime::now() + reply.retry_after).as_millis());
-            let suspect = if reply.answer == Answer::Failed {
-                single_item
+            let suspect = if reply.answer == ReceiverResponse::Failed {
+                single_entry
             } else {
                 None
             };
-            if let Some(item) = suspect {
-                self.suspects.add(item, delivery.not_before_ms());
+            if let Some(entry) = suspect {
+                self.suspects.add(entry, delivery.not_before_ms());
             }
 
             self.record_error(&reply, suspect);
@@ -348,9 +349,9 @@ impl Sender {
                 let reason = if *outcome == DeliveryOutcome::Parked {
                     Some(reply.rejection_reason.as_str())
                 } else {
-                    reply.refused.get(&event.item.1).map(String::as_str)
+                    reply.refused.get(&event.entry.1).map(String::as_str)
                 };
-                (event.item, reason)
+                (event.entry, reason)
             }));
 
             unsaved_count += completed.len();
@@ -364,7 +365,7 @@ impl Sender {
     }
 
     fn batch_limit(&self) -> usize {
-        if self.target.single {
+        if self.target.is_single_event {
             1
         } else {
             self.sizer.entries_max()
@@ -374,52 +375,54 @@ impl Sender {
     async fn next_events(&mut self) -> Vec<RenderedEvent> {
         let service = &self.service;
         self.suspects
-            .retain(|item| service.backlog.lock().is_waiting(*item));
+            .retain(|entry| service.backlog.lock().is_waiting(*entry));
 
         let mut changes = Vec::new();
-        if !self.suspects.is_due(SteadyTime::now().as_millis()) {
+        if !self.suspects.is_retry_due(SteadyTime::now().as_millis()) {
             changes = service
                 .next_changes(
-                    &self.name,
+                    &self.sink_name,
                     self.batch_limit(),
                     self.sizer.bytes_max(),
-                    self.suspects.all(),
+                    self.suspects.entries(),
                 )
                 .await;
         }
 
         if changes.is_empty()
-            && let Some(suspect) = self.suspects.take()
+            && let Some(suspect) = self.suspects.take_oldest()
         {
             changes = service
-                .changes_of(&self.name, vec![suspect], self.sizer.bytes_max())
+                .read_changes(&self.sink_name, vec![suspect], self.sizer.bytes_max())
                 .await;
         }
 
-        let feeds = feeds_by_name(&service.control.state(), &self.name);
-        let render = |(item, change): (FeedEntry, LoggedChange)| {
+        let feeds = feeds_by_name(&service.control.state(), &self.sink_name);
+        let render = |(entry, change): (FeedEntry, LoggedChange)| {
             let bucket = &feeds
                 .iter()
-                .find(|bucket_feed| bucket_feed.id == item.0)?
+                .find(|bucket_feed| bucket_feed.id == entry.0)?
                 .bucket;
-            let json = event::render(service.cluster.identity.cluster, item.1, bucket, &change);
+            let json = event::render(service.cluster.identity.cluster, entry.1, bucket, &change);
             Some(RenderedEvent {
-                item,
+                entry,
                 json,
-                bytes: change.bytes(),
+                bytes: change.payload_bytes(),
             })
         };
         changes.into_iter().filter_map(render).collect()
     }
 
     /// Posts a batch within its deadline, and adapts the size of the next batch to the result.
-    async fn send(&mut self, batch: &[RenderedEvent], load: Load) -> DeliveryResult {
-        let request = if let Some(export) = export_of(&self.target.url) {
+    async fn send(&mut self, batch: &[RenderedEvent], load: BatchSize) -> DeliveryResult {
+        let request = if let Some(export) = export_name_of(&self.target.url) {
             Either::Left(self.pass_to_app(export, batch))
         } else {
             match self.connect().await {
                 Ok((endpoint, stream)) => Either::Right(self.post(endpoint, stream, batch)),
-                Err(error) => return DeliveryResult::new(Answer::Unavailable, error.to_string()),
+                Err(error) => {
+                    return DeliveryResult::new(ReceiverResponse::Unavailable, error.to_string());
+                }
             }
         };
         let deadline = Duration::from_millis(self.sizer.deadline_ms(load));
@@ -428,79 +431,97 @@ impl Sender {
 
         let reply = result
             .unwrap_or(Err(DeliveryError::Timeout { deadline }))
-            .unwrap_or_else(|error| DeliveryResult::new(Answer::Failed, error.to_string()));
+            .unwrap_or_else(|error| {
+                DeliveryResult::new(ReceiverResponse::Failed, error.to_string())
+            });
         match reply.answer {
-            Answer::Accepted => self
+            ReceiverResponse::Accepted => self
                 .sizer
-                .succeeded(load, time::millis(started_at.elapsed())),
-            Answer::Failed => self.sizer.failed(load, time::millis(started_at.elapsed())),
-            Answer::Rejected | Answer::Unavailable => {}
+                .record_success(load, time::millis(started_at.elapsed())),
+            ReceiverResponse::Failed => self
+                .sizer
+                .record_failure(load, time::millis(started_at.elapsed())),
+            ReceiverResponse::Rejected | ReceiverResponse::Unavailable => {}
         }
         reply
     }
 
-    /// Records or clears the sink's error. The error stays while an event that failed in a batch of
-    /// its own is still waiting.
+    /// Records or clears the sink's error. The error stays while an event that failed when sent
+    /// alone is still waiting.
     fn record_error(&self, reply: &DeliveryResult, suspect: Option<FeedEntry>) {
         let errors = &self.service.last_errors;
-        if matches!(reply.answer, Answer::Failed | Answer::Unavailable) {
+        if matches!(
+            reply.answer,
+            ReceiverResponse::Failed | ReceiverResponse::Unavailable
+        ) {
             self.service.failed_requests.fetch_add(1, Ordering::Relaxed);
             self.service.outcome_metrics.add(
-                &outcomes::Outcome::new("deliveries", ("sink", &self.name), "failed"),
+                &outcomes::Outcome::new("deliveries", ("sink", &self.sink_name), "failed"),
                 1,
             );
             let error = match suspect {
                 Some((_, id)) => format!("{} (event {id})", reply.summary),
                 None => reply.summary.clone(),
             };
-            // This sender runs in a task of its own, so it names the worker.
-            tasks::record_error(SinkService::NAME, format!("sink `{}`: {error}", self.name));
+            // Record the error under the name of the sinks' background worker, because this sender
+            // runs in a separate async task.
+            tasks::record_error(
+                SinkService::NAME,
+                format!("sink `{}`: {error}", self.sink_name),
+            );
             if errors
                 .lock()
-                .insert(self.name.clone(), error.clone())
+                .insert(self.sink_name.clone(), error.clone())
                 .is_none()
             {
                 tracing::warn!(
-                    sink = self.name,
+                    sink = self.sink_name,
                     error,
                     "a sink cannot deliver; it tries again"
                 );
             }
-        } else if self.suspects.all().is_empty() && errors.lock().remove(&self.name).is_some() {
-            tracing::info!(sink = self.name, "a sink delivers again");
+        } else if self.suspects.entries().is_empty()
+            && errors.lock().remove(&self.sink_name).is_some()
+        {
+            tracing::info!(sink = self.sink_name, "a sink delivers again");
         }
     }
 
     async fn connect(&self) -> Result<(Endpoint, Box<dyn Stream>), DeliveryError> {
         let settings = Arc::clone(&self.service.settings.borrow());
-        let mut endpoint = Endpoint::new(&self.target.url, &settings.may_call)?;
-        let stream = settings.calls.connect(&mut endpoint).await?;
+        let mut endpoint = Endpoint::new(&self.target.url, &settings.outbound_allowlist)?;
+        let stream = settings.outbound.connect(&mut endpoint).await?;
         Ok((endpoint, stream))
     }
 
     async fn pass_to_app(
         &self,
-        export: &str,
+        export_name: &str,
         batch: &[RenderedEvent],
     ) -> Result<DeliveryResult, DeliveryError> {
         let job = AppJob {
-            name: &self.name,
-            export,
+            name: &self.sink_name,
+            export_name,
             input: format!("[{}]", join_events(batch)),
             lease: None,
         };
         let output = match self.service.app.run_job(job).await {
-            Err(JobError::NotBegun(reason)) => {
-                return Ok(DeliveryResult::new(Answer::Unavailable, reason.to_owned()));
+            Err(JobError::NotStarted(reason)) => {
+                return Ok(DeliveryResult::new(
+                    ReceiverResponse::Unavailable,
+                    reason.to_owned(),
+                ));
             }
-            Err(error @ (JobError::Failed(_) | JobError::Unknown(_))) => return Err(error.into()),
+            Err(error @ (JobError::Failed(_) | JobError::OutcomeUnknown(_))) => {
+                return Err(error.into());
+            }
             Ok(output) => output,
         };
         let refused = refusals_in_body(output.as_bytes(), batch)
             .map_err(|problem| DeliveryError::Unconfirmed { problem })?;
         Ok(DeliveryResult {
             refused,
-            ..DeliveryResult::new(Answer::Accepted, String::new())
+            ..DeliveryResult::new(ReceiverResponse::Accepted, String::new())
         })
     }
 
@@ -511,7 +532,7 @@ impl Sender {
         batch: &[RenderedEvent],
     ) -> Result<DeliveryResult, DeliveryError> {
         let events = join_events(batch);
-        let (content_type, body) = if self.target.single {
+        let (content_type, body) = if self.target.is_single_event {
             ("application/cloudevents+json", events)
         } else {
             ("application/cloudevents-batch+json", format!("[{events}]"))

@@ -1,6 +1,6 @@
-//! Fills in the values for the log entries of `map` buckets. Concurrent writes to a map merge into
-//! a record that no single write contains, so an event carries the record as it is at delivery
-//! time.
+//! Fills in the values of a sink's events for `map` buckets. The value of a key in such a bucket is
+//! a record, and concurrent writes merge field by field. No single write contains the merged
+//! record, so an event carries the record as it is at delivery time.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -25,7 +25,7 @@ const CONCURRENCY_MAX: usize = 32;
 /// The timeout for the reads of one batch. It is short, because the node that serves a pull
 /// consumer is waiting for the batch.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a logged write may take to appear in its record. If no live owner has it by then, it
+/// How long a logged write may take to appear in its record. If no live replica has it by then, it
 /// was lost, or was deleted and purged.
 const WRITE_ARRIVAL_MS_MAX: u64 = 30_000;
 
@@ -33,8 +33,9 @@ impl SinkService {
     /// Returns the bucket that a log belongs to, if it is a map.
     fn map_bucket_of(&self, log: BucketId) -> Option<Bucket> {
         let view = self.control.view();
-        let (id, _) = view.logs.iter().find(|(_, it)| it.id == log)?;
-        view.bucket(*id).filter(|bucket| bucket.kind == Kind::Map)?;
+        let (id, _) = view.change_logs.iter().find(|(_, it)| it.id == log)?;
+        view.bucket_info(*id)
+            .filter(|bucket| bucket.kind == Kind::Map)?;
         view.state
             .buckets
             .values()
@@ -42,8 +43,9 @@ impl SinkService {
             .cloned()
     }
 
-    /// Reads a record twice. The first read ensures that a quorum stores `writes`. If two nodes do
-    /// this for concurrent writes, whichever second read comes later therefore sees both writes.
+    /// Reads a record twice. The first read ensures that a quorum stores `writes`. Suppose that two
+    /// nodes deliver two concurrent writes. The node whose second read comes last then sees both
+    /// writes, so at least one event has the fully merged record.
     async fn read_record(
         &self,
         bucket: Bucket,
@@ -72,7 +74,7 @@ impl SinkService {
     /// Replaces the value of each entry from a `map` bucket with the current record. Returns the
     /// completed entries, and the entries whose read failed. An entry is in neither list, and stays
     /// undelivered, if its record is not available yet or the batch has reached `bytes_max`.
-    pub(super) async fn with_records<T>(
+    pub(super) async fn fill_in_map_records<T>(
         &self,
         entries: Vec<(T, EntryId, LoggedChange)>,
         bytes_max: usize,
@@ -149,7 +151,7 @@ impl SinkService {
                 break;
             }
 
-            bytes += change.bytes();
+            bytes += change.payload_bytes();
             completed.push((item, change));
         }
 

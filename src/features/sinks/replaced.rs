@@ -1,6 +1,7 @@
-//! Logs a delete for each key that an in-place restore removes from a bucket. After such a restore
-//! the bucket is copied to its sinks again, but that copy has only the existing keys, so a receiver
-//! would otherwise keep the removed ones.
+//! Tells a bucket's sinks about the keys that disappear when the bucket is overwritten from a
+//! backup (an in-place restore), by writing a delete for each key to the change log. After such a
+//! restore the bucket is copied to its sinks again, but that copy has only the existing keys, so a
+//! receiver would otherwise keep the removed ones.
 
 use std::collections::BTreeMap;
 
@@ -22,38 +23,38 @@ const PAGE_KEYS: usize = 2000;
 const DELETES_BYTES_MAX: usize = 192 << 20;
 
 impl SinkService {
-    /// Returns a delete for each key that `bucket` has and `staging` lacks. The list is empty for a
-    /// bucket without a sink.
-    pub async fn find_dropped_keys(
+    /// Returns a delete for each key that `bucket` has and `staging` lacks. `staging` holds the
+    /// restored data, and will replace `bucket`. The list is empty for a bucket without a sink.
+    pub async fn deletes_for_dropped_keys(
         &self,
         bucket: &str,
         staging: BucketId,
     ) -> Result<Vec<LoggedChange>, NodeError> {
         let view = self.control.view();
-        let current = view.user_bucket(bucket)?;
+        let old_bucket = view.user_bucket(bucket)?;
         let mut deletes = Vec::new();
         let mut bytes = 0;
         let now_ms = WallTime::now().as_millis();
 
-        let mut next_cursor = view.log_of(current.id).map(|_| Vec::new());
+        let mut next_cursor = view.change_log_of(old_bucket.id).map(|_| Vec::new());
         while let Some(after) = next_cursor.take() {
             let range = forward_range("", after);
 
             let mut page = BTreeMap::new();
             let collect = |key: &[u8], object: &Object| {
                 page.extend(
-                    delete_of(key, object, current.definition.kind, now_ms)
+                    delete_for_key(key, object, old_bucket.definition.kind, now_ms)
                         .map(|it| (key.to_vec(), it)),
                 );
                 next_cursor = (page.len() >= PAGE_KEYS).then(|| key.to_vec());
                 next_cursor.is_none()
             };
             self.kv
-                .visit_objects(current.id, range.clone(), PAGE_KEYS, collect)
+                .visit_objects(old_bucket.id, range.clone(), PAGE_KEYS, collect)
                 .await?;
 
             let remove_restored = |key: &[u8], object: &Object| {
-                if object.live(now_ms).next().is_some() {
+                if object.live_siblings(now_ms).next().is_some() {
                     page.remove(key);
                 }
 
@@ -61,9 +62,10 @@ impl SinkService {
                     .is_some_and(|(last, _)| key < last.as_slice())
             };
 
-            // In a `siblings` bucket, a restored value does not overwrite the old siblings at the
-            // receiver, so even a restored key needs its delete.
-            if current.definition.kind != Kind::Siblings {
+            // A `siblings` bucket keeps concurrent values side by side. A restored value therefore
+            // does not overwrite the old values at the receiver, so even a restored key needs its
+            // delete.
+            if old_bucket.definition.kind != Kind::Siblings {
                 self.kv
                     .visit_objects(staging, range, PAGE_KEYS, remove_restored)
                     .await?;
@@ -74,7 +76,7 @@ impl SinkService {
                 .map(|key| key.len() + size_of::<LoggedChange>())
                 .sum::<usize>();
             if bytes > DELETES_BYTES_MAX {
-                return Err(NodeError::Unsuitable("they are too many".to_owned()));
+                return Err(NodeError::Unprocessable("they are too many".to_owned()));
             }
 
             deletes.extend(page.into_values());
@@ -92,9 +94,9 @@ impl SinkService {
             return Ok(());
         }
 
-        // Catch up, because control state from before the restored bucket replaced the old one has
-        // no log for this bucket id.
-        self.control.group.catch_up().await?;
+        // Catch up with the Raft leader. Until this node learns that the restored bucket has
+        // replaced the old one, it knows no change log for this bucket id.
+        self.control.raft.catch_up().await?;
         let view = &self.control.view();
         let log_change = |change| self.kv.log_for_all_sinks(view, bucket, change);
         stream::iter(changes)
@@ -107,8 +109,8 @@ impl SinkService {
 
 /// Returns a delete for a key, or `None` if the key has no value. The delete's timestamp is just
 /// above that of the removed value, so that any later write wins over the delete.
-fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<LoggedChange> {
-    object.live(logged_ms).next()?;
+fn delete_for_key(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<LoggedChange> {
+    object.live_siblings(logged_ms).next()?;
     let (Stamp(highest_stamp), dot) = object.highest_version()?;
     let version = Sibling {
         dot,
@@ -117,9 +119,9 @@ fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<
         content: Content::Tombstone,
     };
 
-    let replaces = if kind == Kind::Siblings {
+    let replaced_versions = if kind == Kind::Siblings {
         object
-            .live(logged_ms)
+            .live_siblings(logged_ms)
             .map(|sibling| (sibling.stamp, sibling.dot))
             .collect()
     } else {
@@ -128,8 +130,8 @@ fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<
     Some(LoggedChange {
         key: Blob(key.to_vec().into()),
         version,
-        replaces,
-        cause: Cause::Copy,
+        replaced_versions,
+        cause: Cause::FullCopy,
         logged_ms,
     })
 }

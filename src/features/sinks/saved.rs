@@ -1,4 +1,7 @@
-//! Saves sinks and their undelivered changes in a backup, and restores them.
+//! Saves sinks and their undelivered changes in a backup, and restores them. A sink delivers the
+//! changes of buckets to an outside receiver. Undelivered changes are in two places: the bucket's
+//! change log, and the outboxes. Each key of a strongly consistent ("strong") bucket has an outbox,
+//! which holds its versions until they are in the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +16,11 @@ use ringfort_base::time::WallTime;
 use ringfort_base::{codec, redact};
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::change_log::change::{Cause, LoggedChange};
-use ringfort_proto::change_log::entry::{Addressees, ENTRY, Segment, Slot};
+use ringfort_proto::change_log::entry::{Addressees, ENTRY_KEY_TAG, LogKey, Segment};
 use ringfort_proto::change_log::pace;
 use ringfort_proto::change_log::progress::{DeliveryOutcome, DeliveryProgress};
 use ringfort_proto::change_log::sink::{Document, SinkCommand};
-use ringfort_proto::change_log::tally::Tally;
+use ringfort_proto::change_log::tally::EntryNumberSet;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::strong::cell::Cell;
@@ -40,26 +43,26 @@ pub struct UndeliveredScan {
     sink: String,
     bucket_feed: BucketFeed,
     snapshot: Option<Arc<Snapshot>>,
-    /// When reading a snapshot, the last key whose outbox has been saved. The outbox of a strong
-    /// key holds the versions that are not yet in the change log.
+    /// When reading a snapshot, the last key whose outbox has been saved.
     outboxes_after: Vec<u8>,
     /// The strong keys whose outboxes are still to be saved, or `None` before they are listed.
-    outboxes: Option<Vec<IndexKey>>,
+    pending_outboxes: Option<Vec<IndexKey>>,
     /// The key after which the scan of the log continues, or `None` once the scan has ended.
-    after: Option<Vec<u8>>,
-    /// The hour that the scan has reached, and the delivery progress of that hour's segments.
+    log_after: Option<Vec<u8>>,
+    /// The hour that the scan has reached, and the delivery progress of that hour's log segments
+    /// (one per partition).
     progress: (Option<u64>, BTreeMap<Segment, DeliveryProgress>),
 }
 
 /// Returns the definitions of all sinks without their secrets. The internal sink that replicates to
 /// a second site is not saved.
-pub fn documents(state: &State) -> BTreeMap<String, Document> {
+pub fn redacted_definitions(state: &State) -> BTreeMap<String, Document> {
     let redacted = |document: Document| Document {
         to: redact::without_secret_parameters(&document.to),
         ..document
     };
     user_sinks(state)
-        .map(|(name, sink)| (name.clone(), redacted(sink.document())))
+        .map(|(name, sink)| (name.clone(), redacted(sink.to_document())))
         .collect()
 }
 
@@ -69,8 +72,8 @@ pub fn undelivered_scans(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec
         bucket_feed,
         snapshot: snapshot.cloned(),
         outboxes_after: Vec::new(),
-        outboxes: None,
-        after: Some(Vec::new()),
+        pending_outboxes: None,
+        log_after: Some(Vec::new()),
         progress: Default::default(),
     };
     user_sinks(state)
@@ -93,26 +96,34 @@ impl UndeliveredScan {
 }
 
 impl SinkService {
-    /// Returns the next page of waiting and parked changes, or `None` at the end. Entries from a
-    /// copy of the bucket are left out, because a restored sink makes a new copy. After an error
-    /// the scan's position is unchanged.
+    /// Returns the next page of waiting and parked (set aside) changes, or `None` at the end. The
+    /// log entries that a copy of the bucket's existing values created are left out, because a
+    /// restored sink copies the bucket again. After an error the scan's position is unchanged.
     pub async fn next_undelivered(
         &self,
         scan: &mut UndeliveredScan,
     ) -> Result<Option<Vec<SavedChange>>, NodeError> {
         // Save the outboxes before the log, so that a version which moves to the log meanwhile is
         // not missed.
-        if scan.outboxes.is_none() {
+        if scan.pending_outboxes.is_none() {
             if let Some(snapshot) = scan.snapshot.clone() {
-                return self.snapshot_outboxes(scan, &snapshot).await.map(Some);
+                return self
+                    .next_outboxes_in_snapshot(scan, &snapshot)
+                    .await
+                    .map(Some);
             }
 
-            scan.outboxes = Some(self.keys_with_outboxes(&scan.bucket_feed.bucket).await?);
+            scan.pending_outboxes = Some(self.keys_with_outboxes(&scan.bucket_feed.bucket).await?);
         }
 
-        if let Some(key) = scan.outboxes.as_ref().and_then(|keys| keys.last()).cloned() {
+        if let Some(key) = scan
+            .pending_outboxes
+            .as_ref()
+            .and_then(|keys| keys.last())
+            .cloned()
+        {
             let versions = self.kv.strong().read_outbox(&key).await?.into_iter();
-            scan.outboxes.as_mut().and_then(Vec::pop);
+            scan.pending_outboxes.as_mut().and_then(Vec::pop);
             return Ok(Some(
                 versions
                     .map(|version| {
@@ -126,7 +137,7 @@ impl SinkService {
             ));
         }
 
-        let Some(after) = scan.after.clone() else {
+        let Some(after) = scan.log_after.clone() else {
             return Ok(None);
         };
 
@@ -135,10 +146,11 @@ impl SinkService {
         let mut page = Vec::new();
         let mut bytes = 0;
         let collect = |key: &[u8], object: &Object| {
-            if let (Some(Slot::Entry(id)), Some(change)) =
-                (Slot::from_key(*log, key), LoggedChange::from_entry(object))
-            {
-                bytes += change.bytes();
+            if let (Some(LogKey::Entry(id)), Some(change)) = (
+                LogKey::from_key(*log, key),
+                LoggedChange::from_entry(object),
+            ) {
+                bytes += change.payload_bytes();
                 page.push((id, change));
             }
 
@@ -147,10 +159,10 @@ impl SinkService {
             next_cursor.is_none()
         };
         self.kv
-            .visit_objects_at(
+            .visit_objects_in_snapshot(
                 scan.snapshot.as_ref(),
                 *log,
-                forward_range([ENTRY], after),
+                forward_range([ENTRY_KEY_TAG], after),
                 PAGE_ENTRIES,
                 collect,
             )
@@ -161,13 +173,13 @@ impl SinkService {
 
         for (id, change) in page
             .into_iter()
-            .filter(|(_, change)| change.cause != Cause::Copy)
+            .filter(|(_, change)| change.cause != Cause::FullCopy)
         {
             let hour = id.segment.hour;
             if scan.progress.0 != Some(hour) {
                 scan.progress = (
                     Some(hour),
-                    self.progress_of(scan.snapshot.as_ref(), *log, &(hour..=hour))
+                    self.read_saved_progress(scan.snapshot.as_ref(), *log, &(hour..=hour))
                         .await?,
                 );
             }
@@ -177,7 +189,7 @@ impl SinkService {
                 .entries_below_outcome(
                     *feed,
                     DeliveryOutcome::Dropped,
-                    &Tally::from_iter([id.number]),
+                    &EntryNumberSet::from_iter([id.number]),
                 )
                 .is_empty()
             {
@@ -185,13 +197,13 @@ impl SinkService {
             }
         }
 
-        scan.after = next_cursor;
+        scan.log_after = next_cursor;
         Ok(Some(saved))
     }
 
     /// Returns the next page of versions that are in outboxes. A snapshot has no list of the keys
     /// with outboxes, so the whole bucket is scanned.
-    async fn snapshot_outboxes(
+    async fn next_outboxes_in_snapshot(
         &self,
         scan: &mut UndeliveredScan,
         snapshot: &Arc<Snapshot>,
@@ -207,7 +219,7 @@ impl SinkService {
             for version in Cell::of(Some(object)).state.outbox.0 {
                 let change =
                     LoggedChange::for_strong_write(key, version, WallTime::now().as_millis());
-                bytes += change.bytes();
+                bytes += change.payload_bytes();
                 saved.push(scan.to_saved_change(&change));
             }
 
@@ -216,20 +228,20 @@ impl SinkService {
         };
         if bucket.definition.kind.is_strong() {
             self.kv
-                .visit_objects_at(Some(snapshot), bucket.id, range, PAGE_ENTRIES, collect)
+                .visit_objects_in_snapshot(Some(snapshot), bucket.id, range, PAGE_ENTRIES, collect)
                 .await?;
         }
 
         scan.outboxes_after = last_key;
         if bytes < pace::BYTES_MAX {
-            scan.outboxes = Some(Vec::new());
+            scan.pending_outboxes = Some(Vec::new());
         }
         Ok(saved)
     }
 
     /// Restores a sink in the paused state, because the backup lacks its secret, and because a
     /// restored cluster must not start calling other servers on its own.
-    pub async fn restore(
+    pub async fn restore_sink(
         &self,
         caller: &Caller,
         name: String,
@@ -286,7 +298,7 @@ impl SinkService {
                            entry,
                        }| async move {
             let unreadable_error = || {
-                NodeError::Unsuitable(format!(
+                NodeError::Unprocessable(format!(
                     "an undelivered change of sink `{sink}` cannot be read"
                 ))
             };
@@ -300,12 +312,12 @@ impl SinkService {
                 .get(&bucket)
                 .ok_or_else(unreadable_error)?
                 .id;
-            let id = view.user_bucket(&bucket)?.id;
-            let (log, _) = view.log_of(id).ok_or_else(unreadable_error)?;
+            let bucket_id = view.user_bucket(&bucket)?.id;
+            let (log, _) = view.change_log_of(bucket_id).ok_or_else(unreadable_error)?;
             self.kv
                 .write_log_entry(
                     (log, Addressees::Only(feed)),
-                    id,
+                    bucket_id,
                     LoggedChange {
                         logged_ms: WallTime::now().as_millis(),
                         ..change

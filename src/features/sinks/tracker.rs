@@ -1,5 +1,7 @@
-//! Keeps this node's in-memory backlog in sync with its disk and the cluster, saves the delivery
-//! progress, and removes the log entries that no sink needs any more.
+//! The background work of sinks. The backlog is this node's in-memory index of its change log
+//! entries and their delivery progress. This module syncs the backlog with the disk and the
+//! cluster, saves the progress, and removes the entries that no sink needs any more. Progress is
+//! stored per segment, which is the part of a log for one partition and one hour.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -12,12 +14,12 @@ use tokio::time::{sleep, timeout};
 
 use super::{CONCURRENCY_MAX, SinkService};
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::limits::OVERLAY_BYTES_MAX;
+use ringfort_base::limits::UNINDEXED_BYTES_MAX;
 use ringfort_base::time::{self, SteadyTime, WallTime};
-use ringfort_proto::change_log::backlog::TAKEOVER_MS;
-use ringfort_proto::change_log::entry::{EntryId, Segment, Slot};
+use ringfort_proto::change_log::backlog::TAKEOVER_DELAY_MS;
+use ringfort_proto::change_log::entry::{EntryId, LogKey, Segment};
 use ringfort_proto::change_log::progress::DeliveryProgress;
-use ringfort_proto::kv::bucket::LOG_BIT;
+use ringfort_proto::kv::bucket::CHANGE_LOG_BIT;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
@@ -26,24 +28,25 @@ use ringfort_store::partition::{StoreError, skip_damaged};
 const TICK: Duration = Duration::from_millis(100);
 /// The interval between saves of the delivery progress. If a sending node dies, the entries that it
 /// delivered since the last save are sent again.
-const SAVE_EVERY: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of ticks between two counts of the whole backlog.
 const RECOUNT_EVERY_TICKS: u64 = 10;
 /// The maximum number of log segments whose progress is read or saved at a time.
-const ROUND_SEGMENTS: usize = 2048;
-/// The number of entries that are removed between two syncs.
+const SEGMENTS_PER_ROUND: usize = 2048;
+/// The number of entries that are removed between two fsyncs.
 const REMOVALS_PER_SYNC: usize = 2048;
 /// The logs' share of the disk, unless `log_bytes_max` is set.
-const DISK_PERCENT: u64 = 30;
+const DEFAULT_DISK_PERCENT: u64 = 30;
 /// Once the logs use this share of their limit, delivered entries are removed at once instead of
 /// being retained for resends.
 const NEARLY_FULL_PERCENT: u64 = 80;
 /// The shortest time between two scans of the logs.
-const RESCAN_AFTER: Duration = Duration::from_secs(5);
+const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 impl SinkService {
-    /// Loads the backlog from the disk. Entries that become durable meanwhile arrive as log events.
-    async fn load(self: &Arc<Self>, started_at: SteadyTime) {
+    /// Loads the backlog from the disk. The store reports the entries that become durable meanwhile
+    /// through `log_events`.
+    async fn load_backlog(self: &Arc<Self>, started_at: SteadyTime) {
         self.store.log_events().set_enabled(true);
 
         loop {
@@ -57,19 +60,19 @@ impl SinkService {
             }
 
             drop(self.backlog());
-            sleep(RESCAN_AFTER).await;
+            sleep(RESCAN_INTERVAL).await;
         }
 
         self.assign_partitions(started_at);
-        self.is_loaded.store(true, Ordering::Release);
+        self.is_backlog_loaded.store(true, Ordering::Release);
     }
 
-    /// Rescans the logs after each repair, to find the entries that were skipped as damaged.
-    /// `seen_repairs` is the store's count of repairs before the last scan.
+    /// Rescans the logs whenever the store has repaired damaged data, to find the entries that the
+    /// last scan had to skip. `seen_repairs` is the store's count of repairs before the last scan.
     async fn rescan_after_repairs(self: &Arc<Self>, mut seen_repairs: u64) {
         loop {
-            sleep(RESCAN_AFTER).await;
-            let repairs = self.store.damage().repairs();
+            sleep(RESCAN_INTERVAL).await;
+            let repairs = self.store.damage().repair_count();
             if repairs == seen_repairs {
                 continue;
             }
@@ -90,7 +93,7 @@ impl SinkService {
         let logs: Vec<BucketId> = self
             .control
             .view()
-            .logs
+            .change_logs
             .values()
             .map(|log| log.id)
             .collect();
@@ -102,7 +105,7 @@ impl SinkService {
             let scan_result =
                 self.store
                     .scan(partition, log, Bound::Unbounded, &mut |key, object| {
-                        if let Some(slot) = Slot::from_key(log, key.user_key()) {
+                        if let Some(slot) = LogKey::from_key(log, key.user_key()) {
                             backlog.on_stored(
                                 slot,
                                 object.encode(key).len() as u64 + key.as_bytes().len() as u64,
@@ -117,7 +120,7 @@ impl SinkService {
                     });
             match scan_result {
                 Ok(()) => {}
-                // The scan is repeated after the repair.
+                // The scan is repeated once the damaged data has been repaired.
                 Err(error @ StoreError::Corrupt { .. }) => {
                     tracing::warn!(%partition, %error, "a part of a change log cannot be read");
                 }
@@ -127,8 +130,8 @@ impl SinkService {
         Ok(())
     }
 
-    /// Tells the backlog which partitions this node delivers: those of which it is the first live
-    /// owner.
+    /// Tells the backlog which partitions this node delivers: those for which it comes first among
+    /// the live replicas.
     fn assign_partitions(&self, started_at: SteadyTime) {
         let view = self.control.view();
         let members_up = self.members_up();
@@ -136,27 +139,26 @@ impl SinkService {
         let now = SteadyTime::now();
         let mut backlog = self.backlog();
         let mut led_partitions = BTreeMap::new();
-        for log in view.logs.values() {
+        for log in view.change_logs.values() {
             if !self.cluster.is_serving() {
                 continue;
             }
 
-            let Some(log_bucket) = view.bucket(log.id) else {
+            let Some(log_bucket) = view.bucket_info(log.id) else {
                 continue;
             };
 
-            // A node waits for the takeover delay before it delivers a newly assigned partition. A
-            // new log has no previous sender to wait for, so its delay counts from this node's
-            // start. That still gives a node that has just started time to learn which nodes are
-            // up.
+            // Wait `TAKEOVER_DELAY_MS` before delivering a newly assigned partition, so that its previous
+            // sender can stop and save its progress. A new log has no previous sender, so its delay
+            // counts from this node's start, and only lets this node learn which nodes are up.
             let deliver_from = if backlog.has_log(log.id) {
                 now
             } else {
                 started_at
-            } + Duration::from_millis(TAKEOVER_MS);
+            } + Duration::from_millis(TAKEOVER_DELAY_MS);
 
             for (partition, assignment) in view.state.layout.assignments() {
-                let owners = assignment.read_quorum(log_bucket.numbers).owners;
+                let owners = assignment.read_quorum(log_bucket.replication).owners;
                 if self.cluster.live_by_fitness(owners.iter().copied()).first() == Some(&own_id) {
                     led_partitions.insert(
                         (log.id, partition),
@@ -171,14 +173,14 @@ impl SinkService {
         }
 
         backlog.update_layout(
-            view.logs
+            view.change_logs
                 .values()
                 .map(|log| (log.id, log.clone()))
                 .collect(),
-            BucketId(view.state.next_bucket | LOG_BIT),
+            BucketId(view.state.next_bucket_id | CHANGE_LOG_BIT),
             led_partitions,
         );
-        backlog.keep_leases_of(|name| view.state.sink(name).is_ok());
+        backlog.retain_sinks(|name| view.state.sink(name).is_ok());
         *self.last_seen_members_up.lock() = members_up;
     }
 
@@ -212,16 +214,15 @@ impl SinkService {
         }
     }
 
-    pub(super) fn bytes_max(&self) -> u64 {
+    pub(super) fn log_bytes_max(&self) -> u64 {
         let disk_share = || {
-            self.disk
-                .health()
-                .space
-                .map_or(u64::MAX, |space| space.total / 100 * DISK_PERCENT)
+            self.disk.health().space.map_or(u64::MAX, |space| {
+                space.total_bytes / 100 * DEFAULT_DISK_PERCENT
+            })
         };
         self.settings
             .borrow()
-            .log_bytes_max
+            .change_log_bytes_max
             .unwrap_or_else(disk_share)
     }
 
@@ -229,16 +230,16 @@ impl SinkService {
     /// that use at least an equal share of it are full, so that one dead receiver does not stop all
     /// buckets.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
-        let bytes_max = self.bytes_max();
-        let bytes = self.backlog().bytes().clone();
-        let share = if bytes.values().sum::<u64>() < bytes_max {
+        let bytes_max = self.log_bytes_max();
+        let bytes = self.backlog().bytes_by_log().clone();
+        let full_at_bytes = if bytes.values().sum::<u64>() < bytes_max {
             u64::MAX
         } else {
             bytes_max / bytes.len().max(1) as u64
         };
         bytes
             .into_iter()
-            .filter(|(_, bytes)| *bytes >= share)
+            .filter(|(_, bytes)| *bytes >= full_at_bytes)
             .map(|(log, _)| log)
             .collect()
     }
@@ -249,7 +250,7 @@ impl SinkService {
 
     /// Merges into the backlog the delivery progress that has changed on this node's disk.
     pub(super) fn read_changed_progress(&self) {
-        let changed_segments = self.backlog().take_changed();
+        let changed_segments = self.backlog().take_changed_segments();
 
         for segment in changed_segments {
             match self.store.read(&segment.index_key()) {
@@ -266,11 +267,11 @@ impl SinkService {
 
     /// Reads, with a quorum, the delivery progress of the segments that this node has newly taken
     /// over.
-    pub(super) async fn read_new_progress(&self) {
-        let unread: Vec<Segment> = self
+    pub(super) async fn read_taken_over_progress(&self) {
+        let unread_segments: Vec<Segment> = self
             .backlog()
             .segments_to_read(SteadyTime::now().as_millis())
-            .take(ROUND_SEGMENTS)
+            .take(SEGMENTS_PER_ROUND)
             .collect();
         let read_segment = |segment: Segment| async move {
             let Ok(object) = self.kv.read_key(&segment.index_key(), None).await else {
@@ -288,7 +289,7 @@ impl SinkService {
             );
             true
         };
-        stream::iter(unread)
+        stream::iter(unread_segments)
             .map(read_segment)
             .buffer_unordered(CONCURRENCY_MAX)
             .all(std::future::ready)
@@ -301,16 +302,16 @@ impl SinkService {
         *saved_at = SteadyTime::now();
         let unsaved: Vec<_> = self
             .backlog()
-            .unsaved()
-            .take(ROUND_SEGMENTS)
+            .unsaved_progress()
+            .take(SEGMENTS_PER_ROUND)
             .map(|(segment, progress)| (segment, progress.clone()))
             .collect();
-        self.save_all(unsaved).await
+        self.save_segments(unsaved).await
     }
 
-    pub(super) async fn save_all(&self, unsaved: Vec<(Segment, DeliveryProgress)>) -> bool {
+    pub(super) async fn save_segments(&self, unsaved: Vec<(Segment, DeliveryProgress)>) -> bool {
         let save = |(segment, mut progress): (Segment, DeliveryProgress)| async move {
-            let Ok(stored) = skip_damaged(self.store.newest(&segment.index_key())) else {
+            let Ok(stored) = skip_damaged(self.store.read_newest(&segment.index_key())) else {
                 return false;
             };
 
@@ -320,7 +321,7 @@ impl SinkService {
                 .unwrap_or_default();
             if self
                 .kv
-                .save_progress(segment, &progress, context)
+                .save_delivery_progress(segment, &progress, context)
                 .await
                 .is_err()
             {
@@ -339,13 +340,13 @@ impl SinkService {
 
     async fn keep_saving_progress(&self) {
         loop {
-            self.read_new_progress().await;
+            self.read_taken_over_progress().await;
             // Skip the save if a busy sender has just saved, because each save writes to every
             // partition that had changes.
-            if SteadyTime::now() >= *self.save_lock.lock().await + SAVE_EVERY {
+            if SteadyTime::now() >= *self.save_lock.lock().await + SAVE_INTERVAL {
                 self.save_progress().await;
             }
-            sleep(SAVE_EVERY / 4).await;
+            sleep(SAVE_INTERVAL / 4).await;
         }
     }
 
@@ -356,13 +357,13 @@ impl SinkService {
             let removal = worker::block("freeing the change logs", move || {
                 if is_recount_due {
                     service.read_changed_progress();
-                    let is_nearly_full = service.backlog().bytes().values().sum::<u64>()
-                        >= service.bytes_max() / 100 * NEARLY_FULL_PERCENT;
-                    service.backlog().retire(
+                    let is_nearly_full = service.backlog().bytes_by_log().values().sum::<u64>()
+                        >= service.log_bytes_max() / 100 * NEARLY_FULL_PERCENT;
+                    service.backlog().retire_delivered_entries(
                         WallTime::now().as_millis(),
                         is_nearly_full || service.disk.check_space().is_err(),
                     );
-                    *service.status.lock() = service.count_backlog();
+                    *service.cached_status.lock() = service.count_backlog();
                 }
 
                 service.remove_finished_entries()
@@ -375,23 +376,23 @@ impl SinkService {
         }
     }
 
-    /// Removes the entries that no sink needs any more. Runs for about one tick, so that removals
-    /// take at most half of the time. Blocks the thread.
+    /// Removes the entries that no sink needs any more. Stops after about one `TICK`. The caller
+    /// then sleeps as long, so removals take at most half of the time. Blocks the thread.
     fn remove_finished_entries(&self) -> Result<(), NodeError> {
         let started_at = time::mono();
         let mut queued_removals = 0;
-        while started_at.elapsed() < TICK && self.store.overlay_bytes() < OVERLAY_BYTES_MAX / 4 {
-            let Some((segment, finished_numbers)) = self.backlog().take_done() else {
+        while started_at.elapsed() < TICK && self.store.overlay_bytes() < UNINDEXED_BYTES_MAX / 4 {
+            let Some((segment, finished_numbers)) = self.backlog().take_removable_entries() else {
                 break;
             };
 
-            // A removal may still fail. The next scan then finds what is left.
+            // Have the segment checked again later, in case one of the removals below fails.
             self.backlog.lock().recheck_segment(segment);
 
             for number in finished_numbers.iter() {
                 let pending = self
                     .store
-                    .remove_entry(&EntryId { segment, number }.index_key())?;
+                    .remove_without_read(&EntryId { segment, number }.index_key())?;
                 queued_removals += 1;
                 if queued_removals % REMOVALS_PER_SYNC == 0 {
                     pending.durable_blocking()?;
@@ -410,13 +411,13 @@ impl Worker<Option<SteadyTime>> for SinkService {
     async fn work(self: &Arc<Self>, started_at: &mut Option<SteadyTime>) -> Wake {
         let started_at = *started_at.get_or_insert_with(SteadyTime::now);
         let mut control_changes = self.control.watch_index();
-        let has_sinks = || !self.control.view().logs.is_empty();
+        let has_sinks = || !self.control.view().change_logs.is_empty();
         if !has_sinks() {
             return Wake::ControlChange;
         }
 
-        let repairs = self.store.damage().repairs();
-        self.load(started_at).await;
+        let repairs = self.store.damage().repair_count();
+        self.load_backlog(started_at).await;
         let work = async {
             tokio::join!(
                 self.keep_assigning_partitions(started_at),
@@ -434,18 +435,18 @@ impl Worker<Option<SteadyTime>> for SinkService {
             _never = Box::pin(work) => {}
         }
 
-        self.is_loaded.store(false, Ordering::Release);
+        self.is_backlog_loaded.store(false, Ordering::Release);
         self.store.log_events().set_enabled(false);
         self.kv.set_full_logs(BTreeSet::new());
         (
             *self.backlog(),
-            *self.status.lock(),
+            *self.cached_status.lock(),
             *self.last_errors.lock(),
         ) = Default::default();
         Wake::Now
     }
 
     async fn finish(self: &Arc<Self>, _: &mut Option<SteadyTime>) {
-        drop(timeout(SAVE_EVERY, self.save_progress()).await);
+        drop(timeout(SAVE_INTERVAL, self.save_progress()).await);
     }
 }

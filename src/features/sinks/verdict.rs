@@ -1,6 +1,7 @@
-//! Parses the body of a receiver's 2xx response for the events that the receiver refuses. Most
-//! receivers send an empty body or something like `OK`, which confirms all events. A body that
-//! might list refused events but cannot be parsed confirms none.
+//! A sink posts batches of events to a receiver, which may list the events that it refuses in the
+//! body of a 2xx response. This module parses that body. Most receivers send an empty body or
+//! something like `OK`, which confirms all events. A body that might list refused events but cannot
+//! be parsed confirms none.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 type Fields<'b> = BTreeMap<String, &'b RawValue>;
 
 /// Returns the events that a response refuses. The error never quotes the response.
-pub fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
+pub fn refusals_in(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     let body = body
         .strip_prefix(BYTE_ORDER_MARK)
         .unwrap_or(body)
@@ -22,8 +23,8 @@ pub fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
 
     // Unwrap double-encoded JSON: a web framework may encode a response that its handler has
     // already encoded.
-    let unwrapped = serde_json::from_slice::<String>(body).ok();
-    let body = unwrapped
+    let inner_json = serde_json::from_slice::<String>(body).ok();
+    let body = inner_json
         .as_ref()
         .map_or(body, |text| text.trim().as_bytes());
 
@@ -68,26 +69,26 @@ fn parse_refusals(list: &RawValue) -> Option<Vec<Refusal>> {
         return Some(Vec::new());
     }
 
-    let parse_member = |member: &RawValue| match serde_json::from_str(member.get()) {
+    let parse_element = |element: &RawValue| match serde_json::from_str(element.get()) {
         Ok(id) => Some(Refusal {
             id,
             why: String::new(),
         }),
-        Err(_no_text) => serde_json::from_str(member.get()).ok(),
+        Err(_not_a_string) => serde_json::from_str(element.get()).ok(),
     };
     serde_json::from_str::<Vec<&RawValue>>(list.get())
         .ok()?
         .into_iter()
-        .map(parse_member)
+        .map(parse_element)
         .collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::refused;
+    use super::refusals_in;
 
     fn parse_pairs(body: &[u8]) -> Option<Vec<(String, String)>> {
-        refused(body)
+        refusals_in(body)
             .ok()
             .map(|refusals| refusals.into_iter().map(|it| (it.id, it.why)).collect())
     }
@@ -110,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_complete_but_irregular_body_without_refusals_confirms_all_events() {
+    fn an_untruncated_nonstandard_body_without_refusals_confirms_all_events() {
         for body in [
             "{'ok': True}",
             "{\"ok\":1}\n{\"ok\":1}",
@@ -145,20 +146,20 @@ mod tests {
     #[test]
     fn an_unreadable_response_confirms_no_event() {
         let utf16: Vec<u8> = r#"{"refused":["a"]}"#.bytes().flat_map(|byte| [0, byte]).collect();
-        let broken = [
+        let invalid_json = [
             r#"{"refu"#,
             r#"{'refused': ['a']}"#,
             r#"Warning: x {"refused":["a"]}"#,
         ];
-        let malformed = [
+        let invalid_refusal_lists = [
             r#"{"refused":3}"#,
             r#"{"refused":[7]}"#,
             r#"{"refused":[{"why":"no"}]}"#,
             r#"{"refused":{"a":"no"}}"#,
         ];
-        for body in broken
+        for body in invalid_json
             .into_iter()
-            .chain(malformed)
+            .chain(invalid_refusal_lists)
             .map(str::as_bytes)
             .chain([utf16.as_slice()])
         {

@@ -1,4 +1,5 @@
-//! Sinks as the API, the console and the CLI show them.
+//! Sinks as the API, the console and the CLI show them. A sink delivers every change of its
+//! buckets, as an event, to an outside receiver. Changes wait in a log until they are delivered.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -23,7 +24,7 @@ pub struct SinkView {
     pub secret: Option<String>,
     pub state: SinkState,
     pub paused: bool,
-    /// Buckets whose values are still being copied into the log.
+    /// Buckets whose existing values are still being copied into the sink's log.
     pub copying: Vec<String>,
     /// The number of changes that are waiting to be delivered.
     pub waiting: u64,
@@ -39,7 +40,7 @@ pub struct SinkView {
     /// `log_bytes_max` is that machine's limit.
     pub log_bytes: u64,
     pub log_bytes_max: u64,
-    /// Hours until the logs on that machine are full, if nothing is delivered. Null until some
+    /// Hours until the logs are full on some machine, if nothing is delivered. Null until some
     /// change has waited for ten seconds.
     pub hours_left: Option<u64>,
     /// Machines that did not respond, or that disagree about which machines are up. A part of the
@@ -91,7 +92,7 @@ fn any_as_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::
     let json = Option::<Box<RawValue>>::deserialize(deserializer)?;
     Ok(json
         .map(|json| {
-            serde_json::from_str(json.get()).unwrap_or_else(|_no_text| json.get().to_owned())
+            serde_json::from_str(json.get()).unwrap_or_else(|_not_a_string| json.get().to_owned())
         })
         .unwrap_or_default())
 }
@@ -101,17 +102,19 @@ fn any_as_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::
 pub struct HourView {
     /// The hour in UTC, in the form that its event ids begin with: `2026-12-01T14`.
     pub hour: String,
+    /// The total of the four counts that follow.
     pub changes: u64,
     pub delivered: u64,
     pub waiting: u64,
     pub parked: u64,
+    /// Parked changes that an operator discarded.
     pub dropped: u64,
     /// A checksum of the delivered ids: the sum of the first four bytes of each id's SHA-256. It is
     /// a string because it may exceed 2^53.
     pub sum: String,
 }
 
-/// Delivered ids of one hour.
+/// A page of the ids of the events that were delivered for one hour.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SinkIds")]
 pub struct IdsView {
@@ -120,6 +123,7 @@ pub struct IdsView {
     pub next: Option<String>,
 }
 
+/// An event that is parked (set aside) or waiting.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ParkedView {
     pub id: String,

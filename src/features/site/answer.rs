@@ -1,5 +1,6 @@
-//! Handles the calls from the other site. Any node can do this, because no state is kept between
-//! calls.
+//! Handles the calls from the other site, a cluster with which this one replicates buckets. The
+//! other site first presents the secret of an invite, which lets it create the link, and afterwards
+//! the secret of that link. Any node can handle a call, because no state is kept between calls.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use super::SiteService;
 use super::transfer::PackedParcel;
-use crate::errors::invalid;
+use crate::errors::invalid_field_error;
 use ringfort_base::id::ClusterId;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::change_log::pace::BatchSizer;
@@ -15,7 +16,7 @@ use ringfort_proto::control::Command;
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::level::Level;
 use ringfort_proto::site::exchange::{Call, Frame, Parcel, Reply, SiteBroadcast};
-use ringfort_proto::site::{Invite, Link, Role, SiteCommand, Terms, invite};
+use ringfort_proto::site::{Invite, Link, LinkTerms, Role, SiteCommand, invite};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -23,8 +24,8 @@ const LEASE_MS_MAX: u64 = 3_600_000;
 
 /// The invite or link to which a secret grants access.
 enum SecretGrant {
-    Invited(Invite),
-    Linked(Link),
+    ByInvite(Invite),
+    ByLink(Link),
 }
 
 fn forbidden(reason: &str) -> NodeError {
@@ -35,22 +36,22 @@ impl SiteService {
     fn grant_for(&self, secret: &str) -> Option<SecretGrant> {
         self.control.check_membership().ok()?;
         let state = self.control.state();
-        let hash = invite::hash(secret);
+        let hash = invite::hash_secret(secret);
         let site = &state.sections.site;
         let invite = state
-            .open_site_invite(self.cluster.time_ms())
-            .filter(|invite| invite.hash == hash);
+            .valid_site_invite(self.cluster.earliest_time_ms())
+            .filter(|invite| invite.secret_hash == hash);
         let link = site
             .link
             .as_ref()
             .filter(|link| link.role == Role::Answers(hash));
         link.cloned()
-            .map(SecretGrant::Linked)
-            .or_else(|| invite.cloned().map(SecretGrant::Invited))
+            .map(SecretGrant::ByLink)
+            .or_else(|| invite.cloned().map(SecretGrant::ByInvite))
     }
 
     /// Whether this is the secret of the link or of an open invite.
-    pub fn admits(&self, secret: &str) -> bool {
+    pub fn is_valid_secret(&self, secret: &str) -> bool {
         self.grant_for(secret).is_some()
     }
 
@@ -68,69 +69,75 @@ impl SiteService {
             cluster,
             level,
             body: call,
-        } = Frame::<Call>::decode(message).map_err(|error| invalid("body", error))?;
+        } = Frame::<Call>::decode(message).map_err(|error| invalid_field_error("body", error))?;
         self.control.state().check_other_site(cluster)?;
-        let level = level.min(self.level());
+        let level = level.min(self.accepted_format_level());
 
         let reply = match (grant, call) {
             (
-                SecretGrant::Invited(Invite { terms, .. })
-                | SecretGrant::Linked(Link { terms, .. }),
+                SecretGrant::ByInvite(Invite { terms, .. })
+                | SecretGrant::ByLink(Link { terms, .. }),
                 Call::Offer,
             ) => Reply::Offer {
                 buckets: self.offered_buckets(&terms)?,
                 terms,
             },
             (
-                SecretGrant::Invited(Invite { terms, .. })
-                | SecretGrant::Linked(Link { terms, .. }),
+                SecretGrant::ByInvite(Invite { terms, .. })
+                | SecretGrant::ByLink(Link { terms, .. }),
                 Call::Survey(bucket),
             ) if terms.buckets.contains(&bucket) => {
                 Reply::Contents(self.survey_contents(&bucket).await?)
             }
             (
-                SecretGrant::Invited(invite),
+                SecretGrant::ByInvite(invite),
                 Call::Accept {
-                    hash,
-                    caller_buckets: theirs,
-                    is_caller_unlinked: is_new,
+                    secret_hash,
+                    caller_buckets,
+                    is_caller_unlinked,
                 },
             ) => {
-                let link = self.answering_link(cluster, invite.terms, hash);
-                self.accept_link(link, theirs, Some(invite.hash), is_new, remote_ip)
-                    .await?
+                let link = self.new_link_as_callee(cluster, invite.terms, secret_hash);
+                self.accept_link(
+                    link,
+                    caller_buckets,
+                    Some(invite.secret_hash),
+                    is_caller_unlinked,
+                    remote_ip,
+                )
+                .await?
             }
-            (SecretGrant::Invited(_), _) => return Err(forbidden("an invite only makes a link")),
+            (SecretGrant::ByInvite(_), _) => return Err(forbidden("an invite only makes a link")),
             // The other site is repeating a `ringfort site link` that did not finish.
             (
-                SecretGrant::Linked(link),
+                SecretGrant::ByLink(link),
                 Call::Accept {
-                    caller_buckets: theirs,
-                    is_caller_unlinked: is_new,
+                    caller_buckets,
+                    is_caller_unlinked,
                     ..
                 },
             ) => {
-                self.accept_link(link, theirs, None, is_new, remote_ip)
+                self.accept_link(link, caller_buckets, None, is_caller_unlinked, remote_ip)
                     .await?
             }
-            (SecretGrant::Linked(link), call) => {
+            (SecretGrant::ByLink(link), call) => {
                 self.handle_linked_call(&link, level, call).await?
             }
         };
-        Ok(self.frame(level, reply).encode())
+        Ok(self.new_frame(level, reply).encode())
     }
 
-    fn answering_link(
+    fn new_link_as_callee(
         &self,
         other_cluster: ClusterId,
-        terms: Terms,
+        terms: LinkTerms,
         secret_hash: [u8; 32],
     ) -> Link {
         Link {
             remote_cluster: other_cluster,
             terms,
             role: Role::Answers(secret_hash),
-            since_ms: self.cluster.time_ms(),
+            since_ms: self.cluster.earliest_time_ms(),
         }
     }
 
@@ -138,13 +145,13 @@ impl SiteService {
         &self,
         link: Link,
         remote_buckets: BTreeMap<String, Definition>,
-        invite: Option<[u8; 32]>,
-        is_new_there: bool,
+        invite_hash: Option<[u8; 32]>,
+        is_remote_unlinked: bool,
         remote_ip: Option<IpAddr>,
     ) -> Result<Reply, NodeError> {
-        if invite.is_none() {
+        if invite_hash.is_none() {
             // This node may not know yet that the link was removed.
-            self.control.group.catch_up().await?;
+            self.control.raft.catch_up().await?;
             if self.control.state().site_link() != Some(&link) {
                 return Err(forbidden("the link has ended"));
             }
@@ -158,8 +165,8 @@ impl SiteService {
         let command = SiteCommand::Link {
             link: Box::new(link),
             remote_buckets,
-            invite,
-            is_remote_unlinked: is_new_there,
+            invite: invite_hash,
+            is_remote_unlinked,
         };
         self.control
             .submit(&caller, Command::Site(command))
@@ -183,15 +190,15 @@ impl SiteService {
                     error,
                 });
                 Reply::Status {
-                    report: self.report(terms).await,
-                    wall_ms: self.cluster.stamp_ms(),
+                    report: self.backlog_report(terms).await,
+                    wall_ms: self.cluster.version_time_ms(),
                     comparison_request: self.pending_comparison(),
                 }
             }
             Call::Deliver(delivery) if direction.receives() => {
                 let keys_to_resend = match delivery {
                     Some((floors, parcel)) => self
-                        .unpack(terms, &floors, parcel)
+                        .merge_parcel(terms, &floors, parcel)
                         .await
                         .into_keys_to_resend()?,
                     None => Vec::new(),
@@ -205,7 +212,7 @@ impl SiteService {
                 acked_batch,
                 lease_ms,
             } if direction.sends() => {
-                self.fetch(terms, level, acked_batch, lease_ms, BatchSizer::FULL)
+                self.handle_fetch(terms, level, acked_batch, lease_ms, BatchSizer::FULL_SIZE)
                     .await?
             }
             Call::FetchSome {
@@ -214,42 +221,46 @@ impl SiteService {
                 entries_max,
             } if direction.sends() => {
                 let sizer = BatchSizer::with_entry_limit(entries_max);
-                self.fetch(terms, level, acked_batch, lease_ms, sizer)
+                self.handle_fetch(terms, level, acked_batch, lease_ms, sizer)
                     .await?
             }
             Call::Read(keys) if direction.sends() => {
                 let PackedParcel {
                     parcel,
-                    remaining_keys: rest,
+                    remaining_keys,
                     stuck,
-                } = self.pack(terms, level, keys, BatchSizer::FULL).await;
+                } = self
+                    .pack_parcel(terms, level, keys, BatchSizer::FULL_SIZE)
+                    .await;
 
-                // Return the unreadable keys among the remaining ones. The caller requests them
-                // again, and withholds them from the batch once no other keys are left.
-                let rest = [rest, stuck.keys].concat();
+                // Report the unreadable keys as remaining, so that the caller requests them again.
+                // Once only unreadable keys are left, the call fails, and the caller has them
+                // removed from the batch.
+                let remaining_keys = [remaining_keys, stuck.keys].concat();
                 match stuck.error {
                     Some(error) if parcel.objects.is_empty() => return Err(error),
                     Some(_) | None => Reply::Parcel {
                         batch: None,
                         parcel,
-                        remaining_keys: rest,
+                        remaining_keys,
                     },
                 }
             }
-            Call::Withhold { batch, keys } if direction.sends() => {
-                self.withhold(&batch, &keys).await.map(|()| Reply::Done)?
-            }
+            Call::Withhold { batch, keys } if direction.sends() => self
+                .withhold_keys(&batch, &keys)
+                .await
+                .map(|()| Reply::Done)?,
             Call::Compare {
                 bucket,
                 after,
                 until,
-                sum,
+                checksum,
                 now_ms,
             } if terms.buckets.contains(&bucket) => {
                 let page = self
                     .fingerprint_page(&bucket, &after, until, now_ms)
                     .await?;
-                let differs = page.checksum() != sum;
+                let differs = page.checksum() != checksum;
                 Reply::Page(differs.then_some(page))
             }
             Call::ComparisonResult(comparison_result) => {
@@ -273,16 +284,16 @@ impl SiteService {
         })
     }
 
-    async fn fetch(
+    async fn handle_fetch(
         &self,
-        terms: &Terms,
+        terms: &LinkTerms,
         level: Level,
         batch_to_confirm: Option<String>,
         lease_ms: u64,
         sizer: BatchSizer,
     ) -> Result<Reply, NodeError> {
         if let Some(batch) = batch_to_confirm {
-            self.confirm(&batch).await?;
+            self.confirm_batch(&batch).await?;
         }
 
         let lease = Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX));
@@ -293,10 +304,10 @@ impl SiteService {
                 remaining_keys: Vec::new(),
             });
         };
-        let packed = self.pack(terms, level, batch.keys, sizer).await;
-        self.withhold(&batch.name, &packed.stuck.keys).await?;
+        let packed = self.pack_parcel(terms, level, batch.keys, sizer).await;
+        self.withhold_keys(&batch.id, &packed.stuck.keys).await?;
         Ok(Reply::Parcel {
-            batch: Some(batch.name),
+            batch: Some(batch.id),
             parcel: packed.parcel,
             remaining_keys: packed.remaining_keys,
         })

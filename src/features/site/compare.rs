@@ -1,5 +1,6 @@
-//! Compares the linked buckets of both sites page by page. A page is transferred only if its
-//! checksums differ.
+//! Checks whether this cluster and the second site (a cluster with which it replicates buckets)
+//! hold the same data. The buckets are compared in pages of keys, and a page is transferred only if
+//! its checksum differs between the sites.
 
 use std::sync::Arc;
 
@@ -12,20 +13,20 @@ use super::{SiteService, other_site_error, unexpected_response_error};
 use crate::kv_requests::forward_range;
 use ringfort_base::checksum;
 use ringfort_base::codec::Blob;
-use ringfort_base::limits::{OPERATION_BUDGET, ROWS_MAX};
+use ringfort_base::limits::{OPERATION_BUDGET, PEER_ROWS_MAX};
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_kv::list::walk::{Walk, WalkStep};
 use ringfort_proto::kv::rows::RowDetail;
 use ringfort_proto::site::Link;
-use ringfort_proto::site::exchange::{BucketDiff, Call, Page, Reply, SiteBroadcast};
+use ringfort_proto::site::exchange::{BucketDiff, Call, ComparisonPage, Reply, SiteBroadcast};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 
 /// The number of keys in a page, including deleted ones.
-const PAGE_KEYS: usize = 2 * ROWS_MAX;
+const PAGE_KEYS: usize = 2 * PEER_ROWS_MAX;
 
-fn to_comparison_view(compared: BucketDiff) -> BucketComparison {
+fn to_comparison_view(bucket_diff: BucketDiff) -> BucketComparison {
     let to_difference = |(Blob(key), is_local, is_remote): (Blob, bool, bool)| Difference {
         key: String::from_utf8(key.to_vec())
             .unwrap_or_else(|_| percent_encode(&key, NON_ALPHANUMERIC).to_string()),
@@ -37,11 +38,11 @@ fn to_comparison_view(compared: BucketDiff) -> BucketComparison {
         .to_owned(),
     };
     BucketComparison {
-        bucket: compared.bucket,
-        keys_here: compared.keys_here,
-        keys_there: compared.keys_there,
-        differing: compared.differing,
-        examples: compared
+        bucket: bucket_diff.bucket,
+        keys_here: bucket_diff.keys_here,
+        keys_there: bucket_diff.keys_there,
+        differing: bucket_diff.differing_keys,
+        examples: bucket_diff
             .sample_keys
             .into_iter()
             .map(to_difference)
@@ -56,7 +57,7 @@ impl SiteService {
         let _permit = self.permits.acquire_long_job()?;
         self.control.catch_up_if_possible().await;
         let link = self.current_link()?;
-        let comparisons = match link.dial() {
+        let comparisons = match link.dial_config() {
             Some(dial) => {
                 self.compare_buckets(
                     &mut SiteConnection::new(self, link.remote_cluster, dial),
@@ -68,15 +69,18 @@ impl SiteService {
         };
         self.control.recheck_access(caller)?;
         Ok(Comparison {
-            equal: comparisons.iter().all(|compared| compared.differing == 0),
+            equal: comparisons
+                .iter()
+                .all(|bucket_diff| bucket_diff.differing_keys == 0),
             buckets: comparisons.into_iter().map(to_comparison_view).collect(),
         })
     }
 
-    /// Asks the other site to run the comparison, and waits for the result. This site cannot make
-    /// calls, so the request travels in the reply to the other site's next status report.
+    /// Asks the other site to run the comparison, and waits for the result. Only the other site
+    /// opens connections, so the request travels in the reply to the other site's next status
+    /// report.
     async fn request_comparison(&self) -> Result<Vec<BucketDiff>, NodeError> {
-        let request_id = draw();
+        let request_id = random_u64();
         let started_at = time::mono();
 
         loop {
@@ -91,7 +95,7 @@ impl SiteService {
                 return Err(NodeError::Stopping);
             }
 
-            if started_at.elapsed() > OPERATION_BUDGET && self.is_silent() {
+            if started_at.elapsed() > OPERATION_BUDGET && self.is_other_site_silent() {
                 return Err(other_site_error(
                     "the other site does not call, so the sites cannot be compared now",
                 ));
@@ -109,22 +113,22 @@ impl SiteService {
     ) -> Result<Vec<BucketDiff>, NodeError> {
         let mut comparisons = Vec::new();
         for bucket in &link.terms.buckets {
-            let mut compared = BucketDiff {
+            let mut bucket_diff = BucketDiff {
                 bucket: bucket.clone(),
                 ..BucketDiff::default()
             };
 
             let mut next_cursor = Some(Blob::default());
             while let Some(after) = next_cursor {
-                let now_ms = self.cluster.time_ms();
+                let now_ms = self.cluster.earliest_time_ms();
                 let local_page = self.fingerprint_page(bucket, &after, None, now_ms).await?;
                 let until = local_page.until.clone();
-                let sum = local_page.checksum();
+                let checksum = local_page.checksum();
                 let call = Call::Compare {
                     bucket: bucket.clone(),
                     after: after.clone(),
                     until,
-                    sum,
+                    checksum,
                     now_ms,
                 };
                 let Reply::Page(remote_page) = connection.call(call).await? else {
@@ -140,30 +144,30 @@ impl SiteService {
                     return Err(unexpected_response_error());
                 }
 
-                compared.add(&local_page, remote_page);
+                bucket_diff.compare_pages(&local_page, remote_page);
                 next_cursor = remote_page.until.clone();
             }
 
-            comparisons.push(compared);
+            comparisons.push(bucket_diff);
         }
         Ok(comparisons)
     }
 
-    /// Returns the keys after `after` with their fingerprints. The page ends at `until`, or earlier
-    /// if it is full.
+    /// Returns the keys after `after` with their fingerprints, which are hashes of their ETags. The
+    /// page ends at `until`, or earlier if it is full.
     pub(super) async fn fingerprint_page(
         &self,
         bucket: &str,
         after: &Blob,
         until: Option<Blob>,
         wall_ms: u64,
-    ) -> Result<Page, NodeError> {
+    ) -> Result<ComparisonPage, NodeError> {
         let id = self.control.view().value_bucket(bucket)?.id;
         let permit = Arc::new(self.permits.wait_for_list_permit().await?);
         let range = forward_range("", after.0.to_vec());
 
-        let mut walk = Walk::new(&self.kv, id, range, RowDetail::Brief, ROWS_MAX, permit);
-        let mut page = Page {
+        let mut walk = Walk::new(&self.kv, id, range, RowDetail::Brief, PEER_ROWS_MAX, permit);
+        let mut page = ComparisonPage {
             rows: Vec::new(),
             until,
         };
@@ -178,7 +182,7 @@ impl SiteService {
                         .is_none_or(|until| entry.key() <= &*until.0) =>
                 {
                     keys_seen += 1;
-                    if entry.live_size_and_time(wall_ms).is_some() {
+                    if entry.size_and_modified_ms(wall_ms).is_some() {
                         let fingerprint =
                             checksum::sha256_u64(&[entry.object.etag(wall_ms).as_bytes()]);
                         page.rows
@@ -190,7 +194,7 @@ impl SiteService {
             }
         }
 
-        Ok(Page {
+        Ok(ComparisonPage {
             until: Some(Blob(walk.resume_after().to_vec().into())),
             ..page
         })

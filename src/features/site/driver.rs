@@ -1,6 +1,7 @@
-//! Runs the link on the site that makes the calls. One node, the first healthy member, is the
-//! driver: it sends changes, receives changes, reports status and runs comparisons, each on its own
-//! connection. Two drivers at a time do no harm, so there is no election.
+//! Runs the replication link between two clusters (sites), on the site that opens the connections.
+//! One node, the first healthy member, is the driver: it sends changes, receives changes, reports
+//! status and runs comparisons, each on its own connection. Two drivers at a time do no harm, so
+//! there is no election.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,23 +16,25 @@ use super::{SiteService, unexpected_response_error};
 use ringfort_base::backoff::Backoff;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::control::Command;
-use ringfort_proto::site::exchange::{self, Call, Reply, Report, SiteBroadcast};
+use ringfort_proto::site::exchange::{self, Call, Reply, SiteBroadcast, SiteStatusReport};
 use ringfort_proto::site::{DialConfig, Link, SiteCommand};
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node checks whether it is the driver.
 const TICK: Duration = Duration::from_millis(500);
-const RETRY_FIRST: Duration = Duration::from_millis(200);
-const RETRY_MAX: Duration = Duration::from_secs(5);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 impl SiteService {
     /// Returns the link if this site makes the calls and this node is the driver.
     fn driven_link(&self) -> Option<Link> {
         let state = self.control.state();
-        let link = state.site_link().filter(|link| link.dial().is_some())?;
+        let link = state
+            .site_link()
+            .filter(|link| link.dial_config().is_some())?;
         (self.cluster.works_for_cluster() && self.cluster.is_serving()).then(|| link.clone())
     }
 
@@ -65,7 +68,7 @@ impl SiteService {
         }
 
         let mut flow = LinkFlow::new(self, link, connection, is_outgoing);
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
             let outcome = if is_outgoing {
                 Box::pin(flow.send()).await
@@ -81,7 +84,7 @@ impl SiteService {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
                     worker::record_error(&error);
-                    sleep(backoff.next_delay(draw()).max(flow.retry_after())).await;
+                    sleep(backoff.next_delay(random_u64()).max(flow.retry_after())).await;
                 }
             }
         }
@@ -100,25 +103,25 @@ impl SiteService {
             let error_for_peer = error
                 .as_ref()
                 .map(|error| format!("the calling site reports: {error}"));
-            let report = Report {
+            let report = SiteStatusReport {
                 error: error_for_peer,
                 skew_ms,
-                ..self.report(&link.terms).await
+                ..self.backlog_report(&link.terms).await
             };
 
-            let sent_ms = self.cluster.stamp_ms();
+            let sent_ms = self.cluster.version_time_ms();
             self.broadcast(match connection.call(Call::Status(report)).await {
                 Ok(Reply::Status {
                     report,
                     wall_ms,
                     comparison_request: request_id,
                 }) => {
-                    let received_ms = self.cluster.stamp_ms();
+                    let received_ms = self.cluster.version_time_ms();
                     skew_ms = exchange::skew_ms(sent_ms, received_ms, wall_ms);
                     self.store_clock_offset(sent_ms, received_ms, wall_ms).await;
                     comparison_requests.send_replace(request_id);
                     SiteBroadcast::Contact {
-                        remote_report: Some(Report { skew_ms, ..report }),
+                        remote_report: Some(SiteStatusReport { skew_ms, ..report }),
                         error,
                     }
                 }
@@ -136,8 +139,8 @@ impl SiteService {
         }
     }
 
-    /// Stores in the control state how far the other site's clock is ahead, so that the offset
-    /// still applies while the link is down.
+    /// Commits through Raft how far the other site's clock is ahead, so that the offset still
+    /// applies while the link is down.
     async fn store_clock_offset(&self, sent_ms: u64, received_ms: u64, remote_ms: u64) {
         let state = self.control.state();
         let stored_offset_ms = state.sections.site.clock_offset_ms;
@@ -149,13 +152,13 @@ impl SiteService {
 
         let command = Command::Site(SiteCommand::SetClockOffset { offset_ms });
         if state.level() >= command.level()
-            && let Err(error) = self.control.group.propose(command).await
+            && let Err(error) = self.control.raft.propose(command).await
         {
             tracing::warn!(%error, "the offset of the second site's clock was not stored");
         }
     }
 
-    /// Compares the sites whenever the other one requests it.
+    /// Compares the data of both sites whenever the other site asks for a comparison.
     async fn keep_comparing(
         &self,
         link: &Link,
@@ -179,7 +182,7 @@ impl SiteService {
             };
 
             // If this call fails, the other site repeats its request.
-            let _may_fail = connection
+            let _call_result = connection
                 .call(Call::ComparisonResult(comparison.clone()))
                 .await;
             last_comparison = Some(comparison);
@@ -197,7 +200,10 @@ impl Worker for SiteService {
             return Wake::ControlChange;
         }
         let link = self.driven_link();
-        let Some((driven, dial)) = link.as_ref().and_then(|link| Some((link, link.dial()?))) else {
+        let Some((driven_link, dial)) = link
+            .as_ref()
+            .and_then(|link| Some((link, link.dial_config()?)))
+        else {
             return Wake::After(TICK);
         };
 
@@ -207,7 +213,7 @@ impl Worker for SiteService {
             }
         };
         tokio::select! {
-            () = Box::pin(self.drive(driven, dial)) => {}
+            () = Box::pin(self.drive(driven_link, dial)) => {}
             () = link_changed => {}
         }
         Wake::Now

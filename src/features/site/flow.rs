@@ -1,7 +1,8 @@
-//! Transfers the changes of one direction of the link, on the site that makes the calls. A batch is
-//! a set of leased change log entries. Its objects travel in one or more messages called parcels,
-//! and one batch is transferred at a time. Batches shrink on a slow connection. Keys that cannot be
-//! transferred (stuck keys) are withheld from their batch, so that the rest can be confirmed.
+//! Transfers changes in one direction between two linked clusters (sites). This code runs on the
+//! site that opens the connections. A batch is a set of leased change log entries. The current
+//! values of its keys travel in one or more messages called parcels, and one batch is transferred
+//! at a time. Batches shrink on a slow connection. Keys that cannot be transferred (stuck keys) are
+//! withheld from their batch, so that the rest can be confirmed.
 
 use std::time::{Duration, Instant};
 
@@ -9,18 +10,18 @@ use super::line::SiteConnection;
 use super::transfer::{PackedParcel, StuckKeys, UnpackedParcel};
 use super::{SiteService, other_site_error, unexpected_response_error};
 use ringfort_base::time;
-use ringfort_proto::change_log::pace::{BatchSizer, Load};
-use ringfort_proto::change_log::sink::SITE;
+use ringfort_proto::change_log::pace::{BatchSize, BatchSizer};
+use ringfort_proto::change_log::sink::SITE_SINK_NAME;
 use ringfort_proto::site::Link;
-use ringfort_proto::site::exchange::{Call, ChangedKey, Floors, Parcel, Reply};
+use ringfort_proto::site::exchange::{Call, ChangedKey, Parcel, Reply, SitePurgeFloors};
 use ringfort_runtime::error::NodeError;
 
 /// The shortest lease of a batch. The changes of a failed batch are delivered again when its lease
 /// expires.
 const LEASE_MIN: Duration = Duration::from_secs(5);
 const LEASE_MAX: Duration = Duration::from_secs(3600);
-/// The maximum number of consecutive parcels of one batch for which the receiver may request every
-/// key again.
+/// A parcel is stalled if the receiver requests all of its keys again. More consecutive stalled
+/// parcels than this are an error.
 const STALLED_PARCELS_MAX: u32 = 8;
 /// How long the error for withheld keys is reported. The keys are retried within this time, so the
 /// error stays visible for as long as they keep failing.
@@ -33,10 +34,11 @@ pub(super) struct LinkFlow<'s> {
     sizer: BatchSizer,
     /// The lease duration for the next batch. It grows with the time that a batch takes, so that a
     /// batch on a slow connection can still be confirmed.
-    lease: Duration,
-    /// The purge watermarks that the other site last reported; see [`Floors`]. Used only when
-    /// sending.
-    floors: Option<Floors>,
+    lease_duration: Duration,
+    /// How far the other site has purged tombstones, according to its last reply. These purge
+    /// floors accompany each parcel, so that the other site can refuse values that were read before
+    /// a later purge. Used only when sending.
+    remote_purge_floors: Option<SitePurgeFloors>,
     /// The batch that the next call confirms. Used only when receiving.
     batch_to_confirm: Option<String>,
     /// When and why keys were last withheld.
@@ -71,19 +73,20 @@ impl<'s> LinkFlow<'s> {
         connection: SiteConnection<'s>,
         is_outgoing: bool,
     ) -> Self {
-        // A download fails only when it stalls, so it can begin at the full size.
+        // An upload has a deadline, so it begins with small batches. A download fails only when it
+        // stalls, so it can begin at the full size.
         let sizer = if is_outgoing {
             BatchSizer::CAUTIOUS
         } else {
-            BatchSizer::FULL
+            BatchSizer::FULL_SIZE
         };
         Self {
             site,
             link,
             connection,
             sizer,
-            lease: LEASE_MIN,
-            floors: None,
+            lease_duration: LEASE_MIN,
+            remote_purge_floors: None,
             batch_to_confirm: None,
             last_withheld: None,
         }
@@ -102,52 +105,64 @@ impl<'s> LinkFlow<'s> {
 
     /// Sends one batch.
     pub(super) async fn send(&mut self) -> Result<(), NodeError> {
-        // Fetch the other site's purge watermarks first. Until they arrive the connection may be
-        // down, so no batch is leased.
-        if self.floors.is_none() {
+        // Fetch the other site's purge floors first. This also shows that the connection works
+        // before a batch is leased.
+        if self.remote_purge_floors.is_none() {
             let Reply::Delivered { floors, .. } = self.connection.call(Call::Deliver(None)).await?
             else {
                 return Err(unexpected_response_error());
             };
 
-            self.floors = Some(floors);
+            self.remote_purge_floors = Some(floors);
         }
 
-        let Some(batch) = self.site.next_batch(self.lease, self.sizer).await? else {
+        let Some(batch) = self
+            .site
+            .next_batch(self.lease_duration, self.sizer)
+            .await?
+        else {
             return Ok(());
         };
 
         let started_at = time::mono();
         let key_count = batch.keys.len();
-        let stuck = self.send_keys(batch.keys, batch.entries).await;
+        let stuck = self.send_keys(batch.keys, batch.entry_count).await;
         self.adapt_lease(started_at);
-        if let Err(error) = self.site.withhold(&batch.name, &stuck.keys).await {
-            self.site.sinks.release(SITE, &batch.name).await?;
+        if let Err(error) = self.site.withhold_keys(&batch.id, &stuck.keys).await {
+            self.site
+                .sinks
+                .release_batch(SITE_SINK_NAME, &batch.id)
+                .await?;
             return Err(stuck.error.unwrap_or(error));
         }
 
-        self.site.confirm(&batch.name).await?;
+        self.site.confirm_batch(&batch.id).await?;
         self.end_batch(stuck, key_count)
     }
 
     /// Sends the keys of a batch in parcels, and returns those that have not arrived.
-    async fn send_keys(&mut self, mut pending: Vec<ChangedKey>, entries: usize) -> StuckKeys {
+    async fn send_keys(&mut self, mut pending_keys: Vec<ChangedKey>, entries: usize) -> StuckKeys {
         let mut stuck = StuckKeys::default();
         let mut stalls = StallCounter::default();
-        while !pending.is_empty()
-            && let Some(floors) = self.floors.clone()
+        while !pending_keys.is_empty()
+            && let Some(floors) = self.remote_purge_floors.clone()
         {
             let PackedParcel {
                 parcel,
-                remaining_keys: rest,
+                remaining_keys,
                 stuck: unreadable,
             } = self
                 .site
-                .pack(&self.link.terms, self.connection.level, pending, self.sizer)
+                .pack_parcel(
+                    &self.link.terms,
+                    self.connection.format_level,
+                    pending_keys,
+                    self.sizer,
+                )
                 .await;
 
-            stuck.join(unreadable);
-            pending = rest;
+            stuck.merge(unreadable);
+            pending_keys = remaining_keys;
             if parcel.objects.is_empty() {
                 continue;
             }
@@ -157,24 +172,24 @@ impl<'s> LinkFlow<'s> {
             let result = self.deliver(floors, parcel, entries).await;
             match result.and_then(|keys| stalls.record(sent_keys.len(), keys.len()).map(|()| keys))
             {
-                Ok(keys_to_resend) => pending.extend(keys_to_resend),
+                Ok(keys_to_resend) => pending_keys.extend(keys_to_resend),
                 Err(error) => stuck.add(sent_keys, error),
             }
         }
 
-        stuck.keys.extend(pending);
+        stuck.keys.extend(pending_keys);
         stuck
     }
 
     /// Sends one parcel, and returns the keys that the other site requests again. A connection
-    /// failure clears the cached purge watermarks.
+    /// failure clears the cached purge floors.
     async fn deliver(
         &mut self,
-        floors: Floors,
+        floors: SitePurgeFloors,
         parcel: Parcel,
         entries: usize,
     ) -> Result<Vec<ChangedKey>, NodeError> {
-        let load = Load {
+        let load = BatchSize {
             entries,
             bytes: parcel.approx_size(),
         };
@@ -189,16 +204,16 @@ impl<'s> LinkFlow<'s> {
         match reply {
             Ok(Reply::Delivered {
                 floors,
-                keys_to_resend: again,
+                keys_to_resend,
             }) => {
-                self.sizer.succeeded(load, took_ms);
-                self.floors = Some(floors);
-                Ok(again)
+                self.sizer.record_success(load, took_ms);
+                self.remote_purge_floors = Some(floors);
+                Ok(keys_to_resend)
             }
             failure => {
                 if self.connection.may_be_too_large() {
-                    self.sizer.failed(load, took_ms);
-                    self.floors = None;
+                    self.sizer.record_failure(load, took_ms);
+                    self.remote_purge_floors = None;
                 }
 
                 Err(failure.err().unwrap_or_else(unexpected_response_error))
@@ -213,27 +228,30 @@ impl<'s> LinkFlow<'s> {
         let Reply::Parcel {
             batch,
             mut parcel,
-            remaining_keys: mut rest,
+            mut remaining_keys,
         } = self.fetch().await?
         else {
             return Err(unexpected_response_error());
         };
 
         let Some(batch) = batch else { return Ok(()) };
-        let key_count = parcel.objects.len() + rest.len();
+        let key_count = parcel.objects.len() + remaining_keys.len();
         let mut stuck = StuckKeys::default();
         let mut stalls = StallCounter::default();
         loop {
             let parcel_keys = parcel.objects.len();
             let UnpackedParcel {
-                keys_to_reread: again,
+                keys_to_reread,
                 stuck: unmerged,
                 ..
-            } = self.site.unpack(&self.link.terms, &floors, parcel).await;
-            stuck.join(unmerged);
-            let progress_check = stalls.record(parcel_keys, again.len());
-            let pending = [rest, again].concat();
-            if pending.is_empty() {
+            } = self
+                .site
+                .merge_parcel(&self.link.terms, &floors, parcel)
+                .await;
+            stuck.merge(unmerged);
+            let progress_check = stalls.record(parcel_keys, keys_to_reread.len());
+            let pending_keys = [remaining_keys, keys_to_reread].concat();
+            if pending_keys.is_empty() {
                 break;
             }
 
@@ -241,22 +259,22 @@ impl<'s> LinkFlow<'s> {
             let read = async {
                 progress_check.and(Ok(self
                     .connection
-                    .call(Call::Read(pending.clone()))
+                    .call(Call::Read(pending_keys.clone()))
                     .await?))
             };
             match read.await {
                 Ok(Reply::Parcel {
                     parcel: next_parcel,
-                    remaining_keys,
+                    remaining_keys: next_remaining_keys,
                     ..
-                }) => (parcel, rest) = (next_parcel, remaining_keys),
+                }) => (parcel, remaining_keys) = (next_parcel, next_remaining_keys),
                 failure => {
                     if self.connection.may_be_too_large() {
                         self.shrink_batches(key_count);
                     }
 
                     break stuck.add(
-                        pending,
+                        pending_keys,
                         failure.err().unwrap_or_else(unexpected_response_error),
                     );
                 }
@@ -266,7 +284,7 @@ impl<'s> LinkFlow<'s> {
         self.adapt_lease(started_at);
         if !stuck.keys.is_empty() {
             // If this call fails, the batch stays unconfirmed and is delivered again in full.
-            let withheld = self
+            let withhold_reply = self
                 .connection
                 .call(Call::Withhold {
                     batch: batch.clone(),
@@ -274,7 +292,7 @@ impl<'s> LinkFlow<'s> {
                 })
                 .await;
 
-            if !matches!(withheld, Ok(Reply::Done)) {
+            if !matches!(withhold_reply, Ok(Reply::Done)) {
                 return Err(stuck.error.unwrap_or_else(unexpected_response_error));
             }
         }
@@ -286,17 +304,17 @@ impl<'s> LinkFlow<'s> {
     async fn fetch(&mut self) -> Result<Reply, NodeError> {
         // Repeat the confirmation of the previous batch until a response shows that it arrived.
         // Repeating it is harmless.
-        let done = self.batch_to_confirm.clone();
-        let lease_ms = time::millis(self.lease);
+        let acked_batch = self.batch_to_confirm.clone();
+        let lease_ms = time::millis(self.lease_duration);
         let entries_max = self.sizer.entries_max();
-        let call = if self.sizer == BatchSizer::FULL {
+        let call = if self.sizer == BatchSizer::FULL_SIZE {
             Call::Fetch {
-                acked_batch: done,
+                acked_batch,
                 lease_ms,
             }
         } else {
             Call::FetchSome {
-                acked_batch: done,
+                acked_batch,
                 lease_ms,
                 entries_max,
             }
@@ -314,7 +332,7 @@ impl<'s> LinkFlow<'s> {
             Ok(Reply::Parcel {
                 batch,
                 parcel,
-                remaining_keys: rest,
+                remaining_keys,
             }) => {
                 self.batch_to_confirm = None;
 
@@ -323,10 +341,10 @@ impl<'s> LinkFlow<'s> {
                 let entries = if batch.is_some() {
                     entries_max
                 } else {
-                    rest.len()
+                    remaining_keys.len()
                 };
-                self.sizer.succeeded(
-                    Load {
+                self.sizer.record_success(
+                    BatchSize {
                         entries,
                         bytes: parcel.approx_size(),
                     },
@@ -343,11 +361,12 @@ impl<'s> LinkFlow<'s> {
     /// Makes later batches smaller, after the download of a batch of `entries` entries has failed.
     /// The size of that batch in bytes is unknown.
     fn shrink_batches(&mut self, entries: usize) {
-        self.sizer.failed(Load { entries, bytes: 0 }, 0);
+        self.sizer
+            .record_failure(BatchSize { entries, bytes: 0 }, 0);
     }
 
     fn adapt_lease(&mut self, started_at: Instant) {
-        self.lease = (started_at.elapsed() * 3).clamp(LEASE_MIN, LEASE_MAX);
+        self.lease_duration = (started_at.elapsed() * 3).clamp(LEASE_MIN, LEASE_MAX);
     }
 
     /// Finishes a batch of `key_count` keys. Fails only if none of them was transferred, so that

@@ -1,5 +1,6 @@
-//! The health of the link to the second site: the status that this cluster's nodes share, and the
-//! API view, alarms, metrics and support bundle part that are derived from it.
+//! The health of the link to the second site, a cluster with which this one replicates buckets.
+//! This module has the status that this cluster's nodes share, and the API view, alarms, metrics
+//! and support bundle part that are derived from it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -9,7 +10,7 @@ use parking_lot::MutexGuard;
 use serde_json::json;
 
 use super::SiteService;
-use super::line::TEXT_CHARS_MAX;
+use super::line::ERROR_CHARS_MAX;
 use super::view::LinkState;
 use super::view::{Backlog, LinkView, OpenInvite, SiteView};
 use crate::sinks::view::SinkView;
@@ -19,10 +20,10 @@ use ringfort_base::{tasks, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::app::row::ALARMS_INDEX;
-use ringfort_proto::change_log::sink::SITE;
+use ringfort_proto::change_log::sink::SITE_SINK_NAME;
 use ringfort_proto::message::Notice;
-use ringfort_proto::site::exchange::{BucketDiff, Report, SiteBroadcast};
-use ringfort_proto::site::{Link, Terms};
+use ringfort_proto::site::exchange::{BucketDiff, SiteBroadcast, SiteStatusReport};
+use ringfort_proto::site::{Link, LinkTerms};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker::Worker;
@@ -33,17 +34,18 @@ const SILENT_AFTER: Duration = Duration::from_secs(8);
 /// How long a comparison request stays valid. A waiting caller renews its request before then.
 const COMPARISON_REQUEST_TTL: Duration = Duration::from_secs(3);
 
-const OBJECTS_WARNING: &str = "each site has its own objects, so an id that is called at both can put the same key \
+const APP_OBJECTS_WARNING: &str = "each site has its own objects, so an id that is called at both can put the same key \
     into a linked bucket twice, and one value is lost; call each id at one site only, or put the site's name into its keys";
 
 /// This node's knowledge of the link's status. Times are monotonic.
 #[derive(Default)]
 pub(super) struct LinkStatus {
-    /// The `since_ms` of the link that this state describes.
+    /// The creation time of the link that this status describes. It identifies the link, so that
+    /// the status is reset for a new link.
     link_since_ms: Option<u64>,
     /// When the link last worked, or else when this node learned that the link exists.
     last_ok_at: SteadyTime,
-    last_report: Option<(SteadyTime, Report)>,
+    last_report: Option<(SteadyTime, SiteStatusReport)>,
     last_error: Option<(SteadyTime, String)>,
     is_failing: bool,
     /// The comparisons that clients of this site wait for, by request id.
@@ -82,7 +84,7 @@ impl LinkStatus {
             .map_or(0, |(_, report)| report.skew_ms)
     }
 
-    fn failing_ms(&self) -> u64 {
+    fn failing_for_ms(&self) -> u64 {
         self.failure()
             .map_or(0, |_| time::millis(self.last_ok_at.elapsed()))
     }
@@ -111,25 +113,25 @@ impl SiteService {
     }
 
     /// Sends a status update about the link to all nodes of this cluster, including this one.
-    pub(super) fn broadcast(&self, mut news: SiteBroadcast) {
+    pub(super) fn broadcast(&self, mut update: SiteBroadcast) {
         if let SiteBroadcast::Contact {
-            remote_report: theirs,
+            remote_report,
             error,
-        } = &mut news
+        } = &mut update
         {
             *error = error
                 .take()
-                .map(|text| text.chars().take(TEXT_CHARS_MAX).collect());
-            if let Some(theirs) = theirs {
-                theirs.error = None;
-                theirs
-                    .oldest
+                .map(|text| text.chars().take(ERROR_CHARS_MAX).collect());
+            if let Some(remote_report) = remote_report {
+                remote_report.error = None;
+                remote_report
+                    .oldest_undelivered_at
                     .take_if(|text| time::parse_rfc3339(text).is_none());
             }
         }
 
         let state = self.control.state();
-        let notice = Notice::Site(Box::new(news.clone()));
+        let notice = Notice::Site(Box::new(update.clone()));
         let peers = state
             .members
             .keys()
@@ -139,16 +141,16 @@ impl SiteService {
             self.cluster.send_notice(*node, &notice);
         }
 
-        self.handle_news(news);
+        self.handle_broadcast(update);
     }
 
     /// Applies a status update about the link, from this node or a peer.
-    pub fn handle_news(&self, news: SiteBroadcast) {
+    pub fn handle_broadcast(&self, update: SiteBroadcast) {
         let mut link_status = self.link_status();
         let now = SteadyTime::now();
-        match news {
+        match update {
             SiteBroadcast::Contact {
-                remote_report: theirs,
+                remote_report,
                 error,
             } => {
                 if let Some(error) = &error {
@@ -165,7 +167,7 @@ impl SiteService {
                 }
 
                 link_status.is_failing = error.is_some();
-                link_status.last_report = theirs
+                link_status.last_report = remote_report
                     .map(|report| (now, report))
                     .or(link_status.last_report.take());
                 match error {
@@ -207,44 +209,44 @@ impl SiteService {
             .clone()
     }
 
-    pub(super) fn is_silent(&self) -> bool {
+    pub(super) fn is_other_site_silent(&self) -> bool {
         self.link_status().is_silent()
     }
 
     /// The sink of the outgoing changes, or `None` if this site only receives.
-    async fn outgoing_sink(&self, terms: &Terms) -> Option<SinkView> {
+    async fn outgoing_sink(&self, terms: &LinkTerms) -> Option<SinkView> {
         if !terms.direction.sends() {
             return None;
         }
-        self.sinks.view(SITE, false).await.ok()
+        self.sinks.view(SITE_SINK_NAME, false).await.ok()
     }
 
-    pub(super) async fn report(&self, terms: &Terms) -> Report {
+    pub(super) async fn backlog_report(&self, terms: &LinkTerms) -> SiteStatusReport {
         let Some(sink) = self.outgoing_sink(terms).await else {
-            return Report::default();
+            return SiteStatusReport::default();
         };
 
-        Report {
-            waiting: sink.waiting,
-            oldest: sink.oldest,
-            ..Report::default()
+        SiteStatusReport {
+            undelivered_changes: sink.waiting,
+            oldest_undelivered_at: sink.oldest,
+            ..SiteStatusReport::default()
         }
     }
 
     pub async fn view(&self) -> SiteView {
         let state = self.control.state();
-        let invite = state.open_site_invite(self.cluster.time_ms());
+        let invite = state.valid_site_invite(self.cluster.earliest_time_ms());
         let invite = invite.map(|invite| OpenInvite {
             buckets: invite.terms.buckets.iter().cloned().collect(),
             direction: invite.terms.direction,
             expires: time::rfc3339(invite.expires_ms),
         });
 
-        let has_objects = state.sections.app.current().is_some()
+        let has_app_objects = state.sections.app.active_version().is_some()
             && state
                 .visible_buckets()
                 .any(|(_, bucket)| state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX));
-        let warning = has_objects.then(|| OBJECTS_WARNING.to_owned());
+        let warning = has_app_objects.then(|| APP_OBJECTS_WARNING.to_owned());
         let link = match state.site_link() {
             Some(link) => Some(self.link_view(link).await),
             None => None,
@@ -269,8 +271,8 @@ impl SiteService {
         });
         let incoming = match &link_status.last_report {
             Some((_, report)) if direction.receives() => Some(Backlog {
-                waiting: report.waiting,
-                oldest: report.oldest.clone(),
+                waiting: report.undelivered_changes,
+                oldest: report.oldest_undelivered_at.clone(),
             }),
             _ => None,
         };
@@ -304,7 +306,7 @@ impl SiteService {
             direction,
             since: time::rfc3339(link.since_ms),
             addresses: link
-                .dial()
+                .dial_config()
                 .map(|dial| dial.addresses.clone())
                 .unwrap_or_default(),
             state,
@@ -337,7 +339,7 @@ impl Subsystem for SiteService {
             gauge(
                 "ringfort_site_failing_seconds",
                 "How long the link has failed.",
-                link_status.failing_ms() / 1000,
+                link_status.failing_for_ms() / 1000,
             ),
             gauge(
                 "ringfort_site_clock_skew_seconds",
@@ -360,7 +362,7 @@ impl Subsystem for SiteService {
     /// The alarms do not quote errors, because an error may contain an address and alarms are
     /// included in support bundles.
     fn findings(&self) -> Vec<Finding> {
-        let Some(behind_ms) = self
+        let Some(lag_alarm_ms) = self
             .control
             .state()
             .site_link()
@@ -370,12 +372,12 @@ impl Subsystem for SiteService {
         };
 
         let link_status = self.link_status();
-        let failing_finding = (link_status.failing_ms() > behind_ms).then(|| {
+        let failing_finding = (link_status.failing_for_ms() > lag_alarm_ms).then(|| {
             let cause =
-                format!("The link to the second site has failed for more than {}.", units::short_duration(behind_ms));
-            let to_do =
+                format!("The link to the second site has failed for more than {}.", units::short_duration(lag_alarm_ms));
+            let remedy =
                 "See why with `ringfort site show`. If the other site is gone for good, run `ringfort site rm`.";
-            Finding::new(Code::SiteFailing, Subject::Cluster, cause, to_do.to_owned())
+            Finding::new(Code::SiteFailing, Subject::Cluster, cause, remedy.to_owned())
         });
 
         let skew_finding = (link_status.skew_ms() > time::millis(CLOCK_SKEW_MAX)).then(|| {

@@ -1,4 +1,5 @@
-//! A connection to one of the other site's machines. After a failure, the next machine is tried.
+//! An HTTP connection to the other site, a cluster with which this one replicates buckets. It goes
+//! to one of that site's machines. After a failure, the next machine is tried.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,37 +19,37 @@ use ringfort_net::client::Stream;
 use ringfort_net::roots;
 use ringfort_proto::level::Level;
 use ringfort_proto::site::DialConfig;
-use ringfort_proto::site::exchange::{self, Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
+use ringfort_proto::site::exchange::{self, Call, EXCHANGE_PATH, Frame, MESSAGE_BYTES_MAX, Reply};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::settings::calls::{CallError, Calls, Isolated};
+use ringfort_runtime::settings::calls::{CallError, IsolatedCopy, OutboundConnector};
 
 /// How long a call may go without data from the other site.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to wait before using a format level again that the other site refused. That site may
-/// have been upgraded by then.
-const LEVEL_RETRY: Duration = Duration::from_secs(3600);
+/// After the other site has refused this site's format level (the version of the data format), how
+/// long to wait before trying that level again. That site may have been upgraded by then.
+const LEVEL_RETRY_DELAY: Duration = Duration::from_secs(3600);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
 /// Error texts from the other site are truncated to this many characters.
-pub(super) const TEXT_CHARS_MAX: usize = 600;
-/// Every certificate that a cluster issues to its machines includes this name. Verifying it instead
-/// of the address also works through a NAT.
+pub(super) const ERROR_CHARS_MAX: usize = 600;
+/// Every certificate that a cluster issues to its machines includes this name. The TLS client
+/// verifies this name instead of the address, so that it can connect through a NAT.
 const MACHINE_TLS_NAME: &str = "localhost";
 
 /// Why the addresses of a site are refused.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AddressError {
     #[error("give 1 to {ADDRESSES_MAX}")]
-    Count,
+    WrongCount,
     #[error("write each as https://host.example:7480")]
     Malformed,
 }
 
 /// Why a machine of the other site has not responded.
 #[derive(Debug, thiserror::Error)]
-pub enum LineError {
+pub enum SiteConnectionError {
     #[error(transparent)]
-    Isolated(#[from] Isolated),
+    Isolated(#[from] IsolatedCopy),
     #[error(transparent)]
     Connect(#[from] CallError),
     /// The machine's certificate is not signed by the certificate authority from the invite.
@@ -67,7 +68,7 @@ pub(super) struct SiteConnection<'s> {
     other_cluster: ClusterId,
     dial: DialConfig,
     /// The index of the address to try next.
-    next_address: usize,
+    next_address_index: usize,
     session: Option<Session>,
     /// The HTTP status with which the last call was refused.
     pub(super) refusal_status: Option<StatusCode>,
@@ -76,12 +77,13 @@ pub(super) struct SiteConnection<'s> {
     /// Whether an attempt of the last call got no response, even if a later attempt succeeded.
     pub(super) lost_response: bool,
     /// The format level that both sites accept, according to the last reply.
-    pub(super) level: Level,
+    pub(super) format_level: Level,
     /// When the other site last refused a message at this site's format level.
     level_refused_at: Option<Instant>,
 }
 
-/// Returns the `HOST:PORT` of an address, in the form of the `may_call` allowlist.
+/// Returns the `HOST:PORT` of an address, as it is written in `may_call`, the setting that lists
+/// the servers which this machine may contact.
 fn host_and_port(address: &str) -> Option<&str> {
     let rest = address
         .strip_prefix("https://")
@@ -95,7 +97,7 @@ fn host_and_port(address: &str) -> Option<&str> {
 /// Validates the form of the addresses, and returns them without a trailing slash.
 pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, AddressError> {
     if !(1..=ADDRESSES_MAX).contains(&addresses.len()) {
-        return Err(AddressError::Count);
+        return Err(AddressError::WrongCount);
     }
 
     let check = |address: &String| {
@@ -114,7 +116,8 @@ pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, Ad
     addresses.iter().map(check).collect()
 }
 
-/// Returns the first valid addresses, as many as an invite holds.
+/// Returns the valid addresses among `urls`, up to the number that fits into an invite to link two
+/// sites.
 pub(super) fn usable_addresses(urls: impl Iterator<Item = String>) -> Vec<String> {
     urls.filter(|url| validate_addresses(std::slice::from_ref(url)).is_ok())
         .take(ADDRESSES_MAX)
@@ -133,7 +136,7 @@ fn refusal_message(status: StatusCode, response: &[u8]) -> String {
         .unwrap_or(status.as_str());
     format!(
         "the other site answers: {}",
-        detail.chars().take(TEXT_CHARS_MAX).collect::<String>()
+        detail.chars().take(ERROR_CHARS_MAX).collect::<String>()
     )
 }
 
@@ -143,12 +146,12 @@ impl<'s> SiteConnection<'s> {
             site,
             other_cluster,
             dial: dial.clone(),
-            next_address: 0,
+            next_address_index: 0,
             session: None,
             refusal_status: None,
             retry_after: Duration::ZERO,
             lost_response: false,
-            level: exchange::LEVEL,
+            format_level: exchange::BASE_FORMAT_LEVEL,
             level_refused_at: None,
         }
     }
@@ -181,22 +184,22 @@ impl<'s> SiteConnection<'s> {
         self.try_each_level(call, IDLE_TIMEOUT).await
     }
 
-    /// Sends a call at this site's format level, and again at the base level if the other site
+    /// Sends a call at this site's format level, and again at the oldest level if the other site
     /// refuses it. A site that runs an earlier release refuses levels that it does not know.
     async fn try_each_level(
         &mut self,
         call: Call,
         idle_timeout: Duration,
     ) -> Result<Reply, NodeError> {
-        let is_refused = self
+        let was_level_refused = self
             .level_refused_at
-            .is_some_and(|at| at.elapsed() < LEVEL_RETRY);
+            .is_some_and(|at| at.elapsed() < LEVEL_RETRY_DELAY);
 
-        let mut frame = self.site.frame(
-            if is_refused {
-                exchange::LEVEL
+        let mut frame = self.site.new_frame(
+            if was_level_refused {
+                exchange::BASE_FORMAT_LEVEL
             } else {
-                self.site.level()
+                self.site.accepted_format_level()
             },
             call,
         );
@@ -205,13 +208,13 @@ impl<'s> SiteConnection<'s> {
             .await;
 
         if self.refusal_status != Some(StatusCode::UNPROCESSABLE_ENTITY)
-            || frame.level <= self.level
+            || frame.level <= self.format_level
         {
             return reply;
         }
 
         self.level_refused_at = Some(time::mono());
-        frame.level = exchange::LEVEL;
+        frame.level = exchange::BASE_FORMAT_LEVEL;
         self.try_each_address(frame.encode().into(), idle_timeout)
             .await
     }
@@ -287,7 +290,7 @@ impl<'s> SiteConnection<'s> {
         }
 
         self.session = session;
-        self.level = frame.level;
+        self.format_level = frame.level;
         Ok(frame.body)
     }
 
@@ -297,26 +300,26 @@ impl<'s> SiteConnection<'s> {
         &mut self,
         body: Bytes,
         idle_timeout: Duration,
-    ) -> Result<Option<BufferedResponse>, LineError> {
+    ) -> Result<Option<BufferedResponse>, SiteConnectionError> {
         let mut session = if let Some(session) = self.session.take() {
             session
         } else {
             let address = self
                 .dial
                 .addresses
-                .get(self.next_address)
+                .get(self.next_address_index)
                 .cloned()
                 .unwrap_or_default();
-            self.next_address = (self.next_address + 1) % self.dial.addresses.len();
+            self.next_address_index = (self.next_address_index + 1) % self.dial.addresses.len();
             let endpoint = Endpoint::new(
-                &format!("{address}{PATH}"),
-                &self.site.settings.borrow().may_call,
+                &format!("{address}{EXCHANGE_PATH}"),
+                &self.site.settings.borrow().outbound_allowlist,
             );
             let Ok(mut endpoint) = endpoint else {
                 return Ok(None);
             };
 
-            let calls = Arc::clone(&self.site.settings.borrow().calls);
+            let calls = Arc::clone(&self.site.settings.borrow().outbound);
             let stream = connect(&calls, &self.dial, &mut endpoint).await?;
             Session::open(endpoint, stream).await?
         };
@@ -337,24 +340,24 @@ impl<'s> SiteConnection<'s> {
 
 /// Connects to a machine of the other site.
 pub async fn connect(
-    calls: &Calls,
+    calls: &OutboundConnector,
     dial: &DialConfig,
     endpoint: &mut Endpoint,
-) -> Result<Box<dyn Stream>, LineError> {
+) -> Result<Box<dyn Stream>, SiteConnectionError> {
     let Some(authority) = &dial.authority else {
         return Ok(calls.connect(endpoint).await?);
     };
 
     calls.check_allowed()?;
     calls.apply_proxy(endpoint);
-    let trusted_roots = roots::store(vec![CertificateDer::from(authority.0.to_vec())]);
+    let trusted_roots = roots::build_store(vec![CertificateDer::from(authority.0.to_vec())]);
     Box::pin(endpoint.connect_with_tls_name(MACHINE_TLS_NAME, trusted_roots))
         .await
         .map_err(|error| {
             if matches!(error, ConnectError::UnknownIssuer { .. }) {
-                LineError::UnknownIssuer(error)
+                SiteConnectionError::UnknownIssuer(error)
             } else {
-                LineError::Connect(error.into())
+                SiteConnectionError::Connect(error.into())
             }
         })
 }

@@ -1,4 +1,6 @@
-//! Creates and removes the invite and the link to a second site.
+//! Creates and removes the link to a second site, which is another cluster that replicates chosen
+//! buckets with this one. One site creates an invite, and the other uses it to create the link. The
+//! link's terms are its buckets, its direction and its alarm threshold.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,22 +11,22 @@ use rustls::pki_types::pem::PemObject;
 use super::line::{self, SiteConnection};
 use super::view::{InviteRequest, Invited, LinkRequest};
 use super::{SiteService, other_site_error, unexpected_response_error};
-use crate::errors::invalid;
+use crate::errors::invalid_field_error;
 use crate::kv_requests::all_keys;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::units;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::change_log::sink::{self, SITE};
+use ringfort_proto::change_log::sink::{self, SITE_SINK_NAME};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::bucket::{Definition, Kind};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::refusal::Reason;
 use ringfort_proto::secret::Secret;
 use ringfort_proto::site::exchange::{Call, OfferedBucket, Reply};
-use ringfort_proto::site::first_link::{self, Contents, Obstacle};
-use ringfort_proto::site::invite::{self, Code};
-use ringfort_proto::site::{DialConfig, Invite, Link, Role, Site, SiteCommand, Terms};
+use ringfort_proto::site::first_link::{self, BucketContents, Obstacle};
+use ringfort_proto::site::invite::{self, SiteInviteCode};
+use ringfort_proto::site::{DialConfig, Invite, Link, LinkTerms, Role, Site, SiteCommand};
 use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::certificate::Authority;
 use ringfort_runtime::error::NodeError;
@@ -38,11 +40,11 @@ const DURATION_MS_MAX: u64 = 7 * 24 * 3_600_000;
 fn parse_duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
     let duration_ms = text
         .map_or(Ok(default_ms), units::parse_duration_ms)
-        .map_err(|error| invalid(field, error))?;
+        .map_err(|error| invalid_field_error(field, error))?;
     if (1000..=DURATION_MS_MAX).contains(&duration_ms) {
         Ok(duration_ms)
     } else {
-        Err(invalid(field, "between 1s and 7d"))
+        Err(invalid_field_error(field, "between 1s and 7d"))
     }
 }
 
@@ -56,7 +58,7 @@ fn definitions(buckets: &BTreeMap<String, OfferedBucket>) -> BTreeMap<String, De
 impl SiteService {
     /// Creates an invite, and returns the command to run on the other cluster. If the sites are
     /// already linked, the invite adds buckets or replaces the addresses and the secret.
-    pub async fn invite(
+    pub async fn create_invite(
         &self,
         caller: &Caller,
         request: InviteRequest,
@@ -66,10 +68,11 @@ impl SiteService {
         self.control.catch_up_if_possible().await;
         let state = self.control.state();
         let existing_terms = state.site_link().map(|link| &link.terms);
-        let behind_ms = existing_terms.map_or(sink::Definition::default().behind_ms, |terms| {
-            terms.lag_alarm_ms
-        });
-        let terms = Terms {
+        let default_lag_alarm_ms = existing_terms
+            .map_or(sink::Definition::default().lag_alarm_ms, |terms| {
+                terms.lag_alarm_ms
+            });
+        let terms = LinkTerms {
             buckets: request
                 .buckets
                 .into_iter()
@@ -83,11 +86,15 @@ impl SiteService {
                 .direction
                 .or(existing_terms.map(|terms| terms.direction))
                 .unwrap_or_default(),
-            lag_alarm_ms: parse_duration("behind", request.behind.as_deref(), behind_ms)?,
+            lag_alarm_ms: parse_duration(
+                "behind",
+                request.behind.as_deref(),
+                default_lag_alarm_ms,
+            )?,
         };
 
-        let expires_ms =
-            self.cluster.time_ms() + parse_duration("ttl", request.ttl.as_deref(), INVITE_TTL_MS)?;
+        let expires_ms = self.cluster.earliest_time_ms()
+            + parse_duration("ttl", request.ttl.as_deref(), INVITE_TTL_MS)?;
 
         let mut addresses = request.addresses;
         if addresses.is_empty() {
@@ -99,8 +106,8 @@ impl SiteService {
             );
         }
 
-        let addresses =
-            line::validate_addresses(&addresses).map_err(|error| invalid("addresses", error))?;
+        let addresses = line::validate_addresses(&addresses)
+            .map_err(|error| invalid_field_error("addresses", error))?;
 
         let has_own_certificate = self
             .settings
@@ -116,7 +123,7 @@ impl SiteService {
 
         let secret = codec::base64url(&random_secret()?);
         let open_invite = Invite {
-            hash: invite::hash(&secret),
+            secret_hash: invite::hash_secret(&secret),
             expires_ms,
             terms: terms.clone(),
         };
@@ -129,7 +136,7 @@ impl SiteService {
             authority: authority_der.map(|der| Blob(der.to_vec().into())),
             secret: Secret::new(secret),
         };
-        let invite_command = Code {
+        let invite_command = SiteInviteCode {
             cluster: self.cluster.identity.cluster,
             dial,
         }
@@ -142,29 +149,33 @@ impl SiteService {
 
     /// Links this cluster to the one that created the invite. After a failure halfway, repeating
     /// the request completes the link.
-    pub async fn link(&self, caller: &Caller, request: LinkRequest) -> Result<(), NodeError> {
+    pub async fn create_link(
+        &self,
+        caller: &Caller,
+        request: LinkRequest,
+    ) -> Result<(), NodeError> {
         caller.check(Need::Data)?;
         let damaged_invite_error = || {
-            invalid(
+            invalid_field_error(
                 "invite",
                 "it is cut off or changed; copy the whole line of `ringfort site invite`",
             )
         };
-        let Code {
+        let SiteInviteCode {
             cluster: other_cluster,
             mut dial,
-        } = Code::parse(request.invite.reveal()).ok_or_else(damaged_invite_error)?;
+        } = SiteInviteCode::parse(request.invite.reveal()).ok_or_else(damaged_invite_error)?;
         let addresses = if request.addresses.is_empty() {
             &dial.addresses
         } else {
             &request.addresses
         };
-        dial.addresses =
-            line::validate_addresses(addresses).map_err(|error| invalid("addresses", error))?;
+        dial.addresses = line::validate_addresses(addresses)
+            .map_err(|error| invalid_field_error("addresses", error))?;
 
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         let state = self.control.state();
-        state.check_not_copy()?;
+        state.check_not_restored_copy()?;
         state.check_other_site(other_cluster)?;
 
         // Derive the link's secret deterministically, so that a retry can authenticate with it
@@ -193,15 +204,15 @@ impl SiteService {
         if terms.direction != request.direction
             || terms.buckets != request.buckets.into_iter().collect::<BTreeSet<_>>()
         {
-            return Err(invalid(
+            return Err(invalid_field_error(
                 "invite",
                 "it is for other buckets or another direction; copy its line unchanged",
             ));
         }
 
         let local_buckets = self.offered_buckets(&terms)?;
-        let hash = invite::hash(link_dial.secret.reveal());
-        let since_ms = self.cluster.time_ms();
+        let secret_hash = invite::hash_secret(link_dial.secret.reveal());
+        let since_ms = self.cluster.earliest_time_ms();
         let command = Command::Site(SiteCommand::Link {
             link: Box::new(Link {
                 remote_cluster: other_cluster,
@@ -214,8 +225,8 @@ impl SiteService {
             is_remote_unlinked: remote_buckets.values().all(|bucket| !bucket.is_linked),
         });
 
-        // Do a dry run on a copy of the control state, so that the other site is changed only if
-        // the command will succeed here too.
+        // Do a dry run on a copy of this cluster's metadata, so that the other site is changed only
+        // if the command will succeed here too.
         State::clone(&self.control.state()).apply(command.clone())?;
         self.check_contents(
             &mut connection,
@@ -225,12 +236,12 @@ impl SiteService {
         )
         .await?;
 
-        let is_new = state.site_link().is_none();
+        let is_caller_unlinked = state.site_link().is_none();
         connection
             .call(Call::Accept {
-                hash,
+                secret_hash,
                 caller_buckets: definitions(&local_buckets),
-                is_caller_unlinked: is_new,
+                is_caller_unlinked,
             })
             .await?;
 
@@ -241,9 +252,9 @@ impl SiteService {
     async fn check_contents(
         &self,
         connection: &mut SiteConnection<'_>,
-        terms: &Terms,
+        terms: &LinkTerms,
         [local_buckets, remote_buckets]: [&BTreeMap<String, OfferedBucket>; 2],
-        merge: bool,
+        may_merge: bool,
     ) -> Result<(), NodeError> {
         let is_linked = |name: &String| {
             [local_buckets, remote_buckets]
@@ -257,38 +268,40 @@ impl SiteService {
             .filter(|name| !is_linked(name))
             .collect::<BTreeSet<_>>()
         {
-            let local = if local_buckets.contains_key(name) {
+            let local_contents = if local_buckets.contains_key(name) {
                 self.survey_contents(name).await?
             } else {
-                Contents::default()
+                BucketContents::default()
             };
 
-            // An app that a restore has put on hold needs no overwrite check, because its code runs
-            // only after an admin starts it.
+            // An app that was restored from a backup may write keys again that it had written after
+            // the backup, and so overwrite newer values on the other site. That is no risk while
+            // the app is on hold, because it then runs only once an admin starts it.
             let state = self.control.state();
-            let may_overwrite = !merge
-                && !state.sections.app_site.is_held
+            let may_overwrite = !may_merge
+                && !state.sections.site_app_state.is_suspended
                 && state.may_overwrite_other_site(terms, name);
             let needs_survey = |bucket: &OfferedBucket| {
-                bucket.definition.kind == Kind::Map || !local.is_empty() || may_overwrite
+                bucket.definition.kind == Kind::Map || !local_contents.is_empty() || may_overwrite
             };
-            let remote = if remote_buckets.get(name).is_some_and(needs_survey) {
-                let Reply::Contents(remote) = connection.call(Call::Survey(name.clone())).await?
+            let remote_contents = if remote_buckets.get(name).is_some_and(needs_survey) {
+                let Reply::Contents(remote_contents) =
+                    connection.call(Call::Survey(name.clone())).await?
                 else {
                     return Err(unexpected_response_error());
                 };
 
-                remote
+                remote_contents
             } else {
-                Contents::default()
+                BucketContents::default()
             };
-            if let Some(obstacle) = first_link::obstacle(local, remote)
-                && (!merge || obstacle != Obstacle::ValuesOnBoth)
+            if let Some(obstacle) = first_link::find_link_obstacle(local_contents, remote_contents)
+                && (!may_merge || obstacle != Obstacle::ValuesOnBoth)
             {
                 return Err(Reason::Conflict.because(obstacle.describe(name)).into());
             }
 
-            if may_overwrite && remote.has_values {
+            if may_overwrite && remote_contents.has_values {
                 let reason = format!(
                     "this site's objects come from a backup, so their puts can overwrite newer values of bucket \
                      `{name}` on the other site; advance their counters, then add `--merge`"
@@ -299,11 +312,13 @@ impl SiteService {
         Ok(())
     }
 
-    pub(super) async fn survey_contents(&self, name: &str) -> Result<Contents, NodeError> {
+    /// Scans a bucket to find out what kinds of data it holds, which decides whether it may be
+    /// linked.
+    pub(super) async fn survey_contents(&self, name: &str) -> Result<BucketContents, NodeError> {
         let bucket = self.control.view().value_bucket(name)?.clone();
         let kind = bucket.definition.kind;
         let now_ms = WallTime::now().as_millis();
-        let mut contents = Contents::default();
+        let mut contents = BucketContents::default();
         let mut key_count = 0;
         let inspect = |_: &[u8], object: &Object| {
             key_count += 1;
@@ -314,7 +329,7 @@ impl SiteService {
             .await?;
 
         if key_count >= SURVEYED_KEYS_MAX {
-            contents.assume_more(kind);
+            contents.assume_unread_keys_hold_data(kind);
         }
         Ok(contents)
     }
@@ -325,13 +340,19 @@ impl SiteService {
         &self,
         with_invite_secret: SiteConnection<'s>,
         with_link_secret: SiteConnection<'s>,
-    ) -> Result<(SiteConnection<'s>, Terms, BTreeMap<String, OfferedBucket>), NodeError> {
+    ) -> Result<
+        (
+            SiteConnection<'s>,
+            LinkTerms,
+            BTreeMap<String, OfferedBucket>,
+        ),
+        NodeError,
+    > {
         for mut connection in [with_invite_secret, with_link_secret] {
             match connection.call(Call::Offer).await {
-                Ok(Reply::Offer {
-                    terms,
-                    buckets: stock,
-                }) => return Ok((connection, terms.reversed(), stock)),
+                Ok(Reply::Offer { terms, buckets }) => {
+                    return Ok((connection, terms.reversed(), buckets));
+                }
                 Ok(_) => return Err(unexpected_response_error()),
                 Err(_) if connection.refusal_status == Some(StatusCode::UNAUTHORIZED) => {}
                 Err(error) => return Err(error),
@@ -346,7 +367,7 @@ impl SiteService {
     /// Returns the buckets in `terms` that exist on this site.
     pub(super) fn offered_buckets(
         &self,
-        terms: &Terms,
+        terms: &LinkTerms,
     ) -> Result<BTreeMap<String, OfferedBucket>, NodeError> {
         let state = self.control.state();
         let mut buckets = BTreeMap::new();
@@ -372,8 +393,8 @@ impl SiteService {
 
     /// Removes the link and any open invite from this site. The buckets are not removed. Fails with
     /// 409 while changes are waiting to be sent, unless `accept_loss` is set.
-    pub async fn remove(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
-        self.control.group.catch_up().await?;
+    pub async fn remove_link(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
+        self.control.raft.catch_up().await?;
 
         // If there is nothing to remove, skip the access check: the command fails anyway.
         if *self.control.state().sections.site != Site::default() {
@@ -385,7 +406,7 @@ impl SiteService {
                 .current_link()
                 .is_ok_and(|link| link.terms.direction.sends())
         {
-            let sink = self.sinks.view(SITE, false).await?;
+            let sink = self.sinks.view(SITE_SINK_NAME, false).await?;
             if sink.waiting > 0 || !sink.copying.is_empty() || !sink.silent.is_empty() {
                 let reason = "the other site may not have all changes yet; wait until `ringfort site show` has none waiting, \
                            or add `--accept-loss`";
@@ -400,7 +421,7 @@ impl SiteService {
     }
 
     /// Sends all keys of the linked buckets again. Fails with 409 on a site that only receives.
-    pub async fn copy(&self, caller: &Caller) -> Result<(), NodeError> {
+    pub async fn resend_all_keys(&self, caller: &Caller) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
         if !self.current_link()?.terms.direction.sends() {
             return Err(Reason::Conflict
@@ -408,8 +429,8 @@ impl SiteService {
                 .into());
         }
 
-        let command = Command::Sink(sink::SinkCommand::Copy {
-            name: SITE.to_owned(),
+        let command = Command::Sink(sink::SinkCommand::StartFullCopy {
+            name: SITE_SINK_NAME.to_owned(),
         });
         self.control
             .submit_with_text(

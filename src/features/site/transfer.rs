@@ -1,5 +1,7 @@
-//! Packs the objects for the other site into messages (parcels), and merges the objects that come
-//! from it. A key that fails does not block the other keys.
+//! Moves data between this cluster and the other site, a cluster with which it replicates buckets.
+//! An object is a key's stored value with its version metadata. This module packs objects into
+//! messages (parcels), and merges the objects that arrive. A key that fails does not block the
+//! other keys.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,19 +12,19 @@ use ringfort_proto::change_log::change::{Cause, LoggedChange};
 use ringfort_proto::kv::map;
 
 use super::SiteService;
-use crate::errors::invalid;
+use crate::errors::invalid_field_error;
 use ringfort_base::id::PartitionId;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_kv::coordinator::absorb::ForeignObject;
 use ringfort_proto::change_log::pace::BatchSizer;
-use ringfort_proto::change_log::sink::SITE;
+use ringfort_proto::change_log::sink::SITE_SINK_NAME;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::level::Level;
 use ringfort_proto::refusal::Refused;
-use ringfort_proto::site::Terms;
-use ringfort_proto::site::exchange::{self, ChangedKey, Floors, KEYS_MAX, Parcel};
+use ringfort_proto::site::LinkTerms;
+use ringfort_proto::site::exchange::{self, ChangedKey, PARCEL_KEYS_MAX, Parcel, SitePurgeFloors};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
@@ -32,14 +34,15 @@ const CONCURRENCY_MAX: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long [`SiteService::next_batch`] waits for a change.
 const BATCH_WAIT: Duration = Duration::from_secs(3);
-/// [`SiteService::pack`] stops reading after this time, so that its caller does not time out.
+/// [`SiteService::pack_parcel`] stops reading after this time, so that its caller does not time
+/// out.
 const PACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A set of leased change log entries.
 pub(super) struct Batch {
-    pub(super) name: String,
+    pub(super) id: String,
     /// The number of log entries. Several entries may refer to the same key.
-    pub(super) entries: usize,
+    pub(super) entry_count: usize,
     pub(super) keys: Vec<ChangedKey>,
 }
 
@@ -56,7 +59,7 @@ impl StuckKeys {
         self.error.get_or_insert(error);
     }
 
-    pub(super) fn join(&mut self, other: Self) {
+    pub(super) fn merge(&mut self, other: Self) {
         if let Some(error) = other.error {
             self.add([], error);
         }
@@ -91,9 +94,9 @@ impl UnpackedParcel {
 }
 
 /// Returns the bucket and index key of a key. Fails unless the link covers its bucket.
-fn locate<'v>(
+fn bucket_and_index_key<'v>(
     view: &'v View,
-    terms: &Terms,
+    terms: &LinkTerms,
     changed_key: &ChangedKey,
 ) -> Result<(&'v Bucket, IndexKey), NodeError> {
     if !terms.buckets.contains(&changed_key.bucket) {
@@ -110,11 +113,12 @@ fn locate<'v>(
 }
 
 impl SiteService {
-    /// Returns this site's purge watermarks; see [`Floors`].
-    pub(super) fn purge_floors(&self) -> Floors {
-        let layout = self.control.state().layout.version;
-        Floors {
-            layout_version: layout,
+    /// Returns this site's purge floors, which show how far tombstones have been purged in each
+    /// partition; see [`SitePurgeFloors`].
+    pub(super) fn purge_floors(&self) -> SitePurgeFloors {
+        let layout_version = self.control.state().layout.version;
+        SitePurgeFloors {
+            layout_version,
             by_partition: PartitionId::all()
                 .map(|partition| self.store.purge_floor(partition))
                 .collect(),
@@ -130,22 +134,27 @@ impl SiteService {
         let started_at = time::mono();
 
         loop {
-            let taken = self
+            let leased_batch = self
                 .sinks
-                .take(SITE, sizer.entries_max(), sizer.bytes_max(), lease)
+                .lease_changes(
+                    SITE_SINK_NAME,
+                    sizer.entries_max(),
+                    sizer.bytes_max(),
+                    lease,
+                )
                 .await?;
 
-            if let Some(name) = taken.batch {
-                let entries = taken.changes.len();
+            if let Some(id) = leased_batch.batch_id {
+                let entry_count = leased_batch.changes.len();
                 let keys = ChangedKey::of(
-                    taken
+                    leased_batch
                         .changes
                         .into_iter()
                         .map(|(_, bucket, change)| (bucket, change)),
                 );
                 return Ok(Some(Batch {
-                    name,
-                    entries,
+                    id,
+                    entry_count,
                     keys,
                 }));
             }
@@ -158,8 +167,12 @@ impl SiteService {
         }
     }
 
-    pub(super) async fn confirm(&self, batch: &str) -> Result<(), NodeError> {
-        match self.sinks.confirm_batch(SITE, batch, Vec::new()).await {
+    pub(super) async fn confirm_batch(&self, batch: &str) -> Result<(), NodeError> {
+        match self
+            .sinks
+            .confirm_batch(SITE_SINK_NAME, batch, Vec::new())
+            .await
+        {
             // A machine has lost the batch's lease, so its changes will be delivered again.
             Err(NodeError::Control(Refused::Rejected { .. })) => Ok(()),
             result => result,
@@ -168,7 +181,11 @@ impl SiteService {
 
     /// Removes these keys from a batch, so that their changes stay undelivered when the batch is
     /// confirmed.
-    pub(super) async fn withhold(&self, batch: &str, keys: &[ChangedKey]) -> Result<(), NodeError> {
+    pub(super) async fn withhold_keys(
+        &self,
+        batch: &str,
+        keys: &[ChangedKey],
+    ) -> Result<(), NodeError> {
         let keys: Vec<_> = keys
             .iter()
             .map(|changed_key| (changed_key.bucket.as_str(), &changed_key.key))
@@ -176,17 +193,17 @@ impl SiteService {
         if keys.is_empty() {
             Ok(())
         } else {
-            self.sinks.withhold(SITE, batch, &keys).await
+            self.sinks.withhold_keys(SITE_SINK_NAME, batch, &keys).await
         }
     }
 
     async fn read_changed_key(
         &self,
         view: &View,
-        terms: &Terms,
+        terms: &LinkTerms,
         changed_key: ChangedKey,
     ) -> (ChangedKey, Result<Option<Arc<Object>>, NodeError>) {
-        let read = match locate(view, terms, &changed_key) {
+        let read = match bucket_and_index_key(view, terms, &changed_key) {
             Ok((bucket, key)) => {
                 self.kv
                     .read_acknowledged(bucket, &key, &changed_key.dots)
@@ -197,11 +214,11 @@ impl SiteService {
         (changed_key, read)
     }
 
-    /// Reads the current objects of as many keys as fit into one parcel. `level` is the format
-    /// level that the other site accepts.
-    pub(super) async fn pack(
+    /// Reads the current objects of as many keys as fit into one parcel. `level` is the version of
+    /// the data format that the other site accepts.
+    pub(super) async fn pack_parcel(
         &self,
-        terms: &Terms,
+        terms: &LinkTerms,
         level: Level,
         mut keys: Vec<ChangedKey>,
         sizer: BatchSizer,
@@ -217,7 +234,7 @@ impl SiteService {
         let mut keys_read = 0;
         let mut bytes = 0;
         while bytes < sizer.bytes_max()
-            && keys_read < KEYS_MAX
+            && keys_read < PARCEL_KEYS_MAX
             && started_at.elapsed() < PACK_TIMEOUT
             && let Some((changed_key, read)) = reads.next().await
         {
@@ -231,7 +248,7 @@ impl SiteService {
                         if level >= Level::FOUR {
                             object
                         } else {
-                            map::without_notes(object)
+                            map::without_add_notes(object)
                         },
                     ));
                 }
@@ -252,21 +269,21 @@ impl SiteService {
         }
     }
 
-    /// Merges a parcel into this site's data. `floors` are the purge watermarks that this site had
+    /// Merges a parcel into this site's data. `floors` are the purge floors that this site had
     /// before the other site read the parcel's objects.
-    pub(super) async fn unpack(
+    pub(super) async fn merge_parcel(
         &self,
-        terms: &Terms,
-        floors: &Floors,
+        terms: &LinkTerms,
+        floors: &SitePurgeFloors,
         parcel: Parcel,
     ) -> UnpackedParcel {
         let view = &*self.control.view();
         let mut unpacked = UnpackedParcel::default();
-        let mut admitted = Vec::new();
+        let mut valid_objects = Vec::new();
         for (changed_key, mut object) in parcel.objects {
             object.convert_op_expiry(parcel.steady_ms, SteadyTime::now().as_millis());
-            match self.admit(view, terms, floors, &changed_key, object) {
-                Ok(Some(foreign)) => admitted.push((changed_key, foreign)),
+            match self.validate_object(view, terms, floors, &changed_key, object) {
+                Ok(Some(foreign)) => valid_objects.push((changed_key, foreign)),
                 Ok(None) => unpacked.keys_to_reread.push(changed_key),
                 Err(error) => unpacked.stuck.add([changed_key], error),
             }
@@ -274,16 +291,16 @@ impl SiteService {
 
         // Log the changes for this site's sinks before merging. Otherwise, after a crash just after
         // the merge, the retry would find nothing new to log.
-        let logged = self
-            .log_all(
+        let logged_objects = self
+            .log_matching(
                 view,
-                admitted,
+                valid_objects,
                 |object| map::latest_write(object).is_none(),
                 &mut unpacked.stuck,
             )
             .await;
 
-        let (keys, objects_to_merge): (Vec<_>, Vec<_>) = logged.into_iter().unzip();
+        let (keys, objects_to_merge): (Vec<_>, Vec<_>) = logged_objects.into_iter().unzip();
         let outcomes = self.kv.merge_foreign_objects(view, &objects_to_merge).await;
         let mut merged_objects = Vec::new();
         for ((changed_key, foreign), outcome) in
@@ -296,10 +313,11 @@ impl SiteService {
             }
         }
 
-        // The records of `map` buckets are logged after the merge instead, because a sink reads a
-        // record at delivery time. They are logged on every attempt, so a retry cannot miss them.
+        // Changes of `map` buckets are logged after the merge instead, because for those a sink
+        // reads the merged value when it delivers the change. They are logged on every attempt, so
+        // a retry cannot miss them.
         unpacked.merged_count = self
-            .log_all(
+            .log_matching(
                 view,
                 merged_objects,
                 |object| map::latest_write(object).is_some(),
@@ -313,34 +331,39 @@ impl SiteService {
     }
 
     /// Validates an object from the other site. Returns `None` if the object was read before this
-    /// site's last purge or layout change, and so must be read again.
-    fn admit(
+    /// site last purged tombstones or moved the key's partition. Such an object could revive a
+    /// deleted value, so it must be read again.
+    fn validate_object(
         &self,
         view: &View,
-        terms: &Terms,
-        floors: &Floors,
+        terms: &LinkTerms,
+        floors: &SitePurgeFloors,
         changed_key: &ChangedKey,
         object: Object,
     ) -> Result<Option<ForeignObject>, NodeError> {
-        let (bucket, key) = locate(view, terms, changed_key)?;
-        if !exchange::is_sound(&object, bucket.definition.kind) {
-            return Err(invalid("parcel", "an object is malformed"));
+        let (bucket, key) = bucket_and_index_key(view, terms, changed_key)?;
+        if !exchange::is_valid_object(&object, bucket.definition.kind) {
+            return Err(invalid_field_error("parcel", "an object is malformed"));
         }
 
-        if object.live(0).next().is_some() {
+        if object.live_siblings(0).next().is_some() {
             self.disk.check_space()?;
         }
 
         let partition = key.partition();
-        let floor = floors.of(partition, view.assignment(partition).epoch);
-        Ok(floor
-            .filter(|floor| *floor >= self.store.purge_floor(partition))
-            .map(|floor| ForeignObject { key, object, floor }))
+        let purge_floor = floors.of(partition, view.assignment(partition).epoch);
+        Ok(purge_floor
+            .filter(|purge_floor| *purge_floor >= self.store.purge_floor(partition))
+            .map(|purge_floor| ForeignObject {
+                key,
+                object,
+                purge_floor,
+            }))
     }
 
     /// Logs the objects that pass `should_log` for this site's sinks. Adds the keys that fail to
     /// `stuck`, and returns all other objects.
-    async fn log_all(
+    async fn log_matching(
         &self,
         view: &View,
         objects: Vec<(ChangedKey, ForeignObject)>,
@@ -348,20 +371,20 @@ impl SiteService {
         stuck: &mut StuckKeys,
     ) -> Vec<(ChangedKey, ForeignObject)> {
         let log = |(changed_key, foreign): (ChangedKey, ForeignObject)| async move {
-            let logged = if should_log(&foreign.object) {
+            let log_result = if should_log(&foreign.object) {
                 self.log_for_sinks(view, &changed_key, &foreign).await
             } else {
                 Ok(())
             };
-            (changed_key, foreign, logged)
+            (changed_key, foreign, log_result)
         };
 
-        let mut logs = stream::iter(objects)
+        let mut log_writes = stream::iter(objects)
             .map(log)
             .buffer_unordered(CONCURRENCY_MAX);
         let mut succeeded = Vec::new();
-        while let Some((changed_key, foreign, logged)) = logs.next().await {
-            match logged {
+        while let Some((changed_key, foreign, log_result)) = log_writes.next().await {
+            match log_result {
                 Ok(()) => succeeded.push((changed_key, foreign)),
                 Err(error) => stuck.add([changed_key], error),
             }
@@ -376,7 +399,9 @@ impl SiteService {
         foreign: &ForeignObject,
     ) -> Result<(), NodeError> {
         let mut sinks = view.state.sections.sinks.by_name.iter();
-        if !sinks.any(|(name, sink)| name != SITE && sink.feeds.contains_key(&changed_key.bucket)) {
+        if !sinks.any(|(name, sink)| {
+            name != SITE_SINK_NAME && sink.feeds.contains_key(&changed_key.bucket)
+        }) {
             return Ok(());
         }
 
@@ -385,7 +410,7 @@ impl SiteService {
             let change = LoggedChange::for_map_write(
                 changed_key.key.clone(),
                 newest_write,
-                Cause::Site,
+                Cause::SecondSite,
                 WallTime::now().as_millis(),
             );
             return self.kv.log_for_all_sinks(view, bucket.id, change).await;
@@ -397,7 +422,7 @@ impl SiteService {
             .await?
             .unwrap_or_default();
 
-        for change in exchange::changes(
+        for change in exchange::changes_from_merge(
             &changed_key.key,
             &local_object,
             &foreign.object,

@@ -1,4 +1,6 @@
-//! The second site as the API, the console and the CLI show it.
+//! The second site as the API, the console and the CLI show it. A second site is another cluster
+//! with which this one replicates chosen buckets. One site creates an invite, and the other uses it
+//! to create the link.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -48,7 +50,7 @@ pub struct Invited {
 pub struct LinkRequest {
     /// The invite code: the last argument of the command that `ringfort site invite` printed.
     pub invite: Secret,
-    /// The buckets and the direction must match the invite.
+    /// The buckets to link. They and `direction` must match the invite.
     #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
     pub direction: Direction,
@@ -66,7 +68,7 @@ pub struct LinkRequest {
 pub struct SiteView {
     pub link: Option<LinkView>,
     pub invite: Option<OpenInvite>,
-    /// A warning about a risk of linking this cluster to another.
+    /// Set if linking this cluster to another could lose data. The text explains how.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
@@ -86,6 +88,7 @@ pub struct LinkView {
     pub cluster: String,
     pub buckets: Vec<String>,
     pub direction: Direction,
+    /// When the link was created.
     #[schemars(transform = schema::time)]
     pub since: String,
     /// The addresses of the other site. Empty on the site that only accepts connections.
@@ -101,7 +104,7 @@ pub struct LinkView {
     pub parked: u64,
     #[schemars(transform = schema::time)]
     pub last_contact: Option<String>,
-    /// The last error, which is kept after the link works again.
+    /// The last error. It is still shown after the link works again.
     pub last_error: Option<String>,
     #[schemars(transform = schema::time)]
     pub last_error_at: Option<String>,
@@ -137,7 +140,9 @@ pub struct Comparison {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BucketComparison {
     pub bucket: String,
+    /// The number of keys on this site.
     pub keys_here: u64,
+    /// The number of keys on the other site.
     pub keys_there: u64,
     /// The number of keys that differ between the sites.
     pub differing: u64,
@@ -149,7 +154,7 @@ pub struct BucketComparison {
 pub struct Difference {
     /// The key, percent-encoded if it is not UTF-8.
     pub key: String,
-    /// `only here`, `only there` or `other version`.
+    /// How the key differs: `only here` (on this site), `only there` or `other version`.
     #[schemars(transform = schema::one_of(&["only here", "only there", "other version"]))]
     pub how: String,
 }

@@ -1,5 +1,6 @@
-//! Copies a source's whole file, from a server or from `import_dir`, into an anonymous temporary
-//! file.
+//! Fetches the file of a source, which is a scheduled import into a bucket. The whole file is
+//! copied, from a server or from the directory in the setting `import_dir`, into an anonymous
+//! temporary file.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -29,12 +30,12 @@ use ringfort_transfer::import::text::Encoding;
 const FILE_BYTES_MAX: u64 = 1 << 30;
 /// How long a download may go without data from the server.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How many bytes from the start of a file are kept to detect its format, even if the file is
-/// gzipped.
+/// How many bytes from the start of a file are saved for detecting its format. This is enough even
+/// if the file is gzipped.
 const HEAD_BYTES: usize = 64 * 1024;
 const CHUNK_BYTES: u64 = 256 * 1024;
 const REDIRECTS_MAX: usize = 5;
-const CHUNKS_AHEAD: usize = 4;
+const BUFFERED_CHUNKS_MAX: usize = 4;
 /// A longer ETag is not stored. An unchanged file is then detected by its hash instead.
 const ETAG_BYTES_MAX: usize = 256;
 
@@ -50,27 +51,27 @@ pub(super) enum LocationError {
     #[error("`import_dir`: {0}")]
     BadImportDir(#[source] io::Error),
     #[error("the file is not below `import_dir`, which is {}", dir.display())]
-    Outside { dir: PathBuf },
+    OutsideImportDir { dir: PathBuf },
 }
 
 /// Information about a file that is collected while the file is copied.
 #[derive(Default)]
-pub(super) struct FileFacts {
-    pub(super) head: Vec<u8>,
+pub(super) struct FileInfo {
+    pub(super) first_bytes: Vec<u8>,
     pub(super) etag: Option<String>,
     /// The `charset` of the server's `Content-Type`.
     pub(super) charset: Option<Encoding>,
-    /// The last non-zero byte. Zero bytes are skipped because they are the other half of a UTF-16
-    /// character.
+    /// The last non-zero byte. Zero bytes are skipped so that a final line break is also found in
+    /// UTF-16.
     last_byte: u8,
     bytes: u64,
     hasher: IncrementalSha256,
 }
 
-impl FileFacts {
-    fn add(&mut self, chunk: &[u8]) -> Result<(), RunFailure> {
-        self.head
-            .extend(chunk.iter().take(HEAD_BYTES - self.head.len()));
+impl FileInfo {
+    fn add_chunk(&mut self, chunk: &[u8]) -> Result<(), RunFailure> {
+        self.first_bytes
+            .extend(chunk.iter().take(HEAD_BYTES - self.first_bytes.len()));
         self.last_byte = chunk
             .iter()
             .copied()
@@ -85,10 +86,10 @@ impl FileFacts {
         self.hasher.sum()
     }
 
-    /// Whether the file ends with a line break. Returns `None` for gzip files and workbooks, whose
-    /// readers detect truncation themselves.
+    /// Whether the file ends with a line break, which shows that its last line was not cut off.
+    /// Returns `None` for gzip files and spreadsheets, whose readers detect truncation themselves.
     pub(super) fn ends_in_newline(&self) -> Option<bool> {
-        compressed::advice(&self.head)
+        compressed::unpack_advice(&self.first_bytes)
             .is_none()
             .then_some(matches!(self.last_byte, b'\n' | b'\r'))
     }
@@ -115,15 +116,18 @@ pub(super) fn check_allowed(
     settings: &Settings,
 ) -> Result<(), LocationError> {
     match definition.origin() {
-        Some(_) => Endpoint::new(&definition.from, &settings.may_call)
+        Some(_) => Endpoint::new(&definition.location, &settings.outbound_allowlist)
             .map(drop)
             .map_err(LocationError::Endpoint),
-        None => locate(&definition.from, settings).map(drop),
+        None => resolve_import_path(&definition.location, settings).map(drop),
     }
 }
 
 /// Returns `import_dir` and the file's path in it. Symbolic links are not resolved yet.
-fn locate(from: &str, settings: &Settings) -> Result<(PathBuf, PathBuf), LocationError> {
+fn resolve_import_path(
+    from: &str,
+    settings: &Settings,
+) -> Result<(PathBuf, PathBuf), LocationError> {
     let dir = settings
         .import_dir
         .as_ref()
@@ -133,7 +137,7 @@ fn locate(from: &str, settings: &Settings) -> Result<(PathBuf, PathBuf), Locatio
     if path.starts_with(&dir) {
         Ok((dir, path))
     } else {
-        Err(LocationError::Outside { dir })
+        Err(LocationError::OutsideImportDir { dir })
     }
 }
 
@@ -144,34 +148,36 @@ pub(super) async fn fetch(
     etag: Option<&str>,
     settings: &Settings,
     disk: &DataDisk,
-) -> Result<Option<(File, FileFacts)>, RunFailure> {
-    let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
+) -> Result<Option<(File, FileInfo)>, RunFailure> {
+    let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
     let read = async move {
         if source.definition.origin().is_some() {
             return download(source, etag, settings, sender).await;
         }
 
-        let (dir, path) = locate(&source.definition.from, settings).map_err(unreachable_failure)?;
+        let (dir, path) = resolve_import_path(&source.definition.location, settings)
+            .map_err(unreachable_failure)?;
         worker::block("reading the file of a source", move || {
-            Ok(copy(&dir, &path, &sender))
+            Ok(copy_local_file(&dir, &path, &sender))
         })
         .await?
         .map(Some)
     };
-    let (facts, file) = tokio::join!(read, disk.spool_to_file(chunks));
+    let (info, file) = tokio::join!(read, disk.spool_to_file(chunks));
     let file = file?;
-    Ok(facts?.map(|facts| (file, facts)))
+    Ok(info?.map(|info| (file, info)))
 }
 
 /// Sends the request and follows redirects. The secret is sent only to the source's own scheme,
 /// host and port.
-async fn request(
+async fn get_following_redirects(
     source: &Source,
     etag: Option<&str>,
     settings: &Settings,
 ) -> Result<Response, RunFailure> {
-    let mut url = source.definition.from.clone();
-    let mut endpoint = Endpoint::new(&url, &settings.may_call).map_err(unreachable_failure)?;
+    let mut url = source.definition.location.clone();
+    let mut endpoint =
+        Endpoint::new(&url, &settings.outbound_allowlist).map_err(unreachable_failure)?;
     let mut secret = source.secret.as_ref().map(|secret| secret.reveal().trim());
     for _ in 0..=REDIRECTS_MAX {
         let response = get(settings, &mut endpoint, etag, secret).await?;
@@ -187,12 +193,12 @@ async fn request(
                 format!("the server answers {}, but {reason}", response.head.status),
             )
         };
-        url = call::location(&url, &response)
+        url = call::redirect_location(&url, &response)
             .ok_or_else(|| redirect_failure("names no valid address"))?;
         let next_endpoint = endpoint
-            .redirect_target(&url, &settings.may_call)
+            .redirect_target(&url, &settings.outbound_allowlist)
             .map_err(|error| redirect_failure(&error.to_string()))?;
-        if !next_endpoint.has_origin_of(&endpoint) {
+        if !next_endpoint.has_same_origin(&endpoint) {
             secret = None;
         }
 
@@ -205,7 +211,7 @@ async fn request(
     ))
 }
 
-pub fn charset(content_type: &str) -> Option<Encoding> {
+pub fn parse_charset(content_type: &str) -> Option<Encoding> {
     let mut parameters = content_type
         .split(';')
         .filter_map(|parameter| parameter.split_once('='));
@@ -219,7 +225,7 @@ async fn get(
     etag: Option<&str>,
     secret: Option<&str>,
 ) -> Result<Response, RunFailure> {
-    let stream = settings.calls.connect(endpoint).await.map_err(|error| {
+    let stream = settings.outbound.connect(endpoint).await.map_err(|error| {
         RunFailure::with_safe_detail(ImportFailure::Unreachable, error.to_string())
     })?;
 
@@ -274,8 +280,8 @@ async fn download(
     etag: Option<&str>,
     settings: &Settings,
     sender: ChunkSender,
-) -> Result<Option<FileFacts>, RunFailure> {
-    let mut response = request(source, etag, settings).await?;
+) -> Result<Option<FileInfo>, RunFailure> {
+    let mut response = get_following_redirects(source, etag, settings).await?;
     match response.head.status {
         StatusCode::OK => {}
         StatusCode::NOT_MODIFIED if etag.is_some() => return Ok(None),
@@ -311,39 +317,39 @@ async fn download(
         .filter(|etag| etag.len() <= ETAG_BYTES_MAX)
         .map(str::to_owned);
 
-    let mut facts = FileFacts {
+    let mut info = FileInfo {
         etag,
-        charset: header_text(header::CONTENT_TYPE).and_then(charset),
-        ..FileFacts::default()
+        charset: header_text(header::CONTENT_TYPE).and_then(parse_charset),
+        ..FileInfo::default()
     };
 
     loop {
         let chunk = timeout(STALL_TIMEOUT, response.next_chunk()).await;
         let cut_off_failure = |reason: &dyn std::fmt::Display| {
             RunFailure::new(
-                ImportFailure::CutOff,
-                format!("after {} bytes: {reason}", facts.bytes),
+                ImportFailure::DownloadCutOff,
+                format!("after {} bytes: {reason}", info.bytes),
             )
         };
         let chunk = chunk.map_err(|_timed_out| cut_off_failure(&stall_message()))?;
         let Some(chunk) = chunk.map_err(|error| cut_off_failure(&error))? else {
-            return Ok(Some(facts));
+            return Ok(Some(info));
         };
 
-        facts.add(&chunk)?;
+        info.add_chunk(&chunk)?;
         sender
             .send(Ok(chunk))
             .await
-            .map_err(|_full| spool_failure())?;
+            .map_err(|_send_error| spool_failure())?;
     }
 }
 
 fn spool_failure() -> RunFailure {
-    RunFailure::new(ImportFailure::NotReady, "the file cannot be kept")
+    RunFailure::new(ImportFailure::ClusterNotReady, "the file cannot be kept")
 }
 
 /// Copies a local file, and fails if it changes meanwhile. This function blocks.
-fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, RunFailure> {
+fn copy_local_file(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileInfo, RunFailure> {
     let read_failure = |error: io::Error| RunFailure {
         summary: Some(format!("reading the file fails: {}", error.kind())),
         ..unreachable_failure(format!("{}: {error}", path.display()))
@@ -353,7 +359,7 @@ fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, RunF
         let dir = dir.to_owned();
         return Err(RunFailure::new(
             ImportFailure::Unreadable,
-            LocationError::Outside { dir },
+            LocationError::OutsideImportDir { dir },
         ));
     }
 
@@ -374,7 +380,7 @@ fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, RunF
 
     check_size(metadata_before.len())?;
 
-    let mut facts = FileFacts::default();
+    let mut info = FileInfo::default();
     loop {
         let mut chunk = Vec::new();
         if (&file)
@@ -386,21 +392,21 @@ fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, RunF
             break;
         }
 
-        facts.add(&chunk)?;
+        info.add_chunk(&chunk)?;
         sender
             .blocking_send(Ok(chunk.into()))
-            .map_err(|_full| spool_failure())?;
+            .map_err(|_send_error| spool_failure())?;
     }
 
     let metadata_after = file.metadata().map_err(read_failure)?;
-    if [facts.bytes, metadata_after.len()] != [metadata_before.len(); 2]
+    if [info.bytes, metadata_after.len()] != [metadata_before.len(); 2]
         || metadata_after.modified().ok() != metadata_before.modified().ok()
     {
         return Err(unreachable_failure(
             "the file changed while it was read; write it under another name, then rename it",
         ));
     }
-    Ok(facts)
+    Ok(info)
 }
 
 #[cfg(test)]
@@ -415,10 +421,10 @@ mod tests {
         let path = dir.path().join("rows.csv");
         std::fs::write(&path, vec![b'x'; 1 << 20]).unwrap();
         let (sender, mut chunks) = mpsc::channel(1);
-        let copied = std::thread::scope(|scope| {
+        let copy_result = std::thread::scope(|scope| {
             let dir = dir.path();
             let path = &path;
-            let copying = scope.spawn(move || copy(dir, path, &sender));
+            let copy_thread = scope.spawn(move || copy_local_file(dir, path, &sender));
             assert!(chunks.blocking_recv().is_some());
             File::options()
                 .append(true)
@@ -427,10 +433,10 @@ mod tests {
                 .write_all(b"more")
                 .unwrap();
             while chunks.blocking_recv().is_some() {}
-            copying.join().unwrap()
+            copy_thread.join().unwrap()
         });
         assert!(
-            copied
+            copy_result
                 .err()
                 .unwrap()
                 .detail

@@ -1,5 +1,5 @@
-//! The alarm, the metrics and the support bundle part for sources. None of them quotes a file's
-//! contents.
+//! The alarm, the metrics and the support bundle part for sources, which import files into buckets
+//! on a schedule. None of them quotes a file's contents.
 
 use std::sync::atomic::Ordering;
 
@@ -14,12 +14,16 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sources::guard::ImportFailure;
-use ringfort_proto::sources::state::{RUNS_KEPT, Source};
+use ringfort_proto::sources::state::{RECENT_RUNS_MAX, Source};
 use ringfort_proto::tasks::state::Task;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<ImportFailure> {
+pub(super) fn current_failure(
+    state: &State,
+    source: &Source,
+    task: &Task,
+) -> Option<ImportFailure> {
     source.failure(
         task,
         state
@@ -33,8 +37,9 @@ pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<Imp
 /// Returns the failing sources. Paused sources are skipped, because the operator already knows
 /// about them.
 fn failing_sources(state: &State) -> impl Iterator<Item = (&String, ImportFailure)> {
-    let active = state.sources().filter(|(.., task)| !task.paused);
-    active.filter_map(|(name, source, task)| Some((name, failure(state, source, task)?)))
+    let unpaused_sources = state.sources().filter(|(.., task)| !task.paused);
+    unpaused_sources
+        .filter_map(|(name, source, task)| Some((name, current_failure(state, source, task)?)))
 }
 
 impl Sources {
@@ -55,32 +60,34 @@ impl Sources {
                     "Correct the file, or approve it if it is right. The command is `ringfort source approve {first_name}`."
                 )
             }
-            ImportFailure::Unreachable | ImportFailure::CutOff | ImportFailure::NoLength => {
+            ImportFailure::Unreachable
+            | ImportFailure::DownloadCutOff
+            | ImportFailure::NoLength => {
                 "Check the source's address, and the server or directory that has the file."
                     .to_owned()
             }
             ImportFailure::Denied | ImportFailure::WebPage => {
                 "Check the source's URL and its secret.".to_owned()
             }
-            ImportFailure::NotReady | ImportFailure::Interrupted => {
+            ImportFailure::ClusterNotReady | ImportFailure::Interrupted => {
                 "Check the other alarms, and run the source again.".to_owned()
             }
             ImportFailure::TooLarge
             | ImportFailure::Unreadable
             | ImportFailure::Empty
             | ImportFailure::LastLineCut
-            | ImportFailure::MostRowsGone
-            | ImportFailure::ColumnGone
+            | ImportFailure::MostRowsMissing
+            | ImportFailure::ColumnMissing
             | ImportFailure::RejectedRows
-            | ImportFailure::TooManyGone => {
+            | ImportFailure::TooManyRemovals => {
                 "Correct the file, or adapt the source to it.".to_owned()
             }
         };
-        let to_do = format!("{remedy} See why with `ringfort source show {first_name}`.");
+        let advice = format!("{remedy} See why with `ringfort source show {first_name}`.");
 
         let cause = describe_failures(sentences);
         Some(
-            Finding::new(Code::SourceFailed, Subject::Cluster, cause, to_do).with_resources(
+            Finding::new(Code::SourceFailed, Subject::Cluster, cause, advice).with_resources(
                 failures
                     .iter()
                     .map(|(name, _)| ResourceKind::Source.named(name)),
@@ -93,7 +100,7 @@ impl Subsystem for Sources {
     fn gauges(&self) -> Vec<Gauge> {
         let state = self.control.state();
         let gauge = |name, help, value| Gauge { name, help, value };
-        let [tries, rows] = [&self.finished_attempts, &self.rows_written]
+        let [attempts, rows] = [&self.finished_attempts, &self.rows_written]
             .map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge(
@@ -109,7 +116,7 @@ impl Subsystem for Sources {
             gauge(
                 "ringfort_source_tries_total",
                 "Tries of sources that this machine ran.",
-                tries,
+                attempts,
             ),
             gauge(
                 "ringfort_source_rows_written_total",
@@ -134,7 +141,7 @@ impl Subsystem for Sources {
                     resources: vec![ResourceKind::Source.named(name)],
                     reason: format!("source `{name}`: {summary}"),
                     count: 1,
-                    age_s: self.cluster.time_ms().saturating_sub(*tick_ms) / 1000,
+                    age_s: self.cluster.earliest_time_ms().saturating_sub(*tick_ms) / 1000,
                 },
             )
         };
@@ -162,7 +169,7 @@ impl Subsystem for Sources {
                     "state": source.state, "failure": source.failure, "runs": runs,
                 })
             };
-            json!({ "sources": self.views(RUNS_KEPT, false).into_iter().map(source_to_json).collect::<Vec<_>>() })
+            json!({ "sources": self.views(RECENT_RUNS_MAX, false).into_iter().map(source_to_json).collect::<Vec<_>>() })
         }))
     }
 }

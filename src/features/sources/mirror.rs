@@ -1,15 +1,16 @@
-//! For a source in mirror mode, finds and removes the bucket's keys that are no longer in the file.
-//! The bucket is scanned with quorum reads, and at most one page of keys is held in memory.
+//! A source imports a file into a bucket on a schedule. In mirror mode it also removes the bucket's
+//! keys that are no longer in the file. This module finds and removes those keys. The bucket is
+//! scanned with quorum reads, and at most one page of keys is held in memory.
 
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
 use crate::kv_requests::all_keys;
-use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET, ROWS_MAX};
+use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET, PEER_ROWS_MAX};
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_kv::list::walk::{Walk, WalkStep};
-use ringfort_kv::row_write::ExistingRow;
+use ringfort_kv::row_write::ExistingValuePolicy;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
@@ -42,7 +43,7 @@ impl<'f> VanishedKeys<'f> {
                 bucket.id,
                 all_keys(),
                 RowDetail::Brief,
-                ROWS_MAX,
+                PEER_ROWS_MAX,
                 permit,
             ),
             file_keys,
@@ -57,7 +58,7 @@ impl<'f> VanishedKeys<'f> {
 
         while page.len() < LIST_PAGE_MAX {
             match self.walk.try_next() {
-                WalkStep::Entry(entry) if entry.live_size_and_time(wall_ms).is_none() => {}
+                WalkStep::Entry(entry) if entry.size_and_modified_ms(wall_ms).is_none() => {}
                 WalkStep::Entry(entry) => {
                     self.scanned_keys += 1;
                     if !self.file_keys.contains(entry.key()) {
@@ -74,7 +75,7 @@ impl<'f> VanishedKeys<'f> {
 }
 
 /// Removes keys durably and returns how many.
-pub(super) async fn remove(
+pub(super) async fn remove_keys(
     imports: &Imports,
     bucket: &Bucket,
     keys: Vec<Key>,
@@ -86,7 +87,7 @@ pub(super) async fn remove(
     let mut writer = ImportWriter::new(
         imports.kv.clone(),
         bucket.clone(),
-        ExistingRow::Replace,
+        ExistingValuePolicy::Replace,
         report,
         progress,
     )
@@ -108,8 +109,8 @@ pub(super) async fn remove(
     let drain_progress = async { while progress_updates.recv().await.is_some() {} };
     match tokio::join!(removal, drain_progress).0 {
         Ok(report) => Ok(report.stored),
-        // Unwrap the error, because the wrapper reports a line of the file, and a removed key has
-        // none.
+        // Return the inner error. `Interrupted` would name a line of the file, but these keys are
+        // not in the file.
         Err(NodeError::Interrupted { source, .. }) => Err(*source),
         Err(error) => Err(error),
     }

@@ -1,5 +1,6 @@
-//! Runs one attempt of a source: fetches the file, compares it with the bucket, stores its rows,
-//! removes the rows that are no longer in the file, and reports the result.
+//! A source imports a file into a bucket on a schedule. Each scheduled run has one or more
+//! attempts. This module makes one attempt: it fetches the file, compares it with the bucket,
+//! stores its rows, removes the rows that are no longer in the file, and reports the result.
 
 use std::fs::File;
 use std::path::Path;
@@ -7,20 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::sources::fetch::FileFacts;
+use crate::sources::fetch::FileInfo;
 use crate::sources::mirror::VanishedKeys;
 use crate::sources::{Sources, fetch, mirror};
-use ringfort_base::limits::{TASK_POLL, TASK_RETRY_AFTER_MAX};
+use ringfort_base::limits::{TASK_POLL_INTERVAL, TASK_RETRY_AFTER_MAX};
 use ringfort_base::{compressed, time};
 use ringfort_control::consensus::Consensus as _;
-use ringfort_kv::row_write::ExistingRow;
+use ringfort_kv::row_write::ExistingValuePolicy;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::level::Level;
 use ringfort_proto::sources::definition::{Definition, FileFormat, Mode};
 use ringfort_proto::sources::guard::{Comparison, ImportFailure};
 use ringfort_proto::sources::state::{
-    Counts, Imported, Report, Run, Source, SourceCommand, SourceImportState,
+    Counts, ImportedFile, Report, Run, Source, SourceCommand, SourceImportState,
 };
 use ringfort_proto::tasks::ledger::{LedgerOutcome, RunResult};
 use ringfort_proto::tasks::scheduler::Lease;
@@ -33,7 +34,8 @@ use ringfort_transfer::import::rows::{Format, ParseOptions};
 use ringfort_transfer::import::text::{Encoding, is_web_page};
 use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, SurveyedFile, is_unicode_text};
 
-/// The maximum length of a run's `detail` text, which the control state stores with each run.
+/// The maximum length of a run's `detail` text, which is stored with each run in the metadata that
+/// Raft replicates.
 const DETAIL_BYTES_MAX: usize = 500;
 
 pub(super) struct RunFailure {
@@ -76,10 +78,10 @@ impl RunFailure {
 impl From<NodeError> for RunFailure {
     fn from(error: NodeError) -> Self {
         Self::new(
-            if matches!(error, NodeError::Unsuitable(_)) {
+            if matches!(error, NodeError::Unprocessable(_)) {
                 ImportFailure::Unreadable
             } else {
-                ImportFailure::NotReady
+                ImportFailure::ClusterNotReady
             },
             error,
         )
@@ -104,14 +106,14 @@ struct Attempt<'a> {
     lease_watch: LeaseWatch,
     run: Run,
     /// The source's state that is carried over from one run to the next.
-    memory: SourceImportState,
+    import_state: SourceImportState,
     /// A description of how the file's columns differ from those of the stored rows.
-    columns: Option<String>,
+    column_changes: Option<String>,
 }
 
 impl Sources {
     /// Runs an attempt and reports its result. Returns `None` if the source has been removed.
-    pub async fn run(
+    pub async fn run_attempt(
         &self,
         name: &str,
         lease: Lease,
@@ -131,15 +133,15 @@ impl Sources {
             .buckets
             .get(&source.definition.bucket)
             .filter(may_skip);
-        let last_import = bucket.and_then(|bucket| source.imported(lease.fence, bucket.id));
+        let last_import = bucket.and_then(|bucket| source.imported_file(lease.fence, bucket.id));
 
         let run = Run {
             tick_ms: lease.tick_ms,
             node_name: self.cluster.identity.name.clone(),
             ..Run::default()
         };
-        let memory = SourceImportState {
-            imported: None,
+        let import_state = SourceImportState {
+            imported_file: None,
             blocked_file: None,
             ..source.import_state.clone()
         };
@@ -151,14 +153,14 @@ impl Sources {
             lease,
             lease_watch,
             run,
-            memory,
-            columns: None,
+            import_state,
+            column_changes: None,
         };
         let result = attempt.import(last_import).await;
         let Attempt {
             mut run,
-            memory,
-            columns,
+            import_state,
+            column_changes,
             ..
         } = attempt;
 
@@ -181,21 +183,21 @@ impl Sources {
         tokio::time::sleep(retry_after.min(TASK_RETRY_AFTER_MAX)).await;
         run.detail
             .truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
-        run.set_columns(columns.as_deref());
+        run.set_column_changes(column_changes.as_deref());
         run.took_ms = time::millis(started_at.elapsed());
         self.record_metrics(name, run.counts);
 
         let outcome = run.outcome();
-        let is_last = retry_after > TASK_RETRY_AFTER_MAX
+        let is_last_attempt = retry_after > TASK_RETRY_AFTER_MAX
             || !run.failure.is_some_and(ImportFailure::is_transient);
-        let end = RunResult::new(outcome, &run.note(), self.cluster.time_ms());
+        let run_result = RunResult::new(outcome, &run.note(), self.cluster.earliest_time_ms());
         let report = Box::new(Report {
             fence: lease.fence,
             revision: source.revision,
             run,
-            end,
-            is_last,
-            import_state: memory,
+            task_result: run_result,
+            is_last_attempt,
+            import_state,
         });
         let command = Command::Source(SourceCommand::Report {
             name: name.to_owned(),
@@ -205,13 +207,13 @@ impl Sources {
         loop {
             match self
                 .control
-                .group
+                .raft
                 .propose(command.clone())
                 .await
                 .map_err(NodeError::from)
             {
                 Ok(_) | Err(NodeError::Control(_)) => return Some(outcome),
-                Err(_not_now) => tokio::time::sleep(TASK_POLL).await,
+                Err(_transient_error) => tokio::time::sleep(TASK_POLL_INTERVAL).await,
             }
         }
     }
@@ -239,57 +241,57 @@ impl Sources {
 }
 
 impl Attempt<'_> {
-    async fn import(&mut self, last_import: Option<&Imported>) -> Result<(), RunFailure> {
+    async fn import(&mut self, last_import: Option<&ImportedFile>) -> Result<(), RunFailure> {
         let settings = Arc::clone(&self.sources.settings.borrow());
         let etag = last_import.and_then(|last_import| last_import.etag.as_deref());
         let fetched =
             fetch::fetch(self.source, etag, &settings, &self.sources.imports.disk).await?;
         let etag = match fetched {
             None => etag.map(str::to_owned),
-            Some((_, facts))
-                if last_import.is_some_and(|last_import| last_import.hash == facts.hash()) =>
+            Some((_, file_info))
+                if last_import.is_some_and(|last_import| last_import.hash == file_info.hash()) =>
             {
-                facts.etag
+                file_info.etag
             }
-            Some((file, facts)) => return self.apply_file(file, facts).await,
+            Some((file, file_info)) => return self.apply_file(file, file_info).await,
         };
 
-        self.memory.imported = last_import.map(|last_import| Imported {
+        self.import_state.imported_file = last_import.map(|last_import| ImportedFile {
             fence: self.lease.fence,
             etag,
             ..last_import.clone()
         });
-        self.run.same_file = true;
+        self.run.is_file_unchanged = true;
         self.run.counts.unchanged = last_import.map_or(0, |last_import| last_import.rows);
         Ok(())
     }
 
     /// Updates the bucket to match a file, unless a safety check blocks the file until an operator
     /// approves it.
-    async fn apply_file(&mut self, file: File, facts: FileFacts) -> Result<(), RunFailure> {
+    async fn apply_file(&mut self, file: File, file_info: FileInfo) -> Result<(), RunFailure> {
         let definition = &self.source.definition;
-        let hash = facts.hash();
-        let mut parse_options = parse_options_for(definition, &facts.head)?;
+        let hash = file_info.hash();
+        let mut parse_options = parse_options_for(definition, &file_info.first_bytes)?;
 
         // Many servers declare Latin-1 for every file, so use their charset only for a file that is
         // not UTF-8.
         if parse_options.encoding.is_none()
-            && facts.charset.is_some()
+            && file_info.charset.is_some()
             && !is_unicode_file(&file).await?
         {
-            parse_options.encoding = facts.charset;
+            parse_options.encoding = file_info.charset;
         }
 
         let options = ImportOptions {
             parse_options,
-            existing: ExistingRow::Replace,
+            on_existing_key: ExistingValuePolicy::Replace,
         };
 
-        let mut surveyed = self.sources.imports.survey(file, options).await?;
-        let keys = surveyed.take_keys();
+        let mut surveyed_file = self.sources.imports.survey(file, options).await?;
+        let keys = surveyed_file.take_file_keys();
 
         let is_mirror = definition.mode == Mode::Mirror;
-        let (comparison, last_page) = if is_mirror {
+        let (comparison, last_vanished_page) = if is_mirror {
             self.compare(&keys).await?
         } else {
             Default::default()
@@ -297,36 +299,37 @@ impl Attempt<'_> {
 
         // An approval is revoked as soon as a different file arrives, so that the approved file is
         // checked again if it later reappears by accident.
-        self.memory
+        self.import_state
             .approved_file
             .take_if(|approved| *approved != hash);
-        let is_approved = self.memory.approved_file.is_some();
-        let lost_newline = self.memory.ends_in_newline && facts.ends_in_newline() == Some(false);
+        let is_approved = self.import_state.approved_file.is_some();
+        let has_lost_final_newline =
+            self.import_state.ends_in_newline && file_info.ends_in_newline() == Some(false);
         let failed_check = if is_mirror {
             Comparison {
-                lost_newline,
+                has_lost_final_newline,
                 ..comparison
             }
-            .approval_reason(definition.max_removed)
+            .approval_reason(definition.max_removed_percent)
         } else {
-            lost_newline.then_some(ImportFailure::LastLineCut)
+            has_lost_final_newline.then_some(ImportFailure::LastLineCut)
         };
         let failed_check = match failed_check {
             Some(failure) if !failure.stores_rows() => Some(failure),
-            _ if !is_approved && self.lacks_a_column(&surveyed, &keys).await? => {
-                Some(ImportFailure::ColumnGone)
+            _ if !is_approved && self.lacks_a_column(&surveyed_file, &keys).await? => {
+                Some(ImportFailure::ColumnMissing)
             }
             other => other,
         };
         let failed_check = if is_approved { None } else { failed_check };
-        self.memory.blocked_file = failed_check.map(|_| hash);
+        self.import_state.blocked_file = failed_check.map(|_| hash);
         let row_summary = if is_mirror {
             format!(
                 "the file lacks {} of {} rows",
-                comparison.vanished, comparison.keys
+                comparison.keys_missing_from_file, comparison.bucket_keys
             )
         } else {
-            format!("the file has {} rows", keys.rows)
+            format!("the file has {} rows", keys.row_count)
         };
         if let Some(failure) = failed_check
             && !failure.stores_rows()
@@ -334,21 +337,24 @@ impl Attempt<'_> {
             return Err(RunFailure::with_safe_detail(failure, row_summary));
         }
 
-        self.memory.keys_before_block = is_mirror.then_some(comparison.keys);
-        let bucket = self.store(surveyed).await?;
-        self.memory.ends_in_newline = facts.ends_in_newline() == Some(true);
+        self.import_state.keys_before_block = is_mirror.then_some(comparison.bucket_keys);
+        let bucket = self.store_rows(surveyed_file).await?;
+        self.import_state.ends_in_newline = file_info.ends_in_newline() == Some(true);
 
         // The bucket may have rejected rows that passed the earlier check of the file.
         let rejected = self.run.counts.rejected;
         let failed_check =
             failed_check.or((rejected > 0 && !is_approved).then_some(ImportFailure::RejectedRows));
-        self.memory.blocked_file = failed_check.map(|_| hash);
+        self.import_state.blocked_file = failed_check.map(|_| hash);
         if let Some(failure) = failed_check {
             if failure != ImportFailure::RejectedRows {
                 return Err(RunFailure::with_safe_detail(failure, row_summary));
             }
 
-            let summary = Some(format!("{rejected} of its {} rows are invalid", keys.rows));
+            let summary = Some(format!(
+                "{rejected} of its {} rows are invalid",
+                keys.row_count
+            ));
             return Err(RunFailure {
                 summary,
                 ..RunFailure::new(failure, &self.run.detail)
@@ -357,35 +363,36 @@ impl Attempt<'_> {
 
         // If all keys to remove fit into one page, which is the usual case, the bucket need not be
         // scanned again.
-        if comparison.vanished > last_page.len() as u64 {
+        if comparison.keys_missing_from_file > last_vanished_page.len() as u64 {
             self.remove_vanished(&bucket, &keys)
                 .await
                 .map_err(RunFailure::interrupted)?;
-        } else if !last_page.is_empty() {
-            self.remove(&bucket, last_page)
+        } else if !last_vanished_page.is_empty() {
+            self.remove(&bucket, last_vanished_page)
                 .await
                 .map_err(RunFailure::interrupted)?;
         }
 
-        self.memory.keys_before_block = None;
+        self.import_state.keys_before_block = None;
 
         // Record the import, which lets later runs skip an unchanged file, only on a first attempt.
-        // After a takeover, the previous node may still have had writes in flight.
-        let is_clean =
+        // During a later attempt, writes of an earlier attempt on another node may still be in
+        // flight.
+        let is_complete_import =
             self.lease.attempt_number == 1 && (self.run.counts.rejected == 0 || is_approved);
 
         // Do not record the import for a bucket with a TTL. If that TTL is removed, the next run
         // must rewrite these rows without an expiry.
         let has_no_ttl = bucket.definition.ttl_ms.is_none();
         let rows = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
-        let imported = Imported {
+        let imported = ImportedFile {
             fence: self.lease.fence,
             bucket: bucket.id,
             hash,
-            etag: facts.etag,
+            etag: file_info.etag,
             rows,
         };
-        self.memory.imported = (is_clean && has_no_ttl).then_some(imported);
+        self.import_state.imported_file = (is_complete_import && has_no_ttl).then_some(imported);
         Ok(())
     }
 
@@ -406,19 +413,19 @@ impl Attempt<'_> {
             return Ok(false);
         };
 
-        self.columns = file
+        self.column_changes = file
             .describe_lost_column(&self.sources.imports, name, bucket, keys)
             .await?;
 
-        Ok(self.columns.is_some())
+        Ok(self.column_changes.is_some())
     }
 
     /// Compares the file's keys with the bucket's. Also returns the last page of the keys that the
     /// file lacks.
     async fn compare(&self, file_keys: &FileKeys) -> Result<(Comparison, Vec<Key>), NodeError> {
         let mut comparison = Comparison {
-            rows: file_keys.rows,
-            rejected: file_keys.rejected,
+            file_rows: file_keys.row_count,
+            rejected_rows: file_keys.rejected_count,
             ..Comparison::default()
         };
         let view = self.sources.control.view();
@@ -428,25 +435,25 @@ impl Attempt<'_> {
         };
 
         let mut vanished = VanishedKeys::new(&self.sources.imports, bucket, file_keys).await?;
-        let mut last_page = Vec::new();
+        let mut last_vanished_page = Vec::new();
         while let Some(page) = vanished.next_page().await? {
-            comparison.vanished += page.len() as u64;
-            last_page = page;
+            comparison.keys_missing_from_file += page.len() as u64;
+            last_vanished_page = page;
         }
 
         let keys_before_blocked_file = self
-            .memory
+            .import_state
             .keys_before_block
             .filter(|keys| *keys > 0)
             .unwrap_or(u64::MAX);
-        comparison.keys = vanished
+        comparison.bucket_keys = vanished
             .scanned_keys
             .min(keys_before_blocked_file)
-            .max(comparison.vanished);
-        Ok((comparison, last_page))
+            .max(comparison.keys_missing_from_file);
+        Ok((comparison, last_vanished_page))
     }
 
-    async fn store(&mut self, surveyed: SurveyedFile) -> Result<Bucket, RunFailure> {
+    async fn store_rows(&mut self, surveyed_file: SurveyedFile) -> Result<Bucket, RunFailure> {
         let imports = &self.sources.imports;
         let name = &self.source.definition.bucket;
         let caller = Caller {
@@ -454,7 +461,7 @@ impl Attempt<'_> {
             ..Caller::local()
         };
         let import = imports
-            .prepare(&caller, name, surveyed, Some(self.lease_watch.clone()))
+            .prepare(&caller, name, surveyed_file, Some(self.lease_watch.clone()))
             .await?;
 
         let bucket = self.sources.control.local_bucket(name)?;
@@ -463,7 +470,7 @@ impl Attempt<'_> {
             .await
             .map_err(RunFailure::interrupted)?;
 
-        self.columns = report.columns;
+        self.column_changes = report.columns;
         self.run.counts = Counts {
             added: report.stored - report.changed,
             changed: report.changed,
@@ -496,11 +503,11 @@ impl Attempt<'_> {
         // Stop if the source's definition has changed, because the bucket may then have other
         // writers.
         if self.sources.control.state().source(self.name)?.0.revision != self.source.revision {
-            return Err(NodeError::Unsuitable(
+            return Err(NodeError::Unprocessable(
                 "the source was changed during the run".to_owned(),
             ));
         }
-        self.run.counts.removed += mirror::remove(
+        self.run.counts.removed += mirror::remove_keys(
             &self.sources.imports,
             bucket,
             keys,
@@ -519,8 +526,8 @@ async fn is_unicode_file(file: &File) -> Result<bool, NodeError> {
 
 fn parse_options_for(definition: &Definition, head: &[u8]) -> Result<ParseOptions, RunFailure> {
     if compressed::gunzipped(head)
-        .and_then(compressed::head)
-        .is_ok_and(|plain| is_web_page(&plain))
+        .and_then(compressed::read_head)
+        .is_ok_and(|decompressed| is_web_page(&decompressed))
     {
         return Err(RunFailure::new(
             ImportFailure::WebPage,
@@ -530,7 +537,7 @@ fn parse_options_for(definition: &Definition, head: &[u8]) -> Result<ParseOption
 
     let format = match (
         definition.format,
-        Format::from_extension(Path::new(definition.public_from())),
+        Format::from_extension(Path::new(definition.location_without_query())),
     ) {
         (Some(FileFormat::Csv), _) => Format::Csv,
         (Some(FileFormat::Ndjson), _) => Format::Ndjson,

@@ -1,4 +1,5 @@
-//! Sources and their runs as the API, the console and the CLI show them.
+//! Sources and their runs as the API, the console and the CLI show them. A source imports a file
+//! into a bucket on a schedule.
 
 use std::sync::Arc;
 
@@ -34,7 +35,8 @@ pub struct SourceView {
     pub running_on: Option<String>,
     /// Why the source is failing, if it needs an operator's attention.
     pub failure: Option<String>,
-    /// The SHA-256 of the file that is blocked until an operator approves it.
+    /// The SHA-256 of a file that failed a safety check, and is blocked until an operator approves
+    /// it.
     pub held: Option<String>,
     /// The source's runs, the latest first.
     pub runs: Vec<SourceRunView>,
@@ -79,7 +81,7 @@ impl SourceRunView {
             took_ms: run.took_ms,
             outcome: SourceOutcome::from_name(run.outcome().name()),
             counts: run.counts,
-            same_file: run.same_file,
+            same_file: run.is_file_unchanged,
             failure: run.failure.map(|failure| failure.text().to_owned()),
             detail: Some(run.detail_and_columns().0.to_owned())
                 .filter(|detail| may_define && !detail.is_empty()),
@@ -124,11 +126,12 @@ impl Sources {
         ))
     }
 
-    /// Returns a control state that contains the source. If the local state lacks it, this node
-    /// first catches up with the leader, because another node may just have created the source.
+    /// Returns the cluster's metadata, or fails if it has no such source. If this node does not
+    /// know the source, it first catches up with the Raft leader, because another node may just
+    /// have created the source.
     pub(super) async fn state_with_source(&self, name: &str) -> Result<Arc<State>, NodeError> {
         if self.control.state().source(name).is_err() {
-            let _no_leader = self.control.group.catch_up().await;
+            let _catch_up_result = self.control.raft.catch_up().await;
         }
         let state = self.control.state();
         state.source(name)?;
@@ -149,17 +152,17 @@ impl Sources {
             paused,
             next,
             ..
-        } = TaskView::new(name, task, self.cluster.time_ms(), false);
+        } = TaskView::new(name, task, self.cluster.earliest_time_ms(), false);
         let from = if may_define {
-            &source.definition.from
+            &source.definition.location
         } else {
-            source.definition.public_from()
+            source.definition.location_without_query()
         };
         SourceView {
             name,
             definition: Document {
                 from: from.to_owned(),
-                ..source.definition.document(&task.definition)
+                ..source.definition.to_document(&task.definition)
             },
             has_secret: source.secret.is_some(),
             schedule,
@@ -169,7 +172,8 @@ impl Sources {
             running_on: task
                 .current_attempt()
                 .map(|current| current.holder.node.clone()),
-            failure: health::failure(state, source, task).map(|failure| failure.text().to_owned()),
+            failure: health::current_failure(state, source, task)
+                .map(|failure| failure.text().to_owned()),
             held: source
                 .import_state
                 .blocked_file

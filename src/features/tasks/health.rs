@@ -1,5 +1,5 @@
-//! The alarm and the metrics for tasks, and their run histories in a support bundle. None of them
-//! quotes a program's response.
+//! The alarm and the metrics for scheduled tasks, and their run histories in a support bundle. None
+//! of them quotes the response of a program that a task calls.
 
 use serde_json::{Value, json};
 
@@ -18,28 +18,28 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
 /// How many of each task's runs a support bundle includes: enough for a month of a nightly task.
-const BUNDLE_ROWS: usize = 30;
+const BUNDLE_RUNS_PER_TASK: usize = 30;
 
 impl TaskService {
-    pub(super) fn record_connection(&self, task: &str, error: Option<&CallError>) {
+    pub(super) fn record_connect_result(&self, task: &str, error: Option<&CallError>) {
         let state = self.control.state();
         let mut errors = self.connect_errors.lock();
-        errors.retain(|name, _| name != task && state.tasks.all.contains_key(name));
+        errors.retain(|name, _| name != task && state.tasks.by_name.contains_key(name));
         errors.extend(error.map(|error| (task.to_owned(), (SteadyTime::now(), error.to_string()))));
     }
 
-    /// Returns the failing tasks with their reasons. Sources are left out, because they have their
-    /// own alarm.
-    fn failing_tasks(&self, on: On) -> Vec<(String, String)> {
+    /// Returns the failing tasks with their reasons. Sources (scheduled file imports) are left out,
+    /// because they have their own alarm.
+    fn failing_tasks(&self, placement: On) -> Vec<(String, String)> {
         let state = self.control.state();
-        let now_ms = self.cluster.time_ms();
-        let tasks = if on == On::One {
+        let now_ms = self.cluster.earliest_time_ms();
+        let tasks = if placement == On::One {
             self.cluster_dispatcher.tasks()
         } else {
             self.local_dispatcher.tasks()
         };
-        let matching_tasks = tasks.all.iter().filter(|(name, task)| {
-            task.definition.on == on && !state.sections.sources.contains_key(*name)
+        let matching_tasks = tasks.by_name.iter().filter(|(name, task)| {
+            task.definition.runs_on == placement && !state.sections.sources.contains_key(*name)
         });
         matching_tasks
             .filter_map(|(name, task)| Some((name.clone(), health::failure(task, now_ms)?)))
@@ -67,20 +67,20 @@ impl Subsystem for TaskService {
                 format!(" on {}", identity.name),
             ),
         ];
-        let finding = |(on, subject, node_suffix): (On, Subject, String)| {
-            let failures = self.failing_tasks(on);
+        let finding = |(placement, subject, node_suffix): (On, Subject, String)| {
+            let failures = self.failing_tasks(placement);
             let (first_name, _) = failures.first()?;
             let sentences = failures
                 .iter()
                 .map(|(name, reason)| format!("The task `{name}` failed{node_suffix}: {reason}."));
 
-            let to_do = format!(
+            let remedy = format!(
                 "See the details of each run with `ringfort task runs {first_name}`. The alarm ends when a run \
                  succeeds, when a program runs a task that should always run, or when you pause the task."
             );
             let cause = describe_failures(sentences);
             Some(
-                Finding::new(Code::TaskFailing, subject, cause, to_do).with_resources(
+                Finding::new(Code::TaskFailing, subject, cause, remedy).with_resources(
                     failures
                         .iter()
                         .map(|(name, _)| ResourceKind::Task.named(name)),
@@ -120,7 +120,7 @@ impl Subsystem for TaskService {
                 .into_iter()
                 .filter(|view| !state.sections.sources.contains_key(&view.name))
             {
-                let Some(task) = state.tasks.all.get(&view.name) else {
+                let Some(task) = state.tasks.by_name.get(&view.name) else {
                     continue;
                 };
 
@@ -132,12 +132,13 @@ impl Subsystem for TaskService {
                     ]
                     .into_iter()
                     .find(|it| run.outcome == Some(RunOutcome::from_name(it.name())));
-                    let failure = outcome
-                        .and_then(|outcome| health::reason(&task.definition, outcome, &run.note));
+                    let failure = outcome.and_then(|outcome| {
+                        health::failure_reason(&task.definition, outcome, &run.note)
+                    });
                     json!({ "at": run.tick, "by": run.by, "verdict": run.result(), "tries": run.try_number, "took_ms": run.took_ms, "failure": failure })
                 };
                 let runs = self
-                    .runs(&view.name, None, BUNDLE_ROWS, false)
+                    .run_history(&view.name, None, BUNDLE_RUNS_PER_TASK, false)
                     .await
                     .map(|page| page.runs)
                     .unwrap_or_default();

@@ -1,7 +1,9 @@
-//! A ledger is a task's run history. Its latest rows are in the task's state. This module copies
-//! them into an internal bucket, and reads a ledger from both places.
+//! A ledger is the run history of a scheduled task. Its latest rows are stored with the task itself
+//! (the task's state). This module copies them into an internal bucket for long-term storage, and
+//! reads a ledger from both places.
 //!
-//! A row's key is `TASK-ID/POSITION`, so two leaders that copy the same row write the same key.
+//! A row's key is `TASK-ID/POSITION`, so two successive Raft leaders that copy the same row write
+//! the same key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,12 +21,12 @@ use ringfort_kv::list::Range;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::rows::{RowDetail, ScanOrder};
 use ringfort_proto::tasks::definition::On;
-use ringfort_proto::tasks::ledger::{BUCKET, LedgerOutcome, LedgerRow};
+use ringfort_proto::tasks::ledger::{LEDGER_BUCKET, LedgerOutcome, LedgerRow};
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::state::{CLOCK_STEP_MS_MAX, Task, TaskChange};
 use ringfort_runtime::error::NodeError;
 
-const COPY_EVERY: Duration = Duration::from_secs(1);
+const COPY_INTERVAL: Duration = Duration::from_secs(1);
 /// A bound that sorts after every position.
 const POSITION_END: &str = "~";
 
@@ -51,9 +53,9 @@ struct LedgerPage {
 
 impl TaskService {
     /// A row's position in its ledger, and the node's name if the task runs on each node.
-    fn position(&self, task: &Task, row: &LedgerRow) -> (String, Option<String>) {
+    fn position_and_node(&self, task: &Task, row: &LedgerRow) -> (String, Option<String>) {
         let identity = &self.cluster.identity;
-        match task.definition.on {
+        match task.definition.runs_on {
             On::One => (format!("{:016x}", row.number), None),
             On::Each => (
                 format!(
@@ -71,18 +73,21 @@ impl TaskService {
         // Maps the id of each task to the number of its last copied row.
         let mut last_copied_rows: BTreeMap<u64, u64> = BTreeMap::new();
         loop {
-            tokio::time::sleep(COPY_EVERY).await;
+            tokio::time::sleep(COPY_INTERVAL).await;
             let previously_copied = std::mem::take(&mut last_copied_rows);
 
             for dispatcher in [&self.cluster_dispatcher, &self.local_dispatcher]
                 .into_iter()
                 .filter(|it| it.leadership().is_some())
             {
-                for (name, task) in &dispatcher.tasks().all {
-                    let last_copied = last_copied_rows
+                for (name, task) in &dispatcher.tasks().by_name {
+                    let last_copied_row = last_copied_rows
                         .entry(task.id)
                         .or_insert(previously_copied.get(&task.id).copied().unwrap_or(0));
-                    if let Err(error) = self.copy_rows(dispatcher, name, task, last_copied).await {
+                    if let Err(error) = self
+                        .copy_rows(dispatcher, name, task, last_copied_row)
+                        .await
+                    {
                         tracing::debug!(task = name, %error, "rows of the ledger are copied later");
                     }
                 }
@@ -95,27 +100,31 @@ impl TaskService {
         dispatcher: &Dispatcher,
         name: &str,
         task: &Task,
-        last_copied: &mut u64,
+        last_copied_row: &mut u64,
     ) -> Result<(), NodeError> {
         let view = self.control.view();
-        let after = *last_copied;
-        let Some(bucket) = view.state.buckets.get(BUCKET) else {
+        let after = *last_copied_row;
+        let Some(bucket) = view.state.buckets.get(LEDGER_BUCKET) else {
             return Ok(());
         };
 
-        for row in task.rows.settled().filter(|row| row.number > after) {
-            let (position, node) = self.position(task, row);
+        for row in task
+            .ledger_rows
+            .final_rows()
+            .filter(|row| row.number > after)
+        {
+            let (position, node) = self.position_and_node(task, row);
             let key = Key::new(format!("{}/{position}", task.id).into_bytes())?;
             let body = Blob(row.encode(node.as_deref()).into());
             let action = put_action("application/octet-stream", body);
             Box::pin(self.kv.put_internal(&view, bucket, &key, action)).await?;
-            *last_copied = row.number;
+            *last_copied_row = row.number;
             if !matches!(
                 row.result.outcome,
                 LedgerOutcome::Ok | LedgerOutcome::Skipped
             ) {
                 // The run's note is not logged. It may contain anything that a program responded
-                // with, and logs leave the site in support bundles.
+                // with, and logs are sent to outsiders in support bundles.
                 let tick = tick_text(row.ticks.first_ms);
                 let outcome = row.result.outcome.name();
                 tracing::warn!(
@@ -129,11 +138,11 @@ impl TaskService {
 
         // Remove copied rows from the task's state only when they have piled up, so that one
         // command removes several.
-        if task.rows.all().len() >= 2 * LEDGER_ROWS_KEPT {
+        if task.ledger_rows.all().len() >= 2 * LEDGER_ROWS_KEPT {
             dispatcher
                 .commit(
                     TaskChange::Trim {
-                        last_copied_row: *last_copied,
+                        last_copied_row: *last_copied_row,
                     }
                     .into_command(name),
                 )
@@ -144,7 +153,7 @@ impl TaskService {
 
     /// Returns a page of a task's ledger. If the bucket cannot be read, the first page is marked as
     /// incomplete, and a request for a later page fails.
-    pub async fn runs(
+    pub async fn run_history(
         &self,
         name: &str,
         before: Option<&str>,
@@ -158,13 +167,18 @@ impl TaskService {
         // The rows of a task that runs on each node sort by their scheduled time. Rows that a wrong
         // clock dated in the future are listed last, or they would hide the latest runs until that
         // date.
-        let horizon = format!("{:016x}", self.cluster.time_ms() + CLOCK_STEP_MS_MAX);
-        let ranges = match (task.definition.on, before) {
+        let future_start = format!(
+            "{:016x}",
+            self.cluster.earliest_time_ms() + CLOCK_STEP_MS_MAX
+        );
+        let ranges = match (task.definition.runs_on, before) {
             (On::One, _) => vec![""..before.unwrap_or(POSITION_END)],
-            (On::Each, Some(before)) if before > horizon.as_str() => vec![horizon.as_str()..before],
+            (On::Each, Some(before)) if before > future_start.as_str() => {
+                vec![future_start.as_str()..before]
+            }
             (On::Each, _) => vec![
-                ""..before.unwrap_or(&horizon),
-                horizon.as_str()..POSITION_END,
+                ""..before.unwrap_or(&future_start),
+                future_start.as_str()..POSITION_END,
             ],
         };
 
@@ -203,19 +217,19 @@ impl TaskService {
         result: &mut LedgerPage,
     ) {
         let mut rows = BTreeMap::new();
-        for row in task.rows.all() {
-            let (position, node) = self.position(task, row);
+        for row in task.ledger_rows.all() {
+            let (position, node) = self.position_and_node(task, row);
             rows.insert(position, run_view_with_output(row, node));
         }
 
-        if let Some(bucket) = self.control.state().buckets.get(BUCKET) {
+        if let Some(bucket) = self.control.state().buckets.get(LEDGER_BUCKET) {
             let prefix = format!("{}/", task.id);
             let [lowest, after] = [positions.start, positions.end]
                 .map(|position| format!("{prefix}{position}").into_bytes());
             let range = Range {
                 prefix: prefix.clone().into_bytes(),
                 after,
-                direction: ScanOrder::Back,
+                direction: ScanOrder::Backward,
             };
             match self
                 .kv
@@ -223,7 +237,7 @@ impl TaskService {
                 .await
             {
                 Ok((page, values)) => {
-                    result.has_more = page.next.is_some()
+                    result.has_more = page.resume_after.is_some()
                         && page.keys.iter().all(|listed| *listed.key >= *lowest);
                     rows.extend(page.keys.iter().zip(values).filter_map(|(listed, value)| {
                         let position = std::str::from_utf8(&listed.key)
@@ -249,6 +263,6 @@ impl TaskService {
 fn run_view_with_output(row: &LedgerRow, node: Option<String>) -> RunView {
     RunView {
         output: row.result.note_and_output().1.map(str::to_owned),
-        ..RunView::of_row(row, node)
+        ..RunView::from_ledger_row(row, node)
     }
 }

@@ -1,5 +1,6 @@
-//! The background work for tasks. Each node polls its schedulers, and competes to run the tasks
-//! that have a `call`, which names a program's URL, an export of the app or a source. In a cluster
+//! The background work for scheduled tasks. Each node polls its schedulers, and competes with the
+//! other nodes to run the tasks that have a `call`. A `call` names what to run: the URL of an
+//! outside program, a function of the deployed app, or a source (a file import). In a cluster
 //! without tasks and programs, this module sets no timer and sends no message.
 
 use std::collections::BTreeMap;
@@ -14,8 +15,8 @@ use tokio::time::{sleep, timeout};
 use crate::app_jobs::{AppJob, JobError};
 use crate::tasks::TaskService;
 use ringfort_base::limits::{
-    NODE_HEARTBEAT_TIMEOUT_MS, TASK_POLL, TASK_POLL_DELAY_MS_MAX, TASK_RETRY_AFTER_MAX,
-    TASK_RETRY_MS,
+    NODE_HEARTBEAT_TIMEOUT_MS, TASK_FIRST_RETRY_DELAY_MS, TASK_POLL_DELAY_MS_MAX,
+    TASK_POLL_INTERVAL, TASK_RETRY_AFTER_MAX,
 };
 use ringfort_base::time;
 use ringfort_net::call::EndpointError;
@@ -31,7 +32,7 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// The maximum back-off of a node that cannot connect to a task's program.
-const TASK_REFUSED_PAUSE_MAX: Duration = Duration::from_secs(30);
+const CONNECT_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// How long a stopping node keeps serving while it waits for its calls to finish.
 const TASK_STOP_WAIT: Duration = Duration::from_secs(5);
 
@@ -40,7 +41,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_TIMEOU
 
 /// Why a task's program was not called.
 #[derive(Debug, thiserror::Error)]
-enum NotCalled {
+enum NotCalledError {
     #[error(transparent)]
     Endpoint(#[from] EndpointError),
     #[error(transparent)]
@@ -54,17 +55,19 @@ impl TaskService {
     /// off is repeated by another node.
     pub async fn finish_calls(&self) {
         self.waiter_permits.close();
-        let _cut_off = timeout(TASK_STOP_WAIT, self.running_calls.write()).await;
+        let _timeout_result = timeout(TASK_STOP_WAIT, self.running_calls.write()).await;
     }
 
-    /// Polls the local scheduler, and keeps one runner alive for each task with a `call`. Never
-    /// waits for the control group.
-    async fn keep_runners(self: &Arc<Self>) {
+    /// Polls the local scheduler, and keeps one [`Self::run_task`] loop (a runner) alive for each
+    /// task with a `call`. Never waits for Raft.
+    async fn supervise_runners(self: &Arc<Self>) {
         let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         loop {
             self.sync_local_definitions().await;
             self.local_dispatcher
-                .poll(self.cluster.time_ms(), |name| self.is_held(name))
+                .poll(self.cluster.earliest_time_ms(), |name| {
+                    self.is_on_hold(name)
+                })
                 .await;
 
             runners.retain(|_, runner| !runner.is_finished());
@@ -74,7 +77,7 @@ impl TaskService {
                 self.local_dispatcher.tasks(),
             ] {
                 for (name, _) in tasks
-                    .all
+                    .by_name
                     .iter()
                     .filter(|(_, task)| task.definition.call.is_some())
                 {
@@ -84,24 +87,25 @@ impl TaskService {
                 }
             }
 
-            sleep(TASK_POLL).await;
+            sleep(TASK_POLL_INTERVAL).await;
         }
     }
 
-    /// Whether the task is on hold because this cluster is a restored copy that has not been
-    /// promoted yet.
-    fn is_held(&self, name: &str) -> bool {
+    /// Whether the task is on hold because this cluster was restored as a copy of another cluster,
+    /// and an operator has not yet promoted it to take that cluster's place.
+    fn is_on_hold(&self, name: &str) -> bool {
         let state = self.control.state();
         state
             .tasks
-            .all
+            .by_name
             .get(name)
             .is_some_and(|task| state.task_awaits_promotion(&task.definition))
     }
 
     fn callable_definition(&self, name: &str) -> Option<Definition> {
         let tasks = self.dispatcher_of(name).tasks();
-        Some(tasks.all.get(name)?.definition.clone()).filter(|definition| definition.call.is_some())
+        Some(tasks.by_name.get(name)?.definition.clone())
+            .filter(|definition| definition.call.is_some())
     }
 
     /// Competes with the other nodes for the attempts of a task, for as long as the task has a
@@ -110,15 +114,15 @@ impl TaskService {
         let mut backoff = Duration::ZERO;
         let mut holder = self.new_holder(None);
         while !self.is_stopping() && self.callable_definition(&name).is_some() {
-            if self.is_held(&name) {
+            if self.is_on_hold(&name) {
                 sleep(HEARTBEAT_INTERVAL).await;
                 continue;
             }
 
             let calls_app = self
                 .callable_definition(&name)
-                .is_some_and(|it| it.app_function().is_some() && it.on == On::One);
-            if calls_app && self.cluster.yields_work() {
+                .is_some_and(|it| it.app_function().is_some() && it.runs_on == On::One);
+            if calls_app && self.cluster.should_hand_over_work() {
                 sleep(HEARTBEAT_INTERVAL).await;
                 continue;
             }
@@ -128,7 +132,7 @@ impl TaskService {
             let (wait_ms, idle_pause) = if self.cluster.is_draining_or_stopping() {
                 (0, HEARTBEAT_INTERVAL)
             } else {
-                (TASK_POLL_DELAY_MS_MAX, TASK_POLL)
+                (TASK_POLL_DELAY_MS_MAX, TASK_POLL_INTERVAL)
             };
             let Ok(Some(lease)) = self
                 .acquire_attempt(&name, &holder, Duration::from_millis(wait_ms))
@@ -140,11 +144,11 @@ impl TaskService {
 
             holder = self.new_holder(None);
             let renewer = LeaseRenewer::new(lease.valid_for_ms);
-            let watch = renewer.watch();
+            let lease_watch = renewer.watch();
             let outcome = tokio::select! {
                 biased;
-                outcome = Box::pin(self.run_attempt(&name, lease, watch)) => outcome,
-                () = self.keep_lease(&name, lease.fence, renewer) => None,
+                outcome = Box::pin(self.run_attempt(&name, lease, lease_watch)) => outcome,
+                () = self.keep_renewing_lease(&name, lease.fence, renewer) => None,
             };
 
             if let Some(outcome) = outcome
@@ -160,16 +164,17 @@ impl TaskService {
             backoff = match outcome {
                 None | Some(LedgerOutcome::Ok) => Duration::ZERO,
                 Some(LedgerOutcome::Missed) => {
-                    (backoff * 2).clamp(HEARTBEAT_INTERVAL, TASK_REFUSED_PAUSE_MAX)
+                    (backoff * 2).clamp(HEARTBEAT_INTERVAL, CONNECT_BACKOFF_MAX)
                 }
                 Some(_) => {
-                    Duration::from_millis(TASK_RETRY_MS << lease.attempt_number.saturating_sub(1))
-                        + HEARTBEAT_INTERVAL / 2
+                    Duration::from_millis(
+                        TASK_FIRST_RETRY_DELAY_MS << lease.attempt_number.saturating_sub(1),
+                    ) + HEARTBEAT_INTERVAL / 2
                 }
             };
             let run_is_over = |tasks: &Tasks| {
                 tasks
-                    .all
+                    .by_name
                     .get(&name)
                     .and_then(|task| task.run.as_ref())
                     .is_none_or(|run| run.tick_ms != lease.tick_ms)
@@ -183,9 +188,9 @@ impl TaskService {
         }
     }
 
-    /// Sends heartbeats until the attempt is over. While there is no leader, the call continues,
-    /// and its result is accepted unless another node has taken over the run.
-    async fn keep_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
+    /// Sends heartbeats until the attempt is over. While there is no Raft leader, the call
+    /// continues, and its result is accepted unless another node has taken over the run.
+    async fn keep_renewing_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
             match self.renew_attempt(name, fence).await {
@@ -193,8 +198,8 @@ impl TaskService {
                 Err(NodeError::Control(_)) => {
                     drop(renewer);
 
-                    // Wait one more interval, because a report may be in flight or the program may
-                    // be about to respond.
+                    // Returning cancels the call, so wait one more interval: the attempt's result
+                    // may be in flight, or the program may be about to respond.
                     return sleep(HEARTBEAT_INTERVAL).await;
                 }
                 Err(_no_leader) => {}
@@ -206,9 +211,9 @@ impl TaskService {
         &self,
         name: &str,
         lease: Lease,
-        watch: LeaseWatch,
+        lease_watch: LeaseWatch,
     ) -> Option<LedgerOutcome> {
-        let Ok(_calling) = self.running_calls.try_read() else {
+        let Ok(_call_guard) = self.running_calls.try_read() else {
             return self
                 .end_attempt(
                     name,
@@ -226,44 +231,52 @@ impl TaskService {
         self.dispatcher_of(name)
             .wait_until(|tasks| {
                 tasks
-                    .all
+                    .by_name
                     .get(name)
                     .is_none_or(|task| task.fence >= lease.fence)
             })
             .await;
 
         let definition = self.callable_definition(name)?;
-        let limit = Duration::from_millis(definition.limit_ms);
+        let time_limit = Duration::from_millis(definition.time_limit_ms);
         let call_result = if self.control.state().source(name).is_ok() {
-            match timeout(limit, Box::pin(self.sources.run(name, lease, watch))).await {
+            match timeout(
+                time_limit,
+                Box::pin(self.sources.run_attempt(name, lease, lease_watch)),
+            )
+            .await
+            {
                 // A source reports its own result, together with its row counts.
                 Ok(outcome) => return outcome,
                 Err(timed_out) => Err(timed_out),
             }
-        } else if let Some(export) = definition.app_function() {
+        } else if let Some(export_name) = definition.app_function() {
             let key = self.idempotency_key(name, &definition, lease);
             let run = json!({ "name": name, "tick": tick_text(lease.tick_ms), "fence": lease.fence, "try": lease.attempt_number, "key": key });
             timeout(
-                limit,
+                time_limit,
                 self.call_app(AppJob {
                     name,
-                    export,
+                    export_name,
                     input: run.to_string(),
-                    lease: Some(watch),
+                    lease: Some(lease_watch),
                 }),
             )
             .await
         } else {
-            timeout(limit, self.call(name, &definition, lease)).await
+            timeout(time_limit, self.call_program(name, &definition, lease)).await
         };
         let (outcome, note) = call_result.unwrap_or_else(|_timed_out| {
-            (LedgerOutcome::Unknown, over_limit_note(definition.limit_ms))
+            (
+                LedgerOutcome::Unknown,
+                over_limit_note(definition.time_limit_ms),
+            )
         });
 
         loop {
             match self.end_attempt(name, lease.fence, outcome, &note).await {
                 Ok(()) | Err(NodeError::Control(_)) => return Some(outcome),
-                Err(_not_now) => sleep(TASK_POLL).await,
+                Err(_transient_error) => sleep(TASK_POLL_INTERVAL).await,
             }
         }
     }
@@ -271,7 +284,7 @@ impl TaskService {
     /// Returns a key that is the same for all attempts of a run.
     fn idempotency_key(&self, name: &str, definition: &Definition, lease: Lease) -> String {
         let tick = tick_text(lease.tick_ms);
-        match definition.on {
+        match definition.runs_on {
             On::One => format!("{name}/{tick}"),
             On::Each => format!("{name}/{tick}/{}", self.cluster.identity.node),
         }
@@ -280,16 +293,16 @@ impl TaskService {
     async fn call_app(&self, job: AppJob<'_>) -> (LedgerOutcome, String) {
         match self.app.run_job(job).await {
             Ok(note) => (LedgerOutcome::Ok, note),
-            Err(JobError::NotBegun(reason)) => (
+            Err(JobError::NotStarted(reason)) => (
                 LedgerOutcome::Missed,
                 format!("on {}, {reason}", self.cluster.identity.name),
             ),
             Err(JobError::Failed(reason)) => (LedgerOutcome::Failed, reason.to_owned()),
-            Err(JobError::Unknown(reason)) => (LedgerOutcome::Unknown, reason.to_owned()),
+            Err(JobError::OutcomeUnknown(reason)) => (LedgerOutcome::Unknown, reason.to_owned()),
         }
     }
 
-    async fn call(
+    async fn call_program(
         &self,
         name: &str,
         definition: &Definition,
@@ -298,16 +311,16 @@ impl TaskService {
         let started_at = time::mono();
         let connect = async {
             let mut endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
-            let calls = Arc::clone(&self.settings.borrow().calls);
+            let calls = Arc::clone(&self.settings.borrow().outbound);
             let stream = calls.connect(&mut endpoint).await;
-            self.record_connection(name, stream.as_ref().err());
+            self.record_connect_result(name, stream.as_ref().err());
             let stream = stream?;
 
             // Check the lease, because this node may have been suspended since it got the attempt.
             self.renew_attempt(name, lease.fence)
                 .await
-                .map_err(|_over| NotCalled::LeaseLost)?;
-            Ok::<_, NotCalled>((endpoint, stream))
+                .map_err(|_renew_error| NotCalledError::LeaseLost)?;
+            Ok::<_, NotCalledError>((endpoint, stream))
         };
         let (endpoint, stream) = match connect.await {
             Ok(connected) => connected,
@@ -349,7 +362,7 @@ impl TaskService {
 
         // Keep the attempt open while waiting for `Retry-After`, so that no other node starts the
         // next attempt early. The attempt must still end within the task's time limit.
-        let time_left = Duration::from_millis(definition.limit_ms)
+        let time_left = Duration::from_millis(definition.time_limit_ms)
             .saturating_sub(started_at.elapsed() + HEARTBEAT_INTERVAL);
         sleep(
             retry_after
@@ -375,28 +388,34 @@ impl Worker for TaskService {
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
-        if !self.local_dispatcher.tasks().is_used() && !self.cluster_dispatcher.tasks().is_used() {
+        if !self.local_dispatcher.tasks().was_ever_used()
+            && !self.cluster_dispatcher.tasks().was_ever_used()
+        {
             return Wake::Signal;
         }
-        while !self.cluster.knows_time() {
-            sleep(TASK_POLL).await;
+        while !self.cluster.has_waited_for_clocks() {
+            sleep(TASK_POLL_INTERVAL).await;
         }
 
         let poll = async {
             loop {
-                let is_held = |name: &str| self.is_held(name);
+                let is_on_hold = |name: &str| self.is_on_hold(name);
                 self.cluster_dispatcher
-                    .poll(self.cluster.time_ms(), is_held)
+                    .poll(self.cluster.earliest_time_ms(), is_on_hold)
                     .await;
-                sleep(TASK_POLL).await;
+                sleep(TASK_POLL_INTERVAL).await;
             }
         };
-        Box::pin(async { tokio::join!(poll, self.keep_runners(), self.keep_copying_ledgers()) })
-            .await;
+        Box::pin(async {
+            tokio::join!(poll, self.supervise_runners(), self.keep_copying_ledgers())
+        })
+        .await;
         Wake::Never
     }
 
     async fn signal(&self, _: &mut ()) {
-        self.cluster_dispatcher.wait_until(Tasks::is_used).await;
+        self.cluster_dispatcher
+            .wait_until(Tasks::was_ever_used)
+            .await;
     }
 }

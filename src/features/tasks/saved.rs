@@ -1,4 +1,4 @@
-//! A task as a backup stores it.
+//! The form in which a backup stores a scheduled task.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,8 +20,8 @@ pub struct SavedTask {
 }
 
 impl SavedTask {
-    pub fn of(task: &Task, paused_by_app: bool) -> Self {
-        let mut definition = task.definition.document();
+    pub fn from_task(task: &Task, paused_by_app: bool) -> Self {
+        let mut definition = task.definition.to_document();
         definition.call = definition
             .call
             .as_deref()

@@ -1,4 +1,5 @@
-//! Looks up tasks and programs for the API, the console and the CLI.
+//! Looks up scheduled tasks, and the outside programs that execute them, for the API, the console
+//! and the CLI.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -40,14 +41,14 @@ impl TaskService {
     pub fn views(&self, may_operate: bool) -> Vec<TaskView> {
         let cluster_tasks = self.cluster_dispatcher.tasks();
         let local_tasks = self.local_dispatcher.tasks();
-        let now_ms = self.cluster.time_ms();
+        let now_ms = self.cluster.earliest_time_ms();
         cluster_tasks
-            .all
+            .by_name
             .iter()
             .map(|(name, task)| {
                 TaskView::new(
                     name,
-                    local_tasks.all.get(name).unwrap_or(task),
+                    local_tasks.by_name.get(name).unwrap_or(task),
                     now_ms,
                     may_operate,
                 )
@@ -58,60 +59,56 @@ impl TaskService {
     pub async fn view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
         let mut task = self.find_task(name).await?;
 
-        // Show the cluster's definition. The local copy of a task with `on: each` lags briefly
-        // behind a change, and an edit based on that copy would undo the change.
-        if let Some(shared) = self.cluster_dispatcher.tasks().all.get(name) {
-            task.definition = shared.definition.clone();
+        // Show the cluster's definition. For a task that runs on each node, this node's copy lags
+        // briefly behind a change, and an edit based on that copy would undo the change.
+        if let Some(cluster_task) = self.cluster_dispatcher.tasks().by_name.get(name) {
+            task.definition = cluster_task.definition.clone();
         }
 
         Ok(TaskView::new(
             name,
             &task,
-            self.cluster.time_ms(),
+            self.cluster.earliest_time_ms(),
             may_operate,
         ))
     }
 
-    /// Returns a task. If the local state lacks it, this node first catches up with the leader,
-    /// because another node may just have created the task.
+    /// Returns a task. If the local state lacks it, this node first catches up with the Raft
+    /// leader, because another node may just have created the task.
     pub(super) async fn find_task(&self, name: &str) -> Result<Task, NodeError> {
-        if !self.dispatcher_of(name).tasks().all.contains_key(name) {
-            let _no_leader = self.control.group.catch_up().await;
+        if !self.dispatcher_of(name).tasks().by_name.contains_key(name) {
+            let _catch_up_result = self.control.raft.catch_up().await;
         }
         Ok(self.dispatcher_of(name).tasks().find(name)?.clone())
     }
 
-    /// The programs that sent a heartbeat recently. Fails if the control group has no leader.
+    /// The programs that sent a heartbeat recently. Fails if there is no Raft leader.
     pub async fn programs(&self) -> Result<Vec<ProgramView>, NodeError> {
         let tasks = self.cluster_dispatcher.tasks();
-        if !tasks.is_used() {
+        if !tasks.was_ever_used() {
             return Ok(Vec::new());
         }
 
         let response = self
-            .request_scheduler(&self.cluster_dispatcher, TaskRequest::Programs)
+            .request_scheduler(&self.cluster_dispatcher, TaskRequest::ListPrograms)
             .await?;
 
         let TaskResponse::Programs(programs) = response else {
             return Err(super::no_scheduler_error());
         };
 
-        let to_view = |(
-            Program {
-                session: life,
-                node,
-                url,
-            },
-            silent_ms,
-        ): (Program, u64)| ProgramView {
-            tasks: tasks.held_by(&life).map(|(name, _)| name.clone()).collect(),
-            state: if silent_ms < life.timeout_ms {
+        let to_view = |(Program { session, node, url }, silent_ms): (Program, u64)| ProgramView {
+            tasks: tasks
+                .held_by(&session)
+                .map(|(name, _)| name.clone())
+                .collect(),
+            state: if silent_ms < session.timeout_ms {
                 ProgramState::Up
             } else {
                 ProgramState::Silent
             },
-            patience: units::short_duration(life.timeout_ms),
-            name: life.name,
+            patience: units::short_duration(session.timeout_ms),
+            name: session.name,
             node,
             url,
             silent_ms,

@@ -20,18 +20,20 @@ pub struct KeyChange {
     pub etag: Option<String>,
     /// The earliest expiry time among the key's values.
     pub expires_ms: Option<u64>,
-    pub size: usize,
+    /// The total size of the key's values in bytes.
+    pub size_bytes: usize,
     pub value_count: usize,
     /// The content type, content encoding and body, if the key has exactly one value and that value
     /// is within `VALUE_BYTES_MAX`.
-    pub value: Option<(String, String, Blob)>,
+    pub single_value: Option<(String, String, Blob)>,
     /// The bodies of concurrent values (siblings), if their total size is within `VALUE_BYTES_MAX`.
-    pub siblings: Vec<Blob>,
-    /// Whether the event reports that an id came online or went offline (presence), rather than a
-    /// change of a stored key.
+    pub sibling_bodies: Vec<Blob>,
+    /// Whether the event reports that a device or other client came online or went offline
+    /// (presence), rather than a change of a stored key.
     pub is_presence: bool,
 }
 
+/// The JSON form of a [`KeyChange`], which clients receive.
 #[derive(Serialize, Deserialize, Default)]
 #[serde(default)]
 pub struct ChangeEvent<'c> {
@@ -44,8 +46,10 @@ pub struct ChangeEvent<'c> {
     pub size: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,
+    /// The number of concurrent values, if there is more than one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub siblings: Option<usize>,
+    /// See [`KeyChange::is_presence`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub presence: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -66,13 +70,13 @@ impl KeyChange {
         let live_values: Vec<_> = object
             .into_iter()
             .flat_map(|object| &object.siblings)
-            .filter_map(|sibling| Some((sibling, sibling.live(now_ms)?)))
+            .filter_map(|sibling| Some((sibling, sibling.live_value(now_ms)?)))
             .collect();
         let single_value = live_values
             .first()
             .filter(|(_, (_, body))| live_values.len() == 1 && body.0.len() <= VALUE_BYTES_MAX);
-        let size = live_values.iter().map(|(_, (_, body))| body.0.len()).sum();
-        let siblings = if live_values.len() > 1 && size <= VALUE_BYTES_MAX {
+        let size_bytes = live_values.iter().map(|(_, (_, body))| body.0.len()).sum();
+        let sibling_bodies = if live_values.len() > 1 && size_bytes <= VALUE_BYTES_MAX {
             live_values
                 .iter()
                 .map(|(_, (_, body))| (*body).clone())
@@ -82,7 +86,7 @@ impl KeyChange {
         };
         Self {
             key,
-            siblings,
+            sibling_bodies,
             is_presence: false,
             etag: match object {
                 Some(object) if !live_values.is_empty() => Some(object.etag(now_ms)),
@@ -92,9 +96,9 @@ impl KeyChange {
                 .iter()
                 .filter_map(|(sibling, _)| sibling.expires_ms)
                 .min(),
-            size,
+            size_bytes,
             value_count: live_values.len(),
-            value: single_value.map(|(sibling, (content_type, body))| {
+            single_value: single_value.map(|(sibling, (content_type, body))| {
                 (
                     (*content_type).to_owned(),
                     sibling.coding().to_owned(),
@@ -104,53 +108,53 @@ impl KeyChange {
         }
     }
 
-    pub(super) fn approx_size(&self) -> usize {
+    pub(super) fn approx_memory_bytes(&self) -> usize {
         320 + 2 * self.key.len() + self.bodies().map(|body| body.0.len()).sum::<usize>()
     }
 
     pub(crate) fn bodies(&self) -> impl Iterator<Item = &Blob> {
-        self.value
+        self.single_value
             .iter()
             .map(|(_, _, body)| body)
-            .chain(&self.siblings)
+            .chain(&self.sibling_bodies)
     }
 
-    /// Renders the change as one line of JSON. A value goes into `value` if it is portable JSON,
-    /// else into `text` if it is UTF-8, else into `value_b64`.
-    pub fn json(&self, with_value: bool) -> String {
+    /// Renders the change as one line of JSON. A value goes into `value` if it is JSON that every
+    /// common parser accepts, else into `text` if it is UTF-8, else into `value_b64`.
+    pub fn to_json(&self, with_value: bool) -> String {
         let key = std::str::from_utf8(&self.key).ok();
-        let mut json = ChangeEvent {
+        let mut event = ChangeEvent {
             key,
             key_b64: key.is_none().then(|| codec::base64(&self.key)),
             etag: self.etag.as_deref(),
             deleted: self.etag.is_none(),
-            size: self.size,
+            size: self.size_bytes,
             expires: self.expires_ms.map(time::rfc3339),
             siblings: Some(self.value_count).filter(|values| *values > 1),
             presence: self.is_presence,
             ..ChangeEvent::default()
         };
-        if with_value && let Some((content_type, coding, body)) = &self.value {
+        if with_value && let Some((content_type, coding, body)) = &self.single_value {
             let text = if coding.is_empty() {
                 std::str::from_utf8(&body.0).ok()
             } else {
                 None
             };
             if text.is_some() && coding::may_be_json(content_type) {
-                json.value = embed::Json::of(&body.0)
+                event.value = embed::Json::classify(&body.0)
                     .portable()
                     .and_then(embed::on_one_line);
             }
 
-            if json.value.is_none() {
-                json.text = text;
+            if event.value.is_none() {
+                event.text = text;
             }
 
-            json.value_b64 = text.is_none().then(|| codec::base64(&body.0));
-            json.content_type = Some(content_type.as_str());
-            json.content_encoding = (!coding.is_empty()).then_some(coding.as_str());
+            event.value_b64 = text.is_none().then(|| codec::base64(&body.0));
+            event.content_type = Some(content_type.as_str());
+            event.content_encoding = (!coding.is_empty()).then_some(coding.as_str());
         }
 
-        serde_json::to_string(&json).unwrap_or_default()
+        serde_json::to_string(&event).unwrap_or_default()
     }
 }

@@ -1,4 +1,5 @@
-//! Lets another subsystem add its events to the streams of a bucket.
+//! Lets another subsystem, such as presence, add its events to the change streams that clients have
+//! open on a bucket.
 
 use std::sync::atomic::Ordering;
 
@@ -8,27 +9,32 @@ use ringfort_base::id::BucketId;
 use ringfort_base::time::SteadyTime;
 
 impl Watches {
-    /// Publishes a change to this node's clients that watch `key`. `change` is called only if there
-    /// are any.
-    pub fn announce(&self, bucket: BucketId, key: &[u8], change: impl FnOnce() -> KeyChange) {
-        let Some(watched) = self.buckets.lock().get(&bucket).cloned() else {
+    /// Publishes a change to this node's clients that watch `key`. `make_change` is called only if
+    /// there are such clients.
+    pub fn publish_change(
+        &self,
+        bucket: BucketId,
+        key: &[u8],
+        make_change: impl FnOnce() -> KeyChange,
+    ) {
+        let Some(watched_bucket) = self.buckets.lock().get(&bucket).cloned() else {
             return;
         };
 
-        let mut clients = watched.clients.lock();
+        let mut clients = watched_bucket.clients.lock();
         if clients.audience.is_watched(key) {
-            clients.publish(key, change(), SteadyTime::now().as_millis());
+            clients.publish(key, make_change(), SteadyTime::now().as_millis());
             self.event_count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Sends a reset to this node's clients that watch the bucket, because they may have missed an
-    /// event.
-    pub(crate) fn announce_reset(&self, bucket: BucketId) {
-        let Some(watched) = self.buckets.lock().get(&bucket).cloned() else {
+    /// Sends a reset event ("any key may have changed") to this node's clients that watch the
+    /// bucket, because they may have missed a change.
+    pub(crate) fn publish_reset(&self, bucket: BucketId) {
+        let Some(watched_bucket) = self.buckets.lock().get(&bucket).cloned() else {
             return;
         };
-        watched
+        watched_bucket
             .clients
             .lock()
             .audience

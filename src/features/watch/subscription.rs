@@ -11,7 +11,7 @@ use super::event::KeyChange;
 use super::{Clients, WatchedBucket, Watches};
 use ringfort_base::id::BucketId;
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::watch::audience::Next;
+use ringfort_proto::watch::audience::NextEvent;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::Share;
@@ -42,18 +42,19 @@ impl fmt::Display for EventId {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     Change(Arc<KeyChange>),
-    /// Any key may have changed.
+    /// Changes may have been missed, so the client must assume that any key has changed.
     Reset,
 }
 
 pub struct Subscription {
     watches: Arc<Watches>,
-    bucket: String,
+    bucket_name: String,
     prefix: Vec<u8>,
     /// The watched bucket and a receiver that signals new events, or `None` while the bucket does
     /// not exist.
-    joined: Option<(Arc<WatchedBucket>, watch::Receiver<()>)>,
+    attachment: Option<(Arc<WatchedBucket>, watch::Receiver<()>)>,
     last_event_number: Option<u64>,
+    /// The client's quota of this node's resources, if it has one.
     share: Option<Arc<Share>>,
 }
 
@@ -66,18 +67,18 @@ impl Watches {
     ) -> Result<Subscription, NodeError> {
         let mut subscription = Subscription {
             watches: Arc::clone(self),
-            bucket: String::new(),
+            bucket_name: String::new(),
             prefix: Vec::new(),
-            joined: None,
+            attachment: None,
             last_event_number: None,
             share: None,
         };
-        subscription.join(bucket).map(|()| subscription)
+        subscription.attach_to_bucket(bucket).map(|()| subscription)
     }
 
-    /// Subscribes to the keys under `prefix`. The first event is a reset, unless the stream can
-    /// resume from the event id `after`. Fails if the bucket is missing or stores files, or if too
-    /// many buckets are watched.
+    /// Subscribes to the keys under `prefix`. The first event is [`Event::Reset`], unless the
+    /// stream can resume from the event id `after`. Fails if the bucket is missing or stores files
+    /// instead of values, or if this node already watches too many buckets.
     pub async fn subscribe(
         self: &Arc<Self>,
         caller: &Caller,
@@ -85,19 +86,19 @@ impl Watches {
         prefix: Vec<u8>,
         after: Option<EventId>,
     ) -> Result<Subscription, NodeError> {
-        let id = self.resolve(bucket).await?;
-        self.control.state().check_no_files(bucket)?;
+        let id = self.watchable_bucket_id(bucket).await?;
+        self.control.state().check_not_file_bucket(bucket)?;
 
         let mut subscription = Subscription {
             watches: Arc::clone(self),
-            bucket: bucket.to_owned(),
+            bucket_name: bucket.to_owned(),
             prefix,
-            joined: None,
+            attachment: None,
             last_event_number: None,
             share: caller.share.clone(),
         };
-        subscription.join(id)?;
-        let stream_id = subscription.id().stream_id;
+        subscription.attach_to_bucket(id)?;
+        let stream_id = subscription.last_event_id().stream_id;
         subscription.last_event_number = after
             .filter(|after| after.stream_id == stream_id)
             .map(|after| after.number);
@@ -106,9 +107,9 @@ impl Watches {
 }
 
 impl Subscription {
-    fn join(&mut self, bucket: BucketId) -> Result<(), NodeError> {
+    fn attach_to_bucket(&mut self, bucket: BucketId) -> Result<(), NodeError> {
         let add_client = |clients: &mut Clients| clients.audience.join(&self.prefix).subscribe();
-        self.joined = Some(
+        self.attachment = Some(
             self.watches
                 .add_client(bucket, self.share.as_ref(), add_client)?,
         );
@@ -116,11 +117,11 @@ impl Subscription {
     }
 
     /// The id of the last event.
-    pub fn id(&self) -> EventId {
-        // The prefix is hashed into the id, so that a client cannot resume with the id of a
-        // different prefix, whose earlier keys it has not read.
-        let stream_id = self.joined.as_ref().map_or(0, |(watched, _)| {
-            xxh3_64_with_seed(&self.prefix, watched.id)
+    pub fn last_event_id(&self) -> EventId {
+        // The prefix is hashed into the id, so that a client that changes its prefix cannot resume.
+        // It gets a reset event instead, because it has not read the keys under the new prefix.
+        let stream_id = self.attachment.as_ref().map_or(0, |(watched_bucket, _)| {
+            xxh3_64_with_seed(&self.prefix, watched_bucket.id)
         });
         EventId {
             stream_id,
@@ -130,16 +131,16 @@ impl Subscription {
 
     /// Returns the next event if one is ready, without waiting.
     pub fn try_next(&mut self) -> Option<Event> {
-        let (watched, signal) = self.joined.as_mut()?;
+        let (watched_bucket, signal) = self.attachment.as_mut()?;
         signal.mark_unchanged();
-        let (number, event) = match watched
+        let (number, event) = match watched_bucket
             .clients
             .lock()
             .audience
             .next(&self.prefix, self.last_event_number)?
         {
-            Next::Reset(number) => (number, Event::Reset),
-            Next::Event(number, change) => (number, Event::Change(change)),
+            NextEvent::Reset(number) => (number, Event::Reset),
+            NextEvent::Event(number, change) => (number, Event::Change(change)),
         };
         self.last_event_number = Some(number);
         Some(event)
@@ -152,12 +153,12 @@ impl Subscription {
                 return event;
             }
 
-            if let Some((_, signal)) = &mut self.joined {
+            if let Some((_, signal)) = &mut self.attachment {
                 if signal.changed().await.is_ok() {
                     continue;
                 }
 
-                (self.joined, self.last_event_number) = (None, None);
+                (self.attachment, self.last_event_number) = (None, None);
                 return Event::Reset;
             }
 
@@ -166,13 +167,16 @@ impl Subscription {
                 .watches
                 .control
                 .view()
-                .value_bucket(&self.bucket)
+                .value_bucket(&self.bucket_name)
                 .map(|bucket| bucket.id);
             if self.watches.stopping.has_begun()
-                || bucket.and_then(|bucket| self.join(bucket)).is_err()
+                || bucket
+                    .and_then(|bucket| self.attach_to_bucket(bucket))
+                    .is_err()
             {
-                // Also retry every second, because the control state does not change when the
-                // number of watched buckets falls below its limit.
+                // Retry when the cluster's metadata changes, and also every second. The attempt may
+                // have failed because this node watches too many buckets, and no signal reports
+                // when that ends.
                 let _changed_or_timed_out = tokio::time::timeout(
                     std::time::Duration::from_secs(1),
                     control_changes.changed(),
@@ -185,8 +189,8 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        if let Some((watched, _)) = &self.joined {
-            watched
+        if let Some((watched_bucket, _)) = &self.attachment {
+            watched_bucket
                 .clients
                 .lock()
                 .audience

@@ -1,5 +1,5 @@
-//! A long poll that waits for one key to change. The bucket's watch driver reads a changed key
-//! once, and all waiters for that key share the result.
+//! A long poll that waits for one key to change. One task per watched bucket (the driver) reads a
+//! changed key once, and all waiters for that key share the result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,67 +15,70 @@ use ringfort_proto::kv::object::Object;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-pub struct Waiter {
+pub struct KeyWaiter {
     kv: Keys,
-    watched: Arc<WatchedBucket>,
+    watched_bucket: Arc<WatchedBucket>,
     bucket: String,
     key: Key,
-    driver_read: watch::Receiver<Option<Arc<Object>>>,
+    /// The result of the driver's latest read of the key.
+    latest_read: watch::Receiver<Option<Arc<Object>>>,
 }
 
 impl Watches {
-    /// Starts to listen for a key. Read the key only afterwards, or a change in between is missed.
-    /// Fails like [`Self::subscribe`].
+    /// Starts to listen for changes of a key. Read the key only afterwards, or a change in between
+    /// is missed. Fails like [`Self::subscribe`].
     pub async fn create_waiter(
         self: &Arc<Self>,
         caller: &Caller,
         bucket: &str,
         key: &Key,
-    ) -> Result<Waiter, NodeError> {
-        let id = self.resolve(bucket).await?;
-        let (watched, driver_read) = self.add_client(id, caller.share.as_ref(), |clients| {
-            clients
-                .waiters
-                .entry(key.as_bytes().to_vec())
-                .or_default()
-                .subscribe()
-        })?;
-        Ok(Waiter {
+    ) -> Result<KeyWaiter, NodeError> {
+        let id = self.watchable_bucket_id(bucket).await?;
+        let (watched_bucket, latest_read) =
+            self.add_client(id, caller.share.as_ref(), |clients| {
+                clients
+                    .waiters
+                    .entry(key.as_bytes().to_vec())
+                    .or_default()
+                    .subscribe()
+            })?;
+        Ok(KeyWaiter {
             kv: self.kv.clone(),
-            watched,
+            watched_bucket,
             bucket: bucket.to_owned(),
             key: key.clone(),
-            driver_read,
+            latest_read,
         })
     }
 }
 
-impl Waiter {
-    /// Whether the watch is over, so that [`Self::changed`] no longer waits.
+impl KeyWaiter {
+    /// Whether the watch is over, so that [`Self::wait_for_change`] no longer waits.
     pub fn has_ended(&self) -> bool {
-        self.driver_read.has_changed().is_err()
+        self.latest_read.has_changed().is_err()
     }
 
     /// Waits until the key's values differ from `last_value`, which came from a quorum read, and
     /// returns the new ones.
-    pub async fn changed(
+    pub async fn wait_for_change(
         &mut self,
         last_value: Option<&Value>,
     ) -> Result<Option<Value>, NodeError> {
-        let last_state = Keys::state_tag(last_value);
-        let key = IndexKey::new(self.watched.bucket, &self.key);
+        let last_state_tag = Keys::state_tag(last_value);
+        let key = IndexKey::new(self.watched_bucket.bucket, &self.key);
         let live_siblings = last_value
             .into_iter()
-            .flat_map(|last_value| last_value.object.live(last_value.now_ms));
+            .flat_map(|last_value| last_value.object.live_siblings(last_value.now_ms));
         let first_expiry_ms = live_siblings.filter_map(|sibling| sibling.expires_ms).min();
 
         loop {
-            let remaining = first_expiry_ms.map_or(Duration::MAX, |first_expiry_ms| {
+            let time_to_expiry = first_expiry_ms.map_or(Duration::MAX, |first_expiry_ms| {
                 Duration::from_millis(
                     first_expiry_ms.saturating_sub(WallTime::now().as_millis()) + 1,
                 )
             });
-            let signal = tokio::time::timeout(remaining, self.driver_read.changed()).await;
+            let wait_result =
+                tokio::time::timeout(time_to_expiry, self.latest_read.changed()).await;
 
             // The driver's read may have begun before this request's quorum read, and so may be
             // stale.
@@ -86,17 +89,18 @@ impl Waiter {
                     last_value.map(|last_value| &*last_value.object),
                 )
             };
-            let driver_object = self.driver_read.borrow_and_update().clone();
-            let current_value = match (&signal, driver_object) {
+            let driver_object = self.latest_read.borrow_and_update().clone();
+            let current_value = match (&wait_result, driver_object) {
                 (Ok(Ok(())), Some(object)) if is_current(&object) => {
                     Some(self.kv.to_read_result(&key, object))
                 }
-                (Ok(Ok(())), None) if last_state.is_empty() => None,
-                _ => self.kv.get_watched(&self.bucket, &self.key).await?,
+                (Ok(Ok(())), None) if last_state_tag.is_empty() => None,
+                _ => self.kv.get_for_watch(&self.bucket, &self.key).await?,
             };
 
-            // The signal closes when the node stops or the bucket is replaced.
-            if Keys::state_tag(current_value.as_ref()) != last_state || matches!(signal, Ok(Err(_)))
+            // The channel closes (`Ok(Err(_))`) when the node stops or the bucket is replaced.
+            if Keys::state_tag(current_value.as_ref()) != last_state_tag
+                || matches!(wait_result, Ok(Err(_)))
             {
                 return Ok(current_value);
             }
@@ -104,14 +108,14 @@ impl Waiter {
     }
 }
 
-impl Drop for Waiter {
+impl Drop for KeyWaiter {
     fn drop(&mut self) {
-        let mut clients = self.watched.clients.lock();
+        let mut clients = self.watched_bucket.clients.lock();
 
         // Drop the receiver under the lock, so that if several waiters end together, the last of
         // them sees a receiver count of zero.
         drop(std::mem::replace(
-            &mut self.driver_read,
+            &mut self.latest_read,
             watch::channel(None).1,
         ));
         clients.last_wait_ended_at = SteadyTime::now();

@@ -12,11 +12,11 @@ use ringfort_proto::control::credential::Credential;
 /// Marks a response that streams a file. Such a response holds little memory, so the client is
 /// allowed to read it slowly.
 #[derive(Clone, Copy)]
-pub struct FileBody;
+pub struct FileBodyMarker;
 
 /// Checks the credential before each chunk of a download. If it is no longer valid, the body fails
-/// instead of ending, so that no client mistakes it for complete. Event streams do their own check,
-/// because they report to the client why they end.
+/// instead of ending, so that no client mistakes a partial download for a complete one. Event
+/// streams do their own check, because they report to the client why they end.
 pub fn abort_on_access_loss(
     node: &Node,
     credential: Option<Credential>,
@@ -27,7 +27,7 @@ pub fn abort_on_access_loss(
             .headers()
             .get(header::CONTENT_TYPE)
             .is_none_or(|content_type| content_type != "text/event-stream");
-    let is_download = is_download || response.extensions().get::<FileBody>().is_some();
+    let is_download = is_download || response.extensions().get::<FileBodyMarker>().is_some();
     if !is_download {
         return response;
     }

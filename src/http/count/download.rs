@@ -24,7 +24,12 @@ pub(super) struct DownloadTracker {
 impl DownloadTracker {
     /// Wraps the response body, so that the download is counted as complete or unfinished when the
     /// body is dropped.
-    pub(super) fn track(node: &Node, series: Series, took: Duration, response: &mut Response) {
+    pub(super) fn track(
+        node: &Node,
+        series: Series,
+        time_to_headers: Duration,
+        response: &mut Response,
+    ) {
         let length = response
             .headers()
             .get(header::CONTENT_LENGTH)
@@ -32,19 +37,19 @@ impl DownloadTracker {
         let mut download = Self {
             node: node.clone(),
             series,
-            time_to_headers: took,
+            time_to_headers,
             unsent_bytes: length.unwrap_or(0),
         };
         if download.unsent_bytes > 0 {
             *response.body_mut() =
                 Body::new(std::mem::take(response.body_mut()).map_frame(move |frame| {
-                    download.advance(frame.data_ref().map_or(0, bytes::Bytes::len));
+                    download.record_sent_bytes(frame.data_ref().map_or(0, bytes::Bytes::len));
                     frame
                 }));
         }
     }
 
-    fn advance(&mut self, bytes: usize) {
+    fn record_sent_bytes(&mut self, bytes: usize) {
         self.unsent_bytes = self.unsent_bytes.saturating_sub(bytes);
     }
 }
@@ -61,7 +66,7 @@ impl Drop for DownloadTracker {
             &self.node,
             &Outcome {
                 token: &self.series.token,
-                took: self.time_to_headers,
+                duration: self.time_to_headers,
                 ..outcome
             },
         );

@@ -1,37 +1,37 @@
-//! Decides which error responses an operator should know about, and records them in the table of
-//! refusals.
+//! Decides which error responses an operator should know about, and records them in the node's
+//! table of refused requests.
 
 use axum::http::StatusCode;
 use axum::response::Response;
 
 use super::RequestSummary;
 use crate::path;
-use crate::problem::{Problem, ProblemNote};
+use crate::problem::{Problem, ProblemSummary};
 use crate::route::is_for_devices;
 use ringfort_admin::access::refusals::table::PresentedCredential;
 use ringfort_node::Node;
-use ringfort_observe::refusals::recent::Fault;
-use ringfort_observe::refusals::{LastRefusal, Refusal};
+use ringfort_observe::refusals::recent::RefusalCause;
+use ringfort_observe::refusals::{Refusal, RefusalDetails};
 use ringfort_runtime::caller::Caller;
 
 /// Counts `response` if it is an authentication or permission failure, or an unusual error on a
 /// device route.
-pub(super) fn count(
+pub(super) fn count_if_notable(
     node: &Node,
     RequestSummary {
         route,
         uri,
         credential,
-        from,
+        peer_ip,
         ..
     }: &RequestSummary,
     response: &Response,
 ) {
     let status = response.status();
-    let Some(ProblemNote {
+    let Some(ProblemSummary {
         code,
         detail,
-        reason,
+        support_detail,
     }) = response.extensions().get()
     else {
         return;
@@ -39,8 +39,8 @@ pub(super) fn count(
 
     let fault = if is_auth_failure(status) {
         token_fault(code, credential)
-    } else if is_for_devices(route.need) && !is_ordinary(status, code) {
-        Some(fault_of(status))
+    } else if is_for_devices(route.required_rights) && !is_routine_error(status, code) {
+        Some(fault_for_status(status))
     } else {
         return;
     };
@@ -48,7 +48,7 @@ pub(super) fn count(
     let path_has_bucket = matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}"))
         || route.path.starts_with("/v1/buckets/");
     let bucket = if path_has_bucket {
-        path::RESOURCE.extract(uri).ok()
+        path::RESOURCE_PARAM.extract(uri).ok()
     } else {
         None
     };
@@ -58,10 +58,10 @@ pub(super) fn count(
         fault,
         message: detail,
         bucket: bucket.as_deref(),
-        last: LastRefusal {
-            from: *from,
+        details: RefusalDetails {
+            client_address: *peer_ip,
             route: Some((route.method, route.path)),
-            reason: reason.clone(),
+            reason: support_detail.clone(),
         },
     };
     node.refusals.record(refusal, credential);
@@ -74,16 +74,16 @@ pub(super) fn count_refused_operation(
     bucket: &str,
     problem: &Problem,
 ) {
-    if !is_ordinary(problem.status, problem.code) {
-        let last_refusal = LastRefusal {
-            from: caller.client_ip,
+    if !is_routine_error(problem.status, problem.code) {
+        let last_refusal = RefusalDetails {
+            client_address: caller.client_ip,
             route: Some(("POST", "/v1/batch")),
-            reason: problem.reason.clone(),
+            reason: problem.support_detail.clone(),
         };
         let refusal = Refusal {
             code: problem.code,
             bucket: Some(bucket),
-            last: last_refusal,
+            details: last_refusal,
             ..Refusal::default()
         };
         let credential = PresentedCredential::from_request(Some(caller), || None);
@@ -91,13 +91,13 @@ pub(super) fn count_refused_operation(
     }
 }
 
-/// Classifies why a token was refused. `device_blocked` is not a fault, because blocking is
-/// deliberate.
-fn token_fault(code: &str, credential: &PresentedCredential) -> Option<Fault> {
+/// Classifies why a token was refused. Returns `None` for the code `device_blocked`, because an
+/// admin has blocked that device on purpose.
+fn token_fault(code: &str, credential: &PresentedCredential) -> Option<RefusalCause> {
     match (code, credential) {
-        ("unauthorized", PresentedCredential::NoToken { .. }) => Some(Fault::MissingToken),
-        ("unauthorized", PresentedCredential::Invalid(..)) => Some(Fault::UnknownToken),
-        ("forbidden", PresentedCredential::Token(_)) => Some(Fault::ForbiddenToken),
+        ("unauthorized", PresentedCredential::NoToken { .. }) => Some(RefusalCause::MissingToken),
+        ("unauthorized", PresentedCredential::Invalid(..)) => Some(RefusalCause::UnknownToken),
+        ("forbidden", PresentedCredential::Token(_)) => Some(RefusalCause::ForbiddenToken),
         _ => None,
     }
 }
@@ -106,16 +106,16 @@ fn is_auth_failure(status: StatusCode) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
-fn fault_of(status: StatusCode) -> Fault {
+fn fault_for_status(status: StatusCode) -> RefusalCause {
     if status.is_server_error() {
-        Fault::Cluster
+        RefusalCause::Cluster
     } else {
-        Fault::Client
+        RefusalCause::Client
     }
 }
 
 /// Whether correctly working clients get this error routinely.
-fn is_ordinary(status: StatusCode, code: &str) -> bool {
+fn is_routine_error(status: StatusCode, code: &str) -> bool {
     matches!(
         status,
         StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED
@@ -125,9 +125,11 @@ fn is_ordinary(status: StatusCode, code: &str) -> bool {
         "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state"
             // These are normal while a cache entry is being computed.
             | "still_computing" | "sources_changed"
-            // Hitting a field's bound in a strong bucket is like a failed precondition.
+            // A write would push a bounded counter out of its range, which is like a failed
+            // precondition.
             | "too_low" | "too_high"
-            // A client may try to acquire a register id only to learn who holds it.
+            // A client may try to acquire an exclusive id in a register bucket only to learn who
+            // holds it.
             | "held"
             // Failures of the app raise a separate alarm.
             | "app_failed"
@@ -138,18 +140,27 @@ fn is_ordinary(status: StatusCode, code: &str) -> bool {
 mod tests {
     use axum::http::StatusCode;
 
-    use super::{Fault, fault_of, is_ordinary};
+    use super::{RefusalCause, fault_for_status, is_routine_error};
 
     #[test]
     fn only_a_server_error_is_the_fault_of_the_cluster() {
-        assert_eq!(fault_of(StatusCode::SERVICE_UNAVAILABLE), Fault::Cluster);
-        assert_eq!(fault_of(StatusCode::NOT_FOUND), Fault::Client);
+        assert_eq!(
+            fault_for_status(StatusCode::SERVICE_UNAVAILABLE),
+            RefusalCause::Cluster
+        );
+        assert_eq!(
+            fault_for_status(StatusCode::NOT_FOUND),
+            RefusalCause::Client
+        );
     }
 
     #[test]
-    fn a_missing_key_is_ordinary_but_a_missing_bucket_is_not() {
-        assert!(is_ordinary(StatusCode::NOT_FOUND, "no_such_key"));
-        assert!(!is_ordinary(StatusCode::NOT_FOUND, "no_such_bucket"));
-        assert!(!is_ordinary(StatusCode::SERVICE_UNAVAILABLE, "no_quorum"));
+    fn a_missing_key_is_a_routine_error_but_a_missing_bucket_is_not() {
+        assert!(is_routine_error(StatusCode::NOT_FOUND, "no_such_key"));
+        assert!(!is_routine_error(StatusCode::NOT_FOUND, "no_such_bucket"));
+        assert!(!is_routine_error(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "no_quorum"
+        ));
     }
 }

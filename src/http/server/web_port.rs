@@ -1,5 +1,6 @@
-//! Listens for the app's pages on the port in the setting `web_port`, and rebinds when that setting
-//! changes. If the port is in use, an alarm is raised and the node keeps running.
+//! Listens on the web port (the setting `web_port`), which serves the pages of the deployed app,
+//! and rebinds when that setting changes. If the port is in use, an alarm is raised and the node
+//! keeps running.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::{Server, inherit_or_bind};
-use crate::conversation::stop_requested;
+use crate::conversation::wait_for_stop;
 use crate::tls::Tls;
 use ringfort_base::listen::Listen;
 use ringfort_base::sort;
@@ -22,7 +23,9 @@ use ringfort_runtime::worker;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) type OpenSockets = Arc<Mutex<Vec<Arc<TcpListener>>>>;
+/// The web port's current listeners. They are shared, so that they can be handed over to the next
+/// process.
+pub(super) type WebPortListeners = Arc<Mutex<Vec<Arc<TcpListener>>>>;
 
 /// The web port cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -38,18 +41,19 @@ pub(super) struct WebPort {
     /// The addresses of the console's listeners. Each gets a listener for the pages on the same IP
     /// address.
     console_addresses: Vec<(SocketAddr, Option<Tls>)>,
-    sockets: OpenSockets,
+    sockets: WebPortListeners,
     accept_tasks: Vec<JoinHandle<()>>,
     /// Signals the listeners of the current port, and their connections, to stop.
     stop: Option<watch::Sender<bool>>,
 }
 
 impl WebPort {
-    /// Starts to listen on the web port, if one is set. Returns `None` for the rescue console.
+    /// Starts to listen on the web port, if one is set. Returns `None` if the server has no running
+    /// node, as in rescue mode.
     pub(super) fn open(
         server: &Server,
         listeners: &[(TcpListener, Option<Tls>)],
-        sockets: OpenSockets,
+        sockets: WebPortListeners,
         inherited: Vec<std::net::TcpListener>,
     ) -> Option<Self> {
         let node = server.node.clone()?;
@@ -61,12 +65,12 @@ impl WebPort {
                 .iter()
                 .filter_map(|(listener, tls)| Some((listener.local_addr().ok()?, tls.clone()))),
         );
-        sort::by_key(&mut candidates, |(at, tls)| {
+        sort::by_key(&mut candidates, |(address, tls)| {
             (
-                !at.ip().is_unspecified(),
-                at.ip().is_loopback(),
+                !address.ip().is_unspecified(),
+                address.ip().is_loopback(),
                 tls.is_none(),
-                at.is_ipv4(),
+                address.is_ipv4(),
             )
         });
 
@@ -74,7 +78,7 @@ impl WebPort {
         for (address, tls) in candidates {
             if !console_addresses
                 .iter()
-                .any(|(chosen, _)| covers(chosen.ip(), address.ip()))
+                .any(|(chosen, _)| listener_covers(chosen.ip(), address.ip()))
             {
                 console_addresses.push((address, tls));
             }
@@ -100,14 +104,16 @@ impl WebPort {
         let mut settings = self.node.configuration.watch();
         settings.mark_changed();
         loop {
-            let WebListeners { port, problem, .. } = self.node.addresses.web.borrow().clone();
+            let WebListeners {
+                port, bind_error, ..
+            } = self.node.addresses.web.borrow().clone();
             tokio::select! {
-                () = stop_requested(&mut self.server.stop) => return self.close().await,
+                () = wait_for_stop(&mut self.server.stop) => return self.close().await,
                 Ok(()) = settings.changed() => {}
-                () = tokio::time::sleep(RETRY_INTERVAL), if problem.is_some() => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if bind_error.is_some() => {}
             }
 
-            if problem.is_some() || self.node.configuration.current().web.port != port {
+            if bind_error.is_some() || self.node.configuration.current().web.port != port {
                 self.close().await;
                 self.listen(Vec::new());
             }
@@ -123,12 +129,12 @@ impl WebPort {
             Ok(bound) => WebListeners {
                 port,
                 bound: bound.unwrap_or_default(),
-                problem: None,
+                bind_error: None,
             },
             Err(error) => WebListeners {
                 port,
                 bound: Vec::new(),
-                problem: Some(error.to_string()),
+                bind_error: Some(error.to_string()),
             },
         };
         self.node.addresses.web.send_replace(state);
@@ -143,8 +149,8 @@ impl WebPort {
         let to_port_error = |source| WebPortError { port, source };
         let mut bound = Vec::new();
         let mut sockets = Vec::new();
-        for (console, tls) in &self.console_addresses {
-            let mut address = *console;
+        for (console_address, tls) in &self.console_addresses {
+            let mut address = *console_address;
             address.set_port(port);
 
             let socket = inherit_or_bind(address, &mut inherited).map_err(to_port_error)?;
@@ -154,7 +160,7 @@ impl WebPort {
                     address,
                     tls: tls.is_some(),
                 },
-                console_port: console.port(),
+                console_port: console_address.port(),
             });
             sockets.push(Arc::new(socket));
         }
@@ -188,7 +194,7 @@ impl WebPort {
 
 /// Whether a listener on `listener_ip` also gets the connections for `target_ip`. A listener on all
 /// IPv6 addresses also gets those for IPv4.
-fn covers(listener_ip: IpAddr, target_ip: IpAddr) -> bool {
+fn listener_covers(listener_ip: IpAddr, target_ip: IpAddr) -> bool {
     listener_ip == target_ip
         || (listener_ip.is_unspecified() && (listener_ip.is_ipv6() || target_ip.is_ipv4()))
 }

@@ -1,12 +1,12 @@
-//! Responds with a file of the app's pages.
+//! Serves the static files (HTML, scripts, images) of the deployed app.
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-use super::{is_read, with_query, wrong_method};
-use crate::answer::SharedBody;
+use super::{is_read, with_query, wrong_method_response};
+use crate::answer::SharedBodyMarker;
 use crate::etag;
 use crate::problem::Problem;
 use crate::range::{self, RequestedRange};
@@ -26,7 +26,7 @@ pub(super) fn respond(
                 "the app has no page or file at this path",
             ));
         }
-        _ if !is_read(request) => return Ok(wrong_method("GET, HEAD")),
+        _ if !is_read(request) => return Ok(wrong_method_response("GET, HEAD")),
         Target::Directory => {
             let location = with_query(format!("{}/", request.uri().path()), request.uri());
             return Ok((
@@ -43,7 +43,12 @@ pub(super) fn respond(
                     content_security_policy.clone(),
                 ),
             ];
-            return Ok((StatusCode::NOT_FOUND, headers, page.plain.body.clone()).into_response());
+            return Ok((
+                StatusCode::NOT_FOUND,
+                headers,
+                page.uncompressed.body.clone(),
+            )
+                .into_response());
         }
         Target::File(asset) => (asset, const { HeaderValue::from_static("accept-encoding") }),
         Target::Fallback(asset) => (
@@ -56,30 +61,30 @@ pub(super) fn respond(
         Some(gzip) if accepts_gzip(request.headers()) => Some(gzip),
         Some(_) | None => None,
     };
-    let Representation { etag, body } = gzip.unwrap_or(&asset.plain);
+    let Representation { etag, body } = gzip.unwrap_or(&asset.uncompressed);
     let size = body.len() as u64;
 
     let mut response = Response::new(Body::empty());
     *response.headers_mut() = HeaderMap::with_capacity(12);
-    match range::requested(request.headers(), etag.as_bytes(), size) {
+    match range::requested_range(request.headers(), etag.as_bytes(), size) {
         _ if etag::fails_if_match(request.headers(), etag.as_bytes()) => {
             *response.status_mut() = StatusCode::PRECONDITION_FAILED;
         }
         _ if etag::matches_if_none_match(request.headers(), etag.as_bytes()) => {
             *response.status_mut() = StatusCode::NOT_MODIFIED
         }
-        RequestedRange::Unsatisfiable => return Ok(range::unsatisfiable(size)),
+        RequestedRange::Unsatisfiable => return Ok(range::unsatisfiable_response(size)),
         RequestedRange::Whole => *response.body_mut() = body.clone().into(),
-        RequestedRange::Part(bytes) => {
-            let [start, end] =
-                [bytes.start, bytes.end].map(|at| usize::try_from(at).unwrap_or(body.len()));
+        RequestedRange::Part(byte_range) => {
+            let [start, end] = [byte_range.start, byte_range.end]
+                .map(|offset| usize::try_from(offset).unwrap_or(body.len()));
             *response.body_mut() = body.slice(start..end).into();
-            range::mark_partial(&mut response, &bytes, size);
+            range::mark_partial(&mut response, &byte_range, size);
         }
     }
 
     if body.len() > SMALL_BODY_BYTES_MAX {
-        response.extensions_mut().insert(SharedBody);
+        response.extensions_mut().insert(SharedBodyMarker);
     }
     range::add_accept_ranges(&mut response);
 
@@ -111,7 +116,8 @@ pub(super) fn respond(
     Ok(response)
 }
 
-/// Whether the response may be compressed. A range always refers to the uncompressed file.
+/// Whether the response may be compressed. The response to a range request never is, because a
+/// range always refers to the uncompressed file.
 fn accepts_gzip(headers: &HeaderMap) -> bool {
     let is_gzip = |coding: &str| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));

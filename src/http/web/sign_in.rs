@@ -1,5 +1,6 @@
-//! Uses the console's session on the web port. Browsers send a cookie to every port of its host, so
-//! no password is typed where the app's scripts run.
+//! Signs users in on the web port, which serves the pages of the deployed app. It reuses the
+//! session of the admin console, which works because browsers send a cookie to every port of its
+//! host. So no password is typed on an origin where the app's scripts run.
 //!
 //! ```text
 //! private page, 401 -> console /sign-in/app (-> /sign-in) -> /_ringfort/return -> the page
@@ -15,7 +16,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{Html, IntoResponse, Response};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{is_navigation, is_read, is_shown_in_browser, wrong_method};
+use super::{is_navigation, is_read, is_shown_in_browser, wrong_method_response};
 use crate::peer::{self, Peer};
 use crate::problem::Problem;
 use crate::{cookie, gate, host, origin, query};
@@ -26,7 +27,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::settings::web::without_port;
 
 /// The path of the console page that sends a signed-in user back to the app.
-pub const CONSOLE_PATH: &str = "/sign-in/app";
+pub const CONSOLE_SIGN_IN_PATH: &str = "/sign-in/app";
 const RETURN_PATH: &str = "/_ringfort/return";
 
 /// This script passes on the URL's fragment, which only the browser knows and a page's router may
@@ -36,6 +37,7 @@ const CONTINUE_SCRIPT: &str =
 const NOTICE_CSP: &str =
     "default-src 'none'; script-src 'self'; style-src 'unsafe-inline'; frame-ancestors 'none'";
 
+/// The HTML page that shows an error, or that leads on to the sign-in.
 #[derive(Template)]
 #[template(path = "web/notice.html")]
 struct Notice<'n> {
@@ -43,17 +45,17 @@ struct Notice<'n> {
     sign_in_url: Option<String>,
 }
 
-pub(super) fn sign_in_required() -> Problem {
+pub(super) fn sign_in_required_error() -> Problem {
     gate::unauthorized("this needs a sign-in")
 }
 
 /// Returns the signed-in user, if the request passes the CSRF check and the user has a scope that
 /// permits it.
 pub(super) fn authorize(node: &Node, request: &Request) -> Result<Caller, Problem> {
-    let caller = session_user(node, request).ok_or_else(sign_in_required)?;
+    let caller = session_user(node, request).ok_or_else(sign_in_required_error)?;
     check_origin(request)?;
 
-    let needed_scopes = scope::for_pages(is_read(request));
+    let needed_scopes = scope::scopes_for_app_pages(is_read(request));
     if needed_scopes
         .iter()
         .any(|scope| caller.scopes.contains(scope))
@@ -72,11 +74,11 @@ pub(super) fn authorize(node: &Node, request: &Request) -> Result<Caller, Proble
 }
 
 fn is_secure(request: &Request) -> bool {
-    peer::is_secure(request.extensions().get().copied(), request.headers())
+    peer::uses_https(request.extensions().get().copied(), request.headers())
 }
 
 fn session_cookie<'r>(node: &Node, request: &'r Request) -> Option<&'r str> {
-    cookie::read(
+    cookie::read_session(
         request.headers(),
         is_secure(request),
         node.cluster.identity.cluster,
@@ -84,9 +86,9 @@ fn session_cookie<'r>(node: &Node, request: &'r Request) -> Option<&'r str> {
 }
 
 fn session_user(node: &Node, request: &Request) -> Option<Caller> {
-    let from = peer::client_ip(node, request);
+    let client_ip = peer::client_ip(node, request);
     node.access
-        .caller_of_session(session_cookie(node, request)?, from)
+        .caller_of_session(session_cookie(node, request)?, client_ip)
         .ok()
 }
 
@@ -94,7 +96,7 @@ fn session_user(node: &Node, request: &Request) -> Option<Caller> {
 fn check_origin(request: &Request) -> Result<(), Problem> {
     let headers = request.headers();
     let is_allowed = if is_read(request) {
-        !origin::is_cross_origin(headers) || origin::is_top_level(headers)
+        !origin::is_cross_origin(headers) || origin::is_top_level_navigation(headers)
     } else {
         origin::is_same_origin(headers, request.uri(), is_secure(request))
     };
@@ -116,17 +118,19 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
             "bad_request",
             "a link cannot sign you out; the page must send a POST",
         )),
-        "/_ringfort/sign-out" if request.method() != Method::POST => Ok(wrong_method("POST")),
+        "/_ringfort/sign-out" if request.method() != Method::POST => {
+            Ok(wrong_method_response("POST"))
+        }
         "/_ringfort/sign-out" => {
             check_origin(request)?;
-            let mut response = see_other("/");
+            let mut response = see_other_redirect("/");
             if let Some(caller) = session_user(node, request)
                 && let Err(error) = node.access.sign_out(&caller).await
             {
                 let detail =
                     "this browser is signed out, but the cluster could not end the session itself"
                         .to_owned();
-                response = refuse(
+                response = render_refusal(
                     node,
                     request,
                     Problem {
@@ -136,21 +140,23 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
                 );
             }
 
-            // The cookie is cleared even if the cluster could not end the session, because the next
-            // person may use this browser.
-            let clearing_cookie = cookie::clear(is_secure(request), node.cluster.identity.cluster);
+            // The cookie is cleared even if the cluster could not end the session, because someone
+            // else may use this browser next.
+            let clearing_cookie =
+                cookie::clear_session(is_secure(request), node.cluster.identity.cluster);
             Ok(([(header::SET_COOKIE, clearing_cookie)], response).into_response())
         }
-        _ if !is_read(request) => Ok(wrong_method("GET, HEAD")),
+        _ if !is_read(request) => Ok(wrong_method_response("GET, HEAD")),
         "/_ringfort/continue.js" => {
             Ok(([(header::CONTENT_TYPE, "text/javascript")], CONTINUE_SCRIPT).into_response())
         }
         "/_ringfort/sign-in" => Ok(render_notice(
-            &sign_in_required(),
+            &sign_in_required_error(),
             Some(sign_in_url(node, request, &next_path(request.uri())?)?),
         )),
         RETURN_PATH => {
             // Behind a load balancer, the session may have begun at another node a moment ago.
+            // Catch up with the Raft log before refusing it.
             if session_cookie(node, request).is_some() && session_user(node, request).is_none() {
                 node.control.catch_up_if_possible().await;
             }
@@ -159,7 +165,7 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
             let detail = "the console's sign-in does not reach these pages; both need the same scheme and host name";
             session_user(node, request)
                 .ok_or_else(|| Problem::new(StatusCode::CONFLICT, "no_session", detail))?;
-            Ok(see_other(&next_path(request.uri())?))
+            Ok(see_other_redirect(&next_path(request.uri())?))
         }
         _ => Err(Problem::new(
             StatusCode::NOT_FOUND,
@@ -170,7 +176,7 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
 }
 
 /// Renders a refusal as a page for a navigation or form, and as a problem document for a script.
-pub(super) fn refuse(node: &Node, request: &Request, problem: Problem) -> Response {
+pub(super) fn render_refusal(node: &Node, request: &Request, problem: Problem) -> Response {
     if !is_shown_in_browser(request) {
         return problem.into_response();
     }
@@ -232,13 +238,13 @@ fn sign_in_url(node: &Node, request: &Request, next: &str) -> Result<String, Pro
         |listener| listener.console_port,
     )?;
     Ok(format!(
-        "{console_url}{CONSOLE_PATH}?next={}",
+        "{console_url}{CONSOLE_SIGN_IN_PATH}?next={}",
         utf8_percent_encode(next, NON_ALPHANUMERIC)
     ))
 }
 
-/// Returns where the console sends a signed-in user: to the path in the request's `next`, on the
-/// web port.
+/// Returns the URL to which the console sends a user after the sign-in: the path in the request's
+/// `next` parameter, on the web port.
 pub fn return_url(
     node: &Node,
     peer: Option<Peer>,
@@ -257,7 +263,7 @@ pub fn return_url(
     let needs_sign_in = match settings.web.host() {
         Some(host) => host::url_safe_host(headers, uri)
             .is_some_and(|request_host| !without_port(request_host).eq_ignore_ascii_case(host)),
-        None => pages_url.starts_with("https:") && !peer::is_secure(peer, headers),
+        None => pages_url.starts_with("https:") && !peer::uses_https(peer, headers),
     };
     if needs_sign_in {
         return Ok(format!("{pages_url}{next}"));
@@ -297,7 +303,7 @@ fn base_url(
 
     let host = host::url_safe_host(headers, uri)
         .ok_or_else(|| Problem::bad_request("bad_request", "`Host` is invalid"))?;
-    let scheme = if listener.listen.tls || peer::is_secure(peer, headers) {
+    let scheme = if listener.listen.tls || peer::uses_https(peer, headers) {
         "https"
     } else {
         "http"
@@ -310,10 +316,10 @@ fn base_url(
 }
 
 fn next_path(uri: &Uri) -> Result<String, Problem> {
-    let next = query::bytes_of(uri, "next")?.unwrap_or_default();
-    Ok(origin::local_path(&String::from_utf8_lossy(&next)).to_owned())
+    let next = query::parameter_bytes(uri, "next")?.unwrap_or_default();
+    Ok(origin::safe_redirect_path(&String::from_utf8_lossy(&next)).to_owned())
 }
 
-fn see_other(path: &str) -> Response {
+fn see_other_redirect(path: &str) -> Response {
     (StatusCode::SEE_OTHER, [(header::LOCATION, path)]).into_response()
 }

@@ -1,5 +1,6 @@
-//! Merges whole objects from a second site or a backup into a write quorum of their owners. The
-//! node that coordinates the merge need not be an owner.
+//! Merges objects from another cluster (the linked second site) or from a backup into a write
+//! quorum of their owners (replicas). An object is a key's whole stored state, with its causal
+//! history. The node that coordinates the merge need not be an owner.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::owners_of;
-use ringfort_proto::kv::wire::{Sealed, WireKey};
+use ringfort_proto::kv::wire::{SealedObject, WireKey};
 use ringfort_proto::message::{Merge, MergeResult, Request, RequestFrame, Response};
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::View;
@@ -26,14 +27,15 @@ const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 pub struct ForeignObject {
     pub key: IndexKey,
     pub object: Object,
-    /// The partition's purge floor in this cluster, taken before the other cluster read the object.
-    /// Owners that have purged tombstones since then refuse the object.
-    pub floor: u64,
+    /// The partition's purge floor (a number that rises when tombstones are purged) in this
+    /// cluster, taken before the other cluster read the object. Owners that have purged tombstones
+    /// since then refuse the object, because it could bring back a deleted value.
+    pub purge_floor: u64,
 }
 
 impl Keys {
     /// Merges the objects, and returns one result for each. `true` means that the object is durable
-    /// on a quorum. `false` means that a tombstone purge or a layout change intervened, and the
+    /// on a quorum. `false` means that a tombstone purge or a change of owners intervened, and the
     /// caller must read the object again. An error means that too few owners accepted the object.
     pub async fn merge_foreign_objects(
         &self,
@@ -47,18 +49,20 @@ impl Keys {
 
         // For each owner, the objects that it must merge, each with its index in `objects`.
         let mut objects_by_owner: BTreeMap<NodeId, Vec<(usize, &ForeignObject)>> = BTreeMap::new();
-        for (assigned, quorums) in objects.iter().enumerate().zip(&quorums) {
+        for (indexed_object, quorums) in objects.iter().enumerate().zip(&quorums) {
             for owner in owners_of(quorums) {
-                objects_by_owner.entry(owner).or_default().push(assigned);
+                objects_by_owner
+                    .entry(owner)
+                    .or_default()
+                    .push(indexed_object);
             }
         }
 
         let local_objects = objects_by_owner.remove(&self.me()).unwrap_or_default();
-        let remote_results = join_all(
-            objects_by_owner
-                .iter()
-                .map(|(owner, assigned)| self.merge_on_remote_owner(view, *owner, assigned)),
-        );
+        let remote_results =
+            join_all(objects_by_owner.iter().map(|(owner, owner_objects)| {
+                self.merge_on_remote_owner(view, *owner, owner_objects)
+            }));
         let (remote_results, local_results) = join(
             remote_results,
             self.merge_on_this_node(view, &local_objects),
@@ -66,16 +70,21 @@ impl Keys {
         .await;
 
         let mut results: BTreeMap<usize, Vec<(NodeId, MergeResult)>> = BTreeMap::new();
-        for ((owner, assigned), merged) in objects_by_owner
+        for ((owner, owner_objects), owner_results) in objects_by_owner
             .iter()
             .zip(remote_results)
             .chain([((&self.me(), &local_objects), local_results)])
         {
-            for ((index, foreign), merged) in assigned.iter().zip(merged) {
-                if let MergeResult::BelowFloor(floor) = merged {
-                    self.0.store.raise_floor(foreign.key.partition(), floor);
+            for ((index, foreign), merge_result) in owner_objects.iter().zip(owner_results) {
+                if let MergeResult::BelowPurgeFloor(floor) = merge_result {
+                    self.0
+                        .store
+                        .raise_purge_floor(foreign.key.partition(), floor);
                 }
-                results.entry(*index).or_default().push((*owner, merged));
+                results
+                    .entry(*index)
+                    .or_default()
+                    .push((*owner, merge_result));
             }
         }
 
@@ -86,11 +95,11 @@ impl Keys {
                 .remove(&index)
                 .into_iter()
                 .flatten()
-                .partition(|(_, merged)| matches!(merged, MergeResult::Held(_)));
+                .partition(|(_, merge_result)| matches!(merge_result, MergeResult::Stored(_)));
             let holders: Vec<NodeId> = holders.into_iter().map(|(owner, _)| owner).collect();
 
-            // Record a hint for each owner that missed the object, so that it gets the object
-            // later. That only works if some owner holds the object.
+            // Record a hint (as in hinted handoff) for each owner that missed the object, so that
+            // it gets the object later. That only works if some owner holds the object.
             if !holders.is_empty() {
                 for (owner, _) in &failed_merges {
                     if *owner != self.me() {
@@ -105,11 +114,11 @@ impl Keys {
             let is_refused = !has_partition_moved
                 && failed_merges
                     .iter()
-                    .all(|(_, merged)| *merged == MergeResult::Refused);
+                    .all(|(_, merge_result)| *merge_result == MergeResult::Refused);
             outcomes.push(match unmet_quorum {
                 Some(quorum) if is_refused => Err(NodeError::TooFewOwners {
                     answered: holders.len(),
-                    need: quorum.need,
+                    need: quorum.needed_count,
                 }),
                 _ => Ok(unmet_quorum.is_none() && !has_partition_moved && !holders.is_empty()),
             });
@@ -122,14 +131,25 @@ impl Keys {
         view: &View,
         objects: &[(usize, &ForeignObject)],
     ) -> Vec<MergeResult> {
-        let start_merge = |(_, ForeignObject { key, object, floor }): &(usize, &ForeignObject)| {
-            let bucket_info = match view.bucket(key.bucket()) {
+        let start_merge = |(
+            _,
+            ForeignObject {
+                key,
+                object,
+                purge_floor,
+            },
+        ): &(usize, &ForeignObject)| {
+            let bucket_info = match view.bucket_info(key.bucket()) {
                 Some(bucket_info) if self.0.cluster.is_serving() => bucket_info,
                 Some(_) | None => return Err(MergeResult::Refused),
             };
 
-            match self.0.store.merge(key, object, bucket_info.kind, *floor) {
-                Err(StoreError::BelowPurgeFloor) => Err(MergeResult::BelowFloor(
+            match self
+                .0
+                .store
+                .merge(key, object, bucket_info.kind, *purge_floor)
+            {
+                Err(StoreError::BelowPurgeFloor) => Err(MergeResult::BelowPurgeFloor(
                     self.0.store.purge_floor(key.partition()),
                 )),
                 merged => merged.map_err(|_refused| MergeResult::Refused),
@@ -147,8 +167,8 @@ impl Keys {
                 Ok(Some(pending)) => pending
                     .durable()
                     .await
-                    .map_or(MergeResult::Refused, |_| MergeResult::Held(None)),
-                Ok(None) => MergeResult::Held(None),
+                    .map_or(MergeResult::Refused, |_| MergeResult::Stored(None)),
+                Ok(None) => MergeResult::Stored(None),
                 Err(refused) => refused,
             });
         }
@@ -162,23 +182,31 @@ impl Keys {
         objects: &[(usize, &ForeignObject)],
     ) -> Vec<MergeResult> {
         let mut messages = Vec::<Vec<Merge>>::new();
-        let mut bytes = 0;
-        for (_, ForeignObject { key, object, floor }) in objects {
+        let mut message_bytes = 0;
+        for (
+            _,
+            ForeignObject {
+                key,
+                object,
+                purge_floor,
+            },
+        ) in objects
+        {
             let epoch = view.assignment(key.partition()).epoch;
             let merge = Merge {
                 key: WireKey::from(key),
-                object: Sealed::of(key, object),
+                object: SealedObject::of(key, object),
                 epoch,
-                purge_floor: *floor,
+                purge_floor: *purge_floor,
             };
-            bytes += merge.approx_size();
+            message_bytes += merge.approx_size();
 
-            if bytes <= MESSAGE_BYTES_MAX
+            if message_bytes <= MESSAGE_BYTES_MAX
                 && let Some(last_message) = messages.last_mut()
             {
                 last_message.push(merge);
             } else {
-                bytes = merge.approx_size();
+                message_bytes = merge.approx_size();
                 messages.push(vec![merge]);
             }
         }
@@ -200,10 +228,10 @@ impl Keys {
                         REPLICA_RESPONSE_TIMEOUT,
                     )
                     .await
-                && let Response::Merged(merged) = reply.response
-                && merged.len() == count
+                && let Response::Merged(results) = reply.response
+                && results.len() == count
             {
-                return merged;
+                return results;
             }
             vec![MergeResult::Refused; count]
         };

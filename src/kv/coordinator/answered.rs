@@ -1,6 +1,6 @@
 //! Caches the responses to last-write-wins (`lww`) writes that have an `Idempotency-Key`. A retry
-//! gets the original response, even if another write has replaced the value since. The stored
-//! object cannot replace this cache, because it does not show whether the first attempt got a
+//! gets the original response, even if another write has replaced the value since. The key's stored
+//! state is no substitute for this cache, because it does not show whether the first attempt got a
 //! response.
 
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ pub(crate) struct RecentResponses(Mutex<VecDeque<((BucketId, OpId), CompletedWri
 impl RecentResponses {
     pub(super) fn insert(&self, op: (BucketId, OpId), response: CompletedWrite) {
         let mut responses = self.0.lock();
-        if responses.len() as u64 >= cache_size::scaled(RESPONSES_MAX) {
+        if responses.len() as u64 >= cache_size::scaled_for_tests(RESPONSES_MAX) {
             responses.pop_front();
         }
         responses.push_back((op, response));

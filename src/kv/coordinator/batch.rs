@@ -1,6 +1,6 @@
-//! Drives the writes that begin at the same moment as one batch: one task, one timer, and one
-//! message to each owner. Each write has its own quorum state machine, so its client gets a
-//! response without waiting for the other writes.
+//! Replicates the writes that begin at the same moment as one batch: one task, one timer, and one
+//! message to each owner (replica). Each write has its own quorum state machine, so its client gets
+//! a response without waiting for the other writes.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -18,10 +18,10 @@ use ringfort_proto::message::{
 };
 use ringfort_runtime::cluster::transport::{BoxedFuture, Lane};
 use ringfort_runtime::worker;
-use ringfort_store::partition::Pending;
+use ringfort_store::partition::PendingCommit;
 
 /// The maximum total size of the objects in one message. A larger object gets its own message.
-const WRITE_BATCH_BYTES: usize = 128 * 1024;
+const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 
 impl Keys {
     /// Drives a write to completion, even after its client has got a response or has disconnected.
@@ -55,12 +55,14 @@ struct WriteBatch {
     in_flight: FuturesUnordered<BoxedFuture<Vec<(usize, WriteEvent)>>>,
 }
 
-/// The merges that go to the same set of owners in one message.
+/// One message to a set of owners. Each [`Merge`] in it is an object that the owners must merge
+/// into their copies.
 struct MergeMessage {
     to: Owners,
     merges: Vec<Merge>,
-    /// For each write: its index in the batch, its epoch, its round, and its range in `merges`. The
-    /// range holds an optional change log entry, then the value.
+    /// For each write: its index in the batch, its partition's epoch (the version of the owner
+    /// assignment), its round (which rises when the write gets a new timestamp), and its range in
+    /// `merges`. The range holds an optional change log entry, then the value.
     writes: Vec<(usize, u64, u32, Range<usize>)>,
     bytes: usize,
 }
@@ -73,7 +75,7 @@ impl WriteBatch {
         self.dispatch_steps();
 
         loop {
-            self.handle(std::mem::take(&mut events));
+            self.handle_events(std::mem::take(&mut events));
             self.dispatch_steps();
 
             if self.writes.iter().all(|write| write.has_responded()) {
@@ -97,7 +99,7 @@ impl WriteBatch {
         }
     }
 
-    fn handle(&mut self, events: Vec<(usize, WriteEvent)>) {
+    fn handle_events(&mut self, events: Vec<(usize, WriteEvent)>) {
         // Update the writes to the current cluster view first, so that responses from an epoch that
         // has ended do not count towards a quorum.
         let view = self.kv.view();
@@ -117,30 +119,33 @@ impl WriteBatch {
     /// Collects the next steps of all writes, sends their messages and starts their waits.
     fn dispatch_steps(&mut self) {
         let mut messages = Vec::new();
-        let mut syncs = Vec::new();
+        let mut journal_syncs = Vec::new();
         for (index, write) in self.writes.iter_mut().enumerate() {
             write.collect_steps(&self.kv, &mut |step| match step {
                 WriteStep::Send {
                     to,
                     merge,
-                    entry,
+                    log_entry,
                     round,
                 } => add_to_messages(
                     &mut messages,
-                    WRITE_BATCH_BYTES,
+                    MESSAGE_BYTES_MAX,
                     to,
-                    (entry, merge),
+                    (log_entry, merge),
                     (index, round),
                 ),
                 WriteStep::Sync {
                     pending,
                     round,
                     sync_number,
-                } => syncs.push((index, round, sync_number, pending)),
-                WriteStep::WaitForView { view, deadline } => {
+                } => journal_syncs.push((index, round, sync_number, pending)),
+                WriteStep::WaitForView {
+                    view_index,
+                    deadline,
+                } => {
                     let kv = self.kv.clone();
                     self.in_flight.push(Box::pin(async move {
-                        kv.0.control.wait_for_index(view, deadline).await;
+                        kv.0.control.wait_for_index(view_index, deadline).await;
                         Vec::new()
                     }));
                 }
@@ -150,8 +155,9 @@ impl WriteBatch {
         for message in messages {
             self.send(message);
         }
-        if !syncs.is_empty() {
-            self.in_flight.push(Box::pin(wait_for_journal(syncs)));
+        if !journal_syncs.is_empty() {
+            self.in_flight
+                .push(Box::pin(wait_for_journal(journal_syncs)));
         }
     }
 
@@ -161,20 +167,20 @@ impl WriteBatch {
         } = message;
 
         // A single merge is sent as `Request::Merge`, whose epoch and purge floor go in the frame.
-        let count = merges.len();
-        let (epoch, floor, request) = match <[Merge; 1]>::try_from(merges) {
+        let merge_count = merges.len();
+        let (epoch, purge_floor, request) = match <[Merge; 1]>::try_from(merges) {
             Ok(
                 [
                     Merge {
                         key,
                         object,
                         epoch,
-                        purge_floor: floor,
+                        purge_floor,
                     },
                 ],
             ) => (
                 epoch,
-                floor,
+                purge_floor,
                 Request::Merge {
                     key,
                     object,
@@ -185,16 +191,16 @@ impl WriteBatch {
         };
 
         let steady_ms = SteadyTime::now().as_millis();
-        let left_ms = time::millis(REPLICA_RESPONSE_TIMEOUT);
-        let stamp = self.kv.0.cluster.log_timestamp();
+        let time_left_ms = time::millis(REPLICA_RESPONSE_TIMEOUT);
+        let log_stamp = self.kv.0.cluster.log_timestamp();
         let view_index = self.kv.view().required_index;
         let body = RequestFrame {
             epoch,
             view_index,
             steady_ms,
-            time_left_ms: left_ms,
-            purge_floor: floor,
-            log_stamp: stamp,
+            time_left_ms,
+            purge_floor,
+            log_stamp,
             request,
         }
         .encode();
@@ -209,29 +215,31 @@ impl WriteBatch {
             let writes = writes.clone();
             self.in_flight.push(Box::pin(async move {
                 let response = response.await.ok();
-                let to_event = |(index, epoch, round, mut merges): (_, _, _, Range<usize>)| {
+                let to_event = |(index, epoch, round, mut positions): (_, _, _, Range<usize>)| {
                     let result_at = |position| match &response {
-                        Some(response) => merge_result(response, position, count),
+                        Some(response) => merge_result(response, position, merge_count),
                         None => MergeResult::Refused,
                     };
 
                     // The owner counts towards the quorum only if it holds the change log entry as
                     // well as the value.
-                    let value_result = merges.next_back().map_or(MergeResult::Refused, result_at);
-                    let merged = merges
+                    let value_result = positions
+                        .next_back()
+                        .map_or(MergeResult::Refused, result_at);
+                    let merged = positions
                         .map(result_at)
-                        .find(|entry| !matches!(entry, MergeResult::Held(_)))
+                        .find(|entry_result| !matches!(entry_result, MergeResult::Stored(_)))
                         .unwrap_or(value_result);
 
                     let view_index = response.as_ref().map_or(0, |response| response.view_index);
                     (
                         index,
-                        WriteEvent::Owner {
+                        WriteEvent::OwnerResponded {
                             from: owner,
                             epoch,
                             round,
-                            view: view_index,
-                            merged,
+                            view_index,
+                            merge_result: merged,
                         },
                     )
                 };
@@ -277,17 +285,17 @@ fn add_to_messages(
     }
 }
 
-/// Extracts the result of one merge from the response to a message with `count` merges.
-fn merge_result(frame: &ResponseFrame, position: usize, count: usize) -> MergeResult {
-    match (&frame.response, count) {
+/// Extracts the result of one merge from the response to a message with `merge_count` merges.
+fn merge_result(frame: &ResponseFrame, position: usize, merge_count: usize) -> MergeResult {
+    match (&frame.response, merge_count) {
         (Response::Merged(results), _) => results
             .get(position)
             .copied()
             .unwrap_or(MergeResult::Refused),
-        (Response::Held { lww_winner, .. }, 1) => MergeResult::Held(*lww_winner),
-        (Response::Refused(RefusalReason::Stale), 1) => MergeResult::Stale,
-        (Response::Refused(RefusalReason::BelowFloor), 1) => {
-            MergeResult::BelowFloor(frame.purge_floor)
+        (Response::Stored { lww_winner, .. }, 1) => MergeResult::Stored(*lww_winner),
+        (Response::Refused(RefusalReason::StaleEpoch), 1) => MergeResult::StaleEpoch,
+        (Response::Refused(RefusalReason::BelowPurgeFloor), 1) => {
+            MergeResult::BelowPurgeFloor(frame.purge_floor)
         }
         _ => MergeResult::Refused,
     }
@@ -296,7 +304,7 @@ fn merge_result(frame: &ResponseFrame, position: usize, count: usize) -> MergeRe
 /// Waits until the writes are durable in this node's journal. Awaits the newest record first, so
 /// that the task wakes only once.
 async fn wait_for_journal(
-    syncs: Vec<(usize, u32, u32, Option<Pending>)>,
+    syncs: Vec<(usize, u32, u32, Option<PendingCommit>)>,
 ) -> Vec<(usize, WriteEvent)> {
     let mut events = Vec::with_capacity(syncs.len());
     for (index, round, sync_number, pending) in syncs.into_iter().rev() {
@@ -306,7 +314,7 @@ async fn wait_for_journal(
         };
         events.push((
             index,
-            WriteEvent::Journal {
+            WriteEvent::JournalSynced {
                 round,
                 sync_number,
                 is_durable,
@@ -322,7 +330,7 @@ mod tests {
     use ringfort_base::id::{BucketId, NodeId};
     use ringfort_proto::kv::key::{IndexKey, Key};
     use ringfort_proto::kv::object::Object;
-    use ringfort_proto::kv::wire::{Sealed, WireKey};
+    use ringfort_proto::kv::wire::{SealedObject, WireKey};
 
     /// Packs one write for each pair of owners into messages of `capacity` merges. Returns the
     /// indexes of the writes in each message.
@@ -330,7 +338,7 @@ mod tests {
         let key = IndexKey::new(BucketId(1), &Key::new(vec![b'k']).unwrap());
         let merge = Merge {
             key: WireKey::from(&key),
-            object: Sealed::of(&key, &Object::default()),
+            object: SealedObject::of(&key, &Object::default()),
             epoch: 1,
             purge_floor: 0,
         };
@@ -362,7 +370,7 @@ mod tests {
 
     #[test]
     fn merge_results_match_by_position_and_missing_ones_are_refused() {
-        let frame = |response| ResponseFrame {
+        let frame_with = |response| ResponseFrame {
             view_index: 1,
             steady_ms: 0,
             durable_positions: None,
@@ -371,31 +379,35 @@ mod tests {
             log_stamp: 0,
             response,
         };
-        let short_response = frame(Response::Merged(vec![
-            MergeResult::Stale,
-            MergeResult::Held(None),
+        let short_response = frame_with(Response::Merged(vec![
+            MergeResult::StaleEpoch,
+            MergeResult::Stored(None),
         ]));
         let outcomes = [0, 1, 2].map(|position| merge_result(&short_response, position, 3));
         assert_eq!(
             outcomes,
             [
-                MergeResult::Stale,
-                MergeResult::Held(None),
+                MergeResult::StaleEpoch,
+                MergeResult::Stored(None),
                 MergeResult::Refused
             ]
         );
         assert_eq!(
-            merge_result(&frame(Response::Refused(RefusalReason::NotYet)), 0, 3),
+            merge_result(
+                &frame_with(Response::Refused(RefusalReason::Unavailable)),
+                0,
+                3
+            ),
             MergeResult::Refused
         );
         for single_result in [
-            MergeResult::Held(None),
-            MergeResult::Stale,
-            MergeResult::BelowFloor(7),
+            MergeResult::Stored(None),
+            MergeResult::StaleEpoch,
+            MergeResult::BelowPurgeFloor(7),
             MergeResult::Refused,
         ] {
             assert_eq!(
-                merge_result(&frame(single_result.response(0)), 0, 1),
+                merge_result(&frame_with(single_result.into_response(0)), 0, 1),
                 single_result
             );
         }

@@ -18,17 +18,17 @@ use ringfort_base::tasks::request_queue;
 /// The number of batches that run at once. A further batch waits for a permit, and collects more
 /// requests meanwhile.
 const CONCURRENT_BATCHES_MAX: usize = 2;
-/// The longest wait for a permit and for further requests, so that a slow or distant owner does not
-/// hold up other requests.
+/// The longest wait for a permit and for further requests, so that a batch with a slow or distant
+/// replica does not hold up the next batches.
 const WAIT_MAX: Duration = Duration::from_millis(2);
 /// A batch waits for at most this many requests, which are enough to amortize the cost of its
 /// messages.
 const TARGET_LEN_MAX: usize = 16;
 
 pub(crate) struct Batcher<T> {
-    /// The batch that accepts requests. The reference is weak, so that only the [`NewBatch`] owns the
-    /// requests. When a Tokio runtime shuts down, it drops them with the batch's task, so no thread
-    /// waits forever for a response.
+    /// The batch that still accepts requests. The reference is weak, so that only the [`NewBatch`]
+    /// owns the requests. A Tokio runtime that shuts down then drops the requests with the batch's
+    /// task, and no thread waits forever for a response.
     open_batch: Mutex<Weak<OpenBatch<T>>>,
     load: Arc<BatchLoad>,
 }
@@ -44,10 +44,10 @@ struct OpenBatch<T> {
 struct BatchLoad {
     permits: Arc<Semaphore>,
     /// The number of requests in the batches that hold a [`BatchPermit`].
-    running: AtomicUsize,
-    /// An estimate of the active clients: the most requests that were recently open or running at
-    /// once.
-    clients: AtomicUsize,
+    running_requests: AtomicUsize,
+    /// An estimate of the number of active clients: the recent peak of the requests in open and
+    /// running batches.
+    estimated_clients: AtomicUsize,
 }
 
 /// The handle of a newly opened batch, whose holder must call `start`. Dropping the handle drops
@@ -57,21 +57,22 @@ pub struct NewBatch<T> {
     load: Arc<BatchLoad>,
 }
 
-/// A batch holds its permit until its clients have their responses. The next batch grows meanwhile.
+/// A batch's place among the [`CONCURRENT_BATCHES_MAX`] that run at once. The batch sets it to
+/// `None` once its clients have their responses. Until then, the next batch collects requests.
 pub type BatchPermit = Option<RunningBatch>;
 
 pub struct RunningBatch {
     /// `None` if the batch started after [`WAIT_MAX`] without a permit.
     _permit: Option<OwnedSemaphorePermit>,
-    requests: usize,
+    request_count: usize,
     load: Arc<BatchLoad>,
 }
 
 impl Drop for RunningBatch {
     fn drop(&mut self) {
         self.load
-            .running
-            .fetch_sub(self.requests, Ordering::Relaxed);
+            .running_requests
+            .fetch_sub(self.request_count, Ordering::Relaxed);
     }
 }
 
@@ -82,8 +83,8 @@ impl<T> Default for Batcher<T> {
             open_batch: Mutex::default(),
             load: Arc::new(BatchLoad {
                 permits,
-                running: 0.into(),
-                clients: 0.into(),
+                running_requests: 0.into(),
+                estimated_clients: 0.into(),
             }),
         }
     }
@@ -122,10 +123,10 @@ impl BatchLoad {
     /// Raises the estimate of active clients to the current number of requests, and returns the
     /// estimate.
     fn update_estimate(&self, open_requests: usize) -> usize {
-        let active = open_requests + self.running.load(Ordering::Relaxed);
-        self.clients
-            .fetch_max(active, Ordering::Relaxed)
-            .max(active)
+        let active_requests = open_requests + self.running_requests.load(Ordering::Relaxed);
+        self.estimated_clients
+            .fetch_max(active_requests, Ordering::Relaxed)
+            .max(active_requests)
     }
 }
 
@@ -142,9 +143,12 @@ impl<T> NewBatch<T> {
         let permit = timeout(WAIT_MAX, wait).await.ok().flatten();
 
         // Let requests that have already arrived join the batch.
-        request_queue::after_ready_tasks().await;
+        request_queue::yield_to_ready_tasks().await;
         let requests = open.requests.lock().take().unwrap_or_default();
-        let running = load.running.fetch_add(requests.len(), Ordering::Relaxed) + requests.len();
+        let running_count = load
+            .running_requests
+            .fetch_add(requests.len(), Ordering::Relaxed)
+            + requests.len();
 
         // The estimate decays slowly, but drops at once if this batch did not reach its target
         // length.
@@ -152,15 +156,15 @@ impl<T> NewBatch<T> {
             if requests.len() < open.target_len {
                 requests.len()
             } else {
-                running.max(clients - clients.div_ceil(16))
+                running_count.max(clients - clients.div_ceil(16))
             }
         };
-        load.clients
+        load.estimated_clients
             .update(Ordering::Relaxed, Ordering::Relaxed, decay_estimate);
 
         let running_batch = RunningBatch {
             _permit: permit,
-            requests: requests.len(),
+            request_count: requests.len(),
             load,
         };
         (requests, Some(running_batch))
@@ -222,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_never_starts_drops_its_writes() {
+    fn a_batch_that_never_starts_drops_its_requests() {
         let batcher = Batcher::default();
         let write = Arc::new(());
         drop([

@@ -1,4 +1,8 @@
-//! Forwards a write to an owner when this node cannot coordinate the write itself.
+//! Forwards a write to one of the key's owners (replicas) when this node cannot coordinate the
+//! write itself.
+//!
+//! A *view* is a node's copy of the cluster's configuration, and its *index* is its position in the
+//! Raft log.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -13,7 +17,7 @@ use ringfort_proto::kv::forward;
 use ringfort_proto::kv::forward::Forward;
 use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::message::{
-    Ended, ForwardFailure, ForwardedWrite, RefusalReason, Request, Response, ResponseFrame,
+    ForwardFailure, ForwardedWrite, RefusalReason, Request, Response, ResponseFrame, WriteOutcome,
 };
 use ringfort_runtime::cluster::PendingForward;
 use ringfort_runtime::cluster::transport::{BoxedFuture, Lane, NoResponse};
@@ -30,7 +34,7 @@ enum AttemptResult {
 
 impl Keys {
     /// Sends the write to an owner, which coordinates it, and returns that owner's result.
-    pub(crate) async fn forward(
+    pub(crate) async fn forward_write(
         &self,
         request: &WriteRequest,
     ) -> Result<CompletedWrite, NodeError> {
@@ -56,14 +60,16 @@ impl Keys {
         request: &WriteRequest,
     ) -> Result<AttemptResult, NodeError> {
         let key = &request.key;
-        let bucket_info = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
-        let owners = self.0.cluster.in_contact_order(
+        let bucket_info = view
+            .bucket_info(key.bucket())
+            .ok_or(NodeError::BucketGone)?;
+        let owners = self.0.cluster.sort_in_contact_order(
             view.assignment(key.partition())
-                .write_owners(bucket_info.numbers)
+                .write_owners(bucket_info.replication)
                 .collect(),
         );
 
-        let forwarding = self.0.cluster.begin_forward();
+        let pending_forward = self.0.cluster.begin_forward();
         let state_machine = Forward::new(
             owners,
             SteadyTime::now().as_millis(),
@@ -73,7 +79,7 @@ impl Keys {
         // A patch must not be applied twice, so a write to a `map` bucket goes to the next owner
         // only if the previous owner certainly did not apply it.
         let state_machine = if bucket_info.kind == Kind::Map {
-            state_machine.once()
+            state_machine.at_most_once()
         } else {
             state_machine
         };
@@ -82,11 +88,11 @@ impl Keys {
             kv: self,
             view,
             request,
-            forwarding,
+            pending_forward,
             state_machine,
             in_flight: FuturesUnordered::new(),
             newest_view_index: 0,
-            failure: None,
+            last_failure: None,
         }
         .run()
         .await
@@ -97,13 +103,13 @@ struct ForwardAttempt<'r> {
     kv: &'r Keys,
     view: &'r View,
     request: &'r WriteRequest,
-    forwarding: PendingForward,
+    pending_forward: PendingForward,
     state_machine: Forward,
     in_flight: FuturesUnordered<BoxedFuture<(NodeId, OwnerResponse)>>,
     /// The highest view index of an owner that refused the write as stale.
     newest_view_index: u64,
     /// The latest failure that an owner reported.
-    failure: Option<ForwardFailure>,
+    last_failure: Option<ForwardFailure>,
 }
 
 /// Converts an owner's failure into an input for the state machine. A failure that every owner
@@ -111,7 +117,7 @@ struct ForwardAttempt<'r> {
 /// tried.
 fn input_for_failure(failure: &ForwardFailure) -> forward::Input {
     match failure {
-        ForwardFailure::Refused(_) | ForwardFailure::TooLarge { .. } => forward::Input::Failed,
+        ForwardFailure::Refused(_) | ForwardFailure::TooLarge { .. } => forward::Input::Rejected,
         ForwardFailure::Busy
         | ForwardFailure::LogFull
         | ForwardFailure::DiskFull { .. }
@@ -123,6 +129,7 @@ fn input_for_failure(failure: &ForwardFailure) -> forward::Input {
 /// An owner's immediate response. The result of the write arrives later, in a separate message.
 enum OwnerResponse {
     Input(forward::Input),
+    /// The owner refused because its view is newer. The number is that view's index.
     Stale(u64),
 }
 
@@ -131,7 +138,7 @@ impl ForwardAttempt<'_> {
         loop {
             while let Some(effect) = self.state_machine.poll_effect() {
                 match effect {
-                    forward::ForwardEffect::Ask(to) => self.send(to),
+                    forward::ForwardEffect::SendTo(to) => self.send(to),
                     forward::ForwardEffect::GiveUp {
                         may_be_applied: true,
                     } => {
@@ -142,7 +149,7 @@ impl ForwardAttempt<'_> {
                     forward::ForwardEffect::GiveUp {
                         may_be_applied: false,
                     } => {
-                        return Ok(match self.failure.take() {
+                        return Ok(match self.last_failure.take() {
                             Some(failure) => AttemptResult::Finished(Err(failure.into())),
                             None if self.newest_view_index > self.view.index => {
                                 AttemptResult::StaleView(self.newest_view_index)
@@ -162,24 +169,24 @@ impl ForwardAttempt<'_> {
                 .map_or_else(SteadyTime::now, SteadyTime::from_millis);
             let remaining = next_timeout.remaining();
             tokio::select! {
-                Some((from, write_result)) = self.forwarding.results.recv() => match write_result {
-                    Ended::Ok { context, stamp, acked_by } => {
+                Some((from, write_result)) = self.pending_forward.results.recv() => match write_result {
+                    WriteOutcome::Ok { context, stamp, acked_by } => {
                         return Ok(AttemptResult::Finished(Ok(CompletedWrite { context, stamp, acked_by })));
                     }
-                    Ended::Unknown { acked_by } => {
+                    WriteOutcome::Unknown { acked_by } => {
                         return Ok(AttemptResult::Finished(Err(NodeError::OutcomeUnknown { acked_by })));
                     }
-                    Ended::Failed(failure) => {
+                    WriteOutcome::Failed(failure) => {
                         self.state_machine.handle(from, input_for_failure(&failure), SteadyTime::now().as_millis());
-                        self.failure = Some(failure);
+                        self.last_failure = Some(failure);
                     }
                 },
                 Some((from, response)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     let input = match response {
                         OwnerResponse::Input(input) => input,
-                        OwnerResponse::Stale(view) => {
-                            self.newest_view_index = self.newest_view_index.max(view);
-                            forward::Input::NotDone
+                        OwnerResponse::Stale(view_index) => {
+                            self.newest_view_index = self.newest_view_index.max(view_index);
+                            forward::Input::Declined
                         }
                     };
                     self.state_machine.handle(from, input, SteadyTime::now().as_millis());
@@ -193,26 +200,26 @@ impl ForwardAttempt<'_> {
         let WriteRequest {
             key,
             update,
-            w,
+            required_acks,
             deadline,
             ..
         } = self.request;
         let forwarded = ForwardedWrite {
-            write_id: self.forwarding.write_id,
+            write_id: self.pending_forward.write_id,
             key: WireKey::from(key),
             action: update.action.clone(),
             basis: update.basis.clone(),
             condition: update.condition.clone(),
-            op: update.op,
+            op_id: update.op_id,
             has_idempotency_key: update.has_idempotency_key,
-            w: *w,
+            write_quorum: *required_acks,
         };
 
-        let left_ms = time::millis(deadline.remaining());
+        let time_left_ms = time::millis(deadline.remaining());
         let body = self.kv.encode_request(
             self.view,
             key.partition(),
-            left_ms,
+            time_left_ms,
             Request::Forward(Box::new(forwarded)),
         );
         let pending =
@@ -228,13 +235,13 @@ impl ForwardAttempt<'_> {
                     ..
                 }) => OwnerResponse::Input(forward::Input::Received),
                 Ok(ResponseFrame {
-                    response: Response::Refused(RefusalReason::Stale),
-                    view_index: view,
+                    response: Response::Refused(RefusalReason::StaleEpoch),
+                    view_index,
                     ..
-                }) => OwnerResponse::Stale(view),
-                Ok(_) => OwnerResponse::Input(forward::Input::NotDone),
-                Err(NoResponse::NotSent) => OwnerResponse::Input(forward::Input::NotDone),
-                Err(NoResponse::Silent) => OwnerResponse::Input(forward::Input::Silent),
+                }) => OwnerResponse::Stale(view_index),
+                Ok(_) => OwnerResponse::Input(forward::Input::Declined),
+                Err(NoResponse::NotSent) => OwnerResponse::Input(forward::Input::Declined),
+                Err(NoResponse::Silent) => OwnerResponse::Input(forward::Input::Unreachable),
             };
             (to, response)
         }));
@@ -249,7 +256,7 @@ mod tests {
     use ringfort_proto::message::ForwardFailure;
 
     #[test]
-    fn only_a_failure_local_to_one_owner_moves_on_to_the_next() {
+    fn the_next_owner_is_tried_only_after_an_owner_local_failure() {
         let local_failures = [
             ForwardFailure::Busy,
             ForwardFailure::DiskFull { reserve_mib: 1 },
@@ -266,11 +273,11 @@ mod tests {
         );
         assert_eq!(
             input_for_failure(&ForwardFailure::Refused(Refusal::ConditionFailed)),
-            Input::Failed
+            Input::Rejected
         );
         assert_eq!(
             input_for_failure(&ForwardFailure::TooLarge { len: 9 }),
-            Input::Failed
+            Input::Rejected
         );
     }
 }

@@ -1,6 +1,9 @@
-//! Coordinates a read. The request's task reads the local copy. A batch (see `batch`) then
-//! exchanges the messages with the other owners, until the client has its response and read repair
-//! has updated the stale owners.
+//! Coordinates a quorum read across the key's owners (replicas). The request's task reads the local
+//! copy. A batch (see `batch`) then exchanges the messages with the other owners, until the client
+//! has its response and read repair has updated the stale owners.
+//!
+//! A *view* is a node's copy of the cluster's configuration, and its *index* is its position in the
+//! Raft log. A partition's *epoch* is the version of its owner assignment.
 
 mod batch;
 
@@ -19,7 +22,7 @@ use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::quorum::fanout::Fanout;
 use ringfort_proto::kv::quorum::read;
 use ringfort_proto::kv::quorum::read::Read;
-use ringfort_proto::kv::wire::{Sealed, WireKey};
+use ringfort_proto::kv::wire::{SealedObject, WireKey};
 use ringfort_proto::message::{RefusalReason, Request, Response};
 use ringfort_runtime::cluster::transport::{BoxedFuture, Lane};
 use ringfort_runtime::control::view::{BucketInfo, View, to_owned_quorum};
@@ -30,7 +33,7 @@ use ringfort_store::partition::StoreError;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadLevel {
     /// The number of responses that the client requires (`?r=`), already validated.
-    pub r: Option<u8>,
+    pub required_responses: Option<u8>,
     /// Whether every owner must respond.
     pub needs_all_owners: bool,
     /// An owner whose copy the result must include.
@@ -56,11 +59,11 @@ impl Keys {
 
             match receiver
                 .await
-                .map_err(|_batch_is_gone| NodeError::NotSettled)?
+                .map_err(|_batch_is_gone| NodeError::ReadRepairFailed)?
             {
                 ReadResult::Answer(answer) => break answer,
-                ReadResult::Stale { view } => {
-                    _ = Box::pin(self.0.control.wait_for_index(view, deadline)).await
+                ReadResult::Stale { view_index } => {
+                    _ = Box::pin(self.0.control.wait_for_index(view_index, deadline)).await
                 }
             }
         };
@@ -70,7 +73,7 @@ impl Keys {
             read::Answer::NoQuorum { answered, need } => {
                 Err(NodeError::TooFewOwners { answered, need })
             }
-            read::Answer::NotSettled => Err(NodeError::NotSettled),
+            read::Answer::NotSettled => Err(NodeError::ReadRepairFailed),
         }
     }
 
@@ -81,11 +84,13 @@ impl Keys {
         deadline: SteadyTime,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let view = self.view();
-        let bucket_info = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
+        let bucket_info = view
+            .bucket_info(key.bucket())
+            .ok_or(NodeError::BucketGone)?;
         let assignment = view.assignment(key.partition());
-        let owners = to_owned_quorum(assignment.read_quorum(bucket_info.numbers)).owners;
+        let owners = to_owned_quorum(assignment.read_quorum(bucket_info.replication)).owners;
 
-        for owner in self.0.cluster.in_contact_order(owners) {
+        for owner in self.0.cluster.sort_in_contact_order(owners) {
             if owner == self.me() {
                 match self.0.store.read(key) {
                     Ok(local_object) if self.0.cluster.is_serving() => return Ok(local_object),
@@ -93,11 +98,11 @@ impl Keys {
                 }
             }
 
-            let left_ms = time::millis(deadline.remaining());
+            let time_left_ms = time::millis(deadline.remaining());
             let body = self.encode_request(
                 &view,
                 key.partition(),
-                left_ms,
+                time_left_ms,
                 Request::Object {
                     key: WireKey::from(key),
                 },
@@ -137,9 +142,9 @@ enum OwnerResponse {
 
 enum ReadResult {
     Answer(read::Answer),
-    /// The read must restart once this node's view has reached the log index `view`.
+    /// The read must restart once this node's view has reached `view_index`.
     Stale {
-        view: u64,
+        view_index: u64,
     },
 }
 
@@ -149,15 +154,17 @@ pub(crate) struct CoordinatedRead {
     deadline: SteadyTime,
     bucket_info: BucketInfo,
     view: Arc<View>,
-    /// The partition's purge floor from before any owner was read.
-    floor: u64,
+    /// The partition's purge floor (a number that rises when tombstones are purged) from before any
+    /// owner was read. Read repair sends it, so that an owner that has purged since can refuse.
+    purge_floor: u64,
     state_machine: Read,
     /// Whether the read went to all owners and the client still waits. An owner that responds while
-    /// this is true is recorded as fast.
+    /// this is true is recorded as fast, so that later reads can prefer it.
     samples_latency: bool,
     /// The highest view index of an owner that refused the read as stale.
     newest_view_index: u64,
-    /// The owners from which the batch must request a digest.
+    /// The owners from which the batch must request a digest (the causal context of their copy,
+    /// without the value).
     digest_owners: Owners,
     /// The pending responses to the read's own messages, until they are moved to the batch.
     in_flight: Vec<BoxedFuture<OwnerResponse>>,
@@ -173,16 +180,16 @@ fn new_state_machine(
     level: ReadLevel,
     deadline: SteadyTime,
 ) -> Option<(BucketInfo, Fanout, Read)> {
-    let bucket_info = view.bucket(key.bucket())?;
+    let bucket_info = view.bucket_info(key.bucket())?;
     let assignment = view.assignment(key.partition());
-    let mut read_quorum = to_owned_quorum(assignment.read_quorum(bucket_info.numbers));
+    let mut read_quorum = to_owned_quorum(assignment.read_quorum(bucket_info.replication));
 
     let now_ms = SteadyTime::now().as_millis();
     let fanout =
         kv.0.read_sampler
             .lock()
-            .choose(kv.me(), &mut read_quorum.owners, now_ms);
-    read_quorum.owners = kv.0.cluster.in_contact_order(read_quorum.owners);
+            .choose_fanout(kv.me(), &mut read_quorum.owners, now_ms);
+    read_quorum.owners = kv.0.cluster.sort_in_contact_order(read_quorum.owners);
 
     // The owner that must be included goes first. The sort is stable, so the others keep their
     // order.
@@ -196,12 +203,12 @@ fn new_state_machine(
     let requested_need = if level.needs_all_owners {
         read_quorum.owners.len()
     } else {
-        level.r.map_or(0, usize::from)
+        level.required_responses.map_or(0, usize::from)
     };
-    read_quorum.need = read_quorum.need.max(requested_need);
+    read_quorum.needed_count = read_quorum.needed_count.max(requested_need);
 
     let write_back_quorums = assignment
-        .settle_quorums(bucket_info.numbers)
+        .stable_read_quorums(bucket_info.replication)
         .map(to_owned_quorum)
         .collect();
     let mut state_machine = Read::new(
@@ -213,7 +220,7 @@ fn new_state_machine(
         deadline.as_millis(),
     );
     if let Some(owner) = required_owner {
-        state_machine = state_machine.including(owner);
+        state_machine = state_machine.requiring_owner(owner);
     }
     Some((bucket_info, fanout, state_machine))
 }
@@ -235,7 +242,7 @@ impl CoordinatedRead {
             deadline,
             bucket_info,
             view,
-            floor: kv.0.store.purge_floor(key.partition()),
+            purge_floor: kv.0.store.purge_floor(key.partition()),
             state_machine,
             samples_latency: fanout == Fanout::All && level.required_owner.is_none(),
             newest_view_index: 0,
@@ -245,8 +252,9 @@ impl CoordinatedRead {
         }))
     }
 
-    /// Whether the read must still be driven. A read ends when its client disconnects, because only
-    /// the limit on concurrent client requests bounds the number of reads.
+    /// Whether the read must still be driven. A read ends when its client disconnects. Otherwise
+    /// abandoned reads could pile up, because only connected clients count towards the limit on
+    /// concurrent requests.
     fn has_work(&self) -> bool {
         !self.state_machine.is_done()
             && !self.sender.as_ref().is_some_and(oneshot::Sender::is_closed)
@@ -264,10 +272,10 @@ impl CoordinatedRead {
                 }
                 self.state_machine.handle(from, input, now.as_millis());
             }
-            OwnerResponse::Stale(from, view) => {
-                self.newest_view_index = self.newest_view_index.max(view);
+            OwnerResponse::Stale(from, view_index) => {
+                self.newest_view_index = self.newest_view_index.max(view_index);
                 self.state_machine
-                    .handle(from, read::Input::Stale, now.as_millis());
+                    .handle(from, read::Input::StaleEpoch, now.as_millis());
             }
         }
     }
@@ -279,9 +287,9 @@ impl CoordinatedRead {
         while let Some(effect) = self.state_machine.poll_effect() {
             match effect {
                 read::ReadEffect::Answer(answer) => self.send_result(ReadResult::Answer(answer)),
-                read::ReadEffect::Refresh => {
+                read::ReadEffect::Restart => {
                     self.send_result(ReadResult::Stale {
-                        view: self.newest_view_index,
+                        view_index: self.newest_view_index,
                     });
                     // The timeout ends the state machine, so that it starts no read repair with
                     // outdated quorums.
@@ -308,7 +316,7 @@ impl CoordinatedRead {
                     self.merge_locally(kv, &object, round)
                 }
                 read::ReadEffect::WriteBack { to, object, round } => {
-                    let object = Sealed::of(&self.key, &object);
+                    let object = SealedObject::of(&self.key, &object);
                     self.send(
                         kv,
                         to,
@@ -338,9 +346,10 @@ impl CoordinatedRead {
         let current_view = kv.view();
         let partition = self.key.partition();
         let input = if current_view.assignment(partition).epoch != self.epoch() {
-            read::Input::Stale
+            read::Input::StaleEpoch
         } else if kv.0.cluster.is_serving() {
-            // Other owners can serve an object that is damaged here.
+            // If the local copy is damaged, this node counts as refusing, and other owners serve
+            // the read.
             kv.0.store
                 .read(&self.key)
                 .map_or(read::Input::Refused, to_input)
@@ -353,15 +362,15 @@ impl CoordinatedRead {
 
     fn merge_locally(&mut self, kv: &Keys, object: &Object, round: u32) {
         let me = kv.me();
-        let merged =
+        let merge_result =
             kv.0.store
-                .merge(&self.key, object, self.bucket_info.kind, self.floor);
+                .merge(&self.key, object, self.bucket_info.kind, self.purge_floor);
 
         let kv = kv.clone();
         let partition = self.key.partition();
         let epoch = self.epoch();
         self.in_flight.push(Box::pin(async move {
-            let is_durable = match merged {
+            let is_durable = match merge_result {
                 Ok(Some(pending)) => pending.durable().await.is_ok(),
                 Ok(None) => true,
                 Err(StoreError::BelowPurgeFloor) => {
@@ -378,7 +387,7 @@ impl CoordinatedRead {
             OwnerResponse::Owner(
                 me,
                 if is_durable {
-                    read::Input::Held { round }
+                    read::Input::WriteBackStored { round }
                 } else {
                     read::Input::Refused
                 },
@@ -387,27 +396,27 @@ impl CoordinatedRead {
     }
 
     fn send(&mut self, kv: &Keys, to: NodeId, request: Request) {
-        let left_ms = time::millis(self.deadline.remaining());
+        let time_left_ms = time::millis(self.deadline.remaining());
         let body = kv.0.cluster.encode_request(
             &self.view,
             self.key.partition(),
-            self.floor,
-            left_ms,
+            self.purge_floor,
+            time_left_ms,
             request,
         );
 
-        let pending =
+        let response =
             kv.0.cluster
                 .send_request(to, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
         let key = self.key.clone();
         let kv = kv.clone();
         self.in_flight.push(Box::pin(async move {
-            let Ok(frame) = pending.await else {
+            let Ok(frame) = response.await else {
                 return OwnerResponse::Owner(to, read::Input::Refused);
             };
 
             let input = match frame.response {
-                Response::Held { round, .. } => read::Input::Held { round },
+                Response::Stored { round, .. } => read::Input::WriteBackStored { round },
                 Response::Object(None) => read::Input::Object(None),
                 Response::Object(Some(sealed)) => match sealed.open(&key) {
                     Ok(mut object) => {
@@ -416,36 +425,37 @@ impl CoordinatedRead {
                     }
                     Err(_damaged) => read::Input::Refused,
                 },
-                Response::Refused(RefusalReason::Stale) => {
+                Response::Refused(RefusalReason::StaleEpoch) => {
                     return OwnerResponse::Stale(to, frame.view_index);
                 }
-                Response::Refused(RefusalReason::BelowFloor) => {
+                Response::Refused(RefusalReason::BelowPurgeFloor) => {
                     // The owner has purged tombstones since the read began, so adopt its purge
                     // floor and restart the read.
-                    kv.0.store.raise_floor(key.partition(), frame.purge_floor);
+                    kv.0.store
+                        .raise_purge_floor(key.partition(), frame.purge_floor);
                     return OwnerResponse::Stale(to, frame.view_index);
                 }
                 Response::Refused(_) | Response::Received => read::Input::Refused,
                 Response::Objects { .. } | Response::Digests { .. } => read::Input::Refused,
                 Response::ReplicaSummary(_)
                 | Response::Rows { .. }
-                | Response::Roots(_)
+                | Response::MerkleRoots(_)
                 | Response::Retired1(_)
                 | Response::Retired2(_) => read::Input::Refused,
                 Response::LastSeenPositions(_)
                 | Response::Purgeable(_)
-                | Response::Removed
+                | Response::Purged
                 | Response::Diagnosis(_)
                 | Response::Merged(_)
                 | Response::Changes(_)
                 | Response::Lease(_)
                 | Response::Sink(_)
-                | Response::Votes(_)
+                | Response::Paxos(_)
                 | Response::Decided(_)
                 | Response::Contexts(_)
-                | Response::Called(_)
+                | Response::CallResult(_)
                 | Response::Queue(_)
-                | Response::Trees(_)
+                | Response::MerkleTrees(_)
                 | Response::Index(_)
                 | Response::Task(_) => read::Input::Refused,
             };

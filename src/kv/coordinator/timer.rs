@@ -1,5 +1,5 @@
-//! Provides one timer for all waits of a task. The timer is reset only when the deadline changes,
-//! which is rare.
+//! A reusable timer, so that a task's event loop does not create a new `Sleep` in every iteration.
+//! The timer is reset only when the deadline changes, which is rare.
 
 use std::pin::Pin;
 

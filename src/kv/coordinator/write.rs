@@ -1,6 +1,15 @@
 //! Coordinates a write. The coordinator first fetches any version that the client has read and this
-//! node lacks. It then creates the new version, sends it to all owners at once, and responds when
-//! enough of them hold it. The module `batch` sends the messages.
+//! node lacks. It then creates ("mints") the new version, sends it to all of the key's owners
+//! (replicas) at once, and responds when enough of them hold it. The module `batch` sends the
+//! messages.
+//!
+//! - A *view* is a node's copy of the cluster's configuration. Its *index* is its position in the
+//!   Raft log.
+//! - A partition's *epoch* is the version of its owner assignment.
+//! - A partition's *purge floor* rises when its tombstones are purged. Owners refuse an object that
+//!   was read under a lower floor, because it could bring back a deleted value.
+//! - A write begins a new *round* each time its version is recreated with a higher timestamp.
+//! - A *sink* is an external system that receives a bucket's changes from its *change log*.
 
 use std::sync::Arc;
 
@@ -17,13 +26,13 @@ use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp};
-use ringfort_proto::kv::quorum::write::{ReadFirst, Write};
+use ringfort_proto::kv::quorum::write::{PreWriteRead, Write};
 use ringfort_proto::kv::quorum::{Owners, write};
-use ringfort_proto::kv::wire::{Sealed, WireKey};
+use ringfort_proto::kv::wire::{SealedObject, WireKey};
 use ringfort_proto::message::{Merge, MergeResult};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
-use ringfort_store::partition::{Pending, StoreError};
+use ringfort_store::partition::{PendingCommit, StoreError};
 
 pub(crate) type PendingWrite = oneshot::Receiver<Result<CompletedWrite, NodeError>>;
 
@@ -31,7 +40,7 @@ pub(crate) type PendingWrite = oneshot::Receiver<Result<CompletedWrite, NodeErro
 pub(crate) struct LocalWrite {
     view: Arc<View>,
     /// The partition's purge floor from before the key was read.
-    floor: u64,
+    purge_floor: u64,
     minted: Minted,
     /// Whether the timestamp is fixed. If so, the version is not recreated when another owner holds
     /// a higher timestamp.
@@ -59,8 +68,13 @@ impl Keys {
         // quorum now, but would spread later with a possibly wrong timestamp.
         let needs_other_owners = || {
             self.view()
-                .bucket(request.key.bucket())
-                .is_some_and(|bucket_info| request.w.unwrap_or(bucket_info.numbers.latest.w) > 1)
+                .bucket_info(request.key.bucket())
+                .is_some_and(|bucket_info| {
+                    request
+                        .required_acks
+                        .unwrap_or(bucket_info.replication.latest.w)
+                        > 1
+                })
         };
         if request.update.kind == Kind::Lww && needs_other_owners() {
             self.0.cluster.wait_for_version_clock().await?;
@@ -100,13 +114,13 @@ impl Keys {
         rule: MintRule<'_>,
     ) -> Result<LocalWrite, NodeError> {
         let view = self.view();
-        let floor = self.0.store.purge_floor(request.key.partition());
+        let purge_floor = self.0.store.purge_floor(request.key.partition());
         let minted = self.mint(&view, &request.key, &request.update, rule)?;
         Ok(LocalWrite {
             view,
-            floor,
+            purge_floor,
             minted,
-            has_fixed_timestamp: matches!(rule, MintRule::At(_)),
+            has_fixed_timestamp: matches!(rule, MintRule::WithTimestamp(_)),
         })
     }
 
@@ -117,7 +131,7 @@ impl Keys {
     ) -> Result<Option<PendingWrite>, NodeError> {
         let LocalWrite {
             view,
-            floor,
+            purge_floor,
             minted: Minted { version, pending },
             has_fixed_timestamp,
         } = local_write;
@@ -126,11 +140,11 @@ impl Keys {
         };
 
         let (sender, receiver) = oneshot::channel();
-        if version.is_repeat
+        if version.is_retry
             && let Some(completed) = self
                 .0
                 .recent_responses
-                .find((request.key.bucket(), request.update.op))
+                .find((request.key.bucket(), request.update.op_id))
         {
             let _cannot_fail = sender.send(Ok(completed));
         } else {
@@ -144,7 +158,7 @@ impl Keys {
                 view,
                 request,
                 (version, lww_version),
-                floor,
+                purge_floor,
                 pending,
                 sender,
             )?);
@@ -152,11 +166,12 @@ impl Keys {
         Ok(Some(receiver))
     }
 
-    /// Fetches the versions that the write replaces, and returns how to apply the write. Those are
-    /// the versions that the client has read, or the cluster's current versions if the client sent
-    /// no context. A last-write-wins (`lww`) write needs neither, because its timestamp decides,
-    /// but still reads if a second owner may apply the same write (see [`ReadFirst`]). A client's
-    /// condition is always checked against a quorum.
+    /// Fetches the versions that the write replaces, and returns how to apply the write.
+    ///
+    /// The write replaces the versions that the client has read, or all current versions if the
+    /// client sent no causal context. A last-write-wins (`lww`) write needs no such fetch, because
+    /// its timestamp decides what it replaces. It still reads first if a second owner may apply the
+    /// same write (see [`PreWriteRead`]). A client's condition is always checked against a quorum.
     async fn read_before_write(
         &self,
         request: &WriteRequest,
@@ -167,14 +182,15 @@ impl Keys {
         }
 
         let (lacks_seen_versions, has_no_context) = match &update.basis {
-            Basis::Read(Some(client_context)) => {
-                let local = self.0.store.newest(key)?;
+            Basis::ReadContext(Some(client_context)) => {
+                let local_object = self.0.store.read_newest(key)?;
                 (
-                    local.is_none_or(|local| !local.context.includes(client_context)),
+                    local_object
+                        .is_none_or(|local_object| !local_object.context.includes(client_context)),
                     false,
                 )
             }
-            Basis::Read(None) | Basis::Current => (false, true),
+            Basis::ReadContext(None) | Basis::Current => (false, true),
         };
 
         let is_read_required = lacks_seen_versions || update.condition != Condition::None;
@@ -189,13 +205,14 @@ impl Keys {
             return Ok(MintRule::Always);
         }
 
-        // With W >= R, a write that cannot get a read quorum cannot get a write quorum either.
-        // Requiring the read makes such a write fail before it has any effect.
+        // W and R are the sizes of the write and read quorums. With W >= R, a write that cannot get
+        // a read quorum cannot get a write quorum either. Requiring the read makes such a write
+        // fail before it has any effect.
         let view = self.view();
         let quorum_sizes = view
-            .bucket(key.bucket())
+            .bucket_info(key.bucket())
             .ok_or(NodeError::BucketGone)?
-            .numbers
+            .replication
             .latest;
         let (is_read_required, deadline) = if is_read_required || update.kind == Kind::Siblings {
             (is_read_required, request.deadline)
@@ -208,18 +225,18 @@ impl Keys {
         };
 
         loop {
-            let floor = self.0.store.purge_floor(key.partition());
-            let read_first = ReadFirst {
-                began_ms: self.stamp_ms(&view, key.bucket()),
+            let purge_floor = self.0.store.purge_floor(key.partition());
+            let read_first = PreWriteRead {
+                began_ms: self.version_clock_ms(&view, key.bucket()),
             };
             let read_result =
                 match Box::pin(self.read_object(key, ReadLevel::default(), deadline)).await {
-                    // With W < R, the write may succeed without a read quorum. Versions that this node
-                    // lacks then stay as siblings of the new value.
+                    // With W < R, the write may succeed without a read quorum. Versions that this
+                    // node lacks then stay as siblings (concurrent values) of the new value.
                     Err(NodeError::TooFewOwners { .. }) if !is_read_required => {
                         return Ok(MintRule::Always);
                     }
-                    Err(NodeError::NotSettled)
+                    Err(NodeError::ReadRepairFailed)
                         if !is_read_required && update.kind != Kind::Siblings =>
                     {
                         return Ok(MintRule::Always);
@@ -229,7 +246,7 @@ impl Keys {
 
             match read_result
                 .as_ref()
-                .map(|object| self.0.store.merge(key, object, update.kind, floor))
+                .map(|object| self.0.store.merge(key, object, update.kind, purge_floor))
                 .transpose()
             {
                 // Tombstones were purged during the read, so the result may be outdated. Read
@@ -238,10 +255,10 @@ impl Keys {
                 merged => drop(merged?),
             }
 
-            let is_weak = quorum_sizes.r + quorum_sizes.w <= quorum_sizes.n;
+            let reads_may_miss_writes = quorum_sizes.r + quorum_sizes.w <= quorum_sizes.n;
             return Ok(read_first
-                .stamp(update.kind, is_weak, read_result.as_deref())
-                .map_or(MintRule::Always, MintRule::At));
+                .write_stamp(update.kind, reads_may_miss_writes, read_result.as_deref())
+                .map_or(MintRule::Always, MintRule::WithTimestamp));
         }
     }
 }
@@ -253,37 +270,40 @@ pub(super) enum WriteStep {
         to: Owners,
         merge: Merge,
         /// The change log entry. An owner counts towards the quorum only if it holds this too.
-        entry: Option<Box<Merge>>,
+        log_entry: Option<Box<Merge>>,
         round: u32,
     },
     /// Wait for this node's journal.
     Sync {
-        pending: Option<Pending>,
+        pending: Option<PendingCommit>,
         round: u32,
-        /// How often the write has recreated its change log entry because the sinks changed. A sync
-        /// with a lower number is outdated.
+        /// How many times the write has recreated its change log entry because the sinks changed. A
+        /// sync with a lower number is outdated.
         sync_number: u32,
     },
-    /// An owner has a newer view. Wait until this node's view reaches the log index `view`.
-    WaitForView { view: u64, deadline: SteadyTime },
+    /// An owner has a newer view. Wait until this node's view has reached the given index.
+    WaitForView {
+        view_index: u64,
+        deadline: SteadyTime,
+    },
 }
 
 /// An event that a batch reports to a write.
 #[derive(Clone, Copy)]
 pub(super) enum WriteEvent {
-    Journal {
+    JournalSynced {
         round: u32,
         sync_number: u32,
         is_durable: bool,
     },
     /// An owner's response to the message that was sent in this epoch and round.
-    Owner {
+    OwnerResponded {
         from: NodeId,
         epoch: u64,
         round: u32,
         /// The index of the owner's view.
-        view: u64,
-        merged: MergeResult,
+        view_index: u64,
+        merge_result: MergeResult,
     },
     Timer,
 }
@@ -296,21 +316,20 @@ pub struct CoordinatedWrite {
     view: Arc<View>,
     /// The new version. Every message includes it.
     version: Version,
-    /// The initial object and the encoding that was made for the journal, so that the first message
-    /// need not encode the object again.
-    sealed: Option<(Arc<Object>, Sealed)>,
+    /// The new object and its encoding for the journal. The first message reuses that encoding.
+    encoded_object: Option<(Arc<Object>, SealedObject)>,
     /// The partition's purge floor from before the outgoing object was read.
-    floor: u64,
+    purge_floor: u64,
     /// The highest view index of an owner that refused the write as stale.
     newest_view_index: u64,
     /// The [`WriteStep::Sync`] of the newest version, until the batch takes it.
-    sync: Option<WriteStep>,
+    sync_step: Option<WriteStep>,
     /// The `sync_number` of the newest [`WriteStep::Sync`].
     last_sync_number: u32,
     /// An owner that refused the write for an outdated purge floor, and must be sent this node's
     /// current object.
     resend_to: Option<NodeId>,
-    /// How often the process had been paused (suspended or stalled) when the write began.
+    /// How many times the process had been paused (suspended or stalled) when the write began.
     pauses_at_start: u64,
     /// The channel to the client's task. `None` once the response has been sent.
     sender: Option<oneshot::Sender<Result<CompletedWrite, NodeError>>>,
@@ -322,19 +341,20 @@ impl CoordinatedWrite {
         view: Arc<View>,
         request: WriteRequest,
         (version, lww_version): (Version, Option<(Stamp, Dot)>),
-        floor: u64,
-        mut pending: Option<Pending>,
+        purge_floor: u64,
+        mut pending: Option<PendingCommit>,
         sender: oneshot::Sender<Result<CompletedWrite, NodeError>>,
     ) -> Result<Box<Self>, NodeError> {
         // A retry of an applied write stores at most a change log entry, so the journal has not
         // encoded the object.
         let sealed = match &mut pending {
-            Some(pending) if !version.is_repeat => pending.take_sealed(),
+            Some(pending) if !version.is_retry => pending.take_sealed(),
             Some(_) | None => None,
         };
-        let sealed = sealed.map(|sealed| (Arc::clone(&version.object), sealed));
+        let encoded_object = sealed.map(|sealed| (Arc::clone(&version.object), sealed));
 
-        let quorums = write_quorums(&view, &request.key, request.w).ok_or(NodeError::BucketGone)?;
+        let quorums = write_quorums(&view, &request.key, request.required_acks)
+            .ok_or(NodeError::BucketGone)?;
         let me = kv.me();
         let deadline = request.deadline;
         let state_machine = Write::new(
@@ -346,7 +366,7 @@ impl CoordinatedWrite {
             deadline.as_millis(),
         );
 
-        let sync = Some(WriteStep::Sync {
+        let sync_step = Some(WriteStep::Sync {
             pending,
             round: state_machine.round(),
             sync_number: 0,
@@ -357,10 +377,10 @@ impl CoordinatedWrite {
             state_machine,
             view,
             version,
-            sealed,
-            floor,
+            encoded_object,
+            purge_floor,
             newest_view_index: 0,
-            sync,
+            sync_step,
             last_sync_number: 0,
             resend_to: None,
             pauses_at_start,
@@ -386,44 +406,47 @@ impl CoordinatedWrite {
             WriteEvent::Timer if self.next_timeout() > Some(now) => return,
             WriteEvent::Timer => return self.state_machine.handle_timeout(now.as_millis()),
             // A newer change log entry is waiting for its own sync, so ignore this earlier sync.
-            WriteEvent::Journal {
+            WriteEvent::JournalSynced {
                 is_durable: true,
                 sync_number,
                 ..
             } if sync_number != self.last_sync_number => return,
-            WriteEvent::Journal {
+            WriteEvent::JournalSynced {
                 sync_number: 1.., ..
             } if !self.is_durable_locally(kv) => (kv.me(), write::Input::Refused),
-            WriteEvent::Journal {
+            WriteEvent::JournalSynced {
                 round,
                 is_durable: true,
                 ..
             } => (
                 kv.me(),
-                write::Input::Held {
+                write::Input::Stored {
                     round,
                     lww_winner: None,
                 },
             ),
-            WriteEvent::Journal { .. } => (kv.me(), write::Input::Refused),
+            WriteEvent::JournalSynced { .. } => (kv.me(), write::Input::Refused),
             // The write was sent to the owner again in the new epoch, and only that response
             // counts.
-            WriteEvent::Owner { epoch, .. } if epoch != self.epoch() => return,
-            WriteEvent::Owner {
+            WriteEvent::OwnerResponded { epoch, .. } if epoch != self.epoch() => return,
+            WriteEvent::OwnerResponded {
                 from,
                 round,
-                view,
-                merged,
+                view_index,
+                merge_result,
                 ..
-            } => match merged {
-                MergeResult::Held(lww_winner) => (from, write::Input::Held { round, lww_winner }),
-                MergeResult::Refused => (from, write::Input::Refused),
-                MergeResult::Stale => {
-                    self.newest_view_index = self.newest_view_index.max(view);
-                    (from, write::Input::Stale)
+            } => match merge_result {
+                MergeResult::Stored(lww_winner) => {
+                    (from, write::Input::Stored { round, lww_winner })
                 }
-                MergeResult::BelowFloor(floor) => {
-                    kv.0.store.raise_floor(self.request.key.partition(), floor);
+                MergeResult::Refused => (from, write::Input::Refused),
+                MergeResult::StaleEpoch => {
+                    self.newest_view_index = self.newest_view_index.max(view_index);
+                    (from, write::Input::StaleEpoch)
+                }
+                MergeResult::BelowPurgeFloor(purge_floor) => {
+                    kv.0.store
+                        .raise_purge_floor(self.request.key.partition(), purge_floor);
                     self.resend_to = Some(from);
                     return;
                 }
@@ -450,8 +473,8 @@ impl CoordinatedWrite {
     pub(super) fn collect_steps(&mut self, kv: &Keys, emit: &mut dyn FnMut(WriteStep)) {
         self.perform_effects(kv, emit);
 
-        // Resend only after the pending effects. Reloading the object updates `self.floor`, and
-        // each object must be sent with the purge floor under which it was read.
+        // Resend only after the pending effects. Reloading the object updates `self.purge_floor`,
+        // and each object must be sent with the purge floor under which it was read.
         if let Some(to) = self.resend_to.take() {
             match self.reload_object(kv) {
                 Some(object) => {
@@ -466,8 +489,8 @@ impl CoordinatedWrite {
             self.perform_effects(kv, emit);
         }
 
-        if let Some(sync) = self.sync.take() {
-            emit(sync);
+        if let Some(sync_step) = self.sync_step.take() {
+            emit(sync_step);
         }
     }
 
@@ -492,15 +515,17 @@ impl CoordinatedWrite {
                     emit(self.send_step(owners, &object, round));
                     continue;
                 }
-                write::WriteEffect::Hint { to } => {
-                    if let Some(entry) = &self.version.entry {
+                write::WriteEffect::StoreHint { to } => {
+                    if let Some(entry) = &self.version.log_entry {
                         kv.0.cluster.record_hint(to, &entry.key);
                     }
                     kv.0.cluster.record_hint(to, &self.request.key);
                 }
-                write::WriteEffect::Remint { above } => self.recreate_version(kv, above),
-                write::WriteEffect::Refresh => emit(WriteStep::WaitForView {
-                    view: self.newest_view_index,
+                write::WriteEffect::Remint { stamp_to_beat } => {
+                    self.recreate_version(kv, stamp_to_beat)
+                }
+                write::WriteEffect::RefreshRules => emit(WriteStep::WaitForView {
+                    view_index: self.newest_view_index,
                     deadline: self.request.deadline,
                 }),
                 write::WriteEffect::Answer(answer) => self.respond(kv, answer),
@@ -511,28 +536,29 @@ impl CoordinatedWrite {
 
     fn send_step(&mut self, to: Owners, object: &Arc<Object>, round: u32) -> WriteStep {
         let epoch = self.epoch();
-        let floor = self.floor;
-        let merge = |key, object| Merge {
+        let purge_floor = self.purge_floor;
+        let to_merge = |key, object| Merge {
             key: WireKey::from(key),
             object,
             epoch,
-            purge_floor: floor,
+            purge_floor,
         };
 
-        let entry = self
-            .version
-            .entry
-            .as_ref()
-            .map(|entry| Box::new(merge(&entry.key, Sealed::of(&entry.key, &entry.object))));
+        let log_entry = self.version.log_entry.as_ref().map(|log_entry| {
+            Box::new(to_merge(
+                &log_entry.key,
+                SealedObject::of(&log_entry.key, &log_entry.object),
+            ))
+        });
 
-        let sealed = match self.sealed.take() {
+        let sealed = match self.encoded_object.take() {
             Some((encoded_object, sealed)) if Arc::ptr_eq(&encoded_object, object) => sealed,
-            Some(_) | None => Sealed::of(&self.request.key, object),
+            Some(_) | None => SealedObject::of(&self.request.key, object),
         };
         WriteStep::Send {
             to,
-            merge: merge(&self.request.key, sealed),
-            entry,
+            merge: to_merge(&self.request.key, sealed),
+            log_entry,
             round,
         }
     }
@@ -549,7 +575,7 @@ impl CoordinatedWrite {
                 };
                 if update.has_idempotency_key && update.kind == Kind::Lww && self.sender.is_some() {
                     kv.0.recent_responses
-                        .insert((self.request.key.bucket(), update.op), completed.clone());
+                        .insert((self.request.key.bucket(), update.op_id), completed.clone());
                 }
                 Ok(completed)
             }
@@ -566,17 +592,19 @@ impl CoordinatedWrite {
     fn reload_object(&mut self, kv: &Keys) -> Option<Arc<Object>> {
         let store = &kv.0.store;
         let key = &self.request.key;
-        self.floor = store.purge_floor(key.partition());
-        let newest = store.newest(key).ok().flatten();
+        self.purge_floor = store.purge_floor(key.partition());
+        let newest = store.read_newest(key).ok().flatten();
         newest.filter(|object| object.context.covers(self.version.dot))
     }
 
-    /// Recreates the version with a timestamp above `above`, which another owner holds and which
-    /// may belong to a write that ended before this write began. Gives up if the client may have
-    /// stopped waiting, because the client may have written again since. Also gives up if the write
-    /// has a condition.
-    fn recreate_version(&mut self, kv: &Keys, above: Stamp) {
-        let gives_up = self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
+    /// Recreates the version with a timestamp above `rival_stamp`. Another owner holds a version
+    /// with that timestamp, which may have been written before this write began and so must not
+    /// win.
+    ///
+    /// Gives up if the client may have stopped waiting, because the client may have written again
+    /// since. Also gives up if the write has a condition.
+    fn recreate_version(&mut self, kv: &Keys, rival_stamp: Stamp) {
+        let must_give_up = self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::pause_count() != self.pauses_at_start
             || SteadyTime::now() >= self.request.deadline
             || self.request.update.condition != Condition::None;
@@ -586,13 +614,13 @@ impl CoordinatedWrite {
         let is_owner = kv.owns(&self.request.key);
 
         let WriteRequest { key, update, .. } = &self.request;
-        let floor = kv.0.store.purge_floor(key.partition());
-        let rule = MintRule::Above {
-            stamp: above,
-            repeats: self.version.is_repeat.then_some(self.version.dot),
+        let purge_floor = kv.0.store.purge_floor(key.partition());
+        let rule = MintRule::AboveTimestamp {
+            stamp: rival_stamp,
+            earlier_attempt: self.version.is_retry.then_some(self.version.dot),
         };
 
-        if !gives_up
+        if !must_give_up
             && is_owner
             && let Ok(Minted {
                 version: Some(version),
@@ -604,8 +632,8 @@ impl CoordinatedWrite {
                 (version.stamp, version.dot),
                 SteadyTime::now().as_millis(),
             );
-            (self.version, self.floor) = (version, floor);
-            self.sync = Some(WriteStep::Sync {
+            (self.version, self.purge_floor) = (version, purge_floor);
+            self.sync_step = Some(WriteStep::Sync {
                 pending,
                 round: self.state_machine.round(),
                 sync_number: self.last_sync_number,
@@ -624,20 +652,25 @@ impl CoordinatedWrite {
     /// that sink too.
     fn update_log_entry(&mut self, kv: &Keys) {
         let WriteRequest { key, update, .. } = &self.request;
-        let log_target = self.view.log_of(key.bucket());
+        let log_target = self.view.change_log_of(key.bucket());
         if self.has_responded()
-            || log_target == self.version.entry.as_ref().map(|entry| entry.log_target)
+            || log_target
+                == self
+                    .version
+                    .log_entry
+                    .as_ref()
+                    .map(|entry| entry.log_target)
         {
             return;
         }
 
-        self.version.entry = None;
+        self.version.log_entry = None;
         let Some(log_target) = log_target else { return };
         self.state_machine.await_own_journal();
         self.last_sync_number += 1;
-        match kv.log_again(log_target, key, update, &mut self.version) {
+        match kv.recreate_log_entry(log_target, key, update, &mut self.version) {
             Ok(pending) => {
-                self.sync = Some(WriteStep::Sync {
+                self.sync_step = Some(WriteStep::Sync {
                     pending,
                     round: self.state_machine.round(),
                     sync_number: self.last_sync_number,
@@ -658,7 +691,8 @@ impl CoordinatedWrite {
     pub(super) fn restart_if_epoch_changed(&mut self, kv: &Keys, view: &Arc<View>) {
         if !Arc::ptr_eq(view, &self.view)
             && view.assignment(self.request.key.partition()).epoch != self.epoch()
-            && let Some(quorums) = write_quorums(view, &self.request.key, self.request.w)
+            && let Some(quorums) =
+                write_quorums(view, &self.request.key, self.request.required_acks)
         {
             self.view = Arc::clone(view);
             self.update_log_entry(kv);

@@ -10,12 +10,12 @@ use crate::Keys;
 use crate::list::Range;
 use crate::snapshot::local::LocalSnapshot;
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_MAX};
+use ringfort_base::limits::{KEY_BYTES_MAX, PEER_ROWS_MAX};
 use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::{
-    KeyedObject, Partitions, RowDetail, RowsRequest, ScanOrder, WireRow, end_of,
+    KeyedObject, Partitions, RowDetail, RowsRequest, ScanOrder, WireRow, prefix_end,
 };
 use ringfort_proto::message::{RefusalReason, Response};
 use ringfort_runtime::control::view::View;
@@ -31,7 +31,7 @@ const ROWS_BYTES_MAX: usize = 512 * 1024;
 /// that exceeds its share is dropped, and read again when the scan reaches it.
 const READ_AHEAD_BYTES: usize = 4 * 1024 * 1024;
 /// The minimum number of keys in each fetch after the first, in a bucket that is partitioned by key
-/// prefix.
+/// prefix. There, keys with the same prefix lie in one partition.
 const PREFIX_FETCH_LEN_MIN: usize = 32;
 
 /// Describes what a [`LocalScan`] reads.
@@ -41,16 +41,16 @@ pub struct ScanSpec {
     pub kind: Kind,
     pub partitions: Partitions,
     pub range: Range,
-    pub depth: RowDetail,
+    pub detail: RowDetail,
     /// The id of a snapshot to scan instead of the current data. A snapshot can only be scanned
     /// forwards.
-    pub snapshot: Option<u64>,
+    pub snapshot_id: Option<u64>,
 }
 
 pub struct ScanBatch {
     pub entries: Vec<KeyedObject>,
     /// Whether more entries follow.
-    pub more: bool,
+    pub has_more: bool,
 }
 
 /// Scans this node's part of a list.
@@ -68,24 +68,25 @@ pub struct LocalScan {
     /// An entry that did not fit into the last batch.
     leftover: Option<KeyedObject>,
     /// The partitions that cannot be read.
-    pub unreadable: Partitions,
+    pub unreadable_partitions: Partitions,
     /// The error of the first partition that could not be read.
     pub error: Option<NodeError>,
 }
 
-/// The next key of a partition. The greatest `HeapEntry` is the next key of the whole scan.
+/// The next key of a partition. The order is such that the max-heap yields the next key of the
+/// whole scan first.
 #[derive(PartialEq, Eq)]
 struct HeapEntry {
     key: IndexKey,
     cursor_index: usize,
-    way: ScanOrder,
+    direction: ScanOrder,
 }
 
 impl Ord for HeapEntry {
     fn cmp(&self, other: &Self) -> Ordering {
-        match self.way {
+        match self.direction {
             ScanOrder::Forward => other.key.user_key().cmp(self.key.user_key()),
-            ScanOrder::Back => self.key.user_key().cmp(other.key.user_key()),
+            ScanOrder::Backward => self.key.user_key().cmp(other.key.user_key()),
         }
     }
 }
@@ -100,8 +101,8 @@ struct PartitionCursor {
     partition: PartitionId,
     /// The fetched entries. The flag is false if the entry's value must still be read.
     prefetched: VecDeque<(KeyedObject, bool)>,
-    after: Vec<u8>,
-    more: bool,
+    last_fetched_key: Vec<u8>,
+    has_more: bool,
 }
 
 impl LocalScan {
@@ -110,8 +111,8 @@ impl LocalScan {
         let new_cursor = |partition| PartitionCursor {
             partition,
             prefetched: VecDeque::new(),
-            after: after.clone(),
-            more: true,
+            last_fetched_key: after.clone(),
+            has_more: true,
         };
         Self {
             kv: kv.clone(),
@@ -122,14 +123,14 @@ impl LocalScan {
             snapshot_data: None,
             is_open: false,
             leftover: None,
-            unreadable: Partitions::default(),
+            unreadable_partitions: Partitions::default(),
             error: None,
         }
     }
 
     /// Returns up to `limit` entries that fit into one response. It blocks, and the first call
-    /// waits until the index has every acknowledged write. The caller must discard the result if
-    /// `unreadable` is not empty.
+    /// waits until the storage index has every acknowledged write. The caller must discard the
+    /// result if any partition is marked as unreadable afterwards.
     pub fn next_batch(&mut self, limit: usize) -> ScanBatch {
         // Fetch twice each partition's equal share of `limit`, so that few partitions need a second
         // fetch.
@@ -137,10 +138,10 @@ impl LocalScan {
 
         self.snapshot_data = self
             .spec
-            .snapshot
+            .snapshot_id
             .and_then(|id| self.kv.0.snapshots.get(id));
-        if self.spec.snapshot.is_some() && self.snapshot_data.is_none() {
-            self.unreadable = self.spec.partitions;
+        if self.spec.snapshot_id.is_some() && self.snapshot_data.is_none() {
+            self.unreadable_partitions = self.spec.partitions;
             self.error = self.kv.0.disk.check_space().err();
         } else {
             self.open();
@@ -152,8 +153,11 @@ impl LocalScan {
 
         let mut entries = Vec::new();
         let mut batch_bytes = 0;
-        while self.unreadable.is_empty() && entries.len() < limit && batch_bytes <= ROWS_BYTES_MAX {
-            let Some(entry) = self.leftover.take().or_else(|| self.next()) else {
+        while self.unreadable_partitions.is_empty()
+            && entries.len() < limit
+            && batch_bytes <= ROWS_BYTES_MAX
+        {
+            let Some(entry) = self.leftover.take().or_else(|| self.next_entry()) else {
                 break;
             };
             batch_bytes += entry.max_encoded_bytes();
@@ -167,7 +171,7 @@ impl LocalScan {
         self.snapshot_data = None;
         ScanBatch {
             entries,
-            more: self.leftover.is_some() || !self.heap.is_empty(),
+            has_more: self.leftover.is_some() || !self.heap.is_empty(),
         }
     }
 
@@ -183,7 +187,7 @@ impl LocalScan {
         if self.snapshot_data.is_none()
             && let Err(error) = self.kv.wait_for_index_to_catch_up()
         {
-            self.unreadable = self.spec.partitions;
+            self.unreadable_partitions = self.spec.partitions;
             self.error = Some(error);
             return;
         }
@@ -194,7 +198,7 @@ impl LocalScan {
     }
 
     /// Returns the next entry, or `None` at the end and if an entry cannot be read.
-    fn next(&mut self) -> Option<KeyedObject> {
+    fn next_entry(&mut self) -> Option<KeyedObject> {
         loop {
             let HeapEntry { cursor_index, .. } = self.heap.pop()?;
             let (entry, is_complete) =
@@ -206,8 +210,8 @@ impl LocalScan {
 
             match self.read(&entry.key) {
                 Ok(Some(object)) => return Some(KeyedObject::whole(entry.key, object)),
-                // The key is gone because the partition has moved. The caller detects that
-                // afterwards.
+                // The key is gone because the partition has moved to other nodes. The caller
+                // detects that afterwards, with `has_moved`.
                 Ok(None) => {}
                 Err(error) => {
                     self.mark_unreadable(cursor_index, error);
@@ -223,7 +227,7 @@ impl LocalScan {
             return Ok(store.read(key)?.map(Arc::unwrap_or_clone));
         };
 
-        let mut stored = None;
+        let mut stored_object = None;
         let from = Bound::Included(key.user_key());
         store.scan_at(
             Some(&snapshot_data.scan),
@@ -231,11 +235,11 @@ impl LocalScan {
             key.bucket(),
             from,
             &mut |first_key, object| {
-                stored = (first_key == key).then_some(object);
+                stored_object = (first_key == key).then_some(object);
                 ControlFlow::Break(())
             },
         )?;
-        Ok(stored)
+        Ok(stored_object)
     }
 
     /// Puts the partition's next key into the heap, fetching more where needed.
@@ -244,7 +248,7 @@ impl LocalScan {
             return;
         };
         if cursor.prefetched.is_empty()
-            && cursor.more
+            && cursor.has_more
             && let Err(error) = cursor.fetch(
                 &self.kv,
                 &self.spec,
@@ -259,7 +263,7 @@ impl LocalScan {
             self.heap.push(HeapEntry {
                 key: next_entry.key.clone(),
                 cursor_index,
-                way: self.spec.range.direction,
+                direction: self.spec.range.direction,
             });
         }
     }
@@ -267,7 +271,7 @@ impl LocalScan {
     fn mark_unreadable(&mut self, cursor_index: usize, error: StoreError) {
         if let Some(cursor) = self.cursors.get(cursor_index) {
             tracing::debug!(partition = %cursor.partition, why = %error, "a partition cannot be listed here");
-            self.unreadable.insert(cursor.partition);
+            self.unreadable_partitions.insert(cursor.partition);
             self.error.get_or_insert(error.into());
         }
     }
@@ -284,15 +288,15 @@ impl PartitionCursor {
         let Self {
             partition,
             prefetched,
-            after,
-            more,
+            last_fetched_key,
+            has_more,
         } = self;
-        *more = false;
+        *has_more = false;
         if spec.partitions.len() == 1 {
             prefetched.reserve(fetch_len);
         }
 
-        let last_key = after.clone();
+        let start_after = last_fetched_key.clone();
         let prefix = spec.range.prefix.as_slice();
         let value_bytes_max = READ_AHEAD_BYTES / (fetch_len * spec.partitions.len()).max(1);
         let mut visit = |index_key: &IndexKey, object: Object| {
@@ -301,35 +305,35 @@ impl PartitionCursor {
                 return ControlFlow::Break(());
             }
             if prefetched.len() == fetch_len {
-                *more = true;
+                *has_more = true;
                 return ControlFlow::Break(());
             }
 
-            key.clone_into(after);
-            let entry = if spec.depth == RowDetail::Whole && object.approx_size() <= value_bytes_max
-            {
-                (KeyedObject::whole(index_key.clone(), object), true)
-            } else {
-                let brief = KeyedObject::brief(index_key.clone(), object, spec.kind);
-                (brief, spec.depth == RowDetail::Brief)
-            };
+            key.clone_into(last_fetched_key);
+            let entry =
+                if spec.detail == RowDetail::Whole && object.approx_size() <= value_bytes_max {
+                    (KeyedObject::whole(index_key.clone(), object), true)
+                } else {
+                    let brief = KeyedObject::brief(index_key.clone(), object, spec.kind);
+                    (brief, spec.detail == RowDetail::Brief)
+                };
             prefetched.push_back(entry);
             ControlFlow::Continue(())
         };
 
         let store = &kv.0.store;
         match spec.range.direction {
-            ScanOrder::Back => {
-                let end = end_of(prefix)
-                    .filter(|end| *end < last_key)
-                    .unwrap_or(last_key);
+            ScanOrder::Backward => {
+                let end = prefix_end(prefix)
+                    .filter(|end| *end < start_after)
+                    .unwrap_or(start_after);
                 store.scan_back(*partition, spec.bucket, prefix..&end, &mut visit)
             }
             ScanOrder::Forward => {
-                let from = if last_key.as_slice() < prefix {
+                let from = if start_after.as_slice() < prefix {
                     Bound::Included(prefix)
                 } else {
-                    Bound::Excluded(&*last_key)
+                    Bound::Excluded(&*start_after)
                 };
                 store.scan_at(
                     snapshot_data.map(|snapshot_data| &snapshot_data.scan),
@@ -343,8 +347,8 @@ impl PartitionCursor {
     }
 }
 
-/// Whether one of these partitions has changed since the layout version `layout_version`. If so, a
-/// scan may be incomplete.
+/// Whether the owners (replicas) of one of these partitions have changed since version
+/// `layout_version` of the cluster's partition layout. If so, a scan may be incomplete.
 pub fn has_moved(view: &View, layout_version: u64, partitions: Partitions) -> bool {
     partitions
         .iter()
@@ -364,7 +368,7 @@ impl Keys {
             partitions, bucket, ..
         } = request;
         if has_moved(view, layout_version, partitions) {
-            return Response::Refused(RefusalReason::Stale);
+            return Response::Refused(RefusalReason::StaleEpoch);
         }
         let response = self.scan_rows(view, request, None).await;
 
@@ -372,12 +376,12 @@ impl Keys {
         // the scan.
         let view = self.view();
         if has_moved(&view, layout_version, partitions) {
-            return Response::Refused(RefusalReason::Stale);
+            return Response::Refused(RefusalReason::StaleEpoch);
         }
-        if view.bucket(bucket).is_some() {
+        if view.bucket_info(bucket).is_some() {
             response
         } else {
-            Response::Refused(RefusalReason::NotYet)
+            Response::Refused(RefusalReason::Unavailable)
         }
     }
 
@@ -385,31 +389,31 @@ impl Keys {
         &self,
         view: &View,
         request: RowsRequest,
-        snapshot: Option<u64>,
+        snapshot_id: Option<u64>,
     ) -> Response {
         let RowsRequest {
             partitions,
             bucket,
             prefix,
             after,
-            way,
+            order,
             limit,
-            depth,
+            detail,
         } = request;
-        // The requester truncates longer bounds. The limit matters because the bounds are copied
-        // for each partition.
+        // The requesting node truncates longer bounds, so a valid request passes. The limit matters
+        // because the bounds are copied for each partition.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
             return into_peer_response(Err(PeerError::TooLarge));
         }
-        let Some(bucket_info) = view.bucket(bucket) else {
-            return Response::Refused(RefusalReason::NotYet);
+        let Some(bucket_info) = view.bucket_info(bucket) else {
+            return Response::Refused(RefusalReason::Unavailable);
         };
 
         let me = self.me();
         let is_not_owned = |partition: &PartitionId| {
             !view
                 .assignment(*partition)
-                .read_quorum(bucket_info.numbers)
+                .read_quorum(bucket_info.replication)
                 .owners
                 .contains(&me)
         };
@@ -417,53 +421,53 @@ impl Keys {
         if !unowned_partitions.is_empty() {
             return Response::Rows {
                 rows: Vec::new(),
-                more: false,
+                has_more: false,
                 unavailable_partitions: unowned_partitions,
             };
         }
 
         let Ok(permit) = self.0.permits.wait_for_rows_permit().await else {
-            return Response::Refused(RefusalReason::NotYet);
+            return Response::Refused(RefusalReason::Unavailable);
         };
 
         let range = Range {
             prefix: prefix.0.into(),
             after: after.0.into(),
-            direction: way,
+            direction: order,
         };
         let spec = ScanSpec {
             bucket,
             kind: bucket_info.kind,
             partitions,
             range,
-            depth,
-            snapshot,
+            detail,
+            snapshot_id,
         };
         let limit = usize::try_from(limit)
             .unwrap_or(usize::MAX)
-            .clamp(1, ROWS_MAX);
+            .clamp(1, PEER_ROWS_MAX);
         let mut local_scan = LocalScan::new(self, spec);
 
         let scan = worker::block("scanning rows", move || {
             // The closure holds the permit, because the scan continues if the requester gives up.
             let _permit = permit;
-            let ScanBatch { entries, more } = local_scan.next_batch(limit);
-            if local_scan.unreadable.is_empty() {
+            let ScanBatch { entries, has_more } = local_scan.next_batch(limit);
+            if local_scan.unreadable_partitions.is_empty() {
                 let rows = entries
                     .iter()
-                    .map(|entry| WireRow::of(entry, depth))
+                    .map(|entry| WireRow::of(entry, detail))
                     .collect();
                 return Ok(Response::Rows {
                     rows,
-                    more,
+                    has_more,
                     unavailable_partitions: Partitions::default(),
                 });
             }
 
             Ok(Response::Rows {
                 rows: Vec::new(),
-                more: false,
-                unavailable_partitions: local_scan.unreadable,
+                has_more: false,
+                unavailable_partitions: local_scan.unreadable_partitions,
             })
         });
         into_peer_response(scan.await)
@@ -472,12 +476,12 @@ impl Keys {
 
 #[cfg(test)]
 mod tests {
-    use super::end_of;
+    use super::prefix_end;
 
     #[test]
     fn end_of_returns_the_exclusive_upper_bound_of_a_prefix() {
-        assert_eq!(end_of(b"ab"), Some(b"ac".to_vec()));
-        assert_eq!(end_of(b"a\xff\xff"), Some(b"b".to_vec()));
-        assert_eq!((end_of(b""), end_of(b"\xff\xff")), (None, None));
+        assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
+        assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
+        assert_eq!((prefix_end(b""), prefix_end(b"\xff\xff")), (None, None));
     }
 }

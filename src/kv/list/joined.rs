@@ -1,5 +1,6 @@
-//! Iterates over a bucket as its users see it: each record of a `map` bucket is joined with its
-//! strong (linearizable) fields, which are stored in a separate bucket.
+//! Iterates over ("walks") a bucket as its users see it. In a `map` bucket, each value is a record
+//! of fields, and its strong (linearizable) fields are stored in a separate bucket. The walk joins
+//! the two parts of each record.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,18 +23,19 @@ pub struct JoinedWalk {
     main: PeekableWalk,
     /// The walk over the strong fields, and their names.
     strong: Option<Box<(PeekableWalk, BTreeSet<String>)>>,
-    way: ScanOrder,
+    direction: ScanOrder,
     order: WalkOrder,
 }
 
-/// A walk that may use any order still reads this many rows in key order. A small bucket then needs
-/// one round of requests, instead of one for each of the 256 partitions.
-const ORDERED_ROWS: usize = 4000;
+/// A walk that may use any order (see [`JoinedWalk::in_any_order`]) still reads its first rows in
+/// key order, up to this many. A small bucket then needs one round of requests, instead of one for
+/// each of the 256 partitions.
+const KEY_ORDER_ROWS: usize = 4000;
 
 enum WalkOrder {
-    Keys,
-    /// The walk keeps key order for this many more rows.
-    KeysFor(usize),
+    Key,
+    /// The walk keeps key order for this many more rows, and then goes by partition.
+    KeyForRows(usize),
     /// The current partition, and the key after which each partition starts.
     Partition(PartitionId, Vec<u8>),
 }
@@ -41,20 +43,21 @@ enum WalkOrder {
 /// One of the two joined walks, with one entry of lookahead.
 struct PeekableWalk {
     walk: Walk,
-    next: WalkStep,
+    peeked: WalkStep,
 }
 
 impl PeekableWalk {
-    /// Loads the next entry. Returns `false` if the walk must be filled first.
+    /// Loads the next entry. Returns `false` if the walk must first fetch more rows with
+    /// [`Walk::fill`].
     fn peek(&mut self) -> bool {
-        if matches!(self.next, WalkStep::NeedsFill) {
-            self.next = self.walk.try_next();
+        if matches!(self.peeked, WalkStep::NeedsFill) {
+            self.peeked = self.walk.try_next();
         }
-        !matches!(self.next, WalkStep::NeedsFill)
+        !matches!(self.peeked, WalkStep::NeedsFill)
     }
 
     fn key(&self) -> Option<&[u8]> {
-        if let WalkStep::Entry(entry) = &self.next {
+        if let WalkStep::Entry(entry) = &self.peeked {
             Some(entry.key())
         } else {
             None
@@ -67,7 +70,7 @@ impl PeekableWalk {
             return None;
         }
 
-        if let WalkStep::Entry(entry) = std::mem::replace(&mut self.next, WalkStep::NeedsFill) {
+        if let WalkStep::Entry(entry) = std::mem::replace(&mut self.peeked, WalkStep::NeedsFill) {
             Some(entry)
         } else {
             None
@@ -80,48 +83,56 @@ impl JoinedWalk {
         kv: &Keys,
         bucket: BucketId,
         range: Range,
-        depth: RowDetail,
+        detail: RowDetail,
         limit: usize,
         permit: Arc<Permit>,
     ) -> Self {
-        Self::with_snapshot(kv, None, bucket, range, depth, limit, permit)
+        Self::with_snapshot(kv, None, bucket, range, detail, limit, permit)
     }
 
-    /// Reads this snapshot, if one is given, instead of the current data.
+    /// Like [`Self::new`], but reads `snapshot` instead of the current data, if one is given.
     pub fn with_snapshot(
         kv: &Keys,
         snapshot: Option<&Arc<Snapshot>>,
         bucket: BucketId,
         range: Range,
-        depth: RowDetail,
+        detail: RowDetail,
         limit: usize,
         permit: Arc<Permit>,
     ) -> Self {
-        let new_walk = |bucket, depth| PeekableWalk {
-            walk: Walk::new(kv, bucket, range.clone(), depth, limit, Arc::clone(&permit))
-                .with_snapshot(snapshot),
-            next: WalkStep::NeedsFill,
+        let new_walk = |bucket, detail| PeekableWalk {
+            walk: Walk::new(
+                kv,
+                bucket,
+                range.clone(),
+                detail,
+                limit,
+                Arc::clone(&permit),
+            )
+            .with_snapshot(snapshot),
+            peeked: WalkStep::NeedsFill,
         };
 
         let view = snapshot.map_or_else(|| kv.view(), |snapshot| Arc::clone(&snapshot.view));
         let strong = view.state.strong_fields(bucket);
-        let strong = strong.map(|(names, strong)| {
-            Box::new((new_walk(strong.id, RowDetail::Whole), names.clone()))
+        let strong = strong.map(|(names, strong_bucket)| {
+            Box::new((new_walk(strong_bucket.id, RowDetail::Whole), names.clone()))
         });
         Self {
-            main: new_walk(bucket, depth),
+            main: new_walk(bucket, detail),
             strong,
-            way: range.direction,
-            order: WalkOrder::Keys,
+            direction: range.direction,
+            order: WalkOrder::Key,
         }
     }
 
-    /// Walks a large bucket one partition at a time, because in key order each step seeks in all
-    /// 256 partitions for a few rows each. A record and its strong fields lie in different
-    /// partitions, so a bucket with strong fields is always walked in key order.
+    /// Lets the walk return keys in any order, so that it can read a large bucket one partition at
+    /// a time. That is faster, because in key order each fetch seeks in all 256 partitions for a
+    /// few rows each. A record and its strong fields lie in different partitions, so a bucket with
+    /// strong fields is still walked in key order.
     pub fn in_any_order(self) -> Self {
         Self {
-            order: WalkOrder::KeysFor(ORDERED_ROWS),
+            order: WalkOrder::KeyForRows(KEY_ORDER_ROWS),
             ..self
         }
     }
@@ -130,10 +141,10 @@ impl JoinedWalk {
         let walk = &mut self.main.walk;
         let step = walk.try_next();
         match (&mut self.order, &step) {
-            (WalkOrder::KeysFor(0), WalkStep::NeedsFill) => {
+            (WalkOrder::KeyForRows(0), WalkStep::NeedsFill) => {
                 self.order = WalkOrder::Partition(PartitionId(0), walk.resume_after().to_vec())
             }
-            (WalkOrder::KeysFor(remaining), WalkStep::Entry(_)) => {
+            (WalkOrder::KeyForRows(remaining), WalkStep::Entry(_)) => {
                 *remaining = remaining.saturating_sub(1);
                 return step;
             }
@@ -149,7 +160,8 @@ impl JoinedWalk {
         WalkStep::NeedsFill
     }
 
-    /// Like [`Walk::try_next`]. Only the user key of an entry's index key is meaningful.
+    /// Like [`Walk::try_next`]. An entry's key may name either of the two buckets, so callers must
+    /// use only its user key.
     pub fn try_next(&mut self) -> WalkStep {
         let Some((strong, strong_field_names)) = self.strong.as_deref_mut() else {
             return self.try_next_without_strong_fields();
@@ -161,7 +173,7 @@ impl JoinedWalk {
         let keys = self.main.key().into_iter().chain(strong.key());
         let next_key = keys
             .reduce(|left, right| {
-                if self.way.is_before(right, left) {
+                if self.direction.is_before(right, left) {
                     right
                 } else {
                     left
@@ -175,31 +187,31 @@ impl JoinedWalk {
             return WalkStep::End;
         };
 
-        let [merged, strong] = parts
+        let [other_fields, strong_fields] = parts
             .each_ref()
             .map(|part| part.as_ref().map(|entry| &entry.object));
         WalkStep::Entry(Box::new(KeyedObject::whole(
             key.clone(),
             map::with_strong_fields(
-                merged,
-                strong,
+                other_fields,
+                strong_fields,
                 strong_field_names,
                 WallTime::now().as_millis(),
             ),
         )))
     }
 
-    pub(crate) fn grow_limit(&mut self) {
-        self.main.walk.grow_limit();
+    pub(crate) fn grow_fetch_len(&mut self) {
+        self.main.walk.grow_fetch_len();
         if let Some((strong, _)) = self.strong.as_deref_mut() {
-            strong.walk.grow_limit();
+            strong.walk.grow_fetch_len();
         }
     }
 
     /// Fetches more rows for the walk that made [`Self::try_next`] return `NeedsFill`.
     pub async fn fill(&mut self, deadline: SteadyTime) -> Result<(), NodeError> {
         let side = match self.strong.as_deref_mut() {
-            Some((strong, _)) if !matches!(self.main.next, WalkStep::NeedsFill) => strong,
+            Some((strong, _)) if !matches!(self.main.peeked, WalkStep::NeedsFill) => strong,
             Some(_) | None => &mut self.main,
         };
         side.walk.fill(deadline).await

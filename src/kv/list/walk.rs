@@ -1,7 +1,8 @@
-//! Lists keys by merging rows from a read quorum of each partition, and prefers this node's own
-//! copy. If an owner stops responding, fails to read or has a newer layout, the list resumes after
-//! the last returned key, with other owners or the newer layout. A failed owner is retried only if
-//! there is no quorum without it.
+//! Iterates over ("walks") a bucket by merging rows from a read quorum of each partition's owners
+//! (replicas), and prefers this node's own copy. If an owner stops responding, fails to read or
+//! knows a newer layout (assignment of partitions to nodes), the walk resumes after the last
+//! returned key, with other owners or the newer layout. A failed owner is retried only if there is
+//! no quorum without it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -16,7 +17,7 @@ use crate::list::here::{LocalScan, ScanBatch, ScanSpec, has_moved};
 use crate::snapshot::Snapshot;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, ROWS_BUDGET, ROWS_MAX};
+use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, PEER_ROWS_MAX, PEER_ROWS_TIMEOUT};
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::IndexKey;
@@ -35,14 +36,15 @@ use ringfort_runtime::admission::Permit;
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::{View, to_owned_quorum};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 use ringfort_runtime::worker;
 
-/// How often one fetch may restart because of a newer layout. Before each restart, this node's view
-/// catches up with the owner that refused.
+/// How many times one fetch may restart because of a newer layout. Before each restart, this node's
+/// view (its copy of the cluster's configuration) catches up with the owner that refused.
 const STALE_RESTARTS_MAX: usize = 8;
-/// How many rows of a strong bucket are read again concurrently, when their listed value may not be
-/// the one that Paxos chose. Each read may return a large value.
+/// How many rows of a strong (linearizable) bucket are read again concurrently, when their listed
+/// value may not be the one that Paxos chose. The number is limited because each read may return a
+/// large value.
 const CONCURRENT_REREADS_MAX: usize = 64;
 
 /// Walks a bucket in key order over a read quorum, including deleted and expired keys.
@@ -52,20 +54,22 @@ pub struct Walk {
     partitions: Partitions,
     /// The remaining range, which starts after the last returned key.
     range: Range,
-    depth: RowDetail,
+    detail: RowDetail,
     /// The number of entries to fetch at a time.
-    limit: usize,
+    fetch_len: usize,
     attempt: Option<WalkAttempt>,
     /// The next rows of a strong bucket, whose values are confirmed as chosen by Paxos.
     confirmed_rows: VecDeque<KeyedObject>,
     /// The partitions that each node could not list.
-    unreadable: BTreeMap<NodeId, Partitions>,
+    unreadable_by_node: BTreeMap<NodeId, Partitions>,
     /// This node's own error, if it could not list some partitions.
-    error: Option<NodeError>,
+    local_error: Option<NodeError>,
     /// The admission permit of the list request. Running scans hold it too, even after the client
     /// has disconnected.
     permit: Arc<Permit>,
     snapshot: Option<Arc<Snapshot>>,
+    /// Whether every row of a strong bucket is read again by a Paxos proposal, which settles any
+    /// write that is still in progress.
     settles_every_row: bool,
 }
 
@@ -90,7 +94,7 @@ enum OwnerRows {
     Rows(Vec<KeyedObject>, bool),
     /// The owner cannot list these partitions. The error is set only for this node.
     Unreadable(Partitions, Option<NodeError>),
-    /// The owner has a newer layout. The number is the index of its view.
+    /// The owner has a newer layout. The number is the Raft log index of the owner's view.
     Stale(u64),
 }
 
@@ -99,39 +103,40 @@ impl Walk {
         kv: &Keys,
         bucket: BucketId,
         mut range: Range,
-        depth: RowDetail,
-        limit: usize,
+        detail: RowDetail,
+        fetch_len: usize,
         permit: Arc<Permit>,
     ) -> Self {
         truncate_start(&mut range);
 
-        // Merging two records needs their items, so a map is always read whole.
-        let depth = if kv
+        // Two copies of a record in a `map` bucket can only be merged field by field, so such a
+        // bucket is always read with its values.
+        let detail = if kv
             .view()
-            .bucket(bucket)
+            .bucket_info(bucket)
             .is_some_and(|bucket_info| bucket_info.kind == Kind::Map)
         {
             RowDetail::Whole
         } else {
-            depth
+            detail
         };
 
         let kv = kv.clone();
-        let unreadable = BTreeMap::new();
+        let unreadable_by_node = BTreeMap::new();
         Self {
             kv,
             bucket,
-            partitions: partition::partition_of_all(bucket, &range.prefix)
+            partitions: partition::partition_of_prefix(bucket, &range.prefix)
                 .map_or(Partitions::ALL, |only_partition| {
                     Partitions::from_iter([only_partition])
                 }),
             range,
-            depth,
-            limit,
+            detail,
+            fetch_len,
             attempt: None,
             confirmed_rows: VecDeque::new(),
-            unreadable,
-            error: None,
+            unreadable_by_node,
+            local_error: None,
             permit,
             snapshot: None,
             settles_every_row: false,
@@ -147,8 +152,9 @@ impl Walk {
         }
     }
 
-    /// Reads each row of a strong bucket with
-    /// [`Strong::read_settled`](crate::strong::Strong::read_settled).
+    /// Makes the walk read each row of a strong bucket with
+    /// [`Strong::read_settled`](crate::strong::Strong::read_settled), so that no write in progress
+    /// can take effect after its row was returned.
     #[must_use]
     pub(crate) fn settling_every_row(self) -> Self {
         Self {
@@ -165,8 +171,8 @@ impl Walk {
 
     /// Fetches more rows at a time from now on, because each fetch seeks in every partition,
     /// however few rows it returns.
-    pub(crate) fn grow_limit(&mut self) {
-        self.limit = (self.limit * 4).min(ROWS_MAX).max(self.limit);
+    pub(crate) fn grow_fetch_len(&mut self) {
+        self.fetch_len = (self.fetch_len * 4).min(PEER_ROWS_MAX).max(self.fetch_len);
     }
 
     /// Continues in a single partition, after this key.
@@ -213,8 +219,8 @@ impl Walk {
     /// [`NodeError::TooFewOwners`] if a partition has no quorum, and with [`NodeError::TooSlow`] at
     /// the deadline.
     pub async fn fill(&mut self, deadline: SteadyTime) -> Result<(), NodeError> {
-        // Owners that failed in an earlier step may have recovered.
-        let mut may_retry_owners = !self.unreadable.is_empty();
+        // Owners that failed in an earlier call may have recovered.
+        let mut may_retry_owners = !self.unreadable_by_node.is_empty();
         let mut restarts = 0;
         while SteadyTime::now() < deadline && restarts <= STALE_RESTARTS_MAX {
             let mut attempt = match self.attempt.take() {
@@ -223,7 +229,7 @@ impl Walk {
                     Ok(attempt) => attempt,
                     Err(_) if may_retry_owners => {
                         may_retry_owners = false;
-                        self.unreadable.clear();
+                        self.unreadable_by_node.clear();
                         continue;
                     }
                     Err(too_few) => return Err(self.no_quorum_error(too_few)),
@@ -238,8 +244,9 @@ impl Walk {
             }
 
             if can_continue {
-                // A snapshot skips the confirmation. There the value with the highest accepted
-                // ballot wins, as it would when Paxos recovers after a power cut.
+                // The rows of a snapshot need no confirmation by Paxos. In a snapshot, the value
+                // with the highest accepted ballot wins, as it would when Paxos recovers after a
+                // power cut.
                 if attempt.kind.is_strong() && self.snapshot.is_none() {
                     self.confirmed_rows = Box::pin(self.take_confirmed_rows(&mut attempt))
                         .await?
@@ -247,10 +254,11 @@ impl Walk {
                 }
                 self.attempt = Some(attempt);
 
-                // If the bucket was removed, the rows may be only those that are not deleted yet.
+                // If the bucket was removed meanwhile, some rows may have been deleted already, so
+                // fail rather than return an incomplete list.
                 return self
                     .view()
-                    .bucket(self.bucket)
+                    .bucket_info(self.bucket)
                     .map(|_| ())
                     .ok_or(NodeError::BucketGone);
             }
@@ -299,7 +307,7 @@ impl Walk {
             for (entry, object) in chunk.iter_mut().zip(chosen_values) {
                 let key = entry.key.clone();
                 let object = object.map(cell::value_to_object).unwrap_or_default();
-                **entry = match self.depth {
+                **entry = match self.detail {
                     RowDetail::Brief => KeyedObject::brief(key, object, attempt.kind),
                     RowDetail::Whole => KeyedObject::whole(key, object),
                 };
@@ -321,7 +329,7 @@ impl Walk {
     fn plan_attempt(&self) -> Result<Result<WalkAttempt, TooFewOwners>, NodeError> {
         let view = self.view();
         let me = self.kv.me();
-        let bucket_info = view.bucket(self.bucket).ok_or(NodeError::BucketGone)?;
+        let bucket_info = view.bucket_info(self.bucket).ok_or(NodeError::BucketGone)?;
         let partitions = view
             .state
             .layout
@@ -331,24 +339,24 @@ impl Walk {
             .map(|(partition, assignment)| {
                 (
                     partition,
-                    to_owned_quorum(assignment.read_quorum(bucket_info.numbers)),
+                    to_owned_quorum(assignment.read_quorum(bucket_info.replication)),
                 )
             })
             .collect();
 
-        let mut unreadable = self.unreadable.clone();
+        let mut unreadable_by_node = self.unreadable_by_node.clone();
         if let Some(snapshot) = &self.snapshot {
             let absent_nodes = view
                 .state
                 .members
                 .keys()
                 .filter(|node| !snapshot.nodes.contains(node));
-            unreadable.extend(absent_nodes.map(|node| (*node, Partitions::ALL)));
+            unreadable_by_node.extend(absent_nodes.map(|node| (*node, Partitions::ALL)));
         }
-        let plan = match rows::plan(
+        let plan = match rows::assign_partitions(
             &read_quorums,
             &owners_by_preference(&self.kv, &read_quorums),
-            &unreadable,
+            &unreadable_by_node,
         ) {
             Ok(plan) => plan,
             Err(too_few) => return Ok(Err(too_few)),
@@ -359,8 +367,8 @@ impl Walk {
             kind: bucket_info.kind,
             partitions: *partitions,
             range: self.range.clone(),
-            depth: self.depth,
-            snapshot: self.snapshot.as_ref().map(|snapshot| snapshot.id),
+            detail: self.detail,
+            snapshot_id: self.snapshot.as_ref().map(|snapshot| snapshot.id),
         };
         let local_scan = plan
             .get(&me)
@@ -408,8 +416,8 @@ impl Walk {
                 None => None,
             }
         };
-        let (scanned, mut responses) = join(local_request, join_all(remote_requests)).await;
-        if let Some((local_scan, local_rows)) = scanned {
+        let (local_result, mut responses) = join(local_request, join_all(remote_requests)).await;
+        if let Some((local_scan, local_rows)) = local_result {
             attempt.local_scan = local_scan;
             responses.push((me, local_rows));
         }
@@ -425,29 +433,29 @@ impl Walk {
             return (None, OwnerRows::Unreadable(Partitions::ALL, None));
         }
 
-        let limit = self.limit;
+        let limit = self.fetch_len;
         let permit = Arc::clone(&self.permit);
         let partitions = local_scan.partitions();
-        let scanned = worker::block("listing keys", move || {
+        let scan_result = worker::block("listing keys", move || {
             let _permit = permit;
             let batch = local_scan.next_batch(limit);
             Ok((local_scan, batch))
         });
-        let (mut local_scan, ScanBatch { entries, more }) = match scanned.await {
-            Ok(scanned) => scanned,
+        let (mut local_scan, ScanBatch { entries, has_more }) = match scan_result.await {
+            Ok(scan_and_batch) => scan_and_batch,
             Err(error) => return (None, OwnerRows::Unreadable(Partitions::ALL, Some(error))),
         };
 
         if has_moved(&self.view(), view.state.layout.version, partitions) {
             return (None, OwnerRows::Stale(0));
         }
-        if !local_scan.unreadable.is_empty() {
+        if !local_scan.unreadable_partitions.is_empty() {
             return (
                 None,
-                OwnerRows::Unreadable(local_scan.unreadable, local_scan.error.take()),
+                OwnerRows::Unreadable(local_scan.unreadable_partitions, local_scan.error.take()),
             );
         }
-        (Some(local_scan), OwnerRows::Rows(entries, more))
+        (Some(local_scan), OwnerRows::Rows(entries, has_more))
     }
 
     fn request_rows(
@@ -458,23 +466,23 @@ impl Walk {
         after: &[u8],
         deadline: SteadyTime,
     ) -> impl Future<Output = (NodeId, OwnerRows)> + use<> {
-        // Request the owner's share of `limit` plus a margin, because keys are spread unevenly and
-        // some are deleted.
+        // Request the owner's share of `fetch_len` plus a margin, because keys are spread unevenly
+        // and some are deleted.
         let rows_wanted = match self.partitions.len() {
-            1 => self.limit,
-            partition_count => self.limit * partitions.len() * 5 / (partition_count * 4) + 16,
+            1 => self.fetch_len,
+            partition_count => self.fetch_len * partitions.len() * 5 / (partition_count * 4) + 16,
         };
         let request = RowsRequest {
             partitions,
             bucket: self.bucket,
             prefix: Blob(bytes::Bytes::copy_from_slice(&self.range.prefix)),
             after: Blob(bytes::Bytes::copy_from_slice(after)),
-            way: self.range.direction,
-            limit: u32::try_from(rows_wanted.min(ROWS_MAX)).unwrap_or(u32::MAX),
-            depth: self.depth,
+            order: self.range.direction,
+            limit: u32::try_from(rows_wanted.min(PEER_ROWS_MAX)).unwrap_or(u32::MAX),
+            detail: self.detail,
         };
 
-        let left_ms = time::millis(deadline.remaining().min(ROWS_BUDGET));
+        let time_left_ms = time::millis(deadline.remaining().min(PEER_ROWS_TIMEOUT));
         let epoch = view.state.layout.version;
         let request = match &self.snapshot {
             Some(snapshot) => {
@@ -483,18 +491,18 @@ impl Walk {
             None => Request::Rows(Box::new(request)),
         };
         let steady_ms = SteadyTime::now().as_millis();
-        let stamp = self.kv.0.cluster.log_timestamp();
+        let log_stamp = self.kv.0.cluster.log_timestamp();
         let frame = RequestFrame {
             epoch,
             view_index: view.required_index,
             steady_ms,
-            time_left_ms: left_ms,
+            time_left_ms,
             purge_floor: 0,
-            log_stamp: stamp,
+            log_stamp,
             request,
         };
 
-        let lane = match self.depth {
+        let lane = match self.detail {
             RowDetail::Brief => Lane::Requests,
             RowDetail::Whole => Lane::Bulk,
         };
@@ -502,7 +510,7 @@ impl Walk {
             to,
             lane,
             frame.encode(),
-            Duration::from_millis(left_ms),
+            Duration::from_millis(time_left_ms),
         );
 
         let bucket = self.bucket;
@@ -512,14 +520,14 @@ impl Walk {
                     response:
                         Response::Rows {
                             rows,
-                            more,
+                            has_more,
                             unavailable_partitions: unavailable,
                         },
                     ..
                 }) if unavailable.is_empty() => {
                     let entries: Option<Vec<KeyedObject>> =
-                        rows.into_iter().map(|row| row.open(bucket)).collect();
-                    entries.map(|entries| OwnerRows::Rows(entries, more))
+                        rows.into_iter().map(|row| row.into_entry(bucket)).collect();
+                    entries.map(|entries| OwnerRows::Rows(entries, has_more))
                 }
                 Ok(ResponseFrame {
                     response:
@@ -533,10 +541,10 @@ impl Walk {
                     (!unreadable.is_empty()).then_some(OwnerRows::Unreadable(unreadable, None))
                 }
                 Ok(ResponseFrame {
-                    response: Response::Refused(RefusalReason::Stale),
-                    view_index: view,
+                    response: Response::Refused(RefusalReason::StaleEpoch),
+                    view_index,
                     ..
-                }) => Some(OwnerRows::Stale(view)),
+                }) => Some(OwnerRows::Stale(view_index)),
                 Ok(_) | Err(_) => None,
             };
 
@@ -559,27 +567,30 @@ impl Walk {
                 let merge_result = attempt.merger.add_rows(from, entries, more);
                 if merge_result.is_err() {
                     tracing::warn!(%from, "rows of another node are not those that it was asked for");
-                    self.unreadable.insert(from, Partitions::ALL);
+                    self.unreadable_by_node.insert(from, Partitions::ALL);
                 }
                 merge_result.is_ok()
             }
             OwnerRows::Unreadable(partitions, error) => {
-                self.unreadable.entry(from).or_default().extend(partitions);
-                self.error = error.or_else(|| self.error.take());
+                self.unreadable_by_node
+                    .entry(from)
+                    .or_default()
+                    .extend(partitions);
+                self.local_error = error.or_else(|| self.local_error.take());
                 false
             }
-            OwnerRows::Stale(index) => {
-                *newest_view_index = (*newest_view_index).max(Some(index));
+            OwnerRows::Stale(view_index) => {
+                *newest_view_index = (*newest_view_index).max(Some(view_index));
                 false
             }
         }
     }
 
-    /// Builds the error for a missing quorum. If this node is the only owner, its local error is
-    /// returned instead, as the more useful one.
+    /// Builds the error for a missing quorum. If one response would have been enough and this
+    /// node's own scan failed, returns that scan's error instead, because it names the cause.
     fn no_quorum_error(&mut self, too_few: TooFewOwners) -> NodeError {
         let (answered, need) = (too_few.available, too_few.need);
-        match self.error.take() {
+        match self.local_error.take() {
             Some(error) if answered == 0 && need == 1 => error,
             Some(_) | None => NodeError::TooFewOwners { answered, need },
         }
@@ -590,7 +601,7 @@ impl Walk {
 fn truncate_start(range: &mut Range) {
     if range.after.len() > KEY_BYTES_MAX {
         range.after.truncate(KEY_BYTES_MAX);
-        if range.direction == ScanOrder::Back {
+        if range.direction == ScanOrder::Backward {
             range.after.push(0);
         }
     }
@@ -609,7 +620,7 @@ pub fn owners_by_preference(kv: &Keys, read_quorums: &[(PartitionId, Quorum)]) -
         .partition(|owner| kv.0.cluster.is_unresponsive(*owner));
 
     if responsive.len() > 1 {
-        let rotation = usize::try_from(draw() % responsive.len() as u64).unwrap_or_default();
+        let rotation = usize::try_from(random_u64() % responsive.len() as u64).unwrap_or_default();
         responsive.rotate_left(rotation);
     }
     [local, responsive, unresponsive]

@@ -1,5 +1,6 @@
-//! Holds this node's part of each snapshot. A part exists only in memory, and is released when its
-//! coordinator stops renewing it.
+//! Holds this node's part of each cluster-wide snapshot: a frozen state of its storage index. A
+//! part does not survive a restart, and is released when the node that took the snapshot stops
+//! renewing it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use ringfort_runtime::control::view::View;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::index::FrozenScan;
+use ringfort_store::index::SnapshotScan;
 use ringfort_store::partition::open::DiskStore;
 
 const IDLE_MAX: Duration = KEEP_ALIVE_INTERVAL.saturating_mul(6);
@@ -29,7 +30,7 @@ pub(crate) struct LocalSnapshots {
 }
 
 pub(crate) struct LocalSnapshot {
-    pub(crate) scan: FrozenScan,
+    pub(crate) scan: SnapshotScan,
     pub(crate) view: Arc<View>,
 }
 
@@ -43,12 +44,12 @@ impl LocalSnapshots {
         }
     }
 
-    /// Pauses the journal and freezes the durable data. The journal stays paused until it is
-    /// resumed, or for [`PAUSE_MAX`].
+    /// Pauses the journal, so that no write is acknowledged, and freezes the durable data. The
+    /// journal stays paused until it is resumed, or for [`PAUSE_MAX`].
     pub(super) async fn freeze(self: &Arc<Self>, id: u64) -> Result<(), NodeError> {
         self.store.journal().pause(id, time::mono() + PAUSE_MAX);
         let store = Arc::clone(&self.store);
-        let scan = worker::block("taking a snapshot", move || Ok(store.freeze())).await?;
+        let scan = worker::block("taking a snapshot", move || Ok(store.take_snapshot())).await?;
 
         let snapshot = LocalSnapshot {
             scan,
@@ -58,7 +59,7 @@ impl LocalSnapshots {
         self.by_id
             .lock()
             .insert(id, (Arc::new(snapshot), time::mono()));
-        worker::spawn_for_request("snapshot", Arc::clone(self).expire(id));
+        worker::spawn_for_request("snapshot", Arc::clone(self).release_when_idle(id));
         Ok(())
     }
 
@@ -82,11 +83,11 @@ impl LocalSnapshots {
             drop(snapshot);
             Ok(())
         };
-        let _dropped_anyway = worker::block("releasing a snapshot", delete).await;
+        let _drop_result = worker::block("releasing a snapshot", delete).await;
     }
 
     /// Releases the snapshot once it has been idle for [`IDLE_MAX`], or the disk has filled up.
-    async fn expire(self: Arc<Self>, id: u64) {
+    async fn release_when_idle(self: Arc<Self>, id: u64) {
         let initial_health = self.disk.health();
         while self
             .by_id
@@ -94,13 +95,13 @@ impl LocalSnapshots {
             .get(&id)
             .is_some_and(|(_, last_used)| last_used.elapsed() < IDLE_MAX)
         {
-            // The snapshot keeps replaced table files on disk, and they may be what fills it.
-            // Client writes matter more than a backup, so release the snapshot, unless the disk was
-            // already full when the snapshot was taken.
+            // The snapshot keeps replaced table files on disk, and they may be what fills the disk.
+            // Snapshots serve backups, which matter less than client writes. So release the
+            // snapshot, unless the disk was already full when the snapshot was taken.
             let had_space = !initial_health.disk_full
                 && initial_health
                     .space
-                    .is_none_or(|space| space.free >= self.disk.reserve_bytes());
+                    .is_none_or(|space| space.free_bytes >= self.disk.reserve_bytes());
 
             if had_space && self.disk.health().disk_full {
                 tracing::warn!("the snapshot of a backup is released, because the disk is full");

@@ -1,5 +1,6 @@
-//! The Paxos acceptor: responds to proposers and readers as an owner of strong keys. Local and
-//! remote requests take the same path. A *cell* is the stored Paxos state of one key.
+//! The Paxos acceptor: responds to proposers and readers as an owner (replica) of strong
+//! (linearizable) keys. Local and remote requests take the same path. A *cell* is the stored Paxos
+//! state of one key.
 
 use std::sync::Arc;
 
@@ -7,13 +8,13 @@ use ringfort_base::id::PartitionId;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::paxos::wire::{Answer, PaxosStep, StrongRequest};
+use ringfort_proto::paxos::wire::{PaxosStep, StrongRequest, StrongResponse};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::open::DiskStore;
-use ringfort_store::partition::{Decision, Pending, StoreError};
+use ringfort_store::partition::{Decision, PendingCommit, StoreError};
 
 /// The maximum total size of the cells in one response. Requests beyond it fail and are retried.
 const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -28,8 +29,8 @@ pub(super) struct Acceptor {
 struct PendingVote {
     partition: PartitionId,
     epoch: u64,
-    pending: Option<Pending>,
-    answer: Answer,
+    pending: Option<PendingCommit>,
+    answer: StrongResponse,
 }
 
 impl Acceptor {
@@ -41,7 +42,8 @@ impl Acceptor {
         }
     }
 
-    /// Returns the durable cell, if this node may still serve `epoch`.
+    /// Returns the durable cell. Fails if this node is not ready to serve, or knows a newer version
+    /// of the partition's owner assignment than `epoch`.
     pub(super) fn read_locally(
         &self,
         key: &IndexKey,
@@ -63,7 +65,10 @@ impl Acceptor {
     }
 
     /// Votes on each request. Returns once every promise and acceptance is durable.
-    pub(super) async fn handle_requests(&self, requests: Vec<StrongRequest>) -> Vec<Answer> {
+    pub(super) async fn handle_requests(
+        &self,
+        requests: Vec<StrongRequest>,
+    ) -> Vec<StrongResponse> {
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let mut response_bytes = 0;
@@ -71,10 +76,10 @@ impl Acceptor {
             let vote = if is_serving && response_bytes < RESPONSE_BYTES_MAX {
                 self.vote(&view, request)
             } else {
-                Err(Answer::Failed)
+                Err(StrongResponse::Failed)
             };
             if let Ok(PendingVote {
-                answer: Answer::Holds(Some(object)),
+                answer: StrongResponse::Holds(Some(object)),
                 ..
             }) = &vote
             {
@@ -92,45 +97,46 @@ impl Acceptor {
             if let Some(pending) = vote.as_mut().ok().and_then(|vote| vote.pending.take())
                 && pending.durable().await.is_err()
             {
-                *vote = Err(Answer::Failed);
+                *vote = Err(StrongResponse::Failed);
             }
         }
 
-        // Meanwhile this node may have handed a partition to its new owners without this vote.
+        // During the wait, this node may have handed a partition to new owners without this vote.
+        // The vote must then not count.
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
-        let finish_vote = |vote: Result<PendingVote, Answer>| match vote {
+        let finish_vote = |vote: Result<PendingVote, StrongResponse>| match vote {
             Ok(vote)
                 if view
                     .assignment(vote.partition)
                     .is_too_late_to_ack(vote.epoch) =>
             {
-                Answer::Outdated { purge_floor: 0 }
+                StrongResponse::Outdated { purge_floor: 0 }
             }
-            Ok(_) if !is_serving => Answer::Failed,
+            Ok(_) if !is_serving => StrongResponse::Failed,
             Ok(PendingVote { answer, .. }) | Err(answer) => answer,
         };
         votes.into_iter().map(finish_vote).collect()
     }
 
-    fn vote(&self, view: &View, request: StrongRequest) -> Result<PendingVote, Answer> {
+    fn vote(&self, view: &View, request: StrongRequest) -> Result<PendingVote, StrongResponse> {
         let StrongRequest {
             key,
             epoch,
-            purge_floor: floor,
+            purge_floor,
             step,
         } = request;
 
-        let key = key.get().ok_or(Answer::Failed)?;
+        let key = key.to_index_key().ok_or(StrongResponse::Failed)?;
         let partition = key.partition();
         if view.assignment(partition).is_stale_epoch(epoch) {
-            return Err(Answer::Outdated { purge_floor: 0 });
+            return Err(StrongResponse::Outdated { purge_floor: 0 });
         }
         if !view
-            .bucket(key.bucket())
+            .bucket_info(key.bucket())
             .is_some_and(|bucket_info| bucket_info.kind.is_strong())
         {
-            return Err(Answer::Failed);
+            return Err(StrongResponse::Failed);
         }
 
         let vote_result = match step {
@@ -140,48 +146,48 @@ impl Acceptor {
                 let sender_has_cell = senders_ballot.is_some()
                     && cell::settled_ballot(stored_cell.as_deref()) == senders_ballot;
                 let answer = if sender_has_cell {
-                    Answer::HoldsKnown
+                    StrongResponse::HoldsKnown
                 } else {
-                    Answer::Holds(stored_cell.as_deref().cloned().map(Box::new))
+                    StrongResponse::Holds(stored_cell.as_deref().cloned().map(Box::new))
                 };
                 (None, answer)
             }),
             PaxosStep::Prepare {
                 ballot,
                 known_ballot: senders_ballot,
-            } => self.store.update_for_proposal(
-                &key,
-                floor,
-                |stored_cell, next| match cell::promise(stored_cell, ballot, next.highest_purged) {
-                    Ok(object) => {
-                        let (promised, accepted) = cell::ballots(Some(&object));
-                        assert!(
-                            promised >= cell::ballots(stored_cell).0,
-                            "a promise is never taken back"
-                        );
-                        assert_eq!(
-                            accepted,
-                            cell::ballots(stored_cell).1,
-                            "a promise accepts nothing"
-                        );
+            } => self
+                .store
+                .update_for_proposal(&key, purge_floor, |stored_cell, next| {
+                    match cell::promise(stored_cell, ballot, next.highest_purged) {
+                        Ok(object) => {
+                            let (promised, accepted) = cell::ballots(Some(&object));
+                            assert!(
+                                promised >= cell::ballots(stored_cell).0,
+                                "a promise is never taken back"
+                            );
+                            assert_eq!(
+                                accepted,
+                                cell::ballots(stored_cell).1,
+                                "a promise accepts nothing"
+                            );
 
-                        let sender_has_cell = senders_ballot == Some(accepted);
-                        let answer = if sender_has_cell {
-                            Answer::HoldsKnown
-                        } else {
-                            Answer::Holds(Some(Box::new(object.clone())))
-                        };
-                        Decision::Store(Arc::new(object), answer)
+                            let sender_has_cell = senders_ballot == Some(accepted);
+                            let answer = if sender_has_cell {
+                                StrongResponse::HoldsKnown
+                            } else {
+                                StrongResponse::Holds(Some(Box::new(object.clone())))
+                            };
+                            Decision::Store(Arc::new(object), answer)
+                        }
+                        Err(stamp) => Decision::Keep(StrongResponse::Rejected(stamp)),
                     }
-                    Err(stamp) => Decision::Keep(Answer::Rejected(stamp)),
-                },
-            ),
+                }),
             PaxosStep::Accept(proposal) => {
                 self.store
-                    .update_for_proposal(&key, floor, |stored_cell, _| {
+                    .update_for_proposal(&key, purge_floor, |stored_cell, _| {
                         match cell::accept(stored_cell, &proposal) {
-                            Ok(()) => Decision::Store(Arc::new(proposal), Answer::Accepted),
-                            Err(stamp) => Decision::Keep(Answer::Rejected(stamp)),
+                            Ok(()) => Decision::Store(Arc::new(proposal), StrongResponse::Accepted),
+                            Err(stamp) => Decision::Keep(StrongResponse::Rejected(stamp)),
                         }
                     })
             }
@@ -194,10 +200,10 @@ impl Acceptor {
                 pending,
                 answer,
             }),
-            Err(StoreError::BelowPurgeFloor) => Err(Answer::Outdated {
+            Err(StoreError::BelowPurgeFloor) => Err(StrongResponse::Outdated {
                 purge_floor: self.store.purge_floor(partition),
             }),
-            Err(_) => Err(Answer::Failed),
+            Err(_) => Err(StrongResponse::Failed),
         }
     }
 }

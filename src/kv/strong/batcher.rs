@@ -1,6 +1,6 @@
-//! Sends the requests about strong keys to their owners. Concurrent requests share one message to
-//! each owner, and one sync on that owner. Reads are batched separately, so that they never wait
-//! for a sync.
+//! Sends the Paxos requests about strong (linearizable) keys to their owners (replicas). Concurrent
+//! requests share one message to each owner, and one disk sync on that owner. Reads are batched
+//! separately, so that they never wait for a sync.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 
 use super::acceptor::Acceptor;
-use super::promises::Promises;
+use super::promises::PromiseCache;
 use super::proposer::ProposerMessage;
 use crate::coordinator::batcher::{BatchPermit, Batcher};
 use ringfort_base::id::NodeId;
@@ -20,7 +20,7 @@ use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::Ballot;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
-use ringfort_proto::paxos::wire::{Answer, PaxosStep, StrongRequest};
+use ringfort_proto::paxos::wire::{PaxosStep, StrongRequest, StrongResponse};
 use ringfort_runtime::cluster::transport::{BoxedFuture, Lane};
 use ringfort_runtime::worker;
 
@@ -45,18 +45,20 @@ pub(super) struct VoteReply {
     pub(super) vote: OwnerVote,
 }
 
-/// An owner's [`Answer`], in the form that the Paxos state machines need.
+/// An owner's [`StrongResponse`], in the form that the Paxos state machines need.
 pub(super) enum OwnerVote {
     Holds(Option<Arc<Object>>),
     Accepted,
     Rejected(Stamp),
     Failed,
     /// No response arrived, possibly because of load.
-    Silent,
-    /// The request's epoch or purge floor is outdated. `view` is the index of the owner's view.
+    NoResponse,
+    /// The request predates a change of the partition's owners or a purge of its tombstones.
     Outdated {
-        view: u64,
-        floor: u64,
+        /// The Raft log index of the owner's copy of the cluster's configuration.
+        view_index: u64,
+        /// The owner's purge floor, a number that rises with each purge.
+        purge_floor: u64,
     },
 }
 
@@ -65,22 +67,22 @@ struct OwnerResponse {
     from: NodeId,
     /// The positions of the message's requests in their batch.
     positions: Vec<usize>,
-    answers: Vec<Answer>,
-    view: u64,
-    /// The owner's steady clock when it responded. `None` if the owner is this node, or returned no
-    /// votes.
+    answers: Vec<StrongResponse>,
+    view_index: u64,
+    /// The owner's steady (monotonic) clock when it responded. `None` if the owner is this node, or
+    /// returned no votes.
     steady_ms: Option<u64>,
 }
 
 pub(super) struct VoteBatcher {
     acceptor: Arc<Acceptor>,
-    promises: Arc<Promises>,
+    promises: Arc<PromiseCache>,
     read_batcher: Batcher<VoteRequest>,
     vote_batcher: Batcher<VoteRequest>,
 }
 
 impl VoteBatcher {
-    pub(super) fn new(acceptor: Arc<Acceptor>, promises: Arc<Promises>) -> Self {
+    pub(super) fn new(acceptor: Arc<Acceptor>, promises: Arc<PromiseCache>) -> Self {
         Self {
             acceptor,
             promises,
@@ -106,19 +108,19 @@ impl VoteBatcher {
         let promises = (!is_read).then(|| Arc::clone(&self.promises));
         worker::spawn_for_request("votes", async move {
             let (requests, permit) = new_batch.start().await;
-            deliver(&acceptor, &requests, permit, promises.as_deref()).await;
+            send_batch(&acceptor, &requests, permit, promises.as_deref()).await;
         });
     }
 }
 
-/// Sends a batch, and passes each vote to its requester. Failed and rejected votes are reported to
-/// `promises` here and not by the proposer, because the last vote often arrives after its proposer
-/// has ended.
-async fn deliver(
+/// Sends a batch, and passes each vote to its requester. This function, not the proposer, reports
+/// failed and rejected votes to the promise cache, because the last vote often arrives after its
+/// proposer has ended.
+async fn send_batch(
     acceptor: &Arc<Acceptor>,
     requests: &[VoteRequest],
     mut permit: BatchPermit,
-    promises: Option<&Promises>,
+    promises: Option<&PromiseCache>,
 ) {
     let me = acceptor.cluster.identity.node;
 
@@ -155,7 +157,7 @@ async fn deliver(
         from,
         positions,
         answers,
-        view,
+        view_index,
         steady_ms,
     }) = in_flight.next().await
     {
@@ -165,7 +167,12 @@ async fn deliver(
             drop(permit.take());
         }
         if let Some(promises) = promises {
-            promises.record_voter(from, answers.iter().any(|answer| *answer != Answer::Failed));
+            promises.record_voter(
+                from,
+                answers
+                    .iter()
+                    .any(|answer| *answer != StrongResponse::Failed),
+            );
         }
 
         let mut answers = answers.into_iter();
@@ -173,33 +180,35 @@ async fn deliver(
             .into_iter()
             .filter_map(|position| requests.get(position))
         {
-            let vote = to_owner_vote(answers.next(), request, view, steady_ms);
+            let vote = to_owner_vote(answers.next(), request, view_index, steady_ms);
 
             if from != me
                 && matches!(
                     (&request.body.step, &vote),
-                    (PaxosStep::Accept(_), OwnerVote::Failed | OwnerVote::Silent)
+                    (
+                        PaxosStep::Accept(_),
+                        OwnerVote::Failed | OwnerVote::NoResponse
+                    )
                 )
-                && let Some(key) = request.body.key.get()
+                && let Some(key) = request.body.key.to_index_key()
             {
                 acceptor.cluster.record_hint(from, &key);
             }
 
             if let (OwnerVote::Rejected(_), PaxosStep::Accept(_), Some(promises)) =
                 (&vote, &request.body.step, promises)
-                && let Some(key) = request.body.key.get()
+                && let Some(key) = request.body.key.to_index_key()
             {
                 promises.revoke(key);
             }
 
-            let _closed_or_full =
-                request
-                    .reply_to
-                    .try_send(ProposerMessage::VoteReply(VoteReply {
-                        from,
-                        ballot: request.ballot,
-                        vote,
-                    }));
+            let _send_result = request
+                .reply_to
+                .try_send(ProposerMessage::VoteReply(VoteReply {
+                    from,
+                    ballot: request.ballot,
+                    vote,
+                }));
         }
     }
 }
@@ -219,7 +228,7 @@ fn send_message(
                 from: owner,
                 positions,
                 answers: acceptor.handle_requests(bodies).await,
-                view: view_index,
+                view_index,
                 steady_ms: None,
             }
         });
@@ -227,7 +236,7 @@ fn send_message(
 
     let frame = RequestFrame {
         view_index,
-        ..cluster.request_frame(Request::Votes(bodies), REPLICA_RESPONSE_TIMEOUT)
+        ..cluster.request_frame(Request::Paxos(bodies), REPLICA_RESPONSE_TIMEOUT)
     };
     let response = cluster.send_request(
         owner,
@@ -238,7 +247,7 @@ fn send_message(
     Box::pin(async move {
         match response.await {
             Ok(ResponseFrame {
-                response: Response::Votes(answers),
+                response: Response::Paxos(answers),
                 view_index,
                 steady_ms,
                 ..
@@ -246,21 +255,21 @@ fn send_message(
                 from: owner,
                 positions,
                 answers,
-                view: view_index,
+                view_index,
                 steady_ms: Some(steady_ms),
             },
             Ok(_) => OwnerResponse {
                 from: owner,
-                answers: vec![Answer::Failed; positions.len()],
+                answers: vec![StrongResponse::Failed; positions.len()],
                 positions,
-                view: view_index,
+                view_index,
                 steady_ms: None,
             },
             Err(_) => OwnerResponse {
                 from: owner,
                 positions,
                 answers: Vec::new(),
-                view: view_index,
+                view_index,
                 steady_ms: None,
             },
         }
@@ -268,28 +277,28 @@ fn send_message(
 }
 
 fn to_owner_vote(
-    answer: Option<Answer>,
+    answer: Option<StrongResponse>,
     request: &VoteRequest,
     view_index: u64,
     steady_ms: Option<u64>,
 ) -> OwnerVote {
     match answer {
-        Some(Answer::Holds(mut object)) => {
+        Some(StrongResponse::Holds(mut object)) => {
             if let Some((object, owner_ms)) = object.as_mut().zip(steady_ms) {
                 object.convert_op_expiry(owner_ms, SteadyTime::now().as_millis());
             }
             OwnerVote::Holds(object.map(Arc::from))
         }
-        Some(Answer::HoldsKnown) if request.known_cell.is_some() => {
+        Some(StrongResponse::HoldsKnown) if request.known_cell.is_some() => {
             OwnerVote::Holds(request.known_cell.clone())
         }
-        Some(Answer::Accepted) => OwnerVote::Accepted,
-        Some(Answer::Rejected(stamp)) => OwnerVote::Rejected(stamp),
-        Some(Answer::Outdated { purge_floor: floor }) => OwnerVote::Outdated {
-            view: view_index,
-            floor,
+        Some(StrongResponse::Accepted) => OwnerVote::Accepted,
+        Some(StrongResponse::Rejected(stamp)) => OwnerVote::Rejected(stamp),
+        Some(StrongResponse::Outdated { purge_floor }) => OwnerVote::Outdated {
+            view_index,
+            purge_floor,
         },
-        Some(Answer::HoldsKnown | Answer::Failed) => OwnerVote::Failed,
-        None => OwnerVote::Silent,
+        Some(StrongResponse::HoldsKnown | StrongResponse::Failed) => OwnerVote::Failed,
+        None => OwnerVote::NoResponse,
     }
 }

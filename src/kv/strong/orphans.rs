@@ -1,6 +1,6 @@
-//! Releases a queue job after a worker's request to take it has timed out. Paxos may still choose
-//! that request, and the job's group would then be blocked for a whole lease by a worker that never
-//! got the job.
+//! Releases an orphaned job of a job queue. When a worker's request to take a job times out, Paxos
+//! may still choose that request later. The job would then be leased to a worker that never got it,
+//! and the jobs that must run after it (its group) would be blocked until the lease ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +16,15 @@ const RETRY_BUDGET: Duration = Duration::from_secs(600);
 
 /// Proposes the release in the background. If the request to take the job has had no effect, the
 /// release changes nothing, but prevents that request from taking effect later.
-pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: QueueStep) {
+pub(super) fn release_in_background(strong: &Arc<Strong>, key: &IndexKey, step: QueueStep) {
     let strong = Arc::clone(strong);
     let key = key.clone();
     worker::spawn("orphaned job", async move {
         let started_at = SteadyTime::now();
         while started_at.elapsed() < RETRY_BUDGET {
-            // Wait in the key's queue even without a majority. The first proposal that succeeds
-            // then includes the release, so no other step can find the lease expired first.
+            // Submit the release even while there is no majority, so that it waits among the key's
+            // pending requests. The first proposal that succeeds then includes the release, so no
+            // other request can find the lease expired first.
             let attempt_started_at = SteadyTime::now();
             if strong.apply_queue_step(&key, step.clone()).await.is_ok() {
                 return;

@@ -1,6 +1,6 @@
-//! Caches the [`Promise`] of each key that this node has recently written. The promise lets the
-//! key's next proposal skip the Paxos prepare round. After an eviction, the proposal needs both
-//! rounds.
+//! Caches the Paxos [`Promise`] of each strong (linearizable) key that this node has recently
+//! written. The promise lets the key's next proposal skip the prepare round. After an eviction, the
+//! proposal needs both the prepare and the accept round.
 
 use parking_lot::Mutex;
 use quick_cache::Weighter;
@@ -15,13 +15,14 @@ use ringfort_store::cache_size;
 
 /// The size of the cache, which is enough for about 70,000 keys that this node owns.
 const CACHE_BYTES: u64 = 16 << 20;
-/// The bytes that the cache needs for an entry, in addition to its key and its cell.
-const ENTRY_BYTES: usize = 200;
+/// The bytes that the cache needs for an entry, in addition to its key and its Paxos state.
+const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
-    /// The key's encoded Paxos state (cell) and its expiry, if this node is not an owner. An owner
-    /// reads its replica instead, which also reveals most competing proposals.
+    /// The key's encoded Paxos state (its "cell") and when this copy expires. It is set only if
+    /// this node is not an owner (replica) of the key. An owner reads its own replica instead,
+    /// which also reveals most competing proposals.
     pub(super) cell: Option<(Vec<u8>, SteadyTime)>,
 }
 
@@ -45,18 +46,18 @@ impl Weighter<IndexKey, PromiseEntry> for EntryWeighter {
             }
             PromiseEntry::Taken | PromiseEntry::Revoked => 0,
         };
-        (ENTRY_BYTES + key.as_bytes().len() + cell_bytes) as u64
+        (ENTRY_OVERHEAD_BYTES + key.as_bytes().len() + cell_bytes) as u64
     }
 }
 
-pub(super) struct Promises {
+pub(super) struct PromiseCache {
     cache: Mutex<Cache<IndexKey, PromiseEntry, EntryWeighter>>,
     failing_voters: Mutex<Owners>,
 }
 
-impl Promises {
+impl PromiseCache {
     pub(super) fn new() -> Self {
-        let cache = Cache::with_weighter(cache_size::scaled(CACHE_BYTES), EntryWeighter);
+        let cache = Cache::with_weighter(cache_size::scaled_for_tests(CACHE_BYTES), EntryWeighter);
         Self {
             cache: Mutex::new(cache),
             failing_voters: Mutex::default(),
@@ -80,8 +81,8 @@ impl Promises {
     }
 
     /// Forces a prepare round for the key's next proposal. Call this when an owner has promised a
-    /// higher ballot. The majority may go on accepting, but that owner would reject every write
-    /// until a prepare round raises the ballot.
+    /// higher ballot. The other owners may still form a majority, but that owner would reject every
+    /// write until a prepare round raises the ballot.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, PromiseEntry::Revoked);
     }
@@ -123,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_promise_is_taken_once_and_a_revocation_outlasts_the_proposal_in_flight() {
-        let promises = Promises::new();
+        let promises = PromiseCache::new();
         let key = IndexKey::in_partition(PartitionId(0), BucketId(1), b"k");
         let promise = Promise {
             ballot: Ballot::ZERO,

@@ -1,4 +1,6 @@
-//! Drives the [`Proposer`] of one key, for as long as requests wait for that key on this node.
+//! Drives the Paxos [`Proposer`] of one strong (linearizable) key, for as long as requests wait for
+//! that key on this node. The key's *owners* are its replicas. When several nodes compete for the
+//! key, they forward its requests to the first responsive owner.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,12 +33,12 @@ use ringfort_proto::paxos::promise::Promise;
 use ringfort_proto::paxos::proposer::{
     AcceptorResponse, BATCH_MAX, ProposalOutcome, ProposalParams, Proposer, ProposerEffect,
 };
-use ringfort_proto::paxos::wire::{Decided, PaxosStep, StrongRequest};
+use ringfort_proto::paxos::wire::{ForwardedResult, PaxosStep, StrongRequest};
 use ringfort_proto::queue;
 use ringfort_runtime::worker;
 
 /// The most requests that may wait for one key. Further ones are refused.
-const WAITING_MAX: usize = 4096;
+const WAITING_REQUESTS_MAX: usize = 4096;
 /// The shortest pause between two read-only proposals.
 const READ_PAUSE_MIN: Duration = Duration::from_millis(5);
 
@@ -58,20 +60,23 @@ impl NewRequest {
     /// Fails the request because its queue is full. If the request was proposed before, its outcome
     /// is unknown.
     fn refuse(self) {
-        let end = if self.request.is_untried() {
+        let outcome = if self.request.has_had_no_effect() {
             ProposalOutcome::Failed
         } else {
             ProposalOutcome::Unknown
         };
-        let _client_gone = self.ticket.sender.send(RequestResult::Decided(Decided {
-            outcome: end,
-            accepted_by: Vec::new(),
-            was_contended: true,
-        }));
+        let _client_gone = self
+            .ticket
+            .sender
+            .send(RequestResult::Decided(ForwardedResult {
+                outcome,
+                accepted_by: Vec::new(),
+                was_contended: true,
+            }));
     }
 }
 
-/// Identifies the caller that waits for a request.
+/// The caller that waits for the result of a request.
 pub(super) struct Ticket {
     pub(super) sender: oneshot::Sender<RequestResult>,
     pub(super) started_at: SteadyTime,
@@ -79,22 +84,25 @@ pub(super) struct Ticket {
 }
 
 pub(super) enum RequestResult {
-    Decided(Decided),
+    Decided(ForwardedResult),
     /// The caller must send the request to the given node, which is the key's first owner.
-    HandOver(NodeId, Box<Request>),
+    ForwardTo(NodeId, Box<Request>),
 }
 
 /// The state that all messages of one proposal share.
 #[derive(Default)]
 struct ProposalState {
+    /// The version of the partition's owner assignment.
     epoch: u64,
-    floor: u64,
+    /// The partition's purge floor, a number that rises when tombstones are purged.
+    purge_floor: u64,
     /// This node's Paxos state (cell) of the key, if this node has accepted a proposal.
     known_cell: Option<Arc<Object>>,
     ballot: Option<Ballot>,
     accepted_by: Vec<NodeId>,
-    began: SteadyTime,
-    only_reads: bool,
+    started_at: SteadyTime,
+    is_read_only: bool,
+    /// Whether the key holds a single job of a job queue, not a group of ordered jobs.
     is_ungrouped_job: bool,
     /// The promise to cache if the proposal is chosen.
     promise: Option<CachedPromise>,
@@ -109,21 +117,23 @@ struct KeyQueue {
     proposal: ProposalState,
     /// Whether the state machine is waiting for the next proposal to start.
     needs_start: bool,
-    /// No read-only proposal starts before this time. Otherwise the reads of a busy key would keep
-    /// making each other's single-round reads inconclusive.
+    /// No read-only proposal starts before this time. A proposal makes concurrent single-round
+    /// reads inconclusive, and those then need proposals too. The pause breaks that cycle on a busy
+    /// key.
     reads_paused_until: SteadyTime,
     /// How many of the waiting requests are writes.
     waiting_writes: usize,
     /// Whether a request has ever found another request waiting in this queue.
-    was_crowded: bool,
+    was_contended: bool,
     /// The owners whose last vote was a failure.
     failing_owners: Owners,
-    /// The highest view index of an owner that found a proposal outdated.
+    /// The highest Raft log index of the cluster's configuration that an owner reported when it
+    /// refused a proposal as outdated. The next proposal waits until this node has caught up.
     newest_view_index: u64,
 }
 
 /// Adds a request to the queue of its key, and starts that queue if there is none.
-pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, request: NewRequest) {
+pub(super) fn push_request(strong: &Arc<Strong>, key: &IndexKey, request: NewRequest) {
     let mut queues = strong.queues.lock();
     let mut message = ProposerMessage::Request(Box::new(request));
     if let Some(queue) = queues.get(key) {
@@ -134,7 +144,7 @@ pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, request: NewRequest) {
         }
     }
 
-    let (reply_to, mailbox) = mpsc::channel(WAITING_MAX);
+    let (reply_to, mailbox) = mpsc::channel(WAITING_REQUESTS_MAX);
     let _cannot_fail = reply_to.try_send(message);
     queues.insert(key.clone(), reply_to.clone());
     drop(queues);
@@ -149,7 +159,7 @@ pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, request: NewRequest) {
         needs_start: false,
         reads_paused_until: SteadyTime::ZERO,
         waiting_writes: 0,
-        was_crowded: false,
+        was_contended: false,
         failing_owners: Owners::default(),
         newest_view_index: 0,
     };
@@ -219,7 +229,7 @@ impl KeyQueue {
     fn handle(&mut self, message: ProposerMessage) {
         match message {
             ProposerMessage::Request(new_request)
-                if self.state_machine.queue_len() >= WAITING_MAX =>
+                if self.state_machine.queue_len() >= WAITING_REQUESTS_MAX =>
             {
                 new_request.refuse()
             }
@@ -229,7 +239,7 @@ impl KeyQueue {
                     request,
                     must_stay_local,
                 } = *new_request;
-                self.was_crowded |= self.state_machine.queue_len() > 0;
+                self.was_contended |= self.state_machine.queue_len() > 0;
                 self.waiting_writes += usize::from(ticket.is_write);
 
                 // A request that was forwarded to an unresponsive owner and has come back still
@@ -265,12 +275,17 @@ impl KeyQueue {
                 increment(&self.strong.counts.rejections);
                 AcceptorResponse::Rejected(stamp)
             }
-            OwnerVote::Outdated { view, floor } => {
-                self.newest_view_index = self.newest_view_index.max(view);
-                self.strong.store.raise_floor(self.key.partition(), floor);
+            OwnerVote::Outdated {
+                view_index,
+                purge_floor,
+            } => {
+                self.newest_view_index = self.newest_view_index.max(view_index);
+                self.strong
+                    .store
+                    .raise_purge_floor(self.key.partition(), purge_floor);
                 AcceptorResponse::Outdated
             }
-            OwnerVote::Silent => AcceptorResponse::Failed,
+            OwnerVote::NoResponse => AcceptorResponse::Failed,
             OwnerVote::Holds(None) | OwnerVote::Failed => {
                 self.failing_owners.push(from);
                 AcceptorResponse::Failed
@@ -307,20 +322,20 @@ impl KeyQueue {
                 }
             };
             self.state_machine
-                .postpone(now.as_millis(), extended_deadline);
+                .postpone_expired_requests(now.as_millis(), extended_deadline);
             self.state_machine.prolong_round(
                 (now + CHECK_INTERVAL)
-                    .min(self.proposal.began + 2 * REPLICA_RESPONSE_TIMEOUT)
+                    .min(self.proposal.started_at + 2 * REPLICA_RESPONSE_TIMEOUT)
                     .as_millis(),
             );
         }
 
         for step in self
             .state_machine
-            .expired(now.as_millis())
+            .expired_requests(now.as_millis())
             .flat_map(Request::release_steps)
         {
-            orphans::release(&self.strong, &self.key, step);
+            orphans::release_in_background(&self.strong, &self.key, step);
         }
         self.state_machine.handle_timeout(now.as_millis());
     }
@@ -331,19 +346,19 @@ impl KeyQueue {
             store,
             control,
             cluster,
-            last_dot,
+            last_dot_counter,
             counts,
             ..
         } = &*self.strong;
         let view = control.view();
-        let (rules, epoch) = quorums_and_epoch(&view, &self.key)?;
-        let is_queue = view.bucket(self.key.bucket())?.kind == Kind::Queue;
+        let (quorums, epoch) = quorums_and_epoch(&view, &self.key)?;
+        let is_queue = view.bucket_info(self.key.bucket())?.kind == Kind::Queue;
 
         let proposal_context = ProposalContext {
-            sink: view
-                .logs
+            newest_sink: view
+                .change_logs
                 .get(&self.key.bucket())
-                .and_then(|log| log.sinks.last()),
+                .and_then(|log| log.sinks.newest_present()),
             time: if is_queue {
                 cluster.time_or_own()
             } else {
@@ -352,32 +367,32 @@ impl KeyQueue {
         };
 
         let partition = self.key.partition();
-        let floor = store.purge_floor(partition);
-        // The local cell only suggests a ballot. If it is unreadable, the prepare round finds the
-        // right ballot.
-        let local_cell = store.newest(&self.key).ok().flatten();
+        let purge_floor = store.purge_floor(partition);
+        // This node's Paxos state (cell) of the key only suggests a ballot. If it is unreadable,
+        // the prepare round finds the right ballot.
+        let local_cell = store.read_newest(&self.key).ok().flatten();
         let (promised, accepted) = cell::ballots(local_cell.as_deref());
         let actor = store.actor();
         let expiry_clock = mint::op_expiry_clock();
 
-        let start = ProposalParams {
+        let params = ProposalParams {
             last_chosen: self.take_promised_cell(
-                &rules,
+                &quorums,
                 local_cell.as_deref(),
                 actor,
-                (epoch, floor),
+                (epoch, purge_floor),
             ),
-            quorums: rules,
+            quorums,
             context: proposal_context,
-            dot: Dot {
+            first_dot: Dot {
                 actor,
-                counter: last_dot.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX,
+                counter: last_dot_counter.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX,
             },
-            wall_ms: cluster.stamp_ms(),
+            wall_ms: cluster.version_time_ms(),
             stamp_lower_bound: store
                 .highest_purged(partition)
                 .max(Some(promised.stamp))
-                .max(view.state.stamp_floor(self.key.bucket())),
+                .max(view.state.timestamp_floor(self.key.bucket())),
             retention: OpRetention {
                 clock: expiry_clock,
                 proposal_ms: 2 * time::millis(OPERATION_BUDGET),
@@ -391,28 +406,29 @@ impl KeyQueue {
         } else {
             local_cell
         };
-        // The state machine adds the time since this instant to `expiry_clock`.
-        let began = SteadyTime::from_millis(expiry_clock.now_ms);
+        // The proposal starts at the instant of `expiry_clock`, because the state machine advances
+        // that clock by the time since the start.
+        let started_at = SteadyTime::from_millis(expiry_clock.now_ms);
         self.proposal = ProposalState {
             epoch,
-            floor,
+            purge_floor,
             known_cell,
-            began,
-            only_reads: self.waiting_writes == 0,
+            started_at,
+            is_read_only: self.waiting_writes == 0,
             is_ungrouped_job: is_queue && queue::is_ungrouped(self.key.user_key()),
             ..ProposalState::default()
         };
 
         self.needs_start = false;
-        self.state_machine.start(start, began.as_millis());
+        self.state_machine.start(params, started_at.as_millis());
         Some(())
     }
 
-    /// Removes the key's promise from the cache. Returns its cell if the proposal may skip the
-    /// prepare round.
+    /// Removes the key's promise from the cache. If the promise lets the proposal skip the prepare
+    /// round, returns the last chosen Paxos state, on which the proposal builds.
     fn take_promised_cell(
         &self,
-        rules: &PaxosQuorums,
+        quorums: &PaxosQuorums,
         local_cell: Option<&Object>,
         actor: Actor,
         epoch_and_floor: (u64, u64),
@@ -422,7 +438,7 @@ impl KeyQueue {
         // effect, but a failed accept leaves the outcome unknown.
         if !self
             .strong
-            .reaches_quorums(rules, &self.strong.promises.failing_voters())
+            .reaches_quorums(quorums, &self.strong.promises.failing_voters())
         {
             return None;
         }
@@ -447,7 +463,7 @@ impl KeyQueue {
     ) -> Option<CachedPromise> {
         let ProposalState {
             epoch,
-            floor,
+            purge_floor,
             is_ungrouped_job,
             ..
         } = self.proposal;
@@ -470,7 +486,7 @@ impl KeyQueue {
             promise: Promise {
                 ballot,
                 epoch,
-                purge_floor: floor,
+                purge_floor,
             },
             cell,
         })
@@ -530,19 +546,21 @@ impl KeyQueue {
                         SteadyTime::from_millis(deadline_ms),
                     );
                 }
-                ProposerEffect::Respond(ticket, end) => self.finish_request(ticket, end),
+                ProposerEffect::Respond(ticket, outcome) => self.finish_request(ticket, outcome),
             }
         }
     }
 
     fn send(&mut self, to: Owners, ballot: Ballot, step: PaxosStep) {
         self.proposal.ballot = Some(ballot);
-        let ProposalState { epoch, floor, .. } = self.proposal;
+        let ProposalState {
+            epoch, purge_floor, ..
+        } = self.proposal;
 
         let body = StrongRequest {
             key: WireKey::from(&self.key),
             epoch,
-            purge_floor: floor,
+            purge_floor,
             step,
         };
         self.strong.batcher.send(VoteRequest {
@@ -558,7 +576,7 @@ impl KeyQueue {
         match self.strong.first_owner(&self.key) {
             Some(first_owner) => self.respond(
                 ticket,
-                RequestResult::HandOver(first_owner, Box::new(request)),
+                RequestResult::ForwardTo(first_owner, Box::new(request)),
             ),
             None => self
                 .state_machine
@@ -566,16 +584,16 @@ impl KeyQueue {
         }
     }
 
-    fn finish_request(&mut self, ticket: Ticket, end: ProposalOutcome) {
-        if self.proposal.only_reads {
+    fn finish_request(&mut self, ticket: Ticket, outcome: ProposalOutcome) {
+        if self.proposal.is_read_only {
             let now = SteadyTime::now();
-            self.reads_paused_until =
-                now + (2 * now.since(self.proposal.began)).clamp(READ_PAUSE_MIN, CHECK_INTERVAL);
+            self.reads_paused_until = now
+                + (2 * now.since(self.proposal.started_at)).clamp(READ_PAUSE_MIN, CHECK_INTERVAL);
         }
-        let decided = Decided {
-            outcome: end,
+        let decided = ForwardedResult {
+            outcome,
             accepted_by: self.proposal.accepted_by.clone(),
-            was_contended: self.was_crowded,
+            was_contended: self.was_contended,
         };
         self.respond(ticket, RequestResult::Decided(decided));
     }

@@ -1,6 +1,7 @@
-//! Accepts a server whose own certificate is among the trusted authorities. `openssl req -x509`
-//! marks every self-signed certificate as a CA, and webpki rejects a CA certificate as an end
-//! entity. Accepting it is safe, because whoever has its key could issue any certificate anyway.
+//! A TLS certificate verifier that also accepts a self-signed server certificate, if that very
+//! certificate is among the trusted authorities. `openssl req -x509` marks every self-signed
+//! certificate as a CA, and webpki rejects a CA certificate as a server's own. Accepting it is
+//! safe, because whoever has its key could issue any certificate anyway.
 
 use std::sync::Arc;
 
@@ -26,8 +27,9 @@ pub(super) fn verifier(
             presented.now,
             algorithms.all,
         ) {
-            // An expired certificate does not match this arm: webpki checks the validity period
-            // first, and reports a different error for it.
+            // webpki reports a CA certificate used as a server's own as `Other`. An expired
+            // certificate does not match this arm: webpki checks the validity period first, and
+            // reports a different error for it.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
                 if is_trusted_root(&authorities, presented.certificate) => {}
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
@@ -35,15 +37,16 @@ pub(super) fn verifier(
             {
                 return Err(CertificateError::UnknownIssuer.into());
             }
-            verified => verified?,
+            chain_result => chain_result?,
         }
 
-        verify_server_name(&parsed, presented.name).map(|()| ServerCertVerified::assertion())
+        verify_server_name(&parsed, presented.expected_name)
+            .map(|()| ServerCertVerified::assertion())
     })
 }
 
 fn is_trusted_root(authorities: &RootCertStore, certificate: &CertificateDer<'_>) -> bool {
-    let as_authority = crate::roots::store(vec![certificate.clone().into_owned()]);
+    let as_authority = crate::roots::build_store(vec![certificate.clone().into_owned()]);
     as_authority
         .roots
         .iter()

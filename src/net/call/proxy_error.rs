@@ -1,5 +1,6 @@
-//! Defines the errors of a proxy, and distinguishes a proxy's error page from a server's response.
-//! The distinction matters because an error page may quote the request, including its secrets.
+//! Defines the errors of an outgoing HTTP proxy, and distinguishes a proxy's error page from the
+//! target server's response. The distinction matters because an error page may quote the request,
+//! including its secrets.
 
 use std::io;
 
@@ -60,14 +61,14 @@ pub(super) const NOT_SENT_CODES: [&str; 15] = [
 
 /// The error that a proxy reports in these response headers, if any.
 pub fn from_headers(status: u16, headers: &HeaderMap) -> Option<RequestError> {
-    let lines = |name| {
+    let header_values = |name| {
         headers
             .get_all(name)
             .iter()
             .map(|line| line.to_str().unwrap_or_default())
     };
-    let mut parameters = lines("proxy-status").flat_map(|line| line.split(';').skip(1));
-    let error = lines("x-squid-error")
+    let mut parameters = header_values("proxy-status").flat_map(|line| line.split(';').skip(1));
+    let error = header_values("x-squid-error")
         .next()
         .or_else(|| parameters.find_map(|parameter| parameter.trim().strip_prefix("error=")))?;
 

@@ -1,5 +1,5 @@
-//! Reuses one connection for consecutive requests. On a high-latency link a handshake costs more
-//! than a request.
+//! An HTTP client session, which reuses one connection for consecutive POST requests. On a
+//! high-latency link a handshake costs more than a request.
 
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use tokio::time::timeout;
 use super::{Endpoint, RequestError, retry_after};
 use crate::client::{self, Connection, Stream};
 
-/// The slowest upload that does not count as a stall.
-const BYTES_PER_S_MIN: u64 = 4096;
+/// The slowest upload rate that is tolerated. A request's timeout grows by the time that its body
+/// takes at this rate.
+const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
 
 pub struct BufferedResponse {
     pub status: StatusCode,
@@ -56,14 +57,14 @@ impl Session {
         &mut self,
         bearer_token: &str,
         body: Bytes,
-        bytes_max: usize,
+        response_bytes_max: usize,
         idle_timeout: Duration,
     ) -> Result<BufferedResponse, SessionError> {
         let Self {
             endpoint,
             connection,
         } = self;
-        let upload_s = body.len() as u64 / BYTES_PER_S_MIN;
+        let upload_time_s = body.len() as u64 / UPLOAD_BYTES_PER_S_MIN;
         let address = || format!("{}:{}", endpoint.host, endpoint.port);
         let request_error = |source: RequestError| SessionError::Request {
             address: address(),
@@ -83,7 +84,7 @@ impl Session {
             .map_err(|error| request_error(error.into()))?;
 
         let response = timeout(
-            idle_timeout + Duration::from_secs(upload_s),
+            idle_timeout + Duration::from_secs(upload_time_s),
             connection.send(request),
         )
         .await;
@@ -99,7 +100,7 @@ impl Session {
             .map_err(|error| request_error(error.into()))?
         {
             response_body.extend_from_slice(&chunk);
-            if response_body.len() > bytes_max {
+            if response_body.len() > response_bytes_max {
                 return Err(SessionError::TooLarge { address: address() });
             }
         }

@@ -10,8 +10,8 @@ use crate::client::Stream;
 use ringfort_base::proxy::Proxy;
 
 /// How long the proxy may take to resolve the server's name and connect to it.
-const TIMEOUT: Duration = Duration::from_secs(15);
-const HEAD_BYTES_MAX: usize = 16 << 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// Sends `CONNECT` to the proxy on `stream`. On success, `stream` is a tunnel to `target`.
 pub(super) async fn open(
@@ -19,17 +19,17 @@ pub(super) async fn open(
     proxy: &Proxy,
     target: &str,
 ) -> Result<(), ProxyError> {
-    let login = proxy
+    let authorization_header = proxy
         .authorization
         .as_ref()
         .map(|authorization| format!("Proxy-Authorization: {}\r\n", authorization.reveal()));
     let request = format!(
         "CONNECT {target} HTTP/1.1\r\nHost: {target}\r\nUser-Agent: ringfort/{}\r\n{}\r\n",
         ringfort_base::release::own(),
-        login.unwrap_or_default()
+        authorization_header.unwrap_or_default()
     );
 
-    let status = timeout(TIMEOUT, exchange(stream, &request))
+    let status = timeout(CONNECT_TIMEOUT, exchange(stream, &request))
         .await
         .unwrap_or(Err(ProxyError::Timeout))?;
     match status {
@@ -40,16 +40,16 @@ pub(super) async fn open(
     }
 }
 
-/// Sends `request` and returns the response status. This cannot consume tunnelled bytes, because
-/// the server sends nothing before its client does.
+/// Sends `request` and returns the response status. Reading the response cannot consume tunnelled
+/// bytes, because the target server sends nothing before its client does.
 async fn exchange(stream: &mut impl Stream, request: &str) -> Result<u16, ProxyError> {
     stream
         .write_all(request.as_bytes())
         .await
-        .map_err(|_broken| ProxyError::Closed)?;
+        .map_err(|_write_error| ProxyError::Closed)?;
 
     let mut head = Vec::with_capacity(1024);
-    while head.len() < HEAD_BYTES_MAX {
+    while head.len() < RESPONSE_HEAD_BYTES_MAX {
         if !matches!(stream.read_buf(&mut head).await, Ok(1..)) {
             return Err(ProxyError::Closed);
         }

@@ -1,6 +1,8 @@
-//! Classifies an incoming connection as a peer's channel for one class of traffic (a lane), a join
-//! request (from a guest) or a crash report. Until then the connection is an [`Arrival`], which can
-//! only perform the handshake. Arrivals are limited in number, duration and frame size.
+//! Accepts incoming connections on the peer port, and classifies each as a peer's channel for one
+//! class of traffic (a *lane*), a join request (from a *guest*, which has no certificate) or a
+//! crash report. Both sides first send a *Hello* message with their protocol versions and the
+//! connection's purpose. Until then the connection is an [`Arrival`], which can only perform the
+//! handshake. Arrivals are limited in number, duration and frame size.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -22,21 +24,21 @@ use crate::peer::stream::{Disconnect, Stream};
 use crate::peer::twins::{DuplicateNode, SeenAddress};
 use crate::peer::{Shared, stream};
 use crate::tls;
-use crate::tls::pins::Proof;
+use crate::tls::pins::PresentedCertificates;
 use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal};
 use crate::wire::{FrameError, Kind, Lane};
 use ringfort_base::id::NodeId;
 use ringfort_base::open_files;
 
 /// The limit on unidentified connections, including joining machines until their request arrives.
-/// When a whole cluster starts at once, each peer opens four. Beyond the limit an old connection is
-/// evicted, because a legitimate caller needs only milliseconds.
+/// When a whole cluster starts at once, each peer opens four, one for each lane. Beyond the limit
+/// an old connection is evicted, because a legitimate caller needs only milliseconds.
 pub(crate) const ARRIVALS_MAX: usize = 64;
 
 /// The pause after `accept` fails, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-pub(super) type Incoming = Stream<TlsStream<TcpStream>>;
+pub(super) type IncomingStream = Stream<TlsStream<TcpStream>>;
 
 /// The unidentified connections, oldest first.
 #[derive(Default)]
@@ -84,11 +86,11 @@ impl Arrivals {
 }
 
 impl ArrivalPermit {
-    /// Starts `task` with a slot, evicting another arrival if none is free.
+    /// Takes a slot, evicting another arrival if none is free, and passes it to `spawn_task`.
     fn spawn_with_slot(
         shared: &Arc<Shared>,
         from: IpAddr,
-        task: impl FnOnce(Self) -> JoinHandle<()>,
+        spawn_task: impl FnOnce(Self) -> JoinHandle<()>,
     ) {
         let mut table = shared.arrivals.lock();
         if table.connections.len() >= ARRIVALS_MAX
@@ -112,7 +114,7 @@ impl ArrivalPermit {
             shared: Arc::clone(shared),
             arrival_id,
         };
-        let abort = task(permit).abort_handle();
+        let abort = spawn_task(permit).abort_handle();
 
         // The task may have finished already.
         if let Some(entry) = shared.arrivals.lock().connections.get_mut(&arrival_id) {
@@ -139,12 +141,12 @@ impl Drop for ArrivalPermit {
 /// Accepts connections until the transport stops, and starts a handshake task for each.
 pub(super) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
     loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = shared.tasks.stopped() => return,
+        let accept_result = tokio::select! {
+            accept_result = listener.accept() => accept_result,
+            () = shared.tasks.wait_for_stop() => return,
         };
 
-        match accepted {
+        match accept_result {
             Ok((tcp, from)) => ArrivalPermit::spawn_with_slot(&shared, from.ip(), |permit| {
                 let arrival = handle_connection(Arc::clone(&shared), tcp, from, permit);
                 shared.tasks.spawn("handshake of a peer", arrival)
@@ -167,31 +169,31 @@ async fn handle_connection(
     permit: ArrivalPermit,
 ) {
     let deadline = Instant::now() + shared.handshake_timeout;
-    let identified = tokio::select! {
-        identified = tokio::time::timeout_at(deadline, handshake(&shared, tcp, from)) => identified,
-        () = shared.tasks.stopped() => return,
+    let handshake_result = tokio::select! {
+        handshake_result = tokio::time::timeout_at(deadline, handshake(&shared, tcp, from)) => handshake_result,
+        () = shared.tasks.wait_for_stop() => return,
     };
 
-    match identified {
+    match handshake_result {
         Ok(Some(Caller::Peer(admitted))) => {
             permit.release();
             admitted.start(&shared);
         }
-        Ok(Some(Caller::Joiner(joiner))) => {
-            let served = tokio::select! {
-                served = tokio::time::timeout_at(deadline, joiner.serve(&shared, permit)) => served,
-                () = shared.tasks.stopped() => return,
+        Ok(Some(Caller::Guest(guest))) => {
+            let serve_result = tokio::select! {
+                serve_result = tokio::time::timeout_at(deadline, guest.serve(&shared, permit)) => serve_result,
+                () = shared.tasks.wait_for_stop() => return,
             };
-            if served.is_err() {
+            if serve_result.is_err() {
                 shared.counters.add(TransportEvent::ArrivalTimedOut);
             }
         }
         Ok(Some(Caller::CrashSender(crash_sender))) => {
-            let served = tokio::select! {
-                served = tokio::time::timeout_at(deadline, crash_sender.serve(&shared, permit)) => served,
-                () = shared.tasks.stopped() => return,
+            let serve_result = tokio::select! {
+                serve_result = tokio::time::timeout_at(deadline, crash_sender.serve(&shared, permit)) => serve_result,
+                () = shared.tasks.wait_for_stop() => return,
             };
-            if served.is_err() {
+            if serve_result.is_err() {
                 shared.counters.add(TransportEvent::ArrivalTimedOut);
             }
         }
@@ -202,18 +204,18 @@ async fn handle_connection(
 
 /// A connection that has passed the handshake.
 enum Caller {
-    Joiner(Guest),
+    Guest(Guest),
     CrashSender(CrashSender),
     Peer(AdmittedLane),
 }
 
 /// A TLS connection whose first message, the Hello, has not been handled yet.
 pub(super) struct Arrival {
-    pub(super) stream: Incoming,
+    pub(super) stream: IncomingStream,
     pub(super) from: SocketAddr,
     /// The node named in the caller's certificate, if it presented one.
     pub(super) certified_node: Option<NodeId>,
-    presented_key: Proof,
+    presented_key: PresentedCertificates,
 }
 
 /// Performs the TLS handshake and exchanges Hellos. `None` if that fails or the caller is refused.
@@ -234,22 +236,27 @@ async fn handshake(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
     };
 
     let mut arrival = Arrival {
-        presented_key: Proof::of(stream.get_ref().1),
+        presented_key: PresentedCertificates::from_session(stream.get_ref().1),
         stream: Stream::new(stream),
         from,
         certified_node,
     };
     match arrival.receive_hello().await {
         Ok(hello) => arrival.respond_to_hello(shared, hello).await,
-        // The caller uses another frame layout. It can still read the refusal, whose layout never
-        // changes.
+        // The caller uses another version of the frame layout. It can still read the refusal, whose
+        // layout never changes.
         Err((TransportEvent::FrameUnknown, _)) => {
             let text = format!(
                 "a frame of layout {} is understood here",
                 crate::wire::LAYOUT_VERSION
             );
             arrival
-                .refuse(shared, TransportEvent::FrameUnknown, Reason::Versions, text)
+                .refuse(
+                    shared,
+                    TransportEvent::FrameUnknown,
+                    Reason::IncompatibleVersions,
+                    text,
+                )
                 .await
         }
         Err((counter, disconnect)) => {
@@ -268,8 +275,8 @@ impl Arrival {
             .next()
             .await
             .map_err(|disconnect| match disconnect {
-                Disconnect::Frame(error) => (TransportEvent::from(error), disconnect),
-                Disconnect::Closed
+                Disconnect::InvalidFrame(error) => (TransportEvent::from(error), disconnect),
+                Disconnect::ClosedByPeer
                 | Disconnect::Io(_)
                 | Disconnect::Silent
                 | Disconnect::Replaced
@@ -278,12 +285,12 @@ impl Arrival {
 
         if frame.kind != Kind::Hello {
             return Err((
-                TransportEvent::BeforeHello,
-                Disconnect::Frame(FrameError::Unexpected),
+                TransportEvent::MissingHello,
+                Disconnect::InvalidFrame(FrameError::UnexpectedKind),
             ));
         }
         Hello::decode(&frame.body)
-            .map_err(|error| (TransportEvent::from(error), Disconnect::Frame(error)))
+            .map_err(|error| (TransportEvent::from(error), Disconnect::InvalidFrame(error)))
     }
 
     /// Responds with this node's Hello if the caller is admitted, and otherwise with a refusal.
@@ -295,7 +302,8 @@ impl Arrival {
             }
         };
 
-        // Only a caller with a certificate learns this node's incarnation.
+        // Only a caller with a certificate learns this node's incarnation (the id of this process
+        // run).
         let incarnation = self.certified_node.and(shared.incarnation);
         let response = Hello {
             versions: shared.versions,
@@ -311,8 +319,8 @@ impl Arrival {
         if let Some(node) = self.certified_node
             && !shared.inbox.is_key_trusted(&self.presented_key)
         {
-            // A node that was removed before its key was pinned must still be informed of its
-            // removal.
+            // The key of a node that was removed before this node pinned it is not trusted. That
+            // node must still learn of its removal.
             return Err(match shared.inbox.removed(node) {
                 Some(removal_reason) => {
                     (TransportEvent::NotAdmitted, Reason::Removed, removal_reason)
@@ -326,12 +334,12 @@ impl Arrival {
         }
 
         if self.certified_node == Some(shared.node) {
-            shared.inbox.twin(DuplicateNode::Called {
+            shared.inbox.twin(DuplicateNode::ContactedByTwin {
                 from: self.from.ip(),
             });
             return Err((
-                TransportEvent::SameNode,
-                Reason::SameNode,
+                TransportEvent::DuplicateNodeId,
+                Reason::DuplicateNodeId,
                 format!("this is machine {} already", shared.node),
             ));
         }
@@ -339,25 +347,33 @@ impl Arrival {
         if let Err(error) = shared.versions.negotiate(&hello.versions) {
             return Err((
                 TransportEvent::VersionRefused,
-                Reason::Versions,
+                Reason::IncompatibleVersions,
                 error.to_string(),
             ));
         }
 
         match (self.certified_node, hello.purpose) {
-            (None, Purpose::Join) => Ok(Admission::Joiner),
+            (None, Purpose::Join) => Ok(Admission::Guest),
             (None, _) => {
                 let text =
                     "without a certificate there is nothing to do here but to join".to_owned();
-                Err((TransportEvent::NotAuthenticated, Reason::Purpose, text))
+                Err((
+                    TransportEvent::NotAuthenticated,
+                    Reason::WrongCredentials,
+                    text,
+                ))
             }
             (Some(node), Purpose::Lane(lane)) => {
                 self.check_lane(shared, node, lane, hello.incarnation)
             }
-            (Some(node), Purpose::CrashSender) => check_crash_sender(shared, node),
+            (Some(node), Purpose::CrashReport) => check_crash_sender(shared, node),
             (Some(_), Purpose::Join | Purpose::Other) => {
                 let text = "a node with a certificate has joined already".to_owned();
-                Err((TransportEvent::FrameUnexpected, Reason::Purpose, text))
+                Err((
+                    TransportEvent::FrameUnexpected,
+                    Reason::WrongCredentials,
+                    text,
+                ))
             }
         }
     }
@@ -374,22 +390,24 @@ impl Arrival {
             Some(peer) if lane != Lane::Control && !peer.is_member.load(Ordering::Relaxed) => {
                 Err(not_a_member(node))
             }
-            Some(peer) if peer.outbound.of(lane).is_cut() => {
+            Some(peer) if peer.outbound.for_lane(lane).is_cut() => {
                 Err((TransportEvent::NotAdmitted, Reason::Busy, "cut".to_owned()))
             }
-            Some(peer) => match shared.admit(&peer, incarnation, SeenAddress::From(self.from.ip()))
-            {
-                Ok(()) => Ok(Admission::Peer(peer, lane, incarnation)),
-                Err(error) => Err((
-                    TransportEvent::EarlierIncarnation,
-                    Reason::SameNode,
-                    error.to_string(),
-                )),
-            },
+            Some(peer) => {
+                match shared.admit(&peer, incarnation, SeenAddress::Source(self.from.ip())) {
+                    Ok(()) => Ok(Admission::Peer(peer, lane, incarnation)),
+                    Err(error) => Err((
+                        TransportEvent::EarlierIncarnation,
+                        Reason::DuplicateNodeId,
+                        error.to_string(),
+                    )),
+                }
+            }
             None if let Some(removal_reason) = shared.inbox.removed(node) => {
                 Err((TransportEvent::NotAdmitted, Reason::Removed, removal_reason))
             }
-            // The local member list may be stale, and its updates arrive on the control lane.
+            // The node may be a member that the local member list lacks. Updates of that list
+            // arrive on the control (Raft) lane, so admit the node on that lane only.
             None if lane == Lane::Control && shared.inbox.may_use_control_lane(node) => {
                 match shared.add_non_member(node) {
                     Some(peer) => Ok(Admission::Peer(peer, lane, incarnation)),
@@ -404,7 +422,7 @@ impl Arrival {
         }
     }
 
-    /// Counts and sends a refusal. It always returns `None`.
+    /// Counts and sends a refusal. Always returns `None`, for the caller to pass on.
     async fn refuse<T>(
         self,
         shared: &Shared,
@@ -420,16 +438,16 @@ impl Arrival {
             reason,
             text,
         };
-        self.stream.refuse(&refusal).await;
+        self.stream.refuse_and_close(&refusal).await;
         None
     }
 }
 
-/// Decides whether the authenticated `node` may deliver a crash report. The sender of a report has
-/// no incarnation, and does not affect which incarnation of the node is current.
+/// Decides whether the authenticated `node` may deliver a crash report. The sending process does
+/// not count as a run (incarnation) of the node, so it cannot displace the node's current process.
 fn check_crash_sender(shared: &Shared, node: NodeId) -> Result<Admission, Rejection> {
     match shared.peer(node) {
-        Some(peer) if peer.outbound.of(Lane::Bulk).is_cut() => {
+        Some(peer) if peer.outbound.for_lane(Lane::Bulk).is_cut() => {
             Err((TransportEvent::NotAdmitted, Reason::Busy, "cut".to_owned()))
         }
         Some(peer) if peer.is_member.load(Ordering::Relaxed) => Ok(Admission::CrashSender(node)),
@@ -453,7 +471,7 @@ type Rejection = (TransportEvent, Reason, String);
 
 /// The role in which a caller is admitted.
 enum Admission {
-    Joiner,
+    Guest,
     CrashSender(NodeId),
     Peer(Arc<super::Peer>, Lane, Option<Incarnation>),
 }
@@ -461,7 +479,7 @@ enum Admission {
 impl Admission {
     fn into_caller(self, shared: &Arc<Shared>, arrival: Arrival) -> Caller {
         match self {
-            Self::Joiner => Caller::Joiner(Guest::new(arrival.stream, arrival.from)),
+            Self::Guest => Caller::Guest(Guest::new(arrival.stream, arrival.from)),
             Self::CrashSender(node) => Caller::CrashSender(CrashSender::new(arrival.stream, node)),
             Self::Peer(peer, lane, incarnation) => {
                 Caller::Peer(AdmittedLane::new(shared, peer, lane, incarnation, arrival))

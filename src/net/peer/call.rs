@@ -11,11 +11,11 @@ use crate::peer::{CallError, Peer};
 use crate::wire::Lane;
 use ringfort_base::time;
 
-/// The timeout of a call on the bulk lane is extended by this much at a time, as long as a large
-/// frame has made progress within the last such interval.
+/// The timeout of a call on the bulk lane (the connection for large transfers) is extended by this
+/// much at a time, as long as a large frame has made progress within the last such interval.
 const TIMEOUT_EXTENSION: Duration = Duration::from_millis(1500);
-/// The limit on the sum of all extensions. At 1 Mbit/s, transferring one page of data for each of
-/// four partitions takes a seventh of this time.
+/// The limit on the sum of all extensions. It is generous: at 1 Mbit/s, four concurrent partition
+/// transfers need a seventh of this time for one batch of data each.
 const TOTAL_EXTENSION_MAX: Duration = Duration::from_secs(120);
 
 pub(super) struct PendingCall {
@@ -23,7 +23,7 @@ pub(super) struct PendingCall {
     guard: CallGuard,
 }
 
-/// Removes the call from its lane on drop.
+/// On drop, removes an unfinished call from the pending calls of its connection.
 struct CallGuard {
     peer: Arc<Peer>,
     lane: Lane,
@@ -63,7 +63,7 @@ impl PendingCall {
             let is_progressing = *lane == Lane::Bulk
                 && peer
                     .outbound
-                    .of(*lane)
+                    .for_lane(*lane)
                     .last_received
                     .has_long_frame_within(TIMEOUT_EXTENSION);
             if !is_progressing
@@ -75,15 +75,16 @@ impl PendingCall {
         };
 
         self.guard.is_completed = true;
-        // The lane sends a result for every call that it ends, so this is only a fallback.
-        result.unwrap_or(Err(CallError::Lost))
+        // The connection sends a result for every call that it ends, so the sender is never dropped
+        // unused. This is only a fallback.
+        result.unwrap_or(Err(CallError::ConnectionLost))
     }
 }
 
 impl Drop for CallGuard {
     fn drop(&mut self) {
         if !self.is_completed {
-            self.peer.outbound.of(self.lane).forget_call(self.id);
+            self.peer.outbound.for_lane(self.lane).forget_call(self.id);
         }
     }
 }

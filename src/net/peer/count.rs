@@ -1,4 +1,5 @@
-//! Defines the counters of the peer transport, for metrics and support.
+//! Defines the event counters of the transport between nodes, for metrics and diagnostics. A
+//! *caller* is the side that opened a connection or sent a request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,16 +14,16 @@ pub enum TransportEvent {
     ArrivalTimedOut,
     /// Unidentified callers evicted to make room for others.
     ArrivalEvicted,
-    /// Callers whose first frame was not a Hello.
-    BeforeHello,
+    /// Callers whose first frame was not the opening protocol message (Hello).
+    MissingHello,
     /// Callers without a certificate that tried anything but joining.
     NotAuthenticated,
-    /// Callers with incompatible versions or features.
+    /// Callers with incompatible protocol versions or features.
     VersionRefused,
     /// Callers that this node does not know as members, or that it cannot admit at the moment.
     NotAdmitted,
     /// Callers with this node's id.
-    SameNode,
+    DuplicateNodeId,
     /// Connections from an earlier process of a node, while a later process with the same id is
     /// running.
     EarlierIncarnation,
@@ -38,7 +39,7 @@ pub enum TransportEvent {
     /// Frames of a kind that is not allowed at that point.
     FrameUnexpected,
     /// Join requests that got a response.
-    GuestServed,
+    JoinRequestServed,
     /// Join requests and crash reports refused because too many were being served.
     GuestBusy,
     /// Requests refused because too many were running.
@@ -63,11 +64,11 @@ impl TransportEvent {
         (Self::BadCertificate, "bad_certificate"),
         (Self::ArrivalTimedOut, "arrival_timed_out"),
         (Self::ArrivalEvicted, "crowded_out"),
-        (Self::BeforeHello, "before_hello"),
+        (Self::MissingHello, "before_hello"),
         (Self::NotAuthenticated, "not_authenticated"),
         (Self::VersionRefused, "version_refused"),
         (Self::NotAdmitted, "not_admitted"),
-        (Self::SameNode, "same_node"),
+        (Self::DuplicateNodeId, "same_node"),
         (Self::EarlierIncarnation, "earlier_life"),
         (Self::WrongNode, "wrong_node"),
         (Self::RefusedByPeer, "refused_by_peer"),
@@ -76,7 +77,7 @@ impl TransportEvent {
         (Self::FrameTruncated, "frame_truncated"),
         (Self::FrameCorrupt, "frame_spoilt"),
         (Self::FrameUnexpected, "frame_unexpected"),
-        (Self::GuestServed, "guest_answered"),
+        (Self::JoinRequestServed, "guest_answered"),
         (Self::GuestBusy, "guest_busy"),
         (Self::RequestBusy, "question_busy"),
         (Self::HandlerFailed, "handler_failed"),
@@ -95,10 +96,11 @@ impl From<FrameError> for TransportEvent {
             FrameError::TooLong { .. } => Self::FrameTooLong,
             FrameError::UnknownVersion(_) | FrameError::UnknownKind(_) => Self::FrameUnknown,
             FrameError::Truncated => Self::FrameTruncated,
-            FrameError::Empty | FrameError::TooShort | FrameError::Checksum | FrameError::Hello => {
-                Self::FrameCorrupt
-            }
-            FrameError::Unexpected => Self::FrameUnexpected,
+            FrameError::Empty
+            | FrameError::TooShort
+            | FrameError::ChecksumMismatch
+            | FrameError::MalformedHandshake => Self::FrameCorrupt,
+            FrameError::UnexpectedKind => Self::FrameUnexpected,
         }
     }
 }
@@ -118,9 +120,9 @@ impl Counters {
         self.add_many(event, 1);
     }
 
-    pub(super) fn add_many(&self, event: TransportEvent, times: usize) {
+    pub(super) fn add_many(&self, event: TransportEvent, count: usize) {
         if let Some(counter) = self.0.get(event as usize) {
-            counter.fetch_add(u64::try_from(times).unwrap_or(u64::MAX), Ordering::Relaxed);
+            counter.fetch_add(u64::try_from(count).unwrap_or(u64::MAX), Ordering::Relaxed);
         }
     }
 
@@ -144,8 +146,8 @@ mod tests {
     #[test]
     fn every_event_has_its_own_counter() {
         let counters = Counters::default();
-        for (index, (count, _)) in TransportEvent::ALL.into_iter().enumerate() {
-            counters.add_many(count, index + 1);
+        for (index, (event, _)) in TransportEvent::ALL.into_iter().enumerate() {
+            counters.add_many(event, index + 1);
         }
         let totals: Vec<u64> = counters.all().map(|(_, total)| total).collect();
         assert_eq!(totals, (1..=27).collect::<Vec<u64>>());

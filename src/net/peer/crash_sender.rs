@@ -1,6 +1,6 @@
-//! A crash sender connection delivers one crash report from a process that has no data store open.
-//! The process presents the node's certificate, but its connection carries no other traffic, and
-//! peers do not treat it as a new incarnation (run) of the node.
+//! Sends and receives crash reports between nodes. A *crash sender* is a process that delivers one
+//! report to a peer without opening the node's data store. It presents the node's certificate, but
+//! its connection carries no other traffic, and peers do not treat it as a restart of the node.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::net::TcpStream;
 
-use crate::peer::arrive::{ArrivalPermit, Incoming};
+use crate::peer::arrive::{ArrivalPermit, IncomingStream};
 use crate::peer::count::TransportEvent;
 use crate::peer::stream::{Disconnect, Stream};
 use crate::peer::{Shared, stream};
@@ -44,13 +44,14 @@ pub enum SendError {
     Timeout,
 }
 
+/// The receiving side of a crash sender's connection.
 pub(super) struct CrashSender {
-    stream: Incoming,
+    stream: IncomingStream,
     node: NodeId,
 }
 
 impl CrashSender {
-    pub(super) fn new(stream: Incoming, node: NodeId) -> Self {
+    pub(super) fn new(stream: IncomingStream, node: NodeId) -> Self {
         Self { stream, node }
     }
 
@@ -59,7 +60,7 @@ impl CrashSender {
     pub(super) async fn serve(mut self, shared: &Arc<Shared>, arrival_permit: ArrivalPermit) {
         let Ok(permit) = shared.crash_report_permits.try_acquire() else {
             shared.counters.add(TransportEvent::GuestBusy);
-            let _ignored = self.stream.decline(1, NoResponseReason::Busy).await;
+            let _ignored = self.stream.decline_request(1, NoResponseReason::Busy).await;
             return self.stream.close().await;
         };
         arrival_permit.release();
@@ -76,19 +77,19 @@ impl CrashSender {
         let request = frame.body;
         let handler = AssertUnwindSafe(async { shared.inbox.crash_sender(node, request).await })
             .catch_unwind();
-        let sent = match handler.await {
+        let send_result = match handler.await {
             Ok(response) => self.stream.send(Kind::Response, frame.id, &response).await,
             Err(_panic) => {
                 shared.counters.add(TransportEvent::HandlerFailed);
                 self.stream
-                    .decline(frame.id, NoResponseReason::Failed)
+                    .decline_request(frame.id, NoResponseReason::Failed)
                     .await
             }
         };
 
         // Release the permit first, because the caller may be slow to close.
         drop(permit);
-        if sent.is_ok() {
+        if send_result.is_ok() {
             let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
         }
     }
@@ -131,13 +132,13 @@ async fn send_request(
         stream::configure_socket(&tcp)?;
         let mut stream = Stream::new(tls.dial(tcp, to).await?);
         stream.reader.allow_large_frames();
-        let (kind, response) = stream.request_once(Purpose::CrashSender, body).await?;
+        let (kind, response) = stream.request_once(Purpose::CrashReport, body).await?;
         let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, stream.close()).await;
 
         return match kind {
             Kind::Response => Ok(response),
             Kind::Refusal => Err(SendError::Refused {
-                refusal: Refusal::decode(&response).map_err(Disconnect::Frame)?,
+                refusal: Refusal::decode(&response).map_err(Disconnect::InvalidFrame)?,
             }),
             Kind::NoResponse
             | Kind::Hello

@@ -1,5 +1,5 @@
-//! Records which links a test or a failure drill has cut, to simulate a network partition. It does
-//! no I/O.
+//! Records which links to peers a test or fault injection has cut, to simulate a network partition.
+//! A link has one connection for each *lane* (class of traffic). This file does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -17,11 +17,11 @@ pub(super) struct Cuts {
 type CutLanes = [bool; Lane::ALL.len()];
 
 impl Cuts {
-    pub(super) fn set(&mut self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
+    pub(super) fn set(&mut self, lane: Option<Lane>, node: Option<NodeId>, should_cut: bool) {
         let apply = |lanes: &mut CutLanes| {
             for (is_cut, candidate) in lanes.iter_mut().zip(Lane::ALL) {
                 if lane.is_none_or(|lane| lane == candidate) {
-                    *is_cut = cut;
+                    *is_cut = should_cut;
                 }
             }
         };
@@ -53,8 +53,8 @@ mod tests {
     #[test]
     fn cuts_can_be_set_and_cleared_for_one_or_all_lanes_and_nodes() {
         let mut cuts = Cuts::default();
-        let mut check = |lane, node: Option<u64>, cut, expected: [bool; 4]| {
-            cuts.set(lane, node.map(NodeId), cut);
+        let mut check = |lane, node: Option<u64>, should_cut, expected: [bool; 4]| {
+            cuts.set(lane, node.map(NodeId), should_cut);
             let is_link_cut = |lane, node| cuts.is_cut(lane, NodeId(node));
             let actual = [
                 is_link_cut(Lane::Gossip, 2),
@@ -62,7 +62,7 @@ mod tests {
                 is_link_cut(Lane::Bulk, 2),
                 is_link_cut(Lane::Bulk, 3),
             ];
-            assert_eq!(actual, expected, "{lane:?} {node:?} {cut}");
+            assert_eq!(actual, expected, "{lane:?} {node:?} {should_cut}");
         };
         check(Some(Lane::Gossip), None, true, [true, true, false, false]);
         check(None, Some(3), true, [true, true, false, true]);

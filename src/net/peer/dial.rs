@@ -11,13 +11,13 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use crate::peer::count::TransportEvent;
-use crate::peer::lane::OutLane;
+use crate::peer::lane::OutgoingLane;
 use crate::peer::stream::{Disconnect, Reader, Stream};
-use crate::peer::trouble::Trouble;
+use crate::peer::trouble::ConnectionFailure;
 use crate::peer::twins::{DuplicateNode, SeenAddress};
 use crate::peer::{CallError, LaneState, Peer, Shared, stream};
 use crate::resolve::ResolveError;
-use crate::tls::pins::Proof;
+use crate::tls::pins::PresentedCertificates;
 use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal};
 use crate::wire::{Frame, FrameError, Kind, Lane, NoResponseReason};
 use crate::{neighbours, resolve, routes, tls};
@@ -34,16 +34,16 @@ const REDIAL_DELAY_MAX: Duration = Duration::from_secs(2);
 /// How long a connection may be silent before it is pinged.
 pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A ping is sent this long after the shared timer tick, so that the periodic checks that run on
-/// the tick do not inflate the measured round trip.
+/// A ping is sent this long after the process-wide timer tick, on which all periodic tasks wake.
+/// Otherwise their work would inflate the measured round trip.
 const PING_AFTER_TICK: Duration = Duration::from_millis(20);
 
 /// The lane whose round trips are timed. Its messages are small and never wait for a disk.
 pub(super) const TIMED_LANE: Lane = Lane::Gossip;
 
-/// The body of a pong that acknowledges part of a large frame, and is not the reply to a ping.
-/// Older releases ignore the body.
-pub(super) const STILL_RECEIVING: &[u8] = &[1];
+/// The body of a pong that reports progress in receiving a large frame, and is not the reply to a
+/// ping. Older releases ignore the body.
+pub(super) const STILL_RECEIVING_PONG: &[u8] = &[1];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
@@ -83,28 +83,29 @@ pub(super) enum DialError {
     HandshakeTimeout(SocketAddr),
     #[error("it refuses: {}", .0.text)]
     Refused(Refusal),
-    /// The exchange of Hellos failed.
+    /// The exchange of the opening protocol messages (Hellos) failed.
     #[error(transparent)]
     HelloFailed(#[from] Disconnect),
-    /// Another machine with the same node id was started later.
+    /// The process at this address is outdated: another process with the same node id was started
+    /// later.
     #[error("{0} is an earlier life of it")]
     EarlierIncarnation(SocketAddr),
-    /// A test or a drill has cut the lane.
+    /// A test or fault injection has cut the lane.
     #[error("cut")]
     Cut,
 }
 
 /// Keeps a lane connected until the peer is forgotten or the transport stops.
 pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
-    let out_lane = peer.outbound.of(lane);
+    let out_lane = peer.outbound.for_lane(lane);
     let mut backoff = Backoff::new(REDIAL_DELAY_MIN, REDIAL_DELAY_MAX);
     loop {
-        let dialled = tokio::select! {
-            dialled = dial(&shared, &peer, lane) => dialled,
-            () = shared.peer_closed(&peer) => break,
+        let dial_result = tokio::select! {
+            dial_result = dial(&shared, &peer, lane) => dial_result,
+            () = shared.wait_until_peer_closed(&peer) => break,
         };
 
-        match dialled {
+        match dial_result {
             Ok((stream, incarnation, address)) => {
                 out_lane.set_connected(address);
                 shared.counters.add(TransportEvent::Connected);
@@ -130,7 +131,7 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: L
                 } else {
                     LaneState::Down
                 };
-                out_lane.set_disconnected(state, Trouble::from_disconnect(&disconnect));
+                out_lane.set_disconnected(state, ConnectionFailure::from_disconnect(&disconnect));
                 shared.notify_connection_change();
                 if was_stable {
                     backoff.reset();
@@ -139,7 +140,7 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: L
             }
             Err(error) => {
                 tracing::debug!(node = %peer.node, lane = lane.name(), %error, "a peer cannot be reached");
-                out_lane.set_disconnected(LaneState::Down, Trouble::from(&error));
+                out_lane.set_disconnected(LaneState::Down, ConnectionFailure::from(&error));
                 shared.notify_connection_change();
             }
         }
@@ -148,7 +149,7 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: L
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = out_lane.redial.notified() => {}
-            () = shared.peer_closed(&peer) => break,
+            () = shared.wait_until_peer_closed(&peer) => break,
         }
     }
 
@@ -156,7 +157,7 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: L
     shared.notify_connection_change();
 }
 
-/// An established connection, with the peer's incarnation and address.
+/// An established connection, with the peer's incarnation (the id of its process run) and address.
 type DialledConnection = (
     Stream<TlsStream<TcpStream>>,
     Option<Incarnation>,
@@ -165,7 +166,7 @@ type DialledConnection = (
 
 /// Connects to the first address at which the peer accepts.
 async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<DialledConnection, DialError> {
-    let out_lane = peer.outbound.of(lane);
+    let out_lane = peer.outbound.for_lane(lane);
     if out_lane.is_cut() {
         return Err(DialError::Cut);
     }
@@ -173,23 +174,23 @@ async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<DialledConnect
     let mut last_error = DialError::NoAddress;
     for host_port in peer.dial_addresses() {
         match dial_at(shared, peer, lane, &host_port).await {
-            Ok(dialled) => {
+            Ok(connection) => {
                 peer.clear_stale_hint(&host_port);
-                return Ok(dialled);
+                return Ok(connection);
             }
             Err(error) => {
                 // Fail the queued calls at once, so that they do not wait for the remaining
                 // addresses.
-                out_lane.set_disconnected(LaneState::Down, Trouble::from(&error));
+                out_lane.set_disconnected(LaneState::Down, ConnectionFailure::from(&error));
                 last_error = error;
             }
         }
     }
 
-    // The peer may have been given a former address of this machine.
+    // The peer may have been given a former address of this machine, for example by DHCP.
     for host_port in shared.former_addresses() {
-        if let Ok(dialled) = dial_at(shared, peer, lane, &host_port).await {
-            return Ok(dialled);
+        if let Ok(connection) = dial_at(shared, peer, lane, &host_port).await {
+            return Ok(connection);
         }
     }
     Err(last_error)
@@ -216,7 +217,7 @@ async fn dial_at(
 
     let mut last_error = DialError::NoAddress;
     for address in addresses {
-        let connected = match with_dial_timeout(TcpStream::connect(address)).await {
+        let connect_result = match with_dial_timeout(TcpStream::connect(address)).await {
             Some(Ok(tcp)) => with_dial_timeout(handshake(shared, peer, lane, tcp, address))
                 .await
                 .unwrap_or(Err(DialError::HandshakeTimeout(address))),
@@ -226,7 +227,7 @@ async fn dial_at(
                 routes::interface_to(address.ip()),
             )),
         };
-        match connected {
+        match connect_result {
             Ok((stream, incarnation)) => return Ok((stream, incarnation, address)),
             Err(error) => last_error = error,
         }
@@ -250,11 +251,8 @@ async fn handshake(
     stream::configure_socket(&tcp).map_err(connect_error)?;
 
     let tls_stream =
-        shared
-            .tls()
-            .dial(tcp, peer.node)
-            .await
-            .map_err(|error| match tls::other_node(&error) {
+        shared.tls().dial(tcp, peer.node).await.map_err(
+            |error| match tls::node_reached_instead(&error) {
                 Some(node) => {
                     shared.counters.add(TransportEvent::WrongNode);
                     shared.add_address_hint(node, address.to_string());
@@ -263,12 +261,13 @@ async fn handshake(
                         there: node,
                     }
                 }
-                None if tls::has_other_authority(&error) => DialError::OtherAuthority(address),
+                None if tls::is_unknown_authority(&error) => DialError::OtherAuthority(address),
                 None => connect_error(error),
-            })?;
+            },
+        )?;
     if !shared
         .inbox
-        .is_key_trusted(&Proof::of(tls_stream.get_ref().1))
+        .is_key_trusted(&PresentedCertificates::from_session(tls_stream.get_ref().1))
     {
         shared.counters.add(TransportEvent::BadCertificate);
         return Err(DialError::OtherKey(address));
@@ -287,12 +286,12 @@ async fn handshake(
         Kind::Hello => {}
         Kind::Refusal => {
             shared.counters.add(TransportEvent::RefusedByPeer);
-            let refusal = Refusal::decode(&frame.body).map_err(Disconnect::Frame)?;
+            let refusal = Refusal::decode(&frame.body).map_err(Disconnect::InvalidFrame)?;
             if refusal.reason == Reason::Removed {
                 shared.inbox.is_removed(peer.node, &refusal.text);
             }
-            if refusal.reason == Reason::SameNode {
-                shared.inbox.twin(DuplicateNode::Fenced {
+            if refusal.reason == Reason::DuplicateNodeId {
+                shared.inbox.twin(DuplicateNode::RefusedByPeer {
                     by: peer.node,
                     why: refusal.text.clone(),
                 });
@@ -306,23 +305,29 @@ async fn handshake(
         | Kind::Ping
         | Kind::Pong
         | Kind::Part => {
-            return Err(DialError::HelloFailed(Disconnect::Frame(
-                FrameError::Unexpected,
+            return Err(DialError::HelloFailed(Disconnect::InvalidFrame(
+                FrameError::UnexpectedKind,
             )));
         }
     }
 
-    let peer_hello = Hello::decode(&frame.body).map_err(Disconnect::Frame)?;
+    let peer_hello = Hello::decode(&frame.body).map_err(Disconnect::InvalidFrame)?;
     // The peer accepted this node's Hello, so a different purpose or the lack of a common version
     // is a protocol error.
     if peer_hello.purpose != hello.purpose
         || shared.versions.negotiate(&peer_hello.versions).is_err()
     {
-        return Err(DialError::HelloFailed(Disconnect::Frame(FrameError::Hello)));
+        return Err(DialError::HelloFailed(Disconnect::InvalidFrame(
+            FrameError::MalformedHandshake,
+        )));
     }
 
     if shared
-        .admit(peer, peer_hello.incarnation, SeenAddress::At(address))
+        .admit(
+            peer,
+            peer_hello.incarnation,
+            SeenAddress::Listening(address),
+        )
         .is_err()
     {
         shared.counters.add(TransportEvent::EarlierIncarnation);
@@ -340,25 +345,25 @@ async fn run_connection(
     lane: Lane,
     stream: Stream<TlsStream<TcpStream>>,
 ) -> Disconnect {
-    let out_lane = peer.outbound.of(lane);
+    let out_lane = peer.outbound.for_lane(lane);
     let Stream {
         mut reader,
         mut writer,
     } = stream;
 
     let disconnect = {
-        let mut writing = std::pin::pin!(stream::write(&mut writer, out_lane));
+        let mut write_loop = std::pin::pin!(stream::write_queue(&mut writer, out_lane));
         let (disconnect, is_writing) = tokio::select! {
             disconnect = receive_frames(shared, out_lane, &mut reader) => (disconnect, true),
-            written = &mut writing => (written.err().unwrap_or(Disconnect::ClosedLocally), false),
+            write_result = &mut write_loop => (write_result.err().unwrap_or(Disconnect::ClosedLocally), false),
             () = send_pings(out_lane, lane == TIMED_LANE) => (Disconnect::Silent, true),
-            () = shared.peer_closed(peer) => (Disconnect::ClosedLocally, true),
+            () = shared.wait_until_peer_closed(peer) => (Disconnect::ClosedLocally, true),
         };
 
         // If this side closes the connection, it first flushes the queued frames.
         if matches!(disconnect, Disconnect::ClosedLocally) && is_writing {
             out_lane.close_and_flush();
-            let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, writing).await;
+            let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, write_loop).await;
         }
         disconnect
     };
@@ -373,7 +378,7 @@ async fn run_connection(
 /// Receives responses and pongs until the connection fails.
 async fn receive_frames<S: tokio::io::AsyncRead>(
     shared: &Shared,
-    out_lane: &OutLane,
+    out_lane: &OutgoingLane,
     reader: &mut Reader<S>,
 ) -> Disconnect {
     loop {
@@ -382,12 +387,12 @@ async fn receive_frames<S: tokio::io::AsyncRead>(
             Err(disconnect) => return disconnect,
         };
         if let Err(error) = handle_frame(shared, out_lane, frame) {
-            return Disconnect::Frame(error);
+            return Disconnect::InvalidFrame(error);
         }
     }
 }
 
-fn handle_frame(shared: &Shared, out_lane: &OutLane, frame: Frame) -> Result<(), FrameError> {
+fn handle_frame(shared: &Shared, out_lane: &OutgoingLane, frame: Frame) -> Result<(), FrameError> {
     let Frame { kind, id, body } = frame;
     if out_lane.is_cut() || (kind == Kind::Response && shared.should_drop_frame()) {
         return Ok(());
@@ -399,7 +404,7 @@ fn handle_frame(shared: &Shared, out_lane: &OutLane, frame: Frame) -> Result<(),
             NoResponseReason::Busy => CallError::Busy,
             NoResponseReason::Failed => CallError::Failed,
         }),
-        Kind::Pong if body == STILL_RECEIVING => {
+        Kind::Pong if body == STILL_RECEIVING_PONG => {
             out_lane.last_received.note_long_frame();
             return Ok(());
         }
@@ -408,7 +413,7 @@ fn handle_frame(shared: &Shared, out_lane: &OutLane, frame: Frame) -> Result<(),
             return Ok(());
         }
         Kind::Hello | Kind::Refusal | Kind::Message | Kind::Request | Kind::Ping | Kind::Part => {
-            return Err(FrameError::Unexpected);
+            return Err(FrameError::UnexpectedKind);
         }
     };
 
@@ -420,7 +425,7 @@ fn handle_frame(shared: &Shared, out_lane: &OutLane, frame: Frame) -> Result<(),
 
 /// Pings the peer when the lane is idle. If `is_timed`, pings even during traffic, to measure round
 /// trips. Returns when the peer has been silent for too long.
-async fn send_pings(out_lane: &OutLane, is_timed: bool) {
+async fn send_pings(out_lane: &OutgoingLane, is_timed: bool) {
     let mut idle_time = Duration::ZERO;
     while idle_time < PEER_SILENCE_MAX {
         let pause = async {
@@ -433,7 +438,7 @@ async fn send_pings(out_lane: &OutLane, is_timed: bool) {
         if is_timed {
             out_lane.send_timed_ping();
         } else if idle_time >= PEER_PING_INTERVAL + PING_AFTER_TICK {
-            let _is_queued = out_lane.ping();
+            let _is_queued = out_lane.send_ping_if_idle();
         }
     }
 }

@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use crate::peer::arrive::{ArrivalPermit, Incoming};
+use crate::peer::arrive::{ArrivalPermit, IncomingStream};
 use crate::peer::count::TransportEvent;
 use crate::peer::stream::Stream;
 use crate::peer::{Shared, stream};
@@ -20,16 +20,16 @@ use crate::{resolve, tls};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, UNAUTHENTICATED_FRAME_BYTES_MAX};
 
-/// The maximum size of a guest's request and of the response: one frame, less its header.
+/// The maximum size of a guest's request and of the response: one frame, minus its header.
 pub const GUEST_BODY_BYTES_MAX: usize = UNAUTHENTICATED_FRAME_BYTES_MAX - 32;
 
 pub(super) struct Guest {
-    stream: Incoming,
+    stream: IncomingStream,
     from: SocketAddr,
 }
 
 impl Guest {
-    pub(super) fn new(stream: Incoming, from: SocketAddr) -> Self {
+    pub(super) fn new(stream: IncomingStream, from: SocketAddr) -> Self {
         Self { stream, from }
     }
 
@@ -43,7 +43,10 @@ impl Guest {
 
         let Ok(permit) = shared.join_permits.try_acquire() else {
             shared.counters.add(TransportEvent::GuestBusy);
-            let _ignored = self.stream.decline(frame.id, NoResponseReason::Busy).await;
+            let _ignored = self
+                .stream
+                .decline_request(frame.id, NoResponseReason::Busy)
+                .await;
             return self.stream.close().await;
         };
         arrival_permit.release();
@@ -52,22 +55,22 @@ impl Guest {
         let request = frame.body;
         let handler =
             AssertUnwindSafe(async { shared.inbox.guest(from, request).await }).catch_unwind();
-        let sent = match handler.await {
+        let send_result = match handler.await {
             Ok(response) if response.len() <= GUEST_BODY_BYTES_MAX => {
-                shared.counters.add(TransportEvent::GuestServed);
+                shared.counters.add(TransportEvent::JoinRequestServed);
                 self.stream.send(Kind::Response, frame.id, &response).await
             }
             Ok(_) | Err(_) => {
                 shared.counters.add(TransportEvent::HandlerFailed);
                 self.stream
-                    .decline(frame.id, NoResponseReason::Failed)
+                    .decline_request(frame.id, NoResponseReason::Failed)
                     .await
             }
         };
 
         // Release the permit first, because the guest may be slow to close.
         drop(permit);
-        if sent.is_ok() {
+        if send_result.is_ok() {
             let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, self.stream.close()).await;
         }
     }
@@ -89,8 +92,9 @@ pub enum GuestError {
     Failed { address: String },
 }
 
-/// Sends one request to `address` (`host:port`) without a client certificate. `authority_sha256`
-/// pins the certificate of the cluster's authority.
+/// Sends one request to `address` (`host:port`) without a client certificate. The server is
+/// verified against the cluster's certificate authority, whose certificate must have the hash
+/// `authority_sha256`.
 pub async fn send_join_request(
     address: &str,
     authority_sha256: [u8; 32],
@@ -107,9 +111,9 @@ pub async fn send_join_request(
         .map_err(timed_out)?
 }
 
-/// Returns the id of the node at `address` (`host:port`), which must have a certificate from the
-/// authority that `authority_sha256` pins.
-pub async fn identify(
+/// Returns the id of the node at `address` (`host:port`). The node's certificate must come from the
+/// certificate authority whose own certificate has the hash `authority_sha256`.
+pub async fn identify_node(
     address: &str,
     authority_sha256: [u8; 32],
     timeout: Duration,
@@ -120,9 +124,9 @@ pub async fn identify(
     };
     let exchange = async {
         let tls_stream = connect(address, authority_sha256).await?;
-        let node = tls::node_of(&tls_stream);
-        // Send a Hello even though the id is already known, or the other node would count a failed
-        // handshake.
+        let node = tls::peer_node_id(&tls_stream);
+        // Send the opening protocol message (Hello) even though the id is already known. Otherwise
+        // the other node would count a failed handshake.
         let mut stream = Stream::new(tls_stream);
         let hello = Hello::without_incarnation(Purpose::Join);
         if stream.send_hello(&hello).await.is_ok() {

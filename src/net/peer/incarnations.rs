@@ -1,7 +1,8 @@
 //! Chooses between two machines that claim the same node id, as happens after a data directory was
-//! copied or restored. They must never both act as that partition owner or voter. Every node admits
-//! the process with the higher incarnation number, and refuses the other process until the admitted
-//! one has gone silent.
+//! copied or restored. They must never both act as that node, whether as a partition owner or as a
+//! Raft voter. An incarnation is one run of a node's process, and its number rises with every
+//! start. Every node admits the process with the higher number, and refuses the other process until
+//! the admitted one has gone silent.
 
 use tokio::sync::watch;
 
@@ -30,7 +31,7 @@ impl Incarnations {
         incarnation: Option<Incarnation>,
         is_silent: impl FnOnce() -> bool,
     ) -> bool {
-        // A peer whose release sends no incarnation is always admitted.
+        // Some Ringfort releases send no incarnation. Such a peer is always admitted.
         let Some(incarnation) = incarnation else {
             return true;
         };
@@ -56,7 +57,7 @@ impl Incarnations {
 
         let mut current_rx = self.0.subscribe();
         // This cannot fail, because `self` holds the sender.
-        let _replaced = current_rx
+        let _wait_result = current_rx
             .wait_for(|current| *current != Some(incarnation))
             .await;
     }
@@ -72,10 +73,10 @@ mod tests {
     #[test]
     fn an_older_incarnation_is_refused_until_the_newer_one_goes_silent() {
         let incarnations = Incarnations::default();
-        let incarnation = |start, draw| {
+        let incarnation = |number, tie_breaker| {
             Some(Incarnation {
-                number: start,
-                tie_breaker: draw,
+                number,
+                tie_breaker,
             })
         };
         let is_replaced = |candidate| {

@@ -1,6 +1,7 @@
-//! An outgoing lane is one of the four connections to a peer, with its queued messages and pending
-//! calls. A closed connection or a failed dial drops the messages and fails the calls. Each caller
-//! learns whether its request may have reached the peer.
+//! An outgoing lane is the connection to a peer for one of the four classes of traffic, with its
+//! queued messages and pending calls (requests that await a response). A closed connection or a
+//! failed dial drops the messages and fails the calls. Each caller learns whether its request may
+//! have reached the peer.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -10,9 +11,9 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
-use crate::peer::round_trips::{Pings, RoundTrips};
+use crate::peer::round_trips::{PingCounts, RoundTrips};
 use crate::peer::stream::{LastReceived, Queue};
-use crate::peer::trouble::Trouble;
+use crate::peer::trouble::ConnectionFailure;
 use crate::peer::waiting::SendBuffer;
 use crate::peer::{CallError, LaneState, NotSent};
 use crate::wire::{EncodedMessage, Kind, Lane};
@@ -24,6 +25,7 @@ pub(crate) const PEER_CALLS_MAX: usize = 2048;
 
 pub(super) type CallResult = Result<Vec<u8>, CallError>;
 
+/// One value for each lane.
 #[derive(Debug)]
 pub(super) struct PerLane<T> {
     gossip: T,
@@ -33,16 +35,16 @@ pub(super) struct PerLane<T> {
 }
 
 impl<T> PerLane<T> {
-    pub(super) fn new(mut make: impl FnMut(Lane) -> T) -> Self {
+    pub(super) fn new(mut make_value: impl FnMut(Lane) -> T) -> Self {
         Self {
-            gossip: make(Lane::Gossip),
-            control: make(Lane::Control),
-            requests: make(Lane::Requests),
-            bulk: make(Lane::Bulk),
+            gossip: make_value(Lane::Gossip),
+            control: make_value(Lane::Control),
+            requests: make_value(Lane::Requests),
+            bulk: make_value(Lane::Bulk),
         }
     }
 
-    pub(super) fn of(&self, lane: Lane) -> &T {
+    pub(super) fn for_lane(&self, lane: Lane) -> &T {
         match lane {
             Lane::Gossip => &self.gossip,
             Lane::Control => &self.control,
@@ -52,30 +54,31 @@ impl<T> PerLane<T> {
     }
 }
 
+/// The sending side of one lane to a peer. It outlives the individual connections.
 #[derive(Debug)]
-pub(super) struct OutLane {
-    state: Mutex<OutLaneState>,
-    next_id: AtomicU64,
-    /// Wakes the writer.
-    wake: Notify,
+pub(super) struct OutgoingLane {
+    state: Mutex<OutgoingLaneState>,
+    next_request_id: AtomicU64,
+    /// Wakes the writer, which is the loop that moves queued frames to the socket.
+    writer_wakeup: Notify,
     /// Ends the pause between two connection attempts early.
     pub(super) redial: Notify,
     pub(super) last_received: LastReceived,
     round_trips: Mutex<RoundTrips>,
-    /// Whether fault injection silently drops all traffic of this lane. See `Peers::cut`.
-    pub(super) cut: AtomicBool,
+    /// Whether fault injection silently drops all traffic of this lane. See `Peers::set_cut`.
+    pub(super) is_cut: AtomicBool,
 }
 
 #[derive(Debug)]
-struct OutLaneState {
+struct OutgoingLaneState {
     send_buffer: SendBuffer,
-    calls: HashMap<u64, CallEntry>,
+    pending_calls: HashMap<u64, CallEntry>,
     lane_state: LaneState,
     /// When the lane entered `lane_state`.
-    since: Instant,
+    state_since: Instant,
     address: Option<SocketAddr>,
     /// The last failure, while the lane is disconnected.
-    trouble: Option<Trouble>,
+    last_failure: Option<ConnectionFailure>,
     is_closed: bool,
 }
 
@@ -92,32 +95,32 @@ pub(super) struct LaneStatus {
     pub(super) since: Instant,
     pub(super) address: Option<SocketAddr>,
     /// The last failure, while the lane is disconnected.
-    pub(super) trouble: Option<Trouble>,
+    pub(super) last_failure: Option<ConnectionFailure>,
 }
 
-impl OutLane {
+impl OutgoingLane {
     pub(super) fn new(lane: Lane, is_cut: bool) -> Self {
-        let state = OutLaneState {
-            send_buffer: SendBuffer::to_peer(lane),
-            calls: HashMap::new(),
+        let state = OutgoingLaneState {
+            send_buffer: SendBuffer::for_outgoing_lane(lane),
+            pending_calls: HashMap::new(),
             lane_state: LaneState::Dialling,
-            since: time::mono(),
+            state_since: time::mono(),
             address: None,
-            trouble: None,
+            last_failure: None,
             is_closed: false,
         };
         Self {
             state: Mutex::new(state),
-            next_id: AtomicU64::new(1),
-            wake: Notify::new(),
+            next_request_id: AtomicU64::new(1),
+            writer_wakeup: Notify::new(),
             redial: Notify::new(),
             last_received: LastReceived::default(),
             round_trips: Mutex::default(),
-            cut: AtomicBool::new(is_cut),
+            is_cut: AtomicBool::new(is_cut),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, OutLaneState> {
+    fn state(&self) -> MutexGuard<'_, OutgoingLaneState> {
         self.state.lock()
     }
 
@@ -127,7 +130,8 @@ impl OutLane {
 
         let mut state = self.state();
         state.check_open()?;
-        self.enqueue(&mut state, &frame).map(|(_, dropped)| dropped)
+        self.enqueue(&mut state, &frame)
+            .map(|(_, dropped_count)| dropped_count)
     }
 
     /// Queues a request. Returns the request id, the channel that receives the result, and how many
@@ -136,23 +140,23 @@ impl OutLane {
         &self,
         body: &[u8],
     ) -> Result<(u64, oneshot::Receiver<CallResult>, usize), NotSent> {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let frame = EncodedMessage::new(Kind::Request, id, body).ok_or(NotSent::TooLarge)?;
         let (sender, receiver) = oneshot::channel();
 
         let mut state = self.state();
         state.check_open()?;
-        if state.calls.len() >= PEER_CALLS_MAX {
-            return Err(NotSent::Full);
+        if state.pending_calls.len() >= PEER_CALLS_MAX {
+            return Err(NotSent::QueueFull);
         }
 
-        let (offset, dropped) = self.enqueue(&mut state, &frame)?;
-        state.calls.insert(id, CallEntry { sender, offset });
-        Ok((id, receiver, dropped))
+        let (offset, dropped_count) = self.enqueue(&mut state, &frame)?;
+        state.pending_calls.insert(id, CallEntry { sender, offset });
+        Ok((id, receiver, dropped_count))
     }
 
     /// Queues a ping if the queue is empty, and returns whether it did.
-    pub(super) fn ping(&self) -> bool {
+    pub(super) fn send_ping_if_idle(&self) -> bool {
         let mut state = self.state();
         let Some(ping) = EncodedMessage::new(Kind::Ping, 0, b"") else {
             return false;
@@ -166,7 +170,7 @@ impl OutLane {
     pub(super) fn send_timed_ping(&self) {
         // Lock first, so that the pong cannot be handled before the ping is recorded.
         let mut round_trips = self.round_trips();
-        if self.ping() {
+        if self.send_ping_if_idle() {
             round_trips.record_ping(time::mono());
         }
     }
@@ -176,63 +180,64 @@ impl OutLane {
     }
 
     /// The median of the recent round trips.
-    pub(super) fn round_trip(&self) -> Option<Duration> {
+    pub(super) fn median_round_trip(&self) -> Option<Duration> {
         self.round_trips().median()
     }
 
-    pub(super) fn pings(&self) -> Pings {
-        self.round_trips().pings()
+    pub(super) fn ping_counts(&self) -> PingCounts {
+        self.round_trips().ping_counts()
     }
 
     fn round_trips(&self) -> MutexGuard<'_, RoundTrips> {
         self.round_trips.lock()
     }
 
-    /// Appends a frame and wakes the writer. Returns the same as [`SendBuffer::push`].
+    /// Appends a frame and wakes the writer. Returns the frame's position in the stream of all
+    /// bytes ever queued, and how many older frames were dropped to make room.
     fn enqueue(
         &self,
-        state: &mut OutLaneState,
+        state: &mut OutgoingLaneState,
         frame: &EncodedMessage<'_>,
     ) -> Result<(u64, usize), NotSent> {
         let was_empty = state.send_buffer.is_empty();
         let offset_and_dropped = state
             .send_buffer
             .push(frame)
-            .map_err(|_full| NotSent::Full)?;
+            .map_err(|_full| NotSent::QueueFull)?;
         if was_empty {
-            self.wake.notify_one();
+            self.writer_wakeup.notify_one();
         }
         Ok(offset_and_dropped)
     }
 
     /// Delivers the result of a call. Returns false if the caller no longer waits for it.
     pub(super) fn complete_call(&self, id: u64, result: CallResult) -> bool {
-        let pending = self.state().calls.remove(&id);
-        pending.is_some_and(|pending| pending.sender.send(result).is_ok())
+        let call = self.state().pending_calls.remove(&id);
+        call.is_some_and(|call| call.sender.send(result).is_ok())
     }
 
     pub(super) fn forget_call(&self, id: u64) {
-        self.state().calls.remove(&id);
+        self.state().pending_calls.remove(&id);
     }
 
     pub(super) fn set_connected(&self, address: SocketAddr) {
-        self.last_received.record();
+        self.last_received.record_arrival();
         self.round_trips().reset_for_new_connection();
         self.state().transition(LaneState::Up, Some(address), None);
     }
 
     /// Records that there is no connection, and fails everything queued or pending. `new_state` is
     /// `Dialling` if a redial follows at once.
-    pub(super) fn set_disconnected(&self, new_state: LaneState, trouble: Trouble) {
+    pub(super) fn set_disconnected(&self, new_state: LaneState, failure: ConnectionFailure) {
         let mut state = self.state();
-        state.transition(new_state, None, Some(trouble));
+        state.transition(new_state, None, Some(failure));
         state.fail_all(NotSent::Down);
     }
 
     /// Refuses new messages. Messages that are already queued may still be written.
     pub(super) fn close_and_flush(&self) {
         self.state().is_closed = true;
-        self.wake.notify_one();
+        self.writer_wakeup.notify_one();
     }
 
     /// Refuses new messages and drops the queued ones.
@@ -240,16 +245,16 @@ impl OutLane {
         let mut state = self.state();
         state.is_closed = true;
         state.fail_all(NotSent::Closed);
-        self.wake.notify_one();
+        self.writer_wakeup.notify_one();
     }
 
     pub(super) fn status(&self) -> LaneStatus {
         let state = self.state();
         LaneStatus {
             state: state.lane_state,
-            since: state.since,
+            since: state.state_since,
             address: state.address,
-            trouble: state.trouble.clone(),
+            last_failure: state.last_failure.clone(),
         }
     }
 
@@ -258,11 +263,11 @@ impl OutLane {
     }
 
     pub(super) fn is_cut(&self) -> bool {
-        self.cut.load(Ordering::Relaxed)
+        self.is_cut.load(Ordering::Relaxed)
     }
 }
 
-impl OutLaneState {
+impl OutgoingLaneState {
     fn check_open(&self) -> Result<(), NotSent> {
         if self.is_closed {
             return Err(NotSent::Closed);
@@ -278,35 +283,35 @@ impl OutLaneState {
         &mut self,
         state: LaneState,
         address: Option<SocketAddr>,
-        trouble: Option<Trouble>,
+        last_failure: Option<ConnectionFailure>,
     ) {
         if self.lane_state != state {
-            self.since = time::mono();
+            self.state_since = time::mono();
         }
 
         self.lane_state = state;
         self.address = address;
-        self.trouble = trouble;
+        self.last_failure = last_failure;
     }
 
     /// Drops the queued frames and fails all pending calls. A request that the writer never took
-    /// fails with `unsent_reason`. Any other request may have reached the peer, so it fails with
-    /// `Lost`.
+    /// from the queue fails with `unsent_reason`. Any other request may have reached the peer, so
+    /// it fails with `Lost`.
     fn fail_all(&mut self, unsent_reason: NotSent) {
         let first_unsent_offset = self.send_buffer.clear();
-        for (_, pending) in self.calls.drain() {
-            let error = if pending.offset >= first_unsent_offset {
+        for (_, call) in self.pending_calls.drain() {
+            let error = if call.offset >= first_unsent_offset {
                 CallError::NotSent(unsent_reason)
             } else {
-                CallError::Lost
+                CallError::ConnectionLost
             };
-            // The caller may have given up.
-            let _ignored = pending.sender.send(Err(error));
+            // The send fails if the caller no longer waits, which is harmless.
+            let _send_result = call.sender.send(Err(error));
         }
     }
 }
 
-impl Queue for OutLane {
+impl Queue for OutgoingLane {
     fn take(&self, batch: &mut Vec<u8>) -> bool {
         let has_frames = self.state().send_buffer.take(batch);
         if self.is_cut() {
@@ -320,6 +325,6 @@ impl Queue for OutLane {
     }
 
     fn wake(&self) -> &Notify {
-        &self.wake
+        &self.writer_wakeup
     }
 }

@@ -1,22 +1,21 @@
-//! Measures the round-trip time of a connection with pings. Their round trips show the delay that
-//! the network adds to all traffic.
+//! Uses pings to measure the round-trip time of a connection to a peer, and to detect packet loss.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The number of samples for the median. A sample is taken every half second, so this many outlast
-/// brief congestion.
+/// The number of samples for the median. A sample is taken every half second, so the samples span
+/// ten seconds, and brief congestion does not move the median.
 const MEDIAN_SAMPLES: usize = 20;
 /// The number of samples in which late pings are counted. They cover one minute.
 const HISTORY_SAMPLES: usize = 120;
-/// A ping is late if it takes this much longer than the fastest ping. TCP retransmits after 200 ms
-/// at the earliest.
+/// A ping is late if it takes this much longer than the fastest ping. The margin is just below 200
+/// ms, TCP's shortest retransmission timeout, so a retransmitted ping counts as late.
 const LATE_PING_MARGIN: Duration = Duration::from_millis(180);
 
 /// Counts of the recent pings to a peer. Late pings indicate packet loss, because TCP retransmits a
 /// lost packet after a delay.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Pings {
+pub struct PingCounts {
     pub answered: usize,
     /// How many of the answered pings were late. See `LATE_PING_MARGIN`.
     pub late: usize,
@@ -25,25 +24,25 @@ pub struct Pings {
 #[derive(Debug, Default)]
 pub(super) struct RoundTrips {
     /// The send times of the unanswered pings. Pongs arrive in the same order.
-    unanswered: VecDeque<Instant>,
+    unanswered_pings: VecDeque<Instant>,
     /// The latest round trips of the current connection.
-    recent: VecDeque<Duration>,
-    /// Like `recent`, but longer. It survives a reconnect, because a lossy link also drops
-    /// connections.
+    recent_samples: VecDeque<Duration>,
+    /// The last `HISTORY_SAMPLES` round trips. Unlike `recent_samples`, they survive a reconnect: a
+    /// lossy link also drops connections, which would erase the evidence of the loss.
     history: VecDeque<Duration>,
 }
 
 impl RoundTrips {
     /// Forgets the pings and round trips of the old connection, whose pongs can no longer arrive.
     pub(super) fn reset_for_new_connection(&mut self) {
-        self.unanswered.clear();
-        self.recent.clear();
+        self.unanswered_pings.clear();
+        self.recent_samples.clear();
     }
 
-    pub(super) fn pings(&self) -> Pings {
+    pub(super) fn ping_counts(&self) -> PingCounts {
         let late_threshold =
             self.history.iter().min().copied().unwrap_or_default() + LATE_PING_MARGIN;
-        Pings {
+        PingCounts {
             answered: self.history.len(),
             late: self
                 .history
@@ -54,33 +53,33 @@ impl RoundTrips {
     }
 
     pub(super) fn record_ping(&mut self, now: Instant) {
-        // A connection times out before this many pings are unanswered.
-        if self.unanswered.len() < MEDIAN_SAMPLES {
-            self.unanswered.push_back(now);
+        // This bound is never reached in practice, because the connection times out first.
+        if self.unanswered_pings.len() < MEDIAN_SAMPLES {
+            self.unanswered_pings.push_back(now);
         }
     }
 
-    /// Records the pong for the oldest ping.
+    /// Records a pong, which answers the oldest unanswered ping.
     pub(super) fn record_pong(&mut self, now: Instant) {
-        let Some(sent_at) = self.unanswered.pop_front() else {
+        let Some(sent_at) = self.unanswered_pings.pop_front() else {
             return;
         };
 
-        if self.recent.len() >= MEDIAN_SAMPLES {
-            self.recent.pop_front();
+        if self.recent_samples.len() >= MEDIAN_SAMPLES {
+            self.recent_samples.pop_front();
         }
-        self.recent
+        self.recent_samples
             .push_back(now.saturating_duration_since(sent_at));
 
         if self.history.len() >= HISTORY_SAMPLES {
             self.history.pop_front();
         }
-        self.history.extend(self.recent.back());
+        self.history.extend(self.recent_samples.back());
     }
 
     /// The median of the recent round trips. `None` until there are enough samples.
     pub(super) fn median(&self) -> Option<Duration> {
-        let mut sorted: Vec<Duration> = self.recent.iter().copied().collect();
+        let mut sorted: Vec<Duration> = self.recent_samples.iter().copied().collect();
         sorted.sort_unstable();
 
         if sorted.len() < MEDIAN_SAMPLES / 2 {
@@ -94,7 +93,7 @@ impl RoundTrips {
 mod tests {
     use std::time::Duration;
 
-    use super::{MEDIAN_SAMPLES, Pings, RoundTrips};
+    use super::{MEDIAN_SAMPLES, PingCounts, RoundTrips};
     use ringfort_base::time;
 
     #[test]
@@ -107,8 +106,8 @@ mod tests {
             round_trips.reset_for_new_connection();
         }
         assert_eq!(
-            round_trips.pings(),
-            Pings {
+            round_trips.ping_counts(),
+            PingCounts {
                 answered: 4,
                 late: 2
             }
@@ -138,15 +137,15 @@ mod tests {
         assert_eq!(round_trips.median(), Some(Duration::from_millis(3)));
         (0..MEDIAN_SAMPLES).for_each(|_| record_round_trip(&mut round_trips, 400));
         assert_eq!(round_trips.median(), Some(Duration::from_millis(400)));
-        assert_eq!(round_trips.recent.len(), MEDIAN_SAMPLES);
+        assert_eq!(round_trips.recent_samples.len(), MEDIAN_SAMPLES);
         // Pings overlap when the round trip is longer than their interval.
         let mut slow_link = RoundTrips::default();
         let start = time::mono();
-        let at = |ms: u64| start + Duration::from_millis(ms);
+        let instant_at = |ms: u64| start + Duration::from_millis(ms);
         for step in 0..20 {
-            slow_link.record_ping(at(step * 500));
+            slow_link.record_ping(instant_at(step * 500));
             if step >= 2 {
-                slow_link.record_pong(at(step * 500 + 200));
+                slow_link.record_pong(instant_at(step * 500 + 200));
             }
         }
         assert_eq!(slow_link.median(), Some(Duration::from_millis(1200)));

@@ -1,5 +1,6 @@
-//! Serves one incoming lane, which is one of the four connections from an admitted peer. Messages
-//! are passed to the inbox in order, and requests are handled concurrently.
+//! Serves one incoming lane, which is the connection from an authenticated peer for one of the four
+//! classes of traffic. One-way messages are passed in order to the node's handler (the `Inbox`),
+//! and requests are handled concurrently.
 
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio_rustls::server::TlsStream;
 
-use crate::peer::arrive::{Arrival, Incoming};
+use crate::peer::arrive::{Arrival, IncomingStream};
 use crate::peer::count::TransportEvent;
 use crate::peer::dial::PEER_PING_INTERVAL;
 use crate::peer::stream::{Disconnect, LastReceived, Queue, Reader, Stream};
@@ -28,22 +29,23 @@ use ringfort_base::tick;
 /// The limit on running requests per peer and lane: twice the peer's limit on pending calls,
 /// because a request keeps running after its caller has abandoned it.
 pub(crate) const PEER_REQUESTS_MAX: usize = 4096;
-/// The limit on the total size of the running requests per peer and lane. It exceeds the size of
-/// the client requests that the sending node runs at once.
+/// The limit on the total size of the running requests per peer and lane. It exceeds the total size
+/// of the client requests that the sending node runs at once.
 const PEER_REQUEST_BYTES_MAX: usize = 96 * 1024 * 1024;
 
-/// One incoming lane of a peer, across its connections.
+/// The state of one incoming lane of a peer. It outlives the individual connections.
 #[derive(Default)]
-pub(super) struct InLane {
+pub(super) struct IncomingLane {
     /// The number of running requests, including those of replaced connections.
     running_requests: AtomicUsize,
     running_bytes: AtomicUsize,
-    /// The newest connection. An older connection is closed, because the peer has abandoned it.
+    /// The newest connection. When the peer reconnects, the previous connection is closed, because
+    /// the peer has abandoned it.
     connection: Mutex<Option<Arc<Connection>>>,
     pub(super) last_received: LastReceived,
 }
 
-impl InLane {
+impl IncomingLane {
     fn connection(&self) -> MutexGuard<'_, Option<Arc<Connection>>> {
         self.connection.lock()
     }
@@ -60,11 +62,11 @@ impl InLane {
 
     /// Reserves room for a request of `bytes`. Returns false if that would exceed a limit.
     fn try_reserve(&self, bytes: usize) -> bool {
-        let other_requests = self.running_requests.fetch_add(1, Ordering::Relaxed);
-        let other_bytes = self.running_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let requests_before = self.running_requests.fetch_add(1, Ordering::Relaxed);
+        let bytes_before = self.running_bytes.fetch_add(bytes, Ordering::Relaxed);
 
         let fits =
-            other_requests < PEER_REQUESTS_MAX && other_bytes + bytes <= PEER_REQUEST_BYTES_MAX;
+            requests_before < PEER_REQUESTS_MAX && bytes_before + bytes <= PEER_REQUEST_BYTES_MAX;
         if !fits {
             self.release(bytes);
         }
@@ -81,8 +83,8 @@ impl InLane {
 struct Connection {
     source_ip: IpAddr,
     send_buffer: Mutex<SendBuffer>,
-    /// Wakes the writer.
-    wake: Notify,
+    /// Wakes the writer, which is the loop that moves queued frames to the socket.
+    writer_wakeup: Notify,
     running_requests: AtomicUsize,
     is_closing: AtomicBool,
     /// Whether a frame was queued since the last check of [`watch_silence`].
@@ -96,7 +98,7 @@ impl Connection {
         Self {
             source_ip,
             send_buffer: Mutex::new(SendBuffer::for_responses()),
-            wake: Notify::new(),
+            writer_wakeup: Notify::new(),
             running_requests: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
             has_responded: AtomicBool::new(false),
@@ -123,7 +125,7 @@ impl Connection {
 
         // The writer needs a notification only when the buffer stops being empty.
         if is_queued && was_empty {
-            self.wake.notify_one();
+            self.writer_wakeup.notify_one();
         }
         is_queued
     }
@@ -140,7 +142,7 @@ impl Queue for Arc<Connection> {
     }
 
     fn wake(&self) -> &Notify {
-        &self.wake
+        &self.writer_wakeup
     }
 }
 
@@ -149,7 +151,7 @@ pub(super) struct AdmittedLane {
     peer: Arc<Peer>,
     lane: Lane,
     incarnation: Option<Incarnation>,
-    stream: Incoming,
+    stream: IncomingStream,
     connection: Arc<Connection>,
 }
 
@@ -170,19 +172,19 @@ impl AdmittedLane {
         let connection = Arc::new(Connection::new(from.ip()));
         let older_connection = peer
             .inbound
-            .of(lane)
+            .for_lane(lane)
             .connection()
             .replace(Arc::clone(&connection));
         if let Some(older_connection) = older_connection {
             older_connection.replaced.notify_one();
         }
 
-        peer.inbound.of(lane).last_received.record();
+        peer.inbound.for_lane(lane).last_received.record_arrival();
         shared.notify_connection_change();
 
         // The peer is evidently up, so redial it at once.
-        if peer.outbound.of(lane).status().state == LaneState::Down {
-            peer.outbound.of(lane).redial.notify_one();
+        if peer.outbound.for_lane(lane).status().state == LaneState::Down {
+            peer.outbound.for_lane(lane).redial.notify_one();
         }
 
         Self {
@@ -212,22 +214,22 @@ impl AdmittedLane {
 
         let disconnect = tokio::select! {
             disconnect = run_connection(shared, &peer, lane, stream, &connection) => disconnect,
-            // Another incarnation took over the node id, so the replaced process gets no more
-            // responses.
+            // Another process (incarnation) took over the peer's node id, so the replaced process
+            // gets no more responses.
             () = peer.incarnations.wait_until_replaced(incarnation) => Disconnect::Replaced,
         };
         shared.count_disconnect(&disconnect);
         tracing::debug!(node = %peer.node, lane = lane.name(), ended = %disconnect, "a connection of a peer ended");
 
         // Unregister the connection, unless a newer one has replaced it.
-        let mut newest = peer.inbound.of(lane).connection();
-        if newest
+        let mut newest_connection = peer.inbound.for_lane(lane).connection();
+        if newest_connection
             .as_ref()
-            .is_some_and(|newest| Arc::ptr_eq(newest, &connection))
+            .is_some_and(|newest_connection| Arc::ptr_eq(newest_connection, &connection))
         {
-            *newest = None;
+            *newest_connection = None;
         }
-        drop(newest);
+        drop(newest_connection);
         shared.notify_connection_change();
     }
 }
@@ -237,7 +239,7 @@ async fn run_connection(
     shared: &Arc<Shared>,
     peer: &Arc<Peer>,
     lane: Lane,
-    stream: Incoming,
+    stream: IncomingStream,
     connection: &Arc<Connection>,
 ) -> Disconnect {
     let Stream {
@@ -246,26 +248,26 @@ async fn run_connection(
     } = stream;
 
     let disconnect = {
-        let mut write_loop = std::pin::pin!(stream::write(&mut writer, connection));
+        let mut write_loop = std::pin::pin!(stream::write_queue(&mut writer, connection));
         let disconnect = tokio::select! {
             disconnect = receive_frames(shared, peer, lane, &mut reader, connection) => disconnect,
             write_result = &mut write_loop => return write_result.err().unwrap_or(Disconnect::ClosedLocally),
-            () = watch_silence(&peer.inbound.of(lane).last_received, connection, lane) => Disconnect::Silent,
+            () = watch_silence(&peer.inbound.for_lane(lane).last_received, connection, lane) => Disconnect::Silent,
             () = connection.replaced.notified() => Disconnect::ClosedLocally,
-            () = shared.peer_closed(peer) => Disconnect::ClosedLocally,
+            () = shared.wait_until_peer_closed(peer) => Disconnect::ClosedLocally,
         };
 
         // If this side closes the connection, running requests get a moment to respond.
         if matches!(disconnect, Disconnect::ClosedLocally) {
             connection.is_closing.store(true, Ordering::Release);
-            connection.wake.notify_one();
-            let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, write_loop).await;
+            connection.writer_wakeup.notify_one();
+            let _timeout_result = tokio::time::timeout(PEER_CLOSE_TIMEOUT, write_loop).await;
         }
         disconnect
     };
 
     if matches!(disconnect, Disconnect::ClosedLocally) {
-        let _elapsed =
+        let _timeout_result =
             tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
     }
     disconnect
@@ -275,8 +277,8 @@ async fn run_connection(
 /// applies to its own end of the connection.
 ///
 /// On a slow link the peer's pings wait behind a long frame, and the peer would consider this node
-/// dead. So this function sends pongs while such a frame arrives. It sends none on the lane whose
-/// round trips are measured, because extra pongs would distort the measurement.
+/// dead. So this function sends unsolicited pongs while such a frame arrives. It sends none on the
+/// lane whose round trips are measured, because extra pongs would distort the measurement.
 async fn watch_silence(last_received: &LastReceived, connection: &Connection, lane: Lane) {
     while last_received.elapsed() < 2 * PEER_SILENCE_MAX {
         tick::next(PEER_PING_INTERVAL).await;
@@ -286,7 +288,7 @@ async fn watch_silence(last_received: &LastReceived, connection: &Connection, la
             && !has_responded
             && last_received.has_long_frame_within(PEER_PING_INTERVAL)
         {
-            let _is_queued = connection.send(Kind::Pong, 0, dial::STILL_RECEIVING);
+            let _is_queued = connection.send(Kind::Pong, 0, dial::STILL_RECEIVING_PONG);
         }
     }
 }
@@ -301,14 +303,14 @@ async fn receive_frames(
 ) -> Disconnect {
     loop {
         let frame = match reader
-            .next_tracked(&peer.inbound.of(lane).last_received)
+            .next_tracked(&peer.inbound.for_lane(lane).last_received)
             .await
         {
             Ok(frame) => frame,
             Err(disconnect) => return disconnect,
         };
         if let Err(error) = handle_frame(shared, peer, lane, connection, frame) {
-            return Disconnect::Frame(error);
+            return Disconnect::InvalidFrame(error);
         }
     }
 }
@@ -321,7 +323,8 @@ fn handle_frame(
     frame: Frame,
 ) -> Result<(), FrameError> {
     let Frame { kind, id, body } = frame;
-    if peer.outbound.of(lane).is_cut()
+    // Fault injection may discard the frame, to simulate a network partition or message loss.
+    if peer.outbound.for_lane(lane).is_cut()
         || (matches!(kind, Kind::Message | Kind::Request) && shared.should_drop_frame())
     {
         return Ok(());
@@ -342,14 +345,15 @@ fn handle_frame(
                 Some(request) => {
                     let mut handler = Box::pin(request.run(peer.node, body));
                     match catch_unwind(AssertUnwindSafe(|| handler.as_mut().now_or_never())) {
-                        // `RunningRequest` has already sent the response or reported the failure.
+                        // The handler finished or panicked. Either way, `RunningRequest` has queued
+                        // a reply.
                         Ok(Some(())) | Err(_) => {}
                         Ok(None) => task::spawn_handler(lane, handler),
                     }
                 }
                 None => {
                     shared.counters.add(TransportEvent::RequestBusy);
-                    // If the queue is full too, the caller times out.
+                    // If this refusal does not fit in the send queue, the caller times out.
                     let _is_queued =
                         connection.send(Kind::NoResponse, id, &NoResponseReason::Busy.encode());
                 }
@@ -365,7 +369,7 @@ fn handle_frame(
         | Kind::NoResponse
         | Kind::Pong
         | Kind::Part => {
-            return Err(FrameError::Unexpected);
+            return Err(FrameError::UnexpectedKind);
         }
     }
     Ok(())
@@ -379,20 +383,21 @@ struct RunningRequest {
     lane: Lane,
     connection: Arc<Connection>,
     id: u64,
-    bytes: usize,
+    body_bytes: usize,
     has_responded: bool,
 }
 
 impl RunningRequest {
+    /// Counts the request as running. Returns `None` if that would exceed a limit of the lane.
     fn begin(
         shared: &Arc<Shared>,
         peer: &Arc<Peer>,
         lane: Lane,
         connection: &Arc<Connection>,
         id: u64,
-        bytes: usize,
+        body_bytes: usize,
     ) -> Option<Self> {
-        if !peer.inbound.of(lane).try_reserve(bytes) {
+        if !peer.inbound.for_lane(lane).try_reserve(body_bytes) {
             return None;
         }
 
@@ -403,13 +408,14 @@ impl RunningRequest {
             lane,
             connection: Arc::clone(connection),
             id,
-            bytes,
+            body_bytes,
             has_responded: false,
         })
     }
 
+    /// Whether fault injection drops all traffic of this lane.
     fn is_cut(&self) -> bool {
-        self.peer.outbound.of(self.lane).is_cut()
+        self.peer.outbound.for_lane(self.lane).is_cut()
     }
 
     async fn run(mut self, from: NodeId, body: Vec<u8>) {
@@ -430,14 +436,17 @@ impl Drop for RunningRequest {
             );
         }
 
-        self.peer.inbound.of(self.lane).release(self.bytes);
+        self.peer
+            .inbound
+            .for_lane(self.lane)
+            .release(self.body_bytes);
         self.connection
             .running_requests
             .fetch_sub(1, Ordering::AcqRel);
 
         // The writer of a closing connection waits for the last running request.
         if self.connection.is_closing.load(Ordering::Acquire) {
-            self.connection.wake.notify_one();
+            self.connection.writer_wakeup.notify_one();
         }
     }
 }

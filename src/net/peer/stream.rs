@@ -1,5 +1,5 @@
-//! Reads and writes the frames of a connection. The two sides alternate during the handshake, and
-//! afterwards send concurrently.
+//! Reads and writes the frames of a connection to another node. The two nodes take turns sending
+//! during the handshake, and afterwards send concurrently.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,12 +26,12 @@ const PEER_UNACKED_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 pub enum Disconnect {
     #[error("the other side closed the connection")]
-    Closed,
+    ClosedByPeer,
     /// An error of the operating system or of TLS.
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
-    Frame(#[from] FrameError),
+    InvalidFrame(#[from] FrameError),
     #[error("the other side was silent for too long")]
     Silent,
     /// Another process with the peer's node id has been admitted in its place.
@@ -42,6 +42,7 @@ pub enum Disconnect {
     ClosedLocally,
 }
 
+/// A connection, split into a frame reader and a byte writer.
 pub(super) struct Stream<S> {
     pub(super) reader: Reader<S>,
     pub(super) writer: WriteHalf<S>,
@@ -50,23 +51,23 @@ pub(super) struct Stream<S> {
 pub(super) struct Reader<S> {
     source: ReadHalf<S>,
     decoder: Decoder,
-    chunk: Box<[u8]>,
-    /// `chunk[start..end]` is not decoded yet.
-    start: usize,
-    end: usize,
+    read_buffer: Box<[u8]>,
+    /// `read_buffer[undecoded_start..undecoded_end]` is not decoded yet.
+    undecoded_start: usize,
+    undecoded_end: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     pub(super) fn new(stream: S) -> Self {
         let (source, writer) = tokio::io::split(stream);
-        let chunk = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
+        let read_buffer = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
         Self {
             reader: Reader {
                 source,
                 decoder: Decoder::default(),
-                chunk,
-                start: 0,
-                end: 0,
+                read_buffer,
+                undecoded_start: 0,
+                undecoded_end: 0,
             },
             writer,
         }
@@ -111,13 +112,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         match frame.kind {
             Kind::Refusal | Kind::Response | Kind::NoResponse => Ok((frame.kind, frame.body)),
             Kind::Hello | Kind::Message | Kind::Request | Kind::Ping | Kind::Pong | Kind::Part => {
-                Err(FrameError::Unexpected.into())
+                Err(FrameError::UnexpectedKind.into())
             }
         }
     }
 
     /// Tells the caller why its request gets no response.
-    pub(super) async fn decline(
+    pub(super) async fn decline_request(
         &mut self,
         id: u64,
         reason: NoResponseReason,
@@ -126,7 +127,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     }
 
     /// Sends a refusal, if the caller is still connected, and closes the connection.
-    pub(super) async fn refuse(mut self, refusal: &Refusal) {
+    pub(super) async fn refuse_and_close(mut self, refusal: &Refusal) {
         if self.send(Kind::Refusal, 0, &refusal.encode()).await.is_ok() {
             self.close().await;
         }
@@ -136,10 +137,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     /// briefly drained, because closing a socket with unread bytes resets the connection and
     /// discards sent data.
     pub(super) async fn close(mut self) {
-        let _ignored = self.writer.shutdown().await;
+        let _shutdown_result = self.writer.shutdown().await;
         for _ in 0..4 {
             if !matches!(
-                self.reader.source.read(&mut self.reader.chunk).await,
+                self.reader.source.read(&mut self.reader.read_buffer).await,
                 Ok(1..)
             ) {
                 return;
@@ -154,16 +155,19 @@ impl<S: AsyncRead> Reader<S> {
         self.next_tracked(&LastReceived::default()).await
     }
 
-    /// Like [`Self::next`], but also records in `last_received` when bytes arrive.
+    /// Like [`Self::next`], but also updates `last_received` whenever bytes arrive.
     pub(super) async fn next_tracked(
         &mut self,
         last_received: &LastReceived,
     ) -> Result<Frame, Disconnect> {
         let mut has_read = false;
         loop {
-            let mut rest = self.chunk.get(self.start..self.end).unwrap_or_default();
+            let mut rest = self
+                .read_buffer
+                .get(self.undecoded_start..self.undecoded_end)
+                .unwrap_or_default();
             let frame = self.decoder.next(&mut rest)?;
-            self.start = self.end - rest.len();
+            self.undecoded_start = self.undecoded_end - rest.len();
             if let Some(frame) = frame {
                 return Ok(frame);
             }
@@ -174,18 +178,18 @@ impl<S: AsyncRead> Reader<S> {
             }
             has_read = true;
 
-            (self.start, self.end) = (0, 0);
-            self.end = match self.source.read(&mut self.chunk).await {
-                // TLS reports a close without `close_notify` as an error. The framing detects
-                // truncation itself.
+            (self.undecoded_start, self.undecoded_end) = (0, 0);
+            self.undecoded_end = match self.source.read(&mut self.read_buffer).await {
+                // TLS reports a close without `close_notify` as an error. Treat it as a normal end
+                // of the stream, because the decoder detects a truncated frame itself.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
-                read => read?,
+                read_result => read_result?,
             };
-            if self.end == 0 {
+            if self.undecoded_end == 0 {
                 self.decoder.check_end_of_stream()?;
-                return Err(Disconnect::Closed);
+                return Err(Disconnect::ClosedByPeer);
             }
-            last_received.record();
+            last_received.record_arrival();
         }
     }
 
@@ -195,14 +199,15 @@ impl<S: AsyncRead> Reader<S> {
     }
 }
 
-/// When bytes last arrived on a lane, shared between tasks without a lock.
+/// When bytes last arrived on a lane (a peer's connection for one class of traffic). Tasks share
+/// this value without a lock.
 #[derive(Debug)]
 pub(super) struct LastReceived {
     origin: Instant,
     /// The time of the last arrival, in microseconds since `origin`. 0 means never.
-    last_us: AtomicU64,
+    last_arrival_us: AtomicU64,
     /// When a long frame (one that needs several reads) was last seen in transit in either
-    /// direction, in the same unit.
+    /// direction, in microseconds since `origin`.
     long_frame_us: AtomicU64,
 }
 
@@ -210,22 +215,24 @@ impl Default for LastReceived {
     fn default() -> Self {
         Self {
             origin: time::mono(),
-            last_us: AtomicU64::new(0),
+            last_arrival_us: AtomicU64::new(0),
             long_frame_us: AtomicU64::new(0),
         }
     }
 }
 
 impl LastReceived {
-    pub(super) fn record(&self) {
+    pub(super) fn record_arrival(&self) {
         let micros = u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX);
-        self.last_us.store(micros.max(1), Ordering::Relaxed);
+        self.last_arrival_us.store(micros.max(1), Ordering::Relaxed);
     }
 
-    /// Records that the most recent bytes showed a long frame to be still in transit.
+    /// Records that a long frame was still in transit at the time of the last arrival.
     pub(super) fn note_long_frame(&self) {
-        self.long_frame_us
-            .store(self.last_us.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.long_frame_us.store(
+            self.last_arrival_us.load(Ordering::Relaxed),
+            Ordering::Relaxed,
+        );
     }
 
     pub(super) fn has_long_frame_within(&self, window: Duration) -> bool {
@@ -235,8 +242,8 @@ impl LastReceived {
         }
     }
 
-    pub(super) fn last(&self) -> Option<Instant> {
-        match self.last_us.load(Ordering::Relaxed) {
+    pub(super) fn last_arrival(&self) -> Option<Instant> {
+        match self.last_arrival_us.load(Ordering::Relaxed) {
             0 => None,
             micros => Some(self.origin + Duration::from_micros(micros)),
         }
@@ -244,7 +251,7 @@ impl LastReceived {
 
     /// The time since the last arrival, or since the creation of `self` if nothing has arrived.
     pub(super) fn elapsed(&self) -> Duration {
-        time::mono().saturating_duration_since(self.last().unwrap_or(self.origin))
+        time::mono().saturating_duration_since(self.last_arrival().unwrap_or(self.origin))
     }
 }
 
@@ -258,8 +265,8 @@ pub(super) trait Queue {
     fn wake(&self) -> &Notify;
 }
 
-/// Writes the queue in batches until it is done.
-pub(super) async fn write<S: AsyncWrite>(
+/// Writes the queued frames in batches, until the queue is empty and [`Queue::is_done`].
+pub(super) async fn write_queue<S: AsyncWrite>(
     writer: &mut WriteHalf<S>,
     queue: &impl Queue,
 ) -> Result<(), Disconnect> {
@@ -273,7 +280,7 @@ pub(super) async fn write<S: AsyncWrite>(
         } else {
             queue.wake().notified().await;
             // Let other ready tasks queue their frames, so that one write covers them all.
-            request_queue::after_ready_tasks().await;
+            request_queue::yield_to_ready_tasks().await;
         }
     }
 }

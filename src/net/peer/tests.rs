@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::peer::count::TransportEvent;
 use crate::peer::twins::DuplicateNode;
-use crate::peer::{Inbox, LaneState, Peers, Settings};
+use crate::peer::{Inbox, LaneState, Peers, TransportSettings};
 use crate::tls::PeerIdentity;
 use crate::wire::Lane;
 use ringfort_base::checksum;
@@ -27,7 +27,8 @@ mod links;
 mod strangers;
 mod talk;
 
-/// Long enough for a loaded machine. A passing test never waits this long.
+/// The limit on every wait. It is long enough for a loaded machine. A passing test never waits this
+/// long.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The certificate authority of a test cluster.
@@ -64,11 +65,15 @@ impl Authority {
     }
 
     /// Issues the credentials of the node with this id.
-    fn node(&self, node: u64) -> PeerIdentity {
-        self.node_with(node, |_| ())
+    fn issue_identity(&self, node: u64) -> PeerIdentity {
+        self.issue_custom_identity(node, |_| ())
     }
 
-    fn node_with(&self, node: u64, customize: impl FnOnce(&mut CertificateParams)) -> PeerIdentity {
+    fn issue_custom_identity(
+        &self,
+        node: u64,
+        customize: impl FnOnce(&mut CertificateParams),
+    ) -> PeerIdentity {
         let node = NodeId(node);
         let mut params =
             CertificateParams::new(vec![certificate::peer_name(self.cluster, node)]).unwrap();
@@ -88,7 +93,8 @@ impl Authority {
     }
 }
 
-/// Records what a node receives. The body of a request selects how it is answered.
+/// Records what a node receives. The response to a request is its reversed body. The body `panic`
+/// makes the handler panic, and the prefixes `wait` and `late` delay the response.
 struct RecordingInbox {
     messages: Mutex<Vec<(NodeId, Lane, Vec<u8>)>>,
     duplicate_nodes: Mutex<Vec<DuplicateNode>>,
@@ -142,7 +148,7 @@ impl Inbox for RecordingInbox {
         .boxed()
     }
 
-    fn is_key_trusted(&self, _proof: &crate::tls::pins::Proof) -> bool {
+    fn is_key_trusted(&self, _proof: &crate::tls::pins::PresentedCertificates) -> bool {
         true
     }
 
@@ -156,10 +162,11 @@ impl Inbox for RecordingInbox {
 }
 
 /// The default settings, on a free port.
-fn loopback_settings() -> Settings {
-    Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap()
+fn loopback_settings() -> TransportSettings {
+    TransportSettings::bind("127.0.0.1:0".parse().unwrap()).unwrap()
 }
 
+/// A test node: a running transport, and the inbox that records what it receives.
 struct Node {
     peers: Peers,
     inbox: Arc<RecordingInbox>,
@@ -171,7 +178,7 @@ impl Node {
         Self::start_with(identity, loopback_settings())
     }
 
-    fn start_with(identity: &PeerIdentity, settings: Settings) -> Self {
+    fn start_with(identity: &PeerIdentity, settings: TransportSettings) -> Self {
         let inbox = Arc::new(RecordingInbox {
             messages: Mutex::default(),
             duplicate_nodes: Mutex::default(),
@@ -187,7 +194,7 @@ impl Node {
     }
 
     fn address(&self) -> String {
-        self.peers.address().to_string()
+        self.peers.listen_address().to_string()
     }
 
     fn add_peer(&self, other: &Self) {
@@ -209,8 +216,8 @@ impl Node {
         .await;
     }
 
-    fn count(&self, counter: TransportEvent) -> u64 {
-        self.peers.counters().get(counter)
+    fn event_count(&self, event: TransportEvent) -> u64 {
+        self.peers.counters().get(event)
     }
 
     fn lane_state(&self, other: &Self, lane: Lane) -> Option<LaneState> {
@@ -229,7 +236,8 @@ impl Node {
         .await;
     }
 
-    /// Waits until the first lane of link `link_index` reports an error that contains `text`.
+    /// Waits until the first lane to the peer at `link_index` (peers are sorted by id) reports an
+    /// error that contains `text`.
     async fn wait_for_error(&self, link_index: usize, text: &str) {
         let is_reported = || {
             let links = self.peers.links();
@@ -249,6 +257,7 @@ impl Node {
     }
 }
 
+/// Polls `condition` until it holds. Fails the test after `TIMEOUT`.
 async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let polling = async {
         let mut poll_interval = tokio::time::interval(Duration::from_millis(2));
@@ -268,16 +277,16 @@ async fn connected_pair() -> (Node, Node) {
 }
 
 async fn connected_pair_from(authority: &Authority) -> (Node, Node) {
-    let one = Node::start(&authority.node(1));
-    let two = Node::start(&authority.node(2));
-    connect(&one, &two).await;
-    (one, two)
+    let node1 = Node::start(&authority.issue_identity(1));
+    let node2 = Node::start(&authority.issue_identity(2));
+    connect(&node1, &node2).await;
+    (node1, node2)
 }
 
 /// Adds each node as a peer of the other, and waits until all lanes are up in both directions.
-async fn connect(one: &Node, two: &Node) {
-    one.add_peer(two);
-    two.add_peer(one);
-    one.wait_for_all_lanes_up(two).await;
-    two.wait_for_all_lanes_up(one).await;
+async fn connect(node1: &Node, node2: &Node) {
+    node1.add_peer(node2);
+    node2.add_peer(node1);
+    node1.wait_for_all_lanes_up(node2).await;
+    node2.wait_for_all_lanes_up(node1).await;
 }

@@ -1,5 +1,6 @@
-//! Handles two machines that claim the same node id ("twins"). This module admits the machine that
-//! `incarnations` chooses, refuses the other, and reports the addresses of both to operators.
+//! Handles two machines that claim the same node id ("twins"). This module admits the machine whose
+//! process started later (the module `incarnations` decides), refuses the other machine, and
+//! reports the addresses of both to operators.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -15,22 +16,22 @@ use ringfort_base::id::NodeId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeenAddress {
     /// The address on which the machine listens.
-    At(SocketAddr),
+    Listening(SocketAddr),
     /// The source address of an incoming connection. The source port is ephemeral, so it is
     /// omitted.
-    From(IpAddr),
+    Source(IpAddr),
 }
 
 impl SeenAddress {
     /// Replaces a source address by `listen_address` if both have the same IP address.
     fn with_known_port(self, listen_address: Option<SocketAddr>) -> Self {
         match (self, listen_address) {
-            (Self::From(from), Some(listen_address))
-                if listen_address.ip().to_canonical() == from.to_canonical() =>
+            (Self::Source(source_ip), Some(listen_address))
+                if listen_address.ip().to_canonical() == source_ip.to_canonical() =>
             {
-                Self::At(listen_address)
+                Self::Listening(listen_address)
             }
-            (Self::At(_) | Self::From(_), _) => self,
+            (Self::Listening(_) | Self::Source(_), _) => self,
         }
     }
 }
@@ -38,8 +39,8 @@ impl SeenAddress {
 impl fmt::Display for SeenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::At(address) => write!(f, "{address}"),
-            Self::From(ip) => write!(f, "{}", ip.to_canonical()),
+            Self::Listening(address) => write!(f, "{address}"),
+            Self::Source(ip) => write!(f, "{}", ip.to_canonical()),
         }
     }
 }
@@ -51,18 +52,19 @@ pub enum DuplicateNode {
     Refused {
         node: NodeId,
         /// The address of the refused machine.
-        there: SeenAddress,
-        /// The admitted machine, if its address is known.
-        other: Option<SeenAddress>,
+        refused_address: SeenAddress,
+        /// The address of the admitted machine, if it is known.
+        admitted_address: Option<SeenAddress>,
     },
     /// A machine that claims this node's id has connected to this node.
-    Called { from: IpAddr },
+    ContactedByTwin { from: IpAddr },
     /// The peer `by` refused this node, because it has admitted another machine with this node's
     /// id.
-    Fenced { by: NodeId, why: String },
+    RefusedByPeer { by: NodeId, why: String },
 }
 
-/// A connection is refused because a later incarnation of the same node is already admitted.
+/// A connection is refused because a later incarnation (run of the process) of the same node is
+/// already admitted.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "a later start of machine {node} is {}spoken with: its directory was copied, or put back",
@@ -70,7 +72,7 @@ pub enum DuplicateNode {
 )]
 pub(super) struct Superseded {
     node: NodeId,
-    /// The admitted machine, if its address is known.
+    /// The address of the admitted machine, if it is known.
     admitted_at: Option<SeenAddress>,
 }
 
@@ -84,16 +86,17 @@ impl Shared {
         seen_at: SeenAddress,
     ) -> Result<(), Superseded> {
         let listen_address = peer.listen_address();
-        let current = peer.incarnations.current();
+        let current_incarnation = peer.incarnations.current();
         let is_silent = || {
             peer.last_received()
                 .is_none_or(|last| last.elapsed() >= self.duplicate_node_timeout)
         };
 
         if peer.incarnations.admit(incarnation, is_silent) {
-            // Remember the address of a replaced incarnation, so that the report can show it if
-            // that incarnation connects again.
-            if current.is_some_and(|current| Some(current) != incarnation)
+            // Remember the address of a replaced incarnation, so that the report of the duplicate
+            // can show it if that incarnation connects again.
+            if current_incarnation
+                .is_some_and(|current_incarnation| Some(current_incarnation) != incarnation)
                 && listen_address.is_some()
             {
                 *peer.previous_address() = listen_address;
@@ -103,17 +106,17 @@ impl Shared {
 
         let node = peer.node;
         let previous_address = *peer.previous_address();
-        // The admitted machine is not at the previous address. An open connection to that address
-        // still leads to the earlier incarnation.
+        // Do not report `previous_address` as the admitted machine's address: a connection that is
+        // still open to it leads to the refused, earlier incarnation.
         let listen_address = listen_address
             .filter(|listen_address| Some(*listen_address) != previous_address)
-            .map(SeenAddress::At);
-        let admitted_at = listen_address.or_else(|| peer.source_ip().map(SeenAddress::From));
+            .map(SeenAddress::Listening);
+        let admitted_at = listen_address.or_else(|| peer.source_ip().map(SeenAddress::Source));
 
         self.inbox.twin(DuplicateNode::Refused {
             node,
-            there: seen_at.with_known_port(previous_address),
-            other: admitted_at,
+            refused_address: seen_at.with_known_port(previous_address),
+            admitted_address: admitted_at,
         });
         Err(Superseded { node, admitted_at })
     }
@@ -128,14 +131,14 @@ impl Peer {
     pub(super) fn listen_address(&self) -> Option<SocketAddr> {
         Lane::ALL
             .into_iter()
-            .find_map(|lane| self.outbound.of(lane).status().address)
+            .find_map(|lane| self.outbound.for_lane(lane).status().address)
     }
 
     /// The source address of the peer's connections to this node.
     fn source_ip(&self) -> Option<IpAddr> {
         Lane::ALL
             .into_iter()
-            .find_map(|lane| self.inbound.of(lane).source_ip())
+            .find_map(|lane| self.inbound.for_lane(lane).source_ip())
     }
 }
 
@@ -145,27 +148,31 @@ mod tests {
 
     #[test]
     fn a_source_address_gets_the_listening_port_only_if_the_ip_matches() {
-        let from = |text: &str| SeenAddress::From(text.parse().unwrap());
+        let source = |text: &str| SeenAddress::Source(text.parse().unwrap());
         let listen_address = Some("10.0.0.3:7400".parse().unwrap());
         assert_eq!(
-            from("10.0.0.3").with_known_port(listen_address).to_string(),
-            "10.0.0.3:7400"
-        );
-        assert_eq!(
-            from("::ffff:10.0.0.3")
+            source("10.0.0.3")
                 .with_known_port(listen_address)
                 .to_string(),
             "10.0.0.3:7400"
         );
         assert_eq!(
-            from("10.0.0.4").with_known_port(listen_address).to_string(),
+            source("::ffff:10.0.0.3")
+                .with_known_port(listen_address)
+                .to_string(),
+            "10.0.0.3:7400"
+        );
+        assert_eq!(
+            source("10.0.0.4")
+                .with_known_port(listen_address)
+                .to_string(),
             "10.0.0.4"
         );
         assert_eq!(
-            from("::ffff:10.0.0.3").with_known_port(None).to_string(),
+            source("::ffff:10.0.0.3").with_known_port(None).to_string(),
             "10.0.0.3"
         );
-        let at = SeenAddress::At("10.0.0.9:7400".parse().unwrap());
-        assert_eq!(at.with_known_port(listen_address), at);
+        let listening = SeenAddress::Listening("10.0.0.9:7400".parse().unwrap());
+        assert_eq!(listening.with_known_port(listen_address), listening);
     }
 }

@@ -1,11 +1,11 @@
-//! The send buffer holds the encoded frames for one connection. The writer takes all of them at
-//! once by swapping two buffers. This module does no I/O.
+//! The send buffer holds the encoded frames for one connection. The writer (the loop that writes to
+//! the socket) takes all of them at once by swapping two buffers. This module does no I/O.
 
 use crate::wire;
 use crate::wire::{EncodedMessage, Lane};
 
-/// The limit on queued frames per peer and lane: several times the number of client requests that a
-/// node runs at once.
+/// The limit on queued frames per peer and lane (class of traffic): several times the number of
+/// client requests that a node runs at once.
 const PEER_QUEUE_FRAMES_MAX: usize = 8192;
 /// The limit on queued bytes per peer and lane: what a slow disk writes in one second, or eight
 /// frames of the maximum size. An empty queue also accepts a message that exceeds this limit.
@@ -19,8 +19,9 @@ const REUSED_BUFFER_BYTES_MAX: usize = 128 * 1024;
 #[derive(Debug)]
 pub(super) struct SendBuffer {
     bytes: Vec<u8>,
-    /// The offset of the oldest frame. Frames before it were dropped.
-    start: usize,
+    /// The offset in `bytes` of the oldest queued frame. The bytes before it belong to dropped
+    /// frames.
+    front_offset: usize,
     frame_count: usize,
     bytes_max: usize,
     drops_oldest: bool,
@@ -36,7 +37,7 @@ pub(super) struct Full;
 impl SendBuffer {
     /// Creates the buffer of an outgoing lane. When full, the gossip lane drops its oldest frames,
     /// and the other lanes refuse new ones.
-    pub(super) fn to_peer(lane: Lane) -> Self {
+    pub(super) fn for_outgoing_lane(lane: Lane) -> Self {
         let drops_oldest = lane == Lane::Gossip;
         let bytes_max = if drops_oldest {
             GOSSIP_QUEUE_BYTES_MAX
@@ -53,7 +54,7 @@ impl SendBuffer {
     fn new(bytes_max: usize, drops_oldest: bool) -> Self {
         Self {
             bytes: Vec::new(),
-            start: 0,
+            front_offset: 0,
             frame_count: 0,
             bytes_max,
             drops_oldest,
@@ -65,58 +66,61 @@ impl SendBuffer {
     /// Appends a message. Returns its position in the stream of all bytes ever pushed, and how many
     /// older frames were dropped to make room.
     pub(super) fn push(&mut self, frame: &EncodedMessage<'_>) -> Result<(u64, usize), Full> {
-        // Frames are dropped one at a time, which could leave only a part of a message that spans
-        // several frames.
-        if self.drops_oldest && frame.is_long() {
+        // A buffer that drops old frames must refuse a message that spans several frames. Frames
+        // are dropped one at a time, so a part of that message could remain.
+        if self.drops_oldest && frame.spans_frames() {
             return Err(Full);
         }
 
-        let mut dropped = 0;
+        let mut dropped_count = 0;
         while self.is_full_for(frame.len()) {
             if !self.drops_oldest {
                 return Err(Full);
             }
-            let Some(oldest_len) = self.bytes.get(self.start..).and_then(wire::first_frame_len)
+            let Some(oldest_len) = self
+                .bytes
+                .get(self.front_offset..)
+                .and_then(wire::first_frame_len)
             else {
                 return Err(Full);
             };
 
-            self.start += oldest_len;
+            self.front_offset += oldest_len;
             self.frame_count -= 1;
             self.consumed_bytes += oldest_len as u64;
-            dropped += 1;
+            dropped_count += 1;
         }
 
         // Compact only when over half of the buffer is dropped frames, so that the cost of moving
         // is amortized.
-        if self.start > self.bytes.len() / 2 {
-            self.bytes.drain(..self.start);
-            self.start = 0;
+        if self.front_offset > self.bytes.len() / 2 {
+            self.bytes.drain(..self.front_offset);
+            self.front_offset = 0;
         }
 
         let offset = self.pushed_bytes;
-        frame.append(&mut self.bytes);
+        frame.append_to(&mut self.bytes);
         self.frame_count += 1;
         self.pushed_bytes += frame.len() as u64;
-        Ok((offset, dropped))
+        Ok((offset, dropped_count))
     }
 
     fn is_full_for(&self, len: usize) -> bool {
         self.frame_count > 0
             && (self.frame_count >= PEER_QUEUE_FRAMES_MAX
-                || self.bytes.len() - self.start + len > self.bytes_max)
+                || self.bytes.len() - self.front_offset + len > self.bytes_max)
     }
 
     pub(super) fn len(&self) -> usize {
-        self.bytes.len() - self.start
+        self.bytes.len() - self.front_offset
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.frame_count == 0
     }
 
-    /// Moves all queued bytes into `batch` and reuses the old buffer of `batch`. Returns false if
-    /// the queue is empty.
+    /// Moves all queued bytes into `batch` and reuses the allocation of `batch` for the queue.
+    /// Returns false if the queue is empty.
     pub(super) fn take(&mut self, batch: &mut Vec<u8>) -> bool {
         batch.clear();
         if self.frame_count == 0 {
@@ -127,17 +131,17 @@ impl SendBuffer {
             *batch = Vec::new();
         }
         core::mem::swap(&mut self.bytes, batch);
-        batch.drain(..self.start);
-        (self.start, self.frame_count, self.consumed_bytes) = (0, 0, self.pushed_bytes);
+        batch.drain(..self.front_offset);
+        (self.front_offset, self.frame_count, self.consumed_bytes) = (0, 0, self.pushed_bytes);
         true
     }
 
-    /// Drops all queued frames. Returns the stream position from which on no frame was handed to
-    /// the writer.
+    /// Drops all queued frames. Returns the position of the first dropped byte in the stream of all
+    /// bytes ever pushed. The writer has not taken any frame at or after that position.
     pub(super) fn clear(&mut self) -> u64 {
         let first_unsent_offset = self.consumed_bytes;
         self.bytes = Vec::new();
-        (self.start, self.frame_count, self.consumed_bytes) = (0, 0, self.pushed_bytes);
+        (self.front_offset, self.frame_count, self.consumed_bytes) = (0, 0, self.pushed_bytes);
         first_unsent_offset
     }
 }
@@ -155,7 +159,7 @@ mod tests {
         buffer.push(&EncodedMessage::new(Kind::Message, 0, body).unwrap())
     }
 
-    fn bodies(mut bytes: &[u8]) -> Vec<Vec<u8>> {
+    fn decode_bodies(mut bytes: &[u8]) -> Vec<Vec<u8>> {
         let mut decoder = Decoder::default();
         decoder.allow_large_frames();
         core::iter::from_fn(|| decoder.next(&mut bytes).unwrap())
@@ -165,7 +169,7 @@ mod tests {
 
     #[test]
     fn take_returns_all_queued_frames_in_order() {
-        let mut buffer = SendBuffer::to_peer(Lane::Requests);
+        let mut buffer = SendBuffer::for_outgoing_lane(Lane::Requests);
         let mut batch = Vec::new();
         assert!(!buffer.take(&mut batch));
         assert!(buffer.is_empty());
@@ -175,7 +179,7 @@ mod tests {
         );
         assert!(buffer.take(&mut batch));
         assert!(buffer.is_empty());
-        assert_eq!(bodies(&batch), [b"a".to_vec(), b"bc".to_vec()]);
+        assert_eq!(decode_bodies(&batch), [b"a".to_vec(), b"bc".to_vec()]);
         assert_eq!(push(&mut buffer, b"d"), Ok((23, 0)));
         assert_eq!(buffer.clear(), 23, "a and bc were taken, d was not");
         assert!(!buffer.take(&mut batch));
@@ -183,7 +187,7 @@ mod tests {
 
     #[test]
     fn a_large_buffer_is_freed_instead_of_reused() {
-        let mut buffer = SendBuffer::to_peer(Lane::Bulk);
+        let mut buffer = SendBuffer::for_outgoing_lane(Lane::Bulk);
         let mut batch = Vec::new();
         push(&mut buffer, &vec![1; 2 * REUSED_BUFFER_BYTES_MAX]).unwrap();
         for _ in 0..3 {
@@ -195,35 +199,35 @@ mod tests {
 
     #[test]
     fn a_full_buffer_refuses_new_frames() {
-        let mut buffer = SendBuffer::to_peer(Lane::Control);
-        let large = vec![1; PEER_QUEUE_BYTES_MAX / 16];
-        let accepted = (0..100)
-            .take_while(|_| push(&mut buffer, &large).is_ok())
+        let mut buffer = SendBuffer::for_outgoing_lane(Lane::Control);
+        let large_body = vec![1; PEER_QUEUE_BYTES_MAX / 16];
+        let accepted_count = (0..100)
+            .take_while(|_| push(&mut buffer, &large_body).is_ok())
             .count();
-        assert_eq!(accepted, 15, "heads need room as well");
+        assert_eq!(accepted_count, 15, "heads need room as well");
         let mut buffer = SendBuffer::for_responses();
-        let accepted = (0..100_000)
+        let accepted_count = (0..100_000)
             .take_while(|_| push(&mut buffer, b"x").is_ok())
             .count();
-        assert_eq!(accepted, PEER_QUEUE_FRAMES_MAX);
+        assert_eq!(accepted_count, PEER_QUEUE_FRAMES_MAX);
     }
 
     #[test]
-    fn a_full_lane_of_gossip_drops_the_oldest() {
-        let mut buffer = SendBuffer::to_peer(Lane::Gossip);
+    fn a_full_gossip_buffer_drops_its_oldest_frames() {
+        let mut buffer = SendBuffer::for_outgoing_lane(Lane::Gossip);
         let body = |number: u32| [number.to_le_bytes().as_slice(), &[0; 1000]].concat();
-        let dropped: usize = (0..1000)
+        let dropped_count: usize = (0..1000)
             .map(|number| push(&mut buffer, &body(number)).unwrap().1)
             .sum();
         assert!(buffer.bytes.len() <= 2 * GOSSIP_QUEUE_BYTES_MAX);
         let mut batch = Vec::new();
         assert!(buffer.take(&mut batch));
         assert!(batch.len() <= GOSSIP_QUEUE_BYTES_MAX);
-        let remaining = bodies(&batch);
-        assert_eq!(remaining.len() + dropped, 1000);
-        let first_remaining = u32::try_from(dropped).unwrap();
+        let remaining_bodies = decode_bodies(&batch);
+        assert_eq!(remaining_bodies.len() + dropped_count, 1000);
+        let first_remaining = u32::try_from(dropped_count).unwrap();
         assert_eq!(
-            remaining,
+            remaining_bodies,
             (first_remaining..1000).map(body).collect::<Vec<_>>()
         );
     }

@@ -1,6 +1,7 @@
-//! Checks a peer's public key against the keys that are pinned in the control state. Every member
-//! has the private key of the certificate authority, so a valid certificate alone proves only that
-//! its holder once had access to a member's disk.
+//! Checks a peer's public key against the keys that are pinned (recorded for each node) in the
+//! control state, which Raft replicates. Every member has the private key of the certificate
+//! authority, so a valid certificate alone proves only that its holder once had access to a
+//! member's disk.
 
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::CommonState;
@@ -11,28 +12,28 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::trust::{VOUCHERS_MAX, Voucher};
 
 /// The certificates that a peer presented. The first is its own, whose private key it proved to
-/// hold in the handshake. The rest are vouchers, in which the member that admitted a node has
-/// signed that node's key.
+/// hold in the handshake. The rest are vouchers. A voucher is a certificate for a node's key,
+/// signed by the member that admitted that node.
 #[derive(Debug)]
-pub struct Proof(Vec<Certificate>);
+pub struct PresentedCertificates(Vec<Certificate>);
 
 #[derive(Debug)]
 struct Certificate(PeerCertificate);
 
 impl Voucher for Certificate {
     fn subject(&self) -> (NodeId, &[u8]) {
-        (self.0.node, &self.0.key)
+        (self.0.node, &self.0.public_key)
     }
 
     fn is_signed_by(&self, key: &[u8]) -> bool {
         UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key)
-            .verify(&self.0.signed, &self.0.signature)
+            .verify(&self.0.signed_bytes, &self.0.signature)
             .is_ok()
     }
 }
 
-impl Proof {
-    pub(crate) fn of(session: &CommonState) -> Self {
+impl PresentedCertificates {
+    pub(crate) fn from_session(session: &CommonState) -> Self {
         let chain = session.peer_certificates().unwrap_or_default();
         // Skip the second certificate, which is the authority's.
         let node_certificates = chain
@@ -52,6 +53,10 @@ impl Proof {
         let Some((Certificate(peer_certificate), vouchers)) = self.0.split_first() else {
             return false;
         };
-        state.is_key_of(peer_certificate.node, &peer_certificate.key, vouchers)
+        state.is_key_of(
+            peer_certificate.node,
+            &peer_certificate.public_key,
+            vouchers,
+        )
     }
 }

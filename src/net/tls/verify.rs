@@ -15,7 +15,7 @@ use ringfort_base::checksum;
 pub struct ServerChain<'a> {
     pub certificate: &'a CertificateDer<'a>,
     pub intermediates: &'a [CertificateDer<'a>],
-    pub name: &'a ServerName<'a>,
+    pub expected_name: &'a ServerName<'a>,
     pub now: UnixTime,
 }
 
@@ -63,14 +63,14 @@ impl ServerCertVerifier for Verifier {
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
+        expected_name: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         (self.check)(&ServerChain {
             certificate,
             intermediates,
-            name,
+            expected_name,
             now,
         })
     }

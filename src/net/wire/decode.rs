@@ -1,14 +1,15 @@
 //! Decodes bytes into frames and frames into messages, without I/O. The decoder checks each length
 //! as soon as it is known, including the total length of a message that spans several frames. It
-//! allocates as the body arrives, so a claimed length costs no memory. An unauthenticated caller
-//! may not send messages that span several frames.
+//! allocates only as the body arrives, so a header that claims a huge length costs almost no
+//! memory. An unauthenticated caller may not send messages that span several frames.
 
 use crate::wire::{
-    Frame, FrameError, Kind, LAYOUT_VERSION, LENGTH_BYTES, LONG_HEAD_BYTES, SHORT_HEAD_BYTES,
+    Frame, FrameError, Kind, LAYOUT_VERSION, LENGTH_BYTES, LONG_HEADER_BYTES, SHORT_HEADER_BYTES,
 };
 use ringfort_base::checksum;
 use ringfort_base::limits::{
-    FRAME_STEP_BYTES, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, UNAUTHENTICATED_FRAME_BYTES_MAX,
+    FRAME_ALLOCATION_STEP_BYTES, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
+    UNAUTHENTICATED_FRAME_BYTES_MAX,
 };
 
 /// Decodes one direction of a connection.
@@ -16,15 +17,15 @@ use ringfort_base::limits::{
 pub struct Decoder {
     frame_bytes_max: usize,
     /// The bodies of the current message's `Part` frames so far. Empty between messages.
-    parts: Vec<u8>,
-    head: [u8; LONG_HEAD_BYTES],
-    head_len: usize,
+    joined_parts: Vec<u8>,
+    header: [u8; LONG_HEADER_BYTES],
+    received_header_len: usize,
     /// The body of the current frame, once its header is complete.
-    body: Option<Body>,
+    body: Option<PartialBody>,
 }
 
 #[derive(Debug)]
-struct Body {
+struct PartialBody {
     kind: Kind,
     missing_bytes: usize,
     /// The bodies of the preceding `Part` frames, followed by this frame's body, which begins at
@@ -37,9 +38,9 @@ impl Default for Decoder {
     fn default() -> Self {
         Self {
             frame_bytes_max: UNAUTHENTICATED_FRAME_BYTES_MAX,
-            parts: Vec::new(),
-            head: [0; LONG_HEAD_BYTES],
-            head_len: 0,
+            joined_parts: Vec::new(),
+            header: [0; LONG_HEADER_BYTES],
+            received_header_len: 0,
             body: None,
         }
     }
@@ -63,22 +64,22 @@ impl Decoder {
 
                 let frame = self.finish_frame()?;
                 if frame.kind == Kind::Part {
-                    self.parts = frame.body;
+                    self.joined_parts = frame.body;
                     continue;
                 }
                 return Ok(Some(frame));
             }
 
-            if !self.fill_head(input)? {
+            if !self.fill_header(input)? {
                 return Ok(None);
             }
         }
     }
 
-    /// Checks that the stream did not end inside a frame or after a part.
+    /// Checks that the stream did not end inside a frame, or between the frames of one message.
     pub fn check_end_of_stream(&self) -> Result<(), FrameError> {
         let is_between_messages =
-            self.head_len == 0 && self.body.is_none() && self.parts.is_empty();
+            self.received_header_len == 0 && self.body.is_none() && self.joined_parts.is_empty();
         if is_between_messages {
             Ok(())
         } else {
@@ -88,40 +89,45 @@ impl Decoder {
 
     /// The number of bytes allocated for the incomplete message.
     pub fn allocated_bytes(&self) -> usize {
-        self.parts.capacity() + self.body.as_ref().map_or(0, |body| body.bytes.capacity())
+        self.joined_parts.capacity() + self.body.as_ref().map_or(0, |body| body.bytes.capacity())
     }
 
     /// Reads the header field by field. Returns true once the header is complete.
-    fn fill_head(&mut self, input: &mut &[u8]) -> Result<bool, FrameError> {
+    fn fill_header(&mut self, input: &mut &[u8]) -> Result<bool, FrameError> {
         loop {
-            let needed_len = self.head_bytes_needed()?;
-            if self.head_len >= needed_len {
+            let needed_len = self.header_bytes_needed()?;
+            if self.received_header_len >= needed_len {
                 return self.begin_body().map(|()| true);
             }
 
-            let Some(unfilled_head) = self.head.get_mut(self.head_len..needed_len) else {
+            let Some(unfilled_header) = self.header.get_mut(self.received_header_len..needed_len)
+            else {
                 return Err(FrameError::TooShort);
             };
-            let copy_len = unfilled_head.len().min(input.len());
+            let copy_len = unfilled_header.len().min(input.len());
             let (consumed, rest) = input.split_at_checked(copy_len).unwrap_or_default();
-            for (slot, byte) in unfilled_head.iter_mut().zip(consumed) {
+            for (slot, byte) in unfilled_header.iter_mut().zip(consumed) {
                 *slot = *byte;
             }
             *input = rest;
-            self.head_len += copy_len;
+            self.received_header_len += copy_len;
 
-            if self.head_len < needed_len {
-                // The bytes so far may already be invalid.
-                return self.head_bytes_needed().map(|_| false);
+            if self.received_header_len < needed_len {
+                // The input is used up. Validate the partial header, so that an error is reported
+                // as early as possible.
+                return self.header_bytes_needed().map(|_| false);
             }
         }
     }
 
     /// Validates the header bytes received so far, and returns the length that the header must
     /// reach for the next check.
-    fn head_bytes_needed(&self) -> Result<usize, FrameError> {
-        let received_head = self.head.get(..self.head_len).unwrap_or_default();
-        let Some(length) = received_head.first_chunk::<LENGTH_BYTES>() else {
+    fn header_bytes_needed(&self) -> Result<usize, FrameError> {
+        let received_header = self
+            .header
+            .get(..self.received_header_len)
+            .unwrap_or_default();
+        let Some(length) = received_header.first_chunk::<LENGTH_BYTES>() else {
             return Ok(LENGTH_BYTES);
         };
 
@@ -136,43 +142,44 @@ impl Decoder {
                 max: self.frame_bytes_max,
             });
         }
-        if frame_bytes + LENGTH_BYTES < SHORT_HEAD_BYTES {
+        if frame_bytes + LENGTH_BYTES < SHORT_HEADER_BYTES {
             return Err(FrameError::TooShort);
         }
 
-        if let Some(version) = received_head.get(4)
+        if let Some(version) = received_header.get(4)
             && *version != LAYOUT_VERSION
         {
             return Err(FrameError::UnknownVersion(*version));
         }
 
-        let Some(code) = received_head.get(5) else {
+        let Some(code) = received_header.get(5) else {
             return Ok(LENGTH_BYTES + 2);
         };
         let kind = Kind::from_code(*code).ok_or(FrameError::UnknownKind(*code))?;
-        let head_len = kind.head_len();
-        let Some(body_len) = (frame_bytes + LENGTH_BYTES).checked_sub(head_len) else {
+        let header_len = kind.header_len();
+        let Some(body_len) = (frame_bytes + LENGTH_BYTES).checked_sub(header_len) else {
             return Err(FrameError::TooShort);
         };
         self.check_parts(kind, body_len, length)?;
-        Ok(head_len)
+        Ok(header_len)
     }
 
-    /// Checks the rules for long messages. A `Part` frame must come from an authenticated sender,
-    /// must not be empty, and must be followed by another part, a message, a request or a response.
-    /// The joined body must not exceed `PEER_MESSAGE_BYTES_MAX`.
+    /// Checks the rules for messages that span several frames. A `Part` frame must come from an
+    /// authenticated sender, must not be empty, and must be followed by another part, a message, a
+    /// request or a response. The joined body must not exceed `PEER_MESSAGE_BYTES_MAX`.
     fn check_parts(&self, kind: Kind, body_len: usize, length: u32) -> Result<(), FrameError> {
         let is_part = kind == Kind::Part;
         let is_untrusted_part = is_part && self.frame_bytes_max < PEER_FRAME_BYTES_MAX;
-        let interrupts_message = !self.parts.is_empty() && !is_part && !kind.may_be_long();
+        let interrupts_message =
+            !self.joined_parts.is_empty() && !is_part && !kind.may_span_frames();
         if is_untrusted_part || interrupts_message {
-            return Err(FrameError::Unexpected);
+            return Err(FrameError::UnexpectedKind);
         }
         if is_part && body_len == 0 {
             return Err(FrameError::TooShort);
         }
 
-        let max = PEER_MESSAGE_BYTES_MAX.saturating_sub(self.parts.len());
+        let max = PEER_MESSAGE_BYTES_MAX.saturating_sub(self.joined_parts.len());
         if body_len > max {
             Err(FrameError::TooLong { length, max })
         } else {
@@ -182,25 +189,25 @@ impl Decoder {
 
     fn begin_body(&mut self) -> Result<(), FrameError> {
         let kind = self
-            .head
+            .header
             .get(5)
             .and_then(|code| Kind::from_code(*code))
             .ok_or(FrameError::TooShort)?;
         let length = self
-            .head
+            .header
             .first_chunk::<LENGTH_BYTES>()
             .map_or(0, |bytes| u32::from_le_bytes(*bytes));
         let frame_bytes = usize::try_from(length).unwrap_or(usize::MAX);
         let missing_bytes = (frame_bytes + LENGTH_BYTES)
-            .checked_sub(kind.head_len())
+            .checked_sub(kind.header_len())
             .ok_or(FrameError::TooShort)?;
 
-        // Reserve at most `FRAME_STEP_BYTES` in advance, because the sender may never deliver the
+        // Reserve at most `FRAME_ALLOCATION_STEP_BYTES` in advance, because the sender may never deliver the
         // length that it claims.
-        let mut bytes = core::mem::take(&mut self.parts);
+        let mut bytes = core::mem::take(&mut self.joined_parts);
         let frame_start = bytes.len();
-        bytes.reserve(missing_bytes.min(FRAME_STEP_BYTES));
-        self.body = Some(Body {
+        bytes.reserve(missing_bytes.min(FRAME_ALLOCATION_STEP_BYTES));
+        self.body = Some(PartialBody {
             kind,
             missing_bytes,
             bytes,
@@ -212,20 +219,20 @@ impl Decoder {
     /// Verifies the checksum of the completed frame, and resets the decoder for the next one.
     fn finish_frame(&mut self) -> Result<Frame, FrameError> {
         let body = self.body.take().ok_or(FrameError::TooShort)?;
-        self.head_len = 0;
+        self.received_header_len = 0;
 
-        let head = self
-            .head
-            .get(..body.kind.head_len())
+        let header = self
+            .header
+            .get(..body.kind.header_len())
             .ok_or(FrameError::TooShort)?;
-        let (head_fields, crc) = head.split_last_chunk::<4>().ok_or(FrameError::TooShort)?;
+        let (header_fields, crc) = header.split_last_chunk::<4>().ok_or(FrameError::TooShort)?;
         let frame_body = body.bytes.get(body.frame_start..).unwrap_or_default();
-        if checksum::crc32c(&[head_fields, frame_body]) != u32::from_le_bytes(*crc) {
-            return Err(FrameError::Checksum);
+        if checksum::crc32c(&[header_fields, frame_body]) != u32::from_le_bytes(*crc) {
+            return Err(FrameError::ChecksumMismatch);
         }
 
         let id = if body.kind.has_id() {
-            head_fields
+            header_fields
                 .last_chunk::<8>()
                 .map_or(0, |id| u64::from_le_bytes(*id))
         } else {
@@ -239,7 +246,7 @@ impl Decoder {
     }
 }
 
-impl Body {
+impl PartialBody {
     fn fill(&mut self, input: &mut &[u8]) {
         let copy_len = self.missing_bytes.min(input.len());
         let (consumed, rest) = input.split_at_checked(copy_len).unwrap_or_default();

@@ -1,5 +1,6 @@
-//! The handshake exchanges versions, features and the purpose of a connection. These layouts never
-//! change. Later releases may append bytes, which earlier releases skip.
+//! The handshake between two nodes exchanges protocol versions, features and the purpose of a
+//! connection. These layouts never change. Later releases may append bytes, which earlier releases
+//! skip.
 //!
 //! ```text
 //! Hello    0 u16 lowest version   2 u16 highest   4 u64 required features   12 u64 features
@@ -22,7 +23,7 @@ pub struct Versions {
     /// The supported features, one bit each.
     pub features: u64,
     /// The features that a peer must support too.
-    pub required: u64,
+    pub required_features: u64,
 }
 
 /// The versions and features of this release.
@@ -30,11 +31,11 @@ pub const VERSIONS: Versions = Versions {
     lowest: 1,
     highest: 1,
     features: 0,
-    required: 0,
+    required_features: 0,
 };
 
 /// Identifies one run of a node's process. Of two runs with the same node id, the one with the
-/// higher number wins. The random value breaks a tie in the same way on every node.
+/// higher number wins. `tie_breaker` breaks a tie in the same way on every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Incarnation {
     /// The incarnation number. It rises with every start, and is stored in the data directory.
@@ -43,15 +44,16 @@ pub struct Incarnation {
     pub tie_breaker: u64,
 }
 
+/// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// A machine without a certificate wants to join.
     Join,
-    /// A lane of an admitted node.
+    /// A member opens a lane: its lasting connection for one class of traffic.
     Lane(Lane),
-    /// A process of an admitted node delivers a crash report. Such a connection is not a lane, and
-    /// carries no incarnation.
-    CrashSender,
+    /// A process on a member's machine delivers a crash report. Such a connection is not a lane,
+    /// and carries no incarnation.
+    CrashReport,
     /// A purpose from a later release.
     Other,
 }
@@ -66,24 +68,26 @@ pub struct Hello {
     pub incarnation: Option<Incarnation>,
 }
 
+/// Why a connection is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
     /// There is no common version, or one side lacks a required feature.
-    Versions,
-    /// The node is not, or no longer, a member.
+    IncompatibleVersions,
+    /// The listener does not know the caller as a member.
     NotAdmitted,
     /// Another machine with the same node id is in use.
-    SameNode,
+    DuplicateNodeId,
     Busy,
     /// The caller has no certificate although its purpose requires one, or has one although its
     /// purpose forbids it.
-    Purpose,
-    /// The node was removed for good.
+    WrongCredentials,
+    /// The caller was permanently removed from the cluster.
     Removed,
     /// A reason from a later release.
     Other,
 }
 
+/// The listener's reply to a Hello that it rejects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     /// The refusing side's versions.
@@ -122,8 +126,8 @@ impl Versions {
             });
         }
 
-        let missing_locally = theirs.required & !self.features;
-        let missing_on_peer = self.required & !theirs.features;
+        let missing_locally = theirs.required_features & !self.features;
+        let missing_on_peer = self.required_features & !theirs.features;
         if missing_locally | missing_on_peer != 0 {
             return Err(Incompatible::Features {
                 missing_locally,
@@ -142,7 +146,7 @@ impl Purpose {
             Self::Lane(Lane::Control) => 2,
             Self::Lane(Lane::Requests) => 3,
             Self::Lane(Lane::Bulk) => 4,
-            Self::CrashSender => 5,
+            Self::CrashReport => 5,
             Self::Other => 255,
         }
     }
@@ -150,7 +154,7 @@ impl Purpose {
     fn from_code(code: u8) -> Self {
         let lanes = Lane::ALL.into_iter().map(Self::Lane);
         lanes
-            .chain([Self::Join, Self::CrashSender])
+            .chain([Self::Join, Self::CrashReport])
             .find(|purpose| purpose.code() == code)
             .unwrap_or(Self::Other)
     }
@@ -171,21 +175,21 @@ impl Hello {
             lowest,
             highest,
             features,
-            required,
+            required_features,
         } = self.versions;
 
         let mut body = [lowest.to_le_bytes(), highest.to_le_bytes()].concat();
-        body.extend(required.to_le_bytes());
+        body.extend(required_features.to_le_bytes());
         body.extend(features.to_le_bytes());
         body.push(self.purpose.code());
 
         if let Some(Incarnation {
-            number: start,
-            tie_breaker: draw,
+            number,
+            tie_breaker,
         }) = self.incarnation
         {
-            body.extend(start.to_le_bytes());
-            body.extend(draw.to_le_bytes());
+            body.extend(number.to_le_bytes());
+            body.extend(tie_breaker.to_le_bytes());
         }
         body
     }
@@ -193,19 +197,19 @@ impl Hello {
     pub fn decode(body: &[u8]) -> Result<Self, FrameError> {
         let mut rest = body;
         let versions = Versions {
-            lowest: u16::from_le_bytes(take(&mut rest)?),
-            highest: u16::from_le_bytes(take(&mut rest)?),
-            required: u64::from_le_bytes(take(&mut rest)?),
-            features: u64::from_le_bytes(take(&mut rest)?),
+            lowest: u16::from_le_bytes(take_bytes(&mut rest)?),
+            highest: u16::from_le_bytes(take_bytes(&mut rest)?),
+            required_features: u64::from_le_bytes(take_bytes(&mut rest)?),
+            features: u64::from_le_bytes(take_bytes(&mut rest)?),
         };
-        let [purpose] = take(&mut rest)?;
+        let [purpose] = take_bytes(&mut rest)?;
 
-        let start = take(&mut rest).ok();
-        let draw = take(&mut rest).ok();
-        let incarnation = match (start, draw) {
-            (Some(start), Some(draw)) => Some(Incarnation {
-                number: u64::from_le_bytes(start),
-                tie_breaker: u64::from_le_bytes(draw),
+        let number = take_bytes(&mut rest).ok();
+        let tie_breaker = take_bytes(&mut rest).ok();
+        let incarnation = match (number, tie_breaker) {
+            (Some(number), Some(tie_breaker)) => Some(Incarnation {
+                number: u64::from_le_bytes(number),
+                tie_breaker: u64::from_le_bytes(tie_breaker),
             }),
             _ => None,
         };
@@ -220,22 +224,22 @@ impl Hello {
 
 impl Reason {
     const ALL: [Self; 7] = [
-        Self::Versions,
+        Self::IncompatibleVersions,
         Self::NotAdmitted,
-        Self::SameNode,
+        Self::DuplicateNodeId,
         Self::Busy,
-        Self::Purpose,
+        Self::WrongCredentials,
         Self::Removed,
         Self::Other,
     ];
 
     fn code(self) -> u8 {
         match self {
-            Self::Versions => 1,
+            Self::IncompatibleVersions => 1,
             Self::NotAdmitted => 2,
-            Self::SameNode => 3,
+            Self::DuplicateNodeId => 3,
             Self::Busy => 4,
-            Self::Purpose => 5,
+            Self::WrongCredentials => 5,
             Self::Removed => 6,
             Self::Other => 255,
         }
@@ -248,7 +252,7 @@ impl Refusal {
             lowest,
             highest,
             features,
-            required: _,
+            required_features: _,
         } = self.versions;
 
         let mut body = [lowest.to_le_bytes(), highest.to_le_bytes()].concat();
@@ -262,13 +266,13 @@ impl Refusal {
     pub fn decode(body: &[u8]) -> Result<Self, FrameError> {
         let mut rest = body;
         let versions = Versions {
-            lowest: u16::from_le_bytes(take(&mut rest)?),
-            highest: u16::from_le_bytes(take(&mut rest)?),
-            features: u64::from_le_bytes(take(&mut rest)?),
-            required: 0,
+            lowest: u16::from_le_bytes(take_bytes(&mut rest)?),
+            highest: u16::from_le_bytes(take_bytes(&mut rest)?),
+            features: u64::from_le_bytes(take_bytes(&mut rest)?),
+            required_features: 0,
         };
 
-        let [code] = take(&mut rest)?;
+        let [code] = take_bytes(&mut rest)?;
         let reason = Reason::ALL
             .into_iter()
             .find(|reason| reason.code() == code)
@@ -288,8 +292,10 @@ impl Refusal {
     }
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], FrameError> {
-    let (bytes, remainder) = rest.split_first_chunk::<N>().ok_or(FrameError::Hello)?;
+fn take_bytes<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], FrameError> {
+    let (bytes, remainder) = rest
+        .split_first_chunk::<N>()
+        .ok_or(FrameError::MalformedHandshake)?;
     *rest = remainder;
     Ok(*bytes)
 }

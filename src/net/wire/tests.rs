@@ -7,18 +7,19 @@ use crate::wire::decode::Decoder;
 use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal, Versions};
 use crate::wire::{
     BODY_BYTES_MAX, EncodedFrame, Frame, FrameError, Kind, Lane, NoResponseReason,
-    SHORT_HEAD_BYTES, encode, first_frame_len,
+    SHORT_HEADER_BYTES, encode, first_frame_len,
 };
 use ringfort_base::limits::{
-    FRAME_STEP_BYTES, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, UNAUTHENTICATED_FRAME_BYTES_MAX,
+    FRAME_ALLOCATION_STEP_BYTES, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
+    UNAUTHENTICATED_FRAME_BYTES_MAX,
 };
 
-/// Decodes the bytes in one piece, as from an untrusted sender.
+/// Decodes the bytes in one piece, with the size limit for an untrusted (unauthenticated) sender.
 fn decode_untrusted(bytes: &[u8]) -> Result<Vec<Frame>, FrameError> {
     decode_with(Decoder::default(), bytes)
 }
 
-fn trusting_decoder() -> Decoder {
+fn trusted_sender_decoder() -> Decoder {
     let mut decoder = Decoder::default();
     decoder.allow_large_frames();
     decoder
@@ -34,7 +35,7 @@ fn decode_with(mut decoder: Decoder, bytes: &[u8]) -> Result<Vec<Frame>, FrameEr
     decoder.check_end_of_stream().map(|()| frames)
 }
 
-/// The expected checksums were computed with Python.
+/// The expected checksums were computed independently, with Python.
 #[test]
 fn frames_match_the_golden_bytes() {
     let ping = encode(Kind::Ping, 0, b"").unwrap();
@@ -50,7 +51,7 @@ fn frames_match_the_golden_bytes() {
         lowest: 1,
         highest: 2,
         features: 5,
-        required: 4,
+        required_features: 4,
     };
     let hello = Hello {
         versions,
@@ -78,7 +79,7 @@ fn frames_match_the_golden_bytes() {
     );
     let refusal = Refusal {
         versions,
-        reason: Reason::Versions,
+        reason: Reason::IncompatibleVersions,
         text: "no".to_owned(),
     };
     assert_eq!(
@@ -170,26 +171,29 @@ fn malformed_frames_are_refused_as_early_as_possible() {
 
 #[test]
 fn the_frame_length_limit_depends_on_whether_the_sender_is_trusted() {
-    let fits = encode(
+    let frame_at_limit = encode(
         Kind::Message,
         0,
         &vec![1; UNAUTHENTICATED_FRAME_BYTES_MAX - 6],
     )
     .unwrap();
-    assert_eq!(decode_untrusted(&fits).unwrap().len(), 1);
-    let longer = encode(
+    assert_eq!(decode_untrusted(&frame_at_limit).unwrap().len(), 1);
+    let frame_over_limit = encode(
         Kind::Message,
         0,
         &vec![1; UNAUTHENTICATED_FRAME_BYTES_MAX - 5],
     )
     .unwrap();
-    std::assert_matches!(decode_untrusted(&longer), Err(FrameError::TooLong { .. }));
-    let longest = encode(Kind::Request, 1, &vec![1; BODY_BYTES_MAX]).unwrap();
-    assert_eq!(longest.len(), PEER_FRAME_BYTES_MAX + 4);
+    std::assert_matches!(
+        decode_untrusted(&frame_over_limit),
+        Err(FrameError::TooLong { .. })
+    );
+    let longest_frame = encode(Kind::Request, 1, &vec![1; BODY_BYTES_MAX]).unwrap();
+    assert_eq!(longest_frame.len(), PEER_FRAME_BYTES_MAX + 4);
     assert_eq!(encode(Kind::Ping, 1, &vec![1; BODY_BYTES_MAX + 1]), None);
-    let mut rest = longest.as_slice();
+    let mut rest = longest_frame.as_slice();
     assert_eq!(
-        trusting_decoder()
+        trusted_sender_decoder()
             .next(&mut rest)
             .unwrap()
             .unwrap()
@@ -204,7 +208,7 @@ fn a_message_longer_than_one_frame_round_trips() {
     let body: Vec<u8> = (0..=250).cycle().take(2 * BODY_BYTES_MAX + 5).collect();
     for kind in [Kind::Message, Kind::Request, Kind::Response] {
         let bytes = encode(kind, 0, &body).unwrap();
-        let frames = decode_with(trusting_decoder(), &bytes).unwrap();
+        let frames = decode_with(trusted_sender_decoder(), &bytes).unwrap();
         assert!(
             frames
                 == [Frame {
@@ -217,7 +221,7 @@ fn a_message_longer_than_one_frame_round_trips() {
         let first_frame_bytes = first_frame_len(&bytes).unwrap();
         assert!(first_frame_bytes <= PEER_FRAME_BYTES_MAX + 4);
         assert_eq!(
-            decode_with(trusting_decoder(), &bytes[..first_frame_bytes]),
+            decode_with(trusted_sender_decoder(), &bytes[..first_frame_bytes]),
             Err(FrameError::Truncated),
             "it goes on"
         );
@@ -229,20 +233,20 @@ fn a_message_longer_than_one_frame_round_trips() {
 }
 
 #[test]
-fn parts_are_validated_before_their_bytes_are_read() {
-    let part = |len: usize| {
+fn part_frames_are_validated_before_their_bodies_are_read() {
+    let part_frame = |len: usize| {
         EncodedFrame::new(Kind::Part, 0, &vec![7; len])
-            .map(|piece| bytes_of(&piece))
+            .map(|frame| bytes_of(&frame))
             .unwrap()
     };
-    let head_len = SHORT_HEAD_BYTES;
+    let header_len = SHORT_HEADER_BYTES;
     assert_eq!(
-        decode_untrusted(&part(9)[..head_len]),
-        Err(FrameError::Unexpected),
+        decode_untrusted(&part_frame(9)[..header_len]),
+        Err(FrameError::UnexpectedKind),
         "of somebody who is not known"
     );
     assert_eq!(
-        decode_with(trusting_decoder(), &part(0)),
+        decode_with(trusted_sender_decoder(), &part_frame(0)),
         Err(FrameError::TooShort)
     );
     for kind in [
@@ -252,15 +256,15 @@ fn parts_are_validated_before_their_bytes_are_read() {
         Kind::Ping,
         Kind::Pong,
     ] {
-        let bytes = [part(9), encode(kind, 0, b"body").unwrap()].concat();
+        let bytes = [part_frame(9), encode(kind, 0, b"body").unwrap()].concat();
         assert_eq!(
-            decode_with(trusting_decoder(), &bytes),
-            Err(FrameError::Unexpected),
+            decode_with(trusted_sender_decoder(), &bytes),
+            Err(FrameError::UnexpectedKind),
             "{kind:?}"
         );
     }
-    let mut decoder = trusting_decoder();
-    let full_part = part(BODY_BYTES_MAX);
+    let mut decoder = trusted_sender_decoder();
+    let full_part = part_frame(BODY_BYTES_MAX);
     let parts_that_fit = PEER_MESSAGE_BYTES_MAX / BODY_BYTES_MAX;
     for _ in 0..parts_that_fit {
         assert_eq!(decoder.next(&mut full_part.as_slice()), Ok(None));
@@ -270,30 +274,35 @@ fn parts_are_validated_before_their_bytes_are_read() {
         "{}",
         decoder.allocated_bytes()
     );
-    let too_long = decoder.next(&mut &full_part[..head_len]);
-    std::assert_matches!(too_long, Err(FrameError::TooLong { .. }), "{too_long:?}");
+    let excess_part_result = decoder.next(&mut &full_part[..header_len]);
+    std::assert_matches!(
+        excess_part_result,
+        Err(FrameError::TooLong { .. }),
+        "{excess_part_result:?}"
+    );
 }
 
-fn bytes_of(piece: &EncodedFrame<'_>) -> Vec<u8> {
+fn bytes_of(frame: &EncodedFrame<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    piece.append(&mut bytes);
+    frame.append_to(&mut bytes);
     bytes
 }
 
 #[test]
-fn a_claimed_length_costs_no_memory() {
-    let mut decoder = trusting_decoder();
-    let mut head: &[u8] = &[0, 0, 0x20, 0, 1, 3, 0, 0, 0, 0];
-    assert_eq!(decoder.next(&mut head), Ok(None));
+fn memory_grows_with_the_received_bytes_not_with_the_claimed_length() {
+    let mut decoder = trusted_sender_decoder();
+    let mut header: &[u8] = &[0, 0, 0x20, 0, 1, 3, 0, 0, 0, 0];
+    assert_eq!(decoder.next(&mut header), Ok(None));
     assert!(
-        decoder.allocated_bytes() <= FRAME_STEP_BYTES,
+        decoder.allocated_bytes() <= FRAME_ALLOCATION_STEP_BYTES,
         "{}",
         decoder.allocated_bytes()
     );
-    for sent in 1..=20 {
+    for chunks_sent in 1..=20 {
         decoder.next(&mut [7; 10_000].as_slice()).unwrap();
         assert!(
-            decoder.allocated_bytes() <= (FRAME_STEP_BYTES).max(2 * sent * 10_000),
+            decoder.allocated_bytes()
+                <= (FRAME_ALLOCATION_STEP_BYTES).max(2 * chunks_sent * 10_000),
             "{}",
             decoder.allocated_bytes()
         );
@@ -306,7 +315,7 @@ fn hello_and_refusal_round_trip_and_trailing_bytes_are_ignored() {
         lowest: 3,
         highest: 9,
         features: 6,
-        required: 2,
+        required_features: 2,
     };
     let purposes = Lane::ALL.map(Purpose::Lane);
     for purpose in purposes.into_iter().chain([Purpose::Join, Purpose::Other]) {
@@ -339,7 +348,10 @@ fn hello_and_refusal_round_trip_and_trailing_bytes_are_ignored() {
     }
     .encode();
     for len in 0..hello.len() {
-        assert_eq!(Hello::decode(&hello[..len]), Err(FrameError::Hello));
+        assert_eq!(
+            Hello::decode(&hello[..len]),
+            Err(FrameError::MalformedHandshake)
+        );
     }
     let refusal = Refusal {
         versions,
@@ -355,12 +367,18 @@ fn hello_and_refusal_round_trip_and_trailing_bytes_are_ignored() {
         ),
         (9, Reason::NotAdmitted, "gone\u{fffd}[2J")
     );
-    let long = Refusal {
+    let long_refusal = Refusal {
         text: "x".repeat(1000),
         ..refusal
     };
-    assert_eq!(Refusal::decode(&long.encode()).unwrap().text.len(), 256);
-    assert_eq!(Refusal::decode(b"short"), Err(FrameError::Hello));
+    assert_eq!(
+        Refusal::decode(&long_refusal.encode()).unwrap().text.len(),
+        256
+    );
+    assert_eq!(
+        Refusal::decode(b"short"),
+        Err(FrameError::MalformedHandshake)
+    );
 }
 
 #[test]
@@ -369,7 +387,7 @@ fn negotiation_picks_the_highest_common_version_or_reports_the_mismatch() {
         lowest,
         highest,
         features: 1,
-        required: 0,
+        required_features: 0,
     };
     assert_eq!(versions(4, 5).negotiate(&versions(4, 5)), Ok(5));
     assert_eq!(versions(4, 5).negotiate(&versions(5, 6)), Ok(5));
@@ -382,7 +400,7 @@ fn negotiation_picks_the_highest_common_version_or_reports_the_mismatch() {
     assert!(message.contains("6 to 7"), "{message}");
     assert!(versions(4, 5).negotiate(&versions(2, 3)).is_err());
     let requires_feature = Versions {
-        required: 3,
+        required_features: 3,
         features: 3,
         ..versions(4, 5)
     };
@@ -411,8 +429,8 @@ proptest! {
     ) {
         let mut bytes: Vec<u8> = bodies.iter().flat_map(|(kind, id, body)| encode(Kind::ALL[*kind], *id, body).unwrap()).collect();
         bytes.extend(&noise);
-        let decoded_at_once = decode_with(trusting_decoder(), &bytes);
-        let mut decoder = trusting_decoder();
+        let decoded_at_once = decode_with(trusted_sender_decoder(), &bytes);
+        let mut decoder = trusted_sender_decoder();
 let mut rest = bytes.as_slice();
 let mut piece_sizes = piece_sizes.iter().cycle();
         let mut frames = Vec::new();

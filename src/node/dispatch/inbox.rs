@@ -1,5 +1,5 @@
-//! Receives what other nodes send, and passes it to the control group, the gossip task or the
-//! node's dispatcher.
+//! Receives what other nodes send, and passes it to the Raft group (which replicates the cluster's
+//! metadata), the gossip task or the node's dispatcher.
 
 use std::net::SocketAddr;
 use std::sync::OnceLock;
@@ -17,7 +17,7 @@ use ringfort_control::consensus::Consensus;
 use ringfort_control::group::Group;
 use ringfort_net::peer::Inbox;
 use ringfort_net::peer::twins::DuplicateNode;
-use ringfort_net::tls::pins::Proof;
+use ringfort_net::tls::pins::PresentedCertificates;
 use ringfort_net::wire;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::message::ControlResponseFrame;
@@ -26,35 +26,36 @@ use ringfort_proto::message::ControlResponseFrame;
 const GOSSIP_QUEUE_CAPACITY: usize = 256;
 
 /// Receives the messages of all lanes (connections) from peers. The inbox is created before the
-/// control group and the node, and refuses requests for each of them until it has been set.
+/// Raft group and the node. It refuses requests for them until they have been attached.
 pub struct NodeInbox {
-    group: OnceLock<Group>,
+    raft_group: OnceLock<Group>,
     node: OnceLock<Node>,
-    gossip: mpsc::Sender<GossipMessage>,
+    gossip_sender: mpsc::Sender<GossipMessage>,
 }
 
 impl NodeInbox {
     /// Creates the inbox, and the receiver of its gossip messages.
     pub fn new() -> (Self, mpsc::Receiver<GossipMessage>) {
-        let (gossip, receiver) = mpsc::channel(GOSSIP_QUEUE_CAPACITY);
+        let (gossip_sender, receiver) = mpsc::channel(GOSSIP_QUEUE_CAPACITY);
         (
             Self {
-                group: OnceLock::new(),
+                raft_group: OnceLock::new(),
                 node: OnceLock::new(),
-                gossip,
+                gossip_sender,
             },
             receiver,
         )
     }
 
-    /// Starts passing requests to the control group. Only the first call has an effect.
+    /// Attaches the Raft group, and starts passing requests to it. Only the first call has an
+    /// effect.
     pub fn set_group(&self, group: Group) {
-        let _already_set = self.group.set(group);
+        let _set_result = self.raft_group.set(group);
     }
 
-    /// Starts passing messages to the node. Only the first call has an effect.
+    /// Attaches the node, and starts passing messages to it. Only the first call has an effect.
     pub fn set_node(&self, node: Node) {
-        let _already_set = self.node.set(node);
+        let _set_result = self.node.set(node);
     }
 }
 
@@ -63,7 +64,7 @@ impl Inbox for NodeInbox {
         match (lane, self.node.get()) {
             // A message may be dropped if the queue is full, because later gossip repeats its
             // content.
-            (wire::Lane::Gossip, _) => drop(self.gossip.try_send((from, body))),
+            (wire::Lane::Gossip, _) => drop(self.gossip_sender.try_send((from, body))),
             (wire::Lane::Requests | wire::Lane::Bulk, Some(node)) => {
                 node.handle_notice(from, &body)
             }
@@ -74,11 +75,12 @@ impl Inbox for NodeInbox {
     fn request(&self, from: NodeId, lane: wire::Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(async move {
             match lane {
-                wire::Lane::Control => match self.group.get() {
+                wire::Lane::Control => match self.raft_group.get() {
                     Some(group) => {
-                        let body = Blob(Box::pin(group.handle(from, body)).await.into());
-                        // Read the journals' durable positions after the group has responded, so
-                        // that they cover everything that the response reports as durable.
+                        let body = Blob(Box::pin(group.handle_request(from, body)).await.into());
+                        // Read how far the journals are synced only after the Raft group has
+                        // responded, so that these positions cover everything that the response
+                        // reports as durable.
                         let durable_positions = self
                             .node
                             .get()
@@ -122,16 +124,16 @@ impl Inbox for NodeInbox {
         })
     }
 
-    fn is_key_trusted(&self, proof: &Proof) -> bool {
-        self.group
+    fn is_key_trusted(&self, proof: &PresentedCertificates) -> bool {
+        self.raft_group
             .get()
             .is_some_and(|group| proof.is_trusted_by(&group.state()))
     }
 
     fn may_use_control_lane(&self, node: NodeId) -> bool {
-        self.group
+        self.raft_group
             .get()
-            .is_some_and(|group| !group.state().is_gone(node) || group.is_voter(node))
+            .is_some_and(|group| !group.state().was_removed(node) || group.is_voter(node))
     }
 
     fn twin(&self, duplicate: DuplicateNode) {
@@ -150,7 +152,7 @@ impl Inbox for NodeInbox {
     }
 
     fn removed(&self, node: NodeId) -> Option<String> {
-        let group = self.group.get()?;
+        let group = self.raft_group.get()?;
         let state = group.state();
         if group.is_voter(node) {
             return None;
@@ -162,7 +164,7 @@ impl Inbox for NodeInbox {
             .filter(|member| member.state == MemberState::Removed)?;
         Some(format!(
             "machine {node} is no member of this cluster any more: {}",
-            removed_member.reason
+            removed_member.state_reason
         ))
     }
 
@@ -194,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_starting_node_refuses_a_request_so_that_its_sender_can_use_another_node() {
-        let request = Request::Roots {
+        let request = Request::MerkleRoots {
             partitions: Vec::new(),
         };
         let frame = RequestFrame {
@@ -214,7 +216,7 @@ mod tests {
             .unwrap();
         assert_eq!(
             ResponseFrame::decode(&response).unwrap().response,
-            Response::Refused(RefusalReason::NotYet)
+            Response::Refused(RefusalReason::Unavailable)
         );
     }
 }

@@ -1,5 +1,6 @@
-//! Prepares the files of the control group for a start, and completes a switch to another history
-//! of the control state, as after a recovery.
+//! Prepares, at startup, the files that hold the control state (the cluster's metadata, which Raft
+//! replicates). A disaster recovery can give the cluster a Raft log that contradicts this node's
+//! own. This module also completes the switch to such another history.
 
 use std::time::Duration;
 use std::{fs, io, thread};
@@ -16,15 +17,16 @@ use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::Identity;
 use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::partition::StoreError;
-use ringfort_store::partition::open::{DiskStore, FIELDS_DIR, Owner};
+use ringfort_store::partition::open::{DiskStore, FIELDS_DIR, StoreOwner};
 use ringfort_store::repair::journal::JournalRepair;
 
 /// How long the storage index may take to catch up with the replayed journal.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Replaces the damaged control directory of a member. At a first start, it only removes a leftover
-/// copy of the control state. Call this function before `journal/memory` (the state of the
-/// durability check) is opened, because a replacement is recorded in that file.
+/// Replaces the control directory of a cluster member if it is damaged. At a first start, this
+/// function only removes any leftover backup copy of the control state. Call this function before
+/// `journal/memory` (the state of the durability check) is opened, because a replacement is
+/// recorded in that file.
 pub(super) fn prepare(
     dir: &DataDir,
     identity: &Identity,
@@ -40,7 +42,8 @@ pub(super) fn prepare(
     }
 
     if let Some((damage, backup_path)) =
-        salvage::heal_member(&control_dir, journal_identity).map_err(NodeOpenError::Control)?
+        salvage::repair_member_if_damaged(&control_dir, journal_identity)
+            .map_err(NodeOpenError::ControlJournal)?
     {
         tracing::error!(
             %damage,
@@ -51,32 +54,34 @@ pub(super) fn prepare(
     Ok(())
 }
 
-/// Refuses to start a single node whose control files were restored without its data. A new bucket
-/// would reuse the id of a bucket that is still stored, and so inherit its values. A node with
-/// peers gets the missing control log entries from its peers.
-pub(super) fn refuse_older_state(
+/// Refuses to start a single node whose control files are older than its data, as after restoring
+/// only those files. A new bucket would reuse the id of a bucket that is still stored, and so
+/// inherit its values. A node with peers gets the missing control log entries from its peers.
+pub(super) fn refuse_outdated_control_state(
     dir: &DataDir,
     state: &State,
     store: &DiskStore,
 ) -> Result<(), NodeOpenError> {
-    let is_older = |state: &State| {
+    let is_older_than_data = |state: &State| {
         store
             .highest_bucket_number()
-            .is_some_and(|number| number >= state.next_bucket)
+            .is_some_and(|number| number >= state.next_bucket_id)
     };
     let member_count = state
         .members
         .keys()
         .filter(|node| state.member(**node).is_some())
         .count();
-    if member_count > 1 || !is_older(state) {
+    if member_count > 1 || !is_older_than_data(state) {
         return Ok(());
     }
 
-    // The control group may not have applied its whole log yet, so check the state on disk too.
+    // `state` may be older only because Raft has not applied its whole log yet, so confirm with the
+    // state on disk.
     let control_dir = dir.subdir("control");
-    let examine = || recover::examine(&control_dir).map_err(NodeOpenError::Control);
-    if is_older(&examine()?.0) {
+    let read_state_from_disk =
+        || recover::read_state(&control_dir).map_err(NodeOpenError::ControlJournal);
+    if is_older_than_data(&read_state_from_disk()?.0) {
         let io_error = |source| NodeOpenError::Io {
             doing: "marking the control directory as outdated",
             source,
@@ -84,17 +89,17 @@ pub(super) fn refuse_older_state(
         recover::mark_outdated(&control_dir).map_err(io_error)?;
     }
 
-    // `examine` fails for a directory that is marked as outdated, which refuses the start.
-    examine().map(drop)
+    // Reading fails if the directory is marked as outdated, and that error stops the start.
+    read_state_from_disk().map(drop)
 }
 
 /// If this node has switched to another history of the control state, drops the data of the buckets
-/// whose ids now identify other buckets. An interrupted call is repeated at the next start, before
-/// the node serves.
+/// whose ids are disputed: in the new history they identify other buckets. An interrupted call is
+/// repeated at the next start, before the node serves.
 pub(super) fn drop_disputed_buckets(
     dir: &DataDir,
     state: &State,
-    owner: Owner,
+    owner: StoreOwner,
     open_store: impl FnOnce() -> Result<DiskStore, NodeOpenError>,
 ) -> Result<(), NodeOpenError> {
     let io_error = |source| NodeOpenError::Io {
@@ -104,16 +109,17 @@ pub(super) fn drop_disputed_buckets(
     let control_dir = dir.subdir("control");
     let Some(Fork {
         generation,
-        first_bucket,
+        first_bucket_to_drop: first_bucket,
     }) = Fork::read(&control_dir).map_err(io_error)?
     else {
         return Ok(());
     };
 
+    // A lower generation means that the new history was never stored, so no id has changed.
     if state.generation >= generation {
         let store = open_store()?;
-        // Use a separate thread, because closing waits for the journal and must not block the
-        // runtime.
+        // Use a separate thread, because closing the store waits for the journal and must not block
+        // the async runtime.
         let drop_result =
             thread::scope(|scope| scope.spawn(|| drop_and_close(&store, first_bucket)).join());
         drop_result
@@ -143,14 +149,15 @@ pub(super) fn drop_disputed_buckets(
     Fork::remove(&control_dir).map_err(io_error)
 }
 
-/// Drops the buckets and closes the store. Removals bypass the journal, so a replay would restore
-/// the data unless closing has written its checkpoint.
+/// Drops the buckets and closes the store. Removals bypass the journal, so a replay of the journal
+/// would bring the data back. Closing prevents that by writing a checkpoint, so this function fails
+/// if closing does.
 fn drop_and_close(store: &DiskStore, first_bucket: u32) -> io::Result<()> {
     let drop_result = drop_buckets(store, first_bucket);
     store.close();
     drop_result.map_err(io::Error::other)?;
 
-    match store.progress().failure() {
+    match store.index_progress().failure() {
         Some(failure) => Err(io::Error::other(failure.reason)),
         None => Ok(()),
     }
@@ -158,7 +165,7 @@ fn drop_and_close(store: &DiskStore, first_bucket: u32) -> io::Result<()> {
 
 /// Removes the keys of all buckets whose number is `first_bucket` or higher.
 fn drop_buckets(store: &DiskStore, first_bucket: u32) -> Result<(), StoreError> {
-    store.progress().wait_for(
+    store.index_progress().wait_for(
         store.journal().durable_sequence(),
         time::mono() + INDEX_TIMEOUT,
     )?;

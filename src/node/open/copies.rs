@@ -25,13 +25,13 @@ pub(super) async fn probe_other_nodes(
     let Some(token) = token else {
         return Ok(BTreeSet::new());
     };
-    if !replacement::is_current_or_former(identity_dir, token.authority)? {
+    if !replacement::is_current_or_former(identity_dir, token.authority_hash)? {
         // The module `unused` handles a token for another cluster.
         return Ok(BTreeSet::new());
     }
 
     let responders = join::identify_nodes(&JoinToken {
-        authority: Authority::read(identity_dir)?.sha256,
+        authority_hash: Authority::read(identity_dir)?.sha256,
         ..token.clone()
     })
     .await;
@@ -45,8 +45,9 @@ pub(super) async fn probe_other_nodes(
     }
 }
 
-/// Refuses a directory whose control state lists no other node, although `other_nodes` of its
-/// cluster are running. This node would serve beside them as a separate cluster with the same name.
+/// Refuses a directory whose cluster metadata (`state`) lists no other node, although `other_nodes`
+/// of its cluster have responded. The directory is then a copy from before they joined. This node
+/// would serve beside them as a separate cluster with the same name.
 pub(super) fn refuse_outdated_copy(
     own_id: NodeId,
     other_nodes: &BTreeSet<NodeId>,
@@ -54,7 +55,7 @@ pub(super) fn refuse_outdated_copy(
 ) -> Result<(), NodeOpenError> {
     let is_alone = state.members.keys().all(|node| *node == own_id);
     match other_nodes.first() {
-        Some(other) if is_alone => Err(NodeOpenError::OutdatedCopy(*other)),
+        Some(other_node) if is_alone => Err(NodeOpenError::OutdatedCopy(*other_node)),
         _ => Ok(()),
     }
 }

@@ -1,12 +1,13 @@
 //! Handles damage that is found at startup and may affect any key: a damaged journal, a damaged
-//! marks file (this node's persistent state in the ring), or the loss of the whole index. The store
-//! itself handles damage to individual tables.
+//! marks file (this node's persistent state as an owner of partitions), or the loss of the whole
+//! storage index. The store itself handles damage to individual tables of that index.
 //!
 //! A single node refuses to start, because no peer has the lost data (ADR 8). A cluster member
 //! continues if all its partitions have other owners. It records the loss, renames the damaged
-//! files and salvages their intact parts. Peers supply the rest (`cluster::durability`).
+//! files and salvages their intact parts. The node then refills: it copies the rest back from its
+//! peers (see `cluster::durability`).
 //!
-//! If the node is killed midway, the next start finds the record and finishes the work.
+//! If the node is killed midway, the next start finds the recorded loss and finishes the work.
 
 use crate::error::NodeOpenError;
 use ringfort_base::id::NodeId;
@@ -17,18 +18,19 @@ use ringfort_store::gaps::Gap;
 use ringfort_store::identity::Identity;
 use ringfort_store::index::IndexError;
 use ringfort_store::journal::writer::OnPoison;
-use ringfort_store::journal::{JournalError, Report};
+use ringfort_store::journal::{JournalError, RecoveryReport};
 use ringfort_store::marks;
 use ringfort_store::marks::{MarksError, MarksFile};
 use ringfort_store::memory::{DurabilityFile, Loss};
-use ringfort_store::partition::open::{DiskStore, OpenError, Owner};
+use ringfort_store::partition::open::{DiskStore, OpenError, StoreOwner};
 use ringfort_store::partition::{StoreError, open};
 use ringfort_store::repair;
 use ringfort_store::repair::journal::{JournalRepair, finish_replacement};
 
-/// Opens `journal/memory`, which records the durable positions of journals, and the marks file,
-/// which records this node's state in the ring.
-pub(crate) fn open_memory_and_marks(
+/// Opens the durability file (`journal/memory`), which records how far each journal was synced, and
+/// the marks file. If the marks file is damaged or missing and peers can refill this node, records
+/// a data loss and starts with an empty marks file.
+pub(crate) fn open_durability_and_marks_files(
     dir: &DataDir,
     identity: &Identity,
 ) -> Result<(DurabilityFile, MarksFile), NodeOpenError> {
@@ -42,14 +44,14 @@ pub(crate) fn open_memory_and_marks(
         source,
     })?;
 
-    let (memory, backup_path) = DurabilityFile::open(&journal_dir).map_err(io_error)?;
+    let (durability_file, backup_path) = DurabilityFile::open(&journal_dir).map_err(io_error)?;
     if let Some(backup_path) = backup_path {
         tracing::warn!(kept_as = %backup_path.display(), "what this node remembered of journals was damaged; the others are asked");
     }
 
-    let are_marks_missing = identity.is_initialized && !journal_dir.join(marks::NAME).exists();
+    let are_marks_missing = identity.is_initialized && !journal_dir.join(marks::FILE_NAME).exists();
     let reason = match MarksFile::open(&journal_dir) {
-        Ok(marks) if !are_marks_missing => return Ok((memory, marks)),
+        Ok(marks) if !are_marks_missing => return Ok((durability_file, marks)),
         Ok(_) => "the marks of its part in the ring are gone".to_owned(),
         Err(error @ MarksError::Damaged { .. }) => {
             if !can_be_refilled_offline(dir, identity) {
@@ -61,20 +63,20 @@ pub(crate) fn open_memory_and_marks(
     };
 
     if can_be_refilled_offline(dir, identity) {
-        record_loss(&memory, reason)?;
+        record_loss(&durability_file, reason)?;
         if !are_marks_missing {
             let backup_path = MarksFile::set_aside(&journal_dir)?;
             tracing::warn!(kept_as = %backup_path.display(), "damaged marks are set aside");
         }
     }
 
-    Ok((memory, MarksFile::open(&journal_dir)?))
+    Ok((durability_file, MarksFile::open(&journal_dir)?))
 }
 
-/// Like [`can_be_refilled`], but reads the control state from disk, because the control group is
-/// not open yet.
+/// Like [`can_be_refilled`], but reads the cluster's metadata from disk, because the Raft group
+/// that holds it is not open yet.
 fn can_be_refilled_offline(dir: &DataDir, identity: &Identity) -> bool {
-    recover::examine(&dir.subdir("control"))
+    recover::read_state(&dir.subdir("control"))
         .is_ok_and(|(state, _)| can_be_refilled(&state, identity))
 }
 
@@ -91,21 +93,21 @@ fn can_be_refilled(state: &State, identity: &Identity) -> bool {
 
 /// Durably records that acknowledged data was lost. If an earlier loss is still recorded, its
 /// reason is kept too.
-fn record_loss(memory: &DurabilityFile, why: String) -> Result<(), NodeOpenError> {
+fn record_loss(durability_file: &DurabilityFile, why: String) -> Result<(), NodeOpenError> {
     tracing::error!(
         why,
         "this node has lost what it had acked; it gets it back from the others before it serves"
     );
 
-    memory
-        .change(|memory| {
-            let earlier_reason = memory.loss.take().map(|loss| loss.description);
+    durability_file
+        .change(|state| {
+            let earlier_reason = state.loss.take().map(|loss| loss.description);
             let why = match earlier_reason {
                 Some(earlier_reason) if earlier_reason.contains(&why) => earlier_reason,
                 Some(earlier_reason) => format!("{earlier_reason}; {why}"),
                 None => why,
             };
-            memory.loss = Some(Loss {
+            state.loss = Some(Loss {
                 description: why,
                 is_refill_begun: false,
             });
@@ -121,11 +123,11 @@ fn record_loss(memory: &DurabilityFile, why: String) -> Result<(), NodeOpenError
 pub(crate) fn open_store(
     dir: &DataDir,
     identity: &Identity,
-    owner: Owner,
+    owner: StoreOwner,
     state: &State,
-    memory: &DurabilityFile,
+    durability_file: &DurabilityFile,
     on_poison: &impl Fn() -> OnPoison,
-) -> Result<(DiskStore, Report), NodeOpenError> {
+) -> Result<(DiskStore, RecoveryReport), NodeOpenError> {
     let journal_dir = dir.subdir("journal");
     let index_dir = dir.subdir("index");
 
@@ -141,7 +143,7 @@ pub(crate) fn open_store(
         }
         open_result => return Ok(open_result?),
     };
-    record_loss(memory, loss_reason)?;
+    record_loss(durability_file, loss_reason)?;
 
     repair::replace_missing_index(&journal_dir, &index_dir)?;
     if let Some(repair) = JournalRepair::plan(&journal_dir, &index_dir)? {
@@ -157,9 +159,9 @@ pub(crate) fn open_store(
     Ok((store, report))
 }
 
-/// Closes the gaps (keys that the index may have lost) for every bucket that has another owner,
-/// because refilling the whole node from its peers restores that data. Buckets that only this node
-/// owns keep their gaps.
+/// A gap is a range of keys that the index may have lost. This function closes (forgets) the gaps
+/// of every bucket that has another owner, because the refill of the whole node restores that data.
+/// Buckets that only this node owns keep their gaps.
 fn close_refillable_gaps(
     store: &DiskStore,
     state: &State,
@@ -170,7 +172,7 @@ fn close_refillable_gaps(
         let buckets = state
             .buckets
             .values()
-            .filter(|bucket| assignment.write_owners(bucket.numbers).eq([own_id]));
+            .filter(|bucket| assignment.write_owners(bucket.replication).eq([own_id]));
         buckets.map(|bucket| bucket.id).collect()
     };
 

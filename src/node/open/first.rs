@@ -1,5 +1,5 @@
-//! Establishes the first state of the control group. A node that founds a cluster proposes that
-//! state, and a joining node receives it.
+//! Establishes the initial control state: the cluster's metadata, which a Raft group replicates. A
+//! node that founds a cluster proposes that state, and a joining node receives it.
 
 use std::time::Duration;
 
@@ -17,20 +17,21 @@ use ringfort_store::identity::Identity;
 const JOIN_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Proposes the cluster's first commands, unless they have already been applied. A new cluster
-/// starts at the format level of the running release.
-pub(super) async fn initialize(
+/// starts at the format level (the version of its stored and exchanged data) of the running
+/// release.
+pub(super) async fn initialize_control_state(
     group: &Group,
     identity: &Identity,
 ) -> Result<control::ClusterIdentity, NodeOpenError> {
-    let cluster = cluster_identity(group, identity).await?;
+    let cluster = get_or_create_cluster_identity(group, identity).await?;
 
-    let is_founding = !identity.is_initialized && !identity.joined;
-    if let Some(format_level) = Level::of_release(release::own()).format()
+    let is_founding = !identity.is_initialized && !identity.has_joined;
+    if let Some(format_level) = Level::of_release(release::own()).to_format()
         && is_founding
     {
         // The command is refused only if the first start was begun under an older release and then
-        // interrupted. `migrate` raises the level in that case.
-        match group.propose(Command::RaiseLevel(format_level)).await {
+        // interrupted. The module `migrate` raises the level in that case.
+        match group.propose(Command::RaiseFormatLevel(format_level)).await {
             Ok(_) | Err(ProposeError::Refused(_)) => {}
             Err(error) => return Err(NodeOpenError::Bootstrap(error)),
         }
@@ -40,14 +41,14 @@ pub(super) async fn initialize(
 
 /// Returns the cluster's identity from the control state. If the state has no identity yet, a
 /// joining node waits for one, and a founding node proposes one.
-async fn cluster_identity(
+async fn get_or_create_cluster_identity(
     group: &Group,
     identity: &Identity,
 ) -> Result<control::ClusterIdentity, NodeOpenError> {
     if let Some(cluster) = group.state().cluster_identity.clone() {
         return Ok(cluster);
     }
-    if identity.joined {
+    if identity.has_joined {
         return Ok(wait_for_first_state(group).await);
     }
 
@@ -57,13 +58,13 @@ async fn cluster_identity(
     })?;
     let cluster = control::ClusterIdentity {
         cluster: identity.cluster,
-        node: identity.node,
-        at_ms: WallTime::now().as_millis(),
+        first_node: identity.node,
+        created_ms: WallTime::now().as_millis(),
         context_secret,
     };
 
     group
-        .propose(Command::Begin(cluster.clone()))
+        .propose(Command::Bootstrap(cluster.clone()))
         .await
         .map_err(NodeOpenError::Bootstrap)?;
     Ok(cluster)
@@ -74,8 +75,8 @@ async fn cluster_identity(
 async fn wait_for_first_state(group: &Group) -> control::ClusterIdentity {
     let mut views = group.watch();
     loop {
-        let arrival = views.wait_for(|view| view.state.cluster_identity.is_some());
-        match tokio::time::timeout(JOIN_WARNING_INTERVAL, arrival).await {
+        let state_arrival = views.wait_for(|view| view.state.cluster_identity.is_some());
+        match tokio::time::timeout(JOIN_WARNING_INTERVAL, state_arrival).await {
             Ok(Ok(view)) => {
                 if let Some(cluster) = view.state.cluster_identity.clone() {
                     return cluster;

@@ -3,12 +3,14 @@
 use ringfort_base::time::WallTime;
 use ringfort_store::marks::MarksFile;
 
-/// Returns an incarnation number higher than that of every earlier start.
+/// Returns an incarnation number higher than that of every earlier start. The file `marks` stores
+/// the previous number.
 ///
 /// The number is at least the wall time, so it rises even if the directory was restored from a
 /// copy. If the clock was set back too, the peers treat the node as a duplicate until its earlier
-/// run has been silent for a minute, and send it that run's number (see `Restarts`). The unit is
-/// milliseconds, because the survivor of two duplicates starts soon after the other one.
+/// run has been silent for a minute. They also send it that run's number, so that it can restart
+/// with a higher one (see `Restarts`). The unit is milliseconds, so that two duplicates are ordered
+/// correctly even if one starts just after the other.
 pub(super) fn next_number(marks: &MarksFile) -> u64 {
     let incremented = marks.read(|marks| marks.last_incarnation).saturating_add(1);
     incremented.max(WallTime::now().as_millis())

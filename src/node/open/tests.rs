@@ -8,23 +8,23 @@ use crate::options::NodeOptions;
 use ringfort_diagnostics::doctor::offline::CheckStep;
 use ringfort_diagnostics::doctor::{CheckVerdict, Examination, offline};
 
-async fn open_and_close_node(data: &Path) {
+async fn open_and_close_node(data_dir: &Path) {
     let options = NodeOptions {
-        data_dir: data.to_owned(),
+        data_dir: data_dir.to_owned(),
         name: "n1".to_owned(),
         disk_reserve_bytes: 0,
         peer_listen: None,
-        advertise: Vec::new(),
+        advertised_addresses: Vec::new(),
         zone: None,
         weight: None,
         is_layout_commit_manual: None,
         config: Default::default(),
         join_token: None,
     };
-    let opened = open::open(options, || Box::new(|error| panic!("{error}")))
+    let open_node = open::open(options, || Box::new(|error| panic!("{error}")))
         .await
         .unwrap();
-    let node = opened.node.clone();
+    let node = open_node.node.clone();
     tokio::task::spawn_blocking(move || node.close())
         .await
         .unwrap();
@@ -33,9 +33,9 @@ async fn open_and_close_node(data: &Path) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_offline_check_lists_every_step_or_reports_that_it_was_aborted() {
     let dir = tempfile::tempdir().unwrap();
-    let data = dir.path().join("data");
-    open_and_close_node(&data).await;
-    let complete = offline::examine_locked(&data, &mut |_step| ControlFlow::Continue(()));
+    let data_dir = dir.path().join("data");
+    open_and_close_node(&data_dir).await;
+    let complete_check = offline::examine_locked(&data_dir, &mut |_step| ControlFlow::Continue(()));
     let check_names = |examination: &Examination| {
         examination
             .checks
@@ -44,20 +44,26 @@ async fn the_offline_check_lists_every_step_or_reports_that_it_was_aborted() {
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        check_names(&complete),
+        check_names(&complete_check),
         ["identity", "disk", "control", "journal", "marks", "objects"]
     );
-    assert_eq!(complete.verdict(), CheckVerdict::Ok, "{complete:?}");
-    let aborted = offline::examine_locked(&data, &mut |step| match step {
-        CheckStep::Begins("journal") => ControlFlow::Break(()),
-        CheckStep::Begins(_) | CheckStep::Read | CheckStep::Done(_) => ControlFlow::Continue(()),
+    assert_eq!(
+        complete_check.verdict(),
+        CheckVerdict::Ok,
+        "{complete_check:?}"
+    );
+    let aborted_check = offline::examine_locked(&data_dir, &mut |step| match step {
+        CheckStep::PartStarted("journal") => ControlFlow::Break(()),
+        CheckStep::PartStarted(_) | CheckStep::ItemRead | CheckStep::CheckFinished(_) => {
+            ControlFlow::Continue(())
+        }
     });
     assert!(
-        check_names(&aborted).ends_with(&["unfinished".to_owned()]),
-        "{aborted:?}"
+        check_names(&aborted_check).ends_with(&["unfinished".to_owned()]),
+        "{aborted_check:?}"
     );
     assert!(
-        !check_names(&aborted).contains(&"objects".to_owned()),
-        "{aborted:?}"
+        !check_names(&aborted_check).contains(&"objects".to_owned()),
+        "{aborted_check:?}"
     );
 }

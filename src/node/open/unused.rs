@@ -1,6 +1,6 @@
 //! Lets a single-node cluster that has never stored anything join another cluster. Installing the
-//! package starts the service, and so founds such a cluster before anybody can give the node an
-//! invite.
+//! package starts the service, and so founds such a cluster before anybody can give the node a join
+//! token.
 //!
 //! 1. The machine sends a join request, and saves its new identity in [`STAGING_DIR`]. A refusal
 //!    changes nothing.
@@ -13,7 +13,7 @@ use std::{fs, io};
 
 use crate::error::NodeOpenError;
 use ringfort_cluster::join;
-use ringfort_cluster::join::{Applicant, JoinError, NONCE_FILE};
+use ringfort_cluster::join::{JoinError, JoiningMachine, NONCE_FILE};
 use ringfort_control::recover;
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::cluster::join::Neighbour;
@@ -29,7 +29,7 @@ const IDENTITY_FILE: &str = "node.json";
 /// The name of the old identity file once the change of cluster is committed.
 const ABANDONED_IDENTITY_FILE: &str = "node.given-up";
 /// The file in the data directory in which `ringfort install` leaves the join token.
-const JOIN_FILE: &str = "join";
+const JOIN_TOKEN_FILE: &str = "join";
 /// The subdirectories whose contents belong to the old cluster. `slots`, which holds the installed
 /// releases, is not among them, because the releases belong to the machine and one of them may be
 /// running.
@@ -38,11 +38,11 @@ const CLUSTER_DIRS: [&str; 7] = [
 ];
 
 /// Joins the token's cluster, unless this node's current cluster has been used.
-pub(super) async fn join_instead(
+pub(super) async fn switch_cluster(
     dir: &DataDir,
     current_identity: &Identity,
     token: &JoinToken,
-    applicant: &Applicant,
+    applicant: &JoiningMachine,
 ) -> Result<(Identity, Vec<Neighbour>), NodeOpenError> {
     if let Some(reason) = reason_to_stay(dir, current_identity) {
         remove_token_file(dir);
@@ -59,7 +59,8 @@ pub(super) async fn join_instead(
     let join_outcome = join::join(&staging_dir, token, applicant)
         .await
         .inspect_err(|error| {
-            // Keep the token after a disk error, because the supervisor restarts the node to retry.
+            // Keep the token after a disk error, because the supervisor process restarts the node,
+            // which then retries the join.
             if !matches!(error, JoinError::Identity(_)) {
                 remove_token_file(dir);
             }
@@ -97,7 +98,8 @@ pub(super) fn finish_cluster_change(dir: &DataDir) -> Result<(), NodeOpenError> 
     }
 
     // The staged files are removed before the abandoned identity file. Otherwise a crash could
-    // leave a nonce behind, with which a copy of this directory could pass for this node.
+    // leave the join request's nonce behind. A copy of this directory could then repeat that
+    // request and be admitted as this node.
     clear_dir(&staging_dir, |_| false).map_err(io_error)?;
     fs::remove_file(identity_dir.join(ABANDONED_IDENTITY_FILE))
         .and_then(|()| sync_dir(&identity_dir))
@@ -114,7 +116,7 @@ fn install_staged_identity(dir: &DataDir, staging_dir: &Path) -> io::Result<()> 
     // The rename that commits the change must be on disk before anything is removed.
     sync_dir(&identity_dir)?;
     for name in CLUSTER_DIRS {
-        // Keep `running.json`, which the supervisor writes concurrently.
+        // Keep `running.json`, because the supervisor process writes it concurrently.
         clear_dir(&dir.subdir(name), |name| {
             name == ABANDONED_IDENTITY_FILE || name.starts_with("running.json")
         })?;
@@ -133,20 +135,21 @@ fn install_staged_identity(dir: &DataDir, staging_dir: &Path) -> io::Result<()> 
 }
 
 /// Returns why this node must stay in its cluster, or `None` if it may leave. A node whose control
-/// state cannot be read must stay.
+/// state (the cluster's metadata) cannot be read must stay.
 fn reason_to_stay(dir: &DataDir, current_identity: &Identity) -> Option<&'static str> {
-    if current_identity.joined {
+    if current_identity.has_joined {
         return Some("that cluster has other machines");
     }
 
     let control_dir = dir.subdir("control");
-    match recover::examine(&control_dir) {
+    match recover::read_state(&control_dir) {
         Ok((state, _)) if !current_identity.is_initialized || state.cluster_identity.is_some() => {
             evidence_of_use(&state)
         }
         // The node's first start ended before it created a journal.
         Err(_missing)
-            if !current_identity.is_initialized && !control_dir.join(superblock::NAME).exists() =>
+            if !current_identity.is_initialized
+                && !control_dir.join(superblock::FILE_NAME).exists() =>
         {
             None
         }
@@ -160,11 +163,14 @@ fn evidence_of_use(state: &State) -> Option<&'static str> {
     let signs_of_use = [
         (state.generation > 0, "its settings were recovered"),
         (
-            state.next_node > 2,
+            state.next_node_id > 2,
             "that cluster has or had other machines",
         ),
-        (state.tasks.is_used(), "it has or had tasks or programs"),
-        (state.next_bucket > 1, "it has or had buckets"),
+        (
+            state.tasks.was_ever_used(),
+            "it has or had tasks or programs",
+        ),
+        (state.next_bucket_id > 1, "it has or had buckets"),
         (!state.users.is_empty(), "it has users"),
         (!state.tokens.is_empty(), "it has tokens"),
         (!state.sections.fleets.is_empty(), "it has fleets"),
@@ -175,9 +181,10 @@ fn evidence_of_use(state: &State) -> Option<&'static str> {
         .find_map(|(applies, reason)| applies.then_some(reason))
 }
 
-/// Removes the token file, which would keep this node from starting in its own cluster.
+/// Removes the file with the join token. Otherwise every later start would retry the failed join,
+/// and the node would never start in its own cluster.
 fn remove_token_file(dir: &DataDir) {
-    let path = dir.path().join(JOIN_FILE);
+    let path = dir.path().join(JOIN_TOKEN_FILE);
     match fs::remove_file(&path) {
         Ok(()) => tracing::warn!(
             "the join token is removed; the next start goes on in this machine's own cluster"
@@ -189,12 +196,12 @@ fn remove_token_file(dir: &DataDir) {
     }
 }
 
-/// Removes all entries of `dir` except those that `keep` accepts. The directory itself stays,
-/// because it may be a mount point.
-fn clear_dir(dir: &Path, keep: impl Fn(&str) -> bool) -> io::Result<()> {
+/// Removes all entries of `dir` except those that `should_keep` accepts. The directory itself
+/// stays, because it may be a mount point.
+fn clear_dir(dir: &Path, should_keep: impl Fn(&str) -> bool) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name().to_str().is_some_and(&keep) {
+        if entry.file_name().to_str().is_some_and(&should_keep) {
             continue;
         }
 
@@ -224,6 +231,6 @@ fn io_error(source: io::Error) -> NodeOpenError {
 mod tests {
     #[test]
     fn the_join_file_name_matches_that_of_the_installer() {
-        assert_eq!(super::JOIN_FILE, ringfort_config::JOIN_FILE);
+        assert_eq!(super::JOIN_TOKEN_FILE, ringfort_config::JOIN_TOKEN_FILE);
     }
 }

@@ -1,4 +1,5 @@
-//! Decides from measurements whether a clock is wrong, a disk is slow or a transfer is stuck.
+//! Detectors for alarms. They decide from measurements whether a clock is wrong, a disk is slow, a
+//! transfer of partitions is stuck, or the process is short of CPU, threads or memory.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,22 +8,22 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// How long the alarm lasts after the system has refused to start a thread. The alarm must outlast
-/// single refusals, which are rare even at the thread limit, because the existing threads do most
-/// of the work.
+/// How long the alarm lasts after the system has refused to start a thread. Even at the thread
+/// limit, refusals are rare, because the existing threads do most of the work. The window keeps the
+/// alarm raised between two refusals.
 const THREAD_REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 /// The window over which scheduling delay is measured.
 const STARVATION_WINDOW: Duration = Duration::from_secs(10);
 /// The interval between samples of the total time for which a CPU limit has throttled this process.
 const THROTTLING_SAMPLE_EVERY: Duration = Duration::from_millis(500);
-/// The cap on a single delay. A process that is stopped for a minute has one long delay; a starved
-/// process has many.
+/// The cap on a single scheduling delay, so that a suspended process does not count as starved of
+/// CPU. A suspended process has one long delay, whereas a starved process has many.
 const SINGLE_DELAY_MAX: Duration = Duration::from_secs(1);
-/// A disk is slow if the 99th percentile of its syncs exceeds this duration, which is four times
-/// that of a small machine's worn disk.
+/// A disk is slow if the 99th percentile of its syncs (fsync calls) exceeds this duration. It is
+/// four times the 99th percentile of a worn disk in a small machine.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(500);
-/// With fewer syncs in the window no alarm is raised, because one slow sync would decide the
-/// percentile.
+/// The fewest syncs in the last minute that can raise an alarm. A minimum is needed, because one
+/// slow sync would decide the percentile.
 const SYNC_COUNT_MIN: u64 = 20;
 /// This many samples of the sync histogram span one minute.
 const SYNC_WINDOW_SAMPLES: usize = 13;
@@ -32,8 +33,8 @@ const FAULT_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const FAULT_INTERVALS_MIN: usize = 4;
 
 /// The nodes whose clocks are wrong, with their offsets from the median. `ahead_ms` holds how far
-/// each node's clock is ahead of the local clock, including 0 for this node. With two nodes either
-/// clock may be wrong, and each node reports its peer.
+/// each node's clock is ahead of the local clock, including 0 for this node. With only two nodes
+/// there is no majority to show which clock is wrong, so each node reports its peer.
 pub fn skewed_clocks(ahead_ms: &[(NodeId, i64)], own_node: NodeId) -> Vec<(NodeId, i64)> {
     let mut sorted_offsets: Vec<i64> = ahead_ms.iter().map(|(_, ahead)| *ahead).collect();
     sorted_offsets.sort_unstable();
@@ -57,18 +58,18 @@ pub fn skewed_clocks(ahead_ms: &[(NodeId, i64)], own_node: NodeId) -> Vec<(NodeI
 /// that fit no earlier bucket.
 pub const SYNC_BUCKETS: usize = 16;
 
-pub fn sync_bucket(took_ms: u64) -> usize {
-    let bits = usize::try_from(u64::BITS - took_ms.leading_zeros()).unwrap_or(SYNC_BUCKETS);
+pub fn sync_bucket(duration_ms: u64) -> usize {
+    let bits = usize::try_from(u64::BITS - duration_ms.leading_zeros()).unwrap_or(SYNC_BUCKETS);
     bits.min(SYNC_BUCKETS - 1)
 }
 
 /// Tracks the durations of the disk syncs of the last minute.
 #[derive(Debug, Clone, Default)]
-pub struct Syncs {
+pub struct SyncDurations {
     samples: VecDeque<[u64; SYNC_BUCKETS]>,
 }
 
-impl Syncs {
+impl SyncDurations {
     /// Records a sample of the histogram that counts all syncs since the start of the process.
     pub fn record(&mut self, counts: [u64; SYNC_BUCKETS]) {
         if self.samples.len() >= SYNC_WINDOW_SAMPLES {
@@ -114,67 +115,74 @@ pub fn sync_p99_ms(counts: &[u64]) -> Option<u64> {
 
 /// Tracks how late a periodic check has run recently, which reveals CPU starvation.
 #[derive(Debug, Clone, Default)]
-pub struct Lateness {
+pub struct SchedulingDelays {
     samples: VecDeque<DelaySample>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct DelaySample {
-    /// The time since the previous check, with the delay capped.
-    took_ms: u64,
+    /// The check's planned interval plus `capped_delay_ms`.
+    duration_ms: u64,
     /// The delay, capped at [`SINGLE_DELAY_MAX`].
-    capped_ms: u64,
+    capped_delay_ms: u64,
     /// The full delay.
-    late_ms: u64,
+    delay_ms: u64,
 }
 
-impl Lateness {
-    /// Records a check that was due after `due_ms` and ran `late_ms` late. The delay is capped,
-    /// because a single long delay means that the process was stopped, not starved.
-    pub fn observe(&mut self, due_ms: u64, late_ms: u64) {
-        let capped_ms = late_ms.min(millis(SINGLE_DELAY_MAX));
+impl SchedulingDelays {
+    /// Records a check that was planned `interval_ms` after the previous check, and ran `delay_ms`
+    /// late. The delay is capped, because a single long delay means that the process was stopped,
+    /// not starved.
+    pub fn observe(&mut self, interval_ms: u64, delay_ms: u64) {
+        let capped_delay_ms = delay_ms.min(millis(SINGLE_DELAY_MAX));
         self.samples.push_back(DelaySample {
-            took_ms: due_ms.saturating_add(capped_ms),
-            capped_ms,
-            late_ms,
+            duration_ms: interval_ms.saturating_add(capped_delay_ms),
+            capped_delay_ms,
+            delay_ms,
         });
-        let mut total_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
+        let mut total_ms: u64 = self.samples.iter().map(|sample| sample.duration_ms).sum();
 
         while let Some(oldest_sample) = self.samples.front()
-            && total_ms - oldest_sample.took_ms >= millis(STARVATION_WINDOW)
+            && total_ms - oldest_sample.duration_ms >= millis(STARVATION_WINDOW)
         {
-            total_ms -= oldest_sample.took_ms;
+            total_ms -= oldest_sample.duration_ms;
             self.samples.pop_front();
         }
     }
 
-    /// The total delay as a percentage of the window, and the longest single delay in milliseconds.
+    /// The total delay as a percentage of the window (0 while the samples cover less than half of
+    /// it), and the longest single delay in milliseconds.
     pub fn percent_and_longest_ms(&self) -> (u64, u64) {
-        let total_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
-        let late_ms: u64 = self.samples.iter().map(|sample| sample.capped_ms).sum();
+        let total_ms: u64 = self.samples.iter().map(|sample| sample.duration_ms).sum();
+        let delay_ms: u64 = self
+            .samples
+            .iter()
+            .map(|sample| sample.capped_delay_ms)
+            .sum();
         let longest_ms = self
             .samples
             .iter()
-            .map(|sample| sample.late_ms)
+            .map(|sample| sample.delay_ms)
             .max()
             .unwrap_or(0);
 
         if total_ms < millis(STARVATION_WINDOW) / 2 {
             (0, longest_ms)
         } else {
-            (late_ms * 100 / total_ms, longest_ms)
+            (delay_ms * 100 / total_ms, longest_ms)
         }
     }
 }
 
-/// Measures how long a transfer has made no progress.
+/// Measures how long a transfer of partitions to this node has made no progress.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Stall {
-    /// The partitions left and the bytes received, and the time at which either last changed.
+pub struct TransferStall {
+    /// `((partitions_left, received_bytes), since_ms)`, where `since_ms` is the time at which
+    /// either count last changed.
     last_progress: Option<((usize, u64), u64)>,
 }
 
-impl Stall {
+impl TransferStall {
     /// Returns the milliseconds since `partitions_left` or `received_bytes` last changed, or 0 if
     /// no partition is left.
     pub fn observe(&mut self, partitions_left: usize, received_bytes: u64, now_ms: u64) -> u64 {
@@ -190,7 +198,7 @@ impl Stall {
     }
 }
 
-/// How long a CPU limit throttled this process within `STARVATION_WINDOW`.
+/// How long a cgroup's CPU limit throttled this process within `STARVATION_WINDOW`.
 #[derive(Debug, Clone, Default)]
 pub struct CpuThrottling {
     /// The time of each sample, and the total throttled time until then.
@@ -199,14 +207,15 @@ pub struct CpuThrottling {
 
 impl CpuThrottling {
     /// Records the total throttled time and returns its percentage of the window, or 0 while the
-    /// samples are too few. Calls within `THROTTLING_SAMPLE_EVERY` add no sample.
+    /// samples are too few. At most one sample is stored per `THROTTLING_SAMPLE_EVERY`.
     pub fn observe(&mut self, now_ms: u64, throttled_total_ms: u64) -> u64 {
         if self
             .samples
             .back()
             .is_some_and(|(_, last_total_ms)| *last_total_ms > throttled_total_ms)
         {
-            // The counter has gone down, so it belongs to a different CPU limit now.
+            // The counter has gone down, so it now belongs to a different cgroup, and the old
+            // samples do not apply.
             self.samples.clear();
         }
         if self.samples.back().is_none_or(|(at_ms, _)| {
@@ -223,12 +232,12 @@ impl CpuThrottling {
         let Some((since_ms, throttled_before_ms)) = self.samples.front().copied() else {
             return 0;
         };
-        let took_ms = now_ms.saturating_sub(since_ms);
+        let duration_ms = now_ms.saturating_sub(since_ms);
         let throttled_ms = throttled_total_ms.saturating_sub(throttled_before_ms);
-        if took_ms < millis(STARVATION_WINDOW) / 2 {
+        if duration_ms < millis(STARVATION_WINDOW) / 2 {
             0
         } else {
-            (throttled_ms.saturating_mul(100) / took_ms).min(100)
+            (throttled_ms.saturating_mul(100) / duration_ms).min(100)
         }
     }
 }
@@ -237,7 +246,7 @@ impl CpuThrottling {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RefusedThreads {
     last_count: Option<u64>,
-    last_rise_ms: Option<u64>,
+    last_refusal_ms: Option<u64>,
 }
 
 impl RefusedThreads {
@@ -249,10 +258,11 @@ impl RefusedThreads {
             .replace(refusal_total)
             .is_some_and(|last_count| refusal_total > last_count)
         {
-            self.last_rise_ms = Some(now_ms);
+            self.last_refusal_ms = Some(now_ms);
         }
-        self.last_rise_ms
-            .is_some_and(|rise_ms| now_ms.saturating_sub(rise_ms) <= millis(THREAD_REFUSAL_WINDOW))
+        self.last_refusal_ms.is_some_and(|refusal_ms| {
+            now_ms.saturating_sub(refusal_ms) <= millis(THREAD_REFUSAL_WINDOW)
+        })
     }
 }
 
@@ -267,13 +277,13 @@ impl PageFaults {
     /// Records the total number of faults, and returns the lowest rate per second in the last
     /// `FAULT_INTERVALS_MIN` intervals, or 0 while there are too few samples. Taking the minimum
     /// ignores the short burst of faults while the program loads.
-    pub fn observe(&mut self, now_ms: u64, faults: u64) -> u64 {
+    pub fn observe(&mut self, now_ms: u64, fault_total: u64) -> u64 {
         if self
             .samples
             .back()
             .is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(FAULT_SAMPLE_INTERVAL))
         {
-            self.samples.push_back((now_ms, faults));
+            self.samples.push_back((now_ms, fault_total));
         }
         while self.samples.len() > FAULT_INTERVALS_MIN + 1 {
             self.samples.pop_front();

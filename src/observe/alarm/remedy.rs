@@ -1,5 +1,6 @@
-//! Advice for operators who have no shell: the console page on which to fix an alarm, and advice
-//! that replaces the shell commands in the alarm's text.
+//! Adapts alarms for operators who use the web console and have no shell. For each alarm code, this
+//! module knows the console page on which to fix the problem, and advice that replaces the shell
+//! commands in the alarm's text.
 
 use ringfort_base::id::NodeId;
 use ringfort_proto::alarm_code::Code;
@@ -12,6 +13,7 @@ const COMMAND_PREFIXES: [&str; 3] = ["`ringfort ", "`systemctl ", "`journalctl "
 /// The console page on which an operator can fix an alarm, and the advice for doing so.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Remedy {
+    /// The URL path of the page.
     pub path: String,
     /// The menu path to the page, such as "Settings › Backups".
     pub place: &'static str,
@@ -30,11 +32,11 @@ const CERTIFICATES: Page = ("/settings/certificates", "Settings › Certificates
 const CONNECTIONS: Page = ("/settings/connections", "Settings › Connections");
 const REFUSED_REQUESTS: Page = ("/refused", "Diagnostics › Outcomes › Refused requests");
 const SINKS: Page = ("/sinks", "Data › Sinks");
-const SITE: Page = ("/site", "Machines › Second site");
+const SECOND_SITE: Page = ("/site", "Machines › Second site");
 const LOGS: Page = ("/logs", "Diagnostics › Logs");
 const CONFIGURATION: Page = ("/settings/configuration", "Settings › Configuration");
 const UPDATES: Page = ("/settings/updates", "Settings › Updates");
-const CHECK_INS: Page = ("/support/check-ins", "Diagnostics › Support › Check-ins");
+const VENDOR_CHECK_INS: Page = ("/support/check-ins", "Diagnostics › Support › Check-ins");
 const MAIL: Page = ("/settings/mail", "Settings › Mail");
 const SIGN_ON: Page = ("/settings/sign-on", "Settings › Single sign-on");
 const TOKENS: Page = ("/settings/tokens", "Settings › Tokens");
@@ -93,7 +95,7 @@ fn page_and_advice(code: Code) -> (Page, &'static str) {
         ),
         Code::UpdateFailed => (UPDATES, "Then resume the update, or roll it back."),
         Code::ProgramOutdated => (UPDATES, "This step needs a shell on that machine."),
-        Code::CheckInFailing => (CHECK_INS, "Fix the cause, then check in again."),
+        Code::CheckInFailing => (VENDOR_CHECK_INS, "Fix the cause, then check in again."),
         Code::BackupFailed => (BACKUPS, "Until then, download a backup by hand."),
         Code::BackupMissing => (BACKUPS, "Download a backup, and check the automatic ones."),
         Code::RestoredCopy => (BACKUPS, "If the site is lost, let this cluster replace it."),
@@ -116,7 +118,7 @@ fn page_and_advice(code: Code) -> (Page, &'static str) {
         ),
         Code::SinkParked => (SINKS, "Read why the changes are parked."),
         Code::SiteFailing | Code::SiteClockSkew => (
-            SITE,
+            SECOND_SITE,
             "Read the link's last error. If the other site is gone for good, remove the link.",
         ),
         Code::SavesFenced => (DATA, "The register's page lists such states."),
@@ -131,7 +133,7 @@ fn page_and_advice(code: Code) -> (Page, &'static str) {
     }
 }
 
-/// The kind of resource that has a subpage on `page`.
+/// The kind of resource that `page` lists, if each such resource has its own subpage.
 fn subpage_kind(page: Page) -> Option<ResourceKind> {
     match page {
         DATA | QUEUES => Some(ResourceKind::Bucket),
@@ -143,20 +145,21 @@ fn subpage_kind(page: Page) -> Option<ResourceKind> {
 }
 
 impl Remedy {
-    pub fn of(code: Code, node: Option<NodeId>, facts: &AlarmFacts) -> Self {
+    pub fn for_alarm(code: Code, node: Option<NodeId>, facts: &AlarmFacts) -> Self {
         let (page, advice) = page_and_advice(code);
         let resource_name = subpage_kind(page).and_then(|kind| facts.first_resource_name(kind));
         let is_about = |kind| facts.first_resource_name(kind).is_some();
 
         let ((path, menu_path), subpage) = match &facts.limiting_fleet {
-            // A removed fleet has no page.
+            // The alarm is due to the limits of a fleet (a group of devices). If the fleet was
+            // removed, its name is empty and it has no subpage.
             Some(fleet) => (
                 ("/fleets", "Devices › Fleets"),
                 (!fleet.name.is_empty()).then(|| fleet.name.clone()),
             ),
             None if page == MACHINES => (page, node.map(|node| node.to_string())),
             None if page == SINKS && resource_name.is_none() && is_about(ResourceKind::Site) => {
-                (SITE, None)
+                (SECOND_SITE, None)
             }
             None if page == APP && is_about(ResourceKind::Class) => {
                 (("/application/objects", "App › Objects"), None)
@@ -170,8 +173,9 @@ impl Remedy {
         }
     }
 
-    /// Adapts the `to_do` text of an alarm for the console. The advice replaces the first sentence
-    /// that names a shell command, and later such sentences are dropped.
+    /// Adapts an alarm's instructions for the operator (its `to_do` text) to the console. This
+    /// remedy's advice replaces the first sentence that names a shell command. Any further
+    /// sentences with a command are dropped.
     pub fn to_do(&self, text: &str) -> String {
         let mut advice = Some(self.advice);
         let console_sentences = sentences(text).filter_map(|sentence| {

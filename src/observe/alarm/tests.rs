@@ -1,10 +1,12 @@
-//! Tests when alarms are raised and cleared, how they are grouped by cause, and the detectors.
+//! Tests when alarms are raised and cleared, how they are grouped by cause, and the detectors in
+//! `detect`. A finding is a problem that a check has detected; the board turns findings that last
+//! into alarms.
 
 use super::detect::{
-    CpuThrottling, Lateness, PageFaults, RefusedThreads, SYNC_BUCKETS, Stall, Syncs, skewed_clocks,
-    sync_bucket,
+    CpuThrottling, PageFaults, RefusedThreads, SYNC_BUCKETS, SchedulingDelays, SyncDurations,
+    TransferStall, skewed_clocks, sync_bucket,
 };
-use super::{Board, CODES, Code, Finding, Moment, Severity, Subject};
+use super::{ALL_CODES, AlarmBoard, Code, Finding, Moment, Severity, Subject};
 use ringfort_base::id::NodeId;
 use ringfort_proto::resource::ResourceKind;
 
@@ -24,34 +26,35 @@ fn moment_at(ms: u64) -> Moment {
     }
 }
 
-fn codes(board: &Board) -> Vec<Code> {
+fn active_codes(board: &AlarmBoard) -> Vec<Code> {
     board.alarms().iter().map(|alarm| alarm.code).collect()
 }
 
-fn board_after_all_delays(findings: Vec<Finding>) -> Board {
-    let mut board = Board::default();
+/// A board on which `findings` have lasted long enough to be alarms.
+fn board_after_all_delays(findings: Vec<Finding>) -> AlarmBoard {
+    let mut board = AlarmBoard::default();
     board.update(findings.clone(), moment_at(0));
     board.update(findings, moment_at(10_000));
     board
 }
 
 /// Each alarm's code, the code of its cause, and the number of its consequences.
-fn cause_links(board: &Board) -> Vec<(Code, Option<Code>, usize)> {
+fn cause_links(board: &AlarmBoard) -> Vec<(Code, Option<Code>, usize)> {
     let alarms = board.alarms().into_iter();
     Vec::from_iter(alarms.map(|alarm| (alarm.code, alarm.follows_from, alarm.consequence_count)))
 }
 
-const NODE: Subject = Subject::Node(NodeId(3));
+const NODE_SUBJECT: Subject = Subject::Node(NodeId(3));
 
 #[test]
 fn every_code_has_a_unique_name_and_causes_form_no_cycle() {
-    for code in CODES {
+    for code in ALL_CODES {
         assert_eq!(Code::from_name(code.name()), Some(code));
         let mut causes = vec![code];
-        for _ in 0..CODES.len() {
+        for _ in 0..ALL_CODES.len() {
             causes = causes
                 .iter()
-                .flat_map(|code| code.follows_from())
+                .flat_map(|code| code.possible_causes())
                 .copied()
                 .collect();
             assert!(!causes.contains(&code), "{code} follows from itself");
@@ -62,8 +65,8 @@ fn every_code_has_a_unique_name_and_causes_form_no_cycle() {
 
 #[test]
 fn an_alarm_is_raised_after_its_delay_and_dated_from_the_first_finding() {
-    let mut board = Board::default();
-    let update = |board: &mut Board, ms| {
+    let mut board = AlarmBoard::default();
+    let update = |board: &mut AlarmBoard, ms| {
         board.update(
             vec![finding(Code::NoControl, Subject::Cluster)],
             moment_at(ms),
@@ -71,9 +74,9 @@ fn an_alarm_is_raised_after_its_delay_and_dated_from_the_first_finding() {
     };
     update(&mut board, 10);
     update(&mut board, 1_000);
-    assert!(codes(&board).is_empty());
+    assert!(active_codes(&board).is_empty());
     update(&mut board, 1_010);
-    assert_eq!(codes(&board), [Code::NoControl]);
+    assert_eq!(active_codes(&board), [Code::NoControl]);
     let alarm = &board.alarms()[0];
     assert_eq!(
         (alarm.since_ms, &*alarm.text),
@@ -84,7 +87,7 @@ fn an_alarm_is_raised_after_its_delay_and_dated_from_the_first_finding() {
 
 #[test]
 fn a_finding_that_ends_within_its_delay_raises_no_alarm() {
-    let mut board = Board::default();
+    let mut board = AlarmBoard::default();
     for ms in (0..5_000).step_by(500) {
         let has_problem = ms % 1_000 == 0;
         board.update(
@@ -94,28 +97,28 @@ fn a_finding_that_ends_within_its_delay_raises_no_alarm() {
                 .collect(),
             moment_at(ms),
         );
-        assert!(codes(&board).is_empty(), "{ms}");
+        assert!(active_codes(&board).is_empty(), "{ms}");
     }
 }
 
 #[test]
-fn a_machine_that_was_never_seen_is_down_only_after_the_delay() {
-    let mut board = Board::default();
+fn a_finding_with_its_own_raise_delay_becomes_an_alarm_only_after_that_delay() {
+    let mut board = AlarmBoard::default();
     let never_seen_findings = || {
         vec![Finding {
             raise_delay_ms: 5_000,
-            ..finding(Code::MemberDown, NODE)
+            ..finding(Code::MemberDown, NODE_SUBJECT)
         }]
     };
     board.update(never_seen_findings(), moment_at(0));
     board.update(never_seen_findings(), moment_at(4_999));
-    assert!(codes(&board).is_empty());
+    assert!(active_codes(&board).is_empty());
     board.update(never_seen_findings(), moment_at(5_000));
-    assert_eq!(codes(&board), [Code::MemberDown]);
-    let mut seen_before = Board::default();
-    seen_before.update(vec![finding(Code::MemberDown, NODE)], moment_at(0));
+    assert_eq!(active_codes(&board), [Code::MemberDown]);
+    let mut board_of_seen_machine = AlarmBoard::default();
+    board_of_seen_machine.update(vec![finding(Code::MemberDown, NODE_SUBJECT)], moment_at(0));
     assert_eq!(
-        codes(&seen_before),
+        active_codes(&board_of_seen_machine),
         [Code::MemberDown],
         "who was heard and fell silent is down at once"
     );
@@ -123,33 +126,36 @@ fn a_machine_that_was_never_seen_is_down_only_after_the_delay() {
 
 #[test]
 fn an_alarm_clears_only_after_its_clear_delay_so_flapping_keeps_one_alarm() {
-    let mut board = Board::default();
-    board.update(vec![finding(Code::MemberDown, NODE)], moment_at(0));
+    let mut board = AlarmBoard::default();
+    board.update(vec![finding(Code::MemberDown, NODE_SUBJECT)], moment_at(0));
     board.update(Vec::new(), moment_at(1_999));
-    assert_eq!(codes(&board), [Code::MemberDown]);
-    board.update(vec![finding(Code::MemberDown, NODE)], moment_at(2_500));
+    assert_eq!(active_codes(&board), [Code::MemberDown]);
+    board.update(
+        vec![finding(Code::MemberDown, NODE_SUBJECT)],
+        moment_at(2_500),
+    );
     board.update(Vec::new(), moment_at(4_499));
     assert_eq!(board.alarms()[0].since_ms, 1_000_000);
     board.update(Vec::new(), moment_at(4_500));
-    assert!(codes(&board).is_empty());
+    assert!(active_codes(&board).is_empty());
 }
 
 #[test]
 fn the_disk_full_alarm_clears_without_delay() {
-    let mut board = Board::default();
-    board.update(vec![finding(Code::DiskFull, NODE)], moment_at(5));
-    assert_eq!(codes(&board), [Code::DiskFull]);
+    let mut board = AlarmBoard::default();
+    board.update(vec![finding(Code::DiskFull, NODE_SUBJECT)], moment_at(5));
+    assert_eq!(active_codes(&board), [Code::DiskFull]);
     board.update(Vec::new(), moment_at(6));
-    assert!(codes(&board).is_empty());
+    assert!(active_codes(&board).is_empty());
 }
 
 #[test]
 fn consequences_of_a_lost_machine_form_a_group_that_ranks_by_its_worst_severity() {
     let board = board_after_all_delays(vec![
         finding(Code::NoQuorum, Subject::Cluster),
-        finding(Code::VoterLost, NODE),
-        finding(Code::MemberDown, NODE),
-        finding(Code::MemberVanished, NODE),
+        finding(Code::VoterLost, NODE_SUBJECT),
+        finding(Code::MemberDown, NODE_SUBJECT),
+        finding(Code::MemberVanished, NODE_SUBJECT),
         finding(Code::CertificateEnds, Subject::Node(NodeId(1))),
         finding(Code::DiskFull, Subject::Node(NodeId(1))),
     ]);
@@ -170,7 +176,7 @@ fn consequences_of_a_lost_machine_form_a_group_that_ranks_by_its_worst_severity(
 fn a_lost_quorum_is_grouped_under_a_broken_link() {
     let board = board_after_all_delays(vec![
         finding(Code::NoQuorum, Subject::Cluster),
-        finding(Code::LinkBroken, NODE),
+        finding(Code::LinkBroken, NODE_SUBJECT),
     ]);
     assert_eq!(
         cause_links(&board),
@@ -184,7 +190,7 @@ fn a_lost_quorum_is_grouped_under_a_broken_link() {
 #[test]
 fn a_lost_voter_is_not_attributed_to_another_machine_being_down() {
     let board = board_after_all_delays(vec![
-        finding(Code::VoterLost, NODE),
+        finding(Code::VoterLost, NODE_SUBJECT),
         finding(Code::MemberDown, Subject::Node(NodeId(2))),
     ]);
     assert!(
@@ -230,7 +236,7 @@ fn a_disk_is_slow_if_enough_syncs_have_a_high_99th_percentile() {
         counts
     };
     let slow_p99_ms = |fast_count: u64, slow_count: u64| {
-        let mut syncs = Syncs::default();
+        let mut syncs = SyncDurations::default();
         syncs.record(counts(5, 5));
         syncs.record(counts(5 + fast_count, 5 + slow_count));
         syncs.p99_ms_if_slow()
@@ -247,7 +253,7 @@ fn a_disk_is_slow_if_enough_syncs_have_a_high_99th_percentile() {
 
 #[test]
 fn a_transfer_is_stalled_while_partitions_left_and_bytes_received_are_unchanged() {
-    let mut stall = Stall::default();
+    let mut stall = TransferStall::default();
     assert_eq!(
         (stall.observe(5, 10, 0), stall.observe(5, 10, 40_000)),
         (0, 40_000)
@@ -265,7 +271,7 @@ fn a_transfer_is_stalled_while_partitions_left_and_bytes_received_are_unchanged(
 #[test]
 fn many_delays_count_as_starvation_and_one_long_pause_does_not() {
     let measure = |delays_ms: &[u64]| {
-        let mut lateness = Lateness::default();
+        let mut lateness = SchedulingDelays::default();
         delays_ms
             .iter()
             .for_each(|late_ms| lateness.observe(250, *late_ms));
@@ -274,10 +280,18 @@ fn many_delays_count_as_starvation_and_one_long_pause_does_not() {
     assert_eq!(measure(&[250; 10]).0, 50);
     assert_eq!(measure(&[250; 5]).0, 0, "too short a time to tell");
     assert_eq!(measure(&[0; 40]), (0, 0));
-    let stopped_once = [vec![0; 30], vec![60_000], vec![0; 5]].concat();
-    assert_eq!(measure(&stopped_once), (10, 60_000), "it was stopped once");
-    let recovered = [vec![5_000; 10], vec![0; 60]].concat();
-    assert_eq!(measure(&recovered), (0, 0), "what is over is forgotten");
+    let delays_with_one_pause = [vec![0; 30], vec![60_000], vec![0; 5]].concat();
+    assert_eq!(
+        measure(&delays_with_one_pause),
+        (10, 60_000),
+        "it was stopped once"
+    );
+    let recovered_delays = [vec![5_000; 10], vec![0; 60]].concat();
+    assert_eq!(
+        measure(&recovered_delays),
+        (0, 0),
+        "what is over is forgotten"
+    );
 }
 
 #[test]
@@ -286,9 +300,10 @@ fn cpu_throttling_is_measured_over_the_last_seconds() {
     // The process is throttled for 90 % of the time from the third second to the eighth, and is
     // checked four times a second.
     let mut percentages = Vec::new();
-    for quarter in 0..100_u64 {
-        let now_ms = 1_000 + quarter * 250;
-        percentages.push(throttling.observe(now_ms, 5_000 + (quarter.clamp(12, 32) - 12) * 225));
+    for quarter_second in 0..100_u64 {
+        let now_ms = 1_000 + quarter_second * 250;
+        percentages
+            .push(throttling.observe(now_ms, 5_000 + (quarter_second.clamp(12, 32) - 12) * 225));
     }
     assert_eq!(percentages[16], 0, "too short a time to tell");
     assert_eq!(
@@ -302,15 +317,17 @@ fn cpu_throttling_is_measured_over_the_last_seconds() {
 
 #[test]
 fn sustained_page_faults_are_reported_and_a_burst_is_not() {
-    let reported_rate = |per_second: &[u64]| {
+    let reported_rate = |faults_per_second: &[u64]| {
         let mut faults = PageFaults::default();
         let mut count = 0;
         let mut last_rate = 0;
-        for (second, new_faults) in per_second.iter().enumerate() {
+        for (second, new_faults) in faults_per_second.iter().enumerate() {
             count += new_faults;
             // The check runs more often than samples are taken.
             last_rate = (0..4)
-                .map(|quarter| faults.observe(second as u64 * 1000 + quarter * 250, count))
+                .map(|quarter_second| {
+                    faults.observe(second as u64 * 1000 + quarter_second * 250, count)
+                })
                 .last()
                 .unwrap();
         }
@@ -331,7 +348,7 @@ fn sustained_page_faults_are_reported_and_a_burst_is_not() {
 }
 
 #[test]
-fn only_new_thread_refusals_are_reported_and_for_a_minute() {
+fn a_new_thread_refusal_is_reported_for_one_minute() {
     let mut threads = RefusedThreads::default();
     assert_eq!(
         [(1_000, 7), (2_000, 7)].map(|(now_ms, count)| threads.observe(now_ms, count)),
@@ -354,7 +371,7 @@ fn only_new_thread_refusals_are_reported_and_for_a_minute() {
 }
 
 #[test]
-fn machines_share_an_alarm_only_for_the_same_cause() {
+fn alarms_of_different_machines_merge_only_if_they_have_the_same_cause() {
     let sink_alarm = |(node, sink): (u64, &str)| {
         let finding = Finding::new(
             Code::SinkBehind,

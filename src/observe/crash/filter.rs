@@ -1,5 +1,5 @@
-//! Filters crash reports by their text. A regular expression has a bounded compiled size and
-//! matches in linear time.
+//! Filters crash reports by their text. A search may contain a user's regular expression, which is
+//! safe because its compiled size is bounded and it matches in linear time.
 
 use regex_automata::meta;
 
@@ -11,7 +11,7 @@ use ringfort_proto::diagnostics::search::CrashSearch;
 
 #[derive(Debug)]
 pub struct Filter {
-    text: Option<Phrase>,
+    phrase: Option<Phrase>,
     regex: Option<meta::Regex>,
 }
 
@@ -20,22 +20,26 @@ impl Filter {
         filter::check_length("text", search.text.as_deref())?;
         filter::check_length("regex", search.regex.as_deref())?;
 
-        let regex = search.regex.as_deref().map(filter::compile).transpose()?;
+        let regex = search
+            .regex
+            .as_deref()
+            .map(filter::compile_regex)
+            .transpose()?;
         Ok(Self {
-            text: search.text.as_deref().map(Phrase::new),
+            phrase: search.text.as_deref().map(Phrase::new),
             regex,
         })
     }
 
-    /// Whether every report matches.
+    /// Whether the search is empty, so that every report matches.
     pub fn matches_all(&self) -> bool {
-        self.text.is_none() && self.regex.is_none()
+        self.phrase.is_none() && self.regex.is_none()
     }
 
     /// Whether the phrase and the regex each match some text of the report, such as its kind,
     /// reason, backtrace or log.
     pub fn matches(&self, report: &Report) -> bool {
-        let has_phrase = |text: &str| self.text.as_ref().is_none_or(|phrase| phrase.is_in(text));
+        let has_phrase = |text: &str| self.phrase.as_ref().is_none_or(|phrase| phrase.is_in(text));
         let matches_regex =
             |text: &str| self.regex.as_ref().is_none_or(|regex| regex.is_match(text));
 
@@ -160,8 +164,8 @@ mod tests {
             assert!(!message.contains('\n'), "{message}");
             assert!(message.contains('`'), "{message}");
         }
-        let too_long = filter(&"x".repeat(300), "").unwrap_err();
-        assert!(too_long.to_string().contains("`text`"));
+        let too_long_error = filter(&"x".repeat(300), "").unwrap_err();
+        assert!(too_long_error.to_string().contains("`text`"));
         let mut report = report();
         report.log = vec!["a".repeat(2000); 50];
         assert!(!filter("", "(a*)*(a*)*b$").unwrap().matches(&report));

@@ -1,5 +1,5 @@
-//! Counts the repeats of a failure that already has a crash report. The app's host increments the
-//! count, which is periodically copied into the stored report.
+//! Counts the repeats of a failure that already has a crash report. The subsystem that runs the
+//! deployed app increments the count, and the count is periodically copied into the stored report.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,12 +11,12 @@ pub struct RepeatCounter(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     count: AtomicU64,
-    last_ms: AtomicU64,
+    last_repeat_ms: AtomicU64,
 }
 
 impl RepeatCounter {
-    pub fn add(&self, now_ms: u64) {
-        self.0.last_ms.store(now_ms, Ordering::Relaxed);
+    pub fn record_repeat(&self, now_ms: u64) {
+        self.0.last_repeat_ms.store(now_ms, Ordering::Relaxed);
         self.0.count.fetch_add(1, Ordering::Release);
     }
 
@@ -25,8 +25,8 @@ impl RepeatCounter {
     }
 
     /// The wall time of the last repeat.
-    pub fn last_ms(&self) -> u64 {
-        self.0.last_ms.load(Ordering::Relaxed)
+    pub fn last_repeat_ms(&self) -> u64 {
+        self.0.last_repeat_ms.load(Ordering::Relaxed)
     }
 
     /// Whether no other clone is left, so that the count cannot grow.

@@ -5,7 +5,7 @@ use super::{
 };
 use ringfort_base::flight::WorkInProgress;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::CRASH_BYTES_MAX;
+use ringfort_base::limits::CRASH_REPORT_BYTES_MAX;
 
 fn report() -> Report {
     let id = CrashId::new(1_795_188_990_123, NodeId(2), 0xab);
@@ -31,7 +31,7 @@ fn unknown_fields_are_ignored_and_missing_fields_are_empty() {
 }
 
 #[test]
-fn the_largest_report_fits_and_lists_what_was_cut() {
+fn the_largest_report_fits_the_size_limit_and_lists_what_was_truncated() {
     let unprintable_text = "\u{1b}[31m\"\\\u{0}".repeat(1000);
     let many_rows = vec![unprintable_text.clone(); 1000];
     let largest_report = Report {
@@ -58,12 +58,12 @@ fn the_largest_report_fits_and_lists_what_was_cut() {
     };
     let largest_report = largest_report.finish();
     let bytes = largest_report.encode();
-    assert!(bytes.len() <= CRASH_BYTES_MAX, "{}", bytes.len());
+    assert!(bytes.len() <= CRASH_REPORT_BYTES_MAX, "{}", bytes.len());
     assert!(
         largest_report
             .cut
             .iter()
-            .any(|cut| cut.contains("950 of 1000 rows of the log")),
+            .any(|note| note.contains("950 of 1000 rows of the log")),
         "{:?}",
         largest_report.cut
     );
@@ -74,13 +74,13 @@ fn the_largest_report_fits_and_lists_what_was_cut() {
 #[test]
 fn oversized_malformed_and_inconsistent_reports_are_refused() {
     assert_eq!(
-        Report::parse(&vec![b' '; CRASH_BYTES_MAX + 1]),
-        Err(CrashError::TooLarge(CRASH_BYTES_MAX + 1))
+        Report::parse(&vec![b' '; CRASH_REPORT_BYTES_MAX + 1]),
+        Err(CrashError::TooLarge(CRASH_REPORT_BYTES_MAX + 1))
     );
     for invalid_json in ["", "{}", "[]", "null", "{\"version\":1}"] {
         std::assert_matches!(
             Report::parse(invalid_json.as_bytes()),
-            Err(CrashError::Content(_)),
+            Err(CrashError::Malformed(_)),
             "{invalid_json}"
         );
     }
@@ -96,11 +96,11 @@ fn oversized_malformed_and_inconsistent_reports_are_refused() {
 
 #[test]
 fn an_id_sorts_by_time_and_is_never_a_path() {
-    let earlier = CrashId::new(999, NodeId(70), u32::MAX);
-    let later = CrashId::new(1_000_000_000_000, NodeId(7), 0);
-    assert!(earlier < later);
-    assert!(CrashId::parse(earlier.as_str()) == Some(earlier));
-    assert!(later.node() == NodeId(7));
+    let earlier_id = CrashId::new(999, NodeId(70), u32::MAX);
+    let later_id = CrashId::new(1_000_000_000_000, NodeId(7), 0);
+    assert!(earlier_id < later_id);
+    assert!(CrashId::parse(earlier_id.as_str()) == Some(earlier_id));
+    assert!(later_id.node() == NodeId(7));
     for invalid_id in [
         "",
         "..",
@@ -120,7 +120,7 @@ fn an_id_sorts_by_time_and_is_never_a_path() {
 fn a_fingerprint_ignores_numbers_and_symbol_hashes() {
     let backtrace_with =
         |name: &str| vec!["3: core::panicking::panic".to_owned(), format!("4: {name}")];
-    let baseline = fingerprint(
+    let baseline_fingerprint = fingerprint(
         Kind::Panic,
         "index 7 at 0x7f00",
         &backtrace_with("ringfort::a::h0123456789abcdef"),
@@ -130,9 +130,9 @@ fn a_fingerprint_ignores_numbers_and_symbol_hashes() {
         "index 12 at 0x1",
         &backtrace_with("ringfort::a::hfedcba9876543210"),
     );
-    assert_eq!(baseline, with_other_numbers);
+    assert_eq!(baseline_fingerprint, with_other_numbers);
     assert_ne!(
-        baseline,
+        baseline_fingerprint,
         fingerprint(
             Kind::Panic,
             "index 7 at 0x7f00",
@@ -140,7 +140,7 @@ fn a_fingerprint_ignores_numbers_and_symbol_hashes() {
         )
     );
     assert_ne!(
-        baseline,
+        baseline_fingerprint,
         fingerprint(
             Kind::Panic,
             "other 7 at 0x7f00",
@@ -148,7 +148,7 @@ fn a_fingerprint_ignores_numbers_and_symbol_hashes() {
         )
     );
     assert_ne!(
-        baseline,
+        baseline_fingerprint,
         fingerprint(
             Kind::Signal,
             "index 7 at 0x7f00",
@@ -176,7 +176,7 @@ fn a_summary_round_trips() {
 }
 
 #[test]
-fn a_fingerprint_does_not_depend_on_the_division_into_crates() {
+fn a_fingerprint_is_the_same_for_a_crate_name_and_its_module_path() {
     let fingerprint_of =
         |backtrace: &str| fingerprint(Kind::Panic, "why", &parse_backtrace(backtrace));
     assert_eq!(

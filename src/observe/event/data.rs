@@ -1,6 +1,6 @@
-//! Derives events for scheduled data changes: a staged version of a document takes effect, or a
-//! source (a recurring import) runs. No user acts at that moment, so the audit log has no entry for
-//! these changes.
+//! Derives events for scheduled data changes: a staged (future-dated) version of a configuration
+//! document takes effect, or a source (a recurring import) runs. No user acts at that moment, so
+//! the audit log has no entry for these changes.
 
 use super::{Event, Kind};
 use ringfort_base::{checksum, time};
@@ -9,20 +9,22 @@ use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sources::state::Run;
 
-/// A source that runs every minute would fill the timeline, so its ordinary changes are reported
-/// only once per interval.
+/// A source that runs every minute would fill the timeline (the history of events), so its ordinary
+/// changes are reported only once in this interval.
 const SOURCE_REPORT_INTERVAL_MS: u64 = 3_600_000;
 
-pub fn between(before: &State, after: &State) -> Vec<Event> {
+/// The events for the scheduled data changes between two versions of the cluster's metadata.
+pub fn events_between(before: &State, after: &State) -> Vec<Event> {
     let mut changes = Vec::new();
     add_document_changes(before, after, &mut changes);
     add_source_changes(before, after, &mut changes);
 
-    // Every node produces the same text. The hash of that text becomes the event's `epoch`, by
-    // which the timeline merges the nodes' reports into one entry.
+    // Every node produces the same text. So the hash of that text identifies the change, and lets
+    // the timeline merge the nodes' reports into one entry. `| 1` avoids 0, which means that there
+    // is no such id.
     let to_event = |(record, text): (AuditRecord, String)| Event {
         facts: record.into(),
-        epoch: checksum::sha256_u64(&[text.as_bytes()]) | 1,
+        change_id: checksum::sha256_u64(&[text.as_bytes()]) | 1,
         ..Event::of_cluster(Kind::DataChanged, text)
     };
     changes.into_iter().map(to_event).collect()
@@ -30,8 +32,9 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
 
 /// Describes the staged versions of documents that took effect between the two states.
 fn add_document_changes(before: &State, after: &State, changes: &mut Vec<(AuditRecord, String)>) {
-    let newly_effective_ms =
-        before.sections.documents.sealed_ms.saturating_add(1)..=after.sections.documents.sealed_ms;
+    // `sealed_ms` is the time up to which the history of documents is final.
+    let newly_effective_ms = before.sections.documents.sealed_until_ms.saturating_add(1)
+        ..=after.sections.documents.sealed_until_ms;
     if newly_effective_ms.is_empty() {
         return;
     }
@@ -47,7 +50,7 @@ fn add_document_changes(before: &State, after: &State, changes: &mut Vec<(AuditR
 
         for version in &document.versions {
             let was_staged =
-                version.number <= last_known_version && version.from_ms > version.made_ms;
+                version.number <= last_known_version && version.from_ms > version.created_ms;
             if !was_staged || version.is_cancelled || !newly_effective_ms.contains(&version.from_ms)
             {
                 continue;
@@ -64,7 +67,7 @@ fn add_document_changes(before: &State, after: &State, changes: &mut Vec<(AuditR
                 version.number
             );
             changes.push((
-                AuditAction::WriteData.on(ResourceKind::Document, name),
+                AuditAction::WriteData.on_resource(ResourceKind::Document, name),
                 text,
             ));
         }
@@ -81,7 +84,7 @@ fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRec
             .sections
             .sources
             .get(name)
-            .is_none_or(|old| old.runs.last() != Some(run));
+            .is_none_or(|old_source| old_source.runs.last() != Some(run));
         if !is_new || !should_report(run, earlier_runs) {
             continue;
         }
@@ -98,7 +101,7 @@ fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRec
             run.counts
         );
         let record = action
-            .on(ResourceKind::Source, name)
+            .on_resource(ResourceKind::Source, name)
             .with_resources([ResourceKind::Bucket.named(bucket)]);
         changes.push((record, text));
     }

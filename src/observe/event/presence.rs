@@ -1,10 +1,11 @@
-//! Decides when to log that another machine went down, came back or left as planned. Every machine
-//! logs these lines. A machine is logged as down only when the alarm `member_down` is raised, so a
-//! machine that is merely slow, or starts at the same time as this one, is not logged.
+//! Decides when to log that another machine went down, came back or left as planned. Each machine
+//! logs this about the other machines. A machine is logged as down only when the alarm
+//! `member_down` is raised, so a machine that is merely slow, or starts at the same time as this
+//! one, is not logged.
 
 use std::collections::BTreeMap;
 
-use crate::alarm::{Key, Subject};
+use crate::alarm::{AlarmKey, Subject};
 use crate::event::{ClusterSnapshot, MemberSnapshot};
 use ringfort_base::id::NodeId;
 use ringfort_proto::alarm_code::Code;
@@ -18,21 +19,21 @@ pub enum PresenceChange {
     UpAgain,
     /// The machine announced a stop or a restart. The text is a verb phrase such as "announced a
     /// restart".
-    Stops(&'static str),
-    /// The machine hands its data to the other members.
-    Leaves,
+    Stopping(&'static str),
+    /// The machine is leaving the cluster, and hands its data to the other members.
+    Leaving,
     /// The machine was removed from the cluster.
-    Left,
+    Removed,
 }
 
 /// The last logged state of each machine.
 #[derive(Debug, Clone, Default)]
-pub struct Presence {
-    logged: BTreeMap<NodeId, LastPresence>,
+pub struct PresenceTracker {
+    logged_by_node: BTreeMap<NodeId, LoggedState>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct LastPresence {
+struct LoggedState {
     presence: PresenceState,
     state: MemberState,
 }
@@ -44,23 +45,23 @@ enum PresenceState {
     Stopping,
 }
 
-impl Presence {
+impl PresenceTracker {
     /// The changes since the last call, each with the machine's name.
     pub fn update(&mut self, snapshot: &ClusterSnapshot) -> Vec<(String, PresenceChange)> {
-        self.logged
+        self.logged_by_node
             .retain(|node, _| snapshot.members.contains_key(node));
         let mut changes = Vec::new();
         for (node, member) in &snapshot.members {
             // A new machine is assumed to be up, so nothing is logged for it.
-            let logged = self.logged.entry(*node).or_insert(LastPresence {
+            let logged = self.logged_by_node.entry(*node).or_insert(LoggedState {
                 presence: PresenceState::Up,
                 state: member.state,
             });
-            let alarm = snapshot.alarms.get(&Key {
+            let alarm = snapshot.alarms.get(&AlarmKey {
                 code: Code::MemberDown,
                 subject: Subject::Node(*node),
             });
-            let current = LastPresence {
+            let current = LoggedState {
                 presence: presence_of(member, alarm.is_some()).unwrap_or(logged.presence),
                 state: member.state,
             };
@@ -70,12 +71,12 @@ impl Presence {
                 (previous_state, MemberState::Leaving)
                     if previous_state != MemberState::Leaving =>
                 {
-                    emit(PresenceChange::Leaves)
+                    emit(PresenceChange::Leaving)
                 }
                 (previous_state, MemberState::Removed)
                     if previous_state != MemberState::Removed =>
                 {
-                    emit(PresenceChange::Left)
+                    emit(PresenceChange::Removed)
                 }
                 (_, _) => {}
             }
@@ -85,7 +86,7 @@ impl Presence {
                     PresenceState::Down => PresenceChange::Down(
                         alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default(),
                     ),
-                    PresenceState::Stopping => PresenceChange::Stops(member.status_reason),
+                    PresenceState::Stopping => PresenceChange::Stopping(member.status_reason),
                 });
             }
             *logged = current;
@@ -108,8 +109,8 @@ fn presence_of(member: &MemberSnapshot, has_alarm: bool) -> Option<PresenceState
 
 #[cfg(test)]
 mod tests {
-    use super::{Presence, PresenceChange};
-    use crate::alarm::{Key, Subject};
+    use super::{PresenceChange, PresenceTracker};
+    use crate::alarm::{AlarmKey, Subject};
     use crate::event::{AlarmSnapshot, ClusterSnapshot, MemberSnapshot};
     use ringfort_base::id::NodeId;
     use ringfort_proto::alarm_code::Code;
@@ -120,7 +121,7 @@ mod tests {
     const DOWN: (Status, &str, bool) = (Status::Down, "gave no answer", true);
 
     fn snapshot(
-        (status, reason, has_alarm): (Status, &'static str, bool),
+        (status, status_reason, has_alarm): (Status, &'static str, bool),
         state: MemberState,
     ) -> ClusterSnapshot {
         let node = NodeId(2);
@@ -129,7 +130,7 @@ mod tests {
             state,
             addresses: Vec::new(),
             status,
-            status_reason: reason,
+            status_reason,
             drain_reason: None,
         };
         let alarm = AlarmSnapshot {
@@ -138,7 +139,7 @@ mod tests {
             cause: "It failed.".to_owned(),
             to_do: String::new(),
         };
-        let key = Key {
+        let key = AlarmKey {
             code: Code::MemberDown,
             subject: Subject::Node(node),
         };
@@ -151,7 +152,7 @@ mod tests {
     }
 
     fn changes_of(observations: &[(Status, &'static str, bool)]) -> Vec<PresenceChange> {
-        let mut presence = Presence::default();
+        let mut presence = PresenceTracker::default();
         let changes = observations
             .iter()
             .flat_map(|observation| presence.update(&snapshot(*observation, MemberState::Member)));
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_start_only_a_peer_that_stays_away_is_logged() {
+    fn a_peer_not_seen_since_startup_is_logged_as_down_only_once_the_alarm_is_raised() {
         let never_seen = (
             Status::Down,
             "has had no contact with this node since its start",
@@ -205,31 +206,31 @@ mod tests {
         assert_eq!(
             changes_of(&[UP, restarting, restarting, never_seen, UP]),
             [
-                PresenceChange::Stops("announced a restart"),
+                PresenceChange::Stopping("announced a restart"),
                 PresenceChange::UpAgain
             ]
         );
-        let without_return = changes_of(&[UP, restarting, DOWN]);
+        let changes_without_return = changes_of(&[UP, restarting, DOWN]);
         assert_eq!(
-            without_return,
+            changes_without_return,
             [
-                PresenceChange::Stops("announced a restart"),
+                PresenceChange::Stopping("announced a restart"),
                 PresenceChange::Down("It failed.".to_owned())
             ]
         );
-        // A machine that stopped for good also raises the alarm, but was already logged as
-        // stopping.
+        // The alarm is also raised for a machine that announced a stop and has stopped. That
+        // machine is not logged as down, because it was already logged as stopping.
         let stopping = (Status::Leaving, "announced a stop", false);
         let stopped = (Status::Gone, "announced a stop, and has stopped", true);
         assert_eq!(
             changes_of(&[UP, stopping, stopped, stopped]),
-            [PresenceChange::Stops("announced a stop")]
+            [PresenceChange::Stopping("announced a stop")]
         );
     }
 
     #[test]
     fn a_machine_that_leaves_is_not_logged_as_down() {
-        let mut presence = Presence::default();
+        let mut presence = PresenceTracker::default();
         let mut changes_after = |observation, state| {
             let changes = presence.update(&snapshot(observation, state));
             changes
@@ -240,12 +241,12 @@ mod tests {
         assert_eq!(changes_after(UP, MemberState::Member), []);
         assert_eq!(
             changes_after(UP, MemberState::Leaving),
-            [PresenceChange::Leaves]
+            [PresenceChange::Leaving]
         );
         assert_eq!(changes_after(UP, MemberState::Leaving), []);
         assert_eq!(
             changes_after(DOWN, MemberState::Removed),
-            [PresenceChange::Left]
+            [PresenceChange::Removed]
         );
         assert_eq!(changes_after(DOWN, MemberState::Removed), []);
     }

@@ -1,10 +1,10 @@
-//! Tests the events that are derived from two consecutive snapshots.
+//! Tests the events that are derived from two consecutive snapshots of the cluster.
 
 use super::{
     ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, NumberedEvent, RecentEvents,
-    Repaired, Repairs, Stamp, between,
+    RepairAccumulator, RepairSummary, Stamp, events_between,
 };
-use crate::alarm::{Key, Subject};
+use crate::alarm::{AlarmKey, Subject};
 use crate::event::{AlarmSnapshot, EVENTS_KEPT, REPAIR_REPORT_INTERVAL_MS};
 use ringfort_base::id::NodeId;
 use ringfort_proto::alarm_code::Code;
@@ -13,14 +13,14 @@ use ringfort_proto::control::members::MemberState;
 
 fn member(status: Status) -> MemberSnapshot {
     let name = "n2".to_owned();
-    let reason = "gave no answer";
+    let status_reason = "gave no answer";
     let addresses = vec!["10.0.0.9:7400".to_owned()];
     MemberSnapshot {
         name,
         state: MemberState::Member,
         addresses,
         status,
-        status_reason: reason,
+        status_reason,
         drain_reason: None,
     }
 }
@@ -35,8 +35,8 @@ fn snapshot_of(member: Option<MemberSnapshot>) -> ClusterSnapshot {
     }
 }
 
-fn kinds(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Kind> {
-    between(before, after)
+fn event_kinds(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Kind> {
+    events_between(before, after)
         .iter()
         .map(|event| event.kind)
         .collect()
@@ -46,42 +46,42 @@ fn kinds(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Kind> {
 fn a_member_causes_events_when_it_joins_fails_returns_and_leaves() {
     let up = snapshot_of(Some(member(Status::Up)));
     assert_eq!(
-        kinds(&snapshot_of(None), &up),
+        event_kinds(&snapshot_of(None), &up),
         [Kind::MemberJoined, Kind::MemberUp]
     );
     assert_eq!(
-        kinds(&snapshot_of(None), &snapshot_of(Some(member(Status::Down)))),
+        event_kinds(&snapshot_of(None), &snapshot_of(Some(member(Status::Down)))),
         [Kind::MemberJoined],
         "it is on its way"
     );
-    assert!(between(&up, &up).is_empty());
+    assert!(events_between(&up, &up).is_empty());
     for (status, kind) in [
         (Status::Suspect, Kind::MemberSuspect),
         (Status::Down, Kind::MemberDown),
         (Status::Leaving, Kind::MemberStopping),
-        (Status::Gone, Kind::MemberGone),
+        (Status::Gone, Kind::MemberStopped),
     ] {
         let after = snapshot_of(Some(member(status)));
-        assert_eq!(kinds(&up, &after), [kind]);
-        assert_eq!(kinds(&after, &up), [Kind::MemberUp]);
+        assert_eq!(event_kinds(&up, &after), [kind]);
+        assert_eq!(event_kinds(&after, &up), [Kind::MemberUp]);
     }
-    let down = between(&up, &snapshot_of(Some(member(Status::Down))));
+    let down_events = events_between(&up, &snapshot_of(Some(member(Status::Down))));
     assert_eq!(
-        (down[0].node, &*down[0].text),
+        (down_events[0].node, &*down_events[0].text),
         (Some(NodeId(2)), "machine `n2` gave no answer")
     );
     let leaving = snapshot_of(Some(MemberSnapshot {
         state: MemberState::Leaving,
         ..member(Status::Up)
     }));
-    assert_eq!(kinds(&up, &leaving), [Kind::MemberLeaving]);
+    assert_eq!(event_kinds(&up, &leaving), [Kind::MemberLeaving]);
     let removed = snapshot_of(Some(MemberSnapshot {
         state: MemberState::Removed,
         ..member(Status::Down)
     }));
-    assert_eq!(kinds(&leaving, &removed), [Kind::MemberRemoved]);
-    assert!(between(&snapshot_of(None), &removed).is_empty());
-    assert!(between(&removed, &removed).is_empty());
+    assert_eq!(event_kinds(&leaving, &removed), [Kind::MemberRemoved]);
+    assert!(events_between(&snapshot_of(None), &removed).is_empty());
+    assert!(events_between(&removed, &removed).is_empty());
 }
 
 #[test]
@@ -90,16 +90,16 @@ fn a_change_of_address_is_reported_with_both_addresses() {
         addresses: vec![address.to_owned()],
         ..member(Status::Up)
     };
-    let moved = between(
+    let move_events = events_between(
         &snapshot_of(Some(member_at("10.0.0.2:7400"))),
         &snapshot_of(Some(member_at("10.0.0.7:7400"))),
     );
     assert_eq!(
-        (moved.len(), moved[0].kind, moved[0].node),
-        (1, Kind::MemberMoved, Some(NodeId(2)))
+        (move_events.len(), move_events[0].kind, move_events[0].node),
+        (1, Kind::MemberAddressChanged, Some(NodeId(2)))
     );
     assert_eq!(
-        moved[0].text,
+        move_events[0].text,
         "machine `n2` has another address: 10.0.0.7:7400, before 10.0.0.2:7400"
     );
     let removed = snapshot_of(Some(MemberSnapshot {
@@ -107,20 +107,23 @@ fn a_change_of_address_is_reported_with_both_addresses() {
         ..member_at("10.0.0.2:7400")
     }));
     assert_eq!(
-        kinds(&removed, &snapshot_of(Some(member_at("10.0.0.7:7400")))),
+        event_kinds(&removed, &snapshot_of(Some(member_at("10.0.0.7:7400")))),
         [Kind::MemberJoined]
     );
 }
 
 #[test]
 fn a_drain_is_reported_with_its_reason_and_its_end() {
-    let drained = |why: Option<&str>| {
+    let with_drain_reason = |reason: Option<&str>| {
         snapshot_of(Some(MemberSnapshot {
-            drain_reason: why.map(str::to_owned),
+            drain_reason: reason.map(str::to_owned),
             ..member(Status::Up)
         }))
     };
-    let drain_events = between(&drained(None), &drained(Some("a new disk")));
+    let drain_events = events_between(
+        &with_drain_reason(None),
+        &with_drain_reason(Some("a new disk")),
+    );
     assert_eq!(
         (drain_events[0].kind, &*drain_events[0].text),
         (
@@ -129,28 +132,37 @@ fn a_drain_is_reported_with_its_reason_and_its_end() {
         )
     );
     assert_eq!(
-        kinds(&drained(Some("a new disk")), &drained(Some("a new fan"))),
+        event_kinds(
+            &with_drain_reason(Some("a new disk")),
+            &with_drain_reason(Some("a new fan"))
+        ),
         [Kind::MemberDrained]
     );
     assert_eq!(
-        kinds(&drained(Some("a new fan")), &drained(None)),
+        event_kinds(
+            &with_drain_reason(Some("a new fan")),
+            &with_drain_reason(None)
+        ),
         [Kind::MemberUndrained]
     );
-    assert!(between(&drained(Some("a")), &drained(Some("a"))).is_empty());
+    assert!(
+        events_between(&with_drain_reason(Some("a")), &with_drain_reason(Some("a"))).is_empty()
+    );
 }
 
 #[test]
 fn a_change_of_owners_is_reported_from_plan_to_completion() {
-    let layout_snapshot = |staged, planned, settled, both, read_next| ClusterSnapshot {
-        staged_plan: staged,
-        layout: LayoutSnapshot {
-            reassigned_version: planned,
-            settled,
-            writing_to_both: both,
-            reading_from_new: read_next,
-        },
-        ..ClusterSnapshot::default()
-    };
+    let layout_snapshot =
+        |staged_plan, version, settled_partitions, writing, reading| ClusterSnapshot {
+            staged_plan,
+            layout: LayoutSnapshot {
+                reassigned_version: version,
+                settled_partitions,
+                writing_to_both: writing,
+                reading_from_new: reading,
+            },
+            ..ClusterSnapshot::default()
+        };
     let steps = [
         layout_snapshot(None, 1, 256, 0, 0),
         layout_snapshot(Some(4), 1, 256, 0, 0),
@@ -162,22 +174,22 @@ fn a_change_of_owners_is_reported_from_plan_to_completion() {
     ];
     let reported: Vec<Vec<Kind>> = steps
         .windows(2)
-        .map(|pair| kinds(&pair[0], &pair[1]))
+        .map(|pair| event_kinds(&pair[0], &pair[1]))
         .collect();
     let expected: [&[Kind]; 6] = [
         &[Kind::PlanStaged],
-        &[Kind::LayoutCommitted, Kind::LayoutPhase],
+        &[Kind::LayoutCommitted, Kind::LayoutPhaseChanged],
         &[],
-        &[Kind::LayoutPhase],
-        &[Kind::LayoutPhase],
-        &[Kind::LayoutAtRest],
+        &[Kind::LayoutPhaseChanged],
+        &[Kind::LayoutPhaseChanged],
+        &[Kind::LayoutSettled],
     ];
     assert_eq!(reported, expected);
-    assert_eq!(kinds(&steps[1], &steps[0]), [Kind::PlanCleared]);
-    // The whole transition happens between two snapshots.
+    assert_eq!(event_kinds(&steps[1], &steps[0]), [Kind::PlanCleared]);
+    // The whole move of partitions happens between two snapshots.
     assert_eq!(
-        kinds(&steps[0], &steps[6]),
-        [Kind::LayoutCommitted, Kind::LayoutAtRest]
+        event_kinds(&steps[0], &steps[6]),
+        [Kind::LayoutCommitted, Kind::LayoutSettled]
     );
 }
 
@@ -194,7 +206,7 @@ fn an_alarm_is_raised_and_cleared_once_even_if_its_text_changes() {
                     to_do: "Start it again.".to_owned(),
                 };
                 (
-                    Key {
+                    AlarmKey {
                         code: Code::MemberDown,
                         subject: Subject::Node(NodeId(*subject)),
                     },
@@ -206,19 +218,22 @@ fn an_alarm_is_raised_and_cleared_once_even_if_its_text_changes() {
     };
     let no_alarms = snapshot_with(&[]);
     let one_alarm = snapshot_with(&[(2, "2 is down")]);
-    assert_eq!(kinds(&no_alarms, &one_alarm), [Kind::AlarmRaised]);
-    assert!(between(&one_alarm, &snapshot_with(&[(2, "2 is still down")])).is_empty());
+    assert_eq!(event_kinds(&no_alarms, &one_alarm), [Kind::AlarmRaised]);
+    assert!(events_between(&one_alarm, &snapshot_with(&[(2, "2 is still down")])).is_empty());
     assert_eq!(
-        kinds(&one_alarm, &snapshot_with(&[(3, "3 is down")])),
+        event_kinds(&one_alarm, &snapshot_with(&[(3, "3 is down")])),
         [Kind::AlarmRaised, Kind::AlarmCleared]
     );
-    assert_eq!(between(&one_alarm, &no_alarms)[0].code, Some("member_down"));
     assert_eq!(
-        between(&no_alarms, &one_alarm)[0].text,
+        events_between(&one_alarm, &no_alarms)[0].code,
+        Some("member_down")
+    );
+    assert_eq!(
+        events_between(&no_alarms, &one_alarm)[0].text,
         "2 is down Start it again."
     );
     let cleared_text_at = |at_ms| {
-        between(
+        events_between(
             &one_alarm,
             &ClusterSnapshot {
                 at_ms,
@@ -241,19 +256,22 @@ fn an_alarm_is_raised_and_cleared_once_even_if_its_text_changes() {
 }
 
 #[test]
-fn a_subscriber_that_reconnects_gets_the_missed_events_or_a_gap() {
-    let event = || Event::of_cluster(Kind::LayoutAtRest, String::new());
-    let mut recent = RecentEvents::default();
+fn a_reconnecting_subscriber_gets_the_missed_events_or_learns_of_a_gap() {
+    let event = || Event::of_cluster(Kind::LayoutSettled, String::new());
+    let mut recent_events = RecentEvents::default();
     assert_eq!(
-        (recent.after(0).missed, recent.after(1).missed),
+        (
+            recent_events.replay_after(0).has_gap,
+            recent_events.replay_after(1).has_gap
+        ),
         (false, true)
     );
     for index in 0..EVENTS_KEPT as u64 + 10 {
-        recent.push(numbered(index + 1, event()));
+        recent_events.push(numbered_event(index + 1, event()));
     }
     let seqs_after = |seq| {
-        recent
-            .after(seq)
+        recent_events
+            .replay_after(seq)
             .events
             .iter()
             .map(|replayed| replayed.seq)
@@ -261,22 +279,23 @@ fn a_subscriber_that_reconnects_gets_the_missed_events_or_a_gap() {
     };
     let last_seq = EVENTS_KEPT as u64 + 10;
     assert_eq!(
-        (recent.last_seq(), seqs_after(last_seq - 2)),
+        (recent_events.last_seq(), seqs_after(last_seq - 2)),
         (last_seq, vec![last_seq - 1, last_seq])
     );
     assert_eq!(seqs_after(0).len(), EVENTS_KEPT);
     assert_eq!(
-        [9, 10, 11].map(|seq| recent.after(seq).missed),
+        [9, 10, 11].map(|seq| recent_events.replay_after(seq).has_gap),
         [true, false, false]
     );
-    assert!(recent.after(last_seq).events.is_empty());
-    assert!(!recent.after(last_seq).missed);
-    // A sequence number from an earlier process gets all stored events, with `missed` set.
-    assert!(recent.after(last_seq + 1).missed);
+    assert!(recent_events.replay_after(last_seq).events.is_empty());
+    assert!(!recent_events.replay_after(last_seq).has_gap);
+    // A sequence number from an earlier process gets all stored events, and the replay reports a
+    // gap.
+    assert!(recent_events.replay_after(last_seq + 1).has_gap);
     assert!(seqs_after(last_seq + 1).len() == EVENTS_KEPT);
 }
 
-fn numbered(seq: u64, event: Event) -> NumberedEvent {
+fn numbered_event(seq: u64, event: Event) -> NumberedEvent {
     NumberedEvent {
         seq,
         at_ms: seq,
@@ -287,24 +306,27 @@ fn numbered(seq: u64, event: Event) -> NumberedEvent {
 }
 
 #[test]
-fn transient_events_do_not_push_entries_of_the_timeline_out() {
-    let mut recent = RecentEvents::default();
-    for kind in [Kind::MemberDown, Kind::LayoutPhase] {
+fn transient_events_do_not_evict_persistent_events() {
+    let mut recent_events = RecentEvents::default();
+    for kind in [Kind::MemberDown, Kind::LayoutPhaseChanged] {
         for _ in 0..EVENTS_KEPT + 10 {
-            recent.push(numbered(
-                recent.last_seq() + 1,
+            recent_events.push(numbered_event(
+                recent_events.last_seq() + 1,
                 Event::of_cluster(kind, String::new()),
             ));
         }
     }
     assert!(
-        recent
-            .persistent()
+        recent_events
+            .persistent_events()
             .map(|entry| entry.seq)
             .eq(11..=EVENTS_KEPT as u64 + 10)
     );
     assert_eq!(
-        (recent.after(0).events.len(), recent.events.len()),
+        (
+            recent_events.replay_after(0).events.len(),
+            recent_events.events.len()
+        ),
         (EVENTS_KEPT, 2 * EVENTS_KEPT)
     );
 }
@@ -325,55 +347,58 @@ fn a_new_leader_a_pause_and_a_recovery_are_reported() {
         leader: Some((NodeId(node), term)),
         ..ClusterSnapshot::default()
     };
-    assert_eq!(kinds(&led_by(1, 3), &led_by(2, 4)), [Kind::LeaderChanged]);
-    assert!(between(&led_by(1, 3), &led_by(1, 5)).is_empty());
-    assert!(between(&ClusterSnapshot::default(), &led_by(1, 1)).is_empty());
+    assert_eq!(
+        event_kinds(&led_by(1, 3), &led_by(2, 4)),
+        [Kind::LeaderChanged]
+    );
+    assert!(events_between(&led_by(1, 3), &led_by(1, 5)).is_empty());
+    assert!(events_between(&ClusterSnapshot::default(), &led_by(1, 1)).is_empty());
     let paused = ClusterSnapshot {
         handoff_pause_reason: Some("a backup".to_owned()),
         ..ClusterSnapshot::default()
     };
     assert_eq!(
-        kinds(&ClusterSnapshot::default(), &paused),
+        event_kinds(&ClusterSnapshot::default(), &paused),
         [Kind::HandoffPaused]
     );
     assert_eq!(
-        kinds(&paused, &ClusterSnapshot::default()),
+        event_kinds(&paused, &ClusterSnapshot::default()),
         [Kind::HandoffResumed]
     );
-    let recovering_from = |why: &str| ClusterSnapshot {
-        recovering: Some((NodeId(2), why.to_owned())),
+    let recovering_from = |reason: &str| ClusterSnapshot {
+        data_recovery: Some((NodeId(2), reason.to_owned())),
         ..ClusterSnapshot::default()
     };
     assert_eq!(
-        kinds(&ClusterSnapshot::default(), &recovering_from("a")),
+        event_kinds(&ClusterSnapshot::default(), &recovering_from("a")),
         [Kind::RecoveryBegun]
     );
-    assert!(between(&recovering_from("a"), &recovering_from("a; b")).is_empty());
+    assert!(events_between(&recovering_from("a"), &recovering_from("a; b")).is_empty());
     assert_eq!(
-        kinds(&recovering_from("a"), &ClusterSnapshot::default()),
+        event_kinds(&recovering_from("a"), &ClusterSnapshot::default()),
         [Kind::RecoveryEnded]
     );
 }
 
 fn observe_each_second(
-    repairs: &mut Repairs,
+    repairs: &mut RepairAccumulator,
     from_ms: u64,
-    counts: &[u64],
-) -> Vec<Option<Repaired>> {
-    counts
+    repaired_totals: &[u64],
+) -> Vec<Option<RepairSummary>> {
+    repaired_totals
         .iter()
         .zip(0..)
-        .map(|(count, second)| repairs.observe(*count, from_ms + second * 1000))
+        .map(|(repaired_total, second)| repairs.observe(*repaired_total, from_ms + second * 1000))
         .collect()
 }
 
 #[test]
 fn repairs_are_reported_once_they_pause() {
-    let mut repairs = Repairs::default();
+    let mut repairs = RepairAccumulator::default();
     let reported = observe_each_second(&mut repairs, 0, &[0, 0, 0, 0, 2, 5, 5, 5, 5, 5]);
     let mut expected = vec![None; 10];
-    expected[8] = Some(Repaired {
-        keys: 5,
+    expected[8] = Some(RepairSummary {
+        key_count: 5,
         bursts: 1,
         duration_ms: 1_000,
     });
@@ -385,8 +410,8 @@ fn repairs_are_reported_once_they_pause() {
     );
     assert_eq!(
         reported[3],
-        Some(Repaired {
-            keys: 4,
+        Some(RepairSummary {
+            key_count: 4,
             bursts: 1,
             duration_ms: 0
         })
@@ -395,27 +420,31 @@ fn repairs_are_reported_once_they_pause() {
 
 #[test]
 fn frequent_repairs_are_summed_into_one_entry_per_interval() {
-    let mut repairs = Repairs::default();
-    let mut count = 0;
+    let mut repairs = RepairAccumulator::default();
+    let mut repaired_total = 0;
     let mut reported = Vec::new();
     for second in 0..600 {
-        count += u64::from(second % 5 == 0) * 3;
-        reported.extend(repairs.observe(count, second * 1000));
+        repaired_total += u64::from(second % 5 == 0) * 3;
+        reported.extend(repairs.observe(repaired_total, second * 1000));
     }
-    let times: Vec<_> = reported.iter().map(|reported| reported.bursts).collect();
-    assert_eq!(times, [1, 24, 24, 24, 24], "{reported:?}");
+    let burst_counts: Vec<_> = reported.iter().map(|reported| reported.bursts).collect();
+    assert_eq!(burst_counts, [1, 24, 24, 24, 24], "{reported:?}");
     assert_eq!(
         reported[1],
-        Repaired {
-            keys: 72,
+        RepairSummary {
+            key_count: 72,
             bursts: 24,
             duration_ms: 115_000
         }
     );
     let unreported = repairs.take_unreported().unwrap();
     assert_eq!(
-        reported.iter().map(|reported| reported.keys).sum::<u64>() + unreported.keys,
-        count,
+        reported
+            .iter()
+            .map(|reported| reported.key_count)
+            .sum::<u64>()
+            + unreported.key_count,
+        repaired_total,
         "none is lost"
     );
     let text = Event::repaired(NodeId(2), "n2", reported[1]).text;

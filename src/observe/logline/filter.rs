@@ -1,10 +1,11 @@
-//! Filters log lines. A regular expression has a bounded compiled size and matches in linear time.
+//! Filters log lines. A search may contain a user's regular expression, which is safe because its
+//! compiled size is bounded and it matches in linear time.
 
 use regex_automata::util::prefilter::Prefilter;
 use regex_automata::util::syntax;
 use regex_automata::{MatchKind, Span, meta};
 
-use crate::logline::{LogRecord, head, path_bit};
+use crate::logline::{LogRecord, parse_head, path_bit};
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 use ringfort_base::search::Phrase;
 use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
@@ -18,10 +19,11 @@ const LOG_REGEX_DEPTH_MAX: u32 = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SearchError {
+    /// The search parameter that `what` names is too long.
     #[error("`{what}` has more than {LOG_SEARCH_BYTES_MAX} bytes; look for less")]
     TooLong { what: &'static str },
     #[error("`regex` is not an expression that can be used: {reason}")]
-    Regex { reason: String },
+    InvalidRegex { reason: String },
 }
 
 #[derive(Debug)]
@@ -34,9 +36,9 @@ pub struct Filter {
     word_prefilter: Option<meta::Regex>,
     /// Searches encoded lines for bytes that every match of `regex` contains.
     regex_prefilter: Option<Prefilter>,
-    /// Only lines after this position match.
+    /// Only lines whose sort key is greater than this key match.
     pub after: Option<Key>,
-    /// Only lines before this position match.
+    /// Only lines whose sort key is less than this key match.
     pub before: Option<Key>,
 }
 
@@ -50,7 +52,7 @@ impl Filter {
         check_length("regex", search.regex.as_deref())?;
         check_length("target", search.target.as_deref())?;
 
-        let regex = search.regex.as_deref().map(compile).transpose()?;
+        let regex = search.regex.as_deref().map(compile_regex).transpose()?;
         let regex_prefilter = search.regex.as_deref().and_then(regex_prefilter);
 
         let text = search.text.as_deref().unwrap_or_default();
@@ -65,24 +67,27 @@ impl Filter {
         })
     }
 
-    /// The number of the least important level that matches.
+    /// The highest level number that matches. Less severe levels have higher numbers.
     pub fn level_max(&self) -> u8 {
         self.search.level.map_or(u8::MAX, Level::number)
     }
 
-    /// The Bloom filter bits that the target of every matching line has.
+    /// The bits that every matching line sets in the Bloom filter of log targets (module paths).
     pub fn target_bits(&self) -> u128 {
         self.search.target.as_deref().map_or(0, path_bit)
     }
 
     /// The lowest hybrid logical clock timestamp that can match.
-    pub fn since(&self) -> u64 {
-        let since = self.search.since_ms.map_or(0, |ms| Stamp::of_ms(ms).0);
+    pub fn min_timestamp(&self) -> u64 {
+        let since = self
+            .search
+            .since_ms
+            .map_or(0, |ms| Stamp::start_of_ms(ms).0);
         since.max(self.after.map_or(0, |after| after.stamp.0))
     }
 
     /// The highest hybrid logical clock timestamp that can match.
-    pub fn until(&self) -> u64 {
+    pub fn max_timestamp(&self) -> u64 {
         let until = self
             .search
             .until_ms
@@ -107,7 +112,7 @@ impl Filter {
 
     /// Whether an encoded line matches.
     pub fn matches(&self, line: &[u8]) -> bool {
-        let Some(head) = head(line).filter(|head| self.matches_key(head.key)) else {
+        let Some(head) = parse_head(line).filter(|head| self.matches_key(head.key)) else {
             return false;
         };
         if head.level.number() > self.level_max() || !self.may_match_block(line) {
@@ -121,7 +126,7 @@ impl Filter {
     }
 
     fn matches_key(&self, key: Key) -> bool {
-        (self.since()..=self.until()).contains(&key.stamp.0)
+        (self.min_timestamp()..=self.max_timestamp()).contains(&key.stamp.0)
             && self.after.is_none_or(|after| key > after)
             && self.before.is_none_or(|before| key < before)
     }
@@ -157,7 +162,7 @@ pub(crate) fn check_length(what: &'static str, value: Option<&str>) -> Result<()
 }
 
 /// Compiles an expression with limits on its size and depth.
-pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
+pub fn compile_regex(regex: &str) -> Result<meta::Regex, SearchError> {
     let config = meta::Config::new()
         .nfa_size_limit(Some(LOG_REGEX_BYTES_MAX))
         .onepass_size_limit(Some(LOG_REGEX_BYTES_MAX))
@@ -179,7 +184,7 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
             .last()
             .unwrap_or_default()
             .trim_start_matches("error: ");
-        SearchError::Regex {
+        SearchError::InvalidRegex {
             reason: last_line.to_owned(),
         }
     })
@@ -196,7 +201,8 @@ fn display_text(record: &LogRecord) -> String {
     let fields = String::from_iter(record.fields.iter().map(format_field));
     let spans = record.spans.join(" › ");
     let console_text = match (record.fields.get("by"), record.fields.get("what")) {
-        // The console shows only these fields of an audit line.
+        // This is a line of the audit log, of which the console shows only the fields `by`, `what`
+        // and `from`.
         (Some(by), Some(what)) => {
             let from = record
                 .fields
@@ -210,20 +216,20 @@ fn display_text(record: &LogRecord) -> String {
     format!("{message} {spans}{fields} {target}\n{console_text} {target}")
 }
 
-/// Builds a search for the longest ASCII word of a text, in any letter case. It works on encoded
-/// lines, because JSON escaping does not change such a word.
+/// Builds a case-insensitive regex for the longest ASCII word of `text`. The regex can search
+/// JSON-encoded lines directly, because JSON escaping does not change such a word.
 fn word_prefilter(text: &str) -> Result<Option<meta::Regex>, SearchError> {
     let words = text
         .split(|c: char| !c.is_ascii_alphanumeric())
         .filter(|word| !word.is_empty());
     words
         .max_by_key(|word| word.len())
-        .map(|word| compile(&format!("(?i){word}")))
+        .map(|word| compile_regex(&format!("(?i){word}")))
         .transpose()
 }
 
-/// Builds a search for the prefix that every match of `regex` has. Returns `None` if JSON escaping
-/// could have changed that prefix.
+/// Builds a fast search of JSON-encoded lines for the literal prefix that every match of `regex`
+/// has. Returns `None` if JSON escaping could have changed that prefix.
 fn regex_prefilter(regex: &str) -> Option<Prefilter> {
     let mut after_backslash = false;
     for c in regex.chars() {

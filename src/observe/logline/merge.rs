@@ -1,6 +1,6 @@
 //! Merges the log lines of several nodes into one page in causal order. A node that stopped its
-//! search early reports how far it got. The page ends at that point, so continuing from the cursor
-//! skips no line.
+//! search early reports how far it got. The page ends at the point that every node has reached, so
+//! continuing from the cursor skips no line.
 
 use crate::logline::LogRecord;
 use ringfort_base::sort;
@@ -16,14 +16,14 @@ pub struct NodeRecords {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Merged {
+pub struct MergedPage {
     /// The records in chronological order, whatever the direction of the search.
     pub records: Vec<LogRecord>,
     /// The cursor for the next page; `None` at the end.
-    pub next: Option<Key>,
+    pub next_cursor: Option<Key>,
 }
 
-pub fn merge(node_results: Vec<NodeRecords>, direction: Direction, lines_max: usize) -> Merged {
+pub fn merge(node_results: Vec<NodeRecords>, direction: Direction, lines_max: usize) -> MergedPage {
     // The page is complete only up to the point that all nodes have searched.
     let stop_points = node_results.iter().filter_map(|result| result.stopped_at);
     let searched_until = match direction {
@@ -38,13 +38,13 @@ pub fn merge(node_results: Vec<NodeRecords>, direction: Direction, lines_max: us
     sort::by_key(&mut records, LogRecord::key);
     records.dedup_by_key(|record| record.key());
 
-    let mut next = None;
+    let mut next_cursor = None;
     if let Some(searched_until) = searched_until {
         match direction {
             Direction::Forward => records.retain(|record| record.stamp <= searched_until),
             Direction::Backward => records.retain(|record| record.stamp >= searched_until),
         }
-        next = Some(match direction {
+        next_cursor = Some(match direction {
             Direction::Forward => Key {
                 stamp: searched_until,
                 node: ringfort_base::id::NodeId(u64::MAX),
@@ -55,16 +55,19 @@ pub fn merge(node_results: Vec<NodeRecords>, direction: Direction, lines_max: us
     }
 
     if records.len() > lines_max {
-        let excess = records.len() - lines_max;
+        let excess_count = records.len() - lines_max;
         match direction {
             Direction::Forward => records.truncate(lines_max),
-            Direction::Backward => drop(records.drain(..excess)),
+            Direction::Backward => drop(records.drain(..excess_count)),
         }
-        next = match direction {
+        next_cursor = match direction {
             Direction::Forward => records.last().map(LogRecord::key),
             Direction::Backward => records.first().map(LogRecord::key),
         };
     }
 
-    Merged { records, next }
+    MergedPage {
+        records,
+        next_cursor,
+    }
 }

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 
 use crate::logline::filter::Filter;
 use crate::logline::merge::NodeRecords;
-use crate::logline::{LogRecord, head, merge, path_bit, target_bits, text};
+use crate::logline::{LogRecord, merge, parse_head, path_bit, target_bits, text};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LOG_LINE_BYTES_MAX;
 use ringfort_proto::diagnostics::search::{Direction, Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
-fn record(stamp: u64, node: u64, n: u64) -> LogRecord {
+fn record(stamp: u64, node: u64, sequence: u64) -> LogRecord {
     LogRecord {
         stamp: Stamp(stamp),
         node: NodeId(node),
-        n,
+        n: sequence,
         level: Level::Info,
         target: "ringfort::store::journal".to_owned(),
         message: "journal \"replayed\"\u{1b}[31m".to_owned(),
@@ -33,7 +33,7 @@ fn a_line_matches_the_golden_format_of_the_first_release() {
         LogRecord::parse(&line),
         Some(record(0x019a_c2d5_6b00_0001, 3, 17))
     );
-    let line_head = head(&line).unwrap();
+    let line_head = parse_head(&line).unwrap();
     assert_eq!(line_head.key.to_string(), "019ac2d56b000001.3.17");
     assert_eq!(Key::parse("019ac2d56b000001.3.17"), Some(line_head.key));
     assert_eq!(
@@ -52,11 +52,11 @@ fn truncated_or_malformed_lines_and_keys_do_not_parse() {
     for len in 0..line.len() {
         assert_eq!(LogRecord::parse(&line[..len]), None, "{len}");
         assert!(
-            head(&line[..len]).is_none() || line[..len].ends_with(b"}"),
+            parse_head(&line[..len]).is_none() || line[..len].ends_with(b"}"),
             "{len}"
         );
     }
-    for invalid in [
+    for invalid_text in [
         "",
         "{}",
         "[]",
@@ -66,21 +66,21 @@ fn truncated_or_malformed_lines_and_keys_do_not_parse() {
     ] {
         assert_eq!(
             (
-                head(invalid.as_bytes()),
-                LogRecord::parse(invalid.as_bytes())
+                parse_head(invalid_text.as_bytes()),
+                LogRecord::parse(invalid_text.as_bytes())
             ),
             (None, None),
-            "{invalid}"
+            "{invalid_text}"
         );
     }
-    for invalid in [
+    for invalid_text in [
         "",
         "1.2.3",
         "019ac2d56b000001.3",
         "019ac2d56b000001.3.4.5",
         "019AC2D56B000001.3.4",
     ] {
-        assert_eq!(Key::parse(invalid), None, "{invalid}");
+        assert_eq!(Key::parse(invalid_text), None, "{invalid_text}");
     }
 }
 
@@ -107,7 +107,7 @@ fn any_record_fits_into_a_line() {
             "{}",
             parsed.message
         );
-        assert!(head(&line).is_some(), "{}", parsed.message);
+        assert!(parse_head(&line).is_some(), "{}", parsed.message);
     }
 }
 
@@ -116,27 +116,30 @@ fn timestamps_respect_causality_and_ignore_a_clock_that_is_far_ahead() {
     let mut local = Stamp::default();
     let mut remote = Stamp::default();
     local = local.next(5000);
-    // The other clock is a second behind, but its later timestamps still sort after the local
-    // timestamp.
+    // The remote wall clock is a second behind. But once the remote node has received `local`, its
+    // hybrid logical clock timestamps sort after `local`.
     remote = remote.receive(local, 4000).next(4000);
     assert!(remote > local);
     assert!(remote.ms() == 5000);
     assert!(remote.next(4000) > remote);
     assert_eq!(remote.next(9000).ms(), 9000);
     assert_eq!(
-        remote.receive(Stamp::of_ms(64_001), 4000),
+        remote.receive(Stamp::start_of_ms(64_001), 4000),
         remote,
         "more than a minute ahead"
     );
-    assert_eq!(remote.receive(Stamp::of_ms(64_000), 4000).ms(), 64_000);
+    assert_eq!(
+        remote.receive(Stamp::start_of_ms(64_000), 4000).ms(),
+        64_000
+    );
     assert_eq!(Stamp(u64::MAX).next(5), Stamp(u64::MAX));
 }
 
 #[test]
 fn terminal_control_sequences_are_escaped() {
     let control_sequences = "\u{1b}[2J\u{1b}]0;title\u{7}\r\u{8}\u{9b}31m\u{202e}abc\u{200b}\u{2028}<script>\n2026 ERROR forged";
-    let escaped = text::one_line(control_sequences);
-    assert!(escaped.chars().all(text::is_harmless), "{escaped}");
+    let escaped = text::escape_single_line(control_sequences);
+    assert!(escaped.chars().all(text::is_safe_to_display), "{escaped}");
     assert!(escaped.contains("\\u{1b}[2J"), "{escaped}");
     assert!(
         escaped.contains("<script>\\n2026 ERROR forged"),
@@ -144,12 +147,15 @@ fn terminal_control_sequences_are_escaped() {
     );
     let lines = text::escape_multiline("panic\nat a.rs\n\u{1b}[1m");
     assert_eq!(lines, "panic\n    at a.rs\n    \\u{1b}[1m");
-    assert_eq!(text::from_bytes(b"a\xff\xfe\xc3\xa9"), "a\\xff\\xfe\u{e9}");
-    let mut long = "é".repeat(100);
-    text::truncate(&mut long, 50);
-    assert!(long.len() <= 50, "{long}");
-    assert!(long.ends_with("… (200 bytes in all)"), "{long}");
-    let line = text::format_line(&record(Stamp::of_ms(1_795_188_990_123).0, 1, 1), "n1");
+    assert_eq!(
+        text::escape_invalid_utf8(b"a\xff\xfe\xc3\xa9"),
+        "a\\xff\\xfe\u{e9}"
+    );
+    let mut long_text = "é".repeat(100);
+    text::truncate(&mut long_text, 50);
+    assert!(long_text.len() <= 50, "{long_text}");
+    assert!(long_text.ends_with("… (200 bytes in all)"), "{long_text}");
+    let line = text::format_line(&record(Stamp::start_of_ms(1_795_188_990_123).0, 1, 1), "n1");
     assert!(
         line.starts_with(
             "2026-11-20T15:36:30.123Z INFO  n1 ringfort::store::journal: start: journal"
@@ -173,7 +179,7 @@ fn matches(search: LineSearch, record: &LogRecord) -> bool {
 
 #[test]
 fn every_search_criterion_filters_records() {
-    let sample_record = record(Stamp::of_ms(5000).0, 1, 1);
+    let sample_record = record(Stamp::start_of_ms(5000).0, 1, 1);
     let text = |text: &str| LineSearch {
         text: Some(text.to_owned()),
         ..LineSearch::default()
@@ -210,7 +216,7 @@ fn every_search_criterion_filters_records() {
             "{matching_search:?}"
         );
     }
-    for other_search in [
+    for non_matching_search in [
         text("journals"),
         text("groups=13"),
         regex("^replayed"),
@@ -220,8 +226,8 @@ fn every_search_criterion_filters_records() {
         target("ringfort::store::journal::x"),
     ] {
         assert!(
-            !matches(other_search.clone(), &sample_record),
-            "{other_search:?}"
+            !matches(non_matching_search.clone(), &sample_record),
+            "{non_matching_search:?}"
         );
     }
     let level = |level| LineSearch {
@@ -290,14 +296,14 @@ fn pages_of_several_nodes_merge_in_causal_order_without_gaps() {
                 records.reverse();
             }
             records.truncate(limit);
-            let reached = if has_more {
+            let stopped_at = if has_more {
                 records.last().map(|last| last.stamp)
             } else {
                 None
             };
             NodeRecords {
                 records,
-                stopped_at: reached,
+                stopped_at,
             }
         };
     for (direction, limit) in [
@@ -305,7 +311,7 @@ fn pages_of_several_nodes_merge_in_causal_order_without_gaps() {
         (Direction::Backward, 7),
         (Direction::Forward, 1000),
     ] {
-        let mut collected = Vec::new();
+        let mut collected_records = Vec::new();
         let mut cursor = None;
         loop {
             let (after, before) = match direction {
@@ -317,14 +323,14 @@ fn pages_of_several_nodes_merge_in_causal_order_without_gaps() {
                 .collect();
             let merged = merge::merge(node_results, direction, limit);
             match direction {
-                Direction::Forward => collected.extend(merged.records),
-                Direction::Backward => drop(collected.splice(0..0, merged.records)),
+                Direction::Forward => collected_records.extend(merged.records),
+                Direction::Backward => drop(collected_records.splice(0..0, merged.records)),
             }
-            cursor = merged.next;
+            cursor = merged.next_cursor;
             if cursor.is_none() {
                 break;
             }
         }
-        assert_eq!(collected, all_records, "{direction:?} {limit}");
+        assert_eq!(collected_records, all_records, "{direction:?} {limit}");
     }
 }

@@ -23,13 +23,13 @@ pub fn truncate(text: &mut String, bytes_max: usize) {
 }
 
 /// Whether a character is safe to display unescaped.
-pub fn is_harmless(c: char) -> bool {
+pub fn is_safe_to_display(c: char) -> bool {
     let is_invisible_or_reorders = matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{61c}');
     !c.is_control() && !is_invisible_or_reorders && !('\u{e0000}'..='\u{e0fff}').contains(&c)
 }
 
 /// Decodes bytes as UTF-8, and shows each invalid byte in the form `\xff`.
-pub fn from_bytes(bytes: &[u8]) -> String {
+pub fn escape_invalid_utf8(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());
@@ -45,7 +45,7 @@ pub fn from_bytes(bytes: &[u8]) -> String {
 pub fn escape_unsafe(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if is_harmless(c) || c == '\n' || c == '\t' {
+        if is_safe_to_display(c) || c == '\n' || c == '\t' {
             escaped.push(c)
         } else {
             escaped.extend(c.escape_default())
@@ -54,8 +54,8 @@ pub fn escape_unsafe(text: &str) -> String {
     escaped
 }
 
-/// Escapes all texts of a log record. Also removes request data that an older release quoted in the
-/// message.
+/// Escapes all strings of a log record. If the record comes from an older release that quoted
+/// request data in the message, that data is removed.
 pub fn sanitize_record(mut record: LogRecord) -> LogRecord {
     migrate::quotes::remove(&mut record.message);
     let fields = record
@@ -77,7 +77,7 @@ pub fn sanitize_record(mut record: LogRecord) -> LogRecord {
 }
 
 /// Like [`escape_unsafe`], but also escapes line feeds and tabs, so that the result is one line.
-pub fn one_line(text: &str) -> String {
+pub fn escape_single_line(text: &str) -> String {
     escape(text, false)
 }
 
@@ -93,7 +93,7 @@ fn escape(text: &str, keep_lines: bool) -> String {
         match c {
             '\n' if keep_lines => escaped.push_str("\n    "),
             '\t' if keep_lines => escaped.push(c),
-            c if is_harmless(c) => escaped.push(c),
+            c if is_safe_to_display(c) => escaped.push(c),
             c => escaped.extend(c.escape_default()),
         }
     }
@@ -102,26 +102,31 @@ fn escape(text: &str, keep_lines: bool) -> String {
 
 /// Formats a log record without its time, level and node: `target: span: message name=value`.
 pub fn format_body(record: &LogRecord) -> String {
-    let mut formatted = one_line(&record.target);
+    let mut formatted = escape_single_line(&record.target);
     formatted.push_str(": ");
     for span in &record.spans {
-        formatted.push_str(&one_line(span));
+        formatted.push_str(&escape_single_line(span));
         formatted.push_str(": ");
     }
     formatted.push_str(&escape_multiline(&record.message));
     for (name, value) in &record.fields {
-        let _infallible = write!(formatted, " {}={}", one_line(name), escape_multiline(value));
+        let _infallible = write!(
+            formatted,
+            " {}={}",
+            escape_single_line(name),
+            escape_multiline(value)
+        );
     }
     formatted
 }
 
 /// Formats a log record as a line for a terminal.
-pub fn format_line(record: &LogRecord, name_of_node: &str) -> String {
+pub fn format_line(record: &LogRecord, node_name: &str) -> String {
     let timestamp = time::rfc3339(record.stamp.ms());
     let level = record.level.name().to_uppercase();
     format!(
         "{timestamp} {level:<5} {} {}",
-        one_line(name_of_node),
+        escape_single_line(node_name),
         format_body(record)
     )
 }

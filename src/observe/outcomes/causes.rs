@@ -1,6 +1,10 @@
-//! Groups symptoms (faults and trends) by their cause. Symptom B is an effect of symptom A if B's
-//! component uses A's component, and their start times are compatible. The symptom closest to the
-//! root cause is the lead of its group.
+//! Groups symptoms by their cause. A symptom is a fault (calls that fail or are slow) or a lasting
+//! change of a rate. Symptom B is an effect of symptom A if B's component uses A's component, and
+//! their start times (onsets) are compatible. The symptom closest to the root cause is called the
+//! lead of its group.
+//!
+//! A component is, for example, a bucket, an external server, or an export (a function of the
+//! deployed app). The handler is the export that serves the app's HTTP requests.
 
 #[cfg(test)]
 mod tests;
@@ -12,7 +16,7 @@ use super::faults::{self, FAILS, Faults, SLOWED};
 use super::history::STEP_S;
 use super::traffic::Traffic;
 use super::trends::{self, Trend};
-use super::{HANDLER, JOB_PUTS, JOB_TAKES, JOB_TRIES, Meaning, SERVER};
+use super::{HTTP_HANDLER_EXPORT, JOB_ATTEMPTS, JOB_PUTS, JOB_TAKES, KIND_SERVER, ResultCategory};
 use ringfort_base::sort;
 use ringfort_proto::resource::{Resource, ResourceKind};
 
@@ -20,12 +24,13 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 const RELATED_WITHIN_S: u64 = 60;
 /// A failure and the failure that it causes are recorded at most two sampling steps apart.
 const SAME_ONSET_S: u64 = 2 * STEP_S;
-/// The minimum number of calls in one sampling step that shows that a fallen rate has recovered.
+/// A rate that has fallen counts as recovered only if the latest sampling step has at least this
+/// many calls.
 const RECOVERY_CALLS_MIN: f64 = 10.0;
 
 /// A group of symptoms that probably have one cause.
 #[derive(Debug, Clone)]
-pub struct Cause {
+pub struct SymptomGroup {
     /// The symptom that is closest to the cause.
     pub lead: Trend,
     /// The symptoms that follow from the lead, the nearest effect first.
@@ -35,11 +40,11 @@ pub struct Cause {
 }
 
 /// Groups the current symptoms by their cause. Groups with failures come first.
-pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
+pub fn group_symptoms(traffic: &Traffic, dependencies: &Dependencies) -> Vec<SymptomGroup> {
     let explains = |cause: &Trend, effect: &Trend| explains(traffic, dependencies, cause, effect);
-    let mut symptoms = symptoms(traffic, &explains);
+    let mut symptoms = find_symptoms(traffic, &explains);
 
-    let mut causes: Vec<Cause> = Vec::new();
+    let mut causes: Vec<SymptomGroup> = Vec::new();
     while !symptoms.is_empty() {
         // Start at the most informative symptom and follow its causes. Remove each cause from
         // `symptoms`, because there can be a cycle: a worker may put jobs into its own queue.
@@ -59,14 +64,14 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
             chain.push(symptoms.remove(index));
         }
 
-        causes.push(Cause {
+        causes.push(SymptomGroup {
             lead: chain.remove(0),
             effects: chain,
             related: Vec::new(),
         });
     }
 
-    // Merge the chains that are related although neither explains the other.
+    // Merge two chains if they are related, even though neither explains the other.
     let mut groups = Vec::new();
     while !causes.is_empty() {
         let mut group = causes.remove(0);
@@ -74,7 +79,7 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
             .iter()
             .position(|other| group.is_related_to(other, dependencies))
         {
-            group.absorb(causes.remove(index));
+            group.add_as_related(causes.remove(index));
         }
         groups.push(group);
     }
@@ -89,7 +94,7 @@ fn closest_cause(
     effect: &Trend,
     explains: &dyn Fn(&Trend, &Trend) -> bool,
 ) -> Option<usize> {
-    let count = |trend: &Trend| {
+    let recent_calls = |trend: &Trend| {
         traffic
             .total(&|series| *series == trend.series, RELATED_WITHIN_S)
             .calls
@@ -97,7 +102,7 @@ fn closest_cause(
     let distance = |symptom: &Trend| {
         (
             symptom.age_s.abs_diff(effect.age_s) / SAME_ONSET_S,
-            (count(symptom) - count(effect)).abs(),
+            (recent_calls(symptom) - recent_calls(effect)).abs(),
         )
     };
 
@@ -117,55 +122,57 @@ fn closest_cause(
     closest.map(|(index, ..)| index)
 }
 
-fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec<Trend> {
+/// All current faults and trends, the most informative first. A fault that may be routine is
+/// included only if it explains another symptom.
+fn find_symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec<Trend> {
     let Faults {
         certain: mut symptoms,
-        mut possible,
+        possible: mut possible_faults,
     } = faults::find(traffic);
     sort::by_key(&mut symptoms, |symptom| {
         (
             symptom.change != FAILS,
-            !symptom.series.is_request(),
+            !symptom.series.is_client_request(),
             std::cmp::Reverse(symptom.age_s),
         )
     });
 
     // Drop the trends that a failure already implies (more failures, fewer successes), and the
     // trends that have ended.
-    let mut trends = trends::find(&traffic.counts);
+    let mut trends = trends::find_trends(&traffic.counts);
     trends.retain(|trend| {
-        let has_fault = symptoms
-            .iter()
-            .any(|symptom| symptom.change == FAILS && symptom.series.is_sibling_of(&trend.series));
+        let has_fault = symptoms.iter().any(|symptom| {
+            symptom.change == FAILS && symptom.series.counts_same_calls_as(&trend.series)
+        });
         !(has_fault && (trend.series.is_failure() || trend.is_fall()) || is_over(traffic, trend))
     });
 
     // Sort a change in the request rate before a change in the work that those requests cause.
     sort::by_key(&mut trends, |symptom| {
         (
-            symptom.series.meaning(),
+            symptom.series.result_category(),
             !symptom.is_fall(),
-            symptom.series.stage(),
-            !symptom.series.is_request(),
+            symptom.series.processing_stage(),
+            !symptom.series.is_client_request(),
         )
     });
 
-    possible.retain(|symptom| {
+    possible_faults.retain(|symptom| {
         symptom.change == SLOWED || trends.iter().all(|trend| trend.series != symptom.series)
     });
     symptoms.extend(trends);
 
-    while let Some(index) = possible
+    while let Some(index) = possible_faults
         .iter()
         .position(|symptom| symptoms.iter().any(|effect| explains(symptom, effect)))
     {
-        symptoms.push(possible.remove(index));
+        symptoms.push(possible_faults.remove(index));
     }
     symptoms
 }
 
-/// Whether a trend has ended. The comparison of rates lags, and would report an outage for another
-/// minute after its end.
+/// Whether a trend has ended. This check is needed because trend detection lags, and would report
+/// an outage for another minute after its end.
 fn is_over(traffic: &Traffic, trend: &Trend) -> bool {
     if trend.series.is_failure() {
         return faults::has_ended(traffic, &trend.series);
@@ -187,7 +194,7 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     };
     let is_timing_plausible = cause.age_s + cause.uncertainty_s + RELATED_WITHIN_S >= effect.age_s;
-    let is_backlog = effect.series.meaning() == Meaning::Backlog;
+    let is_backlog = effect.series.result_category() == ResultCategory::Backlog;
     if !is_timing_plausible || !(effect.is_bad() || is_backlog) {
         return false;
     }
@@ -199,8 +206,9 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
-    // Missing keys are an effect, never the cause, of a failure of the export that refreshes them.
-    let is_miss = |trend: &Trend| trend.series.meaning() == Meaning::Missed;
+    // If an export writes a bucket, the export's failure can cause missing keys in that bucket, but
+    // missing keys cannot cause the export's failure.
+    let is_miss = |trend: &Trend| trend.series.result_category() == ResultCategory::Missed;
     if is_miss(effect)
         && dependencies
             .writers_of(&effect_component)
@@ -228,7 +236,7 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         ResourceKind::Server => true,
         // Only failures of the app's own requests affect the app. Those of other callers do not.
         ResourceKind::Bucket | ResourceKind::Document | ResourceKind::Class => {
-            cause.series.is_nested()
+            cause.series.is_sent_by_app()
         }
         ResourceKind::Index
         | ResourceKind::Token
@@ -241,10 +249,13 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         | ResourceKind::Site => false,
     };
 
-    // If the caller kept working after its dependency began to fail, it does not need that
-    // dependency.
-    let last_good_s = effect.age_s + effect.uncertainty_s;
-    if cause.change == FAILS && effect.change == FAILS && cause.age_s > last_good_s + SAME_ONSET_S {
+    // If the caller kept working after its dependency began to fail, that failure does not explain
+    // the caller's own later failure.
+    let last_success_age_s = effect.age_s + effect.uncertainty_s;
+    if cause.change == FAILS
+        && effect.change == FAILS
+        && cause.age_s > last_success_age_s + SAME_ONSET_S
+    {
         return false;
     }
 
@@ -255,18 +266,19 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
 
     // A 5xx response counts as a failed call of the app, but not as a failure of the handler. So
     // the handler's dependencies also count as direct dependencies of the app.
-    let handler = ResourceKind::Export.named(HANDLER);
-    let is_dependency = dependencies.used_by(&effect_component).any(is_used)
-        || (effect_component == Resource::APP && dependencies.used_by(&handler).any(is_used));
+    let handler = ResourceKind::Export.named(HTTP_HANDLER_EXPORT);
+    let is_dependency = dependencies.dependencies_of(&effect_component).any(is_used)
+        || (effect_component == Resource::APP
+            && dependencies.dependencies_of(&handler).any(is_used));
 
-    // A backlog builds up over time, but a call fails together with its dependency.
+    // A backlog may begin long after its cause. Any other effect must begin together with it.
     is_dependency && (is_backlog || cause.began_with(effect))
 }
 
 fn explains_within_component(traffic: &Traffic, cause: &Trend, effect: &Trend) -> bool {
-    let is_worker_failure =
-        cause.series.activity != JOB_PUTS && cause.series.meaning() == Meaning::Failed;
-    let workers_have_left = || {
+    let is_worker_failure = cause.series.activity != JOB_PUTS
+        && cause.series.result_category() == ResultCategory::Failed;
+    let workers_have_stopped = || {
         [JOB_TAKES, "pulls"].contains(&cause.series.activity.as_str())
             && cause.change == "stopped"
             && traffic
@@ -278,17 +290,23 @@ fn explains_within_component(traffic: &Traffic, cause: &Trend, effect: &Trend) -
                 == 0.0
     };
 
-    match (effect.series.meaning(), effect.series.result.as_str()) {
-        (Meaning::Backlog, _) => is_worker_failure || workers_have_left(),
-        (_, "group_full") => is_worker_failure || cause.series.meaning() == Meaning::Backlog,
+    match (
+        effect.series.result_category(),
+        effect.series.result.as_str(),
+    ) {
+        (ResultCategory::Backlog, _) => is_worker_failure || workers_have_stopped(),
+        (_, "group_full") => {
+            is_worker_failure || cause.series.result_category() == ResultCategory::Backlog
+        }
         (_, "repeated") => {
-            is_worker_failure && (cause.series.activity == JOB_TRIES || cause.series.is_refusal())
+            is_worker_failure
+                && (cause.series.activity == JOB_ATTEMPTS || cause.series.is_error_code())
         }
         _ => false,
     }
 }
 
-impl Cause {
+impl SymptomGroup {
     pub fn symptoms(&self) -> impl Iterator<Item = &Trend> {
         [&self.lead]
             .into_iter()
@@ -302,7 +320,7 @@ impl Cause {
         self.symptoms().any(Trend::is_fault)
     }
 
-    pub fn absorb(&mut self, other: Self) {
+    pub fn add_as_related(&mut self, other: Self) {
         self.related.extend(
             [other.lead]
                 .into_iter()
@@ -312,14 +330,14 @@ impl Cause {
     }
 
     /// The resources in which a change could have caused these symptoms.
-    pub fn suspects(&self, dependencies: &Dependencies) -> Vec<Resource> {
+    pub fn suspected_resources(&self, dependencies: &Dependencies) -> Vec<Resource> {
         let series = &self.lead.series;
         let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
         let is_setup_error = series.result == "server_unavailable"
             || ["401", "403", "407"].contains(&series.detail.as_str());
-        if series.kind == SERVER && is_setup_error {
-            // The app's code sees neither the server's address nor its secret, so the app is not a
-            // suspect.
+        if series.kind == KIND_SERVER && is_setup_error {
+            // The app's code sees neither the server's address nor its secret, so the app cannot be
+            // at fault.
             suspects.remove(&Resource::APP);
         } else if self.lead.is_bad() && !self.lead.is_about_access() {
             suspects.extend(
@@ -331,14 +349,14 @@ impl Cause {
         }
 
         let cannot_connect = series.result == "server_unavailable"
-            || (series.kind == SERVER && series.detail == "407");
+            || (series.kind == KIND_SERVER && series.detail == "407");
         if cannot_connect || (series.kind == "sink" && series.result == "failed") {
             suspects.insert(Resource::CALL_SETTINGS);
         }
 
         // Keys go missing when the task that refreshes them no longer runs.
         if let Some(bucket) = series.component()
-            && series.meaning() == Meaning::Missed
+            && series.result_category() == ResultCategory::Missed
         {
             let users = dependencies
                 .users_of(&bucket)
@@ -351,16 +369,16 @@ impl Cause {
         }
 
         // If a server rejects the content of a worker's request, that content may come from the
-        // export that put the job. So suspect the documents which that export reads.
+        // export that put the job. So suspect the configuration documents that this export reads.
         if let Some(server) = series.component()
-            && series.kind == SERVER
+            && series.kind == KIND_SERVER
             && ["400", "422"].contains(&series.detail.as_str())
         {
             let queues = dependencies
                 .users_of(&server)
                 .flat_map(|worker| dependencies.users_of(worker));
             let producers = queues.flat_map(|queue| dependencies.writers_of(queue));
-            let inputs = producers.flat_map(|producer| dependencies.used_by(producer));
+            let inputs = producers.flat_map(|producer| dependencies.dependencies_of(producer));
             suspects.extend(
                 inputs
                     .filter(|resource| resource.kind == ResourceKind::Document)
@@ -368,9 +386,9 @@ impl Cause {
             );
         }
 
-        // The series of a removed bucket has no name, so suspect every bucket that the failing
-        // export uses.
-        if series.is_nested() && series.kind != SERVER && series.object.is_empty() {
+        // The series of a removed bucket has no name, so suspect every bucket that the affected
+        // components use.
+        if series.is_sent_by_app() && series.kind != KIND_SERVER && series.object.is_empty() {
             let users = self
                 .effects
                 .iter()
@@ -381,37 +399,40 @@ impl Cause {
             );
         }
 
-        // If only rates have changed, a related trend may be the origin rather than the lead. The
-        // exception is a fall at a later stage of processing, which is only an effect.
+        // If only rates have changed, the origin may be a related trend instead of the lead, so
+        // suspect the related trends' resources too. Skip a fall at a later processing stage than
+        // the lead's, because such a fall can only be an effect.
         if !self.is_fault() {
-            let origins = self
-                .related
-                .iter()
-                .filter(|trend| !trend.is_fall() || trend.series.stage() <= series.stage());
+            let origins = self.related.iter().filter(|trend| {
+                !trend.is_fall() || trend.series.processing_stage() <= series.processing_stage()
+            });
             suspects.extend(origins.flat_map(|trend| trend.resources.iter().cloned()));
         }
         suspects.into_iter().collect()
     }
 
     fn is_related_to(&self, other: &Self, dependencies: &Dependencies) -> bool {
-        let (own, theirs) = (&self.lead.series, &other.lead.series);
-        if other.lead.change == FAILS || (other.is_fault() && theirs.kind == SERVER) {
+        let (own_series, other_series) = (&self.lead.series, &other.lead.series);
+        if other.lead.change == FAILS || (other.is_fault() && other_series.kind == KIND_SERVER) {
             // Keep two failures in separate groups, unless they are the same error for the same
             // caller, or began together in the same component.
-            let is_same_refusal =
-                own.is_refusal() && own.is_request() && own.result == theirs.result;
-            return (is_same_refusal && own.token == theirs.token)
-                || (own.component() == theirs.component() && self.lead.began_with(&other.lead));
+            let is_same_refusal = own_series.is_error_code()
+                && own_series.is_client_request()
+                && own_series.result == other_series.result;
+            return (is_same_refusal && own_series.token == other_series.token)
+                || (own_series.component() == other_series.component()
+                    && self.lead.began_with(&other.lead));
         }
 
         // When requests fail, the work that they would have caused falls too, even in components
         // without a known dependency on those requests.
-        let fails_requests = self
+        let has_failing_requests = self
             .symptoms()
-            .any(|trend| trend.change == FAILS && trend.series.is_request());
+            .any(|trend| trend.change == FAILS && trend.series.is_client_request());
         // Background work also falls when an earlier stage changes without failing.
-        let is_downstream = own.stage() < theirs.stage() && theirs.stage() >= 2;
-        if (fails_requests || is_downstream)
+        let is_downstream = own_series.processing_stage() < other_series.processing_stage()
+            && other_series.processing_stage() >= 2;
+        if (has_failing_requests || is_downstream)
             && other.symptoms().all(Trend::is_fall)
             && self.lead.began_with(&other.lead)
         {
@@ -431,10 +452,10 @@ impl Cause {
                 .any(|resource| other.resources.contains(resource))
                 || (is_part_of_app(trend) && is_part_of_app(other))
         };
-        self.symptoms().any(|own| {
+        self.symptoms().any(|own_trend| {
             other
                 .symptoms()
-                .any(|theirs| own.began_with(theirs) && are_related(own, theirs))
+                .any(|trend| own_trend.began_with(trend) && are_related(own_trend, trend))
         })
     }
 }
@@ -446,9 +467,14 @@ impl Trend {
 
     /// Whether the trend means that requests fail, find nothing or are slow.
     fn is_bad(&self) -> bool {
-        self.is_fault() || matches!(self.series.meaning(), Meaning::Failed | Meaning::Missed)
+        self.is_fault()
+            || matches!(
+                self.series.result_category(),
+                ResultCategory::Failed | ResultCategory::Missed
+            )
     }
 
+    /// Whether the trend counts client requests that were refused for their credentials or limits.
     pub fn is_about_access(&self) -> bool {
         [
             "unauthorized",
@@ -457,12 +483,12 @@ impl Trend {
             "too_many_requests",
         ]
         .contains(&self.series.result.as_str())
-            && !self.series.is_nested()
+            && !self.series.is_sent_by_app()
     }
 
     /// Whether the two trends began at about the same time, allowing for the uncertainty of both.
     pub fn began_with(&self, other: &Self) -> bool {
-        let earliest_s = |trend: &Self| trend.age_s + trend.uncertainty_s.max(RELATED_WITHIN_S);
-        self.age_s <= earliest_s(other) && other.age_s <= earliest_s(self)
+        let age_s_max = |trend: &Self| trend.age_s + trend.uncertainty_s.max(RELATED_WITHIN_S);
+        self.age_s <= age_s_max(other) && other.age_s <= age_s_max(self)
     }
 }

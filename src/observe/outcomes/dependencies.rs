@@ -1,6 +1,7 @@
-//! Records which component of a site uses which. The app uses its handler; an export uses its
-//! servers, objects, buckets and documents; and a queue, task or sink uses its export. Nodes
-//! exchange this graph as JSON.
+//! The dependency graph of a cluster's components, used to trace failures to their cause. An export
+//! is a function of the deployed app. The app uses the export that handles HTTP requests. An export
+//! uses external servers, stored objects, buckets and documents. A queue, task or sink uses the
+//! export that does its work. Nodes exchange this graph as JSON.
 
 use std::collections::BTreeSet;
 
@@ -19,13 +20,13 @@ pub struct Dependencies {
     pub fills: BTreeSet<(Resource, Resource)>,
     pub errors: Vec<RecentError>,
     #[serde(default)]
-    pub obstacles: Vec<Obstacle>,
+    pub obstacles: Vec<BlockingCondition>,
 }
 
 /// A condition that blocks a component without causing errors, such as a hung worker. It is
 /// reported only if the component's throughput has fallen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Obstacle {
+pub struct BlockingCondition {
     pub resource: Resource,
     pub text: String,
     /// The advice for the operator.
@@ -38,21 +39,21 @@ pub struct RecentError {
     /// The component that has failed, followed by the components that use it.
     pub resources: Vec<Resource>,
     pub reason: String,
-    /// How often the error has occurred without a long pause.
+    /// The number of occurrences in the error's current streak. A long pause ends a streak.
     pub count: u64,
     /// The seconds since the error last occurred.
     pub age_s: u64,
 }
 
 impl Dependencies {
-    pub fn merge(parts: impl IntoIterator<Item = Self>) -> Self {
+    pub fn merge(graphs: impl IntoIterator<Item = Self>) -> Self {
         let mut merged = Self::default();
-        for part in parts {
-            merged.uses.extend(part.uses);
-            merged.fills.extend(part.fills);
-            merged.obstacles.extend(part.obstacles);
+        for graph in graphs {
+            merged.uses.extend(graph.uses);
+            merged.fills.extend(graph.fills);
+            merged.obstacles.extend(graph.obstacles);
 
-            for error in part.errors {
+            for error in graph.errors {
                 let is_same = |existing: &&mut RecentError| {
                     existing.reason == error.reason
                         && existing.resources.first() == error.resources.first()
@@ -69,7 +70,7 @@ impl Dependencies {
         merged
     }
 
-    pub fn used_by<'d>(&'d self, user: &'d Resource) -> impl Iterator<Item = &'d Resource> {
+    pub fn dependencies_of<'d>(&'d self, user: &'d Resource) -> impl Iterator<Item = &'d Resource> {
         self.uses
             .iter()
             .filter(move |(component, _)| component == user)
@@ -87,7 +88,7 @@ impl Dependencies {
     pub fn writers_of<'d>(&'d self, bucket: &'d Resource) -> impl Iterator<Item = &'d Resource> {
         self.fills
             .iter()
-            .filter(move |(_, filled)| filled == bucket)
+            .filter(move |(_, written_bucket)| written_bucket == bucket)
             .map(|(export, _)| export)
     }
 
@@ -97,14 +98,15 @@ impl Dependencies {
             .any(|(user, used)| user == component || used == component)
     }
 
-    /// A component and its transitive dependencies during a call. The search does not continue past
-    /// a queue, because a put does not wait for the worker.
+    /// A component and everything that a call to it depends on, directly or indirectly. The search
+    /// does not continue past a queue (whose kind is `Bucket`), because enqueuing a job does not
+    /// wait for the worker.
     pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
         let mut reachable = BTreeSet::new();
         let mut pending = vec![component];
         while let Some(next) = pending.pop() {
             if reachable.insert(next.clone()) && next.kind != ResourceKind::Bucket {
-                pending.extend(self.used_by(next));
+                pending.extend(self.dependencies_of(next));
             }
         }
         reachable

@@ -1,14 +1,18 @@
-//! Finds calls that fail or have slowed down. Unlike a change of rate, a failure needs no baseline,
-//! so it shows within half a minute.
+//! Finds faults: calls that fail or have slowed down. Unlike a change of rate, a failure needs no
+//! baseline, so it is detected within half a minute.
+//!
+//! A step is one sampling interval of ten seconds. A period holds the totals of one step or,
+//! further in the past, of several steps.
 
 use super::shift::DAY_S;
 use super::traffic::{Period, Traffic, duration_text};
 use super::trends::Trend;
 use super::{
-    APP_CALLS, EXPORT, JOB_PUTS, JOB_TRIES, Meaning, Measure, NO_ADDRESS, OBJECT_CALLS, OK, READS,
-    SERVER, Series, WRITES,
+    APP_CALLS, JOB_ATTEMPTS, JOB_PUTS, KIND_EXPORT, KIND_SERVER, Measure, NO_ADDRESS, OBJECT_CALLS,
+    OK, READS, ResultCategory, Series, WRITES,
 };
 
+// The values of `Trend::change` for the two kinds of fault.
 pub const FAILS: &str = "fails";
 pub const SLOWED: &str = "slowed";
 
@@ -22,23 +26,24 @@ const FAILED_ATTEMPTS_SHARE_MIN: f64 = 0.25;
 /// steps, as with a task that seldom runs.
 const FAILURES_MIN: f64 = 5.0;
 /// A fault has ended after a run of successes in which this many failures would have been expected.
-const EXPECTED_FAILURES: f64 = 4.0;
-/// A fault has ended if there were no calls for this long, and also for three times their usual
-/// interval.
+const MISSING_FAILURES_TO_END: f64 = 4.0;
+/// A fault has ended if there were no calls for this long, or for three times their usual interval
+/// if that is longer.
 const PAUSE_S_MAX: u64 = 60;
-/// A fault of requests is over after this pause, however rare the requests are.
+/// A fault of client requests has ended after this pause, however rare the requests are.
 const REQUEST_PAUSE_S_MAX: u64 = 300;
 /// The uncertainty of a fault's start time if there is no earlier success. A change made more than
 /// this long before the first failure is then not taken as the cause.
-const UNKNOWN_ONSET_S: u64 = 60;
+const DEFAULT_ONSET_UNCERTAINTY_S: u64 = 60;
 
 const SLOWDOWN_FACTOR_MIN: f64 = 4.0;
 /// The minimum rise of the mean duration. Load on the machine can cause a smaller rise.
 const SLOWDOWN_MS_MIN: f64 = 300.0;
-/// The minimum length of a slowdown, chosen to exceed a leader election or a compaction.
+/// The minimum duration of a slowdown. A leader election or a compaction is shorter, and so is not
+/// reported.
 const SLOWDOWN_S_MIN: u64 = 50;
-/// The minimum number of slow sampling steps for a slowdown to be certain. The baseline uses at
-/// most ten times as many steps.
+/// The minimum number of slow steps for a slowdown to be reported on its own. They are compared
+/// with up to ten times as many earlier steps.
 const SLOW_STEPS_MIN: usize = 3;
 /// A call that has always taken this long may explain why its callers time out.
 const ALWAYS_SLOW_MS: f64 = 1000.0;
@@ -47,8 +52,8 @@ const ALWAYS_SLOW_MS: f64 = 1000.0;
 pub struct Faults {
     /// Faults that are always reported.
     pub certain: Vec<Trend>,
-    /// Results that may be routine, such as a missing key. They are reported only if they explain
-    /// something else.
+    /// Faults that may be routine, such as missing keys. They are reported only if they explain
+    /// another symptom.
     pub possible: Vec<Trend>,
 }
 
@@ -56,10 +61,10 @@ pub struct Faults {
 struct FaultRun {
     total: Period,
     /// The number of periods in which the fault showed.
-    steps: usize,
+    faulty_periods: usize,
     /// How long ago the first of these periods began, in seconds.
     age_s: u64,
-    /// How long before the first period the component was last seen to work.
+    /// The seconds between the last sign that the component worked and the first of these periods.
     uncertainty_s: u64,
 }
 
@@ -70,7 +75,7 @@ pub fn find(traffic: &Traffic) -> Faults {
             .filter(|series| series.measure == Measure::Count),
     );
     let mut faults = Faults::default();
-    for siblings in counters.chunk_by(|left, right| left.is_sibling_of(right)) {
+    for siblings in counters.chunk_by(|left, right| left.counts_same_calls_as(right)) {
         let Some(first_sibling) = siblings.first() else {
             continue;
         };
@@ -78,10 +83,13 @@ pub fn find(traffic: &Traffic) -> Faults {
             .certain
             .extend(find_failure(traffic, siblings, &Series::is_failure));
 
-        if first_sibling.is_nested() || first_sibling.kind == SERVER {
+        if first_sibling.is_sent_by_app() || first_sibling.kind == KIND_SERVER {
             let is_routine_failure = |series: &Series| {
                 !series.is_failure()
-                    && matches!(series.meaning(), Meaning::Failed | Meaning::Missed)
+                    && matches!(
+                        series.result_category(),
+                        ResultCategory::Failed | ResultCategory::Missed
+                    )
             };
             faults
                 .possible
@@ -90,8 +98,8 @@ pub fn find(traffic: &Traffic) -> Faults {
 
         // The duration of other requests depends on their size or includes a wait, so it is not
         // checked.
-        let is_timed = [EXPORT, SERVER].contains(&first_sibling.kind.as_str())
-            || first_sibling.is_nested()
+        let is_timed = [KIND_EXPORT, KIND_SERVER].contains(&first_sibling.kind.as_str())
+            || first_sibling.is_sent_by_app()
             || [APP_CALLS, OBJECT_CALLS, READS, WRITES, JOB_PUTS]
                 .contains(&first_sibling.activity.as_str());
         if !is_timed {
@@ -115,23 +123,24 @@ fn find_failure(
 ) -> Option<Trend> {
     let failing_series = siblings.iter().find(|series| is_bad(series))?;
     let mut periods =
-        traffic.periods_with_failures(&|other| other.is_sibling_of(failing_series), is_bad);
+        traffic.periods_with_failures(&|other| other.counts_same_calls_as(failing_series), is_bad);
     periods.retain(|period| period.calls > 0.0);
 
     // Requests with a wrong path or name never succeed. Consider only the latest burst, or
     // occasional typos would add up to one long fault.
-    if failing_series.is_request() && siblings.iter().all(|series| is_bad(series)) {
+    if failing_series.is_client_request() && siblings.iter().all(|series| is_bad(series)) {
         let burst = periods
-            .chunk_by(|newer, older| older.age_s <= newer.began_s() + REQUEST_PAUSE_S_MAX)
+            .chunk_by(|newer, older| older.age_s <= newer.start_age_s() + REQUEST_PAUSE_S_MAX)
             .next()?;
         periods.truncate(burst.len());
     }
 
     let run = failing_run(&periods)?;
-    if failing_series.is_request() && run.total.age_s > REQUEST_PAUSE_S_MAX {
+    if failing_series.is_client_request() && run.total.age_s > REQUEST_PAUSE_S_MAX {
         return None;
     }
-    if failing_series.activity == JOB_TRIES && run.total.failed_share() < FAILED_ATTEMPTS_SHARE_MIN
+    if failing_series.activity == JOB_ATTEMPTS
+        && run.total.failed_share() < FAILED_ATTEMPTS_SHARE_MIN
     {
         return None;
     }
@@ -139,25 +148,28 @@ fn find_failure(
     let Period {
         calls, failures, ..
     } = run.total;
-    let is_frequent = failures >= FAILURES_MIN && run.steps >= 2;
-    let is_constant =
-        !failing_series.is_request() && run.steps >= 3 && run.total.failed_share() > 0.7;
+    let is_frequent = failures >= FAILURES_MIN && run.faulty_periods >= 2;
+    let is_constant = !failing_series.is_client_request()
+        && run.faulty_periods >= 3
+        && run.total.failed_share() > 0.7;
     if !is_frequent && !is_constant {
         return None;
     }
 
     // Report the result that is most frequent now, which may differ from the result with which the
     // run began.
-    let latest_s = periods
+    let recent_span_s = periods
         .iter()
         .filter(|period| period.failures > 0.0)
         .take(2)
         .last()?
-        .began_s();
-    let count = |series: &Series, span_s| traffic.total(&|other| other == series, span_s).calls;
+        .start_age_s();
+    let calls_within =
+        |series: &Series, span_s| traffic.total(&|other| other == series, span_s).calls;
     let bad_series = siblings.iter().filter(|series| is_bad(series));
-    let series = bad_series
-        .max_by(|left, right| count(left, latest_s).total_cmp(&count(right, latest_s)))?;
+    let series = bad_series.max_by(|left, right| {
+        calls_within(left, recent_span_s).total_cmp(&calls_within(right, recent_span_s))
+    })?;
 
     let predicate = match series.result.as_str() {
         "server_unavailable" if series.detail == NO_ADDRESS => {
@@ -165,9 +177,9 @@ fn find_failure(
         }
         "server_unavailable" => "cannot reach it".to_owned(),
         "server_unfinished" => "get no complete response".to_owned(),
-        _ => series.predicate(),
+        _ => series.result_phrase(),
     };
-    let other_failures_note = if count(series, run.age_s) + 0.5 < failures {
+    let other_failures_note = if calls_within(series, run.age_s) + 0.5 < failures {
         ", or fail in another way"
     } else {
         ""
@@ -183,7 +195,7 @@ fn find_failure(
 /// Whether the failures that `series` counts have stopped.
 pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
     let mut periods = traffic
-        .periods_with_failures(&|other| other.is_sibling_of(series), &|other| {
+        .periods_with_failures(&|other| other.counts_same_calls_as(series), &|other| {
             other == series
         });
     periods.retain(|period| period.calls > 0.0);
@@ -191,37 +203,38 @@ pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
         return true;
     };
 
-    let (since_last_failure, earlier) = periods.split_at(last_failure_index);
-    let latest: Period = earlier.iter().take(6).sum();
-    let expected_failures = since_last_failure.iter().sum::<Period>().calls * latest.failed_share();
+    let (since_last_failure, up_to_last_failure) = periods.split_at(last_failure_index);
+    let recent_total: Period = up_to_last_failure.iter().take(6).sum();
+    let expected_failures =
+        since_last_failure.iter().sum::<Period>().calls * recent_total.failed_share();
 
-    let span_s = earlier
+    let span_s = up_to_last_failure
         .iter()
         .take(6)
         .next_back()
-        .map_or(0, Period::began_s)
-        - latest.age_s;
-    let failing_steps = earlier
+        .map_or(0, Period::start_age_s)
+        - recent_total.age_s;
+    let failing_steps = up_to_last_failure
         .iter()
         .take(6)
         .filter(|period| period.failures > 0.0)
         .count() as u64;
 
-    let has_paused =
-        since_last_failure.is_empty() && latest.age_s > PAUSE_S_MAX.max(3 * span_s / failing_steps);
-    expected_failures >= EXPECTED_FAILURES || has_paused
+    let has_paused = since_last_failure.is_empty()
+        && recent_total.age_s > PAUSE_S_MAX.max(3 * span_s / failing_steps);
+    expected_failures >= MISSING_FAILURES_TO_END || has_paused
 }
 
 /// Finds the ongoing run of failures. `periods` holds only periods with calls, newest first.
 fn failing_run(periods: &[Period]) -> Option<FaultRun> {
-    let failing = || {
+    let failing_periods = || {
         periods
             .iter()
             .enumerate()
             .filter(|(_, period)| period.failures > 0.0)
     };
-    let (last_failure_index, _) = failing().next()?;
-    let (third_last_failure_index, _) = failing().take(3).last()?;
+    let (last_failure_index, _) = failing_periods().next()?;
+    let (third_last_failure_index, _) = failing_periods().take(3).last()?;
 
     // Estimate the failure share from the latest failures only. If an older burst or the successes
     // since the last failure diluted the share, a fault that has ended would seem to continue at a
@@ -231,35 +244,36 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
         .iter()
         .sum();
     let last_two_periods: Period = periods.iter().skip(last_failure_index).take(2).sum();
-    let share = if last_two_periods.failures >= FAILURES_MIN {
+    let failed_share = if last_two_periods.failures >= FAILURES_MIN {
         last_two_periods.failed_share()
     } else {
         last_three_failures.failed_share()
     };
 
-    // Walk back in time, and add up the failures in excess of a quarter of that share. The run
-    // starts where this surplus peaks.
+    // Find the start of the run with a cumulative sum: walk back in time, and add up by how much
+    // each period's failures exceed a quarter of the estimated share. This surplus grows during the
+    // fault and shrinks before it, so the run starts where the surplus peaks.
     let mut surplus = 0.0;
     let mut peak = (0.0, None);
-    let mut last_good_s = periods.last()?.began_s() + UNKNOWN_ONSET_S;
+    let mut last_good_age_s = periods.last()?.start_age_s() + DEFAULT_ONSET_UNCERTAINTY_S;
     for (index, period) in periods.iter().enumerate() {
-        surplus += period.failures - period.calls * share / 4.0;
+        surplus += period.failures - period.calls * failed_share / 4.0;
         if surplus > peak.0 {
             peak = (surplus, Some(index));
-        } else if peak.0 - surplus >= EXPECTED_FAILURES / 4.0 {
-            last_good_s = period.began_s();
+        } else if peak.0 - surplus >= MISSING_FAILURES_TO_END / 4.0 {
+            last_good_age_s = period.start_age_s();
             break;
         }
     }
 
     let run = periods.get(..=peak.1?)?;
-    let age_s = run.last()?.began_s();
+    let age_s = run.last()?.start_age_s();
     // If nearly every call fails now, the period before the run shows when the component still
     // worked.
-    if share > 0.95
+    if failed_share > 0.95
         && let Some(before) = periods.get(run.len())
     {
-        last_good_s = before.began_s();
+        last_good_age_s = before.start_age_s();
     }
 
     // In a complete outage, the successes in the run's first period came before the fault, so leave
@@ -277,52 +291,52 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
 
     let fault_run = FaultRun {
         total,
-        steps: run.iter().filter(|period| period.failures > 0.0).count(),
+        faulty_periods: run.iter().filter(|period| period.failures > 0.0).count(),
         age_s,
-        uncertainty_s: last_good_s.saturating_sub(age_s),
+        uncertainty_s: last_good_age_s.saturating_sub(age_s),
     };
-    (share.min(fault_run.total.failed_share()) >= FAILED_SHARE_MIN && fault_run.is_ongoing())
+    (failed_share.min(fault_run.total.failed_share()) >= FAILED_SHARE_MIN && fault_run.is_ongoing())
         .then_some(fault_run)
 }
 
 /// Finds a rise of the mean duration. The flag is true if the slowdown is certain, and false if it
 /// may be routine.
 fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
-    let mut periods = traffic.periods(&|other| other.is_sibling_of(series));
+    let mut periods = traffic.periods(&|other| other.counts_same_calls_as(series));
     periods.retain(|period| period.mean_ms().is_some());
 
-    let latest_ms = periods
+    let latest_mean_ms = periods
         .iter()
         .take(SLOW_STEPS_MIN)
         .sum::<Period>()
         .mean_ms()?;
-    let steps = periods
+    let slow_steps = periods
         .iter()
-        .take_while(|period| period.mean_ms() >= Some(latest_ms / 3.0))
+        .take_while(|period| period.mean_ms() >= Some(latest_mean_ms / 3.0))
         .count();
-    let (slow, earlier) = periods.split_at(steps);
-    let age_s = slow.last()?.began_s();
+    let (slow_periods, earlier_periods) = periods.split_at(slow_steps);
+    let age_s = slow_periods.last()?.start_age_s();
 
     // Leave the step just before the run out of the baseline. Calls are counted when they end, so
     // the first slow calls may have begun in that step.
-    let earlier = earlier
+    let earlier_periods = earlier_periods
         .get(1..)
         .filter(|rest| !rest.is_empty())
-        .unwrap_or(earlier);
-    let last_good_s = earlier
+        .unwrap_or(earlier_periods);
+    let last_good_age_s = earlier_periods
         .first()
-        .map_or(age_s + UNKNOWN_ONSET_S, Period::began_s);
+        .map_or(age_s + DEFAULT_ONSET_UNCERTAINTY_S, Period::start_age_s);
     let run = FaultRun {
-        total: slow.iter().sum(),
-        steps,
+        total: slow_periods.iter().sum(),
+        faulty_periods: slow_steps,
         age_s,
-        uncertainty_s: last_good_s.saturating_sub(age_s),
+        uncertainty_s: last_good_age_s.saturating_sub(age_s),
     };
-    if steps < 2 || !run.is_ongoing() {
+    if slow_steps < 2 || !run.is_ongoing() {
         return None;
     }
 
-    let now_ms = run.total.mean_ms()?;
+    let slow_mean_ms = run.total.mean_ms()?;
     let series = Series {
         result: OK.to_owned(),
         detail: String::new(),
@@ -331,42 +345,46 @@ fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
     let text = format!(
         "{} are slow: they take {} on average",
         series.subject(),
-        duration_text(now_ms)
+        duration_text(slow_mean_ms)
     );
 
     // Leave periods with failures out of the baseline. Failed calls return quickly, so every
     // recovery would look like a slowdown.
-    let baseline = earlier
+    let baseline = earlier_periods
         .iter()
         .filter(|period| period.failed_share() < FAILED_SHARE_MIN)
         .take(10 * SLOW_STEPS_MIN);
-    let Some(before_ms) = baseline.sum::<Period>().mean_ms() else {
-        return (now_ms >= ALWAYS_SLOW_MS)
+    let Some(baseline_mean_ms) = baseline.sum::<Period>().mean_ms() else {
+        return (slow_mean_ms >= ALWAYS_SLOW_MS)
             .then(|| (run.to_trend(&series, SLOWED, format!("{text}.")), false));
     };
 
-    let is_slow =
-        |ms: f64| ms >= SLOWDOWN_FACTOR_MIN * before_ms && ms - before_ms >= SLOWDOWN_MS_MIN;
-    if !is_slow(now_ms) || !is_slow(latest_ms) {
+    let is_slow = |ms: f64| {
+        ms >= SLOWDOWN_FACTOR_MIN * baseline_mean_ms && ms - baseline_mean_ms >= SLOWDOWN_MS_MIN
+    };
+    if !is_slow(slow_mean_ms) || !is_slow(latest_mean_ms) {
         return None;
     }
 
     // A slowdown that has lasted a day counts as normal. So does one that also occurred at this
     // time yesterday.
     let yesterday = DAY_S - 3600..DAY_S + 3600;
-    let is_daily = earlier
-        .iter()
-        .any(|period| yesterday.contains(&period.age_s) && period.mean_ms() >= Some(now_ms / 2.0));
-    let is_certain = steps >= SLOW_STEPS_MIN
+    let is_daily = earlier_periods.iter().any(|period| {
+        yesterday.contains(&period.age_s) && period.mean_ms() >= Some(slow_mean_ms / 2.0)
+    });
+    let is_certain = slow_steps >= SLOW_STEPS_MIN
         && (SLOWDOWN_S_MIN..DAY_S).contains(&(age_s - run.total.age_s))
         && !is_daily;
-    let text = format!("{text}, and took {} before.", duration_text(before_ms));
+    let text = format!(
+        "{text}, and took {} before.",
+        duration_text(baseline_mean_ms)
+    );
     Some((run.to_trend(&series, SLOWED, text), is_certain))
 }
 
 impl FaultRun {
     fn is_ongoing(&self) -> bool {
-        let interval_s = (self.age_s - self.total.age_s) / self.steps.max(1) as u64;
+        let interval_s = (self.age_s - self.total.age_s) / self.faulty_periods.max(1) as u64;
         self.total.age_s <= PAUSE_S_MAX.max(3 * interval_s)
     }
 

@@ -1,5 +1,7 @@
-//! The history of each series on one machine, in three resolutions (tiers), and the merged history
-//! of all machines. Time slots are matched by their age, so the machines' clocks need not agree.
+//! Stores the history of each time series of request outcomes on one machine, and merges the
+//! histories of all machines. A history has three resolutions, called tiers. Each tier is a list of
+//! time slots. Slots of different machines are matched by their age, so the machines' clocks need
+//! not agree.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,8 +18,9 @@ pub const STEP_S: u64 = 10;
 /// KiB.
 pub const SERIES_MAX: usize = 512;
 
-/// A history is sent to other nodes in this many parts, so that each part fits into a frame.
-pub const PARTS: u8 = 4;
+/// A history is sent to other nodes in this many parts, so that each part fits into one network
+/// message.
+pub const HISTORY_PARTS: u8 = 4;
 
 /// For each tier, the steps per slot and the number of slots. The tiers cover 30 minutes, 26 hours
 /// and 15 days.
@@ -26,13 +29,13 @@ pub(super) const TIERS: [(u64, usize); 3] = [(1, 180), (30, 312), (360, 360)];
 const VERSION: u8 = 1;
 const CHECKSUM_CONTEXT: &[u8] = b"outcomes";
 
-/// The sum of each slot of each tier, newest first.
+/// For each tier, the sum of the samples in each slot, newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct Slots([VecDeque<u32>; 3]);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct History {
-    /// The number of the latest sampling step.
+    /// The latest recorded step, as an index on the time axis.
     step: u64,
     /// For each slot, the number of steps in which the machine was running. If that is 0, the
     /// slot's values are unknown, not zero.
@@ -41,17 +44,17 @@ pub struct History {
     series: Vec<(Series, u64, Slots)>,
 }
 
-/// The mean per step of each slot of each tier, newest first.
+/// For each tier, the mean value per step in each slot, newest first.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(super) struct Means(pub(super) [Vec<f64>; 3]);
+pub(super) struct SlotMeans(pub(super) [Vec<f64>; 3]);
 
 /// The merged histories of all machines.
 #[derive(Debug, Clone, Default)]
-pub struct Merged {
+pub struct MergedHistory {
     step: u64,
     /// 1 for each slot in which any machine was running, otherwise 0.
-    uptime: Means,
-    pub(super) series: BTreeMap<Series, Means>,
+    uptime: SlotMeans,
+    pub(super) series: BTreeMap<Series, SlotMeans>,
 }
 
 /// The mean per step over `span_s` seconds that ended `age_s` ago.
@@ -63,9 +66,9 @@ pub struct Point {
 }
 
 impl Slots {
-    fn advance(&mut self, from: u64, to: u64) {
+    fn advance(&mut self, from_step: u64, to_step: u64) {
         for (slots, (steps_per_slot, slots_max)) in self.0.iter_mut().zip(TIERS) {
-            for _ in (from / steps_per_slot..to / steps_per_slot).take(slots_max) {
+            for _ in (from_step / steps_per_slot..to_step / steps_per_slot).take(slots_max) {
                 slots.truncate(slots_max - 1);
                 slots.push_front(0);
             }
@@ -83,13 +86,13 @@ impl Slots {
         }
     }
 
-    /// The number of five-minute slots of the last day that are not zero.
+    /// The number of non-zero five-minute slots in the last day.
     fn active_slot_count(&self) -> usize {
         self.0[1].iter().filter(|sum| **sum > 0).count()
     }
 
-    fn means(&self, uptime_steps: &Self) -> Means {
-        let mut means = Means::default();
+    fn means(&self, uptime_steps: &Self) -> SlotMeans {
+        let mut means = SlotMeans::default();
         for (means, (sums, steps)) in means.0.iter_mut().zip(self.0.iter().zip(&uptime_steps.0)) {
             means.extend(
                 sums.iter()
@@ -107,16 +110,16 @@ impl History {
     pub fn add(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
         let [.., (steps, slots)] = TIERS;
         let previous_step = std::mem::replace(&mut self.step, step);
-        let from = if (1..steps * slots as u64).contains(&step.saturating_sub(previous_step)) {
+        let from_step = if (1..steps * slots as u64).contains(&step.saturating_sub(previous_step)) {
             previous_step
         } else {
             step.saturating_sub(1)
         };
 
-        self.ran.advance(from, step);
+        self.ran.advance(from_step, step);
         self.ran.add(1);
         self.series.retain_mut(|(_, _, slots)| {
-            slots.advance(from, step);
+            slots.advance(from_step, step);
             !slots.0[2].is_empty()
         });
 
@@ -153,11 +156,11 @@ impl History {
             return true;
         }
 
-        let unused = self
+        let evictable_index = self
             .series
             .iter()
             .position(|(_, _, slots)| slots.0[0].is_empty() && slots.active_slot_count() <= 2);
-        let Some(index) = unused else {
+        let Some(index) = evictable_index else {
             return false;
         };
         self.series.remove(index);
@@ -165,7 +168,7 @@ impl History {
     }
 
     /// The total of each counter, and the latest value of each gauge.
-    pub fn latest(&self) -> impl Iterator<Item = (&Series, u64)> {
+    pub fn current_values(&self) -> impl Iterator<Item = (&Series, u64)> {
         self.series
             .iter()
             .map(|(series, total, slots)| match series.measure {
@@ -176,12 +179,12 @@ impl History {
             })
     }
 
-    /// A copy with only the series of one part. `number` is below [`PARTS`].
+    /// A copy with only the series of one part. `number` is below [`HISTORY_PARTS`].
     pub fn part(&self, number: u8) -> Self {
         let series = self
             .series
             .iter()
-            .filter(|(series, ..)| series.part() == number)
+            .filter(|(series, ..)| series.part_number() == number)
             .cloned()
             .collect();
         Self {
@@ -207,8 +210,8 @@ impl History {
 }
 
 impl Series {
-    /// Which of the [`PARTS`] of a history holds this series.
-    pub fn part(&self) -> u8 {
+    /// Which of the [`HISTORY_PARTS`] of a history holds this series.
+    pub fn part_number(&self) -> u8 {
         let texts = [
             &self.activity,
             &self.object,
@@ -216,11 +219,11 @@ impl Series {
             &self.result,
             &self.detail,
         ];
-        checksum::sha256(&texts.map(String::as_bytes))[0] % PARTS
+        checksum::sha256(&texts.map(String::as_bytes))[0] % HISTORY_PARTS
     }
 }
 
-impl Means {
+impl SlotMeans {
     pub(super) fn combine_with(&mut self, other: &Self, combine: fn(f64, f64) -> f64) {
         for (own, other) in self.0.iter_mut().zip(&other.0) {
             own.resize(own.len().max(other.len()), 0.0);
@@ -239,7 +242,7 @@ impl Means {
     }
 }
 
-impl Merged {
+impl MergedHistory {
     /// Merges whole histories or their parts. This machine's history must come first.
     pub fn of(histories: &[History]) -> Self {
         let mut merged = Self {
@@ -266,7 +269,12 @@ impl Merged {
 
     /// The points of one tier, newest first. Each point averages `slots_per_point` slots. Only
     /// completed slots in which a machine was running are used.
-    pub(super) fn points(&self, means: &Means, tier: usize, slots_per_point: usize) -> Vec<Point> {
+    pub(super) fn points_of_tier(
+        &self,
+        means: &SlotMeans,
+        tier: usize,
+        slots_per_point: usize,
+    ) -> Vec<Point> {
         let (Some((steps, _)), Some(uptime), Some(means)) =
             (TIERS.get(tier), self.uptime.0.get(tier), means.0.get(tier))
         else {
@@ -296,14 +304,14 @@ impl Merged {
         slots.chunks_exact(slots_per_point).map(point).collect()
     }
 
-    /// The whole history of a series, newest first. Each period has the finest resolution that is
-    /// available.
-    pub(super) fn curve(&self, means: &Means) -> Vec<Point> {
-        let mut curve = self.points(means, 0, 1);
+    /// The whole history of a series, newest first. Each point comes from the finest tier that
+    /// covers its time.
+    pub(super) fn points_of_all_tiers(&self, means: &SlotMeans) -> Vec<Point> {
+        let mut curve = self.points_of_tier(means, 0, 1);
         for tier in 1..TIERS.len() {
-            let covered_s = curve.last().map_or(0, Point::began_s);
-            let mut older = self.points(means, tier, 1);
-            older.retain(|point| point.began_s() > covered_s);
+            let covered_s = curve.last().map_or(0, Point::start_age_s);
+            let mut older = self.points_of_tier(means, tier, 1);
+            older.retain(|point| point.start_age_s() > covered_s);
             // If the finer tier covers only part of a coarse slot, use the coarse slot. Otherwise
             // an event in the uncovered part would be lost.
             if let [newest_coarse, _, ..] = older.as_slice() {
@@ -314,9 +322,10 @@ impl Merged {
         curve
     }
 
-    /// The curve of a series in display units: counts are per minute.
-    pub fn curve_of(&self, series: &Series) -> Vec<Point> {
-        let curve = self.curve(self.series.get(series).unwrap_or(&Means::default()));
+    /// The whole history of a series, newest first, in display units: counts are per minute.
+    pub fn display_points(&self, series: &Series) -> Vec<Point> {
+        let curve =
+            self.points_of_all_tiers(self.series.get(series).unwrap_or(&SlotMeans::default()));
         curve
             .into_iter()
             .map(|point| Point {
@@ -329,32 +338,34 @@ impl Merged {
     pub fn curves(&self) -> impl Iterator<Item = (&Series, Vec<Point>)> {
         self.series
             .keys()
-            .map(|series| (series, self.curve_of(series)))
+            .map(|series| (series, self.display_points(series)))
     }
 
-    /// The mean duration of the calls of one series in the last `span_s` seconds. `times` is the
-    /// history of the summed durations, in milliseconds.
-    pub fn mean_ms(&self, times: &Self, series: &Series, span_s: u64) -> Option<f64> {
+    /// The mean duration of the calls of one series in the last `span_s` seconds. `durations` is
+    /// the history of the summed durations, in milliseconds.
+    pub fn mean_ms(&self, durations: &Self, series: &Series, span_s: u64) -> Option<f64> {
         // After an update from a release that recorded no durations, the counts reach further back
         // than the durations.
-        let span_s = span_s.min(times.covered_s());
+        let span_s = span_s.min(durations.covered_s());
         let recent_mean = |merged: &Self| {
             mean(
                 merged
-                    .curve_of(series)
+                    .display_points(series)
                     .iter()
                     .filter(|point| point.age_s < span_s),
             )
         };
 
         let count = recent_mean(self);
-        let ms = recent_mean(times);
-        (count > 0.0 && ms > 0.0).then(|| ms / count)
+        let total_ms = recent_mean(durations);
+        (count > 0.0 && total_ms > 0.0).then(|| total_ms / count)
     }
 
     /// How many seconds the history reaches back.
     pub fn covered_s(&self) -> u64 {
-        self.curve(&self.uptime).last().map_or(0, Point::began_s)
+        self.points_of_all_tiers(&self.uptime)
+            .last()
+            .map_or(0, Point::start_age_s)
     }
 }
 
@@ -371,7 +382,7 @@ impl Measure {
 
 impl Point {
     /// How many seconds ago the point's period began.
-    pub fn began_s(&self) -> u64 {
+    pub fn start_age_s(&self) -> u64 {
         self.age_s + self.span_s
     }
 }

@@ -1,9 +1,12 @@
-//! Finds a shift: a lasting rise or fall of one series that is abrupt, statistically significant
-//! and still ongoing. A shift is ignored as ordinary if the series had a similar value in the hour
-//! before, or made a similar move at the same time on an earlier day.
+//! Finds a shift: a lasting rise or fall of one time series that is abrupt, statistically
+//! significant and still ongoing. A shift is ignored as ordinary if the series had a similar value
+//! in the hour before, or made a similar move at the same time on an earlier day.
+//!
+//! A step is one sampling interval of ten seconds. The history has three tiers (0 to 2), whose time
+//! slots span one step, five minutes and one hour. A point is the mean of one or more slots.
 
 use super::Measure;
-use super::history::{Means, Merged, Point, STEP_S, mean};
+use super::history::{MergedHistory, Point, STEP_S, SlotMeans, mean};
 
 const FIVE_MINUTES_S: u64 = 300;
 const HOUR_S: u64 = 3600;
@@ -11,15 +14,15 @@ pub(super) const DAY_S: u64 = 24 * HOUR_S;
 
 /// How far the time of a daily pattern may move from day to day. It allows for daylight saving
 /// time.
-const LEEWAY_S: u64 = HOUR_S + FIVE_MINUTES_S;
+const TIME_OF_DAY_TOLERANCE_S: u64 = HOUR_S + FIVE_MINUTES_S;
 
 /// A fall must end at or below this multiple of the earlier value.
 const FALL_FACTOR_MAX: f64 = 0.6;
 /// A rise must reach this multiple of the earlier value.
 const RISE_FACTOR_MIN: f64 = 3.0;
 
-/// The threshold of the G-test: five standard deviations, squared. It is high because hundreds of
-/// series are tested, each at many split points.
+/// The significance threshold of the G-test (a likelihood-ratio test): five standard deviations,
+/// squared. It is high because hundreds of series are tested, each at many split points.
 const G_TEST_MIN: f64 = 25.0;
 /// The lower threshold for clients that send on a timer, whose rate hardly varies.
 const G_TEST_PERIODIC_MIN: f64 = 12.0;
@@ -27,8 +30,8 @@ const G_TEST_PERIODIC_MIN: f64 = 12.0;
 /// The maximum number of points before a shift that form its baseline.
 const BASELINE_POINTS_MAX: usize = 30;
 
-/// A shift becomes the new normal, and is no longer reported, once its age exceeds this multiple of
-/// the time for which the series was active before the shift.
+/// A shift becomes the new normal, and is no longer reported, once it has lasted this many times as
+/// long as the series was in use before the shift.
 const NEW_NORMAL_FACTOR: u64 = 5;
 
 /// One resolution at which a series is examined. Rare events show only in points that span a long
@@ -94,22 +97,22 @@ pub(super) enum Direction {
     Down,
 }
 
-/// A lasting rise or fall from `before` to `now`, which are means per step.
+/// A lasting rise or fall. The two means are per step.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Shift {
     pub(super) direction: Direction,
-    pub(super) before: f64,
-    pub(super) now: f64,
+    pub(super) mean_before: f64,
+    pub(super) mean_after: f64,
     /// The shift began this long ago, give or take `uncertainty_s`.
     pub(super) age_s: u64,
     pub(super) uncertainty_s: u64,
-    /// The length of the baseline, over which `before` is averaged.
+    /// The length of the baseline, the time over which the mean before the shift is taken.
     pub(super) baseline_s: u64,
 }
 
 pub(super) struct ShiftDetector<'m> {
-    pub(super) merged: &'m Merged,
-    pub(super) means: &'m Means,
+    pub(super) merged: &'m MergedHistory,
+    pub(super) means: &'m SlotMeans,
     pub(super) measure: Measure,
     /// How long the series has been in use. Older points are ignored, because zeros from before the
     /// first use are not a valid baseline.
@@ -117,27 +120,29 @@ pub(super) struct ShiftDetector<'m> {
 }
 
 /// How long a series has been in use, excluding its first slot, which may be partly empty.
-pub(super) fn active_s(merged: &Merged, means: &Means) -> u64 {
+pub(super) fn active_s(merged: &MergedHistory, means: &SlotMeans) -> u64 {
     merged
-        .curve(means)
+        .points_of_all_tiers(means)
         .iter()
         .rfind(|point| point.value > 0.0)
         .map_or(0, |point| point.age_s)
 }
 
 impl ShiftDetector<'_> {
-    pub(super) fn shift(&self, direction: Direction) -> Option<Shift> {
+    pub(super) fn find_shift(&self, direction: Direction) -> Option<Shift> {
         let at_scale = |scale: &Scale| {
             let points = self.points(scale.tier, scale.slots_per_point);
-            // Try the earliest split first, so that the finding names the true beginning of the
+            // Try the earliest split first, so that the result has the true start time of the
             // shift.
             let shift = (scale.points_after_min..points.len())
                 .rev()
                 .find_map(|split_index| {
                     self.shift_at_split(&points, split_index, scale, direction)
                 })?;
-            (self.is_established(&shift) && self.is_ongoing(&shift) && !self.is_ordinary(&shift))
-                .then_some(shift)
+            (self.was_in_use_long_enough(&shift)
+                && self.is_ongoing(&shift)
+                && !self.is_ordinary(&shift))
+            .then_some(shift)
         };
         SCALES
             .iter()
@@ -146,8 +151,10 @@ impl ShiftDetector<'_> {
     }
 
     fn points(&self, tier: usize, slots_per_point: usize) -> Vec<Point> {
-        let mut points = self.merged.points(self.means, tier, slots_per_point);
-        points.retain(|point| point.began_s() <= self.active_s);
+        let mut points = self
+            .merged
+            .points_of_tier(self.means, tier, slots_per_point);
+        points.retain(|point| point.start_age_s() <= self.active_s);
         points
     }
 
@@ -161,12 +168,12 @@ impl ShiftDetector<'_> {
         direction: Direction,
     ) -> Option<Shift> {
         let (after, rest) = points.split_at_checked(split_index)?;
-        let first_after = after.last()?;
+        let first_point_after = after.last()?;
         (0..=2).find_map(|skipped| {
             let before = rest.get(skipped..rest.len().min(skipped + BASELINE_POINTS_MAX))?;
-            let last_before = before.first()?;
+            let last_point_before = before.first()?;
             if before.len() < scale.points_before_min
-                || !direction.is_clear_change(last_before.value, first_after.value)
+                || !direction.is_clear_change(last_point_before.value, first_point_after.value)
             {
                 return None;
             }
@@ -174,12 +181,14 @@ impl ShiftDetector<'_> {
             let baseline_bound = direction.outer_decile(before);
             let shift = Shift {
                 direction,
-                before: mean(before),
-                now: mean(after),
-                age_s: first_after.began_s(),
-                uncertainty_s: last_before.age_s.saturating_sub(first_after.began_s())
-                    + last_before.span_s,
-                baseline_s: before.len() as u64 * last_before.span_s,
+                mean_before: mean(before),
+                mean_after: mean(after),
+                age_s: first_point_after.start_age_s(),
+                uncertainty_s: last_point_before
+                    .age_s
+                    .saturating_sub(first_point_after.start_age_s())
+                    + last_point_before.span_s,
+                baseline_s: before.len() as u64 * last_point_before.span_s,
             };
 
             let is_shift = self.is_large(&shift)
@@ -190,7 +199,7 @@ impl ShiftDetector<'_> {
             // Leave the first points after the split out of the new mean. They may lie in the
             // transition, and would make a complete stop look like a fall.
             is_shift.then(|| Shift {
-                now: mean(after.iter().take(split_index - 1 - split_index / 4)),
+                mean_after: mean(after.iter().take(split_index - 1 - split_index / 4)),
                 ..shift
             })
         })
@@ -201,11 +210,12 @@ impl ShiftDetector<'_> {
         let point_count = before.len() as f64;
         let variance = before
             .iter()
-            .map(|point| (point.value - shift.before).powi(2))
+            .map(|point| (point.value - shift.mean_before).powi(2))
             .sum::<f64>()
             / (point_count - 1.0);
         let exceeds_noise = |variance: f64| {
-            shift.now == 0.0 || (shift.now - shift.before).powi(2) > 16.0 * variance
+            shift.mean_after == 0.0
+                || (shift.mean_after - shift.mean_before).powi(2) > 16.0 * variance
         };
         if self.measure != Measure::Count {
             return exceeds_noise(variance);
@@ -213,20 +223,23 @@ impl ShiftDetector<'_> {
 
         // The G-test compares two rates of independent events. Requests on a timer vary far less,
         // so they get a lower threshold.
-        let sides = [(shift.before, shift.baseline_s), (shift.now, shift.age_s)]
-            .map(|(rate, span_s)| (rate, (span_s / STEP_S) as f64));
+        let sides = [
+            (shift.mean_before, shift.baseline_s),
+            (shift.mean_after, shift.age_s),
+        ]
+        .map(|(rate, span_s)| (rate, (span_s / STEP_S) as f64));
         let [(_, steps_before), (_, steps_after)] = sides;
-        let pooled = sides.iter().map(|(rate, steps)| rate * steps).sum::<f64>()
+        let pooled_rate = sides.iter().map(|(rate, steps)| rate * steps).sum::<f64>()
             / (steps_before + steps_after);
         let g_statistic: f64 = sides
             .iter()
             .filter(|(rate, _)| *rate > 0.0)
-            .map(|(rate, steps)| 2.0 * rate * steps * (rate / pooled).ln())
+            .map(|(rate, steps)| 2.0 * rate * steps * (rate / pooled_rate).ln())
             .sum();
 
-        let poisson_variance = shift.before * point_count / steps_before;
+        let poisson_variance = shift.mean_before * point_count / steps_before;
         let is_on_a_timer =
-            variance <= poisson_variance / 8.0 && (before.len() >= 5 || shift.before == 0.0);
+            variance <= poisson_variance / 8.0 && (before.len() >= 5 || shift.mean_before == 0.0);
         let threshold = if is_on_a_timer {
             G_TEST_PERIODIC_MIN
         } else {
@@ -238,8 +251,8 @@ impl ShiftDetector<'_> {
     fn is_large(&self, shift: &Shift) -> bool {
         let Shift {
             direction,
-            before,
-            now,
+            mean_before,
+            mean_after,
             age_s,
             ..
         } = *shift;
@@ -247,24 +260,25 @@ impl ShiftDetector<'_> {
         match (direction, self.measure) {
             // The standard deviation of a count of independent events is its square root.
             (Direction::Down, Measure::Count) => {
-                now <= FALL_FACTOR_MAX * before
-                    && (before - now) * steps >= 4.0 * (before * steps).sqrt()
+                mean_after <= FALL_FACTOR_MAX * mean_before
+                    && (mean_before - mean_after) * steps >= 4.0 * (mean_before * steps).sqrt()
             }
             (Direction::Up, Measure::Count) => {
-                now >= RISE_FACTOR_MIN * before && (now - before) * steps >= 20.0
+                mean_after >= RISE_FACTOR_MIN * mean_before
+                    && (mean_after - mean_before) * steps >= 20.0
             }
             (Direction::Down, Measure::Level | Measure::ClusterLevel) => {
-                now <= FALL_FACTOR_MAX * before && before - now >= 3.0
+                mean_after <= FALL_FACTOR_MAX * mean_before && mean_before - mean_after >= 3.0
             }
             (Direction::Up, Measure::Level | Measure::ClusterLevel) => {
-                now >= RISE_FACTOR_MIN * before && now - before >= 20.0
+                mean_after >= RISE_FACTOR_MIN * mean_before && mean_after - mean_before >= 20.0
             }
         }
     }
 
-    /// Whether the series was in use for long enough before the shift. The check prevents the end
-    /// of a short job on a long-running cluster from being reported.
-    fn is_established(&self, shift: &Shift) -> bool {
+    /// Whether the series was in use for long enough before the shift. Without this check, the end
+    /// of a short job on a long-running cluster would be reported as a fall.
+    fn was_in_use_long_enough(&self, shift: &Shift) -> bool {
         let active_before_s = self.active_s.saturating_sub(shift.age_s);
         let history_before_s = self.merged.covered_s().saturating_sub(shift.age_s);
         active_before_s * NEW_NORMAL_FACTOR >= shift.age_s
@@ -275,17 +289,17 @@ impl ShiftDetector<'_> {
     /// Whether the shift still holds. Coarse points lag, so this checks the last minute and the
     /// last half hour.
     fn is_ongoing(&self, shift: &Shift) -> bool {
-        let latest = self.merged.points(self.means, 0, 1);
+        let latest = self.merged.points_of_tier(self.means, 0, 1);
         [6, latest.len()]
             .into_iter()
             .filter(|steps| *steps as u64 * STEP_S <= shift.age_s)
             .all(|steps| {
                 let recent_mean = mean(latest.iter().take(steps));
-                let is_too_rare = shift.before.max(shift.now) * (steps as f64) < 10.0;
-                if shift.now == 0.0 {
+                let is_too_rare = shift.mean_before.max(shift.mean_after) * (steps as f64) < 10.0;
+                if shift.mean_after == 0.0 {
                     recent_mean == 0.0
                 } else {
-                    is_too_rare || shift.progress(recent_mean) >= 0.5
+                    is_too_rare || shift.fraction_of_shift(recent_mean) >= 0.5
                 }
             })
     }
@@ -294,10 +308,11 @@ impl ShiftDetector<'_> {
     fn is_ordinary(&self, shift: &Shift) -> bool {
         let five_minute_points = self.points(1, 1);
         let hourly_points = self.points(2, 1);
-        let has_yesterday = around(&five_minute_points, DAY_S + shift.age_s)
+        let has_yesterday = points_around(&five_minute_points, DAY_S + shift.age_s)
             .any(|point| shift.resembles_baseline(point));
         // Days before yesterday have only hourly slots, in which a short pause hardly shows. Accept
-        // such weak evidence of a recurrence only if yesterday is not comparable, as on a Monday.
+        // such weak evidence of a recurrence only if yesterday's traffic was too different to
+        // compare with, as when yesterday was a Sunday.
         let slot_s = if has_yesterday {
             FIVE_MINUTES_S
         } else {
@@ -312,7 +327,7 @@ impl ShiftDetector<'_> {
             || shift.has_precedent(&five_minute_points)
             || shift.is_back_to_normal(&hourly_points)
             || (1..=14)
-                .filter(|day| day * DAY_S > shift.age_s + LEEWAY_S)
+                .filter(|day| day * DAY_S > shift.age_s + TIME_OF_DAY_TOLERANCE_S)
                 .any(recurred_on)
     }
 
@@ -320,7 +335,7 @@ impl ShiftDetector<'_> {
     /// night or on weekends, and so has no steady baseline.
     fn shift_since_last_week(&self, direction: Direction) -> Option<Shift> {
         const HOURS_PER_WEEK: usize = 7 * 24;
-        let hours = self.points(2, 1);
+        let hourly_points = self.points(2, 1);
 
         // The two windows differ in length (24 and 26 hours), so that a nightly job at the edge of
         // a window makes a shift less likely, not more.
@@ -330,7 +345,7 @@ impl ShiftDetector<'_> {
             (1..25, 0..26)
         };
         let mean_of_day = |days_ago: usize| {
-            hours
+            hourly_points
                 .get(days_ago * 24 + earlier.start..days_ago * 24 + earlier.end)
                 .map(mean)
         };
@@ -338,34 +353,38 @@ impl ShiftDetector<'_> {
         let mut daily_means: Vec<f64> = (1..14).filter_map(mean_of_day).collect();
         daily_means.sort_by(f64::total_cmp);
         let median = *daily_means.get(daily_means.len() / 2)?;
-        let before = if direction == Direction::Down {
+        let mean_before = if direction == Direction::Down {
             mean_of_day(7)?.min(median)
         } else {
             mean_of_day(7)?.max(median)
         };
 
-        let pairs = hours
+        let pairs = hourly_points
             .iter()
-            .zip(hours.get(HOURS_PER_WEEK..)?)
-            .filter(|(now, week_ago)| now.value.max(week_ago.value) > before / 2.0);
+            .zip(hourly_points.get(HOURS_PER_WEEK..)?)
+            .filter(|(mean_after, week_ago)| {
+                mean_after.value.max(week_ago.value) > mean_before / 2.0
+            });
         let (first_changed_hour, _) = pairs
-            .take_while(|(now, week_ago)| direction.is_clear_change(week_ago.value, now.value))
+            .take_while(|(mean_after, week_ago)| {
+                direction.is_clear_change(week_ago.value, mean_after.value)
+            })
             .last()?;
-        let now = mean(hours.get(recent)?);
+        let mean_after = mean(hourly_points.get(recent)?);
         let shift = Shift {
             direction,
-            before,
-            now,
-            age_s: first_changed_hour.began_s(),
+            mean_before,
+            mean_after,
+            age_s: first_changed_hour.start_age_s(),
             uncertainty_s: HOUR_S,
             baseline_s: DAY_S,
         };
-        let is_large = before > 0.0
+        let is_large = mean_before > 0.0
             && self.is_large(&Shift {
                 age_s: DAY_S,
                 ..shift
             });
-        (is_large && (now > 0.0 || self.is_ongoing(&shift))).then_some(shift)
+        (is_large && (mean_after > 0.0 || self.is_ongoing(&shift))).then_some(shift)
     }
 }
 
@@ -394,8 +413,8 @@ impl Direction {
 
 impl Shift {
     /// Where `value` lies within the shift: 0 at the old mean, and 1 at the new mean.
-    fn progress(&self, value: f64) -> f64 {
-        (value - self.before) / (self.now - self.before)
+    fn fraction_of_shift(&self, value: f64) -> f64 {
+        (value - self.mean_before) / (self.mean_after - self.mean_before)
     }
 
     /// Whether the series already stayed near its new value for some time in the hour before the
@@ -404,7 +423,7 @@ impl Shift {
         let from_s = self.age_s + self.uncertainty_s;
         let earlier = points
             .iter()
-            .filter(|point| (from_s..from_s + LEEWAY_S).contains(&point.age_s));
+            .filter(|point| (from_s..from_s + TIME_OF_DAY_TOLERANCE_S).contains(&point.age_s));
         let earlier: Vec<Point> = earlier.copied().collect();
         let Some(span_s) = earlier.first().map(|point| point.span_s) else {
             return false;
@@ -416,47 +435,52 @@ impl Shift {
         let window_len = usize::try_from(needed_s.div_ceil(span_s))
             .unwrap_or(usize::MAX)
             .max(1);
-        earlier
-            .windows(window_len)
-            .any(|window| self.progress(mean(window)) >= 0.6 * visible_share(self.age_s, span_s))
+        earlier.windows(window_len).any(|window| {
+            self.fraction_of_shift(mean(window)) >= 0.6 * visible_share(self.age_s, span_s)
+        })
     }
 
     /// Whether the series has returned to the value that it had most of the time, as after an
     /// outage or a burst.
-    fn is_back_to_normal(&self, hours: &[Point]) -> bool {
-        let earlier = hours.iter().filter(|point| point.age_s >= self.age_s);
+    fn is_back_to_normal(&self, hourly_points: &[Point]) -> bool {
+        let earlier = hourly_points
+            .iter()
+            .filter(|point| point.age_s >= self.age_s);
         2 * earlier
             .clone()
-            .filter(|point| (point.value - self.now).abs() < 0.25 * self.now)
+            .filter(|point| (point.value - self.mean_after).abs() < 0.25 * self.mean_after)
             .count()
             > earlier.count()
     }
 
     /// Whether the series made the same move at the same time of day, `days_ago` days earlier.
     fn recurs_in(&self, points: &[Point], days_ago: u64, slot_s: u64) -> bool {
-        let has_new_value =
-            |point: &Point| self.progress(point.value) >= 0.45 * visible_share(self.age_s, slot_s);
-        let at_start = || around(points, days_ago * DAY_S + self.age_s);
+        let has_new_value = |point: &Point| {
+            self.fraction_of_shift(point.value) >= 0.45 * visible_share(self.age_s, slot_s)
+        };
+        let at_start = || points_around(points, days_ago * DAY_S + self.age_s);
         at_start().any(|point| self.resembles_baseline(point))
             && at_start().any(has_new_value)
-            && around(points, days_ago * DAY_S).any(has_new_value)
+            && points_around(points, days_ago * DAY_S).any(has_new_value)
     }
 
     /// Whether a point's value is close to the value before the shift.
     fn resembles_baseline(&self, point: &Point) -> bool {
-        1.0 - self.progress(point.value) >= 0.4 * visible_share(self.baseline_s, point.span_s)
+        1.0 - self.fraction_of_shift(point.value)
+            >= 0.4 * visible_share(self.baseline_s, point.span_s)
     }
 }
 
-/// The points within [`LEEWAY_S`] of the given age.
-fn around(points: &[Point], age_s: u64) -> impl Iterator<Item = &Point> {
-    points
-        .iter()
-        .filter(move |point| point.began_s() + LEEWAY_S > age_s && point.age_s < age_s + LEEWAY_S)
+/// The points within [`TIME_OF_DAY_TOLERANCE_S`] of the given age.
+fn points_around(points: &[Point], age_s: u64) -> impl Iterator<Item = &Point> {
+    points.iter().filter(move |point| {
+        point.start_age_s() + TIME_OF_DAY_TOLERANCE_S > age_s
+            && point.age_s < age_s + TIME_OF_DAY_TOLERANCE_S
+    })
 }
 
-/// The fraction of a change lasting `lasts_s` seconds that shows in the mean of a slot of `slot_s`
-/// seconds.
-fn visible_share(lasts_s: u64, slot_s: u64) -> f64 {
-    (lasts_s as f64 / slot_s as f64).min(1.0)
+/// The fraction of a change lasting `duration_s` seconds that shows in the mean of a slot of
+/// `slot_s` seconds.
+fn visible_share(duration_s: u64, slot_s: u64) -> f64 {
+    (duration_s as f64 / slot_s as f64).min(1.0)
 }

@@ -1,7 +1,7 @@
-//! Tests which trends are reported for the histories of simulated sites.
+//! Tests which trends are reported for simulated request traffic.
 
 use super::dependencies::Dependencies;
-use super::history::{History, Merged, PARTS, SERIES_MAX};
+use super::history::{HISTORY_PARTS, History, MergedHistory, SERIES_MAX};
 use super::traffic::Traffic;
 use super::{Measure, OK, PRESENT, Series, WAITING, causes, trends};
 use ringfort_base::codec;
@@ -34,20 +34,20 @@ fn noisy(step: u64, count: u64) -> u64 {
 }
 
 fn trend_texts(histories: &[History]) -> Vec<String> {
-    trends::find(&Merged::of(histories))
+    trends::find_trends(&MergedHistory::of(histories))
         .into_iter()
         .map(|trend| trend.text)
         .collect()
 }
 
-fn history(steps: u64, site: impl Fn(u64) -> Vec<(Series, u64)>) -> History {
+fn history(steps: u64, samples_at: impl Fn(u64) -> Vec<(Series, u64)>) -> History {
     let mut history = History::default();
-    (0..steps).for_each(|step| history.add(DAY + step, site(step)));
+    (0..steps).for_each(|step| history.add(DAY + step, samples_at(step)));
     history
 }
 
-fn simulated_trends(steps: u64, site: impl Fn(u64) -> Vec<(Series, u64)>) -> Vec<String> {
-    trend_texts(&[history(steps, site)])
+fn simulated_trends(steps: u64, samples_at: impl Fn(u64) -> Vec<(Series, u64)>) -> Vec<String> {
+    trend_texts(&[history(steps, samples_at)])
 }
 
 /// The requests of a shop in one step. The shop is open from 8:00 to 18:00, with a break at noon,
@@ -65,20 +65,20 @@ fn shop_requests(step: u64, open_days: u64) -> u64 {
 
 #[test]
 fn losing_half_of_the_devices_is_reported_as_one_group() {
-    let site = |step| {
+    let samples_at = |step| {
         if step < 7 {
             vec![(devices(), 12), (reads(OK), 20)]
         } else {
             vec![(devices(), 6), (reads(OK), 10)]
         }
     };
-    let machine = history(21, site);
-    let parts: Vec<History> = (0..3 * PARTS)
-        .map(|number| machine.part(number % PARTS))
+    let machine = history(21, samples_at);
+    let parts: Vec<History> = (0..3 * HISTORY_PARTS)
+        .map(|number| machine.part(number % HISTORY_PARTS))
         .collect();
-    let groups = causes::find(
+    let groups = causes::group_symptoms(
         &Traffic {
-            counts: Merged::of(&parts),
+            counts: MergedHistory::of(&parts),
             ..Traffic::default()
         },
         &Dependencies::default(),
@@ -89,7 +89,11 @@ fn losing_half_of_the_devices_is_reported_as_one_group() {
         "Successful reads in bucket `b` by fleet `m` fell from 360 to 180 a minute.",
     ];
     assert_eq!(trend_texts(&parts), expected);
-    assert_eq!(simulated_trends(14, site), [""; 0], "it has not lasted yet");
+    assert_eq!(
+        simulated_trends(14, samples_at),
+        [""; 0],
+        "it has not lasted yet"
+    );
 }
 
 #[test]
@@ -105,17 +109,17 @@ fn devices_that_move_to_another_machine_are_not_reported() {
 
 #[test]
 fn a_high_failure_share_is_reported_without_a_baseline_and_a_lower_one_is_not() {
-    let site =
+    let samples_at =
         |failed_count| move |_| vec![(reads(OK), 25), (reads("condition_failed"), failed_count)];
-    let flood =
+    let expected_text =
         "Reads in bucket `b` by fleet `m` fail their condition (412): 450 a minute, 75 % of all.";
-    assert_eq!(simulated_trends(12, site(75)), [flood]);
-    assert_eq!(simulated_trends(100, site(25)), [""; 0]);
+    assert_eq!(simulated_trends(12, samples_at(75)), [expected_text]);
+    assert_eq!(simulated_trends(100, samples_at(25)), [""; 0]);
 }
 
 #[test]
-fn a_result_that_replaces_another_is_reported_with_it_until_it_ends() {
-    let site = |step| {
+fn misses_that_replace_successful_reads_are_reported_until_they_end() {
+    let samples_at = |step| {
         vec![(
             reads(if (HOUR..HOUR + 20 * MINUTE).contains(&step) {
                 "no_such_key"
@@ -129,10 +133,10 @@ fn a_result_that_replaces_another_is_reported_with_it_until_it_ends() {
         "Reads in bucket `b` by fleet `m` now find no such key: 300 a minute.",
         "Successful reads in bucket `b` by fleet `m` have stopped. There were 300 a minute.",
     ];
-    assert_eq!(simulated_trends(HOUR + 15, site), expected);
+    assert_eq!(simulated_trends(HOUR + 15, samples_at), expected);
     for minutes in [21, 23, 30, 45, 90, 200] {
         assert_eq!(
-            simulated_trends(HOUR + minutes * MINUTE, site),
+            simulated_trends(HOUR + minutes * MINUTE, samples_at),
             [""; 0],
             "after {minutes} minutes"
         );
@@ -176,28 +180,22 @@ fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_not_reported() {
 #[test]
 fn a_growing_backlog_is_reported() {
     let jobs = Series::new("jobs", ("queue", "q"), WAITING, Measure::ClusterLevel);
-    let reported = simulated_trends(24, |step| vec![(jobs.clone(), step.saturating_sub(9) * 10)]);
-    assert_eq!(
-        reported,
-        ["Jobs in queue `q` that wait rose from 0 to 140."]
-    );
+    let texts = simulated_trends(24, |step| vec![(jobs.clone(), step.saturating_sub(9) * 10)]);
+    assert_eq!(texts, ["Jobs in queue `q` that wait rose from 0 to 140."]);
 }
 
 #[test]
 fn a_stop_is_still_found_hours_and_days_later() {
     for steps_later in [2 * MINUTE, 29 * MINUTE, 2 * HOUR, 25 * HOUR, 4 * DAY] {
-        let reported = simulated_trends(3 * DAY + steps_later, |step| {
+        let texts = simulated_trends(3 * DAY + steps_later, |step| {
             vec![(reads(OK), if step < 3 * DAY { noisy(step, 100) } else { 0 })]
         });
-        assert!(reported.len() == 1, "{steps_later}: {reported:?}");
-        assert!(
-            reported[0].contains("stopped"),
-            "{steps_later}: {reported:?}"
-        );
+        assert!(texts.len() == 1, "{steps_later}: {texts:?}");
+        assert!(texts[0].contains("stopped"), "{steps_later}: {texts:?}");
     }
     let end_step = 8 * DAY + 11 * HOUR;
     for steps_later in [3 * MINUTE + 4 * HOUR, 6 * HOUR, DAY + 4 * HOUR, 3 * DAY] {
-        let reported = simulated_trends(end_step + steps_later, |step| {
+        let texts = simulated_trends(end_step + steps_later, |step| {
             vec![(
                 reads(OK),
                 if step < end_step + 4 * HOUR {
@@ -207,13 +205,13 @@ fn a_stop_is_still_found_hours_and_days_later() {
                 },
             )]
         });
-        assert!(reported.len() == 1, "a shop, {steps_later}: {reported:?}");
+        assert!(texts.len() == 1, "a shop, {steps_later}: {texts:?}");
         assert!(
-            !reported[0].contains("rose"),
-            "a shop, {steps_later}: {reported:?}"
+            !texts[0].contains("rose"),
+            "a shop, {steps_later}: {texts:?}"
         );
     }
-    let nightly = |step| {
+    let nightly_job = |step| {
         vec![(
             reads(OK),
             if step % DAY == 2 * HOUR && step < 10 * DAY {
@@ -223,13 +221,13 @@ fn a_stop_is_still_found_hours_and_days_later() {
             },
         )]
     };
-    assert!(simulated_trends(10 * DAY + 9 * HOUR, nightly)[0].contains("stopped"));
+    assert!(simulated_trends(10 * DAY + 9 * HOUR, nightly_job)[0].contains("stopped"));
 }
 
 #[test]
 fn periodic_patterns_are_not_reported_once_they_have_been_seen() {
-    type Site = fn(u64) -> u64;
-    let sites: [(&str, u64, Site); 6] = [
+    type CountAtStep = fn(u64) -> u64;
+    let traffic_patterns: [(&str, u64, CountAtStep); 6] = [
         ("a daily shop", 2 * DAY, |step| shop_requests(step, 7)),
         ("a shop with weekends", 8 * DAY, |step| {
             shop_requests(step, 5)
@@ -259,10 +257,10 @@ fn periodic_patterns_are_not_reported_once_they_have_been_seen() {
         }),
     ];
     let stride = rounds(7 * 53, 53);
-    for (name, learning_steps, site) in sites {
+    for (name, learning_steps, samples_at) in traffic_patterns {
         let mut history = [History::default()];
         for step in 0..learning_steps + 8 * DAY {
-            history[0].add(DAY + step, [(reads(OK), site(step))]);
+            history[0].add(DAY + step, [(reads(OK), samples_at(step))]);
             if step >= learning_steps && step % stride == 0 {
                 assert_eq!(
                     trend_texts(&history),
@@ -293,7 +291,7 @@ fn devices_that_switch_on_and_off_randomly_are_not_reported() {
 }
 
 #[test]
-fn noise_in_small_counts_is_not_reported_but_the_end_of_bursts_is() {
+fn noise_in_small_counts_is_not_reported_but_a_stop_of_bursty_traffic_is() {
     for seed in 0..rounds(30, 300) {
         let mut history = [History::default()];
         for step in 0..15 * MINUTE {
@@ -304,23 +302,23 @@ fn noise_in_small_counts_is_not_reported_but_the_end_of_bursts_is() {
             assert_eq!(trend_texts(&history), [""; 0], "seed {seed}, step {step}");
         }
     }
-    let reported = simulated_trends(22, |step| {
+    let texts = simulated_trends(22, |step| {
         vec![(reads(OK), if step < 7 { 4 + step % 2 * 16 } else { 0 })]
     });
-    assert!(reported[0].contains("have stopped"));
+    assert!(texts[0].contains("have stopped"));
 }
 
 #[test]
 fn cluster_downtime_is_not_reported_as_a_fall() {
     let mut history = [history(HOUR, |_| vec![(reads(OK), 50)])];
-    // The clock is a year ahead for the second of these starts.
+    // The clock is a year ahead at the second of these restarts.
     for start in [DAY + 3 * HOUR, 366 * DAY, DAY + 4 * HOUR] {
         for step in start..start + 5 * MINUTE {
             history[0].add(step, [(reads(OK), 50)]);
             assert_eq!(trend_texts(&history), [""; 0]);
         }
     }
-    assert!(Merged::of(&history).covered_s() > 3 * 3600);
+    assert!(MergedHistory::of(&history).covered_s() > 3 * 3600);
 }
 
 #[test]
@@ -337,12 +335,19 @@ fn many_series_do_not_evict_a_steady_series() {
         });
         others.chain([(reads(OK), 5)]).collect()
     });
-    assert_eq!(history.latest().count(), SERIES_MAX + 1);
+    assert_eq!(history.current_values().count(), SERIES_MAX + 1);
     assert_eq!(
-        history.latest().map(|(_, total)| total).sum::<u64>(),
+        history
+            .current_values()
+            .map(|(_, total)| total)
+            .sum::<u64>(),
         20 * 105
     );
-    assert!(history.latest().any(|entry| entry == (&reads(OK), 100)));
+    assert!(
+        history
+            .current_values()
+            .any(|entry| entry == (&reads(OK), 100))
+    );
 }
 
 #[test]
@@ -354,7 +359,7 @@ fn the_golden_history_stays_readable() {
     );
     let decoded = History::decode(&history.encode()).unwrap();
     assert_eq!(
-        Vec::from_iter(decoded.latest()),
+        Vec::from_iter(decoded.current_values()),
         [(&devices(), 12), (&reads(OK), 0)]
     );
 }

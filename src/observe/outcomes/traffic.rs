@@ -1,20 +1,20 @@
-//! Sums series into curves of calls, failures and durations. The charts and the fault detection
-//! both use these curves.
+//! Sums selected time series into totals of calls, failures and durations per time period. The
+//! charts and the fault detection both use these totals.
 
 use std::iter::Sum;
 
-use super::history::{Means, Merged, Point, STEP_S};
+use super::history::{MergedHistory, Point, STEP_S, SlotMeans};
 use super::{Measure, Series};
 
-/// The outcomes of the whole cluster.
+/// The history of request counts and durations of the whole cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Traffic {
-    pub counts: Merged,
+    pub counts: MergedHistory,
     /// The summed durations of each series, in milliseconds.
-    pub times: Merged,
+    pub durations: MergedHistory,
     /// How far back all machines have recorded durations. A machine that ran an older release has
     /// counts without durations.
-    pub durations_cover_s: u64,
+    pub durations_covered_s: u64,
 }
 
 /// The totals of `span_s` seconds that ended `age_s` ago.
@@ -26,7 +26,7 @@ pub struct Period {
     pub failures: f64,
     /// The number of calls whose duration was recorded.
     timed_calls: f64,
-    time_ms: f64,
+    total_duration_ms: f64,
 }
 
 impl Traffic {
@@ -49,10 +49,11 @@ impl Traffic {
     }
 
     /// The history of the sum of the selected gauges, newest first.
-    pub fn levels(&self, select: &dyn Fn(&Series) -> bool) -> Vec<Point> {
-        self.counts.curve(&sum(&self.counts, &|series| {
-            series.measure != Measure::Count && select(series)
-        }))
+    pub fn gauge_points(&self, select: &dyn Fn(&Series) -> bool) -> Vec<Point> {
+        self.counts
+            .points_of_all_tiers(&sum_series(&self.counts, &|series| {
+                series.measure != Measure::Count && select(series)
+            }))
     }
 
     pub(super) fn periods_with_failures(
@@ -61,16 +62,23 @@ impl Traffic {
         is_failure: &dyn Fn(&Series) -> bool,
     ) -> Vec<Period> {
         let select = |series: &Series| series.measure == Measure::Count && select(series);
-        let calls = self.counts.curve(&sum(&self.counts, &select));
-        let failures = self.counts.curve(&sum(&self.counts, &|series| {
-            select(series) && is_failure(series)
-        }));
+        let calls = self
+            .counts
+            .points_of_all_tiers(&sum_series(&self.counts, &select));
+        let failures = self
+            .counts
+            .points_of_all_tiers(&sum_series(&self.counts, &|series| {
+                select(series) && is_failure(series)
+            }));
         // Use the time slots of the counts, so that the three curves line up.
-        let times = self.counts.curve(&sum(&self.times, &select));
+        let times = self
+            .counts
+            .points_of_all_tiers(&sum_series(&self.durations, &select));
 
         let period = |((calls, failures), time): ((Point, Point), Point)| {
             let steps = (calls.span_s / STEP_S) as f64;
-            let timed_steps = if time.value > 0.0 && calls.began_s() <= self.durations_cover_s {
+            let timed_steps = if time.value > 0.0 && calls.start_age_s() <= self.durations_covered_s
+            {
                 steps
             } else {
                 0.0
@@ -81,7 +89,7 @@ impl Traffic {
                 calls: calls.value * steps,
                 failures: failures.value * steps,
                 timed_calls: calls.value * timed_steps,
-                time_ms: time.value * timed_steps,
+                total_duration_ms: time.value * timed_steps,
             }
         };
         calls
@@ -93,8 +101,8 @@ impl Traffic {
     }
 }
 
-fn sum(merged: &Merged, select: &dyn Fn(&Series) -> bool) -> Means {
-    Means::sum(
+fn sum_series(merged: &MergedHistory, select: &dyn Fn(&Series) -> bool) -> SlotMeans {
+    SlotMeans::sum(
         merged
             .series
             .iter()
@@ -104,7 +112,8 @@ fn sum(merged: &Merged, select: &dyn Fn(&Series) -> bool) -> Means {
 }
 
 impl Period {
-    pub fn began_s(&self) -> u64 {
+    /// How many seconds ago the period began.
+    pub fn start_age_s(&self) -> u64 {
         self.age_s + self.span_s
     }
 
@@ -125,7 +134,8 @@ impl Period {
         }
     }
 
-    /// [`Self::failed_share`] as text. Rounding never yields 0 % or 100 %.
+    /// [`Self::failed_share`] as a percentage. A share between the extremes is never rounded to 0 %
+    /// or 100 %.
     pub fn failed_percent(&self) -> String {
         match 100.0 * self.failed_share() {
             percent if percent > 0.0 && percent < 1.0 => "under 1 %".to_owned(),
@@ -135,7 +145,7 @@ impl Period {
     }
 
     pub fn mean_ms(&self) -> Option<f64> {
-        (self.timed_calls > 0.0).then(|| self.time_ms / self.timed_calls)
+        (self.timed_calls > 0.0).then(|| self.total_duration_ms / self.timed_calls)
     }
 }
 
@@ -147,7 +157,7 @@ impl<'p> Sum<&'p Self> for Period {
             calls: left.calls + right.calls,
             failures: left.failures + right.failures,
             timed_calls: left.timed_calls + right.timed_calls,
-            time_ms: left.time_ms + right.time_ms,
+            total_duration_ms: left.total_duration_ms + right.total_duration_ms,
         };
         periods.copied().reduce(add).unwrap_or_default()
     }

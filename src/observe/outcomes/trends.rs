@@ -1,23 +1,23 @@
-//! Chooses the lasting changes that matter to support staff, and describes each in a sentence.
-//! Improvements, such as fewer failures, are left out.
+//! Finds trends: the lasting changes in request outcomes that matter to support staff. Each trend
+//! is described in a sentence. Improvements, such as fewer failures, are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::history::{Means, Merged, Point, STEP_S, mean};
+use super::history::{MergedHistory, Point, STEP_S, SlotMeans, mean};
 use super::shift::{self, DAY_S, Direction, Shift, ShiftDetector};
-use super::{JOB_TAKES, Meaning, Measure, Series};
+use super::{JOB_TAKES, Measure, ResultCategory, Series};
 use ringfort_base::sort;
 use ringfort_proto::resource::{CallerName, Resource};
 
-/// If more tokens than this use one resource, a fall for a single token is not reported. Each token
-/// then probably belongs to one device, which may just be switched off.
+/// If more tokens than this use the same resource, a fall for a single token is not reported. Each
+/// token then probably belongs to one device, which may just be switched off.
 const MONITORED_TOKENS_MAX: usize = 3;
 
-/// The minimum number of failures in a flood. A flood means that a large share of the requests gets
-/// the same bad result.
+/// The minimum number of failures in a flood, which is when a large share of the requests gets the
+/// same bad result.
 const FLOOD_FAILURES_MIN: f64 = 20.0;
-/// The minimum number of misses in a flood. The threshold is higher, because misses are often
-/// normal.
+/// The minimum number of misses (requests for items that do not exist) in a flood. The threshold is
+/// higher, because misses are often normal.
 const FLOOD_MISSES_MIN: f64 = 60.0;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Trend {
 }
 
 /// Finds the lasting changes of counters and gauges, the most informative first.
-pub fn find(merged: &Merged) -> Vec<Trend> {
+pub fn find_trends(merged: &MergedHistory) -> Vec<Trend> {
     let mut trends: Vec<Trend> = merged
         .series
         .iter()
@@ -42,8 +42,8 @@ pub fn find(merged: &Merged) -> Vec<Trend> {
         .collect();
     trends.extend(trends_across_callers(merged, &trends));
 
-    // Report a new kind of successful result only if another kind has fallen, as when redirects get
-    // a new target.
+    // Report a new kind of successful result only if another series of the same activity and
+    // component has fallen, as when redirects get a new target.
     let fallen_series: Vec<Series> = trends
         .iter()
         .filter(|trend| trend.is_fall())
@@ -51,7 +51,7 @@ pub fn find(merged: &Merged) -> Vec<Trend> {
         .collect();
     trends.retain(|trend| {
         trend.change != "began"
-            || trend.series.meaning() != Meaning::Served
+            || trend.series.result_category() != ResultCategory::Served
             || fallen_series
                 .iter()
                 .any(|series| series.has_same_object(&trend.series))
@@ -59,7 +59,7 @@ pub fn find(merged: &Merged) -> Vec<Trend> {
 
     sort::by_key(&mut trends, |trend| {
         (
-            trend.series.meaning(),
+            trend.series.result_category(),
             !trend.is_fall(),
             std::cmp::Reverse(trend.age_s),
         )
@@ -67,23 +67,23 @@ pub fn find(merged: &Merged) -> Vec<Trend> {
     trends
 }
 
-fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend> {
-    let same_object = || {
+fn series_trend(merged: &MergedHistory, series: &Series, means: &SlotMeans) -> Option<Trend> {
+    let series_of_same_object = || {
         merged
             .series
             .iter()
             .filter(|(other, _)| other.has_same_object(series))
     };
-    let all_results = Means::sum(
-        same_object()
-            .filter(|(other, _)| other.is_sibling_of(series))
+    let all_results = SlotMeans::sum(
+        series_of_same_object()
+            .filter(|(other, _)| other.counts_same_calls_as(series))
             .map(|(_, means)| means),
     );
-    let tokens: BTreeSet<&str> = same_object()
+    let tokens: BTreeSet<&str> = series_of_same_object()
         .map(|(other, _)| other.token.as_str())
         .collect();
     let is_one_of_many_tokens = tokens.len() > MONITORED_TOKENS_MAX && !series.token.contains(':');
-    let meaning = series.meaning();
+    let meaning = series.result_category();
 
     let detector = |active_s| ShiftDetector {
         merged,
@@ -93,30 +93,32 @@ fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend
     };
     // For a backlog, the zeros before its first entry are a valid baseline. For a request result,
     // the baseline begins only with the first request.
-    let in_use_s = if meaning == Meaning::Backlog {
+    let in_use_s = if meaning == ResultCategory::Backlog {
         merged.covered_s()
     } else {
         shift::active_s(merged, &all_results)
     };
     let series_active_s = shift::active_s(merged, means);
-    let rise = || detector(in_use_s).shift(Direction::Up);
-    let fall = || detector(series_active_s).shift(Direction::Down);
+    let rise = || detector(in_use_s).find_shift(Direction::Up);
+    let fall = || detector(series_active_s).find_shift(Direction::Down);
 
     let shift = match meaning {
-        Meaning::Failed | Meaning::Missed | Meaning::Load => rise(),
-        Meaning::Served if is_one_of_many_tokens => rise().filter(|shift| shift.before > 0.0),
-        Meaning::Served => fall()
+        ResultCategory::Failed | ResultCategory::Missed | ResultCategory::Load => rise(),
+        ResultCategory::Served if is_one_of_many_tokens => {
+            rise().filter(|shift| shift.mean_before > 0.0)
+        }
+        ResultCategory::Served => fall()
             .filter(|shift| !is_replaced(merged, series, shift))
             .or_else(rise),
-        Meaning::Backlog => {
-            let current = rise().map(|shift| Shift {
-                now: mean(merged.points(means, 0, 1).first()),
+        ResultCategory::Backlog => {
+            let current_rise = rise().map(|shift| Shift {
+                mean_after: mean(merged.points_of_tier(means, 0, 1).first()),
                 ..shift
             });
-            current.filter(|shift| shift.now > 2.0 * shift.before)
+            current_rise.filter(|shift| shift.mean_after > 2.0 * shift.mean_before)
         }
-        Meaning::Present => fall(),
-        Meaning::Ignored => None,
+        ResultCategory::Present => fall(),
+        ResultCategory::Ignored => None,
     };
 
     match shift {
@@ -126,10 +128,10 @@ fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend
 }
 
 /// Whether a fall is harmless because the same clients now use a new token or their own cache.
-fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
+fn is_replaced(merged: &MergedHistory, series: &Series, fall: &Shift) -> bool {
     // Each job goes to only one worker. A second worker that takes a share of the jobs therefore
     // competes with the first, and does not replace it.
-    if series.activity == JOB_TAKES && fall.now > 0.0 {
+    if series.activity == JOB_TAKES && fall.mean_after > 0.0 {
         return false;
     }
 
@@ -143,28 +145,28 @@ fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
         .iter()
         .filter(|(other, _)| may_replace(other))
         .any(|(_, means)| {
-            let curve = merged.curve(means);
+            let curve = merged.points_of_all_tiers(means);
             let now = mean(curve.iter().filter(|point| point.age_s < fall.age_s));
             let before = mean(curve.iter().filter(|point| {
                 (fall.age_s..fall.age_s + fall.uncertainty_s + fall.baseline_s)
                     .contains(&point.age_s)
             }));
-            now > 2.0 * before && now - before > 0.6 * (fall.before - fall.now)
+            now > 2.0 * before && now - before > 0.6 * (fall.mean_before - fall.mean_after)
         })
 }
 
 /// Finds trends that show only in the sum over all callers: many callers stop, or a new caller
 /// sends more than all others.
-fn trends_across_callers(merged: &Merged, reported_trends: &[Trend]) -> Vec<Trend> {
+fn trends_across_callers(merged: &MergedHistory, reported_trends: &[Trend]) -> Vec<Trend> {
     let without_caller = |series: &Series| Series {
         token: String::new(),
         ..series.clone()
     };
-    let mut sums: BTreeMap<Series, Vec<&Means>> = BTreeMap::new();
+    let mut sums: BTreeMap<Series, Vec<&SlotMeans>> = BTreeMap::new();
     for (series, means) in merged
         .series
         .iter()
-        .filter(|(series, _)| series.meaning() == Meaning::Served)
+        .filter(|(series, _)| series.result_category() == ResultCategory::Served)
     {
         sums.entry(without_caller(series)).or_default().push(means);
     }
@@ -175,8 +177,8 @@ fn trends_across_callers(merged: &Merged, reported_trends: &[Trend]) -> Vec<Tren
                 .any(|trend| without_caller(&trend.series) == *series)
     });
 
-    let trend = |(series, caller_means): (Series, Vec<&Means>)| {
-        let means = &Means::sum(caller_means);
+    let trend_of_sum = |(series, caller_means): (Series, Vec<&SlotMeans>)| {
+        let means = &SlotMeans::sum(caller_means);
         let detector = ShiftDetector {
             merged,
             means,
@@ -184,17 +186,18 @@ fn trends_across_callers(merged: &Merged, reported_trends: &[Trend]) -> Vec<Tren
             active_s: shift::active_s(merged, means),
         };
         let shift = detector
-            .shift(Direction::Down)
+            .find_shift(Direction::Down)
             .filter(|shift| !is_replaced(merged, &series, shift))
-            .or_else(|| detector.shift(Direction::Up))?;
+            .or_else(|| detector.find_shift(Direction::Up))?;
 
         let mut trend = Trend::from_shift(&series, &shift, detector.active_s);
         let callers = merged
             .series
             .iter()
             .filter(|(other, _)| without_caller(other) == series && !other.token.is_empty());
-        let sends_majority =
-            |means: &Means| mean(merged.points(means, 0, 1).iter().take(9)) > shift.now / 2.0;
+        let sends_majority = |means: &SlotMeans| {
+            mean(merged.points_of_tier(means, 0, 1).iter().take(9)) > shift.mean_after / 2.0
+        };
         if let Some((top_caller, _)) = callers
             .into_iter()
             .find(|(_, means)| shift.direction == Direction::Up && sends_majority(means))
@@ -206,67 +209,71 @@ fn trends_across_callers(merged: &Merged, reported_trends: &[Trend]) -> Vec<Tren
         }
         Some(trend)
     };
-    sums.into_iter().filter_map(trend).collect()
+    sums.into_iter().filter_map(trend_of_sum).collect()
 }
 
 /// Finds a flood: a failure or a miss that a large share of the requests gets. No change of rate is
 /// required, so this also finds clients that have failed since their first request.
 fn find_flood(
-    merged: &Merged,
+    merged: &MergedHistory,
     series: &Series,
-    means: &Means,
-    all_results: &Means,
+    means: &SlotMeans,
+    all_results: &SlotMeans,
 ) -> Option<Trend> {
-    let (share_min, count_min) = match series.meaning() {
+    let (share_min, count_min) = match series.result_category() {
         // A client that tries to create a key before each update normally fails half of its writes.
-        Meaning::Failed if series.result == "condition_failed" => (0.6, FLOOD_FAILURES_MIN),
-        Meaning::Failed => (0.45, FLOOD_FAILURES_MIN),
+        ResultCategory::Failed if series.result == "condition_failed" => (0.6, FLOOD_FAILURES_MIN),
+        ResultCategory::Failed => (0.45, FLOOD_FAILURES_MIN),
         // Misses that began more than a day ago count as normal polling for an item that seldom
         // exists.
-        Meaning::Missed if shift::active_s(merged, means) < DAY_S => (0.95, FLOOD_MISSES_MIN),
-        Meaning::Missed
-        | Meaning::Backlog
-        | Meaning::Present
-        | Meaning::Served
-        | Meaning::Load
-        | Meaning::Ignored => {
+        ResultCategory::Missed if shift::active_s(merged, means) < DAY_S => {
+            (0.95, FLOOD_MISSES_MIN)
+        }
+        ResultCategory::Missed
+        | ResultCategory::Backlog
+        | ResultCategory::Present
+        | ResultCategory::Served
+        | ResultCategory::Load
+        | ResultCategory::Ignored => {
             return None;
         }
     };
 
-    let run = |(tier, slots_per_point)| -> Vec<(Point, Point)> {
+    // The latest consecutive points in which the result has at least `share_min` of all results.
+    let run_at_resolution = |(tier, slots_per_point)| -> Vec<(Point, Point)> {
         let pairs = merged
-            .points(means, tier, slots_per_point)
+            .points_of_tier(means, tier, slots_per_point)
             .into_iter()
-            .zip(merged.points(all_results, tier, slots_per_point));
+            .zip(merged.points_of_tier(all_results, tier, slots_per_point));
         pairs
             .take_while(|(point, all_results)| {
                 point.value > 0.0 && point.value >= share_min * all_results.value
             })
             .collect()
     };
-    let count = |run: &[(Point, Point)]| {
+    let total_count = |run: &[(Point, Point)]| {
         run.iter()
             .map(|(point, _)| point.value * (point.span_s / STEP_S) as f64)
             .sum::<f64>()
     };
 
-    // Each pair is a tier and its slots per point: 30 s, 2 min, 5 min and 1 h.
-    let runs = [(0, 3), (0, 12), (1, 1), (2, 1)].map(run);
+    // Each pair selects a resolution: a tier of the history, and the number of its time slots per
+    // point. The points span 30 s, 2 min, 5 min and 1 h.
+    let runs = [(0, 3), (0, 12), (1, 1), (2, 1)].map(run_at_resolution);
     let is_ongoing = !runs[0].is_empty()
-        || (!runs[1].is_empty() && count(runs[1].get(..1)?) < FLOOD_FAILURES_MIN);
-    let lasting = runs
+        || (!runs[1].is_empty() && total_count(runs[1].get(..1)?) < FLOOD_FAILURES_MIN);
+    let lasting_runs = runs
         .iter()
-        .filter(|run| is_ongoing && run.len() >= 3 && count(run) >= count_min);
-    let run = lasting.max_by_key(|run| run.last().map(|(oldest, _)| oldest.age_s))?;
+        .filter(|run| is_ongoing && run.len() >= 3 && total_count(run) >= count_min);
+    let run = lasting_runs.max_by_key(|run| run.last().map(|(oldest, _)| oldest.age_s))?;
     let (oldest, _) = run.last()?;
 
-    let now = mean(run.iter().map(|(point, _)| point));
-    let percent = 100.0 * now / mean(run.iter().map(|(_, all_results)| all_results));
-    let (rate, unit) = format_with_unit(series.measure, now, now);
+    let mean_per_step = mean(run.iter().map(|(point, _)| point));
+    let percent = 100.0 * mean_per_step / mean(run.iter().map(|(_, all_results)| all_results));
+    let (rate, unit) = format_with_unit(series.measure, mean_per_step, mean_per_step);
 
     // These activities have no other results, so their share would always be 100 %.
-    let share = if matches!(
+    let share_text = if matches!(
         series.result.as_str(),
         "no_room" | "no_such_path" | "no_such_method"
     ) {
@@ -275,9 +282,9 @@ fn find_flood(
         format!(", {percent:.0} % of all")
     };
     let text = format!(
-        "{} {}: {rate}{unit}{share}.",
+        "{} {}: {rate}{unit}{share_text}.",
         series.subject(),
-        series.predicate()
+        series.result_phrase()
     );
     Some(Trend {
         series: series.clone(),
@@ -285,21 +292,21 @@ fn find_flood(
         change: "floods",
         text,
         // A coarse slot may begin before the history does.
-        age_s: oldest.began_s().min(merged.covered_s()),
+        age_s: oldest.start_age_s().min(merged.covered_s()),
         uncertainty_s: oldest.span_s,
     })
 }
 
 impl Trend {
     fn from_shift(series: &Series, shift: &Shift, active_s: u64) -> Self {
-        let larger = shift.before.max(shift.now);
-        let (before, unit) = format_with_unit(series.measure, shift.before, larger);
-        let (now, _) = format_with_unit(series.measure, shift.now, larger);
+        let larger_value = shift.mean_before.max(shift.mean_after);
+        let (before, unit) = format_with_unit(series.measure, shift.mean_before, larger_value);
+        let (now, _) = format_with_unit(series.measure, shift.mean_after, larger_value);
         let is_count = series.measure == Measure::Count;
         let description = series.describe();
 
         let (change, text) = match shift.direction {
-            Direction::Down if shift.now == 0.0 && is_count => (
+            Direction::Down if shift.mean_after == 0.0 && is_count => (
                 "stopped",
                 format!("{description} have stopped. There were {before}{unit}."),
             ),
@@ -312,7 +319,7 @@ impl Trend {
                 format!(
                     "{} now {}: {now}{unit}.",
                     series.subject(),
-                    series.predicate()
+                    series.result_phrase()
                 ),
             ),
             Direction::Up => (
@@ -336,12 +343,12 @@ impl Trend {
     }
 }
 
-/// Formats a mean per step as a number and its unit. The unit is chosen to suit `larger`, so that
-/// two compared values get the same unit.
-fn format_with_unit(measure: Measure, per_step: f64, larger: f64) -> (String, &'static str) {
+/// Formats a mean per sampling step as a number and its unit. The unit is chosen to suit
+/// `larger_value`, so that two compared values get the same unit.
+fn format_with_unit(measure: Measure, per_step: f64, larger_value: f64) -> (String, &'static str) {
     let (factor, unit) = match measure {
-        Measure::Count if measure.in_display_unit(larger) >= 5.0 => (1.0, " a minute"),
-        Measure::Count if measure.in_display_unit(larger) * 60.0 >= 5.0 => (60.0, " an hour"),
+        Measure::Count if measure.in_display_unit(larger_value) >= 5.0 => (1.0, " a minute"),
+        Measure::Count if measure.in_display_unit(larger_value) * 60.0 >= 5.0 => (60.0, " an hour"),
         Measure::Count => (1440.0, " a day"),
         Measure::Level | Measure::ClusterLevel => (1.0, ""),
     };

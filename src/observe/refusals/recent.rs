@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::Refusal;
 
-/// Refusals are counted over this window, in steps of [`STEP_MS`].
+/// Refusals are counted over a sliding window of this length, divided into steps of [`STEP_MS`].
 const WINDOW_MS: u64 = 60_000;
 const STEP_MS: u64 = 5_000;
 /// Refusals must span this many steps to raise an alarm. A shorter burst, as after the loss of a
@@ -16,23 +16,24 @@ const STEPS_MIN: usize = 3;
 const CLEAR_AFTER_MS: u64 = 15_000;
 /// The minimum number of refused requests in the window for an alarm. One device that retries every
 /// few seconds causes this many.
-const REQUESTS_MIN: u64 = 20;
+const REFUSED_REQUESTS_MIN: u64 = 20;
 /// The minimum number of refused tokens in the window for an alarm. Four broken devices that retry
 /// each second cause only 240.
-const TOKENS_MIN: u64 = 300;
+const REFUSED_TOKENS_MIN: u64 = 300;
 /// The share of refused requests that raises an alarm if the cluster is at fault.
 const CLUSTER_FAULT_PERCENT: u64 = 5;
 /// The share that raises an alarm if the clients are at fault. It is higher, because some programs
 /// routinely request missing keys.
 const CLIENT_FAULT_PERCENT: u64 = 50;
-/// The maximum number of error codes counted in one step. Refusals of tokens are always counted.
+/// The maximum number of distinct error codes counted in one step. Refused tokens are exempt from
+/// this limit.
 const CODES_MAX: usize = 8;
 /// The maximum number of client addresses per code and step. This keeps the window below 400 KiB.
 const ADDRESSES_MAX: usize = 64;
 
 /// What has caused a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fault {
+pub enum RefusalCause {
     /// The request was valid, but the cluster could not serve it.
     Cluster,
     /// The request was invalid for a reason other than its token.
@@ -44,25 +45,26 @@ pub enum Fault {
     ForbiddenToken,
 }
 
-impl Fault {
-    fn is_of_token(self) -> bool {
+impl RefusalCause {
+    fn is_about_token(self) -> bool {
         !matches!(self, Self::Cluster | Self::Client)
     }
 }
 
-/// Statistics on the refusals that have the same fault and error code.
+/// Statistics on the refusals that have the same cause and error code.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct RefusalStats {
     pub count: u64,
     /// The latest message. It may quote the request, so it must not be shown unchecked.
     pub last_message: String,
     /// The bucket named by the request that got `last_message`. The name is not validated.
     pub bucket: Option<String>,
-    /// The counts by client address. Their sum is below `count` if addresses were left out.
+    /// The counts by client address. Their sum is below `count` if there were too many addresses to
+    /// track.
     pub by_address: BTreeMap<IpAddr, u64>,
 }
 
-impl Tally {
+impl RefusalStats {
     fn add(&mut self, later: &Self) {
         self.count += later.count;
         self.last_message.clone_from(&later.last_message);
@@ -79,7 +81,7 @@ impl Tally {
     }
 }
 
-type Tallies = BTreeMap<(Fault, &'static str), Tally>;
+type Tallies = BTreeMap<(RefusalCause, &'static str), RefusalStats>;
 
 /// Refused requests that justify an alarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,22 +90,22 @@ pub struct RefusedShare {
     pub requests: u64,
     /// The number of refusals with this `fault`.
     pub refused: u64,
-    pub fault: Fault,
+    pub fault: RefusalCause,
     /// The most frequent error code. `tally` holds the statistics for this code.
     pub code: &'static str,
-    pub tally: Tally,
+    pub tally: RefusalStats,
 }
 
 /// Refused tokens that justify an alarm.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RefusedTokens {
-    pub by_fault: BTreeMap<Fault, u64>,
-    pub total: Tally,
+    pub by_fault: BTreeMap<RefusalCause, u64>,
+    pub total: RefusalStats,
 }
 
 /// A sliding window over the refusals of the last minute.
 #[derive(Debug, Clone, Default)]
-pub struct Recent {
+pub struct RecentRefusals {
     steps: VecDeque<WindowStep>,
 }
 
@@ -111,25 +113,31 @@ pub struct Recent {
 struct WindowStep {
     began_ms: u64,
     /// The total number of requests since the node started, at the beginning of this step.
-    requests: u64,
+    requests_at_start: u64,
     /// Refused connections, which never became requests.
-    connections: u64,
+    refused_connections: u64,
     tallies: Tallies,
 }
 
-impl Recent {
-    /// Counts a refusal, unless its `fault` is `None`. `requests` is the total number of requests
-    /// since the node started.
-    pub(super) fn count(&mut self, refusal: &Refusal<'_>, requests: u64, now_ms: u64) {
-        self.advance(requests, now_ms);
+impl RecentRefusals {
+    /// Counts a refusal, unless its `fault` is `None`. `total_requests` is the total number of
+    /// requests since the node started.
+    pub(super) fn record_refusal(
+        &mut self,
+        refusal: &Refusal<'_>,
+        total_requests: u64,
+        now_ms: u64,
+    ) {
+        self.advance(total_requests, now_ms);
         let (Some(fault), Some(step)) = (refusal.fault, self.steps.back_mut()) else {
             return;
         };
-        step.connections += u64::from(refusal.last.route.is_none());
+        step.refused_connections += u64::from(refusal.details.route.is_none());
 
         let key = (fault, refusal.code);
-        let codes = step.tallies.keys().filter(|key| !key.0.is_of_token());
-        if !fault.is_of_token() && !step.tallies.contains_key(&key) && codes.count() >= CODES_MAX {
+        let codes = step.tallies.keys().filter(|key| !key.0.is_about_token());
+        if !fault.is_about_token() && !step.tallies.contains_key(&key) && codes.count() >= CODES_MAX
+        {
             return;
         }
 
@@ -139,7 +147,10 @@ impl Recent {
             refusal.message.clone_into(&mut tally.last_message);
             tally.bucket = refusal.bucket.map(str::to_owned);
         }
-        if let Some(from) = refusal.last.from.map(|from| from.to_canonical())
+        if let Some(from) = refusal
+            .details
+            .client_address
+            .map(|from| from.to_canonical())
             && (tally.by_address.len() < ADDRESSES_MAX || tally.by_address.contains_key(&from))
         {
             *tally.by_address.entry(from).or_default() += 1;
@@ -151,7 +162,7 @@ impl Recent {
         if self.steps.back().is_none_or(|last| age_ms(last) >= STEP_MS) {
             self.steps.push_back(WindowStep {
                 began_ms: now_ms,
-                requests,
+                requests_at_start: requests,
                 ..WindowStep::default()
             });
         }
@@ -160,7 +171,11 @@ impl Recent {
 
     /// Sums the refusals whose fault `is_wanted` accepts. Returns `None` if they span too few steps
     /// or have stopped.
-    fn lasting_refusals(&self, is_wanted: impl Fn(Fault) -> bool, now_ms: u64) -> Option<Tallies> {
+    fn lasting_refusals(
+        &self,
+        is_wanted: impl Fn(RefusalCause) -> bool,
+        now_ms: u64,
+    ) -> Option<Tallies> {
         let mut sums = Tallies::new();
         let mut step_starts_ms = Vec::new();
         for step in &self.steps {
@@ -179,13 +194,13 @@ impl Recent {
     /// number of requests since the node started.
     pub fn alarming_share(&mut self, requests: u64, now_ms: u64) -> Option<RefusedShare> {
         self.advance(requests, now_ms);
-        let connections: u64 = self.steps.iter().map(|step| step.connections).sum();
-        let requests = requests.saturating_sub(self.steps.front()?.requests) + connections;
+        let connections: u64 = self.steps.iter().map(|step| step.refused_connections).sum();
+        let requests = requests.saturating_sub(self.steps.front()?.requests_at_start) + connections;
 
         let share_above = |fault, percent: u64| {
             let sums = self.lasting_refusals(|other| other == fault, now_ms)?;
             let refused: u64 = sums.values().map(|tally| tally.count).sum();
-            if refused < REQUESTS_MIN || refused * 100 < requests * percent {
+            if refused < REFUSED_REQUESTS_MIN || refused * 100 < requests * percent {
                 return None;
             }
 
@@ -198,41 +213,45 @@ impl Recent {
                 tally,
             })
         };
-        share_above(Fault::Cluster, CLUSTER_FAULT_PERCENT)
-            .or_else(|| share_above(Fault::Client, CLIENT_FAULT_PERCENT))
+        share_above(RefusalCause::Cluster, CLUSTER_FAULT_PERCENT)
+            .or_else(|| share_above(RefusalCause::Client, CLIENT_FAULT_PERCENT))
     }
 
     /// Returns the refused tokens if their number justifies an alarm.
-    pub fn alarming_token_refusals(&mut self, requests: u64, now_ms: u64) -> Option<RefusedTokens> {
-        self.advance(requests, now_ms);
+    pub fn alarming_token_refusals(
+        &mut self,
+        total_requests: u64,
+        now_ms: u64,
+    ) -> Option<RefusedTokens> {
+        self.advance(total_requests, now_ms);
         let mut tokens = RefusedTokens::default();
-        for ((fault, _), tally) in self.lasting_refusals(Fault::is_of_token, now_ms)? {
+        for ((fault, _), tally) in self.lasting_refusals(RefusalCause::is_about_token, now_ms)? {
             *tokens.by_fault.entry(fault).or_default() += tally.count;
             tokens.total.add(&tally);
         }
-        (tokens.total.count >= TOKENS_MIN).then_some(tokens)
+        (tokens.total.count >= REFUSED_TOKENS_MIN).then_some(tokens)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ADDRESSES_MAX, CODES_MAX, Fault, Recent, Refusal};
+    use super::{ADDRESSES_MAX, CODES_MAX, RecentRefusals, Refusal, RefusalCause};
 
-    fn refusal(code: &'static str, fault: Fault, host: u8) -> Refusal<'static> {
+    fn refusal(code: &'static str, fault: RefusalCause, host: u8) -> Refusal<'static> {
         let from = Some([10, 0, 0, host].into());
         let mut refusal = Refusal::of_connection(code, "two of three owners", from);
         refusal.fault = Some(fault);
-        refusal.last.route = Some(("GET", "/"));
+        refusal.details.route = Some(("GET", "/"));
         refusal
     }
 
     /// Simulates `seconds` seconds of traffic. Each second has `requests` requests, which include
     /// the `refused` ones.
-    fn simulate(seconds: u64, requests: u64, refused: &[Refusal<'_>]) -> Recent {
-        let mut recent = Recent::default();
+    fn simulate(seconds: u64, requests: u64, refused: &[Refusal<'_>]) -> RecentRefusals {
+        let mut recent = RecentRefusals::default();
         for second in 0..seconds {
             for refusal in refused {
-                recent.count(refusal, (second + 1) * requests, second * 1000);
+                recent.record_refusal(refusal, (second + 1) * requests, second * 1000);
             }
         }
         recent
@@ -240,12 +259,15 @@ mod tests {
 
     #[test]
     fn a_large_share_is_reported_with_its_most_frequent_code() {
-        let no_quorum = refusal("no_quorum", Fault::Cluster, 2);
-        let busy = refusal("busy", Fault::Cluster, 1);
+        let no_quorum = refusal("no_quorum", RefusalCause::Cluster, 2);
+        let busy = refusal("busy", RefusalCause::Cluster, 1);
         let mut recent = simulate(30, 20, &[busy, no_quorum.clone(), no_quorum]);
 
         let share = recent.alarming_share(600, 29_000).unwrap();
-        assert_eq!((share.fault, share.code), (Fault::Cluster, "no_quorum"));
+        assert_eq!(
+            (share.fault, share.code),
+            (RefusalCause::Cluster, "no_quorum")
+        );
         assert_eq!((share.refused, share.requests), (90, 580));
         assert_eq!(share.tally.top_address(), Some(([10, 0, 0, 2].into(), 60)));
         assert_eq!(share.tally.last_message, "two of three owners");
@@ -259,11 +281,14 @@ mod tests {
             let share = recent.alarming_share(seconds * requests, (seconds - 1) * 1000);
             share.map(|share| share.fault)
         };
-        assert_eq!(reported_fault(5, 20, Fault::Cluster), None);
-        assert_eq!(reported_fault(30, 1000, Fault::Cluster), None);
-        assert_eq!(reported_fault(30, 20, Fault::Client), None);
-        assert_eq!(reported_fault(30, 5, Fault::Client), Some(Fault::Client));
-        assert_eq!(reported_fault(30, 3, Fault::UnknownToken), None);
+        assert_eq!(reported_fault(5, 20, RefusalCause::Cluster), None);
+        assert_eq!(reported_fault(30, 1000, RefusalCause::Cluster), None);
+        assert_eq!(reported_fault(30, 20, RefusalCause::Client), None);
+        assert_eq!(
+            reported_fault(30, 5, RefusalCause::Client),
+            Some(RefusalCause::Client)
+        );
+        assert_eq!(reported_fault(30, 3, RefusalCause::UnknownToken), None);
     }
 
     #[test]
@@ -276,10 +301,10 @@ mod tests {
     }
 
     /// Simulates ten refused tokens per second from each of `hosts` addresses.
-    fn refused_tokens(seconds: u64, hosts: u8) -> Recent {
+    fn refused_tokens(seconds: u64, hosts: u8) -> RecentRefusals {
         let refusals_of_host = |host| {
-            let mut refused = vec![refusal("unauthorized", Fault::UnknownToken, host); 9];
-            refused.push(refusal("forbidden", Fault::ForbiddenToken, host));
+            let mut refused = vec![refusal("unauthorized", RefusalCause::UnknownToken, host); 9];
+            refused.push(refusal("forbidden", RefusalCause::ForbiddenToken, host));
             refused
         };
         simulate(
@@ -291,7 +316,7 @@ mod tests {
 
     #[test]
     fn many_refused_tokens_are_reported_while_the_refusals_last() {
-        let few_refusals = vec![refusal("unauthorized", Fault::MissingToken, 1); 4];
+        let few_refusals = vec![refusal("unauthorized", RefusalCause::MissingToken, 1); 4];
         assert_eq!(
             simulate(600, 0, &few_refusals).alarming_token_refusals(0, 600_000),
             None
@@ -304,7 +329,10 @@ mod tests {
 
         let mut recent = refused_tokens(20, 5);
         let tokens = recent.alarming_token_refusals(0, 29_000).unwrap();
-        let expected = [(Fault::UnknownToken, 900), (Fault::ForbiddenToken, 100)];
+        let expected = [
+            (RefusalCause::UnknownToken, 900),
+            (RefusalCause::ForbiddenToken, 100),
+        ];
         assert_eq!(tokens.by_fault, expected.into());
         assert_eq!(tokens.total.by_address.len(), 5);
         assert_eq!(recent.alarming_token_refusals(0, 35_000), None);
@@ -319,9 +347,9 @@ mod tests {
     fn the_window_is_bounded_and_keeps_room_for_tokens() {
         let codes = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
         let refusals_with_code =
-            |code| (0..200).map(move |host| refusal(code, Fault::Cluster, host));
+            |code| (0..200).map(move |host| refusal(code, RefusalCause::Cluster, host));
         let mut refused = Vec::from_iter(codes.into_iter().flat_map(refusals_with_code));
-        refused.push(refusal("forbidden", Fault::ForbiddenToken, 1));
+        refused.push(refusal("forbidden", RefusalCause::ForbiddenToken, 1));
 
         let recent = simulate(100, 0, &refused);
         assert_eq!(recent.steps.len(), 12);

@@ -1,5 +1,5 @@
-//! Decides which audit entries belong in the timeline, and which events and problems each can
-//! cause.
+//! Decides which operator actions from the audit log are listed in the cluster's timeline, and
+//! which events and problems each action can cause.
 
 use super::TimelineEntry;
 use crate::event::Kind;
@@ -12,9 +12,9 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Impact {
     /// The action is not listed in the timeline.
-    None,
+    Unlisted,
     /// The action only adds something, so it explains no failure.
-    Adds,
+    OnlyAdds,
     /// Any effect shows at once, as with new content.
     Immediate,
     /// The effect may show much later, as with a new TTL or a paused sink.
@@ -22,7 +22,7 @@ pub enum Impact {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Effects {
+pub struct ActionEffects {
     pub impact: Impact,
     /// The action can remove data or access. Removing a machine does not count, because the report
     /// in a support bundle lists that separately.
@@ -31,7 +31,7 @@ pub struct Effects {
     events: &'static [Kind],
 }
 
-impl Effects {
+impl ActionEffects {
     pub fn of(action: Action) -> Self {
         let with_impact = |impact| Self {
             impact,
@@ -56,8 +56,8 @@ impl Effects {
             | Action::ReadBundleFile
             | Action::Run
             | Action::CheckRelease
-            | Action::InviteNode => with_impact(Impact::None),
-            Action::Create | Action::Resume => with_impact(Impact::Adds),
+            | Action::InviteNode => with_impact(Impact::Unlisted),
+            Action::Create | Action::Resume => with_impact(Impact::OnlyAdds),
             Action::Change | Action::Pause | Action::ChangeColumns => with_impact(Impact::Delayed),
             Action::ChangeTtl | Action::ChangeRights | Action::Remove => {
                 destructive(Impact::Delayed)
@@ -78,7 +78,7 @@ impl Effects {
 
             Action::AdmitNode => Self {
                 events: &[Kind::MemberJoined],
-                ..with_impact(Impact::Adds)
+                ..with_impact(Impact::OnlyAdds)
             },
             Action::ChangeNode => causing(&[Kind::LayoutCommitted, Kind::PlanStaged]),
             Action::DrainNode => causing(&[Kind::MemberDrained]),
@@ -102,16 +102,16 @@ impl Effects {
     }
 }
 
-/// Finds a resource that `change` has altered and that is among the resources of a `problem`.
-/// `code` is the problem's alarm code, if there is an alarm.
-pub fn shared_resource(
+/// Finds a resource that `change` has altered and that is among `problem_resources`, the resources
+/// that a problem concerns. `code` is the problem's alarm code, if there is an alarm.
+pub fn find_implicated_resource(
     change: &EventFacts,
-    problem: &[Resource],
+    problem_resources: &[Resource],
     code: Option<Code>,
 ) -> Option<Resource> {
     let action = change.action?;
     // Blocking a device raises no alarm, so it cannot explain one.
-    if !Effects::of(action).alters_existing()
+    if !ActionEffects::of(action).alters_existing()
         || (code.is_some() && matches!(action, Action::Block | Action::Unblock))
     {
         return None;
@@ -119,14 +119,15 @@ pub fn shared_resource(
 
     // Only a change to a token or a fleet explains refused tokens. A change to a bucket does not.
     let is_relevant = |kind: &ResourceKind| {
-        // A fleet's `Action::Change` removes no signing key and no access pattern.
+        // `Action::Change` on a fleet (a group of devices) removes no signing key and no access
+        // pattern, so it cannot make a token fail.
         let changes_access = *kind == ResourceKind::Token
             || (*kind == ResourceKind::Fleet && action != Action::Change);
         code != Some(Code::AccessRefused) || changes_access
     };
 
-    // A change of a server's address also lists the app as a resource, but affects only the calls
-    // to that server.
+    // A change of an external server's address also lists the app as a resource, but affects only
+    // the calls to that server.
     let server = change
         .resources
         .iter()
@@ -134,7 +135,7 @@ pub fn shared_resource(
     let changed = server.map_or(change.resources.as_slice(), std::slice::from_ref);
     changed
         .iter()
-        .find(|resource| problem.contains(resource) && is_relevant(&resource.kind))
+        .find(|resource| problem_resources.contains(resource) && is_relevant(&resource.kind))
         .cloned()
 }
 
@@ -144,10 +145,11 @@ pub(super) fn has_caused(command: &EventFacts, effect: &TimelineEntry) -> bool {
         return false;
     };
     if kind == Kind::AlarmRaised {
-        return shared_resource(command, &effect.facts.resources, effect.code()).is_some();
+        return find_implicated_resource(command, &effect.facts.resources, effect.code()).is_some();
     }
 
-    // A bucket's number of replicas is part of the layout.
+    // A bucket's number of replicas is part of the layout (the assignment of partitions to nodes),
+    // so defining or changing a bucket can cause a new layout.
     if matches!(action, Action::Create | Action::Change | Action::ChangeTtl) {
         let is_of_bucket = command
             .resources
@@ -156,8 +158,8 @@ pub(super) fn has_caused(command: &EventFacts, effect: &TimelineEntry) -> bool {
         return is_of_bucket && kind == Kind::LayoutCommitted;
     }
 
-    // A node that is being admitted has no id yet.
+    // A node that is being admitted has no id yet, so the command cannot name it.
     let is_same_node =
         action == Action::AdmitNode || effect.node.is_none() || effect.node == command.node;
-    is_same_node && Effects::of(action).events.contains(&kind)
+    is_same_node && ActionEffects::of(action).events.contains(&kind)
 }

@@ -1,26 +1,26 @@
-//! Lists the possible causes of each kind of event and of each alarm. The parent module searches
-//! the timeline for an entry that matches one of these rules.
+//! Lists the possible causes of each kind of event and of each alarm in the cluster's timeline. The
+//! parent module searches the timeline for an entry that matches one of these rules.
 
 use super::{CauseRule, TimelineEntry};
 use crate::event::Kind;
 use ringfort_proto::alarm_code::Code;
 
 /// The possible causes of `effect`, in the order in which they are tried.
-pub(super) fn for_effect(effect: &TimelineEntry) -> Vec<CauseRule> {
+pub(super) fn possible_causes(effect: &TimelineEntry) -> Vec<CauseRule> {
     let Some(kind) = effect.kind() else {
         return Vec::new();
     };
     match kind {
-        Kind::AlarmRaised => effect.code().map_or_else(Vec::new, rules_for_raised),
-        Kind::AlarmCleared => effect.code().map_or_else(Vec::new, rules_for_cleared),
+        Kind::AlarmRaised => effect.code().map_or_else(Vec::new, rules_for_raised_alarm),
+        Kind::AlarmCleared => effect.code().map_or_else(Vec::new, rules_for_cleared_alarm),
         Kind::MemberDown => vec![
             CauseRule::crash(),
             CauseRule::on_same_node(Kind::MemberStopping),
             CauseRule::on_same_node(Kind::NodeStopped),
-            CauseRule::reported_late(Kind::MemberMoved),
+            CauseRule::reported_late(Kind::MemberAddressChanged),
         ],
-        Kind::MemberMoved => vec![CauseRule::arrival(Kind::NodeStarted)],
-        Kind::MemberGone | Kind::MemberStopping => {
+        Kind::MemberAddressChanged => vec![CauseRule::arrival(Kind::NodeStarted)],
+        Kind::MemberStopped | Kind::MemberStopping => {
             vec![
                 CauseRule::on_same_node(Kind::NodeStopped),
                 CauseRule::on_same_node(Kind::MemberStopping),
@@ -51,7 +51,9 @@ pub(super) fn for_effect(effect: &TimelineEntry) -> Vec<CauseRule> {
             CauseRule::of_kind(Kind::MemberLeaving),
             CauseRule::of_kind(Kind::MemberJoined),
         ],
-        Kind::LayoutPhase | Kind::LayoutAtRest => vec![CauseRule::of_kind(Kind::LayoutCommitted)],
+        Kind::LayoutPhaseChanged | Kind::LayoutSettled => {
+            vec![CauseRule::of_kind(Kind::LayoutCommitted)]
+        }
         Kind::Repaired => vec![
             CauseRule::alarm_raised(Code::LinkBroken, false),
             CauseRule::of_kind(Kind::RecoveryEnded),
@@ -80,29 +82,29 @@ pub(super) fn for_effect(effect: &TimelineEntry) -> Vec<CauseRule> {
     }
 }
 
-/// The possible causes of a raised alarm: first events, then the alarms of [`Code::follows_from`].
-fn rules_for_raised(code: Code) -> Vec<CauseRule> {
+/// The possible causes of a raised alarm: first events, then the other alarms that can cause it.
+fn rules_for_raised_alarm(code: Code) -> Vec<CauseRule> {
     let mut rules = match code {
         Code::CrashLoop => vec![CauseRule::on_same_node(Kind::Crash)],
         Code::MemberDown | Code::MemberVanished => vec![
             CauseRule::crash(),
-            CauseRule::reported_late(Kind::MemberMoved),
+            CauseRule::reported_late(Kind::MemberAddressChanged),
             CauseRule::on_same_node(Kind::MemberDown),
-            CauseRule::on_same_node(Kind::MemberGone),
+            CauseRule::on_same_node(Kind::MemberStopped),
             CauseRule::on_same_node(Kind::MemberStopping),
             CauseRule::member_down_soon_after(true),
         ],
         Code::VoterLost => {
             vec![
                 CauseRule::on_same_node(Kind::MemberDown),
-                CauseRule::on_same_node(Kind::MemberGone),
+                CauseRule::on_same_node(Kind::MemberStopped),
                 CauseRule::crash(),
                 CauseRule::member_down_soon_after(true),
             ]
         }
         Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => vec![
             CauseRule::of_kind(Kind::MemberDown),
-            CauseRule::of_kind(Kind::MemberGone),
+            CauseRule::of_kind(Kind::MemberStopped),
             CauseRule::of_kind(Kind::RecoveryBegun),
             CauseRule::member_down_soon_after(false),
         ],
@@ -174,18 +176,16 @@ fn rules_for_raised(code: Code) -> Vec<CauseRule> {
         | Code::ClockSkew => Vec::new(),
     };
 
-    rules.extend(
-        code.follows_from()
-            .iter()
-            .map(|parent| CauseRule::alarm_raised(*parent, requires_same_node(code, *parent))),
-    );
+    rules.extend(code.possible_causes().iter().map(|cause_code| {
+        CauseRule::alarm_raised(*cause_code, requires_same_node(code, *cause_code))
+    }));
     rules
 }
 
-/// Whether the alarm `parent` can cause the alarm `code` only if both are about the same node.
-fn requires_same_node(code: Code, parent: Code) -> bool {
+/// Whether the alarm `cause_code` can cause the alarm `code` only if both are about the same node.
+fn requires_same_node(code: Code, cause_code: Code) -> bool {
     matches!(
-        (code, parent),
+        (code, cause_code),
         (
             Code::VoterLost
                 | Code::MemberDown
@@ -217,7 +217,7 @@ fn requires_same_node(code: Code, parent: Code) -> bool {
 }
 
 /// The events that may have cleared an alarm.
-fn rules_for_cleared(code: Code) -> Vec<CauseRule> {
+fn rules_for_cleared_alarm(code: Code) -> Vec<CauseRule> {
     match code {
         Code::CrashLoop | Code::MemberDown | Code::MemberVanished | Code::VoterLost => {
             vec![
@@ -234,7 +234,7 @@ fn rules_for_cleared(code: Code) -> Vec<CauseRule> {
         Code::Recovering => vec![CauseRule::on_same_node(Kind::RecoveryEnded)],
         Code::HandoffPaused => vec![
             CauseRule::of_kind(Kind::HandoffResumed),
-            CauseRule::of_kind(Kind::LayoutAtRest),
+            CauseRule::of_kind(Kind::LayoutSettled),
         ],
         Code::CertificateEnds | Code::ConfigRefused => {
             vec![CauseRule::on_same_node(Kind::ConfigReloaded)]

@@ -1,20 +1,21 @@
 //! Tests how reports are merged into timeline entries, and how entries are linked to their causes.
 
-use super::changes::{Effects, Impact};
-use super::{LinkedEntry, TimelineEntry, stamp_after};
+use super::changes::{ActionEffects, Impact};
+use super::{LinkedEntry, TimelineEntry, next_timestamp};
 
 use crate::event::Kind;
 use crate::logline::LogRecord;
 use crate::timeline::{TIMELINE_END_MARGIN_MS, TIMELINE_MERGE_MS};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::TIMELINE_CAUSE_MS;
+use ringfort_base::limits::TIMELINE_CAUSE_WINDOW_MS;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::migrate;
 
-/// Derives the facts of each entry from its text, and links the entries.
+/// Derives the typed details (`facts`) of each entry from its text. Then merges the entries, and
+/// links each to its cause.
 fn link(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
-    super::link(
+    super::merge_and_link(
         entries
             .into_iter()
             .map(|entry| TimelineEntry {
@@ -26,8 +27,9 @@ fn link(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
 }
 
 fn is_in_timeline(audit_text: &str) -> bool {
-    Effects::of(ringfort_proto::access::audit::migrate::record(audit_text).action).impact
-        != Impact::None
+    ActionEffects::of(ringfort_proto::access::audit::migrate::record_from_text(audit_text).action)
+        .impact
+        != Impact::Unlisted
 }
 
 /// Builds the entry that `reporter` records at `at_ms` about `node`. Node 0 stands for the whole
@@ -35,13 +37,13 @@ fn is_in_timeline(audit_text: &str) -> bool {
 fn entry(reporter: u64, at_ms: u64, kind: Kind, node: u64) -> TimelineEntry {
     TimelineEntry {
         id: format!("{reporter}.1.{at_ms}-{}-{node}", kind.name()),
-        stamp: Stamp::of_ms(at_ms),
+        timestamp: Stamp::start_of_ms(at_ms),
         reporter: NodeId(reporter),
         kind: kind.name().to_owned(),
         node: (node > 0).then_some(NodeId(node)),
-        code: None,
-        epoch: 0,
-        by: None,
+        alarm_code: None,
+        change_number: 0,
+        requested_by: None,
         text: String::new(),
         facts: Default::default(),
     }
@@ -50,7 +52,7 @@ fn entry(reporter: u64, at_ms: u64, kind: Kind, node: u64) -> TimelineEntry {
 fn alarm(reporter: u64, at_ms: u64, kind: Kind, code: Code, node: u64) -> TimelineEntry {
     let entry = entry(reporter, at_ms, kind, node);
     TimelineEntry {
-        code: Some(code.name().to_owned()),
+        alarm_code: Some(code.name().to_owned()),
         id: format!("{}-{code}", entry.id),
         ..entry
     }
@@ -67,8 +69,8 @@ fn crash(reporter: u64, at_ms: u64, text: &str) -> TimelineEntry {
 fn operator_command(at_ms: u64, command: &str) -> TimelineEntry {
     TimelineEntry {
         text: format!("sam: {command}"),
-        by: Some("sam".to_owned()),
-        epoch: at_ms,
+        requested_by: Some("sam".to_owned()),
+        change_number: at_ms,
         ..entry(1, at_ms, Kind::OperatorCommand, 0)
     }
 }
@@ -81,7 +83,7 @@ fn cause_chain(linked: &[LinkedEntry]) -> Vec<String> {
     while let Some(link) = current {
         kinds.push(
             link.entry
-                .code
+                .alarm_code
                 .clone()
                 .unwrap_or_else(|| link.entry.kind.clone()),
         );
@@ -103,12 +105,12 @@ fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
         down(1, 9_000),
         down(2, 9_100),
     ]);
-    let reported: Vec<_> = linked
+    let times_and_reporters: Vec<_> = linked
         .iter()
         .map(|link| (link.entry.at_ms(), link.reporters.clone()))
         .collect();
     assert_eq!(
-        reported,
+        times_and_reporters,
         [
             (1_000, vec![NodeId(1), NodeId(2)]),
             (9_000, vec![NodeId(1), NodeId(2)])
@@ -116,8 +118,8 @@ fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
     );
     let far_apart = link(vec![down(1, 1_000), down(2, 1_001 + TIMELINE_MERGE_MS)]);
     assert_eq!(far_apart.len(), 2, "long afterwards it is another time");
-    let layout_entry = |reporter, at_ms, epoch| TimelineEntry {
-        epoch,
+    let layout_entry = |reporter, at_ms, change_number| TimelineEntry {
+        change_number,
         ..entry(reporter, at_ms, Kind::LayoutCommitted, 0)
     };
     let linked = link(vec![
@@ -138,7 +140,7 @@ fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
 }
 
 #[test]
-fn a_lost_machine_is_the_cause_of_its_effects_on_any_node() {
+fn a_lost_machine_is_the_cause_of_alarms_raised_by_any_node() {
     let linked = link(vec![
         entry(1, 1_000, Kind::MemberDown, 3),
         alarm(1, 1_010, Kind::AlarmRaised, Code::MemberDown, 3),
@@ -181,7 +183,7 @@ fn an_alarm_is_linked_to_a_machine_failure_recorded_just_after_it() {
 
 #[test]
 fn a_presumed_crash_takes_the_text_of_the_peer_that_observed_it() {
-    let presumed = |at_ms| {
+    let presumed_crash = |at_ms| {
         crash(
             2,
             at_ms,
@@ -194,32 +196,45 @@ fn a_presumed_crash_takes_the_text_of_the_peer_that_observed_it() {
             .map(|link| (link.entry.text, link.reporters.len()))
             .collect()
     };
-    let observed = || crash(1, 1_000, "failed: its disk");
+    let observed_crash = || crash(1, 1_000, "failed: its disk");
     let member_up = |at_ms| entry(1, at_ms, Kind::MemberUp, 2);
     let later_ms = 1_000 + TIMELINE_MERGE_MS * 3;
     // Peers see that the node is up a moment before it reports the crash.
     let merged = merge(vec![
-        observed(),
+        observed_crash(),
         member_up(later_ms - 1_000),
-        presumed(later_ms),
+        presumed_crash(later_ms),
     ]);
     assert_eq!(merged[0], ("failed: its disk".to_owned(), 2), "{merged:?}");
     assert_eq!(
-        merge(vec![observed(), member_up(2_000), presumed(later_ms)]).len(),
+        merge(vec![
+            observed_crash(),
+            member_up(2_000),
+            presumed_crash(later_ms)
+        ])
+        .len(),
         3,
         "it ended once more"
     );
     assert_eq!(
-        merge(vec![observed(), presumed(1_001 + TIMELINE_CAUSE_MS)]).len(),
+        merge(vec![
+            observed_crash(),
+            presumed_crash(1_001 + TIMELINE_CAUSE_WINDOW_MS)
+        ])
+        .len(),
         2,
         "too long ago to say"
     );
     assert_eq!(
-        merge(vec![presumed(1_000), crash(1, 1_500, "said why")]),
+        merge(vec![presumed_crash(1_000), crash(1, 1_500, "said why")]),
         [("said why".to_owned(), 2)]
     );
     assert_eq!(
-        merge(vec![observed(), crash(3, later_ms, "failed: its disk")]).len(),
+        merge(vec![
+            observed_crash(),
+            crash(3, later_ms, "failed: its disk")
+        ])
+        .len(),
         2,
         "nothing is supposed there"
     );
@@ -250,13 +265,13 @@ fn a_crash_reported_after_the_restart_explains_the_earlier_member_down() {
 
 #[test]
 fn a_crash_explains_nothing_long_after_its_node_is_up_again() {
-    let past = vec![
+    let earlier_entries = vec![
         crash(2, 1_000, "failed: exit status 1"),
         entry(2, 1_100, Kind::NodeStarted, 2),
         entry(1, 1_200, Kind::MemberUp, 2),
     ];
     let cause_of = |later_entry: TimelineEntry| {
-        let linked = link([past.clone(), vec![later_entry]].concat());
+        let linked = link([earlier_entries.clone(), vec![later_entry]].concat());
         linked.last().unwrap().cause.clone()
     };
     assert_eq!(
@@ -319,7 +334,7 @@ fn repairs_are_linked_to_a_broken_link_until_its_alarm_clears() {
     let link_broken = alarm(3, 1_000, Kind::AlarmRaised, Code::LinkBroken, 2);
     let up = entry(1, 2_000, Kind::MemberUp, 3);
     let repaired = |at_ms| TimelineEntry {
-        epoch: at_ms,
+        change_number: at_ms,
         ..entry(1, at_ms, Kind::Repaired, 0)
     };
     let link_restored = alarm(3, 90_000, Kind::AlarmCleared, Code::LinkBroken, 2);
@@ -359,7 +374,7 @@ fn a_command_explains_only_events_of_the_node_that_it_names() {
         "node 11 is not node 1"
     );
     let late_drain = TimelineEntry {
-        stamp: Stamp::of_ms(11 + TIMELINE_CAUSE_MS),
+        timestamp: Stamp::start_of_ms(11 + TIMELINE_CAUSE_WINDOW_MS),
         ..drained(1)
     };
     assert_eq!(
@@ -374,7 +389,7 @@ fn a_command_explains_only_events_of_the_node_that_it_names() {
         entry(1, 20, Kind::MemberLeaving, 4),
         entry(1, 30, Kind::PlanStaged, 0),
         entry(1, 40, Kind::LayoutCommitted, 0),
-        entry(1, 50, Kind::LayoutAtRest, 0),
+        entry(1, 50, Kind::LayoutSettled, 0),
     ];
     assert_eq!(
         cause_chain(&link(leave_entries)),
@@ -407,7 +422,7 @@ fn a_layout_is_caused_by_the_later_of_a_new_bucket_and_a_join() {
 #[test]
 fn a_cleared_alarm_is_linked_to_its_raise_and_to_the_event_that_cleared_it() {
     let disk_full = |at_ms, kind| alarm(1, at_ms, kind, Code::DiskFull, 1);
-    let much_later_ms = 9 + TIMELINE_CAUSE_MS;
+    let much_later_ms = 9 + TIMELINE_CAUSE_WINDOW_MS;
     let linked = link(vec![
         disk_full(2, Kind::AlarmRaised),
         disk_full(5, Kind::AlarmRaised),
@@ -444,11 +459,11 @@ fn a_cleared_alarm_is_linked_to_its_raise_and_to_the_event_that_cleared_it() {
 
 #[test]
 fn an_entry_of_an_unknown_kind_is_listed_without_a_cause() {
-    let unknown = TimelineEntry {
+    let unknown_entry = TimelineEntry {
         kind: "something_new".to_owned(),
         ..entry(2, 7, Kind::MemberUp, 1)
     };
-    let linked = link(vec![unknown, entry(1, 5, Kind::NodeStarted, 1)]);
+    let linked = link(vec![unknown_entry, entry(1, 5, Kind::NodeStarted, 1)]);
     assert_eq!((linked.len(), linked[1].cause.clone()), (2, None));
 }
 
@@ -473,26 +488,26 @@ fn access_changes_are_listed_only_if_they_remove_access() {
 fn refused_tokens_are_linked_only_to_the_removal_of_the_same_token() {
     let token_removal = operator_command(10, "removes token 7, `d`");
     let text = "The token `d` does not allow what is asked in bucket `b`".to_owned();
-    let refused = TimelineEntry {
+    let refusal_alarm = TimelineEntry {
         text,
         ..alarm(2, 40_000, Kind::AlarmRaised, Code::AccessRefused, 2)
     };
     assert_eq!(
         link(vec![
             operator_command(10, "removes token 8, `unused`"),
-            refused.clone()
+            refusal_alarm.clone()
         ])[1]
             .cause,
         None
     );
-    let linked = link(vec![token_removal.clone(), refused.clone()]);
+    let linked = link(vec![token_removal.clone(), refusal_alarm.clone()]);
     assert_eq!(
         linked[1].cause.as_deref(),
         Some(linked[0].entry.id.as_str())
     );
     let after_bucket_removal = link(vec![
         operator_command(10, "removes bucket `b` with all its data"),
-        refused,
+        refusal_alarm,
     ]);
     assert_eq!(after_bucket_removal[1].cause, None);
 }
@@ -501,9 +516,9 @@ fn refused_tokens_are_linked_only_to_the_removal_of_the_same_token() {
 fn timestamps_increase_even_if_the_wall_clock_goes_back() {
     assert_eq!(
         [
-            stamp_after(0, 1_000),
-            stamp_after(1_000, 10),
-            stamp_after(1_000, 2_000)
+            next_timestamp(0, 1_000),
+            next_timestamp(1_000, 10),
+            next_timestamp(1_000, 2_000)
         ],
         [1_000, 1_001, 2_000]
     );
@@ -513,14 +528,14 @@ fn timestamps_increase_even_if_the_wall_clock_goes_back() {
 fn an_entry_round_trips_through_a_log_record() {
     let full_entry = TimelineEntry {
         id: "2.7.41".to_owned(),
-        by: Some("sam".to_owned()),
-        epoch: 9,
+        requested_by: Some("sam".to_owned()),
+        change_number: 9,
         text: "node 3 is down".to_owned(),
         ..alarm(2, 1_000, Kind::AlarmRaised, Code::MemberDown, 3)
     };
     let minimal_entry = TimelineEntry {
         id: "1.1.1".to_owned(),
-        ..entry(1, 5, Kind::LayoutAtRest, 0)
+        ..entry(1, 5, Kind::LayoutSettled, 0)
     };
     for (entry, incarnation, n) in [(full_entry, 7, 41), (minimal_entry, 1, 1)] {
         let line = entry.to_record(incarnation, n).encode();
@@ -554,23 +569,23 @@ fn a_start_is_the_cause_of_member_up_even_if_it_is_reported_later() {
     let started = Kind::NodeStarted;
     let down = Kind::MemberDown;
     let up = Kind::MemberUp;
-    let restarted = link(vec![
+    let after_restart = link(vec![
         entry(3, 5, started, 3),
         entry(1, 50, down, 3),
         entry(1, 90, up, 3),
         entry(3, 95, started, 3),
     ]);
     assert_eq!(
-        restarted[2].cause.as_deref(),
+        after_restart[2].cause.as_deref(),
         Some("3.1.95-node_started-3"),
         "not its beginning before it was lost"
     );
-    let reconnected = link(vec![
+    let after_reconnect = link(vec![
         entry(3, 5, started, 3),
         entry(1, 50, down, 3),
         entry(1, 90, up, 3),
     ]);
-    assert_eq!(reconnected[2].cause, None, "it did not begin anew");
+    assert_eq!(after_reconnect[2].cause, None, "it did not begin anew");
     let late_start = entry(3, 91 + TIMELINE_MERGE_MS, started, 3);
     assert_eq!(
         link(vec![entry(1, 50, down, 3), entry(1, 90, up, 3), late_start])[1].cause,
@@ -581,7 +596,7 @@ fn a_start_is_the_cause_of_member_up_even_if_it_is_reported_later() {
 #[test]
 fn an_address_change_explains_why_a_member_seemed_down() {
     let down = Kind::MemberDown;
-    let moved = Kind::MemberMoved;
+    let moved = Kind::MemberAddressChanged;
     let up = Kind::MemberUp;
     let link_with_move_at = |moved_ms| {
         let started = entry(3, 600, Kind::NodeStarted, 3);
@@ -609,19 +624,19 @@ fn an_address_change_explains_why_a_member_seemed_down() {
 
 #[test]
 fn a_suspected_member_that_is_up_again_is_not_linked_to_an_older_start() {
-    let past = [
+    let earlier_entries = [
         entry(1, 5, Kind::MemberJoined, 3),
         entry(3, 6, Kind::NodeStarted, 3),
         entry(1, 7, Kind::MemberUp, 3),
     ];
-    let flaps = [
+    let flap_entries = [
         entry(1, 60_000, Kind::MemberSuspect, 3),
         entry(1, 61_000, Kind::MemberUp, 3),
     ];
-    let linked = link([&past[..], &flaps].concat());
+    let linked = link([&earlier_entries[..], &flap_entries].concat());
     assert_eq!(linked[2].cause.as_deref(), Some("3.1.6-node_started-3"));
     assert_eq!(linked[4].cause, None);
-    let after_join = link(vec![past[0].clone(), past[2].clone()]);
+    let after_join = link(vec![earlier_entries[0].clone(), earlier_entries[2].clone()]);
     assert_eq!(
         after_join[1].cause.as_deref(),
         Some("1.1.5-member_joined-3")
@@ -629,7 +644,7 @@ fn a_suspected_member_that_is_up_again_is_not_linked_to_an_older_start() {
 }
 
 #[test]
-fn an_earlier_start_is_not_why_a_restarted_peer_sees_a_machine_up() {
+fn a_start_does_not_explain_a_second_member_up_report_minutes_later() {
     let entries = vec![
         entry(1, 10, Kind::NodeStarted, 1),
         entry(2, 20, Kind::MemberUp, 1),

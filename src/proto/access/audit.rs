@@ -1,19 +1,21 @@
 //! The audit log records who changed what, in order. Each entry includes the hash of the previous
 //! entry, so anyone who saved a later hash can detect a changed or missing entry. The log is part
-//! of the control state. The caller supplies each entry's text and time.
+//! of the control state, which Raft replicates to all nodes. The caller supplies each entry's text
+//! and time.
 //!
-//! There are three such hash chains: see [`Chain`]. Each has its own sequence numbers, hashes and
-//! size limit, so that sign-ins cannot evict changes, and ordinary changes cannot evict changes of
-//! access. A chain drops its oldest entries, and stores the number and hash of the last dropped
-//! entry as its anchor. No entry after the anchor is missing.
+//! There are three such hash chains: see [`AuditChain`]. Each has its own sequence numbers, hashes and
+//! size limit, so that sign-in entries cannot evict the entries about changes, and ordinary changes
+//! cannot evict the entries about access rights. A chain drops its oldest entries, and stores the
+//! number and hash of the last dropped entry as its anchor. No entry after the anchor is missing.
 //!
 //! ```text
 //! hash = SHA-256(hash before (32) ‖ seq (8) ‖ at_ms (8) ‖ via (1) ‖ outcome (1) ‖ by ‖ from ‖ what)
 //! ```
 //!
-//! Numbers are little-endian. Each text is preceded by its length in 8 bytes. A missing address is
-//! an empty text. The hash does not cover the [`AuditRecord`], so that older releases can still
-//! verify the chain, and earlier exports stay valid.
+//! Numbers are little-endian. `by` (the author), `from` (the address) and `what` (the description)
+//! are strings, each preceded by its length in 8 bytes. A missing address is an empty string. The
+//! hash does not cover the [`AuditRecord`], so that older releases can still verify the chain, and
+//! earlier exports stay valid.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -34,11 +36,12 @@ mod tests;
 /// in backups, and in the log files until those are deleted.
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
 
-/// How the author authenticated. The value is stored, so variants are appended, never reordered.
+/// How the author of a command authenticated. The value is stored, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Via {
-    /// Through the control socket, as the owner of the node.
+    /// Through the node's local control socket, as the system user who owns the node.
     Local,
     Anonymous,
     Token,
@@ -75,6 +78,7 @@ impl Attribution {
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "Outcome")]
 pub enum AuditOutcome {
+    // The command created something.
     Made,
     Changed,
     Removed,
@@ -92,13 +96,13 @@ pub struct AuditEntry {
     pub outcome: AuditOutcome,
     /// The chain hash, which covers this entry and all before it.
     pub hash: [u8; 32],
-    /// The typed form of `what`. It is stored separately, because the stored form of an entry
-    /// cannot gain a field; see [`Log::records`].
+    /// The typed form of `what`. The encoding of an entry cannot gain a field, so the records are
+    /// stored separately; see [`AuditLog::records`].
     #[serde(skip)]
     pub record: AuditRecord,
     /// The entry was written without a record, so [`migrate`] has derived one from its text.
     #[serde(skip)]
-    is_derived: bool,
+    is_record_derived: bool,
 }
 
 impl AuditEntry {
@@ -110,8 +114,8 @@ impl AuditEntry {
         record: Option<AuditRecord>,
         outcome: AuditOutcome,
     ) -> Self {
-        let is_derived = record.is_none();
-        let record = record.unwrap_or_else(|| migrate::record(&what));
+        let is_record_derived = record.is_none();
+        let record = record.unwrap_or_else(|| migrate::record_from_text(&what));
         Self {
             seq,
             by,
@@ -119,7 +123,7 @@ impl AuditEntry {
             outcome,
             hash: [0; 32],
             record,
-            is_derived,
+            is_record_derived,
         }
     }
 
@@ -130,8 +134,8 @@ impl AuditEntry {
         }
     }
 
-    /// The correct hash of this entry, given the hash of the `previous` entry.
-    pub fn expected_hash(&self, previous: &[u8; 32]) -> [u8; 32] {
+    /// The correct hash of this entry, given the hash of the previous entry.
+    pub fn expected_hash(&self, previous_hash: &[u8; 32]) -> [u8; 32] {
         let from = self
             .by
             .from
@@ -140,7 +144,7 @@ impl AuditEntry {
         let len = |text: &str| (text.len() as u64).to_le_bytes();
         let via_and_outcome = [self.by.via as u8, self.outcome as u8];
         checksum::sha256(&[
-            previous,
+            previous_hash,
             &self.seq.to_le_bytes(),
             &self.by.at_ms.to_le_bytes(),
             &via_and_outcome,
@@ -155,17 +159,17 @@ impl AuditEntry {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Chain {
+pub enum AuditChain {
     /// All changes.
     All,
     /// Only the changes of access, such as users, tokens and scopes.
     Access,
-    /// Sign-ins, sign-outs, and the actions of read-only users. Before format level 4, these were
-    /// in [`Self::All`].
+    /// Sign-ins, sign-outs, and the actions of read-only users. Until the cluster's data format
+    /// level reaches 4, these are in [`Self::All`].
     Sessions,
 }
 
-impl Chain {
+impl AuditChain {
     pub fn name(self) -> &'static str {
         match self {
             Self::All => "all",
@@ -181,7 +185,7 @@ impl Chain {
     }
 }
 
-/// The last dropped entry, or the start of the chain.
+/// A position in the chain, such as the last dropped entry or the start of the chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Anchor {
     /// The entry's sequence number, or 0 at the start of the chain.
@@ -192,10 +196,10 @@ pub struct Anchor {
 /// The number of entries per chunk. Appending to a log that has clones copies only the last chunk.
 const CHUNK_ENTRIES: u64 = 64;
 
-/// The latest entries. A clone is cheap, because it shares the chunks.
+/// The latest entries of one chain. A clone is cheap, because it shares the chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(from = "StoredLog", into = "StoredLog")]
-pub struct Log {
+pub struct AuditLog {
     anchor: Anchor,
     chunks: Vec<Arc<Vec<AuditEntry>>>,
 }
@@ -206,7 +210,7 @@ struct StoredLog {
     entries: Vec<AuditEntry>,
 }
 
-impl From<StoredLog> for Log {
+impl From<StoredLog> for AuditLog {
     fn from(stored: StoredLog) -> Self {
         let mut log = Self {
             anchor: stored.anchor,
@@ -230,8 +234,8 @@ impl From<StoredLog> for Log {
     }
 }
 
-impl From<Log> for StoredLog {
-    fn from(log: Log) -> Self {
+impl From<AuditLog> for StoredLog {
+    fn from(log: AuditLog) -> Self {
         Self {
             anchor: log.anchor,
             entries: log.entries().cloned().collect(),
@@ -239,7 +243,7 @@ impl From<Log> for StoredLog {
     }
 }
 
-impl Log {
+impl AuditLog {
     pub fn anchor(&self) -> Anchor {
         self.anchor
     }
@@ -278,10 +282,10 @@ impl Log {
     }
 
     /// The entries' typed records by sequence number, except those derived from text. The control
-    /// state stores the records in a separate section.
+    /// state stores these records apart from the log.
     pub fn records(&self) -> BTreeMap<u64, &AuditRecord> {
         self.entries()
-            .filter(|entry| !entry.is_derived)
+            .filter(|entry| !entry.is_record_derived)
             .map(|entry| (entry.seq, &entry.record))
             .collect()
     }
@@ -291,7 +295,7 @@ impl Log {
         for entry in self.chunks.iter_mut().flat_map(Arc::make_mut) {
             if let Some(record) = records.remove(&entry.seq) {
                 entry.record = record;
-                entry.is_derived = false;
+                entry.is_record_derived = false;
             }
         }
     }
@@ -381,7 +385,7 @@ impl AuditEntryView {
 
     /// Whether this entry's hash is correct, and the entry directly follows the entry that has
     /// `seq` and `hash`.
-    pub fn follows(&self, seq: u64, hash: &str) -> bool {
+    pub fn is_valid_successor_of(&self, seq: u64, hash: &str) -> bool {
         let Some(previous) = codec::from_hex::<32>(&self.prev) else {
             return false;
         };

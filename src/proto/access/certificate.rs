@@ -1,5 +1,5 @@
-//! Reads the subject, issuer and validity of a certificate (X.509, RFC 5280). TLS verifies the
-//! signatures.
+//! Reads the subject, issuer and validity of a certificate (X.509, RFC 5280). This module does not
+//! verify signatures; the TLS library does.
 
 use core::net::{IpAddr, Ipv6Addr};
 
@@ -8,9 +8,9 @@ use x509_parser::time::ASN1Time;
 
 use ringfort_base::id::{ClusterId, NodeId};
 
-/// The suffix of the name in a node's peer certificate. A certificate that is served to devices
-/// cannot pass as a peer certificate: it never has only such a name, and it is not valid for client
-/// authentication.
+/// The suffix of the name in a peer certificate, with which a node authenticates to other nodes. A
+/// certificate that is served to devices cannot pass as a peer certificate: a name with this suffix
+/// is never its only name, and it is not valid for client authentication.
 const PEER_SUFFIX: &str = ".peer.ringfort";
 
 /// The only name in a node's peer certificate: `n7.<cluster>.peer.ringfort`.
@@ -20,8 +20,8 @@ pub fn peer_name(cluster: ClusterId, node: NodeId) -> String {
 
 /// The cluster and node that a peer certificate names. `None` unless the certificate has exactly
 /// one name, in the form of [`peer_name`].
-pub fn peer_identity(facts: &Facts) -> Option<(ClusterId, NodeId)> {
-    let [name] = facts.names.as_slice() else {
+pub fn peer_identity(certificate: &CertificateFields) -> Option<(ClusterId, NodeId)> {
+    let [name] = certificate.names.as_slice() else {
         return None;
     };
     let (node, cluster) = name
@@ -38,19 +38,19 @@ pub fn peer_identity(facts: &Facts) -> Option<(ClusterId, NodeId)> {
 
 /// The fields of a certificate that Ringfort uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Facts {
+pub struct CertificateFields {
     /// The issuer's common name, or empty.
     pub issuer: String,
     /// The subject's DNS names and IP addresses, in order.
     pub names: Vec<String>,
-    /// Milliseconds since 1970; 0 for an earlier date.
+    /// The start of the validity, in milliseconds since 1970; 0 for an earlier date.
     pub not_before_ms: u64,
-    /// Milliseconds since 1970.
+    /// The end of the validity, in milliseconds since 1970.
     pub not_after_ms: u64,
 }
 
 /// Parses a DER-encoded certificate. Returns `None` if it is invalid.
-pub fn read(der: &[u8]) -> Option<Facts> {
+pub fn parse_fields(der: &[u8]) -> Option<CertificateFields> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let issuer = certificate
         .issuer()
@@ -58,9 +58,9 @@ pub fn read(der: &[u8]) -> Option<Facts> {
         .next()
         .map(|name| printable(name.as_slice()));
 
-    let name = |name: &GeneralName<'_>| {
+    let name_to_text = |name: &GeneralName<'_>| {
         if let GeneralName::IPAddress(bytes) = name {
-            return address(bytes).map(|address| address.to_string());
+            return ip_address(bytes).map(|address| address.to_string());
         }
         if let GeneralName::DNSName(name) = name {
             Some(printable(name.as_bytes()))
@@ -71,12 +71,12 @@ pub fn read(der: &[u8]) -> Option<Facts> {
 
     let names = certificate.subject_alternative_name().ok()?;
     let wall_ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0) * 1000;
-    Some(Facts {
+    Some(CertificateFields {
         issuer: issuer.unwrap_or_default(),
         names: names
             .iter()
             .flat_map(|names| &names.value.general_names)
-            .filter_map(name)
+            .filter_map(name_to_text)
             .collect(),
         not_before_ms: wall_ms(certificate.validity().not_before),
         not_after_ms: wall_ms(certificate.validity().not_after),
@@ -87,23 +87,23 @@ pub fn read(der: &[u8]) -> Option<Facts> {
 #[derive(Debug)]
 pub struct PeerCertificate {
     pub node: NodeId,
-    pub key: Vec<u8>,
+    pub public_key: Vec<u8>,
     /// The bytes that the signature covers (`tbsCertificate`).
-    pub signed: Vec<u8>,
+    pub signed_bytes: Vec<u8>,
     pub signature: Vec<u8>,
 }
 
 pub fn parse_peer_certificate(der: &[u8]) -> Option<PeerCertificate> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     Some(PeerCertificate {
-        node: peer_identity(&read(der)?)?.1,
-        key: certificate.public_key().subject_public_key.data.to_vec(),
-        signed: certificate.tbs_certificate.as_ref().to_vec(),
+        node: peer_identity(&parse_fields(der)?)?.1,
+        public_key: certificate.public_key().subject_public_key.data.to_vec(),
+        signed_bytes: certificate.tbs_certificate.as_ref().to_vec(),
         signature: certificate.signature_value.data.to_vec(),
     })
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
     if let Ok(ipv4_bytes) = <[u8; 4]>::try_from(bytes) {
         return Some(ipv4_bytes.into());
     }
@@ -126,7 +126,7 @@ mod tests {
     use proptest::proptest;
     use rcgen::{CertificateParams, DnType, KeyPair};
 
-    use super::{peer_identity, peer_name, read};
+    use super::{parse_fields, peer_identity, peer_name};
     use ringfort_base::id::{ClusterId, NodeId};
 
     fn self_signed_der(names: &[&str]) -> Vec<u8> {
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_certificate_has_a_subject_an_issuer_and_a_validity() {
-        let facts = read(&self_signed_der(&["a.example", "10.0.0.5", "fd00::1"])).unwrap();
+        let facts = parse_fields(&self_signed_der(&["a.example", "10.0.0.5", "fd00::1"])).unwrap();
         assert_eq!(facts.issuer, "Some\u{fffd}[1mbody");
         assert_eq!(facts.names, ["a.example", "10.0.0.5", "fd00::1"]);
         assert_eq!(
@@ -157,7 +157,7 @@ mod tests {
             (157_766_400_000, 2_561_241_600_000)
         );
         assert_eq!(
-            read(&self_signed_der(&[])).unwrap().names,
+            parse_fields(&self_signed_der(&[])).unwrap().names,
             Vec::<String>::new()
         );
     }
@@ -167,7 +167,8 @@ mod tests {
         let identity = (ClusterId(0xab), NodeId(7));
         let name = peer_name(identity.0, identity.1);
         assert_eq!(name, "n7.000000000000000000000000000000ab.peer.ringfort");
-        let identity_of = |names: &[&str]| peer_identity(&read(&self_signed_der(names)).unwrap());
+        let identity_of =
+            |names: &[&str]| peer_identity(&parse_fields(&self_signed_der(names)).unwrap());
         assert_eq!(identity_of(&[&name]), Some(identity));
         assert_eq!(
             (identity_of(&[]), identity_of(&[&name, "a.example"])),
@@ -188,20 +189,20 @@ mod tests {
     fn a_truncated_certificate_is_rejected() {
         let der = self_signed_der(&["a.example"]);
         for len in 0..der.len() {
-            assert_eq!(read(&der[..len]), None, "{len}");
+            assert_eq!(parse_fields(&der[..len]), None, "{len}");
         }
     }
 
     proptest! {
         #[test]
         fn arbitrary_bytes_do_not_cause_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), offset in 0..300_usize) {
-            let _ignored = read(&bytes);
+            let _ignored = parse_fields(&bytes);
             let mut corrupted = self_signed_der(&["a.example", "10.0.0.5"]);
             let end = (offset + bytes.len()).min(corrupted.len());
             if offset < end {
                 corrupted[offset..end].copy_from_slice(&bytes[..end - offset]);
             }
-            let _ignored = read(&corrupted);
+            let _ignored = parse_fields(&corrupted);
         }
     }
 }

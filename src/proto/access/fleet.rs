@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ringfort_base::{checksum, codec};
 use serde::{Deserialize, Serialize};
 
-use super::rights::{self, Area, AreaError, Subject};
+use super::rights::{self, Area, AreaError, AreaResource};
 use super::scope::{Need, Scope};
 
 /// The placeholder for the device's id in a pattern.
@@ -22,17 +22,18 @@ pub const PATTERNS_MAX: usize = 16;
 /// The default limit on one device's requests per second at one machine.
 pub const RATE_DEFAULT: u32 = 100;
 pub const RATE_MAX: u32 = 1_000_000;
-/// The default volume: the bytes that one device may write per hour at one machine.
+/// The default volume, which is a write quota: the bytes that one device may write per hour at one
+/// machine.
 pub const VOLUME_DEFAULT: u64 = 64 * 1024 * 1024;
 /// The smallest allowed volume. A value of the maximum size must fit into it.
 const VOLUME_MIN: u64 = 1024 * 1024;
 const HOUR_MS: u128 = 3_600_000;
-/// The burst allowance: a device may send at once as many requests as its rate allows in this time,
-/// for example after an outage.
+/// The burst allowance, as a time. A device may send this many microseconds' worth of requests at
+/// once, for example after an outage.
 const BURST_US: u64 = 5_000_000;
 
-/// A key that verifies the tokens of a fleet's devices. It is stored, so variants are appended,
-/// never reordered.
+/// A public key that verifies the tokens of a fleet's devices. It is stored, so variants are
+/// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PublicKey {
     Ed25519(Vec<u8>),
@@ -40,9 +41,9 @@ pub enum PublicKey {
     P256(Vec<u8>),
 }
 
-/// The keys that a fleet's devices may access. For example, `config/{id}/` is a prefix for each
-/// device, `online/{id}` is one key for each device, and `firmware/stable/` is a prefix shared by
-/// all devices.
+/// A pattern for the data keys that a fleet's devices may access. For example, `config/{id}/` is a
+/// prefix for each device, `online/{id}` is one key for each device, and `firmware/stable/` is a
+/// prefix shared by all devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pattern {
     /// The bucket and the text before the id.
@@ -51,8 +52,10 @@ pub struct Pattern {
     tail: Option<String>,
 }
 
+/// A fleet's configuration: the public keys that verify its tokens, and the data that its devices
+/// may read and write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Definition {
+pub struct FleetDefinition {
     pub keys: Vec<PublicKey>,
     pub read: Vec<Pattern>,
     pub write: Vec<Pattern>,
@@ -62,7 +65,7 @@ pub struct Definition {
 
 /// The key or key prefix that a request accesses in a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Target<'k> {
+pub enum AccessTarget<'k> {
     Key(&'k [u8]),
     Prefix(&'k [u8]),
 }
@@ -74,13 +77,13 @@ pub struct Device {
     pub id: String,
     pub expires_ms: Option<u64>,
     pub not_before_ms: u64,
-    /// The sites (values of the setting `site_name`) at which the token is valid. `None` means any
-    /// site.
+    /// The sites (clusters, identified by their setting `site_name`) at which the token is valid.
+    /// `None` means any site.
     pub sites: Option<Vec<String>>,
     /// The index in `definition.keys` of the key that signed the token.
     pub key_index: usize,
     /// The fleet's definition as it was when the token was checked.
-    pub definition: Arc<Definition>,
+    pub definition: Arc<FleetDefinition>,
 }
 
 /// A device's id is empty, too long, or has a forbidden character.
@@ -167,7 +170,7 @@ impl PublicKey {
     }
 }
 
-impl Target<'_> {
+impl AccessTarget<'_> {
     pub fn bytes(&self) -> &[u8] {
         match self {
             Self::Key(bytes) | Self::Prefix(bytes) => bytes,
@@ -196,10 +199,10 @@ impl Pattern {
         {
             return invalid(PatternRule::Braces);
         }
-        if text.starts_with(rights::SINK) {
+        if text.starts_with(rights::SINK_PREFIX) {
             return invalid(PatternRule::NoSink);
         }
-        if tail.is_some() && text.starts_with(rights::DOCUMENT) {
+        if tail.is_some() && text.starts_with(rights::DOCUMENT_PREFIX) {
             return invalid(PatternRule::NoIdInDocument);
         }
         if tail.is_some() && !head.contains('/') {
@@ -215,7 +218,7 @@ impl Pattern {
         })
     }
 
-    /// The area that this pattern grants to the device with this id.
+    /// The bucket and key prefix that this pattern grants to the device with this id.
     pub fn area(&self, id: &str) -> Area {
         let device_suffix = self
             .tail
@@ -237,7 +240,7 @@ impl Pattern {
         self.tail.as_ref().is_some_and(String::is_empty)
     }
 
-    fn covers(&self, id: &str, bucket: &str, target: Target<'_>) -> bool {
+    fn covers(&self, id: &str, bucket: &str, target: AccessTarget<'_>) -> bool {
         if self.head.bucket != bucket {
             return false;
         }
@@ -254,8 +257,8 @@ impl Pattern {
 
         match target {
             _ if !tail.is_empty() => rest.starts_with(tail.as_bytes()),
-            Target::Key(_) => rest.is_empty(),
-            Target::Prefix(_) => false,
+            AccessTarget::Key(_) => rest.is_empty(),
+            AccessTarget::Prefix(_) => false,
         }
     }
 
@@ -276,9 +279,9 @@ impl fmt::Display for Pattern {
     }
 }
 
-impl Definition {
+impl FleetDefinition {
     /// Whether this definition can refuse a request that `old` accepts.
-    pub fn restricts(&self, old: &Self) -> bool {
+    pub fn is_stricter_than(&self, old: &Self) -> bool {
         let removes_pattern =
             |old: &[Pattern], new: &[Pattern]| old.iter().any(|pattern| !new.contains(pattern));
         self.rate < old.rate
@@ -306,7 +309,7 @@ impl Definition {
         if let Some(pattern) = self
             .write
             .iter()
-            .find(|pattern| matches!(pattern.head.subject(), Subject::Document(_)))
+            .find(|pattern| matches!(pattern.head.resource(), AreaResource::Document(_)))
         {
             return Err(FleetError::WritesDocument {
                 pattern: pattern.clone(),
@@ -325,7 +328,7 @@ impl Definition {
 impl Device {
     /// Whether the device may access `target`. Checks the write patterns if `need` is a write, and
     /// the read patterns otherwise.
-    pub fn may_access(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
+    pub fn may_access(&self, need: Need, bucket: &str, target: AccessTarget<'_>) -> bool {
         let patterns = if need == Need::WriteValues {
             &self.definition.write
         } else {
@@ -338,7 +341,7 @@ impl Device {
 
     /// Whether the fleet's `current` definition still has the key that signed the device's token,
     /// and all patterns that the device had.
-    pub fn is_still_authorized_by(&self, current: &Arc<Definition>) -> bool {
+    pub fn is_still_authorized_by(&self, current: &Arc<FleetDefinition>) -> bool {
         let original = &self.definition;
         let has_all =
             |old: &[Pattern], new: &[Pattern]| old.iter().all(|pattern| new.contains(pattern));
@@ -372,7 +375,8 @@ impl Device {
 /// Limits one device's request rate with the generic cell rate algorithm.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RateLimiter {
-    /// The time until which the admitted requests use up the rate (the theoretical arrival time).
+    /// When the admitted requests would end if they were spaced exactly at the allowed rate. The
+    /// algorithm calls this the theoretical arrival time.
     busy_until_us: u64,
 }
 
@@ -404,48 +408,52 @@ pub fn check_volume(bytes_per_hour: u64) -> Result<(), FleetError> {
 
 /// A leaky bucket for one device's written bytes. It drains by the fleet's volume each hour.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Volume {
+pub struct VolumeLimiter {
     /// The counted bytes, multiplied by [`HOUR_MS`] so that draining loses no fraction of a byte.
-    level: u128,
+    scaled_bytes: u128,
     drained_at_ms: u64,
 }
 
-impl Volume {
+impl VolumeLimiter {
     /// Counts written bytes, or returns the seconds to wait if the device has used up its hourly
     /// volume. The last admitted write may exceed the volume.
     pub fn admit(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
         let per_hour = u128::from(bytes_per_hour.max(1));
-        self.level = self
-            .level
+        self.scaled_bytes = self
+            .scaled_bytes
             .saturating_sub(u128::from(now_ms.saturating_sub(self.drained_at_ms)) * per_hour);
         self.drained_at_ms = self.drained_at_ms.max(now_ms);
 
-        if let Some(excess) = self.level.checked_sub(per_hour * HOUR_MS) {
+        if let Some(excess) = self.scaled_bytes.checked_sub(per_hour * HOUR_MS) {
             return Err(u64::try_from(excess / per_hour / 1000 + 1).unwrap_or(u64::MAX));
         }
-        self.level += u128::from(bytes) * HOUR_MS;
+        self.scaled_bytes += u128::from(bytes) * HOUR_MS;
         Ok(())
     }
 
     /// Counts bytes that have already been written. The excess is capped, so that it locks the
     /// device out for at most an hour.
-    pub fn overdraw(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) {
-        let _only_drains = self.admit(0, bytes_per_hour, now_ms);
-        let level_max = self.level.max(2 * u128::from(bytes_per_hour) * HOUR_MS);
-        self.level = level_max.min(self.level + u128::from(bytes) * HOUR_MS);
+    pub fn charge_after_write(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) {
+        // Admitting 0 bytes only drains the leaky bucket.
+        let _admit_result = self.admit(0, bytes_per_hour, now_ms);
+        let scaled_bytes_max = self
+            .scaled_bytes
+            .max(2 * u128::from(bytes_per_hour) * HOUR_MS);
+        self.scaled_bytes = scaled_bytes_max.min(self.scaled_bytes + u128::from(bytes) * HOUR_MS);
     }
 
     /// Checks whether `bytes` would all be admitted if they were written in small pieces. If not,
     /// returns the seconds to wait.
     pub fn check_fits(mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
-        let _only_drains = self.admit(0, bytes_per_hour, now_ms);
-        self.level += u128::from(bytes.saturating_sub(1)) * HOUR_MS;
+        // Admitting 0 bytes only drains the leaky bucket.
+        let _admit_result = self.admit(0, bytes_per_hour, now_ms);
+        self.scaled_bytes += u128::from(bytes.saturating_sub(1)) * HOUR_MS;
         self.admit(0, bytes_per_hour, now_ms)
     }
 
     /// The bytes that still count against the volume.
-    pub fn bytes(&self) -> u64 {
-        u64::try_from(self.level / HOUR_MS).unwrap_or(u64::MAX)
+    pub fn counted_bytes(&self) -> u64 {
+        u64::try_from(self.scaled_bytes / HOUR_MS).unwrap_or(u64::MAX)
     }
 }
 
@@ -455,11 +463,11 @@ fn cost_us(requests: u64, rate: u32) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{Pattern, RateLimiter, Target, check_id};
+    use super::{AccessTarget, Pattern, RateLimiter, check_id};
 
     /// All strings of up to `length` characters from `alphabet`.
     fn all_strings(alphabet: &str, length: usize) -> Vec<String> {
-        let longer = |shorter: &Vec<String>| {
+        let extend_by_one_char = |shorter: &Vec<String>| {
             Some(
                 shorter
                     .iter()
@@ -471,7 +479,7 @@ mod tests {
                     .collect(),
             )
         };
-        std::iter::successors(Some(vec![String::new()]), longer)
+        std::iter::successors(Some(vec![String::new()]), extend_by_one_char)
             .take(length + 1)
             .flatten()
             .collect()
@@ -497,7 +505,7 @@ mod tests {
                 .iter()
                 .flat_map(|pattern| ids.iter().map(move |id| (pattern, id)));
             let owners: Vec<_> = candidates
-                .filter(|(pattern, id)| pattern.covers(id, "b", Target::Key(key.as_bytes())))
+                .filter(|(pattern, id)| pattern.covers(id, "b", AccessTarget::Key(key.as_bytes())))
                 .collect();
             match_count += owners.len();
             for ((pattern_a, id_a), (pattern_b, id_b)) in owners
@@ -521,10 +529,10 @@ mod tests {
         let covers = |target| pattern.covers("m1", "online", target);
         assert_eq!(
             [
-                Target::Key(b"m1"),
-                Target::Key(b"m10"),
-                Target::Key(b"m1/x"),
-                Target::Prefix(b"m1")
+                AccessTarget::Key(b"m1"),
+                AccessTarget::Key(b"m10"),
+                AccessTarget::Key(b"m1/x"),
+                AccessTarget::Prefix(b"m1")
             ]
             .map(covers),
             [true, false, false, false]
@@ -538,23 +546,28 @@ mod tests {
     }
 
     #[test]
-    fn a_device_gets_its_burst_and_then_its_rate() {
-        let mut pace = RateLimiter::default();
-        let mut admitted = |second: u64| {
+    fn a_device_may_send_a_burst_and_is_then_limited_to_its_rate() {
+        let mut limiter = RateLimiter::default();
+        let mut admitted_in_second = |second: u64| {
             (0..10_000)
-                .filter(|n| pace.admit(1, 100, second * 1_000_000 + n * 100).is_ok())
+                .filter(|n| limiter.admit(1, 100, second * 1_000_000 + n * 100).is_ok())
                 .count()
         };
         assert_eq!(
-            [admitted(1), admitted(2), admitted(3), admitted(100)],
+            [
+                admitted_in_second(1),
+                admitted_in_second(2),
+                admitted_in_second(3),
+                admitted_in_second(100)
+            ],
             [600, 100, 100, 600]
         );
     }
 
     #[test]
-    fn a_device_writes_one_volume_at_once_and_then_one_in_each_hour() {
+    fn a_device_may_write_its_hourly_volume_at_once_and_then_once_per_hour() {
         const MIB: u64 = 1024 * 1024;
-        let mut volume = super::Volume::default();
+        let mut volume = super::VolumeLimiter::default();
         let mut write_during = |span_ms: std::ops::Range<u64>| {
             span_ms
                 .step_by(10)
@@ -574,7 +587,7 @@ mod tests {
     #[test]
     fn a_fleet_reads_whole_documents_and_writes_none() {
         let hours = super::Pattern::parse("document:hours").unwrap();
-        let fleet = |read, write| super::Definition {
+        let fleet = |read, write| super::FleetDefinition {
             keys: Vec::new(),
             read,
             write,
@@ -582,8 +595,11 @@ mod tests {
         };
         assert!(fleet(vec![hours.clone()], Vec::new()).check().is_ok());
         assert!(fleet(Vec::new(), vec![hours]).check().is_err());
-        for bad in ["document:{id}", "document:a/{id}", "sink:office"] {
-            assert!(super::Pattern::parse(bad).is_err(), "{bad}");
+        for invalid_pattern in ["document:{id}", "document:a/{id}", "sink:office"] {
+            assert!(
+                super::Pattern::parse(invalid_pattern).is_err(),
+                "{invalid_pattern}"
+            );
         }
     }
 }

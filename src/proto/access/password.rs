@@ -1,7 +1,7 @@
 //! Rejects passwords that are easy to guess: common passwords, simple patterns, and passwords made
 //! of the user's or the product's name (NIST SP 800-63B §3.1.1.2, ASVS 6.2.4). A common password is
-//! also recognized with added digits or punctuation, or with look-alike characters. There is a
-//! minimum length, but no rule on character classes.
+//! also recognized with added digits or punctuation, or with look-alike characters such as `0` for
+//! `o`. There is a minimum length, but no rule on character classes.
 
 use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 
@@ -9,9 +9,9 @@ use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 mod tests;
 
 /// One password on each line, in lower case and sorted. Lines that begin with `#` are comments.
-const COMMON: &str = include_str!("../../../static/common-passwords.txt");
+const COMMON_PASSWORDS: &str = include_str!("../../../static/common-passwords.txt");
 
-const PRODUCT: &str = "ringfort";
+const PRODUCT_NAME: &str = "ringfort";
 
 /// A common word with up to this many digits and punctuation characters around it, such as `2026!`,
 /// still counts as common.
@@ -19,7 +19,7 @@ const AFFIX_CHARS_MAX: usize = 5;
 
 /// The alphabet, the digits and the keyboard rows. A run of adjacent characters from one of these,
 /// called a walk, is easy to guess.
-const WALKS: [&str; 6] = [
+const WALK_SEQUENCES: [&str; 6] = [
     "abcdefghijklmnopqrstuvwxyz",
     "01234567890",
     "qwertyuiop",
@@ -48,9 +48,9 @@ pub enum PasswordError {
 }
 
 /// Checks a new password for this user. The error never contains the password.
-pub fn check(name: &str, password: &str) -> Result<(), PasswordError> {
-    let chars = password.chars().count();
-    if chars < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
+pub fn check(user_name: &str, password: &str) -> Result<(), PasswordError> {
+    let char_count = password.chars().count();
+    if char_count < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
         return Err(PasswordError::Length);
     }
 
@@ -62,9 +62,9 @@ pub fn check(name: &str, password: &str) -> Result<(), PasswordError> {
         return Err(PasswordError::Pattern);
     }
 
-    let mut without_names = lowercase.replace(PRODUCT, "");
-    if name.chars().count() > 2 {
-        without_names = without_names.replace(&name.to_lowercase(), "");
+    let mut without_names = lowercase.replace(PRODUCT_NAME, "");
+    if user_name.chars().count() > 2 {
+        without_names = without_names.replace(&user_name.to_lowercase(), "");
     }
     if without_names != lowercase && without_names.chars().count() < PASSWORD_CHARS_MIN {
         return Err(PasswordError::KnownName);
@@ -72,14 +72,14 @@ pub fn check(name: &str, password: &str) -> Result<(), PasswordError> {
     Ok(())
 }
 
-fn is_listed(word: &str) -> bool {
-    COMMON
+fn is_in_common_list(word: &str) -> bool {
+    COMMON_PASSWORDS
         .lines()
         .any(|line| line == word && !line.starts_with('#'))
 }
 
 fn is_common(lowercase: &str) -> bool {
-    if is_listed(lowercase) {
+    if is_in_common_list(lowercase) {
         return true;
     }
 
@@ -89,7 +89,7 @@ fn is_common(lowercase: &str) -> bool {
             .chars()
             .count()
             .saturating_sub(word.chars().count());
-        affix_chars <= AFFIX_CHARS_MAX && !word.is_empty() && is_listed(word)
+        affix_chars <= AFFIX_CHARS_MAX && !word.is_empty() && is_in_common_list(word)
     })
 }
 
@@ -122,14 +122,14 @@ fn is_pattern(lowercase: &str) -> bool {
     let mut distinct = chars.clone();
     distinct.sort_unstable();
     distinct.dedup();
-    let repeats = |period: usize| {
+    let repeats_with_period = |period: usize| {
         chars
             .iter()
             .zip(chars.iter().skip(period))
             .all(|(a, b)| a == b)
     };
     distinct.len() < 4
-        || (1..=chars.len() / 2).any(repeats)
+        || (1..=chars.len() / 2).any(repeats_with_period)
         || length_with_walks_collapsed(&chars) < PASSWORD_CHARS_MIN / 2
 }
 
@@ -151,7 +151,7 @@ fn length_with_walks_collapsed(chars: &[char]) -> usize {
 fn is_walk(piece: &[char]) -> bool {
     let forward: String = piece.iter().collect();
     let backward: String = piece.iter().rev().collect();
-    WALKS
+    WALK_SEQUENCES
         .iter()
         .any(|walk| walk.contains(&forward) || walk.contains(&backward))
 }

@@ -1,4 +1,5 @@
-//! The rights of a token combine its scopes with the areas of data that it is limited to.
+//! The rights of a token: its scopes (what it may do) and its areas (the parts of the data to which
+//! it is limited).
 
 use std::fmt;
 
@@ -9,13 +10,13 @@ use crate::kv::key;
 use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
 
 /// The maximum total size of a token's areas. It is enough for one bucket with the longest prefix,
-/// and small enough that all tokens fit into the control state.
+/// and small enough that all tokens fit into the cluster's replicated control state.
 const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
 /// Prefixes that mark an area as a document or a sink instead of a bucket. No bucket name has a
 /// colon, so an older release that does not know these prefixes grants nothing for them.
-pub const DOCUMENT: &str = "document:";
-pub const SINK: &str = "sink:";
+pub const DOCUMENT_PREFIX: &str = "document:";
+pub const SINK_PREFIX: &str = "sink:";
 
 /// A part of the data to which a token can be limited: a bucket, the keys of a bucket that have a
 /// prefix (written `readings/site-7/`), one document, or one sink.
@@ -23,13 +24,13 @@ pub const SINK: &str = "sink:";
 pub struct Area {
     /// A bucket's name, `document:NAME` or `sink:NAME`.
     pub bucket: String,
-    /// Empty for all keys.
+    /// The prefix of the keys. Empty for all keys.
     pub prefix: String,
 }
 
 /// The resource that an [`Area`] belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Subject<'a> {
+pub enum AreaResource<'a> {
     Bucket(&'a str),
     Document(&'a str),
     Sink(&'a str),
@@ -48,17 +49,17 @@ pub enum AreaError {
          `readings/site-7/`; or `document:NAME`, or `sink:NAME`",
         .text.escape_debug()
     )]
-    InvalidKeys { text: String },
+    InvalidBucketOrPrefix { text: String },
 }
 
 impl Area {
     /// Parses `BUCKET`, `BUCKET/PREFIX`, `document:NAME` or `sink:NAME`.
     pub fn parse(text: &str) -> Result<Self, AreaError> {
         match text
-            .strip_prefix(DOCUMENT)
-            .or_else(|| text.strip_prefix(SINK))
+            .strip_prefix(DOCUMENT_PREFIX)
+            .or_else(|| text.strip_prefix(SINK_PREFIX))
         {
-            None => Self::parse_keys(text),
+            None => Self::parse_bucket_and_prefix(text),
             Some(name) if key::check_bucket_name(name).is_ok() => Ok(Self {
                 bucket: text.to_owned(),
                 prefix: String::new(),
@@ -70,10 +71,10 @@ impl Area {
     }
 
     /// Parses `BUCKET` or `BUCKET/PREFIX`. The prefix is taken literally.
-    pub fn parse_keys(text: &str) -> Result<Self, AreaError> {
+    pub fn parse_bucket_and_prefix(text: &str) -> Result<Self, AreaError> {
         let (bucket, prefix) = text.split_once('/').unwrap_or((text, ""));
         if key::check_bucket_name(bucket).is_err() || prefix.len() > KEY_BYTES_MAX {
-            return Err(AreaError::InvalidKeys {
+            return Err(AreaError::InvalidBucketOrPrefix {
                 text: text.to_owned(),
             });
         }
@@ -83,17 +84,24 @@ impl Area {
         })
     }
 
-    pub fn subject(&self) -> Subject<'_> {
-        let document = self.bucket.strip_prefix(DOCUMENT).map(Subject::Document);
+    pub fn resource(&self) -> AreaResource<'_> {
+        let document = self
+            .bucket
+            .strip_prefix(DOCUMENT_PREFIX)
+            .map(AreaResource::Document);
         document
-            .or_else(|| self.bucket.strip_prefix(SINK).map(Subject::Sink))
-            .unwrap_or(Subject::Bucket(&self.bucket))
+            .or_else(|| {
+                self.bucket
+                    .strip_prefix(SINK_PREFIX)
+                    .map(AreaResource::Sink)
+            })
+            .unwrap_or(AreaResource::Bucket(&self.bucket))
     }
 
-    /// Whether the area contains every key of `bucket` that begins with `start`. For a single key,
-    /// pass the key.
-    pub fn covers(&self, bucket: &str, start: &[u8]) -> bool {
-        self.bucket == bucket && start.starts_with(self.prefix.as_bytes())
+    /// Whether the area contains every key of `bucket` that begins with `key_prefix`. For a single
+    /// key, pass the key.
+    pub fn covers(&self, bucket: &str, key_prefix: &[u8]) -> bool {
+        self.bucket == bucket && key_prefix.starts_with(self.prefix.as_bytes())
     }
 }
 
@@ -139,14 +147,14 @@ pub enum RightsError {
 }
 
 impl Rights {
-    /// Parses and checks the areas in `only`. Without any, the scopes apply to all data.
+    /// Parses and checks `areas`. If there are none, the scopes apply to all data.
     pub fn new<'a>(
         scopes: Vec<Scope>,
-        only: impl Iterator<Item = &'a str>,
+        areas: impl Iterator<Item = &'a str>,
     ) -> Result<Self, RightsError> {
         let rights = Self {
             scopes,
-            only: only.map(Area::parse).collect::<Result<_, _>>()?,
+            only: areas.map(Area::parse).collect::<Result<_, _>>()?,
         };
         rights.check().map(|()| rights)
     }
@@ -213,6 +221,7 @@ enum Right {
     Support,
     Admin,
     DataRead,
+    /// An area to which the token is limited.
     Only(Area),
     Routes,
     App,
@@ -221,7 +230,7 @@ enum Right {
 
 impl From<Rights> for Vec<Right> {
     fn from(rights: Rights) -> Self {
-        let scope = |scope| match scope {
+        let to_right = |scope| match scope {
             Scope::DeviceRead => Right::DeviceRead,
             Scope::DeviceWrite => Right::DeviceWrite,
             Scope::Data => Right::Data,
@@ -236,7 +245,7 @@ impl From<Rights> for Vec<Right> {
         rights
             .scopes
             .into_iter()
-            .map(scope)
+            .map(to_right)
             .chain(rights.only.into_iter().map(Right::Only))
             .collect()
     }
@@ -266,7 +275,7 @@ impl From<Vec<Right>> for Rights {
 
 #[cfg(test)]
 mod tests {
-    use super::{Area, Rights, Subject};
+    use super::{Area, AreaResource, Rights};
     use crate::access::scope::Scope;
     use ringfort_base::codec;
     use ringfort_base::limits::TOKEN_AREAS_MAX;
@@ -277,8 +286,8 @@ mod tests {
 
     #[test]
     fn an_area_covers_only_keys_with_its_prefix_in_its_bucket() {
-        let site = area("readings/site-7/");
-        for (bucket, start, covered) in [
+        let site_area = area("readings/site-7/");
+        for (bucket, key_prefix, covered) in [
             ("readings", &b"site-7/"[..], true),
             ("readings", b"site-7/\xff", true),
             ("readings", b"site-7", false),
@@ -287,7 +296,11 @@ mod tests {
             ("readings2", b"site-7/a", false),
             ("reading", b"s/site-7/a", false),
         ] {
-            assert_eq!(site.covers(bucket, start), covered, "{bucket} {start:?}");
+            assert_eq!(
+                site_area.covers(bucket, key_prefix),
+                covered,
+                "{bucket} {key_prefix:?}"
+            );
         }
         assert!(area("readings").covers("readings", b""));
         assert!(area("readings/").covers("readings", b"a"));
@@ -300,7 +313,7 @@ mod tests {
             assert_eq!(area(text).to_string(), text);
         }
         assert_eq!(area("readings/").to_string(), "readings");
-        for bad in [
+        for invalid_text in [
             "",
             "/",
             "/site-7",
@@ -308,36 +321,39 @@ mod tests {
             "a b/c",
             &format!("a/{}", "x".repeat(1025)),
         ] {
-            assert!(Area::parse(bad).is_err(), "{bad}");
+            assert!(Area::parse(invalid_text).is_err(), "{invalid_text}");
         }
     }
 
     #[test]
     fn an_area_names_one_whole_document_or_sink() {
-        assert_eq!(area("document:hours").subject(), Subject::Document("hours"));
-        assert_eq!(area("sink:office").subject(), Subject::Sink("office"));
         assert_eq!(
-            area("documents/hours").subject(),
-            Subject::Bucket("documents")
+            area("document:hours").resource(),
+            AreaResource::Document("hours")
+        );
+        assert_eq!(area("sink:office").resource(), AreaResource::Sink("office"));
+        assert_eq!(
+            area("documents/hours").resource(),
+            AreaResource::Bucket("documents")
         );
         assert!(!area("document:hours").covers("hours", b""));
         assert!(!area("document:hours").covers("sink:hours", b""));
-        for bad in [
+        for invalid_text in [
             "document:",
             "document:a/b",
             "document:*",
             "sink:~site",
             "task:nightly",
         ] {
-            assert!(Area::parse(bad).is_err(), "{bad}");
+            assert!(Area::parse(invalid_text).is_err(), "{invalid_text}");
         }
     }
 
     #[test]
     fn only_data_scopes_can_be_limited_to_areas() {
-        let rights = |scopes: &[Scope], only: &[&str]| Rights {
+        let rights = |scopes: &[Scope], areas: &[&str]| Rights {
             scopes: scopes.to_vec(),
-            only: only.iter().map(|text| area(text)).collect(),
+            only: areas.iter().map(|text| area(text)).collect(),
         };
         let (user_scopes, token_scopes): (Vec<_>, Vec<_>) = Scope::ALL
             .into_iter()
@@ -366,9 +382,13 @@ mod tests {
                 .check()
                 .is_err()
         );
-        let long = format!("a/{}", "x".repeat(1024));
-        assert!(rights(&[Scope::Data], &[&long]).check().is_ok());
-        assert!(rights(&[Scope::Data], &[&long, &long]).check().is_err());
+        let long_area = format!("a/{}", "x".repeat(1024));
+        assert!(rights(&[Scope::Data], &[&long_area]).check().is_ok());
+        assert!(
+            rights(&[Scope::Data], &[&long_area, &long_area])
+                .check()
+                .is_err()
+        );
     }
 
     #[test]
@@ -383,13 +403,16 @@ mod tests {
             old_scopes.clone().into()
         );
         assert_eq!(postcard::to_vec(&Rights::from(old_scopes)).unwrap(), bytes);
-        let limited = Rights {
+        let limited_rights = Rights {
             scopes: vec![Scope::DeviceRead, Scope::DataRead],
             only: vec![area("a"), area("b/c/")],
         };
-        let stored = postcard::to_vec(&limited).unwrap();
+        let stored = postcard::to_vec(&limited_rights).unwrap();
         assert_eq!(codec::hex(&stored), "0400060701610007016202632f");
-        assert_eq!(postcard::from_bytes::<Rights>(&stored).unwrap(), limited);
+        assert_eq!(
+            postcard::from_bytes::<Rights>(&stored).unwrap(),
+            limited_rights
+        );
         #[derive(serde::Deserialize)]
         enum ScopeBeforeAreas {
             DeviceRead,

@@ -15,7 +15,7 @@ pub enum Scope {
     /// Write values (`/v1/kv`, `/v1/batch`).
     #[serde(rename = "device:write")]
     DeviceWrite,
-    /// Read and write values and buckets, import, export.
+    /// Read and write values and buckets, and import and export data.
     #[serde(rename = "data")]
     Data,
     /// See and change how the cluster runs.
@@ -27,7 +27,7 @@ pub enum Scope {
     /// Everything, tokens and users included.
     #[serde(rename = "admin")]
     Admin,
-    /// As [`Scope::Data`], without changing anything.
+    /// Like [`Scope::Data`], but read-only.
     #[serde(rename = "data:read")]
     DataRead,
     /// Read and replace the routing table, and nothing else.
@@ -36,7 +36,7 @@ pub enum Scope {
     /// Use the app's web pages. Only for users.
     #[serde(rename = "app")]
     App,
-    /// As [`Scope::App`], with `GET` and `HEAD` only.
+    /// Like [`Scope::App`], but with `GET` and `HEAD` only.
     #[serde(rename = "app:read")]
     AppRead,
 }
@@ -72,7 +72,8 @@ impl Scope {
         }
     }
 
-    /// Whether the scope grants only access to data. Only such a scope may be limited to areas.
+    /// Whether the scope grants only access to data. Only such a scope may be limited to certain
+    /// buckets or key prefixes.
     pub fn is_about_data(self) -> bool {
         match self {
             Self::DeviceRead | Self::DeviceWrite | Self::Data | Self::DataRead => true,
@@ -96,7 +97,7 @@ impl Scope {
     }
 }
 
-/// The permission that a request needs. Each route declares one, and [`Need::met_by`] checks it
+/// The permission that a request needs. Each route declares one, and [`Need::is_met_by`] checks it
 /// against the caller's scopes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
@@ -104,7 +105,8 @@ pub enum Need {
     Nothing,
     ReadValues,
     WriteValues,
-    /// Read or write values; each operation inside is checked on its own.
+    /// Reading or writing values, as in a batch. Each operation of the request is checked
+    /// separately.
     AnyValues,
     /// Seeing buckets and exporting them.
     ReadData,
@@ -116,17 +118,18 @@ pub enum Need {
     Routes,
     /// Seeing how the cluster runs.
     Observe,
-    /// Like [`Need::Observe`], but open to all on a loopback address.
+    /// Like [`Need::Observe`], but on a loopback address no credentials are needed.
     Metrics,
-    /// Changing how the cluster runs: its members and layout.
+    /// Changing how the cluster runs: its members, and the assignment of partitions to them.
     Operate,
     Admin,
     /// Any caller with a token or a session, regardless of its scopes.
     SignedIn,
-    /// The node's owner, through the control socket only.
-    Owner,
-    /// The linked second site, authenticated by the secret of its link or invite.
-    Site,
+    /// Being the system user who owns the node. Only requests on the local control socket qualify.
+    NodeOwner,
+    /// Being the second site: another cluster that replicates with this cluster. It authenticates
+    /// with the secret of the link or of the invite.
+    SecondSite,
 }
 
 impl Need {
@@ -146,17 +149,17 @@ impl Need {
             Self::Operate => &[Operate, Admin],
             Self::Admin => &[Admin],
             Self::Nothing | Self::SignedIn => &Scope::ALL,
-            Self::Owner | Self::Site => &[],
+            Self::NodeOwner | Self::SecondSite => &[],
         }
     }
 
-    pub fn met_by(self, scopes: &[Scope]) -> bool {
+    pub fn is_met_by(self, scopes: &[Scope]) -> bool {
         self == Self::Nothing || self.scopes().iter().any(|scope| scopes.contains(scope))
     }
 }
 
 /// The scopes that allow a user's request to the app's pages; any one of them is enough.
-pub fn for_pages(is_read: bool) -> &'static [Scope] {
+pub fn scopes_for_app_pages(is_read: bool) -> &'static [Scope] {
     if is_read {
         &[Scope::AppRead, Scope::App, Scope::Admin]
     } else {
@@ -188,8 +191,8 @@ mod tests {
     #[test]
     fn device_scopes_allow_only_reading_and_writing_values() {
         let device = [Scope::DeviceRead, Scope::DeviceWrite];
-        assert!(Need::ReadValues.met_by(&device));
-        assert!(Need::WriteValues.met_by(&device));
+        assert!(Need::ReadValues.is_met_by(&device));
+        assert!(Need::WriteValues.is_met_by(&device));
         for need in [
             Need::ReadData,
             Need::Data,
@@ -197,18 +200,18 @@ mod tests {
             Need::Metrics,
             Need::Operate,
             Need::Admin,
-            Need::Owner,
+            Need::NodeOwner,
         ] {
-            assert!(!need.met_by(&device), "{need:?}");
+            assert!(!need.is_met_by(&device), "{need:?}");
         }
         for scope in [Scope::Data, Scope::Support] {
             assert!(
-                !Need::Operate.met_by(&[scope]),
+                !Need::Operate.is_met_by(&[scope]),
                 "{scope:?} sees how the cluster runs and changes nothing of it"
             );
         }
-        assert!(!Need::WriteValues.met_by(&[Scope::DeviceRead]));
-        assert!(!Need::ReadValues.met_by(&[Scope::Operate, Scope::Support]));
+        assert!(!Need::WriteValues.is_met_by(&[Scope::DeviceRead]));
+        assert!(!Need::ReadValues.is_met_by(&[Scope::Operate, Scope::Support]));
         assert!(
             Scope::ALL
                 .iter()
@@ -218,7 +221,7 @@ mod tests {
 
     #[test]
     fn the_data_read_scope_sees_as_much_as_the_data_scope_but_changes_nothing() {
-        let allows = |need: Need, scope| need.met_by(&[scope]);
+        let allows = |need: Need, scope| need.is_met_by(&[scope]);
         for need in [
             Need::ReadValues,
             Need::AnyValues,
@@ -234,7 +237,7 @@ mod tests {
             Need::Data,
             Need::Operate,
             Need::Admin,
-            Need::Owner,
+            Need::NodeOwner,
         ] {
             assert!(!allows(need, Scope::DataRead), "{need:?}");
         }
@@ -244,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_caller_without_scopes_may_only_use_probes() {
-        assert!(Need::Nothing.met_by(&[]));
+        assert!(Need::Nothing.is_met_by(&[]));
         for need in [
             Need::ReadValues,
             Need::WriteValues,
@@ -253,7 +256,7 @@ mod tests {
             Need::Observe,
             Need::Operate,
         ] {
-            assert!(!need.met_by(&[]), "{need:?}");
+            assert!(!need.is_met_by(&[]), "{need:?}");
         }
     }
 }

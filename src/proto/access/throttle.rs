@@ -3,9 +3,10 @@
 //! period without failures resets the count.
 //!
 //! An attempt counts as a failure before it runs, so parallel attempts cost as much as serial ones.
-//! The caller takes the failure back if the attempt succeeds or never runs.
+//! The caller removes that failure from the count if the attempt succeeds or never runs.
 //!
-//! Keys are hashes, so their size is fixed. Time is in milliseconds of any monotonic clock.
+//! Attempts are counted per key, which is a fixed-size hash that identifies who makes them. Time is
+//! in milliseconds of any monotonic clock.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +15,10 @@ mod tests;
 
 /// Identifies whose attempts are counted. It is a hash keyed with a secret of the process, so that
 /// an attacker cannot craft a collision with somebody else's key.
-pub type Key = [u8; 16];
+pub type ThrottleKey = [u8; 16];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rule {
+pub struct ThrottleRule {
     /// The number of failures that cause no wait.
     pub free_failures: u32,
     /// The wait after the first failure that is not free.
@@ -25,7 +26,7 @@ pub struct Rule {
     pub wait_ms_max: u64,
 }
 
-impl Rule {
+impl ThrottleRule {
     fn wait_ms(self, failures: u32) -> u64 {
         match failures.checked_sub(self.free_failures.saturating_add(1)) {
             None => 0,
@@ -41,7 +42,7 @@ impl Rule {
 
 /// The error for an attempt that comes before the wait has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Wait {
+pub struct MustWait {
     /// The milliseconds until the next attempt is allowed.
     pub ms: u64,
 }
@@ -50,50 +51,55 @@ pub struct Wait {
 struct ThrottleRecord {
     failures: u32,
     blocked_until_ms: u64,
+    /// The position of this record in `keys_by_age`.
     update_number: u64,
     last_failure_ms: u64,
 }
 
 #[derive(Debug)]
 pub struct Throttle {
-    records: BTreeMap<Key, ThrottleRecord>,
+    records: BTreeMap<ThrottleKey, ThrottleRecord>,
     /// The keys by the sequence number of their last update, oldest first, for eviction.
-    keys_by_age: BTreeMap<u64, Key>,
+    keys_by_age: BTreeMap<u64, ThrottleKey>,
     update_count: u64,
     records_max: usize,
-    forget_ms: u64,
+    failure_expiry_ms: u64,
 }
 
 impl Throttle {
-    /// Tracks at most `records_max` keys. A key's failures expire after `forget_ms` without a new
-    /// failure.
-    pub fn new(records_max: usize, forget_ms: u64) -> Self {
+    /// Tracks at most `records_max` keys. A key's failures expire after `failure_expiry_ms` without
+    /// a new failure.
+    pub fn new(records_max: usize, failure_expiry_ms: u64) -> Self {
         Self {
             records: BTreeMap::new(),
             keys_by_age: BTreeMap::new(),
             update_count: 0,
             records_max,
-            forget_ms,
+            failure_expiry_ms,
         }
     }
 
     /// Counts an attempt as failed under all of these keys. If any key must wait, counts nothing
     /// and returns the longest wait.
-    pub fn begin_attempt(&mut self, keys: &[(Key, Rule)], now_ms: u64) -> Result<(), Wait> {
-        let end_of_wait = |(key, _): &(Key, Rule)| {
-            self.record(key, now_ms)
+    pub fn begin_attempt(
+        &mut self,
+        keys: &[(ThrottleKey, ThrottleRule)],
+        now_ms: u64,
+    ) -> Result<(), MustWait> {
+        let end_of_wait = |(key, _): &(ThrottleKey, ThrottleRule)| {
+            self.unexpired_record(key, now_ms)
                 .map(|record| record.blocked_until_ms)
         };
         let blocked_until_ms = keys.iter().filter_map(end_of_wait).max().unwrap_or(0);
         if blocked_until_ms > now_ms {
-            return Err(Wait {
+            return Err(MustWait {
                 ms: blocked_until_ms - now_ms,
             });
         }
 
         for (key, rule) in keys {
             let failures = self
-                .record(key, now_ms)
+                .unexpired_record(key, now_ms)
                 .map_or(0, |record| record.failures)
                 .saturating_add(1);
             let blocked_until_ms = now_ms.saturating_add(rule.wait_ms(failures));
@@ -111,7 +117,7 @@ impl Throttle {
     }
 
     /// Stops counting one attempt, because it succeeded or was not carried out.
-    pub fn take_back(&mut self, key: &Key) {
+    pub fn refund_attempt(&mut self, key: &ThrottleKey) {
         if let Some(record) = self.records.get_mut(key) {
             record.failures = record.failures.saturating_sub(1);
             record.blocked_until_ms = 0;
@@ -119,20 +125,20 @@ impl Throttle {
     }
 
     /// Clears a key's failures, after its owner has presented the correct secret.
-    pub fn forget(&mut self, key: &Key) {
+    pub fn clear_failures(&mut self, key: &ThrottleKey) {
         if let Some(record) = self.records.remove(key) {
             self.keys_by_age.remove(&record.update_number);
         }
     }
 
-    fn record(&self, key: &Key, now_ms: u64) -> Option<ThrottleRecord> {
+    fn unexpired_record(&self, key: &ThrottleKey, now_ms: u64) -> Option<ThrottleRecord> {
         let is_fresh = |record: &&ThrottleRecord| {
-            now_ms.saturating_sub(record.last_failure_ms) < self.forget_ms
+            now_ms.saturating_sub(record.last_failure_ms) < self.failure_expiry_ms
         };
         self.records.get(key).filter(is_fresh).copied()
     }
 
-    fn update_record(&mut self, key: Key, record: ThrottleRecord) {
+    fn update_record(&mut self, key: ThrottleKey, record: ThrottleRecord) {
         self.update_count += 1;
         let record = ThrottleRecord {
             update_number: self.update_count,

@@ -1,7 +1,8 @@
-//! Archives the older idempotency (`once`) keys of a busy app object. Each call rewrites the
-//! object's row, so the row holds only a few keys. The others move to an archive, which is
-//! rewritten once every [`ROW_CALLS_MAX`] calls. The archive is a linearizable key of an internal
-//! bucket, in the same partition as the row.
+//! Archives the older idempotency (`once`) keys of a busy app object. An app object is a stateful
+//! instance of a class of the app, stored as one value called its row. Each method call rewrites
+//! the row, so the row holds only a few keys. The others move to an archive, which is rewritten
+//! once every [`ROW_CALLS_MAX`] calls. The archive is a linearizable key of an internal bucket, in
+//! the same partition as the row.
 //!
 //! A turn (one call or timer run of the object) moves the keys in three steps:
 //!
@@ -10,9 +11,9 @@
 //!    1.
 //! 3. It writes the row without these calls, and with the archive's new ETag.
 //!
-//! An archive thus holds only committed calls, including every call that the row has dropped. So
-//! the archive version that the row refers to, or any later version, can serve a lookup, and a turn
-//! may stop between any two steps.
+//! An archive thus holds only committed calls, including every call that the row has dropped. A
+//! lookup may therefore use the archive version that the row refers to, or any later version. A
+//! turn may safely stop between any two steps.
 //!
 //! ```text
 //! key   = [the object's id][the row's partition: u8]
@@ -21,7 +22,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::once::{Fingerprint, OnceKey, Repeat};
+use super::once::{Fingerprint, OnceKey, RepeatKind};
 use super::row::{DedupRetention, Json, ObjectRow};
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Action, Condition};
@@ -36,8 +37,8 @@ const VERSION: u8 = 1;
 const CONTENT_TYPE: &str = "application/octet-stream";
 
 /// Returns the name of the internal bucket with the archives of a bucket's objects.
-pub fn archives_bucket(objects: BucketId) -> String {
-    format!("~once.{}", objects.0)
+pub fn archives_bucket(objects_bucket: BucketId) -> String {
+    format!("~once.{}", objects_bucket.0)
 }
 
 /// Returns the key of a row's archive. Returns `None` if the object's id has the maximum length, in
@@ -46,11 +47,11 @@ pub fn archive_key(row: &IndexKey) -> Option<Key> {
     Key::new([row.user_key(), &[row.partition().0]].concat()).ok()
 }
 
-/// Converts an archive's key in a backup to its key after the row has been restored into the bucket
-/// `objects`.
-pub fn moved_archive_key(saved: &Key, objects: BucketId) -> Option<Key> {
-    let (_partition, id) = saved.as_bytes().split_last()?;
-    archive_key(&IndexKey::new(objects, &Key::new(id.to_vec()).ok()?))
+/// Converts an archive's key in a backup to its key after the row has been restored into
+/// `objects_bucket`.
+pub fn restored_archive_key(key_in_backup: &Key, objects_bucket: BucketId) -> Option<Key> {
+    let (_partition, id) = key_in_backup.as_bytes().split_last()?;
+    archive_key(&IndexKey::new(objects_bucket, &Key::new(id.to_vec()).ok()?))
 }
 
 /// A row's reference to its archive.
@@ -58,7 +59,7 @@ pub fn moved_archive_key(saved: &Key, objects: BucketId) -> Option<Key> {
 #[serde(deny_unknown_fields)]
 pub struct ArchiveRef {
     pub etag: String,
-    /// The time of the archive's newest call.
+    /// The time of the archive's newest call, in milliseconds since 1970.
     pub at: u64,
 }
 
@@ -97,7 +98,7 @@ struct ArchiveEntry<'a> {
 #[derive(Debug, Clone, Copy)]
 struct RecordedCall<'a> {
     fingerprint: Fingerprint,
-    at: u64,
+    at_ms: u64,
     result: &'a str,
 }
 
@@ -106,14 +107,14 @@ impl Archive {
         Self { stored }
     }
 
-    /// Searches the archive for a `once` key that is not in the row. Returns whether the argument
-    /// is the same, and the result of the earlier call.
+    /// Searches the archive for a `once` key that is not in the row. If an earlier call had this
+    /// key, returns whether its argument was the same, and its result.
     pub fn find(
         &self,
         row: &ObjectRow,
         key: &OnceKey,
         now_ms: u64,
-    ) -> Result<Option<(Repeat, Json)>, DecodeError> {
+    ) -> Result<Option<(RepeatKind, Json)>, DecodeError> {
         let archived = self.calls(row)?;
         let fingerprints = key.fingerprints();
         let compare = |call: &RecordedCall<'_>| {
@@ -140,9 +141,13 @@ impl Archive {
 
     /// Decides what to do with the archive after a commit. `row` must have been written after this
     /// archive was read.
-    pub fn maintenance(&self, row: &ObjectRow, now_ms: u64) -> Result<Maintenance, DecodeError> {
+    pub fn plan_maintenance(
+        &self,
+        row: &ObjectRow,
+        now_ms: u64,
+    ) -> Result<Maintenance, DecodeError> {
         let condition = || match &self.stored {
-            Some((_, etag)) => Condition::Matches(vec![etag.clone()]),
+            Some((_, etag)) => Condition::MatchesEtag(vec![etag.clone()]),
             None => Condition::Absent,
         };
         let archived = self.calls(row)?;
@@ -167,10 +172,10 @@ impl Archive {
             .done
             .iter()
             .rev()
-            .all(|call| retention.keeps(call.at, call.bytes()))
+            .all(|call| retention.account_and_retain(call.at, call.bytes()))
             && archived
                 .first()
-                .is_some_and(|call| retention.keeps(call.at, call.bytes()));
+                .is_some_and(|call| retention.account_and_retain(call.at_ms, call.bytes()));
         Ok(match (&row.archive, &self.stored) {
             (Some(_), Some(_)) if !is_needed => Maintenance::Write {
                 action: Action::Delete,
@@ -197,7 +202,7 @@ impl Archive {
             at_ms = at_ms.wrapping_add_signed(entry.offset_ms);
             calls.push(RecordedCall {
                 fingerprint: entry.fingerprint,
-                at: at_ms,
+                at_ms,
                 result: entry.result,
             });
         }
@@ -219,22 +224,24 @@ fn unexpired_calls<'a>(
 ) -> Vec<RecordedCall<'a>> {
     let in_row = row.done.iter().rev().map(|call| RecordedCall {
         fingerprint: Fingerprint::of(&call.once),
-        at: call.at,
+        at_ms: call.at,
         result: call.result.get(),
     });
     let mut calls: Vec<_> = in_row.collect();
 
     // A turn that stopped after step 2 (see the module documentation) leaves the same calls in both
     // the row and the archive.
-    archived.retain(|old| {
-        calls
-            .iter()
-            .all(|new| new.fingerprint.compare(old.fingerprint).is_none())
+    archived.retain(|archived_call| {
+        calls.iter().all(|call| {
+            call.fingerprint
+                .compare(archived_call.fingerprint)
+                .is_none()
+        })
     });
     calls.append(&mut archived);
 
     let mut retention = DedupRetention::new(row, now_ms);
-    calls.retain(|call| retention.keeps(call.at, call.bytes()));
+    calls.retain(|call| retention.account_and_retain(call.at_ms, call.bytes()));
     calls
 }
 
@@ -244,10 +251,10 @@ fn encode(calls: &[RecordedCall<'_>]) -> Blob {
     for call in calls {
         entries.push(ArchiveEntry {
             fingerprint: call.fingerprint,
-            offset_ms: call.at.wrapping_sub(previous_ms).cast_signed(),
+            offset_ms: call.at_ms.wrapping_sub(previous_ms).cast_signed(),
             result: call.result,
         });
-        previous_ms = call.at;
+        previous_ms = call.at_ms;
     }
     Blob(codec::seal(VERSION, &[], &entries).into())
 }

@@ -1,5 +1,6 @@
-//! The request that forwards a stored object's call to its first owner (the first live node among
-//! its key's replicas), and the response. Variants are appended, never reordered.
+//! The messages that forward a method call of an app object to the first live node among the
+//! object's replicas, and return the response. Enum variants are encoded by position, so they are
+//! appended, never reordered.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,9 +25,9 @@ pub struct ObjectCall {
 pub struct CallOutput {
     /// The method's return value as JSON.
     pub result: String,
-    /// The size of the object's row and of the writes that the method requested. It is charged to
-    /// the device's write quota.
-    pub put_bytes: u64,
+    /// The size of the object's stored value and of the writes that the method requested. It is
+    /// charged to the device's write quota.
+    pub written_bytes: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -40,13 +41,13 @@ pub enum ObjectError {
     #[error("{0}; nothing was changed")]
     Unavailable(String),
     #[error("an earlier call of this device broke a limit of the app; nothing was changed")]
-    Barred,
+    DeviceBanned,
     #[error("a disk is full; nothing was changed")]
     DiskFull,
     #[error(
         "whether the call took effect is unknown; it is safe to repeat only with its `once` key"
     )]
-    Unknown,
+    OutcomeUnknown,
     #[error("the change log is full; nothing was changed")]
     LogFull,
 }

@@ -1,5 +1,5 @@
-//! Idempotency (`once`) keys, by which an app object recognizes a repeated call. A key's scope
-//! binds it to one caller and one argument. The stored key has one of two forms:
+//! Idempotency (`once`) keys, by which an app object recognizes a repeated call. A key can be
+//! scoped, which binds it to one caller and one argument. The stored key has one of two forms:
 //!
 //! ```text
 //! #KEY(16)ARGUMENT(8)   scoped: base64url hashes of (method, caller, key) and of the argument
@@ -12,7 +12,7 @@ use crate::queue::id::JobId;
 use ringfort_base::{checksum, codec};
 
 /// The length of the `#KEY` part of a scoped key.
-const SCOPED_KEY_BYTES: usize = 17;
+const KEY_PART_BYTES: usize = 17;
 
 /// Hashes of the caller and the argument to which a `once` key is bound. They are sent between
 /// nodes.
@@ -43,17 +43,18 @@ impl OnceScope {
 /// The `once` key of one call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OnceKey {
-    /// The key in the form in which the object's row stores it.
-    pub stored: String,
-    /// The length of the prefix of `stored` that does not depend on the argument.
-    key_bytes: usize,
-    /// The unscoped form of the key, which a row written before format level 4 may contain.
+    /// The key in the form in which the object stores it.
+    pub stored_form: String,
+    /// The length of the prefix of `stored_form` that does not depend on the argument.
+    key_part_len: usize,
+    /// The unscoped form of the key, which the object may have stored before the cluster's data
+    /// format level reached 4.
     unscoped: Option<String>,
 }
 
 /// How a new call relates to an earlier call with the same `once` key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Repeat {
+pub enum RepeatKind {
     SameArgument,
     OtherArgument,
 }
@@ -69,7 +70,7 @@ pub(super) struct Fingerprint {
 impl Fingerprint {
     pub(super) fn of(stored: &str) -> Self {
         let has_scope = !stored.contains('/');
-        let (key, argument) = match stored.split_at_checked(SCOPED_KEY_BYTES) {
+        let (key, argument) = match stored.split_at_checked(KEY_PART_BYTES) {
             Some(parts) if has_scope => parts,
             _ => (stored, ""),
         };
@@ -84,11 +85,11 @@ impl Fingerprint {
 
     /// Compares the arguments of this call and an `earlier` one. Returns `None` if their keys
     /// differ.
-    pub(super) fn compare(self, earlier: Self) -> Option<Repeat> {
+    pub(super) fn compare(self, earlier: Self) -> Option<RepeatKind> {
         let repeat = if self.argument == earlier.argument {
-            Repeat::SameArgument
+            RepeatKind::SameArgument
         } else {
-            Repeat::OtherArgument
+            RepeatKind::OtherArgument
         };
         (self.key == earlier.key).then_some(repeat)
     }
@@ -96,26 +97,27 @@ impl Fingerprint {
 
 impl OnceKey {
     /// The stored length of a key with a scope.
-    pub(super) const SCOPED_BYTES: usize = SCOPED_KEY_BYTES + 8;
+    pub(super) const SCOPED_BYTES: usize = KEY_PART_BYTES + 8;
 
     pub fn new(method: &str, once: &str, scope: Option<OnceScope>) -> Self {
         let unscoped = format!("{method}/{once}");
         let Some(OnceScope { caller, argument }) = scope else {
             return Self {
-                key_bytes: unscoped.len(),
-                stored: unscoped,
+                key_part_len: unscoped.len(),
+                stored_form: unscoped,
                 unscoped: None,
             };
         };
 
         let hash = checksum::sha256_16(&[&caller, unscoped.as_bytes()]);
         let key = format!("#{}", codec::base64url(hash.split_at(12).0));
-        // A queue job's `once` key is stored unscoped. Do not match that form, or another caller
-        // could get the job's result.
+        // A call made by a queue job has the job's id as its `once` key, stored unscoped. So if
+        // this key looks like a job id, do not match the unscoped form, or another caller could get
+        // the job's result.
         let unscoped = JobId::parse(once).is_none().then_some(unscoped);
         Self {
-            key_bytes: key.len(),
-            stored: key + &codec::base64url(&argument),
+            key_part_len: key.len(),
+            stored_form: key + &codec::base64url(&argument),
             unscoped,
         }
     }
@@ -124,26 +126,27 @@ impl OnceKey {
     pub(super) fn fingerprints(&self) -> Vec<Fingerprint> {
         self.unscoped
             .iter()
-            .chain([&self.stored])
+            .chain([&self.stored_form])
             .map(|stored| Fingerprint::of(stored))
             .collect()
     }
 
     /// Compares the arguments of this call and an earlier call, whose stored key is `earlier`.
     /// Returns `None` if the keys differ.
-    pub fn compare(&self, earlier: &str) -> Option<Repeat> {
-        if earlier == self.stored || self.unscoped.as_deref() == Some(earlier) {
-            return Some(Repeat::SameArgument);
+    pub fn compare(&self, earlier: &str) -> Option<RepeatKind> {
+        if earlier == self.stored_form || self.unscoped.as_deref() == Some(earlier) {
+            return Some(RepeatKind::SameArgument);
         }
-        let has_argument = self.key_bytes < self.stored.len();
-        (has_argument && earlier.get(..self.key_bytes) == self.stored.get(..self.key_bytes))
-            .then_some(Repeat::OtherArgument)
+        let has_argument = self.key_part_len < self.stored_form.len();
+        (has_argument
+            && earlier.get(..self.key_part_len) == self.stored_form.get(..self.key_part_len))
+        .then_some(RepeatKind::OtherArgument)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{OnceKey, OnceScope, Repeat};
+    use super::{OnceKey, OnceScope, RepeatKind};
 
     fn key(caller: &str, argument: &str) -> OnceKey {
         OnceKey::new(
@@ -155,15 +158,15 @@ mod tests {
 
     #[test]
     fn a_key_is_bound_to_its_caller_and_its_argument() {
-        let first_key = key("van-1", r#"{"a":1,"b":2}"#).stored;
+        let first_key = key("van-1", r#"{"a":1,"b":2}"#).stored_form;
 
         assert_eq!(
             key("van-1", r#"{ "b": 2, "a": 1 }"#).compare(&first_key),
-            Some(Repeat::SameArgument)
+            Some(RepeatKind::SameArgument)
         );
         assert_eq!(
             key("van-1", r#"{"a":2,"b":2}"#).compare(&first_key),
-            Some(Repeat::OtherArgument)
+            Some(RepeatKind::OtherArgument)
         );
         assert_eq!(key("van-2", r#"{"a":1,"b":2}"#).compare(&first_key), None);
     }
@@ -172,7 +175,7 @@ mod tests {
     fn an_unscoped_key_from_an_older_release_still_matches() {
         assert_eq!(
             key("van-1", "1").compare("book/1"),
-            Some(Repeat::SameArgument)
+            Some(RepeatKind::SameArgument)
         );
         assert_eq!(OnceKey::new("book", "1", None).compare("book/12"), None);
     }

@@ -1,5 +1,6 @@
-//! The stored form of an app object, called its row: one value in a strong (linearizable) bucket.
-//! The row is JSON, so queries, exports and backups work on it as on any value.
+//! The stored form of an app object (a stateful instance of a class of the app), called its row:
+//! one value in a strong (linearizable) bucket. The row is JSON, so queries, exports and backups
+//! work on it as on any value.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::archive::ArchiveRef;
-use super::put_order::Commit;
+use super::put_order::PutCommit;
 use crate::queue::id::Tag;
 use crate::queue::options::JobOptions;
 use ringfort_base::backoff;
@@ -30,13 +31,13 @@ const DEDUP_BYTES_MAX: usize = 64 << 10;
 const DEDUP_OVERHEAD_BYTES: usize = 40;
 /// How long a removed object retains its calls, to detect repeats.
 const DEDUP_AFTER_REMOVAL_MS: u64 = 24 * 3_600_000;
-/// How long the committing node has to deliver a row's puts. After that the row becomes due, and a
-/// timer retries the delivery.
+/// How long the node that committed a row has to deliver the row's [`Put`]s. After that, the row's
+/// `due` time is reached, and a timer retries the delivery.
 const DELIVERY_GRACE_MS: u64 = 5_000;
 const FIRST_BACKOFF_MS: u64 = 1_000;
 const BACKOFF_MS_MAX: u64 = 10 * 60_000;
-/// The longest back-off after a failed delivery. It is short, because an object is not notified
-/// when a full job group has room again.
+/// The longest back-off after a failed delivery. A delivery fails while the job group in the target
+/// queue is full, and only a retry can find that the group has room again. So this limit is short.
 const DELIVERY_BACKOFF_MS_MAX: u64 = 30_000;
 
 pub type Json = Box<RawValue>;
@@ -46,12 +47,13 @@ pub type Json = Box<RawValue>;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ObjectRow {
-    /// When a node must next process this row; see [`crate::due`].
+    /// When a node must next process this row, to run its timer, deliver its puts or expire its
+    /// calls; see [`crate::due`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<u64>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub alarms: BTreeSet<String>,
-    /// The vendor's version number for the schema of the state.
+    /// The schema version of `state`, as the app defines it.
     pub format: u32,
     /// The object's state, or `None` if the object does not exist.
     pub state: Option<Json>,
@@ -68,11 +70,12 @@ pub struct ObjectRow {
     /// The latest completed calls with a `once` key, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub done: Vec<CompletedCall>,
-    /// The archive that holds the calls before those in `done`. It needs format level 4.
+    /// The archive of the calls older than those in `done`. This field is written only once the
+    /// cluster's data format level is at least 4.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub failure: Option<TimerFailure>,
+    pub failure: Option<BackgroundFailure>,
 }
 
 /// A write to a bucket or queue that a method has requested. It is committed with the row, and
@@ -87,9 +90,10 @@ pub struct Put {
     /// Set if the put enqueues a job, in which case `bucket` is a queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<JobOptions>,
-    /// When the put was committed; see [`super::put_order`]. It needs format level 4.
+    /// When the put was committed; see [`super::put_order`]. This field is written only once the
+    /// cluster's data format level is at least 4.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub committed: Option<Commit>,
+    pub committed: Option<PutCommit>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -104,6 +108,7 @@ pub enum Value {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompletedCall {
+    /// The idempotency key, in its stored form.
     pub once: String,
     /// When the call completed, in milliseconds since 1970.
     pub at: u64,
@@ -139,13 +144,13 @@ impl DedupRetention {
         }
     }
 
-    /// Returns the size that a call counts towards [`DEDUP_BYTES_MAX`].
+    /// Returns how many bytes a call counts towards [`DEDUP_BYTES_MAX`].
     pub(super) fn bytes_of(key_bytes: usize, result: &str) -> usize {
         DEDUP_OVERHEAD_BYTES + key_bytes + result.len()
     }
 
     /// Accounts for the next older call, and returns whether the object still retains it.
-    pub(super) fn keeps(&mut self, at_ms: u64, bytes: usize) -> bool {
+    pub(super) fn account_and_retain(&mut self, at_ms: u64, bytes: usize) -> bool {
         if self
             .now_ms_if_removed
             .is_some_and(|now_ms| at_ms.saturating_add(DEDUP_AFTER_REMOVAL_MS) <= now_ms)
@@ -162,9 +167,10 @@ impl DedupRetention {
     }
 }
 
+/// Consecutive failures of an object's background work: its timer or the delivery of its puts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TimerFailure {
+pub struct BackgroundFailure {
     /// The time of the latest failure.
     pub at: u64,
     /// The number of consecutive failures.
@@ -178,14 +184,14 @@ impl Put {
     }
 
     /// Returns the value as it is stored.
-    pub fn text(&self) -> &str {
+    pub fn value_text(&self) -> &str {
         match &self.value {
             Value::Json(json) => json.get(),
             Value::Text(text) | Value::Base64(text) => text,
         }
     }
 
-    pub fn group(&self) -> Option<&str> {
+    pub fn job_group(&self) -> Option<&str> {
         self.job.as_ref()?.group.as_deref()
     }
 }
@@ -219,7 +225,7 @@ impl ObjectRow {
     }
 
     /// Whether a clock that ran ahead has scheduled a delivery or a retry too far in the future.
-    pub(super) fn is_due_too_late(&self, now_ms: u64) -> bool {
+    pub(super) fn is_scheduled_too_late(&self, now_ms: u64) -> bool {
         let has_pending_work = !self.out.is_empty() || self.wake_at.is_some_and(|at| at <= now_ms);
         has_pending_work
             && self
@@ -251,14 +257,14 @@ impl ObjectRow {
         let mut retention = DedupRetention::new(self, now_ms);
         self.done.reverse();
         self.done
-            .retain(|call| retention.keeps(call.at, call.bytes()));
+            .retain(|call| retention.account_and_retain(call.at, call.bytes()));
         self.done.reverse();
 
         let calls_expire_at = self.calls_expire_at(now_ms);
-        let delivery_ms = delivery_pause_ms
+        let delivery_delay_ms = delivery_pause_ms
             .unwrap_or(0)
             .clamp(DELIVERY_GRACE_MS, BACKOFF_MS_MAX);
-        let deliver_at = (!self.out.is_empty()).then_some(now_ms + delivery_ms);
+        let deliver_at = (!self.out.is_empty()).then_some(now_ms + delivery_delay_ms);
 
         let has_due_timer = self.wake_at.is_some_and(|at| at <= now_ms);
         let pause_ms_max = if has_due_timer {
@@ -278,16 +284,17 @@ impl ObjectRow {
             .map(|due| due.max(retry_at));
 
         // The back-off after a failed delivery does not delay a timer that has not yet run.
-        let untried_timer = self.wake_at.filter(|at| {
+        let unattempted_wake_at = self.wake_at.filter(|at| {
             self.failure
                 .as_ref()
                 .is_some_and(|failure| *at > failure.at)
         });
 
-        // Never set `due` in the past, because only a full scan would then find the row.
+        // Never set `due` in the past, because nodes regularly search only recent due times, and
+        // only a full scan would find the row.
         self.due = due
             .into_iter()
-            .chain(untried_timer)
+            .chain(unattempted_wake_at)
             .min()
             .map(|due| due.max(now_ms));
 

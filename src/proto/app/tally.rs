@@ -1,13 +1,14 @@
-//! Decides from one node's counts of calls and failures whether a version of the app is failing.
+//! Decides from one node's counts of calls and failures whether a newly deployed version of the app
+//! is failing, and so should be rolled back.
 
 use serde::{Deserialize, Serialize};
 
-/// The number of dead processes at which a version can count as failing.
-const DEATHS_MAX: u64 = 5;
-/// The number of failed calls at which a version can count as failing.
-const FAILURES_MAX: u64 = 10;
+/// The minimum number of dead processes for a version to count as failing.
+const PROCESS_DEATHS_MIN: u64 = 5;
+/// The minimum number of failed calls for a version to count as failing.
+const FAILURES_MIN: u64 = 10;
 /// A failure rate of up to one in this many calls is tolerated.
-const CALLS_PER_FAILURE: u64 = 50;
+const CALLS_PER_TOLERATED_FAILURE: u64 = 50;
 
 /// Who sent a set of calls: nobody, exactly one device, or `Others` for several devices or any
 /// other caller.
@@ -38,7 +39,7 @@ impl Senders {
 
 /// The call, failure and crash counts of one app version on one node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally {
+pub struct CallCounts {
     pub calls: u64,
     pub failures: u64,
     /// The number of the app's processes that died or exceeded a limit.
@@ -48,7 +49,7 @@ pub struct Tally {
     blamed: Senders,
 }
 
-impl Tally {
+impl CallCounts {
     pub fn count_call(&mut self, device: Option<u64>, has_failed: bool) {
         self.calls += 1;
         self.senders.add(device);
@@ -65,8 +66,8 @@ impl Tally {
         self.blamed.add(device);
     }
 
-    /// Records a failure that cannot be attributed to a single device, so that the failures are not
-    /// ignored.
+    /// Records that a failure cannot be attributed to a single device. Without this record, the
+    /// failures might be ignored as the fault of one device.
     pub fn mark_failure_unattributed(&mut self) {
         self.blamed.add(None);
     }
@@ -93,7 +94,7 @@ impl Tally {
     }
 
     /// Whether all failures come from one device, and that device is not the only caller.
-    fn works_for_all_but_one(&self) -> bool {
+    fn fails_for_only_one_device(&self) -> bool {
         self.blames_one_device() && self.senders != self.blamed
     }
 
@@ -108,29 +109,29 @@ impl Tally {
         } = *self;
         // Ignore the failures of a single device. The device could otherwise force a rollback, even
         // of the update that locks it out.
-        if self.works_for_all_but_one() {
+        if self.fails_for_only_one_device() {
             return None;
         }
 
-        // If processes of the previous version died too, the fault may be old. Deaths then count
-        // only if at least half of the calls end in one, at twice the previous rate or more. Rates
-        // are compared by cross-multiplication.
+        // If processes of the previous version died too, the fault may not be new. Process deaths
+        // then count only if at least half of the calls kill a process, and the rate of deaths has
+        // at least doubled. Rates are compared by cross-multiplication.
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
-        let is_new_fault = previous.deaths == 0 || previous.works_for_all_but_one();
-        let mostly_dies = 2 * deaths >= calls
+        let is_new_fault = previous.deaths == 0 || previous.fails_for_only_one_device();
+        let most_calls_kill_process = 2 * deaths >= calls
             && product(deaths, previous.calls) >= 2 * product(previous.deaths, calls);
-        if deaths >= DEATHS_MAX && (is_new_fault || mostly_dies) {
+        if deaths >= PROCESS_DEATHS_MIN && (is_new_fault || most_calls_kill_process) {
             return Some(format!("{deaths} of its processes died or broke a limit"));
         }
 
-        let is_worse = previous.failures < FAILURES_MAX
-            || previous.works_for_all_but_one()
+        let is_worse = previous.failures < FAILURES_MIN
+            || previous.fails_for_only_one_device()
             || product(failures, previous.calls) > 2 * product(previous.failures, calls)
             || 2 * product(calls - failures, previous.calls)
                 < product(previous.calls - previous.failures, calls);
-        let is_failing = failures >= FAILURES_MAX && failures * CALLS_PER_FAILURE > calls;
-        // `failures` excludes calls in which the handler only passed on the failure of an object's
-        // method or of a server.
+        let is_failing = failures >= FAILURES_MIN && failures * CALLS_PER_TOLERATED_FAILURE > calls;
+        // `failures` excludes calls in which the app's HTTP handler only passed on the failure of
+        // an object's method or of an external server.
         (is_failing && is_worse)
             .then(|| format!("{failures} of its {calls} calls failed in their own code"))
     }
@@ -138,10 +139,10 @@ impl Tally {
 
 #[cfg(test)]
 mod tests {
-    use super::Tally;
+    use super::CallCounts;
 
-    fn tally(calls: u64, deaths: u64) -> Tally {
-        let mut tally = Tally::default();
+    fn tally(calls: u64, deaths: u64) -> CallCounts {
+        let mut tally = CallCounts::default();
         for call in 0..calls {
             tally.count_call(None, call < deaths);
         }

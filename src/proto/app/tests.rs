@@ -1,6 +1,7 @@
-//! Tests the rules for deployments, rollbacks and alarms, and their serialization.
+//! Tests the rules for the app's deployments, rollbacks and alarms, and the encoding of its
+//! commands and state.
 
-use super::tally::Tally;
+use super::tally::CallCounts;
 use super::{
     App, AppAlarmState, AppCommand, DeployedVersion, Rollback, Secret, Server, TRIAL_MS,
     VERSIONS_MAX,
@@ -13,13 +14,13 @@ use crate::tasks::definition::Document;
 use crate::tasks::state::{TaskChange, TaskCommand};
 use ringfort_base::codec;
 
-fn activate(revision: u64, number: u8, names: &[&str]) -> AppCommand {
+fn activate(revision: u64, version_number: u8, names: &[&str]) -> AppCommand {
     let names = || names.iter().map(ToString::to_string).collect();
     let version = DeployedVersion {
         name: "a".into(),
-        version: number.to_string(),
-        package: [number; 32],
-        at_ms: 9,
+        version: version_number.to_string(),
+        package: [version_number; 32],
+        deployed_ms: 9,
         jobs: names(),
         alarms: names(),
     };
@@ -29,7 +30,7 @@ fn activate(revision: u64, number: u8, names: &[&str]) -> AppCommand {
         version: Box::new(version),
         is_on_trial: true,
         fleet_keys,
-        paused: [].into(),
+        paused_jobs: [].into(),
     }
 }
 
@@ -37,7 +38,7 @@ fn roll_back(revision: u64) -> AppCommand {
     AppCommand::RollBack {
         revision,
         rollback: Rollback {
-            why: "w".into(),
+            reason: "w".into(),
             at_ms: 9,
             is_automatic: true,
         },
@@ -49,7 +50,7 @@ fn raise_alarm(name: &str) -> AppCommand {
         [(
             name.to_owned(),
             AppAlarmState {
-                is_on: true,
+                is_raised: true,
                 at_ms: 9,
             },
         )]
@@ -64,7 +65,9 @@ fn apply(state: &mut State, command: AppCommand) -> Result<Applied, Refused> {
 fn initial_state() -> State {
     let mut state = State::default();
     state
-        .apply(Command::RaiseLevel(Level::OLDEST.format().unwrap()))
+        .apply(Command::RaiseFormatLevel(
+            Level::OLDEST.to_format().unwrap(),
+        ))
         .unwrap();
     state
 }
@@ -76,8 +79,12 @@ fn concurrent_commands_change_the_app_version_only_once() {
     assert!(!state.sections.app.is_on_trial);
     assert!(apply(&mut state, roll_back(1)).is_err());
 
-    for number in 1..8 {
-        apply(&mut state, activate(number.into(), number, &[])).unwrap();
+    for version_number in 1..8 {
+        apply(
+            &mut state,
+            activate(version_number.into(), version_number, &[]),
+        )
+        .unwrap();
     }
     assert_eq!(
         apply(&mut state, activate(7, 7, &[])),
@@ -94,7 +101,7 @@ fn concurrent_commands_change_the_app_version_only_once() {
     let app = &state.sections.app;
     assert_eq!(
         (
-            &*app.current().unwrap().version,
+            &*app.active_version().unwrap().version,
             app.versions.len(),
             app.is_on_trial
         ),
@@ -128,12 +135,12 @@ fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
     ] {
         apply(&mut state, command).unwrap();
     }
-    assert!(state.tasks.all["t"].paused);
+    assert!(state.tasks.by_name["t"].paused);
     assert!(state.sections.app.alarms.is_empty());
 
     apply(&mut state, roll_back(2)).unwrap();
-    assert!(!state.tasks.all["t"].paused);
-    assert!(state.tasks.all["u"].paused);
+    assert!(!state.tasks.by_name["t"].paused);
+    assert!(state.tasks.by_name["u"].paused);
 }
 
 #[test]
@@ -143,7 +150,7 @@ fn the_latest_update_of_an_alarm_wins_unless_its_clock_was_ahead() {
             alarms: [(
                 "a".into(),
                 AppAlarmState {
-                    is_on: true,
+                    is_raised: true,
                     at_ms: published_ms,
                 },
             )]
@@ -153,7 +160,7 @@ fn the_latest_update_of_an_alarm_wins_unless_its_clock_was_ahead() {
         app.should_publish_alarm(
             "a",
             AppAlarmState {
-                is_on: false,
+                is_raised: false,
                 at_ms: local_ms,
             },
             100,
@@ -171,54 +178,54 @@ fn the_latest_update_of_an_alarm_wins_unless_its_clock_was_ahead() {
 }
 
 #[test]
-fn a_version_fails_only_if_clearly_worse_and_not_just_for_one_device() {
+fn a_version_counts_as_failing_only_if_it_is_clearly_worse_for_more_than_one_device() {
     let tally = |failures, calls, device: fn(u64) -> u64| {
-        let mut tally = Tally::default();
+        let mut tally = CallCounts::default();
         for call in 0..calls {
             tally.count_call(Some(device(call)), call < failures);
         }
         tally
     };
-    let fails = |failures, calls, previous_failures| {
+    let is_version_failing = |failures, calls, previous_failures| {
         tally(failures, calls, |call| call)
             .failure_reason(&tally(previous_failures, 100, |call| call))
             .is_some()
     };
 
-    assert!(fails(10, 499, 0));
-    assert!(fails(21, 100, 10));
-    assert!(!fails(9, 9, 0));
-    assert!(!fails(10, 500, 0));
-    assert!(!fails(20, 100, 10));
-    assert!(fails(100, 100, 60));
-    assert!(!fails(70, 100, 60));
-    assert!(!fails(100, 100, 100));
+    assert!(is_version_failing(10, 499, 0));
+    assert!(is_version_failing(21, 100, 10));
+    assert!(!is_version_failing(9, 9, 0));
+    assert!(!is_version_failing(10, 500, 0));
+    assert!(!is_version_failing(20, 100, 10));
+    assert!(is_version_failing(100, 100, 60));
+    assert!(!is_version_failing(70, 100, 60));
+    assert!(!is_version_failing(100, 100, 100));
     assert!(
         tally(10, 10, |call| call)
             .failure_reason(&tally(1, 1, |_| 1))
             .is_some()
     );
 
-    for (remote, is_failing) in [
+    for (remote_tally, is_failing) in [
         (tally(0, 1, |_| 2), false),
         (tally(1, 1, |_| 2), true),
-        (Tally::default(), true),
+        (CallCounts::default(), true),
     ] {
-        let mut local = tally(10, 10, |_| 1);
-        local.add_senders_of(&remote);
+        let mut local_tally = tally(10, 10, |_| 1);
+        local_tally.add_senders_of(&remote_tally);
         assert_eq!(
-            local.failure_reason(&Tally::default()).is_some(),
+            local_tally.failure_reason(&CallCounts::default()).is_some(),
             is_failing
         );
     }
     assert!(
         tally(10, 10, |_| 1)
-            .failure_reason(&Tally::default())
+            .failure_reason(&CallCounts::default())
             .is_some()
     );
     assert!(
         tally(10, 11, |call| call / 10)
-            .failure_reason(&Tally::default())
+            .failure_reason(&CallCounts::default())
             .is_none()
     );
 }
@@ -227,7 +234,7 @@ fn a_version_fails_only_if_clearly_worse_and_not_just_for_one_device() {
 fn commands_and_state_match_the_golden_bytes() {
     let mut state = initial_state();
     let commands = [
-        AppCommand::Prepare,
+        AppCommand::CreatePackagesBucket,
         activate(0, 1, &["t"]),
         activate(1, 2, &[]),
         roll_back(2),
@@ -266,7 +273,7 @@ fn a_scoped_once_key_matches_the_golden_text() {
     use super::once::{OnceKey, OnceScope};
 
     assert_eq!(
-        OnceKey::new("book", "1", Some(OnceScope::new(b"van-1", Some("{}")))).stored,
+        OnceKey::new("book", "1", Some(OnceScope::new(b"van-1", Some("{}")))).stored_form,
         "#a-VaTT1YdVpf6WigRBNvo1Wz"
     );
 }

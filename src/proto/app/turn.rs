@@ -1,16 +1,17 @@
-//! The state machine for a turn, which is one call or timer run of an app object. It does no I/O: a
-//! driver performs each [`TurnStep`] and passes back the result. Any node may run a turn, and
-//! several may do so at once. Only the conditional write on the ETag of the object's row prevents
-//! them from overwriting each other. A put is a write to a bucket or queue that the object's method
-//! requests.
+//! The state machine for a turn, which is one method call or timer run of an app object. The object
+//! is stored as one value, its row. The state machine does no I/O: a driver performs each
+//! [`TurnStep`] and passes back the result. Any node may run a turn, and several may do so at once.
+//! Only the conditional write on the ETag of the object's row prevents them from overwriting each
+//! other. A put is a write to a bucket or queue that the object's method requests. It is first
+//! committed in the row, and then delivered to its target.
 //!
 //! 1. Read the row, and deliver the puts that an earlier turn has left in it.
 //! 2. Run the method on a copy of the state. Its only effect is the [`ObjectChange`] that it
 //!    returns.
 //! 3. Write state, timer and puts as one row, conditional on the ETag. After a conflict, begin
 //!    again.
-//! 4. Deliver the puts, respond, and remove the puts from the row. If this node dies first, the row
-//!    becomes due, and a timer delivers them.
+//! 4. Deliver the puts, respond, and remove the puts from the row. If this node dies first, a timer
+//!    on another node delivers them when the row's `due` time is reached.
 //! 5. If the row has collected enough idempotency (`once`) keys, move them to the object's
 //!    [`archive`](super::archive).
 //!
@@ -18,8 +19,8 @@
 //! then proves that the row was current. If the call writes nothing, a read must confirm the row
 //! before the response.
 //!
-//! Puts that cannot be delivered stay in the row. The object then refuses only changes that add to
-//! the same backlog, because any other call may be needed to unblock the delivery.
+//! Puts that cannot be delivered stay in the row. The object then refuses only calls whose puts
+//! would wait behind them, because any other call may be needed to unblock the delivery.
 //!
 //! The driver may give up at any step. The call has then had no effect, unless a write has
 //! succeeded or its outcome is unknown.
@@ -29,8 +30,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::archive::{Archive, ArchiveRef, Maintenance, ROW_CALLS_MAX};
-use super::once::{OnceKey, OnceScope, Repeat};
-use super::row::{CompletedCall, Json, ObjectRow, Put, TimerFailure};
+use super::once::{OnceKey, OnceScope, RepeatKind};
+use super::row::{BackgroundFailure, CompletedCall, Json, ObjectRow, Put};
 use crate::kv::object::{Action, Condition};
 use crate::mutant::Mutant;
 use crate::queue::id::{RunningJob, Tag};
@@ -53,7 +54,8 @@ pub enum Trigger {
         argument: Option<String>,
         once: Option<String>,
     },
-    /// A node has found that the row is due. The turn checks this again after reading the row.
+    /// A node has found that the row's `due` time has been reached. The turn checks this again
+    /// after reading the row.
     Timer,
     /// An operator runs the object's timer method, `wake`, immediately.
     Wake,
@@ -95,8 +97,8 @@ pub enum TurnStep {
         wake_at: Option<u64>,
     },
     Write(Action, Condition),
-    /// Write the object's archive. The driver may end the turn instead, and must do so below format
-    /// level 4. All `once` keys then stay in the row.
+    /// Write the object's archive. The driver may end the turn instead, and must do so while the
+    /// cluster's data format level is below 4. All `once` keys then stay in the row.
     WriteArchive(Action, Condition),
     End,
 }
@@ -106,17 +108,17 @@ pub enum TurnStep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error("{0}")]
-    Threw(String),
+    MethodThrew(String),
     #[error("the object's earlier puts are not delivered yet: {0}")]
-    Undelivered(String),
+    PutsUndelivered(String),
     #[error("the object's state has format {0}, which needs a later version of the app")]
     NewerFormat(u32),
     #[error("the bucket of this class has a value under this id that is no object")]
     Unreadable,
     #[error("there is no such object")]
-    Absent,
+    NoSuchObject,
     #[error("this `once` key was used with another argument")]
-    OnceReused,
+    OnceKeyReused,
 }
 
 #[derive(Debug)]
@@ -136,15 +138,15 @@ enum TurnPhase {
 #[derive(Debug)]
 pub struct Turn {
     trigger: Trigger,
-    /// The state format that the running code declares for this class.
-    format: u32,
+    /// The schema version of the state, as the running code declares it for this class.
+    schema_version: u32,
     row: ObjectRow,
     etag: Option<String>,
     /// The row must be written even if the method changes nothing.
     is_dirty: bool,
     /// The row comes from the local replica, and may be stale or uncommitted.
     is_unconfirmed: bool,
-    job: Option<RunningJob>,
+    calling_job: Option<RunningJob>,
     once_scope: Option<OnceScope>,
     /// The object's archive, or `None` until it is read.
     archive: Option<Archive>,
@@ -170,15 +172,15 @@ impl Trigger {
 
 impl Turn {
     /// Creates a turn, whose first step is [`TurnStep::Read`].
-    pub fn new(trigger: Trigger, format: u32) -> Self {
+    pub fn new(trigger: Trigger, schema_version: u32) -> Self {
         Self {
             trigger,
-            format,
+            schema_version,
             row: ObjectRow::default(),
             etag: None,
             is_dirty: false,
             is_unconfirmed: false,
-            job: None,
+            calling_job: None,
             once_scope: None,
             archive: None,
             delivery_error: None,
@@ -189,11 +191,15 @@ impl Turn {
         }
     }
 
-    /// Sets the queue job that makes this call. A job from a full group may add to the object's
-    /// undelivered puts, because those puts may be waiting for this job to finish.
+    /// Sets the queue job that makes this call. Such a call may add puts even while earlier puts
+    /// are undelivered, because those may be waiting for room in this job's group, which the job
+    /// frees by finishing.
     #[must_use]
-    pub fn with_calling_job(self, job: Option<RunningJob>) -> Self {
-        Self { job, ..self }
+    pub fn with_calling_job(self, calling_job: Option<RunningJob>) -> Self {
+        Self {
+            calling_job,
+            ..self
+        }
     }
 
     /// Binds the call's `once` key to its caller and its argument.
@@ -230,16 +236,17 @@ impl Turn {
         stored: Option<(&[u8], String)>,
         now_ms: u64,
     ) -> TurnStep {
-        // A timer often appears due only because the local replica lags, so running its method
-        // would be wasted.
+        // Only a method call may start from the local row. A timer often appears due only because
+        // the local replica lags, so running the timer's method would be wasted work.
         if !matches!(self.trigger, Trigger::Call { .. }) {
             return TurnStep::Read;
         }
 
         let (bytes, etag) = stored.unzip();
         match bytes.map_or(Some(ObjectRow::default()), ObjectRow::decode) {
-            // The puts of an uncommitted row must never be delivered.
-            Some(row) if row.out.is_empty() && !row.is_due_too_late(now_ms) => self.row = row,
+            // The local row may be uncommitted, so its puts must not be delivered. Use it only if
+            // it has none.
+            Some(row) if row.out.is_empty() && !row.is_scheduled_too_late(now_ms) => self.row = row,
             _ => return TurnStep::Read,
         }
         self.etag = etag;
@@ -270,7 +277,7 @@ impl Turn {
         self.row = row;
         self.etag = etag;
 
-        self.is_dirty = self.row.is_due_too_late(now_ms);
+        self.is_dirty = self.row.is_scheduled_too_late(now_ms);
         if self.trigger == Trigger::Timer && !self.is_dirty {
             if self.row.due.is_none_or(|due| due > now_ms) {
                 return self.finish(Ok(Json::default()), now_ms);
@@ -296,15 +303,16 @@ impl Turn {
         self.etag.as_ref()
     }
 
-    /// Whether the put at this index was committed by an earlier turn. This turn's own puts are
-    /// never late: the turn has not responded yet, so they count as newer than any other write.
-    pub fn is_late(&self, index: usize) -> bool {
+    /// Whether the put at this index was committed by an earlier turn, so that a newer write may
+    /// have superseded it. This turn's own puts cannot be superseded: the turn has not responded
+    /// yet, so they count as newer than any other write.
+    pub fn is_put_from_earlier_turn(&self, index: usize) -> bool {
         !matches!(self.phase, TurnPhase::Committing(_))
             || index + self.new_put_count < self.row.out.len()
     }
 
     /// Returns the puts that come before the put at `index` and write the same key.
-    pub fn earlier_puts(&self, index: usize) -> impl Iterator<Item = &Put> {
+    pub fn earlier_puts_to_same_key(&self, index: usize) -> impl Iterator<Item = &Put> {
         let put = self.row.out.get(index);
         self.row
             .out
@@ -314,7 +322,7 @@ impl Turn {
     }
 
     /// Whether the response is decided. Any further write only records deliveries or a failure.
-    pub fn is_answered(&self) -> bool {
+    pub fn is_response_decided(&self) -> bool {
         matches!(self.phase, TurnPhase::Responded | TurnPhase::Archiving(_))
     }
 
@@ -325,24 +333,29 @@ impl Turn {
     /// later put must recognize the value that the earlier one wrote; see [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = self.row.out.iter().enumerate();
-        let waiting: Vec<_> = puts
+        let waiting_puts: Vec<_> = puts
             .filter(|(index, put)| !indexes.contains(index) && put.committed.is_some())
             .collect();
-        let is_needed = |put: &Put| waiting.iter().any(|(_, later)| later.has_same_key_as(put));
-        let mut removed = indexes.clone();
-        removed.retain(|index| self.row.out.get(*index).is_some_and(|put| !is_needed(put)));
+        let is_needed = |put: &Put| {
+            waiting_puts
+                .iter()
+                .any(|(_, later)| later.has_same_key_as(put))
+        };
+        let mut removable_indexes = indexes.clone();
+        removable_indexes
+            .retain(|index| self.row.out.get(*index).is_some_and(|put| !is_needed(put)));
 
         let puts = std::mem::take(&mut self.row.out).into_iter().enumerate();
         self.row.out = puts
-            .filter(|(index, _)| !removed.contains(index))
+            .filter(|(index, _)| !removable_indexes.contains(index))
             .map(|(_, put)| put)
             .collect();
-        self.is_dirty |= !removed.is_empty();
+        self.is_dirty |= !removable_indexes.is_empty();
     }
 
-    /// Sets the retry delay if all remaining puts are for buckets that are closed during a restore.
-    /// Call this before [`Self::on_delivered`]. Such a wait is not a failure of the object, and
-    /// further puts may be queued meanwhile.
+    /// Sets the retry delay if all remaining puts are for buckets that refuse writes because a
+    /// restore is filling them. Call this before [`Self::on_delivered`]. Such a wait is not a
+    /// failure of the object, and further puts may be queued meanwhile.
     pub fn set_restore_delay(&mut self, pause_ms: Option<u64>) {
         self.restore_pause_ms = pause_ms;
     }
@@ -369,7 +382,7 @@ impl Turn {
             Ok(()) => self.row.failure = None,
             Err(error) if self.restore_pause_ms.is_some() => self.delivery_error = Some(error),
             Err(error) if is_delivery_only || Mutant::BacklogRefusesEveryCall.is_on() => {
-                return self.fail(Refusal::Undelivered(error), now_ms);
+                return self.fail(Refusal::PutsUndelivered(error), now_ms);
             }
             Err(error) => self.delivery_error = Some(error),
         }
@@ -416,8 +429,8 @@ impl Turn {
         };
 
         Some(match earlier_call {
-            Ok((Repeat::SameArgument, result)) => Ok(result),
-            Ok((Repeat::OtherArgument, _)) => Err(Refusal::OnceReused),
+            Ok((RepeatKind::SameArgument, result)) => Ok(result),
+            Ok((RepeatKind::OtherArgument, _)) => Err(Refusal::OnceKeyReused),
             Err(_) => Err(Refusal::Unreadable),
         })
     }
@@ -437,8 +450,8 @@ impl Turn {
             Trigger::Timer if self.row.wake_at.is_none_or(|at| at > now_ms) => {
                 self.finish(Ok(Json::default()), now_ms)
             }
-            Trigger::Wake if !exists => self.fail(Refusal::Absent, now_ms),
-            _ if exists && self.row.format > self.format => {
+            Trigger::Wake if !exists => self.fail(Refusal::NoSuchObject, now_ms),
+            _ if exists && self.row.format > self.schema_version => {
                 self.fail(Refusal::NewerFormat(self.row.format), now_ms)
             }
             Trigger::Call { .. } => TurnStep::Run {
@@ -464,7 +477,7 @@ impl Turn {
             doubt_ms,
         } = match outcome {
             Ok(change) => change,
-            Err(error) => return self.fail(Refusal::Threw(error), now_ms),
+            Err(error) => return self.fail(Refusal::MethodThrew(error), now_ms),
         };
         if state.is_none() {
             wake_at = None;
@@ -477,13 +490,13 @@ impl Turn {
         if self.restore_pause_ms.is_none()
             && let Some(error) = self.delivery_error.clone()
         {
-            self.record_timer_failure(&Refusal::Undelivered(error), now_ms);
+            self.record_timer_failure(&Refusal::PutsUndelivered(error), now_ms);
         }
 
-        let once = self.once_key().map(|once| once.stored);
+        let once = self.once_key().map(|once| once.stored_form);
         let old_row = &mut self.row;
         let is_call = matches!(self.trigger, Trigger::Call { .. });
-        let is_unchanged = state.as_ref().map(|json| (json.get(), self.format))
+        let is_unchanged = state.as_ref().map(|json| (json.get(), self.schema_version))
             == old_row
                 .state
                 .as_ref()
@@ -526,7 +539,7 @@ impl Turn {
         self.row = ObjectRow {
             due: old_row.due,
             alarms,
-            format: self.format,
+            format: self.schema_version,
             state,
             wake_at,
             seed,
@@ -552,33 +565,35 @@ impl Turn {
             return Ok(());
         }
 
-        let waiting = &self.row.out;
-        let bytes = serde_json::to_vec(&(waiting, new_puts)).map_or(usize::MAX, |json| json.len());
+        let waiting_puts = &self.row.out;
+        let bytes =
+            serde_json::to_vec(&(waiting_puts, new_puts)).map_or(usize::MAX, |json| json.len());
         let must_wait = |put: &Put| {
-            waiting
-                .iter()
-                .any(|earlier| earlier.bucket == put.bucket && earlier.group() == put.group())
+            waiting_puts.iter().any(|earlier| {
+                earlier.bucket == put.bucket && earlier.job_group() == put.job_group()
+            })
         };
         let is_in_same_queue = |job: &RunningJob| {
-            waiting.iter().any(|put| {
-                job.blocks_group(&put.bucket, put.group())
+            waiting_puts.iter().any(|put| {
+                job.blocks_group(&put.bucket, put.job_group())
                     || job.queue.as_ref() == Some(&put.bucket)
             })
         };
 
-        match &self.job {
+        match &self.calling_job {
             Some(job) if is_in_same_queue(job) && bytes <= BACKLOG_BYTES_MAX => Ok(()),
             // The job might wait forever for its own queue to drain, so report the refusal as the
             // job's own failure.
-            Some(job) if is_in_same_queue(job) => Err(Refusal::Threw(
+            Some(job) if is_in_same_queue(job) => Err(Refusal::MethodThrew(
                 "the jobs of this queue enqueue more jobs into it than the object can keep"
                     .to_owned(),
             )),
-            // Half of the limit is reserved for the jobs whose completion lets the backlog drain.
+            // Other callers may fill only half of the limit. The rest is reserved for the jobs
+            // whose completion lets the backlog drain.
             Some(_) if bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
             None if bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_pause_ms.is_some() => Ok(()),
             _ if bytes <= BACKLOG_BYTES_MAX && !new_puts.iter().any(must_wait) => Ok(()),
-            _ => Err(Refusal::Undelivered(error.clone())),
+            _ => Err(Refusal::PutsUndelivered(error.clone())),
         }
     }
 
@@ -603,7 +618,7 @@ impl Turn {
             return TurnStep::End;
         };
 
-        match archive.maintenance(&self.row, now_ms) {
+        match archive.plan_maintenance(&self.row, now_ms) {
             // An unreadable archive is never overwritten. Calls that need it are refused.
             Ok(Maintenance::None) | Err(_) => TurnStep::End,
             Ok(Maintenance::DropReference) => {
@@ -636,7 +651,7 @@ impl Turn {
     /// Handles a write whose condition failed. The turn restarts, unless its response is already
     /// decided.
     pub fn on_conflict(&mut self) -> TurnStep {
-        if self.is_answered() {
+        if self.is_response_decided() {
             return TurnStep::End;
         }
         self.phase = TurnPhase::Preparing;
@@ -655,7 +670,7 @@ impl Turn {
                 .failure
                 .as_ref()
                 .map_or(1, |last| last.tries.saturating_add(1));
-            self.row.failure = Some(TimerFailure {
+            self.row.failure = Some(BackgroundFailure {
                 at: now_ms,
                 tries,
                 error: refusal.to_string(),
@@ -704,7 +719,7 @@ impl Turn {
         };
         let condition = match &self.etag {
             _ if Mutant::CommitWithoutTheETag.is_on() => Condition::None,
-            Some(etag) => Condition::Matches(vec![etag.clone()]),
+            Some(etag) => Condition::MatchesEtag(vec![etag.clone()]),
             None => Condition::Absent,
         };
         TurnStep::Write(
@@ -726,7 +741,7 @@ pub fn derive_job_keys(puts: &mut [Put], origin: &str) {
         let prefix = format!("{origin} {index} {}\n", put.bucket);
         put.key = codec::hex(&checksum::sha256_16(&[
             prefix.as_bytes(),
-            put.text().as_bytes(),
+            put.value_text().as_bytes(),
         ]));
     }
 }

@@ -1,24 +1,27 @@
-//! One node's view of its change logs: which entries it holds, which partitions it sends to the
-//! sinks, and what to send next. It stores ranges of entry numbers instead of entries, so its size
-//! grows with the duration of a backlog and not with the number of changes.
+//! One node's view of the change logs, which record the changes of buckets for delivery to sinks
+//! (external consumers): which entries it holds, which partitions it sends to the sinks, and what
+//! to send next. It stores ranges of entry numbers instead of entries, so its size grows with the
+//! duration of a backlog and not with the number of changes.
 //!
-//! A node *leads* a partition, and sends its entries, if it is the partition's first live owner. A
-//! *segment* is the part of a log for one partition and one hour. A *feed* is one bucket of one
-//! sink, identified by a [`SinkId`].
+//! A node *leads* a partition, and sends its entries, if it is the partition's first live owner
+//! (replica). A *segment* is the part of a log for one partition and one hour. A *feed* is the
+//! stream of one bucket's changes to one sink, identified by a [`SinkId`]. A *lease* reserves
+//! entries for a consumer until it confirms them or the lease expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::entry::{EntryId, Segment, Sinks, Slot};
-use super::progress::{DeliveryOutcome, DeliveryProgress, Ledger};
-use super::tally::Tally;
+use super::entry::{EntryId, LogKey, Segment, Sinks};
+use super::progress::{DeliveryOutcome, DeliveryProgress, ProgressLedger};
+use super::tally::EntryNumberSet;
 use crate::sink_id::SinkId;
 use ringfort_base::id::{BucketId, PartitionId};
 
-/// How long a node waits before it sends a partition that it has taken over. Meanwhile the former
-/// sender stops and saves its progress.
-pub const TAKEOVER_MS: u64 = 2000;
-/// How long a partition is skipped after one of its entries could not be sent. It is long enough
-/// for the sender to get past all partitions of a bucket that cannot be sent.
+/// How long a node waits before it sends the entries of a partition that it has taken over.
+/// Meanwhile the former sender stops and saves its progress.
+pub const TAKEOVER_DELAY_MS: u64 = 2000;
+/// How long a partition is skipped after one of its entries could not be sent. If none of a
+/// bucket's entries can be sent, this is long enough for the sender to try and skip all of that
+/// bucket's partitions.
 const POSTPONED_MS: u64 = 5000;
 /// How long an entry is skipped after it has failed in a batch of its own. This exceeds
 /// [`POSTPONED_MS`], so that the later entries of its partition are sent first.
@@ -26,15 +29,15 @@ const ENTRY_BACKOFF_MS: u64 = 3 * POSTPONED_MS;
 /// The maximum number of leases, open or ended, for one sink on one node.
 const LEASES_MAX: usize = 256;
 
-/// The change log of one bucket, as the control state describes it.
+/// The change log of one bucket, as the cluster's configuration describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Log {
+pub struct LogDefinition {
     /// The name of the bucket whose changes the log holds.
     pub source_bucket: String,
     pub id: BucketId,
     pub sinks: Sinks,
     /// How long delivered entries are retained: the longest `keep` option among the log's sinks.
-    pub keep_ms: u64,
+    pub retention_ms: u64,
 }
 
 /// A log entry together with the feed that it is delivered to.
@@ -43,7 +46,7 @@ pub type FeedEntry = (SinkId, EntryId);
 /// The entries of one segment that are on this node's disk.
 #[derive(Debug, Default)]
 struct HeldSegment {
-    held: Tally,
+    held: EntryNumberSet,
     bytes: u64,
     /// Whether the delivery progress was read by quorum since this node began to lead the
     /// partition.
@@ -64,71 +67,75 @@ pub struct FeedCounts {
     pub waiting: u64,
     /// The number of entries that the receiver has rejected.
     pub parked: u64,
-    /// The candidates for the oldest waiting entry.
-    pub oldest: Vec<EntryId>,
+    /// The entries that may be the oldest waiting entry: the first entry of each range in the
+    /// oldest hour.
+    pub oldest_candidates: Vec<EntryId>,
 }
 
 #[derive(Debug, Default)]
 pub struct Backlog {
-    logs: BTreeMap<BucketId, Log>,
+    logs: BTreeMap<BucketId, LogDefinition>,
     /// The id that the next new log will get. An entry may arrive before this node learns of its
     /// log, so an unknown log counts as removed only if its id is below this one.
-    next_log: Option<BucketId>,
+    next_log_id: Option<BucketId>,
     segments: BTreeMap<Segment, HeldSegment>,
     bytes: BTreeMap<BucketId, u64>,
     /// The partitions that this node leads, each with the monotonic time from which it may be sent.
-    leads: BTreeMap<(BucketId, PartitionId), u64>,
-    ledger: Ledger,
+    led_partitions: BTreeMap<(BucketId, PartitionId), u64>,
+    /// The delivery progress of each segment, including the part that is not saved yet.
+    ledger: ProgressLedger,
     /// Segments whose objects changed on this node's disk.
-    changed: BTreeSet<Segment>,
+    changed_segments: BTreeSet<Segment>,
     /// For each segment, the held entries that no sink needs any more.
-    removable_entries: BTreeMap<Segment, Tally>,
+    removable_entries: BTreeMap<Segment, EntryNumberSet>,
     /// The segments of led partitions whose delivery progress must still be read by quorum.
-    unread: BTreeSet<Segment>,
+    unread_segments: BTreeSet<Segment>,
     /// For each feed, the segments of led partitions that may have waiting entries.
-    open: BTreeMap<SinkId, BTreeSet<Segment>>,
+    open_segments: BTreeMap<SinkId, BTreeSet<Segment>>,
+    /// The leases by sink name and lease id.
     leases: BTreeMap<String, BTreeMap<u64, Lease>>,
     /// For each sink, which of its buckets comes first in the next batch.
-    rotations: BTreeMap<String, usize>,
+    round_robin_positions: BTreeMap<String, usize>,
     /// Until when each partition is skipped for a feed, by the monotonic clock.
-    postponed: BTreeMap<(SinkId, PartitionId), u64>,
-    backoffs: BTreeMap<FeedEntry, u64>,
+    postponed_until_ms: BTreeMap<(SinkId, PartitionId), u64>,
+    /// Until when each entry that failed in a batch of its own is skipped.
+    backoff_until_ms: BTreeMap<FeedEntry, u64>,
 }
 
 impl Backlog {
-    /// Adopts the current logs and the partitions that this node leads. `leads` gives the time from
-    /// which each newly led partition may be sent.
+    /// Adopts the current logs and the partitions that this node leads. `led_partitions` gives the
+    /// time from which each newly led partition may be sent.
     pub fn update_layout(
         &mut self,
-        logs: BTreeMap<BucketId, Log>,
-        next_log: BucketId,
-        mut leads: BTreeMap<(BucketId, PartitionId), u64>,
+        logs: BTreeMap<BucketId, LogDefinition>,
+        next_log_id: BucketId,
+        mut led_partitions: BTreeMap<(BucketId, PartitionId), u64>,
     ) {
-        for (partition, from_ms) in &mut leads {
-            if let Some(existing_from_ms) = self.leads.get(partition) {
+        for (partition, from_ms) in &mut led_partitions {
+            if let Some(existing_from_ms) = self.led_partitions.get(partition) {
                 *from_ms = *existing_from_ms;
             }
         }
 
-        if (&logs, &leads) == (&self.logs, &self.leads) {
+        if (&logs, &led_partitions) == (&self.logs, &self.led_partitions) {
             return;
         }
 
-        self.next_log = Some(next_log);
-        let exists = |log: &BucketId| logs.contains_key(log) || *log >= next_log;
+        self.next_log_id = Some(next_log_id);
+        let exists = |log: &BucketId| logs.contains_key(log) || *log >= next_log_id;
         self.segments.retain(|segment, _| exists(&segment.bucket));
         self.bytes.retain(|log, _| exists(log));
 
-        let previous_leads = std::mem::replace(&mut self.leads, leads);
+        let previous_leads = std::mem::replace(&mut self.led_partitions, led_partitions);
         self.logs = logs;
-        self.open = BTreeMap::new();
-        self.unread = BTreeSet::new();
+        self.open_segments = BTreeMap::new();
+        self.unread_segments = BTreeSet::new();
 
         for segment in self.segments.keys().copied().collect::<Vec<_>>() {
             if !previous_leads.contains_key(&(segment.bucket, segment.partition)) {
                 self.segments.entry(segment).or_default().is_progress_read = false;
-                if self.leads(segment) {
-                    self.changed.insert(segment);
+                if self.is_led(segment) {
+                    self.changed_segments.insert(segment);
                 }
             }
             self.reopen(segment);
@@ -139,13 +146,14 @@ impl Backlog {
         self.logs.contains_key(&log)
     }
 
-    fn leads(&self, segment: Segment) -> bool {
-        self.leads
+    fn is_led(&self, segment: Segment) -> bool {
+        self.led_partitions
             .contains_key(&(segment.bucket, segment.partition))
     }
 
+    /// If this node leads the segment, makes each feed check it again for waiting entries.
     fn reopen(&mut self, segment: Segment) {
-        if !self.leads(segment) {
+        if !self.is_led(segment) {
             return;
         }
         let Some(held_segment) = self.segments.get(&segment) else {
@@ -153,26 +161,27 @@ impl Backlog {
         };
 
         if !held_segment.is_progress_read {
-            self.unread.insert(segment);
+            self.unread_segments.insert(segment);
         }
         if let Some(log) = self.logs.get(&segment.bucket) {
             for sink in log.sinks.iter() {
-                self.open.entry(sink).or_default().insert(segment);
+                self.open_segments.entry(sink).or_default().insert(segment);
             }
         }
     }
 
     /// Records that this node's disk holds an object of this size in this slot.
-    pub fn on_stored(&mut self, slot: Slot, bytes: u64) {
+    pub fn on_stored(&mut self, slot: LogKey, bytes: u64) {
         let segment = match slot {
-            Slot::Progress(segment) if self.segments.contains_key(&segment) => segment,
-            Slot::Progress(_) => return,
-            Slot::Entry(id)
-                if !self.has_log(id.segment.bucket) && Some(id.segment.bucket) < self.next_log =>
+            LogKey::Progress(segment) if self.segments.contains_key(&segment) => segment,
+            LogKey::Progress(_) => return,
+            LogKey::Entry(id)
+                if !self.has_log(id.segment.bucket)
+                    && Some(id.segment.bucket) < self.next_log_id =>
             {
                 return;
             }
-            Slot::Entry(EntryId { segment, number }) => {
+            LogKey::Entry(EntryId { segment, number }) => {
                 let held_segment = self.segments.entry(segment).or_default();
                 if !held_segment.held.contains(number) {
                     held_segment.held.add(number);
@@ -183,7 +192,7 @@ impl Backlog {
                 segment
             }
         };
-        self.changed.insert(segment);
+        self.changed_segments.insert(segment);
     }
 
     /// Records that this node's disk no longer holds this entry, which is assumed to be of average
@@ -206,30 +215,30 @@ impl Backlog {
 
         if held_segment.held.is_empty() {
             self.segments.remove(&segment);
-            self.unread.remove(&segment);
+            self.unread_segments.remove(&segment);
         }
     }
 
     /// Takes the segments that have changed on disk. Pass each to [`Self::merge_local_progress`].
-    pub fn take_changed(&mut self) -> BTreeSet<Segment> {
-        std::mem::take(&mut self.changed)
+    pub fn take_changed_segments(&mut self) -> BTreeSet<Segment> {
+        std::mem::take(&mut self.changed_segments)
     }
 
     /// Merges the delivery progress that is stored on this node's disk, and schedules the removal
     /// of the entries that no sink needs any more.
     pub fn merge_local_progress(&mut self, segment: Segment, stored: &DeliveryProgress) {
-        let Some(done) = self
+        let Some(removable) = self
             .segments
             .get(&segment)
-            .map(|held_segment| held_segment.held.intersection(stored.done()))
+            .map(|held_segment| held_segment.held.intersection(stored.removable()))
         else {
             return;
         };
 
-        if !done.is_empty() {
-            self.removable_entries.insert(segment, done);
+        if !removable.is_empty() {
+            self.removable_entries.insert(segment, removable);
         }
-        if self.leads(segment) {
+        if self.is_led(segment) {
             self.ledger.merge_stored(segment, stored);
             self.reopen(segment);
         }
@@ -237,23 +246,23 @@ impl Backlog {
 
     /// Takes entries to remove from this node's disk. If the removal fails, pass their segment to
     /// [`Self::recheck_segment`].
-    pub fn take_done(&mut self) -> Option<(Segment, Tally)> {
+    pub fn take_removable_entries(&mut self) -> Option<(Segment, EntryNumberSet)> {
         self.removable_entries.pop_first()
     }
 
     pub fn recheck_segment(&mut self, segment: Segment) {
-        self.changed.insert(segment);
+        self.changed_segments.insert(segment);
     }
 
     /// The segments whose progress must be read by quorum now, the oldest first. Pass each result
     /// to [`Self::on_quorum_read`].
     pub fn segments_to_read(&self, now_ms: u64) -> impl Iterator<Item = Segment> {
-        let is_due = move |segment: &Segment| {
-            self.leads
+        let is_ready = move |segment: &Segment| {
+            self.led_partitions
                 .get(&(segment.bucket, segment.partition))
                 .is_some_and(|from_ms| *from_ms <= now_ms)
         };
-        self.unread.iter().copied().filter(is_due)
+        self.unread_segments.iter().copied().filter(is_ready)
     }
 
     /// Records a segment's progress from a quorum read, and the time at which it was written.
@@ -267,7 +276,7 @@ impl Backlog {
         let Some(held_segment) = self.segments.get_mut(&segment) else {
             return;
         };
-        if !self.unread.remove(&segment) {
+        if !self.unread_segments.remove(&segment) {
             return;
         }
 
@@ -288,27 +297,32 @@ impl Backlog {
         skipped: &[FeedEntry],
         now_ms: u64,
     ) -> Vec<FeedEntry> {
-        let mut excluded: BTreeMap<(SinkId, Segment), Tally> = BTreeMap::new();
+        let mut excluded: BTreeMap<(SinkId, Segment), EntryNumberSet> = BTreeMap::new();
         let leases = self.leases.get(sink).into_iter().flat_map(BTreeMap::values);
         let leased = leases
             .filter(|lease| now_ms < lease.until_ms)
             .flat_map(|lease| &lease.items);
-        self.backoffs.retain(|_, until_ms| now_ms < *until_ms);
-        for (feed, id) in leased.chain(skipped).chain(self.backoffs.keys()) {
+        self.backoff_until_ms
+            .retain(|_, until_ms| now_ms < *until_ms);
+        for (feed, id) in leased.chain(skipped).chain(self.backoff_until_ms.keys()) {
             excluded
                 .entry((*feed, id.segment))
                 .or_default()
                 .add(id.number);
         }
 
-        self.postponed.retain(|_, until_ms| now_ms < *until_ms);
+        self.postponed_until_ms
+            .retain(|_, until_ms| now_ms < *until_ms);
         let mut queues: Vec<_> = feeds
             .iter()
             .map(|feed| self.oldest_waiting(*feed, limit, &excluded))
             .collect();
         queues.retain(|queue| !queue.is_empty());
 
-        let rotation = self.rotations.entry(sink.to_owned()).or_default();
+        let rotation = self
+            .round_robin_positions
+            .entry(sink.to_owned())
+            .or_default();
         *rotation = rotation.wrapping_add(1);
         let first_queue = rotation.checked_rem(queues.len()).unwrap_or(0);
         queues.rotate_left(first_queue);
@@ -324,30 +338,35 @@ impl Backlog {
         &mut self,
         feed: SinkId,
         limit: usize,
-        excluded: &BTreeMap<(SinkId, Segment), Tally>,
+        excluded: &BTreeMap<(SinkId, Segment), EntryNumberSet>,
     ) -> Vec<FeedEntry> {
-        let open = self.open.entry(feed).or_default();
-        let is_due = |segment: &Segment| {
-            !self.unread.contains(segment)
-                && !self.postponed.contains_key(&(feed, segment.partition))
+        let open_segments = self.open_segments.entry(feed).or_default();
+        let is_ready = |segment: &Segment| {
+            !self.unread_segments.contains(segment)
+                && !self
+                    .postponed_until_ms
+                    .contains_key(&(feed, segment.partition))
         };
 
         let mut items = Vec::new();
-        let mut drained = Vec::new();
-        for segment in open.iter().copied().filter(is_due) {
+        let mut drained_segments = Vec::new();
+        for segment in open_segments.iter().copied().filter(is_ready) {
             let held = self
                 .segments
                 .get(&segment)
                 .map(|held_segment| &held_segment.held);
             let waiting = held
-                .map(|held| self.ledger.waiting(feed, segment, held))
+                .map(|held| self.ledger.waiting_entries(feed, segment, held))
                 .unwrap_or_default();
             if waiting.is_empty() {
-                drained.push(segment);
+                drained_segments.push(segment);
             }
 
-            let available =
-                waiting.without(excluded.get(&(feed, segment)).unwrap_or(&Tally::default()));
+            let available = waiting.without(
+                excluded
+                    .get(&(feed, segment))
+                    .unwrap_or(&EntryNumberSet::default()),
+            );
             items.extend(
                 available
                     .iter()
@@ -359,8 +378,8 @@ impl Backlog {
             }
         }
 
-        for segment in &drained {
-            open.remove(segment);
+        for segment in &drained_segments {
+            open_segments.remove(segment);
         }
         items
     }
@@ -368,7 +387,7 @@ impl Backlog {
     /// Skips an entry that cannot be sent now, so that other entries are sent first. The usual
     /// cause is an unavailable owner, so the entry's whole partition is skipped.
     pub fn postpone(&mut self, (feed, id): FeedEntry, now_ms: u64) {
-        self.postponed
+        self.postponed_until_ms
             .insert((feed, id.segment.partition), now_ms + POSTPONED_MS);
     }
 
@@ -379,15 +398,15 @@ impl Backlog {
             .get(&segment)
             .is_some_and(|held_segment| held_segment.held.contains(number));
         is_held
-            && self.leads(segment)
+            && self.is_led(segment)
             && !self
                 .ledger
-                .waiting(feed, segment, &Tally::from_iter([number]))
+                .waiting_entries(feed, segment, &EntryNumberSet::from_iter([number]))
                 .is_empty()
     }
 
     /// Returns the entries of a lease, or `None` if the lease is unknown.
-    pub fn leased(&self, sink: &str, id: u64) -> Option<&[FeedEntry]> {
+    pub fn leased_entries(&self, sink: &str, id: u64) -> Option<&[FeedEntry]> {
         Some(&self.leases.get(sink)?.get(&id)?.items)
     }
 
@@ -400,7 +419,8 @@ impl Backlog {
             .and_then(|leases| leases.get_mut(&id))
         {
             if let ([only_item], [_]) = (items, lease.items.as_slice()) {
-                self.backoffs.insert(*only_item, now_ms + ENTRY_BACKOFF_MS);
+                self.backoff_until_ms
+                    .insert(*only_item, now_ms + ENTRY_BACKOFF_MS);
             }
             lease.items.retain(|item| !items.contains(item));
         }
@@ -411,7 +431,7 @@ impl Backlog {
     }
 
     /// Leases entries to a consumer. Returns false if too many leases are open.
-    pub fn lease(
+    pub fn start_lease(
         &mut self,
         sink: &str,
         id: u64,
@@ -444,9 +464,10 @@ impl Backlog {
         Some(std::mem::take(&mut lease.items))
     }
 
-    pub fn keep_leases_of(&mut self, exists: impl Fn(&str) -> bool) {
+    /// Drops the leases and the round-robin positions of the sinks that no longer exist.
+    pub fn retain_sinks(&mut self, exists: impl Fn(&str) -> bool) {
         self.leases.retain(|sink, _| exists(sink));
-        self.rotations.retain(|sink, _| exists(sink));
+        self.round_robin_positions.retain(|sink, _| exists(sink));
     }
 
     pub fn record_outcome(
@@ -456,15 +477,15 @@ impl Backlog {
         reason: &str,
         wall_ms: u64,
     ) {
-        self.ledger.record(sink, id, outcome, reason);
+        self.ledger.record_outcome(sink, id, outcome, reason);
         self.segments
             .entry(id.segment)
             .and_modify(|held_segment| held_segment.last_outcome_ms = wall_ms);
     }
 
-    /// Marks the entries as done that no sink needs and whose retention time (`keep`) has passed.
-    /// If the log is short of space, the retention time is ignored.
-    pub fn retire(&mut self, wall_ms: u64, is_short_of_space: bool) {
+    /// Marks an entry as removable if no sink needs it and its retention time has passed. If the
+    /// log is short of space, the retention time is ignored.
+    pub fn retire_delivered_entries(&mut self, wall_ms: u64, is_short_of_space: bool) {
         for (segment, held_segment) in self
             .segments
             .iter()
@@ -472,12 +493,13 @@ impl Backlog {
         {
             if let Some(log) = self.logs.get(&segment.bucket)
                 && self
-                    .leads
+                    .led_partitions
                     .contains_key(&(segment.bucket, segment.partition))
                 && (is_short_of_space
-                    || wall_ms.abs_diff(held_segment.last_outcome_ms) >= log.keep_ms)
+                    || wall_ms.abs_diff(held_segment.last_outcome_ms) >= log.retention_ms)
             {
-                self.ledger.retire(*segment, &held_segment.held, &log.sinks);
+                self.ledger
+                    .mark_removable(*segment, &held_segment.held, &log.sinks);
             }
         }
 
@@ -485,11 +507,11 @@ impl Backlog {
             ledger,
             logs,
             segments,
-            leads,
+            led_partitions,
             ..
         } = self;
         ledger.retain(|segment, is_unsaved| {
-            let is_led = leads.contains_key(&(segment.bucket, segment.partition))
+            let is_led = led_partitions.contains_key(&(segment.bucket, segment.partition))
                 && segments.contains_key(&segment);
             is_led || is_unsaved && logs.contains_key(&segment.bucket)
         });
@@ -497,10 +519,10 @@ impl Backlog {
 
     /// The delivery progress that has not been saved yet. Omits segments that wait for a quorum
     /// read, because that read usually shows that their progress is already saved.
-    pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &DeliveryProgress)> {
-        self.ledger
-            .unsaved()
-            .filter(|(segment, _)| !self.unread.contains(segment) && self.has_log(segment.bucket))
+    pub fn unsaved_progress(&self) -> impl Iterator<Item = (Segment, &DeliveryProgress)> {
+        self.ledger.unsaved().filter(|(segment, _)| {
+            !self.unread_segments.contains(segment) && self.has_log(segment.bucket)
+        })
     }
 
     pub fn on_progress_saved(&mut self, segment: Segment, progress: &DeliveryProgress) {
@@ -508,11 +530,11 @@ impl Backlog {
     }
 
     /// The bytes that this node holds of each log.
-    pub fn bytes(&self) -> &BTreeMap<BucketId, u64> {
+    pub fn bytes_by_log(&self) -> &BTreeMap<BucketId, u64> {
         &self.bytes
     }
 
-    /// Bytes of the entries that were logged from this hour on.
+    /// The total size of the held entries that were logged in `hour` (counted from 1970) or later.
     pub fn bytes_since(&self, hour: u64) -> u64 {
         self.segments
             .iter()
@@ -523,20 +545,21 @@ impl Backlog {
     }
 
     /// The entries that this node holds of a log, by segment, the oldest first.
-    pub fn held(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
+    pub fn held_entries(&self, log: BucketId) -> impl Iterator<Item = (Segment, &EntryNumberSet)> {
         self.segments
             .iter()
             .filter(move |(segment, _)| segment.bucket == log)
             .map(|(segment, held_segment)| (*segment, &held_segment.held))
     }
 
-    fn led_segments(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
-        self.held(log).filter(|(segment, _)| self.leads(*segment))
+    fn led_segments(&self, log: BucketId) -> impl Iterator<Item = (Segment, &EntryNumberSet)> {
+        self.held_entries(log)
+            .filter(|(segment, _)| self.is_led(*segment))
     }
 
     /// The waiting entries after `after` in the partitions that this node leads, in the order of
     /// their ids.
-    pub fn waiting(
+    pub fn waiting_entries(
         &self,
         feed: SinkId,
         log: BucketId,
@@ -548,7 +571,7 @@ impl Backlog {
             .led_segments(log)
             .filter(|(segment, _)| after.is_none_or(|after| *segment >= after.segment))
         {
-            let waiting = self.ledger.waiting(feed, segment, held);
+            let waiting = self.ledger.waiting_entries(feed, segment, held);
             let later = waiting
                 .iter()
                 .map(|number| EntryId { segment, number })
@@ -563,16 +586,22 @@ impl Backlog {
 
     /// The parked entries (those that the receiver rejected) of the partitions that this node
     /// leads, each with the reason.
-    pub fn parked(&self, feed: SinkId, log: BucketId) -> impl Iterator<Item = (EntryId, &str)> {
-        let with_progress = self.led_segments(log).filter_map(|(segment, held)| {
+    pub fn parked_entries(
+        &self,
+        feed: SinkId,
+        log: BucketId,
+    ) -> impl Iterator<Item = (EntryId, &str)> {
+        let segments_with_progress = self.led_segments(log).filter_map(|(segment, held)| {
             Some((segment, held, self.ledger.latest_progress(segment)?))
         });
-        with_progress.flat_map(move |(segment, held, progress)| {
-            let parked = progress.parked(feed).without(&progress.waiting(feed, held));
+        segments_with_progress.flat_map(move |(segment, held, progress)| {
+            let parked = progress
+                .parked_entries(feed)
+                .without(&progress.waiting_entries(feed, held));
             let with_reason = move |number| {
                 (
                     EntryId { segment, number },
-                    progress.reason(feed, number).unwrap_or_default(),
+                    progress.parking_reason(feed, number).unwrap_or_default(),
                 )
             };
             parked
@@ -583,21 +612,21 @@ impl Backlog {
         })
     }
 
-    pub fn count(&self, feed: SinkId, log: BucketId) -> FeedCounts {
+    pub fn feed_counts(&self, feed: SinkId, log: BucketId) -> FeedCounts {
         let mut count = FeedCounts::default();
         let no_progress = DeliveryProgress::default();
         for (segment, held) in self.led_segments(log) {
             let progress = self.ledger.latest_progress(segment).unwrap_or(&no_progress);
-            let waiting = progress.waiting(feed, held);
+            let waiting = progress.waiting_entries(feed, held);
             count.waiting += waiting.count();
-            count.parked += progress.parked(feed).without(&waiting).count();
+            count.parked += progress.parked_entries(feed).without(&waiting).count();
 
             if count
-                .oldest
+                .oldest_candidates
                 .first()
                 .is_none_or(|first| first.segment.hour == segment.hour)
             {
-                count.oldest.extend(
+                count.oldest_candidates.extend(
                     waiting
                         .range_starts()
                         .map(|number| EntryId { segment, number }),

@@ -16,17 +16,18 @@ pub enum Cause {
     /// A client wrote the key. A retry of the same request has the same operation id.
     Write(OpId),
     /// The value already existed, and was logged as part of a full copy of the bucket to a sink.
-    Copy,
-    /// The change came from the second site, and is not sent back.
-    Site,
+    FullCopy,
+    /// The change was replicated from a linked cluster (the second site), and is not sent back.
+    SecondSite,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedChange {
     pub key: Blob,
     pub version: Sibling,
-    /// The versions that this change replaced, if the bucket keeps concurrent values (siblings).
-    pub replaces: Vec<(Stamp, Dot)>,
+    /// The timestamp and write id of each version that this change replaced, if the bucket keeps
+    /// concurrent values (siblings).
+    pub replaced_versions: Vec<(Stamp, Dot)>,
     pub cause: Cause,
     /// When the change was logged, by the wall clock.
     pub logged_ms: u64,
@@ -50,14 +51,15 @@ impl LoggedChange {
         Self {
             key,
             version,
-            replaces: Vec::new(),
+            replaced_versions: Vec::new(),
             cause,
             logged_ms,
         }
     }
 
-    /// Creates the change for a write to a strong bucket. A retry creates no second version in such
-    /// a bucket, so the operation id is derived from the version.
+    /// Creates the change for a write to a strongly consistent bucket. A retry creates no second
+    /// version in such a bucket, so the version identifies the request, and the operation id is a
+    /// hash of the version.
     pub fn for_strong_write(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
         let op_id = xxhash_rust::xxh3::xxh3_128(
             &postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default(),
@@ -65,14 +67,14 @@ impl LoggedChange {
         Self {
             key: Blob(key.to_vec().into()),
             version,
-            replaces: Vec::new(),
+            replaced_versions: Vec::new(),
             cause: Cause::Write(OpId(op_id)),
             logged_ms,
         }
     }
 
     /// Returns the combined size of the key and the value.
-    pub fn bytes(&self) -> usize {
+    pub fn payload_bytes(&self) -> usize {
         let value_bytes = if let Content::Value { body, .. } = &self.version.content {
             body.0.len()
         } else {
@@ -83,18 +85,18 @@ impl LoggedChange {
 
     /// Encodes the change without a checksum, because the enclosing object has one.
     pub fn encode(&self) -> Blob {
-        let mut bytes = Vec::with_capacity(160 + self.bytes());
+        let mut bytes = Vec::with_capacity(160 + self.payload_bytes());
         ringfort_base::codec::append(&mut bytes, &(VERSION, self));
         Blob(bytes.into())
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (version, change): (u8, Self) = postcard::from_bytes(bytes).ok()?;
-        (version == VERSION).then_some(change)
+        let (format_version, change): (u8, Self) = postcard::from_bytes(bytes).ok()?;
+        (format_version == VERSION).then_some(change)
     }
 
     /// Decodes the change from the stored object of a log entry.
     pub fn from_entry(entry: &Object) -> Option<Self> {
-        Self::decode(&entry.siblings.first()?.live(0)?.1.0)
+        Self::decode(&entry.siblings.first()?.live_value(0)?.1.0)
     }
 }

@@ -1,11 +1,11 @@
-//! Decides which batch of log entries to post to a sink next, and what the receiver's response
-//! means. At most one batch is in flight.
+//! Decides which batch of change log entries to post next to a sink (a system that receives a
+//! bucket's changes), and what the receiver's response means. At most one batch is in flight.
 
 use super::progress::DeliveryOutcome;
 
-const FIRST_PAUSE_MS: u64 = 250;
-const PAUSE_MS_MAX: u64 = 30_000;
-/// Limits [`Suspects`], because building a batch scans all of them.
+const FIRST_BACKOFF_MS: u64 = 250;
+const BACKOFF_MS_MAX: u64 = 30_000;
+/// The most entries in [`Suspects`]. Building a batch scans all of them.
 const SUSPECTS_MAX: usize = 1000;
 /// The interval between retries of [`Suspects`] while other entries wait. It is long because a
 /// failed retry pauses the sender.
@@ -13,19 +13,19 @@ const SUSPECT_RETRY_INTERVAL_MS: u64 = 10_000;
 
 /// The meaning of the receiver's HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum ReceiverResponse {
     Accepted,
     /// The receiver rejects at least one entry of the batch.
     Rejected,
-    /// The receiver failed on this batch or timed out. A smaller or different one may pass.
+    /// The receiver failed on this batch or timed out. A smaller or different batch may succeed.
     Failed,
-    /// The receiver is unreachable or accepts no batch at all. The entries are not at fault: a
-    /// wrong password, for example, must never get an entry parked (set aside for an operator).
+    /// The receiver is unreachable or refuses every batch. The entries are not at fault: a wrong
+    /// password, for example, must never get an entry parked (set aside for an operator).
     Unavailable,
 }
 
-impl Answer {
-    pub fn of_status(status: u16) -> Self {
+impl ReceiverResponse {
+    pub fn from_http_status(status: u16) -> Self {
         match status {
             200..=299 => Self::Accepted,
             400 | 413 | 415 | 422 => Self::Rejected,
@@ -43,7 +43,7 @@ pub struct Delivery<E> {
     /// A stack of the parts of a rejected batch that are yet to be posted. Halving isolates the
     /// entries that the receiver rejects.
     pending_halves: Vec<Vec<E>>,
-    pause_ms: u64,
+    backoff_ms: u64,
     not_before_ms: u64,
 }
 
@@ -52,7 +52,7 @@ impl<E> Default for Delivery<E> {
         Self {
             in_flight: None,
             pending_halves: Vec::new(),
-            pause_ms: 0,
+            backoff_ms: 0,
             not_before_ms: 0,
         }
     }
@@ -61,7 +61,11 @@ impl<E> Default for Delivery<E> {
 impl<E> Delivery<E> {
     /// Returns the batch to post now, if any. `waiting_entries` supplies entries that have no
     /// outcome yet.
-    pub fn next(&mut self, now_ms: u64, waiting_entries: impl FnOnce() -> Vec<E>) -> Option<&[E]> {
+    pub fn next_batch(
+        &mut self,
+        now_ms: u64,
+        waiting_entries: impl FnOnce() -> Vec<E>,
+    ) -> Option<&[E]> {
         if self.in_flight.is_some() || now_ms < self.not_before_ms {
             return None;
         }
@@ -75,29 +79,33 @@ impl<E> Delivery<E> {
 
     /// Handles the response to the batch in flight, and returns the entries that now have an
     /// outcome.
-    pub fn handle_response(&mut self, response: Answer, now_ms: u64) -> Vec<(E, DeliveryOutcome)> {
+    pub fn handle_response(
+        &mut self,
+        response: ReceiverResponse,
+        now_ms: u64,
+    ) -> Vec<(E, DeliveryOutcome)> {
         let Some(mut batch) = self.in_flight.take() else {
             return Vec::new();
         };
 
-        self.pause_ms = match response {
-            Answer::Failed | Answer::Unavailable => {
-                (self.pause_ms * 2).clamp(FIRST_PAUSE_MS, PAUSE_MS_MAX)
+        self.backoff_ms = match response {
+            ReceiverResponse::Failed | ReceiverResponse::Unavailable => {
+                (self.backoff_ms * 2).clamp(FIRST_BACKOFF_MS, BACKOFF_MS_MAX)
             }
-            Answer::Accepted | Answer::Rejected => 0,
+            ReceiverResponse::Accepted | ReceiverResponse::Rejected => 0,
         };
-        self.not_before_ms = now_ms + self.pause_ms;
+        self.not_before_ms = now_ms + self.backoff_ms;
 
         let outcome = match response {
-            Answer::Accepted => DeliveryOutcome::Delivered,
-            Answer::Rejected if batch.len() == 1 => DeliveryOutcome::Parked,
-            Answer::Rejected => {
+            ReceiverResponse::Accepted => DeliveryOutcome::Delivered,
+            ReceiverResponse::Rejected if batch.len() == 1 => DeliveryOutcome::Parked,
+            ReceiverResponse::Rejected => {
                 self.pending_halves
                     .extend([batch.split_off(batch.len() / 2), batch]);
                 return Vec::new();
             }
             // The entries remain undelivered, so a later batch includes them again.
-            Answer::Failed | Answer::Unavailable => return Vec::new(),
+            ReceiverResponse::Failed | ReceiverResponse::Unavailable => return Vec::new(),
         };
         batch.into_iter().map(|entry| (entry, outcome)).collect()
     }
@@ -107,7 +115,7 @@ impl<E> Delivery<E> {
         self.not_before_ms = self.not_before_ms.max(until_ms);
     }
 
-    /// Whether the next batch is a part of a rejected one.
+    /// Whether the next batch is a part of a rejected batch.
     pub fn is_halving(&self) -> bool {
         !self.pending_halves.is_empty()
     }
@@ -123,14 +131,14 @@ impl<E> Delivery<E> {
 #[derive(Debug)]
 pub struct Suspects<E> {
     entries: Vec<E>,
-    due_ms: u64,
+    next_retry_ms: u64,
 }
 
 impl<E> Default for Suspects<E> {
     fn default() -> Self {
         Self {
             entries: Vec::new(),
-            due_ms: 0,
+            next_retry_ms: 0,
         }
     }
 }
@@ -143,10 +151,10 @@ impl<E> Suspects<E> {
             self.entries.remove(0);
         }
         self.entries.push(entry);
-        self.due_ms = next_post_ms + SUSPECT_RETRY_INTERVAL_MS;
+        self.next_retry_ms = next_post_ms + SUSPECT_RETRY_INTERVAL_MS;
     }
 
-    pub fn all(&self) -> &[E] {
+    pub fn entries(&self) -> &[E] {
         &self.entries
     }
 
@@ -156,41 +164,42 @@ impl<E> Suspects<E> {
     }
 
     /// Whether a suspect should be retried before the other entries.
-    pub fn is_due(&self, now_ms: u64) -> bool {
-        !self.entries.is_empty() && now_ms >= self.due_ms
+    pub fn is_retry_due(&self, now_ms: u64) -> bool {
+        !self.entries.is_empty() && now_ms >= self.next_retry_ms
     }
 
     /// Removes and returns the suspect that has waited longest. The caller adds it again if its
     /// retry fails.
-    pub fn take(&mut self) -> Option<E> {
+    pub fn take_oldest(&mut self) -> Option<E> {
         (!self.entries.is_empty()).then(|| self.entries.remove(0))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Answer, Delivery, DeliveryOutcome, PAUSE_MS_MAX};
+    use super::{BACKOFF_MS_MAX, Delivery, DeliveryOutcome, ReceiverResponse};
 
     #[test]
     fn only_the_rejected_entry_is_parked_and_receiver_failures_park_nothing() {
         let mut delivery = Delivery::default();
         for status in [401, 404, 429, 500].repeat(4) {
             let now_ms = delivery.not_before_ms();
-            assert!(delivery.next(now_ms, || vec![1]).is_some());
+            assert!(delivery.next_batch(now_ms, || vec![1]).is_some());
             assert!(
                 delivery
-                    .handle_response(Answer::of_status(status), now_ms)
+                    .handle_response(ReceiverResponse::from_http_status(status), now_ms)
                     .is_empty()
             );
-            assert!(delivery.next(now_ms, || vec![1]).is_none());
-            assert!(delivery.not_before_ms() <= now_ms + PAUSE_MS_MAX);
+            assert!(delivery.next_batch(now_ms, || vec![1]).is_none());
+            assert!(delivery.not_before_ms() <= now_ms + BACKOFF_MS_MAX);
         }
         let now_ms = delivery.not_before_ms();
         let mut waiting = Vec::from_iter(0..512);
         let mut outcomes = Vec::new();
         let mut post_count = 0;
-        while let Some(batch) = delivery.next(now_ms, || std::mem::take(&mut waiting)) {
-            let answer = Answer::of_status(if batch.contains(&300) { 422 } else { 204 });
+        while let Some(batch) = delivery.next_batch(now_ms, || std::mem::take(&mut waiting)) {
+            let answer =
+                ReceiverResponse::from_http_status(if batch.contains(&300) { 422 } else { 204 });
             outcomes.extend(delivery.handle_response(answer, now_ms));
             post_count += 1;
         }

@@ -1,4 +1,5 @@
-//! Defines the id of a change log entry, its storage key, and the sinks that it is addressed to.
+//! Defines the id of a change log entry, its storage key, and the sinks that it is addressed to. A
+//! sink delivers the changes of buckets to another system.
 //!
 //! ```text
 //! key of an entry    = 'e' · hour u32 · node u64 · incarnation u64 · number u64 · partition u8      all big-endian
@@ -10,7 +11,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::kv::bucket::LOG_BIT;
+use crate::kv::bucket::CHANGE_LOG_BIT;
 use crate::kv::causal::{Actor, Dot};
 use crate::kv::key::IndexKey;
 use crate::sink_id::SinkId;
@@ -18,11 +19,12 @@ use ringfort_base::id::{BucketId, Incarnation, NodeId, PartitionId};
 use ringfort_base::{checksum, time};
 
 /// The first byte of the key of an entry.
-pub const ENTRY: u8 = b'e';
+pub const ENTRY_KEY_TAG: u8 = b'e';
 /// The first byte of the key of a delivery progress record.
-pub const PROGRESS: u8 = b'p';
-/// The low bits of an entry's number count its writer's entries. The high bits (the series) encode
-/// its [`Addressees`], so a range of consecutive numbers never mixes addressees.
+pub const PROGRESS_KEY_TAG: u8 = b'p';
+/// This many low bits of an entry's number count the entries of its writer. The high bits (the
+/// series) encode the entry's [`Addressees`], so a range of consecutive numbers never mixes
+/// addressees.
 const COUNT_BITS: u32 = 40;
 /// The length of `2026-12-01T14`.
 const HOUR_TEXT_LEN: usize = 13;
@@ -51,7 +53,7 @@ impl Segment {
 
     /// Returns the storage key of this segment's delivery progress record.
     pub fn index_key(self) -> IndexKey {
-        self.index_key_of(PROGRESS, &[])
+        self.index_key_of(PROGRESS_KEY_TAG, &[])
     }
 
     fn index_key_of(self, kind: u8, entry_number: &[u8]) -> IndexKey {
@@ -69,8 +71,8 @@ impl Segment {
 pub struct EntryId {
     pub segment: Segment,
     /// The writer, and a counter of its entries for the same addressees in this bucket and
-    /// partition. The id of the logged write is not reused, because its counter also counts writes
-    /// to other buckets and so would leave gaps.
+    /// partition. The id of the logged write cannot serve as this number: its counter also counts
+    /// writes to other buckets, so the entry numbers would have gaps.
     pub number: Dot,
 }
 
@@ -78,7 +80,7 @@ impl EntryId {
     pub fn index_key(self) -> IndexKey {
         let Dot { actor, counter } = self.number;
         self.segment.index_key_of(
-            ENTRY,
+            ENTRY_KEY_TAG,
             [actor.node.0, actor.incarnation.0, counter]
                 .map(u64::to_be_bytes)
                 .as_flattened(),
@@ -94,7 +96,7 @@ impl EntryId {
             .collect();
         let [bucket, partition, node, incarnation, series, count] = numbers?.try_into().ok()?;
 
-        let bucket = BucketId(u32::try_from(bucket).ok()? | LOG_BIT);
+        let bucket = BucketId(u32::try_from(bucket).ok()? | CHANGE_LOG_BIT);
         let partition = PartitionId(partition.try_into().ok()?);
         let actor = Actor {
             node: NodeId(node),
@@ -133,7 +135,7 @@ impl fmt::Display for EntryId {
             f,
             "{}.{:x}.{:x}.",
             hour_text(hour),
-            bucket.0 & !LOG_BIT,
+            bucket.0 & !CHANGE_LOG_BIT,
             partition.0
         )?;
         write!(
@@ -146,12 +148,12 @@ impl fmt::Display for EntryId {
 
 /// What a key in a log's bucket identifies: an entry, or the delivery progress of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Slot {
+pub enum LogKey {
     Entry(EntryId),
     Progress(Segment),
 }
 
-impl Slot {
+impl LogKey {
     pub fn from_key(bucket: BucketId, key: &[u8]) -> Option<Self> {
         let (&[kind, h0, h1, h2, h3], rest) = key.split_first_chunk()?;
         let partition = PartitionId(*key.last()?);
@@ -162,8 +164,8 @@ impl Slot {
         };
 
         match (kind, rest.as_chunks()) {
-            (PROGRESS, ([], [_])) => Some(Self::Progress(segment)),
-            (ENTRY, (&[node, incarnation, counter], [_])) => {
+            (PROGRESS_KEY_TAG, ([], [_])) => Some(Self::Progress(segment)),
+            (ENTRY_KEY_TAG, (&[node, incarnation, counter], [_])) => {
                 let [node, incarnation, counter] =
                     [node, incarnation, counter].map(u64::from_be_bytes);
                 let actor = Actor {
@@ -180,11 +182,11 @@ impl Slot {
     }
 }
 
-pub fn is_log(bucket: BucketId) -> bool {
-    bucket.0 & LOG_BIT != 0
+pub fn is_log_bucket(bucket: BucketId) -> bool {
+    bucket.0 & CHANGE_LOG_BIT != 0
 }
 
-/// The prefix of all keys of one kind ([`ENTRY`] or [`PROGRESS`]) and hour.
+/// The prefix of all keys of one kind ([`ENTRY_KEY_TAG`] or [`PROGRESS_KEY_TAG`]) and hour.
 pub fn key_prefix(kind: u8, hour: u64) -> [u8; 5] {
     let [h0, h1, h2, h3] = u32::try_from(hour).unwrap_or(u32::MAX).to_be_bytes();
     [kind, h0, h1, h2, h3]
@@ -201,8 +203,9 @@ pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
-/// Returns what an entry id adds to the checksum of its hour: the first four bytes of the id's
-/// SHA-256. The terms are small enough for any receiving database to sum without overflow.
+/// Each hour of a log has a checksum, which is a sum with one term for each entry. Returns the term
+/// of this entry id: the first four bytes of the id's SHA-256. The terms are small enough for any
+/// receiving database to sum without overflow.
 pub fn checksum_term(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);
     u32::from_be_bytes([b0, b1, b2, b3]).into()
@@ -211,8 +214,8 @@ pub fn checksum_term(id: &str) -> u64 {
 /// The sinks that must receive an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Addressees {
-    /// All sinks up to this id, which are those that the writer knew of. A sink that is added later
-    /// receives the value in its initial copy of the bucket.
+    /// All sinks up to this id, which is the newest sink that the writer knew of. A sink that is
+    /// added later receives the value in its initial copy of the bucket instead.
     UpTo(SinkId),
     /// Only this sink, because the entry is part of a full copy of the bucket to it.
     Only(SinkId),
@@ -220,7 +223,7 @@ pub enum Addressees {
 
 impl Addressees {
     /// Returns the number of the `count`-th entry that `actor` writes for these addressees.
-    pub fn number(self, actor: Actor, count: u64) -> Dot {
+    pub fn entry_number(self, actor: Actor, count: u64) -> Dot {
         let series = match self {
             Self::UpTo(sink) => u64::from(sink.0) * 2,
             Self::Only(sink) => u64::from(sink.0) * 2 + 1,
@@ -241,7 +244,7 @@ impl Addressees {
         }
     }
 
-    pub fn include(self, sink: SinkId) -> bool {
+    pub fn includes(self, sink: SinkId) -> bool {
         match self {
             Self::UpTo(newest) => sink <= newest,
             Self::Only(only_sink) => sink == only_sink,
@@ -253,22 +256,23 @@ impl Addressees {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sinks {
     /// The newest sink that was ever added, which may have been removed since.
-    newest: Option<SinkId>,
+    newest_ever: Option<SinkId>,
     present: BTreeSet<SinkId>,
 }
 
 impl Sinks {
     pub fn new(newest: SinkId, present: BTreeSet<SinkId>) -> Self {
         Self {
-            newest: Some(newest),
+            newest_ever: Some(newest),
             present,
         }
     }
 
-    /// Adds a sink. The caller must raise the epochs of all partitions in the same step, so that
-    /// writes in flight restart and log an entry for the new sink.
+    /// Adds a sink. The caller must raise the epochs (ownership versions) of all partitions in the
+    /// same step, so that writes in flight are refused as stale, restart and log an entry for the
+    /// new sink.
     pub fn add(&mut self, sink: SinkId) {
-        self.newest = self.newest.max(Some(sink));
+        self.newest_ever = self.newest_ever.max(Some(sink));
         self.present.insert(sink);
     }
 
@@ -281,20 +285,20 @@ impl Sinks {
     }
 
     /// The newest sink that has not been removed.
-    pub fn last(&self) -> Option<SinkId> {
+    pub fn newest_present(&self) -> Option<SinkId> {
         self.present.last().copied()
     }
 
     /// Returns the addressees of a new change, or `None` if there is no sink to log it for.
     pub fn addressees(&self) -> Option<Addressees> {
-        self.last().map(Addressees::UpTo)
+        self.newest_present().map(Addressees::UpTo)
     }
 
     /// Whether this node has learned of every sink in `addressees`. If not, it cannot tell which
     /// sinks still need the entry.
     pub(super) fn knows_all(&self, addressees: Addressees) -> bool {
         let (Addressees::UpTo(newest) | Addressees::Only(newest)) = addressees;
-        Some(newest) <= self.newest
+        Some(newest) <= self.newest_ever
     }
 }
 
@@ -309,10 +313,14 @@ mod tests {
             node: NodeId(2),
             incarnation: Incarnation(0xabc),
         };
-        let segment = Segment::at(BucketId(7 | LOG_BIT), PartitionId(0x11), 1_796_133_600_000);
+        let segment = Segment::at(
+            BucketId(7 | CHANGE_LOG_BIT),
+            PartitionId(0x11),
+            1_796_133_600_000,
+        );
         let id = EntryId {
             segment,
-            number: Addressees::Only(SinkId(3)).number(actor, 26),
+            number: Addressees::Only(SinkId(3)).entry_number(actor, 26),
         };
         assert_eq!(id.to_string(), "2026-12-01T14.7.11.2.abc.7.1a");
         assert_eq!(
@@ -328,15 +336,15 @@ mod tests {
             "11800000077000079cee11",
         ];
         for ((key, slot), golden) in [
-            (id.index_key(), Slot::Entry(id)),
-            (segment.index_key(), Slot::Progress(segment)),
+            (id.index_key(), LogKey::Entry(id)),
+            (segment.index_key(), LogKey::Progress(segment)),
         ]
         .into_iter()
         .zip(golden)
         {
             assert_eq!(codec::hex(key.as_bytes()), golden);
             assert_eq!(IndexKey::parse(key.as_bytes()).as_ref(), Some(&key));
-            assert_eq!(Slot::from_key(key.bucket(), key.user_key()), Some(slot));
+            assert_eq!(LogKey::from_key(key.bucket(), key.user_key()), Some(slot));
         }
         assert_eq!(checksum_term("abc"), 0xba78_16bf);
     }

@@ -1,8 +1,9 @@
-//! Adapts the size of the batches that go to a sink, so that delivery makes progress over a link of
-//! any speed. A failed or slow batch makes the next batch smaller, and a quick batch makes it
-//! larger. A batch of one entry cannot shrink, so its deadline grows instead.
+//! Adapts the size of the batches that go to a sink (a system that receives a bucket's changes), so
+//! that delivery makes progress over a link of any speed. A failed or slow batch makes the next
+//! batch smaller, and a quick batch makes it larger. A batch of one entry cannot shrink, so its
+//! deadline grows instead.
 
-/// The limits of a batch at full speed. The entry that crosses the byte limit is still included.
+/// The limits of the largest batch. The entry that crosses the byte limit is still included.
 pub const ENTRIES_MAX: usize = 500;
 pub const BYTES_MAX: usize = 1024 * 1024;
 
@@ -12,24 +13,25 @@ const DEADLINE_MS: u64 = 30_000;
 const DEADLINE_MS_MAX: u64 = 240_000;
 /// A batch that takes at most this long is quick: a batch of twice its size would still meet the
 /// deadline with time to spare.
-const QUICK_MS: u64 = DEADLINE_MS / 4;
-const SLOW_MS: u64 = DEADLINE_MS * 2 / 3;
+const QUICK_BATCH_MS: u64 = DEADLINE_MS / 4;
+const SLOW_BATCH_MS: u64 = DEADLINE_MS * 2 / 3;
 /// If an entry exceeds the byte limit of a batch, the deadline allows extra time to send the excess
 /// at this speed.
-const BYTES_PER_S: u64 = 4096;
-/// However often the deadline is doubled, its limit allows for the excess only at this speed.
-const BYTES_PER_S_MIN: u64 = 64;
+const EXCESS_BYTES_PER_S: u64 = 4096;
+/// The longest deadline of such an oversized entry allows extra time to send the excess at this
+/// speed.
+const EXCESS_BYTES_PER_S_MIN: u64 = 64;
 /// More doublings would exceed the longest deadline anyway.
-const DOUBLINGS_MAX: u32 = 7;
+const DEADLINE_DOUBLINGS_MAX: u32 = 7;
 
 /// The size of one batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Load {
+pub struct BatchSize {
     pub entries: usize,
     pub bytes: usize,
 }
 
-impl Load {
+impl BatchSize {
     /// Returns the smallest entry limit that would hold this batch. The byte limit is proportional
     /// to the entry limit, so the bytes count too.
     fn required_entry_limit(self) -> usize {
@@ -42,11 +44,11 @@ impl Load {
 pub struct BatchSizer {
     entries_max: usize,
     /// How often the deadline was doubled.
-    doublings: u32,
+    deadline_doublings: u32,
 }
 
 impl BatchSizer {
-    pub const FULL: Self = Self::with_entry_limit(ENTRIES_MAX);
+    pub const FULL_SIZE: Self = Self::with_entry_limit(ENTRIES_MAX);
     /// Starts with 16 KiB, which a link of 5 kbit/s carries in time. A fast link reaches the full
     /// size in six batches.
     pub const CAUTIOUS: Self = Self::with_entry_limit(8);
@@ -60,7 +62,7 @@ impl BatchSizer {
         };
         Self {
             entries_max: if entries_max == 0 { 1 } else { entries_max },
-            doublings: 0,
+            deadline_doublings: 0,
         }
     }
 
@@ -73,36 +75,36 @@ impl BatchSizer {
     }
 
     /// How long this batch may take.
-    pub fn deadline_ms(self, load: Load) -> u64 {
-        let excess_bytes = load.bytes.saturating_sub(self.bytes_max()) as u64;
-        let initial_deadline_ms = DEADLINE_MS + excess_bytes * 1000 / BYTES_PER_S;
-        (initial_deadline_ms << self.doublings)
-            .min(DEADLINE_MS_MAX + excess_bytes * 1000 / BYTES_PER_S_MIN)
+    pub fn deadline_ms(self, batch: BatchSize) -> u64 {
+        let excess_bytes = batch.bytes.saturating_sub(self.bytes_max()) as u64;
+        let initial_deadline_ms = DEADLINE_MS + excess_bytes * 1000 / EXCESS_BYTES_PER_S;
+        (initial_deadline_ms << self.deadline_doublings)
+            .min(DEADLINE_MS_MAX + excess_bytes * 1000 / EXCESS_BYTES_PER_S_MIN)
     }
 
-    pub fn succeeded(&mut self, load: Load, took_ms: u64) {
-        if took_ms <= QUICK_MS {
+    pub fn record_success(&mut self, batch: BatchSize, took_ms: u64) {
+        if took_ms <= QUICK_BATCH_MS {
             *self = Self::with_entry_limit(
                 self.entries_max
-                    .max(2 * load.required_entry_limit().min(self.entries_max)),
+                    .max(2 * batch.required_entry_limit().min(self.entries_max)),
             );
-        } else if took_ms >= SLOW_MS {
-            self.entries_max = (load.required_entry_limit().min(self.entries_max) / 2).max(1);
+        } else if took_ms >= SLOW_BATCH_MS {
+            self.entries_max = (batch.required_entry_limit().min(self.entries_max) / 2).max(1);
         }
     }
 
     /// Shrinks the next batch after a failure that the size of this batch may have caused.
-    pub fn failed(&mut self, load: Load, took_ms: u64) {
-        if load.entries <= 1 && took_ms >= self.deadline_ms(load) {
-            self.doublings = (self.doublings + 1).min(DOUBLINGS_MAX);
+    pub fn record_failure(&mut self, batch: BatchSize, took_ms: u64) {
+        if batch.entries <= 1 && took_ms >= self.deadline_ms(batch) {
+            self.deadline_doublings = (self.deadline_doublings + 1).min(DEADLINE_DOUBLINGS_MAX);
         }
-        self.entries_max = (load.required_entry_limit().min(self.entries_max) / 4).max(1);
+        self.entries_max = (batch.required_entry_limit().min(self.entries_max) / 4).max(1);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BatchSizer, DEADLINE_MS_MAX, Load};
+    use super::{BatchSize, BatchSizer, DEADLINE_MS_MAX};
 
     /// Simulates sending `count` entries of equal size. Returns the elapsed time, and the time that
     /// a single batch without a deadline would take.
@@ -110,7 +112,7 @@ mod tests {
         sizer: &mut BatchSizer,
         count: usize,
         entry_bytes: usize,
-        batch_duration_ms: impl Fn(Load) -> u64,
+        batch_duration_ms: impl Fn(BatchSize) -> u64,
     ) -> (u64, u64) {
         let mut remaining = count;
         let mut now_ms = 0;
@@ -118,22 +120,22 @@ mod tests {
             let entries = remaining
                 .min(sizer.entries_max())
                 .min(sizer.bytes_max().div_ceil(entry_bytes));
-            let load = Load {
+            let batch = BatchSize {
                 entries,
                 bytes: entries * entry_bytes,
             };
-            let deadline_ms = sizer.deadline_ms(load);
-            now_ms += batch_duration_ms(load).min(deadline_ms);
-            if batch_duration_ms(load) < deadline_ms {
-                sizer.succeeded(load, batch_duration_ms(load));
+            let deadline_ms = sizer.deadline_ms(batch);
+            now_ms += batch_duration_ms(batch).min(deadline_ms);
+            if batch_duration_ms(batch) < deadline_ms {
+                sizer.record_success(batch, batch_duration_ms(batch));
                 remaining -= entries;
             } else {
-                sizer.failed(load, deadline_ms);
+                sizer.record_failure(batch, deadline_ms);
             }
             if remaining == 0 {
                 return (
                     now_ms,
-                    batch_duration_ms(Load {
+                    batch_duration_ms(BatchSize {
                         entries: count,
                         bytes: count * entry_bytes,
                     }),
@@ -147,13 +149,13 @@ mod tests {
     fn all_entries_arrive_at_any_link_speed_and_timeouts_waste_little_time() {
         for bytes_per_s in [100, 300, 2000, 6000, 1_000_000] {
             for (count, entry_bytes) in [(4000, 1000), (400, 50_000), (20, 1 << 20)] {
-                for mut sizer in [BatchSizer::FULL, BatchSizer::CAUTIOUS] {
-                    let (took_ms, best_ms) = send(&mut sizer, count, entry_bytes, |load| {
-                        load.bytes as u64 * 1000 / bytes_per_s
+                for mut sizer in [BatchSizer::FULL_SIZE, BatchSizer::CAUTIOUS] {
+                    let (took_ms, ideal_ms) = send(&mut sizer, count, entry_bytes, |batch| {
+                        batch.bytes as u64 * 1000 / bytes_per_s
                     });
                     assert!(
-                        took_ms <= best_ms * 5 / 4,
-                        "{bytes_per_s} B/s, {entry_bytes} B: {took_ms} ms for {best_ms}"
+                        took_ms <= ideal_ms * 5 / 4,
+                        "{bytes_per_s} B/s, {entry_bytes} B: {took_ms} ms for {ideal_ms}"
                     );
                 }
             }
@@ -163,11 +165,12 @@ mod tests {
     #[test]
     fn batches_shrink_for_a_slow_receiver_and_grow_back_when_it_recovers() {
         for entry_ms in [100, 5000, 100_000] {
-            let mut sizer = BatchSizer::FULL;
-            let (took_ms, best_ms) =
-                send(&mut sizer, 3000, 10, |load| load.entries as u64 * entry_ms);
+            let mut sizer = BatchSizer::FULL_SIZE;
+            let (took_ms, ideal_ms) = send(&mut sizer, 3000, 10, |batch| {
+                batch.entries as u64 * entry_ms
+            });
             assert!(
-                took_ms <= best_ms * 5 / 4,
+                took_ms <= ideal_ms * 5 / 4,
                 "{entry_ms} ms: {took_ms} ms, {sizer:?}"
             );
             assert!(
@@ -175,18 +178,18 @@ mod tests {
                 "{entry_ms} ms: {took_ms} ms, {sizer:?}"
             );
             send(&mut sizer, 2000, 10, |_| 1);
-            assert_eq!(sizer, BatchSizer::FULL);
+            assert_eq!(sizer, BatchSizer::FULL_SIZE);
         }
     }
 
     #[test]
     fn the_deadline_for_a_silent_server_has_a_bound() {
-        let mut sizer = BatchSizer::FULL;
-        let load = Load {
+        let mut sizer = BatchSizer::FULL_SIZE;
+        let batch = BatchSize {
             entries: 1,
             bytes: 10,
         };
-        (0..100).for_each(|_| sizer.failed(load, u64::MAX));
-        assert_eq!(sizer.deadline_ms(load), DEADLINE_MS_MAX);
+        (0..100).for_each(|_| sizer.record_failure(batch, u64::MAX));
+        assert_eq!(sizer.deadline_ms(batch), DEADLINE_MS_MAX);
     }
 }

@@ -1,11 +1,13 @@
-//! Tracks the delivery outcome of each change log entry, and decides when an entry may be removed.
+//! Tracks the delivery outcome of each change log entry at each sink (a system that receives a
+//! bucket's changes), and decides when an entry may be removed. A segment is one hour of one
+//! partition's log, and `held` is always the set of its entries that this node stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Addressees, EntryId, Segment, Sinks};
-use super::tally::Tally;
+use super::tally::EntryNumberSet;
 use crate::kv::causal::Dot;
 use crate::kv::object::Object;
 use crate::mutant::Mutant;
@@ -13,12 +15,13 @@ use crate::sink_id::SinkId;
 use ringfort_base::codec::Blob;
 
 const VERSION: u8 = 1;
-/// The most reasons for parking that one segment stores. A parked entry without a stored reason
-/// shows the reason of another entry of its sink.
+/// The most reasons for parking (setting an entry aside for an operator) that one segment stores. A
+/// parked entry without a stored reason shows the reason of another entry of its sink.
 const REASONS_MAX: usize = 16;
 const REASON_BYTES_MAX: usize = 300;
 
-/// An entry's outcome at one sink. If senders disagree, the later variant wins.
+/// An entry's outcome at one sink. If two sending nodes disagree, the variant that is declared
+/// later wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DeliveryOutcome {
     /// The receiver has rejected the entry, or an operator has set it aside. It stays in the log
@@ -32,27 +35,27 @@ pub enum DeliveryOutcome {
 /// A request to resend entries.
 ///
 /// A delivered entry keeps the outcome `Delivered`, so its outcome cannot show that a resend was
-/// parked. A second `Resend`, stored under the bitwise inverse of the request id, records that
-/// instead. The entry is added to its `answered` set when parked, and to its `requested` set when
-/// no longer parked.
+/// parked. A second `Resend`, stored under the bitwise inverse of the request id, records the
+/// parking instead. Parking adds the entry to the `answered` set of that second record, and
+/// unparking adds the entry to its `requested` set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
-    requested: Tally,
+    requested: EntryNumberSet,
     /// The requested entries that have had an outcome since the request.
-    answered: Tally,
+    answered: EntryNumberSet,
 }
 
 /// The delivery progress of one [`Segment`]. All its sets only grow and are merged by union, so two
 /// senders never undo each other's updates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryProgress {
-    outcomes: BTreeMap<(SinkId, DeliveryOutcome), Tally>,
+    outcomes: BTreeMap<(SinkId, DeliveryOutcome), EntryNumberSet>,
     /// The resends, by sink and the random id of each request.
     resends: BTreeMap<(SinkId, u64), Resend>,
     /// Why entries were parked.
     reasons: BTreeMap<(SinkId, Dot), String>,
-    /// The entries that no sink needs any more. Each replica deletes them.
-    done: Tally,
+    /// The entries that no sink needs any more, and that each replica therefore deletes.
+    removable: EntryNumberSet,
 }
 
 impl DeliveryProgress {
@@ -71,7 +74,7 @@ impl DeliveryProgress {
         for (_, body) in object
             .into_iter()
             .flat_map(|object| &object.siblings)
-            .filter_map(|sibling| sibling.live(0))
+            .filter_map(|sibling| sibling.live_value(0))
         {
             if let Ok((VERSION, progress)) = postcard::from_bytes::<(u8, Self)>(&body.0) {
                 merged.merge(&progress);
@@ -101,7 +104,7 @@ impl DeliveryProgress {
         for ((sink, number), reason) in &other.reasons {
             self.record_reason(*sink, *number, reason);
         }
-        self.done.merge(&other.done);
+        self.removable.merge(&other.removable);
     }
 
     /// Stores why an entry was parked. On a conflict the lexically greater text wins, and at the
@@ -120,7 +123,7 @@ impl DeliveryProgress {
         }
     }
 
-    pub fn reason(&self, sink: SinkId, number: Dot) -> Option<&str> {
+    pub fn parking_reason(&self, sink: SinkId, number: Dot) -> Option<&str> {
         let any_reason_of_sink = || {
             self.reasons
                 .iter()
@@ -139,9 +142,9 @@ impl DeliveryProgress {
             .map(|((_, request_id), resend)| (*request_id, resend))
     }
 
-    pub fn record(&mut self, sink: SinkId, number: Dot, outcome: DeliveryOutcome) {
+    pub fn record_outcome(&mut self, sink: SinkId, number: Dot, outcome: DeliveryOutcome) {
         if outcome != DeliveryOutcome::Parked {
-            self.unpark_resent(sink, &Tally::from_iter([number]));
+            self.unpark_resent(sink, &EntryNumberSet::from_iter([number]));
         } else if self.outcome(sink, number) == Some(DeliveryOutcome::Delivered) {
             let awaits_outcome = |(_, resend): &(u64, &Resend)| {
                 resend.requested.contains(number) && !resend.answered.contains(number)
@@ -172,7 +175,7 @@ impl DeliveryProgress {
         }
     }
 
-    fn unpark_resent(&mut self, sink: SinkId, numbers: &Tally) {
+    fn unpark_resent(&mut self, sink: SinkId, numbers: &EntryNumberSet) {
         for (_, resend) in self.resends.range_mut((sink, 0)..=(sink, u64::MAX)) {
             resend
                 .requested
@@ -180,32 +183,37 @@ impl DeliveryProgress {
         }
     }
 
-    /// The delivered entries that a resend has parked.
-    fn parked_resent(&self, sink: SinkId) -> Tally {
-        let mut parked = Tally::default();
+    /// The delivered entries whose resend was parked.
+    fn parked_by_resend(&self, sink: SinkId) -> EntryNumberSet {
+        let mut parked = EntryNumberSet::default();
         for (_, resend) in self.resends(sink) {
             parked.merge(&resend.answered.clone().without(&resend.requested));
         }
-        parked.without(&self.done)
+        parked.without(&self.removable)
     }
 
     /// Returns the entries that an operator may retry or drop, including those whose retry is
     /// pending.
-    pub fn parked(&self, sink: SinkId) -> Tally {
+    pub fn parked_entries(&self, sink: SinkId) -> EntryNumberSet {
         let mut parked = self.entries_with_outcome(sink, DeliveryOutcome::Parked);
-        parked.merge(&self.parked_resent(sink));
+        parked.merge(&self.parked_by_resend(sink));
         parked
     }
 
     pub fn park(&mut self, sink: SinkId, number: Dot, reason: &str) {
-        self.record(sink, number, DeliveryOutcome::Parked);
+        self.record_outcome(sink, number, DeliveryOutcome::Parked);
         self.record_reason(sink, number, reason);
     }
 
     /// Requests a resend of these entries. Returns the entries that can be resent, which are those
     /// not yet marked for deletion.
-    pub fn request_resend(&mut self, sink: SinkId, request_id: u64, numbers: Tally) -> Tally {
-        let resendable = numbers.without(&self.done);
+    pub fn request_resend(
+        &mut self,
+        sink: SinkId,
+        request_id: u64,
+        numbers: EntryNumberSet,
+    ) -> EntryNumberSet {
+        let resendable = numbers.without(&self.removable);
         if !resendable.is_empty() {
             self.unpark_resent(sink, &resendable);
             self.resends
@@ -228,7 +236,7 @@ impl DeliveryProgress {
     }
 
     /// The entries that have this outcome.
-    pub fn entries_with_outcome(&self, sink: SinkId, outcome: DeliveryOutcome) -> Tally {
+    pub fn entries_with_outcome(&self, sink: SinkId, outcome: DeliveryOutcome) -> EntryNumberSet {
         let mut tallies = self
             .outcomes
             .range((sink, outcome)..=(sink, DeliveryOutcome::Delivered));
@@ -236,24 +244,24 @@ impl DeliveryProgress {
             .next()
             .filter(|((_, lowest_outcome), _)| *lowest_outcome == outcome)
         else {
-            return Tally::default();
+            return EntryNumberSet::default();
         };
         tallies.fold(matching.clone(), |remaining, (_, overriding)| {
             remaining.without(overriding)
         })
     }
 
-    /// Returns the entries of `held` that are addressed to `sink`, and have neither the outcome
-    /// `min_outcome` nor a later variant.
+    /// Returns the entries of `held` that are addressed to `sink`, and whose outcome is missing or
+    /// ranks below `min_outcome`.
     pub fn entries_below_outcome(
         &self,
         sink: SinkId,
         min_outcome: DeliveryOutcome,
-        held: &Tally,
-    ) -> Tally {
+        held: &EntryNumberSet,
+    ) -> EntryNumberSet {
         let addressed = held
-            .filter(|number| Addressees::from_entry_number(number).include(sink))
-            .without(&self.done);
+            .filter_ranges(|number| Addressees::from_entry_number(number).includes(sink))
+            .without(&self.removable);
         let tallies = self
             .outcomes
             .range((sink, min_outcome)..=(sink, DeliveryOutcome::Delivered));
@@ -261,7 +269,12 @@ impl DeliveryProgress {
     }
 
     /// Like [`Self::entries_below_outcome`], plus the entries that are to be resent.
-    fn outstanding(&self, sink: SinkId, min_outcome: DeliveryOutcome, held: &Tally) -> Tally {
+    fn outstanding(
+        &self,
+        sink: SinkId,
+        min_outcome: DeliveryOutcome,
+        held: &EntryNumberSet,
+    ) -> EntryNumberSet {
         let mut outstanding = self.entries_below_outcome(sink, min_outcome, held);
         for (
             _,
@@ -275,32 +288,32 @@ impl DeliveryProgress {
                 &requested
                     .intersection(held)
                     .without(answered)
-                    .without(&self.done),
+                    .without(&self.removable),
             );
         }
         outstanding
     }
 
     /// Returns the entries of `held` that must be sent to `sink`.
-    pub fn waiting(&self, sink: SinkId, held: &Tally) -> Tally {
+    pub fn waiting_entries(&self, sink: SinkId, held: &EntryNumberSet) -> EntryNumberSet {
         self.outstanding(sink, DeliveryOutcome::Parked, held)
     }
 
     /// Returns the entries of `held` that `sink` still needs: those that wait or are parked.
-    pub fn needed(&self, sink: SinkId, held: &Tally) -> Tally {
+    pub fn needed_entries(&self, sink: SinkId, held: &EntryNumberSet) -> EntryNumberSet {
         let mut needed = self.outstanding(sink, DeliveryOutcome::Dropped, held);
-        needed.merge(&self.parked_resent(sink).intersection(held));
+        needed.merge(&self.parked_by_resend(sink).intersection(held));
         needed
     }
 
-    pub fn done(&self) -> &Tally {
-        &self.done
+    pub fn removable(&self) -> &EntryNumberSet {
+        &self.removable
     }
 }
 
 /// A sender's in-memory delivery progress of each segment in which it holds entries.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub struct ProgressLedger {
     segments: BTreeMap<Segment, SegmentProgress>,
     unsaved: BTreeSet<Segment>,
 }
@@ -313,10 +326,10 @@ struct SegmentProgress {
     latest: Option<Box<DeliveryProgress>>,
 }
 
-impl Ledger {
+impl ProgressLedger {
     /// Calls `change` with the latest and the saved progress of a segment, then notes whether they
     /// differ.
-    fn change(
+    fn update_segment(
         &mut self,
         segment: Segment,
         change: impl FnOnce(&mut DeliveryProgress, &mut DeliveryProgress),
@@ -346,35 +359,46 @@ impl Ledger {
     /// Merges the progress from this node's disk. A quorum may never have acknowledged it, so it
     /// counts as unsaved.
     pub fn merge_stored(&mut self, segment: Segment, stored: &DeliveryProgress) {
-        self.change(segment, |latest, _| latest.merge(stored));
+        self.update_segment(segment, |latest, _| latest.merge(stored));
     }
 
-    pub fn record(&mut self, sink: SinkId, id: EntryId, outcome: DeliveryOutcome, reason: &str) {
-        self.change(id.segment, |latest, _| match outcome {
+    pub fn record_outcome(
+        &mut self,
+        sink: SinkId,
+        id: EntryId,
+        outcome: DeliveryOutcome,
+        reason: &str,
+    ) {
+        self.update_segment(id.segment, |latest, _| match outcome {
             DeliveryOutcome::Parked => latest.park(sink, id.number, reason),
             DeliveryOutcome::Dropped | DeliveryOutcome::Delivered => {
-                latest.record(sink, id.number, outcome)
+                latest.record_outcome(sink, id.number, outcome)
             }
         });
     }
 
     /// Returns the entries of `held` that must be sent to `sink`.
-    pub fn waiting(&self, sink: SinkId, segment: Segment, held: &Tally) -> Tally {
+    pub fn waiting_entries(
+        &self,
+        sink: SinkId,
+        segment: Segment,
+        held: &EntryNumberSet,
+    ) -> EntryNumberSet {
         self.latest_progress(segment)
             .unwrap_or(&DeliveryProgress::default())
-            .waiting(sink, held)
+            .waiting_entries(sink, held)
     }
 
-    /// Marks the entries of `held` that no sink needs for deletion. Only saved outcomes count: if
-    /// an entry were deleted and its outcome then lost, the sink's hourly delivery report could not
+    /// Marks an entry of `held` for deletion if no sink needs it. Only saved outcomes count: if an
+    /// entry were deleted and its outcome then lost, the sink's hourly delivery report could not
     /// prove the delivery.
-    pub fn retire(&mut self, segment: Segment, held: &Tally, sinks: &Sinks) {
+    pub fn mark_removable(&mut self, segment: Segment, held: &EntryNumberSet, sinks: &Sinks) {
         let saved = &self.segments.entry(segment).or_default().saved;
         let candidates = held
-            .filter(|number| sinks.knows_all(Addressees::from_entry_number(number)))
-            .without(&saved.done);
+            .filter_ranges(|number| sinks.knows_all(Addressees::from_entry_number(number)))
+            .without(&saved.removable);
         let mut removable = sinks.iter().fold(candidates, |removable, sink| {
-            removable.without(&saved.needed(sink, held))
+            removable.without(&saved.needed_entries(sink, held))
         });
         if Mutant::TrimTooEarly.is_on() {
             sinks.iter().for_each(|sink| {
@@ -383,7 +407,7 @@ impl Ledger {
         }
 
         if !removable.is_empty() {
-            self.change(segment, |latest, _| latest.done.merge(&removable));
+            self.update_segment(segment, |latest, _| latest.removable.merge(&removable));
         }
     }
 
@@ -396,7 +420,7 @@ impl Ledger {
     /// Records that a write quorum holds this progress.
     pub fn mark_saved(&mut self, segment: Segment, progress: &DeliveryProgress) {
         if self.segments.contains_key(&segment) {
-            self.change(segment, |latest, saved| {
+            self.update_segment(segment, |latest, saved| {
                 latest.merge(progress);
                 saved.merge(progress);
             });
@@ -424,41 +448,47 @@ mod tests {
 
     #[test]
     fn an_entry_stays_until_saved_outcomes_show_that_no_sink_needs_it() {
-        let mut ledger = Ledger::default();
+        let mut ledger = ProgressLedger::default();
         let mut sinks = Sinks::default();
         let [old_sink, new_sink, later_sink] = [1, 2, 3].map(SinkId);
         let segment = Segment::at(BucketId(1), PartitionId(0), 0);
-        let number = Addressees::UpTo(new_sink).number(actor(1), 1);
+        let number = Addressees::UpTo(new_sink).entry_number(actor(1), 1);
         let id = EntryId { segment, number };
-        let held = Tally::from_iter([number]);
-        let is_done_after_a_save = |ledger: &mut Ledger, sinks: &Sinks| {
+        let held = EntryNumberSet::from_iter([number]);
+        let is_done_after_a_save = |ledger: &mut ProgressLedger, sinks: &Sinks| {
             let progress = ledger.latest_progress(segment).unwrap().clone();
-            ledger.retire(segment, &held, sinks);
-            assert!(ledger.latest_progress(segment).unwrap().done.is_empty());
+            ledger.mark_removable(segment, &held, sinks);
+            assert!(
+                ledger
+                    .latest_progress(segment)
+                    .unwrap()
+                    .removable
+                    .is_empty()
+            );
             ledger.mark_saved(segment, &progress);
-            ledger.retire(segment, &held, sinks);
+            ledger.mark_removable(segment, &held, sinks);
             ledger
                 .unsaved()
-                .any(|(_, progress)| progress.done.contains(number))
+                .any(|(_, progress)| progress.removable.contains(number))
         };
         sinks.add(old_sink);
-        ledger.record(old_sink, id, DeliveryOutcome::Delivered, "");
+        ledger.record_outcome(old_sink, id, DeliveryOutcome::Delivered, "");
         assert!(
             !is_done_after_a_save(&mut ledger, &sinks),
             "this node has not heard of the new sink"
         );
         sinks.add(new_sink);
         sinks.add(later_sink);
-        ledger.record(new_sink, id, DeliveryOutcome::Parked, "no");
+        ledger.record_outcome(new_sink, id, DeliveryOutcome::Parked, "no");
         assert!(!is_done_after_a_save(&mut ledger, &sinks));
-        assert!(ledger.waiting(new_sink, segment, &held).is_empty());
+        assert!(ledger.waiting_entries(new_sink, segment, &held).is_empty());
         let mut resend_request = DeliveryProgress::default();
         resend_request.request_resend(old_sink, 9, held.clone());
         ledger.merge_stored(segment, &resend_request);
-        ledger.record(new_sink, id, DeliveryOutcome::Dropped, "");
+        ledger.record_outcome(new_sink, id, DeliveryOutcome::Dropped, "");
         assert!(!is_done_after_a_save(&mut ledger, &sinks));
-        assert!(ledger.waiting(old_sink, segment, &held) == held);
-        ledger.record(old_sink, id, DeliveryOutcome::Delivered, "");
+        assert!(ledger.waiting_entries(old_sink, segment, &held) == held);
+        ledger.record_outcome(old_sink, id, DeliveryOutcome::Delivered, "");
         assert!(is_done_after_a_save(&mut ledger, &sinks));
     }
 
@@ -466,23 +496,23 @@ mod tests {
     fn a_rejected_resend_stays_parked_until_it_is_retried_or_dropped() {
         let sink = SinkId(1);
         let dot = dot(1, 5);
-        let held = Tally::from_iter([dot]);
+        let held = EntryNumberSet::from_iter([dot]);
         let mut progress = DeliveryProgress::default();
-        progress.record(sink, dot, DeliveryOutcome::Delivered);
+        progress.record_outcome(sink, dot, DeliveryOutcome::Delivered);
         for request_id in [1, 2] {
             progress.request_resend(sink, request_id, held.clone());
-            assert!(progress.parked(sink).is_empty());
-            assert!(progress.waiting(sink, &held) == held);
+            assert!(progress.parked_entries(sink).is_empty());
+            assert!(progress.waiting_entries(sink, &held) == held);
             progress.park(sink, dot, "no");
-            assert!(progress.parked(sink) == held);
-            assert!(progress.waiting(sink, &held).is_empty());
-            assert_eq!(progress.needed(sink, &held), held);
+            assert!(progress.parked_entries(sink) == held);
+            assert!(progress.waiting_entries(sink, &held).is_empty());
+            assert_eq!(progress.needed_entries(sink, &held), held);
         }
         let earlier = progress.clone();
-        progress.record(sink, dot, DeliveryOutcome::Dropped);
+        progress.record_outcome(sink, dot, DeliveryOutcome::Dropped);
         progress.merge(&earlier);
-        assert!(progress.parked(sink).is_empty());
-        assert!(progress.needed(sink, &held).is_empty());
+        assert!(progress.parked_entries(sink).is_empty());
+        assert!(progress.needed_entries(sink, &held).is_empty());
         assert_eq!(
             progress.entries_with_outcome(sink, DeliveryOutcome::Delivered),
             held
@@ -494,10 +524,10 @@ mod tests {
         let sink = SinkId(1);
         let dot = dot(1, 5);
         let mut progress = DeliveryProgress::default();
-        progress.record(sink, dot, DeliveryOutcome::Parked);
+        progress.record_outcome(sink, dot, DeliveryOutcome::Parked);
         progress.record_reason(sink, dot, "no");
-        progress.request_resend(sink, 9, Tally::from_iter([dot]));
-        progress.done.add(Dot { counter: 4, ..dot });
+        progress.request_resend(sink, 9, EntryNumberSet::from_iter([dot]));
+        progress.removable.add(Dot { counter: 4, ..dot });
         assert_eq!(
             codec::hex(&progress.encode().0),
             "0101010001010105050101090101010505000101010105026e6f0101010404"
@@ -514,11 +544,11 @@ mod tests {
             content,
         };
         let key = Blob(b"k"[..].into());
-        let replaces = vec![(Stamp(2), dot)];
+        let replaced_versions = vec![(Stamp(2), dot)];
         let change = LoggedChange {
             key,
             version,
-            replaces,
+            replaced_versions,
             cause: Cause::Write(OpId(8)),
             logged_ms: 3,
         };

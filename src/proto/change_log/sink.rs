@@ -14,10 +14,11 @@ use ringfort_base::id::BucketId;
 use ringfort_base::{address, text};
 use ringfort_base::{schema, units};
 
-/// The value of [`Document::to`] for a sink whose consumers pull its events.
-pub const PULL: &str = "pull";
-/// The name of the internal sink that replicates to the second site. API requests cannot use it.
-pub const SITE: &str = "~site";
+/// The value of [`Document::cursor`] for a sink whose consumers pull its events.
+pub const PULL_TARGET: &str = "pull";
+/// The name of the internal sink that replicates to a linked cluster (the second site). API
+/// requests cannot use this name.
+pub const SITE_SINK_NAME: &str = "~site";
 pub const SINKS_MAX: usize = 16;
 /// The most buckets in one sink.
 pub const BUCKETS_MAX: usize = 64;
@@ -29,7 +30,7 @@ const DEFAULT_MAX_LAG_MS: u64 = 5 * 60_000;
 const SECRET_PREFIX: &str = "whsec_";
 
 /// Returns the name of the internal bucket that holds the change log of `bucket`.
-pub fn log_bucket(bucket: BucketId) -> String {
+pub fn log_bucket_name(bucket: BucketId) -> String {
     format!("~log.{}", bucket.0)
 }
 
@@ -65,36 +66,36 @@ pub struct Document {
 /// The validated options of a [`Document`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
-    /// The target, or `None` if consumers pull.
+    /// The target: a URL or `app:NAME`. `None` if consumers pull.
     pub url: Option<String>,
     /// Whether each request carries one event instead of a batch.
-    pub single: bool,
+    pub one_event_per_request: bool,
     /// How long delivered events are retained for resending.
     pub keep_ms: u64,
     /// How long a change may wait for delivery before an alarm is raised.
-    pub behind_ms: u64,
+    pub lag_alarm_ms: u64,
 }
 
 impl Default for Definition {
     fn default() -> Self {
         Self {
             url: None,
-            single: false,
+            one_event_per_request: false,
             keep_ms: DAY_MS,
-            behind_ms: DEFAULT_MAX_LAG_MS,
+            lag_alarm_ms: DEFAULT_MAX_LAG_MS,
         }
     }
 }
 
 impl Definition {
     /// Returns the name of the app's exported function, if the target is `app:NAME`.
-    pub fn export(&self) -> Option<&str> {
-        crate::app::export_of(self.url.as_ref()?)
+    pub fn exported_function(&self) -> Option<&str> {
+        crate::app::export_name_of(self.url.as_ref()?)
     }
 
     /// Returns the target if it is an HTTP URL. Only such a sink needs a signing secret.
     pub fn http_url(&self) -> Option<&str> {
-        if self.export().is_some() {
+        if self.exported_function().is_some() {
             return None;
         }
         self.url.as_deref()
@@ -102,7 +103,7 @@ impl Definition {
 
     /// Returns the target without its path and query, which may hold a secret.
     pub fn public_target(&self) -> String {
-        let url = self.url.as_deref().unwrap_or(PULL);
+        let url = self.url.as_deref().unwrap_or(PULL_TARGET);
         address::split_origin(url)
             .map_or(url, |(origin, _)| origin)
             .to_owned()
@@ -134,15 +135,15 @@ pub struct Feed {
     pub id: SinkId,
     /// Counts the full copies of the bucket to the sink, so that a progress report from an earlier
     /// copy can be ignored.
-    pub copies: u32,
+    pub copy_count: u32,
     /// The last key that the running copy has logged, or `None` if no copy is running.
-    pub copied_to: Option<Blob>,
+    pub copy_cursor: Option<Blob>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sink {
     pub definition: Definition,
-    /// The feeds, by bucket name.
+    /// The sink's subscriptions, by bucket name.
     pub feeds: BTreeMap<String, Feed>,
     pub secret: Option<Secret>,
     pub paused: bool,
@@ -151,11 +152,12 @@ pub struct Sink {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllSinks {
     pub by_name: BTreeMap<String, Sink>,
-    /// The id that the newest feed got.
-    pub last_id: u32,
+    /// The id of the most recently created [`Feed`].
+    pub last_feed_id: u32,
 }
 
-/// Stored in the control journal: variants are appended, never reordered.
+/// A change of the sinks. Commands are stored in the Raft log, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkCommand {
     /// Creates or updates a sink. If `secret` is `None`, the stored secret stays. `paused` applies
@@ -175,17 +177,17 @@ pub enum SinkCommand {
         paused: bool,
     },
     /// Starts a full copy: sends all values of the sink's buckets again.
-    Copy {
+    StartFullCopy {
         name: String,
     },
-    /// Reports that a full copy has reached the key `to`, or has ended if `to` is `None`.
-    Copied {
+    /// Reports that a full copy has reached the key `cursor`, or has ended if `cursor` is `None`.
+    FullCopyProgress {
         feed: SinkId,
-        copies: u32,
-        to: Option<Blob>,
+        copy_count: u32,
+        cursor: Option<Blob>,
     },
     /// Like [`Self::Put`], but also sets the `Authorization` header, or removes it if `None`.
-    PutAuthorized {
+    PutWithAuthorization {
         name: String,
         buckets: Vec<String>,
         definition: Definition,
@@ -216,7 +218,7 @@ pub fn encode_secret(key: &[u8]) -> String {
 impl Document {
     /// Validates `authorization` and returns the header's value, or `None` if the field is missing
     /// or empty.
-    pub fn authorization(&self, definition: &Definition) -> Result<Option<Secret>, Refused> {
+    pub fn authorization_header(&self, definition: &Definition) -> Result<Option<Secret>, Refused> {
         let text = self
             .authorization
             .as_ref()
@@ -257,8 +259,8 @@ impl Document {
     pub fn parse(&self) -> Result<Definition, Refused> {
         let to = self.to.trim();
         let default = Definition::default();
-        let url = (to != PULL).then(|| to.to_owned());
-        let is_http = url.is_some() && crate::app::export_of(to).is_none();
+        let url = (to != PULL_TARGET).then(|| to.to_owned());
+        let is_http = url.is_some() && crate::app::export_name_of(to).is_none();
 
         if is_http
             && (to.len() > URL_BYTES_MAX
@@ -299,36 +301,37 @@ impl Document {
             return Err(invalid_field("keep", "at most 30d"));
         }
 
-        let behind_ms = parse_duration_field("behind", self.behind.as_deref(), default.behind_ms)?;
-        if behind_ms < 1000 {
+        let lag_alarm_ms =
+            parse_duration_field("behind", self.behind.as_deref(), default.lag_alarm_ms)?;
+        if lag_alarm_ms < 1000 {
             return Err(invalid_field("behind", "at least 1s"));
         }
 
         Ok(Definition {
             url,
-            single: self.single,
+            one_event_per_request: self.single,
             keep_ms,
-            behind_ms,
+            lag_alarm_ms,
         })
     }
 }
 
 impl Sink {
     /// Returns the sink as users write it, without its secrets.
-    pub fn document(&self) -> Document {
+    pub fn to_document(&self) -> Document {
         self.definition
-            .document(self.feeds.keys().cloned().collect())
+            .to_document(self.feeds.keys().cloned().collect())
     }
 }
 
 impl Definition {
     /// Reverses [`Document::parse`].
-    pub fn document(&self, buckets: Vec<String>) -> Document {
+    pub fn to_document(&self, buckets: Vec<String>) -> Document {
         let Self {
             url,
-            single,
+            one_event_per_request,
             keep_ms,
-            behind_ms,
+            lag_alarm_ms,
         } = self;
         let format_duration = |ms: u64| {
             Some(if ms == 0 {
@@ -339,10 +342,10 @@ impl Definition {
         };
         Document {
             buckets,
-            to: url.clone().unwrap_or_else(|| PULL.to_owned()),
-            single: *single,
+            to: url.clone().unwrap_or_else(|| PULL_TARGET.to_owned()),
+            single: *one_event_per_request,
             keep: format_duration(*keep_ms),
-            behind: format_duration(*behind_ms),
+            behind: format_duration(*lag_alarm_ms),
             secret: None,
             authorization: None,
         }

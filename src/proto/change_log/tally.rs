@@ -1,5 +1,5 @@
-//! A set of change log entry numbers, stored as ranges for each writer. A high-water mark would not
-//! do, because an entry with a lower number may arrive later, or never.
+//! A set of change log entry numbers, stored as ranges for each writer. A high-water mark is not
+//! enough, because an entry with a lower number may arrive later, or never.
 
 use serde::{Deserialize, Serialize};
 
@@ -29,19 +29,21 @@ impl Range {
     }
 }
 
-/// The ranges are sorted, and no two ranges of one writer touch.
+/// A set of entry numbers. Its ranges are sorted, and no two ranges of one writer overlap or are
+/// adjacent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally(Vec<Range>);
+pub struct EntryNumberSet(Vec<Range>);
 
-impl Tally {
+impl EntryNumberSet {
     /// Returns the indexes of the ranges of `actor` that overlap `first..=last`.
     fn overlapping(&self, actor: Actor, first: u64, last: u64) -> std::ops::Range<usize> {
-        let from = self
+        let start_index = self
             .0
             .partition_point(|range| (range.actor, range.last) < (actor, first));
-        from..self
-            .0
-            .partition_point(|range| (range.actor, range.first) <= (actor, last))
+        start_index
+            ..self
+                .0
+                .partition_point(|range| (range.actor, range.first) <= (actor, last))
     }
 
     pub fn contains(&self, number: Dot) -> bool {
@@ -65,11 +67,11 @@ impl Tally {
         self.add_range(Range::single(number));
     }
 
-    fn add_range(&mut self, new: Range) {
+    fn add_range(&mut self, added: Range) {
         let adjacent_indexes = self.overlapping(
-            new.actor,
-            new.first.saturating_sub(1),
-            new.last.saturating_add(1),
+            added.actor,
+            added.first.saturating_sub(1),
+            added.last.saturating_add(1),
         );
         let join = |joined: Range, range: &Range| Range {
             first: joined.first.min(range.first),
@@ -81,7 +83,7 @@ impl Tally {
             .get(adjacent_indexes.clone())
             .into_iter()
             .flatten()
-            .fold(new, join);
+            .fold(added, join);
 
         self.0.splice(adjacent_indexes, [joined]);
     }
@@ -132,7 +134,7 @@ impl Tally {
     }
 
     /// Returns the ranges whose first number satisfies `predicate`.
-    pub fn filter(&self, predicate: impl Fn(Dot) -> bool) -> Self {
+    pub fn filter_ranges(&self, predicate: impl Fn(Dot) -> bool) -> Self {
         Self(
             self.0
                 .iter()
@@ -154,7 +156,7 @@ impl Tally {
     }
 }
 
-impl FromIterator<Dot> for Tally {
+impl FromIterator<Dot> for EntryNumberSet {
     fn from_iter<I: IntoIterator<Item = Dot>>(numbers: I) -> Self {
         let mut tally = Self::default();
         for number in numbers {
@@ -168,15 +170,15 @@ impl FromIterator<Dot> for Tally {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::Tally;
+    use super::EntryNumberSet;
     use crate::kv::fixtures;
     use ringfort_base::checksum;
 
     #[test]
-    fn a_tally_behaves_as_a_set_in_any_order_of_additions_and_merges() {
+    fn the_ranges_behave_as_a_set_in_any_order_of_additions_and_merges() {
         let dot = |number: u64| fixtures::dot(number % 2, number / 2);
         for seed in 0..100_u8 {
-            let mut halves = [Tally::default(), Tally::default()];
+            let mut halves = [EntryNumberSet::default(), EntryNumberSet::default()];
             let mut expected_set = BTreeSet::new();
             for step in 0..seed {
                 let number = dot(checksum::sha256_u64(&[&[seed, step]]) % 60);
@@ -184,11 +186,11 @@ mod tests {
                 expected_set.insert(number);
             }
             let [left, right] = &halves;
-            let difference: Tally = left
+            let difference: EntryNumberSet = left
                 .iter()
                 .filter(|number| !right.contains(*number))
                 .collect();
-            let intersection: Tally = left
+            let intersection: EntryNumberSet = left
                 .iter()
                 .filter(|number| right.contains(*number))
                 .collect();
@@ -199,7 +201,7 @@ mod tests {
             );
             assert_eq!(left.count(), left.iter().count() as u64);
             let [mut merged, right] = halves;
-            let mut in_order = Tally::default();
+            let mut in_order = EntryNumberSet::default();
             merged.merge(&right);
             expected_set.iter().for_each(|number| in_order.add(*number));
             assert_eq!(

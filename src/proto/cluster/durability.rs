@@ -1,18 +1,20 @@
-//! The durability check detects a journal that has lost writes, through a restored directory, a
-//! wipe or a disk that acknowledged a sync falsely. See ADR 23.
+//! The durability check detects a journal that has lost writes, because its directory was restored
+//! or wiped, or because the disk acknowledged a sync falsely. A node has two journals: one for
+//! data, and one for the Raft log (control). See ADR 23.
 //!
-//! A journal is written in numbered commit groups, and its position is its last durable group. A
-//! node reports the positions of its journals with every ack and by gossip, so a peer knows of a
-//! group as soon as it relies on it. A starting node asks its peers before it acks, answers or
-//! votes. If a peer has recorded a higher position than the journal holds, the node has lost acked
-//! data.
+//! A journal is written in numbered batches (commit groups), and its position is the number of its
+//! last durable group. A node reports the positions of its journals with every ack and by gossip,
+//! so a peer never relies on a write without knowing its group. A starting node asks its peers
+//! before it acks, answers or votes. If a peer has recorded a higher position than the journal
+//! holds, the node has lost acked data.
 //!
 //! Invariants:
 //! - A node reports no position until the check has passed, nor while it refills lost data from its
-//!   peers. So every recorded position comes from an intact journal and an earlier run, and a
-//!   position beyond the one at which this run began proves a loss.
-//! - [`Reach::group_at_start`] does not advance across restarts until the check has passed.
-//!   Otherwise the groups that each start appends could hide the gap.
+//!   peers. So during the check, every position that a peer has recorded comes from an intact
+//!   journal and an earlier run of the process. A recorded position beyond the position at which
+//!   this run began therefore proves a loss.
+//! - [`JournalPosition::group_at_start`] does not advance across restarts until the check has
+//!   passed. Otherwise the groups that each start appends could hide the loss.
 //! - A refilled journal gets a new id. Peers replace the position of the old journal, and never
 //!   compare it with that of the new journal.
 //! - Apart from that, a recorded position never decreases.
@@ -26,7 +28,7 @@ use ringfort_base::id::NodeId;
 
 /// The durable position of a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reach {
+pub struct JournalPosition {
     /// A random id that survives restarts and changes after a loss.
     pub journal_id: u64,
     /// The last durable commit group when this run of the node began.
@@ -41,27 +43,27 @@ pub struct Reach {
 pub struct DurablePositions {
     /// The incarnation number of the reporting node, which rises with each start.
     pub incarnation: u64,
-    pub data: Option<Reach>,
-    pub control: Option<Reach>,
+    pub data: Option<JournalPosition>,
+    pub control: Option<JournalPosition>,
 }
 
 /// A reported position, and the incarnation of the node that reported it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClaimedReach {
+pub struct ReportedPosition {
     pub incarnation: u64,
-    pub reach: Reach,
+    pub position: JournalPosition,
 }
 
 /// The positions that a peer has recorded for a node's journals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Remembered {
-    pub data: Option<ClaimedReach>,
-    pub control: Option<ClaimedReach>,
+pub struct RecordedPositions {
+    pub data: Option<ReportedPosition>,
+    pub control: Option<ReportedPosition>,
 }
 
 /// Evidence of lost writes: a peer has recorded a position that the journal does not reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Gap {
+pub enum JournalGap {
     /// The journal was rolled back from commit group `from` to commit group `to`.
     RolledBack { from: u64, to: u64 },
     /// The peer has recorded a journal with a different id.
@@ -71,7 +73,7 @@ pub enum Gap {
     },
 }
 
-impl Gap {
+impl JournalGap {
     pub fn describe(self) -> String {
         match self {
             Self::RolledBack { from, to } => format!("went back from group {from} to {to}"),
@@ -82,21 +84,22 @@ impl Gap {
     }
 }
 
-/// Returns the id that a journal gets once it has regained all that was acknowledged under the id
-/// `previous`. The upper half of the new id is a hash of `previous`. The lower half is random,
-/// because a disk can be rolled back and refilled a second time.
+/// Returns the new id of a journal that has copied back from its peers all writes that it
+/// acknowledged under the id `previous`. The upper half of the new id is a hash of `previous`. The
+/// lower half is random, so that a disk that is rolled back and refilled a second time gets a
+/// different id.
 pub fn refilled_journal_id(previous: u64, random: u64) -> u64 {
     predecessor_hash(previous) << 32 | random >> 32
 }
 
-fn predecessor_hash(journal: u64) -> u64 {
-    checksum::sha256_u64(&[&journal.to_be_bytes()]) >> 32
+fn predecessor_hash(journal_id: u64) -> u64 {
+    checksum::sha256_u64(&[&journal_id.to_be_bytes()]) >> 32
 }
 
-impl Reach {
+impl JournalPosition {
     /// Compares this journal with the position that a peer recorded during an earlier run, and
     /// returns the gap if writes are missing.
-    pub fn find_gap(&self, recorded: &Self) -> Option<Gap> {
+    pub fn find_gap(&self, recorded: &Self) -> Option<JournalGap> {
         let from = recorded.last_group;
         // This journal is the refilled successor of the recorded journal, and the peer has not
         // stored a report since the refill.
@@ -104,9 +107,9 @@ impl Reach {
             return None;
         }
         if self.journal_id != recorded.journal_id {
-            return Some(Gap::DifferentJournal { from });
+            return Some(JournalGap::DifferentJournal { from });
         }
-        (from > self.group_at_start).then_some(Gap::RolledBack {
+        (from > self.group_at_start).then_some(JournalGap::RolledBack {
             from,
             to: self.group_at_start,
         })
@@ -119,9 +122,9 @@ impl Reach {
     }
 }
 
-impl ClaimedReach {
-    /// Records a report. Returns the earlier report if it contradicts the later run: the node has
-    /// then lost data without noticing.
+impl ReportedPosition {
+    /// Records a report. If a later run of the node began below a position that an earlier run
+    /// reported, the node has lost data without noticing, and the earlier report is returned.
     fn record_report(recorded: &mut Option<Self>, report: Self) -> Option<Self> {
         let Some(previous) = *recorded else {
             *recorded = Some(report);
@@ -133,23 +136,24 @@ impl ClaimedReach {
         } else {
             (previous, report)
         };
-        if earlier.incarnation < later.incarnation && earlier.reach.is_beyond_start_of(&later.reach)
+        if earlier.incarnation < later.incarnation
+            && earlier.position.is_beyond_start_of(&later.position)
         {
             // Ignore the later run's reports until a refill gives its journal a new id.
             *recorded = Some(earlier);
             return Some(earlier);
         }
 
-        let is_same_journal = earlier.reach.journal_id == later.reach.journal_id;
-        let group = if is_same_journal {
-            later.reach.last_group.max(earlier.reach.last_group)
+        let is_same_journal = earlier.position.journal_id == later.position.journal_id;
+        let last_group = if is_same_journal {
+            later.position.last_group.max(earlier.position.last_group)
         } else {
-            later.reach.last_group
+            later.position.last_group
         };
         *recorded = Some(Self {
-            reach: Reach {
-                last_group: group,
-                ..later.reach
+            position: JournalPosition {
+                last_group,
+                ..later.position
             },
             ..later
         });
@@ -159,31 +163,35 @@ impl ClaimedReach {
 
 /// The journal positions that a node has recorded for each of its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Memory(BTreeMap<NodeId, Remembered>);
+pub struct PeerPositions(BTreeMap<NodeId, RecordedPositions>);
 
-impl Memory {
+impl PeerPositions {
     /// Records a node's report. If an earlier run of the node reported a position that the later
     /// run lacks, retains that position and returns it, so that the caller can notify the node of
     /// its loss.
-    pub fn record_report(&mut self, node: NodeId, report: DurablePositions) -> Option<Remembered> {
+    pub fn record_report(
+        &mut self,
+        node: NodeId,
+        report: DurablePositions,
+    ) -> Option<RecordedPositions> {
         let recorded = self.0.entry(node).or_default();
-        let to_claim = |reach| ClaimedReach {
+        let with_incarnation = |position| ReportedPosition {
             incarnation: report.incarnation,
-            reach,
+            position,
         };
 
-        let lost_positions = Remembered {
-            data: report
-                .data
-                .and_then(|reach| ClaimedReach::record_report(&mut recorded.data, to_claim(reach))),
-            control: report.control.and_then(|reach| {
-                ClaimedReach::record_report(&mut recorded.control, to_claim(reach))
+        let lost_positions = RecordedPositions {
+            data: report.data.and_then(|position| {
+                ReportedPosition::record_report(&mut recorded.data, with_incarnation(position))
+            }),
+            control: report.control.and_then(|position| {
+                ReportedPosition::record_report(&mut recorded.control, with_incarnation(position))
             }),
         };
-        (lost_positions != Remembered::default()).then_some(lost_positions)
+        (lost_positions != RecordedPositions::default()).then_some(lost_positions)
     }
 
-    pub fn positions_of(&self, node: NodeId) -> Remembered {
+    pub fn positions_of(&self, node: NodeId) -> RecordedPositions {
         self.0.get(&node).copied().unwrap_or_default()
     }
 
@@ -207,28 +215,28 @@ pub enum JournalVerdict {
     Wait,
     /// No peer has recorded more than the journal holds.
     Intact,
-    LostWrites(Gap),
+    LostWrites(JournalGap),
 }
 
-/// Checks whether a journal holds all that this node has reported.
+/// Checks whether a journal still reaches every position that this node has reported.
 ///
 /// The node queries every peer that may have recorded a position. After the deadline, responses
 /// from a majority (counting this node) are enough, so the check never waits for a node that is
-/// gone for good. A node gossips its positions soon after each ack, so the check can overlook a
-/// loss only if the last report reached just a peer that is now gone too. Without a majority
-/// nothing is acked anyway, and an operator must intervene.
+/// gone for good. A node gossips its positions soon after each ack, so the check can miss a loss
+/// only if no peer that is still alive received the last report. Without a majority nothing is
+/// acked anyway, and an operator must intervene.
 #[derive(Debug, Clone)]
 pub struct JournalCheck {
-    reach: Reach,
+    own_position: JournalPosition,
     deadline_ms: u64,
     responded: BTreeSet<NodeId>,
-    gap: Option<Gap>,
+    gap: Option<JournalGap>,
 }
 
 impl JournalCheck {
-    pub fn new(reach: Reach, deadline_ms: u64) -> Self {
+    pub fn new(own_position: JournalPosition, deadline_ms: u64) -> Self {
         Self {
-            reach,
+            own_position,
             deadline_ms,
             responded: BTreeSet::new(),
             gap: None,
@@ -236,10 +244,10 @@ impl JournalCheck {
     }
 
     /// Records a peer's response: the position that the peer has for this journal, if any.
-    pub fn record_report(&mut self, from: NodeId, recorded: Option<&Reach>) {
+    pub fn record_report(&mut self, from: NodeId, recorded: Option<&JournalPosition>) {
         self.responded.insert(from);
         if self.gap.is_none() {
-            self.gap = recorded.and_then(|recorded| self.reach.find_gap(recorded));
+            self.gap = recorded.and_then(|recorded| self.own_position.find_gap(recorded));
         }
     }
 
@@ -253,12 +261,12 @@ impl JournalCheck {
             return JournalVerdict::LostWrites(gap);
         }
 
-        let responded = others
+        let response_count = others
             .iter()
             .filter(|node| self.responded.contains(node))
             .count();
-        let is_majority = 2 * (responded + 1) > others.len() + 1;
-        if responded == others.len() || (is_majority && now_ms >= self.deadline_ms) {
+        let is_majority = 2 * (response_count + 1) > others.len() + 1;
+        if response_count == others.len() || (is_majority && now_ms >= self.deadline_ms) {
             return JournalVerdict::Intact;
         }
         JournalVerdict::Wait
@@ -269,18 +277,18 @@ impl JournalCheck {
 /// forgotten its votes and the entries that it acked.
 ///
 /// The voter does nothing during the check. If data is missing, it first collects the terms of all
-/// other voters. Any node that it voted for or accepted entries from is among them, and had stored
-/// its own term beforehand. So this node has promised nothing above the highest of these terms. The
-/// next higher term is the *safe term*.
+/// other voters. Any node that it voted for or accepted entries from is among those voters, and had
+/// stored its own term beforehand. So this node has promised nothing above the highest of these
+/// terms. The next higher term is the *safe term*.
 ///
 /// The node then accepts entries from leaders at or above the safe term, which no forgotten promise
-/// can contradict. A leader below the safe term is sent a higher term, as by any voter that is
-/// ahead. The node neither votes nor stands for election until its last entry has at least the safe
+/// can contradict. A leader below the safe term gets a response with a higher term, as is usual in
+/// Raft. The node neither votes nor stands for election until its last entry has at least the safe
 /// term. The leader of that entry's term was elected without this node, by a majority that holds
 /// every committed entry, and the leader's own entries come after all of those.
 ///
-/// If a second of three voters is gone for good, no majority remains and an operator must
-/// intervene.
+/// If there are three voters and one of the other two is gone for good, no majority remains and an
+/// operator must intervene.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VoteGuard {
     /// The check of the journal is still running.
@@ -313,7 +321,7 @@ impl VoteGuard {
     pub fn may_accept_entries(self, term: u64) -> bool {
         match self {
             Self::Checking | Self::CollectingTerms => false,
-            Self::CatchingUp { safe_term: floor } => term >= floor,
+            Self::CatchingUp { safe_term } => term >= safe_term,
             Self::Unrestricted => true,
         }
     }
@@ -323,9 +331,7 @@ impl VoteGuard {
     #[must_use]
     pub fn after_append(self, last_term: Option<u64>) -> Self {
         match self {
-            Self::CatchingUp { safe_term: floor }
-                if last_term.is_some_and(|term| term >= floor) =>
-            {
+            Self::CatchingUp { safe_term } if last_term.is_some_and(|term| term >= safe_term) => {
                 Self::Unrestricted
             }
             Self::CatchingUp { .. }
@@ -341,7 +347,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{
-        DurablePositions, Gap, JournalCheck, JournalVerdict, Memory, Reach, Remembered, VoteGuard,
+        DurablePositions, JournalCheck, JournalGap, JournalPosition, JournalVerdict, PeerPositions,
+        RecordedPositions, VoteGuard,
     };
     use ringfort_base::id::NodeId;
 
@@ -349,17 +356,17 @@ mod tests {
     const B: NodeId = NodeId(2);
     const C: NodeId = NodeId(3);
 
-    fn reach(journal: u64, opened: u64, group: u64) -> Reach {
-        Reach {
-            journal_id: journal,
-            group_at_start: opened,
-            last_group: group,
+    fn position(journal_id: u64, group_at_start: u64, last_group: u64) -> JournalPosition {
+        JournalPosition {
+            journal_id,
+            group_at_start,
+            last_group,
         }
     }
 
-    fn durable_positions(start: u64, data: Reach) -> DurablePositions {
+    fn durable_positions(incarnation: u64, data: JournalPosition) -> DurablePositions {
         DurablePositions {
-            incarnation: start,
+            incarnation,
             data: Some(data),
             control: None,
         }
@@ -367,40 +374,54 @@ mod tests {
 
     #[test]
     fn the_highest_position_survives_restarts_and_a_new_journal_id_replaces_it() {
-        let mut memory = Memory::default();
-        for (start, opened, group, expected_group) in
+        let mut peer_positions = PeerPositions::default();
+        for (incarnation, group_at_start, last_group, expected_group) in
             [(1, 0, 5, 5), (1, 0, 3, 5), (2, 7, 8, 8), (1, 0, 6, 8)]
         {
             assert_eq!(
-                memory.record_report(A, durable_positions(start, reach(1, opened, group))),
+                peer_positions.record_report(
+                    A,
+                    durable_positions(incarnation, position(1, group_at_start, last_group))
+                ),
                 None
             );
             assert_eq!(
-                memory.positions_of(A).data.unwrap().reach.last_group,
+                peer_positions
+                    .positions_of(A)
+                    .data
+                    .unwrap()
+                    .position
+                    .last_group,
                 expected_group
             );
         }
         assert_eq!(
-            memory.record_report(A, durable_positions(2, reach(2, 1, 1))),
+            peer_positions.record_report(A, durable_positions(2, position(2, 1, 1))),
             None,
             "it merged anew what it had lost"
         );
-        assert_eq!(memory.positions_of(A).data.unwrap().reach, reach(2, 1, 1));
         assert_eq!(
-            (memory.positions_of(A).control, memory.positions_of(B)),
-            (None, Remembered::default())
+            peer_positions.positions_of(A).data.unwrap().position,
+            position(2, 1, 1)
         );
-        memory.retain(|node| node == B);
-        assert_eq!(memory.positions_of(A), Remembered::default());
+        assert_eq!(
+            (
+                peer_positions.positions_of(A).control,
+                peer_positions.positions_of(B)
+            ),
+            (None, RecordedPositions::default())
+        );
+        peer_positions.retain(|node| node == B);
+        assert_eq!(peer_positions.positions_of(A), RecordedPositions::default());
     }
 
     #[test]
-    fn a_refilled_journal_covers_only_its_predecessor() {
+    fn a_refilled_journal_shows_no_gap_only_against_its_predecessor() {
         let [first_refill, second_refill] =
             [1 << 32, 2 << 32].map(|random| super::refilled_journal_id(7, random));
         let has_gap = |own_id, recorded_id| {
-            reach(own_id, 3, 3)
-                .find_gap(&reach(recorded_id, 0, 900))
+            position(own_id, 3, 3)
+                .find_gap(&position(recorded_id, 0, 900))
                 .is_some()
         };
 
@@ -418,27 +439,31 @@ mod tests {
 
     #[test]
     fn a_run_that_began_below_a_recorded_position_is_flagged_however_far_it_advances() {
-        let mut memory = Memory::default();
-        memory.record_report(A, durable_positions(4, reach(1, 0, 812)));
-        let recorded = memory.positions_of(A);
-        for group in [641, 813, 2000] {
+        let mut peer_positions = PeerPositions::default();
+        peer_positions.record_report(A, durable_positions(4, position(1, 0, 812)));
+        let recorded = peer_positions.positions_of(A);
+        for last_group in [641, 813, 2000] {
             assert_eq!(
-                memory.record_report(A, durable_positions(5, reach(1, 640, group))),
+                peer_positions.record_report(A, durable_positions(5, position(1, 640, last_group))),
                 Some(recorded)
             );
-            assert_eq!(memory.positions_of(A), recorded, "it is still known");
+            assert_eq!(
+                peer_positions.positions_of(A),
+                recorded,
+                "it is still known"
+            );
         }
-        let control = |start, opened, group| DurablePositions {
-            incarnation: start,
+        let control = |incarnation, group_at_start, last_group| DurablePositions {
+            incarnation,
             data: None,
-            control: Some(reach(9, opened, group)),
+            control: Some(position(9, group_at_start, last_group)),
         };
-        assert_eq!(memory.record_report(B, control(4, 0, 7)), None);
-        let lost_positions = memory
+        assert_eq!(peer_positions.record_report(B, control(4, 0, 7)), None);
+        let lost_positions = peer_positions
             .record_report(
                 B,
                 DurablePositions {
-                    data: Some(reach(1, 0, 5)),
+                    data: Some(position(1, 0, 5)),
                     ..control(5, 6, 6)
                 },
             )
@@ -446,34 +471,34 @@ mod tests {
         assert_eq!(
             (
                 lost_positions.data,
-                lost_positions.control.unwrap().reach.last_group
+                lost_positions.control.unwrap().position.last_group
             ),
             (None, 7),
             "each journal for itself"
         );
-        assert_eq!(memory.positions_of(B).data.unwrap().incarnation, 5);
+        assert_eq!(peer_positions.positions_of(B).data.unwrap().incarnation, 5);
         // The report of the earlier run arrives late.
         assert_eq!(
-            memory.record_report(C, durable_positions(5, reach(1, 640, 650))),
+            peer_positions.record_report(C, durable_positions(5, position(1, 640, 650))),
             None
         );
         assert_eq!(
-            memory.record_report(C, durable_positions(4, reach(1, 0, 640))),
+            peer_positions.record_report(C, durable_positions(4, position(1, 0, 640))),
             None,
             "that much was there"
         );
-        let lost_by_late_report = memory
-            .record_report(C, durable_positions(4, reach(1, 0, 700)))
+        let lost_by_late_report = peer_positions
+            .record_report(C, durable_positions(4, position(1, 0, 700)))
             .unwrap();
         assert_eq!(
             (
                 lost_by_late_report.data.unwrap().incarnation,
-                lost_by_late_report.data.unwrap().reach.last_group
+                lost_by_late_report.data.unwrap().position.last_group
             ),
             (4, 700)
         );
         assert_eq!(
-            memory.record_report(C, durable_positions(5, reach(2, 1, 2))),
+            peer_positions.record_report(C, durable_positions(5, position(2, 1, 2))),
             None,
             "until it is made good"
         );
@@ -482,7 +507,7 @@ mod tests {
     #[test]
     fn one_peer_can_prove_a_loss_and_a_majority_suffices_only_after_the_deadline() {
         let others = BTreeSet::from([B, C]);
-        let mut check = JournalCheck::new(reach(1, 640, 640), 3000);
+        let mut check = JournalCheck::new(position(1, 640, 640), 3000);
         assert_eq!(
             check.verdict(&BTreeSet::new(), 0),
             JournalVerdict::Intact,
@@ -493,7 +518,7 @@ mod tests {
             JournalVerdict::Wait,
             "nobody has spoken"
         );
-        check.record_report(B, Some(&reach(1, 0, 640)));
+        check.record_report(B, Some(&position(1, 0, 640)));
         assert_eq!(
             (
                 check.verdict(&others, 2999),
@@ -509,18 +534,18 @@ mod tests {
             JournalVerdict::Wait,
             "two of five are no majority"
         );
-        check.record_report(C, Some(&reach(1, 0, 641)));
-        let gap = Gap::RolledBack { from: 641, to: 640 };
+        check.record_report(C, Some(&position(1, 0, 641)));
+        let gap = JournalGap::RolledBack { from: 641, to: 640 };
         assert_eq!(check.verdict(&others, 0), JournalVerdict::LostWrites(gap));
         assert_eq!(gap.describe(), "went back from group 641 to 640");
-        let mut check = JournalCheck::new(reach(1, 640, 640), 3000);
+        let mut check = JournalCheck::new(position(1, 640, 640), 3000);
         check.record_report(B, None);
         check.record_report(C, None);
         assert_eq!(check.verdict(&others, 0), JournalVerdict::Intact);
-        check.record_report(C, Some(&reach(2, 0, 3)));
+        check.record_report(C, Some(&position(2, 0, 3)));
         assert_eq!(
             check.verdict(&others, 0),
-            JournalVerdict::LostWrites(Gap::DifferentJournal { from: 3 })
+            JournalVerdict::LostWrites(JournalGap::DifferentJournal { from: 3 })
         );
     }
 

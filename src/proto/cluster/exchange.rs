@@ -1,12 +1,13 @@
 //! Anti-entropy finds and repairs the keys on which two owners of a partition differ. [`ledger`]
-//! decides whom to compare with and when. [`Compare`] runs one comparison, without I/O. Its caller
-//! limits the rate and accesses the data.
+//! decides whom to compare with and when. [`ReplicaComparison`] runs one comparison, without I/O.
+//! Its caller limits the rate and accesses the data.
 //!
 //! The owners first compare Merkle roots, of many partitions in one request. They then compare the
-//! leaves under differing roots (`merkle`), and the fingerprints of the keys in differing leaves. A
-//! difference is checked again after a pause. While the partition is being written, a key is
-//! repaired only if neither side has changed it during the pause, so writes that are still on their
-//! way are not mistaken for faults. A repair merges in both directions and never overwrites.
+//! leaves under differing roots (`merkle`), and the fingerprints (hashes of the stored objects) of
+//! the keys in differing leaves. A difference is checked again after a pause. While the partition
+//! is being written, a key is repaired only if neither side has changed it during the pause, so
+//! writes that are still on their way are not mistaken for faults. A repair merges in both
+//! directions and never overwrites.
 //!
 //! For each partition, the same owner of a pair always starts the comparison
 //! ([`starts_comparison`]), so a pair never compares a partition twice at once.
@@ -17,7 +18,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::merkle::{Difference, Scope};
+use crate::cluster::merkle::{Difference, SearchScope};
 use ringfort_base::id::{NodeId, PartitionId};
 
 pub mod heals;
@@ -31,17 +32,17 @@ mod tests;
 pub const RECHECK_DELAY_MS: u64 = 2_000;
 /// How long the other owner may take for one response.
 pub const RESPONSE_TIMEOUT_MS: u64 = 2_000;
-/// The pause between two comparisons (samples) of the Merkle leaves.
+/// The pause between two samples. A sample is one comparison of the Merkle leaves.
 pub const SAMPLE_INTERVAL_MS: u64 = 1_000;
-/// The leaves are sampled again after this many pages of fingerprints, because hinted handoff may
-/// have removed the difference meanwhile.
+/// The leaves are sampled again after this many pages of fingerprints, because hinted handoff (the
+/// delivery of writes that an owner missed) may have removed the difference meanwhile.
 const PAGES_PER_SAMPLE: u32 = 4;
 /// Once this many differing keys are held in memory, they are repaired before the search continues.
 pub const DIFFERING_KEYS_MAX: usize = 2_000;
 
-/// Whether this owner starts the comparisons of a partition with `other`.
+/// Whether `me`, rather than `other`, starts the comparisons of a partition between the two owners.
 pub fn starts_comparison(me: NodeId, other: NodeId, partition: PartitionId) -> bool {
-    // Each node of a pair starts for every second partition.
+    // The two nodes alternate by partition, so each starts half of the comparisons.
     let lower_id_starts =
         me.0.wrapping_add(other.0)
             .wrapping_add(u64::from(partition.0))
@@ -52,15 +53,15 @@ pub fn starts_comparison(me: NodeId, other: NodeId, partition: PartitionId) -> b
 
 /// A node's Merkle root of a partition, over the buckets that the other node also owns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Root {
-    pub sum: u64,
-    /// Nothing was written lately, so no write should be in flight.
-    pub settled: bool,
+pub struct MerkleRoot {
+    pub hash: u64,
+    /// Whether the partition has had no recent writes, so that no write should be in flight.
+    pub is_settled: bool,
 }
 
 /// Which differing leaves a comparison searches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub enum CompareMode {
     /// All differing leaves, because no writes are in flight.
     Settled,
     /// The leaves whose difference is the same in two samples. A write that reaches both owners
@@ -73,43 +74,44 @@ pub enum Mode {
 
 /// The fingerprints of one key on two owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pair {
+pub struct FingerprintPair {
     pub mine: Option<u64>,
     pub theirs: Option<u64>,
 }
 
-/// An action that the caller performs for a [`Compare`]. `P` is the type of the keys.
+/// An action that the caller performs for a [`ReplicaComparison`]. `P` is the type of the keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExchangeEffect<P> {
     /// Ask for the other owner's trees, and compare them with the local trees. Pass the result to
-    /// [`Compare::handle_leaves`].
+    /// [`ReplicaComparison::handle_leaves`].
     RequestLeaves {
         /// The request's number, which the response repeats.
         request_id: u64,
     },
     /// Ask for a page of fingerprints in this scope, and read the local fingerprints of the same
-    /// key range. Pass both to [`Compare::handle_digests`].
-    RequestDigests {
+    /// key range. Pass both to [`ReplicaComparison::handle_fingerprints`].
+    RequestFingerprints {
         request_id: u64,
-        scope: Scope,
-        /// `None` starts at the beginning.
+        scope: SearchScope,
+        /// The key after which the page begins, or `None` for the first page.
         after: Option<P>,
     },
     /// Read the current fingerprints of these keys on both owners, and pass them to
-    /// [`Compare::handle_recheck`].
+    /// [`ReplicaComparison::handle_recheck`].
     Recheck {
         request_id: u64,
         /// Sorted in ascending order.
         keys: Vec<P>,
     },
-    /// Fetch and merge these objects. Call [`Compare::handle_fetched`] when they are durable.
+    /// Fetch and merge these objects. Call [`ReplicaComparison::handle_fetched`] when they are
+    /// durable.
     Fetch {
         request_id: u64,
         /// Sorted in ascending order.
         keys: Vec<P>,
     },
     /// Send the current local objects that differ from the other owner's, then call
-    /// [`Compare::handle_sent`].
+    /// [`ReplicaComparison::handle_sent`].
     Send {
         request_id: u64,
         /// Each key with the other owner's fingerprint.
@@ -121,7 +123,7 @@ pub enum ExchangeEffect<P> {
 enum ComparePhase {
     Leaves,
     BetweenSamples,
-    Digests,
+    Fingerprints,
     BeforeRecheck,
     Recheck,
     Fetch,
@@ -133,39 +135,39 @@ enum ComparePhase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CompareTotals {
     /// The keys that still differed at the recheck.
-    pub differing: usize,
+    pub differing_keys: usize,
     /// Fetched objects that changed the local copy.
-    pub fetched: usize,
+    pub fetched_objects: usize,
     /// Objects that the other owner merged.
-    pub sent: usize,
+    pub sent_objects: usize,
 }
 
 /// One comparison of one partition with one other owner.
 #[derive(Debug)]
-pub struct Compare<P> {
+pub struct ReplicaComparison<P> {
     phase: ComparePhase,
     request_id: u64,
     deadline_ms: u64,
-    mode: Mode,
-    /// `None` before the first sample.
+    mode: CompareMode,
+    /// The leaves that still differ, or `None` before the first sample.
     difference: Option<Difference>,
     pages: u32,
     /// The last key whose fingerprints were compared.
     cursor: Option<P>,
-    at_end: bool,
+    is_last_page: bool,
     /// The keys that differ, and await their recheck or repair.
-    suspects: BTreeMap<P, Pair>,
+    differing_keys: BTreeMap<P, FingerprintPair>,
     totals: CompareTotals,
     is_aborted: bool,
-    effect: Option<ExchangeEffect<P>>,
+    pending_effect: Option<ExchangeEffect<P>>,
 }
 
-impl<P: Clone + Ord> Compare<P> {
+impl<P: Clone + Ord> ReplicaComparison<P> {
     #[must_use]
-    pub fn begin(mode: Mode, now_ms: u64) -> Self {
+    pub fn begin(mode: CompareMode, now_ms: u64) -> Self {
         let phase = ComparePhase::Leaves;
         let deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
-        let effect = Some(ExchangeEffect::RequestLeaves { request_id: 1 });
+        let pending_effect = Some(ExchangeEffect::RequestLeaves { request_id: 1 });
         Self {
             phase,
             request_id: 1,
@@ -174,11 +176,11 @@ impl<P: Clone + Ord> Compare<P> {
             difference: None,
             pages: 0,
             cursor: None,
-            at_end: false,
-            suspects: BTreeMap::new(),
+            is_last_page: false,
+            differing_keys: BTreeMap::new(),
             totals: CompareTotals::default(),
             is_aborted: false,
-            effect,
+            pending_effect,
         }
     }
 
@@ -186,12 +188,12 @@ impl<P: Clone + Ord> Compare<P> {
         &mut self,
         phase: ComparePhase,
         now_ms: u64,
-        effect: impl FnOnce(&Self, u64) -> ExchangeEffect<P>,
+        build_effect: impl FnOnce(&Self, u64) -> ExchangeEffect<P>,
     ) {
         self.phase = phase;
         self.request_id += 1;
         self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
-        self.effect = Some(effect(self, self.request_id));
+        self.pending_effect = Some(build_effect(self, self.request_id));
     }
 
     fn is_awaited(&self, request_id: u64, phase: ComparePhase) -> bool {
@@ -205,7 +207,7 @@ impl<P: Clone + Ord> Compare<P> {
         }
 
         match &self.difference {
-            Some(earlier) if self.mode == Mode::Busy && self.pages == 0 => {
+            Some(earlier) if self.mode == CompareMode::Busy && self.pages == 0 => {
                 sample.keep_unchanged(earlier)
             }
             Some(earlier) => sample.keep_common(earlier),
@@ -217,11 +219,11 @@ impl<P: Clone + Ord> Compare<P> {
         }
 
         let is_first_sample = self.difference.replace(sample).is_none();
-        if is_first_sample && self.mode != Mode::Settled {
+        if is_first_sample && self.mode != CompareMode::Settled {
             (self.phase, self.deadline_ms) =
                 (ComparePhase::BetweenSamples, now_ms + SAMPLE_INTERVAL_MS);
         } else {
-            self.request_digests(now_ms);
+            self.request_fingerprints(now_ms);
         }
     }
 
@@ -235,18 +237,18 @@ impl<P: Clone + Ord> Compare<P> {
         if self.pages.is_multiple_of(PAGES_PER_SAMPLE) {
             self.request_leaves(now_ms)
         } else {
-            self.request_digests(now_ms)
+            self.request_fingerprints(now_ms)
         }
     }
 
-    fn request_digests(&mut self, now_ms: u64) {
-        self.request(ComparePhase::Digests, now_ms, |this, request_id| {
-            ExchangeEffect::RequestDigests {
+    fn request_fingerprints(&mut self, now_ms: u64) {
+        self.request(ComparePhase::Fingerprints, now_ms, |this, request_id| {
+            ExchangeEffect::RequestFingerprints {
                 request_id,
                 scope: this
                     .difference
                     .as_ref()
-                    .map(Difference::scope)
+                    .map(Difference::search_scope)
                     .unwrap_or_default(),
                 after: this.cursor.clone(),
             }
@@ -255,7 +257,7 @@ impl<P: Clone + Ord> Compare<P> {
 
     /// Handles both owners' fingerprints from the requested key up to `last_key`, which is `None`
     /// at the end of the partition.
-    pub fn handle_digests(
+    pub fn handle_fingerprints(
         &mut self,
         request_id: u64,
         mine: impl IntoIterator<Item = (P, u64)>,
@@ -263,14 +265,14 @@ impl<P: Clone + Ord> Compare<P> {
         last_key: Option<P>,
         now_ms: u64,
     ) {
-        if !self.is_awaited(request_id, ComparePhase::Digests) {
+        if !self.is_awaited(request_id, ComparePhase::Fingerprints) {
             return;
         }
 
-        let mut page: BTreeMap<P, Pair> = mine
+        let mut page: BTreeMap<P, FingerprintPair> = mine
             .into_iter()
             .map(|(key, mine)| {
-                let pair = Pair {
+                let pair = FingerprintPair {
                     mine: Some(mine),
                     theirs: None,
                 };
@@ -279,25 +281,25 @@ impl<P: Clone + Ord> Compare<P> {
             .collect();
         for (key, theirs) in theirs {
             page.entry(key)
-                .or_insert(Pair {
+                .or_insert(FingerprintPair {
                     mine: None,
                     theirs: None,
                 })
                 .theirs = Some(theirs);
         }
-        self.suspects.extend(
+        self.differing_keys.extend(
             page.into_iter()
                 .filter(|(_, pair)| pair.mine != pair.theirs),
         );
 
         self.pages += 1;
-        self.at_end = last_key.is_none();
+        self.is_last_page = last_key.is_none();
         self.cursor = last_key.or(self.cursor.take());
 
-        if !self.at_end && self.suspects.len() < DIFFERING_KEYS_MAX {
+        if !self.is_last_page && self.differing_keys.len() < DIFFERING_KEYS_MAX {
             return self.request_next_page(now_ms);
         }
-        if self.suspects.is_empty() {
+        if self.differing_keys.is_empty() {
             return self.continue_search(now_ms);
         }
         (self.phase, self.deadline_ms) = (ComparePhase::BeforeRecheck, now_ms + RECHECK_DELAY_MS);
@@ -307,7 +309,7 @@ impl<P: Clone + Ord> Compare<P> {
     pub fn handle_recheck(
         &mut self,
         request_id: u64,
-        fingerprints: &BTreeMap<P, Pair>,
+        fingerprints: &BTreeMap<P, FingerprintPair>,
         now_ms: u64,
     ) {
         if !self.is_awaited(request_id, ComparePhase::Recheck) {
@@ -316,25 +318,25 @@ impl<P: Clone + Ord> Compare<P> {
 
         // If one side has changed, that write may still be on its way to the other side, so the key
         // is skipped. In a partition without recent writes, the change is usually a repair by a
-        // third owner. No one forwards such a repair, so the key is still repaired here.
-        let is_settled = self.mode == Mode::Settled;
-        self.suspects.retain(|key, pair| {
+        // third owner. No node forwards such a repair, so the key is still repaired here.
+        let is_settled = self.mode == CompareMode::Settled;
+        self.differing_keys.retain(|key, pair| {
             let Some(current) = fingerprints.get(key) else {
                 return false;
             };
             let is_unchanged = std::mem::replace(pair, *current) == *current;
             is_unchanged || (is_settled && current.mine != current.theirs)
         });
-        self.totals.differing += self.suspects.len();
+        self.totals.differing_keys += self.differing_keys.len();
 
         let keys: Vec<P> = self
-            .suspects
+            .differing_keys
             .iter()
             .filter(|(_, pair)| pair.theirs.is_some())
             .map(|(key, _)| key.clone())
             .collect();
         if keys.is_empty() {
-            self.send(now_ms);
+            self.send_differing_objects(now_ms);
         } else {
             self.request(ComparePhase::Fetch, now_ms, |_, request_id| {
                 ExchangeEffect::Fetch { request_id, keys }
@@ -346,14 +348,14 @@ impl<P: Clone + Ord> Compare<P> {
     /// changed the local copy.
     pub fn handle_fetched(&mut self, request_id: u64, changed_count: usize, now_ms: u64) {
         if self.is_awaited(request_id, ComparePhase::Fetch) {
-            self.totals.fetched += changed_count;
-            self.send(now_ms);
+            self.totals.fetched_objects += changed_count;
+            self.send_differing_objects(now_ms);
         }
     }
 
-    fn send(&mut self, now_ms: u64) {
+    fn send_differing_objects(&mut self, now_ms: u64) {
         let keys: Vec<_> = self
-            .suspects
+            .differing_keys
             .iter()
             .filter(|(_, pair)| pair.mine.is_some())
             .map(|(key, pair)| (key.clone(), pair.theirs))
@@ -370,14 +372,14 @@ impl<P: Clone + Ord> Compare<P> {
     /// Records that the other owner has merged `count` objects.
     pub fn handle_sent(&mut self, request_id: u64, count: usize, now_ms: u64) {
         if self.is_awaited(request_id, ComparePhase::Send) {
-            self.totals.sent += count;
+            self.totals.sent_objects += count;
             self.continue_search(now_ms);
         }
     }
 
     fn continue_search(&mut self, now_ms: u64) {
-        self.suspects.clear();
-        if self.at_end {
+        self.differing_keys.clear();
+        if self.is_last_page {
             self.phase = ComparePhase::End
         } else {
             self.request_next_page(now_ms)
@@ -398,12 +400,12 @@ impl<P: Clone + Ord> Compare<P> {
     }
 
     fn abort(&mut self) {
-        (self.phase, self.is_aborted, self.effect) = (ComparePhase::End, true, None);
-        self.suspects.clear();
+        (self.phase, self.is_aborted, self.pending_effect) = (ComparePhase::End, true, None);
+        self.differing_keys.clear();
     }
 
     pub fn poll_effect(&mut self) -> Option<ExchangeEffect<P>> {
-        self.effect.take()
+        self.pending_effect.take()
     }
 
     pub fn poll_timeout(&self) -> u64 {
@@ -417,7 +419,7 @@ impl<P: Clone + Ord> Compare<P> {
 
         match self.phase {
             ComparePhase::BeforeRecheck => {
-                let keys = self.suspects.keys().cloned().collect();
+                let keys = self.differing_keys.keys().cloned().collect();
                 self.request(ComparePhase::Recheck, now_ms, |_, request_id| {
                     ExchangeEffect::Recheck { request_id, keys }
                 });
@@ -425,7 +427,7 @@ impl<P: Clone + Ord> Compare<P> {
             ComparePhase::BetweenSamples => self.request_leaves(now_ms),
             ComparePhase::End => {}
             ComparePhase::Leaves
-            | ComparePhase::Digests
+            | ComparePhase::Fingerprints
             | ComparePhase::Recheck
             | ComparePhase::Fetch
             | ComparePhase::Send => self.abort(),
@@ -433,12 +435,12 @@ impl<P: Clone + Ord> Compare<P> {
     }
 
     /// The keys found to differ so far, in order.
-    pub fn suspects(&self) -> impl Iterator<Item = (&P, &Pair)> {
-        self.suspects.iter()
+    pub fn differing_keys(&self) -> impl Iterator<Item = (&P, &FingerprintPair)> {
+        self.differing_keys.iter()
     }
 
     /// Returns how many pages of fingerprints have been compared so far.
-    pub fn pages(&self) -> u32 {
+    pub fn pages_compared(&self) -> u32 {
         self.pages
     }
 

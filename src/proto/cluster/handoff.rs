@@ -2,10 +2,10 @@
 //! from which old owner (source), until enough sources are merged. The `ring` module defines how
 //! many are enough. The caller limits the rate and accesses the data.
 //!
-//! The first source sends all its objects. The others send digests and then only the objects that
-//! differ, so the data crosses the network once. That also holds if the first source fails midway,
-//! or if a new phase of the ownership change restarts the pull. Arriving objects are merged and
-//! never overwrite, because writes continue meanwhile.
+//! The first source sends all its objects. The other sources send digests (hashes of their objects)
+//! and then only the objects that differ, so the data crosses the network once. That also holds if
+//! the first source fails midway, or if a new phase of the ownership change restarts the copy (a
+//! [`Pull`]). Arriving objects are merged and never overwrite, because writes continue meanwhile.
 //!
 //! A source counts as merged once all its objects are durable here. A node that dies before that
 //! starts again.
@@ -17,18 +17,19 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::id::NodeId;
 
 /// The pause after every source has refused or timed out.
-pub const RETRY_MS: u64 = 500;
+pub const RETRY_PAUSE_MS: u64 = 500;
 /// How long a source may take for one page.
 pub const PAGE_TIMEOUT_MS: u64 = 2_000;
 
 /// How much of a partition a node holds before it pulls the partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LocalCopy {
-    /// Too little data for a comparison of digests to pay off.
+    /// So little data that comparing digests would not save any transfer.
     Nothing,
     /// Data from an earlier pull or an earlier ownership.
     Partial,
-    /// The node is a source itself. It counts as merged, and needs only what differs on the others.
+    /// The node is itself a source. It counts as merged, and needs only the objects that differ on
+    /// the other sources.
     Complete,
 }
 
@@ -58,7 +59,7 @@ pub enum PullEffect<P> {
     },
     /// All data of this source is merged and durable. Ask `ring` whether enough sources are merged,
     /// then either stop or call [`Pull::start_next_source`].
-    Merged { from: NodeId },
+    SourceMerged { from: NodeId },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,11 +72,11 @@ enum CopyPhase {
 
 /// The progress of the copy from one source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Copying<P> {
-    from: NodeId,
-    step: CopyPhase,
-    after: Option<P>,
-    /// No keys follow `after`.
+struct SourceCopy<P> {
+    source: NodeId,
+    phase: CopyPhase,
+    last_key: Option<P>,
+    /// Whether the source has sent its last page.
     at_end: bool,
     /// The deadline of the request in flight.
     deadline_ms: Option<u64>,
@@ -83,20 +84,20 @@ struct Copying<P> {
     unsynced_objects: usize,
 }
 
-/// Copies one partition to this node, in one epoch.
+/// Copies one partition to this node, within one epoch (version of the partition's ownership).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pull<P> {
     sources: Vec<NodeId>,
-    merged: BTreeSet<NodeId>,
+    merged_sources: BTreeSet<NodeId>,
     /// Much of the partition is already here, so the pull asks for digests.
     has_local_data: bool,
     /// For each source, the key up to which its data is durable here. A failed copy resumes there.
-    /// That is safe because the source adopted the new epoch (ownership version) before its first
-    /// page, so any write that it took later also went to the other owners.
+    /// That is safe because the source adopted the new epoch before it sent its first page, so any
+    /// write that it accepted later also went to the other owners.
     cursors: BTreeMap<NodeId, P>,
     /// The index of the next source to try, modulo the number of sources.
     next_source_index: usize,
-    copying: Option<Copying<P>>,
+    current_copy: Option<SourceCopy<P>>,
     paused_until_ms: u64,
     /// The number of the last request. Only its response counts.
     current_request_id: u64,
@@ -106,22 +107,22 @@ pub struct Pull<P> {
 
 impl<P: Clone> Pull<P> {
     /// Creates an idle pull. `sources` is in order of preference.
-    pub fn new(me: NodeId, sources: Vec<NodeId>, local: LocalCopy) -> Self {
-        let merged = if local == LocalCopy::Complete {
+    pub fn new(me: NodeId, sources: Vec<NodeId>, local_copy: LocalCopy) -> Self {
+        let merged_sources = if local_copy == LocalCopy::Complete {
             BTreeSet::from([me])
         } else {
             BTreeSet::new()
         };
-        let has_local_data = local != LocalCopy::Nothing;
+        let has_local_data = local_copy != LocalCopy::Nothing;
         let sources = sources.into_iter().filter(|source| *source != me).collect();
         let cursors = BTreeMap::new();
         Self {
             sources,
-            merged,
+            merged_sources,
             has_local_data,
             cursors,
             next_source_index: 0,
-            copying: None,
+            current_copy: None,
             paused_until_ms: 0,
             current_request_id: 0,
             pending_effect: None,
@@ -138,13 +139,14 @@ impl<P: Clone> Pull<P> {
         }
     }
 
-    pub fn merged(&self) -> &BTreeSet<NodeId> {
-        &self.merged
+    pub fn merged_sources(&self) -> &BTreeSet<NodeId> {
+        &self.merged_sources
     }
 
-    /// Starts on the next source, after a pause if all were tried.
+    /// Starts to copy from the next source that is not merged yet. Does nothing during a copy or a
+    /// pause, and starts a pause if all sources are merged.
     pub fn start_next_source(&mut self, now_ms: u64) {
-        if self.copying.is_some() || now_ms < self.paused_until_ms {
+        if self.current_copy.is_some() || now_ms < self.paused_until_ms {
             return;
         }
 
@@ -153,18 +155,18 @@ impl<P: Clone> Pull<P> {
             let source = self.sources.get(self.next_source_index % count).copied();
             self.next_source_index += 1;
             if let Some(from) = source
-                && !self.merged.contains(&from)
+                && !self.merged_sources.contains(&from)
             {
-                let step = if self.has_local_data {
+                let phase = if self.has_local_data {
                     CopyPhase::Digests
                 } else {
                     CopyPhase::Objects
                 };
-                let after = self.cursors.get(&from).cloned();
-                self.copying = Some(Copying {
-                    from,
-                    step,
-                    after,
+                let last_key = self.cursors.get(&from).cloned();
+                self.current_copy = Some(SourceCopy {
+                    source: from,
+                    phase,
+                    last_key,
                     at_end: false,
                     deadline_ms: None,
                     unsynced_objects: 0,
@@ -174,28 +176,28 @@ impl<P: Clone> Pull<P> {
             }
         }
 
-        self.paused_until_ms = now_ms + RETRY_MS;
+        self.paused_until_ms = now_ms + RETRY_PAUSE_MS;
     }
 
     fn request_page(&mut self, now_ms: u64) {
-        let Some(copying) = &mut self.copying else {
+        let Some(copying) = &mut self.current_copy else {
             return;
         };
 
         self.current_request_id += 1;
-        let from = copying.from;
-        let after = copying.after.clone();
+        let from = copying.source;
+        let after = copying.last_key.clone();
         let request_id = self.current_request_id;
         copying.deadline_ms = Some(now_ms + PAGE_TIMEOUT_MS);
 
-        self.pending_effect = Some(match copying.step {
+        self.pending_effect = Some(match copying.phase {
             CopyPhase::Objects => PullEffect::RequestObjects {
                 from,
                 request_id,
                 after,
             },
             CopyPhase::Digests | CopyPhase::DifferingObjects => {
-                copying.step = CopyPhase::Digests;
+                copying.phase = CopyPhase::Digests;
                 PullEffect::RequestDigests {
                     from,
                     request_id,
@@ -220,13 +222,13 @@ impl<P: Clone> Pull<P> {
         if request_id != self.current_request_id {
             return;
         }
-        let Some(copying) = &mut self.copying else {
+        let Some(copying) = &mut self.current_copy else {
             return;
         };
 
-        match copying.step {
+        match copying.phase {
             CopyPhase::Objects => {
-                copying.after = last_key.or(copying.after.take());
+                copying.last_key = last_key.or(copying.last_key.take());
                 copying.at_end = !has_more;
             }
             CopyPhase::DifferingObjects => {}
@@ -239,11 +241,11 @@ impl<P: Clone> Pull<P> {
         self.advance(now_ms);
     }
 
-    /// Handles a page of digests that ends at `last_key`. `differing` must list every key of the
-    /// page unless a matching local object is both durable and the key's newest. Both conditions
-    /// matter. An object that is being removed stays durable for a moment. An object that is not
-    /// durable could be lost after the partition is marked as synced, because that mark is in a
-    /// separate file.
+    /// Handles a page of digests that ends at `last_key`. A key may be left out of `differing` only
+    /// if a local object with the same digest is both durable and the key's newest state. It must
+    /// be the newest, because an object that is being removed stays durable for a moment. It must
+    /// be durable, because a crash could otherwise lose it after the partition has been recorded as
+    /// synced in a separate file.
     pub fn handle_digests(
         &mut self,
         request_id: u64,
@@ -255,23 +257,23 @@ impl<P: Clone> Pull<P> {
         if request_id != self.current_request_id {
             return;
         }
-        let Some(copying) = &mut self.copying else {
+        let Some(copying) = &mut self.current_copy else {
             return;
         };
-        if copying.step != CopyPhase::Digests {
+        if copying.phase != CopyPhase::Digests {
             return;
         }
 
-        copying.after = last_key.or(copying.after.take());
+        copying.last_key = last_key.or(copying.last_key.take());
         copying.at_end = !has_more;
         if differing.is_empty() {
             copying.deadline_ms = None;
             self.advance(now_ms);
         } else {
-            copying.step = CopyPhase::DifferingObjects;
+            copying.phase = CopyPhase::DifferingObjects;
             copying.deadline_ms = Some(now_ms + PAGE_TIMEOUT_MS);
             self.current_request_id += 1;
-            let from = copying.from;
+            let from = copying.source;
             let request_id = self.current_request_id;
             self.pending_effect = Some(PullEffect::RequestDiffering {
                 from,
@@ -286,7 +288,7 @@ impl<P: Clone> Pull<P> {
         if request_id != self.current_request_id {
             return;
         }
-        if let Some(copying) = &mut self.copying {
+        if let Some(copying) = &mut self.current_copy {
             copying.unsynced_objects = copying.unsynced_objects.saturating_sub(1);
         }
         self.advance(now_ms);
@@ -294,7 +296,7 @@ impl<P: Clone> Pull<P> {
 
     /// Once nothing is in flight or being stored, asks for the next page or finishes the source.
     fn advance(&mut self, now_ms: u64) {
-        let Some(copying) = &mut self.copying else {
+        let Some(copying) = &mut self.current_copy else {
             return;
         };
         if copying.deadline_ms.is_some() || copying.unsynced_objects > 0 {
@@ -302,23 +304,23 @@ impl<P: Clone> Pull<P> {
         }
 
         if !copying.at_end {
-            if let Some(after) = &copying.after {
-                self.cursors.insert(copying.from, after.clone());
+            if let Some(after) = &copying.last_key {
+                self.cursors.insert(copying.source, after.clone());
             }
             self.request_page(now_ms);
             return;
         }
-        let from = copying.from;
-        self.merged.insert(from);
+        let from = copying.source;
+        self.merged_sources.insert(from);
         self.has_local_data = true;
-        self.copying = None;
-        self.pending_effect = Some(PullEffect::Merged { from });
+        self.current_copy = None;
+        self.pending_effect = Some(PullEffect::SourceMerged { from });
     }
 
     /// Moves on to the next source, because the current source has not adopted the epoch, is not
     /// synced itself or is unreachable.
     pub fn handle_refusal(&mut self, request_id: u64, now_ms: u64) {
-        if self.copying.is_some() && request_id == self.current_request_id {
+        if self.current_copy.is_some() && request_id == self.current_request_id {
             self.abandon_source(now_ms);
         }
     }
@@ -326,7 +328,7 @@ impl<P: Clone> Pull<P> {
     fn abandon_source(&mut self, now_ms: u64) {
         // Objects of this source that are still being stored must not count for the next source.
         self.current_request_id += 1;
-        self.copying = None;
+        self.current_copy = None;
 
         // Pause after a full round: the sources may need time to adopt the epoch, or may be down.
         // Merged sources are skipped and do not end a round.
@@ -336,10 +338,10 @@ impl<P: Clone> Pull<P> {
                 .sources
                 .iter()
                 .skip(tried_count)
-                .all(|source| self.merged.contains(source));
+                .all(|source| self.merged_sources.contains(source));
         if is_round_over {
             self.next_source_index = 0;
-            self.paused_until_ms = now_ms + RETRY_MS;
+            self.paused_until_ms = now_ms + RETRY_PAUSE_MS;
         }
         self.start_next_source(now_ms);
     }
@@ -349,12 +351,12 @@ impl<P: Clone> Pull<P> {
     }
 
     pub fn poll_timeout(&self) -> u64 {
-        match &self.copying {
+        match &self.current_copy {
             // No request is in flight, and writes to the local disk have no timeout.
-            Some(Copying {
+            Some(SourceCopy {
                 deadline_ms: None, ..
             }) => u64::MAX,
-            Some(Copying {
+            Some(SourceCopy {
                 deadline_ms: Some(deadline_ms),
                 ..
             }) => *deadline_ms,
@@ -363,7 +365,7 @@ impl<P: Clone> Pull<P> {
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        match &self.copying {
+        match &self.current_copy {
             Some(copying)
                 if copying
                     .deadline_ms
@@ -379,7 +381,7 @@ impl<P: Clone> Pull<P> {
 
 #[cfg(test)]
 mod tests {
-    use super::{LocalCopy, PAGE_TIMEOUT_MS, Pull, PullEffect, RETRY_MS};
+    use super::{LocalCopy, PAGE_TIMEOUT_MS, Pull, PullEffect, RETRY_PAUSE_MS};
     use ringfort_base::id::NodeId;
 
     const ME: NodeId = NodeId(9);
@@ -421,7 +423,10 @@ mod tests {
         pull.handle_stored(1, 3);
         assert_eq!(pull.poll_effect(), Some(request_objects(A, 2, Some(7))));
         pull.handle_objects(2, 0, None, false, 4);
-        assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: A }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(PullEffect::SourceMerged { from: A })
+        );
         pull.start_next_source(5);
         assert_eq!(pull.poll_effect(), Some(request_digests(B, 3, None)));
         pull.handle_digests(3, vec![3, 5], Some(6), true, 6);
@@ -434,8 +439,11 @@ mod tests {
         pull.handle_stored(4, 9);
         assert_eq!(pull.poll_effect(), Some(request_digests(B, 5, Some(6))));
         pull.handle_digests(5, vec![], None, false, 10);
-        assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: B }));
-        assert_eq!(pull.merged().iter().collect::<Vec<_>>(), [&A, &B]);
+        assert_eq!(
+            pull.poll_effect(),
+            Some(PullEffect::SourceMerged { from: B })
+        );
+        assert_eq!(pull.merged_sources().iter().collect::<Vec<_>>(), [&A, &B]);
     }
 
     #[test]
@@ -447,10 +455,10 @@ mod tests {
         assert_eq!(pull.poll_effect(), Some(request_objects(B, 3, None)));
         pull.handle_timeout(1 + PAGE_TIMEOUT_MS);
         assert_eq!(pull.poll_effect(), None);
-        assert_eq!(pull.poll_timeout(), 1 + PAGE_TIMEOUT_MS + RETRY_MS);
+        assert_eq!(pull.poll_timeout(), 1 + PAGE_TIMEOUT_MS + RETRY_PAUSE_MS);
         pull.handle_objects(3, 1, Some(1), false, 2 + PAGE_TIMEOUT_MS);
         assert_eq!(pull.poll_effect(), None, "it was given up");
-        pull.handle_timeout(1 + PAGE_TIMEOUT_MS + RETRY_MS);
+        pull.handle_timeout(1 + PAGE_TIMEOUT_MS + RETRY_PAUSE_MS);
         assert_eq!(pull.poll_effect(), Some(request_objects(A, 5, None)));
     }
 
@@ -468,7 +476,10 @@ mod tests {
         pull.handle_stored(1, 4);
         assert_eq!(pull.poll_effect(), None, "that was the first source's");
         pull.handle_stored(4, 5);
-        assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: B }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(PullEffect::SourceMerged { from: B })
+        );
     }
 
     #[test]
@@ -480,7 +491,10 @@ mod tests {
         let mut next_pull = Pull::<u8>::new(ME, vec![A, B], pull.local_copy());
         next_pull.start_next_source(2);
         assert_eq!(next_pull.poll_effect(), Some(request_digests(A, 1, None)));
-        assert!(next_pull.merged().is_empty(), "nothing of it counts");
+        assert!(
+            next_pull.merged_sources().is_empty(),
+            "nothing of it counts"
+        );
     }
 
     #[test]
@@ -491,18 +505,21 @@ mod tests {
         pull.handle_refusal(1, 0);
         assert_eq!(pull.poll_effect(), Some(request_objects(B, 3, None)));
         pull.handle_objects(3, 0, None, false, 0);
-        assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: B }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(PullEffect::SourceMerged { from: B })
+        );
         pull.start_next_source(0);
         assert_eq!(pull.poll_effect(), Some(request_digests(A, 4, None)));
         for round in 0..3 {
-            let now_ms = round * RETRY_MS;
+            let now_ms = round * RETRY_PAUSE_MS;
             pull.handle_refusal(4 + 2 * round, now_ms);
             assert_eq!(
                 (pull.poll_effect(), pull.poll_timeout()),
-                (None, now_ms + RETRY_MS),
+                (None, now_ms + RETRY_PAUSE_MS),
                 "round {round}"
             );
-            pull.handle_timeout(now_ms + RETRY_MS);
+            pull.handle_timeout(now_ms + RETRY_PAUSE_MS);
             let request_id = 6 + 2 * round;
             assert_eq!(
                 pull.poll_effect(),
@@ -522,22 +539,25 @@ mod tests {
         pull.handle_objects(2, 2, Some(9), true, 0);
         pull.handle_stored(2, 0);
         pull.handle_refusal(2, 0);
-        pull.handle_timeout(RETRY_MS);
+        pull.handle_timeout(RETRY_PAUSE_MS);
         let request = pull.poll_effect();
         assert_eq!(
             request,
             Some(request_digests(A, 4, Some(7))),
             "of the second page one is not"
         );
-        pull.handle_digests(4, vec![8], Some(9), true, RETRY_MS);
+        pull.handle_digests(4, vec![8], Some(9), true, RETRY_PAUSE_MS);
         let _request = pull.poll_effect();
-        pull.handle_refusal(5, RETRY_MS);
-        pull.handle_timeout(2 * RETRY_MS);
+        pull.handle_refusal(5, RETRY_PAUSE_MS);
+        pull.handle_timeout(2 * RETRY_PAUSE_MS);
         assert_eq!(pull.poll_effect(), Some(request_digests(A, 7, Some(7))));
-        pull.handle_digests(7, vec![], Some(9), true, 2 * RETRY_MS);
+        pull.handle_digests(7, vec![], Some(9), true, 2 * RETRY_PAUSE_MS);
         assert_eq!(pull.poll_effect(), Some(request_digests(A, 8, Some(9))));
-        pull.handle_digests(8, vec![], None, false, 2 * RETRY_MS);
-        assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: A }));
+        pull.handle_digests(8, vec![], None, false, 2 * RETRY_PAUSE_MS);
+        assert_eq!(
+            pull.poll_effect(),
+            Some(PullEffect::SourceMerged { from: A })
+        );
     }
 
     #[test]

@@ -6,9 +6,9 @@
 //! body (postcard): SHA-256 of the CA's certificate (32), secret (32), expiry in wall milliseconds, addresses
 //! ```
 //!
-//! The length distinguishes a truncated token from an altered one. The cluster checks the expiry.
-//! The joining machine's check is only a hint, because its clock may be wrong. The cluster stores
-//! only the SHA-256 of the secret.
+//! The length field distinguishes a truncated token from an altered token. The cluster checks the
+//! expiry. The joining machine's check is only a hint, because its clock may be wrong. The cluster
+//! stores only the SHA-256 of the secret.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec};
 
 /// Makes a token recognizable to people and to secret scanners.
-pub const PREFIX: &str = "ringfort-join-";
+pub const JOIN_TOKEN_PREFIX: &str = "ringfort-join-";
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 3;
 const CRC_BYTES: usize = 4;
@@ -28,7 +28,7 @@ pub struct JoinToken {
     /// `host:port` of some nodes of the cluster.
     pub seeds: Vec<String>,
     /// SHA-256 of the cluster's CA certificate (DER), which the answering node must present.
-    pub authority: [u8; 32],
+    pub authority_hash: [u8; 32],
     pub secret: Redacted<[u8; 32]>,
     /// When the token expires, by the cluster's wall clock.
     pub expires_ms: u64,
@@ -36,7 +36,7 @@ pub struct JoinToken {
 
 /// Why a text is not a valid join token. These errors are found before any node is contacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum BadToken {
+pub enum JoinTokenError {
     #[error(
         "this is no join token: it does not begin with `ringfort-join-`; copy the whole line of `ringfort invite`"
     )]
@@ -78,16 +78,16 @@ impl JoinToken {
     pub fn reveal(&self) -> String {
         let Self {
             seeds,
-            authority,
+            authority_hash,
             secret,
             expires_ms,
         } = self;
-        let authority = *authority;
+        let authority_hash = *authority_hash;
         let secret = *secret.reveal();
         let expires_ms = *expires_ms;
         let seeds = seeds.clone();
         let body = Body {
-            authority,
+            authority: authority_hash,
             secret,
             expires_ms,
             seeds,
@@ -99,32 +99,34 @@ impl JoinToken {
             unreachable!("a token must be representable: {error}")
         });
 
-        // A body whose length does not fit makes the token too long for the parser anyway.
+        // If the length overflows 16 bits, the parser rejects the token as too long anyway.
         let len = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
         let bytes = [&[VERSION][..], &len, &body].concat();
         let crc = checksum::crc32c(&[&bytes]).to_le_bytes();
         format!(
-            "{PREFIX}{}",
+            "{JOIN_TOKEN_PREFIX}{}",
             codec::base64url(&[bytes, crc.to_vec()].concat())
         )
     }
 
     /// Parses a token. It ignores white space, which a mail program may have inserted.
-    pub fn parse(text: &str) -> Result<Self, BadToken> {
+    pub fn parse(text: &str) -> Result<Self, JoinTokenError> {
         let text: String = text
             .chars()
             .filter(|c| !c.is_ascii_whitespace())
             .take(JOIN_TOKEN_CHARS_MAX + 1)
             .collect();
-        let encoded = text.strip_prefix(PREFIX).ok_or(BadToken::WrongPrefix)?;
+        let encoded = text
+            .strip_prefix(JOIN_TOKEN_PREFIX)
+            .ok_or(JoinTokenError::WrongPrefix)?;
         if text.len() > JOIN_TOKEN_CHARS_MAX {
-            return Err(BadToken::TooLong);
+            return Err(JoinTokenError::TooLong);
         }
         if !encoded
             .bytes()
             .all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_'))
         {
-            return Err(BadToken::Corrupted);
+            return Err(JoinTokenError::Corrupted);
         }
         // Decode only whole groups of four characters first, so that the header of a truncated
         // token can still be read.
@@ -132,34 +134,34 @@ impl JoinToken {
         let decoded_prefix = encoded
             .get(..aligned_len)
             .and_then(codec::from_base64url)
-            .ok_or(BadToken::Corrupted)?;
+            .ok_or(JoinTokenError::Corrupted)?;
         let Some(&[version, low, high]) = decoded_prefix.first_chunk::<HEADER_BYTES>() else {
-            return Err(BadToken::Truncated);
+            return Err(JoinTokenError::Truncated);
         };
         if version != VERSION {
-            return Err(BadToken::Version { found: version });
+            return Err(JoinTokenError::Version { found: version });
         }
 
         let expected_len = HEADER_BYTES + usize::from(u16::from_le_bytes([low, high])) + CRC_BYTES;
         // Each base64 character holds six bits.
         if encoded.len() < (expected_len * 4).div_ceil(3) {
-            return Err(BadToken::Truncated);
+            return Err(JoinTokenError::Truncated);
         }
 
-        let bytes = codec::from_base64url(encoded).ok_or(BadToken::Corrupted)?;
+        let bytes = codec::from_base64url(encoded).ok_or(JoinTokenError::Corrupted)?;
         let (checksummed, crc) = bytes
             .split_last_chunk::<CRC_BYTES>()
-            .ok_or(BadToken::Truncated)?;
+            .ok_or(JoinTokenError::Truncated)?;
         if bytes.len() != expected_len
             || checksum::crc32c(&[checksummed]) != u32::from_le_bytes(*crc)
         {
-            return Err(BadToken::Corrupted);
+            return Err(JoinTokenError::Corrupted);
         }
 
         let body = checksummed.get(HEADER_BYTES..).unwrap_or_default();
         let Ok((
             Body {
-                authority,
+                authority: authority_hash,
                 secret,
                 expires_ms,
                 seeds,
@@ -167,22 +169,22 @@ impl JoinToken {
             [],
         )) = postcard::take_from_bytes(body)
         else {
-            return Err(BadToken::Corrupted);
+            return Err(JoinTokenError::Corrupted);
         };
 
-        if authority == [0; 32] {
-            return Err(BadToken::NoAuthority);
+        if authority_hash == [0; 32] {
+            return Err(JoinTokenError::NoAuthority);
         }
         if seeds.is_empty()
             || seeds.len() > NODE_ADDRESSES_MAX
             || !seeds.iter().all(|seed| is_address(seed))
         {
-            return Err(BadToken::NoSeeds);
+            return Err(JoinTokenError::NoSeeds);
         }
 
         Ok(Self {
             seeds,
-            authority,
+            authority_hash,
             secret: Redacted::new(secret),
             expires_ms,
         })
@@ -201,21 +203,21 @@ impl JoinToken {
 
 #[cfg(test)]
 mod tests {
-    use crate::cluster::invite::{BadToken, JoinToken};
+    use crate::cluster::invite::{JoinToken, JoinTokenError};
     use ringfort_base::redact::Redacted;
     use ringfort_base::{checksum, codec};
 
     fn token() -> JoinToken {
         JoinToken {
             seeds: vec!["10.0.0.1:7400".into(), "[fd00::1]:7400".into()],
-            authority: [7; 32],
+            authority_hash: [7; 32],
             secret: Redacted::new([9; 32]),
             expires_ms: 1_800_000_000_000,
         }
     }
 
     /// Changes a token's bytes and recomputes the checksum.
-    fn forged(change: impl Fn(&mut Vec<u8>)) -> String {
+    fn altered_token(change: impl Fn(&mut Vec<u8>)) -> String {
         let text = token().reveal();
         let mut bytes =
             codec::from_base64url(text.strip_prefix("ringfort-join-").unwrap()).unwrap();
@@ -248,9 +250,9 @@ mod tests {
         for len in 0..text.len() {
             let error = JoinToken::parse(&text[..len]).unwrap_err();
             let expected = if len < "ringfort-join-".len() {
-                BadToken::WrongPrefix
+                JoinTokenError::WrongPrefix
             } else {
-                BadToken::Truncated
+                JoinTokenError::Truncated
             };
             assert_eq!(error, expected, "{len}");
         }
@@ -266,32 +268,35 @@ mod tests {
         }
         assert_eq!(
             JoinToken::parse(&format!("{text}AAAA")),
-            Err(BadToken::Corrupted)
+            Err(JoinTokenError::Corrupted)
         );
         assert_eq!(
             JoinToken::parse(&format!("ringfort-join-{}", "A".repeat(5000))),
-            Err(BadToken::TooLong)
+            Err(JoinTokenError::TooLong)
         );
     }
 
     #[test]
     fn a_token_without_authority_or_valid_seeds_or_of_unknown_version_is_rejected() {
         assert_eq!(
-            JoinToken::parse(&forged(|bytes| bytes[3..35].fill(0))),
-            Err(BadToken::NoAuthority)
+            JoinToken::parse(&altered_token(|bytes| bytes[3..35].fill(0))),
+            Err(JoinTokenError::NoAuthority)
         );
         assert_eq!(
-            JoinToken::parse(&forged(|bytes| bytes[0] = 2)),
-            Err(BadToken::Version { found: 2 })
+            JoinToken::parse(&altered_token(|bytes| bytes[0] = 2)),
+            Err(JoinTokenError::Version { found: 2 })
         );
-        assert_eq!(JoinToken::parse(&forged(|_| {})), Ok(token()));
+        assert_eq!(JoinToken::parse(&altered_token(|_| {})), Ok(token()));
         for seeds in [
             vec![],
             vec!["nowhere".to_owned()],
             vec!["a:1".to_owned(); 9],
         ] {
-            let bad = JoinToken { seeds, ..token() };
-            assert_eq!(JoinToken::parse(&bad.reveal()), Err(BadToken::NoSeeds));
+            let bad_token = JoinToken { seeds, ..token() };
+            assert_eq!(
+                JoinToken::parse(&bad_token.reveal()),
+                Err(JoinTokenError::NoSeeds)
+            );
         }
     }
 

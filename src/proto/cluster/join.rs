@@ -1,5 +1,6 @@
-//! Defines the join request and its response. A machine sends the request over TLS, and only after
-//! the receiving node has proved that it belongs to the certificate authority in the join token.
+//! Defines the request with which a new machine joins the cluster, and the response. A machine
+//! sends the request over TLS, and only after the receiving node has proved that it belongs to the
+//! certificate authority in the join token.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +22,7 @@ const REQUEST_TAGS: [(&str, &[u8]); 2] = [("x86_64", b"knock"), ("aarch64", b"kn
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
+    /// The one-time secret from the join token.
     pub secret: [u8; 32],
     /// A random value that the machine reuses in retries, so that the cluster recognizes a retry
     /// after a lost response.
@@ -41,16 +43,18 @@ pub struct Neighbour {
     pub addresses: Vec<String>,
 }
 
+/// The identity and the credentials that the cluster gives to a new node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admitted {
     pub cluster: ClusterId,
     pub node: NodeId,
     /// The certificate of the cluster's certificate authority, as PEM.
-    pub authority: String,
+    pub authority_certificate: String,
+    /// The private key of the certificate authority.
     pub authority_key: String,
     /// The new node's certificate for connections between nodes.
     pub certificate: String,
-    pub key: String,
+    pub private_key: String,
     pub neighbours: Vec<Neighbour>,
 }
 
@@ -66,7 +70,7 @@ pub enum JoinResponse {
 impl JoinRequest {
     /// Returns the architecture of the machine that sent this request, if it differs from this
     /// node's.
-    pub fn other_architecture(bytes: &[u8]) -> Option<&'static str> {
+    pub fn mismatched_architecture(bytes: &[u8]) -> Option<&'static str> {
         REQUEST_TAGS
             .into_iter()
             .find(|(_, tag)| *tag != REQUEST_TAG && codec::verify(tag, bytes).is_ok())

@@ -1,12 +1,12 @@
 //! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. It adds
 //! goodbyes (announcements of an orderly exit) and a local health score, and derives this node's
-//! view of each peer. The member list comes from the control state through
+//! view of each peer. The member list comes from the cluster's Raft-replicated state through
 //! [`Membership::add_peer`]. Ownership of data is decided elsewhere.
 //!
 //! Invariants:
 //! - A message is handled only after its cluster and sender are checked.
 //! - After each input, the view is derived from the state of `foca`, never from its notifications.
-//! - A node whose process was paused suspects no peer because of that pause.
+//! - A node whose own process was paused suspects no peer because of that pause.
 //!
 //! Source: Das 2002 (SWIM); Dadgar 2018 (Lifeguard) for the local health.
 
@@ -22,10 +22,10 @@ use rand_core::SeedableRng;
 use rand_xoshiro::SplitMix64;
 
 use crate::cluster::member::clock::{Timers, jitter};
-use crate::cluster::member::identity::Id;
-use crate::cluster::member::message::{Goodbye, GossipRecord, Ignored, News};
-use crate::cluster::member::view::{Link, PeerState, Status, ViewInputs};
-use crate::cluster::time::ReportFilter;
+use crate::cluster::member::identity::SwimIdentity;
+use crate::cluster::member::message::{Goodbye, GossipRecord, IgnoredMessage, StatusReport};
+use crate::cluster::member::view::{ConnectionState, PeerState, Status, ViewInputs};
+use crate::cluster::time::ClockReportFilter;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{MEMBER_MESSAGES_WAITING_MAX, SWIM_PACKET_BYTES};
 use ringfort_base::time::millis;
@@ -39,20 +39,20 @@ pub mod view;
 mod tests;
 
 /// The interval between probes. Each probe goes to the next peer.
-const PROBE_EVERY: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a direct probe waits before other peers are asked to probe indirectly. It is far above
-/// a round trip between sites.
+/// the round-trip time between data centres.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a suspect has to refute the suspicion. The timeout is multiplied by one plus the
-/// observer's health score.
+/// How long a suspect has to refute the suspicion. The timeout is multiplied by one plus this
+/// node's health score, which rises when its event loop lags.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The worst local health score.
 const HEALTH_SCORE_MAX: u8 = 7;
 /// A lag of the event loop of at least this length worsens the health score.
-const LAG_UNHEALTHY: Duration = Duration::from_millis(200);
+const UNHEALTHY_LAG_MIN: Duration = Duration::from_millis(200);
 /// A lag of at least this length counts as a pause of the process, and postpones all timers by the
 /// lag.
-const LAG_PAUSE: Duration = Duration::from_millis(500);
+const PAUSE_LAG_MIN: Duration = Duration::from_millis(500);
 /// The health score improves by one point after this long without a lag.
 const HEALTH_RECOVERY_INTERVAL: Duration = Duration::from_secs(5);
 /// The initial and the longest wait between announcements to an unresponsive node. The
@@ -60,22 +60,22 @@ const HEALTH_RECOVERY_INTERVAL: Duration = Duration::from_secs(5);
 const ANNOUNCE_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const ANNOUNCE_BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// How often a leaving node repeats its goodbye, because the first may get lost.
-const GOODBYE_EVERY: Duration = Duration::from_millis(100);
+const GOODBYE_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest interval between two calls of [`Membership::handle_timeout`].
-const TICK_EVERY: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many peers are asked for an indirect probe.
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
-/// How many times one update is gossiped: several times what the largest cluster needs.
+/// How many times one update is gossiped. The largest cluster needs only a fraction of this.
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(10).unwrap();
 const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES).unwrap();
 /// How often pending updates are gossiped between probes.
-const GOSSIP_EVERY: Duration = Duration::from_millis(200);
+const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 /// The tolerance for detecting a step of the wall clock, needed because the wall clock and the
 /// steady clock are both rounded to milliseconds.
 const CLOCK_ROUNDING_MS: u64 = 2;
-/// How often a peer is asked for its whole member list.
-const MEMBER_LIST_EVERY: Duration = Duration::from_secs(30);
+/// The interval at which this node asks a peer for its whole member list.
+const MEMBER_LIST_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberEffect {
@@ -84,7 +84,7 @@ pub enum MemberEffect {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Setup {
+pub struct MembershipConfig {
     pub cluster: ClusterId,
     pub node: NodeId,
     /// The node's incarnation number: a counter on disk that rises with every start.
@@ -92,18 +92,18 @@ pub struct Setup {
     pub seed: u64,
 }
 
-/// The state of a member that `foca` does not track.
+/// The part of a member's state that `foca` does not track.
 struct Peer {
-    /// The peer's newest record, and when it arrived.
+    /// The peer's newest report on itself, and when the report arrived.
     record: Option<(GossipRecord, u64)>,
     /// When the peer's last direct message arrived.
     last_message_ms: Option<u64>,
     /// The incarnation number in that message.
     reported_incarnation: Option<u64>,
     /// Filters the peer's reports of its wall clock.
-    clock: ReportFilter,
-    link: Link,
-    /// When the next announcement to the peer is due.
+    clock: ClockReportFilter,
+    link: ConnectionState,
+    /// When this node next announces itself to the peer, if the peer is unresponsive.
     next_announce_ms: u64,
     /// The wait that follows the next announcement.
     announce_backoff_ms: u64,
@@ -114,69 +114,70 @@ struct Peer {
 #[derive(Default)]
 struct SwimOutput {
     packets: Vec<(NodeId, Vec<u8>)>,
-    timers: Vec<(Duration, Timer<Id>)>,
+    timers: Vec<(Duration, Timer<SwimIdentity>)>,
 }
 
-impl Runtime<Id> for SwimOutput {
-    fn notify(&mut self, _notification: Notification<'_, Id>) {
+impl Runtime<SwimIdentity> for SwimOutput {
+    fn notify(&mut self, _notification: Notification<'_, SwimIdentity>) {
         // Notifications are ignored, because `update_view` reads the state of `foca` directly.
     }
 
-    fn send_to(&mut self, to: Id, data: &[u8]) {
+    fn send_to(&mut self, to: SwimIdentity, data: &[u8]) {
         self.packets.push((to.node, data.to_vec()));
     }
 
-    fn submit_after(&mut self, event: Timer<Id>, after: Duration) {
+    fn submit_after(&mut self, event: Timer<SwimIdentity>, after: Duration) {
         self.timers.push((after, event));
     }
 }
 
-type Swim = Foca<Id, PostcardCodec, SplitMix64, NoCustomBroadcast>;
+type Swim = Foca<SwimIdentity, PostcardCodec, SplitMix64, NoCustomBroadcast>;
 
 pub struct Membership {
-    setup: Setup,
+    setup: MembershipConfig,
     swim: Swim,
     output: SwimOutput,
     timers: Timers,
     rng: SplitMix64,
     peers: BTreeMap<NodeId, Peer>,
+    /// This node's report on itself, which every outgoing message carries.
     record: GossipRecord,
     /// The steady time at which the wall clock time in `record` was current.
     clock_read_at_ms: u64,
     effects: VecDeque<MemberEffect>,
     /// The local health score. 0 is healthy, and lags of the event loop raise it.
-    score: u8,
+    health_score: u8,
     /// When the score next improves by a point.
     next_recovery_ms: u64,
-    /// Probe periods to skip before the next probe.
+    /// How many probe intervals to skip before the next probe.
     probes_to_skip: u8,
     next_tick_ms: u64,
     /// While the node is leaving, when it repeats its goodbye.
     next_goodbye_ms: Option<u64>,
     /// The gossip timer and when it last fired, while the timer is suspended. It is suspended when
     /// there are no updates to gossip, so that it does not wake an idle node.
-    paused_gossip: Option<(Timer<Id>, u64)>,
+    paused_gossip: Option<(Timer<SwimIdentity>, u64)>,
 }
 
 impl Membership {
     /// Creates a detector without peers. Every `now_ms` must come from a steady clock.
-    pub fn new(setup: Setup, now_ms: u64) -> Self {
-        let Setup {
+    pub fn new(setup: MembershipConfig, now_ms: u64) -> Self {
+        let MembershipConfig {
             node,
-            incarnation: start,
+            incarnation,
             seed,
             ..
         } = setup;
-        let id = Id {
+        let id = SwimIdentity {
             node,
-            incarnation: start,
+            incarnation,
             rejoin_count: 0,
         };
         Self {
             setup,
             swim: Foca::new(
                 id,
-                config(0),
+                swim_config(0),
                 SplitMix64::seed_from_u64(seed),
                 PostcardCodec,
             ),
@@ -185,17 +186,17 @@ impl Membership {
             rng: SplitMix64::seed_from_u64(!seed),
             peers: BTreeMap::new(),
             record: GossipRecord {
-                incarnation: start,
+                incarnation,
                 seq: 1,
                 goodbye: None,
-                news: News::default(),
+                report: StatusReport::default(),
             },
             clock_read_at_ms: now_ms,
             effects: VecDeque::new(),
-            score: 0,
+            health_score: 0,
             next_recovery_ms: now_ms,
             probes_to_skip: 0,
-            next_tick_ms: now_ms.saturating_add(millis(TICK_EVERY)),
+            next_tick_ms: now_ms.saturating_add(millis(TICK_INTERVAL)),
             next_goodbye_ms: None,
             paused_gossip: None,
         }
@@ -213,7 +214,7 @@ impl Membership {
         let next_announce_ms =
             now_ms.saturating_add(jitter(&mut self.rng, announce_backoff_ms / 2));
         let state = PeerState::without_contact(now_ms);
-        let link = Link::Unknown;
+        let link = ConnectionState::Unknown;
 
         self.peers.insert(
             node,
@@ -221,7 +222,7 @@ impl Membership {
                 record: None,
                 last_message_ms: None,
                 reported_incarnation: None,
-                clock: ReportFilter::default(),
+                clock: ClockReportFilter::default(),
                 link,
                 next_announce_ms,
                 announce_backoff_ms,
@@ -255,12 +256,12 @@ impl Membership {
         from: NodeId,
         bytes: &[u8],
         now_ms: u64,
-    ) -> Result<(), Ignored> {
+    ) -> Result<(), IgnoredMessage> {
         if from == self.setup.node {
-            return Err(Ignored::DuplicateNodeId);
+            return Err(IgnoredMessage::DuplicateNodeId);
         }
         let Some(peer) = self.peers.get_mut(&from) else {
-            return Err(Ignored::UnknownSender);
+            return Err(IgnoredMessage::UnknownSender);
         };
 
         let (mut record, packet) = message::decode(self.setup.cluster, from, bytes)?;
@@ -274,24 +275,26 @@ impl Membership {
         if peer.record.as_ref().is_none_or(is_newer) {
             let leaving_incarnation = record.goodbye.is_some().then_some(record.incarnation);
             let expected_ms = peer.state.wall_ms(now_ms);
-            record.news.wall_ms = peer
+            record.report.wall_ms = peer
                 .clock
-                .estimate(expected_ms, record.news.wall_ms, now_ms);
+                .estimate(expected_ms, record.report.wall_ms, now_ms);
             peer.record = Some((record, now_ms));
-            if let Some(start) = leaving_incarnation {
-                self.handle_goodbye(from, start);
+            if let Some(incarnation) = leaving_incarnation {
+                self.handle_goodbye(from, incarnation);
             }
         }
 
         let mut result = Ok(());
         // After its goodbye, this node must not rejoin the protocol. Packets from a peer whose
         // release is too old are dropped, so that the peer sees this node as down.
-        let is_unsupported = self.last_report_of(from).is_some_and(News::is_unsupported);
+        let is_unsupported = self
+            .last_report_of(from)
+            .is_some_and(StatusReport::is_unsupported);
         if !packet.is_empty() && self.record.goodbye.is_none() && !is_unsupported {
             result = self
                 .swim
                 .handle_data(packet, &mut self.output)
-                .map_err(|_error| Ignored::Refused);
+                .map_err(|_error| IgnoredMessage::Refused);
         }
         self.flush(now_ms);
         result
@@ -303,20 +306,20 @@ impl Membership {
         let due_ms = self.poll_timeout().unwrap_or(now_ms);
         let late_ms = now_ms.saturating_sub(due_ms);
         self.record_lag(late_ms, now_ms);
-        if late_ms >= millis(LAG_PAUSE) {
+        if late_ms >= millis(PAUSE_LAG_MIN) {
             // Responses that arrived during the pause are still in the sockets. Postponing the
             // timers lets them be read before any peer is suspected.
             self.timers.postpone(late_ms);
         }
 
-        while let Some(timer) = self.timers.pop(now_ms) {
+        while let Some(timer) = self.timers.pop_due(now_ms) {
             self.handle_timer(timer, now_ms);
         }
 
         if now_ms >= self.next_tick_ms {
-            self.next_tick_ms = now_ms.saturating_add(millis(TICK_EVERY));
-            if self.score > 0 && now_ms >= self.next_recovery_ms {
-                self.set_score(self.score - 1, now_ms);
+            self.next_tick_ms = now_ms.saturating_add(millis(TICK_INTERVAL));
+            if self.health_score > 0 && now_ms >= self.next_recovery_ms {
+                self.set_health_score(self.health_score - 1, now_ms);
             }
         }
 
@@ -326,25 +329,27 @@ impl Membership {
         self.flush(now_ms);
     }
 
-    fn handle_timer(&mut self, timer: Timer<Id>, now_ms: u64) {
+    fn handle_timer(&mut self, timer: Timer<SwimIdentity>, now_ms: u64) {
         if self.record.goodbye.is_some() {
             return;
         }
 
         if matches!(timer, Timer::ProbeRandomMember(_)) {
             if self.probes_to_skip > 0 {
-                // The next probe also evaluates the previous one, so bad health delays both.
+                // `foca` evaluates a probe when it starts the next probe, so bad health delays the
+                // evaluation too.
                 self.probes_to_skip -= 1;
                 self.timers
-                    .add(now_ms.saturating_add(millis(PROBE_EVERY)), timer);
+                    .add(now_ms.saturating_add(millis(PROBE_INTERVAL)), timer);
                 return;
             }
-            self.probes_to_skip = self.score;
+            self.probes_to_skip = self.health_score;
         }
 
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
             // `foca` starts a second gossip timer when it reconnects, and only `foca` knows which
-            // timer is current. So the timer that is displaced here is handed back to it.
+            // timer is current. So if another timer was already suspended, hand that timer back to
+            // `foca` instead of dropping it.
             if let Some((displaced_timer, _)) = self.paused_gossip.replace((timer, now_ms)) {
                 let _ignored: Result<_, _> =
                     self.swim.handle_timer(displaced_timer, &mut self.output);
@@ -374,7 +379,7 @@ impl Membership {
         };
 
         [
-            self.timers.next_ms(),
+            self.timers.next_due_ms(),
             announce_ms,
             self.next_goodbye_ms,
             Some(self.next_tick_ms),
@@ -385,53 +390,54 @@ impl Membership {
     }
 
     /// Returns the status that a node last reported about itself.
-    pub fn last_report_of(&self, node: NodeId) -> Option<&News> {
+    pub fn last_report_of(&self, node: NodeId) -> Option<&StatusReport> {
         self.peers
             .get(&node)?
             .record
             .as_ref()
-            .map(|(record, _)| &record.news)
+            .map(|(record, _)| &record.report)
     }
 
-    /// Returns the highest known incarnation number of a node, if its last message had a lower
-    /// number. Such messages are ignored for ever, so the node must restart with a higher number.
-    /// `stored_incarnation` is a number that the caller has recorded for the node.
+    /// Returns the highest known incarnation number of a node, if the node's last message had a
+    /// lower number. Messages with a lower number are always ignored, so the node must restart with
+    /// a higher number. `stored_incarnation` is a number that the caller has recorded for the node.
     pub fn higher_incarnation_of(
         &self,
         node: NodeId,
         stored_incarnation: Option<u64>,
     ) -> Option<u64> {
         let peer = self.peers.get(&node)?;
-        let reported = peer.reported_incarnation?;
+        let reported_incarnation = peer.reported_incarnation?;
         let ids = self
             .swim
             .iter_membership_state()
             .map(Member::id)
             .filter(|id| id.node == node);
-        let recorded = peer.record.as_ref().map(|(record, _)| record.incarnation);
+        let recorded_incarnation = peer.record.as_ref().map(|(record, _)| record.incarnation);
         ids.map(|id| id.incarnation)
-            .chain(recorded)
+            .chain(recorded_incarnation)
             .chain(stored_incarnation)
             .max()
-            .filter(|highest| *highest > reported)
+            .filter(|highest| *highest > reported_incarnation)
     }
 
     /// Sets the status that this node reports about itself. Changes that peers act on are sent at
     /// once. Other changes are piggybacked on later messages.
-    pub fn set_report(&mut self, news: News, now_ms: u64) {
+    pub fn set_report(&mut self, report: StatusReport, now_ms: u64) {
         self.advance_clock(now_ms);
-        if self.record.news == news {
+        if self.record.report == report {
             return;
         }
 
-        let old = &self.record.news;
-        let has_clock_stepped = old.wall_ms.abs_diff(news.wall_ms) > CLOCK_ROUNDING_MS;
-        // Peers take over the work of a node whose alarms say that it is impaired.
+        let old_report = &self.record.report;
+        let has_clock_stepped = old_report.wall_ms.abs_diff(report.wall_ms) > CLOCK_ROUNDING_MS;
+        // Alarms are urgent because they may show that this node is impaired, and peers then take
+        // over its work.
         let is_urgent = has_clock_stepped
-            || old.serving != news.serving
-            || old.release != news.release
-            || old.alarms != news.alarms;
-        self.record.news = news;
+            || old_report.serving != report.serving
+            || old_report.release != report.release
+            || old_report.alarms != report.alarms;
+        self.record.report = report;
         self.record.seq += 1;
 
         if is_urgent {
@@ -440,10 +446,10 @@ impl Membership {
         self.flush(now_ms);
     }
 
-    /// Advances the wall clock time in this node's record to the present, because peers treat it as
-    /// the time at which the message arrived.
+    /// Advances the wall clock time in this node's record to the present, because peers take it to
+    /// be this node's time at the moment when the message arrives.
     fn advance_clock(&mut self, now_ms: u64) {
-        let wall_ms = &mut self.record.news.wall_ms;
+        let wall_ms = &mut self.record.report.wall_ms;
         if *wall_ms > 0 {
             *wall_ms = wall_ms.saturating_add(now_ms.saturating_sub(self.clock_read_at_ms));
         }
@@ -469,15 +475,16 @@ impl Membership {
     /// consider the node failed.
     fn send_goodbye_if_due(&mut self, now_ms: u64) {
         if self.next_goodbye_ms.is_some_and(|due_ms| due_ms <= now_ms) {
-            self.next_goodbye_ms = Some(now_ms.saturating_add(millis(GOODBYE_EVERY)));
+            self.next_goodbye_ms = Some(now_ms.saturating_add(millis(GOODBYE_INTERVAL)));
             self.broadcast_record(now_ms);
         }
     }
 
     /// Stops probing a node that sent a goodbye, without gossiping that it is down.
-    fn handle_goodbye(&mut self, node: NodeId, start: u64) {
-        let is_same_run =
-            |member: &&Member<Id>| member.id().node == node && member.id().incarnation == start;
+    fn handle_goodbye(&mut self, node: NodeId, incarnation: u64) {
+        let is_same_run = |member: &&Member<SwimIdentity>| {
+            member.id().node == node && member.id().incarnation == incarnation
+        };
 
         let id = self
             .swim
@@ -493,43 +500,49 @@ impl Membership {
     /// Records the lag of one iteration of the event loop, which may worsen the health score. An
     /// unhealthy node gives its peers more time and probes less often.
     pub fn record_lag(&mut self, lag_ms: u64, now_ms: u64) {
-        if lag_ms < millis(LAG_UNHEALTHY) {
+        if lag_ms < millis(UNHEALTHY_LAG_MIN) {
             return;
         }
 
-        let was_healthy = self.score == 0;
-        let points = if lag_ms >= millis(LAG_PAUSE) { 2 } else { 1 };
-        self.set_score(
-            self.score.saturating_add(points).min(HEALTH_SCORE_MAX),
+        let was_healthy = self.health_score == 0;
+        let points = if lag_ms >= millis(PAUSE_LAG_MIN) {
+            2
+        } else {
+            1
+        };
+        self.set_health_score(
+            self.health_score
+                .saturating_add(points)
+                .min(HEALTH_SCORE_MAX),
             now_ms,
         );
         if was_healthy {
             // Only the first lag postpones the next probe. Otherwise repeated lags could postpone
-            // it for ever.
-            self.probes_to_skip = self.score;
+            // the probe for ever.
+            self.probes_to_skip = self.health_score;
         }
     }
 
     /// The local health score; 0 is healthy.
     pub fn health_score(&self) -> u8 {
-        self.score
+        self.health_score
     }
 
-    fn set_score(&mut self, score: u8, now_ms: u64) {
-        self.score = score;
+    fn set_health_score(&mut self, health_score: u8, now_ms: u64) {
+        self.health_score = health_score;
         self.next_recovery_ms = now_ms.saturating_add(millis(HEALTH_RECOVERY_INTERVAL));
-        self.probes_to_skip = self.probes_to_skip.min(score);
+        self.probes_to_skip = self.probes_to_skip.min(health_score);
         // `foca` rejects only changes of its periods, and those stay the same.
-        let _infallible: Result<(), _> = self.swim.set_config(config(score));
+        let _infallible: Result<(), _> = self.swim.set_config(swim_config(health_score));
     }
 
     /// Records the state of the connection to a peer. A new connection triggers an announcement.
-    pub fn set_link(&mut self, node: NodeId, link: Link, now_ms: u64) {
+    pub fn set_link(&mut self, node: NodeId, link: ConnectionState, now_ms: u64) {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
 
-        if link == Link::Good && peer.link != Link::Good {
+        if link == ConnectionState::Good && peer.link != ConnectionState::Good {
             (peer.next_announce_ms, peer.announce_backoff_ms) =
                 (now_ms, millis(ANNOUNCE_BACKOFF_MIN));
         }
@@ -565,16 +578,19 @@ impl Membership {
         }
 
         for node in due_nodes {
-            let _ignored: Result<_, _> = self.swim.announce(Id::any_run(node), &mut self.output);
+            let _ignored: Result<_, _> = self
+                .swim
+                .announce(SwimIdentity::any_incarnation(node), &mut self.output);
         }
     }
 
     /// Clears suspicions that never ended. That can happen because `foca` drops a suspicion's timer
-    /// when it renews its own identity, and a suspect can refute only a suspicion that has reached
-    /// it. An overdue suspect whose last message arrived after the deadline is marked alive. A
-    /// suspect that stays silent is probed again later, and suspected anew.
+    /// when it renews its own identity, and the suspect may never have learned of the suspicion, in
+    /// which case it does not refute it. An overdue suspect whose last message arrived after the
+    /// deadline is marked alive. A suspect that stays silent is probed again later, and suspected
+    /// anew.
     fn clear_overdue_suspicions(&mut self, now_ms: u64) {
-        let suspicion_timeout_ms = millis(SUSPICION_TIMEOUT * (1 + u32::from(self.score)));
+        let suspicion_timeout_ms = millis(SUSPICION_TIMEOUT * (1 + u32::from(self.health_score)));
         let is_alive = |peer: &Peer| {
             let deadline_ms = peer.state.since_ms.saturating_add(suspicion_timeout_ms);
             peer.state.status == Status::Suspect
@@ -590,11 +606,11 @@ impl Membership {
             .filter(|member| member.state() == State::Suspect);
         let suspects =
             suspects.filter(|member| self.peers.get(&member.id().node).is_some_and(is_alive));
-        let cleared: Vec<(Id, u16)> = suspects
+        let cleared_suspects: Vec<(SwimIdentity, u16)> = suspects
             .map(|member| (*member.id(), member.incarnation()))
             .collect();
 
-        for (id, incarnation) in cleared {
+        for (id, incarnation) in cleared_suspects {
             self.remove_identity(id, false);
             let alive = std::iter::once(Member::new(id, incarnation, State::Alive));
             let _ignored: Result<_, _> = self.swim.apply_many(alive, false, &mut self.output);
@@ -602,7 +618,7 @@ impl Membership {
     }
 
     /// Removes an identity from `foca` completely.
-    fn remove_identity(&mut self, id: Id, should_broadcast: bool) {
+    fn remove_identity(&mut self, id: SwimIdentity, should_broadcast: bool) {
         let down = std::iter::once(Member::down(id));
         let _ignored: Result<_, _> = self
             .swim
@@ -646,7 +662,7 @@ impl Membership {
         if self.swim.updates_backlog() > 0
             && let Some((timer, fired_ms)) = self.paused_gossip.take()
         {
-            let period_ms = millis(GOSSIP_EVERY);
+            let period_ms = millis(GOSSIP_INTERVAL);
             self.timers.add(
                 now_ms + period_ms - now_ms.saturating_sub(fired_ms) % period_ms,
                 timer,
@@ -661,7 +677,7 @@ impl Membership {
 
     /// Derives the view of each peer from the state of `foca` and the peer's last record.
     fn update_view(&mut self, now_ms: u64) {
-        let states: BTreeMap<NodeId, (Id, State)> = self
+        let states: BTreeMap<NodeId, (SwimIdentity, State)> = self
             .swim
             .iter_membership_state()
             .map(|member| (member.id().node, (*member.id(), member.state())))
@@ -693,28 +709,28 @@ impl Membership {
 
 /// Returns the settings of `foca` for a health score. The periods are fixed, because `foca` rejects
 /// changing them while it runs.
-fn config(score: u8) -> Config {
-    let periodic = |every, members| {
+fn swim_config(health_score: u8) -> Config {
+    let periodic = |interval, members| {
         Some(PeriodicParams {
-            frequency: every,
+            frequency: interval,
             num_members: members,
         })
     };
     Config {
-        probe_period: PROBE_EVERY,
+        probe_period: PROBE_INTERVAL,
         probe_rtt: PROBE_TIMEOUT,
         num_indirect_probes: INDIRECT_PROBES,
         max_transmissions: TRANSMISSIONS_MAX,
-        suspect_to_down_after: SUSPICION_TIMEOUT * (1 + u32::from(score)),
+        suspect_to_down_after: SUSPICION_TIMEOUT * (1 + u32::from(health_score)),
         // Keep the entry of a dead node for ever, so that a peer's gossip cannot revive an old
         // incarnation.
         remove_down_after: None,
         max_packet_size: PACKET_BYTES,
         notify_down_members: true,
-        periodic_announce: periodic(MEMBER_LIST_EVERY, NonZeroUsize::MIN),
+        periodic_announce: periodic(MEMBER_LIST_INTERVAL, NonZeroUsize::MIN),
         // `announce_to_silent_peers` replaces this feature, and works even when `foca` knows no
         // members.
         periodic_announce_to_down_members: None,
-        periodic_gossip: periodic(GOSSIP_EVERY, INDIRECT_PROBES),
+        periodic_gossip: periodic(GOSSIP_INTERVAL, INDIRECT_PROBES),
     }
 }

@@ -1,5 +1,5 @@
-//! A Merkle tree summarises a node's copy of a partition. Keys fall into 256 leaves by hash, and
-//! the root is the sum of the leaves.
+//! A Merkle tree summarises a node's copy of a partition, so that two owners can find where their
+//! copies differ. Keys fall into 256 leaves by hash, and the root is the sum of the leaves.
 //!
 //! A leaf is the sum of one hash for each key, taken over the key and its [`Object::fingerprint`].
 //! So the order of insertion does not matter, and the trees of single buckets can be added
@@ -16,14 +16,14 @@ use ringfort_base::id::BucketId;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3;
 
-/// With a million keys in a partition, each leaf covers about four thousand keys, whose digests fit
-/// in a few messages.
-pub const LEAVES: usize = 256;
+/// The number of leaves. With a million keys in a partition, each leaf covers about four thousand
+/// keys, whose digests fit in a few messages.
+pub const LEAF_COUNT: usize = 256;
 
 /// A tree with two levels.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "Vec<u64>", try_from = "Vec<u64>")]
-pub struct Tree(Box<[u64; LEAVES]>);
+pub struct Tree(Box<[u64; LEAF_COUNT]>);
 
 /// The tree of one bucket in one partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,18 +41,18 @@ pub struct Difference(BTreeMap<(BucketId, Option<u8>), u64>);
 
 /// The buckets and leaves to search for the keys that cause a [`Difference`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Scope {
+pub struct SearchScope {
     pub buckets: BTreeSet<BucketId>,
-    pub leaves: Leaves,
+    pub leaves: LeafSet,
 }
 
 /// A set of leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Leaves([u64; LEAVES / 64]);
+pub struct LeafSet([u64; LEAF_COUNT / 64]);
 
 pub fn leaf_of(key: &[u8]) -> u8 {
-    // The seed makes this hash independent of the hash that selects the partition, whose top byte
-    // is the same for all keys of a partition.
+    // The seed makes this hash independent of the hash that selects the partition. All keys of a
+    // partition share the top byte of that other hash.
     xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 
@@ -63,7 +63,7 @@ pub fn entry_hash(key: &[u8], fingerprint: u64) -> u64 {
 
 impl Default for Tree {
     fn default() -> Self {
-        Self(Box::new([0; LEAVES]))
+        Self(Box::new([0; LEAF_COUNT]))
     }
 }
 
@@ -165,32 +165,32 @@ impl Difference {
     }
 
     /// The leaves that differ in each bucket.
-    pub fn leaves_by_bucket(&self) -> BTreeMap<BucketId, Leaves> {
-        let mut buckets = BTreeMap::<_, Leaves>::new();
+    pub fn leaves_by_bucket(&self) -> BTreeMap<BucketId, LeafSet> {
+        let mut buckets = BTreeMap::<_, LeafSet>::new();
         for (bucket, leaf) in self.0.keys() {
             let leaves = buckets.entry(*bucket).or_default();
             match leaf {
                 Some(leaf) => leaves.add(*leaf),
-                None => *leaves = Leaves::ALL,
+                None => *leaves = LeafSet::ALL,
             }
         }
         buckets
     }
 
-    pub fn scope(&self) -> Scope {
-        let mut scope = Scope::default();
+    pub fn search_scope(&self) -> SearchScope {
+        let mut scope = SearchScope::default();
         for (bucket, leaf) in self.0.keys() {
             scope.buckets.insert(*bucket);
             match leaf {
                 Some(leaf) => scope.leaves.add(*leaf),
-                None => scope.leaves = Leaves::ALL,
+                None => scope.leaves = LeafSet::ALL,
             }
         }
         scope
     }
 }
 
-impl Leaves {
+impl LeafSet {
     pub const ALL: Self = Self([u64::MAX; _]);
 
     pub fn overlaps(&self, other: Self) -> bool {
@@ -225,7 +225,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::{LEAVES, Leaves, Tree, leaf_of};
+    use super::{LEAF_COUNT, LeafSet, Tree, leaf_of};
 
     fn tree(fingerprints: &BTreeMap<Vec<u8>, u64>) -> Tree {
         let mut tree = Tree::default();
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(Tree::from_leaves(tree.leaves()), Some(tree.clone()));
         assert_eq!(Tree::from_leaves(&tree.leaves()[1..]), None);
         assert_eq!(
-            Tree::from_leaves(&[0; LEAVES]).unwrap().root(),
+            Tree::from_leaves(&[0; LEAF_COUNT]).unwrap().root(),
             0,
             "nothing is nothing"
         );
@@ -295,8 +295,8 @@ mod tests {
                 let with_vec_keys = |map: &BTreeMap<[u8; 2], u64>| map.iter().map(|(key, fingerprint)| (key.to_vec(), *fingerprint)).collect();
                 let mine: BTreeMap<Vec<u8>, u64> = with_vec_keys(&mine);
     let theirs: BTreeMap<Vec<u8>, u64> = with_vec_keys(&theirs);
-                let leaves = tree(&mine).difference(&tree(&theirs)).scope().leaves;
-                let mut expected_leaves = Leaves::default();
+                let leaves = tree(&mine).difference(&tree(&theirs)).search_scope().leaves;
+                let mut expected_leaves = LeafSet::default();
                 for key in mine.keys().chain(theirs.keys()).filter(|key| mine.get(*key) != theirs.get(*key)) {
                     prop_assert!(leaves.contains_key(key));
                     expected_leaves.add(leaf_of(key));

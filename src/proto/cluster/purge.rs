@@ -3,19 +3,19 @@
 //! removed when all owners hold the same tombstone, no other node holds the key, and no copy of the
 //! key that was read earlier can still arrive and be stored.
 //!
-//! The purge *floor* of a partition, a watermark, ensures the last condition. It is a durable
-//! number on each node and only rises. Every object in transit carries the floor that its sender
-//! had when reading it. A receiver refuses the object if its own floor is higher
-//! ([`Floor::refuses`]). The sender then reads the object again.
+//! A watermark called the purge *floor* ensures the last condition. Each node stores one floor for
+//! each partition durably, and a floor only rises. Every object in transit carries the floor that
+//! its sender had when reading it. A receiver refuses the object if its own floor is higher
+//! ([`PurgeFloor::refuses`]). The sender then reads the object again.
 //!
 //! A purge therefore has two steps. First, all members check the tombstones and then raise their
 //! floors. Second, after all have confirmed, the owners remove the tombstones. A copy that was read
-//! before the check carries a floor below that of every member, and is refused. A later read finds
-//! the tombstone or nothing.
+//! before the check carries a floor below that of every member, and is refused. A read after the
+//! check finds the tombstone or nothing.
 //!
-//! The floor applies only to objects in transit, so an owner that lost a live value still gets it
-//! back. A node that sees a higher floor adopts it. The node can then no longer agree to the purge
-//! that proposed this floor, so that purge removes nothing.
+//! The floor says when an object was read, not when it was written, so an owner that lost an old
+//! live value still gets it back. A node that sees a higher floor adopts that floor. The node can
+//! then no longer agree to the purge that proposed this floor, so that purge removes nothing.
 //!
 //! A purge runs only in the current epoch (ownership version) of a partition whose owners are not
 //! changing. Copies read in an earlier epoch are refused as stale, so a new owner needs no floor of
@@ -26,7 +26,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::cluster::clock::Time;
+use crate::cluster::clock::ExpiryTime;
 use crate::kv::object::{Content, DedupClock, Object, Sibling};
 use crate::kv::strong::outbox;
 use crate::mutant::Mutant;
@@ -45,17 +45,19 @@ pub const REMOVAL_ATTEMPTS_MAX: u32 = 5;
 /// despite clock skew.
 pub const EXPIRED_MARGIN_MS: u64 = 3_600_000;
 
-/// When an object may become ready for a purge. [`may_purge`] decides.
+/// The earliest time at which an object can be purged. [`may_purge`] makes the final decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Due {
-    /// The object has no value, so it is due at once, even if a wrong clock wrote it.
+pub enum PurgeEligibility {
+    /// The object has no value, so it is eligible at once, even if a wrong clock put its write time
+    /// in the future.
     Deleted { written_ms: u64 },
     /// All the object's values count as deleted from this wall time on.
     Expires { at_ms: u64 },
 }
 
-impl Due {
-    /// Returns when the object is due, or `None` if it cannot be purged unless it is written again.
+impl PurgeEligibility {
+    /// Returns when the object becomes eligible, or `None` if it cannot be purged unless it is
+    /// written again.
     pub fn of(object: &Object) -> Option<Self> {
         if outbox::has_entries(object) {
             return None;
@@ -78,7 +80,7 @@ impl Due {
                 written_ms: object
                     .siblings
                     .iter()
-                    .map(Sibling::at_ms)
+                    .map(Sibling::written_ms)
                     .max()
                     .unwrap_or(0),
             },
@@ -88,14 +90,14 @@ impl Due {
 
 /// The purge floor of one partition on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Floor {
+pub struct PurgeFloor {
     current: u64,
     /// The floor that applies to keys which this node holds. It lags behind `current` from agreeing
     /// to a purge until that purge's first removal on this node.
     enforced: u64,
 }
 
-impl Floor {
+impl PurgeFloor {
     /// Restores a floor that was read from disk.
     pub fn from_stored(floor: u64) -> Self {
         Self {
@@ -110,8 +112,8 @@ impl Floor {
 
     /// Adopts a floor whose purge may already have removed tombstones. Returns whether the floor
     /// rose.
-    pub fn raise(&mut self, to: u64) -> bool {
-        let is_higher = self.agree(to);
+    pub fn raise(&mut self, new_floor: u64) -> bool {
+        let is_higher = self.agree_to(new_floor);
         if is_higher {
             self.enforce();
         }
@@ -119,9 +121,9 @@ impl Floor {
     }
 
     /// Agrees to the floor of a purge that has removed nothing yet. Returns whether the floor rose.
-    pub fn agree(&mut self, to: u64) -> bool {
-        let is_higher = self.current < to;
-        self.current = self.current.max(to);
+    pub fn agree_to(&mut self, new_floor: u64) -> bool {
+        let is_higher = self.current < new_floor;
+        self.current = self.current.max(new_floor);
         is_higher
     }
 
@@ -130,51 +132,58 @@ impl Floor {
         self.enforced = self.current;
     }
 
-    /// Whether to refuse a copy that was read at floor `read_at`, because it may hold a purged
-    /// value. Until the purge has removed anything here, a node that holds the key accepts the
-    /// copy, because its own object still records any deletion. A refused sender would adopt the
-    /// floor and could no longer agree, so one busy key would stop every purge of its partition.
-    /// After a removal the copy is refused, because an object written since the purge has no record
-    /// of the deletion.
-    pub fn refuses(self, read_at: u64, holds_key: bool) -> bool {
+    /// Whether to refuse a copy because it may hold a purged value. `floor_at_read` is the floor
+    /// that the sender had when it read the copy.
+    ///
+    /// There is one exception: until the purge has removed anything on this node, the copy is
+    /// accepted if the node holds the key. That is safe, because the node's own object still
+    /// records any deletion. It is also necessary: a refused sender would adopt the floor and could
+    /// no longer agree to the purge, so one busy key would stop every purge of its partition. The
+    /// exception ends with the first removal, because an object written since the purge has no
+    /// record of the deletion.
+    pub fn refuses(self, floor_at_read: u64, holds_key: bool) -> bool {
         let floor = if holds_key {
             self.enforced
         } else {
             self.current
         };
 
-        !(holds_key && Mutant::FloorOnlyWhereEmpty.is_on()) && read_at < floor
+        !(holds_key && Mutant::FloorOnlyWhereEmpty.is_on()) && floor_at_read < floor
     }
 }
 
 /// The time until a sibling counts as deleted; `None` for a value that never expires.
-fn dead_in_ms(sibling: &Sibling, time: Time) -> Option<u64> {
+fn time_until_deleted_ms(sibling: &Sibling, time: ExpiryTime) -> Option<u64> {
     match &sibling.content {
         Content::Tombstone => Some(0),
         Content::Value { .. } => {
-            let dead_ms = sibling.expires_ms?.saturating_add(EXPIRED_MARGIN_MS);
-            Some(dead_ms.saturating_sub(time.now_ms(sibling.at_ms())))
+            let deleted_at_ms = sibling.expires_ms?.saturating_add(EXPIRED_MARGIN_MS);
+            Some(deleted_at_ms.saturating_sub(time.now_ms_for(sibling.written_ms())))
         }
     }
 }
 
 /// Whether an object may be purged: it has no live value, no outbox (changes that are yet to be
 /// logged for sinks), and no operation id that is still needed to deduplicate retries.
-pub fn may_purge(object: &Object, memory: DedupClock, time: Time) -> bool {
-    let is_dead = |sibling: &Sibling| dead_in_ms(sibling, time) == Some(0);
-    !memory.has_just_started
+pub fn may_purge(object: &Object, dedup_clock: DedupClock, time: ExpiryTime) -> bool {
+    let counts_as_deleted = |sibling: &Sibling| time_until_deleted_ms(sibling, time) == Some(0);
+    !dedup_clock.has_just_started
         && !outbox::has_entries(object)
-        && object.siblings.iter().all(is_dead)
-        && !object.ops.iter().any(|op| memory.still_deduplicates(op))
+        && object.siblings.iter().all(counts_as_deleted)
+        && !object
+            .ops
+            .iter()
+            .any(|op| dedup_clock.still_deduplicates(op))
 }
 
-/// Whether the Paxos state (cell) of a strong key is so new that its proposal may still be running.
-/// Between the rounds of a key's first write, the cell looks like a tombstone. A purge at its
-/// timestamp would hide the outcome of that write, and of other first writes in its partition.
-pub fn may_have_a_proposer(cell: &Object, wall_ms: u64) -> bool {
+/// Whether the Paxos state (cell) of a strongly consistent key is so new that its proposal may
+/// still be running. Between the Paxos rounds of a key's first write, the cell has no value and
+/// looks like a tombstone. A purge at its timestamp would hide the outcome of that write, and of
+/// other first writes in its partition.
+pub fn may_have_running_proposal(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()
-        .any(|sibling| sibling.at_ms().abs_diff(wall_ms) < time::millis(OPERATION_BUDGET))
+        .any(|sibling| sibling.written_ms().abs_diff(wall_ms) < time::millis(OPERATION_BUDGET))
 }
 
 /// An action that the caller performs for a [`Purge`]. Each tombstone is a key of type `P` and its
@@ -190,7 +199,7 @@ pub enum PurgeEffect<P> {
     },
     /// Raise the local floor durably. Call [`Purge::handle_floor_raised`] if it was lower, else
     /// [`Purge::abort`].
-    Raise { floor: u64 },
+    RaiseFloor { floor: u64 },
     /// Remove these tombstones locally if they are unchanged.
     Remove { tombstones: Vec<(P, u64)> },
     /// Ask another owner to remove these tombstones if they are unchanged, then call
@@ -220,9 +229,9 @@ pub struct Purge<P> {
     /// For each tombstone, whether all responses so far agree.
     agreed: Vec<bool>,
     /// All other nodes that may hold data of the partition: every member that has not been removed.
-    others: BTreeSet<NodeId>,
-    /// The nodes in `others` that have not responded in this phase.
-    pending: BTreeSet<NodeId>,
+    other_members: BTreeSet<NodeId>,
+    /// The nodes in `other_members` that have not responded in this phase.
+    awaited_members: BTreeSet<NodeId>,
     deadline_ms: u64,
     removal_attempts: u32,
     effects: VecDeque<PurgeEffect<P>>,
@@ -233,12 +242,12 @@ impl<P: Clone> Purge<P> {
     /// node's current floor.
     #[must_use]
     pub fn begin(
-        others: BTreeSet<NodeId>,
+        other_members: BTreeSet<NodeId>,
         floor: u64,
         tombstones: Vec<(P, u64)>,
         now_ms: u64,
     ) -> Self {
-        let effects = others
+        let effects = other_members
             .iter()
             .map(|to| PurgeEffect::RequestAgreement {
                 to: *to,
@@ -246,7 +255,7 @@ impl<P: Clone> Purge<P> {
                 tombstones: tombstones.clone(),
             })
             .collect();
-        let pending = others.clone();
+        let awaited_members = other_members.clone();
         let agreed = vec![true; tombstones.len()];
         let phase = PurgePhase::Checking;
         let deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
@@ -256,8 +265,8 @@ impl<P: Clone> Purge<P> {
             floor,
             tombstones,
             agreed,
-            others,
-            pending,
+            other_members,
+            awaited_members,
             deadline_ms,
             removal_attempts: 0,
             effects,
@@ -274,7 +283,7 @@ impl<P: Clone> Purge<P> {
                 tombstones: self.tombstones.clone(),
             });
 
-            self.pending.clone_from(&self.others);
+            self.awaited_members.clone_from(&self.other_members);
             self.request_removal(now_ms);
         }
     }
@@ -282,14 +291,14 @@ impl<P: Clone> Purge<P> {
     /// Handles the response of a member that has raised its floor durably. `agreed` has one flag
     /// for each tombstone, which is true if the member agrees to purge it.
     pub fn handle_agreement(&mut self, from: NodeId, agreed: &[bool], now_ms: u64) {
-        if self.phase != PurgePhase::Checking || !self.pending.contains(&from) {
+        if self.phase != PurgePhase::Checking || !self.awaited_members.contains(&from) {
             return;
         }
         if agreed.len() != self.tombstones.len() {
             return self.abort();
         }
 
-        self.pending.remove(&from);
+        self.awaited_members.remove(&from);
         for (all_agree, agrees) in self.agreed.iter_mut().zip(agreed) {
             *all_agree &= agrees;
         }
@@ -315,16 +324,16 @@ impl<P: Clone> Purge<P> {
     }
 
     fn raise_floor_if_agreed(&mut self, now_ms: u64) {
-        let is_early =
-            Mutant::CollectATombstoneEarly.is_on() && self.pending.len() < self.others.len();
+        let mutant_skips_waiting = Mutant::CollectATombstoneEarly.is_on()
+            && self.awaited_members.len() < self.other_members.len();
         if self.has_nothing_to_purge() {
             self.end();
-        } else if self.pending.is_empty() || is_early {
+        } else if self.awaited_members.is_empty() || mutant_skips_waiting {
             let mut agreed = self.agreed.iter();
             self.tombstones.retain(|_| agreed.next() == Some(&true));
             (self.phase, self.deadline_ms) = (PurgePhase::Raising, now_ms + RESPONSE_TIMEOUT_MS);
             self.effects
-                .push_back(PurgeEffect::Raise { floor: self.floor });
+                .push_back(PurgeEffect::RaiseFloor { floor: self.floor });
         }
     }
 
@@ -336,10 +345,10 @@ impl<P: Clone> Purge<P> {
             floor: self.floor,
             tombstones: self.tombstones.clone(),
         };
-        let requests: Vec<_> = self.pending.iter().map(request).collect();
+        let requests: Vec<_> = self.awaited_members.iter().map(request).collect();
         self.effects.extend(requests);
 
-        if self.pending.is_empty() {
+        if self.awaited_members.is_empty() {
             self.phase = PurgePhase::End;
         }
     }
@@ -347,8 +356,8 @@ impl<P: Clone> Purge<P> {
     /// Records that another owner has removed the tombstones.
     pub fn handle_removed(&mut self, from: NodeId) {
         if self.phase == PurgePhase::Removing {
-            self.pending.remove(&from);
-            if self.pending.is_empty() {
+            self.awaited_members.remove(&from);
+            if self.awaited_members.is_empty() {
                 self.phase = PurgePhase::End;
             }
         }
@@ -394,12 +403,12 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{
-        Due, EXPIRED_MARGIN_MS, Purge, PurgeEffect, REMOVAL_ATTEMPTS_MAX, RESPONSE_TIMEOUT_MS,
-        may_have_a_proposer, may_purge,
+        EXPIRED_MARGIN_MS, Purge, PurgeEffect, PurgeEligibility, REMOVAL_ATTEMPTS_MAX,
+        RESPONSE_TIMEOUT_MS, may_have_running_proposal, may_purge,
     };
-    use crate::cluster::clock::Time;
-    use crate::kv::fixtures::{dot, memory};
-    use crate::kv::object::{Content, DedupClock, Object, SeenOp, Sibling, Stamp};
+    use crate::cluster::clock::ExpiryTime;
+    use crate::kv::fixtures::{dedup_clock_at, dot};
+    use crate::kv::object::{Content, DedupClock, DedupRecord, Object, Sibling, Stamp};
     use crate::kv::strong::cell::{self, Ballot};
     use ringfort_base::codec::Blob;
     use ringfort_base::id::{NodeId, OpId};
@@ -407,7 +416,7 @@ mod tests {
     const B: NodeId = NodeId(2);
     const C: NodeId = NodeId(3);
 
-    fn begin() -> Purge<u8> {
+    fn begin_purge() -> Purge<u8> {
         let mut purge = Purge::begin(BTreeSet::from([B, C]), 5, vec![(1, 10), (2, 20)], 0);
         for to in [B, C] {
             assert_eq!(
@@ -430,18 +439,21 @@ mod tests {
         };
         let cell = cell::promise(None, ballot, None).unwrap();
         let is_protected = [500_000, 999_000, 1_000_000, 1_009_000, 1_010_000]
-            .map(|wall_ms| may_have_a_proposer(&cell, wall_ms));
+            .map(|wall_ms| may_have_running_proposal(&cell, wall_ms));
         assert_eq!(is_protected, [false, true, true, true, false]);
     }
 
     #[test]
     fn only_agreed_tombstones_are_removed_and_only_after_all_floors_are_raised() {
-        let mut purge = begin();
+        let mut purge = begin_purge();
         purge.handle_agreement(B, &[true, false], 1);
         purge.handle_agreement(B, &[false], 1);
         assert_eq!(purge.poll_effect(), None, "one has not");
         purge.handle_agreement(C, &[true, true], 1);
-        assert_eq!(purge.poll_effect(), Some(PurgeEffect::Raise { floor: 5 }));
+        assert_eq!(
+            purge.poll_effect(),
+            Some(PurgeEffect::RaiseFloor { floor: 5 })
+        );
         assert_eq!(purge.poll_effect(), None, "this node has not");
         purge.handle_floor_raised(2);
         assert_eq!(
@@ -477,11 +489,11 @@ mod tests {
 
     #[test]
     fn nothing_is_removed_after_a_refusal_or_a_timeout_or_without_agreement() {
-        let mut purge = begin();
+        let mut purge = begin_purge();
         purge.handle_agreement(B, &[true, true], 1);
         purge.abort();
         assert!(purge.has_ended());
-        let mut purge = begin();
+        let mut purge = begin_purge();
         purge.handle_agreement(B, &[true, true], 1);
         purge.handle_agreement(C, &[true, true], 1);
         purge.abort();
@@ -490,25 +502,25 @@ mod tests {
             purge.poll_effect().is_none(),
             "the own floor was as high already"
         );
-        let mut purge = begin();
+        let mut purge = begin_purge();
         purge.handle_agreement(B, &[true, true], 1);
         purge.handle_timeout(RESPONSE_TIMEOUT_MS);
         assert!(purge.has_ended());
         assert!(purge.poll_effect().is_none());
         purge.handle_agreement(C, &[true, true], RESPONSE_TIMEOUT_MS);
         assert_eq!(purge.poll_effect(), None, "too late");
-        let mut purge = begin();
+        let mut purge = begin_purge();
         purge.handle_agreement(B, &[true, false], 1);
         purge.handle_agreement(C, &[false, true], 1);
         assert!(purge.has_ended());
-        let mut purge = begin();
+        let mut purge = begin_purge();
         purge.handle_agreement(B, &[true], 1);
         assert!(purge.has_ended(), "an answer to something else");
     }
 
     #[test]
     fn a_refused_removal_is_not_repeated() {
-        let mut purge = begin();
+        let mut purge = begin_purge();
         purge.handle_agreement(B, &[true, true], 0);
         purge.handle_agreement(C, &[true, true], 0);
         purge.handle_floor_raised(0);
@@ -526,7 +538,7 @@ mod tests {
 
     #[test]
     fn an_unresponsive_node_gets_a_few_retries_and_a_lone_node_is_done_at_once() {
-        let mut purge = begin();
+        let mut purge = begin_purge();
         purge.handle_agreement(B, &[true, true], 0);
         purge.handle_agreement(C, &[true, true], 0);
         purge.handle_floor_raised(0);
@@ -541,7 +553,7 @@ mod tests {
         let mut single_node_purge = Purge::<u8>::begin(BTreeSet::new(), 1, vec![(1, 10)], 0);
         assert_eq!(
             single_node_purge.poll_effect(),
-            Some(PurgeEffect::Raise { floor: 1 })
+            Some(PurgeEffect::RaiseFloor { floor: 1 })
         );
         single_node_purge.handle_floor_raised(0);
         assert_eq!(
@@ -566,46 +578,52 @@ mod tests {
             content_type: String::new(),
             body: Blob::default(),
         };
-        let op = |until_ms| SeenOp {
+        let op = |until_ms| DedupRecord {
             id: OpId(1),
             dot,
             stamp: Stamp(1),
             digest: 0,
             until_ms,
-            answer: None,
+            client_context: None,
         };
         let object = |siblings, ops| Object {
             siblings,
             ops,
             ..Object::default()
         };
-        let memory = memory(100);
+        let dedup_clock = dedup_clock_at(100);
         let wall_ms = 10 * EXPIRED_MARGIN_MS;
-        let time = Time::fully_trusted(wall_ms);
+        let time = ExpiryTime::fully_trusted(wall_ms);
         let check = |object: &Object, expected| {
-            assert_eq!((may_purge(object, memory, time), Due::of(object)), expected);
+            assert_eq!(
+                (
+                    may_purge(object, dedup_clock, time),
+                    PurgeEligibility::of(object)
+                ),
+                expected
+            );
         };
         check(
             &object(vec![sibling(Content::Tombstone, None)], vec![]),
-            (true, Some(Due::Deleted { written_ms: 0 })),
+            (true, Some(PurgeEligibility::Deleted { written_ms: 0 })),
         );
         check(
             &object(vec![], vec![op(100)]),
-            (true, Some(Due::Deleted { written_ms: 0 })),
+            (true, Some(PurgeEligibility::Deleted { written_ms: 0 })),
         );
         check(
             &object(
                 vec![sibling(Content::Tombstone, None)],
                 vec![op(130), op(120)],
             ),
-            (false, Some(Due::Deleted { written_ms: 0 })),
+            (false, Some(PurgeEligibility::Deleted { written_ms: 0 })),
         );
         check(&object(vec![sibling(value(), None)], vec![]), (false, None));
         check(
             &object(vec![sibling(value(), Some(wall_ms))], vec![]),
             (
                 false,
-                Some(Due::Expires {
+                Some(PurgeEligibility::Expires {
                     at_ms: wall_ms + EXPIRED_MARGIN_MS,
                 }),
             ),
@@ -615,7 +633,7 @@ mod tests {
                 vec![sibling(value(), Some(wall_ms - EXPIRED_MARGIN_MS))],
                 vec![],
             ),
-            (true, Some(Due::Expires { at_ms: wall_ms })),
+            (true, Some(PurgeEligibility::Expires { at_ms: wall_ms })),
         );
         check(
             &object(
@@ -626,7 +644,7 @@ mod tests {
         );
         let just_restarted = DedupClock {
             has_just_started: true,
-            ..memory
+            ..dedup_clock
         };
         assert!(
             !may_purge(&object(vec![], vec![]), just_restarted, time),

@@ -1,6 +1,6 @@
-//! Orders the nodes that a device should try: near ones first, and among those the less busy. Each
-//! device breaks ties in its own fixed order, so devices spread out and each returns to the same
-//! node.
+//! Orders the nodes that a client device should connect to: first those in its own zone, and then
+//! by rising load. Each device breaks ties in its own fixed order, so devices spread out and each
+//! returns to the same node.
 
 use ringfort_base::checksum;
 use ringfort_base::id::NodeId;
@@ -13,24 +13,23 @@ pub struct Candidate {
     pub url: String,
     pub zone: String,
     /// The node's reported load, in per cent.
-    pub load: u8,
+    pub load_percent: u8,
 }
 
-/// Sorts the candidates, the best first. `device` is the device's address, and `zone` is the zone
-/// nearest to it.
-pub fn sort_by_preference(candidates: &mut [Candidate], zone: &str, device: &[u8]) {
+/// Sorts the candidates, the best first. `zone` is the zone nearest to the device.
+pub fn sort_by_preference(candidates: &mut [Candidate], zone: &str, device_address: &[u8]) {
     candidates.sort_by_cached_key(|candidate| {
         let Candidate {
             node,
             zone: candidate_zone,
-            load,
+            load_percent,
             ..
         } = candidate;
         // Similar loads count as equal, so that a briefly idle node does not attract all devices.
-        let tie_breaker = checksum::sha256_u64(&[device, &node.0.to_le_bytes()]);
+        let tie_breaker = checksum::sha256_u64(&[device_address, &node.0.to_le_bytes()]);
         (
             candidate_zone != zone,
-            load / LOAD_STEP_PERCENT,
+            load_percent / LOAD_STEP_PERCENT,
             tie_breaker,
             *node,
         )
@@ -44,16 +43,16 @@ mod tests {
     use super::{Candidate, sort_by_preference};
     use ringfort_base::id::NodeId;
 
-    fn node(node: u64, zone: &str, load: u8) -> Candidate {
+    fn node(node: u64, zone: &str, load_percent: u8) -> Candidate {
         Candidate {
             node: NodeId(node),
             url: format!("https://n{node}:7480"),
             zone: zone.to_owned(),
-            load,
+            load_percent,
         }
     }
 
-    fn ordered(mut nodes: Vec<Candidate>, zone: &str, device: &str) -> Vec<u64> {
+    fn sorted_ids(mut nodes: Vec<Candidate>, zone: &str, device: &str) -> Vec<u64> {
         sort_by_preference(&mut nodes, zone, device.as_bytes());
         nodes
             .into_iter()
@@ -70,10 +69,10 @@ mod tests {
             node(4, "b", 60),
         ];
         for device in ["10.0.0.1", "10.0.0.2", ""] {
-            assert_eq!(ordered(nodes.clone(), "a", device), [3, 2, 1, 4]);
-            assert_eq!(ordered(nodes.clone(), "b", device), [1, 4, 3, 2]);
+            assert_eq!(sorted_ids(nodes.clone(), "a", device), [3, 2, 1, 4]);
+            assert_eq!(sorted_ids(nodes.clone(), "b", device), [1, 4, 3, 2]);
             assert_eq!(
-                ordered(nodes.clone(), "nowhere", device).len(),
+                sorted_ids(nodes.clone(), "nowhere", device).len(),
                 4,
                 "unknown zones leave nobody out"
             );
@@ -89,8 +88,8 @@ mod tests {
         let mut first_choice_counts = BTreeMap::new();
         for device in 0..300 {
             let device = format!("10.0.{}.{}", device / 100, device % 100);
-            let node_order = ordered(nodes.clone(), "a", &device);
-            assert_eq!(node_order, ordered(reversed_nodes.clone(), "a", &device));
+            let node_order = sorted_ids(nodes.clone(), "a", &device);
+            assert_eq!(node_order, sorted_ids(reversed_nodes.clone(), "a", &device));
             // Removing a node does not change the order of the others.
             let order_without_node_2: Vec<u64> = node_order
                 .iter()
@@ -98,7 +97,7 @@ mod tests {
                 .filter(|node| *node != 2)
                 .collect();
             assert_eq!(
-                ordered(vec![nodes[0].clone(), nodes[2].clone()], "a", &device),
+                sorted_ids(vec![nodes[0].clone(), nodes[2].clone()], "a", &device),
                 order_without_node_2
             );
             *first_choice_counts.entry(node_order[0]).or_insert(0) += 1;

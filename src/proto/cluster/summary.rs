@@ -1,11 +1,11 @@
-//! The summary of a node's copy of a partition: the Merkle tree and the counts of each bucket. All
-//! of these are sums, so a write subtracts the [`Footprint`] of the old object and adds that of the
-//! new object.
+//! Summarises a node's copy of a partition: for each bucket, its Merkle tree and its counts of keys
+//! and bytes. All of these are sums, so a write subtracts the [`Footprint`] of the old object and
+//! adds that of the new object.
 
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::merkle::{self, BucketTree, Tree};
-use crate::cluster::purge::Due;
+use crate::cluster::purge::PurgeEligibility;
 use crate::kv::bucket::BucketSize;
 use crate::kv::object::{Object, verified};
 use crate::kv::strong::outbox;
@@ -23,23 +23,24 @@ pub struct Footprint {
     pub value_bytes: u64,
     has_value: bool,
     has_outbox: bool,
-    pub due: Option<Due>,
+    /// When the object can be purged as a tombstone, if ever.
+    pub purge_eligibility: Option<PurgeEligibility>,
 }
 
 impl Footprint {
     pub fn of(object: &Object) -> Self {
         Self {
             fingerprint: object.fingerprint(),
-            value_bytes: object.size_and_time(0).0,
-            has_value: object.live(0).next().is_some(),
+            value_bytes: object.size_and_modified_ms(0).0,
+            has_value: object.live_siblings(0).next().is_some(),
             has_outbox: outbox::has_entries(object),
-            due: Due::of(object),
+            purge_eligibility: PurgeEligibility::of(object),
         }
     }
 
     /// Computes the footprint of an encoded object whose checksum has already been verified.
-    pub fn of_verified(sealed: &[u8]) -> Result<Self, DecodeError> {
-        let (outline, value_bytes) = verified::outline(sealed)?;
+    pub fn of_verified_bytes(encoded: &[u8]) -> Result<Self, DecodeError> {
+        let (outline, value_bytes) = verified::decode_without_values(encoded)?;
         Ok(Self {
             value_bytes,
             ..Self::of(&outline)
@@ -49,35 +50,36 @@ impl Footprint {
 
 /// The sums over the objects of one bucket in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Totals {
+pub struct BucketTotals {
     /// The Merkle root.
-    pub root: u64,
+    pub merkle_root: u64,
     /// The number of keys, including tombstones.
     pub keys: u64,
     /// The bytes of keys and values.
     pub bytes: u64,
     /// The count and size of the keys that have a value. An expired value counts until it is
     /// purged.
-    pub size: BucketSize,
-    /// The number of strong keys with versions that are yet to be written to a change log.
-    pub outboxes: u64,
+    pub live_size: BucketSize,
+    /// The number of strongly consistent keys that have an outbox: versions that are yet to be
+    /// written to a change log.
+    pub keys_with_outbox: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Bucket {
+struct BucketSummary {
     id: BucketId,
-    totals: Totals,
+    totals: BucketTotals,
     tree: Option<Tree>,
 }
 
 /// The summary of one partition, sorted by bucket. A bucket without keys has no entry.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Summary(Vec<Bucket>);
+pub struct PartitionSummary(Vec<BucketSummary>);
 
-impl Summary {
+impl PartitionSummary {
     /// Records that the object under `key` has changed. `None` means that there was or is no
     /// object.
-    pub fn replace(
+    pub fn record_change(
         &mut self,
         bucket: BucketId,
         key: &[u8],
@@ -88,15 +90,15 @@ impl Summary {
             self.make_room_for_tree();
             self.0.insert(
                 index,
-                Bucket {
+                BucketSummary {
                     id: bucket,
-                    totals: Totals::default(),
+                    totals: BucketTotals::default(),
                     tree: Some(Tree::default()),
                 },
             );
             index
         });
-        let Some(Bucket { totals, tree, .. }) = self.0.get_mut(index) else {
+        let Some(BucketSummary { totals, tree, .. }) = self.0.get_mut(index) else {
             return;
         };
 
@@ -106,7 +108,7 @@ impl Summary {
             })
         };
         let delta = hash_of(new).wrapping_sub(hash_of(old));
-        totals.root = totals.root.wrapping_add(delta);
+        totals.merkle_root = totals.merkle_root.wrapping_add(delta);
         if let Some(tree) = tree {
             tree.add_to_leaf(key, delta);
         }
@@ -118,11 +120,13 @@ impl Summary {
         update_total(&mut totals.bytes, &|footprint| {
             key.len() as u64 + footprint.value_bytes
         });
-        update_total(&mut totals.size.keys, &|footprint| {
+        update_total(&mut totals.live_size.keys, &|footprint| {
             footprint.has_value.into()
         });
-        update_total(&mut totals.size.bytes, &|footprint| footprint.value_bytes);
-        update_total(&mut totals.outboxes, &|footprint| {
+        update_total(&mut totals.live_size.bytes, &|footprint| {
+            footprint.value_bytes
+        });
+        update_total(&mut totals.keys_with_outbox, &|footprint| {
             footprint.has_outbox.into()
         });
 
@@ -150,11 +154,11 @@ impl Summary {
         }
     }
 
-    pub fn retain(&mut self, keep: impl Fn(BucketId) -> bool) {
-        self.0.retain(|entry| keep(entry.id));
+    pub fn retain(&mut self, should_keep: impl Fn(BucketId) -> bool) {
+        self.0.retain(|entry| should_keep(entry.id));
     }
 
-    pub fn bucket(&self, bucket: BucketId) -> Totals {
+    pub fn bucket_totals(&self, bucket: BucketId) -> BucketTotals {
         self.position(bucket)
             .ok()
             .and_then(|index| self.0.get(index))
@@ -162,19 +166,21 @@ impl Summary {
             .unwrap_or_default()
     }
 
-    pub fn buckets(&self) -> impl Iterator<Item = (BucketId, Totals)> {
+    pub fn buckets(&self) -> impl Iterator<Item = (BucketId, BucketTotals)> {
         self.0.iter().map(|entry| (entry.id, entry.totals))
     }
 
     /// The sum of the selected buckets.
-    pub fn totals(&self, is_bucket_selected: impl Fn(BucketId) -> bool) -> Totals {
-        let mut sum = Totals::default();
-        for Bucket { totals, .. } in self.0.iter().filter(|entry| is_bucket_selected(entry.id)) {
-            sum.root = sum.root.wrapping_add(totals.root);
+    pub fn totals(&self, is_bucket_selected: impl Fn(BucketId) -> bool) -> BucketTotals {
+        let mut sum = BucketTotals::default();
+        for BucketSummary { totals, .. } in
+            self.0.iter().filter(|entry| is_bucket_selected(entry.id))
+        {
+            sum.merkle_root = sum.merkle_root.wrapping_add(totals.merkle_root);
             sum.keys += totals.keys;
             sum.bytes += totals.bytes;
-            sum.size.add(totals.size);
-            sum.outboxes += totals.outboxes;
+            sum.live_size.add(totals.live_size);
+            sum.keys_with_outbox += totals.keys_with_outbox;
         }
         sum
     }
@@ -184,7 +190,7 @@ impl Summary {
         buckets
             .map(|entry| BucketTree {
                 bucket: entry.id,
-                root: entry.totals.root,
+                root: entry.totals.merkle_root,
                 leaves: entry.tree.clone(),
             })
             .collect()
@@ -193,7 +199,7 @@ impl Summary {
     /// Whether both summaries describe the same objects in the selected buckets, even if they keep
     /// the leaves of different buckets.
     pub fn agrees_with(&self, other: &Self, is_bucket_selected: impl Fn(BucketId) -> bool) -> bool {
-        let is_selected = |(id, _): &(BucketId, Totals)| is_bucket_selected(*id);
+        let is_selected = |(id, _): &(BucketId, BucketTotals)| is_bucket_selected(*id);
         self.buckets()
             .filter(is_selected)
             .eq(other.buckets().filter(is_selected))
@@ -211,20 +217,20 @@ mod tests {
 
     #[test]
     fn a_thousand_buckets_keep_their_roots_and_the_largest_keeps_its_leaves() {
-        let mut summary = Summary::default();
+        let mut summary = PartitionSummary::default();
         for id in 0..1000 {
             let value_bytes = if id == 3 { 99 } else { 1 };
             let footprint = Footprint {
                 value_bytes,
                 ..Footprint::of(&Object::default())
             };
-            summary.replace(BucketId(id), b"key", None, Some(footprint));
+            summary.record_change(BucketId(id), b"key", None, Some(footprint));
         }
 
         let trees = summary.trees(|_| true);
-        assert_eq!(trees.iter().filter(|it| it.root != 0).count(), 1000);
+        assert_eq!(trees.iter().filter(|tree| tree.root != 0).count(), 1000);
         assert_eq!(
-            trees.iter().filter(|it| it.leaves.is_some()).count(),
+            trees.iter().filter(|tree| tree.leaves.is_some()).count(),
             TREES_MAX
         );
         assert!(trees[3].leaves.is_some());

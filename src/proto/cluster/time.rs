@@ -9,7 +9,7 @@ use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
 /// How far clocks may differ and still agree, if all clocks are known. Clocks without NTP drift
-/// apart by minutes a year, which must not stop a site. A wrong time zone is off by at least 30
+/// apart by minutes a year, which must not stop a cluster. A wrong time zone is off by at least 30
 /// minutes, and is still detected.
 const DRIFT_MS_MAX: u64 = 25 * 60_000;
 /// The longest expected delay of a gossiped clock report. A node uses its own clock as the
@@ -17,32 +17,32 @@ const DRIFT_MS_MAX: u64 = 25 * 60_000;
 pub const REPORT_LAG_MS: u64 = 1000;
 /// The usual delay of a clock report. A node timestamps versions with its own clock only while that
 /// clock is within this distance of the median.
-const STAMP_TOLERANCE_MS: u64 = 2;
+const TIMESTAMP_TOLERANCE_MS: u64 = 2;
 
 /// How far one report may lower the estimate of a peer's clock, if a delay can explain the
 /// difference.
 const REPORT_STEP_BACK_MS: u64 = 10;
 
-/// Two reports may show the same step of a clock if they lag the estimate by amounts that differ by
-/// at most this much.
+/// Two reports that are behind the estimate are attributed to the same backward step of the clock
+/// if their lags differ by at most this much.
 const SAME_STEP_MS: u64 = 100;
 
 /// Distinguishes a backward step of a peer's clock from a report that was delayed, for example
 /// because either node was paused. Mistaking a delay for a step would give new versions timestamps
 /// below those of acknowledged versions.
 #[derive(Debug, Default)]
-pub struct ReportFilter {
+pub struct ClockReportFilter {
     /// The clock time in the previous report.
-    previous_ms: u64,
+    previous_report_ms: u64,
     /// How far the latest reports were behind the estimate, and when the first of them arrived.
     lag: Option<(u64, u64)>,
 }
 
-impl ReportFilter {
+impl ClockReportFilter {
     /// Returns the estimate of the peer's clock after a report. `expected_ms` is the estimate
     /// before the report, and `now_ms` is the local steady time.
     pub fn estimate(&mut self, expected_ms: Option<u64>, reported_ms: u64, now_ms: u64) -> u64 {
-        let previous_ms = std::mem::replace(&mut self.previous_ms, reported_ms);
+        let previous_report_ms = std::mem::replace(&mut self.previous_report_ms, reported_ms);
         let earlier_lag = self.lag.take();
         let Some(expected_ms) = expected_ms else {
             return reported_ms;
@@ -56,11 +56,12 @@ impl ReportFilter {
 
         // Reports arrive in order, so a delay cannot explain a report that is below its
         // predecessor.
-        if reported_ms < previous_ms {
+        if reported_ms < previous_report_ms {
             return reported_ms;
         }
 
-        // Delayed reports arrive in a burst, whereas the lag from a step persists.
+        // Delayed reports arrive in a burst with shrinking lags, whereas a step causes the same lag
+        // in every report. So accept a lag only once it has persisted.
         match earlier_lag {
             Some((earlier_lag_ms, since_ms))
                 if earlier_lag_ms.abs_diff(behind_ms) <= SAME_STEP_MS =>
@@ -95,28 +96,28 @@ impl ClusterTime {
     /// Derives the time from `clocks_ms`, the known clocks among the `node_count` nodes that own
     /// data. Returns `None` if too few clocks are known to reveal a wrong clock.
     pub fn from_clocks(own_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> Option<Self> {
-        Self::preferring_own(own_ms, clocks_ms, node_count, REPORT_LAG_MS)
+        Self::derive_preferring_own_clock(own_ms, clocks_ms, node_count, REPORT_LAG_MS)
     }
 
     /// Returns the time for the timestamps that order new versions. All nodes must agree on it as
     /// closely as they can: a write that never reached a quorum can surface later, and only its
     /// timestamp keeps it from replacing what was written meanwhile.
     ///
-    /// If the clocks disagree, the latest clock is used, because a wrong clock has usually been
-    /// reset by a power cut.
-    pub fn stamp_ms(own_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> u64 {
+    /// If the clocks disagree, the latest clock is used, because a wrong clock is usually behind,
+    /// after a power cut has reset it.
+    pub fn version_clock_ms(own_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> u64 {
         if Mutant::StampByTheOwnClock.is_on() {
             return own_ms;
         }
-        Self::preferring_own(own_ms, clocks_ms, node_count, STAMP_TOLERANCE_MS)
+        Self::derive_preferring_own_clock(own_ms, clocks_ms, node_count, TIMESTAMP_TOLERANCE_MS)
             .map_or(own_ms, Self::latest_ms)
     }
 
-    fn preferring_own(
+    fn derive_preferring_own_clock(
         own_ms: u64,
         mut clocks_ms: Vec<u64>,
         node_count: usize,
-        within_ms: u64,
+        own_clock_tolerance_ms: u64,
     ) -> Option<Self> {
         if clocks_ms.len() < node_count.min(2) {
             return None;
@@ -150,7 +151,7 @@ impl ClusterTime {
         }
 
         let median_ms = *clocks_ms.get((clocks_ms.len() - 1) / 2)?;
-        if own_ms.abs_diff(median_ms) <= within_ms {
+        if own_ms.abs_diff(median_ms) <= own_clock_tolerance_ms {
             Some(Self::agreed(own_ms))
         } else {
             Some(Self::agreed(median_ms))
@@ -162,7 +163,7 @@ impl ClusterTime {
     }
 
     /// Whether a TTL that begins now is longer than the uncertainty of the time.
-    pub fn can_measure(self, ttl_ms: u64) -> bool {
+    pub fn can_measure_ttl(self, ttl_ms: u64) -> bool {
         self.uncertainty_ms < ttl_ms
     }
 }
@@ -199,14 +200,15 @@ mod tests {
 
     #[test]
     fn timestamps_use_the_median_even_if_the_local_clock_is_only_slightly_off() {
-        let stamp_ms =
-            |own_ms| super::ClusterTime::stamp_ms(own_ms, vec![own_ms, 90_000_000, 90_000_000], 3);
+        let stamp_ms = |own_ms| {
+            super::ClusterTime::version_clock_ms(own_ms, vec![own_ms, 90_000_000, 90_000_000], 3)
+        };
         assert_eq!(
             [90_000_900, 89_999_100, 1, 176_400_000].map(stamp_ms),
             [90_000_000; 4]
         );
         assert_eq!(
-            super::ClusterTime::stamp_ms(1, vec![1, 90_000_000], 3),
+            super::ClusterTime::version_clock_ms(1, vec![1, 90_000_000], 3),
             90_000_000,
             "a dispute"
         );
@@ -216,7 +218,7 @@ mod tests {
     /// error of the estimate after each report.
     fn errors_ms<const N: usize>(reports: [(u64, i64); N]) -> [i64; N] {
         const EPOCH_MS: u64 = 1_700_000_000_000;
-        let mut filter = super::ReportFilter::default();
+        let mut filter = super::ClockReportFilter::default();
         filter.estimate(None, EPOCH_MS, 0);
 
         let mut error_ms = 0;

@@ -1,4 +1,4 @@
-//! Applies the commands that change tokens, users and sessions.
+//! Applies the control state's commands that change API tokens, users and browser sessions.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,15 @@ use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 
 /// Limits the size of the control state, which every node holds in memory.
 const TOKENS_MAX: usize = 10_000;
-/// How many removed tokens stay on record by hash and name. The list takes under 100 KiB, and each
-/// refused request searches it linearly.
+/// How many removed tokens stay on record, so that a request that still presents such a token can
+/// be identified by its name. The list takes under 100 KiB, and each refused request searches it
+/// linearly.
 const REMOVED_TOKENS_MAX: usize = 1000;
 /// The maximum number of sessions per user, enough for all of a person's browsers. A sign-in beyond
 /// the limit ends the oldest session.
 pub(crate) const USER_SESSIONS_MAX: usize = 16;
-/// The session limit for a user who may only use the app's pages. Many terminals often share one
-/// such login.
+/// The session limit for a user who may only use the web pages of the deployed app. It is higher
+/// because many terminals often share such a login.
 pub(crate) const APP_USER_SESSIONS_MAX: usize = 256;
 /// The maximum total length of one user's group names. It bounds the groups of all users to 4 MiB.
 const GROUPS_BYTES_MAX: usize = 4096;
@@ -32,17 +33,17 @@ impl User {
 
 impl State {
     /// Returns the name of the last admin if this command would remove or demote that admin.
-    pub(super) fn last_admin_lost_by<'c>(&self, command: &'c Command) -> Option<&'c str> {
+    pub(super) fn last_admin_removed_by<'c>(&self, command: &'c Command) -> Option<&'c str> {
         let name = match command {
             Command::RemoveUser { name } => name,
             Command::PutUser { name, user } if !user.is_admin() => name,
             Command::SetScopes { name, scopes } if !scopes.contains(&Scope::Admin) => name,
-            Command::Ordered { command, .. }
+            Command::LegacyAudited { command, .. }
             | Command::Audited { command, .. }
             | Command::IfUnchanged { command, .. } => {
-                return self.last_admin_lost_by(command);
+                return self.last_admin_removed_by(command);
             }
-            Command::Begin(_)
+            Command::Bootstrap(_)
             | Command::PutBucket { .. }
             | Command::RemoveBucket { .. }
             | Command::SetColumns { .. }
@@ -58,18 +59,18 @@ impl State {
             | Command::SignIn { .. }
             | Command::ChangePassword { .. }
             | Command::RemoveSession { .. }
-            | Command::Note
-            | Command::NoteAccess
+            | Command::AuditOnly
+            | Command::AccessAuditOnly
             | Command::Fleet(_)
-            | Command::Recovered { .. }
+            | Command::RaftGroupRebuilt { .. }
             | Command::Update(_)
             | Command::Task(_)
-            | Command::RaiseFences { .. }
+            | Command::RaiseFencingTokens { .. }
             | Command::StartPresence { .. }
-            | Command::RaiseFloors { .. }
-            | Command::RaiseStamps { .. }
+            | Command::RecordFullRestore { .. }
+            | Command::RaiseTimestampFloor { .. }
             | Command::UpdateRestore { .. }
-            | Command::StartCacheDrops
+            | Command::AddCacheInvalidationBucket
             | Command::BeginBranch { .. }
             | Command::StopPresence { .. }
             | Command::App(_)
@@ -80,9 +81,9 @@ impl State {
             | Command::Source(_)
             | Command::Sink(_)
             | Command::Schema(_)
-            | Command::Set(_)
+            | Command::ChangeSettings(_)
             | Command::Site(_)
-            | Command::RaiseLevel(_)
+            | Command::RaiseFormatLevel(_)
             | Command::Cluster(_) => return None,
         };
 
@@ -101,7 +102,7 @@ impl State {
     }
 
     /// Returns the name of the recently removed token whose secret has this hash.
-    pub fn removed_token(&self, hash: &[u8; 32]) -> Option<&str> {
+    pub fn removed_token_name(&self, hash: &[u8; 32]) -> Option<&str> {
         self.sections
             .removed_tokens
             .iter()
@@ -133,8 +134,8 @@ impl State {
             });
         }
 
-        let id = self.next_token;
-        self.next_token = self.next_token.saturating_add(1);
+        let id = self.next_token_id;
+        self.next_token_id = self.next_token_id.saturating_add(1);
         self.tokens_by_hash.insert(token.hash, id);
         self.tokens.insert(id, token);
         Ok(Applied::TokenAdded(id))
@@ -151,7 +152,7 @@ impl State {
 
         let Some(existing) = self.users.get_mut(&name) else {
             self.users.insert(name, user);
-            return Ok(Applied::Made);
+            return Ok(Applied::Created);
         };
 
         let is_new_password = existing.password_hash != user.password_hash;
@@ -206,6 +207,8 @@ impl State {
         self.sections.user_groups.get(user).unwrap_or(&NO_GROUPS)
     }
 
+    /// Sets a user's creation time to the value from a backup, because [`User::id`] derives from
+    /// that time.
     pub(super) fn restore_user_id(
         &mut self,
         name: String,
@@ -263,14 +266,14 @@ impl State {
         };
 
         self.sessions
-            .retain(|_, existing| existing.expires_ms > session.made_ms);
+            .retain(|_, existing| existing.expires_ms > session.created_ms);
 
         // Make room by ending the user's oldest sessions.
         let mut user_sessions: Vec<_> = self
             .sessions
             .iter()
             .filter(|(_, existing)| existing.user == session.user)
-            .map(|(session_key, existing)| (existing.made_ms, *session_key))
+            .map(|(session_key, existing)| (existing.created_ms, *session_key))
             .collect();
         user_sessions.sort_unstable();
         let excess_count = (user_sessions.len() + 1).saturating_sub(sessions_max);
@@ -279,7 +282,7 @@ impl State {
         }
 
         self.sessions.insert(key, session);
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     }
 
     pub(super) fn remove_token(&mut self, id: u64) -> Result<Applied, Refused> {
@@ -289,9 +292,9 @@ impl State {
 
         self.tokens_by_hash.remove(&token.hash);
         if self.has_rule(Rule::RemembersRemovedTokens) {
-            let removed = &mut self.sections.removed_tokens;
-            removed.insert(0, (token.hash, token.name));
-            removed.truncate(REMOVED_TOKENS_MAX);
+            let removed_tokens = &mut self.sections.removed_tokens;
+            removed_tokens.insert(0, (token.hash, token.name));
+            removed_tokens.truncate(REMOVED_TOKENS_MAX);
         }
         Ok(Applied::Removed)
     }

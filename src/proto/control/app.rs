@@ -1,16 +1,17 @@
-//! Applies the commands that deploy an app and roll it back.
+//! Applies the commands that deploy, configure and roll back the app: the customer's code and
+//! resource definitions, which arrive as a signed package and run inside the cluster.
 
 use crate::app::archive::{archive_key, archives_bucket};
 use crate::app::row::ALARMS_INDEX;
 use crate::app::{
-    App, AppCommand, BUCKET, DeclaredBuckets, DeployedVersion, SECRET_BYTES_MAX, SECRETS_MAX,
-    SERVERS_MAX, SINK_JOB_PREFIX, Server, VERSIONS_MAX,
+    App, AppCommand, DeclaredBuckets, DeployedVersion, PACKAGES_BUCKET, SECRET_BYTES_MAX,
+    SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, Server, VERSIONS_MAX,
 };
 use crate::applied::Applied;
 use crate::change_log::sink::SinkCommand;
 use crate::control::{Bucket, State};
 use crate::hub::OfferKind;
-use crate::kv::bucket::{Definition, Kind, PLACED_BIT};
+use crate::kv::bucket::{COLOCATED_BIT, Definition, Kind};
 use crate::kv::key::IndexKey;
 use crate::level::Level;
 use crate::refusal::{Reason, Refused, invalid_field};
@@ -19,29 +20,30 @@ use crate::tasks::state::TaskChange;
 use ringfort_base::id::BucketId;
 
 impl State {
-    /// Applies a command of the app. Unlike [`Self::apply`], it does not check the format level.
+    /// Applies an app command. Unlike [`Self::apply`], this method does not check that the
+    /// cluster's data format level allows the command.
     pub fn apply_to_app(&mut self, command: AppCommand) -> Result<Applied, Refused> {
         let mut app = App::clone(&self.sections.app);
         match command {
-            AppCommand::Prepare => Ok(self.add_packages_bucket()),
+            AppCommand::CreatePackagesBucket => Ok(self.add_packages_bucket()),
             AppCommand::Activate {
                 revision,
                 version,
                 is_on_trial,
                 fleet_keys,
-                paused,
+                paused_jobs,
             } => {
                 self.check_app_name(&version.name)?;
 
                 app.fleet_keys
                     .retain(|fleet, _| self.sections.fleets.contains_key(fleet));
                 app.fleet_keys.extend(fleet_keys);
-                app.paused.extend(paused);
-                app.rolled_back = None;
+                app.paused_jobs.extend(paused_jobs);
+                app.last_rollback = None;
 
                 // Activating the current package again adds no version.
                 if app
-                    .current()
+                    .active_version()
                     .is_some_and(|current| current.package == version.package)
                 {
                     app.is_on_trial &= is_on_trial;
@@ -51,17 +53,17 @@ impl State {
                     return Ok(applied);
                 }
 
-                let at_ms = version.at_ms;
-                app.is_on_trial = is_on_trial && app.current().is_some();
+                let at_ms = version.deployed_ms;
+                app.is_on_trial = is_on_trial && app.active_version().is_some();
                 app.versions.push(*version);
                 app.versions
                     .drain(..app.versions.len().saturating_sub(VERSIONS_MAX));
-                let applied = self.switch_app(app, revision, at_ms)?;
+                let applied = self.switch_app_version(app, revision, at_ms)?;
                 self.sections.rolled_back_package = None;
                 Ok(applied)
             }
             AppCommand::RollBack { revision, rollback } => {
-                self.previous_app()?;
+                self.previous_app_version()?;
                 app.is_on_trial = false;
                 let (version, package) = app
                     .versions
@@ -69,8 +71,8 @@ impl State {
                     .map(|removed| (removed.version, removed.package))
                     .unwrap_or_default();
 
-                let at_ms = app.rolled_back.insert(rollback).at_ms;
-                let applied = self.switch_app(app, revision, at_ms)?;
+                let at_ms = app.last_rollback.insert(rollback).at_ms;
+                let applied = self.switch_app_version(app, revision, at_ms)?;
 
                 self.record_rollback(OfferKind::App, version);
                 if self.level() >= Level::FOUR {
@@ -79,17 +81,17 @@ impl State {
                 Ok(applied)
             }
             AppCommand::Remove { revision } => self.remove_app(app, revision),
-            AppCommand::Hold(is_held) => {
-                let app_site = &mut self.sections.app_site;
-                Ok(Applied::assign(&mut app_site.is_held, is_held))
+            AppCommand::SetSuspended(is_held) => {
+                let app_site = &mut self.sections.site_app_state;
+                Ok(Applied::assign(&mut app_site.is_suspended, is_held))
             }
-            AppCommand::AddOutputs(buckets) => {
-                let outputs = &mut self.sections.app_site.outputs;
+            AppCommand::AddWritableBuckets(buckets) => {
+                let outputs = &mut self.sections.site_app_state.writable_buckets;
                 outputs.retain(|name| self.buckets.contains_key(name));
                 outputs.extend(buckets);
                 Ok(Applied::Changed)
             }
-            AppCommand::Declare { package, buckets } => {
+            AppCommand::RecordDeclaredBuckets { package, buckets } => {
                 let buckets_by_package = &mut self.sections.app_buckets;
                 if buckets_by_package.get(&package) == Some(&buckets) {
                     return Ok(Applied::Unchanged);
@@ -108,7 +110,7 @@ impl State {
             AppCommand::SetSecret { name, value } => self.set_secret(name, value),
             AppCommand::SetAlarms(mut alarms) => {
                 alarms.retain(|name, _| {
-                    app.current()
+                    app.active_version()
                         .is_some_and(|current| current.alarms.contains(name))
                 });
                 self.sections.app.alarms.extend(alarms);
@@ -118,42 +120,45 @@ impl State {
     }
 
     fn remove_app(&mut self, app: App, revision: u64) -> Result<Applied, Refused> {
-        let package = self.current_app()?.package;
-        let remaining_state = App {
-            paused: app.paused,
+        let removed_package = self.current_app_version()?.package;
+        let retained_app_state = App {
+            paused_jobs: app.paused_jobs,
             fleet_keys: app.fleet_keys,
             ..App::default()
         };
-        self.switch_app(remaining_state, revision, 0)?;
+        self.switch_app_version(retained_app_state, revision, 0)?;
 
-        self.sections.app_site = Default::default();
+        self.sections.site_app_state = Default::default();
         self.sections.app_buckets = Default::default();
         if self.level() >= Level::FOUR {
-            self.sections.rolled_back_package.get_or_insert(package);
+            self.sections
+                .rolled_back_package
+                .get_or_insert(removed_package);
         }
         Ok(Applied::Removed)
     }
 
     /// Whether a restore has put the app on hold, so that none of its code runs.
     pub fn is_app_held(&self) -> bool {
-        self.sections.app_site.is_held || self.awaits_first_buckets()
+        self.sections.site_app_state.is_suspended || self.awaits_first_buckets()
     }
 
     /// The buckets that the app's active version declares. `None` if there is no app, or if no
-    /// `Declare` command has recorded them yet.
+    /// `RecordDeclaredBuckets` command has recorded them yet.
     pub fn app_buckets(&self) -> Option<&DeclaredBuckets> {
         self.sections
             .app_buckets
-            .get(&self.sections.app.current()?.package)
+            .get(&self.sections.app.active_version()?.package)
     }
 
     /// Refuses to remove a bucket that the app declares.
-    pub fn check_not_declared(
+    pub fn check_not_declared_by_app(
         &self,
         declared: &DeclaredBuckets,
         bucket: &str,
     ) -> Result<(), Refused> {
-        // The next attempt of an interrupted restore empties its buckets by removing them.
+        // Allow the removal of a bucket that a restore has closed to clients. That is how a retry
+        // of the restore empties the bucket.
         if !declared.all.contains(bucket)
             || !self.buckets.contains_key(bucket)
             || self.is_closed_by_restore(bucket)
@@ -166,10 +171,11 @@ impl State {
         )))
     }
 
-    /// Whether this bucket stores the app's objects (the instances of one of its classes).
+    /// Whether this bucket stores the app's objects: the stateful instances of a class that the app
+    /// defines.
     pub fn holds_objects(&self, name: &str) -> bool {
         if let Some(declared) = self.app_buckets() {
-            return declared.of_objects.contains(name);
+            return declared.object_buckets.contains(name);
         }
 
         // Below format level 4, declared buckets are not recorded. Recognize a bucket of objects by
@@ -178,11 +184,12 @@ impl State {
             bucket.definition.kind == Kind::Strong
                 && self.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
         };
-        self.sections.app.current().is_some() && self.buckets.get(name).is_some_and(has_alarm_index)
+        self.sections.app.active_version().is_some()
+            && self.buckets.get(name).is_some_and(has_alarm_index)
     }
 
-    /// Returns any one of the app's buckets to which its objects can write with `put`.
-    pub fn bucket_open_to_puts(&self) -> Option<&String> {
+    /// Returns any declared bucket to which the app's objects can write values with `put`.
+    pub fn any_bucket_writable_by_objects(&self) -> Option<&String> {
         let declared = self.app_buckets()?;
         let takes_puts = |bucket: &Bucket| {
             matches!(
@@ -192,12 +199,12 @@ impl State {
         };
         declared
             .all
-            .difference(&declared.of_objects)
+            .difference(&declared.object_buckets)
             .find(|name| self.buckets.get(*name).is_some_and(takes_puts))
     }
 
     /// Refuses to import a file into a bucket that stores the app's objects.
-    pub fn check_no_objects(&self, bucket: &str) -> Result<(), Refused> {
+    pub fn check_holds_no_app_objects(&self, bucket: &str) -> Result<(), Refused> {
         if !self.holds_objects(bucket) {
             return Ok(());
         }
@@ -208,19 +215,19 @@ impl State {
         )))
     }
 
-    pub fn current_app(&self) -> Result<&DeployedVersion, Refused> {
+    pub fn current_app_version(&self) -> Result<&DeployedVersion, Refused> {
         self.sections
             .app
-            .current()
+            .active_version()
             .ok_or_else(|| Reason::NotFound.because("this cluster has no app"))
     }
 
-    pub fn previous_app(&self) -> Result<&DeployedVersion, Refused> {
-        self.current_app()?;
+    pub fn previous_app_version(&self) -> Result<&DeployedVersion, Refused> {
+        self.current_app_version()?;
         let why = "no earlier version of the app is kept; apply another package, or stop it with `ringfort app remove`";
         self.sections
             .app
-            .previous()
+            .previous_version()
             .ok_or_else(|| Reason::Conflict.because(why))
     }
 
@@ -229,7 +236,7 @@ impl State {
         let Some(deployed) = self
             .sections
             .app
-            .current()
+            .active_version()
             .filter(|current| current.name != name)
         else {
             return Ok(());
@@ -240,8 +247,9 @@ impl State {
         )))
     }
 
+    /// Sets or removes the URL and secret of an external server that the app calls.
     fn set_server(&mut self, name: String, server: Option<Server>) -> Result<Applied, Refused> {
-        self.current_app()?;
+        self.current_app_version()?;
         let servers = &mut self.sections.app.servers;
         let Some(mut server) = server else {
             return match servers.remove(&name) {
@@ -256,8 +264,8 @@ impl State {
             return Err(Reason::Full.because(format!("an app has at most {SERVERS_MAX} servers")));
         }
 
-        // Keep the stored secret only for the same URL, so that nobody can obtain it by pointing
-        // the name at their own server.
+        // Keep the stored secret only if the URL is unchanged. Otherwise someone could obtain the
+        // secret by changing the URL to that of their own server.
         if let Some(existing) = servers.get(&name)
             && existing.url == server.url
             && server.secret.is_none()
@@ -268,12 +276,12 @@ impl State {
 
         match servers.insert(name, server) {
             Some(_) => Ok(Applied::Changed),
-            None => Ok(Applied::Made),
+            None => Ok(Applied::Created),
         }
     }
 
-    /// Sets or removes a secret. Secrets outlast the app, because a secret may be the only key to
-    /// the app's data.
+    /// Sets or removes a secret. Secrets remain when the app is removed, because a secret may be
+    /// the only key that decrypts the app's data.
     fn set_secret(&mut self, name: String, value: Option<Secret>) -> Result<Applied, Refused> {
         let secrets = &mut self.sections.app_secrets;
         let Some(value) = value else {
@@ -299,19 +307,20 @@ impl State {
         // a guess of the secret was right.
         match secrets.insert(name, value) {
             Some(_) => Ok(Applied::Changed),
-            None => Ok(Applied::Made),
+            None => Ok(Applied::Created),
         }
     }
 
-    /// Whether a task, source or sink consumer is paused. `None` if it no longer exists.
+    /// Whether a job of the app is paused. A job is a scheduled task, a scheduled import (source),
+    /// or a sink that delivers changes to the app. `None` if the job no longer exists.
     fn is_job_paused(&self, job: &str) -> Option<bool> {
         match job.strip_prefix(SINK_JOB_PREFIX) {
             Some(sink) => self
                 .sink(sink)
                 .ok()
-                .filter(|sink| sink.definition.export().is_some())
+                .filter(|sink| sink.definition.exported_function().is_some())
                 .map(|sink| sink.paused),
-            None => self.tasks.all.get(job).map(|task| task.paused),
+            None => self.tasks.by_name.get(job).map(|task| task.paused),
         }
     }
 
@@ -336,7 +345,7 @@ impl State {
     }
 
     fn add_packages_bucket(&mut self) -> Applied {
-        if self.buckets.contains_key(BUCKET) {
+        if self.buckets.contains_key(PACKAGES_BUCKET) {
             return Applied::Unchanged;
         }
 
@@ -344,48 +353,50 @@ impl State {
             kind: Kind::File,
             ..Definition::default()
         };
-        let id = BucketId(self.next_bucket);
-        self.add_bucket(BUCKET.to_owned(), definition.clone());
+        let id = BucketId(self.next_bucket_id);
+        self.add_bucket(PACKAGES_BUCKET.to_owned(), definition.clone());
         self.add_chunks_bucket(id, &definition);
-        Applied::Made
+        Applied::Created
     }
 
-    /// Returns the internal bucket that archives the older idempotency (`once`) keys of the objects
-    /// in bucket `objects`. It exists only once an object has needed an archive.
-    pub fn archives_of(&self, objects: BucketId) -> Option<&Bucket> {
-        self.buckets.get(&archives_bucket(objects))
+    /// Returns the internal bucket that archives the older idempotency keys of the app objects in
+    /// the bucket `objects_bucket`. The internal bucket is created when an object first needs an
+    /// archive.
+    pub fn archives_bucket_of(&self, objects_bucket: BucketId) -> Option<&Bucket> {
+        self.buckets.get(&archives_bucket(objects_bucket))
     }
 
-    /// The bucket and the key of the archive that belongs to an object's row.
-    pub fn archive_of(&self, row: &IndexKey) -> Option<(&Bucket, IndexKey)> {
-        let archives = self.archives_of(row.bucket())?;
+    /// Returns the bucket and the key under which an app object's older idempotency keys are
+    /// archived. `row` is the key of the object itself.
+    pub fn archive_location_of(&self, row: &IndexKey) -> Option<(&Bucket, IndexKey)> {
+        let archives = self.archives_bucket_of(row.bucket())?;
         Some((archives, IndexKey::new(archives.id, &archive_key(row)?)))
     }
 
-    fn add_archives_bucket(&mut self, objects: BucketId) -> Result<Applied, Refused> {
-        if self.archives_of(objects).is_some() {
+    fn add_archives_bucket(&mut self, objects_bucket: BucketId) -> Result<Applied, Refused> {
+        if self.archives_bucket_of(objects_bucket).is_some() {
             return Ok(Applied::Unchanged);
         }
 
         let bucket = self
             .buckets
             .values()
-            .find(|bucket| bucket.id == objects && bucket.definition.kind == Kind::Strong);
+            .find(|bucket| bucket.id == objects_bucket && bucket.definition.kind == Kind::Strong);
         let bucket = bucket.ok_or_else(|| {
             Reason::NotFound.because("the bucket of these objects no longer exists")
         })?;
 
         self.add_bucket_with_id(
-            archives_bucket(objects),
+            archives_bucket(objects_bucket),
             bucket.definition.clone(),
-            BucketId(self.next_bucket | PLACED_BIT),
+            BucketId(self.next_bucket_id | COLOCATED_BIT),
         );
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     }
 
     /// Activates the last version in `app`. Pauses the jobs that this version no longer declares,
-    /// and resumes previously dropped jobs that it declares again.
-    fn switch_app(
+    /// and resumes the jobs that an earlier switch paused and this version declares again.
+    fn switch_app_version(
         &mut self,
         mut app: App,
         expected_revision: u64,
@@ -399,23 +410,23 @@ impl State {
         let old_jobs = self
             .sections
             .app
-            .current()
+            .active_version()
             .map(|old| old.jobs.clone())
             .unwrap_or_default();
         let (new_jobs, new_alarms) = app
-            .current()
+            .active_version()
             .map(|new| (new.jobs.clone(), new.alarms.clone()))
             .unwrap_or_default();
 
-        app.paused
+        app.paused_jobs
             .retain(|name| self.is_job_paused(name) == Some(true));
 
         for name in old_jobs.difference(&new_jobs) {
             if self.is_job_paused(name) == Some(false) && self.set_job_paused(name, true, at_ms) {
-                app.paused.insert(name.clone());
+                app.paused_jobs.insert(name.clone());
             }
         }
-        app.paused
+        app.paused_jobs
             .retain(|name| !(new_jobs.contains(name) && self.set_job_paused(name, false, at_ms)));
 
         app.alarms.retain(|name, _| new_alarms.contains(name));

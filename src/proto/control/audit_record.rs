@@ -1,5 +1,6 @@
-//! Gives each command its [`AuditRecord`]. The matches are exhaustive, so a new command cannot be
-//! missing from the timeline.
+//! Gives each control command its [`AuditRecord`]: the machine-readable part of an audit entry,
+//! which names the action and the affected resources. The matches are exhaustive, so a new command
+//! does not compile until it has a record.
 
 use super::fleets::FleetCommand;
 use super::members::ClusterChange;
@@ -26,10 +27,10 @@ use crate::tasks::state::{self as tasks, TaskCommand};
 impl Command {
     /// Wraps this command so that it leaves an audit entry.
     #[must_use]
-    pub fn with_audit(self, by: Attribution, what: String, record: AuditRecord) -> Self {
+    pub fn with_audit(self, by: Attribution, audit_text: String, record: AuditRecord) -> Self {
         Self::Audited {
             by,
-            what,
+            audit_text,
             record: Box::new(record),
             command: Box::new(self),
         }
@@ -39,14 +40,18 @@ impl Command {
     pub fn audit_record(&self, state: &State) -> AuditRecord {
         match self {
             Self::PutBucket { name, definition } => put_bucket_record(state, name, definition),
-            Self::RemoveBucket { name } => Action::Remove.on(Bucket, name),
-            Self::RaiseFences { register, .. } => Action::WriteData.on(Bucket, register),
+            Self::RemoveBucket { name } => Action::Remove.on_resource(Bucket, name),
+            Self::RaiseFencingTokens { register, .. } => {
+                Action::WriteData.on_resource(Bucket, register)
+            }
             Self::SetColumns { bucket, .. }
             | Self::StartPresence { bucket }
             | Self::StopPresence { bucket }
-            | Self::RaiseStamps { bucket, .. } => Action::Internal.on(Bucket, bucket),
+            | Self::RaiseTimestampFloor { bucket, .. } => {
+                Action::Internal.on_resource(Bucket, bucket)
+            }
 
-            Self::AddToken(token) => Action::Grant.on(Token, &token.name),
+            Self::AddToken(token) => Action::Grant.on_resource(Token, &token.name),
             Self::RemoveToken { id } => AuditRecord::from(Action::Remove)
                 .with_resources(state.tokens.get(id).map(|token| Token.named(&token.name))),
             Self::PutUser {
@@ -63,41 +68,41 @@ impl Command {
                 } else {
                     Action::Grant
                 };
-                action.on(User, name)
+                action.on_resource(User, name)
             }
             Self::AddFirstUser { name, .. } | Self::SetPassword { name, .. } => {
-                Action::Grant.on(User, name)
+                Action::Grant.on_resource(User, name)
             }
             Self::SetGroups { name, groups } if state.groups_of(name).is_subset(groups) => {
-                Action::Grant.on(User, name)
+                Action::Grant.on_resource(User, name)
             }
-            Self::SetGroups { name, .. } => Action::ChangeRights.on(User, name),
-            Self::RestoreUserId { name, .. } => Action::Grant.on(User, name),
-            Self::RemoveUser { name } => Action::Remove.on(User, name),
-            Self::ChangePassword { session, .. } => Action::Grant.on(User, &session.user),
+            Self::SetGroups { name, .. } => Action::ChangeRights.on_resource(User, name),
+            Self::RestoreUserId { name, .. } => Action::Grant.on_resource(User, name),
+            Self::RemoveUser { name } => Action::Remove.on_resource(User, name),
+            Self::ChangePassword { session, .. } => Action::Grant.on_resource(User, &session.user),
             Self::AddSession { session, .. } | Self::SignIn { session, .. } => {
-                Action::Session.on(User, &session.user)
+                Action::Session.on_resource(User, &session.user)
             }
             Self::RemoveSession { .. } => Action::Session.into(),
 
-            Self::Set(changes) => {
-                let affects_calls = changes
+            Self::ChangeSettings(changes) => {
+                let affects_outgoing_calls = changes
                     .keys()
                     .any(|key| key == "may_call" || key.starts_with("call_"));
                 AuditRecord::from(Action::Change)
-                    .with_resources(affects_calls.then_some(Resource::CALL_SETTINGS))
+                    .with_resources(affects_outgoing_calls.then_some(Resource::CALL_SETTINGS))
             }
-            Self::RaiseLevel(_) => Action::RaiseLevel.into(),
-            Self::Recovered { .. } => Action::Recover.into(),
-            Self::Trust(TrustCommand::Begin { .. }) => Action::ChangeCertificate.into(),
-            Self::Trust(TrustCommand::Pin { node, .. } | TrustCommand::Done { node, .. }) => {
+            Self::RaiseFormatLevel(_) => Action::RaiseLevel.into(),
+            Self::RaftGroupRebuilt { .. } => Action::Recover.into(),
+            Self::Trust(TrustCommand::BeginStep { .. }) => Action::ChangeCertificate.into(),
+            Self::Trust(TrustCommand::Pin { node, .. } | TrustCommand::StepDone { node, .. }) => {
                 Action::Internal.on_node(*node)
             }
-            Self::Begin(_)
-            | Self::Note
-            | Self::NoteAccess
-            | Self::RaiseFloors { .. }
-            | Self::StartCacheDrops
+            Self::Bootstrap(_)
+            | Self::AuditOnly
+            | Self::AccessAuditOnly
+            | Self::RecordFullRestore { .. }
+            | Self::AddCacheInvalidationBucket
             | Self::BeginBranch { .. }
             | Self::Hub(_)
             | Self::UpdateRestore { .. } => Action::Internal.into(),
@@ -106,7 +111,7 @@ impl Command {
             Self::Restore(RestoreCommand::Promote) => Action::Restore.into(),
             Self::Restore(RestoreCommand::ReplaceBucket(restore)) => {
                 AuditRecord::from(Action::Restore)
-                    .with_resources(restore.replaced().map(|name| Bucket.named(name)))
+                    .with_resources(restore.replaced_bucket().map(|name| Bucket.named(name)))
             }
 
             Self::Cluster(change) => cluster_record(change),
@@ -121,12 +126,12 @@ impl Command {
             Self::Schema(command) => schema_record(state, command),
             Self::Fleet(command) => fleet_record(state, command),
             Self::App(command @ AppCommand::SetServer { name, .. }) => app_action(command)
-                .on(Server, name)
+                .on_resource(Server, name)
                 .with_resources([Resource::APP]),
             Self::App(command) => {
                 AuditRecord::from(app_action(command)).with_resources([Resource::APP])
             }
-            Self::Ordered { command, .. } | Self::IfUnchanged { command, .. } => {
+            Self::LegacyAudited { command, .. } | Self::IfUnchanged { command, .. } => {
                 command.audit_record(state)
             }
             Self::Audited { record, .. } => AuditRecord::clone(record),
@@ -137,7 +142,7 @@ impl Command {
 impl State {
     /// Whether the audit log still has an entry for the removal of a bucket with this name.
     pub fn was_bucket_removed(&self, name: &str) -> bool {
-        let removal = Action::Remove.on(Bucket, name);
+        let removal = Action::Remove.on_resource(Bucket, name);
         self.audit.entries().any(|entry| entry.record == removal)
     }
 }
@@ -157,7 +162,7 @@ fn put_bucket_record(state: &State, name: &str, new: &Definition) -> AuditRecord
         }
         old => create_or_change(old.is_some()),
     };
-    action.on(Bucket, name)
+    action.on_resource(Bucket, name)
 }
 
 fn cluster_record(change: &ClusterChange) -> AuditRecord {
@@ -165,17 +170,17 @@ fn cluster_record(change: &ClusterChange) -> AuditRecord {
         ClusterChange::Invite { .. } => Action::InviteNode.into(),
         ClusterChange::RemoveInvite { .. } => Action::Remove.into(),
         ClusterChange::Admit(_) => Action::AdmitNode.into(),
-        ClusterChange::Alter { node, .. } => Action::ChangeNode.on_node(*node),
-        ClusterChange::Parting {
-            part: NodeDeparture::Leave { node },
+        ClusterChange::SetZoneOrWeight { node, .. } => Action::ChangeNode.on_node(*node),
+        ClusterChange::Depart {
+            departure: NodeDeparture::Leave { node },
             ..
         } => Action::LeaveNode.on_node(*node),
-        ClusterChange::Parting {
-            part: NodeDeparture::Remove { node, .. },
+        ClusterChange::Depart {
+            departure: NodeDeparture::Remove { node, .. },
             ..
         } => Action::RemoveNode.on_node(*node),
-        ClusterChange::Parting {
-            part: NodeDeparture::Replace { old, .. },
+        ClusterChange::Depart {
+            departure: NodeDeparture::Replace { old, .. },
             ..
         } => Action::ReplaceNode.on_node(*old),
         ClusterChange::Drain {
@@ -191,28 +196,35 @@ fn cluster_record(change: &ClusterChange) -> AuditRecord {
         ClusterChange::SetLayoutCommit(_) => Action::Change.into(),
         ClusterChange::Recovered { .. } => Action::Recover.into(),
         ClusterChange::Announce { node, .. }
-        | ClusterChange::Report { node, .. }
-        | ClusterChange::Lost { node } => Action::Internal.on_node(*node),
+        | ClusterChange::ReportProgress { node, .. }
+        | ClusterChange::DataLost { node } => Action::Internal.on_node(*node),
     }
 }
 
 fn update_action(command: &UpdateCommand) -> Action {
     match command {
-        UpdateCommand::Offer { waits: false, .. } => Action::BeginUpdate,
+        UpdateCommand::Offer {
+            starts_paused: false,
+            ..
+        } => Action::BeginUpdate,
         UpdateCommand::Pause
         | UpdateCommand::Resume
         | UpdateCommand::RollBack { .. }
         | UpdateCommand::Finish => Action::ControlUpdate,
-        UpdateCommand::Offer { waits: true, .. } | UpdateCommand::Report { .. } => Action::Internal,
+        UpdateCommand::Offer {
+            starts_paused: true,
+            ..
+        }
+        | UpdateCommand::Report { .. } => Action::Internal,
     }
 }
 
 fn task_record(state: &State, command: &TaskCommand) -> AuditRecord {
     match command {
         TaskCommand::Put { name, .. } => {
-            create_or_change(state.tasks.all.contains_key(name)).on(Task, name)
+            create_or_change(state.tasks.by_name.contains_key(name)).on_resource(Task, name)
         }
-        TaskCommand::Remove { name } => Action::Remove.on(Task, name),
+        TaskCommand::Remove { name } => Action::Remove.on_resource(Task, name),
         TaskCommand::Change { name, change } => {
             let action = match **change {
                 tasks::TaskChange::Pause => Action::Pause,
@@ -223,13 +235,14 @@ fn task_record(state: &State, command: &TaskCommand) -> AuditRecord {
                 | tasks::TaskChange::Decide { .. } => Action::Internal,
             };
 
-            // A source is scheduled by a task of the same name.
+            // A source (a scheduled import) is run by a task of the same name. Report a change of
+            // that task as a change of the source.
             let kind = if state.sections.sources.contains_key(name) {
                 Source
             } else {
                 Task
             };
-            action.on(kind, name)
+            action.on_resource(kind, name)
         }
         TaskCommand::Lead(_) | TaskCommand::Enrol { .. } | TaskCommand::Retire { .. } => {
             Action::Internal.into()
@@ -247,11 +260,11 @@ fn document_record(command: &DocumentCommand) -> AuditRecord {
                 (Some(_), Some(_)) => Action::Create,
                 (Some(_), None) => Action::WriteData,
             };
-            action.on(Document, name)
+            action.on_resource(Document, name)
         }
-        DocumentCommand::Cancel { name, .. } => Action::WriteData.on(Document, name),
+        DocumentCommand::Cancel { name, .. } => Action::WriteData.on_resource(Document, name),
         DocumentCommand::Archive { name, .. } | DocumentCommand::Restore { name, .. } => {
-            Action::Internal.on(Document, name)
+            Action::Internal.on_resource(Document, name)
         }
         DocumentCommand::ResetSeal { .. } => Action::Change.into(),
         DocumentCommand::Seal { .. } => Action::Internal.into(),
@@ -260,22 +273,22 @@ fn document_record(command: &DocumentCommand) -> AuditRecord {
 
 fn source_record(state: &State, command: &SourceCommand) -> AuditRecord {
     match command {
-        SourceCommand::Put { name, put: new } | SourceCommand::PutTable { name, put: new, .. } => {
+        SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. } => {
             create_or_change(state.sections.sources.contains_key(name))
-                .on(Source, name)
-                .with_resources([Bucket.named(&new.definition.bucket)])
+                .on_resource(Source, name)
+                .with_resources([Bucket.named(&put.definition.bucket)])
         }
-        SourceCommand::Remove { name } => Action::Remove.on(Source, name),
-        SourceCommand::Run { name, .. } => Action::Run.on(Source, name),
-        SourceCommand::Approve { name, .. } => Action::WriteData.on(Source, name),
-        SourceCommand::Report { name, .. } => Action::Internal.on(Source, name),
+        SourceCommand::Remove { name } => Action::Remove.on_resource(Source, name),
+        SourceCommand::Run { name, .. } => Action::Run.on_resource(Source, name),
+        SourceCommand::Approve { name, .. } => Action::WriteData.on_resource(Source, name),
+        SourceCommand::Report { name, .. } => Action::Internal.on_resource(Source, name),
     }
 }
 
 fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
     match command {
         SinkCommand::Put { name, buckets, .. }
-        | SinkCommand::PutAuthorized { name, buckets, .. } => {
+        | SinkCommand::PutWithAuthorization { name, buckets, .. } => {
             let old = state.sections.sinks.by_name.get(name);
             let dropped_buckets = old
                 .into_iter()
@@ -283,7 +296,7 @@ fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
                 .filter(|bucket| !buckets.contains(bucket));
 
             create_or_change(old.is_some())
-                .on(Sink, name)
+                .on_resource(Sink, name)
                 .with_resources(
                     buckets
                         .iter()
@@ -291,14 +304,14 @@ fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
                         .map(|bucket| Bucket.named(bucket)),
                 )
         }
-        SinkCommand::Remove { name } => Action::Remove.on(Sink, name),
-        SinkCommand::Pause { name, paused: true } => Action::Pause.on(Sink, name),
+        SinkCommand::Remove { name } => Action::Remove.on_resource(Sink, name),
+        SinkCommand::Pause { name, paused: true } => Action::Pause.on_resource(Sink, name),
         SinkCommand::Pause {
             name,
             paused: false,
-        } => Action::Resume.on(Sink, name),
-        SinkCommand::Copy { name } => Action::Run.on(Sink, name),
-        SinkCommand::Copied { .. } => Action::Internal.into(),
+        } => Action::Resume.on_resource(Sink, name),
+        SinkCommand::StartFullCopy { name } => Action::Run.on_resource(Sink, name),
+        SinkCommand::FullCopyProgress { .. } => Action::Internal.into(),
     }
 }
 
@@ -320,10 +333,10 @@ fn schema_record(state: &State, command: &SchemaCommand) -> AuditRecord {
             name, definition, ..
         } => put_bucket_record(state, name, definition),
         SchemaCommand::PutIndex { bucket, name, .. } => Action::Create
-            .on(Index, name)
+            .on_resource(Index, name)
             .with_resources([Bucket.named(bucket)]),
         SchemaCommand::RemoveIndex { bucket, name } => Action::Remove
-            .on(Index, name)
+            .on_resource(Index, name)
             .with_resources([Bucket.named(bucket)]),
     }
 }
@@ -335,21 +348,21 @@ fn fleet_record(state: &State, command: &FleetCommand) -> AuditRecord {
             name, definition, ..
         } => {
             let action = match state.sections.fleets.get(name) {
-                Some(old) if definition.restricts(&old.definition) => Action::ChangeRights,
+                Some(old) if definition.is_stricter_than(&old.definition) => Action::ChangeRights,
                 old => create_or_change(old.is_some()),
             };
-            action.on(Fleet, name)
+            action.on_resource(Fleet, name)
         }
-        FleetCommand::Remove { name } => Action::Remove.on(Fleet, name),
-        FleetCommand::Block { name, .. } => Action::Block.on(Fleet, name),
-        FleetCommand::Unblock { name, .. } => Action::Unblock.on(Fleet, name),
-        FleetCommand::SetVolume { name, .. } => Action::Change.on(Fleet, name),
+        FleetCommand::Remove { name } => Action::Remove.on_resource(Fleet, name),
+        FleetCommand::Block { name, .. } => Action::Block.on_resource(Fleet, name),
+        FleetCommand::Unblock { name, .. } => Action::Unblock.on_resource(Fleet, name),
+        FleetCommand::SetVolume { name, .. } => Action::Change.on_resource(Fleet, name),
     }
 }
 
 fn app_action(command: &AppCommand) -> Action {
     match command {
-        AppCommand::Activate { .. } | AppCommand::RollBack { .. } | AppCommand::Hold(_) => {
+        AppCommand::Activate { .. } | AppCommand::RollBack { .. } | AppCommand::SetSuspended(_) => {
             Action::Deploy
         }
         AppCommand::Remove { .. } | AppCommand::SetServer { server: None, .. } => Action::Remove,
@@ -358,9 +371,9 @@ fn app_action(command: &AppCommand) -> Action {
         } => Action::Change,
         AppCommand::SetSecret { value: Some(_), .. } => Action::Change,
         AppCommand::SetSecret { value: None, .. } => Action::Remove,
-        AppCommand::Prepare
-        | AppCommand::Declare { .. }
-        | AppCommand::AddOutputs(_)
+        AppCommand::CreatePackagesBucket
+        | AppCommand::RecordDeclaredBuckets { .. }
+        | AppCommand::AddWritableBuckets(_)
         | AppCommand::SetAlarms(_)
         | AppCommand::StartArchives(_) => Action::Internal,
     }
@@ -370,21 +383,21 @@ fn app_action(command: &AppCommand) -> Action {
 mod tests {
     use super::{Action, Attribution, Bucket, Command, FleetCommand, State};
     use crate::access::audit::record::Detail;
-    use crate::access::fleet::{Definition, Pattern};
+    use crate::access::fleet::{FleetDefinition, Pattern};
     use crate::control::fleets::Fleet;
     use crate::level::Level;
 
-    fn add_audit_note(state: &mut State, what: &str) {
+    fn add_audit_note(state: &mut State, audit_text: &str) {
         let by = Attribution::local("admin", 7);
         let record = Action::EditValue
-            .on(Bucket, "b")
+            .on_resource(Bucket, "b")
             .with_detail(Detail::Key(9));
         state
             .apply(crate::migrate::with_audit(
                 state,
-                Command::NoteAccess,
+                Command::AccessAuditOnly,
                 by,
-                what.to_owned(),
+                audit_text.to_owned(),
                 record,
             ))
             .unwrap();
@@ -392,7 +405,7 @@ mod tests {
 
     #[test]
     fn only_a_restriction_of_a_fleet_counts_as_a_change_of_rights() {
-        let definition = |read: &[&str], rate| Definition {
+        let definition = |read: &[&str], rate| FleetDefinition {
             keys: Vec::new(),
             read: read
                 .iter()
@@ -404,7 +417,7 @@ mod tests {
         let mut state = State::default();
         let fleet = Fleet {
             definition: definition(&["a"], 100).into(),
-            blocked: <_>::default(),
+            blocked_ids: <_>::default(),
         };
         state.sections.fleets.insert("f".to_owned(), fleet);
 
@@ -414,13 +427,13 @@ mod tests {
             (&["a"], 50, Action::ChangeRights),
             (&["b"], 200, Action::ChangeRights),
         ] {
-            let put = FleetCommand::Put {
+            let put_command = FleetCommand::Put {
                 name: "f".to_owned(),
                 definition: definition(read, rate),
             };
             assert_eq!(
-                Command::Fleet(put).audit_record(&state),
-                action.on(super::Fleet, "f"),
+                Command::Fleet(put_command).audit_record(&state),
+                action.on_resource(super::Fleet, "f"),
                 "{read:?} {rate}"
             );
         }
@@ -433,7 +446,7 @@ mod tests {
             &mut state,
             "changes a value in bucket `b` by hand (key 0000000000000009)",
         );
-        state.sections.format = Level::OLDEST.format();
+        state.sections.format = Level::OLDEST.to_format();
         add_audit_note(&mut state, "any text");
 
         let bytes = postcard::to_vec(&state).unwrap();

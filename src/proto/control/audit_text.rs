@@ -1,9 +1,10 @@
-//! Describes each command for the audit log, and decides whether it concerns access. The text has
-//! names and numbers, never a secret.
+//! Describes each control command for the audit log, and decides whether the command also belongs
+//! in the access audit log, a separate log of changes to who has access. The texts contain names
+//! and numbers, never a secret.
 
 use crate::access::scope;
 use crate::control::members::{ClusterChange, LayoutCommit, machine_label};
-use crate::control::part::{Drain, NodeDeparture, Pause};
+use crate::control::part::{Drain, HandoffPause, NodeDeparture};
 use crate::control::{Command, Token};
 use crate::kv::bucket::{Class, Definition, Kind};
 use crate::privacy::mark_private;
@@ -15,7 +16,7 @@ impl Command {
     /// Returns the audit text, a phrase that follows the author's name, such as "removes token 3".
     pub fn describe(&self) -> String {
         match self {
-            Self::Begin(identity) => format!("begins cluster {}", identity.cluster),
+            Self::Bootstrap(identity) => format!("begins cluster {}", identity.cluster),
             Self::PutBucket { name, definition } => describe_bucket(name, definition),
             Self::RemoveBucket { name } => format!("removes bucket `{name}` with all its data"),
             Self::SetColumns { bucket, columns } => {
@@ -65,30 +66,32 @@ impl Command {
                 "changes their own password, which ends their other sessions".to_owned()
             }
             Self::RemoveSession { .. } => "signs out".to_owned(),
-            Self::Note | Self::NoteAccess | Self::Hub(_) => "notes something".to_owned(),
-            Self::Recovered { generation } => {
+            Self::AuditOnly | Self::AccessAuditOnly | Self::Hub(_) => "notes something".to_owned(),
+            Self::RaftGroupRebuilt { generation } => {
                 format!(
                     "begins generation {generation} of the control plane, without the voters that are lost"
                 )
             }
-            Self::Ordered { what, .. } | Self::Audited { what, .. } => what.clone(),
+            Self::LegacyAudited { audit_text, .. } | Self::Audited { audit_text, .. } => {
+                audit_text.clone()
+            }
             Self::IfUnchanged { command, .. } => command.describe(),
             Self::Cluster(change) => change.describe(|node| machine_label(node, None)),
             Self::Update(command) => command.describe(),
             Self::Task(command) => command.describe(),
-            Self::RaiseFences { register, .. } => {
+            Self::RaiseFencingTokens { register, .. } => {
                 format!("ends all fences of register `{register}`")
             }
-            Self::RaiseFloors { .. } => {
+            Self::RecordFullRestore { .. } => {
                 "raises new fences and version numbers above those of the lost cluster".to_owned()
             }
-            Self::RaiseStamps { bucket, .. } => {
+            Self::RaiseTimestampFloor { bucket, .. } => {
                 format!("raises new versions in `{bucket}` above the saved ones")
             }
             Self::UpdateRestore { .. } => "records the progress of a restore".to_owned(),
             Self::Restore(command) => command.describe(),
             Self::BeginBranch { .. } => "begins to lead the control group".to_owned(),
-            Self::StartCacheDrops => "starts the cache".to_owned(),
+            Self::AddCacheInvalidationBucket => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => {
                 format!("stops presence in bucket `{bucket}`, where nobody is present")
             }
@@ -99,13 +102,13 @@ impl Command {
             Self::Site(command) => command.describe(),
             Self::Source(command) => command.describe(),
             Self::Schema(command) => command.describe(),
-            Self::Set(changes) => format!(
+            Self::ChangeSettings(changes) => format!(
                 "changes the settings {}",
-                super::restore::quoted(changes.keys())
+                super::restore::quoted_list(changes.keys())
             ),
             Self::Fleet(command) => command.describe(),
             Self::Sink(command) => command.describe(),
-            Self::RaiseLevel(format) => {
+            Self::RaiseFormatLevel(format) => {
                 format!(
                     "raises the format level to {}, which needs release {}",
                     format.level.0, format.release
@@ -114,9 +117,10 @@ impl Command {
         }
     }
 
-    /// Whether the command enters the audit log. The nodes' layout reports do not.
+    /// Whether the command enters the audit log. The nodes' reports of their progress in adopting a
+    /// layout do not.
     pub(super) fn is_audited(&self) -> bool {
-        !matches!(self, Self::Cluster(ClusterChange::Report { .. }))
+        !matches!(self, Self::Cluster(ClusterChange::ReportProgress { .. }))
     }
 
     /// Whether the command changes who has access, or their rights. Users' actions on their own
@@ -133,17 +137,17 @@ impl Command {
             | Self::SetGroups { .. }
             | Self::RestoreUserId { .. }
             | Self::SetPassword { .. }
-            | Self::NoteAccess
+            | Self::AccessAuditOnly
             | Self::Site(_)
             | Self::Fleet(_)
             | Self::App(_)
             | Self::Trust(_)
-            | Self::Recovered { .. } => true,
-            Self::Ordered { command, .. }
+            | Self::RaftGroupRebuilt { .. } => true,
+            Self::LegacyAudited { command, .. }
             | Self::Audited { command, .. }
             | Self::IfUnchanged { command, .. } => command.concerns_access(),
             Self::Cluster(change) => change.concerns_access(),
-            Self::Begin(_)
+            Self::Bootstrap(_)
             | Self::PutBucket { .. }
             | Self::RemoveBucket { .. }
             | Self::SetColumns { .. }
@@ -151,15 +155,15 @@ impl Command {
             | Self::SignIn { .. }
             | Self::ChangePassword { .. }
             | Self::RemoveSession { .. }
-            | Self::Note
+            | Self::AuditOnly
             | Self::Update(_)
             | Self::Task(_)
-            | Self::RaiseFences { .. }
+            | Self::RaiseFencingTokens { .. }
             | Self::StartPresence { .. }
-            | Self::RaiseFloors { .. }
-            | Self::RaiseStamps { .. }
+            | Self::RecordFullRestore { .. }
+            | Self::RaiseTimestampFloor { .. }
             | Self::UpdateRestore { .. }
-            | Self::StartCacheDrops
+            | Self::AddCacheInvalidationBucket
             | Self::BeginBranch { .. }
             | Self::Hub(_)
             | Self::Restore(_)
@@ -168,13 +172,15 @@ impl Command {
             | Self::Source(_)
             | Self::Sink(_)
             | Self::Schema(_)
-            | Self::Set(_)
-            | Self::RaiseLevel(_) => false,
+            | Self::ChangeSettings(_)
+            | Self::RaiseFormatLevel(_) => false,
         }
     }
 }
 
 impl ClusterChange {
+    /// Returns the audit text. The callback `machine` returns the label for a node, such as
+    /// "machine 2".
     #[expect(clippy::too_many_lines, reason = "a table")]
     pub(super) fn describe(&self, machine: impl Fn(NodeId) -> String) -> String {
         match self {
@@ -210,18 +216,18 @@ impl ClusterChange {
                     announcement.release
                 )
             }
-            Self::Alter { node, zone, weight } => {
+            Self::SetZoneOrWeight { node, zone, weight } => {
                 let zone = zone.as_ref().map(|zone| format!("zone {zone}"));
                 let weight = weight.map(|weight| format!("weight {weight}"));
                 let changes: Vec<_> = zone.into_iter().chain(weight).collect();
                 format!("gives {} {}", machine(*node), comma_list(&changes))
             }
-            Self::Parting {
-                part: NodeDeparture::Leave { node },
+            Self::Depart {
+                departure: NodeDeparture::Leave { node },
                 ..
             } => format!("lets {} leave", machine(*node)),
-            Self::Parting {
-                part: NodeDeparture::Remove { node, accept_loss },
+            Self::Depart {
+                departure: NodeDeparture::Remove { node, accept_loss },
                 ..
             } => {
                 let loss = if *accept_loss {
@@ -231,8 +237,8 @@ impl ClusterChange {
                 };
                 format!("removes {}{loss}", machine(*node))
             }
-            Self::Parting {
-                part: NodeDeparture::Replace { old, new },
+            Self::Depart {
+                departure: NodeDeparture::Replace { old, new },
                 ..
             } => {
                 format!("replaces {} by {}", machine(*old), machine(*new))
@@ -255,9 +261,10 @@ impl ClusterChange {
             }
             Self::PauseHandoff { pause: None } => "lets handoff go on".to_owned(),
             Self::PauseHandoff {
-                pause: Some(Pause {
-                    reason, until_ms, ..
-                }),
+                pause:
+                    Some(HandoffPause {
+                        reason, until_ms, ..
+                    }),
             } => {
                 format!(
                     "pauses handoff on all machines until {}: {}",
@@ -287,10 +294,12 @@ impl ClusterChange {
             Self::SetLayoutCommit(LayoutCommit::Manual) => {
                 "lets plans wait for an operator".to_owned()
             }
-            Self::Report { node, synced, .. } => {
-                format!("reports {} lists of {}", synced.len(), machine(*node))
+            Self::ReportProgress {
+                node, synced_lists, ..
+            } => {
+                format!("reports {} lists of {}", synced_lists.len(), machine(*node))
             }
-            Self::Lost { node } => format!("says that {} lost what it had", machine(*node)),
+            Self::DataLost { node } => format!("says that {} lost what it had", machine(*node)),
             Self::Recovered { generation } => {
                 format!("recovers the control plane as generation {generation}")
             }
@@ -304,18 +313,18 @@ impl ClusterChange {
             Self::Invite { .. }
             | Self::RemoveInvite { .. }
             | Self::Admit(_)
-            | Self::Parting { .. }
+            | Self::Depart { .. }
             | Self::Recovered { .. } => true,
             Self::CommitPlan { accept_loss, .. } => !accept_loss.is_empty(),
             Self::Announce { .. }
-            | Self::Alter { .. }
+            | Self::SetZoneOrWeight { .. }
             | Self::Drain { .. }
             | Self::PauseHandoff { .. }
             | Self::StagePlan
             | Self::ClearPlan
             | Self::SetLayoutCommit(_)
-            | Self::Report { .. }
-            | Self::Lost { .. } => false,
+            | Self::ReportProgress { .. }
+            | Self::DataLost { .. } => false,
         }
     }
 }

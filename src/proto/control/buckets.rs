@@ -1,9 +1,10 @@
-//! Applies the commands that change buckets.
+//! Applies the commands that create, change and remove buckets. A user's bucket may come with
+//! internal buckets, which users do not see, for data such as the chunks of its files.
 
 use crate::app::archive::archives_bucket;
 use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
-use crate::cluster::ring::numbers::Numbers;
+use crate::cluster::ring::numbers::ReplicationParams;
 use crate::control::files::chunks_definition;
 use crate::control::migrate::Rule;
 use crate::control::{Bucket, State};
@@ -17,23 +18,24 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::BUCKETS_MAX;
 
 impl Bucket {
-    /// Returns a copy of this bucket with a new definition. A change of `n`, `r` or `w` starts a
-    /// transition in `layout`, during which both the old and the new values apply.
+    /// Returns a copy of this bucket with a new definition. A change of the replica count `n` or of
+    /// the quorums `r` and `w` starts a transition in `layout`, during which both the old and the
+    /// new values apply.
     pub(super) fn redefined(
         &self,
         definition: Definition,
         layout: &mut Layout,
     ) -> Result<Self, Refused> {
-        let new_numbers = Numbers::from(&definition);
-        let numbers = if self.numbers.latest == new_numbers {
-            self.numbers
+        let new_numbers = ReplicationParams::from(&definition);
+        let replication = if self.replication.latest == new_numbers {
+            self.replication
         } else {
-            layout.change_numbers(self.numbers, new_numbers)?
+            layout.change_replication(self.replication, new_numbers)?
         };
 
         Ok(Self {
             definition,
-            numbers,
+            replication,
             ..self.clone()
         })
     }
@@ -48,7 +50,7 @@ impl State {
     }
 
     /// Returns the user's bucket that an internal bucket belongs to. The internal bucket's name
-    /// ends with its owner's id.
+    /// ends with the id of the user's bucket.
     pub fn owner_of_internal_bucket(&self, name: &str) -> Option<&String> {
         if !key::is_internal_bucket(name) {
             return None;
@@ -109,7 +111,7 @@ impl State {
         }
 
         self.create_bucket(name, &definition, partition_by);
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     }
 
     /// Adds a bucket together with its internal buckets and indexes.
@@ -150,38 +152,44 @@ impl State {
         // Change a copy of the layout, because a later step may still refuse the command.
         let mut layout = self.layout.clone();
         let changed_bucket = bucket.redefined(definition, &mut layout)?;
-        let strong_fields =
-            self.strong_bucket_for(bucket.id, &changed_bucket.definition, &mut layout)?;
-        let refused_states =
-            self.refused_bucket_for(bucket.id, &changed_bucket.definition, &mut layout)?;
-        let chunks = self.redefined_internal_bucket(
+        let strong_fields_bucket = self.redefined_strong_fields_bucket(
+            bucket.id,
+            &changed_bucket.definition,
+            &mut layout,
+        )?;
+        let refused_states_bucket = self.redefined_refused_states_bucket(
+            bucket.id,
+            &changed_bucket.definition,
+            &mut layout,
+        )?;
+        let changed_chunks_bucket = self.redefined_internal_bucket(
             chunks_bucket(bucket.id),
             chunks_definition(&changed_bucket.definition),
             &mut layout,
         )?;
-        let archives = self.redefined_internal_bucket(
+        let changed_archives_bucket = self.redefined_internal_bucket(
             archives_bucket(bucket.id),
             changed_bucket.definition.clone(),
             &mut layout,
         )?;
-        if changed_bucket == *bucket && refused_states.is_none() {
+        if changed_bucket == *bucket && refused_states_bucket.is_none() {
             return Ok(Applied::Unchanged);
         }
 
         self.layout = layout;
         self.buckets.extend(
             [
-                strong_fields,
-                refused_states,
-                chunks,
-                archives,
+                strong_fields_bucket,
+                refused_states_bucket,
+                changed_chunks_bucket,
+                changed_archives_bucket,
                 Some((name.clone(), changed_bucket)),
             ]
             .into_iter()
             .flatten(),
         );
 
-        self.sync_log_definition(&name);
+        self.sync_change_log_definition(&name);
         self.reconcile_layout();
         Ok(Applied::Changed)
     }
@@ -201,17 +209,17 @@ impl State {
     }
 
     /// Adds the internal bucket that records invalidated cache entries, unless it exists.
-    pub(super) fn start_cache_drops(&mut self) -> Applied {
-        if self.buckets.contains_key(cache::DROPS_BUCKET) {
+    pub(super) fn add_cache_invalidations_bucket(&mut self) -> Applied {
+        if self.buckets.contains_key(cache::INVALIDATIONS_BUCKET) {
             return Applied::Unchanged;
         }
 
         let definition = Definition {
-            ttl_ms: Some(cache::DROP_RETENTION_MS),
+            ttl_ms: Some(cache::INVALIDATION_RETENTION_MS),
             ..Definition::default()
         };
-        self.add_bucket(cache::DROPS_BUCKET.to_owned(), definition);
-        Applied::Made
+        self.add_bucket(cache::INVALIDATIONS_BUCKET.to_owned(), definition);
+        Applied::Created
     }
 
     pub(super) fn add_bucket(&mut self, name: String, definition: Definition) {
@@ -224,44 +232,49 @@ impl State {
         definition: Definition,
         partition_by: PartitionBy,
     ) -> BucketId {
-        self.add_bucket_with_id(name, definition, partition_by.id(self.next_bucket))
+        self.add_bucket_with_id(
+            name,
+            definition,
+            partition_by.bucket_id(self.next_bucket_id),
+        )
     }
 
-    /// Adds a bucket and advances `next_bucket`. `id` must be `next_bucket` with the bucket's
-    /// flags.
+    /// Adds a bucket and advances `next_bucket`. `id` must be the value of `next_bucket`, with the
+    /// bucket's flag bits set.
     pub(super) fn add_bucket_with_id(
         &mut self,
         name: String,
         definition: Definition,
         id: BucketId,
     ) -> BucketId {
-        self.next_bucket = self.next_bucket.saturating_add(1);
-        let numbers = Numbers::from(&definition).into();
+        self.next_bucket_id = self.next_bucket_id.saturating_add(1);
+        let replication = ReplicationParams::from(&definition).into();
         self.buckets.insert(
             name,
             Bucket {
                 id,
                 definition,
-                numbers,
-                columns: Vec::new(),
+                replication,
+                csv_columns: Vec::new(),
             },
         );
         id
     }
 
+    /// Adds the internal bucket that records which devices are online (presence) for `bucket`.
     pub(super) fn start_presence(&mut self, bucket: String) -> Result<Applied, Refused> {
         let Some(existing) = self.buckets.get(&bucket) else {
             return Err(Refused::not_found("bucket", bucket));
         };
 
-        let rows_bucket_name = presence::rows_bucket(existing.id);
-        let max = presence::BUCKETS_MAX;
+        let rows_bucket_name = presence::rows_bucket_name(existing.id);
+        let buckets_max = presence::BUCKETS_MAX;
         if self.buckets.contains_key(&rows_bucket_name) {
             return Ok(Applied::Unchanged);
         }
-        if self.buckets_with_presence().count() >= max {
+        if self.buckets_with_presence().count() >= buckets_max {
             return Err(Reason::Full.because(format!(
-                "{max} buckets have presence already, which is the most; use one of them"
+                "{buckets_max} buckets have presence already, which is the most; use one of them"
             )));
         }
 
@@ -272,14 +285,14 @@ impl State {
                 ..Definition::default()
             },
         );
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     }
 
     pub(super) fn stop_presence(&mut self, bucket: &str) -> Applied {
         let rows_bucket_name = self
             .buckets
             .get(bucket)
-            .map(|existing| presence::rows_bucket(existing.id));
+            .map(|existing| presence::rows_bucket_name(existing.id));
         if rows_bucket_name
             .and_then(|rows_bucket_name| self.buckets.remove(&rows_bucket_name))
             .is_none()
@@ -287,7 +300,7 @@ impl State {
             return Applied::Unchanged;
         }
 
-        self.advance_without_removed_buckets();
+        self.advance_layout_after_bucket_removal();
         Applied::Removed
     }
 
@@ -297,9 +310,10 @@ impl State {
             .filter_map(|name| presence::bucket_of_rows(name))
     }
 
-    /// Advances the layout, because a transition may have waited only for the removed buckets.
-    fn advance_without_removed_buckets(&mut self) {
-        let numbers = self.numbers();
+    /// Lets the layout's transitions advance, because the removed buckets may have been all that a
+    /// transition was waiting for.
+    fn advance_layout_after_bucket_removal(&mut self) {
+        let numbers = self.all_bucket_quorums();
         self.layout.advance(&numbers);
         self.reconcile_layout();
     }
@@ -310,17 +324,17 @@ impl State {
         columns: Vec<String>,
     ) -> Result<Applied, Refused> {
         match self.buckets.get_mut(&bucket) {
-            Some(existing) => Ok(Applied::assign(&mut existing.columns, columns)),
+            Some(existing) => Ok(Applied::assign(&mut existing.csv_columns, columns)),
             None => Err(Refused::not_found("bucket", bucket)),
         }
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
-        // The next two checks refuse nothing below format level 4, where the state records neither
-        // in-place restores nor the app's declared buckets.
+        // The next two checks need no test of the format level. Below level 4 they refuse nothing,
+        // because the state records neither in-place restores nor the app's declared buckets.
         self.check_not_being_replaced(&name)?;
         if let Some(declared) = self.app_buckets() {
-            self.check_not_declared(declared, &name)?;
+            self.check_not_declared_by_app(declared, &name)?;
         }
         self.check_not_linked(&name)?;
         self.check_no_source_fills(&name)?;
@@ -336,12 +350,12 @@ impl State {
     /// Removes the internal buckets and metadata of the bucket `id`, which the caller has already
     /// removed from `buckets`.
     pub(super) fn remove_internal_buckets_of(&mut self, id: BucketId) {
-        self.buckets.remove(&presence::rows_bucket(id));
+        self.buckets.remove(&presence::rows_bucket_name(id));
         self.buckets.remove(&chunks_bucket(id));
         self.buckets.remove(&archives_bucket(id));
         self.remove_register(id);
         self.remove_schema(id);
-        self.sections.stamp_floors.remove(&id);
-        self.advance_without_removed_buckets();
+        self.sections.timestamp_floors.remove(&id);
+        self.advance_layout_after_bucket_removal();
     }
 }

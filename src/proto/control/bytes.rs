@@ -1,5 +1,5 @@
-//! Encodes commands with postcard, for peers and for the log. It bounds their length and nesting,
-//! because deep nesting would overflow the reader's stack.
+//! Encodes control commands with postcard, for peers and for the Raft log. Decoding limits a
+//! command's length and nesting depth, because deep nesting would overflow the stack.
 
 use crate::access::audit::Attribution;
 use crate::access::audit::record::AuditRecord;
@@ -7,12 +7,12 @@ use crate::control::Command;
 use ringfort_base::codec::DecodeError;
 use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 
-/// The variant number of [`Command::Ordered`].
-const ORDERED: u32 = 13;
+/// The variant number of [`Command::LegacyAudited`], the audit wrapper that only old logs contain.
+const LEGACY_AUDITED_VARIANT: u32 = 13;
 /// The variant number of [`Command::Audited`].
-const AUDITED: u32 = 39;
+const AUDITED_VARIANT: u32 = 39;
 /// The variant number of [`Command::IfUnchanged`].
-const IF_UNCHANGED: u32 = 45;
+const IF_UNCHANGED_VARIANT: u32 = 45;
 /// How many of the three wrapper commands above may enclose a command. A node that forwards a
 /// command adds no wrapper.
 const NESTING_MAX: usize = 2;
@@ -46,19 +46,20 @@ fn nesting_depth(bytes: &[u8]) -> usize {
         .count()
 }
 
-/// The bytes of the command that this one wraps. `None` if it wraps none or is invalid.
+/// Returns the bytes of the command that the encoded command wraps. `None` if the encoded command
+/// is not a wrapper or is invalid.
 fn inner_command(bytes: &[u8]) -> Option<&[u8]> {
     match postcard::take_from_bytes::<u32>(bytes).ok()? {
-        (ORDERED, rest) => {
+        (LEGACY_AUDITED_VARIANT, rest) => {
             let (_, inner) = postcard::take_from_bytes::<(Attribution, String)>(rest).ok()?;
             Some(inner)
         }
-        (AUDITED, rest) => {
+        (AUDITED_VARIANT, rest) => {
             let (_, inner) =
                 postcard::take_from_bytes::<(Attribution, String, AuditRecord)>(rest).ok()?;
             Some(inner)
         }
-        (IF_UNCHANGED, rest) => {
+        (IF_UNCHANGED_VARIANT, rest) => {
             let (_, inner) = postcard::take_from_bytes::<u64>(rest).ok()?;
             Some(inner)
         }
@@ -73,30 +74,30 @@ mod tests {
     use ringfort_base::codec::DecodeError;
     use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 
-    fn ordered(command: Command) -> Command {
+    fn legacy_audited(command: Command) -> Command {
         let by = Attribution::local("ann", 1);
-        Command::Ordered {
+        Command::LegacyAudited {
             by,
-            what: "notes".into(),
+            audit_text: "notes".into(),
             command: Box::new(command),
         }
     }
 
     #[test]
     fn commands_round_trip_and_overnested_or_oversized_input_is_rejected() {
-        let mut command = Command::Note;
+        let mut command = Command::AuditOnly;
         for _ in 0..=2 {
             assert_eq!(
                 Command::from_bytes(&command.to_bytes()),
                 Ok(command.clone())
             );
-            command = ordered(command);
+            command = legacy_audited(command);
         }
         assert_eq!(
             Command::from_bytes(&command.to_bytes()),
             Err(DecodeError::Content)
         );
-        let wrapped_bytes = ordered(Command::Note).to_bytes();
+        let wrapped_bytes = legacy_audited(Command::AuditOnly).to_bytes();
         let (_note, wrapper_bytes) = wrapped_bytes.split_last().unwrap();
         let deeply_nested = wrapper_bytes.repeat(CONTROL_COMMAND_BYTES_MAX / wrapper_bytes.len());
         assert_eq!(
@@ -104,7 +105,7 @@ mod tests {
             Err(DecodeError::Content)
         );
         assert_eq!(
-            Command::from_bytes(&[Command::Note.to_bytes(), vec![0]].concat()),
+            Command::from_bytes(&[Command::AuditOnly.to_bytes(), vec![0]].concat()),
             Err(DecodeError::Content)
         );
         let oversized = Command::RemoveBucket {
@@ -122,7 +123,7 @@ mod tests {
             digest: u64::MAX,
             command: Box::new(command),
         };
-        let deepest = ordered(conditional(Command::Note));
+        let deepest = legacy_audited(conditional(Command::AuditOnly));
 
         assert_eq!(
             Command::from_bytes(&deepest.to_bytes()),
@@ -140,12 +141,12 @@ mod tests {
             let by = Attribution::local("ops", 1);
             Command::Audited {
                 by,
-                what: "notes".into(),
+                audit_text: "notes".into(),
                 record: Box::default(),
                 command: Box::new(command),
             }
         };
-        let deepest = audited(ordered(Command::Note));
+        let deepest = audited(legacy_audited(Command::AuditOnly));
 
         assert_eq!(
             Command::from_bytes(&deepest.to_bytes()),

@@ -1,6 +1,6 @@
 //! A cluster that was restored from a full backup is a "restored copy" until an admin promotes it.
-//! The original cluster may still be running, so a copy calls no server, sends nothing and uploads
-//! nothing.
+//! The original cluster may still be running, so a copy must not contact any external server, for
+//! example to run a task or upload a backup.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +26,7 @@ impl State {
     }
 
     /// Refuses an action that would contact a server, if this cluster is a copy.
-    pub fn check_not_copy(&self) -> Result<(), Refused> {
+    pub fn check_not_restored_copy(&self) -> Result<(), Refused> {
         if self.is_restored_copy() {
             Err(Reason::Conflict.because(COPY_IS_ISOLATED))
         } else {
@@ -34,9 +34,10 @@ impl State {
         }
     }
 
-    /// Whether a task or source must not run until this copy is promoted. That includes the app's
-    /// tasks: such a task may write before it calls a server, and would then use up its attempts. A
-    /// task without a `call` is exempt, because it runs only if a program connects to take it.
+    /// Whether a scheduled task must not run until this copy is promoted. Even a task that calls
+    /// the app's own code waits: it may write before it contacts a server, and would then use up
+    /// its attempts. A task without a `call` target is exempt, because it runs only if an external
+    /// worker connects and takes it.
     pub fn task_awaits_promotion(&self, definition: &Definition) -> bool {
         self.is_restored_copy() && definition.call.is_some()
     }

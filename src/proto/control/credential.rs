@@ -9,7 +9,7 @@ use crate::control::{SessionKey, State};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Credential {
-    /// A token by its number. Unlike a name, a number is never reused.
+    /// A token, identified by its id. Unlike a name, an id is never reused.
     Token(u64),
     /// A session, and the scopes that its user had when the request began.
     Session(SessionKey, Arc<[Scope]>),

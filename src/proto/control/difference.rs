@@ -19,9 +19,9 @@ use ringfort_base::units::short_duration;
 type Fields = Vec<(&'static str, String)>;
 
 impl Command {
-    /// Like [`Self::describe`], but with the old values if the command changes something in
-    /// `state`.
-    pub fn describe_at(&self, state: &State) -> String {
+    /// Like [`Self::describe`], but lists the old and new values if the command changes a resource
+    /// that exists in `state`.
+    pub fn describe_with_old_values(&self, state: &State) -> String {
         let describe_without_old_values = || {
             let Self::Cluster(change) = self else {
                 return self.describe();
@@ -29,19 +29,19 @@ impl Command {
             change.describe(|node| state.machine_label(node))
         };
 
-        let Some((subject, old, new)) = self.compare(state) else {
+        let Some((label, old, new)) = self.old_and_new_fields(state) else {
             return describe_without_old_values();
         };
 
-        let differing = old.iter().zip(&new).filter(|(old, new)| old != new);
-        let changes: Vec<_> = differing
+        let differing_fields = old.iter().zip(&new).filter(|(old, new)| old != new);
+        let changes: Vec<_> = differing_fields
             .map(|((name, old), (_, new))| format!("{name} from {old} to {new}"))
             .collect();
 
         if changes.is_empty() {
             describe_without_old_values()
         } else {
-            format!("changes {subject}: {}", changes.join("; "))
+            format!("changes {label}: {}", changes.join("; "))
         }
     }
 
@@ -50,7 +50,7 @@ impl Command {
         clippy::wildcard_enum_match_arm,
         reason = "any other command says all in its own words"
     )]
-    fn compare(&self, state: &State) -> Option<(String, Fields, Fields)> {
+    fn old_and_new_fields(&self, state: &State) -> Option<(String, Fields, Fields)> {
         Some(match self {
             Self::PutBucket { name, definition }
             | Self::Schema(
@@ -95,7 +95,7 @@ impl Command {
                 name, definition, ..
             }) => (
                 format!("task `{name}`"),
-                task_fields(&state.tasks.all.get(name)?.definition),
+                task_fields(&state.tasks.by_name.get(name)?.definition),
                 task_fields(definition),
             ),
             Self::Source(
@@ -107,22 +107,22 @@ impl Command {
                 definition,
                 ..
             }) => compare_sink(state, name, buckets, definition)?,
-            Self::Sink(SinkCommand::PutAuthorized {
+            Self::Sink(SinkCommand::PutWithAuthorization {
                 name,
                 buckets,
                 definition,
                 authorization,
                 ..
             }) => {
-                let (subject, old, new) = compare_sink(state, name, buckets, definition)?;
-                let note = if authorization.is_some() {
+                let (label, old, new) = compare_sink(state, name, buckets, definition)?;
+                let authorization_note = if authorization.is_some() {
                     " and its authorization"
                 } else {
                     ""
                 };
-                (subject + note, old, new)
+                (label + authorization_note, old, new)
             }
-            Self::Cluster(ClusterChange::Alter { node, zone, weight }) => {
+            Self::Cluster(ClusterChange::SetZoneOrWeight { node, zone, weight }) => {
                 let old = state.member(*node)?;
                 let fields = |zone: &str, weight: u32| {
                     vec![("zone", zone.to_owned()), ("weight", weight.to_string())]
@@ -144,7 +144,7 @@ impl Command {
 
 fn compare_source(state: &State, name: &str, put: &Put) -> Option<(String, Fields, Fields)> {
     let (old, task) = state.source(name).ok()?;
-    let subject = format!(
+    let label = format!(
         "source `{name}`{}",
         if put.secret.is_some() {
             " and its secret"
@@ -155,18 +155,18 @@ fn compare_source(state: &State, name: &str, put: &Put) -> Option<(String, Field
 
     // The audit log omits a URL's query string, which may hold a secret. So only note that the
     // query has changed.
-    let has_hidden_change = old.definition.from != put.definition.from
-        && old.definition.public_from() == put.definition.public_from();
-    let note = if has_hidden_change {
+    let has_query_change = old.definition.location != put.definition.location
+        && old.definition.location_without_query() == put.definition.location_without_query();
+    let query_note = if has_query_change {
         " (the query changes)"
     } else {
         ""
     };
 
     Some((
-        subject,
+        label,
         source_fields(&old.definition, &task.definition, ""),
-        source_fields(&put.definition, &put.task, note),
+        source_fields(&put.definition, &put.task, query_note),
     ))
 }
 
@@ -206,7 +206,7 @@ fn compare_fleet(command: &FleetCommand, state: &State) -> Option<(String, Field
         | FleetCommand::SetVolume { .. } => return None,
     };
 
-    let old_volume = state.fleet_volume(name);
+    let old_volume = state.fleet_bytes_per_hour(name);
     Some((
         format!("fleet `{name}`"),
         fleets::fields_with_volume(&state.fleet(name).ok()?.definition, old_volume),
@@ -235,16 +235,16 @@ fn task_fields(definition: &Definition) -> Fields {
         (
             "call",
             definition
-                .public_call()
+                .call_without_query()
                 .map_or_else(|| "none".to_owned(), mark_private),
         ),
-        ("late", short_duration(definition.late_ms)),
+        ("late", short_duration(definition.start_delay_ms_max)),
         (
             "overlap",
             format!("{:?}", definition.overlap).to_lowercase(),
         ),
-        ("tries", definition.tries.to_string()),
-        ("limit", short_duration(definition.limit_ms)),
+        ("tries", definition.attempts_max.to_string()),
+        ("limit", short_duration(definition.time_limit_ms)),
     ]
 }
 
@@ -256,7 +256,7 @@ fn source_fields(
     vec![
         (
             "address",
-            mark_private(definition.public_from()) + address_note,
+            mark_private(definition.location_without_query()) + address_note,
         ),
         ("target", format!("bucket `{}`", definition.bucket)),
         ("mode", definition.mode.name().to_owned()),
@@ -272,8 +272,8 @@ fn sink_fields(definition: &sink::Definition, mut buckets: Vec<String>, path_not
             "receiver",
             mark_private(&definition.abridged_target()) + path_note,
         ),
-        ("single", definition.single.to_string()),
+        ("single", definition.one_event_per_request.to_string()),
         ("keep", short_duration(definition.keep_ms)),
-        ("behind", short_duration(definition.behind_ms)),
+        ("behind", short_duration(definition.lag_alarm_ms)),
     ]
 }

@@ -1,4 +1,6 @@
-//! Applies document commands, and creates the bucket that stores the bodies of old versions.
+//! Applies the commands that change documents (versioned configuration, where each version takes
+//! effect at a given time). Also creates the internal bucket that stores the bodies of old
+//! versions.
 
 use super::State;
 use crate::applied::Applied;
@@ -12,7 +14,7 @@ impl State {
         command: DocumentCommand,
     ) -> Result<Applied, Refused> {
         let mut documents = Documents::clone(&self.sections.documents);
-        let applied = documents.apply(command, self.version_floor())?;
+        let applied = documents.apply(command, self.document_version_floor())?;
 
         if documents.is_used() && !self.buckets.contains_key(BUCKET) {
             self.add_bucket(BUCKET.to_owned(), Definition::default());

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::State;
 use ringfort_base::{checksum, codec};
 
-/// A kind of definition.
+/// A kind of resource whose definition an operator can edit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Editable {
     Bucket,
@@ -66,7 +66,7 @@ impl State {
             Editable::Bucket => digest(&self.buckets.get(name)?.definition),
             Editable::Fleet => {
                 let definition = &sections.fleets.get(name)?.definition;
-                digest(&(definition, self.fleet_volume(name)))
+                digest(&(definition, self.fleet_bytes_per_hour(name)))
             }
             Editable::Server => digest(sections.app.servers.get(name)?),
             // An unset setting has its default value, so it gets a digest too.
@@ -77,16 +77,16 @@ impl State {
             }
             Editable::Source => {
                 let definition = &sections.sources.get(name)?.definition;
-                let schedule = self.tasks.all.get(name).map(|task| &task.definition);
+                let schedule = self.tasks.by_name.get(name).map(|task| &task.definition);
                 digest(&(definition, &definition.table, schedule))
             }
-            Editable::Task => digest(&self.tasks.all.get(name)?.definition),
+            Editable::Task => digest(&self.tasks.by_name.get(name)?.definition),
             Editable::User => digest(&self.users.get(name)?.scopes),
         };
-        let secrets = self.secrets_digest(kind, name);
+        let secrets_digest = self.secrets_digest(kind, name);
         Some(digest(&(
             fields_digest,
-            secrets,
+            secrets_digest,
             self.identity_digest(kind, name),
         )))
     }
@@ -115,24 +115,24 @@ impl State {
         match kind {
             Editable::Bucket => digest(&self.buckets.get(name).map(|bucket| bucket.id)),
             Editable::Fleet => self.fleet_generation(name),
-            // A sink has no id, but each of its feeds (one per bucket) has. So a sink whose buckets
-            // have changed counts as a different sink.
+            // A sink has no id, but each of its feeds (its subscription to one bucket) has an id.
+            // So a sink whose buckets have changed counts as a different sink.
             Editable::Sink => {
                 let sink = self.sections.sinks.by_name.get(name);
                 let feeds = sink.into_iter().flat_map(|sink| sink.feeds.values());
                 digest(&Vec::from_iter(feeds.map(|feed| feed.id)))
             }
             Editable::Source | Editable::Task => {
-                digest(&self.tasks.all.get(name).map(|task| task.id))
+                digest(&self.tasks.by_name.get(name).map(|task| task.id))
             }
             Editable::User => digest(&self.users.get(name).map(|user| user.made_ms)),
             Editable::Server | Editable::Setting => 0,
         }
     }
 
-    /// Returns the HMAC of a digest, which is safe to send to clients because no secret can be
-    /// guessed from it. The HMAC includes the resource's name, so comparing the tags of two
-    /// resources reveals nothing either.
+    /// Returns the HMAC of a digest, for sending to clients. With the plain digest, a client could
+    /// test guesses of the secrets that the digest covers. The HMAC includes the resource's name,
+    /// so a client cannot detect that two resources have the same secret either.
     fn hmac_of_digest(&self, kind: Editable, name: &str, digest: u64) -> String {
         let Some(identity) = &self.cluster_identity else {
             return String::new();

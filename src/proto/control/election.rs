@@ -1,10 +1,11 @@
 //! The election timer decides when a Raft voter starts an election. The voter waits until no leader
-//! has contacted it for one lease period plus a random delay of up to one more period. Each attempt
-//! picks a new delay, so two voters cannot block each other forever.
+//! has contacted it for one lease period (the time for which a voter promises its leader not to
+//! vote for another node) plus a random delay of up to one more period. Each attempt picks a new
+//! delay, so two voters cannot block each other forever.
 //!
-//! A pre-vote follows: the voter raises its term only if a majority has no leader either. So a node
-//! that was partitioned away cannot depose the leader on rejoining. A sole voter skips the
-//! pre-vote.
+//! The voter then holds a pre-vote: it raises its term only if a majority of the voters has also
+//! lost contact with the leader. So a node that was partitioned away cannot depose the leader on
+//! rejoining. A sole voter skips the pre-vote.
 //!
 //! The caller supplies random numbers and the time, in milliseconds of a monotonic clock.
 
@@ -35,30 +36,31 @@ struct PreVote {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ElectionTimer {
-    me: NodeId,
+    own_id: NodeId,
     lease_ms: u64,
     /// When the last message from a leader arrived.
     leader_contact_ms: Option<u64>,
-    /// The start and the length of the current wait.
-    since_ms: u64,
+    /// When the current timeout started.
+    timeout_start_ms: u64,
+    /// The length of the current timeout.
     timeout_ms: u64,
-    attempts: u64,
+    attempt_count: u64,
     pre_vote: Option<PreVote>,
 }
 
 impl ElectionTimer {
     /// Starts the timer. For the first lease period the node acts as if it had a leader: just
     /// before its restart, it may have promised a leader not to vote for anyone else.
-    pub fn new(me: NodeId, lease_ms: u64, now_ms: u64, random: u64) -> Self {
+    pub fn new(own_id: NodeId, lease_ms: u64, now_ms: u64, random: u64) -> Self {
         let timeout_ms = lease_ms + random % lease_ms.max(1);
         let leader_contact_ms = Some(now_ms);
         Self {
-            me,
+            own_id,
             lease_ms,
             leader_contact_ms,
-            since_ms: now_ms,
+            timeout_start_ms: now_ms,
             timeout_ms,
-            attempts: 0,
+            attempt_count: 0,
             pre_vote: None,
         }
     }
@@ -66,18 +68,18 @@ impl ElectionTimer {
     /// Records a message from a leader, and restarts the timeout.
     pub fn record_leader_contact(&mut self, now_ms: u64, random: u64) {
         self.leader_contact_ms = Some(now_ms);
-        self.restart(now_ms, self.lease_ms, random);
+        self.restart_timeout(now_ms, self.lease_ms, random);
     }
 
     /// Restarts the timeout after this node has voted, because the candidate needs time to take
     /// over.
     pub fn record_vote(&mut self, now_ms: u64, random: u64) {
-        self.restart(now_ms, self.lease_ms, random);
+        self.restart_timeout(now_ms, self.lease_ms, random);
     }
 
     /// Shortens the timeout because the leader appears to be down. That suspicion may be wrong, so
     /// only the random delay shrinks, never the lease period.
-    pub fn leader_seems_gone(&mut self) {
+    pub fn suspect_leader_failure(&mut self) {
         self.timeout_ms = self.timeout_ms.min(self.lease_ms + self.lease_ms / 8);
     }
 
@@ -88,27 +90,29 @@ impl ElectionTimer {
             .is_some_and(|contact_ms| now_ms < contact_ms + self.lease_ms)
     }
 
-    /// Checks the timeout, and must be called often. An election needs a majority of each set in
-    /// `voters`, which has two sets during a membership change.
+    /// Returns the next action if the timeout has expired. The caller must call this often. An
+    /// election needs a majority of each set in `voters`, which has two sets during a membership
+    /// change.
     pub fn tick(
         &mut self,
         now_ms: u64,
         voters: &[BTreeSet<NodeId>],
         random: u64,
     ) -> Option<ElectionAction> {
-        if !voters.iter().any(|set| set.contains(&self.me)) {
-            // A learner never becomes a candidate. Its timeout starts when it becomes a voter.
-            self.since_ms = now_ms;
+        if !voters.iter().any(|set| set.contains(&self.own_id)) {
+            // This node is a learner (a non-voting member), so it never becomes a candidate. Its
+            // timeout starts when it becomes a voter.
+            self.timeout_start_ms = now_ms;
             self.pre_vote = None;
             return None;
         }
 
         let is_sole_voter = voters
             .iter()
-            .all(|set| set.len() == 1 && set.contains(&self.me));
-        if is_sole_voter && (self.attempts == 0 || self.has_timed_out(now_ms)) {
-            self.attempts += 1;
-            self.restart(now_ms, self.lease_ms, random);
+            .all(|set| set.len() == 1 && set.contains(&self.own_id));
+        if is_sole_voter && (self.attempt_count == 0 || self.has_timed_out(now_ms)) {
+            self.attempt_count += 1;
+            self.restart_timeout(now_ms, self.lease_ms, random);
             return Some(ElectionAction::Elect);
         }
 
@@ -116,17 +120,17 @@ impl ElectionTimer {
             return None;
         }
 
-        self.attempts += 1;
+        self.attempt_count += 1;
         self.pre_vote = Some(PreVote {
-            attempt: self.attempts,
-            granted_by: BTreeSet::from([self.me]),
+            attempt: self.attempt_count,
+            granted_by: BTreeSet::from([self.own_id]),
         });
 
         // If too few voters respond, retry after a shorter timeout, because the leader has already
         // been silent for a whole lease.
         self.set_timeout(now_ms, self.lease_ms / 4, random);
         Some(ElectionAction::SendPreVote {
-            attempt: self.attempts,
+            attempt: self.attempt_count,
         })
     }
 
@@ -150,22 +154,22 @@ impl ElectionTimer {
         }
 
         self.pre_vote = None;
-        self.restart(now_ms, self.lease_ms, random);
+        self.restart_timeout(now_ms, self.lease_ms, random);
         Some(ElectionAction::Elect)
     }
 
     fn has_timed_out(&self, now_ms: u64) -> bool {
-        now_ms >= self.since_ms + self.timeout_ms
+        now_ms >= self.timeout_start_ms + self.timeout_ms
     }
 
-    fn restart(&mut self, now_ms: u64, at_least_ms: u64, random: u64) {
+    fn restart_timeout(&mut self, now_ms: u64, min_timeout_ms: u64, random: u64) {
         self.pre_vote = None;
-        self.set_timeout(now_ms, at_least_ms, random);
+        self.set_timeout(now_ms, min_timeout_ms, random);
     }
 
-    fn set_timeout(&mut self, now_ms: u64, at_least_ms: u64, random: u64) {
-        self.since_ms = now_ms;
-        self.timeout_ms = at_least_ms + random % self.lease_ms.max(1);
+    fn set_timeout(&mut self, now_ms: u64, min_timeout_ms: u64, random: u64) {
+        self.timeout_start_ms = now_ms;
+        self.timeout_ms = min_timeout_ms + random % self.lease_ms.max(1);
     }
 }
 
@@ -316,7 +320,7 @@ mod tests {
     #[test]
     fn a_suspected_leader_failure_shortens_only_the_random_delay() {
         let mut timer = ElectionTimer::new(NodeId(1), LEASE_MS, 0, LEASE_MS - 1);
-        timer.leader_seems_gone();
+        timer.suspect_leader_failure();
         assert_eq!(timer.tick(LEASE_MS, &three_voters(), 0), None);
         assert!(
             timer
@@ -338,13 +342,17 @@ mod tests {
             let mut first_timer = timer_of(1);
             let mut second_timer = timer_of(2);
             let mut tie_broken_ms = None;
-            for now in LEASE_MS..20 * LEASE_MS {
+            for now_ms in LEASE_MS..20 * LEASE_MS {
                 let timed_out = (
-                    first_timer.tick(now, &three_voters(), random()).is_some(),
-                    second_timer.tick(now, &three_voters(), random()).is_some(),
+                    first_timer
+                        .tick(now_ms, &three_voters(), random())
+                        .is_some(),
+                    second_timer
+                        .tick(now_ms, &three_voters(), random())
+                        .is_some(),
                 );
                 if timed_out.0 != timed_out.1 {
-                    tie_broken_ms = Some(now);
+                    tie_broken_ms = Some(now_ms);
                     break;
                 }
             }

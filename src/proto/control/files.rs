@@ -1,5 +1,5 @@
 //! Manages the internal bucket in which a file bucket stores its chunks. The two buckets have the
-//! same `n`, `r` and `w`.
+//! same replica count (`n`) and quorums (`r` and `w`).
 
 use super::{Bucket, State};
 use crate::files::chunks_bucket;
@@ -15,7 +15,7 @@ pub(super) fn chunks_definition(file_bucket: &Definition) -> Definition {
 }
 
 impl Bucket {
-    /// Refuses to treat the rows of a file bucket as values.
+    /// Fails for a file bucket, whose rows describe files and must not be treated as plain values.
     pub fn check_holds_values(&self, name: &str) -> Result<(), Refused> {
         if self.definition.kind != Kind::File {
             return Ok(());
@@ -29,11 +29,11 @@ impl Bucket {
 
 impl State {
     /// Returns the bucket of chunks, or `None` if `bucket` is not a file bucket.
-    pub fn chunks_of(&self, bucket: BucketId) -> Option<&Bucket> {
+    pub fn chunks_bucket_of(&self, bucket: BucketId) -> Option<&Bucket> {
         self.buckets.get(&chunks_bucket(bucket))
     }
 
-    pub fn check_no_files(&self, name: &str) -> Result<(), Refused> {
+    pub fn check_not_file_bucket(&self, name: &str) -> Result<(), Refused> {
         match self.buckets.get(name) {
             Some(bucket) => bucket.check_holds_values(name),
             None => Ok(()),

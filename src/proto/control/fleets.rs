@@ -1,12 +1,13 @@
-//! Stores fleets (groups of devices with offline-signed tokens) in the control state: their public
-//! keys, access patterns and blocked device ids. Nothing else is stored about a device.
+//! Stores fleets in the control state. A fleet is a group of devices whose tokens are signed
+//! offline. Its record holds the public keys that verify those tokens, the patterns of keys that
+//! its devices may access, and the blocked device ids. Nothing else is stored about a device.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use crate::access::fleet::{self, Definition, Device, Pattern};
+use crate::access::fleet::{self, Device, FleetDefinition, Pattern};
 use crate::applied::Applied;
 use crate::control::migrate::Rule;
 use crate::kv::key::check_bucket_name;
@@ -18,7 +19,7 @@ use ringfort_base::size;
 pub const FLEETS_MAX: usize = 100;
 /// The maximum number of blocked device ids across all fleets. They take at most 25 MiB of the
 /// control state, and a tenth of that with ids of typical length.
-pub const BLOCKED_MAX: usize = 200_000;
+pub const BLOCKED_DEVICES_MAX: usize = 200_000;
 /// The most ids that one command may block or unblock.
 pub const IDS_PER_COMMAND_MAX: usize = 1000;
 
@@ -26,26 +27,29 @@ pub type Fleets = BTreeMap<String, Fleet>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fleet {
-    pub definition: Shared<Definition>,
-    pub blocked: Shared<BTreeSet<String>>,
+    pub definition: Shared<FleetDefinition>,
+    pub blocked_ids: Shared<BTreeSet<String>>,
 }
 
-/// Distinguishes a fleet from removed ones of the same name.
+/// Gives each fleet a generation number, which distinguishes it from removed fleets of the same
+/// name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FleetGenerations {
     /// The number of fleets that were removed.
-    pub removals: u64,
-    /// The value of `removals` at each fleet's creation. A value of 0 is not stored.
+    pub removal_count: u64,
+    /// Each fleet's generation: the number of removals before its creation. A generation of 0 is
+    /// not stored.
     by_name: BTreeMap<String, u64>,
 }
 
-/// Stored in the control journal: variants are appended, never reordered.
+/// A change of a fleet. Commands are stored in the Raft log, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FleetCommand {
     /// Creates or changes a fleet. Its blocked ids stay blocked.
     Put {
         name: String,
-        definition: Definition,
+        definition: FleetDefinition,
     },
     Remove {
         name: String,
@@ -63,32 +67,32 @@ pub enum FleetCommand {
         name: String,
         bytes_per_hour: u64,
     },
-    /// `Put` and `SetVolume` as one atomic command, so that one precondition covers both. Needs
-    /// format level 4.
+    /// `Put` and `SetVolume` as one atomic command, so that one compare-and-set check covers both
+    /// changes. Needs format level 4.
     PutWithVolume {
         name: String,
-        definition: Definition,
+        definition: FleetDefinition,
         bytes_per_hour: u64,
     },
 }
 
-/// Why a token with a valid signature is refused.
+/// Why a device's token is refused although its signature is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeviceRejection {
     Blocked,
     Expired,
-    TooEarly,
-    /// The token is bound to other sites.
+    NotYetValid,
+    /// The token is valid only at sites (clusters) other than this one.
     OtherSite,
-    /// The token's fleet, its key or one of its patterns was removed.
-    Changed,
+    /// The token's fleet or signing key was removed, or one of the fleet's patterns was.
+    FleetChanged,
 }
 
 impl FleetCommand {
     pub(super) fn describe(&self) -> String {
-        let devices = |ids: &[String]| match ids {
-            [one] => format!("device {}", mark_private(one)),
-            several => format!("{} devices", several.len()),
+        let describe_devices = |ids: &[String]| match ids {
+            [id] => format!("device {}", mark_private(id)),
+            all_ids => format!("{} devices", all_ids.len()),
         };
         match self {
             Self::Put { name, definition } => describe_put(name, fields(definition)),
@@ -98,8 +102,12 @@ impl FleetCommand {
                 bytes_per_hour,
             } => describe_put(name, fields_with_volume(definition, *bytes_per_hour)),
             Self::Remove { name } => format!("removes fleet `{name}`"),
-            Self::Block { name, ids } => format!("blocks {} of fleet `{name}`", devices(ids)),
-            Self::Unblock { name, ids } => format!("unblocks {} of fleet `{name}`", devices(ids)),
+            Self::Block { name, ids } => {
+                format!("blocks {} of fleet `{name}`", describe_devices(ids))
+            }
+            Self::Unblock { name, ids } => {
+                format!("unblocks {} of fleet `{name}`", describe_devices(ids))
+            }
             Self::SetVolume {
                 name,
                 bytes_per_hour,
@@ -122,7 +130,7 @@ fn describe_put(name: &str, fields: Vec<(&'static str, String)>) -> String {
 }
 
 pub(super) fn fields_with_volume(
-    definition: &Definition,
+    definition: &FleetDefinition,
     bytes_per_hour: u64,
 ) -> Vec<(&'static str, String)> {
     let mut fields = fields(definition);
@@ -131,7 +139,7 @@ pub(super) fn fields_with_volume(
 }
 
 /// A definition's fields for the audit log.
-fn fields(definition: &Definition) -> Vec<(&'static str, String)> {
+fn fields(definition: &FleetDefinition) -> Vec<(&'static str, String)> {
     let format_patterns = |patterns: &[Pattern]| {
         mark_private(
             &patterns
@@ -167,12 +175,12 @@ impl State {
 
     pub fn check_device(&self, device: &Device, now_ms: u64) -> Result<(), DeviceRejection> {
         let Some(fleet) = self.sections.fleets.get(&device.fleet) else {
-            return Err(DeviceRejection::Changed);
+            return Err(DeviceRejection::FleetChanged);
         };
         if !device.is_still_authorized_by(fleet.definition.arc()) {
-            return Err(DeviceRejection::Changed);
+            return Err(DeviceRejection::FleetChanged);
         }
-        if fleet.blocked.contains(&device.id) {
+        if fleet.blocked_ids.contains(&device.id) {
             return Err(DeviceRejection::Blocked);
         }
 
@@ -183,7 +191,7 @@ impl State {
             return Err(DeviceRejection::Expired);
         }
         if now_ms < device.not_before_ms {
-            return Err(DeviceRejection::TooEarly);
+            return Err(DeviceRejection::NotYetValid);
         }
 
         if let Some(sites) = device.sites.as_deref()
@@ -200,8 +208,8 @@ impl State {
     }
 
     /// The bytes that one device of a fleet may write in an hour; 0 is no limit.
-    pub fn fleet_volume(&self, name: &str) -> u64 {
-        let default = if self.has_rule(Rule::LimitsFleetVolumes) {
+    pub fn fleet_bytes_per_hour(&self, name: &str) -> u64 {
+        let default_bytes_per_hour = if self.has_rule(Rule::LimitsFleetVolumes) {
             fleet::VOLUME_DEFAULT
         } else {
             0
@@ -210,13 +218,13 @@ impl State {
             .fleet_volumes
             .get(name)
             .copied()
-            .unwrap_or(default)
+            .unwrap_or(default_bytes_per_hour)
     }
 
     fn set_volume(&mut self, name: String, bytes_per_hour: u64) -> Result<Applied, Refused> {
         self.fleet(&name)?;
         check_volume(bytes_per_hour)?;
-        if self.fleet_volume(&name) == bytes_per_hour {
+        if self.fleet_bytes_per_hour(&name) == bytes_per_hour {
             return Ok(Applied::Unchanged);
         }
 
@@ -234,7 +242,7 @@ impl State {
         self.sections
             .fleets
             .values()
-            .map(|fleet| fleet.blocked.len())
+            .map(|fleet| fleet.blocked_ids.len())
             .sum()
     }
 
@@ -246,7 +254,7 @@ impl State {
                 self.sections.fleets.remove(&name);
                 self.sections.fleet_volumes.remove(&name);
                 if self.has_rule(Rule::CountsFleetRemovals) {
-                    self.sections.fleet_generations.removals += 1;
+                    self.sections.fleet_generations.removal_count += 1;
                     self.sections.fleet_generations.by_name.remove(&name);
                 }
                 Ok(Applied::Removed)
@@ -262,7 +270,8 @@ impl State {
                 definition,
                 bytes_per_hour,
             } => {
-                // A refusal must leave the definition unchanged too.
+                // Check the volume first, so that an invalid volume leaves the definition unchanged
+                // too.
                 check_volume(bytes_per_hour)?;
 
                 let definition_outcome = self.put_fleet(name.clone(), definition)?;
@@ -276,15 +285,16 @@ impl State {
         }
     }
 
-    fn put_fleet(&mut self, name: String, definition: Definition) -> Result<Applied, Refused> {
+    fn put_fleet(&mut self, name: String, definition: FleetDefinition) -> Result<Applied, Refused> {
         let rule = "a fleet's name has 1 to 63 small letters, digits and `. _ -`, and begins with a letter or digit";
-        check_bucket_name(&name).map_err(|_other| Reason::Invalid.because(rule))?;
+        check_bucket_name(&name).map_err(|_bucket_name_error| Reason::Invalid.because(rule))?;
         definition
             .check()
             .map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
-        // A device's id is substituted into its patterns. Refuse any pair of patterns, in any
-        // fleets, where some id would extend one pattern into the keys of the other.
+        // A device's id replaces `{id}` in its patterns, so a crafted id such as `shared` could
+        // turn `b/{id}/` into another pattern, `b/shared/`. Refuse every such pair of patterns,
+        // within this fleet or across fleets.
         let other_patterns = self
             .sections
             .fleets
@@ -305,20 +315,20 @@ impl State {
             }
         }
 
-        let (blocked, applied) = match self.sections.fleets.get(&name) {
+        let (blocked_ids, applied) = match self.sections.fleets.get(&name) {
             Some(existing) if *existing.definition == definition => return Ok(Applied::Unchanged),
-            Some(existing) => (existing.blocked.clone(), Applied::Changed),
+            Some(existing) => (existing.blocked_ids.clone(), Applied::Changed),
             None if self.sections.fleets.len() >= FLEETS_MAX => {
                 return Err(
                     Reason::Full.because(format!("a cluster has at most {FLEETS_MAX} fleets"))
                 );
             }
-            None => (Shared::default(), Applied::Made),
+            None => (Shared::default(), Applied::Created),
         };
 
         let generations = &mut self.sections.fleet_generations;
-        if applied == Applied::Made && generations.removals > 0 {
-            let generation = generations.removals;
+        if applied == Applied::Created && generations.removal_count > 0 {
+            let generation = generations.removal_count;
             generations.by_name.insert(name.clone(), generation);
         }
 
@@ -326,7 +336,7 @@ impl State {
             name,
             Fleet {
                 definition: definition.into(),
-                blocked,
+                blocked_ids,
             },
         );
         Ok(applied)
@@ -347,7 +357,7 @@ impl State {
             fleet::check_id(id).map_err(|error| Reason::Invalid.because(error.to_string()))?;
         }
 
-        let blocked_ids = &self.fleet(name)?.blocked;
+        let blocked_ids = &self.fleet(name)?.blocked_ids;
         let changed_ids: BTreeSet<String> = ids
             .into_iter()
             .filter(|id| blocked_ids.contains(id) != is_blocked)
@@ -355,13 +365,17 @@ impl State {
         if changed_ids.is_empty() {
             return Ok(Applied::Unchanged);
         }
-        if is_blocked && self.blocked_device_count() + changed_ids.len() > BLOCKED_MAX {
+        if is_blocked && self.blocked_device_count() + changed_ids.len() > BLOCKED_DEVICES_MAX {
             return Err(Reason::Full.because(format!(
-                "a cluster blocks at most {BLOCKED_MAX} devices; replace the fleet's key instead"
+                "a cluster blocks at most {BLOCKED_DEVICES_MAX} devices; replace the fleet's key instead"
             )));
         }
 
-        if let Some(Fleet { blocked, .. }) = self.sections.fleets.get_mut(name) {
+        if let Some(Fleet {
+            blocked_ids: blocked,
+            ..
+        }) = self.sections.fleets.get_mut(name)
+        {
             if is_blocked {
                 blocked.extend(changed_ids)
             } else {
@@ -375,14 +389,14 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::{DeviceRejection, FleetCommand};
-    use crate::access::fleet::{Definition, Device, Pattern, PublicKey};
+    use crate::access::fleet::{Device, FleetDefinition, Pattern, PublicKey};
     use crate::applied::Applied;
-    use crate::control::tests::fixtures::{assert_stored_end, at_level};
+    use crate::control::tests::fixtures::{assert_stored_bytes_end_with, state_at_level};
     use crate::control::{Command, State};
     use crate::level::Level;
     use ringfort_base::codec;
 
-    fn put(name: &str, keys: &[u8], read: &[&str]) -> Command {
+    fn put_fleet(name: &str, keys: &[u8], read: &[&str]) -> Command {
         let keys = keys
             .iter()
             .map(|byte| PublicKey::Ed25519(vec![*byte]))
@@ -393,7 +407,7 @@ mod tests {
             .collect();
         Command::Fleet(FleetCommand::Put {
             name: name.to_owned(),
-            definition: Definition {
+            definition: FleetDefinition {
                 keys,
                 read,
                 write: Vec::new(),
@@ -402,7 +416,7 @@ mod tests {
         })
     }
 
-    fn block() -> Command {
+    fn block_device() -> Command {
         Command::Fleet(FleetCommand::Block {
             name: "f".to_owned(),
             ids: vec!["x".to_owned()],
@@ -410,8 +424,11 @@ mod tests {
     }
 
     fn state_with_fleet() -> State {
-        let mut state = at_level(Level::OLDEST);
-        assert_eq!(state.apply(put("f", &[1], &["b/{id}/"])), Ok(Applied::Made));
+        let mut state = state_at_level(Level::OLDEST);
+        assert_eq!(
+            state.apply(put_fleet("f", &[1], &["b/{id}/"])),
+            Ok(Applied::Created)
+        );
         state
     }
 
@@ -431,27 +448,30 @@ mod tests {
         assert_eq!(
             [1, 2, 9].map(|ms| state.check_device(&device, ms)),
             [
-                Err(DeviceRejection::TooEarly),
+                Err(DeviceRejection::NotYetValid),
                 Ok(()),
                 Err(DeviceRejection::Expired)
             ]
         );
         for (commands, expected) in [
-            (vec![put("f", &[2, 1], &["c/", "b/{id}/"])], Ok(())),
+            (vec![put_fleet("f", &[2, 1], &["c/", "b/{id}/"])], Ok(())),
             (
-                vec![put("f", &[2], &["b/{id}/"])],
-                Err(DeviceRejection::Changed),
+                vec![put_fleet("f", &[2], &["b/{id}/"])],
+                Err(DeviceRejection::FleetChanged),
             ),
-            (vec![put("f", &[1], &["c/"])], Err(DeviceRejection::Changed)),
             (
-                vec![block(), put("f", &[1, 2], &["b/{id}/"])],
+                vec![put_fleet("f", &[1], &["c/"])],
+                Err(DeviceRejection::FleetChanged),
+            ),
+            (
+                vec![block_device(), put_fleet("f", &[1, 2], &["b/{id}/"])],
                 Err(DeviceRejection::Blocked),
             ),
             (
                 vec![Command::Fleet(FleetCommand::Remove {
                     name: "f".to_owned(),
                 })],
-                Err(DeviceRejection::Changed),
+                Err(DeviceRejection::FleetChanged),
             ),
         ] {
             let mut state = state.clone();
@@ -466,9 +486,9 @@ mod tests {
     fn patterns_that_a_device_id_could_make_overlap_are_refused_across_fleets() {
         let mut state = state_with_fleet();
         for overlapping_put in [
-            put("g", &[1], &["b/site/{id}/"]),
-            put("g", &[1], &["b/shared/"]),
-            put("g", &[1], &["c/a{id}", "c/ab{id}"]),
+            put_fleet("g", &[1], &["b/site/{id}/"]),
+            put_fleet("g", &[1], &["b/shared/"]),
+            put_fleet("g", &[1], &["c/a{id}", "c/ab{id}"]),
         ] {
             assert!(
                 state
@@ -480,40 +500,41 @@ mod tests {
         }
         assert_eq!(state, state_with_fleet());
         assert_eq!(
-            state.apply(put("g", &[1], &["b", "b/{id}"])),
-            Ok(Applied::Made)
+            state.apply(put_fleet("g", &[1], &["b", "b/{id}"])),
+            Ok(Applied::Created)
         );
     }
 
     #[test]
     fn a_recreated_fleet_gets_a_new_generation_that_matches_golden_bytes() {
-        let create_again = |state: &mut State| {
+        let recreate_fleet = |state: &mut State| {
             let name = "f".to_owned();
             state
                 .apply(Command::Fleet(FleetCommand::Remove { name }))
                 .unwrap();
-            state.apply(put("f", &[1], &["b/{id}/"])).unwrap();
+            state.apply(put_fleet("f", &[1], &["b/{id}/"])).unwrap();
             state.fleet_generation("f")
         };
 
         // Below format level 4 removals are not counted, because the previous release could not
         // read the counter.
         let mut state = state_with_fleet();
-        assert_eq!(create_again(&mut state), 0);
+        assert_eq!(recreate_fleet(&mut state), 0);
 
-        state.sections.format = Level::FOUR.format();
-        assert_eq!(create_again(&mut state), 1);
-        assert_eq!(create_again(&mut state), 2);
+        state.sections.format = Level::FOUR.to_format();
+        assert_eq!(recreate_fleet(&mut state), 1);
+        assert_eq!(recreate_fleet(&mut state), 2);
 
-        assert_stored_end(&state, "20050201016602");
+        assert_stored_bytes_end_with(&state, "20050201016602");
     }
 
     #[test]
     fn a_definition_and_its_volume_change_together_or_not_at_all() {
         let mut state = state_with_fleet();
-        state.sections.format = Level::FOUR.format();
+        state.sections.format = Level::FOUR.to_format();
         let with_volume = |bytes_per_hour| {
-            let Command::Fleet(FleetCommand::Put { name, definition }) = put("f", &[2], &[]) else {
+            let Command::Fleet(FleetCommand::Put { name, definition }) = put_fleet("f", &[2], &[])
+            else {
                 unreachable!();
             };
             Command::Fleet(FleetCommand::PutWithVolume {
@@ -528,7 +549,7 @@ mod tests {
         assert_eq!(state, before);
 
         assert_eq!(state.apply(with_volume(0)), Ok(Applied::Changed));
-        assert_eq!(state.fleet_volume("f"), 0);
+        assert_eq!(state.fleet_bytes_per_hour("f"), 0);
         assert_ne!(state.fleet("f"), before.fleet("f"));
 
         assert_eq!(with_volume(0).level(), Level::FOUR);
@@ -539,13 +560,13 @@ mod tests {
     }
 
     #[test]
-    fn golden_bytes_of_fleets() {
+    fn fleets_and_their_commands_match_golden_bytes() {
         let mut state = state_with_fleet();
-        state.apply(block()).unwrap();
-        assert_stored_end(&state, "0b13010166010001010101620001012f0009010178");
+        state.apply(block_device()).unwrap();
+        assert_stored_bytes_end_with(&state, "0b13010166010001010101620001012f0009010178");
         let hex = |command| codec::hex(&postcard::to_vec(&command).unwrap());
         assert_eq!(
-            [hex(put("f", &[1], &["b/{id}/"])), hex(block())],
+            [hex(put_fleet("f", &[1], &["b/{id}/"])), hex(block_device())],
             ["1f000166010001010101620001012f0009", "1f020166010178"]
         );
     }

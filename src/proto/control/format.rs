@@ -1,6 +1,6 @@
-//! The format level decides which commands, bucket kinds, records and peer messages a cluster may
-//! use. The level never falls. It rises only when no machine runs, or can roll back to, a release
-//! that cannot read the new level.
+//! The format level is the cluster-wide version of the stored and wire formats. It decides which
+//! commands, bucket kinds, records and peer messages a cluster may use. The level never falls. It
+//! rises only when every release that a machine runs, or can roll back to, can read the new level.
 
 use crate::app::AppCommand;
 use crate::applied::Applied;
@@ -41,22 +41,25 @@ impl Command {
                 | Self::IfUnchanged { .. }
                 | Self::Restore(_)
                 | Self::Fleet(FleetCommand::PutWithVolume { .. })
-                | Self::App(AppCommand::Declare { .. } | AppCommand::StartArchives(_))
+                | Self::App(
+                    AppCommand::RecordDeclaredBuckets { .. } | AppCommand::StartArchives(_)
+                )
                 | Self::Site(SiteCommand::SetClockOffset { .. })
                 | Self::Source(SourceCommand::PutTable { .. })
         ) {
             Level::FOUR
         } else if matches!(self, Self::Audited { .. }) {
-            // A peer that is still being migrated would refuse this command.
+            // A cluster below this level may still have a peer with an older release, which would
+            // refuse this command.
             Level::OLDEST
         } else {
             Level::default()
         }
     }
 
-    /// The format to which this command raises the cluster.
-    pub fn raises_to(&self) -> Option<&Format> {
-        if let Self::RaiseLevel(format) = self.innermost() {
+    /// The format level to which this command raises the cluster, if it is such a command.
+    pub fn raised_format(&self) -> Option<&Format> {
+        if let Self::RaiseFormatLevel(format) = self.innermost() {
             Some(format)
         } else {
             None
@@ -75,16 +78,17 @@ impl State {
 
     /// Whether a node understands the peer messages of `level`. Such a message may be sent before
     /// the cluster reaches that level, provided that the receiver stores nothing in a new format.
-    pub fn understands(&self, node: NodeId, level: Level) -> bool {
+    pub fn node_understands_level(&self, node: NodeId, level: Level) -> bool {
         self.level() >= level
             || self
                 .member(node)
                 .is_some_and(|member| Level::of_release(&member.release) >= level)
     }
 
-    /// Fails while a machine runs an older release, or a rollback could bring one back.
-    pub fn check_raise(&self, format: &Format) -> Result<(), Refused> {
-        let is_older = |name: &str| release::is_newer(&format.release, name);
+    /// Fails if any machine runs a release that is too old for `format`, or could roll back to such
+    /// a release.
+    pub fn check_may_raise_level(&self, format: &Format) -> Result<(), Refused> {
+        let is_too_old = |name: &str| release::is_newer(&format.release, name);
         let refuse = |why: String| {
             Err(Refused::Level(format!(
                 "this needs release {}, but {why}",
@@ -96,13 +100,13 @@ impl State {
 
         // The first node of a cluster raises the level before it has announced its release.
         let has_announced = |name: &str| !name.is_empty() || members.len() > 1;
-        if let Some(old) = members
+        if let Some(outdated_member) = members
             .iter()
-            .find(|member| has_announced(&member.release) && is_older(&member.release))
+            .find(|member| has_announced(&member.release) && is_too_old(&member.release))
         {
-            let name = &old.name;
-            let running_release = &old.release;
-            let finish_hint = if self.update.open_releases().next().is_some() {
+            let name = &outdated_member.name;
+            let running_release = &outdated_member.release;
+            let finish_hint = if self.update.possible_target_releases().next().is_some() {
                 ", then run `ringfort update finish`"
             } else {
                 ""
@@ -112,9 +116,13 @@ impl State {
             ));
         }
 
-        match self.update.open_releases().find(|name| is_older(name)) {
-            Some(old) => refuse(format!(
-                "the cluster can still go back to {old}; run `ringfort update finish` first"
+        match self
+            .update
+            .possible_target_releases()
+            .find(|name| is_too_old(name))
+        {
+            Some(outdated_release) => refuse(format!(
+                "the cluster can still go back to {outdated_release}; run `ringfort update finish` first"
             )),
             None => Ok(()),
         }
@@ -124,22 +132,23 @@ impl State {
         if format.level <= self.level() {
             return Ok(Applied::Unchanged);
         }
-        self.check_raise(&format)?;
+        self.check_may_raise_level(&format)?;
 
         let old_level = self.level();
         self.sections.format = Some(format);
-        migrate::after_raise(self, old_level);
+        migrate::after_level_raise(self, old_level);
         Ok(Applied::Changed)
     }
 
-    /// Refuses a command that got into the log without the level that it needs.
-    pub(crate) fn check_level(&self, needed: Level) -> Result<(), Refused> {
-        if needed <= self.level() {
+    /// Fails if the cluster is below `required_level`. This catches a command that entered the log
+    /// too early.
+    pub(crate) fn check_level(&self, required_level: Level) -> Result<(), Refused> {
+        if required_level <= self.level() {
             return Ok(());
         }
         Err(Refused::Level(format!(
             "this needs format level {}; run `ringfort update finish` first",
-            needed.0
+            required_level.0
         )))
     }
 
@@ -156,7 +165,8 @@ impl State {
         if !release::is_newer(required_release, running_release) {
             return Ok(());
         }
-        // Use `Refused::Update`, because an older program can decode that variant.
+        // Use `Refused::Update` rather than `Refused::Level`, because the outdated machine must be
+        // able to decode the refusal.
         Err(Refused::Update(format!(
             "this cluster needs release {required_release} or newer, and this machine runs {running_release}; install a newer one here"
         )))

@@ -1,4 +1,5 @@
-//! The history identifies the sequence of log entries that made a control state (ADR 54).
+//! The history identifies the sequence of Raft log entries that produced a control state, so that
+//! nodes can detect that their logs have forked (docs/internals/adr/0054-histories.md).
 //!
 //! If a majority of the voters is reset to older disk contents, they reissue terms, indexes and
 //! ids, so Raft cannot distinguish the new entries from the lost ones. Therefore each new leader
@@ -18,17 +19,19 @@ use crate::kv::bucket::number_of;
 use crate::level::Level;
 use crate::refusal::Refused;
 
-/// Bounds the history to about 20 kB. The log of a node that has missed more leader changes than
-/// this cannot be compared.
+/// Bounds the history to about 20 kB. If a node has missed more leader changes than this, its log
+/// can no longer be compared with the others.
 const BRANCHES_MAX: usize = 1024;
 
+/// The log entries from the start of one leader's branch to the start of the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Branch {
     id: u64,
-    /// The log indexes of the branch's first and last entry.
-    first: u64,
-    last: u64,
-    /// The first bucket number that this branch may have issued.
+    first_index: u64,
+    /// The log index of the branch's last entry that is not blank.
+    last_index: u64,
+    /// The first bucket number (a bucket id without its flag bits) that this branch may have
+    /// issued.
     next_bucket: u32,
 }
 
@@ -42,7 +45,7 @@ pub struct History {
 
 /// Identifies a prefix of a log by its last entry that is not blank.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tip {
+pub enum LogTip {
     /// The prefix ends before the first branch.
     None,
     Entry {
@@ -58,20 +61,25 @@ impl History {
         self.branches.is_empty()
     }
 
-    /// Returns the tip of the log prefix that ends just before the index `next`.
-    pub fn tip(&self, next: u64) -> Tip {
-        match self.branches.iter().rfind(|branch| branch.first < next) {
-            Some(branch) => Tip::Entry {
+    /// Returns the tip of the log prefix that ends just before `end_index`.
+    pub fn tip(&self, end_index: u64) -> LogTip {
+        match self
+            .branches
+            .iter()
+            .rfind(|branch| branch.first_index < end_index)
+        {
+            Some(branch) => LogTip::Entry {
                 branch: branch.id,
-                index: branch.last.min(next - 1),
+                index: branch.last_index.min(end_index - 1),
             },
-            None if self.is_truncated => Tip::Unknown,
-            None => Tip::None,
+            None if self.is_truncated => LogTip::Unknown,
+            None => LogTip::None,
         }
     }
 
     /// The lowest bucket number that the two histories may have given to different buckets. `None`
-    /// if they share no branch and either has dropped old branches, so that the fork is unknown.
+    /// if the point of the fork is unknown, because the histories share no branch and at least one
+    /// has dropped old branches.
     pub fn first_disputed_bucket(&self, other: &Self) -> Option<u32> {
         let position_in_other = |branch: &Branch| {
             other
@@ -91,29 +99,29 @@ impl History {
             None => (0, 0),
         };
 
-        let after_fork = self
+        let branches_after_fork = self
             .branches
             .get(own_position)
             .into_iter()
             .chain(other.branches.get(other_position));
         Some(
-            after_fork
+            branches_after_fork
                 .map(|branch| branch.next_bucket)
                 .min()
                 .unwrap_or(u32::MAX),
         )
     }
 
-    /// Adds an entry that is not blank. `branch` is the id of the branch that it begins, if any.
-    pub fn add(&mut self, index: u64, branch: Option<u64>, next_bucket: u32) {
-        match (branch, self.branches.back_mut()) {
+    /// Adds an entry that is not blank. `new_branch_id` is set if the entry begins a branch.
+    pub fn add(&mut self, index: u64, new_branch_id: Option<u64>, next_bucket: u32) {
+        match (new_branch_id, self.branches.back_mut()) {
             (Some(id), _) => self.branches.push_back(Branch {
                 id,
-                first: index,
-                last: index,
+                first_index: index,
+                last_index: index,
                 next_bucket,
             }),
-            (None, Some(current)) => current.last = index,
+            (None, Some(current)) => current.last_index = index,
             (None, None) => {}
         }
 
@@ -126,27 +134,29 @@ impl History {
 
 /// A summary of a node's log, sufficient to compare it with another node's log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Lineage {
+pub struct LogSummary {
     /// The history of the whole log, including entries that are not applied yet.
     pub history: History,
     /// The index after the last applied entry.
-    pub applied: u64,
+    pub applied_end_index: u64,
     /// The index after the last entry.
-    pub end: u64,
+    pub end_index: u64,
 }
 
-impl Lineage {
+impl LogSummary {
     /// Whether this log has every entry that `other` has applied. `None` if this log's history has
     /// dropped the branch that would show it.
     pub fn contains(&self, other: &Self) -> Option<bool> {
         match (
-            self.history.tip(other.applied),
-            other.history.tip(other.applied),
+            self.history.tip(other.applied_end_index),
+            other.history.tip(other.applied_end_index),
         ) {
-            // `other` is a new node, or last ran below format level 4.
-            (Tip::Unknown, Tip::None) => Some(true),
-            (Tip::Unknown, _) => None,
-            (own_tip, other_tip) => Some(own_tip == other_tip && self.end >= other.applied),
+            // `other` has no history, because its node is new or last ran below format level 4.
+            (LogTip::Unknown, LogTip::None) => Some(true),
+            (LogTip::Unknown, _) => None,
+            (own_tip, other_tip) => {
+                Some(own_tip == other_tip && self.end_index >= other.applied_end_index)
+            }
         }
     }
 
@@ -157,16 +167,17 @@ impl Lineage {
     }
 }
 
-/// A header on a peer's data request. It identifies the sender's control log, which defines what
-/// the ids in the request mean.
+/// A header on a data request between nodes. It identifies the sender's control log, because forked
+/// logs may use the same bucket id for different buckets.
 ///
 /// ```text
-/// [0xff] [next: u64] [branch: u64] [index: u64] [the request]
+/// [0xff] [end_index: u64] [branch: u64] [index: u64] [the request]
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryMark {
     /// The mark covers the entries before this index.
-    pub next: u64,
+    pub end_index: u64,
+    /// The branch id and the index of the last non-blank entry that the mark covers.
     branch: u64,
     index: u64,
 }
@@ -176,14 +187,14 @@ impl HistoryMark {
     /// this value.
     const TAG: u8 = 0xff;
 
-    /// Returns the mark of the entries before the index `next`. Returns `None` before the first
+    /// Returns the mark of the entries before the index `end_index`. Returns `None` before the first
     /// branch, because peers may then run a release that cannot parse marks.
-    pub fn of(history: &History, next: u64) -> Option<Self> {
-        let Tip::Entry { branch, index } = history.tip(next) else {
+    pub fn of(history: &History, end_index: u64) -> Option<Self> {
+        let LogTip::Entry { branch, index } = history.tip(end_index) else {
             return None;
         };
         Some(Self {
-            next,
+            end_index,
             branch,
             index,
         })
@@ -191,20 +202,20 @@ impl HistoryMark {
 
     /// Returns the request with this mark in front of it.
     pub fn prepend_to(self, request: &[u8]) -> Vec<u8> {
-        let fields = [self.next, self.branch, self.index].map(u64::to_le_bytes);
+        let fields = [self.end_index, self.branch, self.index].map(u64::to_le_bytes);
         [&[Self::TAG], fields.as_flattened(), request].concat()
     }
 
     /// Splits a message into its mark, if it has one, and the request.
     pub fn split(bytes: &[u8]) -> (Option<Self>, &[u8]) {
         let parse = || {
-            let (next, rest) = bytes.strip_prefix(&[Self::TAG])?.split_first_chunk()?;
+            let (end_index, rest) = bytes.strip_prefix(&[Self::TAG])?.split_first_chunk()?;
             let (branch, rest) = rest.split_first_chunk()?;
             let (index, request) = rest.split_first_chunk()?;
-            let [next, branch, index] = [*next, *branch, *index].map(u64::from_le_bytes);
+            let [end_index, branch, index] = [*end_index, *branch, *index].map(u64::from_le_bytes);
             Some((
                 Some(Self {
-                    next,
+                    end_index,
                     branch,
                     index,
                 }),
@@ -214,14 +225,14 @@ impl HistoryMark {
         parse().unwrap_or((None, bytes))
     }
 
-    /// Whether this mark proves that the sender's history differs from `history`. `applied` is the
-    /// index after the last entry that the receiver has applied.
-    pub fn contradicts(self, history: &History, applied: u64) -> bool {
-        let own_tip = history.tip(self.next);
-        applied >= self.next
-            && own_tip != Tip::Unknown
+    /// Whether this mark proves that the sender's history differs from `history`.
+    /// `applied_end_index` is the index after the last entry that the receiver has applied.
+    pub fn contradicts(self, history: &History, applied_end_index: u64) -> bool {
+        let own_tip = history.tip(self.end_index);
+        applied_end_index >= self.end_index
+            && own_tip != LogTip::Unknown
             && own_tip
-                != Tip::Entry {
+                != LogTip::Entry {
                     branch: self.branch,
                     index: self.index,
                 }
@@ -230,7 +241,7 @@ impl HistoryMark {
 
 impl Command {
     /// The id of the branch that this command begins.
-    pub fn begins_branch(&self) -> Option<u64> {
+    pub fn new_branch_id(&self) -> Option<u64> {
         if let Self::BeginBranch { id } = self {
             Some(*id)
         } else {
@@ -243,40 +254,45 @@ impl State {
     /// Applies the command of a log entry. The entry joins the history even if the command is
     /// refused.
     pub fn apply_entry(&mut self, index: u64, command: Command) -> Result<Applied, Refused> {
-        self.add_to_history(index, command.begins_branch());
+        self.add_to_history(index, command.new_branch_id());
         self.apply(command)
     }
 
     /// Adds an entry that is not blank to the history. See [`History::add`].
-    pub fn add_to_history(&mut self, index: u64, branch: Option<u64>) {
+    pub fn add_to_history(&mut self, index: u64, new_branch_id: Option<u64>) {
         if self.level() >= Level::FOUR {
-            self.sections.history.add(index, branch, self.next_bucket);
+            self.sections
+                .history
+                .add(index, new_branch_id, self.next_bucket_id);
         }
     }
 
     /// The names of the user's buckets whose bucket number is at least `number`.
-    pub fn buckets_from(&self, number: u32) -> Vec<String> {
+    pub fn bucket_names_from_number(&self, number: u32) -> Vec<String> {
         self.user_buckets()
             .filter(|(_, bucket)| number_of(bucket.id) >= number)
             .map(|(name, _)| name.clone())
             .collect()
     }
 
-    /// Returns the lowest bucket number whose data a node must drop, along with all higher numbers,
-    /// before it replaces this state with `new`. Returns `None` if all bucket ids keep their
-    /// meaning. `applied` is the index after the last entry that the node has applied.
-    pub fn first_bucket_to_drop(&self, applied: u64, new: &Self) -> Option<u32> {
-        // Only a recovery, which raises the generation, can fork the history.
+    /// Before a node replaces this state with `new`, it must drop the data of all buckets whose ids
+    /// may have a different meaning in `new`. Returns the lowest such bucket number, or `None` if
+    /// all ids keep their meaning. `applied_end_index` is the index after the last entry that the
+    /// node has applied.
+    pub fn first_bucket_to_drop(&self, applied_end_index: u64, new: &Self) -> Option<u32> {
+        // Only a recovery from the loss of most voters can fork the history, and every recovery
+        // raises the generation.
         if new.generation <= self.generation {
             return None;
         }
 
         let (own_history, new_history) = (&self.sections.history, &new.sections.history);
-        let disputed_by_history = if own_history.tip(applied) == new_history.tip(applied) {
-            None
-        } else {
-            own_history.first_disputed_bucket(new_history)
-        };
+        let disputed_by_history =
+            if own_history.tip(applied_end_index) == new_history.tip(applied_end_index) {
+                None
+            } else {
+                own_history.first_disputed_bucket(new_history)
+            };
 
         // Below format level 4 there is no history, and buckets are never renamed. So an id with a
         // different name in each state shows that the id was issued twice.
@@ -300,23 +316,23 @@ impl State {
             .into_iter()
             .chain(disputed_by_history)
             .min()?;
-        let is_issued = self.next_bucket > first_disputed
+        let is_disputed_number_in_use = self.next_bucket_id > first_disputed
             || new
                 .buckets
                 .values()
                 .any(|bucket| number_of(bucket.id) >= first_disputed);
-        is_issued.then_some(first_disputed)
+        is_disputed_number_in_use.then_some(first_disputed)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BRANCHES_MAX, History, HistoryMark, Lineage};
+    use super::{BRANCHES_MAX, History, HistoryMark, LogSummary};
     use ringfort_base::codec;
 
     /// Builds a fully applied log with one entry per character: a digit begins the branch with that
     /// id, `b` creates a bucket, and `.` is a blank entry.
-    fn log(entries: &str) -> Lineage {
+    fn log(entries: &str) -> LogSummary {
         let mut history = History::default();
         let mut next_bucket = 1;
         for (index, entry) in (0..)
@@ -326,31 +342,34 @@ mod tests {
             history.add(index, entry.to_digit(10).map(u64::from), next_bucket);
             next_bucket += u32::from(entry == 'b');
         }
-        Lineage {
+        LogSummary {
             history,
-            applied: entries.len() as u64,
-            end: entries.len() as u64,
+            applied_end_index: entries.len() as u64,
+            end_index: entries.len() as u64,
         }
     }
 
     #[test]
     fn a_log_contains_exactly_its_prefixes() {
-        let whole = "b.1bb..2b.";
-        for len in 0..whole.len() {
-            let prefix = log(&whole[..len]);
+        let whole_log = "b.1bb..2b.";
+        for len in 0..whole_log.len() {
+            let prefix = log(&whole_log[..len]);
             assert_eq!(
-                (log(whole).contains(&prefix), prefix.contains(&log(whole))),
+                (
+                    log(whole_log).contains(&prefix),
+                    prefix.contains(&log(whole_log))
+                ),
                 (Some(true), Some(false)),
                 "{len}"
             );
         }
 
         for other in ["b.1bb..3b.", "b.1bbb", "b.1b.", "b.1bb.2", "b.1bb..."] {
-            assert!(log(whole).diverges_from(&log(other)), "{other}");
+            assert!(log(whole_log).diverges_from(&log(other)), "{other}");
         }
         assert!(
-            !log(whole).diverges_from(&Lineage {
-                applied: 5,
+            !log(whole_log).diverges_from(&LogSummary {
+                applied_end_index: 5,
                 ..log("b.1bbb")
             }),
             "an entry that was never committed"
@@ -359,17 +378,17 @@ mod tests {
 
     #[test]
     fn buckets_are_disputed_from_the_fork_on() {
-        for (one, other, first_disputed) in [
+        for (first_log, second_log, first_disputed) in [
             ("1bbb", "1b.2b", 2),
             ("1b.2bb.3b", "1b.2b.4bb", 3),
             ("b1b", "bb", 2),
             ("1b", "2b", 1),
         ] {
-            let (one, other) = (log(one).history, log(other).history);
+            let (first_log, second_log) = (log(first_log).history, log(second_log).history);
             assert_eq!(
                 [
-                    one.first_disputed_bucket(&other),
-                    other.first_disputed_bucket(&one)
+                    first_log.first_disputed_bucket(&second_log),
+                    second_log.first_disputed_bucket(&first_log)
                 ],
                 [Some(first_disputed); 2]
             );
@@ -391,13 +410,14 @@ mod tests {
             ),
             (None, None)
         );
-        assert_eq!(leader.contains(&Lineage::default()), Some(true));
+        assert_eq!(leader.contains(&LogSummary::default()), Some(true));
     }
 
     #[test]
     fn a_mark_contradicts_only_a_forked_history_that_is_applied_up_to_the_mark() {
         let mark = HistoryMark::of(&log("1b.2b").history, 5).unwrap();
-        let contradicts = |entries| mark.contradicts(&log(entries).history, log(entries).applied);
+        let contradicts =
+            |entries| mark.contradicts(&log(entries).history, log(entries).applied_end_index);
         assert_eq!(
             ["1b.2bb", "1b.3", "1b.3b", "1bbbb"].map(contradicts),
             [false, false, true, true]

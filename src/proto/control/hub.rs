@@ -19,8 +19,8 @@ impl State {
         Applied::Changed
     }
 
-    /// Records that this version was rolled back, so that the automatic update window does not
-    /// install it again.
+    /// Records that this version was rolled back, so that automatic updates do not install it
+    /// again.
     pub(crate) fn record_rollback(&mut self, kind: OfferKind, version: String) {
         let id = VersionId { kind, version };
         if self.has_rule(Rule::RecordsRollbacks) && !self.sections.hub.rolled_back.contains(&id) {
@@ -28,10 +28,15 @@ impl State {
         }
     }
 
-    /// Returns the running version. For Ringfort, that is the oldest release of any machine.
+    /// Returns the running version of the app, or of Ringfort itself. For Ringfort, that is the
+    /// oldest release that any machine runs.
     pub fn running_version(&self, kind: OfferKind) -> Option<&str> {
         match kind {
-            OfferKind::App => self.sections.app.current().map(|app| app.version.as_str()),
+            OfferKind::App => self
+                .sections
+                .app
+                .active_version()
+                .map(|app| app.version.as_str()),
             OfferKind::Release => {
                 let releases = self
                     .current_members()
@@ -50,7 +55,8 @@ impl State {
 
     /// Returns the rolled-back versions, except those that an admin has since installed again.
     pub fn rolled_back_versions(&self) -> Vec<VersionId> {
-        // During a rollback of Ringfort, all machines may still run the bad release.
+        // At the start of a rollback of Ringfort, all machines still run the bad release. That must
+        // not count as installing it again.
         let release_in_rollback = self
             .update
             .rollout
@@ -71,15 +77,15 @@ impl State {
             .collect()
     }
 
-    /// Returns the condition in the control state, if any, that blocks automatic installation in
-    /// the update window. The text completes the phrase "waits for".
-    pub fn install_obstacle(&self, now_ms: u64) -> Option<&'static str> {
+    /// Returns what currently blocks the automatic installation of an offered version, as far as
+    /// the control state shows. The text completes the phrase "waits for".
+    pub fn auto_install_blocker(&self, now_ms: u64) -> Option<&'static str> {
         let is_updating = self
             .update
             .rollout
             .as_ref()
             .is_some_and(|rollout| !rollout.is_complete(&self.members));
-        let obstacles = [
+        let blockers = [
             (
                 self.is_being_restored() || self.is_app_held(),
                 "the end of a restore",
@@ -94,8 +100,8 @@ impl State {
                 "the end of the app's first ten minutes",
             ),
         ];
-        obstacles
+        blockers
             .into_iter()
-            .find_map(|(applies, obstacle)| applies.then_some(obstacle))
+            .find_map(|(applies, description)| applies.then_some(description))
     }
 }

@@ -1,10 +1,11 @@
 //! Applies the commands that change the layout (the assignment of partitions to nodes): staging and
-//! committing plans, progress reports from nodes, and forcing transitions to continue without lost
-//! nodes. `proto::cluster::ring` defines the transitions.
+//! committing plans (proposed new layouts), progress reports from nodes, and forcing transitions to
+//! continue without lost nodes. A transition moves a partition from one preference list (its
+//! ordered list of owners) to another; see `proto::cluster::ring`.
 //!
 //! Each node computes a plan from the state alone while applying the command. A replay of the log
-//! must therefore get the same output from `ring::claim`, so a new placement algorithm needs a new
-//! command (docs/internals/adr/0020-members.md).
+//! must therefore get the same output from the placement algorithm (`ring::claim`), so a new
+//! algorithm needs a new command (docs/internals/adr/0020-members.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::applied::Applied;
 use crate::cluster::ring::layout::{Assignment, Candidate, Layout};
-use crate::cluster::ring::numbers::BucketNumbers;
+use crate::cluster::ring::numbers::BucketReplication;
 use crate::cluster::ring::plan::{Plan, Preview};
 use crate::control::State;
 use crate::control::members::{ClusterChange, LayoutCommit, Member, MemberState};
@@ -28,7 +29,7 @@ pub(crate) mod tests;
 /// nodes can own data. With two owners, the failure of either would stop writes.
 const OWNERS_MIN_TO_GROW: usize = 3;
 
-/// A plan that waits for an operator.
+/// A layout plan that waits for an operator to commit it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagedPlan {
     /// The number of the plan, which is never reused.
@@ -37,7 +38,8 @@ pub struct StagedPlan {
 }
 
 impl State {
-    /// Applies a change of membership or layout, and then its consequences.
+    /// Applies a change of membership or layout, and then updates the layout and the member states
+    /// to match.
     pub(super) fn apply_to_cluster(&mut self, change: ClusterChange) -> Result<Applied, Refused> {
         if self.cluster_identity.is_none() {
             return Err(Refused::NotBootstrapped);
@@ -46,7 +48,7 @@ impl State {
         // Change a copy, because a later step may still refuse the command.
         let mut new_state = self.clone();
         let applied = new_state.apply_change(change)?;
-        if !matches!(applied, Applied::Unchanged | Applied::AdmittedBefore(_)) {
+        if !matches!(applied, Applied::Unchanged | Applied::AlreadyAdmitted(_)) {
             new_state.reconcile_layout();
             *self = new_state;
         }
@@ -57,10 +59,10 @@ impl State {
         match change {
             ClusterChange::Invite {
                 hash,
-                made_ms,
+                created_ms,
                 expires_ms,
                 replaces,
-            } => self.add_invite(hash, made_ms, expires_ms, replaces),
+            } => self.add_invite(hash, created_ms, expires_ms, replaces),
             ClusterChange::RemoveInvite { id } => self.remove_invite(id),
             ClusterChange::Admit(admission) => {
                 let applied = self.admit(*admission)?;
@@ -68,13 +70,18 @@ impl State {
                 Ok(applied)
             }
             ClusterChange::Announce { node, announcement } => self.announce(node, announcement),
-            ClusterChange::Alter { node, zone, weight } => self.alter(node, zone, weight),
-            ClusterChange::Parting { part, seen } => self.apply_departure(&part, seen),
-            ClusterChange::Drain { node, drain } => self.drain(node, drain),
-            ClusterChange::PauseHandoff { pause } => self.pause(pause),
+            ClusterChange::SetZoneOrWeight { node, zone, weight } => {
+                self.set_zone_or_weight(node, zone, weight)
+            }
+            ClusterChange::Depart {
+                departure,
+                seen_departure_count,
+            } => self.apply_departure(&departure, seen_departure_count),
+            ClusterChange::Drain { node, drain } => self.set_drain(node, drain),
+            ClusterChange::PauseHandoff { pause } => self.set_handoff_pause(pause),
             ClusterChange::StagePlan => {
                 let all_candidates = self.candidates(|_| true);
-                self.stage(Plan::new(&self.layout, all_candidates));
+                self.stage_plan(Plan::new(&self.layout, all_candidates));
                 Ok(Applied::Changed)
             }
             ClusterChange::ClearPlan => Ok(self.clear_plan()),
@@ -85,12 +92,12 @@ impl State {
             ClusterChange::SetLayoutCommit(layout_commit) => {
                 Ok(Applied::assign(&mut self.layout_commit, layout_commit))
             }
-            ClusterChange::Report {
+            ClusterChange::ReportProgress {
                 node,
-                adopted,
-                synced,
-            } => self.report(node, adopted, &synced),
-            ClusterChange::Lost { node } => {
+                adopted_version,
+                synced_lists,
+            } => self.apply_progress_report(node, adopted_version, &synced_lists),
+            ClusterChange::DataLost { node } => {
                 self.member_mut(node)?;
                 if !self.layout.contains_node(node) {
                     return Ok(Applied::Unchanged);
@@ -114,47 +121,59 @@ impl State {
         }
     }
 
-    /// Returns `n`, `r` and `w` of the user's buckets, which the health assessments for operators
-    /// are based on. Internal buckets, such as the task ledger, must not worsen an assessment.
-    pub fn user_numbers(&self) -> Vec<BucketNumbers> {
+    /// Returns the replica count and quorums (`n`, `r` and `w`) of each user's bucket. The health
+    /// reports for operators use only these buckets, so that internal buckets cannot make the
+    /// cluster appear less healthy.
+    pub fn user_bucket_quorums(&self) -> Vec<BucketReplication> {
         self.user_buckets()
-            .map(|(_, bucket)| bucket.numbers)
+            .map(|(_, bucket)| bucket.replication)
             .collect()
     }
 
     /// Returns `n`, `r` and `w` of all buckets, including the internal ones.
-    pub fn numbers(&self) -> Vec<BucketNumbers> {
-        self.buckets.values().map(|bucket| bucket.numbers).collect()
+    pub fn all_bucket_quorums(&self) -> Vec<BucketReplication> {
+        self.buckets
+            .values()
+            .map(|bucket| bucket.replication)
+            .collect()
     }
 
-    pub fn preview(&self, live: &BTreeSet<NodeId>) -> Option<Preview> {
-        let staged = self.staged.as_ref()?;
-        Some(staged.plan.preview(&self.layout, live, &self.numbers()))
+    /// Describes what the staged plan would do, given the nodes that are up. `None` if no plan is
+    /// staged.
+    pub fn preview_staged_plan(&self, live_nodes: &BTreeSet<NodeId>) -> Option<Preview> {
+        let staged = self.staged_plan.as_ref()?;
+        Some(
+            staged
+                .plan
+                .preview(&self.layout, live_nodes, &self.all_bucket_quorums()),
+        )
     }
 
-    pub(super) fn stage(&mut self, plan: Plan) {
-        let version = self.next_plan;
-        self.next_plan = self.next_plan.saturating_add(1);
-        self.staged = Some(StagedPlan { version, plan }).into();
+    pub(super) fn stage_plan(&mut self, plan: Plan) {
+        let version = self.next_plan_id;
+        self.next_plan_id = self.next_plan_id.saturating_add(1);
+        self.staged_plan = Some(StagedPlan { version, plan }).into();
     }
 
+    /// Stages a plan for the current members, if the layout needs to change and plans are committed
+    /// by an operator.
     pub(super) fn stage_if_manual(&mut self) {
         if self.layout_commit == LayoutCommit::Manual {
             let target = self.target_candidates();
-            if target != self.layout.nodes {
-                self.stage(Plan::new(&self.layout, target));
+            if target != self.layout.candidates {
+                self.stage_plan(Plan::new(&self.layout, target));
             }
         }
     }
 
     fn clear_plan(&mut self) -> Applied {
-        if self.staged.is_none() {
+        if self.staged_plan.is_none() {
             return Applied::Unchanged;
         }
 
-        self.staged = None.into();
+        self.staged_plan = None.into();
         for (node, member) in self.members.iter_mut() {
-            if member.state == MemberState::Leaving && self.layout.nodes.contains_key(node) {
+            if member.state == MemberState::Leaving && self.layout.candidates.contains_key(node) {
                 member.set_state(
                     MemberState::Member,
                     "the plan by which it was to leave was dropped",
@@ -170,13 +189,13 @@ impl State {
         accept_loss: &BTreeSet<NodeId>,
     ) -> Result<Applied, Refused> {
         let Some(staged) = self
-            .staged
+            .staged_plan
             .as_ref()
             .filter(|staged| staged.version == version)
         else {
             return Err(Refused::PlanNotStaged {
                 given: version,
-                staged: self.staged.as_ref().map(|staged| staged.version),
+                staged: self.staged_plan.as_ref().map(|staged| staged.version),
             });
         };
         let plan = staged.plan.clone();
@@ -191,22 +210,24 @@ impl State {
         let listed_nodes = accept_loss
             .iter()
             .filter(|node| self.layout.contains_node(**node));
-        self.gone.extend(listed_nodes.copied().collect::<Vec<_>>());
-        let numbers = self.numbers();
-        self.force_without_gone();
+        self.accepted_lost_nodes
+            .extend(listed_nodes.copied().collect::<Vec<_>>());
+        let numbers = self.all_bucket_quorums();
+        self.continue_without_lost_nodes();
 
-        // The plan was current when it was staged, and the forced steps since do not invalidate it.
+        // Continuing without the lost nodes may have advanced the layout, which would make the plan
+        // stale. The plan was current until this command, so base it on the new version.
         let plan = Plan {
             base_version: self.layout.planned_version,
             ..plan
         };
-        self.layout.commit(plan, &numbers)?;
-        self.staged = None.into();
-        self.force_without_gone();
+        self.layout.commit_plan(plan, &numbers)?;
+        self.staged_plan = None.into();
+        self.continue_without_lost_nodes();
         Ok(Applied::Changed)
     }
 
-    fn report(
+    fn apply_progress_report(
         &mut self,
         node: NodeId,
         adopted_version: u64,
@@ -227,64 +248,70 @@ impl State {
         self.member_mut(node)?;
 
         let old_layout = self.layout.clone();
-        let numbers = self.numbers();
+        let numbers = self.all_bucket_quorums();
         self.layout
-            .handle_report(node, adopted_version, synced, &numbers);
+            .handle_sync_report(node, adopted_version, synced, &numbers);
         Ok(Applied::changed_if(self.layout != old_layout))
     }
 
     /// Brings the layout, the staged plan and the member states up to date after a command. It is
     /// idempotent.
     pub(super) fn reconcile_layout(&mut self) {
-        self.drop_old_numbers();
-        self.force_without_gone();
+        self.drop_old_quorums();
+        self.continue_without_lost_nodes();
         self.apply_replacements();
         if self.layout_commit == LayoutCommit::Auto {
-            self.commit_target();
-            self.force_without_gone();
+            self.commit_target_layout();
+            self.continue_without_lost_nodes();
         }
-        self.renew_staged();
+        self.refresh_staged_plan();
         self.update_member_states();
         // Continuing without lost nodes may have completed a change of a bucket's `n`, `r` or `w`.
-        self.drop_old_numbers();
+        self.drop_old_quorums();
     }
 
     /// Drops the previous `n`, `r` and `w` of each bucket whose transition to new values is
     /// complete.
-    fn drop_old_numbers(&mut self) {
-        let changing = self
+    fn drop_old_quorums(&mut self) {
+        let changing_buckets = self
             .buckets
             .iter()
-            .filter(|(_, bucket)| bucket.numbers.old.is_some());
-        let settled = changing.filter(|(_, bucket)| self.layout.is_settled(bucket.numbers));
-        let settled: Vec<String> = settled.map(|(name, _)| name.clone()).collect();
+            .filter(|(_, bucket)| bucket.replication.previous.is_some());
+        let settled_buckets = changing_buckets
+            .filter(|(_, bucket)| self.layout.is_replication_settled(bucket.replication));
+        let settled_buckets: Vec<String> = settled_buckets.map(|(name, _)| name.clone()).collect();
 
-        for name in settled {
+        for name in settled_buckets {
             if let Some(bucket) = self.buckets.get_mut(&name) {
-                bucket.numbers = bucket.numbers.latest.into();
+                bucket.replication = bucket.replication.latest.into();
             }
         }
     }
 
-    /// Forces the layout's transitions to continue without the nodes in `gone`, whose data loss an
-    /// admin has accepted. A node stays in `gone` while any preference list includes it.
-    fn force_without_gone(&mut self) {
-        if self.gone.is_empty() {
+    /// Forces the layout's transitions to continue without the removed nodes whose data loss an
+    /// admin has accepted. The state lists such a node for as long as any preference list includes
+    /// it.
+    fn continue_without_lost_nodes(&mut self) {
+        if self.accepted_lost_nodes.is_empty() {
             return;
         }
 
-        let numbers = self.numbers();
-        let Self { layout, gone, .. } = self;
-        let may_have_lost_writes = !layout.accept_loss(gone, &numbers).is_empty();
-        gone.retain(|node| layout.contains_node(*node));
+        let numbers = self.all_bucket_quorums();
+        let Self {
+            layout,
+            accepted_lost_nodes,
+            ..
+        } = self;
+        let may_have_lost_writes = !layout.accept_loss(accepted_lost_nodes, &numbers).is_empty();
+        accepted_lost_nodes.retain(|node| layout.contains_node(*node));
         self.invalidate_fences(|_, _| may_have_lost_writes);
     }
 
     /// Commits a plan for [`Self::target_candidates`]. Does nothing while a partition is finishing
     /// a transition, because the layout would refuse the plan.
-    fn commit_target(&mut self) {
+    fn commit_target_layout(&mut self) {
         let target = self.target_candidates();
-        if target == self.layout.nodes
+        if target == self.layout.candidates
             || !self
                 .layout
                 .assignments()
@@ -294,28 +321,29 @@ impl State {
         }
 
         let plan = Plan::new(&self.layout, target);
-        let numbers = self.numbers();
+        let numbers = self.all_bucket_quorums();
         // A refusal changes nothing, and the next command tries again.
-        let _retried_later: Result<(), _> = self.layout.commit(plan, &numbers);
+        let _commit_result: Result<(), _> = self.layout.commit_plan(plan, &numbers);
     }
 
     /// Recomputes the staged plan if the layout has changed since it was staged. The new plan omits
     /// nodes that are now leaving or removed.
-    fn renew_staged(&mut self) {
+    fn refresh_staged_plan(&mut self) {
         let Some(staged) = self
-            .staged
+            .staged_plan
             .as_ref()
             .filter(|staged| staged.plan.base_version != self.layout.planned_version)
         else {
             return;
         };
 
-        let nodes = staged.plan.nodes.clone();
+        let nodes = staged.plan.candidates.clone();
         let nodes = self.candidates(|node| nodes.contains_key(&node));
-        if nodes == self.layout.nodes || !nodes.values().any(|candidate| candidate.weight > 0) {
-            self.staged = None.into();
+        if nodes == self.layout.candidates || !nodes.values().any(|candidate| candidate.weight > 0)
+        {
+            self.staged_plan = None.into();
         } else {
-            self.stage(Plan::new(&self.layout, nodes));
+            self.stage_plan(Plan::new(&self.layout, nodes));
         }
     }
 
@@ -331,7 +359,7 @@ impl State {
             is_next_owner && !assignment.current.owners.contains(&node)
         };
         let has_joined = |node: NodeId| {
-            layout.nodes.contains_key(&node)
+            layout.candidates.contains_key(&node)
                 && !layout
                     .assignments()
                     .any(|(_, assignment)| is_incoming(node, assignment))
@@ -375,7 +403,7 @@ impl State {
             .collect();
         let is_current_owner = |node: &&NodeId| {
             self.layout
-                .nodes
+                .candidates
                 .get(node)
                 .is_some_and(|candidate| candidate.weight > 0)
         };
@@ -394,49 +422,53 @@ impl State {
 
     /// If `node` is a second member that gets no data until a third joins, returns the member that
     /// owns all data meanwhile.
-    pub fn only_owner_beside(&self, node: NodeId) -> Option<&Member> {
+    pub fn sole_owner_while_waiting(&self, node: NodeId) -> Option<&Member> {
         let sole_owner = self
             .layout
-            .nodes
+            .candidates
             .keys()
             .next()
-            .filter(|sole_owner| self.layout.nodes.len() == 1 && **sole_owner != node)?;
+            .filter(|sole_owner| self.layout.candidates.len() == 1 && **sole_owner != node)?;
 
         let is_eligible =
             |member: &Member| member.is_staying() && member.weight > 0 && member.replaces.is_none();
-        let has_too_few = self
+        let has_too_few_owners = self
             .members
             .values()
             .filter(|member| is_eligible(member))
             .count()
             < OWNERS_MIN_TO_GROW;
-        let is_second =
-            has_too_few && self.staged.is_none() && self.member(node).is_some_and(is_eligible);
-        if is_second {
+        let is_waiting_second_member = has_too_few_owners
+            && self.staged_plan.is_none()
+            && self.member(node).is_some_and(is_eligible);
+        if is_waiting_second_member {
             self.member(*sole_owner)
         } else {
             None
         }
     }
 
+    /// Returns the members that a plan may assign partitions to, limited to the nodes that
+    /// `is_included` accepts.
     fn candidates(&self, is_included: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Candidate> {
-        // A replacement gets only the positions of the node that it replaces.
+        // Exclude a member that is about to replace another node. It gets exactly that node's
+        // positions in the preference lists.
         let is_candidate = |member: &Member| member.is_staying() && member.replaces.is_none();
-        let staying = self
+        let staying_members = self
             .members
             .iter()
             .filter(|(node, member)| is_candidate(member) && is_included(**node));
-        staying
+        staying_members
             .map(|(node, member)| (*node, member.candidate()))
             .collect()
     }
 }
 
-/// Whether a new plan may change the partition's target owners. That is too late once reads have
-/// switched to the target.
+/// Whether a new plan may change the partition's target owners. It may not once reads have switched
+/// to those owners.
 fn accepts_new_target(assignment: &Assignment) -> bool {
     assignment
         .next
         .as_ref()
-        .is_none_or(|next| next.reads_since.is_none())
+        .is_none_or(|next| next.reads_since_version.is_none())
 }

@@ -1,6 +1,6 @@
-//! An invite or sign-in link is valid only while the admin who created it (its "maker") is still an
-//! admin and still has the same token or password. [`super::operations`] stores the maker of each
-//! invite.
+//! Ties an invite (for a new node or a second site) or a sign-in link to the person who issued it.
+//! A node invite or link is valid only while its issuer is still an admin and still has the same
+//! token or password. [`super::operations`] stores the issuer of each invite.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,64 +12,65 @@ use crate::control::members::Invite;
 use crate::control::sign_on;
 use ringfort_base::{checksum, codec};
 
-/// The admin who made an invite or a link. Stored in the control state.
+/// The admin who issued an invite or a sign-in link. Stored in the control state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuingAdmin {
     pub name: String,
+    /// How the admin authenticated: with a token, a session or the local control socket.
     pub via: Via,
-    /// A fingerprint of the admin's token or password, which distinguishes it from a later
-    /// credential under the same name.
-    pub(super) stamp: String,
+    /// A fingerprint of the admin's token or password, which distinguishes that credential from a
+    /// later one under the same name.
+    pub(super) fingerprint: String,
 }
 
 impl IssuingAdmin {
     /// Returns the admin who currently has this name, if any.
     pub fn current(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
-        let stamp = credential_fingerprint(state, via, name, now_ms)?;
+        let fingerprint = credential_fingerprint(state, via, name, now_ms)?;
         Some(Self {
             name: name.to_owned(),
             via,
-            stamp,
+            fingerprint,
         })
     }
 
-    /// The maker of an invite, if it is known.
+    /// Returns the admin who issued an invite, if that is known.
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
         let (id, _) = state
             .invites
             .iter()
             .find(|entry| entry.1.hash == invite.hash)?;
-        state.sections.operations.invite_makers.get(id).cloned()
+        state.sections.operations.invite_issuers.get(id).cloned()
     }
 
     /// The audit record for a new invite, which names this admin's credential.
     pub fn audit_record(&self, invite: &Invite) -> AuditRecord {
-        let stamp = self.stamp.clone();
+        let fingerprint = self.fingerprint.clone();
         AuditRecord::from(AuditAction::InviteNode).with_detail(Detail::Invite {
             reference: invite_reference(invite),
-            stamp,
+            stamp: fingerprint,
         })
     }
 
     /// Whether an invite or link that this admin has created is still valid.
     pub fn still_authorizes(&self, state: &State, now_ms: u64) -> bool {
         credential_fingerprint(state, self.via, &self.name, now_ms)
-            .is_some_and(|stamp| stamp == self.stamp)
+            .is_some_and(|fingerprint| fingerprint == self.fingerprint)
     }
 }
 
-/// Whether an unused invite is revoked because its maker has lost access. An invite whose maker is
-/// unknown counts as revoked.
-pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
+/// Whether an unused invite is revoked because its issuer has lost access. An invite whose issuer
+/// is unknown counts as revoked.
+pub fn is_invite_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
     invite.used_by.is_none()
         && !IssuingAdmin::of_invite(state, invite)
-            .is_some_and(|maker| maker.still_authorizes(state, now_ms))
+            .is_some_and(|issuer| issuer.still_authorizes(state, now_ms))
 }
 
-/// Whether the pending invite for a second site is revoked, because its maker has lost access to
-/// the data that the invite would share. An invite whose maker is unknown counts as revoked.
+/// Whether the pending invite for a second site is revoked, because its issuer has lost access to
+/// the data that the invite would share. An invite whose issuer is unknown counts as revoked.
 pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
-    let Some((via, name)) = &state.sections.operations.site_invite_maker else {
+    let Some((via, name)) = &state.sections.operations.site_invite_issuer else {
         return true;
     };
 
@@ -83,7 +84,7 @@ pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
         Via::Session => state
             .users
             .get(name)
-            .is_some_and(|user| Need::Data.met_by(&user.scopes)),
+            .is_some_and(|user| Need::Data.is_met_by(&user.scopes)),
     };
     !has_access
 }
@@ -97,17 +98,17 @@ fn credential_fingerprint(state: &State, via: Via, name: &str, now_ms: u64) -> O
         Via::Token => {
             let (id, token) = state.tokens.iter().find(|(_, token)| token.name == name)?;
             let is_valid = token.is_valid_at(now_ms);
-            (is_valid && Need::Admin.met_by(&token.rights.scopes)).then(|| id.to_string())
+            (is_valid && Need::Admin.is_met_by(&token.rights.scopes)).then(|| id.to_string())
         }
         Via::Session => {
             let user = state
                 .users
                 .get(name)
-                .filter(|user| Need::Admin.met_by(&user.scopes))?;
+                .filter(|user| Need::Admin.is_met_by(&user.scopes))?;
             // The password hash contains a random salt, so a reader of the audit log cannot test
             // passwords against the fingerprint.
             let oidc_settings = sign_on::oidc_settings_snapshot(state, user);
-            Some(digest(&[
+            Some(short_digest(&[
                 user.password_hash.as_bytes(),
                 &user.made_ms.to_le_bytes(),
                 oidc_settings.as_bytes(),
@@ -118,10 +119,10 @@ fn credential_fingerprint(state: &State, via: Via, name: &str, now_ms: u64) -> O
 
 /// Identifies an invite without revealing the hash of its secret.
 pub(super) fn invite_reference(invite: &Invite) -> String {
-    digest(&[&invite.hash])
+    short_digest(&[&invite.hash])
 }
 
-fn digest(parts: &[&[u8]]) -> String {
+fn short_digest(parts: &[&[u8]]) -> String {
     codec::hex(&checksum::sha256(parts))
         .chars()
         .take(12)
@@ -130,7 +131,7 @@ fn digest(parts: &[&[u8]]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::is_revoked;
+    use super::is_invite_revoked;
     use crate::access::audit::{Attribution, AuditOutcome, Via};
     use crate::access::scope::Scope;
     use crate::control::members::Invite;
@@ -138,13 +139,13 @@ mod tests {
 
     const INVITE: Invite = Invite {
         hash: [0; 32],
-        made_ms: 10,
+        created_ms: 10,
         expires_ms: 100,
         replaces: None,
         used_by: None,
     };
 
-    fn state(audit_text: &str, token_id: u64, made_ms: u64) -> State {
+    fn state_with_invite(audit_text: &str, token_id: u64, made_ms: u64) -> State {
         let mut state = State::default();
         let rights = vec![Scope::Admin].into();
         state.tokens.insert(
@@ -172,20 +173,24 @@ mod tests {
     }
 
     #[test]
-    fn the_audit_text_binds_an_invite_to_the_id_of_its_makers_token() {
+    fn the_audit_text_binds_an_invite_to_the_id_of_its_issuers_token() {
         let text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z (ref 66687aadf862-7)";
         assert!(
-            !is_revoked(&state(text, 7, 15), &INVITE, 20),
+            !is_invite_revoked(&state_with_invite(text, 7, 15), &INVITE, 20),
             "clocks that differ do not matter"
         );
-        assert!(is_revoked(&state(text, 8, 5), &INVITE, 20));
+        assert!(is_invite_revoked(
+            &state_with_invite(text, 8, 5),
+            &INVITE,
+            20
+        ));
         assert!(
-            is_revoked(&state(text, 7, 5), &INVITE, 50),
+            is_invite_revoked(&state_with_invite(text, 7, 5), &INVITE, 50),
             "the token has expired"
         );
         assert!(
-            is_revoked(
-                &state(text, 7, 5),
+            is_invite_revoked(
+                &state_with_invite(text, 7, 5),
                 &Invite {
                     hash: [2; 32],
                     ..INVITE
@@ -199,6 +204,10 @@ mod tests {
     #[test]
     fn an_invite_without_a_credential_fingerprint_is_revoked() {
         let text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z";
-        assert!(is_revoked(&state(text, 7, 5), &INVITE, 20));
+        assert!(is_invite_revoked(
+            &state_with_invite(text, 7, 5),
+            &INVITE,
+            20
+        ));
     }
 }

@@ -1,9 +1,10 @@
-//! The member list records invites, admissions, departures and each node's announcement. `layout`
-//! decides which members own data.
+//! Maintains the list of the cluster's nodes: invites, admissions, and the addresses and release
+//! that each node announces. The sibling module `layout` decides which members own data.
 //!
 //! Invariants:
 //! - A node id is never reused. A removed node stays as a tombstone without addresses.
-//! - A refused join gets the same response whatever the cause.
+//! - A join without a valid invite gets the same response whether the invite is unknown, used or
+//!   expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,13 +16,13 @@ use crate::applied::Applied;
 use crate::cluster::address::{NODE_ADDRESS_BYTES_MAX, is_address};
 use crate::cluster::ring::layout::{Candidate, Layout};
 use crate::control::access::{check_name, check_node_name};
-use crate::control::part::{Drain, NodeDeparture, Pause};
+use crate::control::part::{Drain, HandoffPause, NodeDeparture};
 use crate::control::{ClusterIdentity, State};
 use crate::kv::bucket::OutOfRange;
 use crate::refusal::Refused;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{
-    NODE_ADDRESSES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX, NODES_MAX, RELEASE_BYTES_MAX,
+    NODE_ADDRESSES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX, NODES_MAX, RELEASE_NAME_BYTES_MAX,
 };
 use ringfort_base::time;
 
@@ -59,33 +60,35 @@ pub enum MemberState {
 pub struct Member {
     /// Unique among the members that are not removed.
     pub name: String,
+    /// The failure domain, such as a rack.
     pub zone: String,
     /// The member's share of the data relative to other members. With weight 0 it owns nothing.
     pub weight: u32,
     /// `host:port` for other nodes, in order of preference.
     pub addresses: Vec<String>,
+    /// The URL at which devices reach this node.
     pub url: Option<String>,
     pub state: MemberState,
     pub release: String,
     /// The time of admission, by the wall clock.
     pub admitted_ms: u64,
     /// SHA-256 of the nonce in the member's join request; `None` for a cluster's first node.
-    pub key: Option<[u8; 32]>,
+    pub join_nonce_hash: Option<[u8; 32]>,
     /// Why the member is in its current state.
-    pub reason: String,
-    /// The node whose positions in the preference lists this member takes over as soon as the
-    /// layout allows.
+    pub state_reason: String,
+    /// The node that this member is to replace. As soon as the layout allows, this member takes
+    /// that node's position among the owners of each partition.
     pub replaces: Option<NodeId>,
     /// Set while devices are sent to other nodes.
     pub drain: Option<Drain>,
 }
 
-/// Admits one node that knows the secret. Only the secret's hash is kept.
+/// An invite admits one node that presents the invite's secret. Only the secret's hash is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
     /// SHA-256 of the secret.
     pub hash: [u8; 32],
-    pub made_ms: u64,
+    pub created_ms: u64,
     /// The wall time from which the invite admits no new node.
     pub expires_ms: u64,
     /// The member that the invited node will replace.
@@ -98,7 +101,7 @@ pub struct Invite {
 pub struct InviteUse {
     pub node: NodeId,
     /// SHA-256 of the nonce in the node's join request.
-    pub key: [u8; 32],
+    pub join_nonce_hash: [u8; 32],
 }
 
 /// A node's request to join.
@@ -107,7 +110,7 @@ pub struct Admission {
     /// SHA-256 of the invite's secret.
     pub secret_hash: [u8; 32],
     /// SHA-256 of the joining node's nonce, by which a retry is recognized.
-    pub key: [u8; 32],
+    pub join_nonce_hash: [u8; 32],
     pub name: String,
     pub zone: String,
     pub weight: u32,
@@ -139,13 +142,14 @@ pub enum LayoutCommit {
     Manual,
 }
 
-/// A change of nodes or layout. Stored: variants are appended, never reordered.
+/// A change of the membership or of the layout (the assignment of partitions to nodes). It is
+/// stored in the Raft log, so variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterChange {
     Invite {
         /// SHA-256 of the invite's secret.
         hash: [u8; 32],
-        made_ms: u64,
+        created_ms: u64,
         expires_ms: u64,
         /// The member that the invited node will replace.
         replaces: Option<NodeId>,
@@ -153,53 +157,57 @@ pub enum ClusterChange {
     RemoveInvite {
         id: u64,
     },
-    /// Admits a node. A retry with the same key gets the same id, because the first response may be
-    /// lost.
+    /// Admits a node. A retry with the same nonce gets the same node id, because the first response
+    /// may be lost.
     Admit(Box<Admission>),
-    /// The caller ensures that only the node itself or an admin sends this.
+    /// Updates a node's addresses, release and name. The caller ensures that only the node itself
+    /// or an admin sends this.
     Announce {
         node: NodeId,
         announcement: Announcement,
     },
     /// Changes a node's zone or weight.
-    Alter {
+    SetZoneOrWeight {
         node: NodeId,
         zone: Option<String>,
         weight: Option<u32>,
     },
     /// Makes a node leave, removes it or replaces it.
-    Parting {
-        part: NodeDeparture,
-        /// The value of [`State::partings`] when the proposer validated this command. The command
-        /// is refused if the value has changed since. `None` skips the comparison.
-        seen: Option<u64>,
+    Depart {
+        departure: NodeDeparture,
+        /// The state's count of departures when the proposing node validated this command. The
+        /// command is refused if the count has changed since. `None` skips the comparison.
+        seen_departure_count: Option<u64>,
     },
-    /// Stages a plan for all members, even if there are only two.
+    /// Stages a layout plan that spreads the data over all members. Unlike an automatic plan, it
+    /// does so even if there are only two.
     StagePlan,
     /// Drops the staged plan. Nodes that the plan would have removed stay members.
     ClearPlan,
     CommitPlan {
         /// The plan's number, so that exactly what was previewed happens.
         version: u64,
-        /// Removed nodes whose acked writes are given up if no other node has them.
+        /// The removed nodes whose data loss is accepted: acknowledged writes that only they have
+        /// are lost.
         accept_loss: BTreeSet<NodeId>,
     },
     SetLayoutCommit(LayoutCommit),
     /// A node's progress in adopting the layout. The caller ensures that only the node itself sends
     /// this.
-    Report {
+    ReportProgress {
         node: NodeId,
         /// The layout version that the node has durably written to its journal.
-        adopted: u64,
-        /// The preference lists for which the node has all data. Each is identified by its
-        /// partition and the layout version that introduced it (`since`).
-        synced: Vec<(PartitionId, u64)>,
+        adopted_version: u64,
+        /// The preference lists (lists of a partition's owners) for which the node has all data.
+        /// Each list is identified by its partition and the layout version that introduced the
+        /// list.
+        synced_lists: Vec<(PartitionId, u64)>,
     },
-    /// A node has or may have lost acked data.
-    Lost {
+    /// Reports that a node has lost acknowledged writes, or may have.
+    DataLost {
         node: NodeId,
     },
-    /// The control group was rebuilt from a survivor's state.
+    /// Records that the Raft group was rebuilt from the state of a surviving voter.
     Recovered {
         generation: u64,
     },
@@ -209,31 +217,32 @@ pub enum ClusterChange {
         /// `None` ends the drain.
         drain: Option<Drain>,
     },
-    /// Pauses or resumes handoff on every node.
+    /// Pauses or resumes handoff (the copying of partitions to new owners) on every node.
     PauseHandoff {
         /// `None` resumes.
-        pause: Option<Pause>,
+        pause: Option<HandoffPause>,
     },
 }
 
 impl Member {
-    fn first(identity: &ClusterIdentity) -> Self {
+    fn of_first_node(identity: &ClusterIdentity) -> Self {
         Self {
-            name: format!("node-{}", identity.node),
+            name: format!("node-{}", identity.first_node),
             zone: ZONE_DEFAULT.to_owned(),
             weight: NODE_WEIGHT_DEFAULT,
             addresses: Vec::new(),
             url: None,
             state: MemberState::Member,
             release: String::new(),
-            admitted_ms: identity.at_ms,
-            key: None,
-            reason: "the cluster began with it".to_owned(),
+            admitted_ms: identity.created_ms,
+            join_nonce_hash: None,
+            state_reason: "the cluster began with it".to_owned(),
             replaces: None,
             drain: None,
         }
     }
 
+    /// Returns this member's input to the algorithm that assigns partitions.
     pub fn candidate(&self) -> Candidate {
         Candidate {
             zone: self.zone.clone(),
@@ -248,7 +257,7 @@ impl Member {
 
     pub(super) fn set_state(&mut self, state: MemberState, reason: &str) {
         self.state = state;
-        reason.clone_into(&mut self.reason);
+        reason.clone_into(&mut self.state_reason);
         if state == MemberState::Removed {
             self.addresses.clear();
             self.url = None;
@@ -256,7 +265,7 @@ impl Member {
     }
 }
 
-pub(super) fn without_removed(
+pub(super) fn non_removed_members(
     members: &BTreeMap<NodeId, Member>,
 ) -> impl Iterator<Item = (NodeId, &Member)> {
     members
@@ -282,23 +291,25 @@ impl State {
         )
     }
 
-    /// Adds the first node, which owns everything.
+    /// Adds the cluster's first node, which owns all partitions.
     pub(super) fn add_first_member(&mut self) {
         let Some(identity) = &self.cluster_identity else {
             return;
         };
 
-        let member = Member::first(identity);
-        let mut layout = Layout::single_node(identity.node, member.candidate());
+        let member = Member::of_first_node(identity);
+        let mut layout = Layout::single_node(identity.first_node, member.candidate());
         if self.layout.version > 0 {
             layout.skip_versions(self.layout.version);
         }
         self.layout = layout.into();
-        self.next_node = self.next_node.max(identity.node.0.saturating_add(1));
-        self.members = BTreeMap::from([(identity.node, member)]).into();
+        self.next_node_id = self
+            .next_node_id
+            .max(identity.first_node.0.saturating_add(1));
+        self.members = BTreeMap::from([(identity.first_node, member)]).into();
 
-        self.next_invite = self.next_invite.max(1);
-        self.next_plan = self.next_plan.max(1);
+        self.next_invite_id = self.next_invite_id.max(1);
+        self.next_plan_id = self.next_plan_id.max(1);
     }
 
     /// Returns a member, or `None` if the node is unknown or removed.
@@ -310,15 +321,15 @@ impl State {
 
     /// The members that are not removed, in the order of their ids.
     pub fn current_members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
-        without_removed(&self.members)
+        non_removed_members(&self.members)
     }
 
     /// Whether the node was removed. An id that this state has not issued yet does not count as
     /// removed, because the state may be stale.
-    pub fn is_gone(&self, node: NodeId) -> bool {
+    pub fn was_removed(&self, node: NodeId) -> bool {
         match self.members.get(&node) {
             Some(member) => member.state == MemberState::Removed,
-            None => node.0 < self.next_node,
+            None => node.0 < self.next_node_id,
         }
     }
 
@@ -332,14 +343,14 @@ impl State {
     pub(super) fn add_invite(
         &mut self,
         hash: [u8; 32],
-        made_ms: u64,
+        created_ms: u64,
         expires_ms: u64,
         replaces: Option<NodeId>,
     ) -> Result<Applied, Refused> {
         if let Some(old) = replaces {
             self.member_mut(old)?;
         }
-        let ttl_ms = expires_ms.saturating_sub(made_ms);
+        let ttl_ms = expires_ms.saturating_sub(created_ms);
         if ttl_ms == 0 || ttl_ms > time::millis(INVITE_TTL_MAX) {
             let range = format!("at most {} h", INVITE_TTL_MAX.as_secs() / 3600);
             return Err(OutOfRange {
@@ -350,7 +361,8 @@ impl State {
             .into());
         }
 
-        self.invites.retain(|_, invite| invite.expires_ms > made_ms);
+        self.invites
+            .retain(|_, invite| invite.expires_ms > created_ms);
         if self.invites.values().any(|invite| invite.hash == hash) {
             return Err(Refused::NameTaken {
                 what: "invite",
@@ -364,13 +376,13 @@ impl State {
             });
         }
 
-        let id = self.next_invite;
-        self.next_invite = self.next_invite.saturating_add(1);
+        let id = self.next_invite_id;
+        self.next_invite_id = self.next_invite_id.saturating_add(1);
         self.invites.insert(
             id,
             Invite {
                 hash,
-                made_ms,
+                created_ms,
                 expires_ms,
                 replaces,
                 used_by: None,
@@ -389,7 +401,7 @@ impl State {
     pub(super) fn admit(&mut self, admission: Admission) -> Result<Applied, Refused> {
         let Admission {
             secret_hash,
-            key,
+            join_nonce_hash,
             name,
             zone,
             weight,
@@ -408,10 +420,11 @@ impl State {
             .ok_or(Refused::NotInvited)?;
 
         // A used invite serves only retries of the node that it admitted.
-        if let Some(used) = invite.used_by {
-            let is_retry = used.key == key && self.member(used.node).is_some();
+        if let Some(invite_use) = invite.used_by {
+            let is_retry = invite_use.join_nonce_hash == join_nonce_hash
+                && self.member(invite_use.node).is_some();
             return if is_retry {
-                self.admit_again(used.node, addresses)
+                self.admit_again(invite_use.node, addresses)
             } else {
                 Err(Refused::NotInvited)
             };
@@ -420,21 +433,21 @@ impl State {
             return Err(Refused::NotInvited);
         }
 
-        // A node with this key was already admitted with another invite. If that node has finished
-        // joining, the request comes from a clone of it and is refused.
-        let member_with_key = self
+        // Check whether a node with this nonce was already admitted with another invite. If that
+        // node has finished joining, the request comes from a clone of it and is refused.
+        let member_with_nonce = self
             .current_members()
-            .find(|(_, member)| member.key == Some(key));
-        if let Some((node, existing)) = member_with_key {
+            .find(|(_, member)| member.join_nonce_hash == Some(join_nonce_hash));
+        if let Some((node, existing)) = member_with_nonce {
             let is_joining = existing.state == MemberState::Joining;
             return if is_joining {
-                Ok(Applied::AdmittedBefore(node))
+                Ok(Applied::AlreadyAdmitted(node))
             } else {
                 Err(Refused::NotInvited)
             };
         }
 
-        if self.current_members().count() >= NODES_MAX || self.next_node == u64::MAX {
+        if self.current_members().count() >= NODES_MAX || self.next_node_id == u64::MAX {
             return Err(Refused::Full {
                 what: "nodes",
                 max: NODES_MAX,
@@ -447,18 +460,21 @@ impl State {
         check_announced_fields(&addresses, url.as_deref(), &release)?;
         self.check_release(&release)?;
 
-        let node = NodeId(self.next_node);
-        self.next_node += 1;
+        let node = NodeId(self.next_node_id);
+        self.next_node_id += 1;
         let mut replaces = None;
         if let Some(invite) = self.invites.get_mut(&id) {
-            invite.used_by = Some(InviteUse { node, key });
+            invite.used_by = Some(InviteUse {
+                node,
+                join_nonce_hash,
+            });
             replaces = invite.replaces;
         }
 
         let state = MemberState::Joining;
-        let reason = format!("admitted with invite {id}");
+        let state_reason = format!("admitted with invite {id}");
         let admitted_ms = at_ms;
-        let key = Some(key);
+        let join_nonce_hash = Some(join_nonce_hash);
         let member = Member {
             name,
             zone,
@@ -468,8 +484,8 @@ impl State {
             state,
             release,
             admitted_ms,
-            key,
-            reason,
+            join_nonce_hash,
+            state_reason,
             replaces,
             drain: None,
         };
@@ -488,7 +504,7 @@ impl State {
             member.addresses = addresses;
             Ok(Applied::Admitted(node))
         } else {
-            Ok(Applied::AdmittedBefore(node))
+            Ok(Applied::AlreadyAdmitted(node))
         }
     }
 
@@ -528,17 +544,17 @@ impl State {
 
         let member = self.member_mut(node)?;
         let name = name.unwrap_or_else(|| member.name.clone());
-        let changed = Member {
+        let changed_member = Member {
             name,
             addresses,
             url,
             release,
             ..member.clone()
         };
-        Ok(Applied::assign(member, changed))
+        Ok(Applied::assign(member, changed_member))
     }
 
-    pub(super) fn alter(
+    pub(super) fn set_zone_or_weight(
         &mut self,
         node: NodeId,
         zone: Option<String>,
@@ -552,25 +568,25 @@ impl State {
         }
 
         let member = self.member_mut(node)?;
-        let changed = Member {
+        let changed_member = Member {
             zone: zone.unwrap_or_else(|| member.zone.clone()),
             weight: weight.unwrap_or(member.weight),
             ..member.clone()
         };
-        if *member == changed {
+        if *member == changed_member {
             return Ok(Applied::Unchanged);
         }
 
-        *member = changed;
+        *member = changed_member;
         self.check_an_owner_remains(node)?;
         self.stage_if_manual();
         Ok(Applied::Changed)
     }
 
-    /// Fails if a member other than `owner` has this name.
-    fn check_name_is_free(&self, name: &str, owner: Option<NodeId>) -> Result<(), Refused> {
+    /// Fails if a member other than `renamed_node` has this name.
+    fn check_name_is_free(&self, name: &str, renamed_node: Option<NodeId>) -> Result<(), Refused> {
         let mut members = self.current_members();
-        if members.any(|(node, member)| Some(node) != owner && member.name == name) {
+        if members.any(|(node, member)| Some(node) != renamed_node && member.name == name) {
             return Err(Refused::NameTaken {
                 what: "machine",
                 name: name.to_owned(),
@@ -641,9 +657,9 @@ fn check_announced_fields(
     }
 
     let is_release_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+');
-    if release.len() > RELEASE_BYTES_MAX || !release.chars().all(is_release_char) {
+    if release.len() > RELEASE_NAME_BYTES_MAX || !release.chars().all(is_release_char) {
         return refuse(format!(
-            "a release has at most {RELEASE_BYTES_MAX} characters of A-Z a-z 0-9 . _ - +"
+            "a release has at most {RELEASE_NAME_BYTES_MAX} characters of A-Z a-z 0-9 . _ - +"
         ));
     }
     Ok(())

@@ -1,6 +1,7 @@
-//! Makes the replay of an older release's control log give the same result that it gave on that
-//! release. Release 0.3.0 introduced format level 1. [`crate::migrate`] lists the other
-//! compatibility code.
+//! Ensures that replaying a Raft log from an older release gives the same control state as it did
+//! on that release. So each newer behaviour applies only from a certain format level (the
+//! cluster-wide version of the data formats). Release 0.3.0 introduced level 1. [`crate::migrate`]
+//! lists the other compatibility code.
 
 use crate::control::members::Member;
 use crate::control::{Command, State};
@@ -14,23 +15,31 @@ use ringfort_base::release;
 /// The format level that release 0.4.0 introduced.
 const LEVEL_TWO: Level = Level(2);
 
-/// The first release with updates and tasks.
+/// The first release that supports rolling updates and scheduled tasks.
 const SECOND_RELEASE: &str = "0.2.0";
 
-/// A rule of `State::apply` that older releases lacked. Each rule applies from a certain format
-/// level on.
+/// A behaviour of `State::apply` that older releases lacked. Each rule applies from a certain
+/// format level on.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Rule {
+    /// The hash and name of a removed token stay on record.
     RemembersRemovedTokens,
+    /// By default, the bytes that each device of a fleet may write per hour are limited.
     LimitsFleetVolumes,
+    /// After a restore or a recovery, document version numbers skip those that may have been
+    /// issued.
     SkipsDocumentVersions,
+    /// A `map` bucket that is shared with a second site cannot get a TTL.
     RefusesTtlOnLinkedMaps,
-    /// A register's internal bucket of refused states follows changes of the register's definition.
+    /// A change of a register's definition also changes the internal bucket for its refused states
+    /// (writes that were rejected for an outdated fencing token).
     RefusedStatesFollowRegister,
     /// The audit entry of a recovery has a typed record as well as its text.
-    TypesRecoveryRecords,
-    /// Removing a bucket that a restore has closed keeps a sink that also sends other buckets.
+    RecoveriesHaveAuditRecords,
+    /// When a bucket that a restore has closed is removed, its sink remains if the sink also
+    /// delivers other buckets.
     KeepsSinksOfOpenBuckets,
+    /// Rolled-back versions are recorded, so that they are not installed again automatically.
     RecordsRollbacks,
     CountsFleetRemovals,
 }
@@ -43,9 +52,9 @@ impl State {
             | Rule::SkipsDocumentVersions
             | Rule::RefusesTtlOnLinkedMaps
             | Rule::RefusedStatesFollowRegister => LEVEL_TWO,
-            Rule::TypesRecoveryRecords | Rule::KeepsSinksOfOpenBuckets | Rule::RecordsRollbacks => {
-                Level::OLDEST
-            }
+            Rule::RecoveriesHaveAuditRecords
+            | Rule::KeepsSinksOfOpenBuckets
+            | Rule::RecordsRollbacks => Level::OLDEST,
             Rule::CountsFleetRemovals => Level::FOUR,
         };
         self.level() >= first_level
@@ -53,16 +62,17 @@ impl State {
 }
 
 /// Converts the state after its format level has risen from `old_level`.
-pub(super) fn after_raise(state: &mut State, old_level: Level) {
-    // The `operations` section is stored from level 4 on. Derive it again now, so that all nodes
-    // store the same value regardless of when each last restarted.
+pub(super) fn after_level_raise(state: &mut State, old_level: Level) {
+    // The pending admin operations are derived from the audit log below level 4, and stored from
+    // level 4 on. Derive them once more now, so that all nodes store the same value regardless of
+    // when each last restarted.
     if old_level < Level::FOUR {
         state.derive_operations();
     }
     if old_level >= LEVEL_TWO || state.level() < LEVEL_TWO {
         return;
     }
-    state.sections.first_bucket_scoped_by_name = Some(BucketId(state.next_bucket));
+    state.sections.first_bucket_scoped_by_name = Some(BucketId(state.next_bucket_id));
 
     // A register's internal bucket of refused states did not follow a change of `n` below level 2.
     // Applying the register's definition again updates it.
@@ -73,13 +83,13 @@ pub(super) fn after_raise(state: &mut State, old_level: Level) {
         .map(|(name, bucket)| (name.clone(), bucket.definition.clone()))
         .collect();
     for (name, definition) in registers {
-        // The command is refused while partitions move. The register's next `bucket set` then
-        // updates the internal bucket.
-        let _best_effort = state.apply(Command::PutBucket { name, definition });
+        // The command is refused while partitions move. In that case the internal bucket is updated
+        // by the next `ringfort bucket set` for this register.
+        let _put_result = state.apply(Command::PutBucket { name, definition });
     }
 
-    // Fleets had no volume limit below level 2. Existing fleets stay unlimited until an admin sets
-    // a limit.
+    // Below level 2, fleets had no limit on the bytes written per hour. Existing fleets stay
+    // unlimited until an admin sets a limit.
     state
         .sections
         .fleet_volumes
@@ -89,7 +99,7 @@ pub(super) fn after_raise(state: &mut State, old_level: Level) {
 // An old control log also holds commands that the old release refused when applying them. The
 // following checks refuse them again during a replay.
 
-pub(super) fn check_offer(state: &State, release: &str) -> Result<(), Refused> {
+pub(super) fn check_release_offer(state: &State, release: &str) -> Result<(), Refused> {
     if let Some(Member { name, release, .. }) =
         members(state).find(|member| is_first_release(&member.release))
     {
@@ -98,10 +108,10 @@ pub(super) fn check_offer(state: &State, release: &str) -> Result<(), Refused> {
         )));
     }
 
-    let newest = &state.update.newest;
-    if state.level() < LEVEL_ONE && release::is_newer(newest, release) {
+    let newest_release = &state.update.newest_release;
+    if state.level() < LEVEL_ONE && release::is_newer(newest_release, release) {
         return Err(Refused::Update(format!(
-            "{release} is too old: this cluster has run release {newest} already"
+            "{release} is too old: this cluster has run release {newest_release} already"
         )));
     }
     Ok(())

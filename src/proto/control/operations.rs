@@ -1,9 +1,9 @@
 //! Tracks the operations that admins have started: invites, a verified release that awaits its
-//! rollout, and a node restart.
+//! rollout, and the restart of a node.
 //!
 //! The commands for these operations carry their details in an audit record. Applying such a
-//! command updates [`Operations`], which outlives the audit entry. Below format level 4,
-//! [`Operations`] cannot be stored, so it is derived from the audit log instead.
+//! command updates [`Operations`], which remains after the audit entry is evicted. Below format
+//! level 4, [`Operations`] cannot be stored, so it is derived from the audit log instead.
 
 use std::collections::BTreeMap;
 
@@ -18,21 +18,22 @@ use crate::resource::{Resource, ResourceKind};
 use ringfort_base::id::NodeId;
 
 /// The minimum time between restarts of different machines, long enough for the peers to notice
-/// that one is stopping.
+/// that the first machine is stopping.
 pub const RESTART_GAP_MS: u64 = 5_000;
 
-/// Stored as a section of the control state.
+/// The admin operations in progress. They are stored in the control state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Operations {
     /// The admin who created each invite, by the invite's id.
-    pub(super) invite_makers: BTreeMap<u64, IssuingAdmin>,
-    /// Who made the last invite for a second site, unless that user or token has been removed.
-    pub(super) site_invite_maker: Option<(Via, String)>,
+    pub(super) invite_issuers: BTreeMap<u64, IssuingAdmin>,
+    /// The user or token that issued the latest invite for a second site. Cleared when that user or
+    /// token is removed.
+    pub(super) site_invite_issuer: Option<(Via, String)>,
     /// The release that an admin last verified, and when. Cleared when the release is cancelled or
     /// its rollout begins.
-    pub(super) checked_release: Option<(Detail, u64)>,
+    pub(super) verified_release: Option<(Detail, u64)>,
     /// The machine that was last allowed to restart, and when.
-    restart: Option<(NodeId, u64)>,
+    last_restart: Option<(NodeId, u64)>,
 }
 
 impl State {
@@ -52,14 +53,14 @@ impl State {
 impl Operations {
     pub(super) fn apply_audit_entry(&mut self, AuditEntry { record, by, .. }: &AuditEntry) {
         if record.action == AuditAction::CheckRelease {
-            self.checked_release = record.detail.clone().map(|release| (release, by.at_ms));
+            self.verified_release = record.detail.clone().map(|release| (release, by.at_ms));
         } else if [AuditAction::CancelRelease, AuditAction::BeginUpdate].contains(&record.action) {
-            self.checked_release = None;
+            self.verified_release = None;
         } else if record.action == AuditAction::RestartNode
             && let Some(node) = record.node
             && self.may_restart(node, by.at_ms)
         {
-            self.restart = Some((node, by.at_ms));
+            self.last_restart = Some((node, by.at_ms));
         }
     }
 
@@ -69,25 +70,29 @@ impl Operations {
         invites: &BTreeMap<u64, Invite>,
     ) {
         let AuditEntry { record, by, .. } = entry;
-        self.invite_makers.retain(|id, _| invites.contains_key(id));
-        if let Some(Detail::Invite { reference, stamp }) = &record.detail
+        self.invite_issuers.retain(|id, _| invites.contains_key(id));
+        if let Some(Detail::Invite {
+            reference,
+            stamp: fingerprint,
+        }) = &record.detail
             && let Some((id, _)) = invites
                 .iter()
                 .find(|id_and_invite| invite_reference(id_and_invite.1) == *reference)
         {
-            let maker = IssuingAdmin {
+            let issuer = IssuingAdmin {
                 name: by.name.clone(),
                 via: by.via,
-                stamp: stamp.clone(),
+                fingerprint: fingerprint.clone(),
             };
-            self.invite_makers.insert(*id, maker);
+            self.invite_issuers.insert(*id, issuer);
         }
 
         if record.action == AuditAction::Grant && record.resources == [Resource::SITE] {
-            self.site_invite_maker = Some((by.via, by.name.clone()));
+            self.site_invite_issuer = Some((by.via, by.name.clone()));
         } else if entry.outcome == AuditOutcome::Removed {
-            // A token or user that is created again under the same name must not revive the invite.
-            self.site_invite_maker.take_if(|(via, name)| match via {
+            // Forget an issuer that is removed. Otherwise a new token or user of the same name
+            // would make the invite valid again.
+            self.site_invite_issuer.take_if(|(via, name)| match via {
                 Via::Token => record.resources.contains(&ResourceKind::Token.named(name)),
                 Via::Session => record.resources.contains(&ResourceKind::User.named(name)),
                 Via::Local | Via::Anonymous => false,
@@ -97,15 +102,15 @@ impl Operations {
 
     /// Whether no other machine has been allowed to restart within [`RESTART_GAP_MS`].
     pub fn may_restart(&self, node: NodeId, now_ms: u64) -> bool {
-        self.restart.is_none_or(|(last_node, at_ms)| {
+        self.last_restart.is_none_or(|(last_node, at_ms)| {
             last_node == node || now_ms.abs_diff(at_ms) >= RESTART_GAP_MS
         })
     }
 
     /// Whether `node` got the latest permission to restart. Of two concurrent requests, only the
-    /// first in the control log is granted.
+    /// first in the Raft log is granted.
     pub fn is_restart_granted(&self, node: NodeId) -> bool {
-        self.restart
+        self.last_restart
             .is_some_and(|(granted_node, _)| granted_node == node)
     }
 }

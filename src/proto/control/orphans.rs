@@ -1,6 +1,6 @@
-//! Rescues the data of buckets whose definitions a single node has lost from its control log.
-//! Stored objects refer to their bucket only by id. So each such bucket is defined again, with a
-//! generated name and a kind inferred from its objects. Otherwise its data would be deleted.
+//! Rescues the data of orphaned buckets: those whose definitions a single node has lost from its
+//! Raft log. Stored objects refer to their bucket only by id. So each such bucket is defined again,
+//! with a generated name and a kind inferred from its objects. Otherwise its data would be deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -8,21 +8,22 @@ use std::ops::Range;
 use serde::de::IgnoredAny;
 
 use super::State;
-use crate::kv::bucket::{Definition, Kind, LOG_BIT, PLACED_BIT, PartitionBy, number_of};
+use crate::kv::bucket::{CHANGE_LOG_BIT, COLOCATED_BIT, Definition, Kind, PartitionBy, number_of};
 use crate::kv::object::Object;
 use crate::kv::strong::cell;
 use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
 const NAME_PREFIX: &str = "ringfort.recovered.";
-/// The most field names collected per bucket. No map has this many strong fields.
+/// The most field names collected per bucket. The names serve to recognize the strong
+/// (linearizable) fields of a `map` bucket, and no map has this many.
 const FIELDS_MAX: usize = 256;
 
 pub fn is_recovered_bucket(name: &str) -> bool {
     name.starts_with(NAME_PREFIX)
 }
 
-/// The buckets that have values on a node's disk, by bucket number.
+/// The buckets that have values on a node's disk, by bucket number (the id without its flag bits).
 #[derive(Debug, Default)]
 pub struct StoredBuckets(BTreeMap<u32, StoredBucket>);
 
@@ -36,11 +37,13 @@ struct StoredBucket {
 }
 
 impl StoredBuckets {
+    /// Records one stored object of the bucket `id`. Ignores change logs and other internal buckets
+    /// that have a flag bit in their id.
     pub fn add(&mut self, id: BucketId, object: &Object) {
-        if id.0 & (LOG_BIT | PLACED_BIT) != 0 {
+        if id.0 & (CHANGE_LOG_BIT | COLOCATED_BIT) != 0 {
             return;
         }
-        let Some(kind) = apparent_kind(object) else {
+        let Some(kind) = infer_kind(object) else {
             return;
         };
 
@@ -66,8 +69,8 @@ impl StoredBuckets {
     }
 }
 
-/// Adds the fields of a strong key's value. Returns `None` if the value is no JSON object, or if
-/// there are too many fields.
+/// Adds the JSON field names of a strongly consistent key's value to `fields`. Returns `None` if
+/// the value is not a JSON object, or if there are too many fields.
 fn with_fields_of(object: &Object, mut fields: BTreeSet<String>) -> Option<BTreeSet<String>> {
     let record: BTreeMap<String, IgnoredAny> =
         serde_json::from_slice(strong_value(object)?).ok()?;
@@ -76,23 +79,24 @@ fn with_fields_of(object: &Object, mut fields: BTreeSet<String>) -> Option<BTree
 }
 
 fn strong_value(object: &Object) -> Option<&[u8]> {
-    Some(&cell::value(object)?.live(0)?.1.0)
+    Some(&cell::value(object)?.live_value(0)?.1.0)
 }
 
 /// Infers the kind of an object's bucket. Returns `None` for an object without a value.
-fn apparent_kind(object: &Object) -> Option<Kind> {
+fn infer_kind(object: &Object) -> Option<Kind> {
     if !cell::is_cell(object) {
-        object.live(0).next()?;
+        object.live_siblings(0).next()?;
         return Some(match object.siblings.as_slice() {
             [_] => Kind::Lww,
+            // A map stores its merge metadata in a second sibling, whose expiry time is 0.
             [_, items] if items.expires_ms == Some(0) => Kind::Map,
             _ => Kind::Siblings,
         });
     }
 
     let value = strong_value(object)?;
-    // Require that the value re-encodes to the same bytes. That excludes user data that merely has
-    // a field named `fence`.
+    // A value counts as a register's row only if it re-encodes to the same bytes. That excludes
+    // user data that merely has a field named `fence`.
     let round_trips =
         |row: register::RegisterRow| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
     Some(if files::FileMetadata::decode(value).is_ok() {
@@ -107,29 +111,32 @@ fn apparent_kind(object: &Object) -> Option<Kind> {
 }
 
 impl State {
-    /// Defines a bucket for each stored bucket whose number is in `skipped`, the range that the
-    /// lost log entries may have issued. Returns the names and kinds of the new buckets.
+    /// Defines a bucket for each stored bucket whose number is in `skipped_numbers`, the range that
+    /// the lost log entries may have issued. Returns the names and kinds of the new buckets.
     pub fn adopt_orphans(
         &mut self,
-        stored: &StoredBuckets,
-        skipped: Range<u32>,
+        stored_buckets: &StoredBuckets,
+        skipped_numbers: Range<u32>,
     ) -> Vec<(String, Kind)> {
-        let next_bucket = std::mem::replace(&mut self.next_bucket, skipped.start);
+        let next_bucket = std::mem::replace(&mut self.next_bucket_id, skipped_numbers.start);
         let mut adopted = Vec::new();
 
-        for (&number, bucket) in stored.0.range(skipped) {
-            // The previously adopted bucket already uses this number for an internal bucket: its
-            // chunks, its strong fields or its refused states.
-            if number < self.next_bucket {
+        for (&number, bucket) in stored_buckets.0.range(skipped_numbers) {
+            // The previously adopted bucket already uses this number for an internal bucket: a file
+            // bucket's chunks, a map's strong fields or a register's refused writes.
+            if number < self.next_bucket_id {
                 continue;
             }
 
             // A map stores its strong fields in an internal bucket with the next number. If the map
             // has no other values, only that internal bucket appears on disk.
-            let strong_fields_at = |number| self.matching_strong_fields(stored.0.get(&number)?);
-            let is_previous_free = number > self.next_bucket;
-            let (number, kind, strong) = match strong_fields_at(number) {
-                Some(strong) if is_previous_free => (number - 1, Kind::Map, Some(strong)),
+            let strong_fields_at =
+                |number| self.matching_strong_fields(stored_buckets.0.get(&number)?);
+            let is_previous_number_free = number > self.next_bucket_id;
+            let (number, kind, strong_fields) = match strong_fields_at(number) {
+                Some(strong_fields) if is_previous_number_free => {
+                    (number - 1, Kind::Map, Some(strong_fields))
+                }
                 _ if bucket.kind == Kind::Map => (number, Kind::Map, strong_fields_at(number + 1)),
                 _ => (number, bucket.kind, None),
             };
@@ -140,15 +147,15 @@ impl State {
                 ..Definition::default()
             };
             let partition_by = PartitionBy::of(bucket.id);
-            self.next_bucket = number;
+            self.next_bucket_id = number;
             let id = self.create_bucket(name.clone(), &definition, partition_by);
-            if let Some(strong) = strong {
-                self.add_strong_fields(id, &definition, strong);
+            if let Some(strong_fields) = strong_fields {
+                self.add_strong_fields(id, &definition, strong_fields);
             }
             adopted.push((name, kind));
         }
 
-        self.next_bucket = next_bucket;
+        self.next_bucket_id = next_bucket;
         adopted
     }
 
@@ -156,10 +163,14 @@ impl State {
     /// of `bucket`.
     fn matching_strong_fields(&self, bucket: &StoredBucket) -> Option<BTreeSet<String>> {
         let fields = bucket.fields.as_ref().filter(|fields| !fields.is_empty())?;
-        let existing_field_sets = self.sections.schemas.values().map(|schema| &schema.strong);
+        let existing_field_sets = self
+            .sections
+            .schemas
+            .values()
+            .map(|schema| &schema.strong_fields);
         existing_field_sets
-            .filter(|strong| strong.is_superset(fields))
-            .min_by_key(|strong| strong.len())
+            .filter(|strong_fields| strong_fields.is_superset(fields))
+            .min_by_key(|strong_fields| strong_fields.len())
             .cloned()
     }
 }

@@ -1,10 +1,11 @@
-//! Applies the commands that make a node leave, remove, replace or drain it, or pause handoff.
+//! Applies the commands for a node's departure (leave, removal or replacement), for draining a
+//! node, and for pausing handoff (the copying of partitions to new owners). The sibling module
 //! `layout` decides what happens to the node's data.
 //!
 //! The proposing node validates a departure against its own view, such as which voters are up. Two
 //! concurrent departures could each pass that check and together do harm. So each command carries
-//! the number of departures that its proposer has seen (`seen`). The second command is then
-//! refused, and must be validated again.
+//! the number of departures that its proposer has seen. The second command carries an outdated
+//! number, so it is refused and must be validated again.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,8 @@ use crate::refusal::Refused;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::DRAIN_REASON_BYTES_MAX;
 
-/// How a node departs. Stored: variants are appended, never reordered.
+/// How a node departs from the cluster. This type is stored, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeDeparture {
     /// A live node hands over its data and leaves.
@@ -30,12 +32,13 @@ pub enum NodeDeparture {
         /// Proceeds even if acked writes may be lost.
         accept_loss: bool,
     },
-    /// `new`, which owns nothing yet, takes the positions of `old` in the preference lists, and
-    /// `old` leaves.
+    /// `new`, which owns nothing yet, takes the position of `old` in each partition's list of
+    /// owners (preference list), and `old` leaves.
     Replace { old: NodeId, new: NodeId },
 }
 
-/// A drained node keeps and replicates its data, but sends devices to other nodes.
+/// The drain of a node. A drained node keeps and replicates its data, but sends devices to other
+/// nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
     pub reason: String,
@@ -46,7 +49,7 @@ pub struct Drain {
 /// While handoff is paused, no node starts or continues to copy a partition. Requests and the
 /// repair of missed writes continue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pause {
+pub struct HandoffPause {
     pub reason: String,
     /// When the pause began, by the wall clock.
     pub since_ms: u64,
@@ -58,23 +61,23 @@ pub struct Pause {
 impl State {
     pub(super) fn apply_departure(
         &mut self,
-        part: &NodeDeparture,
-        seen: Option<u64>,
+        departure: &NodeDeparture,
+        seen_departure_count: Option<u64>,
     ) -> Result<Applied, Refused> {
-        if seen.is_some_and(|seen| seen != self.partings) {
+        if seen_departure_count.is_some_and(|count| count != self.departure_count) {
             return Err(Refused::ConcurrentLeave);
         }
 
-        let applied = match *part {
-            NodeDeparture::Leave { node } => self.leave(node),
-            NodeDeparture::Remove { node, accept_loss } => self.remove(node, accept_loss),
-            NodeDeparture::Replace { old, new } => self.replace(old, new),
+        let applied = match *departure {
+            NodeDeparture::Leave { node } => self.start_leaving(node),
+            NodeDeparture::Remove { node, accept_loss } => self.remove_member(node, accept_loss),
+            NodeDeparture::Replace { old, new } => self.replace_member(old, new),
         }?;
-        self.partings = self.partings.saturating_add(1);
+        self.departure_count = self.departure_count.saturating_add(1);
         Ok(applied)
     }
 
-    fn leave(&mut self, node: NodeId) -> Result<Applied, Refused> {
+    fn start_leaving(&mut self, node: NodeId) -> Result<Applied, Refused> {
         let member = self.member_mut(node)?;
         if member.state == MemberState::Leaving {
             return Ok(Applied::Unchanged);
@@ -89,12 +92,14 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    fn remove(&mut self, node: NodeId, accept_loss: bool) -> Result<Applied, Refused> {
+    fn remove_member(&mut self, node: NodeId, accept_loss: bool) -> Result<Applied, Refused> {
         if self
             .members
             .get(&node)
             .is_some_and(|member| member.state == MemberState::Removed)
-            && (!accept_loss || self.gone.contains(&node) || !self.layout.contains_node(node))
+            && (!accept_loss
+                || self.accepted_lost_nodes.contains(&node)
+                || !self.layout.contains_node(node))
         {
             return Ok(Applied::Unchanged);
         }
@@ -113,7 +118,7 @@ impl State {
 
         if accept_loss {
             if self.layout.contains_node(node) {
-                self.gone.insert(node);
+                self.accepted_lost_nodes.insert(node);
             }
         } else {
             let partitions_at_risk = self.count_partitions_at_risk();
@@ -136,26 +141,26 @@ impl State {
             self.members
                 .get(node)
                 .is_none_or(|member| member.state == MemberState::Removed)
-                && !self.gone.contains(node)
+                && !self.accepted_lost_nodes.contains(node)
         };
         let layout: &Layout = &self.layout;
         let removed_nodes: BTreeSet<NodeId> = layout
-            .nodes
+            .candidates
             .keys()
-            .chain(layout.leaving.keys())
+            .chain(layout.leaving_zones.keys())
             .filter(is_removed)
             .copied()
             .collect();
 
         // Simulate the loss on a copy, both before and after the plan that the removal leads to.
-        let numbers = self.numbers();
+        let numbers = self.all_bucket_quorums();
         let mut trial_layout = layout.clone();
         let mut lost_partitions: BTreeSet<PartitionId> = trial_layout
             .accept_loss(&removed_nodes, &numbers)
             .into_iter()
             .collect();
         if trial_layout
-            .commit(Plan::new(&trial_layout, self.target_candidates()), &numbers)
+            .commit_plan(Plan::new(&trial_layout, self.target_candidates()), &numbers)
             .is_ok()
         {
             lost_partitions.extend(trial_layout.accept_loss(&removed_nodes, &numbers));
@@ -164,12 +169,15 @@ impl State {
     }
 
     /// Puts `new` in the positions of `old` in the preference lists, so that no other data moves.
-    fn replace(&mut self, old: NodeId, new: NodeId) -> Result<Applied, Refused> {
+    fn replace_member(&mut self, old: NodeId, new: NodeId) -> Result<Applied, Refused> {
         self.member_mut(old)?;
         let successor = self.member_mut(new)?;
         let is_eligible = successor.is_staying() && successor.weight > 0 && old != new;
         let candidate = successor.candidate();
-        if !is_eligible || !self.layout.nodes.contains_key(&old) || self.layout.contains_node(new) {
+        if !is_eligible
+            || !self.layout.candidates.contains_key(&old)
+            || self.layout.contains_node(new)
+        {
             return Err(Refused::UnfitReplacement { old, new });
         }
 
@@ -177,22 +185,29 @@ impl State {
         let lists = self
             .layout
             .assignments()
-            .map(|(_, assignment)| assignment.target().owners.iter().map(substitute).collect())
+            .map(|(_, assignment)| {
+                assignment
+                    .target_list()
+                    .owners
+                    .iter()
+                    .map(substitute)
+                    .collect()
+            })
             .collect();
-        let mut nodes = self.layout.nodes.clone();
-        nodes.remove(&old);
-        nodes.insert(new, candidate);
+        let mut candidates = self.layout.candidates.clone();
+        candidates.remove(&old);
+        candidates.insert(new, candidate);
         let plan = Plan {
             base_version: self.layout.planned_version,
-            nodes,
+            candidates,
             lists,
         };
 
         match self.layout_commit {
-            LayoutCommit::Manual => self.stage(plan),
+            LayoutCommit::Manual => self.stage_plan(plan),
             LayoutCommit::Auto => {
-                let numbers = self.numbers();
-                self.layout.commit(plan, &numbers)?;
+                let numbers = self.all_bucket_quorums();
+                self.layout.commit_plan(plan, &numbers)?;
             }
         }
 
@@ -203,22 +218,22 @@ impl State {
 
     /// Carries out the pending replacements that the layout allows.
     pub(super) fn apply_replacements(&mut self) {
-        let mut pending: Vec<(NodeId, NodeId)> = Vec::new();
+        let mut pending_replacements: Vec<(NodeId, NodeId)> = Vec::new();
         for (new, member) in self.members.iter() {
             if let Some(old) = member.replaces
                 && member.is_staying()
             {
-                pending.push((*new, old));
+                pending_replacements.push((*new, old));
             }
         }
 
-        for (new, old) in pending {
-            match self.replace(old, new) {
+        for (new, old) in pending_replacements {
+            match self.replace_member(old, new) {
                 // An earlier layout transition must finish first. The next command tries again.
                 Err(Refused::Layout(_)) => continue,
                 Ok(_) => {}
-                // There is nothing to take over: the old node leaves and the new one joins
-                // normally.
+                // The new node cannot take the old node's positions, so the old node leaves and the
+                // new one joins normally.
                 Err(_) => self.leave_without_successor(old, new),
             }
             if let Ok(new) = self.member_mut(new) {
@@ -241,7 +256,11 @@ impl State {
         }
     }
 
-    pub(super) fn drain(&mut self, node: NodeId, drain: Option<Drain>) -> Result<Applied, Refused> {
+    pub(super) fn set_drain(
+        &mut self,
+        node: NodeId,
+        drain: Option<Drain>,
+    ) -> Result<Applied, Refused> {
         if let Some(drain) = &drain {
             check_reason(&drain.reason)?;
         }
@@ -249,12 +268,15 @@ impl State {
         Ok(Applied::assign(&mut self.member_mut(node)?.drain, drain))
     }
 
-    pub(super) fn pause(&mut self, pause: Option<Pause>) -> Result<Applied, Refused> {
+    pub(super) fn set_handoff_pause(
+        &mut self,
+        pause: Option<HandoffPause>,
+    ) -> Result<Applied, Refused> {
         if let Some(pause) = &pause {
             check_reason(&pause.reason)?;
         }
 
-        Ok(Applied::assign(&mut self.pause, pause))
+        Ok(Applied::assign(&mut self.handoff_pause, pause))
     }
 }
 

@@ -1,6 +1,6 @@
-//! Turns a command that replaces a definition into a compare-and-set, so that an edit cannot undo a
-//! concurrent change. The digest is stored in the control log, so its computation must never
-//! change.
+//! Turns a command that replaces a resource's definition into a compare-and-set, so that an edit
+//! cannot undo a concurrent change. The command carries a digest of the definition that it expects
+//! to replace. That digest is stored in the Raft log, so its computation must never change.
 
 use super::editable::{Editable, digest};
 use super::fleets::FleetCommand;
@@ -15,11 +15,11 @@ use crate::sources::state::SourceCommand;
 use crate::tasks::state::TaskCommand;
 
 impl Command {
-    /// Makes this command fail unless the value that it replaces is still as in `base`. A command
-    /// that replaces no definition stays unconditional.
+    /// Makes this command fail unless the value that it replaces is the same as in `base`, the
+    /// state that the edit started from. A command that replaces no definition stays unconditional.
     #[must_use]
     pub fn if_unchanged_since(self, base: &State) -> Self {
-        match base.digest_of_replaced(&self) {
+        match base.digest_of_replaced_value(&self) {
             Some(digest) => Self::IfUnchanged {
                 digest,
                 command: Box::new(self),
@@ -31,7 +31,7 @@ impl Command {
     /// Whether the command is refused if its resource has changed.
     pub fn is_conditional(&self) -> bool {
         if let Self::Document(DocumentCommand::Put { draft, .. }) = self {
-            return draft.based_on.is_some();
+            return draft.base_version.is_some();
         }
         matches!(self, Self::IfUnchanged { .. }) || self.inner().is_some_and(Self::is_conditional)
     }
@@ -47,15 +47,15 @@ impl Command {
         {
             return Some(name);
         }
-        if matches!(command, Self::Set(_)) {
+        if matches!(command, Self::ChangeSettings(_)) {
             return Some("settings");
         }
-        command.edited().map(|(_, name)| name)
+        command.edited_resource().map(|(_, name)| name)
     }
 
-    /// The definition that this command replaces or removes as a whole.
+    /// The kind and name of the resource whose whole definition this command replaces or removes.
     #[expect(clippy::wildcard_enum_match_arm, reason = "no other command does")]
-    pub(super) fn edited(&self) -> Option<(Editable, &str)> {
+    pub(super) fn edited_resource(&self) -> Option<(Editable, &str)> {
         Some(match self {
             Self::PutBucket { name, .. }
             | Self::RemoveBucket { name }
@@ -80,7 +80,7 @@ impl Command {
             ) => (Editable::Source, name),
             Self::Sink(
                 SinkCommand::Put { name, .. }
-                | SinkCommand::PutAuthorized { name, .. }
+                | SinkCommand::PutWithAuthorization { name, .. }
                 | SinkCommand::Remove { name },
             ) => (Editable::Sink, name),
             Self::App(AppCommand::SetServer { name, .. }) => (Editable::Server, name),
@@ -95,36 +95,37 @@ impl State {
         digest: u64,
         command: Command,
     ) -> Result<Applied, Refused> {
-        if self.digest_of_replaced(&command) != Some(digest) {
+        if self.digest_of_replaced_value(&command) != Some(digest) {
             return Err(Reason::VersionChanged.because("somebody changed this at the same time"));
         }
         self.apply(command)
     }
 
-    /// The digest of the value that a command would replace, or of its absence.
+    /// The digest of the value that a command would replace. A missing value has a digest too.
+    /// `None` if the command replaces no definition.
     #[expect(clippy::wildcard_enum_match_arm, reason = "`edited` names the others")]
-    pub(super) fn digest_of_replaced(&self, command: &Command) -> Option<u64> {
+    pub(super) fn digest_of_replaced_value(&self, command: &Command) -> Option<u64> {
         Some(match command {
             // Editing a user sends `SetGroups` before `SetScopes`. This digest covers the scopes
             // too, so a conflicting edit is refused before it changes anything.
             Command::SetGroups { name, .. } => {
-                let user = self.definition_digest(Editable::User, name);
-                digest(&(user, self.groups_of(name)))
+                let user_digest = self.definition_digest(Editable::User, name);
+                digest(&(user_digest, self.groups_of(name)))
             }
-            // A deployment sends `SetVolume` right after its own `Put` has changed the definition,
-            // so this digest covers only the volume.
+            // Deploying an app sends `SetVolume` right after a `Put` that changes the fleet's
+            // definition. So this digest covers only the volume (the hourly write limit).
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
-                digest(&self.fleet_volume(name))
+                digest(&self.fleet_bytes_per_hour(name))
             }
             Command::Document(DocumentCommand::Put { name, .. }) => {
                 let document = self.sections.documents.all.get(name);
-                digest(&document.map(|document| document.last_number()))
+                digest(&document.map(|document| document.last_version_number()))
             }
             // The digest covers all settings, because some depend on others, such as the mail relay
             // and its password.
-            Command::Set(_) => digest(&self.sections.settings),
+            Command::ChangeSettings(_) => digest(&self.sections.settings),
             _ => {
-                let (kind, name) = command.edited()?;
+                let (kind, name) = command.edited_resource()?;
                 digest(&self.definition_digest(kind, name))
             }
         })
@@ -134,26 +135,26 @@ impl State {
 #[cfg(test)]
 mod tests {
     use crate::control::Command;
-    use crate::control::tests::fixtures::at_level;
+    use crate::control::tests::fixtures::state_at_level;
     use crate::level::Level;
     use crate::refusal::{Reason, Refused};
     use crate::secret::Secret;
     use ringfort_base::codec;
 
-    fn set(key: &str, value: &str) -> Command {
-        Command::Set([(key.to_owned(), Some(Secret::new(value.to_owned())))].into())
+    fn change_setting(key: &str, value: &str) -> Command {
+        Command::ChangeSettings([(key.to_owned(), Some(Secret::new(value.to_owned())))].into())
     }
 
     #[test]
-    fn of_two_edits_of_one_value_the_second_is_refused() {
-        let base = at_level(Level::FOUR);
+    fn the_second_of_two_concurrent_edits_is_refused() {
+        let base = state_at_level(Level::FOUR);
         let mut state = base.clone();
         state
-            .apply(set("a", "1").if_unchanged_since(&base))
+            .apply(change_setting("a", "1").if_unchanged_since(&base))
             .unwrap();
-        let after_first = state.clone();
+        let state_after_first_edit = state.clone();
 
-        let refused = state.apply(set("a", "2").if_unchanged_since(&base));
+        let refused = state.apply(change_setting("a", "2").if_unchanged_since(&base));
 
         assert!(matches!(
             refused,
@@ -162,15 +163,15 @@ mod tests {
                 ..
             })
         ));
-        assert_eq!(state, after_first);
+        assert_eq!(state, state_after_first_edit);
     }
 
     #[test]
-    fn golden_bytes_of_a_conditional_command() {
-        let mut base = at_level(Level::FOUR);
-        base.apply(set("a", "1")).unwrap();
+    fn a_conditional_command_matches_golden_bytes() {
+        let mut base = state_at_level(Level::FOUR);
+        base.apply(change_setting("a", "1")).unwrap();
 
-        let command = set("a", "2").if_unchanged_since(&base);
+        let command = change_setting("a", "2").if_unchanged_since(&base);
 
         assert_eq!(
             codec::hex(&command.to_bytes()),

@@ -1,5 +1,5 @@
-//! Recovery rebuilds the control state from one survivor after a majority of the voters is
-//! permanently lost. The lost voters' last decisions are unknown. So recovery reuses no id or
+//! Recovery rebuilds the control state from one surviving node after a majority of the Raft voters
+//! is permanently lost. The lost voters' last decisions are unknown. So recovery reuses no id or
 //! version that they may have issued, and trusts nothing that depends on their reports.
 
 use std::collections::BTreeSet;
@@ -13,26 +13,28 @@ use crate::refusal::Refused;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 
-/// How far a recovery advances the layout version and the partitions' epochs. No cluster changes
-/// its layout this often.
-const EPOCHS_AHEAD: u64 = 1 << 32;
+/// How far a recovery advances the layout version and the partitions' epochs (the layout version of
+/// each partition's last change). The lost voters cannot have changed the layout this often.
+const LAYOUT_VERSIONS_SKIPPED: u64 = 1 << 32;
 /// How many ids of nodes, tokens, invites and plans are skipped, because the lost voters may have
 /// issued some. The gap is small because people read these ids.
 const IDS_SKIPPED: u64 = 1000;
 /// How many bucket numbers are skipped. The data of a bucket that only the lost voters knew is
 /// still on disk under its number.
 const BUCKET_IDS_SKIPPED: u32 = 1 << 16;
-/// How many sink ids are skipped. Log entries on disk may name sinks that only the lost voters
-/// knew.
+/// How many sink ids are skipped. Change log entries on disk may refer to sinks that only the lost
+/// voters knew.
 const SINK_IDS_SKIPPED: u32 = 1000;
 
+/// The parameters of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
+    /// The new generation of the Raft group. Nodes of an older generation are refused.
     pub generation: u64,
     /// The lost voters, which could have formed a majority without the survivor. They are removed
     /// and ignored from then on.
-    pub lost: BTreeSet<NodeId>,
-    pub by: Attribution,
+    pub lost_voters: BTreeSet<NodeId>,
+    pub author: Attribution,
 }
 
 /// The next value of each id counter whose ids are also referenced outside the control state: in
@@ -47,21 +49,22 @@ pub struct NextIds {
 
 impl State {
     pub fn next_ids(&self) -> NextIds {
-        let numbered = [self.next_node, self.next_token, self.next_invite];
+        let node_token_invite = [self.next_node_id, self.next_token_id, self.next_invite_id];
         NextIds {
-            bucket: self.next_bucket,
-            sink: self.sections.sinks.last_id,
-            node_token_invite: numbered,
+            bucket: self.next_bucket_id,
+            sink: self.sections.sinks.last_feed_id,
+            node_token_invite,
         }
     }
 
-    /// Starts the new generation. The lost nodes stay in the preference lists, because accepting
-    /// data loss takes a separate command. Fails without a change if the generation is not higher.
+    /// Starts the new generation. The lost nodes remain owners of their partitions, because
+    /// accepting data loss takes a separate command. Fails without a change if the generation is
+    /// not higher.
     pub fn recover(&mut self, recovery: Recovery) -> Result<(), Refused> {
         let Recovery {
             generation,
-            lost,
-            by,
+            lost_voters,
+            author,
         } = recovery;
         if generation <= self.generation {
             return Err(Refused::OldGeneration {
@@ -74,7 +77,7 @@ impl State {
         for (_, member) in self
             .members
             .iter_mut()
-            .filter(|(node, _)| lost.contains(node))
+            .filter(|(node, _)| lost_voters.contains(node))
         {
             member.set_state(
                 MemberState::Removed,
@@ -83,21 +86,21 @@ impl State {
         }
         self.skip_ids();
 
-        let names: Vec<String> = lost.iter().map(ToString::to_string).collect();
-        let lost_description = if names.is_empty() {
+        let lost_ids: Vec<String> = lost_voters.iter().map(ToString::to_string).collect();
+        let lost_description = if lost_ids.is_empty() {
             "what the other voters have lost".to_owned()
         } else {
-            format!("the voters {} and what only they knew", names.join(", "))
+            format!("the voters {} and what only they knew", lost_ids.join(", "))
         };
-        let what = format!(
+        let audit_text = format!(
             "recovers the control plane as generation {generation}, without {lost_description}"
         );
-        self.audit_recovery(by, what);
+        self.audit_recovery(author, audit_text);
         Ok(())
     }
 
     /// The time, author and text of the last audit entry, as a phrase.
-    pub fn last_change(&self) -> String {
+    pub fn describe_last_change(&self) -> String {
         match self.audit.entries().next_back() {
             Some(entry) => format!(
                 "{} (`{}` {})",
@@ -109,41 +112,46 @@ impl State {
         }
     }
 
-    /// Records a recovery or a repair in both audit chains, because changes of access may be lost.
-    pub fn audit_recovery(&mut self, by: Attribution, what: String) {
+    /// Records a recovery or a repair in the main audit log. It also goes into the access audit
+    /// log, because the lost entries may have included changes of access.
+    pub fn audit_recovery(&mut self, by: Attribution, audit_text: String) {
         let record = self
-            .has_rule(Rule::TypesRecoveryRecords)
+            .has_rule(Rule::RecoveriesHaveAuditRecords)
             .then(|| AuditAction::Recover.into());
         self.access_audit.push(
             by.clone(),
-            what.clone(),
+            audit_text.clone(),
             record.clone(),
             AuditOutcome::Changed,
         );
-        self.audit.push(by, what, record, AuditOutcome::Changed);
+        self.audit
+            .push(by, audit_text, record, AuditOutcome::Changed);
     }
 
     /// Advances all counters past the numbers that lost log entries may have issued. Those entries
-    /// may include earlier recoveries. Their count is inferred from `adopted_version`, the highest
-    /// layout version that the node is known to have adopted.
+    /// may include recoveries, each of which skipped numbers too. The number of such recoveries is
+    /// inferred from `adopted_version`, the highest layout version that the node is known to have
+    /// adopted.
     pub fn skip_lost_ids(&mut self, adopted_version: u64) {
-        for _ in 0..=(adopted_version / EPOCHS_AHEAD).saturating_sub(self.recovery_count()) {
+        for _ in
+            0..=(adopted_version / LAYOUT_VERSIONS_SKIPPED).saturating_sub(self.recovery_count())
+        {
             self.skip_ids();
         }
     }
 
     fn skip_ids(&mut self) {
-        self.next_node = self.next_node.saturating_add(IDS_SKIPPED);
-        self.next_token = self.next_token.saturating_add(IDS_SKIPPED);
-        self.next_invite = self.next_invite.saturating_add(IDS_SKIPPED);
-        self.next_plan = self.next_plan.saturating_add(IDS_SKIPPED);
-        self.next_bucket = self.next_bucket.saturating_add(BUCKET_IDS_SKIPPED);
+        self.next_node_id = self.next_node_id.saturating_add(IDS_SKIPPED);
+        self.next_token_id = self.next_token_id.saturating_add(IDS_SKIPPED);
+        self.next_invite_id = self.next_invite_id.saturating_add(IDS_SKIPPED);
+        self.next_plan_id = self.next_plan_id.saturating_add(IDS_SKIPPED);
+        self.next_bucket_id = self.next_bucket_id.saturating_add(BUCKET_IDS_SKIPPED);
 
-        self.layout.skip_versions(EPOCHS_AHEAD);
-        self.tasks.skip_lost_numbers();
+        self.layout.skip_versions(LAYOUT_VERSIONS_SKIPPED);
+        self.tasks.raise_tokens_after_recovery();
         self.invalidate_fences(|_, _| true);
-        if self.sections.sinks.last_id > 0 {
-            self.sections.sinks.last_id += SINK_IDS_SKIPPED;
+        if self.sections.sinks.last_feed_id > 0 {
+            self.sections.sinks.last_feed_id += SINK_IDS_SKIPPED;
         }
     }
 }
@@ -161,11 +169,11 @@ mod tests {
     use ringfort_base::id::NodeId;
 
     fn recovery(generation: u64, lost: &[u64]) -> Recovery {
-        let by = Attribution::local("local owner", 7);
+        let author = Attribution::local("local owner", 7);
         Recovery {
             generation,
-            lost: lost.iter().copied().map(NodeId).collect(),
-            by,
+            lost_voters: lost.iter().copied().map(NodeId).collect(),
+            author,
         }
     }
 
@@ -190,15 +198,15 @@ mod tests {
                 .into_iter()
                 .all(|epoch| epoch <= state.layout.version)
         );
-        assert!(state.next_node > before.next_node);
-        assert!(state.next_bucket > before.next_bucket);
-        assert!(state.next_token > before.next_token);
-        assert!(state.next_invite > before.next_invite);
+        assert!(state.next_node_id > before.next_node_id);
+        assert!(state.next_bucket_id > before.next_bucket_id);
+        assert!(state.next_token_id > before.next_token_id);
+        assert!(state.next_invite_id > before.next_invite_id);
         let is_removed = |node: u64| state.members[&NodeId(node)].state == MemberState::Removed;
         assert_eq!([1, 2, 3].map(is_removed), [true, true, false]);
         // Recovery changes no owners and accepts no data loss.
         assert_eq!(
-            (owner_lists(&state), &state.gone),
+            (owner_lists(&state), &state.accepted_lost_nodes),
             (owner_lists(&before), &BTreeSet::new())
         );
         for log in [&state.audit, &state.access_audit] {

@@ -1,5 +1,6 @@
-//! Validates the definitions of strong buckets and registers, and maintains the lower bound (floor)
-//! of each register's fencing tokens.
+//! Validates the definitions of strongly consistent buckets, and maintains the state of registers.
+//! A register is a bucket that lets only one client program at a time hold each id, and gives the
+//! holder a fencing token. Each register has a floor: the lower bound of its new fencing tokens.
 
 use super::{Bucket, State};
 use crate::applied::Applied;
@@ -7,7 +8,7 @@ use crate::cluster::ring::layout::Layout;
 use crate::control::migrate::Rule;
 use crate::kv::bucket::{Definition, Kind, NO_TTL_MESSAGE};
 use crate::refusal::{Reason, Refused};
-use crate::register::{REFUSED_TTL_MS, refused_bucket};
+use crate::register::{REFUSED_STATE_TTL_MS, refused_states_bucket};
 use crate::tasks::state::FENCE_JUMP;
 use ringfort_base::id::{BucketId, NodeId};
 
@@ -36,8 +37,8 @@ pub(super) fn check_strong_definition(definition: &Definition) -> Result<(), Ref
     }
 }
 
-/// Refuses to send a strongly consistent bucket to a sink or a second site. Sinks do support the
-/// kind `strong`, so `put_sink` skips this check for that kind.
+/// Fails for a strongly consistent kind of bucket, whose changes cannot be sent to a sink or a
+/// second site. Sinks do support the kind `strong`, so `put_sink` skips this check for that kind.
 pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
     let why = match kind {
         Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),
@@ -52,12 +53,12 @@ pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
     )))
 }
 
-/// The definition of the internal bucket that stores what programs tried to save in this register
-/// under an outdated fencing token.
+/// The definition of the internal bucket for a register's refused states: the values that programs
+/// tried to save with an outdated fencing token.
 fn refused_states_definition(register: &Definition) -> Definition {
     Definition {
         kind: Kind::Lww,
-        ttl_ms: Some(REFUSED_TTL_MS),
+        ttl_ms: Some(REFUSED_STATE_TTL_MS),
         ..register.clone()
     }
 }
@@ -65,7 +66,7 @@ fn refused_states_definition(register: &Definition) -> Definition {
 impl State {
     /// Refuses a plain write to a register or a queue, which would bypass the register's fencing
     /// tokens or the queue's job protocol.
-    pub fn check_takes_values(&self, name: &str) -> Result<(), Refused> {
+    pub fn check_accepts_plain_writes(&self, name: &str) -> Result<(), Refused> {
         let why = match self.buckets.get(name).map(|bucket| bucket.definition.kind) {
             Some(Kind::Register) => {
                 format!(
@@ -83,21 +84,28 @@ impl State {
     }
 
     pub(super) fn add_register(&mut self, id: BucketId, definition: &Definition) {
-        self.add_bucket(refused_bucket(id), refused_states_definition(definition));
-        let floor = self.sections.fences.first_floor.max(self.fence_floor());
-        self.sections.fences.floors.insert(id, floor);
+        self.add_bucket(
+            refused_states_bucket(id),
+            refused_states_definition(definition),
+        );
+        let floor = self
+            .sections
+            .fence_floors
+            .initial_floor
+            .max(self.fencing_token_floor());
+        self.sections.fence_floors.floors.insert(id, floor);
     }
 
     /// Returns an updated copy of the register's internal bucket of refused states, or `None` if
     /// `definition` requires no change to it. May start a transition in `layout`, but does not
     /// store the copy.
-    pub(super) fn refused_bucket_for(
+    pub(super) fn redefined_refused_states_bucket(
         &self,
         register: BucketId,
         definition: &Definition,
         layout: &mut Layout,
     ) -> Result<Option<(String, Bucket)>, Refused> {
-        let name = refused_bucket(register);
+        let name = refused_states_bucket(register);
         let definition = refused_states_definition(definition);
         match self.buckets.get(&name) {
             Some(bucket)
@@ -111,25 +119,27 @@ impl State {
     }
 
     pub(super) fn remove_register(&mut self, id: BucketId) {
-        if !self.sections.fences.floors.contains_key(&id) {
+        if !self.sections.fence_floors.floors.contains_key(&id) {
             return;
         }
 
-        let fences = &mut *self.sections.fences;
-        fences.first_floor = fences
-            .first_floor
+        let fences = &mut *self.sections.fence_floors;
+        fences.initial_floor = fences
+            .initial_floor
             .max(fences.floors.remove(&id).unwrap_or(0) + FENCE_JUMP);
-        self.buckets.remove(&refused_bucket(id));
-        self.tasks.sessions.forget(id);
+        self.buckets.remove(&refused_states_bucket(id));
+        self.tasks.sessions.forget_register(id);
     }
 
+    /// Invalidates all fencing tokens of a register, and ends the sessions of its holders. New
+    /// tokens start far above `floor`.
     pub(super) fn raise_fences(&mut self, name: String, floor: u64) -> Result<Applied, Refused> {
         let id = self.buckets.get(&name).map(|bucket| bucket.id);
         if let Some(id) = id
-            && let Some(current_floor) = self.sections.fences.floors.get_mut(&id)
+            && let Some(current_floor) = self.sections.fence_floors.floors.get_mut(&id)
         {
             *current_floor = floor.max(*current_floor).saturating_add(FENCE_JUMP);
-            self.tasks.sessions.retire_all_of(id);
+            self.tasks.sessions.retire_sessions_of_register(id);
             Ok(Applied::Changed)
         } else {
             Err(Refused::not_found("bucket", name))
@@ -137,35 +147,38 @@ impl State {
     }
 
     /// Invalidates all fencing tokens of the registers that may have lost rows, and ends the
-    /// program sessions that hold ids in those registers.
-    pub(super) fn invalidate_fences(&mut self, may_have_lost: impl Fn(&Self, &Bucket) -> bool) {
+    /// sessions of the programs that hold ids in those registers.
+    pub(super) fn invalidate_fences(
+        &mut self,
+        may_have_lost_rows: impl Fn(&Self, &Bucket) -> bool,
+    ) {
         let registers = self
             .buckets
             .values()
             .filter(|bucket| bucket.definition.kind == Kind::Register);
-        let affected: Vec<_> = registers
-            .filter(|bucket| may_have_lost(self, bucket))
+        let affected_registers: Vec<_> = registers
+            .filter(|bucket| may_have_lost_rows(self, bucket))
             .map(|bucket| bucket.id)
             .collect();
 
-        for id in affected {
+        for id in affected_registers {
             self.sections
-                .fences
+                .fence_floors
                 .floors
                 .entry(id)
                 .and_modify(|floor| *floor = floor.saturating_add(FENCE_JUMP));
-            self.tasks.sessions.retire_all_of(id);
+            self.tasks.sessions.retire_sessions_of_register(id);
         }
     }
 
     /// Invalidates the fencing tokens of registers whose rows may have existed only on `node`,
     /// which has lost its disk.
     pub(super) fn invalidate_fences_held_only_by(&mut self, node: NodeId) {
-        self.invalidate_fences(|state, &Bucket { numbers, .. }| {
+        self.invalidate_fences(|state, &Bucket { replication, .. }| {
             state.layout.assignments().any(|(_, assignment)| {
-                assignment.is_owner(node, numbers)
+                assignment.is_owner(node, replication)
                     && assignment.current.is_synced(node)
-                    && !assignment.is_elsewhere(node, numbers)
+                    && !assignment.is_copy_redundant(node, replication)
             })
         });
     }

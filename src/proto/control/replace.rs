@@ -4,9 +4,9 @@
 //! would discard.
 
 use super::State;
-use super::restore::{Unfinished, marker_of};
+use super::restore::{UnfinishedRestore, marker_bucket_name};
 use crate::applied::Applied;
-use crate::change_log::sink::log_bucket;
+use crate::change_log::sink::log_bucket_name;
 use crate::refusal::{Reason, Refused};
 use ringfort_base::checksum;
 
@@ -24,23 +24,24 @@ pub fn is_staging_bucket(name: &str) -> bool {
     name.starts_with(STAGING_PREFIX)
 }
 
-impl Unfinished {
+impl UnfinishedRestore {
     /// The existing bucket that this restore replaces. It is closed, but its content is intact.
-    pub fn replaced(&self) -> Option<&String> {
-        let is_replaced = |name: &&String| self.marker == marker_of(Some(&staging_bucket(name)));
-        self.closed.iter().find(is_replaced)
+    pub fn replaced_bucket(&self) -> Option<&String> {
+        let is_replaced =
+            |name: &&String| self.marker == marker_bucket_name(Some(&staging_bucket(name)));
+        self.closed_buckets.iter().find(is_replaced)
     }
 }
 
 impl State {
     /// Whether a restore is about to replace this bucket.
     pub fn is_being_replaced(&self, bucket: &str) -> bool {
-        let restore = self.unfinished_restore(&marker_of(Some(&staging_bucket(bucket))));
-        restore.is_some_and(|restore| restore.closed.contains(bucket))
+        let restore = self.unfinished_restore(&marker_bucket_name(Some(&staging_bucket(bucket))));
+        restore.is_some_and(|restore| restore.closed_buckets.contains(bucket))
     }
 
-    /// Refuses to remove a bucket that is being replaced. Unlike other closed buckets, it holds
-    /// acknowledged writes.
+    /// Refuses to remove a bucket that is being replaced. Other buckets that a restore has closed
+    /// may be removed, but this bucket holds acknowledged writes.
     pub(super) fn check_not_being_replaced(&self, bucket: &str) -> Result<(), Refused> {
         if !self.is_being_replaced(bucket) {
             return Ok(());
@@ -51,10 +52,14 @@ impl State {
         )))
     }
 
-    /// Puts the staging bucket of `restore` in the place of the replaced one, and ends the restore.
-    pub(super) fn replace_bucket(&mut self, restore: &Unfinished) -> Result<Applied, Refused> {
+    /// Gives the staging bucket of `restore` the name of the bucket that it replaces, and ends the
+    /// restore.
+    pub(super) fn replace_bucket(
+        &mut self,
+        restore: &UnfinishedRestore,
+    ) -> Result<Applied, Refused> {
         let is_current = self.unfinished_restore(&restore.marker).as_ref() == Some(restore);
-        let name = match restore.replaced() {
+        let name = match restore.replaced_bucket() {
             Some(name) if is_current => name,
             Some(_) | None => {
                 return Err(
@@ -63,10 +68,10 @@ impl State {
             }
         };
 
-        let staging = staging_bucket(name);
+        let staging_name = staging_bucket(name);
         let (Some(old), Some(new)) = (
             self.buckets.get(name).cloned(),
-            self.buckets.get(&staging).cloned(),
+            self.buckets.get(&staging_name).cloned(),
         ) else {
             return Err(Reason::Conflict.because("one of the restore's buckets was removed"));
         };
@@ -74,22 +79,22 @@ impl State {
 
         // Move the change log to the new bucket, because the log may hold changes that the sinks
         // have not delivered yet.
-        if let Some(log) = self.buckets.remove(&log_bucket(old.id)) {
-            self.buckets.insert(log_bucket(new.id), log);
+        if let Some(log) = self.buckets.remove(&log_bucket_name(old.id)) {
+            self.buckets.insert(log_bucket_name(new.id), log);
         }
-        let old_fence_floor = self.sections.fences.floors.get(&old.id).copied();
+        let old_fence_floor = self.sections.fence_floors.floors.get(&old.id).copied();
 
         self.buckets.remove(&restore.marker);
-        self.buckets.remove(&staging);
+        self.buckets.remove(&staging_name);
         self.buckets.insert(name.clone(), new);
         self.remove_internal_buckets_of(old.id);
 
         if let Some(floor) = old_fence_floor {
-            // This fails only if the new bucket is not a register, and then it has no fencing
-            // tokens.
-            let _no_register = self.raise_fences(name.clone(), floor);
+            // Invalidate the fencing tokens that the old register issued. This fails only if the
+            // new bucket is not a register, and so has no fencing tokens.
+            let _raise_result = self.raise_fences(name.clone(), floor);
         }
-        self.copy_to_sinks(name);
+        self.resend_bucket_to_sinks(name);
         Ok(Applied::Changed)
     }
 }
@@ -98,48 +103,50 @@ impl State {
 mod tests {
     use super::staging_bucket;
     use crate::control::Command;
-    use crate::control::restore::{RestoreCommand, Unfinished, marker_of};
-    use crate::control::tests::fixtures::{at_level, create_bucket, remove_bucket};
+    use crate::control::restore::{RestoreCommand, UnfinishedRestore, marker_bucket_name};
+    use crate::control::tests::fixtures::{create_bucket, remove_bucket, state_at_level};
     use crate::kv::bucket::Kind;
     use crate::level::Level;
 
     #[test]
     fn only_the_current_attempt_replaces_a_register_and_raises_its_fencing_tokens() {
-        let mut state = at_level(Level::FOUR);
-        let staging = staging_bucket("r");
-        let marker = marker_of(Some(&staging));
+        let mut state = state_at_level(Level::FOUR);
+        let staging_name = staging_bucket("r");
+        let marker = marker_bucket_name(Some(&staging_name));
         create_bucket(&mut state, "r", Kind::Register);
-        create_bucket(&mut state, &staging, Kind::Register);
+        create_bucket(&mut state, &staging_name, Kind::Register);
         create_bucket(&mut state, &marker, Kind::Lww);
         state
-            .apply(Command::RaiseFences {
+            .apply(Command::RaiseFencingTokens {
                 register: "r".to_owned(),
                 floor: 1 << 50,
             })
             .unwrap();
 
-        let empty = state.unfinished_restore(&marker).unwrap();
-        let record = Unfinished {
-            closed: ["r".to_owned(), staging.clone()].into(),
-            ..empty.clone()
+        let empty_record = state.unfinished_restore(&marker).unwrap();
+        let record = UnfinishedRestore {
+            closed_buckets: ["r".to_owned(), staging_name.clone()].into(),
+            ..empty_record.clone()
         };
-        state.apply(record.clone().replacing(&empty)).unwrap();
+        state
+            .apply(record.clone().into_update_command(&empty_record))
+            .unwrap();
         assert!(state.apply(remove_bucket("r")).is_err());
 
-        let replace = |record: &Unfinished| {
+        let replace = |record: &UnfinishedRestore| {
             Command::Restore(RestoreCommand::ReplaceBucket(Box::new(record.clone())))
         };
-        let stale = Unfinished {
-            opened_from: Some("t".to_owned()),
+        let stale_record = UnfinishedRestore {
+            opened_backup_time: Some("t".to_owned()),
             ..record.clone()
         };
-        assert!(state.apply(replace(&stale)).is_err());
+        assert!(state.apply(replace(&stale_record)).is_err());
 
-        let old_floor = state.sections.fences.floors[&state.buckets["r"].id];
-        let new_id = state.buckets[&staging].id;
+        let old_floor = state.sections.fence_floors.floors[&state.buckets["r"].id];
+        let new_id = state.buckets[&staging_name].id;
         state.apply(replace(&record)).unwrap();
         assert_eq!(state.buckets["r"].id, new_id);
-        assert!(state.sections.fences.floors[&new_id] > old_floor);
+        assert!(state.sections.fence_floors.floors[&new_id] > old_floor);
         assert_eq!(
             state.buckets.len(),
             2,

@@ -1,4 +1,5 @@
-//! Records unfinished restores in the control state, and decides whether a restore may start.
+//! Records unfinished restores from backups in the control state, and decides whether a restore may
+//! start.
 //!
 //! A restore closes its buckets to reads and writes before it creates them, and opens each bucket
 //! once its values are on disk. So a closed bucket holds no acknowledged write, and the next
@@ -7,7 +8,8 @@
 //! A restore is recorded as a hidden, empty bucket (the marker), because every release can store
 //! and replicate a bucket. The record's fields are encoded in the marker's `columns` list. The
 //! first column names the attempt (`NODE/NUMBER`), and the others name the closed buckets. Once
-//! some buckets are open, a column `=TIME` identifies the backup.
+//! some buckets are open, a column `=TIME` holds the backup's creation time, which identifies the
+//! backup.
 
 use std::collections::BTreeSet;
 
@@ -27,36 +29,38 @@ const FULL_RESTORE_SUFFIX: &str = "all";
 /// character.
 const BACKUP_TIME_PREFIX: char = '=';
 
-/// One run of a restore.
+/// One attempt to run a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
     pub node: NodeId,
     pub number: u64,
 }
 
-/// A restore that runs or was interrupted.
+/// The record of a restore that is running or was interrupted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unfinished {
+pub struct UnfinishedRestore {
     /// The name of the hidden bucket that records this restore.
     pub marker: String,
     /// The latest attempt; `None` between the two commands that create the record.
     pub attempt: Option<Attempt>,
     /// The buckets that refuse reads and writes, whether they exist yet or not.
-    pub closed: BTreeSet<String>,
-    /// The backup's creation time. Set once the backup's definitions and its first buckets are in
-    /// service.
-    pub opened_from: Option<String>,
+    pub closed_buckets: BTreeSet<String>,
+    /// The backup's creation time. It is set once the backup's definitions are restored and the
+    /// first buckets are open to clients.
+    pub opened_backup_time: Option<String>,
 }
 
-/// Needs format level 4. Stored in the control journal: variants are appended, never reordered.
+/// A step of a restore. These commands need format level 4. They are stored in the Raft log, so
+/// variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreCommand {
-    /// Makes the cluster a copy. See [`super::copy`].
+    /// Marks the cluster as a restored copy, which contacts no external server. See
+    /// [`super::copy`].
     MarkCopy(RestoredCopy),
     /// Turns a restored copy into a normal cluster, which takes the place of the original.
     Promote,
     /// Completes an in-place restore, unless its record has changed. See [`super::replace`].
-    ReplaceBucket(Box<Unfinished>),
+    ReplaceBucket(Box<UnfinishedRestore>),
 }
 
 impl RestoreCommand {
@@ -71,7 +75,7 @@ impl RestoreCommand {
             Self::ReplaceBucket(restore) => {
                 format!(
                     "replaces the content of bucket {} with that of a backup",
-                    quoted(restore.replaced())
+                    quoted_list(restore.replaced_bucket())
                 )
             }
         }
@@ -83,15 +87,15 @@ impl RestoreCommand {
 pub enum Start {
     New,
     /// Continues an earlier, interrupted attempt.
-    Again(Unfinished),
-    /// The restored buckets reach the bucket limit exactly, which leaves no room for the marker
-    /// bucket.
-    Unrecorded,
+    Resume(UnfinishedRestore),
+    /// Starts without a record. The restored buckets reach the bucket limit exactly, which leaves
+    /// no room for the marker bucket.
+    WithoutMarker,
 }
 
 /// Why a restore does not start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RestoreObstacle {
+pub enum RestoreRefusal {
     #[error(
         "this cluster has buckets already: {0}; restore one bucket (`--bucket`), or all of it into a new cluster"
     )]
@@ -115,7 +119,7 @@ pub enum RestoreObstacle {
 
 /// Returns the name of the marker bucket for a restore into `bucket`, or for a full restore if
 /// `None`. The name is deterministic, so a repeated restore finds the earlier attempt's record.
-pub fn marker_of(bucket: Option<&str>) -> String {
+pub fn marker_bucket_name(bucket: Option<&str>) -> String {
     match bucket {
         None => format!("{MARKER_PREFIX}{FULL_RESTORE_SUFFIX}"),
         Some(bucket) => format!(
@@ -126,7 +130,7 @@ pub fn marker_of(bucket: Option<&str>) -> String {
 }
 
 /// Formats up to 20 names for a message, each in backticks, and counts the rest.
-pub fn quoted<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
+pub fn quoted_list<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
     let mut names = names.into_iter();
     let listed_names = names
         .by_ref()
@@ -140,9 +144,9 @@ pub fn quoted<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
     }
 }
 
-impl Unfinished {
-    fn read(marker: &str, bucket: &Bucket) -> Self {
-        let attempt = bucket.columns.first().and_then(|first_column| {
+impl UnfinishedRestore {
+    fn from_marker_bucket(marker: &str, bucket: &Bucket) -> Self {
+        let attempt = bucket.csv_columns.first().and_then(|first_column| {
             let (node, number) = first_column.split_once('/')?;
             Some(Attempt {
                 node: NodeId(node.parse().ok()?),
@@ -150,15 +154,15 @@ impl Unfinished {
             })
         });
 
-        let other_columns = || bucket.columns.iter().skip(1);
+        let other_columns = || bucket.csv_columns.iter().skip(1);
         Self {
             marker: marker.to_owned(),
             attempt,
-            closed: other_columns()
+            closed_buckets: other_columns()
                 .filter(|column| !column.starts_with(BACKUP_TIME_PREFIX))
                 .cloned()
                 .collect(),
-            opened_from: other_columns()
+            opened_backup_time: other_columns()
                 .find_map(|column| column.strip_prefix(BACKUP_TIME_PREFIX))
                 .map(str::to_owned),
         }
@@ -170,19 +174,19 @@ impl Unfinished {
             .map(|Attempt { node, number }| format!("{node}/{number}"))
             .unwrap_or_default();
         let opened_from = self
-            .opened_from
+            .opened_backup_time
             .as_ref()
             .map(|time| format!("{BACKUP_TIME_PREFIX}{time}"));
         std::iter::once(attempt)
             .chain(opened_from)
-            .chain(self.closed.iter().cloned())
+            .chain(self.closed_buckets.iter().cloned())
             .collect()
     }
 
     /// Returns the command that stores this record in place of `old`. The command fails if the
     /// stored record is no longer `old`, because a stale record would close a bucket that has been
     /// opened since.
-    pub fn replacing(self, old: &Self) -> Command {
+    pub fn into_update_command(self, old: &Self) -> Command {
         Command::UpdateRestore {
             old: Box::new(old.clone()),
             new: Box::new(self),
@@ -191,21 +195,21 @@ impl Unfinished {
 
     /// Returns the command that opens the buckets for which `stays_closed` is false. The command
     /// ends the restore if no bucket stays closed.
-    pub fn retaining(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
+    pub fn open_buckets_command(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
         let mut remaining = self.clone();
-        remaining.closed.retain(stays_closed);
+        remaining.closed_buckets.retain(stays_closed);
         // If only the bucket to be replaced would stay closed, its staging bucket was abandoned.
         // End the restore, which reopens that bucket.
         if remaining
-            .closed
+            .closed_buckets
             .iter()
-            .all(|name| Some(name) == self.replaced())
+            .all(|name| Some(name) == self.replaced_bucket())
         {
             Command::RemoveBucket {
                 name: remaining.marker,
             }
         } else {
-            remaining.replacing(self)
+            remaining.into_update_command(self)
         }
     }
 }
@@ -216,41 +220,43 @@ impl State {
         self.user_buckets().filter(|(name, _)| !is_marker(name))
     }
 
-    pub fn unfinished_restores(&self) -> impl Iterator<Item = Unfinished> {
+    pub fn unfinished_restores(&self) -> impl Iterator<Item = UnfinishedRestore> {
         let markers = self
             .buckets
             .range(MARKER_PREFIX.to_owned()..)
             .take_while(|(name, _)| is_marker(name));
-        markers.map(|(name, bucket)| Unfinished::read(name, bucket))
+        markers.map(|(name, bucket)| UnfinishedRestore::from_marker_bucket(name, bucket))
     }
 
-    pub fn unfinished_restore(&self, marker: &str) -> Option<Unfinished> {
+    pub fn unfinished_restore(&self, marker: &str) -> Option<UnfinishedRestore> {
         self.buckets
             .get(marker)
-            .map(|bucket| Unfinished::read(marker, bucket))
+            .map(|bucket| UnfinishedRestore::from_marker_bucket(marker, bucket))
     }
 
     pub fn has_closed_buckets(&self) -> bool {
         self.unfinished_restores()
-            .any(|restore| !restore.closed.is_empty())
+            .any(|restore| !restore.closed_buckets.is_empty())
     }
 
     pub(super) fn is_closed_by_restore(&self, bucket: &str) -> bool {
         self.unfinished_restores()
-            .any(|restore| restore.closed.contains(bucket))
+            .any(|restore| restore.closed_buckets.contains(bucket))
     }
 
-    /// Whether the restore of a whole backup still keeps buckets closed.
+    /// Whether a full restore still keeps buckets closed.
     pub fn is_being_restored(&self) -> bool {
-        self.unfinished_restore(&marker_of(None))
-            .is_some_and(|restore| !restore.closed.is_empty())
+        self.unfinished_restore(&marker_bucket_name(None))
+            .is_some_and(|restore| !restore.closed_buckets.is_empty())
     }
 
-    /// Whether a full restore has yet to open its first buckets, those of the app's objects and the
-    /// queues.
+    /// Whether a full restore has yet to open any bucket. It opens the queues and the buckets of
+    /// the app's objects first.
     pub fn awaits_first_buckets(&self) -> bool {
-        self.unfinished_restore(&marker_of(None))
-            .is_some_and(|restore| !restore.closed.is_empty() && restore.opened_from.is_none())
+        self.unfinished_restore(&marker_bucket_name(None))
+            .is_some_and(|restore| {
+                !restore.closed_buckets.is_empty() && restore.opened_backup_time.is_none()
+            })
     }
 
     pub(super) fn apply_to_restores(
@@ -267,8 +273,8 @@ impl State {
 
     pub(super) fn update_restore(
         &mut self,
-        old: &Unfinished,
-        new: &Unfinished,
+        old: &UnfinishedRestore,
+        new: &UnfinishedRestore,
     ) -> Result<Applied, Refused> {
         if self.unfinished_restore(&new.marker).as_ref() != Some(old) {
             return Err(Reason::Conflict.because("the restore has changed meanwhile; try again"));
@@ -284,31 +290,31 @@ impl State {
         marker: &str,
         backup_time: &str,
         targets: &BTreeSet<String>,
-    ) -> Result<Start, RestoreObstacle> {
-        if let Some(earlier) = self.unfinished_restore(marker)
-            && let Some(opened_from) = earlier.opened_from.clone()
+    ) -> Result<Start, RestoreRefusal> {
+        if let Some(earlier_record) = self.unfinished_restore(marker)
+            && let Some(opened_from) = earlier_record.opened_backup_time.clone()
         {
             return if opened_from == backup_time {
-                Ok(Start::Again(earlier))
+                Ok(Start::Resume(earlier_record))
             } else {
-                Err(RestoreObstacle::OtherBackup(opened_from))
+                Err(RestoreRefusal::OtherBackup(opened_from))
             };
         }
 
-        for other in self
+        for other_restore in self
             .unfinished_restores()
-            .filter(|other| other.marker != marker)
+            .filter(|other_restore| other_restore.marker != marker)
         {
-            if let Some(name) = other.closed.intersection(targets).next() {
-                return Err(RestoreObstacle::OtherRestore(name.clone()));
+            if let Some(name) = other_restore.closed_buckets.intersection(targets).next() {
+                return Err(RestoreRefusal::OtherRestore(name.clone()));
             }
         }
 
-        let earlier = self.unfinished_restore(marker);
+        let earlier_record = self.unfinished_restore(marker);
         let is_open = |name: &&String| {
-            earlier
+            earlier_record
                 .as_ref()
-                .is_none_or(|earlier| !earlier.closed.contains(*name))
+                .is_none_or(|earlier_record| !earlier_record.closed_buckets.contains(*name))
         };
         let open_buckets: Vec<&String> = self
             .visible_buckets()
@@ -316,18 +322,25 @@ impl State {
             .filter(is_open)
             .collect();
 
-        // Buckets that were created after an interruption do not keep the restore from finishing.
-        if marker == marker_of(None) && !open_buckets.is_empty() && !self.is_being_restored() {
-            return Err(RestoreObstacle::NotEmpty(quoted(open_buckets)));
+        // A full restore needs an empty cluster. A resumed restore is exempt, so that buckets
+        // created after the interruption do not keep it from finishing.
+        if marker == marker_bucket_name(None)
+            && !open_buckets.is_empty()
+            && !self.is_being_restored()
+        {
+            return Err(RestoreRefusal::NotEmpty(quoted_list(open_buckets)));
         }
         if let Some(name) = open_buckets
             .into_iter()
             .find(|name| targets.contains(*name))
         {
-            return Err(RestoreObstacle::Taken(name.clone()));
+            return Err(RestoreRefusal::Taken(name.clone()));
         }
 
-        let replaced_count = earlier.iter().filter_map(Unfinished::replaced).count();
+        let replaced_count = earlier_record
+            .iter()
+            .filter_map(UnfinishedRestore::replaced_bucket)
+            .count();
         let total_buckets = self
             .user_buckets()
             .map(|(name, _)| name)
@@ -336,12 +349,12 @@ impl State {
             + replaced_count
             + targets.len();
         if total_buckets > BUCKETS_MAX {
-            return Err(RestoreObstacle::TooManyBuckets);
+            return Err(RestoreRefusal::TooManyBuckets);
         }
 
-        match earlier {
-            Some(earlier) => Ok(Start::Again(earlier)),
-            None if total_buckets == BUCKETS_MAX => Ok(Start::Unrecorded),
+        match earlier_record {
+            Some(earlier_record) => Ok(Start::Resume(earlier_record)),
+            None if total_buckets == BUCKETS_MAX => Ok(Start::WithoutMarker),
             None => Ok(Start::New),
         }
     }
@@ -351,9 +364,9 @@ impl State {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{Attempt, RestoreObstacle, Start, Unfinished, marker_of};
+    use super::{Attempt, RestoreRefusal, Start, UnfinishedRestore, marker_bucket_name};
     use crate::control::State;
-    use crate::control::tests::fixtures::{at_level, create_bucket, remove_bucket};
+    use crate::control::tests::fixtures::{create_bucket, remove_bucket, state_at_level};
     use crate::kv::bucket::Kind;
     use crate::level::Level;
     use ringfort_base::id::NodeId;
@@ -366,7 +379,7 @@ mod tests {
     #[test]
     fn a_restore_takes_over_only_the_buckets_that_its_earlier_attempt_closed() {
         let mut state = State::default();
-        let marker_name = marker_of(None);
+        let marker_name = marker_bucket_name(None);
         assert_eq!(
             state.plan_restore(&marker_name, "t1", &names(&["a", "b"])),
             Ok(Start::New)
@@ -375,22 +388,22 @@ mod tests {
             node: NodeId(2),
             number: 7,
         });
-        let first_attempt = Unfinished {
+        let first_attempt = UnfinishedRestore {
             marker: marker_name.clone(),
             attempt,
-            closed: names(&["a", "b"]),
-            opened_from: None,
+            closed_buckets: names(&["a", "b"]),
+            opened_backup_time: None,
         };
         create_bucket(&mut state, &marker_name, Kind::Lww);
         state
             .apply(
                 first_attempt
                     .clone()
-                    .replacing(&state.unfinished_restore(&marker_name).unwrap()),
+                    .into_update_command(&state.unfinished_restore(&marker_name).unwrap()),
             )
             .unwrap();
         assert_eq!(
-            state.buckets["ringfort.unfinished-restore.all"].columns,
+            state.buckets["ringfort.unfinished-restore.all"].csv_columns,
             ["2/7", "a", "b"],
             "the stored form"
         );
@@ -398,70 +411,78 @@ mod tests {
         create_bucket(&mut state, "later", Kind::Lww);
         assert_eq!(state.visible_buckets().count(), 2);
         assert_eq!(
-            state.plan_restore(&marker_name, "t1", &first_attempt.closed),
-            Ok(Start::Again(first_attempt.clone()))
+            state.plan_restore(&marker_name, "t1", &first_attempt.closed_buckets),
+            Ok(Start::Resume(first_attempt.clone()))
         );
         assert_eq!(
             state.plan_restore(&marker_name, "t1", &names(&["a", "later"])),
-            Err(RestoreObstacle::Taken("later".into()))
+            Err(RestoreRefusal::Taken("later".into()))
         );
         assert_eq!(
-            state.plan_restore(&marker_of(Some("b")), "t1", &names(&["b"])),
-            Err(RestoreObstacle::OtherRestore("b".into()))
+            state.plan_restore(&marker_bucket_name(Some("b")), "t1", &names(&["b"])),
+            Err(RestoreRefusal::OtherRestore("b".into()))
         );
         assert_eq!(
-            state.plan_restore(&marker_of(Some("c")), "t1", &names(&["c"])),
+            state.plan_restore(&marker_bucket_name(Some("c")), "t1", &names(&["c"])),
             Ok(Start::New)
         );
 
         state.apply(remove_bucket(&marker_name)).unwrap();
         assert!(
             state
-                .apply(first_attempt.clone().replacing(&first_attempt))
+                .apply(first_attempt.clone().into_update_command(&first_attempt))
                 .is_err(),
             "a late attempt cannot close the buckets again"
         );
         assert_eq!(
-            state.plan_restore(&marker_name, "t1", &first_attempt.closed),
-            Err(RestoreObstacle::NotEmpty("`a`, `later`".into()))
+            state.plan_restore(&marker_name, "t1", &first_attempt.closed_buckets),
+            Err(RestoreRefusal::NotEmpty("`a`, `later`".into()))
         );
     }
 
     #[test]
     fn an_opened_bucket_is_never_closed_again_and_the_rest_needs_the_same_backup() {
-        let mut state = at_level(Level::OLDEST);
-        let marker_name = marker_of(None);
+        let mut state = state_at_level(Level::OLDEST);
+        let marker_name = marker_bucket_name(None);
         create_bucket(&mut state, &marker_name, Kind::Lww);
-        let empty = state.unfinished_restore(&marker_name).unwrap();
-        let closed = Unfinished {
-            closed: names(&["a", "b", "c"]),
-            ..empty.clone()
+        let empty_record = state.unfinished_restore(&marker_name).unwrap();
+        let all_closed = UnfinishedRestore {
+            closed_buckets: names(&["a", "b", "c"]),
+            ..empty_record.clone()
         };
-        state.apply(closed.clone().replacing(&empty)).unwrap();
+        state
+            .apply(all_closed.clone().into_update_command(&empty_record))
+            .unwrap();
         assert!(state.is_app_held());
 
-        let opened = Unfinished {
-            closed: names(&["b", "c"]),
-            opened_from: Some("t1".into()),
-            ..empty
+        let partly_open = UnfinishedRestore {
+            closed_buckets: names(&["b", "c"]),
+            opened_backup_time: Some("t1".into()),
+            ..empty_record
         };
-        state.apply(opened.clone().replacing(&closed)).unwrap();
+        state
+            .apply(partly_open.clone().into_update_command(&all_closed))
+            .unwrap();
         assert_eq!(
-            state.buckets[&marker_name].columns,
+            state.buckets[&marker_name].csv_columns,
             ["", "=t1", "b", "c"],
             "the stored form"
         );
         assert!(!state.is_app_held());
         assert!(state.is_being_restored());
 
-        assert!(state.apply(closed.retaining(|name| name != "c")).is_err());
-        assert_eq!(
-            state.plan_restore(&marker_name, "t1", &closed.closed),
-            Ok(Start::Again(opened))
+        assert!(
+            state
+                .apply(all_closed.open_buckets_command(|name| name != "c"))
+                .is_err()
         );
         assert_eq!(
-            state.plan_restore(&marker_name, "t2", &closed.closed),
-            Err(RestoreObstacle::OtherBackup("t1".into()))
+            state.plan_restore(&marker_name, "t1", &all_closed.closed_buckets),
+            Ok(Start::Resume(partly_open))
+        );
+        assert_eq!(
+            state.plan_restore(&marker_name, "t2", &all_closed.closed_buckets),
+            Err(RestoreRefusal::OtherBackup("t1".into()))
         );
     }
 
@@ -469,13 +490,13 @@ mod tests {
     fn a_backup_with_the_maximum_number_of_buckets_can_be_restored() {
         let plan = |count| {
             State::default().plan_restore(
-                &marker_of(None),
+                &marker_bucket_name(None),
                 "t1",
                 &(0..count).map(|n| format!("b{n}")).collect(),
             )
         };
         assert_eq!(plan(BUCKETS_MAX - 1), Ok(Start::New));
-        assert_eq!(plan(BUCKETS_MAX), Ok(Start::Unrecorded));
-        assert_eq!(plan(BUCKETS_MAX + 1), Err(RestoreObstacle::TooManyBuckets));
+        assert_eq!(plan(BUCKETS_MAX), Ok(Start::WithoutMarker));
+        assert_eq!(plan(BUCKETS_MAX + 1), Err(RestoreRefusal::TooManyBuckets));
     }
 }

@@ -1,5 +1,6 @@
-//! Applies the commands that change a bucket's schema: which fields of its values are strong
-//! (linearizable rather than merged), and which have an index.
+//! Applies the commands that change a bucket's schema: which JSON fields of its values have an
+//! index, and which are "strong". A `map` bucket merges concurrent writes field by field, but its
+//! strong fields are linearizable instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,25 +24,26 @@ use crate::site;
 pub const STRONG_FIELDS_MAX: usize = 16;
 /// The longest name of a strong field or an index.
 const NAME_CHARS_MAX: usize = 64;
-pub const NO_TTL: &str = "a bucket with strong fields has no ttl, because the machines' clocks would disagree on when they end";
+pub const STRONG_FIELDS_NO_TTL_MESSAGE: &str = "a bucket with strong fields has no ttl, because the machines' clocks would disagree on when they end";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Schema {
-    pub strong: BTreeSet<String>,
+    pub strong_fields: BTreeSet<String>,
     pub indexes: BTreeMap<String, index::Definition>,
 }
 
 /// The schemas of the buckets that have a strong field or an index.
 pub type Schemas = BTreeMap<BucketId, Schema>;
 
-/// Stored in the control journal: variants are appended, never reordered.
+/// A change of a bucket's schema. Commands are stored in the Raft log, so variants are appended,
+/// never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SchemaCommand {
-    /// Like `PutBucket`, with strong fields that can never change.
+    /// Creates or changes a `map` bucket. Its set of strong fields is fixed at creation.
     PutMap {
         name: String,
         definition: Definition,
-        strong: BTreeSet<String>,
+        strong_fields: BTreeSet<String>,
     },
     PutIndex {
         bucket: String,
@@ -52,11 +54,12 @@ pub enum SchemaCommand {
         bucket: String,
         name: String,
     },
-    /// Like `PutMap` for any kind, with [`PartitionBy::Prefix`].
+    /// Like `PutMap`, but for a bucket that is partitioned by key prefix ([`PartitionBy::Prefix`]),
+    /// and that may be of a kind other than `map`.
     PutByPrefix {
         name: String,
         definition: Definition,
-        strong: BTreeSet<String>,
+        strong_fields: BTreeSet<String>,
     },
 }
 
@@ -66,33 +69,33 @@ impl SchemaCommand {
             Self::PutMap {
                 name,
                 definition,
-                strong,
+                strong_fields,
             } => {
                 let bucket = describe_bucket(name, definition);
-                format!("{bucket}, strong fields {}", quoted_or_none(strong))
+                format!("{bucket}, strong fields {}", quoted_or_none(strong_fields))
             }
             Self::PutByPrefix {
                 name,
                 definition,
-                strong,
+                strong_fields,
             } => {
                 let bucket = describe_bucket(name, definition);
-                let strong = if strong.is_empty() {
+                let strong_fields = if strong_fields.is_empty() {
                     String::new()
                 } else {
-                    format!(", strong fields {}", quoted_or_none(strong))
+                    format!(", strong fields {}", quoted_or_none(strong_fields))
                 };
-                format!("{bucket}{strong}, partitioned by prefix")
+                format!("{bucket}{strong_fields}, partitioned by prefix")
             }
             Self::PutIndex {
                 bucket,
                 name,
                 index,
             } => {
-                let of_type = index.of_type.name();
+                let type_name = index.of_type.name();
                 let field = index.field.escape_debug();
                 format!(
-                    "sets index `{name}` of bucket `{bucket}`: {of_type} at {}",
+                    "sets index `{name}` of bucket `{bucket}`: {type_name} at {}",
                     crate::privacy::mark_private(&field.to_string())
                 )
             }
@@ -107,12 +110,12 @@ fn quoted_or_none(names: &BTreeSet<String>) -> String {
     if names.is_empty() {
         "none".to_owned()
     } else {
-        super::restore::quoted(names)
+        super::restore::quoted_list(names)
     }
 }
 
 /// The name of the internal bucket that stores the strong fields of `map`.
-fn strong_bucket(map: BucketId) -> String {
+fn strong_bucket_name(map: BucketId) -> String {
     format!("~strong.{}", map.0)
 }
 
@@ -128,7 +131,7 @@ fn strong_bucket_definition(map: &Definition) -> Definition {
 }
 
 /// Returns why a bucket cannot have these strong fields, or `None` if it can.
-pub fn why_not_strong(definition: &Definition, strong: &BTreeSet<String>) -> Option<String> {
+pub fn strong_fields_error(definition: &Definition, strong: &BTreeSet<String>) -> Option<String> {
     if strong.is_empty() {
         None
     } else if definition.kind != Kind::Map {
@@ -139,12 +142,14 @@ pub fn why_not_strong(definition: &Definition, strong: &BTreeSet<String>) -> Opt
              {NAME_CHARS_MAX} characters A-Z a-z 0-9 _ . -"
         ))
     } else {
-        definition.ttl_ms.map(|_| NO_TTL.to_owned())
+        definition
+            .ttl_ms
+            .map(|_| STRONG_FIELDS_NO_TTL_MESSAGE.to_owned())
     }
 }
 
 fn check_strong_fields(definition: &Definition, strong: &BTreeSet<String>) -> Result<(), Refused> {
-    match why_not_strong(definition, strong) {
+    match strong_fields_error(definition, strong) {
         Some(why) => Err(Reason::Invalid.because(why)),
         None => Ok(()),
     }
@@ -153,7 +158,7 @@ fn check_strong_fields(definition: &Definition, strong: &BTreeSet<String>) -> Re
 impl State {
     pub fn schema(&self, bucket: BucketId) -> &Schema {
         static EMPTY_SCHEMA: Schema = Schema {
-            strong: BTreeSet::new(),
+            strong_fields: BTreeSet::new(),
             indexes: BTreeMap::new(),
         };
         self.sections.schemas.get(&bucket).unwrap_or(&EMPTY_SCHEMA)
@@ -161,12 +166,12 @@ impl State {
 
     /// The strong fields of a bucket, with the bucket that holds them.
     pub fn strong_fields(&self, bucket: BucketId) -> Option<(&BTreeSet<String>, &Bucket)> {
-        let names = &self.schema(bucket).strong;
+        let names = &self.schema(bucket).strong_fields;
         if names.is_empty() {
             return None;
         }
 
-        Some((names, self.buckets.get(&strong_bucket(bucket))?))
+        Some((names, self.buckets.get(&strong_bucket_name(bucket))?))
     }
 
     /// Returns why the records of this map cannot have a TTL, or `None` if they can.
@@ -176,12 +181,17 @@ impl State {
                 .get(name)
                 .is_some_and(|bucket| bucket.id == map)
         };
-        let is_linked = self.sections.site.without_ttl.iter().any(is_this_map);
+        let is_shared_with_second_site = self
+            .sections
+            .site
+            .buckets_without_ttl
+            .iter()
+            .any(is_this_map);
 
         if self.strong_fields(map).is_some() {
-            Some(NO_TTL)
-        } else if is_linked {
-            Some(site::NO_TTL)
+            Some(STRONG_FIELDS_NO_TTL_MESSAGE)
+        } else if is_shared_with_second_site {
+            Some(site::NO_TTL_REASON)
         } else {
             None
         }
@@ -208,18 +218,18 @@ impl State {
             SchemaCommand::PutMap {
                 name,
                 definition,
-                strong,
-            } => self.put_map(name, definition, strong, PartitionBy::Key),
+                strong_fields,
+            } => self.put_map(name, definition, strong_fields, PartitionBy::Key),
             SchemaCommand::PutByPrefix {
                 name,
                 definition,
-                strong,
+                strong_fields,
             } => {
                 if let Some(why) = PartitionBy::Prefix.unsupported_reason(definition.kind) {
                     return Err(Reason::Invalid.because(why));
                 }
                 self.check_partition_by(&name, PartitionBy::Prefix)?;
-                self.put_map(name, definition, strong, PartitionBy::Prefix)
+                self.put_map(name, definition, strong_fields, PartitionBy::Prefix)
             }
             SchemaCommand::PutIndex {
                 bucket,
@@ -269,7 +279,7 @@ impl State {
             .get(&name)
             .filter(|bucket| bucket.definition.kind == definition.kind);
         if let Some(existing) = existing_bucket
-            .map(|bucket| &self.schema(bucket.id).strong)
+            .map(|bucket| &self.schema(bucket.id).strong_fields)
             .filter(|existing| **existing != strong)
         {
             let why = format!(
@@ -279,30 +289,31 @@ impl State {
             return Err(Reason::Conflict.because(why));
         }
 
-        let id = partition_by.id(self.next_bucket);
+        let id = partition_by.bucket_id(self.next_bucket_id);
         let applied = self.put_partitioned_bucket(name, definition.clone(), partition_by)?;
-        if applied == Applied::Made && !strong.is_empty() {
+        if applied == Applied::Created && !strong.is_empty() {
             self.add_strong_fields(id, &definition, strong);
         }
         Ok(applied)
     }
 
-    /// Gives a map that was just created its strong fields, and the bucket that stores them.
+    /// Records the strong fields of a newly created map, and adds the internal bucket that stores
+    /// their values.
     pub(super) fn add_strong_fields(
         &mut self,
         map: BucketId,
         definition: &Definition,
-        strong: BTreeSet<String>,
+        strong_fields: BTreeSet<String>,
     ) {
         self.add_partitioned_bucket(
-            strong_bucket(map),
+            strong_bucket_name(map),
             strong_bucket_definition(definition),
             PartitionBy::of(map),
         );
         self.sections.schemas.insert(
             map,
             Schema {
-                strong,
+                strong_fields,
                 ..Schema::default()
             },
         );
@@ -310,7 +321,7 @@ impl State {
 
     /// Returns a copy of the internal bucket of a map's strong fields, updated to match the map's
     /// new `definition`. May start a transition in `layout`, but does not store the copy.
-    pub(super) fn strong_bucket_for(
+    pub(super) fn redefined_strong_fields_bucket(
         &self,
         map: BucketId,
         definition: &Definition,
@@ -322,7 +333,7 @@ impl State {
 
         check_strong_fields(definition, names)?;
         self.redefined_internal_bucket(
-            strong_bucket(map),
+            strong_bucket_name(map),
             strong_bucket_definition(definition),
             layout,
         )
@@ -331,7 +342,7 @@ impl State {
     pub(super) fn remove_schema(&mut self, bucket: BucketId) {
         if self.sections.schemas.contains_key(&bucket) {
             self.sections.schemas.remove(&bucket);
-            self.buckets.remove(&strong_bucket(bucket));
+            self.buckets.remove(&strong_bucket_name(bucket));
         }
     }
 
@@ -342,7 +353,7 @@ impl State {
         index: &index::Definition,
     ) -> Result<Applied, Refused> {
         let Bucket { id, definition, .. } = self.user_bucket(bucket)?;
-        self.check_no_files(bucket)?;
+        self.check_not_file_bucket(bucket)?;
         let schema = self.schema(*id);
         let id = *id;
 
@@ -353,8 +364,8 @@ impl State {
             )));
         }
 
-        let path =
-            pointer::of_field(&index.field).map_err(|why| invalid(format!("field: {why}")))?;
+        let path = pointer::parse_field_path(&index.field)
+            .map_err(|why| invalid(format!("field: {why}")))?;
         if index.field.is_empty() || index.field.len() > NAME_BYTES_MAX || path.len() > DEPTH_MAX {
             return Err(invalid(format!(
                 "field: give a JSON pointer such as `/country`, of at most {NAME_BYTES_MAX} bytes and {DEPTH_MAX} levels"
@@ -364,7 +375,7 @@ impl State {
         if definition.kind == Kind::Register
             || path
                 .first()
-                .is_some_and(|first| schema.strong.contains(first))
+                .is_some_and(|first| schema.strong_fields.contains(first))
         {
             return Err(invalid(
                 "a register or a strong field has no index; a bucket of kind `strong` can have one"
@@ -378,12 +389,12 @@ impl State {
         }
 
         let index = index::Definition {
-            field: pointer::join(&path),
+            field: pointer::format_path(&path),
             of_type: index.of_type,
         };
         let indexes = &mut self.sections.schemas.entry(id).or_default().indexes;
         match indexes.insert(name, index.clone()) {
-            None => Ok(Applied::Made),
+            None => Ok(Applied::Created),
             Some(old) if old == index => Ok(Applied::Unchanged),
             Some(_) => Ok(Applied::Changed),
         }
@@ -400,9 +411,9 @@ fn is_valid_name(name: &str) -> bool {
 
 /// Derives a valid index name from a field's JSON pointer.
 pub fn index_name_for(field: &str) -> String {
-    let sanitize_char = |letter: char| {
-        if letter.is_ascii_alphanumeric() || "_-".contains(letter) {
-            letter
+    let sanitize_char = |character: char| {
+        if character.is_ascii_alphanumeric() || "_-".contains(character) {
+            character
         } else {
             '_'
         }

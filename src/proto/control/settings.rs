@@ -26,11 +26,11 @@ pub const S3_SECRET: &str = "backup_s3_secret";
 pub type Settings = BTreeMap<String, Secret>;
 
 /// The new value of each key; `None` removes it.
-pub type Changes = BTreeMap<String, Option<Secret>>;
+pub type SettingChanges = BTreeMap<String, Option<Secret>>;
 
 /// Whether these changes switch the mail relay without setting a new password. The stored password
 /// is then dropped, so that it is never sent to the new relay.
-pub fn drops_password(settings: &Settings, changes: &Changes) -> bool {
+pub fn drops_mail_password(settings: &Settings, changes: &SettingChanges) -> bool {
     let changes_relay = changes
         .get(MAIL_SERVER)
         .zip(settings.get(MAIL_SERVER))
@@ -39,10 +39,11 @@ pub fn drops_password(settings: &Settings, changes: &Changes) -> bool {
 }
 
 impl State {
-    pub(super) fn change_settings(&mut self, changes: Changes) -> Result<Applied, Refused> {
+    pub(super) fn change_settings(&mut self, changes: SettingChanges) -> Result<Applied, Refused> {
         let mut new_settings = Settings::clone(&self.sections.settings);
-        // Otherwise an admin could read the password by naming a relay of their own.
-        if drops_password(&new_settings, &changes) {
+        // Drop the mail password when the relay changes. Otherwise an admin could obtain the
+        // password by switching to a relay that they control.
+        if drops_mail_password(&new_settings, &changes) {
             new_settings.remove(MAIL_PASSWORD);
         }
 
@@ -66,6 +67,8 @@ impl State {
             return Ok(Applied::Unchanged);
         }
 
+        // An OIDC user's scopes are refreshed only at sign-in, so sign all OIDC users out if the
+        // change may take rights from them.
         if self.level() >= Level::FOUR
             && sign_on::withdraws_rights(&self.sections.settings, &new_settings)
         {
@@ -84,21 +87,26 @@ mod tests {
     use super::{MAIL_PASSWORD, MAIL_SERVER, VALUE_BYTES_MAX};
     use crate::access::scope::Scope;
     use crate::applied::Applied;
-    use crate::control::tests::fixtures::{assert_stored_end, at_level, data_token, user};
+    use crate::control::tests::fixtures::{
+        assert_stored_bytes_end_with, data_token, state_at_level, user,
+    };
     use crate::control::{Command, State};
     use crate::level::Level;
     use crate::refusal::Refused;
     use crate::secret::Secret;
     use ringfort_base::codec;
 
-    fn set(state: &mut State, changes: &[(&str, Option<&str>)]) -> Result<Applied, Refused> {
+    fn change_settings(
+        state: &mut State,
+        changes: &[(&str, Option<&str>)],
+    ) -> Result<Applied, Refused> {
         let changes = changes.iter().map(|(key, value)| {
             (
                 (*key).to_owned(),
                 value.map(|text| Secret::new(text.to_owned())),
             )
         });
-        state.apply(Command::Set(changes.collect()))
+        state.apply(Command::ChangeSettings(changes.collect()))
     }
 
     #[test]
@@ -117,20 +125,26 @@ mod tests {
             (&[(MAIL_SERVER, Some("smtp://b"))], false),
             (&[(MAIL_SERVER, None)], false),
         ] {
-            let mut state = at_level(Level::OLDEST);
-            set(&mut state, &[(MAIL_PASSWORD, Some("old"))]).unwrap();
-            set(&mut state, &[(MAIL_SERVER, Some("smtp://a"))]).unwrap();
-            set(&mut state, change).unwrap();
+            let mut state = state_at_level(Level::OLDEST);
+            change_settings(&mut state, &[(MAIL_PASSWORD, Some("old"))]).unwrap();
+            change_settings(&mut state, &[(MAIL_SERVER, Some("smtp://a"))]).unwrap();
+            change_settings(&mut state, change).unwrap();
             assert_eq!(has_password(&state), keeps_password, "{change:?}");
         }
     }
 
     #[test]
     fn a_refused_change_keeps_all_values() {
-        let mut state = at_level(Level::OLDEST);
-        let long = "x".repeat(VALUE_BYTES_MAX + 1);
-        assert!(set(&mut state, &[("a", Some("1")), ("b", Some(&long))]).is_err());
-        assert_eq!(state, at_level(Level::OLDEST));
+        let mut state = state_at_level(Level::OLDEST);
+        let oversized_value = "x".repeat(VALUE_BYTES_MAX + 1);
+        assert!(
+            change_settings(
+                &mut state,
+                &[("a", Some("1")), ("b", Some(&oversized_value))]
+            )
+            .is_err()
+        );
+        assert_eq!(state, state_at_level(Level::OLDEST));
     }
 
     #[test]
@@ -139,8 +153,8 @@ mod tests {
         use crate::control::Session;
         use crate::control::maker::IssuingAdmin;
 
-        let mut state = at_level(Level::FOUR);
-        set(&mut state, &[("oidc_scopes", Some("it=admin"))]).unwrap();
+        let mut state = state_at_level(Level::FOUR);
+        change_settings(&mut state, &[("oidc_scopes", Some("it=admin"))]).unwrap();
         for (key, name, hash) in [(1, "local", "!"), (2, "provided", "!oidc:subject")] {
             let admin = user(&[Scope::Admin], hash);
             state.users.insert(name.to_owned(), admin);
@@ -148,21 +162,21 @@ mod tests {
                 [key; 32],
                 Session {
                     user: name.to_owned(),
-                    made_ms: 0,
+                    created_ms: 0,
                     expires_ms: 9,
                 },
             );
         }
 
-        set(&mut state, &[("oidc_scopes", Some("it=admin,depot=app"))]).unwrap();
+        change_settings(&mut state, &[("oidc_scopes", Some("it=admin,depot=app"))]).unwrap();
         assert_eq!(state.sessions.len(), 2);
-        let maker =
+        let issuer_named =
             |state: &State, name| IssuingAdmin::current(state, Via::Session, name, 0).unwrap();
-        let makers = ["local", "provided"].map(|name| maker(&state, name));
+        let issuers = ["local", "provided"].map(|name| issuer_named(&state, name));
 
-        set(&mut state, &[("oidc_scopes", Some("depot=app"))]).unwrap();
+        change_settings(&mut state, &[("oidc_scopes", Some("depot=app"))]).unwrap();
         assert_eq!(
-            makers.map(|maker| maker.still_authorizes(&state, 0)),
+            issuers.map(|issuer| issuer.still_authorizes(&state, 0)),
             [true, false]
         );
         assert_eq!(
@@ -172,15 +186,16 @@ mod tests {
     }
 
     #[test]
-    fn golden_bytes_of_settings_and_removed_tokens() {
-        let mut state = at_level(Level::OLDEST);
-        set(&mut state, &[("a", Some("1"))]).unwrap();
+    fn settings_and_removed_tokens_match_golden_bytes() {
+        let mut state = state_at_level(Level::OLDEST);
+        change_settings(&mut state, &[("a", Some("1"))]).unwrap();
         state.apply(Command::AddToken(data_token())).unwrap();
         state.apply(Command::RemoveToken { id: 0 }).unwrap();
-        assert_eq!(state.removed_token(&[7; 32]), Some("t"));
+        assert_eq!(state.removed_token_name(&[7; 32]), Some("t"));
         let sections = format!("090501016101310a2301{}0174", "07".repeat(32));
-        assert_stored_end(&state, &sections);
-        let command = Command::Set([("a".to_owned(), Some(Secret::new("1".to_owned())))].into());
+        assert_stored_bytes_end_with(&state, &sections);
+        let command =
+            Command::ChangeSettings([("a".to_owned(), Some(Secret::new("1".to_owned())))].into());
         assert_eq!(
             codec::hex(&postcard::to_vec(&command).unwrap()),
             "1e010161010131"

@@ -1,5 +1,6 @@
-//! Maps an OpenID Connect (OIDC) identity to a local user: its groups to scopes, and its claims to
-//! a user name.
+//! Maps an OpenID Connect (OIDC) identity to a local user: its claims to a user name, and its
+//! groups to Ringfort's access scopes (not OAuth scopes). A grant, written `GROUP=SCOPE` in the
+//! settings, gives a scope to the members of a group.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +14,8 @@ use crate::secret::Secret;
 use ringfort_base::limits::NAME_BYTES_MAX;
 use ringfort_base::{checksum, codec};
 
-/// The prefix of the identity hash that an OIDC user has in place of a password hash. No password
-/// matches such a hash.
+/// An OIDC user has an identity hash in place of a password hash, and that hash has this prefix. No
+/// password matches such a hash.
 const OIDC_HASH_PREFIX: &str = "!oidc:";
 /// How many hex digits of the identity hash are appended to a user name that is already taken.
 const SUFFIX_DIGITS: usize = 8;
@@ -41,7 +42,7 @@ pub struct InvalidGrant {
 
 /// Parses `GROUP=SCOPE,GROUP=SCOPE`.
 pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, InvalidGrant> {
-    let grant = |item: &str| {
+    let parse_grant = |item: &str| {
         let (group, scope) = item
             .rsplit_once('=')
             .filter(|(group, _)| !group.trim().is_empty() && !contains_another_grant(group))?;
@@ -53,7 +54,7 @@ pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, InvalidGrant> {
     text.split(',')
         .map(str::trim)
         .filter(|item| !item.is_empty())
-        .map(|item| grant(item).ok_or_else(|| invalid(item)))
+        .map(|item| parse_grant(item).ok_or_else(|| invalid(item)))
         .collect()
 }
 
@@ -86,7 +87,7 @@ pub fn oidc_settings_snapshot(state: &State, user: &User) -> String {
     Vec::from_iter(PROVIDER_SETTINGS.iter().chain(&["oidc_scopes"]).map(value)).join("\n")
 }
 
-pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scope> {
+pub fn granted_scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scope> {
     let is_granted = |scope: &Scope| {
         grants
             .iter()
@@ -95,9 +96,9 @@ pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scop
     Scope::ALL.into_iter().filter(is_granted).collect()
 }
 
-/// Returns the groups that the app gets to see: those of `groups` that a grant names. The others
-/// are not stored, because a person may have hundreds. Empty unless some grant gives access to the
-/// app's pages.
+/// Returns the groups that the deployed app may see: those in `groups` that appear in a grant. The
+/// others are not stored, because a person may have hundreds. Empty unless some grant gives access
+/// to the app's pages.
 pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> BTreeSet<String> {
     let uses_pages = grants.iter().any(|(_, scope)| scope.is_for_pages());
     grants
@@ -117,8 +118,8 @@ pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
             .try_fold(claims, |inner, name| inner.get(name))
     })?;
 
-    // Zitadel maps each role to the organisations that grant it. A key with a value such as `false`
-    // grants nothing.
+    // The provider Zitadel sends an object that maps each role to the organisations that grant it.
+    // A key with a value such as `false` grants nothing.
     if let Some(roles) = claim_value.as_object() {
         return roles
             .iter()
@@ -135,7 +136,7 @@ pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NoGroups {
+pub enum GroupsClaimError {
     #[error("the provider names no groups of yours")]
     Missing,
     #[error(
@@ -148,15 +149,18 @@ pub enum NoGroups {
 
 /// Reads the groups from the first claim set that has them. `claim_sets` holds the claims of the ID
 /// token, and perhaps those of the user info endpoint.
-pub fn groups_from_claims(claim_sets: &[Value], claim: &str) -> Result<BTreeSet<String>, NoGroups> {
+pub fn groups_from_claims(
+    claim_sets: &[Value],
+    claim: &str,
+) -> Result<BTreeSet<String>, GroupsClaimError> {
     let mut verified_flags = claim_sets
         .iter()
         .filter_map(|claims| claims.get(format!("{claim}_verified")));
     if verified_flags.any(|flag| flag != true && flag != "true") {
-        return Err(NoGroups::Unverified);
+        return Err(GroupsClaimError::Unverified);
     }
 
-    // Entra ID sends a link to its own API in place of more than 200 groups.
+    // If a person has more than 200 groups, Microsoft Entra ID sends a link to its own API instead.
     let has_groups_link = claim_sets.iter().any(|claims| {
         claims
             .get("_claim_names")
@@ -166,13 +170,14 @@ pub fn groups_from_claims(claim_sets: &[Value], claim: &str) -> Result<BTreeSet<
         .iter()
         .find_map(|claims| groups(claims, claim))
         .ok_or(if has_groups_link {
-            NoGroups::TooMany
+            GroupsClaimError::TooMany
         } else {
-            NoGroups::Missing
+            GroupsClaimError::Missing
         })
 }
 
-/// The claims that may hold a user's name, in order of preference. AD FS has only the last two.
+/// The claims that may hold a user's name, in order of preference. Microsoft AD FS sends only the
+/// last two.
 const NAME_CLAIMS: [&str; 4] = ["preferred_username", "email", "upn", "unique_name"];
 
 pub fn name_from_claims(claim_sets: &[Value]) -> Option<&str> {
@@ -184,7 +189,7 @@ pub fn name_from_claims(claim_sets: &[Value]) -> Option<&str> {
 }
 
 /// Whether many providers let people change this claim themselves.
-pub fn is_editable(claim: &str) -> bool {
+pub fn is_user_editable_claim(claim: &str) -> bool {
     [
         "email",
         "family_name",
@@ -212,8 +217,8 @@ pub fn identity_hash(issuer: &str, subject: &str) -> String {
 }
 
 impl User {
-    /// Returns the id by which the app knows this user. The id survives a restore, and a later user
-    /// of the same name gets a different id.
+    /// Returns the id by which the deployed app identifies this user. The id survives a restore,
+    /// and a later user of the same name gets a different id.
     pub fn id(&self, name: &str) -> String {
         let hash = if self.is_oidc_user() {
             checksum::sha256(&[self.password_hash.as_bytes()])
@@ -268,7 +273,7 @@ pub fn user_name(state: &State, oidc_hash: &str, preferred_name: &str) -> Option
             && !state
                 .users
                 .keys()
-                .any(|taken| taken.eq_ignore_ascii_case(name))
+                .any(|existing_name| existing_name.eq_ignore_ascii_case(name))
     };
     [name, suffixed_name].into_iter().find(is_free)
 }
@@ -281,7 +286,7 @@ mod tests {
 
     #[test]
     fn a_refusal_distinguishes_an_unverified_address_and_too_many_groups_from_none() {
-        for (claims, claim, why) in [
+        for (claims, claim, expected_error) in [
             (
                 json!({ "email": "a", "email_verified": "true" }),
                 "email",
@@ -290,20 +295,20 @@ mod tests {
             (
                 json!({ "email": "a", "email_verified": false }),
                 "email",
-                Some(NoGroups::Unverified),
+                Some(GroupsClaimError::Unverified),
             ),
             (
                 json!({ "_claim_names": { "groups": "src1" } }),
                 "groups",
-                Some(NoGroups::TooMany),
+                Some(GroupsClaimError::TooMany),
             ),
             (
                 json!({ "roles": { "admin": false } }),
                 "roles",
-                Some(NoGroups::Missing),
+                Some(GroupsClaimError::Missing),
             ),
         ] {
-            assert_eq!(groups_from_claims(&[claims], claim).err(), why);
+            assert_eq!(groups_from_claims(&[claims], claim).err(), expected_error);
         }
     }
 
@@ -311,7 +316,7 @@ mod tests {
     fn grants_map_groups_to_scopes() {
         let grants = parse_grants("Help Desk = support, /ops=operate,/ops=data,").unwrap();
         let scopes_for_claim =
-            |claims, claim| groups(&claims, claim).map(|groups| scopes(&grants, &groups));
+            |claims, claim| groups(&claims, claim).map(|groups| granted_scopes(&grants, &groups));
         assert_eq!(
             scopes_for_claim(json!({ "a": { "b": ["/ops", "x"] } }), "a.b"),
             Some(vec![Scope::Data, Scope::Operate])
@@ -378,10 +383,10 @@ mod tests {
             "first"
         );
         assert_eq!(user_name(&state, &new_hash, "<ü>").unwrap(), "___");
-        for taken in ["Admin", "first", "", ".."] {
+        for unusable_name in ["Admin", "first", "", ".."] {
             assert_eq!(
-                user_name(&state, &new_hash, taken).unwrap(),
-                format!("{taken}-{}", &new_hash[6..14])
+                user_name(&state, &new_hash, unusable_name).unwrap(),
+                format!("{unusable_name}-{}", &new_hash[6..14])
             );
         }
     }

@@ -1,17 +1,18 @@
-//! Applies the commands of sinks, which deliver a bucket's changes to another system. A bucket has
-//! a change log exactly as long as it has a sink.
+//! Applies the commands of sinks, which deliver a bucket's changes to another system. A sink has
+//! one feed (a subscription with its own id) for each of its buckets. A bucket's changes wait in
+//! its change log, an internal bucket that exists exactly as long as the bucket has a sink.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Bucket, State};
 use crate::applied::Applied;
-use crate::change_log::backlog::Log;
+use crate::change_log::backlog::LogDefinition;
 use crate::change_log::entry::Sinks;
 use crate::change_log::sink::{
-    BUCKETS_MAX, Definition, Feed, SINKS_MAX, SITE, Sink, SinkCommand, log_bucket,
+    BUCKETS_MAX, Definition, Feed, SINKS_MAX, SITE_SINK_NAME, Sink, SinkCommand, log_bucket_name,
 };
 use crate::control::migrate::Rule;
-use crate::kv::bucket::{self, Kind, LOG_BIT};
+use crate::kv::bucket::{self, CHANGE_LOG_BIT, Kind};
 use crate::kv::key;
 use crate::refusal::{Reason, Refused, invalid_field};
 use crate::secret::Secret;
@@ -29,31 +30,31 @@ impl State {
     }
 
     /// The id of the internal bucket that stores the change log of `bucket`.
-    pub fn log_id(&self, bucket: &str) -> Option<BucketId> {
-        let log = log_bucket(self.buckets.get(bucket)?.id);
+    pub fn change_log_id(&self, bucket: &str) -> Option<BucketId> {
+        let log = log_bucket_name(self.buckets.get(bucket)?.id);
         Some(self.buckets.get(&log)?.id)
     }
 
     /// All change logs, by the id of the bucket whose changes they hold.
-    pub fn logs(&self) -> BTreeMap<BucketId, Log> {
+    pub fn change_logs(&self) -> BTreeMap<BucketId, LogDefinition> {
         let mut feeds_by_bucket: BTreeMap<&String, (BTreeSet<SinkId>, u64)> = BTreeMap::new();
         for sink in self.sections.sinks.by_name.values() {
             for (bucket, feed) in &sink.feeds {
-                let (feeds, keep_ms) = feeds_by_bucket.entry(bucket).or_default();
+                let (feeds, retention_ms) = feeds_by_bucket.entry(bucket).or_default();
                 feeds.insert(feed.id);
-                *keep_ms = sink.definition.keep_ms.max(*keep_ms);
+                *retention_ms = sink.definition.keep_ms.max(*retention_ms);
             }
         }
 
-        let build_log = |(bucket, (feeds, keep_ms)): (&String, _)| {
-            let sinks = Sinks::new(SinkId(self.sections.sinks.last_id), feeds);
+        let build_log = |(bucket, (feeds, retention_ms)): (&String, _)| {
+            let sinks = Sinks::new(SinkId(self.sections.sinks.last_feed_id), feeds);
             Some((
                 self.buckets.get(bucket)?.id,
-                Log {
+                LogDefinition {
                     source_bucket: bucket.clone(),
-                    id: self.log_id(bucket)?,
+                    id: self.change_log_id(bucket)?,
                     sinks,
-                    keep_ms,
+                    retention_ms,
                 },
             ))
         };
@@ -75,7 +76,7 @@ impl State {
                 }
                 self.put_sink(name, &buckets, definition, secret, paused)
             }
-            SinkCommand::PutAuthorized {
+            SinkCommand::PutWithAuthorization {
                 name,
                 buckets,
                 definition,
@@ -114,12 +115,16 @@ impl State {
 
                 Ok(self.store_sink(name, Sink { paused, ..sink }))
             }
-            SinkCommand::Copy { name } => {
+            SinkCommand::StartFullCopy { name } => {
                 let mut sink = self.sink(&name)?.clone();
-                sink.feeds.values_mut().for_each(start_copy);
+                sink.feeds.values_mut().for_each(start_full_copy);
                 Ok(self.store_sink(name, sink))
             }
-            SinkCommand::Copied { feed, copies, to } => {
+            SinkCommand::FullCopyProgress {
+                feed,
+                copy_count,
+                cursor,
+            } => {
                 let mut feeds = self
                     .sections
                     .sinks
@@ -127,20 +132,21 @@ impl State {
                     .values_mut()
                     .flat_map(|sink| sink.feeds.values_mut());
                 let copying_feed = feeds.find(|candidate| {
-                    (candidate.id, candidate.copies) == (feed, copies)
-                        && candidate.copied_to.is_some()
+                    (candidate.id, candidate.copy_count) == (feed, copy_count)
+                        && candidate.copy_cursor.is_some()
                 });
                 let Some(copying_feed) = copying_feed else {
                     return Ok(Applied::Unchanged);
                 };
 
-                copying_feed.copied_to = to;
+                copying_feed.copy_cursor = cursor;
                 Ok(Applied::Changed)
             }
         }
     }
 
-    /// Creates or changes a sink, which may be the internal sink [`SITE`].
+    /// Creates or changes a sink, which may be [`SITE_SINK_NAME`], the internal sink that replicates to a
+    /// second site.
     pub(super) fn put_sink(
         &mut self,
         name: String,
@@ -155,9 +161,9 @@ impl State {
             .sinks
             .by_name
             .keys()
-            .filter(|other| *other != SITE)
+            .filter(|other| *other != SITE_SINK_NAME)
             .count();
-        if existing.is_none() && name != SITE && user_sink_count >= SINKS_MAX {
+        if existing.is_none() && name != SITE_SINK_NAME && user_sink_count >= SINKS_MAX {
             return Err(Reason::Full.because(format!(
                 "there are {SINKS_MAX} sinks already; remove one first"
             )));
@@ -166,17 +172,17 @@ impl State {
             return Err(invalid_field("buckets", format!("name 1 to {BUCKETS_MAX}")));
         }
 
-        if let Some(missing) = buckets
+        if let Some(missing_bucket) = buckets
             .iter()
             .find(|bucket| !self.visible_buckets().any(|(name, _)| name == *bucket))
         {
-            return Err(Refused::not_found("bucket", missing.clone()));
+            return Err(Refused::not_found("bucket", missing_bucket.clone()));
         }
         for (bucket_name, bucket) in buckets
             .iter()
             .filter_map(|name| self.buckets.get_key_value(name))
         {
-            if bucket.definition.kind == Kind::Strong && name != SITE {
+            if bucket.definition.kind == Kind::Strong && name != SITE_SINK_NAME {
                 crate::control::migrate::check_sink_of_strong_bucket(self)?;
             } else {
                 super::registers::check_may_be_sent(bucket_name, bucket.definition.kind)?;
@@ -198,11 +204,11 @@ impl State {
         feeds.retain(|bucket, _| buckets.contains(bucket));
         for bucket in buckets {
             feeds.entry(bucket.clone()).or_insert_with(|| {
-                self.sections.sinks.last_id += 1;
+                self.sections.sinks.last_feed_id += 1;
                 Feed {
-                    id: SinkId(self.sections.sinks.last_id),
-                    copies: 0,
-                    copied_to: Some(Blob::default()),
+                    id: SinkId(self.sections.sinks.last_feed_id),
+                    copy_count: 0,
+                    copy_cursor: Some(Blob::default()),
                 }
             });
         }
@@ -227,11 +233,11 @@ impl State {
         let feed_ids = |sink: &Sink| sink.feeds.values().map(|feed| feed.id).collect::<Vec<_>>();
         let old = self.sections.sinks.by_name.insert(name, sink.clone());
         if old.as_ref().map(feed_ids) != Some(feed_ids(&sink)) {
-            self.reconcile_logs();
+            self.reconcile_change_logs();
         }
 
         match old {
-            None => Applied::Made,
+            None => Applied::Created,
             Some(old) if old == sink => Applied::Unchanged,
             Some(_) => Applied::Changed,
         }
@@ -242,26 +248,26 @@ impl State {
 
         self.sections.sinks.by_name.remove(name);
         self.sections.sink_authorizations.remove(name);
-        self.reconcile_logs();
+        self.reconcile_change_logs();
         Ok(Applied::Removed)
     }
 
-    /// Adds and removes change logs to match the sinks. Then raises the partitions' epochs, so that
-    /// a write in flight restarts and sees the current sinks.
-    fn reconcile_logs(&mut self) {
+    /// Adds and removes change logs to match the sinks. Then raises each partition's epoch (its
+    /// layout version), so that a write in flight restarts and sees the current sinks.
+    fn reconcile_change_logs(&mut self) {
         let buckets: Vec<_> = self
             .user_buckets()
             .map(|(name, bucket)| (name.clone(), bucket.clone()))
             .collect();
         for (name, bucket) in buckets {
-            let log = log_bucket(bucket.id);
+            let log = log_bucket_name(bucket.id);
             if self.sinks_of(&name).next().is_none() {
                 self.buckets.remove(&log);
             } else if !self.buckets.contains_key(&log) {
-                // Use a new id, because the data of this bucket's earlier log may still be being
-                // deleted.
-                let id = BucketId(self.next_bucket | LOG_BIT);
-                self.next_bucket = self.next_bucket.saturating_add(1);
+                // Use a new id, because the deletion of this bucket's earlier change log may still
+                // be in progress.
+                let id = BucketId(self.next_bucket_id | CHANGE_LOG_BIT);
+                self.next_bucket_id = self.next_bucket_id.saturating_add(1);
                 self.buckets.insert(log, change_log_bucket_for(id, &bucket));
             }
         }
@@ -270,7 +276,7 @@ impl State {
     }
 
     /// Makes the sinks of a bucket resend all its values, after a restore has replaced the bucket.
-    pub(super) fn copy_to_sinks(&mut self, bucket: &str) {
+    pub(super) fn resend_bucket_to_sinks(&mut self, bucket: &str) {
         if self.sinks_of(bucket).next().is_none() {
             return;
         }
@@ -280,15 +286,19 @@ impl State {
             .by_name
             .values_mut()
             .filter_map(|sink| sink.feeds.get_mut(bucket))
-            .for_each(start_copy);
-        self.reconcile_logs();
+            .for_each(start_full_copy);
+        self.reconcile_change_logs();
     }
 
-    /// Gives a bucket's log the current owners and quorums of that bucket.
-    pub(super) fn sync_log_definition(&mut self, name: &str) {
-        if let (Some(bucket), Some(id)) = (self.buckets.get(name).cloned(), self.log_id(name)) {
-            self.buckets
-                .insert(log_bucket(bucket.id), change_log_bucket_for(id, &bucket));
+    /// Gives a bucket's change log the bucket's current replica count and quorums.
+    pub(super) fn sync_change_log_definition(&mut self, name: &str) {
+        if let (Some(bucket), Some(id)) =
+            (self.buckets.get(name).cloned(), self.change_log_id(name))
+        {
+            self.buckets.insert(
+                log_bucket_name(bucket.id),
+                change_log_bucket_for(id, &bucket),
+            );
         }
     }
 
@@ -302,13 +312,13 @@ impl State {
     }
 
     /// Prepares the removal of a bucket. Fails if the bucket has a sink, because undelivered
-    /// changes would be lost. A bucket that a restore has closed is detached from its sinks
-    /// instead.
+    /// changes would be lost. The exception is a bucket that a restore has closed to clients, which
+    /// is detached from its sinks.
     pub(super) fn release_from_sinks(&mut self, bucket: &str) -> Result<(), Refused> {
         let sinks: Vec<String> = self.sinks_of(bucket).cloned().collect();
 
-        // The next attempt of an interrupted restore removes its buckets, and restores their sinks
-        // again.
+        // A retry of an interrupted restore removes the closed buckets, and then restores them
+        // together with their sinks.
         if self.is_closed_by_restore(bucket) {
             for sink in &sinks {
                 self.detach_closed_bucket(sink, bucket)?;
@@ -318,7 +328,7 @@ impl State {
 
         match sinks.first().map(String::as_str) {
             None => Ok(()),
-            Some(SITE) => Err(format!(
+            Some(SITE_SINK_NAME) => Err(format!(
                 "bucket `{bucket}` is linked to the second site; run `ringfort site rm` first"
             )),
             Some(sink) => Err(format!(
@@ -340,9 +350,10 @@ impl State {
     }
 }
 
-fn start_copy(feed: &mut Feed) {
-    feed.copies = feed.copies.wrapping_add(1);
-    feed.copied_to = Some(Blob::default());
+/// Makes a feed send all existing values of its bucket, starting at the first key.
+fn start_full_copy(feed: &mut Feed) {
+    feed.copy_count = feed.copy_count.wrapping_add(1);
+    feed.copy_cursor = Some(Blob::default());
 }
 
 fn change_log_bucket_for(id: BucketId, bucket: &Bucket) -> Bucket {
@@ -354,8 +365,8 @@ fn change_log_bucket_for(id: BucketId, bucket: &Bucket) -> Bucket {
     Bucket {
         id,
         definition,
-        numbers: bucket.numbers,
-        columns: Vec::new(),
+        replication: bucket.replication,
+        csv_columns: Vec::new(),
     }
 }
 
@@ -369,7 +380,7 @@ impl SinkCommand {
                 definition,
                 ..
             }
-            | Self::PutAuthorized {
+            | Self::PutWithAuthorization {
                 name,
                 buckets,
                 definition,
@@ -395,8 +406,8 @@ impl SinkCommand {
                 "{} sink `{name}`",
                 if *paused { "pauses" } else { "resumes" }
             ),
-            Self::Copy { name } => format!("starts a copy for sink `{name}`"),
-            Self::Copied { .. } => "notes the progress of a sink's copy".to_owned(),
+            Self::StartFullCopy { name } => format!("starts a copy for sink `{name}`"),
+            Self::FullCopyProgress { .. } => "notes the progress of a sink's copy".to_owned(),
         }
     }
 }
@@ -406,24 +417,24 @@ mod tests {
     use super::*;
     use crate::control::Command;
     use crate::control::tests::fixtures::{
-        assert_stored_end, create_bucket, one_node_cluster_at, put_bucket, remove_bucket,
+        assert_stored_bytes_end_with, create_bucket, one_node_cluster_at, put_bucket, remove_bucket,
     };
     use crate::level::Level;
     use ringfort_base::codec;
     use ringfort_base::id::PartitionId;
 
-    fn state() -> State {
+    fn state_with_bucket() -> State {
         let mut state = one_node_cluster_at(Level::OLDEST);
         create_bucket(&mut state, "b", Kind::Lww);
         state
     }
 
-    fn put(name: &str) -> SinkCommand {
+    fn put_sink(name: &str) -> SinkCommand {
         let definition = Definition {
             url: Some("http://a".to_owned()),
-            single: true,
+            one_event_per_request: true,
             keep_ms: 2,
-            behind_ms: 3,
+            lag_alarm_ms: 3,
         };
         let secret = Some(Secret::new("s".to_owned()));
         SinkCommand::Put {
@@ -437,27 +448,27 @@ mod tests {
 
     #[test]
     fn a_change_log_shares_its_buckets_quorums_and_exists_only_while_there_is_a_sink() {
-        let mut state = state();
+        let mut state = state_with_bucket();
         let mut apply_and_observe = |command| {
-            let before = state.layout.assignment(PartitionId(7)).epoch;
+            let old_epoch = state.layout.assignment(PartitionId(7)).epoch;
             state.apply(Command::Sink(command)).unwrap();
             (
-                state.layout.assignment(PartitionId(7)).epoch > before,
-                state.log_id("b"),
+                state.layout.assignment(PartitionId(7)).epoch > old_epoch,
+                state.change_log_id("b"),
             )
         };
         let remove = |name: &str| SinkCommand::Remove {
             name: name.to_owned(),
         };
-        let first_log_id = Some(BucketId(2 | LOG_BIT));
-        let second_log_id = Some(BucketId(3 | LOG_BIT));
+        let first_log_id = Some(BucketId(2 | CHANGE_LOG_BIT));
+        let second_log_id = Some(BucketId(3 | CHANGE_LOG_BIT));
         let epoch_raised_and_log_id = [
-            put("x"),
-            put("x"),
-            put("y"),
+            put_sink("x"),
+            put_sink("x"),
+            put_sink("y"),
             remove("x"),
             remove("y"),
-            put("x"),
+            put_sink("x"),
         ]
         .map(&mut apply_and_observe);
         assert_eq!(
@@ -479,7 +490,10 @@ mod tests {
             ..bucket::Definition::default()
         };
         state.apply(put_bucket("b", definition)).unwrap();
-        assert_eq!(state.buckets["~log.1"].numbers, state.buckets["b"].numbers);
+        assert_eq!(
+            state.buckets["~log.1"].replication,
+            state.buckets["b"].replication
+        );
         assert!(state.apply(remove_bucket("b")).is_err());
     }
 
@@ -488,9 +502,9 @@ mod tests {
         let put_to = |url: &str| {
             let definition = Definition {
                 url: Some(url.to_owned()),
-                single: true,
+                one_event_per_request: true,
                 keep_ms: 2,
-                behind_ms: 3,
+                lag_alarm_ms: 3,
             };
             let buckets = vec!["b".to_owned()];
             Command::Sink(SinkCommand::Put {
@@ -501,30 +515,30 @@ mod tests {
                 paused: false,
             })
         };
-        let mut state = state();
+        let mut state = state_with_bucket();
         assert_eq!(
-            put_to("http://a/one").describe_at(&state),
+            put_to("http://a/one").describe_with_old_values(&state),
             "defines sink `x` for bucket `b`, to http://a/…"
         );
 
         state.apply(put_to("http://a/one")).unwrap();
         assert_eq!(
-            put_to("http://a/two").describe_at(&state),
+            put_to("http://a/two").describe_with_old_values(&state),
             "changes sink `x`: receiver from “http://a/…” to “http://a/…” (the path changes)"
         );
     }
 
     #[test]
     fn a_report_of_an_earlier_copy_does_not_end_a_later_one() {
-        let mut state = state();
-        let report_copy_end = |copies| SinkCommand::Copied {
+        let mut state = state_with_bucket();
+        let report_copy_end = |copy_count| SinkCommand::FullCopyProgress {
             feed: SinkId(1),
-            copies,
-            to: None,
+            copy_count,
+            cursor: None,
         };
         let is_copying = [
-            put("x"),
-            SinkCommand::Copy {
+            put_sink("x"),
+            SinkCommand::StartFullCopy {
                 name: "x".to_owned(),
             },
             report_copy_end(0),
@@ -532,32 +546,32 @@ mod tests {
         ]
         .map(|command| {
             state.apply(Command::Sink(command)).unwrap();
-            state.sink("x").unwrap().feeds["b"].copied_to.is_some()
+            state.sink("x").unwrap().feeds["b"].copy_cursor.is_some()
         });
         assert_eq!(is_copying, [true, true, true, false]);
     }
 
     #[test]
     fn sinks_and_their_commands_match_golden_bytes() {
-        let mut state = state();
+        let mut state = state_with_bucket();
         let name = || "x".to_owned();
-        state.apply(Command::Sink(put("x"))).unwrap();
-        assert_stored_end(
+        state.apply(Command::Sink(put_sink("x"))).unwrap();
+        assert_stored_bytes_end_with(
             &state,
             "041c0101780108687474703a2f2f61010203010162010001000101730001",
         );
         let commands = [
-            put("x"),
+            put_sink("x"),
             SinkCommand::Remove { name: name() },
             SinkCommand::Pause {
                 name: name(),
                 paused: true,
             },
-            SinkCommand::Copy { name: name() },
-            SinkCommand::Copied {
+            SinkCommand::StartFullCopy { name: name() },
+            SinkCommand::FullCopyProgress {
                 feed: SinkId(1),
-                copies: 2,
-                to: Some(Blob(b"k"[..].into())),
+                copy_count: 2,
+                cursor: Some(Blob(b"k"[..].into())),
             },
         ];
         let golden =

@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use super::State;
 use crate::app::DeclaredBuckets;
 use crate::applied::Applied;
-use crate::change_log::sink::{self, BUCKETS_MAX, SITE};
+use crate::change_log::sink::{self, BUCKETS_MAX, SITE_SINK_NAME};
 use crate::control::maker::is_site_invite_revoked;
 use crate::control::migrate::Rule;
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::key;
 use crate::refusal::{Reason, Refused, invalid_field};
 use crate::restore_marker;
-use crate::site::{Invite, Link, NO_TTL, Site, SiteCommand, Terms};
+use crate::site::{Invite, Link, LinkTerms, NO_TTL_REASON, Site, SiteCommand};
 use crate::sources::definition::Mode;
 use ringfort_base::id::ClusterId;
 
@@ -28,7 +28,7 @@ impl State {
     }
 
     /// Returns the invite for a second site, unless it has expired or its creator has lost access.
-    pub fn open_site_invite(&self, now_ms: u64) -> Option<&Invite> {
+    pub fn valid_site_invite(&self, now_ms: u64) -> Option<&Invite> {
         let invite = self.sections.site.invite.as_ref();
         invite.filter(|invite| now_ms < invite.expires_ms && !is_site_invite_revoked(self, now_ms))
     }
@@ -36,16 +36,16 @@ impl State {
     pub(super) fn apply_to_site(&mut self, command: SiteCommand) -> Result<Applied, Refused> {
         match command {
             SiteCommand::Invite(invite) => {
-                self.check_not_copy()?;
+                self.check_not_restored_copy()?;
                 self.check_terms(&invite.terms)?;
                 self.sections.site.invite = Some(invite);
-                Ok(Applied::Made)
+                Ok(Applied::Created)
             }
             SiteCommand::Link {
                 link,
-                remote_buckets: theirs,
+                remote_buckets,
                 invite,
-                is_remote_unlinked: is_new_there,
+                is_remote_unlinked,
             } => {
                 if invite.is_some()
                     && self
@@ -53,7 +53,7 @@ impl State {
                         .site
                         .invite
                         .as_ref()
-                        .map(|open_invite| open_invite.hash)
+                        .map(|open_invite| open_invite.secret_hash)
                         != invite
                 {
                     return Err(
@@ -63,12 +63,13 @@ impl State {
 
                 // Change a copy, because a later step may still refuse the command.
                 let mut new_state = self.clone();
-                new_state.link_site(*link, theirs, is_new_there)?;
+                new_state.link_site(*link, remote_buckets, is_remote_unlinked)?;
                 *self = new_state;
-                Ok(Applied::Made)
+                Ok(Applied::Created)
             }
+            // Only the site that dials the connection follows the other site's clock.
             SiteCommand::SetClockOffset { .. }
-                if self.site_link().and_then(Link::dial).is_none() =>
+                if self.site_link().and_then(Link::dial_config).is_none() =>
             {
                 Ok(Applied::Unchanged)
             }
@@ -85,7 +86,7 @@ impl State {
                     .site_link()
                     .is_some_and(|link| link.terms.direction.sends())
                 {
-                    self.remove_sink(SITE)?;
+                    self.remove_sink(SITE_SINK_NAME)?;
                 }
                 *self.sections.site = Site::default();
                 Ok(Applied::Removed)
@@ -93,7 +94,8 @@ impl State {
         }
     }
 
-    /// Fails if `other` is this cluster, or this cluster is linked to a third.
+    /// Fails if `other` is this cluster itself, or if this cluster is already linked to a different
+    /// site.
     pub fn check_other_site(&self, other: ClusterId) -> Result<(), Refused> {
         if self
             .cluster_identity
@@ -114,7 +116,8 @@ impl State {
         }
     }
 
-    fn check_terms(&self, terms: &Terms) -> Result<(), Refused> {
+    /// Validates the terms of a link: the shared buckets, and the direction in which changes flow.
+    fn check_terms(&self, terms: &LinkTerms) -> Result<(), Refused> {
         if !(1..=BUCKETS_MAX).contains(&terms.buckets.len()) {
             return Err(invalid_field("buckets", format!("name 1 to {BUCKETS_MAX}")));
         }
@@ -130,6 +133,7 @@ impl State {
             }
         }
 
+        // A source (a scheduled import) in mirror mode must be the only writer of its bucket.
         let mut mirrors = self
             .sections
             .sources
@@ -147,7 +151,7 @@ impl State {
 
         // Changing the direction or removing a bucket would drop writes that have not been sent
         // yet.
-        let drops_unsent_writes = |old: &Terms| {
+        let drops_unsent_writes = |old: &LinkTerms| {
             old.direction != terms.direction || !old.buckets.is_subset(&terms.buckets)
         };
         if self
@@ -161,15 +165,15 @@ impl State {
         Ok(())
     }
 
-    /// Whether app objects that were restored from a backup could overwrite newer values in the
-    /// other site's copy of `bucket`. An object that numbers the keys it writes would reuse the
-    /// numbers that it issued after the backup.
-    pub fn may_overwrite_other_site(&self, terms: &Terms, bucket: &str) -> bool {
+    /// Whether the app's objects, after being restored from a backup, could overwrite newer values
+    /// in the other site's copy of `bucket`. For example, an object that writes sequentially
+    /// numbered keys would reuse the numbers that it issued after the backup.
+    pub fn may_overwrite_other_site(&self, terms: &LinkTerms, bucket: &str) -> bool {
         let is_written_by_objects =
-            |app: &DeclaredBuckets| !app.of_objects.is_empty() && app.all.contains(bucket);
-        // Restoring individual buckets of objects does not set `restored_ms`. It only puts the app
-        // on hold.
-        (self.sections.restored_ms > 0 || self.is_app_held())
+            |app: &DeclaredBuckets| !app.object_buckets.is_empty() && app.all.contains(bucket);
+        // A full restore records its time. A restore of individual buckets does not, but it puts
+        // the app on hold.
+        (self.sections.last_full_restore_ms > 0 || self.is_app_held())
             && terms.direction.sends()
             && self.app_buckets().is_some_and(is_written_by_objects)
             && self
@@ -182,12 +186,12 @@ impl State {
     /// site's definitions.
     pub fn newly_linked_maps(
         &self,
-        terms: &Terms,
+        terms: &LinkTerms,
         remote_buckets: &BTreeMap<String, Definition>,
     ) -> Vec<String> {
         let is_map = |name: &&String| {
-            let local = self.buckets.get(*name).map(|bucket| &bucket.definition);
-            local
+            let local_definition = self.buckets.get(*name).map(|bucket| &bucket.definition);
+            local_definition
                 .or(remote_buckets.get(*name))
                 .is_some_and(|definition| definition.kind == Kind::Map)
         };
@@ -204,16 +208,16 @@ impl State {
         &mut self,
         link: Link,
         mut remote_buckets: BTreeMap<String, Definition>,
-        is_new_there: bool,
+        is_remote_unlinked: bool,
     ) -> Result<(), Refused> {
-        self.check_not_copy()?;
+        self.check_not_restored_copy()?;
         self.check_other_site(link.remote_cluster)?;
         self.check_terms(&link.terms)?;
 
         if self.has_rule(Rule::RefusesTtlOnLinkedMaps) {
             for name in self.newly_linked_maps(&link.terms, &remote_buckets) {
-                let local = self.buckets.get(&name).map(|bucket| &bucket.definition);
-                if local
+                let local_definition = self.buckets.get(&name).map(|bucket| &bucket.definition);
+                if local_definition
                     .into_iter()
                     .chain(remote_buckets.get(&name))
                     .any(|definition| definition.ttl_ms.is_some())
@@ -222,9 +226,9 @@ impl State {
                         "run `ringfort bucket set {name} --ttl none` where it has one, and write its records again"
                     );
                     return Err(Reason::Conflict
-                        .because(format!("map `{name}` has a ttl; {NO_TTL}; {remedy}")));
+                        .because(format!("map `{name}` has a ttl; {NO_TTL_REASON}; {remedy}")));
                 }
-                self.sections.site.without_ttl.insert(name);
+                self.sections.site.buckets_without_ttl.insert(name);
             }
         }
 
@@ -257,24 +261,25 @@ impl State {
         if link.terms.direction.sends() {
             let definition = sink::Definition {
                 keep_ms: 0,
-                behind_ms: link.terms.lag_alarm_ms,
+                lag_alarm_ms: link.terms.lag_alarm_ms,
                 ..Default::default()
             };
             self.put_sink(
-                SITE.to_owned(),
+                SITE_SINK_NAME.to_owned(),
                 &Vec::from_iter(link.terms.buckets.clone()),
                 definition,
                 None,
                 false,
             )?;
-            if is_new_there && self.site_link().is_some() {
-                self.apply_to_sinks(sink::SinkCommand::Copy {
-                    name: SITE.to_owned(),
+            // The other site has no link although this site still has, so send all data again.
+            if is_remote_unlinked && self.site_link().is_some() {
+                self.apply_to_sinks(sink::SinkCommand::StartFullCopy {
+                    name: SITE_SINK_NAME.to_owned(),
                 })?;
             }
         }
 
-        if link.dial().is_none() {
+        if link.dial_config().is_none() {
             self.sections.site.clock_offset_ms = 0;
         }
         self.sections.site.invite = None;
@@ -296,7 +301,7 @@ impl State {
 
         if definition.kind == Kind::Map && definition.ttl_ms.is_some() && had_no_ttl && is_linked {
             return Err(Reason::Conflict.because(format!(
-                "bucket `{name}` is linked to the second site; {NO_TTL}"
+                "bucket `{name}` is linked to the second site; {NO_TTL_REASON}"
             )));
         }
         Ok(())
@@ -312,9 +317,9 @@ impl State {
         Ok(())
     }
 
-    /// Refuses to let a source in mirror mode fill a bucket that receives writes from the other
-    /// site, because the mirror would undo those writes.
-    pub(super) fn check_not_received(&self, bucket: &str) -> Result<(), Refused> {
+    /// Fails if the bucket receives writes from the other site. A scheduled import in mirror mode
+    /// must not fill such a bucket, because the import would undo those writes.
+    pub(super) fn check_receives_no_remote_writes(&self, bucket: &str) -> Result<(), Refused> {
         if self
             .site_link()
             .is_some_and(|link| link.terms.direction.receives())

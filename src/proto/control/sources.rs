@@ -1,5 +1,6 @@
 //! Applies the commands of sources (scheduled imports of a URL or file into a bucket), and keeps
-//! other commands from breaking a source's task or bucket.
+//! other commands from breaking a source's bucket or task. Each source is run by a scheduled task
+//! of the same name.
 
 use crate::applied::Applied;
 use crate::control::State;
@@ -9,8 +10,8 @@ use crate::sources::definition::{Definition, Mode};
 use crate::sources::state::{Put, Source, SourceCommand};
 use crate::tasks::state::{Task, TaskChange, TaskCommand};
 
-/// Limits the size of the control state, in which each source keeps its last runs. Every node holds
-/// that state in memory.
+/// Limits the size of the control state, which every node holds in memory, and which includes the
+/// latest runs of each source.
 const SOURCES_MAX: usize = 100;
 
 impl State {
@@ -64,9 +65,13 @@ impl State {
             }
             SourceCommand::Report { name, report } => {
                 let mut source = self.source(&name)?.0.clone();
-                self.tasks
-                    .report(&name, report.fence, report.end.clone(), report.is_last)?;
-                source.record(*report);
+                self.tasks.report_result(
+                    &name,
+                    report.fence,
+                    report.task_result.clone(),
+                    report.is_last_attempt,
+                )?;
+                source.record_report(*report);
                 self.sections.sources.insert(name, source.into());
                 Ok(Applied::Changed)
             }
@@ -78,7 +83,7 @@ impl State {
             definition,
             task,
             secret,
-            paused,
+            starts_paused,
             at_ms,
         } = put;
 
@@ -87,7 +92,7 @@ impl State {
             .sources
             .get(&name)
             .map(|source| Source::clone(source));
-        if existing.is_none() && self.tasks.all.contains_key(&name) {
+        if existing.is_none() && self.tasks.by_name.contains_key(&name) {
             return Err(Reason::Conflict.because(format!(
                 "there is a task `{name}`; give the source another name"
             )));
@@ -98,12 +103,12 @@ impl State {
             )));
         }
 
-        self.check_takes_values(&definition.bucket)?;
-        self.check_no_files(&definition.bucket)?;
+        self.check_accepts_plain_writes(&definition.bucket)?;
+        self.check_not_file_bucket(&definition.bucket)?;
         if self.level() >= Level::FOUR {
-            self.check_no_objects(&definition.bucket)?;
+            self.check_holds_no_app_objects(&definition.bucket)?;
         }
-        self.check_target(&name, &definition)?;
+        self.check_target_bucket(&name, &definition)?;
 
         let put_task = TaskCommand::Put {
             name: name.clone(),
@@ -114,7 +119,7 @@ impl State {
         let applied = self.change_tasks(put_task)?;
         match existing {
             Some(_) => {}
-            None if paused => drop(self.tasks.apply(TaskChange::Pause.into_command(&name))?),
+            None if starts_paused => drop(self.tasks.apply(TaskChange::Pause.into_command(&name))?),
             None => drop(self.tasks.queue_run(&name, at_ms)?),
         }
 
@@ -131,11 +136,14 @@ impl State {
         })
     }
 
-    fn check_target(&self, name: &str, definition: &Definition) -> Result<(), Refused> {
+    /// Checks that the source may write to its bucket. A source in mirror mode makes the bucket
+    /// equal to the imported file, so the bucket may have no other source, no writes from a second
+    /// site and no TTL.
+    fn check_target_bucket(&self, name: &str, definition: &Definition) -> Result<(), Refused> {
         let bucket = &definition.bucket;
         let is_mirror = definition.mode == Mode::Mirror;
         if is_mirror {
-            self.check_not_received(bucket)?;
+            self.check_receives_no_remote_writes(bucket)?;
         }
 
         let mut other_sources = self.sources_of(bucket).filter(|(other, _)| *other != name);
@@ -205,7 +213,8 @@ impl State {
             return Ok(());
         };
 
-        // The next attempt of an interrupted restore empties its buckets by removing them.
+        // Allow the removal of a bucket that a restore has closed to clients. That is how a retry
+        // of the restore empties the bucket.
         if self.is_closed_by_restore(bucket) {
             return Ok(());
         }

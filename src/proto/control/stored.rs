@@ -1,12 +1,14 @@
-//! The stored form of the control state.
+//! The on-disk encoding of the control state. The base fields are followed by the state of the
+//! rolling update, the scheduled tasks and the sections. A section is a part of the state that was
+//! added later, and is stored under a numeric tag.
 //!
 //! ```text
 //! [the base fields] [update] [tasks] [sections: a list of (tag, bytes)]
 //! ```
 //!
-//! Unused parts at the end are left out, so an older release can read the state as long as no newer
-//! part is in use. Every new part must be a section. Decoding fails on invalid bytes and on an
-//! unknown tag.
+//! Unused sections, and unused parts at the end, are left out. So an older release can read the
+//! state as long as no newer part is in use. Every new part must be a section. Decoding fails on
+//! invalid bytes and on an unknown tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -18,7 +20,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::fleets::{FleetGenerations, Fleets};
 use super::schemas::Schemas;
 use super::settings::Settings;
-use crate::access::audit::Log;
+use crate::access::audit::AuditLog;
 use crate::app::{App, AppStateV3, DeclaredBuckets, PackageId};
 use crate::change_log::sink::AllSinks;
 use crate::control::State;
@@ -42,32 +44,34 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::shared::Shared;
 
-/// The section tags are stored on disk: never change or reuse one.
+/// This constant and those below it are the section tags. They are stored on disk, so never change
+/// or reuse a tag.
 const FORMAT: u32 = 1;
 const DOCUMENTS: u32 = 2;
 const SOURCES: u32 = 3;
 const SINKS: u32 = 4;
 const SITE: u32 = 5;
-const FENCES: u32 = 6;
-/// The section for the program sessions in [`Tasks::sessions`], because the stored form of the tasks
-/// cannot gain a field.
-const LIVES: u32 = 7;
+const FENCE_FLOORS: u32 = 6;
+/// The sessions of client programs ([`Tasks::sessions`]). They need their own section because the
+/// stored form of the tasks cannot gain a field.
+const PROGRAM_SESSIONS: u32 = 7;
 const SCHEMAS: u32 = 8;
 const SETTINGS: u32 = 9;
 const REMOVED_TOKENS: u32 = 10;
 const FLEETS: u32 = 11;
 const RESTORED_MS: u32 = 12;
 const FIRST_BUCKET_SCOPED_BY_NAME: u32 = 13;
-/// The section for [`Site::without_ttl`], because the stored form of the site cannot gain a field.
+/// The `map` buckets that are shared with a second site and so may have no TTL. They need their own
+/// section because the stored form of the site cannot gain a field.
 const SITE_MAPS_WITHOUT_TTL: u32 = 14;
 const FLEET_VOLUMES: u32 = 15;
 const APP: u32 = 16;
 const SINK_AUTHORIZATIONS: u32 = 17;
 const TRUST: u32 = 18;
-const APP_SITE: u32 = 19;
-const STAMP_FLOORS: u32 = 20;
-/// The section for the records of both audit chains, because the stored form of an entry cannot
-/// gain a field.
+const SITE_APP_STATE: u32 = 19;
+const TIMESTAMP_FLOORS: u32 = 20;
+/// The machine-readable records of the entries in the main and the access audit log. They need
+/// their own section because the stored form of an entry cannot gain a field.
 const AUDIT_RECORDS: u32 = 21;
 const APP_SECRETS: u32 = 22;
 const USER_GROUPS: u32 = 23;
@@ -78,7 +82,7 @@ const HISTORY: u32 = 27;
 /// The section for [`Site::clock_offset_ms`].
 const SITE_CLOCK: u32 = 28;
 const SESSION_AUDIT: u32 = 29;
-/// The section for the [`TableOptions`] of sources.
+/// The [`TableOptions`] of sources (scheduled imports).
 const SOURCE_TABLES: u32 = 30;
 const ROLLED_BACK_PACKAGE: u32 = 31;
 const FLEET_GENERATIONS: u32 = 32;
@@ -87,12 +91,15 @@ const OPERATIONS: u32 = 33;
 /// The parts of the state that are stored by tag.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sections {
+    /// The cluster's format level. `None` means level 0.
     pub format: Option<Format>,
     pub documents: Shared<Documents>,
     pub sources: Shared<Sources>,
     pub sinks: Shared<AllSinks>,
+    /// The link to a second site, and any pending invite for such a site.
     pub site: Shared<Site>,
-    pub fences: Shared<FenceFloors>,
+    /// The lower bounds of the registers' fencing tokens.
+    pub fence_floors: Shared<FenceFloors>,
     pub schemas: Shared<Schemas>,
     pub settings: Shared<Settings>,
     /// The hashes and names of removed tokens, the latest first. They grant no access, and only
@@ -101,34 +108,38 @@ pub struct Sections {
     pub fleets: Shared<Fleets>,
     /// When a full backup was last restored here, or 0. New fencing tokens and document version
     /// numbers start above a bound derived from this time.
-    pub restored_ms: u64,
+    pub last_full_restore_ms: u64,
     /// Buckets with this id or a higher one scope their idempotency keys by bucket name. Older
     /// buckets scope them by bucket id.
     pub first_bucket_scoped_by_name: Option<BucketId>,
-    /// See [`State::fleet_volume`].
+    /// The bytes that each device of a fleet may write per hour, by fleet name. 0 means no limit.
     pub fleet_volumes: Shared<BTreeMap<String, u64>>,
     pub app: Shared<App>,
-    /// The credentials of sinks, by sink name. They are kept here because the stored form of a sink
-    /// cannot gain a field.
+    /// The credentials of sinks, by sink name. They are stored here because the stored form of a
+    /// sink cannot gain a field.
     pub sink_authorizations: Shared<BTreeMap<String, Secret>>,
+    /// The members' pinned public keys, and the replacement of the certificate authority.
     pub trust: Shared<Trust>,
-    pub app_site: Shared<AppStateV3>,
-    /// See [`State::stamp_floor`].
-    pub stamp_floors: Shared<BTreeMap<BucketId, Stamp>>,
+    /// The part of the app's state that is specific to this cluster.
+    pub site_app_state: Shared<AppStateV3>,
+    /// For each restored bucket that needs it, the HLC timestamp that new writes must exceed.
+    pub timestamp_floors: Shared<BTreeMap<BucketId, Stamp>>,
     /// The secrets that the app reads with `ctx.secret`, by name.
     pub app_secrets: Shared<BTreeMap<String, Secret>>,
-    /// See [`State::groups_of`].
+    /// The groups of each user, by user name. Only the app interprets them.
     pub user_groups: Shared<BTreeMap<String, BTreeSet<String>>>,
+    /// The state of the connection to the hub, the vendor's cluster that offers updates.
     pub hub: Shared<HubState>,
     /// Set from the restore of a full backup until an admin promotes the restored cluster.
     pub restored_copy: Option<RestoredCopy>,
-    /// See [`State::app_buckets`].
+    /// The buckets that each app package declares.
     pub app_buckets: Shared<BTreeMap<PackageId, DeclaredBuckets>>,
+    /// Identifies the Raft log that produced this state, so that a fork can be detected.
     pub history: Shared<History>,
-    /// See [`Chain::Sessions`](crate::access::audit::Chain::Sessions).
-    pub session_audit: Log,
-    /// The app package that was applied last, if it has been rolled back or removed since. The
-    /// resources that it set up are still in place.
+    /// The audit log for sign-ins, sign-outs and the actions of read-only users.
+    pub session_audit: AuditLog,
+    /// The most recently deployed app package, if it has since been rolled back or removed. The
+    /// resources that the package defined still exist.
     pub rolled_back_package: Option<PackageId>,
     pub fleet_generations: Shared<FleetGenerations>,
     pub operations: Shared<Operations>,
@@ -145,19 +156,19 @@ impl Sections {
             sources,
             sinks,
             site,
-            fences,
+            fence_floors,
             schemas,
             settings,
             removed_tokens,
             fleets,
-            restored_ms,
+            last_full_restore_ms,
             first_bucket_scoped_by_name,
             fleet_volumes,
             app,
             sink_authorizations,
             trust,
-            app_site,
-            stamp_floors,
+            site_app_state,
+            timestamp_floors,
             app_secrets,
             user_groups,
             hub,
@@ -169,8 +180,8 @@ impl Sections {
             fleet_generations,
             operations,
         } = &state.sections;
-        let lives = &*state.tasks.sessions;
-        let tables: BTreeMap<_, _> = sources
+        let program_sessions = &*state.tasks.sessions;
+        let table_options: BTreeMap<_, _> = sources
             .iter()
             .map(|(name, source)| (name, &source.definition.table))
             .filter(|(_, table)| **table != TableOptions::default())
@@ -185,27 +196,36 @@ impl Sections {
                 .is_used()
                 .then(|| (DOCUMENTS, postcard::to_vec(documents))),
             (!sources.is_empty()).then(|| (SOURCES, postcard::to_vec(sources))),
-            (sinks.last_id > 0).then(|| (SINKS, postcard::to_vec(sinks))),
+            (sinks.last_feed_id > 0).then(|| (SINKS, postcard::to_vec(sinks))),
             (**site != Site::default()).then(|| (SITE, postcard::to_vec(site))),
-            (**fences != FenceFloors::default()).then(|| (FENCES, postcard::to_vec(fences))),
-            (*lives != ProgramSessions::default()).then(|| (LIVES, postcard::to_vec(lives))),
+            (**fence_floors != FenceFloors::default())
+                .then(|| (FENCE_FLOORS, postcard::to_vec(fence_floors))),
+            (*program_sessions != ProgramSessions::default())
+                .then(|| (PROGRAM_SESSIONS, postcard::to_vec(program_sessions))),
             (!schemas.is_empty()).then(|| (SCHEMAS, postcard::to_vec(schemas))),
             (!settings.is_empty()).then(|| (SETTINGS, postcard::to_vec(settings))),
             (!removed_tokens.is_empty())
                 .then(|| (REMOVED_TOKENS, postcard::to_vec(removed_tokens))),
             (!fleets.is_empty()).then(|| (FLEETS, postcard::to_vec(fleets))),
-            (*restored_ms > 0).then(|| (RESTORED_MS, postcard::to_vec(restored_ms))),
+            (*last_full_restore_ms > 0)
+                .then(|| (RESTORED_MS, postcard::to_vec(last_full_restore_ms))),
             first_bucket_scoped_by_name
                 .map(|first_id| (FIRST_BUCKET_SCOPED_BY_NAME, postcard::to_vec(&first_id))),
-            (!site.without_ttl.is_empty())
-                .then(|| (SITE_MAPS_WITHOUT_TTL, postcard::to_vec(&site.without_ttl))),
+            (!site.buckets_without_ttl.is_empty()).then(|| {
+                (
+                    SITE_MAPS_WITHOUT_TTL,
+                    postcard::to_vec(&site.buckets_without_ttl),
+                )
+            }),
             (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_vec(fleet_volumes))),
             (app.revision > 0).then(|| (APP, postcard::to_vec(app))),
             (!sink_authorizations.is_empty())
                 .then(|| (SINK_AUTHORIZATIONS, postcard::to_vec(sink_authorizations))),
             (**trust != Trust::default()).then(|| (TRUST, postcard::to_vec(trust))),
-            (**app_site != AppStateV3::default()).then(|| (APP_SITE, postcard::to_vec(app_site))),
-            (!stamp_floors.is_empty()).then(|| (STAMP_FLOORS, postcard::to_vec(stamp_floors))),
+            (**site_app_state != AppStateV3::default())
+                .then(|| (SITE_APP_STATE, postcard::to_vec(site_app_state))),
+            (!timestamp_floors.is_empty())
+                .then(|| (TIMESTAMP_FLOORS, postcard::to_vec(timestamp_floors))),
             records
                 .iter()
                 .any(|chain| !chain.is_empty())
@@ -226,9 +246,9 @@ impl Sections {
                     postcard::to_vec(&(session_audit, session_audit.records())),
                 )
             }),
-            (!tables.is_empty()).then(|| (SOURCE_TABLES, postcard::to_vec(&tables))),
+            (!table_options.is_empty()).then(|| (SOURCE_TABLES, postcard::to_vec(&table_options))),
             rolled_back_package.map(|package| (ROLLED_BACK_PACKAGE, postcard::to_vec(&package))),
-            (fleet_generations.removals > 0)
+            (fleet_generations.removal_count > 0)
                 .then(|| (FLEET_GENERATIONS, postcard::to_vec(fleet_generations))),
             (state.level() >= Level::FOUR && **operations != Operations::default())
                 .then(|| (OPERATIONS, postcard::to_vec(operations))),
@@ -240,32 +260,32 @@ impl Sections {
             .collect()
     }
 
-    fn decode(stored: &[(u32, Blob)], state: &mut State) -> Option<Self> {
+    fn decode(encoded_sections: &[(u32, Blob)], state: &mut State) -> Option<Self> {
         let mut sections = Self::default();
-        for (tag, Blob(bytes)) in stored {
+        for (tag, Blob(bytes)) in encoded_sections {
             match *tag {
                 FORMAT => sections.format = Some(decode_exact(bytes)?),
                 DOCUMENTS => sections.documents = decode_exact(bytes)?,
                 SOURCES => sections.sources = decode_exact(bytes)?,
                 SINKS => sections.sinks = decode_exact(bytes)?,
                 SITE => sections.site = decode_exact(bytes)?,
-                FENCES => sections.fences = decode_exact(bytes)?,
-                LIVES => state.tasks.sessions = decode_exact(bytes)?,
+                FENCE_FLOORS => sections.fence_floors = decode_exact(bytes)?,
+                PROGRAM_SESSIONS => state.tasks.sessions = decode_exact(bytes)?,
                 SCHEMAS => sections.schemas = decode_exact(bytes)?,
                 SETTINGS => sections.settings = decode_exact(bytes)?,
                 REMOVED_TOKENS => sections.removed_tokens = decode_exact(bytes)?,
                 FLEETS => sections.fleets = decode_exact(bytes)?,
-                RESTORED_MS => sections.restored_ms = decode_exact(bytes)?,
+                RESTORED_MS => sections.last_full_restore_ms = decode_exact(bytes)?,
                 FIRST_BUCKET_SCOPED_BY_NAME => {
                     sections.first_bucket_scoped_by_name = Some(decode_exact(bytes)?)
                 }
-                SITE_MAPS_WITHOUT_TTL => sections.site.without_ttl = decode_exact(bytes)?,
+                SITE_MAPS_WITHOUT_TTL => sections.site.buckets_without_ttl = decode_exact(bytes)?,
                 FLEET_VOLUMES => sections.fleet_volumes = decode_exact(bytes)?,
                 APP => sections.app = decode_exact(bytes)?,
                 SINK_AUTHORIZATIONS => sections.sink_authorizations = decode_exact(bytes)?,
                 TRUST => sections.trust = decode_exact(bytes)?,
-                APP_SITE => sections.app_site = decode_exact(bytes)?,
-                STAMP_FLOORS => sections.stamp_floors = decode_exact(bytes)?,
+                SITE_APP_STATE => sections.site_app_state = decode_exact(bytes)?,
+                TIMESTAMP_FLOORS => sections.timestamp_floors = decode_exact(bytes)?,
                 APP_SECRETS => sections.app_secrets = decode_exact(bytes)?,
                 USER_GROUPS => sections.user_groups = decode_exact(bytes)?,
                 HUB => sections.hub = decode_exact(bytes)?,
@@ -295,7 +315,7 @@ impl Sections {
             }
         }
 
-        stored
+        encoded_sections
             .is_sorted_by(|left, right| left.0 < right.0)
             .then_some(sections)
     }
@@ -326,7 +346,7 @@ impl Serialize for State {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let sections = Sections::encode(self).map_err(serde::ser::Error::custom)?;
         let empty_tasks = Tasks::default();
-        let tasks = if self.tasks.is_used() {
+        let tasks = if self.tasks.was_ever_used() {
             &*self.tasks
         } else {
             &empty_tasks
@@ -334,7 +354,7 @@ impl Serialize for State {
 
         if !sections.is_empty() {
             (BaseFields(self), &self.update, tasks, sections).serialize(serializer)
-        } else if tasks.is_used() {
+        } else if tasks.was_ever_used() {
             (BaseFields(self), &self.update, tasks).serialize(serializer)
         } else if self.update != Update::default() {
             (BaseFields(self), &self.update).serialize(serializer)
@@ -376,7 +396,8 @@ fn decode_tail(mut state: State, mut tail: &[u8]) -> Option<State> {
     state.update = decode_next(&mut tail)?;
     state.tasks = decode_next::<Tasks>(&mut tail)?.into();
     state.sections = Sections::decode(&decode_next::<Vec<_>>(&mut tail)?, &mut state)?;
-    // Below level 4 the section is never stored, so it is always missing there.
+    // Below format level 4 the admin operations are never stored, so derive them from the audit
+    // logs.
     if *state.sections.operations == Operations::default() {
         state.derive_operations();
     }

@@ -1,5 +1,5 @@
-//! Applies task commands. Creating the first task also creates the bucket for the ledger (the
-//! history of task runs), and removing the last task removes that bucket.
+//! Applies the commands of scheduled tasks. Creating the first task also creates the bucket for the
+//! ledger (the history of task runs), and removing the last task removes that bucket.
 
 use crate::applied::Applied;
 use crate::control::State;
@@ -16,31 +16,34 @@ impl State {
         self.change_tasks(command)
     }
 
+    /// Like [`Self::apply_to_tasks`], but also accepts changes to the task that runs a source (a
+    /// scheduled import).
     pub(super) fn change_tasks(&mut self, command: TaskCommand) -> Result<Applied, Refused> {
         let mut tasks = Tasks::clone(&self.tasks);
-        if !tasks.is_used() {
+        if !tasks.was_ever_used() {
             migrate::check_first_task(self)?;
 
             // Start above the fencing tokens and revisions that tasks in a lost control state may
             // have used.
-            tasks.fence_floor = self.fence_floor();
+            tasks.fence_floor = self.fencing_token_floor();
             tasks.revision = self.recovery_count() * FENCE_JUMP;
         }
 
         let applied = tasks.apply(command)?;
         self.tasks = tasks.into();
 
-        if applied == Applied::Made && !self.buckets.contains_key(ledger::BUCKET) {
+        if applied == Applied::Created && !self.buckets.contains_key(ledger::LEDGER_BUCKET) {
             self.add_bucket(
-                ledger::BUCKET.to_owned(),
+                ledger::LEDGER_BUCKET.to_owned(),
                 Definition {
                     ttl_ms: Some(LEDGER_TTL_MS),
                     ..Definition::default()
                 },
             );
         }
-        if applied == Applied::Removed && self.tasks.all.is_empty() {
-            let _bucket_may_be_missing = self.remove_bucket(ledger::BUCKET.to_owned());
+        if applied == Applied::Removed && self.tasks.by_name.is_empty() {
+            // This fails if the bucket does not exist.
+            let _remove_result = self.remove_bucket(ledger::LEDGER_BUCKET.to_owned());
         }
         Ok(applied)
     }

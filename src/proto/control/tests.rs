@@ -1,12 +1,12 @@
 //! Tests the control state's rules for buckets, tokens, users, sessions and the audit log.
 
-use crate::access::audit::{AUDIT_ENTRIES_MAX, AuditOutcome, Chain, Via};
+use crate::access::audit::{AUDIT_ENTRIES_MAX, AuditChain, AuditOutcome, Via};
 use crate::access::scope::Scope;
 use crate::applied::Applied;
 use crate::control::access::USER_SESSIONS_MAX;
 use crate::control::members::tests::one_node_cluster;
 use crate::control::tests::fixtures::{
-    data_token, of_kind, ordered, put_bucket, remove_bucket, user,
+    audited_via, data_token, definition_of_kind, put_bucket, remove_bucket, user,
 };
 use crate::control::{Command, Session, State, Token, User};
 use crate::kv::bucket::{Definition, Kind};
@@ -19,8 +19,11 @@ pub(crate) mod fixtures;
 #[test]
 fn a_cluster_can_be_bootstrapped_only_once() {
     let mut state = one_node_cluster();
-    let again = Command::Begin(state.cluster_identity.clone().unwrap());
-    assert_eq!(state.apply(again), Err(Refused::AlreadyBootstrapped));
+    let second_bootstrap = Command::Bootstrap(state.cluster_identity.clone().unwrap());
+    assert_eq!(
+        state.apply(second_bootstrap),
+        Err(Refused::AlreadyBootstrapped)
+    );
 }
 
 fn put_lww_bucket(name: &str) -> Command {
@@ -30,7 +33,7 @@ fn put_lww_bucket(name: &str) -> Command {
 #[test]
 fn a_recreated_bucket_gets_a_new_id() {
     let mut state = one_node_cluster();
-    assert_eq!(state.apply(put_lww_bucket("a")), Ok(Applied::Made));
+    assert_eq!(state.apply(put_lww_bucket("a")), Ok(Applied::Created));
     assert_eq!(state.apply(put_lww_bucket("a")), Ok(Applied::Unchanged));
     assert_eq!(
         state.apply(put_bucket(
@@ -42,13 +45,13 @@ fn a_recreated_bucket_gets_a_new_id() {
         )),
         Ok(Applied::Changed)
     );
-    let other_kind = of_kind(Kind::Siblings);
+    let other_kind = definition_of_kind(Kind::Siblings);
     assert_eq!(
         state.apply(put_bucket("a", other_kind)),
         Err(Refused::BucketKindImmutable("a".into()))
     );
     assert_eq!(state.apply(remove_bucket("a")), Ok(Applied::Removed));
-    assert_eq!(state.apply(put_lww_bucket("a")), Ok(Applied::Made));
+    assert_eq!(state.apply(put_lww_bucket("a")), Ok(Applied::Created));
     assert_eq!(state.buckets["a"].id, BucketId(2));
 }
 
@@ -61,7 +64,7 @@ fn a_refused_command_changes_nothing() {
         Ok(Applied::TokenAdded(1))
     );
     let before = state.clone();
-    let refused = [
+    let invalid_commands = [
         put_lww_bucket("A"),
         put_bucket(
             "a",
@@ -87,7 +90,7 @@ fn a_refused_command_changes_nothing() {
         Command::RemoveToken { id: 9 },
         Command::RemoveUser { name: "x".into() },
     ];
-    for command in refused {
+    for command in invalid_commands {
         assert!(state.apply(command.clone()).is_err(), "{command:?}");
         assert_eq!(state, before);
     }
@@ -100,11 +103,11 @@ fn put_user(name: &str, user: User) -> Command {
     }
 }
 
-fn session(user: &str, key: u8, made_ms: u64) -> Command {
+fn add_session(user: &str, key: u8, created_ms: u64) -> Command {
     let session = Session {
         user: user.to_owned(),
-        made_ms,
-        expires_ms: made_ms + 1000,
+        created_ms,
+        expires_ms: created_ms + 1000,
     };
     Command::AddSession {
         key: [key; 32],
@@ -121,9 +124,12 @@ fn a_new_password_and_a_removal_end_the_sessions_of_that_user_only() {
             .unwrap();
     }
     for (name, key) in [("ann", 1), ("ann", 2), ("bob", 3)] {
-        assert_eq!(state.apply(session(name, key, 10)), Ok(Applied::Made));
+        assert_eq!(
+            state.apply(add_session(name, key, 10)),
+            Ok(Applied::Created)
+        );
     }
-    let keys = |state: &State| state.sessions.keys().map(|key| key[0]).collect::<Vec<_>>();
+    let session_keys = |state: &State| state.sessions.keys().map(|key| key[0]).collect::<Vec<_>>();
     state
         .apply(Command::SetScopes {
             name: "ann".into(),
@@ -133,16 +139,20 @@ fn a_new_password_and_a_removal_end_the_sessions_of_that_user_only() {
     state
         .apply(put_user("ann", user(&[Scope::Operate], "x")))
         .unwrap();
-    assert_eq!(keys(&state), [1, 2, 3], "the same password keeps them");
+    assert_eq!(
+        session_keys(&state),
+        [1, 2, 3],
+        "the same password keeps them"
+    );
     state
         .apply(put_user("ann", user(&[Scope::Operate], "y")))
         .unwrap();
-    assert_eq!(keys(&state), [3]);
+    assert_eq!(session_keys(&state), [3]);
     assert_eq!(
         state.apply(Command::RemoveSession { key: [9; 32] }),
         Ok(Applied::Unchanged)
     );
-    state.apply(session("ann", 4, 20)).unwrap();
+    state.apply(add_session("ann", 4, 20)).unwrap();
     assert_eq!(
         state.apply(Command::RemoveSession { key: [4; 32] }),
         Ok(Applied::Removed)
@@ -150,12 +160,12 @@ fn a_new_password_and_a_removal_end_the_sessions_of_that_user_only() {
     state
         .apply(Command::RemoveUser { name: "bob".into() })
         .unwrap();
-    assert_eq!(keys(&state), [0; 0]);
-    assert!(state.apply(session("bob", 5, 30)).is_err());
+    assert_eq!(session_keys(&state), [0; 0]);
+    assert!(state.apply(add_session("bob", 5, 30)).is_err());
 }
 
 #[test]
-fn many_terminals_can_share_a_user_of_the_app() {
+fn an_app_user_gets_a_higher_session_limit_from_level_four() {
     let mut state = one_node_cluster();
     state
         .apply(put_user("depot", user(&[Scope::App], "x")))
@@ -165,15 +175,17 @@ fn many_terminals_can_share_a_user_of_the_app() {
         .unwrap();
 
     let mut state_below_level_four = state.clone();
-    state.sections.format = Level::FOUR.format();
+    state.sections.format = Level::FOUR.to_format();
 
     for key in 1..=100 {
         state_below_level_four
-            .apply(session("depot", key, u64::from(key)))
+            .apply(add_session("depot", key, u64::from(key)))
             .unwrap();
-        state.apply(session("depot", key, u64::from(key))).unwrap();
         state
-            .apply(session("ann", key + 100, u64::from(key)))
+            .apply(add_session("depot", key, u64::from(key)))
+            .unwrap();
+        state
+            .apply(add_session("ann", key + 100, u64::from(key)))
             .unwrap();
     }
     assert_eq!(state.sessions.len(), 100 + USER_SESSIONS_MAX);
@@ -193,9 +205,11 @@ fn sessions_are_limited_per_user_and_expired_ones_are_removed() {
     state
         .apply(put_user("bob", user(&[Scope::Admin], "x")))
         .unwrap();
-    state.apply(session("bob", 200, 1)).unwrap();
+    state.apply(add_session("bob", 200, 1)).unwrap();
     for key in 1..=u8::try_from(USER_SESSIONS_MAX).unwrap() + 3 {
-        state.apply(session("ann", key, u64::from(key))).unwrap();
+        state
+            .apply(add_session("ann", key, u64::from(key)))
+            .unwrap();
     }
     assert_eq!(
         state.sessions.len(),
@@ -204,7 +218,7 @@ fn sessions_are_limited_per_user_and_expired_ones_are_removed() {
     );
     assert!(!state.sessions.contains_key(&[3; 32]));
     assert!(state.sessions.contains_key(&[4; 32]));
-    state.apply(session("ann", 100, 1010)).unwrap();
+    state.apply(add_session("ann", 100, 1010)).unwrap();
     assert!(
         state
             .sessions
@@ -233,8 +247,8 @@ fn only_the_control_socket_may_remove_or_demote_the_last_admin() {
     let before = state.clone();
     for command in &admin_removals {
         for via in [Via::Session, Via::Token, Via::Anonymous] {
-            let nested = ordered(via, ordered(Via::Local, command.clone()));
-            for audited_command in [ordered(via, command.clone()), nested] {
+            let nested = audited_via(via, audited_via(Via::Local, command.clone()));
+            for audited_command in [audited_via(via, command.clone()), nested] {
                 assert_eq!(
                     state.apply(audited_command),
                     Err(Refused::LastAdmin("ann".into()))
@@ -245,13 +259,13 @@ fn only_the_control_socket_may_remove_or_demote_the_last_admin() {
         assert!(
             state
                 .clone()
-                .apply(ordered(Via::Local, command.clone()))
+                .apply(audited_via(Via::Local, command.clone()))
                 .is_ok()
         );
     }
     assert!(
         state
-            .apply(ordered(
+            .apply(audited_via(
                 Via::Session,
                 put_user("ann", user(&[Scope::Admin], "y"))
             ))
@@ -259,7 +273,7 @@ fn only_the_control_socket_may_remove_or_demote_the_last_admin() {
     );
     assert!(
         state
-            .apply(ordered(
+            .apply(audited_via(
                 Via::Session,
                 Command::RemoveUser { name: "bob".into() }
             ))
@@ -270,7 +284,10 @@ fn only_the_control_socket_may_remove_or_demote_the_last_admin() {
         .unwrap();
     for command in admin_removals {
         assert!(
-            state.clone().apply(ordered(Via::Session, command)).is_ok(),
+            state
+                .clone()
+                .apply(audited_via(Via::Session, command))
+                .is_ok(),
             "another admin is there"
         );
     }
@@ -283,7 +300,7 @@ fn the_first_user_can_be_added_only_once() {
         name: name.into(),
         user: user(&[Scope::Admin], "x"),
     };
-    assert_eq!(state.apply(add_first_user("ann")), Ok(Applied::Made));
+    assert_eq!(state.apply(add_first_user("ann")), Ok(Applied::Created));
     assert_eq!(
         state.apply(add_first_user("bob")),
         Err(Refused::FirstUserExists)
@@ -297,30 +314,30 @@ fn the_first_user_can_be_added_only_once() {
 #[test]
 fn only_commands_that_take_effect_are_audited() {
     let mut state = one_node_cluster();
-    let create_bucket = ordered(Via::Session, put_lww_bucket("a"));
-    assert_eq!(state.apply(create_bucket.clone()), Ok(Applied::Made));
+    let create_bucket = audited_via(Via::Session, put_lww_bucket("a"));
+    assert_eq!(state.apply(create_bucket.clone()), Ok(Applied::Created));
     assert_eq!(state.apply(create_bucket), Ok(Applied::Unchanged));
     assert!(
         state
-            .apply(ordered(Via::Session, put_lww_bucket("A")))
+            .apply(audited_via(Via::Session, put_lww_bucket("A")))
             .is_err()
     );
     assert_eq!(
-        state.apply(ordered(Via::Local, Command::Note)),
-        Ok(Applied::Noted)
+        state.apply(audited_via(Via::Local, Command::AuditOnly)),
+        Ok(Applied::AuditOnly)
     );
     let token = data_token();
     state
-        .apply(ordered(Via::Token, Command::AddToken(token)))
+        .apply(audited_via(Via::Token, Command::AddToken(token)))
         .unwrap();
     state
-        .apply(ordered(
+        .apply(audited_via(
             Via::Local,
             put_user("ann", user(&[Scope::Admin], "$argon2id$secret")),
         ))
         .unwrap();
     state
-        .apply(ordered(
+        .apply(audited_via(
             Via::Local,
             Command::RemoveUser { name: "ann".into() },
         ))
@@ -366,11 +383,11 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
     let name = || "ann".to_owned();
     assert_eq!(
         state.apply(Command::PutUser { name: name(), user }),
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     );
     let session = || Session {
         user: name(),
-        made_ms: 1,
+        created_ms: 1,
         expires_ms: 9,
     };
     let sign_in = |key| Command::SignIn {
@@ -378,7 +395,7 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
         session: session(),
         password_hash: "old".into(),
     };
-    assert_eq!(state.apply(sign_in(1)), Ok(Applied::Made));
+    assert_eq!(state.apply(sign_in(1)), Ok(Applied::Created));
     let set_password = Command::SetPassword {
         name: name(),
         password_hash: "new".into(),
@@ -398,7 +415,7 @@ fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
     let change_password = |verified_hash: &str, key| Command::ChangePassword {
         key: [key; 32],
         session: session(),
-        proved_hash: verified_hash.into(),
+        verified_old_hash: verified_hash.into(),
         password_hash: "newer".into(),
     };
     let before = state.clone();
@@ -441,19 +458,19 @@ fn a_new_password_or_scopes_keep_the_users_creation_time() {
     state
         .apply(put_user("ann", user(&[Scope::Admin], "x")))
         .unwrap();
-    let later = User {
+    let updated_user = User {
         made_ms: 99,
         ..user(&[Scope::Data], "y")
     };
     assert_eq!(
-        state.apply(put_user("ann", later.clone())),
+        state.apply(put_user("ann", updated_user.clone())),
         Ok(Applied::Changed)
     );
     assert_eq!(
         state.users["ann"],
         User {
             made_ms: 1,
-            ..later
+            ..updated_user
         }
     );
 }
@@ -478,19 +495,21 @@ fn routine_changes_evict_no_entries_from_the_access_audit_log() {
             password_hash: "y".into(),
         },
         Command::AddToken(token),
-        Command::NoteAccess,
+        Command::AccessAuditOnly,
         Command::RemoveToken { id: 1 },
         Command::RemoveUser { name: "bob".into() },
     ];
     for command in &access_commands {
-        state.apply(ordered(Via::Session, command.clone())).unwrap();
+        state
+            .apply(audited_via(Via::Session, command.clone()))
+            .unwrap();
     }
-    // Flood the audit log with entries that do not concern access: bucket changes, actions on one's
-    // own account, and plain notes.
+    // Flood the audit log with entries that do not concern access: bucket changes, a user's actions
+    // on their own account, and plain notes.
     for round in 0..AUDIT_ENTRIES_MAX as u64 / 5 + 20 {
         let own_session = Session {
             user: name(),
-            made_ms: round,
+            created_ms: round,
             expires_ms: round + 9,
         };
         let verified_hash = state.users["ann"].password_hash.clone();
@@ -510,15 +529,15 @@ fn routine_changes_evict_no_entries_from_the_access_audit_log() {
             Command::ChangePassword {
                 key: [2; 32],
                 session: own_session,
-                proved_hash: verified_hash,
+                verified_old_hash: verified_hash,
                 password_hash: round.to_string(),
             },
             Command::RemoveSession { key: [2; 32] },
-            Command::Note,
+            Command::AuditOnly,
         ];
         for command in flood {
             assert_ne!(
-                state.apply(ordered(Via::Session, command)),
+                state.apply(audited_via(Via::Session, command)),
                 Ok(Applied::Unchanged)
             );
         }
@@ -547,6 +566,6 @@ fn routine_changes_evict_no_entries_from_the_access_audit_log() {
             .zip(access_commands.iter().map(Command::describe))
             .collect::<Vec<_>>()
     );
-    assert_eq!(state.audit_chain(Chain::Access), access_log);
-    assert_eq!(state.audit_chain(Chain::All), main_log);
+    assert_eq!(state.audit_chain(AuditChain::Access), access_log);
+    assert_eq!(state.audit_chain(AuditChain::All), main_log);
 }

@@ -1,5 +1,5 @@
-//! Records each member's public key, and the replacement of the cluster's certificate authority
-//! (ADR 41). No private key enters this state.
+//! Records (pins) each member's public key, and tracks the replacement of the cluster's certificate
+//! authority (docs/internals/adr/0041-pins-and-site-services.md). No private key enters this state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +14,14 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// The maximum number of [`Voucher`]s that a node presents. A node needs a chain of them only for a
-/// peer that also does not know the member that admitted the node.
+/// The maximum number of [`Voucher`]s that a node presents. A node needs more than one only if the
+/// peer has pinned neither the node's key nor that of the member that admitted the node.
 pub const VOUCHERS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trust {
     /// The pinned public key of each node. A pinned key never changes.
-    pub pins: BTreeMap<NodeId, Vec<u8>>,
+    pub pinned_keys: BTreeMap<NodeId, Vec<u8>>,
     /// Set once all members' keys are pinned. From then on, a certificate from the authority is no
     /// longer enough to authenticate a peer.
     pub is_enforced: bool,
@@ -35,7 +35,7 @@ pub struct AuthorityReplacement {
     pub authority: [u8; 32],
     pub step: TrustStep,
     /// The members that have completed `step` and synced the result to disk.
-    pub done: BTreeSet<NodeId>,
+    pub completed_by: BTreeSet<NodeId>,
 }
 
 /// A step in the replacement of the authority. It is stored, so variants are appended, never
@@ -52,17 +52,20 @@ pub enum TrustStep {
     Cancel,
 }
 
-/// Stored in the control journal: variants are appended, never reordered.
+/// A change of the pinned keys or of the certificate authority. Commands are stored in the Raft
+/// log, so variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TrustCommand {
     /// Pins a node's public key. Only the node itself sends this.
     Pin { node: NodeId, key: Vec<u8> },
-    Begin {
+    /// Begins a step in the replacement of the authority. `authority` is the SHA-256 of the new
+    /// authority's certificate.
+    BeginStep {
         authority: [u8; 32],
         step: TrustStep,
     },
     /// Reports that a node has completed a step. Only the node itself sends this.
-    Done {
+    StepDone {
         node: NodeId,
         authority: [u8; 32],
         step: TrustStep,
@@ -72,6 +75,7 @@ pub enum TrustCommand {
 /// A certificate for a node's public key, signed by the member that admitted the node. It
 /// authenticates the node to peers that have not pinned its key yet.
 pub trait Voucher {
+    /// The node that the voucher is for, and that node's public key.
     fn subject(&self) -> (NodeId, &[u8]);
     fn is_signed_by(&self, key: &[u8]) -> bool;
 }
@@ -101,10 +105,10 @@ impl TrustCommand {
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Pin { node, .. } => format!("pins the key of machine {node}"),
-            Self::Done { node, step, .. } => {
+            Self::StepDone { node, step, .. } => {
                 format!("reports `ca {}` of machine {node}", step.name())
             }
-            Self::Begin { authority, step } => {
+            Self::BeginStep { authority, step } => {
                 format!(
                     "runs `ca {}` for the new certificate authority {:.16}",
                     step.name(),
@@ -117,35 +121,37 @@ impl TrustCommand {
 
 impl State {
     /// Whether `key`, which a peer has proved to own, belongs to `node`. `vouchers` is a chain: the
-    /// peer's own voucher, then that of the member that admitted the peer, and so on. Removed nodes
-    /// are rejected by the transport, not here.
+    /// peer's own voucher, then the voucher of the member that admitted the peer, and so on.
+    /// Removed nodes are rejected by the transport, not here.
     pub fn is_key_of(&self, node: NodeId, key: &[u8], vouchers: &[impl Voucher]) -> bool {
         let Trust {
-            pins, is_enforced, ..
+            pinned_keys,
+            is_enforced,
+            ..
         } = &*self.sections.trust;
-        if let Some(pin) = pins.get(&node) {
+        if let Some(pin) = pinned_keys.get(&node) {
             return pin == key;
         }
         if !is_enforced {
             return true;
         }
 
-        let mut previous = None;
+        let mut previous_voucher = None;
         for voucher in vouchers.iter().take(VOUCHERS_MAX) {
             let (subject, subject_key) = voucher.subject();
-            let is_linked = match previous.replace(voucher) {
+            let continues_chain = match previous_voucher.replace(voucher) {
                 None => (subject, subject_key) == (node, key),
-                Some(previous) => {
-                    !self.is_gone(subject)
-                        && !pins.contains_key(&subject)
-                        && previous.is_signed_by(subject_key)
+                Some(previous_voucher) => {
+                    !self.was_removed(subject)
+                        && !pinned_keys.contains_key(&subject)
+                        && previous_voucher.is_signed_by(subject_key)
                 }
             };
-            if !is_linked {
+            if !continues_chain {
                 return false;
             }
 
-            if pins
+            if pinned_keys
                 .iter()
                 .any(|(member, pin)| self.member(*member).is_some() && voucher.is_signed_by(pin))
             {
@@ -163,27 +169,28 @@ impl State {
     }
 
     pub fn unpinned_member_names(&self) -> Vec<String> {
-        self.names_of_members(|node| !self.sections.trust.pins.contains_key(node))
+        self.names_of_members(|node| !self.sections.trust.pinned_keys.contains_key(node))
     }
 
     /// The names of the members that have not completed the current step of the authority's
     /// replacement.
-    pub fn behind_in_replacement(&self) -> Vec<String> {
+    pub fn members_with_pending_ca_step(&self) -> Vec<String> {
         self.names_of_members(|node| {
             self.sections
                 .trust
                 .replacement
                 .as_ref()
-                .is_some_and(|replacement| !replacement.done.contains(node))
+                .is_some_and(|replacement| !replacement.completed_by.contains(node))
         })
     }
 
-    /// Whether `node` must send [`TrustCommand::Pin`]. A pinned node sends it again if the last
-    /// unpinned member was removed, because only that command turns enforcement on.
-    pub fn needs_pin_of(&self, node: NodeId) -> bool {
+    /// Whether `node` must send [`TrustCommand::Pin`]. If the last unpinned member was removed, a
+    /// node that is already pinned sends the command again, because only that command starts the
+    /// enforcement of pins.
+    pub fn must_pin_key(&self, node: NodeId) -> bool {
         let trust = &self.sections.trust;
         self.member(node).is_some()
-            && (!trust.pins.contains_key(&node)
+            && (!trust.pinned_keys.contains_key(&node)
                 || !trust.is_enforced && self.unpinned_member_names().is_empty())
     }
 
@@ -200,7 +207,7 @@ impl State {
     }
 
     /// Fails unless `step` may begin now or is the current step.
-    pub fn check_step(&self, step: TrustStep) -> Result<(), Refused> {
+    pub fn check_may_begin_ca_step(&self, step: TrustStep) -> Result<(), Refused> {
         let refuse = |why: &str| Err(Reason::Conflict.because(why));
         let current_step = self
             .sections
@@ -220,7 +227,7 @@ impl State {
             (None | Some(TrustStep::Finish | TrustStep::Cancel), TrustStep::Prepare)
             | (Some(TrustStep::Prepare), TrustStep::Switch)
             | (Some(TrustStep::Switch), TrustStep::Finish) => {
-                (self.behind_in_replacement(), "do the previous step")
+                (self.members_with_pending_ca_step(), "do the previous step")
             }
             (Some(TrustStep::Prepare), _) => {
                 return refuse(
@@ -252,7 +259,7 @@ impl State {
                 let pin = self
                     .sections
                     .trust
-                    .pins
+                    .pinned_keys
                     .entry(node)
                     .or_insert_with(|| key.clone());
                 if *pin != key {
@@ -261,13 +268,13 @@ impl State {
 
                 self.sections
                     .trust
-                    .pins
+                    .pinned_keys
                     .retain(|node, _| self.members.contains_key(node));
                 self.sections.trust.is_enforced |= self.unpinned_member_names().is_empty();
                 Ok(Applied::Changed)
             }
-            TrustCommand::Begin { authority, step } => self.begin_step(authority, step),
-            TrustCommand::Done {
+            TrustCommand::BeginStep { authority, step } => self.begin_step(authority, step),
+            TrustCommand::StepDone {
                 node,
                 authority,
                 step,
@@ -280,17 +287,19 @@ impl State {
                         .filter(|replacement| {
                             (replacement.authority, replacement.step) == (authority, step)
                         });
-                let is_new =
-                    matching_replacement.is_some_and(|replacement| replacement.done.insert(node));
+                let is_new = matching_replacement
+                    .is_some_and(|replacement| replacement.completed_by.insert(node));
                 Ok(Applied::changed_if(is_new))
             }
         }
     }
 
     fn begin_step(&mut self, authority: [u8; 32], step: TrustStep) -> Result<Applied, Refused> {
-        self.check_step(step)?;
+        self.check_may_begin_ca_step(step)?;
         match &self.sections.trust.replacement {
             Some(latest) if latest.step == step => return Ok(Applied::Unchanged),
+            // `Prepare` must name a different authority than the latest replacement, and every
+            // other step must name the same authority.
             Some(latest) if (latest.authority == authority) == (step == TrustStep::Prepare) => {
                 return Err(Reason::Conflict
                     .because("another replacement came in between; see `ringfort ca status`"));
@@ -307,7 +316,7 @@ impl State {
         self.sections.trust.replacement = Some(AuthorityReplacement {
             authority,
             step,
-            done: BTreeSet::new(),
+            completed_by: BTreeSet::new(),
         });
         Ok(Applied::Changed)
     }

@@ -1,15 +1,15 @@
 //! A rollout updates all machines to another release. It has no coordinator: each machine reads
-//! this state and takes its own next step ([`Rollout::next_action`]). So the rollout continues
-//! whichever machine dies.
+//! this state and takes its own next step ([`Rollout::next_action`]). So the rollout does not
+//! depend on any single machine to drive it.
 //!
 //! Invariants:
 //! - Only one machine restarts at a time. A rollback does not wait for a machine that is down.
 //! - No machine restarts before all have the release.
 //! - The first failure stops the rollout.
 //!
-//! Two releases apply these commands side by side, and replay each other's log. So a rule of
-//! `State::update` may change only together with the format level. A rule of
-//! [`Rollout::next_action`] may change in any release.
+//! The old and the new release apply the same log of [`UpdateCommand`]s, and must reach the same
+//! state. So the behaviour of `State::apply_to_update` may change only together with the cluster's
+//! format level. [`Rollout::next_action`] may change in any release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::applied::Applied;
 use crate::control::State;
-use crate::control::members::{Member, MemberState, without_removed};
+use crate::control::members::{Member, MemberState, non_removed_members};
 use crate::control::migrate;
 use crate::hub::OfferKind;
 use crate::refusal::Refused;
@@ -32,13 +32,15 @@ pub mod preview;
 mod tests;
 
 /// The phrase in a failure reason that signals a crash loop. It must not change, because the old
-/// and the new release both search the same control log for it.
-pub const CRASH_LOOP: &str = "crashed at every start";
+/// and the new release both search the same failure reports for it.
+pub const CRASH_LOOP_PHRASE: &str = "crashed at every start";
 
+/// The part of the control state that tracks rolling updates.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Update {
     /// The newest release that a machine was ever updated to.
-    pub newest: String,
+    pub newest_release: String,
+    /// The latest rollout, which may be finished.
     pub rollout: Option<Rollout>,
 }
 
@@ -52,7 +54,7 @@ pub struct Rollout {
     pub file: Option<ReleaseFile>,
     /// The signed file of the previous release.
     pub previous_file: Option<ReleaseFile>,
-    /// This rollout is itself a rollback, which cannot be rolled back.
+    /// Whether this rollout is itself a rollback. A rollback cannot be rolled back.
     pub is_rollback: bool,
     /// When the rollout began, by the wall clock.
     pub begun_ms: u64,
@@ -60,44 +62,47 @@ pub struct Rollout {
     pub machines: BTreeMap<NodeId, MachineProgress>,
 }
 
-/// Stored: variants are appended, never reordered.
+/// The stage of a rollout. This type is stored, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     /// No further machine restarts.
     Paused,
     /// Machines restart one at a time.
-    Going,
+    InProgress,
     /// Rollback is no longer possible, so formats that only this release reads may be written.
-    Finished,
+    Finalized,
 }
 
-/// Stored: variants are appended, never reordered.
+/// One machine's progress in a rollout. This type is stored, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachineProgress {
     /// The machine has the release and can run it.
     Ready,
     /// The machine is restarting, or runs the new release on probation (it may still be rolled
     /// back).
-    Away,
+    Updating,
     Updated {
-        /// How long the machine did not respond.
-        away_ms: u64,
-        /// How many requests the machine has failed since its restart.
-        failed: u64,
+        /// How long the machine was unavailable during its restart.
+        downtime_ms: u64,
+        /// How many requests have failed on the machine since its restart.
+        failed_requests: u64,
     },
     /// The update has failed on this machine, which runs the previous release.
     Failed { reason: String },
 }
 
-/// Stored: variants are appended, never reordered.
+/// A command that starts, controls or reports on a rollout. This type is stored, so variants are
+/// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpdateCommand {
+    /// Starts a rollout of `release`.
     Offer {
         release: String,
         file: ReleaseFile,
         at_ms: u64,
         /// Whether the rollout starts paused.
-        waits: bool,
+        starts_paused: bool,
     },
     Pause,
     /// Continues, and retries the machines that failed.
@@ -105,11 +110,13 @@ pub enum UpdateCommand {
     RollBack {
         at_ms: u64,
     },
+    /// Finalizes a rollout in which all machines are updated, so that it can no longer be rolled
+    /// back.
     Finish,
     /// A machine's report of its own progress.
     Report {
         node: NodeId,
-        /// The `begun_ms` of the rollout that this report is about. A report about a replaced
+        /// The `begun_ms` of the rollout that this report is about. A report about an earlier
         /// rollout is refused.
         rollout_begun_ms: u64,
         progress: MachineProgress,
@@ -120,28 +127,30 @@ pub enum UpdateCommand {
 #[derive(Debug, Clone, Copy)]
 pub struct LocalUpdateStatus<'a> {
     /// The release that this machine runs.
-    pub running: &'a str,
+    pub running_release: &'a str,
     /// Whether the new release is still being monitored on this machine, and may be rolled back.
     pub on_probation: bool,
     /// The machine has the release and can run it.
     pub has_release: bool,
     /// Why the new release has failed on this machine, if it has.
     pub failure_reason: Option<&'a str>,
-    /// The machine serves, and has all the data that it should have.
+    /// The machine serves requests, and has all the data that it should have.
     pub is_healthy: bool,
     /// All other machines are up and healthy.
     pub others_are_healthy: bool,
     /// Machines that have been unreachable for longer than a restart takes.
-    pub down: &'a BTreeSet<NodeId>,
-    /// Every other machine is either up or in `down`.
-    pub nobody_restarts: bool,
+    pub down_nodes: &'a BTreeSet<NodeId>,
+    /// Every other machine is either up, or has been unreachable for longer than a restart takes.
+    pub no_peer_is_restarting: bool,
     /// The machine still has the previous release.
-    pub has_previous: bool,
+    pub has_previous_release: bool,
 }
 
+/// The next step of one machine in a rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Wait,
+    /// Download the rollout's release.
     Fetch,
     Report(MachineProgress),
     /// Restart with the rollout's release.
@@ -155,17 +164,18 @@ pub enum Action {
 
 impl Update {
     /// The releases that machines may yet switch to.
-    pub fn open_releases(&self) -> impl Iterator<Item = &str> {
+    pub fn possible_target_releases(&self) -> impl Iterator<Item = &str> {
         let unfinished_rollout = self
             .rollout
             .iter()
-            .filter(|rollout| rollout.stage != Stage::Finished);
+            .filter(|rollout| rollout.stage != Stage::Finalized);
         unfinished_rollout
             .flat_map(|rollout| [rollout.previous_release.as_str(), rollout.release.as_str()])
     }
 
-    /// Whether no machine can roll back from `release` any more. A stale state never returns true
-    /// wrongly, because the result is true only if the recorded rollout names that release.
+    /// Whether `release` can no longer be rolled back. A stale state can give a false negative but
+    /// never a false positive, because the result is true only if the recorded rollout is from or
+    /// to `release`.
     pub fn has_settled(&self, release: &str) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| {
             let rollback_target = if rollout.is_rollback {
@@ -174,7 +184,7 @@ impl Update {
                 &rollout.previous_release
             };
             release == rollback_target
-                || (release == rollout.release && rollout.stage == Stage::Finished)
+                || (release == rollout.release && rollout.stage == Stage::Finalized)
         })
     }
 }
@@ -189,18 +199,20 @@ impl Rollout {
         local: LocalUpdateStatus<'_>,
     ) -> Action {
         let runs_previous_release =
-            self.stage != Stage::Finished && local.running == self.previous_release;
-        // An operator may have installed a newer release by hand.
-        let is_done = !runs_previous_release && !release::is_newer(&self.release, local.running);
+            self.stage != Stage::Finalized && local.running_release == self.previous_release;
+        // A newer release than the rollout's also counts as done, because an operator may have
+        // installed it by hand.
+        let is_done =
+            !runs_previous_release && !release::is_newer(&self.release, local.running_release);
 
         // Machines roll back from a bad release one at a time, in the order of their ids. Each
         // machine announces its release after its restart, which lets the next one start.
         let is_next_to_roll_back = || {
             let runs_bad_release = |(id, member): &(&NodeId, &Member)| {
-                let is_down_or_failed = local.down.contains(id)
+                let is_down_or_failed = local.down_nodes.contains(id)
                     || matches!(self.machines.get(id), Some(MachineProgress::Failed { .. }));
                 member.state != MemberState::Removed
-                    && member.release == local.running
+                    && member.release == local.running_release
                     && !is_down_or_failed
             };
             let is_first = members
@@ -209,8 +221,8 @@ impl Rollout {
                 .is_some_and(|(id, _)| *id == node);
             is_first
                 && local.is_healthy
-                && local.nobody_restarts
-                && self.previous(local.running).is_some()
+                && local.no_peer_is_restarting
+                && self.rollback_target(local.running_release).is_some()
         };
 
         match self.machines.get(&node) {
@@ -218,22 +230,25 @@ impl Rollout {
             Some(MachineProgress::Updated { .. }) if is_done => match self
                 .find_crash_looping_node(members)
             {
-                Some(_) if !local.has_previous && self.previous(local.running).is_some() => {
+                Some(_)
+                    if !local.has_previous_release
+                        && self.rollback_target(local.running_release).is_some() =>
+                {
                     Action::Report(MachineProgress::Failed {
                         reason: format!("it does not have {} to go back to", self.previous_release),
                     })
                 }
-                Some(with) if local.others_are_healthy && is_next_to_roll_back() => {
-                    Action::FallBack { crashed_node: with }
+                Some(crashed_node) if local.others_are_healthy && is_next_to_roll_back() => {
+                    Action::FallBack { crashed_node }
                 }
                 Some(_) | None => Action::Wait,
             },
             _ if is_done && (local.on_probation || !local.is_healthy) => Action::Wait,
             _ if is_done => Action::Report(MachineProgress::Updated {
-                away_ms: 0,
-                failed: 0,
+                downtime_ms: 0,
+                failed_requests: 0,
             }),
-            Some(MachineProgress::Away) => match local.failure_reason {
+            Some(MachineProgress::Updating) => match local.failure_reason {
                 Some(reason) => Action::Report(MachineProgress::Failed {
                     reason: reason.to_owned(),
                 }),
@@ -246,12 +261,13 @@ impl Rollout {
                     reason: reason.to_owned(),
                 })
             }
-            // In a rollback, `next_machine` would wait until the machines that are down are ready.
+            // A rollback must not wait for machines that are down. So bypass `next_machine`, which
+            // requires all machines to be ready.
             Some(MachineProgress::Ready)
                 if local.has_release
                     && self.is_rollback
-                    && self.stage == Stage::Going
-                    && !local.down.is_empty() =>
+                    && self.stage == Stage::InProgress
+                    && !local.down_nodes.is_empty() =>
             {
                 if is_next_to_roll_back() {
                     Action::Switch
@@ -264,48 +280,49 @@ impl Rollout {
                     && local.is_healthy
                     && local.others_are_healthy;
                 if may_restart {
-                    Action::Report(MachineProgress::Away)
+                    Action::Report(MachineProgress::Updating)
                 } else {
                     Action::Wait
                 }
             }
             _ if local.has_release => Action::Report(MachineProgress::Ready),
-            // A machine that joined later may run any release.
-            _ if self.stage == Stage::Finished && self.file.is_none() => Action::Wait,
+            // This machine may have joined with an older release after the rollout finished. The
+            // rollout has no file to fetch, so the machine does nothing.
+            _ if self.stage == Stage::Finalized && self.file.is_none() => Action::Wait,
             _ => Action::Fetch,
         }
     }
 
     /// The older release that a machine can still roll back to, given that it runs the release
     /// `running`.
-    pub fn previous(&self, running: &str) -> Option<&str> {
+    pub fn rollback_target(&self, running: &str) -> Option<&str> {
         let (newer, older) = if self.is_rollback {
             (&self.previous_release, &self.release)
         } else {
             (&self.release, &self.previous_release)
         };
-        (self.stage != Stage::Finished && running == newer).then_some(older)
+        (self.stage != Stage::Finalized && running == newer).then_some(older)
     }
 
-    /// Returns a machine on which the new release passed its test but then crashed repeatedly, so
-    /// that the machine runs the previous release again.
+    /// Returns a machine that has gone back to the previous release because the new release crashed
+    /// at every start.
     fn find_crash_looping_node(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let is_member = |node| {
             members
                 .get(node)
                 .is_some_and(|member| member.state != MemberState::Removed)
         };
-        let crashed = |progress: &MachineProgress| matches!(progress, MachineProgress::Failed { reason } if reason.contains(CRASH_LOOP));
+        let is_crash_loop = |progress: &MachineProgress| matches!(progress, MachineProgress::Failed { reason } if reason.contains(CRASH_LOOP_PHRASE));
         self.machines
             .iter()
-            .find(|(node, progress)| is_member(*node) && crashed(progress))
+            .find(|(node, progress)| is_member(*node) && is_crash_loop(progress))
             .map(|(node, _)| *node)
     }
 
     /// Returns the next machine to restart: the first that is not updated. `None` while the rollout
     /// is paused, or while any machine is neither ready nor updated.
     pub fn next_machine(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
-        let current_members = || without_removed(members).map(|(node, _)| node);
+        let current_members = || non_removed_members(members).map(|(node, _)| node);
         let is_updated = |node: &NodeId| {
             matches!(
                 self.machines.get(node),
@@ -328,17 +345,19 @@ impl Rollout {
         std::mem::swap(&mut self.release, &mut self.previous_release);
         std::mem::swap(&mut self.file, &mut self.previous_file);
 
-        // A machine that is restarting must come back first.
+        // Keep the entry of a machine that is restarting, so that the other machines wait for it.
         self.machines
-            .retain(|_, progress| *progress == MachineProgress::Away);
+            .retain(|_, progress| *progress == MachineProgress::Updating);
 
         self.is_rollback = true;
         self.begun_ms = at_ms;
-        self.stage = Stage::Going;
+        self.stage = Stage::InProgress;
     }
 
+    /// Whether all members are updated. A complete rollout can still be rolled back until it is
+    /// finalized.
     pub fn is_complete(&self, members: &BTreeMap<NodeId, Member>) -> bool {
-        without_removed(members).all(|(node, _)| {
+        non_removed_members(members).all(|(node, _)| {
             matches!(
                 self.machines.get(&node),
                 Some(MachineProgress::Updated { .. })
@@ -350,11 +369,11 @@ impl Rollout {
 impl State {
     /// The oldest release that any machine runs or may roll back to. Only its formats may be
     /// written, because every machine can read them even after a rollback.
-    pub fn agreed_release(&self) -> &str {
+    pub fn oldest_possible_release(&self) -> &str {
         let releases = self
             .current_members()
             .map(|(_, member)| member.release.as_str())
-            .chain(self.update.open_releases());
+            .chain(self.update.possible_target_releases());
         releases
             .min_by(|one, other| release::compare(one, other))
             .unwrap_or_default()
@@ -366,17 +385,17 @@ impl State {
             release,
             file,
             at_ms,
-            waits,
+            starts_paused,
         } = command
         {
-            return self.offer(release, file, at_ms, waits);
+            return self.start_rollout(release, file, at_ms, starts_paused);
         }
 
         let Some(rollout) = &mut self.update.rollout else {
             return refuse("there is no update");
         };
         let is_complete = rollout.is_complete(&self.members);
-        let is_finished = rollout.stage == Stage::Finished;
+        let is_finished = rollout.stage == Stage::Finalized;
         let abandons_release = matches!(
             command,
             UpdateCommand::RollBack { .. }
@@ -396,13 +415,13 @@ impl State {
             UpdateCommand::Pause => rollout.stage = Stage::Paused,
             UpdateCommand::Resume => {
                 if !is_finished {
-                    rollout.stage = Stage::Going;
+                    rollout.stage = Stage::InProgress;
                 }
                 rollout
                     .machines
                     .retain(|_, progress| !matches!(progress, MachineProgress::Failed { .. }));
             }
-            // A repeated request changes nothing.
+            // A repeated request for a rollback changes nothing.
             UpdateCommand::RollBack { .. } if rollout.is_rollback && !is_finished => {
                 return Ok(Applied::Unchanged);
             }
@@ -414,14 +433,14 @@ impl State {
             UpdateCommand::Finish if !is_complete => {
                 return refuse("not all machines are updated yet");
             }
-            UpdateCommand::Finish => rollout.stage = Stage::Finished,
+            UpdateCommand::Finish => rollout.stage = Stage::Finalized,
             UpdateCommand::Report {
                 node,
-                rollout_begun_ms: of_ms,
+                rollout_begun_ms,
                 progress,
             } => {
-                if of_ms != rollout.begun_ms
-                    || progress == MachineProgress::Away
+                if rollout_begun_ms != rollout.begun_ms
+                    || progress == MachineProgress::Updating
                         && rollout.next_machine(&self.members) != Some(node)
                 {
                     return refuse("the update has gone on meanwhile");
@@ -429,11 +448,11 @@ impl State {
 
                 let is_updated = matches!(progress, MachineProgress::Updated { .. });
                 rollout.machines.insert(node, progress);
-                if is_updated && release::is_newer(&rollout.release, &self.update.newest) {
-                    self.update.newest.clone_from(&rollout.release);
+                if is_updated && release::is_newer(&rollout.release, &self.update.newest_release) {
+                    self.update.newest_release.clone_from(&rollout.release);
                 }
                 if rollout.is_rollback && rollout.is_complete(&self.members) {
-                    rollout.stage = Stage::Finished;
+                    rollout.stage = Stage::Finalized;
                 }
             }
             UpdateCommand::Offer { .. } => {}
@@ -445,48 +464,52 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    fn offer(
+    fn start_rollout(
         &mut self,
         release: String,
         file: ReleaseFile,
         at_ms: u64,
-        waits: bool,
+        starts_paused: bool,
     ) -> Result<Applied, Refused> {
-        let Some(before) = self.check_offer(&release, file)? else {
+        let Some(previous_release) = self.check_offer(&release, file)? else {
             return Ok(Applied::Unchanged);
         };
 
-        let stage = if waits { Stage::Paused } else { Stage::Going };
-        let file_before = self
+        let stage = if starts_paused {
+            Stage::Paused
+        } else {
+            Stage::InProgress
+        };
+        let previous_file = self
             .update
             .rollout
             .as_ref()
-            .filter(|last_rollout| last_rollout.release == before)
+            .filter(|last_rollout| last_rollout.release == previous_release)
             .and_then(|last_rollout| last_rollout.file);
         let file = Some(file);
         let machines = BTreeMap::new();
         let rollout = Rollout {
             release,
-            previous_release: before,
+            previous_release,
             file,
-            previous_file: file_before,
+            previous_file,
             is_rollback: false,
             begun_ms: at_ms,
             stage,
             machines,
         };
         self.update.rollout = Some(rollout);
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     }
 
     /// Validates an offer of `release`, and returns the release that the update would start from.
     /// `None` if the same update is already under way.
     pub fn check_offer(&self, release: &str, file: ReleaseFile) -> Result<Option<String>, Refused> {
-        migrate::check_offer(self, release)?;
+        migrate::check_release_offer(self, release)?;
 
         let last_rollout = self.update.rollout.as_ref();
         if let Some(last_rollout) = last_rollout.filter(|last_rollout| {
-            last_rollout.stage != Stage::Finished && !last_rollout.is_complete(&self.members)
+            last_rollout.stage != Stage::Finalized && !last_rollout.is_complete(&self.members)
         }) {
             // Allow the same file to be offered again: the only machine that had it may have lost
             // it before another machine fetched it.
@@ -502,16 +525,16 @@ impl State {
         let running_releases = self
             .current_members()
             .map(|(_, member)| member.release.as_str());
-        let before = running_releases
+        let previous_release = running_releases
             .max_by(|one, other| release::compare(one, other))
             .unwrap_or_default()
             .to_owned();
-        if !release::is_newer(release, &before) {
+        if !release::is_newer(release, &previous_release) {
             return Err(Refused::Update(format!(
-                "{release} is no update: release {before} runs here"
+                "{release} is no update: release {previous_release} runs here"
             )));
         }
-        Ok(Some(before))
+        Ok(Some(previous_release))
     }
 }
 
@@ -522,12 +545,12 @@ impl UpdateCommand {
         match self {
             Self::Offer {
                 release,
-                waits: true,
+                starts_paused: true,
                 ..
             } => format!("offers release {release}"),
             Self::Offer {
                 release,
-                waits: false,
+                starts_paused: false,
                 ..
             } => format!("begins the update to release {release}"),
             Self::Pause => "pauses the update".to_owned(),
@@ -539,14 +562,20 @@ impl UpdateCommand {
                 ..
             } => "has the release, and can run it".to_owned(),
             Self::Report {
-                progress: MachineProgress::Away,
+                progress: MachineProgress::Updating,
                 ..
             } => "restarts with the release".to_owned(),
             Self::Report {
-                progress: MachineProgress::Updated { away_ms, failed },
+                progress:
+                    MachineProgress::Updated {
+                        downtime_ms,
+                        failed_requests,
+                    },
                 ..
             } => {
-                format!("runs the release: {away_ms} ms away, {failed} requests failed")
+                format!(
+                    "runs the release: {downtime_ms} ms away, {failed_requests} requests failed"
+                )
             }
             Self::Report {
                 progress: MachineProgress::Failed { reason },

@@ -1,17 +1,18 @@
-//! Chooses the voters of the control group. A cluster with fewer than three members has one voter.
-//! A larger cluster has three, in different zones if possible. All other members are learners,
-//! which copy the state but do not vote.
+//! Chooses the voters of the control group, the Raft group that replicates the cluster's
+//! configuration. A cluster with fewer than three members has one voter. A larger cluster has
+//! three, in different zones if possible. All other members are learners, which copy the state but
+//! do not vote.
 //!
 //! A voter that is up keeps its vote. A caught-up learner replaces a voter that has been down for
-//! long, is leaving or was removed. Changes happen one at a time. The group never has exactly two
-//! voters, because it would then lose its majority if either failed.
+//! [`VOTER_LOST_MS`], is leaving or was removed. Changes happen one at a time. The group never has
+//! exactly two voters, because it would then lose its majority if either failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::State;
 use ringfort_base::id::NodeId;
 
-/// The number of voters, once the cluster has this many members.
+/// The number of voters in a cluster that has at least this many members.
 pub const VOTERS: usize = 3;
 /// How long a voter is down before it is replaced: longer than the restart of a machine with a fast
 /// disk, and much shorter than the usual time to a second failure.
@@ -23,7 +24,7 @@ pub struct Candidate {
     /// Members in one zone may fail together.
     pub zone: String,
     /// A leaving member does not become a voter, and is replaced if it is a voter.
-    pub leaving: bool,
+    pub is_leaving: bool,
 }
 
 /// The current membership of the control group.
@@ -33,8 +34,8 @@ pub struct GroupMembership {
     /// then the new set.
     pub voters: Vec<BTreeSet<NodeId>>,
     pub learners: BTreeSet<NodeId>,
-    /// Learners that have all entries but the last few.
-    pub caught_up: BTreeSet<NodeId>,
+    /// Learners that have all but the last few entries of the Raft log.
+    pub caught_up_learners: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +44,7 @@ pub enum VoterChange {
     /// Sets the voters. Former voters become learners.
     SetVoters(BTreeSet<NodeId>),
     /// Removes a learner that is no longer a member.
-    Remove(NodeId),
+    RemoveLearner(NodeId),
 }
 
 /// Whether the nodes that `is_counted` accepts are a majority of every set of voters.
@@ -88,7 +89,7 @@ pub fn next_change(
         .learners
         .iter()
         .find(|node| !members.contains_key(node))
-        .map(|node| VoterChange::Remove(*node))
+        .map(|node| VoterChange::RemoveLearner(*node))
 }
 
 struct VoterSelection<'a> {
@@ -103,21 +104,21 @@ impl VoterSelection<'_> {
         let staying_members = self
             .members
             .values()
-            .filter(|member| !member.leaving)
+            .filter(|member| !member.is_leaving)
             .count();
-        let count = if staying_members < VOTERS { 1 } else { VOTERS };
-        let target = if voters.len() == count && count > 1 {
+        let voter_count = if staying_members < VOTERS { 1 } else { VOTERS };
+        let target = if voters.len() == voter_count && voter_count > 1 {
             self.replace_worst_voter(voters)
         } else {
-            self.choose_voters(voters, count)
+            self.choose_voters(voters, voter_count)
         };
 
         // A voter receives every secret, so a removed voter loses its vote even if it has no
-        // successor. The group then shrinks to one voter, because two would tolerate no failure
-        // either.
-        let keeps_removed =
+        // successor. The group then shrinks to one voter, because two voters tolerate no more
+        // failures than one.
+        let keeps_removed_voter =
             target == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
-        if keeps_removed {
+        if keeps_removed_voter {
             self.choose_voters(voters, 1)
         } else {
             target
@@ -147,9 +148,9 @@ impl VoterSelection<'_> {
     /// Replaces one voter that cannot keep its vote by the best candidate. If there are several
     /// such voters, replaces the one that has been down the longest.
     fn replace_worst_voter(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let unfit = voters.iter().filter(|node| !self.can_keep_vote(**node));
+        let unfit_voters = voters.iter().filter(|node| !self.can_keep_vote(**node));
         let Some(worst) =
-            unfit.max_by_key(|node| self.down_ms.get(node).copied().unwrap_or_default())
+            unfit_voters.max_by_key(|node| self.down_ms.get(node).copied().unwrap_or_default())
         else {
             return voters.clone();
         };
@@ -169,7 +170,7 @@ impl VoterSelection<'_> {
         let stays = self
             .members
             .get(&voter)
-            .is_some_and(|member| !member.leaving);
+            .is_some_and(|member| !member.is_leaving);
         stays
             && self
                 .down_ms
@@ -187,19 +188,19 @@ impl VoterSelection<'_> {
             .collect();
 
         let is_ready = |node: &&NodeId| {
-            self.membership.caught_up.contains(node) && !self.down_ms.contains_key(node)
+            self.membership.caught_up_learners.contains(node) && !self.down_ms.contains_key(node)
         };
-        let candidates = self
-            .members
-            .iter()
-            .filter(|(node, member)| !member.leaving && !voters.contains(node) && is_ready(node));
+        let candidates = self.members.iter().filter(|(node, member)| {
+            !member.is_leaving && !voters.contains(node) && is_ready(node)
+        });
         candidates
             .min_by_key(|(node, member)| (zones.contains(&member.zone), **node))
             .map(|(node, _)| *node)
     }
 }
 
-/// Removing a voter would leave too few voters that are up. Machines are named by their labels.
+/// The error for removing a voter when too few other voters are up. Machines are given by their
+/// display names.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{machine} is one of {voters} voters of the control group, and {gone} is down: without it {left} would be left of \
@@ -208,7 +209,9 @@ impl VoterSelection<'_> {
 )]
 pub struct MajorityAtRisk {
     pub machine: String,
+    /// The number of voters.
     pub voters: usize,
+    /// The other voters that are down.
     pub down: Vec<String>,
     /// The number of voters that would still be up after the removal.
     pub left: usize,
@@ -218,7 +221,7 @@ pub struct MajorityAtRisk {
 
 /// Checks that the group keeps a majority if `node` is removed while the nodes in `down` are
 /// unreachable.
-pub fn may_remove(
+pub fn check_removal(
     state: &State,
     node: NodeId,
     voters: &BTreeSet<NodeId>,

@@ -1,6 +1,9 @@
 //! Defines the diagnostic requests between nodes, such as those for crash reports, log lines and
 //! the timeline. Content travels as the JSON that is on disk, so a later release can read what an
 //! earlier release wrote. The node that displays the content parses it and limits its size.
+//!
+//! Each node stores copies of other nodes' logs, called *black boxes*, so that a log can be read
+//! while its node is down.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +18,8 @@ use ringfort_base::id::{BucketId, NodeId};
 pub enum DiagnosisRequest {
     /// Asks for summaries of the crash reports that the receiver stores: its own, and its copies of
     /// other nodes' reports.
-    Crashes,
+    ListCrashes,
+    /// Asks for the crash report with this id.
     Crash {
         id: String,
     },
@@ -34,38 +38,39 @@ pub enum DiagnosisRequest {
         log: String,
         lines: Vec<Blob>,
     },
-    /// Sets the log level of a target for `for_ms` milliseconds.
+    /// Sets the log level of a log target for a limited time.
     SetLevel {
         target: String,
         level: Level,
-        for_ms: u64,
+        duration_ms: u64,
     },
-    /// The alarms that the node sees.
+    /// Asks for the alarms that the node sees.
     Alarms,
-    /// The newest timeline entries.
+    /// Asks for the newest entries of the timeline, a node's record of notable events.
     Timeline {
         /// The node whose timeline is read, from the copy (black box) that the receiver stores.
         /// `None` means the receiver's own timeline.
-        of_node: Option<NodeId>,
+        source_node: Option<NodeId>,
         /// The start of the time range, in milliseconds since 1970.
         since_ms: u64,
         until_ms: u64,
     },
-    /// The last lines of a log.
+    /// Asks for the last lines of a log.
     LogTail {
         /// The node whose log is read, from the copy (black box) that the receiver stores. `None`
         /// means the receiver's own log.
-        of_node: Option<NodeId>,
+        source_node: Option<NodeId>,
         log: String,
         lines_max: u32,
     },
     /// Asks which other nodes' logs the receiver stores copies of.
     BlackBoxes,
-    /// Summaries of the crash reports that match a search.
+    /// Asks for summaries of the crash reports that match a search.
     FindCrashes(CrashSearch),
-    /// The node's recent activity, and the bucket sizes in some of its partitions.
+    /// Asks for the node's recent metrics, and the bucket sizes in some of its partitions.
     Activity {
-        /// The length of the period in seconds: one of the time ranges that the charts offer.
+        /// The length of the period in seconds: one of the time ranges that the console's charts
+        /// offer.
         span_s: u64,
         partitions: Partitions,
     },
@@ -82,25 +87,30 @@ pub enum DiagnosisRequest {
 pub enum DiagnosisQuery {
     /// Asks for the node's counts of refused client requests.
     Refusals,
+    /// Asks for the node's record of the cluster's availability.
     Availability,
     /// Asks for the status of the node's backups.
     Backups,
     /// Asks which cluster settings the node's own configuration overrides.
-    Locks,
+    SettingOverrides,
     /// Tests the named group of settings on the node.
     TestSettings(String),
+    /// Asks the node to restart.
     Restart,
+    /// A request about the deployed app, such as for its status or its log.
     App(crate::app::AppRequest),
     /// Asks for the network addresses that the node may connect to.
-    Contacts,
+    OutboundAddresses,
     /// Asks for the key and the certificate of the new certificate authority (CA) with this
     /// SHA-256.
-    NewAuthority([u8; 32]),
-    /// Asks for the part with this number of the node's history of request outcomes.
-    Outcomes(u8),
+    NewCa([u8; 32]),
+    /// Asks for one part, by number, of the node's history of request outcomes. The history is
+    /// split so that each part fits into a message.
+    OutcomeHistoryPart(u8),
     /// Asks for the node's slowest requests, and its busiest keys and resources.
     Load,
-    /// The wall time that the node trusts.
+    /// Asks for the node's trusted time: its wall time, ignoring a recent forward jump of the
+    /// clock.
     TrustedTime,
     /// Asks whether a check that began at most `max_age_ms` ago found all tables of the storage
     /// index intact. The node starts a check if there was none in that time.
@@ -115,15 +125,15 @@ pub enum DiagnosisQuery {
     /// Asks which dependencies the app's code has used on the node, and for their recent errors.
     Dependencies,
     Devices(DevicesRequest),
-    /// Asks for the node's last check-in with the vendor.
-    CheckIn,
-    /// Asks for the next bytes of a file in the node's backup directory. The node must understand
-    /// format level 4.
+    /// Asks for the node's last status report (check-in) to the software vendor's server.
+    LastCheckIn,
+    /// Asks for the next bytes of a file in the node's backup directory. Needs a node of release
+    /// 0.6.0 or later (format level 4).
     BackupChunk {
         name: String,
         offset: u64,
     },
-    /// Removes and returns the stored result page of a form that this user submitted.
+    /// Removes and returns the stored result page of a console form that this user submitted.
     FormResult {
         user: String,
         id: String,
@@ -131,20 +141,21 @@ pub enum DiagnosisQuery {
     /// Asks for the app package with this SHA-256. The node returns it only if its latest
     /// deployment plan was for that package.
     PlannedPackage(String),
-    /// Summaries of the crash reports that were made since this wall time.
+    /// Asks for summaries of the crash reports that were created since this wall time.
     CrashesSince(u64),
 }
 
-/// A query on a node's table of each device's last contact. Variants are appended, never reordered.
+/// A query on a node's table of when each client device last made a request. A fleet is a group of
+/// devices. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DevicesRequest {
     /// Asks for the first device ids that match the search.
     Find(DeviceSearch),
-    /// The last contacts of these ids, in all fleets.
+    /// Asks for the last contacts of these device ids, in all fleets.
     Lookup(Vec<String>),
-    /// A sample from which the devices of this fleet, or of all fleets, are counted.
+    /// Asks for a sample of devices, from which their number is estimated. `None` means all fleets.
     Sample(Option<String>),
-    /// Removes a device's last contact. The node must understand format level 4.
+    /// Removes a device's last contact. Needs a node of release 0.6.0 or later (format level 4).
     Forget { fleet: String, id: String },
 }
 
@@ -152,9 +163,9 @@ pub enum DevicesRequest {
 pub struct DeviceSearch {
     pub fleet: Option<String>,
     /// A substring of the device id. The case of ASCII letters is ignored.
-    pub text: String,
+    pub id_substring: String,
     /// The paging cursor: only ids that sort after it match.
-    pub after: String,
+    pub after_id: String,
     /// Only devices that have, or have not, made a request recently.
     pub is_active: Option<bool>,
     /// Only devices whose last request was refused.
@@ -165,16 +176,18 @@ pub struct DeviceSearch {
 pub struct LinesRequest {
     /// The node whose log is read, from the copy (black box) that the receiver stores. `None` means
     /// the receiver's own log.
-    pub of_node: Option<NodeId>,
+    pub source_node: Option<NodeId>,
     pub search: LineSearch,
+    /// Only lines that sort after this position match.
     pub after: Option<Key>,
+    /// Only lines that sort before this position match.
     pub before: Option<Key>,
     pub direction: Direction,
     pub lines_max: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct LinesFound {
+pub struct LinesResponse {
     /// Encoded lines, in the requested direction.
     pub lines: Vec<Blob>,
     /// The hybrid logical clock (HLC) timestamp at which the search stopped, if it stopped before
@@ -198,7 +211,7 @@ pub enum DiagnosisResponse {
     /// The node cannot answer, or did not understand the request.
     Unavailable,
     Internals(Blob),
-    Lines(Box<LinesFound>),
+    Lines(Box<LinesResponse>),
     /// The HLC timestamp of the last stored line; `None` if there is none.
     LogEnd(Option<u64>),
     LevelSet,
@@ -217,19 +230,19 @@ pub enum DiagnosisResponse {
         /// The search ran out of time, so the oldest reports are missing.
         is_truncated: bool,
     },
-    Activity(Box<ActivityFound>),
-    /// Empty after the end of the file.
+    Activity(Box<ActivityResponse>),
+    /// A chunk of a release file. It is empty after the end of the file.
     ReleasePiece(Blob),
     Json(Blob),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct ActivityFound {
+pub struct ActivityResponse {
     /// The samples of the node's activity history, oldest first, encoded with a checksum.
     pub samples: Blob,
     /// One sample that covers the last minute, in the same encoding.
     pub last_minute: Blob,
-    pub sizes: Vec<(BucketId, BucketSize)>,
-    /// How many of the requested partitions `sizes` covers.
+    pub bucket_sizes: Vec<(BucketId, BucketSize)>,
+    /// How many of the requested partitions the bucket sizes cover.
     pub counted_partitions: u32,
 }

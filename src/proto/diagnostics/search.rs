@@ -30,7 +30,7 @@ pub struct LineSearch {
 pub struct CrashSearch {
     /// A case-insensitive substring of any text of a report.
     pub text: Option<String>,
-    /// Must match one of the report's texts.
+    /// A regular expression that must match one of the report's texts.
     pub regex: Option<String>,
 }
 
@@ -90,7 +90,7 @@ impl Level {
     }
 
     /// The priority in `journald` and `syslog`.
-    pub fn syslog(self) -> u8 {
+    pub fn syslog_priority(self) -> u8 {
         match self {
             Self::Error => 3,
             Self::Warn => 4,
@@ -126,7 +126,7 @@ impl Key {
         }
     }
 
-    /// Reads a cursor: `STAMP.NODE.NUMBER`.
+    /// Parses the key's text form, `TIMESTAMP.NODE.NUMBER`, which serves as a paging cursor.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.');
         let stamp = Stamp::parse(parts.next()?)?;

@@ -8,7 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::diagnostics::dates;
-use ringfort_base::limits::LOG_AHEAD_MS_MAX;
+use ringfort_base::limits::PEER_CLOCK_AHEAD_MS_MAX;
 
 /// An HLC timestamp. It is written as 16 hexadecimal digits, so that the texts sort in time order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -16,13 +16,13 @@ pub struct Stamp(pub u64);
 
 impl Stamp {
     /// The first timestamp of a millisecond.
-    pub fn of_ms(wall_ms: u64) -> Self {
+    pub fn start_of_ms(wall_ms: u64) -> Self {
         Self(wall_ms.min((1 << 48) - 1) << 16)
     }
 
     /// The last timestamp of a millisecond.
     pub fn end_of_ms(wall_ms: u64) -> Self {
-        Self(Self::of_ms(wall_ms).0 | 0xffff)
+        Self(Self::start_of_ms(wall_ms).0 | 0xffff)
     }
 
     /// Milliseconds since 1970.
@@ -33,7 +33,7 @@ impl Stamp {
     /// The timestamp for a new event, which is later than `self`.
     #[must_use]
     pub fn next(self, wall_ms: u64) -> Self {
-        Self(Self::of_ms(wall_ms).0.max(self.0.saturating_add(1)))
+        Self(Self::start_of_ms(wall_ms).0.max(self.0.saturating_add(1)))
     }
 
     /// Returns zero instead of `self` if the wall clock was set far back. Otherwise all log lines
@@ -47,11 +47,11 @@ impl Stamp {
         }
     }
 
-    /// Advances to a received timestamp, unless that is so far ahead that the sender's clock must
-    /// be wrong.
+    /// Advances to a received timestamp, unless it is so far ahead that the sender's clock must be
+    /// wrong.
     #[must_use]
     pub fn receive(self, received: Self, wall_ms: u64) -> Self {
-        if received.ms() > wall_ms.saturating_add(LOG_AHEAD_MS_MAX) {
+        if received.ms() > wall_ms.saturating_add(PEER_CLOCK_AHEAD_MS_MAX) {
             self
         } else {
             self.max(received)

@@ -1,4 +1,5 @@
-//! The routing table: a document whose rules say where a device's request goes.
+//! The routing table: a configuration document whose rules map the path of a device's request to a
+//! redirect or to a stored value.
 //!
 //! A rule matches one exact path or, with a final `*`, all paths with that prefix. An exact rule
 //! wins over a prefix rule, and a longer prefix over a shorter one.
@@ -12,8 +13,9 @@ use serde_json::value::RawValue;
 use crate::access::rights::Area;
 
 /// The name of the document that holds the routing table.
-pub const NAME: &str = "routes";
-/// The maximum size of a table without white space. A table must fit into one control command.
+pub const DOCUMENT_NAME: &str = "routes";
+/// The maximum size of a table without white space. A table must fit into one command of the Raft
+/// log.
 pub const TABLE_BYTES_MAX: usize = 240 * 1024;
 /// The maximum size of a table as a client sends it, including white space.
 pub const SENT_BYTES_MAX: usize = 1024 * 1024;
@@ -38,7 +40,7 @@ pub enum Target {
 pub struct Table {
     pub rules: Vec<Rule>,
     /// The index in `rules` of the rule for each exact path.
-    exact: BTreeMap<Vec<u8>, usize>,
+    exact_paths: BTreeMap<Vec<u8>, usize>,
     /// The index in `rules` of the rule for each prefix.
     prefixes: BTreeMap<Vec<u8>, usize>,
     /// The distinct lengths of the prefixes.
@@ -133,7 +135,7 @@ impl Table {
         let rule_indexes = if is_prefix {
             &mut self.prefixes
         } else {
-            &mut self.exact
+            &mut self.exact_paths
         };
         if let Some(earlier) =
             rule_indexes.insert(literal_path.as_bytes().to_vec(), self.rules.len())
@@ -147,7 +149,7 @@ impl Table {
     }
 
     /// The table as it is stored: JSON with one rule per line, so that a diff shows whole rules.
-    pub fn text(&self) -> String {
+    pub fn to_stored_json(&self) -> String {
         let lines: Vec<String> = self
             .rules
             .iter()
@@ -157,21 +159,21 @@ impl Table {
     }
 
     /// The rule that matches a percent-decoded path, with its number, counted from 1.
-    pub fn find(&self, path: &[u8]) -> Option<(usize, &Rule)> {
+    pub fn find_rule(&self, path: &[u8]) -> Option<(usize, &Rule)> {
         let by_prefix = || {
             self.prefix_lengths
                 .range(..=path.len())
                 .rev()
                 .find_map(|len| self.prefixes.get(path.get(..*len)?))
         };
-        let index = *self.exact.get(path).or_else(by_prefix)?;
+        let index = *self.exact_paths.get(path).or_else(by_prefix)?;
         Some((index + 1, self.rules.get(index)?))
     }
 }
 
 /// Decodes an escape such as `%2F` at this position.
-fn escaped_byte(path: &[u8], at: usize) -> Option<u8> {
-    let [b'%', high, low] = *path.get(at..)?.first_chunk()? else {
+fn escaped_byte(path: &[u8], offset: usize) -> Option<u8> {
+    let [b'%', high, low] = *path.get(offset..)?.first_chunk()? else {
         return None;
     };
     u8::try_from(char::from(high).to_digit(16)? * 16 + char::from(low).to_digit(16)?).ok()
@@ -181,11 +183,11 @@ fn escaped_byte(path: &[u8], at: usize) -> Option<u8> {
 /// is left as it is.
 pub fn percent_decode(raw_path: &str) -> Vec<u8> {
     let mut path = Vec::with_capacity(raw_path.len());
-    let mut at = 0;
-    while let Some(byte) = raw_path.as_bytes().get(at) {
-        let escape = escaped_byte(raw_path.as_bytes(), at);
+    let mut offset = 0;
+    while let Some(byte) = raw_path.as_bytes().get(offset) {
+        let escape = escaped_byte(raw_path.as_bytes(), offset);
         path.push(escape.unwrap_or(*byte));
-        at += if escape.is_some() { 3 } else { 1 };
+        offset += if escape.is_some() { 3 } else { 1 };
     }
     path
 }
@@ -212,7 +214,11 @@ impl Rule {
         }
 
         match self.to.strip_prefix("bucket:") {
-            Some(area) if Area::parse_keys(area).is_err() => Err(RuleError::InvalidBucket),
+            Some(bucket_and_prefix)
+                if Area::parse_bucket_and_prefix(bucket_and_prefix).is_err() =>
+            {
+                Err(RuleError::InvalidBucket)
+            }
             Some(_) => Ok(()),
             None => check_url(&self.to),
         }
@@ -222,9 +228,9 @@ impl Rule {
         self.path.strip_suffix('*').unwrap_or(&self.path)
     }
 
-    /// Names only the rule's bucket or server, for reports to the vendor's support. The rest of a
-    /// URL may hold a secret.
-    pub fn public_target(&self) -> String {
+    /// Describes the target by only its bucket or server, for support reports. The rest of a URL is
+    /// omitted, because it may hold a secret.
+    pub fn redacted_target(&self) -> String {
         if let Some(bucket) = self.bucket() {
             return format!("bucket `{bucket}`");
         }
@@ -242,12 +248,14 @@ impl Rule {
         self.to.strip_prefix("bucket:")?.split('/').next()
     }
 
-    /// The target for a request's path, which is still percent-encoded. `None` for a path that
-    /// would escape the rule's URL.
+    /// The target for a request's percent-encoded path. `None` if the target is a URL and the path
+    /// has a `.` or `..` segment, with which it could leave that URL.
     pub fn target(&self, raw_path: &str) -> Option<Target> {
         let path = &percent_decode(raw_path);
-        if let Some(area) = self.to.strip_prefix("bucket:") {
-            let (bucket, prefix) = area.split_once('/').unwrap_or((area, ""));
+        if let Some(bucket_and_prefix) = self.to.strip_prefix("bucket:") {
+            let (bucket, prefix) = bucket_and_prefix
+                .split_once('/')
+                .unwrap_or((bucket_and_prefix, ""));
             let rest = path.get(self.path_without_star().rfind('/')? + 1..)?;
             return Some(Target::Value {
                 bucket: bucket.to_owned(),
@@ -264,8 +272,8 @@ impl Rule {
 
         let mut url = self.to.trim_end_matches('/').to_owned();
         // A server may distinguish `%2F` from `/`, so escapes stay as they are.
-        for (at, byte) in raw_path.as_bytes().iter().enumerate() {
-            let is_escape = *byte == b'%' && escaped_byte(raw_path.as_bytes(), at).is_some();
+        for (offset, byte) in raw_path.as_bytes().iter().enumerate() {
+            let is_escape = *byte == b'%' && escaped_byte(raw_path.as_bytes(), offset).is_some();
             if is_escape || byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,;=:@".contains(byte) {
                 url.push(char::from(*byte));
             } else {
@@ -357,9 +365,9 @@ mod tests {
     let paths: Vec<_> = paths.iter().map(|bits| path(*bits, 2)).collect();
         prop_assert_eq!(rules.len(), 3000);
                     let table = table(&rules.iter().map(|path| (path.as_str(), "http://h")).collect::<Vec<_>>()).unwrap();
-                    prop_assert_eq!(&Table::parse(table.text().as_bytes()).unwrap(), &table);
+                    prop_assert_eq!(&Table::parse(table.to_stored_json().as_bytes()).unwrap(), &table);
                     for path in &paths {
-                        prop_assert_eq!(table.find(path.as_bytes()).map(|(_, rule)| rule), naive_match(&table.rules, path));
+                        prop_assert_eq!(table.find_rule(path.as_bytes()).map(|(_, rule)| rule), naive_match(&table.rules, path));
                     }
                     let matched_count = paths.iter().filter(|path| naive_match(&table.rules, path).is_some()).count();
                     prop_assert!((50..500).contains(&matched_count), "{}", matched_count);

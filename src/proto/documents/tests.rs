@@ -12,7 +12,12 @@ use ringfort_base::codec::{self, Blob};
 
 const DAY_MS: u64 = 86_400_000;
 
-fn put(text: &str, from_ms: Option<u64>, based_on: Option<u64>, at_ms: u64) -> DocumentCommand {
+fn put(
+    text: &str,
+    from_ms: Option<u64>,
+    base_version: Option<u64>,
+    submitted_ms: u64,
+) -> DocumentCommand {
     let content = Some(Content::new(
         "text/plain".to_owned(),
         Blob(text.to_owned().into()),
@@ -20,9 +25,9 @@ fn put(text: &str, from_ms: Option<u64>, based_on: Option<u64>, at_ms: u64) -> D
     let draft = Draft {
         content,
         from_ms,
-        based_on,
+        base_version,
         author: "a".to_owned(),
-        at_ms,
+        submitted_ms,
     };
     DocumentCommand::Put {
         name: "t".to_owned(),
@@ -34,7 +39,7 @@ fn version_in_force(documents: &Documents, at_ms: u64) -> Option<u64> {
     documents
         .by_name("t")
         .ok()?
-        .in_force(at_ms)
+        .version_in_force(at_ms)
         .map(|version| version.number)
 }
 
@@ -52,12 +57,12 @@ proptest! {
     fn no_command_changes_the_sealed_past(steps in proptest::collection::vec((0..5_u8, 0..40_u64, 0..40_u64), 1..40)) {
         let mut documents = Documents::default();
 let mut history = Vec::new();
-        for (step, (kind, skew_ms, ahead)) in (1_u64..).zip(steps) {
+        for (step, (command_kind, skew_ms, ahead)) in (1_u64..).zip(steps) {
             let at_ms = step * 5 + skew_ms;
 let name = "t".to_owned();
-let before = documents.clone();
-            let staged = documents.by_name("t").ok().and_then(|document| document.staged(at_ms.max(documents.sealed_ms)).last().map(|version| version.number));
-            let command = match kind {
+let documents_before = documents.clone();
+            let staged = documents.by_name("t").ok().and_then(|document| document.staged(at_ms.max(documents.sealed_until_ms)).last().map(|version| version.number));
+            let command = match command_kind {
                 0 => put(&step.to_string(), None, staged, at_ms),
                 1 => put(&step.to_string(), Some(step * 5 + 2 * ahead), staged, at_ms),
                 2 => DocumentCommand::Cancel { name, number: ahead % step + 1, at_ms },
@@ -65,12 +70,12 @@ let before = documents.clone();
                 _ => DocumentCommand::Seal { at_ms },
             };
             if documents.apply(command, 0).is_err() {
-                prop_assert!(kind == 2 && documents == before);
+                prop_assert!(command_kind == 2 && documents == documents_before);
             }
-            let new_history: Vec<_> = (0..=documents.sealed_ms).map(|ms| version_in_force(&documents, ms)).collect();
+            let new_history: Vec<_> = (0..=documents.sealed_until_ms).map(|ms| version_in_force(&documents, ms)).collect();
             prop_assert!(new_history.starts_with(&history));
             history = new_history;
-            let versions_needing_body = documents.all.values().flat_map(|document| document.in_force(documents.sealed_ms).into_iter().chain(document.staged(documents.sealed_ms)));
+            let versions_needing_body = documents.all.values().flat_map(|document| document.version_in_force(documents.sealed_until_ms).into_iter().chain(document.staged(documents.sealed_until_ms)));
             prop_assert!(versions_needing_body.into_iter().all(|version| version.body().is_some()));
         }
     }
@@ -126,7 +131,7 @@ fn a_change_must_name_a_base_version_while_a_version_is_staged() {
 }
 
 #[test]
-fn a_reset_undoes_the_seal_of_a_wrong_clock() {
+fn a_reset_undoes_a_seal_that_a_wrong_clock_set() {
     let mut documents = Documents::default();
     documents.apply(put("one", None, None, DAY_MS), 0).unwrap();
     documents

@@ -14,7 +14,7 @@ fn version(id: u8) -> Version {
         size: 70_000,
         sha256: [id; 32],
         content_type: "a/b".to_owned(),
-        at_ms: 5,
+        uploaded_ms: 5,
     }
 }
 
@@ -38,7 +38,7 @@ fn a_stalled_upload_is_dropped_and_cannot_be_renewed_or_committed() {
     let row = begin_upload(&FileMetadata::default(), 1)
         .with_edit(&Edit::Renew(UploadId(1)), 10)
         .unwrap();
-    assert!(!row.has_expired(UPLOAD_STALL_TIMEOUT_MS));
+    assert!(!row.has_expired_uploads(UPLOAD_STALL_TIMEOUT_MS));
     let after_expiry = row
         .with_edit(&Edit::Expire, UPLOAD_STALL_TIMEOUT_MS + 10)
         .unwrap();
@@ -50,16 +50,19 @@ fn a_stalled_upload_is_dropped_and_cannot_be_renewed_or_committed() {
         Edit::Renew(UploadId(1)),
         Edit::Commit(version(1), Precondition::default()),
     ] {
-        assert_eq!(after_expiry.with_edit(&late_edit, 0), Err(Refusal::Dropped));
+        assert_eq!(
+            after_expiry.with_edit(&late_edit, 0),
+            Err(Refusal::UploadDropped)
+        );
     }
 }
 
 #[test]
-fn an_entry_from_a_clock_far_ahead_expires() {
+fn an_upload_renewed_by_a_clock_far_ahead_expires() {
     let row = begin_upload(&FileMetadata::default(), 1)
         .with_edit(&Edit::Renew(UploadId(1)), 1000 * VERSION_RETENTION_MS)
         .unwrap();
-    assert!(row.has_expired(0));
+    assert!(row.has_expired_uploads(0));
 }
 
 #[test]

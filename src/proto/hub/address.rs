@@ -1,5 +1,6 @@
-//! Parses the setting `hub_url`. No error message quotes the URL, because it holds the site's
-//! token.
+//! Parses the setting `hub_url`: the address of the vendor's server (the hub), to which a
+//! customer's cluster (a site) reports. No error message quotes the URL, because it holds the
+//! site's token.
 
 const SITE_BYTES_MAX: usize = 64;
 
@@ -19,7 +20,7 @@ pub enum AddressError {
     #[error("its port is not a number up to 65535")]
     InvalidPort,
     #[error("leave `/app` out; the address ends with the hub's host and port")]
-    AppPath,
+    HasAppPath,
     #[error("the site's name has 1 to {SITE_BYTES_MAX} letters, digits and `-_.`")]
     InvalidSite,
     #[error("its token is not one of `ringfort fleet token`; check that you have copied all of it")]
@@ -60,7 +61,7 @@ impl<'a> HubAddress<'a> {
             return Err(AddressError::InvalidPort);
         }
         if matches!(path.trim_end_matches('/'), "app" | "app/check-in") {
-            return Err(AddressError::AppPath);
+            return Err(AddressError::HasAppPath);
         }
 
         if site.len() > SITE_BYTES_MAX || !is_plain_name(site) {

@@ -1,17 +1,18 @@
-//! Decides when a site contacts its vendor: at an interval, sooner after a change, and again after
-//! a failure. Times are those of a monotonic clock.
+//! Decides when a site (a customer's cluster) contacts its vendor's server: at an interval, sooner
+//! if the site has a change to report, and again after a failure. Times are those of a monotonic
+//! clock.
 
 /// The delay before the first retry. The delay doubles with each failure, up to the regular
 /// interval.
-const RETRY_MS: u64 = 60_000;
+const FIRST_RETRY_MS: u64 = 60_000;
 
 /// The delays between contacts with the vendor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pace {
+pub struct Intervals {
     /// The regular interval.
     pub every_ms: u64,
-    /// The delay from the start of the process to the first contact. It keeps frequent restarts
-    /// from defeating a long interval.
+    /// The delay from the start of the process to the first contact. Without it, a node that
+    /// restarts often would contact the vendor at every start, however long the interval is.
     pub initial_delay_ms: u64,
     /// The minimum time since the last contact before a change causes an early contact.
     pub min_gap_ms: u64,
@@ -21,7 +22,7 @@ pub struct Pace {
 pub struct Schedule {
     started_ms: u64,
     last_contact_ms: Option<u64>,
-    failures: u32,
+    failure_count: u32,
 }
 
 impl Schedule {
@@ -29,33 +30,37 @@ impl Schedule {
         Self {
             started_ms: now_ms,
             last_contact_ms: None,
-            failures: 0,
+            failure_count: 0,
         }
     }
 
-    pub fn is_due(&self, pace: Pace, has_changed: bool, now_ms: u64) -> bool {
-        let (since_ms, delay_ms) = match (self.last_contact_ms, self.failures) {
-            (None, _) => (self.started_ms, pace.initial_delay_ms),
-            (Some(last_contact_ms), 0) if has_changed => (last_contact_ms, pace.min_gap_ms),
-            (Some(last_contact_ms), 0) => (last_contact_ms, pace.every_ms),
-            (Some(last_contact_ms), failures) => (
+    pub fn is_due(&self, intervals: Intervals, has_changed: bool, now_ms: u64) -> bool {
+        let (since_ms, delay_ms) = match (self.last_contact_ms, self.failure_count) {
+            (None, _) => (self.started_ms, intervals.initial_delay_ms),
+            (Some(last_contact_ms), 0) if has_changed => (last_contact_ms, intervals.min_gap_ms),
+            (Some(last_contact_ms), 0) => (last_contact_ms, intervals.every_ms),
+            (Some(last_contact_ms), failure_count) => (
                 last_contact_ms,
-                ringfort_base::backoff::doubled_ms(RETRY_MS, failures - 1, pace.every_ms),
+                ringfort_base::backoff::doubled_ms(
+                    FIRST_RETRY_MS,
+                    failure_count - 1,
+                    intervals.every_ms,
+                ),
             ),
         };
-        now_ms >= since_ms + delay_ms.min(pace.every_ms)
+        now_ms >= since_ms + delay_ms.min(intervals.every_ms)
     }
 
     pub fn is_failing(&self) -> bool {
-        self.failures > 0
+        self.failure_count > 0
     }
 
-    pub fn record<T, E>(&mut self, result: &Result<T, E>, now_ms: u64) {
+    pub fn record_contact<T, E>(&mut self, result: &Result<T, E>, now_ms: u64) {
         self.last_contact_ms = Some(now_ms);
-        self.failures = if result.is_ok() {
+        self.failure_count = if result.is_ok() {
             0
         } else {
-            self.failures.saturating_add(1)
+            self.failure_count.saturating_add(1)
         };
     }
 }

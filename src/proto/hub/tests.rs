@@ -1,18 +1,19 @@
-//! Tests of the rules for requests, offers, rollbacks, the update window and the check-in schedule.
+//! Tests how a site handles its vendor's server (the hub): requests for support bundles, offered
+//! versions, rollbacks, the update window and the schedule of contacts.
 
 use super::address::HubAddress;
-use super::schedule::{Pace, Schedule};
+use super::schedule::{Intervals, Schedule};
 use super::window::Window;
 use super::{
     BundleRequest, DAY_MS, HubCommand, HubResponse, HubState, Offer, OfferFile, OfferKind,
     RECORDS_MAX, REQUEST_LIFETIME_MS, RequestStatus, VersionId,
 };
 use crate::app::{AppCommand, DeployedVersion, Rollback};
-use crate::control::tests::fixtures::{assert_stored_end, at_level};
-use crate::control::update::preview::Origin;
+use crate::control::tests::fixtures::{assert_stored_bytes_end_with, state_at_level};
+use crate::control::update::preview::ReleaseOrigin;
 use crate::control::{Command, State};
 use crate::level::Level;
-use crate::release_file::{Preview, ReleaseFile};
+use crate::release_file::{PendingRelease, ReleaseFile};
 use ringfort_base::{codec, time};
 
 fn receive_request(id: &str, at_ms: u64) -> HubCommand {
@@ -80,7 +81,7 @@ fn deploy(state: &mut State, version: &str) {
         name: "a".to_owned(),
         version: version.to_owned(),
         package: [u8::try_from(revision).unwrap(); 32],
-        at_ms: 0,
+        deployed_ms: 0,
         jobs: [].into(),
         alarms: [].into(),
     });
@@ -89,7 +90,7 @@ fn deploy(state: &mut State, version: &str) {
         version,
         is_on_trial: true,
         fleet_keys: [].into(),
-        paused: [].into(),
+        paused_jobs: [].into(),
     };
     state.apply(Command::App(command)).unwrap();
 }
@@ -132,13 +133,13 @@ fn a_repeated_request_does_not_expire_and_is_dropped_when_the_hub_changes() {
 
 #[test]
 fn a_request_that_is_both_sent_and_declined_ends_as_sent() {
-    for order in [
+    for decisions in [
         [RequestStatus::Sent, RequestStatus::Declined],
         [RequestStatus::Declined, RequestStatus::Sent],
     ] {
         let mut state = HubState::default();
         state.apply(receive_request("a", 0));
-        for status in order {
+        for status in decisions {
             state.apply(decide("a", status));
         }
         assert_eq!(state.requests[0].status, RequestStatus::Sent);
@@ -146,7 +147,7 @@ fn a_request_that_is_both_sent_and_declined_ends_as_sent() {
 }
 
 #[test]
-fn requests_and_mails_from_a_looping_hub_are_limited_per_day() {
+fn accepted_requests_and_offer_mails_are_limited_per_day() {
     let mut state = HubState::default();
     let requests = (0..100)
         .filter(|n| {
@@ -166,7 +167,7 @@ fn requests_and_mails_from_a_looping_hub_are_limited_per_day() {
         .sum();
     assert_eq!((requests, mails), (RECORDS_MAX, 4));
     assert_eq!(
-        (state.requests.len(), state.seen.len()),
+        (state.requests.len(), state.first_offered_ms.len()),
         (RECORDS_MAX, RECORDS_MAX)
     );
 
@@ -194,14 +195,14 @@ fn an_offer_that_reappears_is_not_announced_again() {
 }
 
 #[test]
-fn a_rollback_is_remembered_until_that_version_runs_again() {
-    let mut state = at_level(Level::OLDEST);
+fn a_rolled_back_version_stays_listed_until_it_is_deployed_again() {
+    let mut state = state_at_level(Level::OLDEST);
     deploy(&mut state, "1.0");
     deploy(&mut state, "1.1");
-    assert!(state.install_obstacle(0).is_some());
+    assert!(state.auto_install_blocker(0).is_some());
 
     let rollback = Rollback {
-        why: String::new(),
+        reason: String::new(),
         at_ms: 0,
         is_automatic: true,
     };
@@ -212,7 +213,7 @@ fn a_rollback_is_remembered_until_that_version_runs_again() {
         }))
         .unwrap();
     assert_eq!(state.rolled_back_versions(), [app_version("1.1")]);
-    assert_eq!(state.install_obstacle(0), None);
+    assert_eq!(state.auto_install_blocker(0), None);
 
     deploy(&mut state, "1.1");
     assert_eq!(state.rolled_back_versions(), []);
@@ -231,7 +232,7 @@ fn the_encoding_of_hub_commands_and_state_is_stable() {
         format!("2a00016f0001010131016e01016b{sha256}052a00016f0101720377687900062a01017203");
     assert_eq!(codec::hex(&postcard::to_vec(&commands).unwrap()), expected);
 
-    let mut state = at_level(Level::OLDEST);
+    let mut state = state_at_level(Level::OLDEST);
     for command in commands
         .into_iter()
         .chain([Command::Hub(receive_offer("1", 7))])
@@ -240,13 +241,14 @@ fn the_encoding_of_hub_commands_and_state_is_stable() {
     }
     state.record_rollback(OfferKind::Release, "2".to_owned());
 
-    let section = format!("183d016f01017203776879060301010131016e01016b{sha256}010101310501000132");
-    assert_stored_end(&state, &section);
+    let expected_state_hex =
+        format!("183d016f01017203776879060301010131016e01016b{sha256}010101310501000132");
+    assert_stored_bytes_end_with(&state, &expected_state_hex);
 }
 
 #[test]
 fn the_audit_record_of_a_release_check_has_a_stable_encoding() {
-    let preview = Preview {
+    let preview = PendingRelease {
         release: "1".to_owned(),
         file: ReleaseFile {
             bytes: 5,
@@ -254,7 +256,7 @@ fn the_audit_record_of_a_release_check_has_a_stable_encoding() {
         },
     };
     let detail = preview
-        .audit_record_of_check(Origin::Hub([8; 32]))
+        .audit_record_of_check(ReleaseOrigin::Hub([8; 32]))
         .detail
         .unwrap();
     let expected = format!("03013105{}{}", "07".repeat(32), "08".repeat(32));
@@ -337,7 +339,7 @@ fn an_address_names_its_site_and_no_error_quotes_its_token() {
 
 #[test]
 fn a_change_shortens_the_interval_but_not_the_backoff() {
-    let pace = Pace {
+    let intervals = Intervals {
         every_ms: 900_000,
         initial_delay_ms: 5_000,
         min_gap_ms: 60_000,
@@ -345,20 +347,20 @@ fn a_change_shortens_the_interval_but_not_the_backoff() {
     let due_ms = |schedule: &Schedule, has_changed| {
         (0..)
             .step_by(1000)
-            .find(|now_ms| schedule.is_due(pace, has_changed, *now_ms))
+            .find(|now_ms| schedule.is_due(intervals, has_changed, *now_ms))
             .unwrap()
     };
 
     let mut schedule = Schedule::new(0);
     assert_eq!(due_ms(&schedule, true), 5_000);
-    schedule.record(&Ok::<(), ()>(()), 0);
+    schedule.record_contact(&Ok::<(), ()>(()), 0);
     assert_eq!(
         (due_ms(&schedule, false), due_ms(&schedule, true)),
         (900_000, 60_000)
     );
 
     let retry_minutes = [(); 6].map(|()| {
-        schedule.record(&Err::<(), ()>(()), 0);
+        schedule.record_contact(&Err::<(), ()>(()), 0);
         due_ms(&schedule, true) / 60_000
     });
     assert_eq!(retry_minutes, [1, 2, 4, 8, 15, 15]);

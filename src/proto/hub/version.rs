@@ -1,5 +1,6 @@
-//! Compares offered version numbers. The hub has the same rule (`compare` in
-//! `docs/examples/hub/app.js`), and the tests of both check the same list of versions.
+//! Compares the version numbers of the software that the vendor's server (the hub) offers. The hub
+//! has the same rule (`compare` in `docs/examples/hub/app.js`), and the tests of both check the
+//! same list of versions.
 //!
 //! A version is `[v]NUMBER[.NUMBER]…[-LABEL][+BUILD]`. Missing numbers count as 0, a label makes it
 //! a pre-release, digits in a label count as numbers, and the build is ignored. Any other text
@@ -13,11 +14,12 @@ const NUMBER_WIDTH: usize = 64;
 struct SortKey {
     /// The padded numbers of the version, without trailing zero components.
     numbers: Vec<String>,
+    /// Whether this is not a pre-release.
     is_final: bool,
     label: String,
 }
 
-pub fn has_order(version: &str) -> bool {
+pub fn is_comparable(version: &str) -> bool {
     sort_key(version).is_some()
 }
 
@@ -71,12 +73,14 @@ fn padded(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{has_order, is_higher};
+    use super::{is_comparable, is_higher};
 
     /// Reads the array of strings that the hub's test declares as `const NAME`.
     fn hub_test_list(name: &str) -> Vec<&'static str> {
-        let test = include_str!("../../../docs/examples/hub/app.test.js");
-        let (_, rest) = test.split_once(&format!("const {name} = [")).unwrap();
+        let test_source = include_str!("../../../docs/examples/hub/app.test.js");
+        let (_, rest) = test_source
+            .split_once(&format!("const {name} = ["))
+            .unwrap();
         rest.split_once(']')
             .unwrap()
             .0
@@ -103,16 +107,16 @@ mod tests {
         let unordered = hub_test_list("UNORDERED");
         assert!(!unordered.is_empty());
         for version in unordered {
-            assert!(!has_order(version), "{version}");
+            assert!(!is_comparable(version), "{version}");
             assert!(!is_higher(version, "0"), "{version}");
             assert!(!is_higher("9", version), "{version}");
         }
     }
 
     #[test]
-    fn a_prefix_a_build_and_zeros_make_no_difference() {
+    fn a_v_prefix_a_build_suffix_and_extra_zeros_do_not_affect_the_order() {
         for other in ["v1", "1.0", "01.0.0", "1.0.0+7"] {
-            assert!(has_order(other), "{other}");
+            assert!(is_comparable(other), "{other}");
             assert!(!is_higher("1.0.0", other), "{other}");
             assert!(!is_higher(other, "1.0.0"), "{other}");
         }

@@ -6,10 +6,10 @@ use std::str::FromStr;
 use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
-const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
+const DAY_NAMES: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 const DAY_MINUTES: u16 = 24 * 60;
-/// The minimum length of a window. A shorter window could be missed while check-ins with the hub
-/// fail.
+/// The minimum length of a window. A shorter window could be missed while contacts with the
+/// vendor's server are failing.
 const MINUTES_MIN: u16 = 15;
 
 /// A weekly window, written as `[DAYS] HH:MM-HH:MM [ZONE]`. A window that crosses midnight belongs
@@ -18,7 +18,7 @@ const MINUTES_MIN: u16 = 15;
 pub struct Window {
     /// Whether the window opens on each day of the week, starting with Monday.
     days: [bool; 7],
-    opens_minute: u16,
+    start_minute: u16,
     length_minutes: u16,
     zone: TimeZone,
 }
@@ -49,13 +49,13 @@ impl Window {
         let minute =
             u16::from(now.hour().unsigned_abs()) * 60 + u16::from(now.minute().unsigned_abs());
 
-        let opened_on = if minute >= self.opens_minute {
+        let opening_day = if minute >= self.start_minute {
             now.weekday()
         } else {
             now.weekday().previous()
         };
-        let day_index = usize::from(opened_on.to_monday_zero_offset().unsigned_abs());
-        let minutes_since_opening = (minute + DAY_MINUTES - self.opens_minute) % DAY_MINUTES;
+        let day_index = usize::from(opening_day.to_monday_zero_offset().unsigned_abs());
+        let minutes_since_opening = (minute + DAY_MINUTES - self.start_minute) % DAY_MINUTES;
         self.days.get(day_index) == Some(&true) && minutes_since_opening < self.length_minutes
     }
 }
@@ -77,16 +77,16 @@ impl FromStr for Window {
             _ => return Err(WindowError::Malformed),
         };
 
-        let (opens, closes) = hours.split_once('-').ok_or(WindowError::Malformed)?;
-        let (opens, closes) = parse_minute_of_day(opens)
-            .zip(parse_minute_of_day(closes))
+        let (start_minute, end_minute) = hours.split_once('-').ok_or(WindowError::Malformed)?;
+        let (start_minute, end_minute) = parse_minute_of_day(start_minute)
+            .zip(parse_minute_of_day(end_minute))
             .ok_or(WindowError::Malformed)?;
-        let length_minutes = if closes >= opens {
-            closes - opens
+        let length_minutes = if end_minute >= start_minute {
+            end_minute - start_minute
         } else {
-            closes + DAY_MINUTES - opens
+            end_minute + DAY_MINUTES - start_minute
         };
-        if length_minutes < MINUTES_MIN || opens == DAY_MINUTES {
+        if length_minutes < MINUTES_MIN || start_minute == DAY_MINUTES {
             return Err(WindowError::TooShort);
         }
 
@@ -100,7 +100,7 @@ impl FromStr for Window {
         let days = parse_days(&days.join(",")).ok_or(WindowError::InvalidDays)?;
         Ok(Self {
             days,
-            opens_minute: opens,
+            start_minute,
             length_minutes,
             zone,
         })
@@ -117,11 +117,15 @@ fn parse_minute_of_day(text: &str) -> Option<u16> {
 }
 
 fn parse_days(text: &str) -> Option<[bool; 7]> {
-    let index = |name: &str| DAYS.iter().position(|day| day.eq_ignore_ascii_case(name));
+    let day_index = |name: &str| {
+        DAY_NAMES
+            .iter()
+            .position(|day| day.eq_ignore_ascii_case(name))
+    };
     let mut days = [text.is_empty(); 7];
     for range in text.split(',').filter(|range| !range.is_empty()) {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let (first, last) = (index(first)?, index(last)?);
+        let (first, last) = (day_index(first)?, day_index(last)?);
         for offset in 0..=(last + 7 - first) % 7 {
             *days.get_mut((first + offset) % 7)? = true;
         }

@@ -8,20 +8,21 @@ use std::time::Duration;
 use ringfort_base::time::millis;
 
 const NAME_SUFFIX: &str = ".backup.gz";
-/// The suffix that follows the usual name of an encrypted backup.
+/// The suffix that is appended to a backup's file name if the backup is encrypted.
 pub const ENCRYPTED_SUFFIX: &str = ".age";
 
 /// A backup may be dated this far in the future and still count, so that a small correction of the
 /// clock causes no extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// If the last backup seems older than this, the clock may be wrong. A new backup may then lack
-/// values that only seem expired, so no old backup is deleted for it.
+/// If the last backup seems older than this, the clock may be far ahead. The new backup would then
+/// lack the values that wrongly seem expired, so no old backup is deleted.
 const SUSPECT_GAP: Duration = Duration::from_secs(30 * 86_400);
 
 /// A backup that this node made of this cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SavedBackup {
     pub at_ms: u64,
+    /// Whether the backup contains any values of buckets.
     pub has_values: bool,
 }
 
@@ -30,14 +31,14 @@ pub struct SavedBackup {
 pub struct Schedule<Dir = PathBuf> {
     /// A local directory, or a folder in S3.
     pub dir: Dir,
-    pub every: Duration,
+    pub interval: Duration,
     /// How many of this node's own backups are kept.
-    pub keep: usize,
+    pub keep_count: usize,
 }
 
 impl<Dir> Schedule<Dir> {
-    /// Whether this node's next backup is due. `slot` is the node's position among the nodes, and
-    /// the number of nodes. `newest_ms` is the time of this node's last backup.
+    /// Whether this node's next backup is due. `slot` is (this node's position among the nodes, the
+    /// number of nodes). `newest_ms` is the time of this node's last backup.
     pub fn is_due(&self, newest_ms: u64, now_ms: u64, slot: (u64, u64)) -> bool {
         newest_ms < self.last_slot_ms(now_ms, slot)
     }
@@ -47,50 +48,55 @@ impl<Dir> Schedule<Dir> {
         if self.is_due(newest_ms, now_ms, slot) {
             now_ms
         } else {
-            self.last_slot_ms(now_ms, slot) + millis(self.every)
+            self.last_slot_ms(now_ms, slot) + millis(self.interval)
         }
     }
 
-    fn last_slot_ms(&self, now_ms: u64, (position, nodes): (u64, u64)) -> u64 {
-        let every_ms = millis(self.every).max(1);
-        let offset_ms = position * every_ms / nodes.max(1);
+    fn last_slot_ms(&self, now_ms: u64, (position, node_count): (u64, u64)) -> u64 {
+        let every_ms = millis(self.interval).max(1);
+        let offset_ms = position * every_ms / node_count.max(1);
         now_ms.saturating_sub(offset_ms) / every_ms * every_ms + offset_ms
     }
 
     /// The time of the newest backup. Backups dated in the future are ignored: the clock was wrong
     /// then, or is wrong now.
-    pub fn newest(&self, times: impl Iterator<Item = u64>, now_ms: u64) -> Option<u64> {
+    pub fn newest_backup_ms(&self, times: impl Iterator<Item = u64>, now_ms: u64) -> Option<u64> {
         times
-            .filter(|at_ms| *at_ms <= now_ms + millis(self.every.min(CLOCK_TOLERANCE)))
+            .filter(|at_ms| *at_ms <= now_ms + millis(self.interval.min(CLOCK_TOLERANCE)))
             .max()
     }
 
     /// The times of the old backups to delete now that `new` exists. A backup later than `new` is
     /// never deleted. If `new` has no values, only backups without values are deleted.
-    pub fn displaced_by(&self, mut saved: Vec<SavedBackup>, new: SavedBackup) -> Vec<u64> {
-        saved.retain(|old| old.at_ms < new.at_ms);
-        let last_ms = saved.iter().map(|old| old.at_ms).max().unwrap_or(new.at_ms);
-        if new.at_ms - last_ms > millis(SUSPECT_GAP) && self.is_too_old(last_ms, new.at_ms) {
+    pub fn backups_to_delete(&self, mut backups: Vec<SavedBackup>, new: SavedBackup) -> Vec<u64> {
+        backups.retain(|old| old.at_ms < new.at_ms);
+        let last_ms = backups
+            .iter()
+            .map(|old| old.at_ms)
+            .max()
+            .unwrap_or(new.at_ms);
+        if new.at_ms - last_ms > millis(SUSPECT_GAP) && self.has_missed_backup(last_ms, new.at_ms) {
             return Vec::new();
         }
-        saved.retain(|old| new.has_values || !old.has_values);
-        saved.sort_by_key(|old| Reverse((old.has_values, old.at_ms)));
-        saved
+        backups.retain(|old| new.has_values || !old.has_values);
+        backups.sort_by_key(|old| Reverse((old.has_values, old.at_ms)));
+        backups
             .iter()
-            .skip(self.keep.saturating_sub(1))
+            .skip(self.keep_count.saturating_sub(1))
             .map(|old| old.at_ms)
             .collect()
     }
 
-    /// Whether a backup was missed since the last successful backup at `good_ms`. Half an interval
-    /// is allowed for making a backup.
-    pub fn is_too_old(&self, good_ms: u64, now_ms: u64) -> bool {
-        now_ms.saturating_sub(good_ms) > 2 * millis(self.every) + millis(self.every) / 2
+    /// Whether a backup was missed since the last successful backup at `last_success_ms`. Half an
+    /// interval is allowed for making a backup.
+    pub fn has_missed_backup(&self, last_success_ms: u64, now_ms: u64) -> bool {
+        now_ms.saturating_sub(last_success_ms)
+            > 2 * millis(self.interval) + millis(self.interval) / 2
     }
 }
 
 /// The file name of a backup, with its node and start time: `ringfort-n1-1766232000000.backup.gz`.
-pub fn name_of(node: &str, at_ms: u64) -> String {
+pub fn file_name(node: &str, at_ms: u64) -> String {
     format!("ringfort-{node}-{at_ms}{NAME_SUFFIX}")
 }
 
@@ -99,7 +105,7 @@ pub fn without_encrypted_suffix(name: &str) -> &str {
 }
 
 /// The start time in a file name; `None` if the file is not a backup.
-pub fn time_of(name: &str) -> Option<u64> {
+pub fn start_ms_of_file(name: &str) -> Option<u64> {
     without_encrypted_suffix(name)
         .strip_prefix("ringfort-")?
         .strip_suffix(NAME_SUFFIX)?
@@ -113,15 +119,15 @@ pub fn time_of(name: &str) -> Option<u64> {
 mod tests {
     use std::time::Duration;
 
-    use super::{SavedBackup, Schedule, name_of, time_of};
+    use super::{SavedBackup, Schedule, file_name, start_ms_of_file};
 
     #[test]
     fn backups_are_staggered_and_each_node_makes_one_per_interval() {
         const MINUTE: u64 = 60_000;
         let schedule = Schedule {
             dir: "/b",
-            every: Duration::from_secs(3600),
-            keep: 2,
+            interval: Duration::from_secs(3600),
+            keep_count: 2,
         };
         let start_ms = 600_007 * MINUTE;
         let mut newest = [0, start_ms, start_ms];
@@ -144,7 +150,8 @@ mod tests {
                 .all(|pair| pair[1] - pair[0] >= 13),
             "{backup_minutes:?}"
         );
-        let is_too_old = |minutes| schedule.is_too_old(start_ms, start_ms + minutes * MINUTE);
+        let is_too_old =
+            |minutes| schedule.has_missed_backup(start_ms, start_ms + minutes * MINUTE);
         assert!(!is_too_old(149));
         assert!(is_too_old(151));
     }
@@ -154,10 +161,10 @@ mod tests {
         const DAY: u64 = 86_400_000;
         let schedule = Schedule {
             dir: "/b",
-            every: Duration::from_millis(DAY),
-            keep: 2,
+            interval: Duration::from_millis(DAY),
+            keep_count: 2,
         };
-        let good = |day| SavedBackup {
+        let with_values = |day| SavedBackup {
             at_ms: day * DAY,
             has_values: true,
         };
@@ -166,37 +173,43 @@ mod tests {
             has_values: false,
         };
         assert_eq!(
-            schedule.displaced_by(vec![good(10), good(11), good(400)], good(12)),
+            schedule.backups_to_delete(
+                vec![with_values(10), with_values(11), with_values(400)],
+                with_values(12)
+            ),
             [10 * DAY]
         );
         assert_eq!(
-            schedule.displaced_by(vec![good(10), good(11), empty(12), empty(13)], empty(14)),
+            schedule.backups_to_delete(
+                vec![with_values(10), with_values(11), empty(12), empty(13)],
+                empty(14)
+            ),
             [12 * DAY]
         );
         assert_eq!(
-            schedule.displaced_by(vec![good(11), empty(12)], good(13)),
+            schedule.backups_to_delete(vec![with_values(11), empty(12)], with_values(13)),
             [12 * DAY]
         );
-        for misdated in [good(1), good(400)] {
+        for misdated in [with_values(1), with_values(400)] {
             assert!(
                 schedule
-                    .displaced_by(vec![good(10), good(11)], misdated)
+                    .backups_to_delete(vec![with_values(10), with_values(11)], misdated)
                     .is_empty()
             );
         }
         assert_eq!(
-            schedule.newest([10 * DAY, 400 * DAY].into_iter(), 12 * DAY),
+            schedule.newest_backup_ms([10 * DAY, 400 * DAY].into_iter(), 12 * DAY),
             Some(10 * DAY)
         );
         assert_eq!(
-            schedule.newest([12 * DAY + 900].into_iter(), 12 * DAY),
+            schedule.newest_backup_ms([12 * DAY + 900].into_iter(), 12 * DAY),
             Some(12 * DAY + 900)
         );
     }
 
     #[test]
     fn only_a_name_with_a_time_is_a_backup() {
-        assert_eq!(time_of(&name_of("a-b.c", 17)), Some(17));
+        assert_eq!(start_ms_of_file(&file_name("a-b.c", 17)), Some(17));
         assert!(
             [
                 "ringfort-a-17.backup.gz.part",
@@ -204,7 +217,7 @@ mod tests {
                 "ringfort-a.backup.gz"
             ]
             .into_iter()
-            .all(|name| time_of(name).is_none())
+            .all(|name| start_ms_of_file(name).is_none())
         );
     }
 }

@@ -12,8 +12,8 @@ use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
 pub enum Kind {
     /// Concurrent values are kept until a writer that has seen them replaces them.
     Siblings,
-    /// Last write wins: the write with the higher hybrid logical clock (HLC) timestamp. For data
-    /// with a single writer.
+    /// Last write wins, by hybrid logical clock (HLC) timestamp. This suits data with a single
+    /// writer.
     Lww,
     /// The replicas agree on each write: see `paxos`.
     Strong,
@@ -53,11 +53,11 @@ impl Kind {
 const PREFIX_BIT: u32 = 1 << 30;
 /// Set in the id of a bucket that holds a change log. The last byte of each of its keys is the
 /// key's partition.
-pub const LOG_BIT: u32 = 1 << 31;
+pub const CHANGE_LOG_BIT: u32 = 1 << 31;
 /// Set in the id of an internal bucket whose keys share the partitions of another bucket's keys. As
-/// with [`LOG_BIT`], the last byte of each key is the key's partition. Such a bucket needs format
-/// level 4.
-pub const PLACED_BIT: u32 = 1 << 29;
+/// with [`CHANGE_LOG_BIT`], the last byte of each key is the key's partition. Such a bucket can exist only
+/// once the cluster's data format level is at least 4.
+pub const COLOCATED_BIT: u32 = 1 << 29;
 
 /// What decides a key's partition. It is fixed when the bucket is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -77,8 +77,8 @@ impl PartitionBy {
         }
     }
 
-    /// The id of the bucket with this number.
-    pub fn id(self, number: u32) -> BucketId {
+    /// Builds the id of a bucket that has this number and is partitioned this way.
+    pub fn bucket_id(self, number: u32) -> BucketId {
         match self {
             Self::Key => BucketId(number),
             Self::Prefix => BucketId(number | PREFIX_BIT),
@@ -103,9 +103,10 @@ impl PartitionBy {
     }
 }
 
-/// An id without its flags. Later buckets have higher numbers.
+/// A bucket's number: its id without the flag bits. Buckets that were created later have higher
+/// numbers.
 pub fn number_of(bucket: BucketId) -> u32 {
-    bucket.0 & !(LOG_BIT | PREFIX_BIT | PLACED_BIT)
+    bucket.0 & !(CHANGE_LOG_BIT | PREFIX_BIT | COLOCATED_BIT)
 }
 
 /// The error message for a time to live on a strongly consistent bucket.
@@ -129,9 +130,9 @@ pub struct BucketSize {
 }
 
 impl BucketSize {
-    pub fn add(&mut self, more: Self) {
-        self.keys += more.keys;
-        self.bytes += more.bytes;
+    pub fn add(&mut self, other: Self) {
+        self.keys += other.keys;
+        self.bytes += other.bytes;
     }
 }
 
@@ -163,10 +164,11 @@ impl Default for Definition {
     }
 }
 
-/// A fixed term in an error, such as a field's name.
+/// A static string in an error that is sent between nodes, such as a field's name.
 pub type Word = &'static str;
 
-/// Every [`Word`], so that an error from another node decodes to the same value as a local one.
+/// All possible values of a [`Word`]. A `&'static str` cannot be deserialized, so a received string
+/// is looked up here.
 const WORDS: [&str; 17] = [
     "bucket",
     "buckets",
@@ -201,6 +203,7 @@ pub fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Word, D::Error
 pub struct OutOfRange {
     #[serde(deserialize_with = "word")]
     pub field: Word,
+    /// The rejected value.
     pub given: u64,
     pub range: String,
 }
@@ -240,7 +243,7 @@ impl Definition {
 
     /// Whether a read may miss an acked write (`R + W <= N`). The console and the response to a
     /// write show this.
-    pub fn is_weak(&self) -> bool {
+    pub fn has_weak_quorums(&self) -> bool {
         u16::from(self.r) + u16::from(self.w) <= u16::from(self.n)
     }
 }
@@ -253,7 +256,7 @@ mod tests {
     fn out_of_range_replica_counts_quorums_and_ttls_are_rejected() {
         let valid = Definition::default();
         assert!(valid.check().is_ok());
-        assert!(!valid.is_weak());
+        assert!(!valid.has_weak_quorums());
         let invalid_definitions = [
             Definition {
                 n: 0,
@@ -285,6 +288,6 @@ mod tests {
                 .iter()
                 .all(|definition| definition.check().is_err())
         );
-        assert!(Definition { r: 1, ..valid }.is_weak());
+        assert!(Definition { r: 1, ..valid }.has_weak_quorums());
     }
 }

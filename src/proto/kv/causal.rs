@@ -1,5 +1,6 @@
 //! Tracks causality with dotted version vectors. A *dot* identifies one write, and a *context* is a
-//! set of dots that someone has seen. `object` uses them to decide which values a write replaces.
+//! set of dots that a client or replica has seen. `object` uses them to decide which values a write
+//! replaces.
 //!
 //! Source: Preguiça et al. 2010, "Dotted Version Vectors"; Almeida et al. 2014.
 
@@ -22,7 +23,7 @@ impl Actor {
     /// Derives the actor that `self` uses for writes to `bucket`. Counters are per partition, and a
     /// bucket that is deleted and created again puts each key into another partition. With the same
     /// actor, the new bucket could repeat a key's old dots. ETags would then repeat, and an old
-    /// object from a second site would hide new writes.
+    /// object that a linked cluster sends back would hide new writes.
     #[must_use]
     pub fn in_bucket(self, bucket: BucketId) -> Self {
         if Mutant::OneActorForAllBuckets.is_on() {
@@ -37,8 +38,8 @@ impl Actor {
     }
 }
 
-/// Identifies one write: its actor's write number `counter` in the key's partition, counted from 1.
-/// No dot is issued twice.
+/// Identifies one write. `counter` numbers the actor's writes to the key's partition, from 1. No
+/// dot is issued twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
     pub actor: Actor,
@@ -105,7 +106,8 @@ impl VersionVector {
 
 /// The writes to one key that a client or replica has seen: a version vector plus single dots. A
 /// client that wrote without reading has seen its own write but not the earlier ones. A version
-/// vector alone would cover those too, and the next write would drop them unread.
+/// vector alone would cover the earlier writes too, and the client's next write would replace
+/// values that it never read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Context {
     /// For each actor, a *run*: all of its writes up to a counter.
@@ -128,15 +130,15 @@ impl Context {
         self.runs.0.len() + self.single_dots.len()
     }
 
-    /// Adds a write and all earlier writes of its actor. Only that actor may do this, because it
-    /// has seen them all.
+    /// Adds a write and all earlier writes of its actor. Only that actor may do this, because only
+    /// it is certain to have seen them all.
     pub fn add_run(&mut self, dot: Dot) {
         self.runs.add(dot);
         self.single_dots.retain(|single| !self.runs.covers(*single));
     }
 
     /// The last write in the run of an actor.
-    pub fn run_of(&self, actor: Actor) -> Dot {
+    pub fn last_dot_of_run(&self, actor: Actor) -> Dot {
         Dot {
             actor,
             counter: self.runs.counter(actor),
@@ -168,8 +170,8 @@ impl Context {
         }
     }
 
-    /// Whether this context covers all that `other` covers. Only a run can include a run, because
-    /// single dots may have gaps.
+    /// Whether this context covers all that `other` covers. A run of `other` must be covered by a
+    /// run, because single dots may have gaps.
     pub fn includes(&self, other: &Self) -> bool {
         let includes_run = |(actor, counter): &(Actor, u64)| self.runs.counter(*actor) >= *counter;
         other.single_dots.iter().all(|dot| self.covers(*dot))
@@ -190,12 +192,12 @@ impl Context {
 
     /// Checks this type's invariants on a decoded context.
     pub fn is_canonical(&self) -> bool {
-        let sorted = self
+        let is_sorted = self
             .single_dots
             .windows(2)
             .all(|pair| matches!(pair, [a, b] if a < b));
         self.runs.is_canonical()
-            && sorted
+            && is_sorted
             && self
                 .single_dots
                 .iter()

@@ -20,17 +20,17 @@ pub enum Json<'b> {
     Portable(&'b RawValue),
     /// Valid JSON that some parsers reject, for example because it is nested too deeply, has a
     /// number beyond the range of a double, or has an unpaired surrogate.
-    Extreme,
+    NotPortable,
     Invalid,
 }
 
 impl<'b> Json<'b> {
-    pub fn of(body: &'b [u8]) -> Self {
+    pub fn classify(body: &'b [u8]) -> Self {
         match serde_json::from_slice::<&RawValue>(body) {
             Ok(json) if is_trivially_portable(body) || is_portable(json.get()) => {
                 Self::Portable(json)
             }
-            Ok(_) => Self::Extreme,
+            Ok(_) => Self::NotPortable,
             Err(_) => Self::Invalid,
         }
     }
@@ -44,7 +44,8 @@ impl<'b> Json<'b> {
     }
 }
 
-/// Reads an optional field, and distinguishes JSON's `null` from a missing field.
+/// Deserializes an optional field so that JSON's `null` gives `Some`, and only a missing field
+/// gives `None`.
 pub fn even_null<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Box<RawValue>>, D::Error> {
@@ -59,8 +60,9 @@ pub fn on_one_line(json: &RawValue) -> Option<Box<RawValue>> {
 /// A fast path for typical sensor readings: whether `json` is too short to exceed any limit, and
 /// has no escapes, exponents or reserved names.
 fn is_trivially_portable(json: &[u8]) -> bool {
-    // Without an early exit, the loop is vectorised.
-    let is_special = |has_special, (previous, byte): (&u8, &u8)| {
+    // This uses `fold` and not `any`, because the compiler vectorises only a loop without an early
+    // exit.
+    let accumulate_special = |has_special, (previous, byte): (&u8, &u8)| {
         has_special
             | matches!(byte, b'\\' | b'$')
             | (previous.is_ascii_digit() & matches!(byte, b'e' | b'E'))
@@ -69,7 +71,7 @@ fn is_trivially_portable(json: &[u8]) -> bool {
         && !json
             .iter()
             .zip(json.get(1..).unwrap_or_default())
-            .fold(false, is_special)
+            .fold(false, accumulate_special)
 }
 
 /// Whether `json`, which must be valid, is within the limits of all common parsers.
@@ -152,7 +154,7 @@ mod tests {
             "[{}]",
             [nested(DEPTH_MAX - 1), nested(DEPTH_MAX - 1)].join(",")
         );
-        let others = [
+        let short_examples = [
             "-1.5E+308",
             "1e-999",
             "true",
@@ -165,18 +167,20 @@ mod tests {
             "9".repeat(NUMBER_BYTES_MAX),
         ]
         .into_iter()
-        .chain(others)
+        .chain(short_examples)
         {
             assert_eq!(
-                Json::of(json.as_bytes()).portable().map(|raw| raw.get()),
+                Json::classify(json.as_bytes())
+                    .portable()
+                    .map(|raw| raw.get()),
                 Some(json.as_str())
             );
         }
     }
 
     #[test]
-    fn json_that_a_common_parser_refuses_is_extreme() {
-        let others = [
+    fn json_that_a_common_parser_refuses_is_not_portable() {
+        let short_examples = [
             r#"{"kwh":-1e999}"#,
             "[1e-99999]",
             r#""\ud800""#,
@@ -189,18 +193,22 @@ mod tests {
             "9".repeat(NUMBER_BYTES_MAX + 1),
         ]
         .into_iter()
-        .chain(others)
+        .chain(short_examples)
         {
-            std::assert_matches!(Json::of(json.as_bytes()), Json::Extreme, "{json:.40}");
+            std::assert_matches!(
+                Json::classify(json.as_bytes()),
+                Json::NotPortable,
+                "{json:.40}"
+            );
         }
         std::assert_matches!(
-            Json::of(br#"{"a":1,"\u0024serde_json::private::RawValue":"x"}"#),
-            Json::Extreme
+            Json::classify(br#"{"a":1,"\u0024serde_json::private::RawValue":"x"}"#),
+            Json::NotPortable
         );
         std::assert_matches!(
-            Json::of(br#"{"a":1,"$serde_json::private::RawValue":"x"}"#),
-            Json::Extreme
+            Json::classify(br#"{"a":1,"$serde_json::private::RawValue":"x"}"#),
+            Json::NotPortable
         );
-        std::assert_matches!(Json::of(b"[1"), Json::Invalid);
+        std::assert_matches!(Json::classify(b"[1"), Json::Invalid);
     }
 }

@@ -5,7 +5,7 @@ use crate::kv::object::DedupClock;
 use crate::kv::quorum::Quorum;
 use ringfort_base::id::{Incarnation, NodeId};
 
-/// The first incarnation of a node.
+/// The writer id of a node's first process run (incarnation).
 pub(crate) fn actor(node: u64) -> Actor {
     Actor {
         node: NodeId(node),
@@ -21,17 +21,17 @@ pub(crate) fn dot(node: u64, counter: u64) -> Dot {
 }
 
 /// The deduplication clock of a node that has not just started.
-pub(crate) fn memory(now_ms: u64) -> DedupClock {
+pub(crate) fn dedup_clock_at(now_ms: u64) -> DedupClock {
     DedupClock {
         now_ms,
         has_just_started: false,
     }
 }
 
-/// A quorum that requires `need` of the nodes with these ids.
-pub(crate) fn rule(owners: impl IntoIterator<Item = u64>, need: usize) -> Quorum {
+/// A quorum that requires `needed_count` of the nodes with these ids.
+pub(crate) fn quorum_rule(owners: impl IntoIterator<Item = u64>, needed_count: usize) -> Quorum {
     Quorum {
         owners: owners.into_iter().map(NodeId).collect(),
-        need,
+        needed_count,
     }
 }

@@ -1,13 +1,13 @@
 //! Forwards a write to an owner (a replica) of its key, because only an owner may create a version.
 //! A forwarded write is never forwarded again, which limits the nodes that can apply it.
 //!
-//! An owner confirms receipt at once. If the confirmation is late, or the owner then uses up half
+//! An owner confirms receipt at once. If the confirmation is late, or no result follows within half
 //! of the remaining time, the next owner gets the write. The operation id stays the same, so a
-//! merge detects the duplicate if both owners apply the write. Two adds to a counter would both
-//! count, so writes to a map use [`Forward::once`].
+//! merge detects the duplicate if both owners apply the write. In a map bucket, however, two adds
+//! to a counter would both count, so such writes use [`Forward::at_most_once`].
 //!
 //! An owner that timed out may only be slow, and its result still counts. So when no other owner is
-//! left, the forward waits a while longer for that result.
+//! left, the forwarding node waits a while longer for that result.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,8 +18,8 @@ use crate::mutant::Mutant;
 
 /// How long an owner may take to confirm receipt: several round trips on a slow link.
 pub const RECEIPT_TIMEOUT_MS: u64 = 100;
-/// A forward waits at least this long before it gives up on slow owners: as long as a write waits
-/// for its quorum.
+/// The forwarding node waits at least this long before it gives up on slow owners. A write waits
+/// equally long for its quorum.
 const OVERDUE_WAIT_MS: u64 = QUORUM_WAIT_MS;
 
 /// What the forwarding node has learned about the owner that it asked.
@@ -28,19 +28,19 @@ pub enum Input {
     /// The owner has received the write and is working on it.
     Received,
     /// The owner has done nothing and will do nothing. Another owner may try.
-    NotDone,
+    Declined,
     /// The owner took the write but stored nothing, because of a local fault. Another owner may
     /// try.
     LocalFault,
     /// The owner rejects the write and stores nothing. Every other owner would do the same.
-    Failed,
+    Rejected,
     /// The owner is unreachable and may or may not have received the write.
-    Silent,
+    Unreachable,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForwardEffect {
-    Ask(NodeId),
+    SendTo(NodeId),
     /// The write was rejected, or no owner or no time is left.
     GiveUp {
         /// An owner may have applied the write, so the outcome is `unknown`, not `failed`.
@@ -57,8 +57,8 @@ pub struct Forward {
     may_be_applied: bool,
     /// Whether the owner that was tried last has confirmed receipt.
     is_receipt_confirmed: bool,
-    /// An owner has not answered in time, and may still send its result.
-    is_overdue: bool,
+    /// Whether an owner has missed its timeout and may still send its result.
+    has_overdue_owner: bool,
     /// The end of the wait for an overdue owner when no other owner is left.
     overdue_deadline_ms: u64,
     deadline_ms: u64,
@@ -76,7 +76,7 @@ impl Forward {
             owners_tried: 0,
             may_be_applied: false,
             is_receipt_confirmed: false,
-            is_overdue: false,
+            has_overdue_owner: false,
             overdue_deadline_ms: deadline_ms.min(now_ms + OVERDUE_WAIT_MS),
             deadline_ms,
             next_timeout_ms: deadline_ms,
@@ -89,9 +89,9 @@ impl Forward {
         forward
     }
 
-    /// Makes the forward try the next owner only if the previous one certainly did nothing.
+    /// Allows sending to the next owner only if the previous owner certainly did nothing.
     #[must_use]
-    pub fn once(self) -> Self {
+    pub fn at_most_once(self) -> Self {
         Self {
             is_at_most_once: !Mutant::ForwardTwice.is_on(),
             ..self
@@ -105,9 +105,9 @@ impl Forward {
                 self.owners_tried += 1;
                 self.is_receipt_confirmed = false;
                 self.next_timeout_ms = self.deadline_ms.min(now_ms + RECEIPT_TIMEOUT_MS);
-                self.effect = Some(ForwardEffect::Ask(owner));
+                self.effect = Some(ForwardEffect::SendTo(owner));
             }
-            Some(_) | None if self.is_overdue && now_ms < self.overdue_deadline_ms => {
+            Some(_) | None if self.has_overdue_owner && now_ms < self.overdue_deadline_ms => {
                 self.next_timeout_ms = self.overdue_deadline_ms
             }
             Some(_) | None => self.give_up(),
@@ -135,15 +135,15 @@ impl Forward {
                 self.is_receipt_confirmed = true;
                 self.next_timeout_ms = now_ms + self.deadline_ms.saturating_sub(now_ms) / 2;
             }
-            Input::NotDone => {
+            Input::Declined => {
                 // If the owner has already confirmed receipt, this refusal answers a duplicate
                 // message, and the owner may still apply the first copy.
                 self.may_be_applied |= self.is_receipt_confirmed;
                 self.try_next_owner(now_ms);
             }
             Input::LocalFault => self.try_next_owner(now_ms),
-            Input::Failed => self.give_up(),
-            Input::Silent => {
+            Input::Rejected => self.give_up(),
+            Input::Unreachable => {
                 self.may_be_applied = true;
                 self.try_next_owner(now_ms);
             }
@@ -167,7 +167,7 @@ impl Forward {
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if self.poll_timeout().is_some_and(|at_ms| now_ms >= at_ms) {
             self.may_be_applied = true;
-            self.is_overdue = true;
+            self.has_overdue_owner = true;
             self.try_next_owner(now_ms);
         }
     }
@@ -190,14 +190,14 @@ mod tests {
     #[test]
     fn a_silent_owner_times_out_with_an_unknown_result() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
-        assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(A)));
+        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(A)));
         forward.handle_timeout(RECEIPT_TIMEOUT_MS - 1);
         assert_eq!(forward.poll_effect(), None);
         forward.handle_timeout(RECEIPT_TIMEOUT_MS);
-        assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(B)));
-        forward.handle(A, Input::NotDone, 110);
+        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(B)));
+        forward.handle(A, Input::Declined, 110);
         assert_eq!(forward.poll_effect(), None, "it was given up");
-        forward.handle(B, Input::NotDone, 120);
+        forward.handle(B, Input::Declined, 120);
         assert_eq!(
             forward.poll_effect(),
             None,
@@ -212,7 +212,7 @@ mod tests {
     fn a_slow_owner_gets_two_seconds_if_no_other_owner_is_left() {
         let overdue_forward = || {
             let mut forward = Forward::new(vec![A], 0, 10_000);
-            assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(A)));
+            assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(A)));
             forward.handle_timeout(RECEIPT_TIMEOUT_MS);
             assert_eq!(
                 (forward.poll_effect(), forward.poll_timeout()),
@@ -231,8 +231,8 @@ mod tests {
     #[test]
     fn the_write_fails_if_every_owner_reports_not_done() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
-        forward.handle(A, Input::NotDone, 1);
-        forward.handle(B, Input::NotDone, 2);
+        forward.handle(A, Input::Declined, 1);
+        forward.handle(B, Input::Declined, 2);
         assert_eq!(forward.poll_effect(), Some(GIVE_UP_FAILED));
         let mut without_owners = Forward::new(vec![], 0, 1000);
         assert_eq!(without_owners.poll_effect(), Some(GIVE_UP_FAILED));
@@ -241,11 +241,11 @@ mod tests {
     #[test]
     fn a_rejection_after_a_silent_owner_leaves_the_result_unknown() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
-        forward.handle(A, Input::Silent, 1);
-        forward.handle(B, Input::Failed, 2);
+        forward.handle(A, Input::Unreachable, 1);
+        forward.handle(B, Input::Rejected, 2);
         assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
         let mut rejected_at_once = Forward::new(vec![A, B], 0, 1000);
-        rejected_at_once.handle(A, Input::Failed, 1);
+        rejected_at_once.handle(A, Input::Rejected, 1);
         assert_eq!(rejected_at_once.poll_effect(), Some(GIVE_UP_FAILED));
     }
 
@@ -253,8 +253,8 @@ mod tests {
     fn an_owner_that_confirms_receipt_and_then_refuses_may_have_applied_the_write() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         forward.handle(A, Input::Received, 1);
-        forward.handle(A, Input::NotDone, 2);
-        forward.handle(B, Input::NotDone, 3);
+        forward.handle(A, Input::Declined, 2);
+        forward.handle(B, Input::Declined, 3);
         assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
     }
 
@@ -262,7 +262,7 @@ mod tests {
     fn the_next_owner_is_tried_after_a_local_fault() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         for owner in [A, B] {
-            assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(owner)));
+            assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(owner)));
             forward.handle(owner, Input::Received, 1);
             forward.handle(owner, Input::LocalFault, 2);
         }
@@ -276,7 +276,7 @@ mod tests {
         forward.handle(A, Input::Received, 100);
         assert_eq!(forward.poll_timeout(), Some(550));
         forward.handle_timeout(550);
-        assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(B)));
+        assert_eq!(forward.poll_effect(), Some(ForwardEffect::SendTo(B)));
         forward.handle(B, Input::Received, 560);
         assert_eq!(forward.poll_timeout(), Some(780));
         forward.handle_timeout(1000);

@@ -5,10 +5,10 @@
 //! An index row is a *position*. Its first part, the escaped field value, is the *term*:
 //!
 //! ```text
-//! position = [the value, cut to 256 bytes, each 0 as 0 255] 0 0 [key]
+//! position = [the value, cut to 256 bytes, with each byte 0 escaped as 0 255] 0 0 [key]
 //! ```
 //! Positions sort by value and then by key. A query asks as many owners of each partition as a read
-//! does, and merges their positions ([`Candidates::join`]). An owner may be out of date, so the
+//! does, and merges their positions ([`Candidates::merge`]). An owner may be out of date, so the
 //! query then reads each key from a quorum and checks its value ([`Selection::is_hit`]).
 
 pub mod numbers;
@@ -26,7 +26,7 @@ use serde_json::value::RawValue;
 
 use super::object::Object;
 use super::pointer;
-use super::rows::{Partitions, ScanOrder, end_of};
+use super::rows::{Partitions, ScanOrder, prefix_end};
 
 /// The maximum number of indexes of one bucket. The limit is small because each write parses its
 /// value once for each index.
@@ -65,8 +65,8 @@ impl Type {
         }
     }
 
-    /// Encodes a query term or a JSON number as bytes that sort like the values. `None` if the type
-    /// needs a number and the text is not one.
+    /// Encodes a value from a query, or a JSON number, as bytes that sort like the values. `None`
+    /// if the type needs a number and the text is not one.
     pub fn encode_value(self, text: &str) -> Option<Vec<u8>> {
         match self {
             Self::Text => Some(text.as_bytes().to_vec()),
@@ -139,7 +139,7 @@ impl Index {
     pub fn new(bucket: BucketId, definition: &Definition) -> Self {
         Self {
             bucket,
-            path: pointer::of_field(&definition.field).unwrap_or_default(),
+            path: pointer::parse_field_path(&definition.field).unwrap_or_default(),
             of_type: definition.of_type,
         }
     }
@@ -149,14 +149,15 @@ impl Index {
         checksum::sha256_u64(&[&postcard::to_vec(self).unwrap_or_default()]).max(1)
     }
 
-    /// The field's values in all siblings that are live at `now_ms`.
+    /// The field's encoded values in all siblings (the key's concurrent values) that are readable
+    /// at `now_ms`.
     fn values(&self, object: &Object, now_ms: u64) -> BTreeSet<Vec<u8>> {
-        let uncompressed = object
+        let uncompressed_siblings = object
             .siblings
             .iter()
             .filter(|sibling| sibling.coding().is_empty());
-        let field_values = uncompressed
-            .filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, &self.path));
+        let field_values = uncompressed_siblings
+            .filter_map(|sibling| pointer::find(&sibling.live_value(now_ms)?.1.0, &self.path));
         let mut values = BTreeSet::new();
         for json in field_values {
             if json.starts_with('[') {
@@ -246,31 +247,33 @@ pub fn time_and_key_of(position: &[u8]) -> Option<(u64, Blob)> {
 pub struct Selection {
     pub equals: Option<Vec<u8>>,
     pub starts_with: Option<Vec<u8>>,
+    /// The inclusive lower bound.
     pub from: Option<Vec<u8>>,
+    /// The exclusive upper bound.
     pub before: Option<Vec<u8>>,
     /// A prefix of the keys.
-    pub prefix: Vec<u8>,
+    pub key_prefix: Vec<u8>,
 }
 
 /// The range of positions `from..to`, and the direction in which it is scanned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
+pub struct PositionRange {
     pub from: Blob,
     pub to: Blob,
-    pub way: ScanOrder,
+    pub order: ScanOrder,
 }
 
-impl Span {
+impl PositionRange {
     /// Skips this position and all before it in the scan order.
     pub fn skip_through(&mut self, position: &[u8]) {
-        match self.way {
+        match self.order {
             ScanOrder::Forward => {
                 self.from = self
                     .from
                     .clone()
                     .max(Blob([position, &[0]].concat().into()))
             }
-            ScanOrder::Back => self.to = self.to.clone().min(Blob(position.to_vec().into())),
+            ScanOrder::Backward => self.to = self.to.clone().min(Blob(position.to_vec().into())),
         }
     }
 }
@@ -286,25 +289,25 @@ impl Selection {
             && self.before.as_ref().is_none_or(|before| value < before)
     }
 
-    /// The span to scan, which includes the position of every hit.
-    pub fn span(&self, way: ScanOrder) -> Span {
+    /// The range to scan, which includes the position of every hit.
+    pub fn position_range(&self, order: ScanOrder) -> PositionRange {
         let position_prefixes = [
             self.equals
                 .as_ref()
-                .map(|value| position(value, &self.prefix)),
+                .map(|value| position(value, &self.key_prefix)),
             self.starts_with.as_deref().map(term),
         ];
         let upper_bound = self.before.as_ref().and_then(|value| {
             if value.len() <= TERM_BYTES_MAX {
                 Some(term(value))
             } else {
-                end_of(&position(value, &[]))
+                prefix_end(&position(value, &[]))
             }
         });
         let to = position_prefixes
             .iter()
             .flatten()
-            .filter_map(|start| end_of(start))
+            .filter_map(|start| prefix_end(start))
             .chain(upper_bound)
             .min();
         let from = position_prefixes
@@ -313,26 +316,27 @@ impl Selection {
             .chain(self.from.as_deref().map(term))
             .max();
         let to = to.unwrap_or_else(|| vec![u8::MAX; POSITION_BYTES_MAX]);
-        Span {
+        PositionRange {
             from: Blob(from.unwrap_or_default().into()),
             to: Blob(to.into()),
-            way,
+            order,
         }
     }
 
-    /// Checks a candidate against the key's object. A key with several matching values is a hit
-    /// only at the position of the first of them in scan order.
+    /// Whether a candidate position matches the query, given the current object of its key. A key
+    /// with several matching values is a hit only at the position of the first of them in scan
+    /// order.
     pub fn is_hit(
         &self,
         index: &Index,
         candidate: &[u8],
         object: &Object,
-        way: ScanOrder,
+        order: ScanOrder,
         now_ms: u64,
     ) -> bool {
         let values = index.values(object, now_ms);
         let mut matching = values.iter().filter(|value| self.matches(value));
-        let first_match = if way == ScanOrder::Forward {
+        let first_match = if order == ScanOrder::Forward {
             matching.next()
         } else {
             matching.next_back()
@@ -349,8 +353,8 @@ impl Selection {
 pub struct Search {
     pub index: Index,
     pub partitions: Partitions,
-    pub prefix: Blob,
-    pub span: Span,
+    pub key_prefix: Blob,
+    pub range: PositionRange,
     pub limit: u32,
 }
 
@@ -360,39 +364,42 @@ pub struct Candidates {
     pub positions: Vec<Blob>,
     /// The position at which the scan stopped: no position up to and including it is missing. It
     /// may contain a key that the client is not allowed to see. `None` if the scan reached the end.
-    pub reached: Option<Blob>,
+    pub scanned_through: Option<Blob>,
 }
 
 impl Candidates {
-    /// Joins the candidates of all owners, up to the position that every owner has reached.
-    pub fn join(responses: Vec<Self>, way: ScanOrder) -> Self {
-        let reached = responses
+    /// Merges the candidates of all owners, up to the position that every owner has reached.
+    pub fn merge(responses: Vec<Self>, order: ScanOrder) -> Self {
+        let scanned_through = responses
             .iter()
-            .filter_map(|response| response.reached.clone());
-        let reached = reached.reduce(|one, other| {
-            if way.is_before(&other.0, &one.0) {
+            .filter_map(|response| response.scanned_through.clone());
+        let scanned_through = scanned_through.reduce(|one, other| {
+            if order.is_before(&other.0, &one.0) {
                 other
             } else {
                 one
             }
         });
-        let is_complete = |position: &Blob| {
-            reached
+        let is_reached_by_all = |position: &Blob| {
+            scanned_through
                 .as_ref()
-                .is_none_or(|reached| !way.is_before(&reached.0, &position.0))
+                .is_none_or(|scanned_through| !order.is_before(&scanned_through.0, &position.0))
         };
 
         let sorted: BTreeSet<Blob> = responses
             .into_iter()
             .flat_map(|response| response.positions)
-            .filter(is_complete)
+            .filter(is_reached_by_all)
             .collect();
-        let positions = if way == ScanOrder::Forward {
+        let positions = if order == ScanOrder::Forward {
             sorted.into_iter().collect()
         } else {
             sorted.into_iter().rev().collect()
         };
-        Self { positions, reached }
+        Self {
+            positions,
+            scanned_through,
+        }
     }
 }
 
@@ -412,6 +419,7 @@ pub enum IndexResponse {
     Building(Partitions),
     /// The node does not own these partitions, or cannot read them.
     Unavailable(Partitions),
-    /// The built partitions of each index, in request order, and the error that stops the build.
+    /// For each requested index, in order, the partitions for which it is built. Also the error
+    /// that blocks the build, if any.
     Progress(Vec<Partitions>, Option<String>),
 }

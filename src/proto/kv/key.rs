@@ -1,4 +1,5 @@
-//! Keys and bucket names as users type them, and the key under which the index stores an object.
+//! Keys and bucket names as users type them, and the key under which a node's storage index holds
+//! an object.
 //!
 //! ```text
 //! index key = [partition: u8][bucket: u32 big-endian][key: 1 to 1024 bytes]
@@ -104,9 +105,9 @@ impl IndexKey {
             .then(|| Self(SmallVec::from(bytes)))
     }
 
-    /// Takes already validated bytes from one of this node's records. Hashing them again would
-    /// double the cost of using them.
-    pub fn of_record(bytes: &[u8]) -> Self {
+    /// Wraps bytes from a record that this node has stored, and has therefore already validated.
+    /// Hashing them again to check the partition would double the cost of using them.
+    pub fn from_validated(bytes: &[u8]) -> Self {
         Self(SmallVec::from(bytes))
     }
 
@@ -142,7 +143,7 @@ mod tests {
     use ringfort_base::id::BucketId;
 
     #[test]
-    fn a_key_is_any_bytes_within_its_length() {
+    fn a_key_may_contain_any_bytes_but_has_a_length_limit() {
         assert_eq!(Key::new(vec![]), Err(KeyError::Empty));
         assert_eq!(
             Key::new(vec![0; 1025]),

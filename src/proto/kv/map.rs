@@ -1,15 +1,17 @@
-//! A key of a `map` bucket holds a `record` whose fields merge. A [`patch`] changes the record. The
-//! record is stored as an ordinary object with two siblings:
+//! A key of a `map` bucket holds a *record*: a JSON object in which concurrent writes merge field
+//! by field (a CRDT). A [`apply_patch`] changes the record. Its *items* are the merge metadata, which the
+//! module `record` defines. The record is stored as an ordinary object with two siblings (value
+//! slots):
 //!
 //! ```text
 //! siblings = [the record as JSON, or a tombstone] [its items, as a value that expired at time 0]
 //! ```
-//! So reads, lists, exports, watches and indexes see one JSON value, and a purge sees a tombstone.
-//! The first sibling is a function of the second, so owners that have seen the same writes hold the
-//! same bytes.
+//! So reads, lists, exports, watches and indexes see one JSON value, and a deleted record is purged
+//! like any other tombstone. The first sibling is computed from the second, so replicas that have
+//! seen the same writes hold the same bytes.
 //!
 //! Strongly consistent ("strong") fields are not part of the record. They are one JSON object under
-//! the same key of a strong bucket: see [`patch_plain`].
+//! the same key of a strong bucket: see [`patch_plain_json`].
 
 mod edit;
 pub mod patch;
@@ -22,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{Incarnation, NodeId};
-use ringfort_base::limits::RANDOM_OPS_MAX;
+use ringfort_base::limits::RANDOM_OP_IDS_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use xxhash_rust::xxh3::xxh3_128;
@@ -30,14 +32,14 @@ use xxhash_rust::xxh3::xxh3_128;
 use self::edit::Write;
 use self::patch::{Fault, FieldChange, Patch};
 use self::record::{Field, Part, Shape};
-use self::retries::Side;
+use self::retries::MergeSide;
 use super::causal::{Actor, Context, Dot};
 use super::object::apply::{self, ApplyOutcome, Refusal};
 use super::object::{
-    Action, Basis, Condition, Content, NewVersion, Object, SeenOp, Sibling, Stamp, Update,
+    Action, Basis, Condition, Content, DedupRecord, NewVersion, Object, Sibling, Stamp, Update,
 };
 
-pub const JSON: &str = "application/json";
+pub const JSON_CONTENT_TYPE: &str = "application/json";
 /// The maximum number of fields and added set elements in one record. A counter is one item,
 /// however many machines have added to it.
 pub const ITEMS_MAX: usize = 1000;
@@ -45,24 +47,25 @@ pub const ITEMS_MAX: usize = 1000;
 pub const BYTES_MAX: usize = 256 * 1024;
 /// The maximum number of idempotency keys that one record stores for deduplication.
 pub const IDEMPOTENCY_KEYS_MAX: usize = 256;
-/// The maximum number of actors in a client's context, which travels in a header.
+/// The maximum number of actors (writers) in a client's causal context, which travels in a header.
 const CONTEXT_ACTORS_MAX: usize = 128;
 const VERSION: u8 = 1;
 
 /// Whether, and for how long, a record stores a *note* of each counter add that has an idempotency
 /// key. If two replicas applied the same request, the notes let a merge count its add once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyedAdds {
-    /// No notes are stored, because below format level 4 a peer might be unable to read them.
+pub enum AddNotePolicy {
+    /// No notes are stored. This applies while the cluster's data format level is below 4, because
+    /// a peer might be unable to read them.
     Unnoted,
-    /// A note is dropped when the record forgets its idempotency key.
+    /// A note is dropped when the record drops the idempotency key of its request.
     Noted,
     /// A note stays longer, because a replica that was unreachable may still deliver another
     /// attempt of the request.
     Retained,
 }
 
-/// What the second sibling holds.
+/// A record with its merge metadata, as the second sibling stores it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct MapRecord {
     #[serde(with = "record::flat")]
@@ -108,8 +111,9 @@ impl MapRecord {
     }
 }
 
-/// Builds the sibling that readers see. No single write creates it, so its dot is a hash: the ETag
-/// changes with each write and each visible merge.
+/// Builds the sibling that readers see. No single write creates it, so its dot (write id) is a hash
+/// of the JSON and the timestamp. The ETag, which derives from the dot, thus changes with each
+/// write and each visible merge.
 fn visible_sibling(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling {
     let hash = xxh3_128(json.as_deref().unwrap_or_default().as_bytes());
     let [high, low] = [hash >> 64, hash & u128::from(u64::MAX)]
@@ -124,7 +128,7 @@ fn visible_sibling(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) 
     match json {
         Some(json) => {
             let content = Content::Value {
-                content_type: JSON.to_owned(),
+                content_type: JSON_CONTENT_TYPE.to_owned(),
                 body: Blob(json.into_bytes().into()),
             };
             Sibling {
@@ -154,17 +158,17 @@ pub fn latest_write(object: &Object) -> Option<(Stamp, Dot)> {
 
 pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> ApplyOutcome {
     let mut record = MapRecord::of(old).unwrap_or_default();
-    let digest = apply::digest(update);
+    let digest = apply::update_digest(update);
     match old
         .ops
         .iter()
-        .find(|seen| seen.id == update.op && new_version.dedup_clock.still_deduplicates(seen))
+        .find(|op| op.id == update.op_id && new_version.dedup_clock.still_deduplicates(op))
     {
-        Some(seen) if seen.digest != digest => return ApplyOutcome::Refused(Refusal::OpReused),
-        Some(seen) => {
+        Some(op) if op.digest != digest => return ApplyOutcome::Refused(Refusal::OpReused),
+        Some(op) => {
             return ApplyOutcome::Duplicate {
-                context: record.root.context_within(&old.context),
-                stamp: seen.stamp,
+                context: record.root.client_context(&old.context),
+                stamp: op.stamp,
             };
         }
         None if update.condition != Condition::None => {
@@ -184,35 +188,36 @@ pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> A
             .max(new_version.highest_purged),
     );
     let now_ms = new_version.now_ms.saturating_add(new_version.clock_lag_ms);
-    let request = (update.has_idempotency_key && new_version.keyed_adds != KeyedAdds::Unnoted)
-        .then(|| retries::request_id(update.op, digest));
+    let request_id = (update.has_idempotency_key
+        && new_version.add_notes != AddNotePolicy::Unnoted)
+        .then(|| retries::request_id(update.op_id, digest));
     let mut write = Write {
         dot,
         stamp,
-        seen: None,
-        request,
+        read_context: None,
+        request_id,
     };
 
-    let answer = update
+    let marker = update
         .has_idempotency_key
-        .then(|| retries::level_marker(request.is_some()));
-    let new_op = update.op_until_ms.map(|until_ms| SeenOp {
-        id: update.op,
+        .then(|| retries::reconcile_marker(request_id.is_some()));
+    let new_op = update.dedup_until_ms.map(|until_ms| DedupRecord {
+        id: update.op_id,
         dot,
         stamp,
         digest,
         until_ms,
-        answer,
+        client_context: marker,
     });
     let ops = keep_latest_ops(
         old.ops
             .iter()
-            .filter(|seen| new_version.dedup_clock.still_deduplicates(seen))
+            .filter(|op| new_version.dedup_clock.still_deduplicates(op))
             .cloned()
             .chain(new_op)
             .collect(),
     );
-    record.root.forget_adds(&ops, new_version.keyed_adds);
+    record.root.drop_old_notes(&ops, new_version.add_notes);
 
     if record
         .expiry
@@ -221,8 +226,9 @@ pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> A
     {
         record.root.clear(&write);
     }
-    if let Basis::Read(Some(read_context)) = &update.basis {
-        write.seen = Some(read_context).filter(|read_context| read_context.entry_count() > 0);
+    if let Basis::ReadContext(Some(read_context)) = &update.basis {
+        write.read_context =
+            Some(read_context).filter(|read_context| read_context.entry_count() > 0);
     }
 
     let json = match apply_action(
@@ -243,7 +249,7 @@ pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> A
 
     let mut context = old.context.clone();
     context.add_run(dot);
-    let client_context = record.root.context_within(&context);
+    let client_context = record.root.client_context(&context);
     ApplyOutcome::Applied {
         object: Object {
             context,
@@ -263,34 +269,40 @@ fn apply_action(
     write: &Write<'_>,
     old_bytes: usize,
 ) -> Result<Option<String>, Refusal> {
-    let old_items = root.count();
+    let old_item_count = root.count_fields_and_elements();
     let record_refusal = |fault| Refusal::Field { edit: None, fault };
     match action {
         Action::Delete => root.clear(write),
         Action::Put { body, .. } => root
-            .set(&patch::object(&body.0).map_err(record_refusal)?, 0, write)
+            .set(
+                &patch::compact_object(&body.0).map_err(record_refusal)?,
+                0,
+                write,
+            )
             .map_err(record_refusal)?,
-        Action::Patch(patch) => root.patch(patch, write)?,
+        Action::Patch(patch) => root.apply_patch(patch, write)?,
     }
 
-    root.forget_resets(write.stamp);
+    root.drop_old_resets(write.stamp);
     match root.json() {
-        _ if root.count() > old_items.max(ITEMS_MAX) => Err(record_refusal(Fault::TooManyItems)),
+        _ if root.count_fields_and_elements() > old_item_count.max(ITEMS_MAX) => {
+            Err(record_refusal(Fault::TooManyItems))
+        }
         Some(json) if json.len() > old_bytes.max(BYTES_MAX) => Err(record_refusal(Fault::TooLarge)),
         json => Ok(json),
     }
 }
 
-/// Limits the deduplication records to the latest operations with an idempotency key and the latest
-/// with a random id. `ops` has the oldest first.
-fn keep_latest_ops(mut ops: Vec<SeenOp>) -> Vec<SeenOp> {
-    let mut keyed_count = ops.iter().filter(|seen| seen.answer.is_some()).count();
+/// Drops the oldest deduplication records. Operations with an idempotency key and those with a
+/// random id have separate limits. `ops` has the oldest first.
+fn keep_latest_ops(mut ops: Vec<DedupRecord>) -> Vec<DedupRecord> {
+    let mut keyed_count = ops.iter().filter(|op| op.client_context.is_some()).count();
     let mut random_count = ops.len() - keyed_count;
-    ops.retain(|seen| {
-        let (remaining, max) = if seen.answer.is_some() {
+    ops.retain(|op| {
+        let (remaining, max) = if op.client_context.is_some() {
             (&mut keyed_count, IDEMPOTENCY_KEYS_MAX)
         } else {
-            (&mut random_count, RANDOM_OPS_MAX)
+            (&mut random_count, RANDOM_OP_IDS_MAX)
         };
         *remaining -= 1;
         *remaining < max
@@ -301,8 +313,8 @@ fn keep_latest_ops(mut ops: Vec<SeenOp>) -> Vec<SeenOp> {
 /// Merges two copies of a record. The merge is commutative, associative and idempotent.
 pub(super) fn merge(a: &Object, b: &Object) -> Object {
     let mut ops = [a.ops.as_slice(), &b.ops].concat();
-    ops.sort_by_key(|seen| (seen.stamp, seen.dot));
-    ops.dedup_by_key(|seen| seen.dot);
+    ops.sort_by_key(|op| (op.stamp, op.dot));
+    ops.dedup_by_key(|op| op.dot);
 
     let siblings = match (
         a.context.includes(&b.context),
@@ -313,8 +325,8 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
         (_, true, _) => b.siblings.clone(),
         (false, false, Some(latest)) => {
             let [record_a, record_b] = [a, b].map(|side| MapRecord::of(side).unwrap_or_default());
-            let copies = retries::copies(&ops);
-            let [side_a, side_b] = [a, b].map(|side| Side {
+            let copies = retries::copy_pairs(&ops);
+            let [side_a, side_b] = [a, b].map(|side| MergeSide {
                 context: &side.context,
                 copies: &copies,
             });
@@ -342,7 +354,7 @@ pub fn client_context(object: &Object) -> Context {
     MapRecord::of(object)
         .unwrap_or_default()
         .root
-        .context_within(&object.context)
+        .client_context(&object.context)
 }
 
 /// Validates a record from another cluster.
@@ -359,26 +371,26 @@ pub fn is_valid(object: &Object) -> bool {
         && record.siblings(json, latest) == object.siblings
 }
 
-/// Removes the notes from a record, for a site below format level 4, which cannot read the notes of
-/// [`KeyedAdds`].
-pub fn without_notes(object: Object) -> Object {
+/// Removes the notes from a record, for a linked cluster whose data format level is below 4 and
+/// which cannot read them. See [`AddNotePolicy`].
+pub fn without_add_notes(object: Object) -> Object {
     let Some((mut record, latest)) = MapRecord::of(&object).zip(latest_write(&object)) else {
         return object;
     };
-    record.root.retain_adds(&|_| false, false);
+    record.root.retain_notes(&|_| false, false);
     Object {
         siblings: record.siblings(record.root.json(), latest),
         ..object
     }
 }
 
-/// Whether a record contains an integer that was set, and whether it contains an add.
-pub fn counter_parts(object: &Object) -> (bool, bool) {
+/// Returns (whether any field was set to an integer, whether any counter was added to).
+pub fn has_set_integers_and_adds(object: &Object) -> (bool, bool) {
     let mut parts = (false, false);
     MapRecord::of(object)
         .unwrap_or_default()
         .root
-        .visit(&mut |item| {
+        .visit_items(&mut |item| {
             let is_add = item.total_start().is_some();
             parts.0 |= !is_add && item.shape() == Some(Shape::Counter);
             parts.1 |= is_add;
@@ -386,24 +398,25 @@ pub fn counter_parts(object: &Object) -> (bool, bool) {
     parts
 }
 
-/// The time until which a deleted record must retain the resets of its removed counters. `None` if
-/// the object is not a deleted record or has no resets.
+/// The time until which a deleted record must be retained for its *resets*: the markers that keep a
+/// concurrent add from bringing back the old value of a removed counter. `None` if the object is
+/// not a deleted record or has no resets.
 pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
     latest_write(object)?;
     if object.siblings.first()?.content != Content::Tombstone {
         return None;
     }
     let mut latest = None;
-    MapRecord::of(object)?.root.visit(&mut |item| {
+    MapRecord::of(object)?.root.visit_items(&mut |item| {
         if matches!(item.part, Part::Reset { .. }) {
             latest = latest.max(Some(item.stamp));
         }
     });
-    latest.map(|stamp| (stamp.0 >> 16) + edit::RESET_KEPT_MS)
+    latest.map(|stamp| (stamp.0 >> 16) + edit::RESET_RETENTION_MS)
 }
 
-/// The record as a sink delivers it. A record that has seen all the writes of another, and more,
-/// has a higher version.
+/// The record as a sink delivers it to another system. The dot's node id is replaced by a count of
+/// writes, so that a record that has seen more writes gets a higher version.
 pub fn sink_version(object: &Object) -> Option<Sibling> {
     let visible = object.siblings.first()?;
     let actor = Actor {
@@ -423,7 +436,7 @@ fn body_of(object: &Object, now_ms: u64) -> Option<&[u8]> {
     object
         .siblings
         .iter()
-        .find_map(|sibling| Some(&*sibling.live(now_ms)?.1.0))
+        .find_map(|sibling| Some(&*sibling.live_value(now_ms)?.1.0))
 }
 
 /// A placeholder write, for edits to a temporary record that is never merged.
@@ -435,15 +448,15 @@ fn placeholder_write(counter: u64) -> Write<'static> {
     Write {
         dot: Dot { actor, counter },
         stamp: Stamp(counter),
-        seen: None,
-        request: None,
+        read_context: None,
+        request_id: None,
     }
 }
 
 /// Builds the fields of a JSON object, without checking the limits on their number and size.
 fn fields_set_by(write: &Write<'_>, body: &[u8]) -> Result<Field, Refusal> {
     let mut root = Field::default();
-    let result = patch::object(body).and_then(|json| root.set(&json, 0, write));
+    let result = patch::compact_object(body).and_then(|json| root.set(&json, 0, write));
     result
         .map(|()| root)
         .map_err(|fault| Refusal::Field { edit: None, fault })
@@ -468,7 +481,7 @@ pub fn check_put(body: &[u8]) -> Result<(), Refusal> {
 }
 
 /// Builds the siblings of a restored record from its JSON, ignoring the size limits.
-pub(super) fn restored(
+pub(super) fn restored_siblings(
     body: &[u8],
     (stamp, dot): (Stamp, Dot),
     expires_ms: Option<u64>,
@@ -477,8 +490,8 @@ pub(super) fn restored(
         &Write {
             dot,
             stamp,
-            seen: None,
-            request: None,
+            read_context: None,
+            request_id: None,
         },
         body,
     )?;
@@ -491,12 +504,12 @@ pub(super) fn restored(
 
 /// Applies a patch, all or nothing, to plain JSON, the form in which strong fields are stored.
 /// `None` if no field is left.
-pub fn patch_plain(old: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, Refusal> {
+pub fn patch_plain_json(old: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, Refusal> {
     let mut root = Field::default();
     let record_refusal = |fault| Refusal::Field { edit: None, fault };
     if let Some(old) = old {
         root.set(
-            &patch::object(old).map_err(record_refusal)?,
+            &patch::compact_object(old).map_err(record_refusal)?,
             0,
             &placeholder_write(1),
         )
@@ -517,26 +530,26 @@ fn fields_of(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
 }
 
 /// Combines a record and its strong fields into one value. `strong_names` lists the strong fields.
-/// If the record has a field with such a name, which a second site may have written, that field is
-/// left out.
+/// If the record has a field with such a name, which a linked cluster may have written, that field
+/// is left out.
 pub fn with_strong_fields(
-    merged: Option<&Object>,
+    record: Option<&Object>,
     strong: Option<&Object>,
     strong_names: &BTreeSet<String>,
     now_ms: u64,
 ) -> Object {
-    let [merged_json, strong_json] = [merged, strong].map(|part| body_of(part?, now_ms));
-    let mut fields = fields_of(merged_json);
+    let [record_json, strong_json] = [record, strong].map(|part| body_of(part?, now_ms));
+    let mut fields = fields_of(record_json);
     fields.retain(|name, _| !strong_names.contains(name));
     fields.extend(fields_of(strong_json));
-    let json = merged_json
+    let json = record_json
         .or(strong_json)
         .and_then(|_| serde_json::to_string(&fields).ok());
 
-    let stamp = merged
+    let stamp = record
         .into_iter()
         .chain(strong)
-        .flat_map(|part| part.live(now_ms))
+        .flat_map(|part| part.live_siblings(now_ms))
         .map(|value| value.stamp)
         .max();
     Object {
@@ -547,16 +560,17 @@ pub fn with_strong_fields(
 
 /// Splits a JSON object into the JSON without the strong fields, and a patch that sets the strong
 /// fields.
-pub fn split(json: &str, strong_names: &BTreeSet<String>) -> (String, Patch) {
-    let (strong, merged): (BTreeMap<_, _>, BTreeMap<_, _>) = fields_of(Some(json.as_bytes()))
-        .into_iter()
-        .partition(|(name, _)| strong_names.contains(name));
-    let edits = strong
+pub fn split_strong_fields(json: &str, strong_names: &BTreeSet<String>) -> (String, Patch) {
+    let (strong_fields, record_fields): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        fields_of(Some(json.as_bytes()))
+            .into_iter()
+            .partition(|(name, _)| strong_names.contains(name));
+    let edits = strong_fields
         .into_iter()
         .map(|(name, value)| (vec![name], FieldChange::Set(value.get().to_owned())))
         .collect();
     (
-        serde_json::to_string(&merged).unwrap_or_default(),
+        serde_json::to_string(&record_fields).unwrap_or_default(),
         Patch {
             edits,
             ttl_ms: None,

@@ -3,8 +3,9 @@
 //! result to disk.
 //!
 //! A *sibling* is one of a key's concurrent values, and its *dot* identifies the write that created
-//! it. Invariants: every sibling's dot is covered by the object's context; no two siblings share a
-//! dot; a last-write-wins (`lww`) object has at most one sibling.
+//! it. The object's *context* is the set of dots that it has seen. Invariants: the context covers
+//! every sibling's dot; no two siblings share a dot; a last-write-wins (`lww`) object has at most
+//! one sibling.
 //!
 //! Source: Almeida et al. 2014 (dotted version vector sets).
 
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::map::KeyedAdds;
+use super::map::AddNotePolicy;
 use super::map::patch::Patch;
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Context, Dot};
@@ -33,17 +34,19 @@ pub mod verified;
 /// The version of an object's stored format.
 const VERSION: u8 = 1;
 
-/// A hybrid logical clock (HLC) timestamp: milliseconds of the cluster's time in the upper 48 bits,
-/// and a counter in the lower 16. It decides the winner among `lww` values.
+/// A hybrid logical clock (HLC) timestamp: milliseconds of the cluster's shared wall time in the
+/// upper 48 bits, and a counter in the lower 16. It decides the winner among `lww` values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp(pub u64);
 
 impl Stamp {
-    /// A timestamp that is at least the wall clock and is later than `seen`, so that it never
+    /// A timestamp that is at least the wall clock and is later than `previous`, so that it never
     /// contradicts causality.
-    pub fn after(wall_ms: u64, seen: Option<Self>) -> Self {
+    pub fn after(wall_ms: u64, previous: Option<Self>) -> Self {
         let wall = Self(wall_ms << 16);
-        seen.map_or(wall, |seen| wall.max(Self(seen.0.saturating_add(1))))
+        previous.map_or(wall, |previous| {
+            wall.max(Self(previous.0.saturating_add(1)))
+        })
     }
 }
 
@@ -93,7 +96,7 @@ pub struct Sibling {
 /// A deduplication record: an operation that was applied to this object and must not be applied
 /// again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SeenOp {
+pub struct DedupRecord {
     pub id: OpId,
     /// The write that applied the operation. If two replicas applied the same operation, there are
     /// two records whose dots have different actors.
@@ -105,7 +108,7 @@ pub struct SeenOp {
     /// See [`Object::convert_op_expiry`].
     pub until_ms: u64,
     /// The context that the client got back. Set only if the client sent an `Idempotency-Key`.
-    pub answer: Option<Context>,
+    pub client_context: Option<Context>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -115,12 +118,12 @@ pub struct Object {
     /// The concurrent values, in the order of their dots.
     pub siblings: Vec<Sibling>,
     /// The deduplication records of recent operations.
-    pub ops: Vec<SeenOp>,
+    pub ops: Vec<DedupRecord>,
 }
 
 impl Sibling {
     /// The value with its content type, unless deleted or expired at `now_ms`.
-    pub fn live(&self, now_ms: u64) -> Option<(&str, &Blob)> {
+    pub fn live_value(&self, now_ms: u64) -> Option<(&str, &Blob)> {
         match &self.content {
             Content::Value { content_type, body }
                 if self.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms) =>
@@ -139,26 +142,29 @@ impl Sibling {
         }
     }
 
-    /// When it was written, by the cluster's time.
-    pub fn at_ms(&self) -> u64 {
+    /// When the sibling was written, by the cluster's shared wall time.
+    pub fn written_ms(&self) -> u64 {
         self.stamp.0 >> 16
     }
 }
 
 impl Object {
     /// The siblings that are readable at `now_ms`. Without any, the key does not exist.
-    pub fn live(&self, now_ms: u64) -> impl Iterator<Item = &Sibling> {
+    pub fn live_siblings(&self, now_ms: u64) -> impl Iterator<Item = &Sibling> {
         self.siblings
             .iter()
-            .filter(move |sibling| sibling.live(now_ms).is_some())
+            .filter(move |sibling| sibling.live_value(now_ms).is_some())
     }
 
-    /// The total bytes of the readable values, and the time of the latest.
-    pub fn size_and_time(&self, now_ms: u64) -> (u64, u64) {
-        let values = self
-            .siblings
-            .iter()
-            .filter_map(|sibling| Some((sibling.live(now_ms)?.1.0.len() as u64, sibling.at_ms())));
+    /// The total bytes of the readable values, and the time at which the latest of them was
+    /// written.
+    pub fn size_and_modified_ms(&self, now_ms: u64) -> (u64, u64) {
+        let values = self.siblings.iter().filter_map(|sibling| {
+            Some((
+                sibling.live_value(now_ms)?.1.0.len() as u64,
+                sibling.written_ms(),
+            ))
+        });
         values.fold((0, 0), |(size, last_ms), (value_size, at_ms)| {
             (size + value_size, last_ms.max(at_ms))
         })
@@ -168,7 +174,7 @@ impl Object {
     /// it.
     pub fn etag(&self, now_ms: u64) -> String {
         let mut bytes = SmallVec::<u8, 24>::with_capacity(self.siblings.len() * 24);
-        for Sibling { dot, .. } in self.live(now_ms) {
+        for Sibling { dot, .. } in self.live_siblings(now_ms) {
             bytes.extend_from_slice_copy(&dot.actor.node.0.to_le_bytes());
             bytes.extend_from_slice_copy(&dot.actor.incarnation.0.to_le_bytes());
             bytes.extend_from_slice_copy(&dot.counter.to_le_bytes());
@@ -200,7 +206,8 @@ impl Object {
     }
 
     /// The timestamp that new versions must exceed after this object is purged. The deduplication
-    /// records count too, because a strong key stores the timestamp of its deletion only there.
+    /// records count too, because a strongly consistent key stores the timestamp of its deletion
+    /// only there.
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.siblings
             .iter()
@@ -209,8 +216,8 @@ impl Object {
             .max()
     }
 
-    /// A hash that compares two copies of a key. It covers the context and the values, but not the
-    /// deduplication records.
+    /// A hash by which replicas compare their copies of a key. It covers the context and the
+    /// values, but not the deduplication records.
     pub fn fingerprint(&self) -> u64 {
         let values: SmallVec<_, 3> = self
             .siblings
@@ -256,9 +263,10 @@ pub enum Action {
         /// The time to live, counted from the write.
         ttl_ms: Option<u64>,
     },
-    /// Removes what the context covers, or everything in an `lww` bucket.
+    /// Removes the values that the write's context covers, or everything in an `lww` bucket.
     Delete,
-    /// Only for a `map` bucket and its strong fields.
+    /// Changes fields of a JSON object. Only for a `map` bucket, including its strongly consistent
+    /// fields.
     Patch(Patch),
 }
 
@@ -294,18 +302,19 @@ pub enum Condition {
     /// `If-None-Match: *`: the key has no value.
     Absent,
     /// `If-Match`: one of these ETags matches. `*` matches any value.
-    Matches(Vec<String>),
-    /// Every version of the key has a lower timestamp than this. The new version gets this
-    /// timestamp, unless the key is strong. Needs format level 4.
+    MatchesEtag(Vec<String>),
+    /// Requires every version of the key to have a lower timestamp than this. The new version gets
+    /// this timestamp, unless the key is strongly consistent. Used only once the cluster's data
+    /// format level is at least 4.
     OlderThan(Stamp),
 }
 
-/// Where the context of a write comes from.
+/// Which of the stored values a write replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Basis {
     /// The context of the client's earlier read. Values written since stay as siblings. `None`
     /// means the same as `Current`.
-    Read(Option<Context>),
+    ReadContext(Option<Context>),
     /// The client sent no context, so the write replaces all current values.
     Current,
 }
@@ -318,12 +327,12 @@ pub struct Update {
     /// Which earlier values the write replaces.
     pub basis: Basis,
     pub condition: Condition,
-    pub op: OpId,
+    pub op_id: OpId,
     /// Whether `op` comes from an `Idempotency-Key`.
     pub has_idempotency_key: bool,
     /// When the operation's deduplication record expires, by the node's steady clock. With `None`,
     /// no record is stored.
-    pub op_until_ms: Option<u64>,
+    pub dedup_until_ms: Option<u64>,
 }
 
 impl Update {
@@ -333,7 +342,7 @@ impl Update {
     /// the record also delays the purge of its tombstone.
     pub fn mark_as_never_repeated(&mut self) {
         if !self.has_idempotency_key && self.action != Action::Delete {
-            self.op_until_ms = None;
+            self.dedup_until_ms = None;
         }
     }
 }
@@ -347,19 +356,20 @@ pub struct NewVersion {
     /// The cluster's shared time, from which the write's timestamp is derived.
     pub stamp_ms: u64,
     /// The predetermined timestamp of an `lww` write that [has read a
-    /// quorum](crate::kv::quorum::write::ReadFirst). The write loses to a higher version that has
-    /// arrived since.
+    /// quorum](crate::kv::quorum::write::PreWriteRead). The write loses to a higher version that
+    /// has arrived since.
     pub fixed_stamp: Option<Stamp>,
     /// This node's clock, by which values expire.
     pub now_ms: u64,
     /// How far `now_ms` is behind the clocks of most other nodes. A time to live is extended by
     /// this much.
     pub clock_lag_ms: u64,
-    /// The highest timestamp purged on this node (`proto::cluster::purge`). A write to an empty key
-    /// gets a higher timestamp, because a purged tombstone may reappear briefly and must not win.
+    /// The highest timestamp of the tombstones that this node has purged (`proto::cluster::purge`).
+    /// A write to an empty key gets a higher timestamp, because a purged tombstone may reappear
+    /// briefly and must not win.
     pub highest_purged: Option<Stamp>,
     pub dedup_clock: DedupClock,
-    pub keyed_adds: KeyedAdds,
+    pub add_notes: AddNotePolicy,
 }
 
 /// Decides which deduplication records are still valid. It uses the node's steady clock, because a
@@ -376,15 +386,15 @@ pub struct DedupClock {
 impl DedupClock {
     /// Whether the record has not expired. An expiry time further away than the longest lifetime
     /// counts as expired, because it came from a clock that was far ahead.
-    pub fn is_fresh(self, seen: &SeenOp) -> bool {
+    pub fn is_unexpired(self, record: &DedupRecord) -> bool {
         let latest_expiry_ms = self
             .now_ms
             .saturating_add(time::millis(IDEMPOTENCY_KEY_TTL));
-        self.now_ms < seen.until_ms && seen.until_ms <= latest_expiry_ms
+        self.now_ms < record.until_ms && record.until_ms <= latest_expiry_ms
     }
 
     /// Whether the record is still valid, so that its operation must not be applied again.
-    pub fn still_deduplicates(self, seen: &SeenOp) -> bool {
-        self.has_just_started || self.is_fresh(seen)
+    pub fn still_deduplicates(self, record: &DedupRecord) -> bool {
+        self.has_just_started || self.is_unexpired(record)
     }
 }

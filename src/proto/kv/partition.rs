@@ -1,30 +1,32 @@
-//! Maps a key to its partition. [`crate::cluster::ring`] maps a partition to its owners.
+//! Maps a key to its partition. [`crate::cluster::ring`] maps a partition to its owners, the nodes
+//! that store it.
 
-use crate::kv::bucket::{LOG_BIT, PLACED_BIT, PartitionBy};
+use crate::kv::bucket::{CHANGE_LOG_BIT, COLOCATED_BIT, PartitionBy};
 use ringfort_base::checksum;
 use ringfort_base::id::{BucketId, PartitionId};
 
-/// The partition of a key: the top byte of SHA-256 over the bucket's number and the key, so that
-/// the keys of one bucket spread over all owners. With [`PartitionBy::Prefix`], only the bytes
-/// before the first `/` count.
+/// The partition of a key: the top byte of SHA-256 over the bucket's id and the key, so that the
+/// keys of one bucket spread over all nodes. With [`PartitionBy::Prefix`], only the bytes before
+/// the first `/` count. Some internal buckets instead store the partition in the last byte of each
+/// key.
 ///
 /// Source: consistent hashing with fixed equal slices, DeCandia 2007 §6.2 strategy 3.
 pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
-    if bucket.0 & (LOG_BIT | PLACED_BIT) != 0 {
+    if bucket.0 & (CHANGE_LOG_BIT | COLOCATED_BIT) != 0 {
         return PartitionId(key.last().copied().unwrap_or_default());
     }
-    let [top_byte, ..] = position_of(bucket, key).to_be_bytes();
+    let [top_byte, ..] = ring_position(bucket, key).to_be_bytes();
     PartitionId(top_byte)
 }
 
 /// The partition of all keys that begin with `prefix`, if they share one.
-pub fn partition_of_all(bucket: BucketId, prefix: &[u8]) -> Option<PartitionId> {
+pub fn partition_of_prefix(bucket: BucketId, prefix: &[u8]) -> Option<PartitionId> {
     (PartitionBy::of(bucket) == PartitionBy::Prefix && prefix.contains(&b'/'))
         .then(|| partition_of(bucket, prefix))
 }
 
 /// A key's position on the ring. Its top byte is the partition.
-pub fn position_of(bucket: BucketId, key: &[u8]) -> u64 {
+pub fn ring_position(bucket: BucketId, key: &[u8]) -> u64 {
     match PartitionBy::of(bucket) {
         PartitionBy::Key => hash_of(bucket, key),
         PartitionBy::Prefix => hash_of(
@@ -42,7 +44,7 @@ pub fn hash_of(bucket: BucketId, key: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{PartitionBy, partition_of, partition_of_all};
+    use super::{PartitionBy, partition_of, partition_of_prefix};
     use ringfort_base::id::{BucketId, PartitionId};
 
     #[test]
@@ -54,7 +56,7 @@ mod tests {
 
     #[test]
     fn a_prefix_keeps_its_keys_in_one_partition() {
-        let bucket = PartitionBy::Prefix.id(1);
+        let bucket = PartitionBy::Prefix.bucket_id(1);
         for key in ["m7", "m7/", "m7/2027-01-02", "m7/a/b"] {
             assert_eq!(
                 partition_of(bucket, key.as_bytes()),
@@ -63,13 +65,16 @@ mod tests {
             );
         }
 
-        assert_eq!(partition_of_all(bucket, b"m7/20"), Some(PartitionId(219)));
         assert_eq!(
-            partition_of_all(bucket, b"m7"),
+            partition_of_prefix(bucket, b"m7/20"),
+            Some(PartitionId(219))
+        );
+        assert_eq!(
+            partition_of_prefix(bucket, b"m7"),
             None,
             "`m70/` begins so too"
         );
-        assert_eq!(partition_of_all(BucketId(1), b"m7/"), None);
+        assert_eq!(partition_of_prefix(BucketId(1), b"m7/"), None);
     }
 
     #[test]
@@ -78,7 +83,8 @@ mod tests {
         for i in 0..25_600_u32 {
             counts[usize::from(partition_of(BucketId(1), &i.to_be_bytes()).0)] += 1;
         }
-        // 100 expected in each; 5 standard deviations are 50.
+        // Each partition should get about 100 keys. The tolerance of 50 is five standard
+        // deviations.
         assert!(
             counts.iter().all(|count| (50..=150).contains(count)),
             "{counts:?}"

@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 pub struct InvalidPointer;
 
 /// The path of a field, given as a pointer or as the plain name of a top-level field.
-pub fn of_field(field: &str) -> Result<Vec<String>, InvalidPointer> {
+pub fn parse_field_path(field: &str) -> Result<Vec<String>, InvalidPointer> {
     let Some(pointer) = field.strip_prefix('/') else {
         return Ok(vec![field.to_owned()]);
     };
@@ -29,7 +29,7 @@ pub fn of_field(field: &str) -> Result<Vec<String>, InvalidPointer> {
         .collect())
 }
 
-pub fn join(path: &[String]) -> String {
+pub fn format_path(path: &[String]) -> String {
     path.iter()
         .flat_map(|name| ["/".to_owned(), name.replace('~', "~0").replace('/', "~1")])
         .collect()
@@ -48,7 +48,7 @@ pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
                 .get(name.parse::<usize>().ok()?)?
         } else {
             let mut parser = serde_json::Deserializer::from_str(json);
-            let member = parser.deserialize_map(Member(name)).ok()?;
+            let member = parser.deserialize_map(MemberFinder(name)).ok()?;
             parser.end().ok()?;
             member?
         };
@@ -57,13 +57,13 @@ pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
 }
 
 /// A visitor that finds the value of the object member with this name.
-struct Member<'n>(&'n str);
+struct MemberFinder<'n>(&'n str);
 
 /// A member's name, which is borrowed from the input unless it has escapes.
 #[derive(Deserialize)]
-struct Name<'j>(#[serde(borrow)] std::borrow::Cow<'j, str>);
+struct MemberName<'j>(#[serde(borrow)] std::borrow::Cow<'j, str>);
 
-impl<'j> Visitor<'j> for Member<'_> {
+impl<'j> Visitor<'j> for MemberFinder<'_> {
     type Value = Option<&'j RawValue>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -72,7 +72,7 @@ impl<'j> Visitor<'j> for Member<'_> {
 
     fn visit_map<A: MapAccess<'j>>(self, mut members: A) -> Result<Self::Value, A::Error> {
         let mut value = None;
-        while let Some(Name(name)) = members.next_key()? {
+        while let Some(MemberName(name)) = members.next_key()? {
             if name == self.0 {
                 value = Some(members.next_value()?);
             } else {
@@ -85,7 +85,7 @@ impl<'j> Visitor<'j> for Member<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::{find, join, of_field};
+    use super::{find, format_path, parse_field_path};
 
     #[test]
     fn the_examples_of_the_rfc_find_their_values() {
@@ -101,15 +101,15 @@ mod tests {
             ("/m~0n", "8"),
         ];
         for (pointer, value) in examples {
-            let path = of_field(pointer).unwrap();
+            let path = parse_field_path(pointer).unwrap();
             assert_eq!(
-                (find(json, &path), join(&path)),
+                (find(json, &path), format_path(&path)),
                 (Some(value), pointer.to_owned())
             );
         }
-        assert_eq!(find(json, &of_field("a/b").unwrap()), Some("1"));
-        assert_eq!(find(json, &of_field("/foo/2").unwrap()), None);
-        assert_eq!(find(br#"{"a":1} x"#, &of_field("a").unwrap()), None);
-        assert!(of_field("/m~n").is_err());
+        assert_eq!(find(json, &parse_field_path("a/b").unwrap()), Some("1"));
+        assert_eq!(find(json, &parse_field_path("/foo/2").unwrap()), None);
+        assert_eq!(find(br#"{"a":1} x"#, &parse_field_path("a").unwrap()), None);
+        assert!(parse_field_path("/m~n").is_err());
     }
 }

@@ -14,12 +14,12 @@ pub mod write;
 /// The owners of a key. Up to three, the usual number, are stored without a heap allocation.
 pub type Owners = SmallVec<NodeId, 3>;
 
-/// A rule that requires `need` of these owners.
+/// A quorum rule: a list of owners, and how many of them must respond.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quorum {
     /// The owners, in order of preference.
     pub owners: Vec<NodeId>,
-    pub need: usize,
+    pub needed_count: usize,
 }
 
 impl Quorum {
@@ -31,7 +31,7 @@ impl Quorum {
             .filter(|owner| responders.contains(owner))
             .count()
             + allowed_shortfall
-            >= self.need
+            >= self.needed_count
     }
 
     /// Whether enough owners remain if the `unavailable` owners never respond.
@@ -40,7 +40,7 @@ impl Quorum {
             .iter()
             .filter(|owner| !unavailable.contains(owner))
             .count()
-            >= self.need
+            >= self.needed_count
     }
 }
 

@@ -1,9 +1,9 @@
-//! Merges the rows of several owners (replicas) into one list or export, and chooses the owners for
-//! each partition. `kv::list` sends the requests.
+//! Merges the rows (keys with their objects) of several owners (replicas) into one listing or
+//! export, and chooses the owners for each partition. `kv::list` sends the requests.
 //!
-//! For each partition, a list asks as many owners as a quorum read needs, among those that have the
-//! whole partition. Each owner sends its rows in key order. Tombstones are included, so an owner
-//! that missed a deletion cannot bring the key back. A key is complete once the rows of every asked
+//! For each partition, a list asks as many owners as a quorum read needs, among those that are
+//! fully synced. Each owner sends its rows in key order. Tombstones are included, so an owner that
+//! missed a deletion cannot bring the key back. A key is complete once the rows of every asked
 //! owner have reached or passed it, and its row is the merge of their copies.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,32 +17,32 @@ use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Content, Object, merge};
 use crate::kv::quorum::Quorum;
 use crate::kv::strong::cell;
-use crate::kv::wire::Sealed;
+use crate::kv::wire::SealedObject;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 
 #[cfg(test)]
 mod tests;
 
-/// The scan order.
+/// The direction in which keys are listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScanOrder {
     /// In byte order.
     Forward,
-    Back,
+    Backward,
 }
 
 impl ScanOrder {
     pub fn is_before(self, one: &[u8], other: &[u8]) -> bool {
         match self {
             Self::Forward => one < other,
-            Self::Back => one > other,
+            Self::Backward => one > other,
         }
     }
 }
 
 /// The first key after all keys with this prefix; `None` if there is none.
-pub fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if let Some(next) = last.checked_add(1) {
@@ -154,13 +154,13 @@ pub struct RowsRequest {
     pub prefix: Blob,
     /// Only keys after this one in the scan order.
     pub after: Blob,
-    pub way: ScanOrder,
-    /// The owner may send fewer.
+    pub order: ScanOrder,
+    /// The maximum number of rows. The owner may send fewer.
     pub limit: u32,
-    pub depth: RowDetail,
+    pub detail: RowDetail,
 }
 
-/// A row on the wire. [`WireRow::open`] validates it.
+/// A row on the wire. [`WireRow::into_entry`] validates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireRow {
     key: Blob,
@@ -174,12 +174,12 @@ enum RowContent {
         object: Object,
         sizes: Vec<u64>,
     },
-    Whole(Sealed),
+    Whole(SealedObject),
 }
 
 impl WireRow {
-    pub fn of(entry: &KeyedObject, depth: RowDetail) -> Self {
-        let content = match depth {
+    pub fn of(entry: &KeyedObject, detail: RowDetail) -> Self {
+        let content = match detail {
             RowDetail::Brief => RowContent::Brief {
                 object: entry.object.clone(),
                 sizes: entry
@@ -189,7 +189,7 @@ impl WireRow {
                     .map(|sibling| entry.size_of(sibling.dot))
                     .collect(),
             },
-            RowDetail::Whole => RowContent::Whole(Sealed::of(&entry.key, &entry.object)),
+            RowDetail::Whole => RowContent::Whole(SealedObject::of(&entry.key, &entry.object)),
         };
 
         Self {
@@ -199,7 +199,7 @@ impl WireRow {
     }
 
     /// Validates the row and converts it to an entry. Returns `None` if it is invalid.
-    pub fn open(self, bucket: BucketId) -> Option<KeyedObject> {
+    pub fn into_entry(self, bucket: BucketId) -> Option<KeyedObject> {
         let key = Key::new(self.key.0.into()).ok()?;
         let index_key = IndexKey::new(bucket, &key);
         match self.content {
@@ -237,11 +237,11 @@ pub struct KeyedObject {
     /// In a brief entry, the size of each body by its dot.
     sizes: Vec<(Dot, u64)>,
     /// Set for a strongly consistent key if the asked owners differ or a Paxos proposal is under
-    /// way. The value may then never be chosen.
+    /// way. The value may then never take effect.
     pub is_unconfirmed: bool,
 }
 
-/// The maximum encoded size of an actor with a counter.
+/// The maximum encoded size of a dot (the id of a write).
 const DOT_BYTES_MAX: usize = 32;
 
 impl KeyedObject {
@@ -266,10 +266,14 @@ impl KeyedObject {
                 }
             }
             Kind::Siblings => {
-                // A merge only checks whether `answer` is set, to decide which deduplication
-                // records to drop first. So its content is cleared.
-                for answer in object.ops.iter_mut().filter_map(|op| op.answer.as_mut()) {
-                    *answer = Context::default();
+                // A merge only checks whether a deduplication record has a client context, to
+                // decide which records to drop first. So the context's entries are not sent.
+                for client_context in object
+                    .ops
+                    .iter_mut()
+                    .filter_map(|op| op.client_context.as_mut())
+                {
+                    *client_context = Context::default();
                 }
             }
         }
@@ -310,28 +314,28 @@ impl KeyedObject {
             .iter()
             .map(|sibling| 2 * DOT_BYTES_MAX + content_bytes(&sibling.content))
             .sum();
-        let answer_entries: usize = ops
+        let client_context_entries: usize = ops
             .iter()
-            .map(|op| op.answer.as_ref().map_or(0, Context::entry_count))
+            .map(|op| op.client_context.as_ref().map_or(0, Context::entry_count))
             .sum();
         self.key().len()
             + value_bytes
-            + (1 + context.entry_count() + answer_entries + 3 * ops.len()) * DOT_BYTES_MAX
+            + (1 + context.entry_count() + client_context_entries + 3 * ops.len()) * DOT_BYTES_MAX
     }
 
-    /// The total bytes of the readable values and the time of the latest; `None` if there is no
-    /// such value.
-    pub fn live_size_and_time(&self, now_ms: u64) -> Option<(u64, u64)> {
+    /// The total bytes of the readable values and the time at which the latest was written; `None`
+    /// if there is no such value.
+    pub fn size_and_modified_ms(&self, now_ms: u64) -> Option<(u64, u64)> {
         let mut totals = None;
         for sibling in &self.object.siblings {
-            let Some((_, body)) = sibling.live(now_ms) else {
+            let Some((_, body)) = sibling.live_value(now_ms) else {
                 continue;
             };
             let (size, at_ms) = totals.unwrap_or((0_u64, 0));
             let sibling_size = self.size_of(sibling.dot).max(body.0.len() as u64);
             totals = Some((
                 size.saturating_add(sibling_size),
-                sibling.at_ms().max(at_ms),
+                sibling.written_ms().max(at_ms),
             ));
         }
         totals
@@ -340,7 +344,7 @@ impl KeyedObject {
     fn size_of(&self, dot: Dot) -> u64 {
         self.sizes
             .iter()
-            .find(|(sized_dot, _)| *sized_dot == dot)
+            .find(|(stored_dot, _)| *stored_dot == dot)
             .map_or(0, |(_, size)| *size)
     }
 
@@ -357,7 +361,7 @@ impl KeyedObject {
     }
 }
 
-/// Some partition has too few owners that can be asked.
+/// The error for a partition that has too few owners that can be asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooFewOwners {
     pub available: usize,
@@ -368,7 +372,7 @@ pub struct TooFewOwners {
 /// needs. `tiers` groups the nodes by preference, the most preferred first. Within a tier, the node
 /// that covers the most partitions comes first, so that few nodes are asked. `unavailable` lists
 /// the partitions that each node cannot serve.
-pub fn plan(
+pub fn assign_partitions(
     rules: &[(PartitionId, Quorum)],
     tiers: &[Vec<NodeId>],
     unavailable: &BTreeMap<NodeId, Partitions>,
@@ -387,7 +391,7 @@ pub fn plan(
 
     let mut owners_needed: BTreeMap<PartitionId, usize> = rules
         .iter()
-        .map(|(partition, rule)| (*partition, rule.need))
+        .map(|(partition, rule)| (*partition, rule.needed_count))
         .filter(|(_, need)| *need > 0)
         .collect();
     let mut uncovered: Partitions = owners_needed.keys().copied().collect();
@@ -429,8 +433,8 @@ pub fn plan(
         Some((partition, rule)) => {
             let still_needed = owners_needed.get(partition).copied().unwrap_or_default();
             Err(TooFewOwners {
-                available: rule.need.saturating_sub(still_needed),
-                need: rule.need,
+                available: rule.needed_count.saturating_sub(still_needed),
+                need: rule.needed_count,
             })
         }
     }
@@ -442,7 +446,7 @@ pub struct UnexpectedRows;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RowsStep {
-    /// The next entry, which may be deleted.
+    /// The next entry. It may be the tombstone of a deleted key.
     Entry(Box<KeyedObject>),
     /// An owner must send more rows first: see [`RowMerger::owners_needing_rows`].
     NeedsRows,
@@ -452,35 +456,35 @@ pub enum RowsStep {
 /// Merges the rows of several owners into one list.
 #[derive(Debug, Clone)]
 pub struct RowMerger {
-    way: ScanOrder,
+    order: ScanOrder,
     kind: Kind,
-    streams: BTreeMap<NodeId, Stream>,
+    streams: BTreeMap<NodeId, OwnerStream>,
 }
 
 #[derive(Debug, Clone)]
-struct Stream {
+struct OwnerStream {
     partitions: Partitions,
     buffered: VecDeque<KeyedObject>,
     after: Vec<u8>,
-    more: bool,
+    has_more: bool,
 }
 
 impl RowMerger {
     /// Starts a merge of the keys after `after` in the scan order.
     pub fn new(
         plan: BTreeMap<NodeId, Partitions>,
-        way: ScanOrder,
+        order: ScanOrder,
         kind: Kind,
         after: &[u8],
     ) -> Self {
-        let stream = |partitions| Stream {
+        let stream = |partitions| OwnerStream {
             partitions,
             buffered: VecDeque::new(),
             after: after.to_vec(),
-            more: true,
+            has_more: true,
         };
         Self {
-            way,
+            order,
             kind,
             streams: plan
                 .into_iter()
@@ -491,11 +495,11 @@ impl RowMerger {
 
     /// The owners that must send more rows, each with its partitions and the key to continue after.
     pub fn owners_needing_rows(&self) -> impl Iterator<Item = (NodeId, Partitions, &[u8])> {
-        let drained = self
+        let drained_streams = self
             .streams
             .iter()
             .filter(|(_, stream)| stream.needs_rows());
-        drained.map(|(node, stream)| (*node, stream.partitions, stream.after.as_slice()))
+        drained_streams.map(|(node, stream)| (*node, stream.partitions, stream.after.as_slice()))
     }
 
     /// Adds an owner's next rows. On an error, none of them is added.
@@ -503,16 +507,16 @@ impl RowMerger {
         &mut self,
         from: NodeId,
         rows: Vec<KeyedObject>,
-        more: bool,
+        has_more: bool,
     ) -> Result<(), UnexpectedRows> {
         let stream = self.streams.get_mut(&from).ok_or(UnexpectedRows)?;
-        if more && rows.is_empty() {
+        if has_more && rows.is_empty() {
             return Err(UnexpectedRows);
         }
 
         let mut last = stream.after.as_slice();
         for row in &rows {
-            if !self.way.is_before(last, row.key())
+            if !self.order.is_before(last, row.key())
                 || !stream.partitions.contains(row.key.partition())
             {
                 return Err(UnexpectedRows);
@@ -523,14 +527,14 @@ impl RowMerger {
         if let Some(last) = rows.last() {
             stream.after = last.key().to_vec();
         }
-        stream.more = more;
+        stream.has_more = has_more;
         stream.buffered.extend(rows);
         Ok(())
     }
 
     /// The next key, merged from all owners that were asked for it.
     pub fn step(&mut self) -> RowsStep {
-        if self.streams.values().any(Stream::needs_rows) {
+        if self.streams.values().any(OwnerStream::needs_rows) {
             return RowsStep::NeedsRows;
         }
 
@@ -539,7 +543,7 @@ impl RowMerger {
             .values()
             .filter_map(|stream| stream.buffered.front().map(KeyedObject::key));
         let next_key = heads.reduce(|one, other| {
-            if self.way.is_before(other, one) {
+            if self.order.is_before(other, one) {
                 other
             } else {
                 one
@@ -578,8 +582,8 @@ impl RowMerger {
     }
 }
 
-impl Stream {
+impl OwnerStream {
     fn needs_rows(&self) -> bool {
-        self.more && self.buffered.is_empty()
+        self.has_more && self.buffered.is_empty()
     }
 }

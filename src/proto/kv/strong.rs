@@ -3,8 +3,8 @@
 //!
 //! Each replica holds a [`cell`]: the key's Paxos state, stored as an ordinary object. Merging two
 //! cells takes the higher promised ballot and the higher accepted ballot. So the mechanisms that
-//! copy objects between replicas, such as hints, repair and handoff, carry promises as well as
-//! values.
+//! copy objects between replicas, such as hinted handoff, repair and rebalancing, carry promises as
+//! well as values.
 
 pub mod cell;
 pub mod outbox;

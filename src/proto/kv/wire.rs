@@ -6,7 +6,7 @@ use crate::kv::key::IndexKey;
 use crate::kv::object::{Object, verified};
 use ringfort_base::codec::{self, Blob, DecodeError};
 
-/// An index key on the wire. [`WireKey::get`] validates it.
+/// An index key on the wire. [`WireKey::to_index_key`] validates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireKey(Blob);
 
@@ -17,7 +17,7 @@ impl From<&IndexKey> for WireKey {
 }
 
 impl WireKey {
-    pub fn get(&self) -> Option<IndexKey> {
+    pub fn to_index_key(&self) -> Option<IndexKey> {
         IndexKey::parse(&self.0.0)
     }
 
@@ -29,9 +29,9 @@ impl WireKey {
 /// An object on the wire, in its stored form. It is *sealed* with a checksum that also covers the
 /// object's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sealed(Blob);
+pub struct SealedObject(Blob);
 
-impl Sealed {
+impl SealedObject {
     pub fn of(key: &IndexKey, object: &Object) -> Self {
         Self(Blob(object.encode(key).into()))
     }
@@ -39,7 +39,7 @@ impl Sealed {
     /// Fails if the bytes are corrupt or were sealed for another key.
     pub fn open(&self, key: &IndexKey) -> Result<Object, DecodeError> {
         codec::verify(key.as_bytes(), self.as_bytes())?;
-        verified::object(&self.0.0)
+        verified::decode_object(&self.0.0)
     }
 
     /// Wraps bytes that [`Object::encode`] has produced.

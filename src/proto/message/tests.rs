@@ -1,9 +1,9 @@
 //! Tests the encoding of peer messages.
 
-use super::{Holding, Request, RequestFrame, Response, ResponseFrame};
+use super::{ReplicaSummary, Request, RequestFrame, Response, ResponseFrame};
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Object, Stamp};
-use crate::kv::wire::{Sealed, WireKey};
+use crate::kv::wire::{SealedObject, WireKey};
 use ringfort_base::id::BucketId;
 
 #[test]
@@ -12,7 +12,7 @@ fn frames_round_trip_and_truncated_or_mismatched_bytes_are_rejected() {
     let object = Object::default();
     let request = Request::Merge {
         key: WireKey::from(&key),
-        object: Sealed::of(&key, &object),
+        object: SealedObject::of(&key, &object),
         round: 3,
     };
     let frame = RequestFrame {
@@ -61,10 +61,10 @@ fn frames_round_trip_and_truncated_or_mismatched_bytes_are_rejected() {
         RequestFrame::decode(&summary_request.encode()),
         Ok(summary_request)
     );
-    let summary = Response::ReplicaSummary(Holding::Object {
-        digest: 1,
-        size: 2,
-        values: 3,
+    let summary = Response::ReplicaSummary(ReplicaSummary::Object {
+        fingerprint: 1,
+        value_bytes: 2,
+        value_count: 3,
     });
     let response_frame = ResponseFrame {
         view_index: 1,

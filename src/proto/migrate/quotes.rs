@@ -1,23 +1,23 @@
-//! Releases before 0.3.0 quoted a refused request in the alarm `requests_refused`, so a value or a
-//! token may be in the timelines and crash reports that they stored. All code that reads such
-//! records removes the quote.
+//! Releases before 0.3.0 quoted a refused request in the alarm `requests_refused`, so a user's data
+//! or an access token may be in the timelines and crash reports that they stored. All code that
+//! reads such records removes the quote.
 
 use ringfort_base::time;
 
-/// Removes the quote and all that follows it. The end of a quote cannot be found safely: the device
-/// chose the text, and a long quote was truncated.
+/// Removes the quoted request, and all that follows it, from an alarm's text. The end of a quote
+/// cannot be found safely: the client chose the text, and a long quote was truncated.
 pub fn remove(text: &mut String) {
-    let Some((_, alarm)) = text.split_once(" %) were refused, ") else {
+    let Some((_, after_summary)) = text.split_once(" %) were refused, ") else {
         return;
     };
-    let Some((_, code)) = alarm.split_once(" with `") else {
+    let Some((_, from_error_code)) = after_summary.split_once(" with `") else {
         return;
     };
-    let Some((_, rest)) = code.split_once('`') else {
+    let Some((_, after_error_code)) = from_error_code.split_once('`') else {
         return;
     };
-    if rest.starts_with(" (\"") {
-        text.truncate(text.len() - rest.len());
+    if after_error_code.starts_with(" (\"") {
+        text.truncate(text.len() - after_error_code.len());
         text.push('.');
     }
 }
@@ -32,8 +32,8 @@ pub fn remove_from_events(rows: &mut Vec<String>) {
             .is_some()
     };
 
-    // The buffer may have overwritten the beginning of its oldest event, so leading rows without a
-    // date may be part of a quote.
+    // The ring buffer of events may have overwritten the beginning of its oldest event, so leading
+    // rows without a date may be part of a quote.
     let mut in_quote = rows.iter().any(is_dated);
     rows.retain_mut(|row| {
         if in_quote && !is_dated(row) {
@@ -51,7 +51,7 @@ mod tests {
     const ALARM: &str = "In the last minute 30 of 30 requests of devices (100 %) were refused, for what was asked: 30 with `bad`";
 
     #[test]
-    fn only_a_quote_is_removed_however_it_ends() {
+    fn quote_is_removed_whatever_follows_it_and_other_text_is_unchanged() {
         for (suffix, expected_suffix) in [
             (" (\"a\"). Look.", "."),
             (" (\"a\"), b\nc", "."),

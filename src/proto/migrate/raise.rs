@@ -1,6 +1,7 @@
-//! Decides how a cluster reaches [`Level::OLDEST`] after it was stopped on an earlier release.
-//! Every node runs these steps, which are idempotent. They use only commands that release 0.5.0
-//! applies in the same way, because a peer may still run 0.5.0.
+//! Decides how a cluster raises its data format level to [`Level::OLDEST`], the oldest supported
+//! level, after the cluster was stopped on an earlier release. Every node runs these steps, which
+//! are idempotent. They use only commands that release 0.5.0 applies in the same way, because a
+//! peer may still run 0.5.0.
 
 use crate::control::members::{Announcement, ClusterChange, Member};
 use crate::control::update::{MachineProgress, Rollout, UpdateCommand};
@@ -12,7 +13,7 @@ use ringfort_base::release::{self, OLDEST_PEER};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RaiseStep {
     Done,
-    /// This member has yet to announce a newer release.
+    /// Wait for the given member, which may still announce a supported release.
     WaitFor(NodeId),
     /// The given member still serves requests with an older release than this node's, so an
     /// operator may still roll the update back.
@@ -24,7 +25,7 @@ pub enum RaiseStep {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
     /// The member has just come up or gone down, or this node has just started.
-    Unsettled,
+    Undetermined,
     Up,
     Absent,
 }
@@ -33,7 +34,7 @@ pub enum Liveness {
 /// finish a later update by mistake. The caller must ensure that no live member runs an unsupported
 /// release.
 pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
-    let Some(format) = Level::OLDEST.format() else {
+    let Some(format) = Level::OLDEST.to_format() else {
         return RaiseStep::Done;
     };
     if !super::is_pending(state) {
@@ -46,14 +47,14 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
         .collect();
     if let Some((node, _)) = unsupported_members
         .iter()
-        .find(|(node, _)| liveness(*node) == Liveness::Unsettled)
+        .find(|(node, _)| liveness(*node) == Liveness::Undetermined)
     {
         return RaiseStep::WaitFor(*node);
     }
 
     // Announce a supported release on the member's behalf: a machine that is gone for good, or
     // cannot announce itself, must not lock the other nodes out of their data. If it returns with
-    // its old binary, they refuse it.
+    // its old binary, the other nodes refuse it.
     if let Some((node, member)) = unsupported_members.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
         let announcement = Announcement {
@@ -69,26 +70,31 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
     }
 
     match &state.update.rollout {
-        Some(rollout) if !state.update.open_releases().all(release::is_supported) => {
-            close_update(state, rollout, liveness)
+        Some(rollout)
+            if !state
+                .update
+                .possible_target_releases()
+                .all(release::is_supported) =>
+        {
+            end_unfinished_update(state, rollout, liveness)
         }
-        Some(_) | None => RaiseStep::Propose(Command::RaiseLevel(format)),
+        Some(_) | None => RaiseStep::Propose(Command::RaiseFormatLevel(format)),
     }
 }
 
-/// Ends an update that was still open when this release was installed by hand.
-fn close_update(
+/// Ends a rolling update that was unfinished when this release was installed manually.
+fn end_unfinished_update(
     state: &State,
     rollout: &Rollout,
     liveness: impl Fn(NodeId) -> Liveness,
 ) -> RaiseStep {
     let propose = |command| RaiseStep::Propose(Command::Update(command));
-    let still_serves = |(node, member): &(NodeId, &Member)| {
+    let serves_older_release = |(node, member): &(NodeId, &Member)| {
         release::is_newer(release::own(), &member.release) && liveness(*node) != Liveness::Absent
     };
     let serving_member = state
         .current_members()
-        .find(still_serves)
+        .find(serves_older_release)
         .map(|(node, _)| node);
 
     // Finishing an update to a newer release would install that release, which has never run here,
@@ -104,7 +110,8 @@ fn close_update(
     }
 
     // Report progress on behalf of each member that is not still serving with an older release,
-    // because `update finish` needs all reports. A member that is still serving sends its own.
+    // because `update finish` needs all reports. A member that is still serving sends its own
+    // report.
     let is_updated = |node| {
         matches!(
             rollout.machines.get(&node),
@@ -113,11 +120,11 @@ fn close_update(
     };
     if let Some((node, _)) = state
         .current_members()
-        .find(|member| !is_updated(member.0) && !still_serves(member))
+        .find(|member| !is_updated(member.0) && !serves_older_release(member))
     {
         let progress = MachineProgress::Updated {
-            away_ms: 0,
-            failed: 0,
+            downtime_ms: 0,
+            failed_requests: 0,
         };
         return propose(UpdateCommand::Report {
             node,

@@ -1,14 +1,14 @@
-//! Tests the stored bytes and the rules of earlier releases, and the migration from them to the
-//! oldest level at which a node serves.
+//! Tests that the stored formats and the command behaviour of earlier releases stay unchanged. Also
+//! tests the migration to the oldest data format level at which a node serves requests.
 
 use super::raise::{Liveness, RaiseStep, next_step};
-use crate::access::fleet::{Definition, Pattern, VOLUME_DEFAULT};
+use crate::access::fleet::{FleetDefinition, Pattern, VOLUME_DEFAULT};
 use crate::applied::Applied;
 use crate::control::fleets::FleetCommand;
 use crate::control::members::tests::one_node_cluster;
 use crate::control::schemas::SchemaCommand;
-use crate::control::tests::fixtures::{admit_two_nodes, assert_stored_end};
-use crate::control::update::preflight::{self, Unsupported};
+use crate::control::tests::fixtures::{admit_two_nodes, assert_stored_bytes_end_with};
+use crate::control::update::preflight::{self, UnsupportedUpdate};
 use crate::control::update::{MachineProgress, Rollout, Stage, Update, UpdateCommand};
 use crate::control::{Command, State};
 use crate::kv::index;
@@ -26,22 +26,22 @@ const RELEASE_FILE: ReleaseFile = ReleaseFile {
 fn three_node_cluster(release: &str) -> State {
     let mut state = one_node_cluster();
     admit_two_nodes(&mut state);
-    announce(&mut state, &[1, 2, 3], release);
+    set_announced_release(&mut state, &[1, 2, 3], release);
     state
 }
 
-fn announce(state: &mut State, nodes: &[u64], release: &str) {
+fn set_announced_release(state: &mut State, nodes: &[u64], release: &str) {
     for node in nodes {
         state.members.get_mut(&NodeId(*node)).unwrap().release = release.to_owned();
     }
 }
 
-fn offer(release: &str) -> Command {
+fn offer_update(release: &str) -> Command {
     Command::Update(UpdateCommand::Offer {
         release: release.to_owned(),
         file: RELEASE_FILE,
         at_ms: 5,
-        waits: false,
+        starts_paused: false,
     })
 }
 
@@ -51,7 +51,7 @@ fn migrate(state: &mut State, absent_nodes: &[u64]) -> RaiseStep {
         if absent_nodes.contains(&node.0) {
             Liveness::Absent
         } else {
-            Liveness::Unsettled
+            Liveness::Undetermined
         }
     };
 
@@ -73,22 +73,22 @@ fn level_is_raised_once_every_member_is_upgraded_or_absent() {
     let rollback = Command::Update(UpdateCommand::RollBack { at_ms: 6 });
     for commands in [
         vec![],
-        vec![offer("0.4.0")],
-        vec![offer("0.6.0")],
-        vec![offer("0.4.0"), rollback],
+        vec![offer_update("0.4.0")],
+        vec![offer_update("0.6.0")],
+        vec![offer_update("0.4.0"), rollback],
     ] {
         let mut state = three_node_cluster("0.3.0");
         for command in commands {
             state.apply(command).unwrap();
         }
 
-        announce(&mut state, &[1, 2], "0.6.0");
-        let before = state.clone();
+        set_announced_release(&mut state, &[1, 2], "0.6.0");
+        let state_before = state.clone();
         assert_eq!(migrate(&mut state, &[]), RaiseStep::WaitFor(NodeId(3)));
-        assert_eq!(state, before);
+        assert_eq!(state, state_before);
 
         let mut with_absent_member = state.clone();
-        announce(&mut state, &[3], "0.6.0");
+        set_announced_release(&mut state, &[3], "0.6.0");
         assert_eq!(
             [
                 migrate(&mut state, &[]),
@@ -106,26 +106,29 @@ fn level_is_raised_once_every_member_is_upgraded_or_absent() {
 #[test]
 fn update_to_a_newer_release_is_rolled_back_instead_of_installed() {
     let mut state = three_node_cluster("0.4.0");
-    state.apply(offer("99.0.0")).unwrap();
-    announce(&mut state, &[1, 2, 3], release::own());
+    state.apply(offer_update("99.0.0")).unwrap();
+    set_announced_release(&mut state, &[1, 2, 3], release::own());
 
     assert_eq!(migrate(&mut state, &[]), RaiseStep::Done);
     assert_eq!(
-        state.update.rollout.map(|it| (it.release, it.stage)),
-        Some(("0.4.0".to_owned(), Stage::Finished))
+        state
+            .update
+            .rollout
+            .map(|rollout| (rollout.release, rollout.stage)),
+        Some(("0.4.0".to_owned(), Stage::Finalized))
     );
 }
 
 #[test]
 fn rollback_stays_possible_until_an_operator_finishes_the_update() {
     let mut state = three_node_cluster("0.4.0");
-    state.apply(offer("0.5.0")).unwrap();
-    announce(&mut state, &[1, 2], "0.5.0");
-    announce(&mut state, &[3], release::own());
+    state.apply(offer_update("0.5.0")).unwrap();
+    set_announced_release(&mut state, &[1, 2], "0.5.0");
+    set_announced_release(&mut state, &[3], release::own());
     for node in [NodeId(1), NodeId(2)] {
         let progress = MachineProgress::Updated {
-            away_ms: 0,
-            failed: 0,
+            downtime_ms: 0,
+            failed_requests: 0,
         };
         state
             .apply(Command::Update(UpdateCommand::Report {
@@ -147,7 +150,7 @@ fn rollback_stays_possible_until_an_operator_finishes_the_update() {
 #[test]
 fn a_member_that_is_up_and_never_announces_itself_is_not_awaited_for_ever() {
     let mut state = three_node_cluster("0.4.0");
-    announce(&mut state, &[1, 2], release::own());
+    set_announced_release(&mut state, &[1, 2], release::own());
 
     std::assert_matches!(next_step(&state, |_| Liveness::Up), RaiseStep::Propose(_));
 }
@@ -155,16 +158,19 @@ fn a_member_that_is_up_and_never_announces_itself_is_not_awaited_for_ever() {
 #[test]
 fn the_preflight_refuses_an_older_peer_an_older_launcher_and_a_lower_level() {
     let mut state = three_node_cluster("0.5.0");
-    announce(&mut state, &[3], "0.4.0");
-    std::assert_matches!(preflight::check(&state, None), Err(Unsupported::Peer { release, .. }) if release == "0.4.0");
+    set_announced_release(&mut state, &[3], "0.4.0");
+    std::assert_matches!(preflight::check(&state, None), Err(UnsupportedUpdate::Peer { release, .. }) if release == "0.4.0");
 
-    announce(&mut state, &[3], "0.5.0");
-    assert_eq!(preflight::check(&state, None), Err(Unsupported::Level(0)));
+    set_announced_release(&mut state, &[3], "0.5.0");
+    assert_eq!(
+        preflight::check(&state, None),
+        Err(UnsupportedUpdate::Level(0))
+    );
 
     migrate(&mut state, &[]);
     assert_eq!(
         preflight::check(&state, Some("0.2.0")),
-        Err(Unsupported::Launcher("0.2.0".to_owned()))
+        Err(UnsupportedUpdate::Launcher("0.2.0".to_owned()))
     );
     assert_eq!(
         [
@@ -177,23 +183,27 @@ fn the_preflight_refuses_an_older_peer_an_older_launcher_and_a_lower_level() {
 
 #[test]
 fn replay_refuses_the_updates_that_the_old_release_refused() {
-    assert!(three_node_cluster("0.1.0").apply(offer("0.3.0")).is_err());
+    assert!(
+        three_node_cluster("0.1.0")
+            .apply(offer_update("0.3.0"))
+            .is_err()
+    );
 
     let mut state = three_node_cluster("0.2.0");
-    state.update.newest = "0.4.0".to_owned();
-    assert!(state.apply(offer("0.3.0")).is_err());
+    state.update.newest_release = "0.4.0".to_owned();
+    assert!(state.apply(offer_update("0.3.0")).is_err());
 
     state.sections.format = Some(Format {
         level: Level(1),
         release: "0.3.0".to_owned(),
     });
-    assert_eq!(state.apply(offer("0.3.0")), Ok(Applied::Made));
+    assert_eq!(state.apply(offer_update("0.3.0")), Ok(Applied::Created));
 }
 
 #[test]
 fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
-    let create = |state: &mut State, name: &str| {
-        let definition = Definition {
+    let create_fleet = |state: &mut State, name: &str| {
+        let definition = FleetDefinition {
             keys: Vec::new(),
             read: vec![Pattern::parse("a").unwrap()],
             write: Vec::new(),
@@ -208,13 +218,16 @@ fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
     };
 
     let mut state = three_node_cluster("0.6.0");
-    create(&mut state, "old");
-    assert_eq!(state.fleet_volume("old"), 0);
+    create_fleet(&mut state, "old");
+    assert_eq!(state.fleet_bytes_per_hour("old"), 0);
 
     migrate(&mut state, &[]);
-    create(&mut state, "new");
+    create_fleet(&mut state, "new");
     assert_eq!(
-        [state.fleet_volume("old"), state.fleet_volume("new")],
+        [
+            state.fleet_bytes_per_hour("old"),
+            state.fleet_bytes_per_hour("new")
+        ],
         [0, VOLUME_DEFAULT]
     );
 }
@@ -231,32 +244,40 @@ fn level_one_matches_the_golden_file() {
     let bytes = postcard::to_vec(&state).unwrap();
 
     let stored = [
-        codec::hex(&Command::RaiseLevel(format).to_bytes()),
+        codec::hex(&Command::RaiseFormatLevel(format).to_bytes()),
         codec::hex(bytes.strip_prefix(&default_state_bytes[..]).unwrap()),
     ];
     assert_eq!(stored.join("\n"), include_str!("golden_level_1.hex").trim());
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 
-/// `golden` has a line for each command, and a last line with the trailing bytes of the serialized
-/// state.
+/// Checks the serialized `commands` and `state` against a golden file. `golden` has a hex line for
+/// each command, and a last line with the trailing bytes of the serialized state.
 #[track_caller]
 fn assert_golden(golden: &str, commands: &[Command], state: &State) {
     let (golden_commands, golden_sections) = golden.trim().rsplit_once('\n').unwrap();
-    let lines = Vec::from_iter(commands.iter().map(|it| codec::hex(&it.to_bytes())));
+    let lines = Vec::from_iter(
+        commands
+            .iter()
+            .map(|command| codec::hex(&command.to_bytes())),
+    );
     assert_eq!(lines.join("\n"), golden_commands);
-    assert_stored_end(state, golden_sections);
+    assert_stored_bytes_end_with(state, golden_sections);
 }
 
 #[test]
 fn level_two_matches_the_golden_file() {
     let mut state = State::default();
-    state.sections.restored_ms = 300;
+    state.sections.last_full_restore_ms = 300;
     state.sections.first_bucket_scoped_by_name = Some(BucketId(7));
-    state.sections.site.without_ttl.insert("m".to_owned());
+    state
+        .sections
+        .site
+        .buckets_without_ttl
+        .insert("m".to_owned());
     let commands = [
-        Command::RaiseFloors { at_ms: 300 },
-        Command::StartCacheDrops,
+        Command::RecordFullRestore { at_ms: 300 },
+        Command::AddCacheInvalidationBucket,
     ];
     assert_golden(include_str!("golden_level_2.hex"), &commands, &state);
 }
@@ -265,12 +286,12 @@ fn level_two_matches_the_golden_file() {
 fn fleet_volume_and_stop_presence_match_the_golden_file() {
     let mut state = State::default();
     state.sections.fleet_volumes.insert("m".to_owned(), 300);
-    let volume = Command::Fleet(FleetCommand::SetVolume {
+    let set_volume = Command::Fleet(FleetCommand::SetVolume {
         name: "m".to_owned(),
         bytes_per_hour: 300,
     });
     let commands = [
-        volume,
+        set_volume,
         Command::StopPresence {
             bucket: "b".to_owned(),
         },
@@ -280,7 +301,7 @@ fn fleet_volume_and_stop_presence_match_the_golden_file() {
 
 #[test]
 fn index_with_decimal_commas_matches_the_golden_file() {
-    let put = |of_type| {
+    let put_index = |of_type| {
         let index = index::Definition {
             field: "/n".to_owned(),
             of_type,
@@ -291,7 +312,7 @@ fn index_with_decimal_commas_matches_the_golden_file() {
             index,
         })
     };
-    let with_comma = put(index::Type::NumberWithComma);
+    let with_comma = put_index(index::Type::NumberWithComma);
     assert_eq!(
         codec::hex(&with_comma.to_bytes()),
         include_str!("golden_level_2_index.hex").trim()
@@ -300,24 +321,28 @@ fn index_with_decimal_commas_matches_the_golden_file() {
 
 #[test]
 fn level_three_matches_the_golden_file() {
-    use crate::app::AppCommand::{AddOutputs, Hold};
+    use crate::app::AppCommand::{AddWritableBuckets, SetSuspended};
 
-    let raise_stamps = Command::RaiseStamps {
+    let raise_stamps = Command::RaiseTimestampFloor {
         bucket: "b".to_owned(),
         floor_ms: 300,
     };
     let commands = [
-        Command::App(Hold(true)),
-        Command::App(AddOutputs(["b".to_owned()].into())),
+        Command::App(SetSuspended(true)),
+        Command::App(AddWritableBuckets(["b".to_owned()].into())),
         raise_stamps,
     ];
 
     let mut state = State::default();
-    state.sections.app_site.is_held = true;
-    state.sections.app_site.outputs.insert("b".to_owned());
+    state.sections.site_app_state.is_suspended = true;
     state
         .sections
-        .stamp_floors
+        .site_app_state
+        .writable_buckets
+        .insert("b".to_owned());
+    state
+        .sections
+        .timestamp_floors
         .insert(BucketId(7), crate::kv::object::Stamp(300));
     assert_golden(include_str!("golden_level_3.hex"), &commands, &state);
 }
@@ -330,15 +355,15 @@ const HEX_AFTER_STAGE: &str = "04010002010302ae0301040303626164";
 #[test]
 fn update_serialization_is_stable() {
     let updated_progress = MachineProgress::Updated {
-        away_ms: 430,
-        failed: 1,
+        downtime_ms: 430,
+        failed_requests: 1,
     };
     let failed_progress = MachineProgress::Failed {
         reason: "bad".to_owned(),
     };
     let machines = [
         (NodeId(1), MachineProgress::Ready),
-        (NodeId(2), MachineProgress::Away),
+        (NodeId(2), MachineProgress::Updating),
         (NodeId(3), updated_progress),
         (NodeId(4), failed_progress),
     ];
@@ -353,16 +378,16 @@ fn update_serialization_is_stable() {
         machines: machines.clone().into(),
     };
 
-    for (number, stage) in [Stage::Paused, Stage::Going, Stage::Finished]
+    for (stage_number, stage) in [Stage::Paused, Stage::InProgress, Stage::Finalized]
         .into_iter()
         .enumerate()
     {
         let update = Update {
-            newest: "0.3.0".to_owned(),
+            newest_release: "0.3.0".to_owned(),
             rollout: Some(rollout(stage)),
         };
         let sealed = codec::seal(1, b"update", &update);
-        let golden = format!("{HEX_BEFORE_STAGE}{number:02x}{HEX_AFTER_STAGE}");
+        let golden = format!("{HEX_BEFORE_STAGE}{stage_number:02x}{HEX_AFTER_STAGE}");
         assert!(
             codec::hex(&sealed).starts_with(&golden),
             "{}",

@@ -1,24 +1,26 @@
-//! Reads the timeline entries and crash reports of releases up to 0.4.0, which stored sentences
-//! without a type. Only the `migrate` modules may branch on the wording of Ringfort's own messages.
-//! The phrases here are stored formats: never change them to match a new message.
+//! Reads the timeline entries and crash reports of releases up to 0.4.0, which stored plain
+//! sentences instead of structured records. Only the `migrate` modules may branch on the wording of
+//! Ringfort's own messages. The phrases here are stored formats: never change them to match a new
+//! message.
 
 #[cfg(test)]
 mod tests;
 
-use crate::access::audit::migrate::{number_after, record, resources};
+use crate::access::audit::migrate::{number_after, record_from_text, resources_in_text};
 use crate::access::audit::record::AuditAction;
 use crate::diagnostics::facts::{CrashCause, EventFacts};
 use ringfort_base::id::NodeId;
 
-/// Derives the facts of a timeline entry from its text. `kind` is the name of the entry's kind.
+/// Derives the structured fields (facts) of a timeline entry from its text. `kind` is the name of
+/// the entry's kind.
 pub fn event_facts(kind: &str, text: &str) -> EventFacts {
     let mut facts = EventFacts {
-        resources: resources(text),
+        resources: resources_in_text(text),
         ..EventFacts::default()
     };
     match kind {
         "ordered" => {
-            facts = record(
+            facts = record_from_text(
                 text.split_once(": ")
                     .map_or(text, |(_author, description)| description),
             )

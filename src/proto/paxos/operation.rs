@@ -1,5 +1,9 @@
 //! The operations on a strong (linearizable) key, and the deduplication records in the key's state
-//! that show which proposals and requests took effect.
+//! that show which Paxos proposals and client requests took effect.
+//!
+//! A dot is the unique id of a write, and a stamp is its hybrid logical clock timestamp. A key's
+//! outbox holds its versions until they are in the bucket's change log, from which sinks deliver
+//! them to other systems.
 
 use ringfort_base::codec::Blob;
 use serde::{Deserialize, Serialize};
@@ -7,8 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::time::ClusterTime;
 use crate::kv::causal::{Context, Dot};
 use crate::kv::map;
-use crate::kv::object::apply::{Refusal, digest_of};
-use crate::kv::object::{Action, Condition, Content, DedupClock, Object, SeenOp, Sibling, Stamp};
+use crate::kv::object::apply::{Refusal, action_digest};
+use crate::kv::object::{
+    Action, Condition, Content, DedupClock, DedupRecord, Object, Sibling, Stamp,
+};
 use crate::kv::strong::cell::{Ballot, CellState};
 use crate::kv::strong::outbox::Trim;
 use crate::mutant::Mutant;
@@ -35,22 +41,21 @@ pub enum Operation {
     },
     /// Removes the versions that have reached the change log from the key's outbox.
     Trim(Trim),
+    /// An operation on a key that holds a group of queued jobs.
     Queue(Box<QueueStep>),
 }
 
 /// Sent between nodes: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationOutcome {
+    /// The result of a read: the current version, if there is one.
     Found(Option<Sibling>),
     /// The version that this attempt or an earlier attempt created.
-    Written {
-        dot: Dot,
-        stamp: Stamp,
-    },
+    Written { dot: Dot, stamp: Stamp },
     /// The write was refused. The dot is that of the current version.
     Refused(Refusal, Option<Dot>),
-    /// The result of a trim: the outbox's versions if the trim only reads the outbox, and otherwise
-    /// nothing.
+    /// The result of a trim: empty, unless the trim names no versions to remove. Such a trim is a
+    /// read, and returns the outbox's versions.
     Outbox(Vec<Sibling>),
     /// The outbox is full, and the write has had no effect.
     OutboxFull,
@@ -67,9 +72,10 @@ pub enum OperationOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub operation: Operation,
-    /// The first proposal in which the operation changed the state, and all later proposals of it.
-    /// Any of them may have taken effect. Each is identified by the first version that it writes,
-    /// which has the dot (write id) of its ballot and at least the ballot's timestamp.
+    /// The proposals through which the operation may have taken effect, each with its outcome: the
+    /// first proposal in which it changed the state, and every retry since. A proposal is
+    /// identified by the first version that it writes. That version has the dot of the proposal's
+    /// ballot, and a timestamp no lower than the ballot's.
     pub(super) attempts: Vec<(Ballot, OperationOutcome)>,
 }
 
@@ -85,8 +91,9 @@ pub struct OpRetention {
 /// What the proposer knows of the cluster.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProposalContext {
-    /// The bucket's newest sink, as of the cluster view from which the proposal took its epoch.
-    pub sink: Option<SinkId>,
+    /// The bucket's newest sink, or `None` if it has no sink. It comes from the same snapshot of
+    /// the cluster's state as the proposal's quorums.
+    pub newest_sink: Option<SinkId>,
     /// The cluster's time. Only a queue needs it.
     pub time: ClusterTime,
 }
@@ -109,7 +116,7 @@ impl From<Operation> for Request {
 
 impl Request {
     /// Whether the request is certain to have had no effect so far.
-    pub fn is_untried(&self) -> bool {
+    pub fn has_had_no_effect(&self) -> bool {
         self.attempts.is_empty()
     }
 
@@ -150,14 +157,16 @@ pub fn etag(dot: Dot) -> String {
     .etag(0)
 }
 
-fn is_proposal(record: &SeenOp) -> bool {
-    record.answer.is_none()
+/// Whether a deduplication record is for a proposal, rather than for an idempotency key.
+fn is_proposal(record: &DedupRecord) -> bool {
+    record.client_context.is_none()
 }
 
 impl CellState {
     /// Determines whether an earlier attempt of `request` took effect. A proposer has only one
-    /// proposal per key in flight, so its last effective proposal decides the outcome of all its
-    /// other proposals.
+    /// proposal per key in flight, so the record of its last effective proposal is enough: an
+    /// attempt after that proposal has had no effect, and the fate of an attempt before it is
+    /// unknown.
     pub(super) fn earlier_attempts_of(&self, request: &Request) -> EarlierAttempts {
         if Mutant::RetryBlindly.is_on() {
             return EarlierAttempts::NoEffect;
@@ -174,7 +183,7 @@ impl CellState {
         let is_undecidable =
             |(ballot, _): &(Ballot, OperationOutcome)| match last_proposal_of(ballot) {
                 Some(last) => last.dot.counter > ballot.dot.counter,
-                None => self.forgotten >= ballot.stamp,
+                None => self.ops_dropped_through >= ballot.stamp,
             };
         match effective_attempt {
             Some((_, outcome)) => EarlierAttempts::TookEffect(outcome.clone()),
@@ -205,7 +214,7 @@ impl CellState {
         retention: OpRetention,
         context: ProposalContext,
     ) -> (OperationOutcome, bool) {
-        if context.sink.is_none() {
+        if context.newest_sink.is_none() {
             self.outbox.0.clear();
         }
 
@@ -213,8 +222,8 @@ impl CellState {
             Operation::Read => (OperationOutcome::Found(self.value.clone()), false),
             // A trim is idempotent, so it needs no deduplication record.
             Operation::Trim(trim) => {
-                self.outbox.trim(trim, context.sink);
-                let versions = if trim.logged.is_empty() {
+                self.outbox.trim(trim, context.newest_sink);
+                let versions = if trim.logged_dots.is_empty() {
                     self.outbox.0.clone()
                 } else {
                     Vec::new()
@@ -229,7 +238,7 @@ impl CellState {
             } => {
                 let (outcome, is_changed) =
                     self.write(action, condition, *idempotency_key, version, retention);
-                if is_changed && context.sink.is_some() {
+                if is_changed && context.newest_sink.is_some() {
                     self.outbox.0.push(
                         self.value
                             .clone()
@@ -241,11 +250,11 @@ impl CellState {
         }
     }
 
-    fn find_keyed_op(
+    fn find_idempotency_record(
         &self,
         idempotency_key: Option<OpId>,
         retention: OpRetention,
-    ) -> Option<&SeenOp> {
+    ) -> Option<&DedupRecord> {
         self.ops.iter().find(|record| {
             !is_proposal(record)
                 && Some(record.id) == idempotency_key
@@ -264,13 +273,13 @@ impl CellState {
             .clock
             .now_ms
             .saturating_add(retention.idempotency_key_ms);
-        self.ops.extend(idempotency_key.map(|id| SeenOp {
+        self.ops.extend(idempotency_key.map(|id| DedupRecord {
             id,
             dot,
             stamp,
             digest,
             until_ms,
-            answer: Some(Context::new()),
+            client_context: Some(Context::new()),
         }));
     }
 
@@ -295,26 +304,27 @@ impl CellState {
             at_ms,
         };
 
-        let stored = self.value.as_ref().and_then(|value| value.live(0));
+        let stored = self.value.as_ref().and_then(|value| value.live_value(0));
         let Some(mut row) = stored.map_or(Some(QueueRow::default()), |(_, body)| {
             QueueRow::decode(&body.0)
         }) else {
             return (outcome(Reply::Unreadable, time.now_ms), false);
         };
 
-        let has_undone = row.undo_take(step);
+        let has_undone_take = row.undo_take(step);
         let has_advanced = row.advance_to(time);
-        let (idempotency_key, digest) = step.new_job().map_or((None, 0), |new| {
+        let (idempotency_key, digest) = step.new_job().map_or((None, 0), |new_job| {
             (
-                new.idempotency_key,
-                new.idempotency_key.map_or(0, |_| new.digest()),
+                new_job.idempotency_key,
+                new_job.idempotency_key.map_or(0, |_| new_job.digest()),
             )
         });
         if let QueueStep::PutByJob(_, parent_job, _) = step
             && row.jobs.iter().all(|job| job.id != *parent_job)
         {
-            // The job that makes this put is no longer live. Drop its own idempotency key, or the
-            // new job would count as its duplicate and be lost with it.
+            // The parent job, which makes this put, is no longer live. If the put reuses the
+            // parent's idempotency key, drop the record of that key. Otherwise the new job would
+            // count as a duplicate of the parent and never run.
             self.ops.retain(|record| {
                 is_proposal(record)
                     || Some(record.id) != idempotency_key
@@ -336,7 +346,7 @@ impl CellState {
 
         // The queue row detects a repeated idempotency key while it holds the job. The
         // deduplication records also detect it for a while after the job is done.
-        let reply = match self.find_keyed_op(idempotency_key, retention) {
+        let reply = match self.find_idempotency_record(idempotency_key, retention) {
             Some(record) if record.digest == digest => {
                 Reply::Duplicate(Tag::from_version(record.stamp, record.dot))
             }
@@ -347,11 +357,11 @@ impl CellState {
             self.record_idempotency_key(idempotency_key, digest, version, retention);
         }
 
-        let is_changed = has_undone || has_advanced || reply.is_a_change();
+        let is_changed = has_undone_take || has_advanced || reply.is_a_change();
         if is_changed {
             self.set_value(
                 row.encode()
-                    .map(|json| (map::JSON.to_owned(), Blob(json.into()))),
+                    .map(|json| (map::JSON_CONTENT_TYPE.to_owned(), Blob(json.into()))),
                 version,
             );
         }
@@ -367,8 +377,8 @@ impl CellState {
         retention: OpRetention,
     ) -> (OperationOutcome, bool) {
         let current_dot = self.value.as_ref().map(|value| value.dot);
-        let digest = idempotency_key.map_or(0, |_| digest_of(action));
-        if let Some(record) = self.find_keyed_op(idempotency_key, retention) {
+        let digest = idempotency_key.map_or(0, |_| action_digest(action));
+        if let Some(record) = self.find_idempotency_record(idempotency_key, retention) {
             let outcome = if record.digest == digest {
                 OperationOutcome::Written {
                     dot: record.dot,
@@ -383,7 +393,8 @@ impl CellState {
         let is_condition_met = match condition {
             Condition::None => true,
             Condition::Absent => current_dot.is_none(),
-            // A deletion's timestamp survives only in `ops`.
+            // Include the deduplication records, because only they keep the timestamp of a
+            // deletion.
             Condition::OlderThan(limit) => {
                 let stamps = self
                     .value
@@ -392,7 +403,7 @@ impl CellState {
                     .chain(self.ops.iter().map(|record| record.stamp));
                 stamps.max() < Some(*limit)
             }
-            Condition::Matches(etags) => current_dot.map(etag).is_some_and(|current_etag| {
+            Condition::MatchesEtag(etags) => current_dot.map(etag).is_some_and(|current_etag| {
                 etags.iter().any(|tag| tag == "*" || *tag == current_etag)
             }),
         };
@@ -415,11 +426,14 @@ impl CellState {
                 let old_json = self
                     .value
                     .as_ref()
-                    .and_then(|value| Some(&*value.live(0)?.1.0));
-                match map::patch_plain(old_json, patch) {
-                    Ok(json) => {
-                        json.map(|json| (map::JSON.to_owned(), Blob(json.into_bytes().into())))
-                    }
+                    .and_then(|value| Some(&*value.live_value(0)?.1.0));
+                match map::patch_plain_json(old_json, patch) {
+                    Ok(json) => json.map(|json| {
+                        (
+                            map::JSON_CONTENT_TYPE.to_owned(),
+                            Blob(json.into_bytes().into()),
+                        )
+                    }),
                     Err(refusal) => {
                         return (OperationOutcome::Refused(refusal, current_dot), false);
                     }
@@ -448,27 +462,27 @@ impl CellState {
         self.ops
             .retain(|record| !is_proposal(record) || record.dot.actor != dot.actor);
         let until_ms = retention.clock.now_ms.saturating_add(retention.proposal_ms);
-        self.ops.push(SeenOp {
+        self.ops.push(DedupRecord {
             id: OpId(0),
             dot,
             stamp,
             digest: 0,
             until_ms,
-            answer: None,
+            client_context: None,
         });
 
-        let mut proposals = self.ops.iter().filter(|record| is_proposal(record)).count();
-        let mut idempotency_keys = self.ops.len() - proposals;
+        let mut proposal_count = self.ops.iter().filter(|record| is_proposal(record)).count();
+        let mut idempotency_key_count = self.ops.len() - proposal_count;
         self.ops.retain(|record| {
             let (newer_records, max) = if is_proposal(record) {
-                (&mut proposals, PROPOSERS_MAX)
+                (&mut proposal_count, PROPOSERS_MAX)
             } else {
-                (&mut idempotency_keys, IDEMPOTENCY_KEYS_MAX)
+                (&mut idempotency_key_count, IDEMPOTENCY_KEYS_MAX)
             };
             *newer_records -= 1;
             let is_kept = *newer_records < max && retention.clock.still_deduplicates(record);
             if !is_kept && is_proposal(record) {
-                self.forgotten = self.forgotten.max(record.stamp);
+                self.ops_dropped_through = self.ops_dropped_through.max(record.stamp);
             }
             is_kept
         });

@@ -1,5 +1,6 @@
-//! The Paxos proposer of one node for one strong key. Queued requests are batched into one
-//! proposal, which has a prepare round and then an accept round.
+//! The Paxos proposer of one node for one strong (linearizable) key. Queued requests are batched
+//! into one proposal, which has a prepare round and then an accept round. The proposer does no I/O:
+//! its caller, the driver, performs the [`ProposerEffect`]s.
 //!
 //! Any node may propose, so a dead node delays no other. But concurrent proposers preempt each
 //! other, so on contention a proposer forwards its requests to the key's first live owner
@@ -26,7 +27,7 @@ pub const BATCH_MAX: u64 = 64;
 /// The timeout of one round. It doubles while proposals fail, because the disks may be slow.
 const INITIAL_ROUND_TIMEOUT_MS: u64 = 250;
 /// The pause after too few owners answered.
-const PAUSE_MS: u64 = 20;
+const NO_QUORUM_PAUSE_MS: u64 = 20;
 const PAUSE_MS_MAX: u64 = 160;
 
 /// The parameters that the driver supplies for a new proposal.
@@ -34,10 +35,10 @@ const PAUSE_MS_MAX: u64 = 160;
 pub struct ProposalParams {
     pub quorums: PaxosQuorums,
     /// The first of [`BATCH_MAX`] dots that the node has never used.
-    pub dot: Dot,
+    pub first_dot: Dot,
     pub wall_ms: u64,
-    /// The highest timestamp that this node has promised or purged. Starting above it avoids a
-    /// rejection.
+    /// The highest timestamp among the ballots that this node has promised and the tombstones that
+    /// it has purged. A ballot above that timestamp avoids a rejection.
     pub stamp_lower_bound: Option<Stamp>,
     pub retention: OpRetention,
     pub context: ProposalContext,
@@ -49,15 +50,15 @@ pub struct ProposalParams {
 /// An owner's answer.
 #[derive(Debug, Clone)]
 pub enum AcceptorResponse {
-    /// The owner's durable cell, including the promise.
+    /// The owner's durable cell (its Paxos state of the key), including the promise.
     Promised(Arc<Object>),
     Accepted,
     /// The owner has promised a ballot with this timestamp to another proposer.
     Rejected(Stamp),
-    /// The owner cannot be reached or cannot store.
+    /// The owner cannot be reached, or cannot write to its disk.
     Failed,
-    /// The owner knows a newer layout epoch or purge floor. The driver catches up before the next
-    /// proposal.
+    /// The owner knows a newer epoch (the key's owners have changed) or a higher purge floor
+    /// (tombstones were purged). The driver catches up before the next proposal.
     Outdated,
 }
 
@@ -67,6 +68,7 @@ pub enum ProposalOutcome {
     Done(OperationOutcome),
     /// The request has had no effect, and will have none.
     Failed,
+    /// The request may or may not have taken effect.
     Unknown,
 }
 
@@ -118,7 +120,7 @@ struct Proposal {
     /// During the prepare round, the cell with the highest accepted ballot so far. `None` during
     /// the accept round.
     highest_accepted: Option<Cell>,
-    agreed_owners: Owners,
+    agreeing_owners: Owners,
     failed_owners: Owners,
     began_ms: u64,
 }
@@ -130,11 +132,12 @@ pub struct Proposer<T> {
     /// When the current round or pause ends. `None` while the proposer is idle or waits for
     /// [`Self::start`].
     until_ms: Option<u64>,
+    /// [`ProposerEffect::Start`] was emitted, and the driver has not called [`Self::start`] yet.
     is_starting: bool,
     /// The highest timestamp that this proposer has used or seen.
     highest_stamp: Stamp,
-    /// Consecutive failed proposals.
-    failures: u32,
+    /// The number of proposals that have failed since the last success.
+    consecutive_failures: u32,
     effects: VecDeque<ProposerEffect<T>>,
 }
 
@@ -148,7 +151,7 @@ impl<T> Default for Proposer<T> {
             until_ms: None,
             is_starting: false,
             highest_stamp: Stamp(0),
-            failures: 0,
+            consecutive_failures: 0,
             effects,
         }
     }
@@ -172,10 +175,10 @@ impl<T> Proposer<T> {
 
     /// The operations in the accept round, each with its result if the proposal is chosen.
     #[cfg(feature = "mutants")]
-    pub fn proposed(&self) -> impl Iterator<Item = (&Operation, &ProposalOutcome)> {
+    pub fn proposed_operations(&self) -> impl Iterator<Item = (&Operation, &ProposalOutcome)> {
         self.queue
             .iter()
-            .filter_map(|waiting| Some((&waiting.request.operation, waiting.proposed.as_ref()?)))
+            .filter_map(|queued| Some((&queued.request.operation, queued.proposed.as_ref()?)))
     }
 
     fn start_if_idle(&mut self) {
@@ -190,18 +193,18 @@ impl<T> Proposer<T> {
     pub fn start(&mut self, mut params: ProposalParams, now_ms: u64) {
         // A retry must not skip the prepare round, because only a higher ballot keeps an earlier
         // attempt from taking effect later.
-        let all_are_untried = self
+        let has_no_retries = self
             .queue
             .iter()
-            .all(|waiting| waiting.request.is_untried());
-        let mut chosen = params.last_chosen.take();
-        if !all_are_untried {
-            chosen = None;
+            .all(|queued| queued.request.has_had_no_effect());
+        let mut last_chosen_cell = params.last_chosen.take();
+        if !has_no_retries {
+            last_chosen_cell = None;
         }
 
         if let Some(Cell {
             accepted, state, ..
-        }) = &chosen
+        }) = &last_chosen_cell
         {
             self.highest_stamp = self
                 .highest_stamp
@@ -212,7 +215,7 @@ impl<T> Proposer<T> {
         let attempt_stamps = self
             .queue
             .iter()
-            .flat_map(|waiting| &waiting.request.attempts)
+            .flat_map(|queued| &queued.request.attempts)
             .map(|(ballot, _)| ballot.stamp);
         self.highest_stamp = Stamp::after(
             params.wall_ms,
@@ -221,28 +224,31 @@ impl<T> Proposer<T> {
                 .chain([self.highest_stamp])
                 .max(),
         );
-        let ballot = match chosen.as_ref().filter(|cell| cell.accepted != Ballot::ZERO) {
+        let ballot = match last_chosen_cell
+            .as_ref()
+            .filter(|cell| cell.accepted != Ballot::ZERO)
+        {
             Some(cell) if Mutant::ReuseABallot.is_on() => cell.accepted,
             Some(cell) => Ballot {
                 stamp: cell.accepted.stamp,
-                dot: params.dot,
+                dot: params.first_dot,
             },
             None => Ballot {
                 stamp: self.highest_stamp,
-                dot: params.dot,
+                dot: params.first_dot,
             },
         };
 
         let to = params.quorums.owners();
-        let skips_prepare = chosen.is_some();
+        let skips_prepare = last_chosen_cell.is_some();
         self.is_starting = false;
         self.proposal = Some(Proposal {
             params,
             ballot,
             version_stamp: self.highest_stamp,
             skips_prepare,
-            highest_accepted: Some(chosen.unwrap_or_else(|| Cell::of(None))),
-            agreed_owners: Owners::new(),
+            highest_accepted: Some(last_chosen_cell.unwrap_or_else(|| Cell::of(None))),
+            agreeing_owners: Owners::new(),
             failed_owners: Owners::new(),
             began_ms: now_ms,
         });
@@ -257,11 +263,18 @@ impl<T> Proposer<T> {
     }
 
     fn begin_round(&mut self, now_ms: u64) {
-        self.until_ms = Some(now_ms + (INITIAL_ROUND_TIMEOUT_MS << self.failures.min(3)));
+        self.until_ms =
+            Some(now_ms + (INITIAL_ROUND_TIMEOUT_MS << self.consecutive_failures.min(3)));
     }
 
     /// Handles an owner's response to a message of this ballot.
-    pub fn handle(&mut self, from: NodeId, ballot: Ballot, input: AcceptorResponse, now_ms: u64) {
+    pub fn handle(
+        &mut self,
+        from: NodeId,
+        ballot: Ballot,
+        response: AcceptorResponse,
+        now_ms: u64,
+    ) {
         let Some(proposal) = self
             .proposal
             .as_mut()
@@ -269,20 +282,23 @@ impl<T> Proposer<T> {
         else {
             return;
         };
-        match (input, &mut proposal.highest_accepted) {
+        match (response, &mut proposal.highest_accepted) {
             (AcceptorResponse::Promised(object), Some(highest_accepted)) => {
                 let cell = Cell::of(Some(&object));
-                let forgotten = cell.state.forgotten.max(highest_accepted.state.forgotten);
+                let highest_pruned_stamp = cell
+                    .state
+                    .ops_dropped_through
+                    .max(highest_accepted.state.ops_dropped_through);
                 if cell.accepted > highest_accepted.accepted {
                     *highest_accepted = cell;
                 } else if highest_accepted.accepted == Ballot::ZERO {
-                    highest_accepted.state.forgotten = forgotten;
+                    highest_accepted.state.ops_dropped_through = highest_pruned_stamp;
                 }
-                proposal.agreed_owners.push(from);
+                proposal.agreeing_owners.push(from);
             }
-            (AcceptorResponse::Accepted, None) => proposal.agreed_owners.push(from),
+            (AcceptorResponse::Accepted, None) => proposal.agreeing_owners.push(from),
             (AcceptorResponse::Rejected(_), None) if Mutant::CountAnyAccept.is_on() => {
-                proposal.agreed_owners.push(from)
+                proposal.agreeing_owners.push(from)
             }
             (AcceptorResponse::Promised(_), None) | (AcceptorResponse::Accepted, Some(_)) => return,
             (AcceptorResponse::Rejected(stamp), _) => return self.handle_rejection(stamp, now_ms),
@@ -290,25 +306,25 @@ impl<T> Proposer<T> {
             (AcceptorResponse::Failed, _) => proposal.failed_owners.push(from),
         }
 
-        let rules = &proposal.params.quorums;
+        let quorums = &proposal.params.quorums;
         let is_prepare_round = proposal.highest_accepted.is_some();
         let is_enough = |owners: &[NodeId]| {
             if is_prepare_round {
-                rules.can_read(owners)
+                quorums.can_read(owners)
             } else {
-                rules.can_accept(owners)
+                quorums.can_accept(owners)
             }
         };
         match (
-            is_enough(&proposal.agreed_owners),
-            is_enough(&rules.owners_except(&proposal.failed_owners)),
+            is_enough(&proposal.agreeing_owners),
+            is_enough(&quorums.owners_except(&proposal.failed_owners)),
         ) {
             (true, _) if is_prepare_round => self.propose(now_ms),
             (true, _) => {
                 self.effects.push_back(ProposerEffect::Chosen(ballot));
                 self.finish();
             }
-            (false, false) => self.abort_proposal(PAUSE_MS, now_ms),
+            (false, false) => self.abort_proposal(NO_QUORUM_PAUSE_MS, now_ms),
             (false, true) => {}
         }
     }
@@ -322,7 +338,7 @@ impl<T> Proposer<T> {
             version_stamp,
             skips_prepare,
             highest_accepted,
-            agreed_owners,
+            agreeing_owners,
             began_ms,
             ..
         }) = &mut self.proposal
@@ -339,20 +355,20 @@ impl<T> Proposer<T> {
         } else {
             state.next_version(Ballot {
                 stamp: *version_stamp,
-                dot: params.dot,
+                dot: params.first_dot,
             })
         };
 
         let has_retries = self
             .queue
             .iter()
-            .any(|waiting| !waiting.request.is_untried());
+            .any(|queued| !queued.request.has_had_no_effect());
         let state_before_batch = has_retries.then(|| state.clone());
         let batch = select_batch(&mut self.queue, ballot);
 
         // Advance the cluster time and the retention clock by the duration of the prepare round.
-        // Otherwise an idempotency key that another proposer stored meanwhile would seem to come
-        // from a fast clock, and be dropped.
+        // Otherwise an idempotency key that another proposer stored meanwhile would seem to expire
+        // too far in the future, and be dropped as the product of a wrong clock.
         let (mut context, mut retention) = (params.context, params.retention);
         context.time.now_ms += now_ms.saturating_sub(*began_ms);
         retention.clock.now_ms += now_ms.saturating_sub(*began_ms);
@@ -377,7 +393,7 @@ impl<T> Proposer<T> {
             return self.finish();
         }
 
-        agreed_owners.clear();
+        agreeing_owners.clear();
         let mut promised = ballot;
         promised.dot.counter += u64::from(Mutant::StoreTheNextPromise.is_on());
         let proposal = Arc::new(
@@ -412,17 +428,17 @@ impl<T> Proposer<T> {
 
     fn finish(&mut self) {
         self.remove_requests(
-            |waiting| waiting.proposed.is_some(),
-            |waiting| {
+            |queued| queued.proposed.is_some(),
+            |queued| {
                 ProposerEffect::Respond(
-                    waiting.ticket,
-                    waiting.proposed.unwrap_or(ProposalOutcome::Unknown),
+                    queued.ticket,
+                    queued.proposed.unwrap_or(ProposalOutcome::Unknown),
                 )
             },
         );
         self.proposal = None;
         self.until_ms = None;
-        self.failures = 0;
+        self.consecutive_failures = 0;
         self.start_if_idle();
     }
 
@@ -433,35 +449,44 @@ impl<T> Proposer<T> {
             .as_ref()
             .map_or(0, |proposal| now_ms.saturating_sub(proposal.began_ms));
         // The competing proposer needs about as long as this proposal took. The first rejection
-        // gets no pause, because it may stem from an old promise.
-        self.abort_proposal(if self.failures == 0 { 0 } else { took_ms + 1 }, now_ms);
+        // gets no pause, because it may stem from an old promise rather than from an active
+        // competitor.
+        self.abort_proposal(
+            if self.consecutive_failures == 0 {
+                0
+            } else {
+                took_ms + 1
+            },
+            now_ms,
+        );
         self.remove_requests(
-            |waiting| !waiting.never_forward,
-            |waiting| ProposerEffect::Forward {
-                ticket: waiting.ticket,
-                request: waiting.request,
-                deadline_ms: waiting.deadline_ms,
+            |queued| !queued.never_forward,
+            |queued| ProposerEffect::Forward {
+                ticket: queued.ticket,
+                request: queued.request,
+                deadline_ms: queued.deadline_ms,
             },
         );
     }
 
-    /// Ends the proposal. The next one follows after a random pause, which grows with the failures.
+    /// Ends the proposal. The next proposal follows after a random pause, which grows with the
+    /// failures.
     fn abort_proposal(&mut self, pause_ms: u64, now_ms: u64) {
         let Some(Proposal { ballot, .. }) = self.proposal.take() else {
             return;
         };
-        for waiting in &mut self.queue {
-            waiting.proposed = None;
+        for queued in &mut self.queue {
+            queued.proposed = None;
         }
-        let pause_max_ms = (pause_ms << self.failures.min(6)).min(PAUSE_MS_MAX);
+        let pause_max_ms = (pause_ms << self.consecutive_failures.min(6)).min(PAUSE_MS_MAX);
         self.until_ms = Some(now_ms + pseudo_random(ballot, BATCH_MAX) % (pause_max_ms + 1));
-        self.failures += 1;
+        self.consecutive_failures += 1;
     }
 
     /// The next time at which to call [`Self::handle_timeout`], or `None` if no request waits. In
     /// that case the driver may drop the proposer once it has polled all effects.
     pub fn poll_timeout(&self) -> Option<u64> {
-        let first_deadline = self.queue.iter().map(|waiting| waiting.deadline_ms).min()?;
+        let first_deadline = self.queue.iter().map(|queued| queued.deadline_ms).min()?;
         Some(
             self.until_ms
                 .map_or(first_deadline, |until| until.min(first_deadline)),
@@ -470,15 +495,16 @@ impl<T> Proposer<T> {
 
     /// Gives each expired request the deadline that `new_deadline` returns. Call it before
     /// [`Self::handle_timeout`].
-    pub fn postpone(&mut self, now_ms: u64, new_deadline: impl Fn(&T) -> u64) {
-        for waiting in &mut self.queue {
-            if waiting.deadline_ms <= now_ms {
-                waiting.deadline_ms = new_deadline(&waiting.ticket);
+    pub fn postpone_expired_requests(&mut self, now_ms: u64, new_deadline: impl Fn(&T) -> u64) {
+        for queued in &mut self.queue {
+            if queued.deadline_ms <= now_ms {
+                queued.deadline_ms = new_deadline(&queued.ticket);
             }
         }
     }
 
-    /// Extends the current round. A new proposal would only add to the load of slow owners.
+    /// Extends the timeout of the current round, because a new proposal would only add to the load
+    /// of slow owners.
     pub fn prolong_round(&mut self, until_ms: u64) {
         if self.proposal.is_some() {
             self.until_ms = self.until_ms.max(Some(until_ms));
@@ -486,18 +512,18 @@ impl<T> Proposer<T> {
     }
 
     /// The requests whose deadline has passed, which [`Self::handle_timeout`] will fail.
-    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = &Request> {
+    pub fn expired_requests(&self, now_ms: u64) -> impl Iterator<Item = &Request> {
         self.queue
             .iter()
-            .filter(move |waiting| waiting.deadline_ms <= now_ms)
-            .map(|waiting| &waiting.request)
+            .filter(move |queued| queued.deadline_ms <= now_ms)
+            .map(|queued| &queued.request)
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        let timeout_effect = |waiting: QueuedRequest<T>| {
+        let timeout_effect = |queued: QueuedRequest<T>| {
             ProposerEffect::Respond(
-                waiting.ticket,
-                if waiting.request.is_untried() {
+                queued.ticket,
+                if queued.request.has_had_no_effect() {
                     ProposalOutcome::Failed
                 } else {
                     ProposalOutcome::Unknown
@@ -505,7 +531,7 @@ impl<T> Proposer<T> {
             )
         };
 
-        self.remove_requests(|waiting| waiting.deadline_ms <= now_ms, timeout_effect);
+        self.remove_requests(|queued| queued.deadline_ms <= now_ms, timeout_effect);
         if self.until_ms.is_some_and(|until| until <= now_ms) {
             self.abort_proposal(0, now_ms);
             self.until_ms = None;
@@ -526,21 +552,21 @@ fn select_batch<T>(
 ) -> Vec<(u64, &mut QueuedRequest<T>)> {
     // Skip a request that was already attempted under a higher ballot, because that attempt could
     // still be chosen after this proposal.
-    let ready = queue.iter_mut().filter(|waiting| {
-        waiting
+    let eligible_requests = queue.iter_mut().filter(|queued| {
+        queued
             .request
             .attempts
             .iter()
-            .all(|(tried, _)| *tried < ballot)
+            .all(|(attempt_ballot, _)| *attempt_ballot < ballot)
     });
-    let mut batch: Vec<_> = (0..BATCH_MAX).zip(ready).collect();
+    let mut batch: Vec<_> = (0..BATCH_MAX).zip(eligible_requests).collect();
 
-    // No request has a response yet, so every order is linearizable. In the order of arrival the
-    // nearest client would win every compare-and-set. Reads come last, so that their clients get
-    // the newest value. An operation that undoes a job's lease comes first, before another
-    // operation can see that lease as expired.
-    batch.sort_by_cached_key(|(nth, waiting)| {
-        let operation = &waiting.request.operation;
+    // No request has a response yet, so every order is linearizable. Shuffle the batch, because in
+    // the order of arrival the nearest client would win every compare-and-set. Reads come last, so
+    // that their clients get the newest value. An operation that undoes a job's lease comes first,
+    // before another operation can see that lease as expired.
+    batch.sort_by_cached_key(|(nth, queued)| {
+        let operation = &queued.request.operation;
         (
             *operation == Operation::Read,
             !operation.is_undo_take(),
@@ -551,7 +577,7 @@ fn select_batch<T>(
 }
 
 /// Applies `batch` to `state`, and records the result that each request gets if the proposal is
-/// accepted. `state_before_batch` shows what became of earlier attempts. Returns whether any
+/// accepted. `state_before_batch` shows whether earlier attempts took effect. Returns whether any
 /// request has taken effect, now or in an earlier attempt.
 fn apply_batch<T>(
     state: &mut CellState,
@@ -563,19 +589,19 @@ fn apply_batch<T>(
 ) -> bool {
     let mut is_changed = false;
 
-    // Versions rise in the order in which they take effect, because the system that a sink delivers
-    // to keeps the highest version.
-    for (nth, (_, waiting)) in (0..).zip(batch) {
+    // Versions must rise in the order in which they take effect, because an external system that
+    // receives the changes (through a sink) keeps the highest version.
+    for (nth, (_, queued)) in (0..).zip(batch) {
         let QueuedRequest {
             request, proposed, ..
-        } = waiting;
+        } = queued;
         let dot = Dot {
             counter: version.dot.counter + nth,
             ..version.dot
         };
         let (outcome, took_effect) = match state_before_batch
-            .map_or(EarlierAttempts::NoEffect, |before| {
-                before.earlier_attempts_of(request)
+            .map_or(EarlierAttempts::NoEffect, |earlier_state| {
+                earlier_state.earlier_attempts_of(request)
             }) {
             EarlierAttempts::NoEffect => state.apply(
                 &request.operation,
@@ -592,7 +618,7 @@ fn apply_batch<T>(
         is_changed |= took_effect;
         // Record a retry even if it changes nothing: the state keeps only this node's latest
         // proposal, so this proposal would erase the evidence of the earlier attempt.
-        if took_effect || !request.is_untried() {
+        if took_effect || !request.has_had_no_effect() {
             request.attempts.push((version, outcome.clone()));
         }
         *proposed = Some(ProposalOutcome::Done(outcome));
@@ -617,9 +643,9 @@ fn pseudo_random(ballot: Ballot, nth: u64) -> u64 {
 mod tests {
     use super::*;
     use crate::kv::causal::Context;
-    use crate::kv::fixtures::{dot, memory, rule};
+    use crate::kv::fixtures::{dedup_clock_at, dot, quorum_rule};
     use crate::kv::object::apply::Refusal;
-    use crate::kv::object::{Action, Condition, SeenOp};
+    use crate::kv::object::{Action, Condition, DedupRecord};
     use ringfort_base::id::OpId;
     use ringfort_base::limits::IDEMPOTENCY_KEY_TTL;
     use ringfort_base::time;
@@ -640,7 +666,7 @@ mod tests {
         .into()
     }
 
-    fn effects(proposer: &mut Proposer<char>) -> Vec<ProposerEffect<char>> {
+    fn drain_effects(proposer: &mut Proposer<char>) -> Vec<ProposerEffect<char>> {
         std::iter::from_fn(|| proposer.poll_effect()).collect()
     }
 
@@ -653,25 +679,25 @@ mod tests {
         owner_cell: &Arc<Object>,
         vote: AcceptorResponse,
     ) -> Arc<Object> {
-        let quorum = rule([OWNER.0], 1);
-        let start = ProposalParams {
+        let quorum = quorum_rule([OWNER.0], 1);
+        let params = ProposalParams {
             quorums: PaxosQuorums {
-                writes: vec![quorum.clone()],
-                reads: quorum,
+                write_quorums: vec![quorum.clone()],
+                read_quorum: quorum,
             },
-            dot: dot(node, now_ms),
+            first_dot: dot(node, now_ms),
             wall_ms: now_ms,
             stamp_lower_bound: None,
             retention: OpRetention {
-                clock: memory(now_ms),
+                clock: dedup_clock_at(now_ms),
                 proposal_ms: 60_000,
                 idempotency_key_ms: 0,
             },
             context: ProposalContext::default(),
             last_chosen: None,
         };
-        proposer.start(start, now_ms);
-        let Some(ProposerEffect::Prepare { ballot, .. }) = effects(proposer).pop() else {
+        proposer.start(params, now_ms);
+        let Some(ProposerEffect::Prepare { ballot, .. }) = drain_effects(proposer).pop() else {
             panic!("no first round")
         };
         proposer.handle(
@@ -680,7 +706,7 @@ mod tests {
             AcceptorResponse::Promised(Arc::clone(owner_cell)),
             now_ms + 10,
         );
-        let Some(ProposerEffect::Accept { proposal, .. }) = effects(proposer).pop() else {
+        let Some(ProposerEffect::Accept { proposal, .. }) = drain_effects(proposer).pop() else {
             panic!("no second round")
         };
         proposer.handle(OWNER, ballot, vote, now_ms + 10);
@@ -691,24 +717,24 @@ mod tests {
     fn idempotency_key_stored_by_another_proposer_during_prepare_is_not_pruned() {
         let mut first_proposer = Proposer::default();
         first_proposer.push('a', create_if_absent(), u64::MAX, true);
-        let empty = Arc::new(Cell::of(None).into_object());
+        let empty_cell = Arc::new(Cell::of(None).into_object());
         let mut cell = Cell::of(Some(&propose(
             &mut first_proposer,
             1,
             100,
-            &empty,
+            &empty_cell,
             AcceptorResponse::Accepted,
         )));
 
         // The next proposal reads its clock at 200, and this key is stored 5 ms later.
         let until_ms = 205 + time::millis(IDEMPOTENCY_KEY_TTL);
-        let stored = SeenOp {
+        let idempotency_record = DedupRecord {
             id: OpId(7),
             until_ms,
-            answer: Some(Context::new()),
+            client_context: Some(Context::new()),
             ..cell.state.ops[0].clone()
         };
-        cell.state.ops.insert(0, stored);
+        cell.state.ops.insert(0, idempotency_record);
 
         let mut second_proposer = Proposer::default();
         let delete = Operation::Write {
@@ -724,21 +750,21 @@ mod tests {
             &Arc::new(cell.into_object()),
             AcceptorResponse::Accepted,
         )));
-        assert!(proposed.state.ops.iter().any(|seen| seen.id == OpId(7)));
+        assert!(proposed.state.ops.iter().any(|record| record.id == OpId(7)));
     }
 
     #[test]
     fn losing_conditional_write_is_refused_even_after_preempted_proposals() {
-        let empty = Arc::new(Cell::of(None).into_object());
+        let empty_cell = Arc::new(Cell::of(None).into_object());
         let rejection = || AcceptorResponse::Rejected(Stamp(0));
         let mut first_owner = Proposer::default();
         first_owner.push('a', create_if_absent(), u64::MAX, true);
-        propose(&mut first_owner, 1, 100, &empty, rejection());
+        propose(&mut first_owner, 1, 100, &empty_cell, rejection());
 
         let mut rival = Proposer::default();
         rival.push('b', create_if_absent(), u64::MAX, false);
-        let rival_cell = propose(&mut rival, 2, 200, &empty, rejection());
-        let Some(ProposerEffect::Forward { request, .. }) = effects(&mut rival).pop() else {
+        let rival_cell = propose(&mut rival, 2, 200, &empty_cell, rejection());
+        let Some(ProposerEffect::Forward { request, .. }) = drain_effects(&mut rival).pop() else {
             panic!("no hand-over")
         };
         first_owner.push('b', request, u64::MAX, true);
@@ -751,7 +777,7 @@ mod tests {
             &cell_with_both_requests,
             AcceptorResponse::Accepted,
         );
-        let final_effects = effects(&mut first_owner);
+        let final_effects = drain_effects(&mut first_owner);
         let [
             ProposerEffect::Chosen(_),
             ProposerEffect::Respond('a', loser),

@@ -1,6 +1,7 @@
-//! Reads a strong key in one round. The owners (the key's replicas) respond with their durable
-//! state. If the result is uncertain, the read goes through the [`proposer`](super::proposer),
-//! which also settles the key for later reads.
+//! Reads a strong (linearizable) key in one round trip. The owners (the key's replicas) respond
+//! with their durable state. If the result is uncertain, the read goes through the
+//! [`proposer`](super::proposer), which runs a full Paxos proposal. That also brings the owners
+//! into agreement, so that later reads need one round again.
 
 use std::sync::Arc;
 
@@ -13,11 +14,12 @@ use ringfort_base::id::NodeId;
 
 /// How long to wait for a majority.
 const TIMEOUT_MS: u64 = 300;
-/// How long to wait for more answers after a majority disagrees.
+/// How long to wait for more responses once a majority has responded without agreeing.
 const GRACE_MS: u64 = 10;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum ReadVerdict {
+    /// A majority has accepted this state, and has promised nothing since.
     Chosen(Option<Arc<Object>>),
     Uncertain,
 }
@@ -28,7 +30,7 @@ pub struct FastRead {
     /// Each owner's accepted ballot, or `None` if the owner has since promised a higher ballot.
     responses: Vec<(NodeId, Option<Ballot>)>,
     failed_owners: Owners,
-    /// See [`Self::including`].
+    /// The owners that must respond. See [`Self::with_required_owners`].
     required_owners: Owners,
     /// What a majority agrees on, while a required owner's response is outstanding.
     chosen: Option<(Ballot, Option<Arc<Object>>)>,
@@ -36,7 +38,7 @@ pub struct FastRead {
 }
 
 impl FastRead {
-    /// The driver must send the read to all of [`PaxosQuorums::owners`].
+    /// The caller must send the read to all of [`PaxosQuorums::owners`].
     pub fn new(quorums: PaxosQuorums, now_ms: u64) -> Self {
         Self {
             quorums,
@@ -49,10 +51,10 @@ impl FastRead {
     }
 
     /// Makes the result uncertain if one of these owners does not respond or is ahead of the
-    /// majority. A proposal that skipped the prepare round may have reached only that owner, and a
-    /// repair could still cause that proposal to be chosen.
+    /// majority. A proposal that skipped the prepare round may have reached only that owner, and
+    /// replica repair could still cause that proposal to be chosen.
     #[must_use]
-    pub fn including(self, required_owners: Owners) -> Self {
+    pub fn with_required_owners(self, required_owners: Owners) -> Self {
         Self {
             required_owners,
             ..self
@@ -67,24 +69,24 @@ impl FastRead {
         now_ms: u64,
     ) -> Option<ReadVerdict> {
         let (promised, accepted) = ballots(object.as_deref());
-        let settled =
+        let ballot_if_latest =
             (promised == accepted || Mutant::ReadIgnoresPromise.is_on()).then_some(accepted);
-        self.responses.push((from, settled));
-        let agreeing: Owners = self
+        self.responses.push((from, ballot_if_latest));
+        let agreeing_owners: Owners = self
             .responses
             .iter()
             .filter(|(_, ballot)| *ballot == Some(accepted))
             .map(|(owner, _)| *owner)
             .collect();
-        if settled.is_some() && self.quorums.can_read(&agreeing) {
+        if ballot_if_latest.is_some() && self.quorums.can_read(&agreeing_owners) {
             self.chosen = Some((accepted, object));
         }
 
         let covers_required_owners = |chosen: Ballot| {
             self.required_owners.iter().all(|required| {
-                self.responses.iter().any(|(owner, settled_ballot)| {
+                self.responses.iter().any(|(owner, owner_ballot)| {
                     owner == required
-                        && settled_ballot.is_some_and(|settled_ballot| settled_ballot <= chosen)
+                        && owner_ballot.is_some_and(|owner_ballot| owner_ballot <= chosen)
                 })
             })
         };
@@ -108,9 +110,11 @@ impl FastRead {
         if self.quorums.can_read(&responders) {
             self.deadline_ms = self.deadline_ms.min(now_ms + GRACE_MS);
         }
-        let remaining = self.quorums.owners_except(&self.failed_owners);
-        (remaining.iter().all(|owner| responders.contains(owner))
-            || !self.quorums.can_read(&remaining))
+        let remaining_owners = self.quorums.owners_except(&self.failed_owners);
+        (remaining_owners
+            .iter()
+            .all(|owner| responders.contains(owner))
+            || !self.quorums.can_read(&remaining_owners))
         .then_some(ReadVerdict::Uncertain)
     }
 
@@ -123,7 +127,7 @@ impl FastRead {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::fixtures::rule;
+    use crate::kv::fixtures::quorum_rule;
     use crate::kv::object::Stamp;
     use crate::kv::strong::cell::Cell;
 
@@ -149,12 +153,13 @@ mod tests {
             (5, ReadVerdict::Chosen(cell(5))),
             (6, ReadVerdict::Uncertain),
         ] {
-            let quorum = rule(1..=3, 2);
+            let quorum = quorum_rule(1..=3, 2);
             let quorums = PaxosQuorums {
-                writes: vec![quorum.clone()],
-                reads: quorum,
+                write_quorums: vec![quorum.clone()],
+                read_quorum: quorum,
             };
-            let mut read = FastRead::new(quorums, 0).including(Owners::from_iter([NodeId(3)]));
+            let mut read =
+                FastRead::new(quorums, 0).with_required_owners(Owners::from_iter([NodeId(3)]));
 
             assert_eq!(read.handle_response(NodeId(1), cell(5), 0), None);
             assert_eq!(read.handle_response(NodeId(2), cell(5), 0), None);

@@ -1,5 +1,5 @@
-//! The requests of a proposer or reader to the owners of a strong key, and their responses.
-//! Variants are appended, never reordered.
+//! The requests of a Paxos proposer or reader to the owners (replicas) of a strong (linearizable)
+//! key, and their responses. Variants are appended, never reordered.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,7 @@ use ringfort_base::id::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StrongRequest {
     pub key: WireKey,
+    /// The sender's epoch of the key's partition: a number that rises when the owners change.
     pub epoch: u64,
     /// The sender's purge floor (a number that rises when tombstones are purged) when the proposal
     /// began.
@@ -33,14 +34,16 @@ pub enum PaxosStep {
     Accept(Object),
 }
 
+/// An owner's response to a [`StrongRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum StrongResponse {
     /// The owner's durable Paxos state. After [`PaxosStep::Prepare`], it includes the new promise.
     Holds(Option<Box<Object>>),
-    /// The owner has accepted the ballot that the request named as known. In response to
+    /// The owner has accepted the ballot in the request's `known_ballot`. In response to
     /// [`PaxosStep::Read`], this also means that the owner has promised nothing since.
     HoldsKnown,
     Accepted,
+    /// The owner has promised a higher ballot, which has this timestamp.
     Rejected(Stamp),
     Failed,
     /// The owner knows a newer epoch, or the given higher purge floor.
@@ -51,7 +54,7 @@ pub enum Answer {
 
 /// The response to a request that another node has forwarded to this node's proposer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decided {
+pub struct ForwardedResult {
     pub outcome: ProposalOutcome,
     pub accepted_by: Vec<NodeId>,
     /// Other requests waited for the same key, so the sender should forward its next request too.
@@ -73,7 +76,7 @@ impl StrongRequest {
 mod tests {
     use super::*;
     use crate::kv::causal::{Actor, Dot};
-    use crate::kv::fixtures::memory;
+    use crate::kv::fixtures::dedup_clock_at;
     use crate::kv::key::{IndexKey, Key};
     use crate::kv::object::{Action, Condition};
     use crate::kv::strong::cell::Cell;
@@ -85,7 +88,7 @@ mod tests {
     #[test]
     fn outbox_serialization_is_stable_and_adds_no_visible_value() {
         let retention = OpRetention {
-            clock: memory(0),
+            clock: dedup_clock_at(0),
             proposal_ms: 0,
             idempotency_key_ms: 0,
         };
@@ -113,19 +116,19 @@ mod tests {
                 version,
                 retention,
                 ProposalContext {
-                    sink: Some(SinkId(1)),
+                    newest_sink: Some(SinkId(1)),
                     time: Default::default(),
                 },
             );
             let object = cell.clone().into_object();
             assert_eq!(Cell::of(Some(&object)), cell);
-            assert!(object.live(0).eq(&cell.state.value));
+            assert!(object.live_siblings(0).eq(&cell.state.value));
         }
         let stored = cell.into_object().siblings.split_off(2);
         assert_eq!(
             stored
                 .iter()
-                .map(|it| codec::hex(&postcard::to_vec(it).unwrap()))
+                .map(|sibling| codec::hex(&postcard::to_vec(sibling).unwrap()))
                 .collect::<Vec<_>>(),
             [
                 "000003090000000162",
@@ -161,7 +164,7 @@ mod tests {
             idempotency_key: Some(OpId(6)),
         };
         let retention = OpRetention {
-            clock: memory(7),
+            clock: dedup_clock_at(7),
             proposal_ms: 8,
             idempotency_key_ms: 9,
         };
@@ -193,18 +196,18 @@ mod tests {
             PaxosStep::Accept(Object::default()),
         ];
         let answers = [
-            Answer::Holds(None),
-            Answer::HoldsKnown,
-            Answer::Accepted,
-            Answer::Rejected(Stamp(4)),
-            Answer::Failed,
-            Answer::Outdated { purge_floor: 1 },
+            StrongResponse::Holds(None),
+            StrongResponse::HoldsKnown,
+            StrongResponse::Accepted,
+            StrongResponse::Rejected(Stamp(4)),
+            StrongResponse::Failed,
+            StrongResponse::Outdated { purge_floor: 1 },
         ];
         let request = Request {
             operation,
             attempts: vec![(ballot, outcome.clone())],
         };
-        let decided = Decided {
+        let decided = ForwardedResult {
             outcome: ProposalOutcome::Done(outcome),
             accepted_by: vec![NodeId(1)],
             was_contended: true,

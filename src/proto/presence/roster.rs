@@ -1,4 +1,5 @@
-//! One node's in-memory list of the ids that are online in a bucket, without their values.
+//! One node's in-memory list of the presence ids that are online in a bucket, without their values.
+//! An online id has one stored row ([`PresenceClaim`]) for each node at which its device renews it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,25 +11,26 @@ use ringfort_base::id::NodeId;
 
 #[derive(Debug)]
 struct RosterEntry {
+    /// The result of [`version`] for the id's rows.
     version: u64,
-    /// The nodes that hold the id, each with the TTL of its row.
+    /// The nodes that have a row for the id, each with the TTL of its row.
     nodes: SmallVec<(NodeId, u64), 1>,
 }
 
 /// How many ids are present.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Count {
+pub struct PresenceCount {
     pub ids: u64,
-    /// The ids whose nodes are all unreachable.
+    /// The number of ids whose nodes are all unreachable.
     pub unreachable_ids: u64,
-    /// An id that renews at several nodes counts at each.
+    /// The number of ids at each node. An id that renews at several nodes counts at each of them.
     pub by_node: BTreeMap<NodeId, u64>,
 }
 
 #[derive(Debug, Default)]
 pub struct Roster {
     ids: BTreeMap<Box<str>, RosterEntry>,
-    rows_by_node: BTreeMap<NodeId, usize>,
+    row_count_by_node: BTreeMap<NodeId, usize>,
 }
 
 /// Returns a hash that changes when the id arrives or its value changes, but not when it moves to
@@ -53,14 +55,16 @@ impl Roster {
     pub fn update(&mut self, id: &str, rows: &[PresenceClaim]) -> bool {
         let old_entry = self.ids.remove(id);
         for (node, _) in old_entry.iter().flat_map(|old_entry| &old_entry.nodes) {
-            self.rows_by_node.entry(*node).and_modify(|rows| *rows -= 1);
+            self.row_count_by_node
+                .entry(*node)
+                .and_modify(|count| *count -= 1);
         }
 
         let Some(version) = version(rows) else {
             return true;
         };
         for row in rows {
-            *self.rows_by_node.entry(row.node).or_default() += 1;
+            *self.row_count_by_node.entry(row.node).or_default() += 1;
         }
 
         self.ids.insert(
@@ -73,11 +77,11 @@ impl Roster {
         old_entry.is_none_or(|old_entry| old_entry.version != version)
     }
 
-    pub fn count(&self, prefix: &str, is_up: impl Fn(NodeId) -> bool) -> Count {
+    pub fn count(&self, prefix: &str, is_up: impl Fn(NodeId) -> bool) -> PresenceCount {
         let from_prefix = self
             .ids
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        let mut count = Count::default();
+        let mut count = PresenceCount::default();
         for (_, entry) in from_prefix.take_while(|(id, _)| id.starts_with(prefix)) {
             count.ids += 1;
             count.unreachable_ids += u64::from(!entry.nodes.iter().any(|(node, _)| is_up(*node)));
@@ -89,18 +93,22 @@ impl Roster {
         count
     }
 
-    /// The ids with a row that is [abandoned](is_abandoned).
-    pub fn abandoned(&self, away_ms: impl Fn(NodeId) -> Option<u64>) -> Vec<Box<str>> {
-        let holders = self.rows_by_node.iter().filter(|(_, rows)| **rows > 0);
-        let away_ms_by_node: BTreeMap<NodeId, u64> = holders
-            .filter_map(|(node, _)| Some((*node, away_ms(*node)?)))
+    /// The ids with a row that is [abandoned](is_abandoned): its node has been unreachable for
+    /// longer than its TTL.
+    pub fn abandoned_ids(&self, unreachable_ms: impl Fn(NodeId) -> Option<u64>) -> Vec<Box<str>> {
+        let nodes_with_rows = self
+            .row_count_by_node
+            .iter()
+            .filter(|(_, count)| **count > 0);
+        let unreachable_ms_by_node: BTreeMap<NodeId, u64> = nodes_with_rows
+            .filter_map(|(node, _)| Some((*node, unreachable_ms(*node)?)))
             .collect();
-        if away_ms_by_node.is_empty() {
+        if unreachable_ms_by_node.is_empty() {
             return Vec::new();
         }
 
         let has_timed_out = |(node, ttl_ms): &(NodeId, u64)| {
-            is_abandoned(*ttl_ms, away_ms_by_node.get(node).copied())
+            is_abandoned(*ttl_ms, unreachable_ms_by_node.get(node).copied())
         };
         self.ids
             .iter()

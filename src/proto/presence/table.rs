@@ -1,4 +1,5 @@
-//! The ids of one bucket that renew at this node, and whether the row of each is known to be
+//! The in-memory table of the presence ids that devices renew at this node, for one bucket. For
+//! each id, it tracks the expiry and whether this node's row (a [`PresenceClaim`]) is known to be
 //! stored.
 
 use std::collections::BTreeMap;
@@ -28,9 +29,9 @@ struct PresenceEntry {
 #[derive(Debug, Default)]
 pub struct Table {
     entries: BTreeMap<Box<str>, PresenceEntry>,
-    /// No entry expires before this time, so most ticks need no scan.
+    /// No entry expires before this time, so most calls of [`Self::expired_ids`] need no scan.
     first_expiry_ms: u64,
-    /// The number of entries of each holder.
+    /// The number of entries of each device or token.
     entries_by_holder: BTreeMap<NonZeroU64, u32>,
 }
 
@@ -65,7 +66,7 @@ impl Table {
     }
 
     /// Counts an id against the limit of the first device or token that renews it.
-    pub fn assign(&mut self, id: &str, holder: NonZeroU64) {
+    pub fn assign_holder(&mut self, id: &str, holder: NonZeroU64) {
         if let Some(entry) = self.entries.get_mut(id)
             && entry.holder.is_none()
         {
@@ -78,13 +79,13 @@ impl Table {
         self.entries_by_holder.get(&holder).copied().unwrap_or(0)
     }
 
-    /// The driver must call this before each read or write of this node's row.
+    /// Call this before each read or write of this node's row.
     pub fn begin_check(&mut self, id: &str) {
         self.set_state(id, RowState::Checking);
     }
 
-    /// Marks the row as stored, unless [`Self::mark_unverified`] was called since [`Self::begin_check`]: the
-    /// row may then have been removed after this node's write.
+    /// Marks the row as stored, unless [`Self::mark_unverified`] was called since
+    /// [`Self::begin_check`]: the row may then have been removed after this node's write.
     pub fn mark_stored(&mut self, id: &str, row: &PresenceClaim) {
         if let Some(entry) = self.entries.get_mut(id)
             && entry.state == RowState::Checking
@@ -121,9 +122,10 @@ impl Table {
         }
     }
 
-    /// Handles this node's row as the watch reports it. A row without an entry dates from before a
-    /// restart, or comes from a delayed write. It gets one TTL in which its device can renew.
-    pub fn observe(&mut self, id: &str, own_row: Option<&PresenceClaim>, now_ms: u64) {
+    /// Handles this node's row as reported by the watch on the bucket of rows. A row without an
+    /// entry dates from before a restart, or comes from a delayed write. Such a row gets a new
+    /// entry, so its device has one TTL in which to renew.
+    pub fn observe_own_row(&mut self, id: &str, own_row: Option<&PresenceClaim>, now_ms: u64) {
         match own_row {
             None => self.mark_unverified(id),
             Some(row) if !self.has(id) => drop(self.renew(id, row, now_ms)),
@@ -131,8 +133,8 @@ impl Table {
         }
     }
 
-    /// The ids that have timed out. Each stays in the table until [`Self::record_row_removed`] is called for
-    /// it.
+    /// The ids that have timed out. Each stays in the table until [`Self::record_row_removed`] is
+    /// called for it.
     pub fn expired_ids(&mut self, now_ms: u64) -> Vec<Box<str>> {
         if now_ms < self.first_expiry_ms {
             return Vec::new();
@@ -157,8 +159,8 @@ impl Table {
             .is_some_and(|entry| entry.expires_ms <= now_ms)
     }
 
-    /// Records that the row was removed. An id that has renewed meanwhile stays, and writes its row
-    /// again.
+    /// Records that the row was removed. An id that was renewed meanwhile stays in the table, and
+    /// its row is written again.
     pub fn record_row_removed(&mut self, id: &str, now_ms: u64) {
         if self.is_expired(id, now_ms)
             && let Some(holder) = self.entries.remove(id).and_then(|entry| entry.holder)

@@ -6,8 +6,8 @@ use super::*;
 use crate::applied::Applied;
 use crate::control::{Command, State};
 use crate::kv::bucket::{Definition, Kind};
-use crate::kv::fixtures::{actor, memory};
-use crate::kv::map::KeyedAdds;
+use crate::kv::fixtures::{actor, dedup_clock_at};
+use crate::kv::map::AddNotePolicy;
 use crate::kv::object::apply::{ApplyOutcome, apply};
 use crate::kv::object::{Action, Basis, Condition, NewVersion, Update};
 use crate::level::Level;
@@ -17,7 +17,7 @@ fn row(node: u64, value: &'static str) -> PresenceClaim {
     PresenceClaim {
         node: NodeId(node),
         ttl_ms: 10_000,
-        since_ms: 100 * node,
+        online_since_ms: 100 * node,
         value: Blob(value.into()),
     }
 }
@@ -26,8 +26,8 @@ fn all_up(_: NodeId) -> Option<u64> {
     None
 }
 
-fn node_one_away_for(away_ms: u64) -> impl Fn(NodeId) -> Option<u64> {
-    move |node| (node == NodeId(1)).then_some(away_ms)
+fn node_one_unreachable_for(unreachable_ms: u64) -> impl Fn(NodeId) -> Option<u64> {
+    move |node| (node == NodeId(1)).then_some(unreachable_ms)
 }
 
 fn apply_write(old: &Object, write: Option<Write>) -> Object {
@@ -47,11 +47,11 @@ fn apply_write(old: &Object, write: Option<Write>) -> Object {
     let update = Update {
         kind: Kind::Siblings,
         action: row.map_or(Action::Delete, put),
-        basis: Basis::Read(Some(replaces)),
+        basis: Basis::ReadContext(Some(replaces)),
         condition: Condition::None,
-        op: OpId(counter.into()),
+        op_id: OpId(counter.into()),
         has_idempotency_key: false,
-        op_until_ms: None,
+        dedup_until_ms: None,
     };
     let version = NewVersion {
         actor: actor(9),
@@ -59,10 +59,10 @@ fn apply_write(old: &Object, write: Option<Write>) -> Object {
         now_ms: 1,
         stamp_ms: 1,
         fixed_stamp: None,
-        keyed_adds: KeyedAdds::Noted,
+        add_notes: AddNotePolicy::Noted,
         clock_lag_ms: 0,
         highest_purged: None,
-        dedup_clock: memory(0),
+        dedup_clock: dedup_clock_at(0),
     };
     let ApplyOutcome::Applied { object, .. } = apply(Some(old), &update, version) else {
         panic!("refused")
@@ -71,7 +71,7 @@ fn apply_write(old: &Object, write: Option<Write>) -> Object {
 }
 
 fn apply_intent(old: &Object, intent: Intent) -> Object {
-    apply_write(old, plan(old, &intent, all_up))
+    apply_write(old, plan_write(old, &intent, all_up))
 }
 
 fn nodes_with_rows(object: &Object) -> Vec<u64> {
@@ -95,12 +95,12 @@ fn row_serialization_is_stable() {
 
 #[test]
 fn move_between_nodes_keeps_the_arrival_time_and_causes_no_event() {
-    let at_one_node = apply_intent(&Object::default(), Intent::Hold(row(1, "v")));
-    let at_both_nodes = apply_intent(&at_one_node, Intent::Hold(row(2, "v")));
+    let at_one_node = apply_intent(&Object::default(), Intent::Claim(row(1, "v")));
+    let at_both_nodes = apply_intent(&at_one_node, Intent::Claim(row(2, "v")));
     assert_eq!(
         (
             nodes_with_rows(&at_both_nodes),
-            plan(&at_both_nodes, &Intent::Hold(row(1, "v")), all_up)
+            plan_write(&at_both_nodes, &Intent::Claim(row(1, "v")), all_up)
         ),
         (vec![1, 2], None)
     );
@@ -108,12 +108,15 @@ fn move_between_nodes_keeps_the_arrival_time_and_causes_no_event() {
     assert_eq!(
         PresenceClaim::all_of(&moved),
         [PresenceClaim {
-            since_ms: 100,
+            online_since_ms: 100,
             ..row(2, "v")
         }]
     );
-    assert_eq!(plan(&moved, &Intent::Release(NodeId(1)), all_up), None);
-    let with_new_value = apply_intent(&moved, Intent::Hold(row(3, "w")));
+    assert_eq!(
+        plan_write(&moved, &Intent::Release(NodeId(1)), all_up),
+        None
+    );
+    let with_new_value = apply_intent(&moved, Intent::Claim(row(3, "w")));
     assert_eq!(
         (
             nodes_with_rows(&with_new_value),
@@ -134,19 +137,27 @@ fn move_between_nodes_keeps_the_arrival_time_and_causes_no_event() {
 
 #[test]
 fn sweep_removes_only_the_expired_row_of_an_unreachable_node() {
-    let at_one_node = apply_intent(&Object::default(), Intent::Hold(row(1, "")));
+    let at_one_node = apply_intent(&Object::default(), Intent::Claim(row(1, "")));
     assert_eq!(
-        plan(&at_one_node, &Intent::Sweep, node_one_away_for(10_999)),
+        plan_write(
+            &at_one_node,
+            &Intent::Sweep,
+            node_one_unreachable_for(10_999)
+        ),
         None
     );
-    let sweep = plan(&at_one_node, &Intent::Sweep, node_one_away_for(11_000));
+    let sweep = plan_write(
+        &at_one_node,
+        &Intent::Sweep,
+        node_one_unreachable_for(11_000),
+    );
     assert_eq!(
         nodes_with_rows(&apply_write(&at_one_node, sweep.clone())),
         [0; 0]
     );
     assert_eq!(
         nodes_with_rows(&apply_write(
-            &apply_intent(&at_one_node, Intent::Hold(row(2, ""))),
+            &apply_intent(&at_one_node, Intent::Claim(row(2, ""))),
             sweep
         )),
         [2],
@@ -155,10 +166,10 @@ fn sweep_removes_only_the_expired_row_of_an_unreachable_node() {
     assert_eq!(
         nodes_with_rows(&apply_write(
             &at_one_node,
-            plan(
+            plan_write(
                 &at_one_node,
-                &Intent::Hold(row(2, "")),
-                node_one_away_for(0)
+                &Intent::Claim(row(2, "")),
+                node_one_unreachable_for(0)
             )
         )),
         [2]
@@ -169,13 +180,13 @@ fn sweep_removes_only_the_expired_row_of_an_unreachable_node() {
 fn renewal_needs_no_write_unless_the_row_differs_or_is_unverified() {
     let mut table = Table::default();
     let own_row = row(1, "v");
-    let store = |table: &mut Table, meanwhile: fn(&mut Table)| {
+    let store = |table: &mut Table, during_write: fn(&mut Table)| {
         table.begin_check("a");
-        meanwhile(table);
+        during_write(table);
         table.mark_stored("a", &own_row);
     };
     assert!(!table.renew("a", &own_row, 0));
-    store(&mut table, |table| table.observe("a", None, 0));
+    store(&mut table, |table| table.observe_own_row("a", None, 0));
     assert!(
         !table.renew("a", &own_row, 0),
         "a removal may have followed the write"
@@ -184,7 +195,7 @@ fn renewal_needs_no_write_unless_the_row_differs_or_is_unverified() {
     assert!(table.renew(
         "a",
         &PresenceClaim {
-            since_ms: 7,
+            online_since_ms: 7,
             ..own_row.clone()
         },
         0
@@ -206,8 +217,8 @@ fn renewal_needs_no_write_unless_the_row_differs_or_is_unverified() {
 fn entry_expires_after_its_ttl_and_a_row_from_before_a_restart_gets_a_new_ttl() {
     let mut table = Table::default();
     table.renew("a", &row(1, ""), 0);
-    table.observe("a", Some(&row(1, "")), 5000);
-    table.observe("old", Some(&row(1, "")), 5000);
+    table.observe_own_row("a", Some(&row(1, "")), 5000);
+    table.observe_own_row("old", Some(&row(1, "")), 5000);
     assert!(table.expired_ids(9999).is_empty());
     assert_eq!(table.expired_ids(10_000), ["a".into()]);
     table.renew("a", &row(1, ""), 10_001);
@@ -233,9 +244,13 @@ fn the_roster_counts_an_id_once_and_finds_abandoned_rows() {
         (count.ids, count.unreachable_ids, count.by_node),
         (2, 1, [(NodeId(1), 2), (NodeId(2), 1)].into())
     );
-    assert!(roster.abandoned(node_one_away_for(10_000)).is_empty());
+    assert!(
+        roster
+            .abandoned_ids(node_one_unreachable_for(10_000))
+            .is_empty()
+    );
     assert_eq!(
-        roster.abandoned(node_one_away_for(11_000)),
+        roster.abandoned_ids(node_one_unreachable_for(11_000)),
         ["a/1".into(), "a/2".into()]
     );
 }
@@ -254,9 +269,10 @@ fn starting_presence_is_idempotent_and_limited_and_bucket_removal_frees_a_slot()
             })
             .unwrap();
     }
-    state.sections.format = Level::OLDEST.format();
+    state.sections.format = Level::OLDEST.to_format();
     assert!(state.apply(start(99)).is_err());
-    (0..BUCKETS_MAX).for_each(|number| assert_eq!(state.apply(start(number)), Ok(Applied::Made)));
+    (0..BUCKETS_MAX)
+        .for_each(|number| assert_eq!(state.apply(start(number)), Ok(Applied::Created)));
     assert_eq!(state.apply(start(0)), Ok(Applied::Unchanged));
     assert!(state.apply(start(BUCKETS_MAX)).is_err());
     state
@@ -264,5 +280,5 @@ fn starting_presence_is_idempotent_and_limited_and_bucket_removal_frees_a_slot()
             name: "b0".to_owned(),
         })
         .unwrap();
-    assert_eq!(state.apply(start(BUCKETS_MAX)), Ok(Applied::Made));
+    assert_eq!(state.apply(start(BUCKETS_MAX)), Ok(Applied::Created));
 }

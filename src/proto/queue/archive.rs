@@ -1,6 +1,6 @@
-//! The archive holds dead jobs that do not fit into the row of their group. Each such job gets its
-//! own row in the same bucket, so indexes, counts and backups treat it like a dead job without a
-//! group.
+//! A queue's archive holds the dead jobs (expired, or failed for good) that do not fit into the
+//! stored row of their job group. Each such job gets its own row in the same bucket, so indexes,
+//! counts and backups treat it like a dead job without a group.
 //!
 //! ```text
 //! key = ~dead/GROUP/JOB
@@ -12,12 +12,13 @@ use super::id::{JobId, Tag};
 use super::row::{Job, QueueRow};
 use super::{GROUP_BYTES_MAX, GROUP_DEAD_JOBS_MAX};
 
-pub const PREFIX: &str = "~dead/";
+pub const ARCHIVE_KEY_PREFIX: &str = "~dead/";
 /// How long an archived job is kept, counted from its death.
 pub const RETENTION_DAYS: u64 = 30;
 
+/// The common prefix of the archive keys of a group's jobs.
 pub fn prefix_of(group: &str) -> String {
-    format!("{PREFIX}{group}/")
+    format!("{ARCHIVE_KEY_PREFIX}{group}/")
 }
 
 pub fn key_of(id: &JobId) -> String {
@@ -26,9 +27,10 @@ pub fn key_of(id: &JobId) -> String {
 
 /// The group of an archived job, or `None` for a key outside the archive.
 pub fn group_of(key: &str) -> Option<&str> {
-    Some(key.strip_prefix(PREFIX)?.rsplit_once('/')?.0)
+    Some(key.strip_prefix(ARCHIVE_KEY_PREFIX)?.rsplit_once('/')?.0)
 }
 
+/// The archive row that holds only this dead job.
 pub fn row_of(job: Job) -> QueueRow {
     let mut row = QueueRow {
         at: job.death.map_or(0, |death| death.at),
@@ -56,7 +58,7 @@ impl Job {
 }
 
 impl QueueRow {
-    /// The oldest dead jobs, which must move to the archive.
+    /// The oldest dead jobs, which exceed the row's limits and so must move to the archive.
     pub fn jobs_to_archive(&self) -> &[Job] {
         let mut bytes = 0;
         let jobs_that_fit = self

@@ -1,5 +1,6 @@
-//! The job ids and receipts that clients see. Both include the row's key, so a request need not
-//! name the group as well. A put enqueues a job, and a take leases it to a worker.
+//! The job ids and receipts that clients see. Both include the key of the row that stores the job's
+//! group, so a request need not name the group as well. A put enqueues a job, and a take leases it
+//! to a worker.
 
 use std::fmt;
 
@@ -43,13 +44,14 @@ impl From<Tag> for String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JobId {
     pub job: Tag,
+    /// The key of the job's row: the name of its group, or a generated key if it has no group.
     pub key: String,
 }
 
-/// Identifies one take of a job. The worker sends it back with each report.
+/// Identifies one take of a job. The worker sends it back when it reports on the job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Receipt {
-    pub take: Tag,
+    pub take_id: Tag,
     pub id: JobId,
 }
 
@@ -62,7 +64,8 @@ pub struct RunningJob {
 }
 
 impl RunningJob {
-    /// Whether `group` in `queue` may be blocked until this job ends.
+    /// Whether `group` in `queue` may be this job's own group. A group runs one job at a time, so
+    /// its other jobs wait until this job ends.
     pub fn blocks_group(&self, queue: &str, group: Option<&str>) -> bool {
         group == Some(&self.id.key)
             && self
@@ -74,12 +77,12 @@ impl RunningJob {
 
 impl JobId {
     pub fn parse(text: &str) -> Option<Self> {
-        let (job, key) = text.split_once('.')?;
+        let (job_hex, key) = text.split_once('.')?;
         let key = String::from_utf8(codec::from_base64url(key)?).ok()?;
         (1..=GROUP_NAME_BYTES_MAX)
             .contains(&key.len())
             .then_some(Self {
-                job: job.try_into().ok()?,
+                job: job_hex.try_into().ok()?,
                 key,
             })
     }
@@ -93,7 +96,7 @@ impl Receipt {
     pub fn parse(text: &str) -> Option<Self> {
         let (id, take) = text.rsplit_once('.')?;
         Some(Self {
-            take: take.try_into().ok()?,
+            take_id: take.try_into().ok()?,
             id: JobId::parse(id)?,
         })
     }
@@ -112,6 +115,6 @@ impl fmt::Display for JobId {
 
 impl fmt::Display for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:016x}", self.id, self.take.0)
+        write!(f, "{}.{:016x}", self.id, self.take_id.0)
     }
 }

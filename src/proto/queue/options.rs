@@ -1,5 +1,5 @@
-//! The options of a job, with their defaults and limits. When an app object calls `me.enqueue`,
-//! these options are stored in the object's row.
+//! The options of a job, with their defaults and limits. When a stateful object of the deployed app
+//! enqueues a job (`me.enqueue`), these options are stored in the object's row.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,7 @@ const DURATION_MS_MAX: u64 = 366 * 86_400_000;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JobOptions {
+    /// Jobs of the same group run one at a time, in order.
     pub group: Option<String>,
     pub delay: Option<u64>,
     pub ttl: Option<u64>,
@@ -26,7 +27,7 @@ pub struct JobOptions {
     /// When an app object enqueued the job. `delay` and `ttl` count from then, however late the job
     /// reaches its queue.
     pub since: Option<u64>,
-    /// See [`super::row::Job::device`].
+    /// The device whose request enqueued the job. See [`super::row::Job::device`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<Tag>,
 }
@@ -89,9 +90,9 @@ impl JobOptions {
             "ttl",
             "it counts from the put, so it must be above 0 and above `delay`",
         )?;
-        let tries = self.tries.unwrap_or(DEFAULT_ATTEMPTS);
+        let attempts_max = self.tries.unwrap_or(DEFAULT_ATTEMPTS);
         check(
-            (1..=JOB_ATTEMPTS_MAX).contains(&tries),
+            (1..=JOB_ATTEMPTS_MAX).contains(&attempts_max),
             "tries",
             "it is between 1 and 1000",
         )?;
@@ -99,10 +100,10 @@ impl JobOptions {
         Ok(NewJob {
             content_type,
             body: Body::of(body),
-            since_ms: self.since,
+            enqueued_ms: self.since,
             delay_ms,
             ttl_ms: self.ttl,
-            tries,
+            attempts_max,
             backoff_ms: self.backoff.unwrap_or(DEFAULT_BACKOFF_MS),
             idempotency_key: None,
         })

@@ -1,6 +1,6 @@
 //! Saves the results of the requests that a job has completed with an idempotency key (`once`), so
-//! that its next run does not repeat them. App objects and job groups forget such keys after
-//! minutes, while a job can wait for days between runs.
+//! that its next run does not repeat them. The receivers of those requests (app objects and queues)
+//! forget such keys after minutes, while a job can wait for days between runs.
 
 use std::collections::BTreeMap;
 
@@ -22,14 +22,14 @@ impl JobProgress {
         self.0.is_empty()
     }
 
-    pub fn result_of(&self, request: Tag) -> Option<&str> {
-        self.0.get(&request).map(String::as_str)
+    pub fn result_of(&self, request_hash: Tag) -> Option<&str> {
+        self.0.get(&request_hash).map(String::as_str)
     }
 
     /// Records a result, unless that would exceed `BYTES_MAX`.
-    pub fn add(&mut self, request: Tag, result: &str) {
+    pub fn add(&mut self, request_hash: Tag, result: &str) {
         if self.bytes() + ENTRY_OVERHEAD_BYTES + escaped_bytes(result) <= BYTES_MAX {
-            self.0.insert(request, result.to_owned());
+            self.0.insert(request_hash, result.to_owned());
         }
     }
 

@@ -1,5 +1,8 @@
 //! The stored form of a group of jobs, and how its leases, delays and TTLs expire. A row is JSON,
 //! so indexes, exports and backups need no special handling.
+//!
+//! A put enqueues a job, and a take leases it to a worker. A job dies when it expires or fails for
+//! good, and is then kept for inspection or a manual retry.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +13,8 @@ use ringfort_base::codec;
 
 /// The largest difference between clocks that counts as normal skew.
 pub const SKEW_MS: u64 = 3_000;
-/// How long a job waits for the clocks to agree on whether it has expired.
+/// If the nodes' clocks disagree on whether a job has expired, the job is delayed by this long and
+/// then checked again.
 const EXPIRY_RECHECK_MS: u64 = 5_000;
 
 /// A group of jobs, which run one at a time and in order. Times are milliseconds since 1970. An
@@ -22,21 +26,22 @@ pub struct QueueRow {
     /// never before the group's previous job ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<u64>,
-    /// When the row next needs maintenance: the time at which the next job is marked dead (by its
-    /// TTL or its last lease) unless it finishes first, or a past time if dead jobs are waiting to
-    /// be archived.
+    /// When the row next needs maintenance: the earliest time at which an unfinished job dies,
+    /// because its TTL or the lease of its last attempt ends. It is a past time while excess dead
+    /// jobs are waiting to move to the archive.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<u64>,
     /// When the last job died.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub died: Option<u64>,
-    /// When the row was written.
+    /// The row's time: when it was written, or the time to which [`Self::advance`] has moved it.
     pub at: u64,
     pub jobs: Vec<Job>,
     /// Dead jobs, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dead: Vec<Job>,
-    /// The number of dead jobs that an earlier release has deleted to make room for newer ones.
+    /// The number of dead jobs that an earlier release has deleted to make room for newer dead
+    /// jobs.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub displaced: u32,
     /// Clock uncertainty: while the nodes' clocks disagree, the true time may be this much later
@@ -49,8 +54,8 @@ pub struct QueueRow {
 #[serde(deny_unknown_fields)]
 pub struct Job {
     pub id: Tag,
-    /// The job's sequence number within the row. Jobs die in any order, and a retry uses this to
-    /// restore the put order.
+    /// The job's sequence number within the row. Jobs die in any order, and a retry of several dead
+    /// jobs uses this number to requeue them in their original order.
     pub place: u64,
     /// When the job was enqueued.
     pub put: u64,
@@ -104,16 +109,17 @@ pub struct Span {
     pub again: Option<u64>,
 }
 
+/// When and why a job died.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Death {
     pub at: u64,
-    pub cause: Cause,
+    pub cause: CauseOfDeath,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Cause {
+pub enum CauseOfDeath {
     Expired,
     Failed,
     /// The lease of the job's last attempt expired without a report.
@@ -130,7 +136,7 @@ pub enum Body {
 
 /// The leading fields of a [`QueueRow`], which are enough to decide whether a job is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-pub struct Head {
+pub struct RowHeader {
     pub ready: Option<u64>,
     pub at: u64,
 }
@@ -155,12 +161,12 @@ pub fn is_in_the_future(at_ms: u64, now_ms: u64) -> bool {
 
 /// The length of `text` after JSON escaping.
 pub(super) fn escaped_bytes(text: &str) -> usize {
-    let width = |byte| match byte {
+    let escaped_width = |byte| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 2,
         ..b' ' => 6,
         _ => 1,
     };
-    text.bytes().map(width).sum()
+    text.bytes().map(escaped_width).sum()
 }
 
 impl Body {
@@ -236,12 +242,13 @@ impl Job {
         if self.taken >= self.tries {
             Some(lease_end_ms)
         } else {
-            self.expires_ms().map(|at| at.max(lease_end_ms))
+            self.expires_ms()
+                .map(|expires_ms| expires_ms.max(lease_end_ms))
         }
     }
 
     /// Why the job must be marked dead at `time`, or `None` if it stays live.
-    pub(super) fn cause_of_death(&self, time: ClusterTime) -> Option<Cause> {
+    pub(super) fn cause_of_death(&self, time: ClusterTime) -> Option<CauseOfDeath> {
         let now_ms = time.now_ms;
         // If all clocks have gone back by more than the TTL, the job's age is unknown, so it counts
         // as expired.
@@ -254,22 +261,24 @@ impl Job {
         if self.lease().is_some() && self.is_waiting(now_ms) {
             None
         } else if self.taken >= self.tries {
-            Some(Cause::Abandoned)
+            Some(CauseOfDeath::Abandoned)
         } else {
-            self.ttl.is_some_and(is_too_old).then_some(Cause::Expired)
+            self.ttl
+                .is_some_and(is_too_old)
+                .then_some(CauseOfDeath::Expired)
         }
     }
 }
 
-impl Head {
-    /// Reads only the start of a row, because each owner does this for every change.
+impl RowHeader {
+    /// Reads only the start of a row, because each replica calls this for every change of a row.
     pub fn decode(row: &[u8]) -> Option<Self> {
-        const JOBS: &[u8] = br#","jobs":"#;
-        let start = row
-            .windows(JOBS.len())
-            .position(|window| window == JOBS)
+        const JOBS_FIELD: &[u8] = br#","jobs":"#;
+        let header_json = row
+            .windows(JOBS_FIELD.len())
+            .position(|window| window == JOBS_FIELD)
             .and_then(|end| row.get(..end))?;
-        serde_json::from_slice(&[start, b"}"].concat()).ok()
+        serde_json::from_slice(&[header_json, b"}"].concat()).ok()
     }
 
     /// The time until a take could succeed, and so is worth a Paxos round. `None` if the row has no
@@ -314,7 +323,7 @@ impl QueueRow {
     /// the row must be written back.
     pub fn advance(&mut self, now_ms: u64) -> bool {
         let mut is_changed = is_in_the_future(self.at, now_ms);
-        // Small differences between clocks never turn the time of a group back.
+        // The row's time moves back only after a real clock jump, never because of normal skew.
         let now_ms = if is_changed {
             now_ms
         } else {
@@ -335,11 +344,13 @@ impl QueueRow {
 
         // If the clocks disagree on whether the job has expired, delay it instead of starting it or
         // marking it dead.
-        if let Some(first) = self.jobs.first_mut()
-            && !first.is_waiting(now_ms)
-            && first.expires_ms().is_some_and(|at| at <= time.latest_ms())
+        if let Some(first_job) = self.jobs.first_mut()
+            && !first_job.is_waiting(now_ms)
+            && first_job
+                .expires_ms()
+                .is_some_and(|expires_ms| expires_ms <= time.latest_ms())
         {
-            first.wait = Some(Span::new(now_ms, EXPIRY_RECHECK_MS));
+            first_job.wait = Some(Span::new(now_ms, EXPIRY_RECHECK_MS));
             is_changed = true;
         }
 
@@ -347,7 +358,7 @@ impl QueueRow {
         is_changed
     }
 
-    pub(super) fn mark_dead(&mut self, index: usize, cause: Cause) {
+    pub(super) fn mark_dead(&mut self, index: usize, cause: CauseOfDeath) {
         // The archive's retention period starts at the death, so use the latest time that any clock
         // may show.
         let death = Death {
@@ -361,9 +372,10 @@ impl QueueRow {
         });
     }
 
-    /// Ends the lease of the running job and refunds its attempt, because no worker will report to
-    /// a restored cluster. The job can then rerun at once, before the app objects that it called
-    /// forget the idempotency keys of those calls. Returns whether a job was running.
+    /// Ends the lease of the running job and refunds its attempt, because after a restore from a
+    /// backup its worker will never report a result. The job can then rerun at once, before the app
+    /// objects that it called forget the idempotency keys of those calls. Returns whether a job was
+    /// running.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {
             return false;
@@ -376,12 +388,12 @@ impl QueueRow {
 
     /// Recomputes `ready`, `due`, `died` and `displaced` from the jobs.
     pub(super) fn update_derived_fields(&mut self) {
-        let previous_job_ended = self.ready.filter(|ready| *ready <= self.at).unwrap_or(0);
+        let previous_job_ended_ms = self.ready.filter(|ready| *ready <= self.at).unwrap_or(0);
         self.ready = self.jobs.first().map(|first| {
             first
                 .wait
                 .map_or(first.put.min(self.at), Span::end)
-                .max(previous_job_ended)
+                .max(previous_job_ended_ms)
         });
         self.due = self.jobs.iter().filter_map(Job::dies_at_ms).min();
         self.died = self
@@ -404,19 +416,21 @@ impl QueueRow {
             .jobs
             .iter()
             .flat_map(|job| [job.wait.map(Span::end), job.dies_at_ms(), job.expires_ms()]);
-        times.flatten().filter(|at| *at > self.at).min()
+        times.flatten().filter(|time_ms| *time_ms > self.at).min()
     }
 
-    /// The state of each job in `jobs`, at the row's time.
-    pub fn states(&self) -> impl Iterator<Item = JobStage> {
-        self.jobs.iter().scan(JobStage::Ready, |queued_state, job| {
-            if job.is_waiting(self.at) && job.lease().is_some() {
-                return Some(JobStage::Running);
-            }
-            if job.is_waiting(self.at) {
-                *queued_state = JobStage::Delayed;
-            }
-            Some(*queued_state)
-        })
+    /// The stage of each job in `jobs`, at the row's time.
+    pub fn job_stages(&self) -> impl Iterator<Item = JobStage> {
+        self.jobs
+            .iter()
+            .scan(JobStage::Ready, |stage_of_waiting_jobs, job| {
+                if job.is_waiting(self.at) && job.lease().is_some() {
+                    return Some(JobStage::Running);
+                }
+                if job.is_waiting(self.at) {
+                    *stage_of_waiting_jobs = JobStage::Delayed;
+                }
+                Some(*stage_of_waiting_jobs)
+            })
     }
 }

@@ -1,6 +1,7 @@
 //! The state transitions, or steps, of a group of jobs. A put enqueues a job, a take leases it to a
-//! worker, and a report gives the worker's result. Steps and replies are sent between nodes, so
-//! their variants are appended, never reordered.
+//! worker, and a report gives the worker's result. A job is dead once it has expired or failed for
+//! good. A group is stored as one row, and its oldest dead jobs move from there to the archive.
+//! Steps and replies are sent between nodes, so their variants are appended, never reordered.
 
 #[cfg(test)]
 mod tests;
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::id::Tag;
 use super::progress::JobProgress;
-use super::row::{Body, Cause, Job, QueueRow, Span};
+use super::row::{Body, CauseOfDeath, Job, QueueRow, Span};
 use super::{ERROR_BYTES_MAX, GROUP_BYTES_MAX, GROUP_JOBS_MAX, JOB_BYTES_MAX};
 use crate::mutant::Mutant;
 use ringfort_base::backoff::doubled_ms;
@@ -33,10 +34,10 @@ pub struct NewJob {
     pub content_type: String,
     pub body: Body,
     /// When an app object enqueued the job. Its delay and TTL count from then.
-    pub since_ms: Option<u64>,
+    pub enqueued_ms: Option<u64>,
     pub delay_ms: u64,
     pub ttl_ms: Option<u64>,
-    pub tries: u32,
+    pub attempts_max: u32,
     pub backoff_ms: u64,
     /// A hash of the put's `Idempotency-Key`.
     pub idempotency_key: Option<OpId>,
@@ -56,12 +57,12 @@ pub enum QueueStep {
     Command(JobCommand, TargetJobs),
     /// Only advances the row to the current time.
     Advance,
-    /// A put made by one of the app's jobs, whose id is the `Tag`. If that job is dead, the put may
-    /// reuse that job's idempotency key.
+    /// A put made by one of the app's jobs, the parent, whose id is the `Tag`. If the parent is
+    /// dead, the put may reuse the parent's idempotency key.
     PutByJob(NewJob, Tag, Reserve),
     /// A take that does not count as an attempt, for a worker that survives when a job crashes. The
-    /// worker reports such a crash with [`Report::Charge`].
-    Lease {
+    /// worker reports such a crash with [`Report::FailAndCountAttempt`].
+    UnchargedTake {
         lease_ms: u64,
     },
     /// Removes the dead jobs with these fingerprints, after they were copied to the archive.
@@ -76,7 +77,7 @@ pub enum QueueStep {
         job: Tag,
         take: Tag,
         report: Report,
-        next: LeaseTerms,
+        next_lease: LeaseTerms,
     },
     /// Releases a job whose lease never reached a worker. See [`QueueRow::undo_take`].
     UndoTake {
@@ -89,7 +90,7 @@ pub enum QueueStep {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTerms {
     pub lease_ms: u64,
-    /// False for a [`QueueStep::Lease`].
+    /// False for a [`QueueStep::UnchargedTake`].
     pub uses_an_attempt: bool,
 }
 
@@ -97,26 +98,26 @@ impl From<LeaseTerms> for QueueStep {
     fn from(
         LeaseTerms {
             lease_ms,
-            uses_an_attempt: uses_a_try,
+            uses_an_attempt,
         }: LeaseTerms,
     ) -> Self {
-        if uses_a_try {
+        if uses_an_attempt {
             Self::Take { lease_ms }
         } else {
-            Self::Lease { lease_ms }
+            Self::UnchargedTake { lease_ms }
         }
     }
 }
 
-/// How far a put may exceed the limit of its group.
+/// How far a put may exceed the size limits of its target group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reserve {
     None,
-    /// For a job that has already put jobs into this group, and would repeat those puts if it had
-    /// to run again.
+    /// For a put by a job that has already put jobs into this group, and would repeat those puts if
+    /// it had to run again.
     Single,
-    /// For a job whose own group is at least as full as the target group. This prevents deadlock:
-    /// among groups that wait for each other, the fullest can always make progress.
+    /// For a put by a job whose own group is at least as full as the target group. This prevents
+    /// deadlock: among groups that wait for each other, the fullest can always make progress.
     Double,
 }
 
@@ -124,7 +125,8 @@ pub enum Reserve {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
     Done,
-    /// `delay_ms` replaces the back-off. Without `retry` the job is dead at once.
+    /// The job has failed. `delay_ms`, if set, replaces the back-off. Without `retry` the job is
+    /// dead at once.
     Fail {
         error: String,
         delay_ms: Option<u64>,
@@ -136,17 +138,17 @@ pub enum Report {
     },
     /// Returns the job to the queue and refunds its attempt, because the job is not at fault.
     Release,
-    /// Ends a [`QueueStep::Lease`] with a failure of the job, which uses an attempt.
-    Charge {
+    /// Ends a [`QueueStep::UnchargedTake`] with a failure of the job, which uses an attempt.
+    FailAndCountAttempt {
         error: String,
     },
-    /// Ends a [`QueueStep::Lease`] without using an attempt.
+    /// Ends a [`QueueStep::UnchargedTake`] without using an attempt.
     Defer {
         reason: String,
         delay_ms: u64,
     },
     /// Saves progress for the job's next run, without ending the lease.
-    Save(JobProgress),
+    SaveProgress(JobProgress),
 }
 
 /// An administrative command on the jobs of a group.
@@ -158,7 +160,8 @@ pub enum JobCommand {
     Drop,
     /// Removes jobs that are not dead.
     Cancel,
-    /// Ends the delay or back-off of jobs that are not dead. It needs format level 4.
+    /// Ends the delay or back-off of jobs that are not dead. This command needs the cluster's data
+    /// format level 4.
     RetryNow,
 }
 
@@ -172,11 +175,11 @@ pub enum TargetJobs {
 /// A job that has been leased to a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeasedJob {
-    pub job: Tag,
-    pub take: Tag,
+    pub job_id: Tag,
+    pub take_id: Tag,
     pub attempt_number: u32,
-    pub tries: u32,
-    pub put_ms: u64,
+    pub attempts_max: u32,
+    pub enqueued_ms: u64,
     pub expires_ms: Option<u64>,
     pub content_type: String,
     pub body: Body,
@@ -190,21 +193,23 @@ pub enum Reply {
     Taken(LeasedJob),
     /// The report has changed the job.
     ReportApplied,
-    /// The command has changed `jobs` jobs. The second field counts the jobs that stay dead because
-    /// the group is full.
+    /// `jobs` counts the jobs that the command has changed. `still_dead` counts the jobs that stay
+    /// dead because the group is full.
     CommandApplied {
         jobs: usize,
         still_dead: usize,
     },
     /// No job is ready, or the report has nothing to change.
     Nothing,
+    /// The group or its row has no room.
     Full,
-    /// The receipt is no longer valid.
+    /// The worker's receipt (its job id and take id) is no longer valid.
     Stale,
     /// The idempotency key belongs to a job with a different body.
     IdempotencyKeyReused,
+    /// The stored row or the given job cannot be decoded.
     Unreadable,
-    /// Like [`Self::Taken`], for a job with saved progress or with a device.
+    /// Like [`Self::Taken`], for a job that has saved progress or was enqueued by a device.
     TakenWithExtras {
         taken: LeasedJob,
         progress: JobProgress,
@@ -230,7 +235,7 @@ impl QueueStep {
             self,
             Self::Take { .. }
                 | Self::ReportAndTake {
-                    next: LeaseTerms {
+                    next_lease: LeaseTerms {
                         uses_an_attempt: true,
                         ..
                     },
@@ -238,8 +243,8 @@ impl QueueStep {
                 }
         ) {
             return Some(Self::UndoTake {
-                job: taken.job,
-                take: taken.take,
+                job: taken.job_id,
+                take: taken.take_id,
             });
         }
         let report = Report::Defer {
@@ -247,8 +252,8 @@ impl QueueStep {
             delay_ms: 0,
         };
         Some(Self::Report {
-            job: taken.job,
-            take: taken.take,
+            job: taken.job_id,
+            take: taken.take_id,
             report,
         })
     }
@@ -300,7 +305,7 @@ impl QueueRow {
                 self.put(new, tag, Some(*parent_job), *reserve, None)
             }
             QueueStep::Take { lease_ms } => self.take(*lease_ms, tag, 1),
-            QueueStep::Lease { lease_ms } => self.take(*lease_ms, tag, 0),
+            QueueStep::UnchargedTake { lease_ms } => self.take(*lease_ms, tag, 0),
             QueueStep::Evict(fingerprints) => {
                 let jobs = self
                     .dead
@@ -324,8 +329,8 @@ impl QueueRow {
                 let jobs_before = self.jobs.len();
                 let reply = self.apply_report(*job, *take, report);
                 if self.jobs.len() < jobs_before {
-                    // Move the group after all other ready groups, so that its backlog does not
-                    // starve them.
+                    // Groups are served in the order of `ready`. Move this group behind all other
+                    // ready groups, so that its backlog does not starve them.
                     self.ready = Some(self.at);
                 }
                 reply
@@ -334,7 +339,7 @@ impl QueueRow {
                 job,
                 take,
                 report,
-                next,
+                next_lease,
             } => {
                 let report_reply = self.apply(
                     &QueueStep::Report {
@@ -347,7 +352,8 @@ impl QueueRow {
                 if !report_reply.is_a_change() {
                     return report_reply;
                 }
-                let take_reply = self.take(next.lease_ms, tag, next.uses_an_attempt.into());
+                let take_reply =
+                    self.take(next_lease.lease_ms, tag, next_lease.uses_an_attempt.into());
                 if take_reply.is_a_change() {
                     take_reply
                 } else {
@@ -417,12 +423,12 @@ impl QueueRow {
     ) -> Reply {
         let idempotency_hash = new
             .idempotency_key
-            .map(|name| Tag(xxhash_rust::xxh3::xxh3_64(&name.0.to_le_bytes())));
-        let other_dead = self.dead.iter().filter(|job| Some(job.id) != parent_job);
+            .map(|key| Tag(xxhash_rust::xxh3::xxh3_64(&key.0.to_le_bytes())));
+        let dead_jobs_except_parent = self.dead.iter().filter(|job| Some(job.id) != parent_job);
         if let Some(existing_job) = self
             .jobs
             .iter()
-            .chain(other_dead)
+            .chain(dead_jobs_except_parent)
             .find(|job| idempotency_hash.is_some() && job.once == idempotency_hash)
         {
             return if existing_job.body == new.body {
@@ -432,20 +438,21 @@ impl QueueRow {
             };
         }
 
-        // An app object may repeat its put after the idempotency key is forgotten. Deriving the id
-        // from that key lets workers detect the duplicate.
-        let id = if new.since_ms.is_some() {
+        // An app object (the only caller that sets the enqueue time) may repeat its put after the
+        // idempotency key is forgotten. Deriving the job id from the idempotency key lets workers
+        // detect the duplicate.
+        let id = if new.enqueued_ms.is_some() {
             idempotency_hash.unwrap_or(id)
         } else {
             id
         };
-        let put_ms = new.since_ms.unwrap_or(self.time().latest_ms());
+        let put_ms = new.enqueued_ms.unwrap_or(self.time().latest_ms());
         let job = Job {
             id,
             place: self.next_sequence_number(),
             put: put_ms,
             ttl: new.ttl_ms,
-            tries: new.tries,
+            tries: new.attempts_max,
             backoff: new.backoff_ms,
             once: idempotency_hash,
             taken: 0,
@@ -477,9 +484,9 @@ impl QueueRow {
 
     /// Leases the first job. An ordinary take uses an attempt up front, so that a job which crashes
     /// its workers runs out of attempts.
-    fn take(&mut self, lease_ms: u64, take: Tag, attempts_used: u32) -> Reply {
+    fn take(&mut self, lease_ms: u64, take_id: Tag, attempts_used: u32) -> Reply {
         let from_ms = self.time().latest_ms();
-        let eligible_jobs = if Mutant::SkipTheFirstJob.is_on() {
+        let eligible_job_count = if Mutant::SkipTheFirstJob.is_on() {
             2
         } else {
             1
@@ -487,24 +494,24 @@ impl QueueRow {
         let Some(job) = self
             .jobs
             .iter_mut()
-            .take(eligible_jobs)
+            .take(eligible_job_count)
             .find(|job| !job.is_waiting(self.at))
         else {
             return Reply::Nothing;
         };
 
-        let nth_try = job.taken + 1;
+        let attempt_number = job.taken + 1;
         job.taken += attempts_used;
-        job.take = Some(take);
+        job.take = Some(take_id);
         job.failed = false;
         job.wait = Some(Span::new(from_ms, lease_ms));
 
         let taken = LeasedJob {
-            job: job.id,
-            take,
-            attempt_number: nth_try,
-            tries: job.tries,
-            put_ms: job.put,
+            job_id: job.id,
+            take_id,
+            attempt_number,
+            attempts_max: job.tries,
+            enqueued_ms: job.put,
             expires_ms: job.expires_ms(),
             content_type: job.content_type.clone(),
             body: job.body.clone(),
@@ -520,8 +527,8 @@ impl QueueRow {
         }
     }
 
-    /// Applies a worker's report. A receipt stays valid after its lease until the next take, so
-    /// that work which finishes late need not be repeated.
+    /// Applies a worker's report. Its receipt stays valid until the next take, even if the lease
+    /// has expired, so that work which finishes late need not be repeated.
     fn apply_report(&mut self, id: Tag, take: Tag, report: &Report) -> Reply {
         let from_ms = self.time().latest_ms();
         // Reports must not grow the row without bound while its dead jobs wait for the archive.
@@ -541,7 +548,7 @@ impl QueueRow {
                 return Reply::Stale;
             }
             Report::Fail { .. }
-            | Report::Charge { .. }
+            | Report::FailAndCountAttempt { .. }
             | Report::Defer { .. }
             | Report::Release
                 if job.failed =>
@@ -573,10 +580,10 @@ impl QueueRow {
                     .wait
                     .map(|_| Span::new(from_ms, delay_ms.unwrap_or(backoff_ms)));
                 if job.death.is_none() && (!retry || job.taken >= job.tries) {
-                    self.mark_dead(index, Cause::Failed);
+                    self.mark_dead(index, CauseOfDeath::Failed);
                 }
             }
-            Report::Charge { error } => {
+            Report::FailAndCountAttempt { error } => {
                 job.taken += 1;
                 return self.apply_report(
                     id,
@@ -596,8 +603,8 @@ impl QueueRow {
                 };
                 return self.apply_report(id, take, &report);
             }
-            Report::Save(_) if !may_grow => return Reply::Full,
-            Report::Save(progress) => job.progress.clone_from(progress),
+            Report::SaveProgress(_) if !may_grow => return Reply::Full,
+            Report::SaveProgress(progress) => job.progress.clone_from(progress),
             Report::Release if job.death.is_some() => return Reply::Stale,
             Report::Release => {
                 job.failed = true;
@@ -623,14 +630,14 @@ impl QueueRow {
             };
         }
 
-        let list = if command == JobCommand::Cancel {
+        let affected_list = if command == JobCommand::Cancel {
             &mut self.jobs
         } else {
             &mut self.dead
         };
-        let selected_count = list.iter().filter(|job| is_selected(job)).count();
+        let selected_count = affected_list.iter().filter(|job| is_selected(job)).count();
         if command != JobCommand::Retry {
-            list.retain(|job| !is_selected(job));
+            affected_list.retain(|job| !is_selected(job));
             return Reply::CommandApplied {
                 jobs: selected_count,
                 still_dead: 0,

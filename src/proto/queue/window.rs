@@ -1,12 +1,13 @@
-//! An in-memory window over the next ready rows of one queue on one node. The driver fills it from
-//! the `ready` index and passes it every row change. The window thus holds exactly the rows up to
-//! its end position, and later rows cost no memory.
+//! An in-memory window over the next ready rows of one queue on one node. A row stores one group of
+//! jobs, and is ready when its first job may run. The caller fills the window from the `ready`
+//! index, which orders the rows by that time, and passes it every row change. The window thus holds
+//! exactly the rows up to its end position, and later rows cost no memory.
 
 use std::collections::BTreeMap;
 
 use super::is_ungrouped;
 use super::request::Offer;
-use super::row::{Head, SKEW_MS};
+use super::row::{RowHeader, SKEW_MS};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::PartitionId;
@@ -14,9 +15,10 @@ use ringfort_base::id::PartitionId;
 const ROWS_MAX: usize = 4096;
 /// The most rows that one index search adds.
 pub const REFILL_ROWS_MAX: u32 = 1024;
-/// How far a search looks ahead.
+/// How far past the current time an index search reads.
 pub const LOOKAHEAD_MS: u64 = 10 * SKEW_MS;
-/// How long an offered row is reserved. If it has not changed by then, it is offered again.
+/// How long an offered row is reserved. If the row has not changed by then, no worker has taken its
+/// job, so it is offered again.
 const RESERVATION_MS: u64 = 1_000;
 /// A job without a group may overtake a job that is up to this much older, if that saves a request
 /// to another node.
@@ -29,7 +31,7 @@ pub type Position = (u64, Blob);
 
 #[derive(Debug)]
 struct WindowEntry {
-    head: Head,
+    head: RowHeader,
     partition: PartitionId,
     /// A hash of the row's version.
     version: u64,
@@ -40,7 +42,7 @@ struct WindowEntry {
 #[derive(Debug, Default)]
 pub struct Window {
     rows: BTreeMap<Position, WindowEntry>,
-    ready_by_key: BTreeMap<Blob, u64>,
+    ready_ms_by_key: BTreeMap<Blob, u64>,
     /// The window holds all rows up to and including this position.
     end: Position,
 }
@@ -50,6 +52,7 @@ pub struct Window {
 pub struct OfferContext {
     /// The cluster's time.
     pub now_ms: u64,
+    /// This node's monotonic clock.
     pub steady_ms: u64,
     /// The partitions for which this node is the first owner: the first live node among their
     /// replicas.
@@ -79,15 +82,20 @@ impl Window {
         self.end = end;
     }
 
-    /// Updates the entry of `key` with the head and version of the local row, or removes it if
+    /// Updates the entry of `key` with the header and version of the local row, or removes it if
     /// `stored` is `None`.
-    pub fn update_row(&mut self, key: Blob, partition: PartitionId, stored: Option<(Head, u64)>) {
+    pub fn update_row(
+        &mut self,
+        key: Blob,
+        partition: PartitionId,
+        stored: Option<(RowHeader, u64)>,
+    ) {
         let old_entry = self
-            .ready_by_key
+            .ready_ms_by_key
             .remove(&key)
             .and_then(|ready| self.rows.remove(&(ready, key.clone())));
         let Some((
-            head @ Head {
+            head @ RowHeader {
                 ready: Some(ready), ..
             },
             version,
@@ -104,7 +112,7 @@ impl Window {
         let reserved_until_ms = old_entry
             .filter(|old_entry| old_entry.version == version)
             .map_or(0, |old_entry| old_entry.reserved_until_ms);
-        self.ready_by_key.insert(key.clone(), ready);
+        self.ready_ms_by_key.insert(key.clone(), ready);
         self.rows.insert(
             (ready, key),
             WindowEntry {
@@ -118,7 +126,7 @@ impl Window {
         if self.rows.len() > ROWS_MAX
             && let Some(((_, last_key), _)) = self.rows.pop_last()
         {
-            self.ready_by_key.remove(&last_key);
+            self.ready_ms_by_key.remove(&last_key);
             self.end = self
                 .rows
                 .last_key_value()
@@ -151,7 +159,7 @@ impl Window {
         offer
     }
 
-    /// The rows that may be ready by some node's clock, oldest first.
+    /// The rows that may be ready according to some node's clock, oldest first.
     fn upcoming(&self, now_ms: u64) -> impl Iterator<Item = (&Position, &WindowEntry)> + Clone {
         self.rows
             .iter()
@@ -161,14 +169,14 @@ impl Window {
     /// The partition whose first owner should get the next request for an offer. `None` if no row
     /// is ready.
     pub fn preferred_partition(&self, context: &OfferContext) -> Option<PartitionId> {
-        let available = self
+        let available_rows = self
             .upcoming(context.now_ms)
             .filter(|(_, entry)| entry.available_in_ms(context) == 0);
-        let ((oldest_ms, _), oldest) = available.clone().next()?;
+        let ((oldest_ms, _), oldest) = available_rows.clone().next()?;
 
         // Groups are served strictly in order, so a group's row neither overtakes another row nor
         // is overtaken.
-        let local_row = available
+        let local_row = available_rows
             .take(OVERTAKE_ROWS_MAX)
             .take_while(|((ready, key), _)| {
                 *ready <= oldest_ms + OVERTAKE_MS && is_ungrouped(&key.0)
@@ -201,8 +209,8 @@ mod tests {
         first_owner_partitions: Partitions::ALL,
     };
 
-    fn ready_at(ready_ms: u64) -> Head {
-        Head {
+    fn ready_at(ready_ms: u64) -> RowHeader {
+        RowHeader {
             ready: Some(ready_ms),
             at: 0,
         }
@@ -219,13 +227,13 @@ mod tests {
     #[test]
     fn a_backlog_larger_than_the_window_is_offered_once_and_in_order() {
         let backlog: Vec<Position> = (0..10_000_u64)
-            .map(|it| (it * 7 % 5, Blob(it.to_string().into())))
+            .map(|number| (number * 7 % 5, Blob(number.to_string().into())))
             .collect();
         let mut window = Window::default();
         window.extend_to((LOOKAHEAD_MS, Blob::default()));
         backlog.iter().for_each(|row| put_row(&mut window, row, 0));
         assert_eq!(
-            (window.rows.len(), window.ready_by_key.len()),
+            (window.rows.len(), window.ready_ms_by_key.len()),
             (ROWS_MAX, ROWS_MAX)
         );
         let index = BTreeSet::from_iter(backlog);
@@ -233,7 +241,7 @@ mod tests {
             if let Some(refill_position) = window.refill_position(CONTEXT.now_ms).cloned() {
                 let page: Vec<_> = index
                     .iter()
-                    .filter(|it| **it > refill_position)
+                    .filter(|position| **position > refill_position)
                     .take(REFILL_ROWS_MAX as usize)
                     .collect();
                 window.extend_to(

@@ -12,7 +12,7 @@ use crate::level::Level;
 use crate::tasks::TaskError;
 use crate::tasks::definition::On;
 use crate::tasks::program::Program;
-use crate::tasks::scheduler::{Now, Scheduler, SchedulerStep, TaskRequest, TaskResponse};
+use crate::tasks::scheduler::{LeaderClocks, Scheduler, SchedulerStep, TaskRequest, TaskResponse};
 use crate::tasks::state::{FENCE_JUMP, Leader, TaskCommand, Tasks};
 use ringfort_base::id::NodeId;
 
@@ -64,7 +64,7 @@ fn row_format_is_stable_and_saving_needs_the_latest_token_above_the_floor() {
         [row.may_save(1, 0), row.may_save(2, 0), row.may_save(1, 1)],
         [true, false, false]
     );
-    row.free();
+    row.release();
     assert!(!row.may_save(1, 0));
     row.take(&session(2), 50, 0);
     assert_eq!(
@@ -85,10 +85,10 @@ fn create_register(state: &mut State, replicas: u8) -> BucketId {
     state.buckets["r"].id
 }
 
-/// Three nodes with a register, in which program session 1 is enrolled.
-fn cluster(replicas: u8) -> (State, BucketId) {
+/// The control state of three nodes with a register, in which program session 1 is enrolled.
+fn cluster_with_register(replicas: u8) -> (State, BucketId) {
     let mut state = three_node_cluster();
-    state.sections.format = Level::OLDEST.format();
+    state.sections.format = Level::OLDEST.to_format();
     let register = create_register(&mut state, replicas);
     for command in [
         TaskCommand::Lead(Leader::default()),
@@ -106,53 +106,53 @@ fn cluster(replicas: u8) -> (State, BucketId) {
 #[test]
 fn token_floor_is_raised_only_when_rows_may_have_been_rolled_back() {
     let is_floor_raised_after = |replicas, changes: Vec<ClusterChange>| {
-        let (mut state, register) = cluster(replicas);
+        let (mut state, register) = cluster_with_register(replicas);
         for change in changes {
             state.apply(Command::Cluster(change)).unwrap();
         }
-        let has_jumped = state.sections.fences.floors[&register] >= FENCE_JUMP;
+        let has_jumped = state.sections.fence_floors.floors[&register] >= FENCE_JUMP;
         assert_eq!(state.tasks.sessions.is_retired(&session(1)), has_jumped);
         has_jumped
     };
-    let lost = |node| ClusterChange::Lost { node: NodeId(node) };
+    let lost = |node| ClusterChange::DataLost { node: NodeId(node) };
     let removed = |node| remove_node(NodeId(node), true);
     assert!(!is_floor_raised_after(3, vec![lost(1)]));
     assert!(is_floor_raised_after(3, vec![lost(1), lost(2)]));
     assert!(is_floor_raised_after(1, vec![lost(1)]));
     assert!(is_floor_raised_after(3, vec![removed(1), removed(2)]));
 
-    let (mut state, register) = cluster(3);
-    let by = Attribution::local("", 0);
+    let (mut state, register) = cluster_with_register(3);
+    let author = Attribution::local("", 0);
     state
         .recover(Recovery {
             generation: 1,
-            lost: [NodeId(2)].into(),
-            by,
+            lost_voters: [NodeId(2)].into(),
+            author,
         })
         .unwrap();
-    assert_eq!(state.sections.fences.floors[&register], FENCE_JUMP);
+    assert_eq!(state.sections.fence_floors.floors[&register], FENCE_JUMP);
     state.apply(remove_bucket("r")).unwrap();
-    assert!(!state.buckets.contains_key(&refused_bucket(register)));
+    assert!(!state.buckets.contains_key(&refused_states_bucket(register)));
     let recreated_register = create_register(&mut state, 3);
     assert_eq!(
-        state.sections.fences.floors[&recreated_register],
+        state.sections.fence_floors.floors[&recreated_register],
         2 * FENCE_JUMP
     );
     state
-        .apply(Command::RaiseFences {
+        .apply(Command::RaiseFencingTokens {
             register: "r".to_owned(),
             floor: 5,
         })
         .unwrap();
     assert_eq!(
-        state.sections.fences.floors[&recreated_register],
+        state.sections.fence_floors.floors[&recreated_register],
         3 * FENCE_JUMP
     );
 }
 
 #[test]
 fn serialization_of_floors_sessions_and_commands_is_stable() {
-    let (mut state, register) = cluster(3);
+    let (mut state, register) = cluster_with_register(3);
     let retire = TaskCommand::Retire {
         session: session(2),
         leader: Leader::default(),
@@ -172,7 +172,7 @@ fn serialization_of_floors_sessions_and_commands_is_stable() {
     let commands = [
         Command::Task(enrol),
         Command::Task(retire),
-        Command::RaiseFences {
+        Command::RaiseFencingTokens {
             register: "r".to_owned(),
             floor: 5,
         },
@@ -183,11 +183,11 @@ fn serialization_of_floors_sessions_and_commands_is_stable() {
     );
 }
 
-/// A task scheduler on a leader whose commands are committed at once.
+/// A task scheduler on a Raft leader whose commands are committed at once.
 struct TestLeader {
     tasks: Tasks,
     scheduler: Scheduler,
-    now: Now,
+    now: LeaderClocks,
 }
 
 impl TestLeader {
@@ -196,7 +196,7 @@ impl TestLeader {
         Self {
             tasks,
             scheduler,
-            now: Now {
+            now: LeaderClocks {
                 steady_ms: 0,
                 wall_ms: 0,
                 confirmed_ago_ms: 0,
@@ -220,7 +220,7 @@ impl TestLeader {
 
     fn wait(&mut self, seconds: u64) {
         for _ in 0..seconds {
-            self.send(TaskRequest::Programs);
+            self.send(TaskRequest::ListPrograms);
             self.now.steady_ms += 1000;
         }
     }
@@ -242,7 +242,7 @@ fn enrol(session_id: u64) -> TaskRequest {
 }
 
 fn renew_session(session_id: u64) -> TaskRequest {
-    TaskRequest::Program {
+    TaskRequest::ProgramHeartbeat {
         program: program(session_id),
         is_new: false,
     }

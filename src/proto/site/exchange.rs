@@ -1,10 +1,12 @@
-//! The messages between two sites, and the pure logic that handles them.
+//! The messages between two sites (clusters that share buckets), and the pure logic that handles
+//! them. The calling site opens all connections, and the answering site replies. An object is the
+//! stored state of a key: its concurrent versions (siblings) and their causal context.
 //!
 //! A change log entry only names a key. The sender reads the key's current object, and the receiver
 //! merges it as a replica would, so order and duplicates do not matter. Two rules keep a deleted
 //! value from coming back. First, a tombstone is not purged while its log entry is undelivered.
-//! Second, the receiver merges an object only under the purge [`Floors`] that it had before the
-//! sender read the object.
+//! Second, the receiver merges an object only if it has purged no tombstones of that partition
+//! since before the sender read the object: see [`SitePurgeFloors`].
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -12,8 +14,8 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::Terms;
-use super::first_link::Contents;
+use super::LinkTerms;
+use super::first_link::BucketContents;
 use crate::change_log::change::{Cause, LoggedChange};
 use crate::change_log::pace;
 use crate::kv::bucket::{Definition, Kind};
@@ -25,21 +27,21 @@ use crate::mutant::Mutant;
 use ringfort_base::checksum;
 use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::{ClusterId, PartitionId};
-use ringfort_base::limits::MERGED_BYTES_MAX;
+use ringfort_base::limits::MERGED_RECORD_BYTES_MAX;
 
-pub const PATH: &str = "/v1/site/exchange";
+pub const EXCHANGE_PATH: &str = "/v1/site/exchange";
 /// A [`Parcel`] (a batch of objects) is complete once it exceeds this size.
 const PARCEL_BYTES: usize = pace::BYTES_MAX;
 /// The largest message. It has room for a parcel with the largest object, or for a comparison page
 /// with the longest keys.
-pub const MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 4 * PARCEL_BYTES;
+pub const MESSAGE_BYTES_MAX: usize = MERGED_RECORD_BYTES_MAX + 4 * PARCEL_BYTES;
 /// The most keys in one parcel.
-pub const KEYS_MAX: usize = 500;
+pub const PARCEL_KEYS_MAX: usize = 500;
 /// The most differing keys that a comparison names for one bucket.
 const DIFFERING_KEYS_LISTED_MAX: usize = 10;
-/// The format level that every site accepts. At level 4, map records also carry [deduplication
+/// The data format level that every site accepts. At level 4, map records also carry [deduplication
 /// notes](map::KeyedAdds) for counter increments.
-pub const LEVEL: Level = crate::level::LEVEL_ONE;
+pub const BASE_FORMAT_LEVEL: Level = crate::level::LEVEL_ONE;
 /// Each correction of the offset between the sites' clocks is a change of the control state, so an
 /// error up to this size is left uncorrected.
 const CLOCK_OFFSET_TOLERANCE_MS: u64 = 100;
@@ -50,8 +52,8 @@ const CHECKSUM_CONTEXT: &[u8] = b"site exchange";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame<T> {
     pub cluster: ClusterId,
-    /// In a call, the highest level that the caller accepts. In a reply, the highest that both
-    /// sites accept.
+    /// In a call, the highest data format level that the caller accepts. In a reply, the highest
+    /// that both sites accept.
     pub level: Level,
     pub body: T,
 }
@@ -83,12 +85,12 @@ impl<T: Serialize + DeserializeOwned> Frame<T> {
 /// copies read before the purge can be refused. The floors are valid only for the partition owners
 /// of the given layout version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Floors {
+pub struct SitePurgeFloors {
     pub layout_version: u64,
     pub by_partition: Vec<u64>,
 }
 
-impl Floors {
+impl SitePurgeFloors {
     /// Returns the floor of a partition, or `None` if the partition has changed owners since.
     pub fn of(&self, partition: PartitionId, epoch: u64) -> Option<u64> {
         if epoch > self.layout_version {
@@ -98,7 +100,7 @@ impl Floors {
     }
 }
 
-/// A key to send, with the versions that its change log entries name.
+/// A key to send, with the dots (write ids) of the versions that its change log entries name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedKey {
     pub bucket: String,
@@ -111,7 +113,7 @@ impl ChangedKey {
     /// back.
     pub fn of(changes: impl Iterator<Item = (String, LoggedChange)>) -> Vec<Self> {
         let mut keys: BTreeMap<(String, Blob), Vec<Dot>> = BTreeMap::new();
-        for (bucket, change) in changes.filter(|(_, change)| change.cause != Cause::Site) {
+        for (bucket, change) in changes.filter(|(_, change)| change.cause != Cause::SecondSite) {
             keys.entry((bucket, change.key))
                 .or_default()
                 .push(change.version.dot);
@@ -136,18 +138,19 @@ impl Parcel {
     pub fn approx_size(&self) -> usize {
         self.objects
             .iter()
-            .map(|(item, object)| item.key.0.len() + object.approx_size())
+            .map(|(changed_key, object)| changed_key.key.0.len() + object.approx_size())
             .sum()
     }
 }
 
-/// Whether an object from outside keeps the invariants that merges and responses rely on.
-pub fn is_sound(object: &Object, kind: Kind) -> bool {
+/// Whether an object from the other site satisfies the invariants that merges and responses rely
+/// on.
+pub fn is_valid_object(object: &Object, kind: Kind) -> bool {
     if kind == Kind::Map {
         return map::is_valid(object);
     }
-    let is_sound = |sibling: &Sibling| {
-        let has_good_type = match &sibling.content {
+    let is_valid_sibling = |sibling: &Sibling| {
+        let has_valid_content_type = match &sibling.content {
             Content::Value { content_type, .. } => {
                 let (content_type, encoding) = coding::split(content_type);
                 object::check_content_type(content_type).is_ok()
@@ -155,20 +158,21 @@ pub fn is_sound(object: &Object, kind: Kind) -> bool {
             }
             Content::Tombstone => true,
         };
-        has_good_type && object.context.covers(sibling.dot)
+        has_valid_content_type && object.context.covers(sibling.dot)
     };
 
     object.context.is_canonical()
         && object
             .siblings
             .is_sorted_by(|previous, next| previous.dot < next.dot)
-        && object.siblings.iter().all(is_sound)
+        && object.siblings.iter().all(is_valid_sibling)
         && (kind == Kind::Siblings || object.siblings.len() <= 1)
 }
 
-/// Returns how much longer a linked bucket must retain this tombstone. A deleted record stores how
-/// much of each counter it removed. If it were purged and written again, the other site would lose
-/// those amounts too, and a concurrent increment would bring the whole count back.
+/// Returns how much longer a linked bucket must retain this tombstone. The tombstone of a map
+/// record stores how much of each counter the deletion removed. If the tombstone were purged and
+/// the record written again, the other site would lose those amounts too, and a concurrent
+/// increment would bring the whole count back.
 pub fn tombstone_retention_left_ms(object: &Object, now_ms: u64) -> u64 {
     match map::resets_kept_until_ms(object) {
         Some(until_ms) if !Mutant::PurgeARemovedCounter.is_on() => until_ms.saturating_sub(now_ms),
@@ -176,8 +180,9 @@ pub fn tombstone_retention_left_ms(object: &Object, now_ms: u64) -> u64 {
     }
 }
 
-/// The changes that a received object causes at this site, for this site's sinks.
-pub fn changes(
+/// The change log entries for the versions that a received object adds at this site. This site's
+/// sinks deliver them to other systems.
+pub fn changes_from_merge(
     key: &Blob,
     local: &Object,
     received: &Object,
@@ -207,8 +212,8 @@ pub fn changes(
     let change = |version: &Sibling| LoggedChange {
         key: key.clone(),
         version: version.clone(),
-        replaces: replaces.clone(),
-        cause: Cause::Site,
+        replaced_versions: replaces.clone(),
+        cause: Cause::SecondSite,
         logged_ms,
     };
     new_siblings.map(change).collect()
@@ -225,10 +230,11 @@ pub struct OfferedBucket {
 
 /// The status that a site sends every few seconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct SiteStatusReport {
     /// The number of changes that the other site has not received yet.
-    pub waiting: u64,
-    pub oldest: Option<String>,
+    pub undelivered_changes: u64,
+    /// When the oldest undelivered change was logged.
+    pub oldest_undelivered_at: Option<String>,
     /// Why the calling site cannot send or receive.
     pub error: Option<String>,
     /// How far the answering site's clock is from the caller's, beyond what the network delay
@@ -239,13 +245,13 @@ pub struct Report {
 /// One page of a comparison: the live keys in a key range of a bucket, each with a fingerprint of
 /// its versions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Page {
+pub struct ComparisonPage {
     pub rows: Vec<(Blob, u64)>,
     /// The last key of the range, inclusive. `None` is the end of the bucket.
     pub until: Option<Blob>,
 }
 
-impl Page {
+impl ComparisonPage {
     pub fn checksum(&self) -> [u8; 32] {
         checksum::sha256(&[&codec::seal(VERSION, CHECKSUM_CONTEXT, self)])
     }
@@ -257,7 +263,7 @@ pub struct BucketDiff {
     pub bucket: String,
     pub keys_here: u64,
     pub keys_there: u64,
-    pub differing: u64,
+    pub differing_keys: u64,
     /// Some differing keys, each with whether it has a value at this site and at the other site.
     pub sample_keys: Vec<(Blob, bool, bool)>,
 }
@@ -265,7 +271,7 @@ pub struct BucketDiff {
 impl BucketDiff {
     /// Compares two pages that begin at the same key. If `remote_page` ends earlier, both pages are
     /// compared only up to its end.
-    pub fn add(&mut self, local_page: &Page, remote_page: &Page) {
+    pub fn compare_pages(&mut self, local_page: &ComparisonPage, remote_page: &ComparisonPage) {
         let in_range = |row: &&(Blob, u64)| {
             remote_page
                 .until
@@ -288,7 +294,7 @@ impl BucketDiff {
 
             self.keys_here += u64::from(local_row.is_some());
             self.keys_there += u64::from(remote_row.is_some());
-            self.differing += u64::from(local_row != remote_row);
+            self.differing_keys += u64::from(local_row != remote_row);
             if local_row != remote_row && self.sample_keys.len() < DIFFERING_KEYS_LISTED_MAX {
                 self.sample_keys
                     .push((key.clone(), local_row.is_some(), remote_row.is_some()));
@@ -323,10 +329,10 @@ pub enum Call {
     /// Asks for the terms of the invite.
     Offer,
     Retired1(crate::retired::Retired),
-    Status(Report),
+    Status(SiteStatusReport),
     /// A parcel to merge, with the purge floors that the receiver had before the parcel was read.
-    /// `None` only asks for the floors.
-    Deliver(Option<(Floors, Parcel)>),
+    /// With `None`, the call only asks for the receiver's floors.
+    Deliver(Option<(SitePurgeFloors, Parcel)>),
     /// Acknowledges the previous batch of changes, and waits briefly for the next batch.
     Fetch {
         acked_batch: Option<String>,
@@ -341,12 +347,12 @@ pub enum Call {
         bucket: String,
         after: Blob,
         until: Option<Blob>,
-        sum: [u8; 32],
+        checksum: [u8; 32],
         now_ms: u64,
     },
     /// Delivers the result of a comparison that the answering site has requested.
     ComparisonResult(RequestedComparison),
-    /// Asks what this bucket holds.
+    /// Asks what kinds of data this bucket holds, to decide whether it may be linked.
     Survey(String),
     /// As [`Self::Fetch`], for a smaller batch.
     FetchSome {
@@ -363,7 +369,7 @@ pub enum Call {
     /// Consumes the invite, after the caller has checked the data of both sites. The secret with
     /// this hash replaces the invite's secret.
     Accept {
-        hash: [u8; 32],
+        secret_hash: [u8; 32],
         caller_buckets: BTreeMap<String, Definition>,
         is_caller_unlinked: bool,
     },
@@ -373,19 +379,19 @@ pub enum Call {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     Offer {
-        terms: Terms,
+        terms: LinkTerms,
         buckets: BTreeMap<String, OfferedBucket>,
     },
     Done,
     /// The answering site cannot open connections, so it requests a comparison through
     /// `comparison_request`.
     Status {
-        report: Report,
+        report: SiteStatusReport,
         wall_ms: u64,
         comparison_request: Option<u64>,
     },
     Delivered {
-        floors: Floors,
+        floors: SitePurgeFloors,
         keys_to_resend: Vec<ChangedKey>,
     },
     Parcel {
@@ -394,8 +400,8 @@ pub enum Reply {
         remaining_keys: Vec<ChangedKey>,
     },
     /// The receiver's page, or `None` if the checksums are equal.
-    Page(Option<Page>),
-    Contents(Contents),
+    Page(Option<ComparisonPage>),
+    Contents(BucketContents),
 }
 
 /// A broadcast to the local cluster from the one node that talks to the other site.
@@ -403,7 +409,7 @@ pub enum Reply {
 pub enum SiteBroadcast {
     /// The other site's status if it responded, and the error if there was one.
     Contact {
-        remote_report: Option<Report>,
+        remote_report: Option<SiteStatusReport>,
         error: Option<String>,
     },
     CompareRequested(u64),
@@ -426,10 +432,11 @@ pub fn new_clock_offset(
     received_ms: u64,
     remote_ms: u64,
 ) -> Option<i64> {
-    let [sent, received] =
+    let [adjusted_sent_ms, adjusted_received_ms] =
         [sent_ms, received_ms].map(|local_ms| local_ms.saturating_add_signed(current_offset_ms));
-    let is_ruled_out = skew_ms(sent, received, remote_ms) > CLOCK_OFFSET_TOLERANCE_MS;
-    is_ruled_out.then(|| {
+    let is_current_offset_wrong =
+        skew_ms(adjusted_sent_ms, adjusted_received_ms, remote_ms) > CLOCK_OFFSET_TOLERANCE_MS;
+    is_current_offset_wrong.then(|| {
         remote_ms
             .wrapping_sub(sent_ms.midpoint(received_ms))
             .cast_signed()

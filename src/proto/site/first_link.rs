@@ -1,10 +1,11 @@
-//! Decides whether a bucket that exists on both sites may be linked. Once linked, the sites merge
-//! all their data, including deleted keys, as if it had been written during a network partition.
-//! That is correct only for data whose history both sites have seen.
+//! Decides whether a bucket that exists on both sites (clusters) may be linked, so that it is
+//! replicated between them. Once linked, the sites merge all their data, including deleted keys, as
+//! if it had been written during a network partition. That is correct only for data whose history
+//! both sites have seen.
 
 use serde::{Deserialize, Serialize};
 
-use super::NO_TTL;
+use super::NO_TTL_REASON;
 use crate::kv::bucket::Kind;
 use crate::kv::map;
 use crate::kv::object::Object;
@@ -12,23 +13,23 @@ use crate::mutant::Mutant;
 
 /// What a bucket holds on one site, as far as it matters for linking.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contents {
+pub struct BucketContents {
     pub has_values: bool,
-    /// Deleted or expired keys that are not purged yet.
+    /// Whether there are deleted or expired keys whose tombstones are not purged yet.
     pub has_deletes: bool,
-    /// In a map bucket: integer fields that were assigned directly.
+    /// Whether a map bucket has integer fields that were set directly rather than incremented.
     pub has_assigned_numbers: bool,
-    /// In a map bucket: counter increments.
+    /// Whether a map bucket has counter increments.
     pub has_increments: bool,
-    /// In a map: records that will expire.
+    /// Whether a map bucket has records that will expire.
     pub has_expiring_records: bool,
 }
 
-impl Contents {
+impl BucketContents {
     /// Records one key. Returns whether scanning further keys could still change the result of
-    /// [`obstacle`].
+    /// [`find_link_obstacle`].
     pub fn record_key(&mut self, kind: Kind, object: &Object, now_ms: u64) -> bool {
-        let value = object.live(now_ms).next();
+        let value = object.live_siblings(now_ms).next();
         self.has_values |= value.is_some();
         self.has_deletes |= value.is_none();
 
@@ -36,7 +37,7 @@ impl Contents {
             return !self.has_values;
         }
 
-        let (has_assigned_numbers, has_increments) = map::counter_parts(object);
+        let (has_assigned_numbers, has_increments) = map::has_set_integers_and_adds(object);
         self.has_assigned_numbers |= has_assigned_numbers;
         self.has_increments |= has_increments;
         self.has_expiring_records |= value.is_some_and(|record| record.expires_ms.is_some());
@@ -45,7 +46,7 @@ impl Contents {
 
     /// Assumes that the unread keys hold values and counters. Call it for a bucket that is too
     /// large to scan completely.
-    pub fn assume_more(&mut self, kind: Kind) {
+    pub fn assume_unread_keys_hold_data(&mut self, kind: Kind) {
         self.has_values = true;
         self.has_assigned_numbers = kind == Kind::Map;
         self.has_increments = kind == Kind::Map;
@@ -56,24 +57,26 @@ impl Contents {
     }
 }
 
-/// Why a bucket is not linked.
+/// Why a bucket cannot be linked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The only obstacle that `--merge` overrides.
+    /// Both sites have values. This is the only obstacle that `--merge` overrides.
     ValuesOnBoth,
-    /// The deletes would remove the other site's values.
+    /// This site has only deleted keys, and those deletes would remove the other site's values.
     OnlyDeletesHere,
     OnlyDeletesThere,
     /// A number that was copied from the other site already includes that site's increments, so a
     /// merge would count them twice.
-    Counters,
-    Ttl,
+    CountersOnBoth,
+    ExpiringRecords,
 }
 
 /// Returns what prevents the link, or `None` if the bucket may be linked.
-pub fn obstacle(local: Contents, remote: Contents) -> Option<Obstacle> {
+pub fn find_link_obstacle(local: BucketContents, remote: BucketContents) -> Option<Obstacle> {
     match (local.has_values, remote.has_values) {
-        _ if local.has_expiring_records || remote.has_expiring_records => Some(Obstacle::Ttl),
+        _ if local.has_expiring_records || remote.has_expiring_records => {
+            Some(Obstacle::ExpiringRecords)
+        }
         _ if local.is_empty() || remote.is_empty() => None,
         (false, false) => None,
         (false, true) => Some(Obstacle::OnlyDeletesHere),
@@ -82,7 +85,7 @@ pub fn obstacle(local: Contents, remote: Contents) -> Option<Obstacle> {
             if local.has_assigned_numbers && remote.has_increments
                 || remote.has_assigned_numbers && local.has_increments =>
         {
-            Some(Obstacle::Counters)
+            Some(Obstacle::CountersOnBoth)
         }
         (true, true) => Some(Obstacle::ValuesOnBoth),
     }
@@ -91,7 +94,7 @@ pub fn obstacle(local: Contents, remote: Contents) -> Option<Obstacle> {
 impl Obstacle {
     /// Describes the obstacle and its remedy.
     pub fn describe(self, bucket: &str) -> String {
-        let only_deletes = |site: &str| {
+        let only_deletes_message = |site: &str| {
             format!(
                 "bucket `{bucket}` has no values on {site}, but it remembers deleted keys, and the link would delete them on \
                  both sites; run `ringfort bucket rm {bucket}` on {site}, and link again"
@@ -102,15 +105,15 @@ impl Obstacle {
                 "bucket `{bucket}` has values on both sites; remove the bucket on the site with the older data, or add \
                  `--merge`, by which a key that one site has deleted either comes back or is deleted on both"
             ),
-            Self::OnlyDeletesHere => only_deletes("this site"),
-            Self::OnlyDeletesThere => only_deletes("the other site"),
-            Self::Counters => format!(
+            Self::OnlyDeletesHere => only_deletes_message("this site"),
+            Self::OnlyDeletesThere => only_deletes_message("the other site"),
+            Self::CountersOnBoth => format!(
                 "map `{bucket}` has numbers on both sites that a merge could count twice, so `--merge` does not help; remove \
                  the bucket on the site with the older data, after an export if you need its records"
             ),
-            Self::Ttl => {
+            Self::ExpiringRecords => {
                 format!(
-                    "map `{bucket}` has records that expire; {NO_TTL}; write them without one, or let them end"
+                    "map `{bucket}` has records that expire; {NO_TTL_REASON}; write them without one, or let them end"
                 )
             }
         }

@@ -1,11 +1,11 @@
 //! Tests the commands that link two sites, their serialization, and the logic of the data exchange.
 
-use super::exchange::{self, BucketDiff, ChangedKey, Floors, Frame, Page};
-use super::invite::{self, Code};
-use super::{DialConfig, Direction, Invite, Link, Role, SiteCommand, Terms};
+use super::exchange::{self, BucketDiff, ChangedKey, ComparisonPage, Frame, SitePurgeFloors};
+use super::invite::{self, SiteInviteCode};
+use super::{DialConfig, Direction, Invite, Link, LinkTerms, Role, SiteCommand};
 use crate::change_log::change::Cause;
-use crate::change_log::sink::SITE;
-use crate::control::tests::fixtures::{of_kind, one_node_cluster_at, remove_bucket};
+use crate::change_log::sink::SITE_SINK_NAME;
+use crate::control::tests::fixtures::{definition_of_kind, one_node_cluster_at, remove_bucket};
 use crate::control::{Command, State};
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Dot};
@@ -15,8 +15,8 @@ use crate::secret::Secret;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{ClusterId, Incarnation, NodeId, PartitionId};
 
-fn terms(buckets: &[&str], direction: Direction) -> Terms {
-    Terms {
+fn terms(buckets: &[&str], direction: Direction) -> LinkTerms {
+    LinkTerms {
         buckets: buckets.iter().map(|name| (*name).to_owned()).collect(),
         direction,
         lag_alarm_ms: 1000,
@@ -37,11 +37,11 @@ fn blob(text: &str) -> Blob {
     Blob(text.as_bytes().to_vec().into())
 }
 
-fn link(remote_cluster: u128, terms: Terms, kind: Kind) -> Command {
+fn link(remote_cluster: u128, terms: LinkTerms, kind: Kind) -> Command {
     let remote_buckets = terms
         .buckets
         .iter()
-        .map(|name| (name.clone(), of_kind(kind)))
+        .map(|name| (name.clone(), definition_of_kind(kind)))
         .collect();
     let link = Box::new(Link {
         remote_cluster: ClusterId(remote_cluster),
@@ -63,9 +63,9 @@ fn link_can_only_gain_buckets_and_a_refusal_changes_nothing() {
     state
         .apply(link(2, terms(&["b"], Direction::Both), Kind::Lww))
         .unwrap();
-    assert!(state.sink(SITE).is_ok());
+    assert!(state.sink(SITE_SINK_NAME).is_ok());
     assert!(state.buckets.contains_key("b"));
-    let before = state.clone();
+    let state_before = state.clone();
     for (command, expected_text) in [
         (
             link(3, terms(&["b"], Direction::Both), Kind::Lww),
@@ -93,19 +93,19 @@ fn link_can_only_gain_buckets_and_a_refusal_changes_nothing() {
         ),
         (remove_bucket("b"), "site rm"),
     ] {
-        let refused = state.apply(command).unwrap_err().to_string();
-        assert!(refused.contains(expected_text), "{refused}");
-        assert!(state == before, "{refused}");
+        let error_text = state.apply(command).unwrap_err().to_string();
+        assert!(error_text.contains(expected_text), "{error_text}");
+        assert!(state == state_before, "{error_text}");
     }
     state
         .apply(link(2, terms(&["a", "b"], Direction::Both), Kind::Lww))
         .unwrap();
-    assert_eq!(state.sink(SITE).unwrap().feeds.len(), 2);
+    assert_eq!(state.sink(SITE_SINK_NAME).unwrap().feeds.len(), 2);
     state.apply(Command::Site(SiteCommand::Remove)).unwrap();
     state
         .apply(link(3, terms(&["b"], Direction::Receive), Kind::Lww))
         .unwrap();
-    assert!(state.sink(SITE).is_err());
+    assert!(state.sink(SITE_SINK_NAME).is_err());
     assert!(state.apply(remove_bucket("b")).is_err());
 }
 
@@ -114,7 +114,7 @@ fn serialization_matches_the_golden_file() {
     let mut state = one_node_cluster_at(Level::OLDEST);
     let terms = terms(&["a"], Direction::Send);
     let invite = Command::Site(SiteCommand::Invite(Invite {
-        hash: [7; 32],
+        secret_hash: [7; 32],
         expires_ms: 9,
         terms: terms.clone(),
     }));
@@ -141,7 +141,7 @@ fn serialization_matches_the_golden_file() {
         steady_ms: 3,
     };
     let body = exchange::Call::Deliver(Some((
-        Floors {
+        SitePurgeFloors {
             layout_version: 4,
             by_partition: vec![5],
         },
@@ -159,7 +159,7 @@ fn serialization_matches_the_golden_file() {
     ];
     let mut lines = bytes.map(|bytes| codec::hex(&bytes)).to_vec();
     lines.push(
-        Code {
+        SiteInviteCode {
             cluster: ClusterId(1),
             dial: dial(),
         }
@@ -173,7 +173,7 @@ fn serialization_matches_the_golden_file() {
 
 #[test]
 fn invite_code_survives_line_wrapping_and_a_damaged_code_is_refused() {
-    let code = Code {
+    let code = SiteInviteCode {
         cluster: ClusterId(1),
         dial: dial(),
     };
@@ -184,9 +184,15 @@ fn invite_code_survives_line_wrapping_and_a_damaged_code_is_refused() {
         ("a ringfort-site-b", Direction::Receive)
     );
     let (head, tail) = text.split_at(30);
-    assert_eq!(Code::parse(&format!("{head}\r\n {tail}")), Some(code));
     assert_eq!(
-        (Code::parse(head), Code::parse(&format!("{head}AAAA{tail}"))),
+        SiteInviteCode::parse(&format!("{head}\r\n {tail}")),
+        Some(code)
+    );
+    assert_eq!(
+        (
+            SiteInviteCode::parse(head),
+            SiteInviteCode::parse(&format!("{head}AAAA{tail}"))
+        ),
         (None, None)
     );
     let newer_frame = Frame {
@@ -232,7 +238,7 @@ fn object(context_actors: &[u64], sibling_actors: &[u64]) -> Object {
 #[test]
 fn only_new_versions_are_logged_and_received_changes_are_not_sent_back() {
     let changes = |local: &Object, received: &Object, kind| {
-        exchange::changes(&blob("k"), local, received, kind, 0)
+        exchange::changes_from_merge(&blob("k"), local, received, kind, 0)
     };
     let local = object(&[1, 2], &[1, 2]);
     let received = object(&[1, 3], &[3]);
@@ -241,7 +247,7 @@ fn only_new_versions_are_logged_and_received_changes_are_not_sent_back() {
         (
             new_changes.len(),
             new_changes[0].version.dot,
-            &new_changes[0].replaces
+            &new_changes[0].replaced_versions
         ),
         (1, dot(3), &vec![(Stamp(1), dot(1))])
     );
@@ -252,7 +258,7 @@ fn only_new_versions_are_logged_and_received_changes_are_not_sent_back() {
         "it lost"
     );
     let local_change = crate::change_log::change::LoggedChange {
-        cause: Cause::Copy,
+        cause: Cause::FullCopy,
         ..new_changes[0].clone()
     };
     assert_eq!(
@@ -275,14 +281,14 @@ fn only_new_versions_are_logged_and_received_changes_are_not_sent_back() {
             .iter()
             .all(|dot| received.context.covers(*dot) && !local.context.covers(*dot))
     );
-    assert!(exchange::is_sound(&local, Kind::Siblings));
-    assert!(!exchange::is_sound(&local, Kind::Lww));
-    assert!(!exchange::is_sound(&object(&[1], &[2]), Kind::Lww));
+    assert!(exchange::is_valid_object(&local, Kind::Siblings));
+    assert!(!exchange::is_valid_object(&local, Kind::Lww));
+    assert!(!exchange::is_valid_object(&object(&[1], &[2]), Kind::Lww));
 }
 
 #[test]
 fn purge_floors_expire_with_their_layout_and_network_delay_is_not_skew() {
-    let floors = Floors {
+    let floors = SitePurgeFloors {
         layout_version: 4,
         by_partition: vec![7],
     };
@@ -298,24 +304,24 @@ fn purge_floors_expire_with_their_layout_and_network_delay_is_not_skew() {
 
 #[test]
 fn pages_are_compared_only_over_their_common_range() {
-    let page = |rows: &[(&str, u64)], until: Option<&str>| Page {
+    let page = |rows: &[(&str, u64)], until: Option<&str>| ComparisonPage {
         rows: rows
             .iter()
             .map(|(key, fingerprint)| (blob(key), *fingerprint))
             .collect(),
         until: until.map(blob),
     };
-    let mut compared = BucketDiff::default();
-    compared.add(
+    let mut diff = BucketDiff::default();
+    diff.compare_pages(
         &page(&[("a", 1), ("b", 1), ("d", 1), ("z", 1)], None),
         &page(&[("b", 2), ("c", 1), ("d", 1)], Some("e")),
     );
     assert_eq!(
-        (compared.keys_here, compared.keys_there, compared.differing),
+        (diff.keys_here, diff.keys_there, diff.differing_keys),
         (3, 3, 3)
     );
     assert_eq!(
-        compared.reversed().sample_keys,
+        diff.reversed().sample_keys,
         [
             (blob("a"), false, true),
             (blob("b"), true, true),

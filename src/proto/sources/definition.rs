@@ -1,4 +1,5 @@
-//! The definition of a source: as users write it, and as it is stored.
+//! The definition of a source (a file that is imported on a schedule): as users write it
+//! ([`Document`]), and as it is stored ([`Definition`]).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -12,12 +13,12 @@ use ringfort_base::address;
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_base::schema;
 
-/// The limit is generous because signed URLs are long.
-const FROM_BYTES_MAX: usize = 2048;
-/// Common servers refuse a longer header.
+/// The longest URL or path of the file. The limit is generous because signed URLs are long.
+const LOCATION_BYTES_MAX: usize = 2048;
+/// The secret is sent in an HTTP header, and common servers refuse a longer header.
 const SECRET_BYTES_MAX: usize = 4096;
 const MAX_REMOVED_PERCENT_DEFAULT: u8 = 10;
-/// How long one attempt may take.
+/// How long one import attempt may take.
 const ATTEMPT_TIME_LIMIT: &str = "1h";
 
 /// Stored: variants are appended, never reordered.
@@ -80,12 +81,13 @@ impl TableOptions {
     }
 }
 
-/// What a source imports. Its task holds the schedule.
+/// What a source imports. The schedule is stored in the task of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
-    /// A URL, or a file below `import_dir`.
-    pub from: String,
+    /// A URL, or a file below the directory in the setting `import_dir`.
+    pub location: String,
     pub bucket: String,
+    /// The column or field of the file that holds each row's key.
     pub key: Option<String>,
     pub mode: Mode,
     pub format: Option<FileFormat>,
@@ -93,13 +95,13 @@ pub struct Definition {
     pub separator: Option<u8>,
     pub sheet: Option<String>,
     pub skip_lines: Option<u32>,
-    /// Stored separately, because this struct's serialized form cannot gain a field. Needs format
-    /// level 4.
+    /// Stored separately, because this struct's serialized form cannot gain a field. Needs the
+    /// cluster's data format level 4.
     #[serde(skip)]
     pub table: TableOptions,
     /// In mirror mode, the largest percentage of the bucket's rows that an import may remove
     /// without an approval.
-    pub max_removed: u8,
+    pub max_removed_percent: u8,
 }
 
 /// What a source imports, and on which schedule.
@@ -107,9 +109,11 @@ pub struct Definition {
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "SourceDefinition", extend("required" = ["from", "bucket"]))]
 pub struct Document {
+    /// The URL of the file, or its path below the directory in the setting `import_dir`.
     pub from: String,
     #[schemars(transform = schema::bucket_name)]
     pub bucket: String,
+    /// The column or field of the file that holds each row's key.
     pub key: Option<String>,
     #[schemars(transform = schema::duration)]
     pub every: Option<String>,
@@ -128,6 +132,8 @@ pub struct Document {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(max = 50))]
     pub skip_footer: Option<u32>,
+    /// In mirror mode, the largest percentage of the bucket's rows that an import may remove
+    /// without an approval.
     pub max_removed: Option<u32>,
     /// Null keeps the stored secret, and an empty string removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -177,7 +183,7 @@ impl Document {
             .ok()
             .filter(|percent| *percent <= 100);
         let definition = Definition {
-            from: self.from.clone(),
+            location: self.from.clone(),
             bucket: self.bucket.clone(),
             key: self.key.clone(),
             mode: self.mode.unwrap_or_default(),
@@ -190,11 +196,11 @@ impl Document {
                 no_header: self.no_header.clone(),
                 skip_footer: self.skip_footer,
             },
-            max_removed: percent
+            max_removed_percent: percent
                 .ok_or_else(|| invalid("max_removed", "is a percentage from 0 to 100"))?,
         };
 
-        definition.check_from()?;
+        definition.check_location()?;
         definition
             .table
             .check()
@@ -219,8 +225,8 @@ impl Document {
     }
 
     /// The task that runs the source `name`.
-    pub fn task(&self, name: &str) -> Result<task::Definition, Refused> {
-        check_bucket_name(name).map_err(|_rule| {
+    pub fn task_definition(&self, name: &str) -> Result<task::Definition, Refused> {
+        check_bucket_name(name).map_err(|_bucket_name_error| {
             invalid(
                 "name",
                 "use a-z, 0-9, `.`, `_` and `-`, as in the name of a bucket",
@@ -258,20 +264,21 @@ fn parse_separator(text: &str) -> Result<u8, Refused> {
 }
 
 impl Definition {
-    fn check_from(&self) -> Result<(), Refused> {
-        if !(1..=FROM_BYTES_MAX).contains(&self.from.len()) || self.from.contains(char::is_control)
+    fn check_location(&self) -> Result<(), Refused> {
+        if !(1..=LOCATION_BYTES_MAX).contains(&self.location.len())
+            || self.location.contains(char::is_control)
         {
             return Err(invalid(
                 "from",
-                format!("give a URL or a file in one line of at most {FROM_BYTES_MAX} bytes"),
+                format!("give a URL or a file in one line of at most {LOCATION_BYTES_MAX} bytes"),
             ));
         }
 
         match self.origin() {
-            None if self.from.contains("://") => {
+            None if self.location.contains("://") => {
                 Err(invalid("from", "a URL begins with http:// or https://"))
             }
-            None if self.from.split('/').any(|part| part == "..") => {
+            None if self.location.split('/').any(|part| part == "..") => {
                 Err(invalid("from", "a path cannot contain `..`"))
             }
             Some(_) | None => Ok(()),
@@ -280,24 +287,27 @@ impl Definition {
 
     /// The scheme, host and port of a URL, or `None` for a file.
     pub fn origin(&self) -> Option<&str> {
-        let (origin, _) = address::split_origin(&self.from)?;
+        let (origin, _) = address::split_origin(&self.location)?;
         address::is_http(origin).then_some(origin)
     }
 
-    /// `from` without a URL's query, which may hold a secret.
-    pub fn public_from(&self) -> &str {
+    /// The file's location without a URL's query, which may hold a secret.
+    pub fn location_without_query(&self) -> &str {
         if self.origin().is_none() {
-            return &self.from;
+            return &self.location;
         }
-        self.from.split(['?', '#']).next().unwrap_or(&self.from)
+        self.location
+            .split(['?', '#'])
+            .next()
+            .unwrap_or(&self.location)
     }
 
-    /// Reverses [`Document::parse`] and [`Document::task`].
-    pub fn document(&self, task: &task::Definition) -> Document {
+    /// Reverses [`Document::parse`] and [`Document::task_definition`].
+    pub fn to_document(&self, task: &task::Definition) -> Document {
         let task::Document {
             every, cron, zone, ..
-        } = task.document();
-        let separator = |byte| {
+        } = task.to_document();
+        let separator_text = |byte| {
             if byte == b'\t' {
                 "tab".to_owned()
             } else {
@@ -305,7 +315,7 @@ impl Definition {
             }
         };
         Document {
-            from: self.from.clone(),
+            from: self.location.clone(),
             bucket: self.bucket.clone(),
             key: self.key.clone(),
             every,
@@ -314,12 +324,12 @@ impl Definition {
             mode: Some(self.mode),
             format: self.format,
             encoding: self.encoding.clone(),
-            separator: self.separator.map(separator),
+            separator: self.separator.map(separator_text),
             sheet: self.sheet.clone(),
             skip_lines: self.skip_lines,
             no_header: self.table.no_header.clone(),
             skip_footer: self.table.skip_footer,
-            max_removed: Some(self.max_removed.into()),
+            max_removed: Some(self.max_removed_percent.into()),
             secret: None,
         }
     }

@@ -20,12 +20,12 @@ use ringfort_base::codec;
 use ringfort_base::shared::Shared;
 
 /// The number of runs that a source keeps. Older runs are in the ledger (history) of its task.
-pub const RUNS_KEPT: usize = 20;
+pub const RECENT_RUNS_MAX: usize = 20;
 const COLUMNS_SEPARATOR: &str = "\ncolumns: ";
 
 /// The fewest consecutive misses that raise an alarm. A miss is an attempt that could not start the
 /// import, for example because the file was unreachable.
-const MISSES_MIN: usize = 3;
+const ALARM_MISSES_MIN: usize = 3;
 
 pub type Sources = BTreeMap<String, Shared<Source>>;
 /// The SHA-256 of a file.
@@ -42,20 +42,21 @@ pub struct Source {
     /// The failure, if any, of the last attempt that was not a miss.
     pub last_failure: Option<ImportFailure>,
     /// The number of consecutive misses: attempts that could not start the import.
-    pub misses: u32,
+    pub consecutive_misses: u32,
     pub import_state: SourceImportState,
 }
 
 /// What a source knows about earlier files. A change of the definition resets it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SourceImportState {
-    pub imported: Option<Imported>,
-    /// The file that waits for an approval.
+    pub imported_file: Option<ImportedFile>,
+    /// The file whose import is blocked until an operator approves it, for example because it would
+    /// remove too many keys.
     pub blocked_file: Option<FileHash>,
     pub approved_file: Option<FileHash>,
-    /// The number of keys in the bucket before the first file whose removals were blocked. Removals
-    /// are measured against this number, so that the rows which such files add do not lower the
-    /// percentage.
+    /// The number of keys in the bucket before the first file whose removals were blocked. The
+    /// percentage of removed keys is computed from this number. Otherwise the rows that blocked
+    /// files add would enlarge the bucket and lower that percentage.
     pub keys_before_block: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
@@ -63,7 +64,7 @@ pub struct SourceImportState {
 
 /// A file that the bucket is known to contain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Imported {
+pub struct ImportedFile {
     /// The fencing token of the last attempt after which the bucket was known to contain the file.
     /// A later attempt that never reported may have written anything.
     pub fence: u64,
@@ -91,7 +92,7 @@ pub struct Run {
     pub node_name: String,
     pub counts: Counts,
     /// The file was the same as before, so its rows were not read.
-    pub same_file: bool,
+    pub is_file_unchanged: bool,
     pub failure: Option<ImportFailure>,
     /// Details of the result, which may quote the file.
     pub detail: String,
@@ -100,18 +101,19 @@ pub struct Run {
 /// The result that a node reports when an attempt ends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
+    /// The attempt's fencing token.
     pub fence: u64,
     /// The revision of the definition that the attempt used.
     pub revision: u64,
     pub run: Run,
     /// The result to record in the task's history.
-    pub end: RunResult,
+    pub task_result: RunResult,
     /// The run gets no further attempt.
-    pub is_last: bool,
+    pub is_last_attempt: bool,
     pub import_state: SourceImportState,
 }
 
-/// Stored in the control journal: variants are appended, never reordered.
+/// A change of a source. Stored in the Raft log: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SourceCommand {
     Put {
@@ -149,10 +151,10 @@ pub enum SourceCommand {
 pub struct Put {
     pub definition: Definition,
     pub task: task::Definition,
-    /// `None` keeps the stored secret unless the origin changes. An empty secret removes it.
+    /// `None` keeps the stored secret unless the URL's origin changes. An empty secret removes it.
     pub secret: Option<Secret>,
     /// A new source starts paused instead of running at once.
-    pub paused: bool,
+    pub starts_paused: bool,
     pub at_ms: u64,
 }
 
@@ -175,7 +177,7 @@ impl fmt::Display for Counts {
 impl Run {
     /// Appends a description of the run's column changes to `detail`, because the stored form has
     /// no field for them.
-    pub fn set_columns(&mut self, columns: Option<&str>) {
+    pub fn set_column_changes(&mut self, columns: Option<&str>) {
         self.detail = self.detail.replace(COLUMNS_SEPARATOR, " ");
         if let Some(columns) = columns {
             self.detail.push_str(COLUMNS_SEPARATOR);
@@ -183,7 +185,8 @@ impl Run {
         }
     }
 
-    /// The text that may quote the file, and what the run did to the columns.
+    /// Splits `detail` into the text that may quote the file, and the description of the column
+    /// changes.
     pub fn detail_and_columns(&self) -> (&str, Option<&str>) {
         self.detail
             .split_once(COLUMNS_SEPARATOR)
@@ -217,7 +220,7 @@ impl Source {
             secret: None,
             runs: Vec::new(),
             last_failure: None,
-            misses: 0,
+            consecutive_misses: 0,
             import_state: SourceImportState::default(),
         }
     }
@@ -242,7 +245,7 @@ impl Source {
         }
     }
 
-    pub(crate) fn record(
+    pub(crate) fn record_report(
         &mut self,
         Report {
             fence,
@@ -253,21 +256,22 @@ impl Source {
         }: Report,
     ) {
         if run.outcome() == LedgerOutcome::Missed {
-            self.misses = self.misses.saturating_add(1);
-            if let Some(imported) = &mut self.import_state.imported
+            self.consecutive_misses = self.consecutive_misses.saturating_add(1);
+            // A miss writes nothing, so the bucket still contains the imported file.
+            if let Some(imported) = &mut self.import_state.imported_file
                 && imported.fence + 1 == fence
             {
                 imported.fence = fence;
             }
         } else {
             self.last_failure = run.failure;
-            self.misses = 0;
+            self.consecutive_misses = 0;
             if revision == self.revision {
                 // Keep an approval that arrived during the attempt, because the attempt's report
                 // predates it.
-                let is_approved_since = reported_state.blocked_file.is_some()
+                let was_approved_meanwhile = reported_state.blocked_file.is_some()
                     && reported_state.blocked_file == self.import_state.approved_file;
-                self.import_state = if is_approved_since {
+                self.import_state = if was_approved_meanwhile {
                     SourceImportState {
                         blocked_file: None,
                         approved_file: reported_state.blocked_file,
@@ -281,23 +285,24 @@ impl Source {
 
         self.runs.pop_if(|last| last.tick_ms == run.tick_ms);
         self.runs.push(run);
-        self.runs.drain(..self.runs.len().saturating_sub(RUNS_KEPT));
+        self.runs
+            .drain(..self.runs.len().saturating_sub(RECENT_RUNS_MAX));
     }
 
     /// Returns the file that `bucket` is known to contain, which the attempt with this fencing
     /// token may skip.
-    pub fn imported(&self, fence: u64, bucket: BucketId) -> Option<&Imported> {
+    pub fn imported_file(&self, fence: u64, bucket: BucketId) -> Option<&ImportedFile> {
         self.import_state
-            .imported
+            .imported_file
             .as_ref()
             .filter(|imported| imported.fence + 1 == fence && imported.bucket == bucket)
     }
 
-    /// Returns why the source needs an operator, if it does. A few misses do not count, because the
-    /// file may be on another machine.
+    /// Returns why the source needs an operator, if it does. Misses count only when there are more
+    /// of them than members, because the file may be reachable from only one machine.
     pub fn failure(&self, task: &Task, member_count: usize) -> Option<ImportFailure> {
         let last_row = task
-            .rows
+            .ledger_rows
             .all()
             .iter()
             .rfind(|row| row.result.outcome != LedgerOutcome::Skipped);
@@ -305,7 +310,8 @@ impl Source {
             return Some(ImportFailure::Interrupted);
         }
 
-        let has_too_many_misses = self.misses as usize >= MISSES_MIN.max(member_count + 1);
+        let has_too_many_misses =
+            self.consecutive_misses as usize >= ALARM_MISSES_MIN.max(member_count + 1);
         match self.runs.last() {
             Some(run) if has_too_many_misses => run.failure,
             Some(_) | None => self.last_failure,
@@ -340,7 +346,7 @@ impl SourceCommand {
                     Some("") => ", without a secret",
                     Some(_) => ", with a new secret",
                 };
-                let from = mark_private(definition.public_from());
+                let from = mark_private(definition.location_without_query());
                 let mode = definition.mode.name();
                 let bucket = &definition.bucket;
                 format!(

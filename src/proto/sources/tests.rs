@@ -14,7 +14,8 @@ use ringfort_base::id::BucketId;
 use crate::sources::definition::Document;
 use crate::sources::guard::{Comparison, ImportFailure};
 use crate::sources::state::{
-    Counts, Imported, Put, RUNS_KEPT, Report, Run, Source, SourceCommand, SourceImportState,
+    Counts, ImportedFile, Put, RECENT_RUNS_MAX, Report, Run, Source, SourceCommand,
+    SourceImportState,
 };
 use crate::tasks::ledger::RunResult;
 use crate::tasks::program::AttemptHolder;
@@ -31,12 +32,12 @@ fn put(name: &str, fields: Value) -> SourceCommand {
         .extend(fields.as_object().unwrap().clone());
     let document: Document = serde_json::from_value(document).unwrap();
     let definition = document.parse().unwrap();
-    let task = document.task(name).unwrap();
+    let task = document.task_definition(name).unwrap();
     let put = Put {
         definition,
         task,
         secret: document.secret,
-        paused: false,
+        starts_paused: false,
         at_ms: 5,
     };
     SourceCommand::Put {
@@ -53,7 +54,7 @@ fn state_with_source() -> State {
     let mut state = one_node_cluster_at(Level::OLDEST);
     assert_eq!(
         apply(&mut state, put("s", json!({ "secret": "word" }))),
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     );
     state
         .apply(Command::Task(TaskCommand::Lead(LEADER)))
@@ -112,20 +113,20 @@ fn report(
         took_ms: 6,
         node_name: "n1".to_owned(),
         counts,
-        same_file: false,
+        is_file_unchanged: false,
         failure,
         detail: "d".to_owned(),
     };
-    let end = RunResult::new(run.outcome(), "note", tick_ms);
-    let is_last = !failure.is_some_and(ImportFailure::is_transient);
+    let task_result = RunResult::new(run.outcome(), "note", tick_ms);
+    let is_last_attempt = !failure.is_some_and(ImportFailure::is_transient);
     SourceCommand::Report {
         name: "s".to_owned(),
         report: Box::new(Report {
             fence,
             revision: 0,
             run,
-            end,
-            is_last,
+            task_result,
+            is_last_attempt,
             import_state,
         }),
     }
@@ -146,8 +147,8 @@ fn run_unreachable(state: &mut State, tick_ms: u64) {
     run(state, tick_ms, failure, SourceImportState::default());
 }
 
-fn imported(fence: u64) -> SourceImportState {
-    let imported = Imported {
+fn state_after_import(fence: u64) -> SourceImportState {
+    let imported = ImportedFile {
         fence,
         bucket: BucketId(7),
         hash: [1; 32],
@@ -155,7 +156,7 @@ fn imported(fence: u64) -> SourceImportState {
         rows: 9,
     };
     SourceImportState {
-        imported: Some(imported),
+        imported_file: Some(imported),
         ends_in_newline: true,
         ..SourceImportState::default()
     }
@@ -199,7 +200,7 @@ fn commands_that_conflict_with_a_source_are_refused() {
         })
     };
     state.apply(task("plain")).unwrap();
-    let before = state.clone();
+    let state_before = state.clone();
     for command in [
         task("s"),
         Command::Task(TaskCommand::Remove { name: name("s") }),
@@ -217,7 +218,7 @@ fn commands_that_conflict_with_a_source_are_refused() {
             Err(Refused::Rejected { .. }),
             "{command:?}"
         );
-        assert_eq!(state, before);
+        assert_eq!(state, state_before);
     }
     apply(&mut state, SourceCommand::Remove { name: name("s") }).unwrap();
     assert!(state.tasks.find("s").is_err());
@@ -237,7 +238,7 @@ fn secret_is_dropped_when_the_url_origin_changes() {
         apply(&mut state, put("s", json!({}))),
         Ok(Applied::Unchanged)
     );
-    for (fields, is_kept) in [
+    for (fields, keeps_secret) in [
         (json!({ "from": "https://a.example/other" }), true),
         (json!({ "from": "https://a.example?x" }), true),
         (json!({ "from": "https://a.example.org/x.csv" }), false),
@@ -250,7 +251,7 @@ fn secret_is_dropped_when_the_url_origin_changes() {
             apply(&mut state, put("s", fields.clone())),
             Ok(Applied::Changed)
         );
-        assert_eq!(source(&state).secret.is_some(), is_kept, "{fields}");
+        assert_eq!(source(&state).secret.is_some(), keeps_secret, "{fields}");
     }
     let description = put("s", json!({ "secret": "word" })).describe();
     assert!(!description.contains("word"), "{description}");
@@ -260,25 +261,34 @@ fn secret_is_dropped_when_the_url_origin_changes() {
 #[test]
 fn unchanged_file_is_skipped_only_if_all_later_attempts_reported() {
     let mut state = state_with_source();
-    run(&mut state, 10, None, imported(1));
-    assert!(source(&state).imported(2, BucketId(7)).is_some());
-    assert!(source(&state).imported(2, BucketId(8)).is_none());
+    run(&mut state, 10, None, state_after_import(1));
+    assert!(source(&state).imported_file(2, BucketId(7)).is_some());
+    assert!(source(&state).imported_file(2, BucketId(8)).is_none());
     run_unreachable(&mut state, 20);
-    assert!(source(&state).imported(3, BucketId(7)).is_some());
+    assert!(source(&state).imported_file(3, BucketId(7)).is_some());
     let unreported_fence = begin_attempt(&mut state, 20);
     run_unreachable(&mut state, 20);
-    assert!(source(&state).imported(5, BucketId(7)).is_none());
+    assert!(source(&state).imported_file(5, BucketId(7)).is_none());
     assert!(
         apply(
             &mut state,
-            report(unreported_fence, 20, None, imported(unreported_fence))
+            report(
+                unreported_fence,
+                20,
+                None,
+                state_after_import(unreported_fence)
+            )
         )
         .is_err()
     );
     // The definition changes while an attempt runs.
     let fence = begin_attempt(&mut state, 20);
     apply(&mut state, put("s", json!({ "key": "other" }))).unwrap();
-    apply(&mut state, report(fence, 20, None, imported(fence))).unwrap();
+    apply(
+        &mut state,
+        report(fence, 20, None, state_after_import(fence)),
+    )
+    .unwrap();
     assert_eq!(
         (&source(&state).import_state, source(&state).runs.len()),
         (&SourceImportState::default(), 2)
@@ -333,17 +343,17 @@ fn bad_file_fails_at_once_but_unreachable_source_only_after_all_nodes_tried() {
     (3..40).for_each(|tick| run(&mut state, tick * 10, None, SourceImportState::default()));
     assert_eq!(
         (failure_of(&state, 3), source(&state).runs.len()),
-        (None, RUNS_KEPT)
+        (None, RECENT_RUNS_MAX)
     );
 }
 
 #[test]
 fn mirror_blocks_an_import_that_removes_too_many_rows() {
-    let approval_reason = |keys, vanished, max_removed_percent| {
+    let approval_reason = |bucket_keys, keys_missing_from_file, max_removed_percent| {
         Comparison {
-            rows: 5,
-            keys,
-            vanished,
+            file_rows: 5,
+            bucket_keys,
+            keys_missing_from_file,
             ..Comparison::default()
         }
         .approval_reason(max_removed_percent)
@@ -364,11 +374,11 @@ fn mirror_blocks_an_import_that_removes_too_many_rows() {
             approval_reason(100, 50, 10),
             approval_reason(100, 2, 0)
         ],
-        [Some(ImportFailure::TooManyGone); 3]
+        [Some(ImportFailure::TooManyRemovals); 3]
     );
     assert_eq!(
         [approval_reason(100, 51, 10), approval_reason(100, 81, 80)],
-        [Some(ImportFailure::MostRowsGone); 2]
+        [Some(ImportFailure::MostRowsMissing); 2]
     );
     assert_eq!(
         Comparison::default().approval_reason(100),
@@ -382,10 +392,10 @@ fn serialization_matches_the_golden_file() {
     run(
         &mut state,
         10,
-        Some(ImportFailure::TooManyGone),
+        Some(ImportFailure::TooManyRemovals),
         SourceImportState {
             approved_file: Some([3; 32]),
-            imported: imported(1).imported,
+            imported_file: state_after_import(1).imported_file,
             ..state_awaiting_approval()
         },
     );
@@ -400,7 +410,7 @@ fn serialization_matches_the_golden_file() {
             at_ms: 9,
         },
         approve(2),
-        report(1, 10, Some(ImportFailure::Empty), imported(1)),
+        report(1, 10, Some(ImportFailure::Empty), state_after_import(1)),
     ];
     let bytes = [
         postcard::to_vec(&state.sections.sources).unwrap(),

@@ -1,4 +1,5 @@
-//! The definition of a task: as users write it, and as it is stored.
+//! The definition of a scheduled task: as users write it ([`Document`]), and as it is stored
+//! ([`Definition`]).
 
 use std::ops::RangeInclusive;
 
@@ -10,10 +11,11 @@ use crate::tasks::schedule::Schedule;
 use ringfort_base::limits::{LEDGER_TTL_MS, TASK_TEXT_BYTES_MAX};
 use ringfort_base::{schema, units};
 
-/// The allowed intervals. The shortest leaves time for a failover, and the longest is the retention
-/// time of the task's history.
+/// The allowed intervals between runs. The shortest interval leaves time for a failover, and the
+/// longest is the retention time of the task's history.
 const TASK_INTERVAL_MS: RangeInclusive<u64> = 10_000..=LEDGER_TTL_MS;
-/// The allowed values of a task's `late` and `limit`.
+/// The allowed values of a task's `late` (the longest start delay) and `limit` (the time limit of
+/// an attempt).
 const TASK_DURATION_MS: RangeInclusive<u64> = 1000..=LEDGER_TTL_MS;
 /// The most attempts of one run. The pause between attempts doubles, and exceeds eight minutes
 /// before the last attempt.
@@ -22,16 +24,16 @@ const TASK_ATTEMPTS_MAX: u32 = 10;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
     pub schedule: Schedule,
-    pub on: On,
+    pub runs_on: On,
     /// The URL or `app:NAME` that a node calls. If it is `None`, worker programs take the runs.
     pub call: Option<String>,
     /// How long after its scheduled time (tick) a run may still begin.
-    pub late_ms: u64,
+    pub start_delay_ms_max: u64,
     pub overlap: Overlap,
     /// The maximum number of attempts of one run.
-    pub tries: u32,
+    pub attempts_max: u32,
     /// How long one attempt may take.
-    pub limit_ms: u64,
+    pub time_limit_ms: u64,
 }
 
 /// Whether each scheduled run happens on one machine or on every machine.
@@ -62,20 +64,26 @@ pub struct Document {
     pub every: Option<String>,
     pub cron: Option<String>,
     pub zone: Option<String>,
+    /// Whether the task runs continuously instead of on a schedule.
     pub always: bool,
     pub on: Option<On>,
+    /// The URL or `app:NAME` that a node calls. Without it, worker programs take the runs.
     pub call: Option<String>,
+    /// How long after its scheduled time a run may still begin.
     #[schemars(transform = schema::duration)]
     pub late: Option<String>,
     pub overlap: Option<Overlap>,
+    /// The maximum number of attempts of one run.
     #[schemars(range(min = 1))]
     pub tries: Option<u32>,
+    /// How long one attempt may take.
     #[schemars(transform = schema::duration)]
     pub limit: Option<String>,
 }
 
 impl Document {
-    /// A task that always runs, as `ringfort alone` creates it.
+    /// A task that always runs, as created by `ringfort alone`, which keeps a command running on
+    /// one machine at a time.
     pub fn always() -> Self {
         Self {
             always: true,
@@ -101,26 +109,26 @@ impl Document {
             }
         }
 
-        let tries = self.tries.unwrap_or(3);
-        if !(1..=TASK_ATTEMPTS_MAX).contains(&tries) {
+        let attempts_max = self.tries.unwrap_or(3);
+        if !(1..=TASK_ATTEMPTS_MAX).contains(&attempts_max) {
             return Err(TaskError::invalid(
                 "tries",
-                format!("{tries} is not between 1 and {TASK_ATTEMPTS_MAX}"),
+                format!("{attempts_max} is not between 1 and {TASK_ATTEMPTS_MAX}"),
             ));
         }
 
         Ok(Definition {
             schedule: self.schedule()?,
-            on: self.on.unwrap_or_default(),
+            runs_on: self.on.unwrap_or_default(),
             call: self.call.clone(),
-            late_ms: duration_ms(
+            start_delay_ms_max: parse_duration_in_range(
                 "late",
                 self.late.as_deref().unwrap_or("1h"),
                 TASK_DURATION_MS,
             )?,
             overlap: self.overlap.unwrap_or_default(),
-            tries,
-            limit_ms: duration_ms(
+            attempts_max,
+            time_limit_ms: parse_duration_in_range(
                 "limit",
                 self.limit.as_deref().unwrap_or("30m"),
                 TASK_DURATION_MS,
@@ -137,7 +145,7 @@ impl Document {
                 Err(TaskError::invalid("zone", "goes with `cron` only"))
             }
             (Some(every), None, false) => Ok(Schedule::Every {
-                interval_ms: duration_ms("every", every, TASK_INTERVAL_MS)?,
+                interval_ms: parse_duration_in_range("every", every, TASK_INTERVAL_MS)?,
             }),
             (None, None, true) if *self == Self::always() => Ok(Schedule::Always),
             (None, None, true) => Err(TaskError::invalid("always", "goes with no other field")),
@@ -150,12 +158,12 @@ impl Document {
 }
 
 impl Definition {
-    pub fn is_always(&self) -> bool {
+    pub fn runs_always(&self) -> bool {
         self.schedule == Schedule::Always
     }
 
     /// Reverses [`Document::parse`].
-    pub fn document(&self) -> Document {
+    pub fn to_document(&self) -> Document {
         let (every, cron, zone) = match self.schedule.clone() {
             Schedule::Every { interval_ms } => {
                 (Some(units::short_duration(interval_ms)), None, None)
@@ -168,27 +176,31 @@ impl Definition {
             cron,
             zone,
             always: false,
-            on: Some(self.on),
+            on: Some(self.runs_on),
             call: self.call.clone(),
-            late: Some(units::short_duration(self.late_ms)),
+            late: Some(units::short_duration(self.start_delay_ms_max)),
             overlap: Some(self.overlap),
-            tries: Some(self.tries),
-            limit: Some(units::short_duration(self.limit_ms)),
+            tries: Some(self.attempts_max),
+            limit: Some(units::short_duration(self.time_limit_ms)),
         }
     }
 
     /// The name of the app's function that the task calls, if `call` is `app:NAME`.
     pub fn app_function(&self) -> Option<&str> {
-        crate::app::export_of(self.call.as_ref()?)
+        crate::app::export_name_of(self.call.as_ref()?)
     }
 
-    /// The URL without its query, which may hold a secret.
-    pub fn public_call(&self) -> Option<&str> {
+    /// `call` without its URL's query, which may hold a secret.
+    pub fn call_without_query(&self) -> Option<&str> {
         self.call.as_deref()?.split('?').next()
     }
 }
 
-pub fn duration_ms(field: &str, text: &str, range: RangeInclusive<u64>) -> Result<u64, TaskError> {
+pub fn parse_duration_in_range(
+    field: &str,
+    text: &str,
+    range: RangeInclusive<u64>,
+) -> Result<u64, TaskError> {
     let ms = units::parse_duration_ms(text).map_err(|reason| TaskError::invalid(field, reason))?;
     if range.contains(&ms) {
         return Ok(ms);

@@ -1,12 +1,14 @@
-//! Decides whether a task needs an operator, and explains why. The explanation never quotes the
-//! program's output, because alarms and support bundles leave the customer's site.
+//! Decides whether a scheduled task is failing, and explains why. The explanation never quotes the
+//! output of the user's program that runs the task, because alarms and support bundles leave the
+//! customer's site.
 
 use super::definition::Definition;
 use super::ledger::{LedgerOutcome, RunResult};
 use super::state::Task;
 
 /// A run that reaches no program for this long counts as failing. It will not recover by itself,
-/// and the task's history would show the failure only after the task's `late` period.
+/// and the task's history would show the failure only once the run is too late to begin (the task's
+/// option `late`).
 const PROGRAM_UNREACHED_MS: u64 = 60_000;
 /// A command that always runs is restarted at once. It counts as failing after this many errors
 /// within [`RESTART_WINDOW_MS`].
@@ -17,8 +19,8 @@ const RESTART_WINDOW_MS: u64 = 10 * 60_000;
 /// manager restarts a command within this time.
 const RESTART_GRACE_MS: u64 = 30_000;
 
-/// Describes how a command under `ringfort alone` ended. Only the exit status or signal number is
-/// taken from `note`.
+/// Describes how a command ended that `ringfort alone` ran as a task. Only the exit status or
+/// signal number is taken from `note`.
 fn describe_exit(note: &str) -> Option<String> {
     let number_after = |prefix| {
         note.strip_prefix(prefix)?
@@ -33,19 +35,24 @@ fn describe_exit(note: &str) -> Option<String> {
     number_after("signal: ").map(|signal| format!("was ended by signal {signal}"))
 }
 
-/// Describes how a run ended without quoting the program.
-pub fn reason(definition: &Definition, outcome: LedgerOutcome, note: &str) -> Option<String> {
-    let is_called = definition.call.is_some();
-    let status = note
+/// Describes why a run did not succeed, without quoting the program. Returns `None` if the run
+/// succeeded or was skipped.
+pub fn failure_reason(
+    definition: &Definition,
+    outcome: LedgerOutcome,
+    note: &str,
+) -> Option<String> {
+    let is_called_by_node = definition.call.is_some();
+    let http_status = note
         .split(' ')
         .next()
         .and_then(|word| word.parse::<u16>().ok())
-        .filter(|status| (300..600).contains(status));
+        .filter(|http_status| (300..600).contains(http_status));
 
-    let text = match (outcome, status) {
+    let text = match (outcome, http_status) {
         (LedgerOutcome::Ok | LedgerOutcome::Skipped, _) => return None,
-        (LedgerOutcome::Failed, Some(status)) if is_called => {
-            return Some(format!("its program answered {status}"));
+        (LedgerOutcome::Failed, Some(http_status)) if is_called_by_node => {
+            return Some(format!("its program answered {http_status}"));
         }
         (LedgerOutcome::Failed, _) if let Some(exit) = describe_exit(note) => {
             return Some(format!("its program {exit}"));
@@ -55,7 +62,7 @@ pub fn reason(definition: &Definition, outcome: LedgerOutcome, note: &str) -> Op
         (LedgerOutcome::Missed, _) if note.contains("may_call") => {
             "`may_call` does not allow its address"
         }
-        (LedgerOutcome::Missed, _) if is_called => "no machine reached its program in time",
+        (LedgerOutcome::Missed, _) if is_called_by_node => "no machine reached its program in time",
         (LedgerOutcome::Missed, _) => "no program took the run in time",
     };
     Some(text.to_owned())
@@ -68,27 +75,28 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
         return None;
     }
     let mut recent_results = task
-        .rows
+        .ledger_rows
         .all()
         .iter()
         .rev()
         .map(|row| &row.result)
-        .filter(|end| end.outcome != LedgerOutcome::Skipped);
-    let describe = |end: &RunResult| reason(&task.definition, end.outcome, &end.note);
+        .filter(|result| result.outcome != LedgerOutcome::Skipped);
+    let describe =
+        |result: &RunResult| failure_reason(&task.definition, result.outcome, &result.note);
 
-    if task.definition.is_always() {
-        let is_recent_failure = |end: &&RunResult| {
-            end.outcome == LedgerOutcome::Failed
-                && now_ms.saturating_sub(end.at_ms) < RESTART_WINDOW_MS
+    if task.definition.runs_always() {
+        let is_recent_failure = |result: &&RunResult| {
+            result.outcome == LedgerOutcome::Failed
+                && now_ms.saturating_sub(result.at_ms) < RESTART_WINDOW_MS
         };
-        let since_ms = recent_results
+        let idle_since_ms = recent_results
             .clone()
             .next()
-            .map_or(0, |end| end.at_ms)
+            .map_or(0, |result| result.at_ms)
             .max(task.cursor_ms)
             .max(task.resumed_ms);
         // A time in the future, left by a wrong clock, must not hide the failure.
-        if task.current_attempt().is_none() && now_ms.abs_diff(since_ms) >= RESTART_GRACE_MS {
+        if task.current_attempt().is_none() && now_ms.abs_diff(idle_since_ms) >= RESTART_GRACE_MS {
             return Some("it should always run, and no program runs it".to_owned());
         }
 
@@ -100,8 +108,8 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
 
     let unreached_run = task.run.as_ref().filter(|run| {
         // An attempt that has run for a while has reached its program.
-        let is_running = run.current.as_ref().is_some_and(|current| {
-            now_ms.saturating_sub(current.began_ms) > PROGRAM_UNREACHED_MS / 6
+        let is_running = run.current_attempt.as_ref().is_some_and(|attempt| {
+            now_ms.saturating_sub(attempt.began_ms) > PROGRAM_UNREACHED_MS / 6
         });
         let is_late = now_ms.saturating_sub(run.tick_ms) > PROGRAM_UNREACHED_MS;
         is_late && !is_running && run.last_attempt.is_none() && !run.result.note.is_empty()
@@ -115,7 +123,7 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{LedgerOutcome, reason};
+    use super::{LedgerOutcome, failure_reason};
     use crate::tasks::definition::Document;
 
     #[test]
@@ -132,13 +140,16 @@ mod tests {
         let http_task = task(Some("http://127.0.0.1/"));
         let worker_task = task(None);
         assert_eq!(
-            reason(&http_task, LedgerOutcome::Failed, "500 patient 4711").unwrap(),
+            failure_reason(&http_task, LedgerOutcome::Failed, "500 patient 4711").unwrap(),
             "its program answered 500"
         );
         assert_eq!(
-            reason(&worker_task, LedgerOutcome::Failed, "471 patients").unwrap(),
+            failure_reason(&worker_task, LedgerOutcome::Failed, "471 patients").unwrap(),
             "its program reported a failure"
         );
-        assert_eq!(reason(&http_task, LedgerOutcome::Skipped, "500"), None);
+        assert_eq!(
+            failure_reason(&http_task, LedgerOutcome::Skipped, "500"),
+            None
+        );
     }
 }

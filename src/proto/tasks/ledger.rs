@@ -15,11 +15,12 @@ const LEDGER_ROWS_WAITING_MAX: usize = 50;
 
 /// The bucket of all ledgers. Users cannot create a bucket with this name, and the key-value API
 /// cannot access it.
-pub const BUCKET: &str = "~runs";
-/// Separates a note from the program's last output. Only callers who may read data see that output.
+pub const LEDGER_BUCKET: &str = "~runs";
+/// Separates a result's note from the program's last output. Only callers who may read data see
+/// that output.
 pub const OUTPUT_SEPARATOR: &str = "\noutput:\n";
 
-/// The format version of a row in [`BUCKET`].
+/// The format version of a row in [`LEDGER_BUCKET`].
 const VERSION: u8 = 1;
 const CHECKSUM_CONTEXT: &[u8] = b"ledger row";
 
@@ -63,9 +64,9 @@ impl RunResult {
             .map_or((&self.note, None), |(note, output)| (note, Some(output)))
     }
 
-    /// Truncates `note` if it is too long.
+    /// Creates a result, and truncates `note` if it is too long.
     pub fn new(outcome: LedgerOutcome, note: &str, at_ms: u64) -> Self {
-        let (note, _cut) = note.split_at(note.floor_char_boundary(TASK_TEXT_BYTES_MAX));
+        let (note, _excess) = note.split_at(note.floor_char_boundary(TASK_TEXT_BYTES_MAX));
         Self {
             outcome,
             note: note.to_owned(),
@@ -82,7 +83,8 @@ pub struct TaskAttempt {
     /// The number of this attempt within its run, starting at 1.
     pub number: u32,
     pub began_ms: u64,
-    /// The last holder of this run that stopped sending heartbeats.
+    /// The last holder (node or program) of an earlier attempt of this run that stopped sending
+    /// heartbeats.
     pub taken_over_from: Option<AttemptHolder>,
 }
 
@@ -97,7 +99,7 @@ pub struct LedgerRow {
 }
 
 impl LedgerRow {
-    /// Encodes the row as a value for [`BUCKET`]. `node` is set for a task that runs on each node.
+    /// Encodes the row as a value for [`LEDGER_BUCKET`]. `node` is set for a task that runs on each node.
     pub fn encode(&self, node: Option<&str>) -> Vec<u8> {
         codec::seal(VERSION, CHECKSUM_CONTEXT, &(self, node))
     }
@@ -109,15 +111,16 @@ impl LedgerRow {
 
 /// The latest rows of a task, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Rows(Vec<LedgerRow>);
+pub struct LedgerRows(Vec<LedgerRow>);
 
-impl Rows {
+impl LedgerRows {
     pub fn all(&self) -> &[LedgerRow] {
         &self.0
     }
 
-    /// The rows that never change again, and so may be copied.
-    pub fn settled(&self) -> impl Iterator<Item = &LedgerRow> {
+    /// The rows that never change again, and so may be copied into [`LEDGER_BUCKET`]. Later rows may still
+    /// be merged into a summary row.
+    pub fn final_rows(&self) -> impl Iterator<Item = &LedgerRow> {
         self.0.iter().take(LEDGER_ROWS_WAITING_MAX)
     }
 
@@ -127,29 +130,29 @@ impl Rows {
             return;
         }
 
-        let next = self.0.remove(LEDGER_ROWS_WAITING_MAX + 1);
+        let next_row = self.0.remove(LEDGER_ROWS_WAITING_MAX + 1);
         if let Some(summary) = self.0.get_mut(LEDGER_ROWS_WAITING_MAX) {
             let ticks = Ticks {
-                last_ms: next.ticks.last_ms,
-                count: summary.ticks.count + next.ticks.count,
+                last_ms: next_row.ticks.last_ms,
+                count: summary.ticks.count + next_row.ticks.count,
                 ..summary.ticks
             };
-            let outcome = if summary.result.outcome == next.result.outcome {
+            let outcome = if summary.result.outcome == next_row.result.outcome {
                 summary.result.outcome
             } else {
                 LedgerOutcome::Unknown
             };
-            let end = RunResult::new(
+            let result = RunResult::new(
                 outcome,
                 "rows were added up while the ledger took no writes",
-                next.result.at_ms,
+                next_row.result.at_ms,
             );
             *summary = LedgerRow {
                 number: summary.number,
                 ticks,
                 is_manual: false,
                 last_attempt: None,
-                result: end,
+                result,
             };
         }
     }

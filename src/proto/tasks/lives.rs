@@ -1,6 +1,10 @@
-//! The program sessions ([`ProgramSession`]) that may hold ids of registers. A register row names its
-//! holder's session, and this table records whether that session is still alive. So one command
-//! frees all ids of a dead program, and a row changes only when another program requests its id.
+//! The program sessions ([`ProgramSession`]) that may hold ids of registers. A session is one
+//! process of a user's program, and a register id is a named lock with saved state. A session is
+//! enrolled in this table before it takes an id, and retired when it has timed out.
+//!
+//! A register row names its holder's session, and this table records whether that session is still
+//! alive. So one command frees all ids of a dead program, and a row changes only when another
+//! program requests its id.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,8 +15,9 @@ use super::program::ProgramSession;
 use ringfort_base::id::BucketId;
 
 pub(super) const ENROLLED_MAX: usize = 1000;
-/// The most retired sessions whose heartbeats are refused. A session retired before those could
-/// enrol again, but does not get back the ids that other programs have taken.
+/// The most retired sessions that are listed, so that their heartbeats are refused. A session that
+/// has dropped off the list could enrol again, but does not get back the ids that other programs
+/// have taken.
 const RETIRED_MAX: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -90,7 +95,7 @@ impl ProgramSessions {
         }
     }
 
-    pub(crate) fn retire_all_of(&mut self, register: BucketId) {
+    pub(crate) fn retire_sessions_of_register(&mut self, register: BucketId) {
         let sessions: Vec<ProgramSession> = self
             .enrolled
             .values()
@@ -104,7 +109,7 @@ impl ProgramSessions {
     }
 
     /// Forgets a removed register, and the sessions that were enrolled only in that register.
-    pub(crate) fn forget(&mut self, register: BucketId) {
+    pub(crate) fn forget_register(&mut self, register: BucketId) {
         self.enrolled.retain(|_, enrolment| {
             enrolment.registers.remove(&register);
             !enrolment.registers.is_empty()

@@ -1,6 +1,6 @@
-//! The users' programs, which send heartbeats to the cluster to run tasks or hold register ids. A
-//! [`ProgramSession`] identifies a program session, which is one process of a program, so two processes with
-//! the same name are never confused.
+//! The users' programs, which send heartbeats to the cluster to run tasks or to hold ids (named
+//! locks) of registers. A [`ProgramSession`] identifies one process of a program, so two processes
+//! with the same name are never confused.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,16 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::limits::{HEARTBEAT_TIMEOUT_MS_RANGE, NODE_HEARTBEAT_TIMEOUT_MS};
 
-/// The most programs that the leader keeps in memory.
+/// The most programs that the Raft leader keeps in memory.
 const PROGRAMS_MAX: usize = 1000;
 /// The longest name of a program. It has room for the name of a task and a suffix.
 const PROGRAM_NAME_BYTES_MAX: usize = 80;
-/// How long a silent program stays in the list, for an operator who looks for it.
+/// How long a program stays in the list after its heartbeat timeout, so that an operator can still
+/// find it.
 const PROGRAM_LISTED_MS: u64 = 60_000;
 
-/// A program session: one process of a program. Its text form has all three fields, so it stays
-/// valid at any node and under any leader.
+/// A program session: one process of a program. Its text form has all three fields, so any node and
+/// any later leader can parse it without stored state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramSession {
     pub name: String,
@@ -72,7 +73,8 @@ impl std::fmt::Display for ProgramSession {
 /// The node or program that runs an attempt of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptHolder {
-    /// The name of the node that calls the task, or to which the program sent its request.
+    /// The name of the node that runs the task by calling its URL or app function, or to which the
+    /// program sent its request.
     pub node: String,
     /// The program's session, or `None` if the node calls the task itself.
     pub session: Option<ProgramSession>,
@@ -112,19 +114,21 @@ pub struct Program {
 pub(super) struct Programs(BTreeMap<String, (Program, u64)>);
 
 impl Programs {
+    /// Records a heartbeat. Fails if another live session has the program's name, or if the table
+    /// is full.
     pub(super) fn renew(&mut self, mut program: Program, now_ms: u64) -> Result<(), TaskError> {
-        let is_up = |(listed, last_seen_ms): &(Program, u64)| {
-            now_ms < last_seen_ms + listed.session.timeout_ms
+        let is_alive = |(known_program, last_seen_ms): &(Program, u64)| {
+            now_ms < last_seen_ms + known_program.session.timeout_ms
         };
         let name = program.session.name.clone();
 
         match self.0.get(&name) {
-            Some((listed, _)) if listed.session == program.session => {
-                program.url = program.url.or_else(|| listed.url.clone())
+            Some((known_program, _)) if known_program.session == program.session => {
+                program.url = program.url.or_else(|| known_program.url.clone())
             }
-            Some(listed) if is_up(listed) => return Err(TaskError::NameTaken(name)),
+            Some(entry) if is_alive(entry) => return Err(TaskError::NameTaken(name)),
             None if self.0.len() >= PROGRAMS_MAX => {
-                self.0.retain(|_, listed| is_up(listed));
+                self.0.retain(|_, entry| is_alive(entry));
                 if self.0.len() >= PROGRAMS_MAX {
                     return Err(TaskError::Full {
                         what: "programs".to_owned(),
@@ -144,7 +148,7 @@ impl Programs {
         let (_, last_seen_ms) = self
             .0
             .get(&session.name)
-            .filter(|(listed, _)| listed.session == *session)?;
+            .filter(|(known_program, _)| known_program.session == *session)?;
         Some(now_ms.saturating_sub(*last_seen_ms))
     }
 
@@ -161,7 +165,7 @@ impl Programs {
         if self
             .0
             .get(&session.name)
-            .is_some_and(|(listed, _)| listed.session == *session)
+            .is_some_and(|(known_program, _)| known_program.session == *session)
         {
             self.0.remove(&session.name);
         }
@@ -169,13 +173,15 @@ impl Programs {
 
     /// Lists the recently active programs, each with the milliseconds since its last heartbeat.
     pub(super) fn list(&mut self, now_ms: u64) -> Vec<(Program, u64)> {
-        self.0.retain(|_, (listed, last_seen_ms)| {
-            now_ms < *last_seen_ms + listed.session.timeout_ms + PROGRAM_LISTED_MS
+        self.0.retain(|_, (known_program, last_seen_ms)| {
+            now_ms < *last_seen_ms + known_program.session.timeout_ms + PROGRAM_LISTED_MS
         });
 
         self.0
             .values()
-            .map(|(listed, last_seen_ms)| (listed.clone(), now_ms.saturating_sub(*last_seen_ms)))
+            .map(|(known_program, last_seen_ms)| {
+                (known_program.clone(), now_ms.saturating_sub(*last_seen_ms))
+            })
             .collect()
     }
 }

@@ -1,5 +1,5 @@
-//! When a task is due. A tick is a moment in UTC that follows from the schedule alone, never from
-//! the last run.
+//! Computes when a task should run. Each such time is a tick: a moment in UTC that follows from the
+//! schedule alone, never from the last run.
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::{time, units};
 
-/// The most ticks of a cron expression that one ledger row counts. Ticks are computed one by one,
-/// and heartbeats are not handled meanwhile.
+/// The most ticks of a cron expression that one row of a task's history counts. The limit exists
+/// because ticks are computed one by one, and the scheduler handles no heartbeats meanwhile.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
 
 /// Stored: variants are appended, never reordered.
@@ -21,7 +21,7 @@ pub enum Schedule {
     Every { interval_ms: u64 },
     /// The day fields and daylight saving changes are handled as in Debian's cron.
     Cron { expression: String, zone: String },
-    /// No ticks: a run begins whenever there is none.
+    /// No ticks: a run begins whenever no run is in progress.
     Always,
 }
 
@@ -45,7 +45,7 @@ impl Ticks {
 
 impl Schedule {
     /// A cron expression of five fields in a zone of the IANA database. Fails if either is invalid,
-    /// or the expression is never due.
+    /// or the expression matches no time.
     pub fn cron(expression: &str, zone: &str) -> Result<Self, TaskError> {
         let expression = expression.split_whitespace().collect::<Vec<_>>().join(" ");
         let calendar = Calendar::new(&expression, zone.trim())?;
@@ -59,8 +59,8 @@ impl Schedule {
         })
     }
 
-    /// The first tick after a moment.
-    pub fn next(&self, after_ms: u64) -> Option<u64> {
+    /// The first tick after `after_ms`.
+    pub fn next_tick_after(&self, after_ms: u64) -> Option<u64> {
         match self {
             Self::Every { interval_ms } => {
                 (after_ms.checked_div(*interval_ms)? + 1).checked_mul(*interval_ms)
@@ -70,14 +70,14 @@ impl Schedule {
         }
     }
 
-    /// Returns the ticks that are due by `now_ms`, starting with the tick at `first_ms`.
-    pub fn due(&self, first_ms: u64, now_ms: u64) -> Ticks {
-        self.due_except_latest(first_ms, self.next(now_ms).unwrap_or(now_ms))
+    /// Returns the ticks from the tick at `first_ms` up to and including `now_ms`.
+    pub fn due_ticks(&self, first_ms: u64, now_ms: u64) -> Ticks {
+        self.due_ticks_except_latest(first_ms, self.next_tick_after(now_ms).unwrap_or(now_ms))
     }
 
-    /// Like [`Self::due`], but omits the latest due tick. The result always includes the tick at
+    /// Like [`Self::due_ticks`], but omits the latest due tick. The result always includes the tick at
     /// `first_ms`.
-    pub fn due_except_latest(&self, first_ms: u64, now_ms: u64) -> Ticks {
+    pub fn due_ticks_except_latest(&self, first_ms: u64, now_ms: u64) -> Ticks {
         let mut ticks = Ticks::one(first_ms);
         match self {
             Self::Every { interval_ms } => {
@@ -92,12 +92,12 @@ impl Schedule {
                 let Ok(calendar) = Calendar::new(expression, zone) else {
                     return ticks;
                 };
-                let due =
+                let later_ticks =
                     std::iter::successors(calendar.next(first_ms), |at_ms| calendar.next(*at_ms));
-                let mut due = due.take_while(|at_ms| *at_ms <= now_ms).peekable();
+                let mut later_ticks = later_ticks.take_while(|at_ms| *at_ms <= now_ms).peekable();
                 // Stop before the latest due tick.
-                while let Some(last_ms) = due.next()
-                    && due.peek().is_some()
+                while let Some(last_ms) = later_ticks.next()
+                    && later_ticks.peek().is_some()
                     && ticks.count < TICKS_PER_ROW_MAX
                 {
                     ticks = Ticks {
@@ -147,9 +147,9 @@ impl Calendar {
 
         // A job at a fixed time runs once when a daylight saving change repeats or skips that time.
         // Jobs with a wildcard minute or hour follow the wall clock.
-        let follows_clock =
+        let follows_wall_clock =
             is_any_minute || is_any_hour || expression.eq_ignore_ascii_case("@hourly");
-        let rule = if follows_clock {
+        let rule = if follows_wall_clock {
             FixedTimeRule::NoWildcard
         } else {
             FixedTimeRule::All
@@ -167,8 +167,8 @@ impl Calendar {
             )
         })?;
 
-        // Use the bundled table, because the machine may have none, or a different version than its
-        // peers.
+        // Use the bundled time zone database, because the machine may have none, or a different
+        // version than its peers.
         let time_zone = TimeZoneDatabase::bundled()
             .get(zone)
             .ok()

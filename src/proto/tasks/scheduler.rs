@@ -1,5 +1,6 @@
-//! The scheduler runs on the leader of the control group. It receives all heartbeats, and decides
-//! when an attempt of a task begins or is revoked. A *tick* is a time at which a task is due, and a
+//! The scheduler of tasks runs on the cluster's Raft leader. It receives all heartbeats, and
+//! decides when an attempt of a task begins or is revoked. It does no I/O: its caller, the driver,
+//! commits the commands that it returns. A *tick* is a time at which a task should run, and a
 //! task's *cursor* is the last tick that was handled. The scheduler's own state is not replicated.
 //!
 //! After a heartbeat, the holder (the node or program that runs an attempt) may work for nine
@@ -9,8 +10,8 @@
 //!    measures from its own start;
 //! 2. a lease counts from the moment at which a majority last confirmed the leader;
 //! 3. the leader renews no attempt that it has decided to revoke;
-//! 4. a leader responds only after its `Lead` command, which makes the state refuse late decisions
-//!    of earlier leaders.
+//! 4. a leader responds only after its `Lead` command, which makes the replicated state refuse late
+//!    decisions of earlier leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,11 +27,12 @@ use crate::tasks::schedule::Ticks;
 use crate::tasks::state::{Decision, Leader, Run, Task, TaskChange, TaskCommand, Tasks};
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{
-    HEARTBEAT_TIMEOUT_MS_DEFAULT, TASK_POLL, TASK_POLL_DELAY_MS_MAX, TASK_RETRY_MS,
+    HEARTBEAT_TIMEOUT_MS_DEFAULT, TASK_FIRST_RETRY_DELAY_MS, TASK_POLL_DELAY_MS_MAX,
+    TASK_POLL_INTERVAL,
 };
 use ringfort_base::{time, units};
 
-/// The most attempts that start in one second, because each costs the control group two commands.
+/// The most attempts that start in one second, because each costs two commands in the Raft log.
 /// Further attempts wait.
 const TASK_STARTS_PER_S_MAX: usize = 20;
 /// A leader that was paused or had no majority for this long may have missed heartbeats, so it
@@ -52,18 +54,14 @@ pub enum TaskRequest {
         is_repeated: bool,
     },
     /// Renews the lease of one attempt.
-    Renew {
-        name: String,
-        fence: u64,
-    },
+    Renew { name: String, fence: u64 },
     /// A program's heartbeat, which also renews the leases of all its attempts. `is_new` means that
     /// this heartbeat begins its session.
-    Program {
-        program: Program,
-        is_new: bool,
-    },
-    Programs,
-    /// Enrols a program session before it takes its first id of a register.
+    ProgramHeartbeat { program: Program, is_new: bool },
+    /// Lists the known programs.
+    ListPrograms,
+    /// Records a program session (one process) in the replicated state, before the session takes
+    /// its first id (named lock) of a register.
     Enrol {
         program: Program,
         register: BucketId,
@@ -78,7 +76,7 @@ pub enum TaskResponse {
     Lease(Lease),
     /// No attempt is available until this delay has passed or the task changes.
     Wait {
-        ms: u64,
+        delay_ms: u64,
     },
     /// The waiting program has sent no heartbeat within its heartbeat timeout.
     ProgramTimedOut,
@@ -92,7 +90,7 @@ pub enum TaskResponse {
     Refused(TaskError),
     /// This node is not the leader, or has not been for long enough.
     NotReady,
-    /// The control state has recorded the requested change.
+    /// The replicated state has recorded the requested change.
     Recorded,
     /// The challenged session is still alive.
     Alive {
@@ -113,7 +111,7 @@ pub struct Lease {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SchedulerStep {
     Answer(TaskResponse),
-    /// The driver commits the command and, if that succeeds, continues with the request `then`.
+    /// The driver commits the command and, if that succeeds, handles the request `then` next.
     Propose {
         command: TaskCommand,
         then: TaskRequest,
@@ -122,7 +120,7 @@ pub enum SchedulerStep {
 
 /// The leader's clocks.
 #[derive(Debug, Clone, Copy)]
-pub struct Now {
+pub struct LeaderClocks {
     /// The monotonic clock, which measures heartbeat timeouts.
     pub steady_ms: u64,
     /// The cluster's time, which determines when ticks are due.
@@ -136,12 +134,13 @@ pub struct Scheduler {
     leader: Leader,
     /// Which tasks this scheduler handles: those that run on one node, or those that run on every
     /// node.
-    on: On,
-    /// Whether there was an earlier leader. Its programs may not have reached this leader yet.
-    is_successor: bool,
+    runs_on: On,
+    /// Whether there was an earlier leader. The programs that sent their heartbeats to that leader
+    /// may not have reached this leader yet.
+    had_earlier_leader: bool,
     /// The start and end of the period in which the scheduler has received heartbeats without a
     /// gap.
-    active_ms: Option<(u64, u64)>,
+    active_period_ms: Option<(u64, u64)>,
     timers: BTreeMap<String, Timers>,
     programs: Programs,
     /// The ids of the sessions that the scheduler has decided to retire. They get no further lease,
@@ -162,20 +161,20 @@ struct Timers {
     last_renewal_ms: u64,
     /// The attempt is no longer renewed.
     is_revoked: bool,
-    /// The revision and the cursor that the next two ticks were computed for.
-    computed_for: (u64, u64),
+    /// The task's revision and cursor from which the two fields below were computed.
+    ticks_computed_for: (u64, u64),
     next_tick_ms: u64,
     second_next_tick_ms: u64,
 }
 
 impl Scheduler {
-    pub fn new(leader: Leader, on: On, tasks: &Tasks) -> Self {
-        let is_successor = tasks.leader.is_some();
+    pub fn new(leader: Leader, runs_on: On, tasks: &Tasks) -> Self {
+        let had_earlier_leader = tasks.leader.is_some();
         Self {
             leader,
-            on,
-            is_successor,
-            active_ms: None,
+            runs_on,
+            had_earlier_leader,
+            active_period_ms: None,
             timers: BTreeMap::new(),
             programs: Programs::default(),
             retiring_sessions: BTreeSet::new(),
@@ -187,8 +186,9 @@ impl Scheduler {
         self.leader
     }
 
-    /// The commands that are due without a request. The driver calls it every [`TASK_POLL`].
-    pub fn poll(&mut self, tasks: &Tasks, now: Now) -> Vec<TaskCommand> {
+    /// Returns the commands that the passing of time calls for, such as ending an attempt that has
+    /// timed out. The driver calls it every [`TASK_POLL_INTERVAL`].
+    pub fn poll(&mut self, tasks: &Tasks, now: LeaderClocks) -> Vec<TaskCommand> {
         if !self.record_activity(now) {
             return Vec::new();
         }
@@ -196,10 +196,11 @@ impl Scheduler {
             return vec![TaskCommand::Lead(self.leader)];
         }
 
-        self.timers.retain(|name, _| tasks.all.contains_key(name));
+        self.timers
+            .retain(|name, _| tasks.by_name.contains_key(name));
         let mut commands = Vec::new();
-        for (name, task) in &tasks.all {
-            if task.definition.on == self.on
+        for (name, task) in &tasks.by_name {
+            if task.definition.runs_on == self.runs_on
                 && let Some(decision) = self.timers(name, task, now).overdue_decision(task, now)
             {
                 let change = TaskChange::Decide {
@@ -214,7 +215,12 @@ impl Scheduler {
         commands
     }
 
-    pub fn handle(&mut self, tasks: &Tasks, request: TaskRequest, now: Now) -> SchedulerStep {
+    pub fn handle(
+        &mut self,
+        tasks: &Tasks,
+        request: TaskRequest,
+        now: LeaderClocks,
+    ) -> SchedulerStep {
         if !self.record_activity(now) || tasks.leader > Some(self.leader) {
             return SchedulerStep::Answer(TaskResponse::NotReady);
         }
@@ -238,10 +244,10 @@ impl Scheduler {
                 .renew_lease(tasks, &name, fence, now)
                 .map(TaskResponse::Lease)
                 .map(SchedulerStep::Answer),
-            TaskRequest::Program { program, is_new } => self
+            TaskRequest::ProgramHeartbeat { program, is_new } => self
                 .renew_program(tasks, program, is_new, now)
                 .map(SchedulerStep::Answer),
-            TaskRequest::Programs => Ok(SchedulerStep::Answer(TaskResponse::Programs(
+            TaskRequest::ListPrograms => Ok(SchedulerStep::Answer(TaskResponse::Programs(
                 self.programs.list(now.steady_ms),
             ))),
             TaskRequest::Enrol { program, register } => self.enrol(tasks, program, register, now),
@@ -258,10 +264,10 @@ impl Scheduler {
     ) -> Option<SchedulerStep> {
         let session = match request {
             TaskRequest::Take { holder, .. } => holder.session.as_ref()?,
-            TaskRequest::Program { program, .. } | TaskRequest::Enrol { program, .. } => {
+            TaskRequest::ProgramHeartbeat { program, .. } | TaskRequest::Enrol { program, .. } => {
                 &program.session
             }
-            TaskRequest::Renew { .. } | TaskRequest::Programs | TaskRequest::Challenge(_) => {
+            TaskRequest::Renew { .. } | TaskRequest::ListPrograms | TaskRequest::Challenge(_) => {
                 return None;
             }
         };
@@ -301,7 +307,7 @@ impl Scheduler {
 
     /// How long a session has been silent. An earlier leader may have renewed the session until
     /// this leader became active, so only the time since then counts.
-    fn silence_ms(&self, session: &ProgramSession, now: Now) -> u64 {
+    fn silence_ms(&self, session: &ProgramSession, now: LeaderClocks) -> u64 {
         self.programs
             .silence_ms(session, now.steady_ms)
             .unwrap_or(u64::MAX)
@@ -313,7 +319,7 @@ impl Scheduler {
         tasks: &Tasks,
         program: Program,
         register: BucketId,
-        now: Now,
+        now: LeaderClocks,
     ) -> Result<SchedulerStep, TaskError> {
         let session = program.session.clone();
         let then = TaskRequest::Enrol {
@@ -326,14 +332,14 @@ impl Scheduler {
             return Ok(SchedulerStep::Answer(TaskResponse::Recorded));
         }
 
-        // A silent session whose ids nobody requests stays enrolled until the session table is
-        // full.
+        // A timed-out session whose ids nobody requests stays enrolled until the session table is
+        // full. Then it is retired to make room.
         let is_full = tasks.sessions.all().len() >= ENROLLED_MAX;
-        let evicted = tasks
+        let session_to_evict = tasks
             .sessions
             .all()
-            .find(|other| is_full && self.silence_ms(other, now) >= other.timeout_ms);
-        if let Some(timed_out_session) = evicted {
+            .find(|enrolled| is_full && self.silence_ms(enrolled, now) >= enrolled.timeout_ms);
+        if let Some(timed_out_session) = session_to_evict {
             return Ok(self.retire(tasks, timed_out_session.clone(), then));
         }
 
@@ -348,7 +354,12 @@ impl Scheduler {
         })
     }
 
-    fn challenge(&mut self, tasks: &Tasks, session: ProgramSession, now: Now) -> SchedulerStep {
+    fn challenge(
+        &mut self,
+        tasks: &Tasks,
+        session: ProgramSession,
+        now: LeaderClocks,
+    ) -> SchedulerStep {
         let silent_ms = self.silence_ms(&session, now);
         if tasks.sessions.get(&session.to_string()).is_none() {
             SchedulerStep::Answer(TaskResponse::Recorded)
@@ -359,27 +370,28 @@ impl Scheduler {
         }
     }
 
-    /// Records that the scheduler is active now. Returns false if it has lost its majority.
-    fn record_activity(&mut self, now: Now) -> bool {
+    /// Records that the scheduler is active now. Returns false if no majority has confirmed the
+    /// leader recently.
+    fn record_activity(&mut self, now: LeaderClocks) -> bool {
         if now.confirmed_ago_ms > LEADER_GAP_MS_MAX {
-            self.active_ms = None;
+            self.active_period_ms = None;
             return false;
         }
 
-        let since_ms = match self.active_ms {
+        let since_ms = match self.active_period_ms {
             Some((since_ms, until_ms)) if now.steady_ms <= until_ms + LEADER_GAP_MS_MAX => since_ms,
             Some(_) | None => now.steady_ms,
         };
-        self.active_ms = Some((since_ms, now.steady_ms));
+        self.active_period_ms = Some((since_ms, now.steady_ms));
         true
     }
 
     fn active_since_ms(&self) -> u64 {
-        self.active_ms.map_or(0, |(since_ms, _)| since_ms)
+        self.active_period_ms.map_or(0, |(since_ms, _)| since_ms)
     }
 
     /// Returns the timers of a task, after updating them to its current state.
-    fn timers(&mut self, name: &str, task: &Task, now: Now) -> &mut Timers {
+    fn timers(&mut self, name: &str, task: &Task, now: LeaderClocks) -> &mut Timers {
         let active_since_ms = self.active_since_ms();
         let timers = self.timers.entry(name.to_owned()).or_default();
         let phase = (task.id, task.fence, task.current_attempt().is_some());
@@ -395,9 +407,14 @@ impl Scheduler {
         timers.last_renewal_ms = timers.last_renewal_ms.max(active_since_ms);
 
         let cursor_ms = task.cursor_ms(now.wall_ms);
-        if timers.computed_for != (task.revision, cursor_ms) {
-            let next = |after_ms| task.definition.schedule.next(after_ms).unwrap_or(u64::MAX);
-            timers.computed_for = (task.revision, cursor_ms);
+        if timers.ticks_computed_for != (task.revision, cursor_ms) {
+            let next = |after_ms| {
+                task.definition
+                    .schedule
+                    .next_tick_after(after_ms)
+                    .unwrap_or(u64::MAX)
+            };
+            timers.ticks_computed_for = (task.revision, cursor_ms);
             timers.next_tick_ms = next(cursor_ms);
             timers.second_next_tick_ms = next(timers.next_tick_ms);
         }
@@ -410,7 +427,7 @@ impl Scheduler {
         name: String,
         holder: AttemptHolder,
         is_repeated: bool,
-        now: Now,
+        now: LeaderClocks,
     ) -> Result<SchedulerStep, TaskError> {
         let task = tasks.find(&name)?;
         if task.definition.call.is_some() == holder.session.is_some() {
@@ -422,7 +439,7 @@ impl Scheduler {
 
         if let Some(session) = &holder.session {
             if !is_repeated {
-                self.note_heartbeat(session, &holder, now)?;
+                self.record_heartbeat(session, &holder, now)?;
             }
             if self
                 .programs
@@ -446,20 +463,20 @@ impl Scheduler {
             self.starts_this_second = (now.steady_ms / 1000, BTreeSet::new());
         }
         let may_start = self.starts_this_second.1.len() < TASK_STARTS_PER_S_MAX
-            && task.definition.on == self.on;
+            && task.definition.runs_on == self.runs_on;
         let timers = self.timers(&name, task, now);
-        // Earlier ticks must get their ledger rows, which `poll` writes, before a new attempt
-        // begins.
+        // Earlier ticks must get their rows in the task's history, which `poll` writes, before a
+        // new attempt begins.
         let is_ready = may_start && timers.overdue_decision(task, now).is_none();
         let decision_or_wait_ms = if is_ready {
             timers.next_attempt(task, holder, now)
         } else {
-            Err(time::millis(TASK_POLL))
+            Err(time::millis(TASK_POLL_INTERVAL))
         };
 
         Ok(match decision_or_wait_ms {
             Err(ms) => SchedulerStep::Answer(TaskResponse::Wait {
-                ms: ms.min(TASK_POLL_DELAY_MS_MAX),
+                delay_ms: ms.min(TASK_POLL_DELAY_MS_MAX),
             }),
             Ok(decision) => {
                 self.starts_this_second.1.insert(task.revision);
@@ -480,11 +497,11 @@ impl Scheduler {
         })
     }
 
-    fn note_heartbeat(
+    fn record_heartbeat(
         &mut self,
         session: &ProgramSession,
         holder: &AttemptHolder,
-        now: Now,
+        now: LeaderClocks,
     ) -> Result<(), TaskError> {
         self.programs.renew(
             Program {
@@ -501,7 +518,7 @@ impl Scheduler {
         tasks: &Tasks,
         name: &str,
         fence: u64,
-        now: Now,
+        now: LeaderClocks,
     ) -> Result<Lease, TaskError> {
         let task = tasks.find(name)?;
         let timers = self.timers(name, task, now);
@@ -521,15 +538,15 @@ impl Scheduler {
         {
             // The fencing token decides who holds an attempt, so it does not matter if another
             // process now uses the program's name.
-            let _name_taken = self.note_heartbeat(session, &current.holder, now);
+            let _heartbeat_result = self.record_heartbeat(session, &current.holder, now);
         }
 
-        let good_for_ms = lease_ms(current.holder.timeout_ms(), now);
+        let valid_for_ms = lease_ms(current.holder.timeout_ms(), now);
         Ok(Lease {
             tick_ms: run.tick_ms,
             fence,
             attempt_number: current.number,
-            valid_for_ms: good_for_ms,
+            valid_for_ms,
         })
     }
 
@@ -538,14 +555,14 @@ impl Scheduler {
         tasks: &Tasks,
         program: Program,
         is_new: bool,
-        now: Now,
+        now: LeaderClocks,
     ) -> Result<TaskResponse, TaskError> {
         let session = program.session.clone();
         // A new leader refuses new sessions at first, so that a process which already uses this
         // name has time to reach the leader.
-        let open_at_ms =
+        let accepts_new_sessions_ms =
             self.active_since_ms() + session.timeout_ms.min(HEARTBEAT_TIMEOUT_MS_DEFAULT);
-        if is_new && self.is_successor && now.steady_ms < open_at_ms {
+        if is_new && self.had_earlier_leader && now.steady_ms < accepts_new_sessions_ms {
             return Ok(TaskResponse::NotReady);
         }
 
@@ -564,7 +581,7 @@ impl Scheduler {
 }
 
 /// The length of a lease. A tenth of the heartbeat timeout is left as a margin for clock drift.
-fn lease_ms(timeout_ms: u64, now: Now) -> u64 {
+fn lease_ms(timeout_ms: u64, now: LeaderClocks) -> u64 {
     let unconfirmed_ms = if Mutant::LeaseWithoutAMajority.is_on() {
         0
     } else {
@@ -575,15 +592,15 @@ fn lease_ms(timeout_ms: u64, now: Now) -> u64 {
 
 impl Timers {
     /// Whether the current attempt has to end even if its holder is alive.
-    fn must_stop(&self, task: &Task, now: Now) -> bool {
-        if task.definition.is_always() {
+    fn must_stop(&self, task: &Task, now: LeaderClocks) -> bool {
+        if task.definition.runs_always() {
             task.paused
         } else {
-            now.steady_ms >= self.phase_since_ms + task.definition.limit_ms
+            now.steady_ms >= self.phase_since_ms + task.definition.time_limit_ms
         }
     }
 
-    fn timeout_left_ms(&self, current: &TaskAttempt, now: Now) -> u64 {
+    fn timeout_left_ms(&self, current: &TaskAttempt, now: LeaderClocks) -> u64 {
         (self.last_renewal_ms + current.holder.timeout_ms()).saturating_sub(now.steady_ms)
     }
 
@@ -593,12 +610,12 @@ impl Timers {
         &mut self,
         task: &Task,
         holder: AttemptHolder,
-        now: Now,
+        now: LeaderClocks,
     ) -> Result<Decision, u64> {
         let (wait_ms, decision) = match (&task.run, task.requested_ms()) {
             (
                 Some(Run {
-                    current: Some(current),
+                    current_attempt: Some(current),
                     ..
                 }),
                 _,
@@ -606,18 +623,16 @@ impl Timers {
                 self.timeout_left_ms(current, now),
                 Decision::NextAttempt { holder },
             ),
-            (
-                Some(Run {
-                    last_attempt: last_try,
-                    ..
-                }),
-                _,
-            ) => {
-                // An attempt that reached no program has a higher fencing token than the last
-                // counted attempt, and is retried without a pause.
-                let failed = last_try.as_ref().filter(|last| last.fence == task.fence);
-                let pause_ms =
-                    failed.map_or(0, |last| TASK_RETRY_MS << last.number.saturating_sub(1));
+            (Some(Run { last_attempt, .. }), _) => {
+                // Pause only if the latest attempt ran and failed. An attempt that reached no
+                // program is not stored in `last_attempt`, so the fencing tokens then differ, and
+                // the retry begins at once.
+                let failed_attempt = last_attempt
+                    .as_ref()
+                    .filter(|last| last.fence == task.fence);
+                let pause_ms = failed_attempt.map_or(0, |last| {
+                    TASK_FIRST_RETRY_DELAY_MS << last.number.saturating_sub(1)
+                });
                 (
                     (self.phase_since_ms + pause_ms).saturating_sub(now.steady_ms),
                     Decision::NextAttempt { holder },
@@ -633,7 +648,7 @@ impl Timers {
             ),
             (None, None) if task.paused => return Err(u64::MAX),
             (None, None) => {
-                let tick_ms = if task.definition.is_always() {
+                let tick_ms = if task.definition.runs_always() {
                     now.wall_ms
                 } else {
                     self.next_tick_ms
@@ -657,54 +672,55 @@ impl Timers {
     }
 
     /// Returns the decision that has to be recorded before another attempt begins, if any.
-    fn overdue_decision(&mut self, task: &Task, now: Now) -> Option<Decision> {
+    fn overdue_decision(&mut self, task: &Task, now: LeaderClocks) -> Option<Decision> {
         let definition = &task.definition;
         if let Some((schedule, after_ms, until_ms)) = &task.replaced_schedule {
             let first_ms = schedule
-                .next(*after_ms)
+                .next_tick_after(*after_ms)
                 .filter(|first_ms| first_ms <= until_ms);
             return Some(Decision::CloseSchedule {
-                due: first_ms.map(|first_ms| schedule.due(first_ms, *until_ms)),
+                due: first_ms.map(|first_ms| schedule.due_ticks(first_ms, *until_ms)),
             });
         }
 
         // An attempt can be this old after the whole site was off, for example overnight.
-        let is_old = |current: &TaskAttempt| {
-            now.wall_ms > current.began_ms + definition.limit_ms + definition.late_ms
+        let is_too_old = |current: &TaskAttempt| {
+            now.wall_ms
+                > current.began_ms + definition.time_limit_ms + definition.start_delay_ms_max
         };
         match &task.run {
             Some(Run {
-                current: Some(current),
-                is_manual: by_hand,
+                current_attempt: Some(current),
+                is_manual,
                 ..
             }) => {
-                let is_last = !definition.is_always()
-                    && (current.number >= definition.tries
-                        || is_old(current)
-                        || (task.paused && !by_hand));
+                let is_last_attempt = !definition.runs_always()
+                    && (current.number >= definition.attempts_max
+                        || is_too_old(current)
+                        || (task.paused && !is_manual));
                 let must_stop = self.must_stop(task, now);
                 let silent_ms = now.steady_ms.saturating_sub(self.last_renewal_ms);
-                let has_no_successor = definition.is_always()
+                let has_no_successor = definition.runs_always()
                     && silent_ms >= current.holder.timeout_ms() + TAKEOVER_GRACE_MS;
                 if self.timeout_left_ms(current, now) == 0
-                    && (is_last || must_stop || has_no_successor)
+                    && (is_last_attempt || must_stop || has_no_successor)
                 {
                     self.is_revoked = true;
-                    let note = if must_stop && !definition.is_always() {
-                        over_limit_note(definition.limit_ms)
+                    let note = if must_stop && !definition.runs_always() {
+                        over_limit_note(definition.time_limit_ms)
                     } else {
                         "it fell silent".to_owned()
                     };
                     return Some(Decision::Expire { note });
                 }
-                if is_old(current) {
+                if is_too_old(current) {
                     return None;
                 }
             }
             Some(run) => {
                 let is_late = match &run.last_attempt {
-                    Some(last) => is_old(last) || last.number >= definition.tries,
-                    None => now.wall_ms > run.tick_ms + definition.late_ms,
+                    Some(last) => is_too_old(last) || last.number >= definition.attempts_max,
+                    None => now.wall_ms > run.tick_ms + definition.start_delay_ms_max,
                 };
                 let is_obsolete = if task.paused {
                     !run.is_manual
@@ -718,7 +734,7 @@ impl Timers {
             None => {}
         }
 
-        if definition.is_always() {
+        if definition.runs_always() {
             None
         } else {
             self.skip_ticks(task, now.wall_ms)
@@ -733,7 +749,7 @@ impl Timers {
             Some(Decision::SkipTicks {
                 ticks,
                 is_manual,
-                end: RunResult::new(outcome, note, now_ms),
+                result: RunResult::new(outcome, note, now_ms),
             })
         };
         let missed_note = if definition.call.is_some() {
@@ -746,8 +762,8 @@ impl Timers {
             return Some(Decision::Rewind);
         }
 
-        // The clock has jumped forward again after the cursor was rewound. Store the restored
-        // cursor at once, because another start with a wrong clock would overwrite its saved value.
+        // The clock has jumped forward again after the cursor was rewound. Restore the cursor from
+        // before the rewind at once, because a second rewind would overwrite the saved value.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
             let note =
                 "the clocks have passed the tick that was set aside; the task continues after it";
@@ -763,7 +779,7 @@ impl Timers {
         }
 
         if let Some(requested_ms) = task.requested_ms()
-            && now_ms > requested_ms + definition.late_ms
+            && now_ms > requested_ms + definition.start_delay_ms_max
         {
             return skip(
                 Ticks::one(requested_ms),
@@ -777,8 +793,9 @@ impl Timers {
             return None;
         }
 
-        let due_ticks = |by_ms| definition.schedule.due(self.next_tick_ms, by_ms);
-        // Ignore a resume time in the far future, because it comes from a wrong clock.
+        let due_ticks = |by_ms| definition.schedule.due_ticks(self.next_tick_ms, by_ms);
+        // Skip the ticks that passed while the task was paused. Ignore a resume time in the far
+        // future, because it comes from a wrong clock.
         if (self.next_tick_ms..=now_ms + TASK_POLL_DELAY_MS_MAX).contains(&task.resumed_ms) {
             return skip(
                 due_ticks(task.resumed_ms.min(now_ms)),
@@ -796,18 +813,20 @@ impl Timers {
         if task.run.is_some() && definition.overlap == Overlap::Skip {
             return skip(due_ticks(now_ms), false, outcome, note);
         }
-        if self.second_next_tick_ms > now_ms && self.next_tick_ms + definition.late_ms >= now_ms {
+        if self.second_next_tick_ms > now_ms
+            && self.next_tick_ms + definition.start_delay_ms_max >= now_ms
+        {
             return None;
         }
 
-        let latest_may_run = definition
+        let may_run_latest_tick = definition
             .schedule
-            .next(now_ms.saturating_sub(definition.late_ms + 1))
+            .next_tick_after(now_ms.saturating_sub(definition.start_delay_ms_max + 1))
             .is_some_and(|at_ms| at_ms <= now_ms);
-        let ticks = if latest_may_run {
+        let ticks = if may_run_latest_tick {
             definition
                 .schedule
-                .due_except_latest(self.next_tick_ms, now_ms)
+                .due_ticks_except_latest(self.next_tick_ms, now_ms)
         } else {
             due_ticks(now_ms)
         };
@@ -815,7 +834,7 @@ impl Timers {
     }
 }
 
-/// The note of an attempt that took too long.
+/// The text that the task's history shows for an attempt that took too long.
 pub fn over_limit_note(limit_ms: u64) -> String {
     format!(
         "it did not end within its limit of {}",

@@ -1,10 +1,11 @@
-//! Tasks as replicated state, and the commands that change it. Commands carry their ticks
-//! (scheduled times), so applying them needs no time zone table, and nodes of different releases
-//! reach the same state.
+//! The replicated state of scheduled tasks, and the commands that change it. Commands carry their
+//! ticks (scheduled times), so applying them needs no time zone table, and nodes of different
+//! releases reach the same state.
 //!
 //! Invariants: each fencing token is issued once. Every tick up to a task's cursor (the last tick
 //! handled) either belongs to the current run or has a row in the ledger, the task's history. A
-//! decision counts only if it comes from the latest leader and names the task's current revision.
+//! scheduler's decision is applied only if it comes from the latest leader and names the task's
+//! current revision.
 
 use std::collections::BTreeMap;
 
@@ -17,41 +18,42 @@ use crate::mutant::Mutant;
 use crate::privacy::mark_private;
 use crate::tasks::TaskError;
 use crate::tasks::definition::{Definition, On};
-use crate::tasks::ledger::{LedgerOutcome, LedgerRow, Rows, RunResult, TaskAttempt};
+use crate::tasks::ledger::{LedgerOutcome, LedgerRow, LedgerRows, RunResult, TaskAttempt};
 use crate::tasks::program::{AttemptHolder, ProgramSession};
 use crate::tasks::schedule::{Schedule, Ticks, tick_text};
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_POLL_DELAY_MS_MAX};
 use ringfort_base::shared::Shared;
 
-/// The most tasks in a cluster. At the shortest interval they cause `TASK_STARTS_PER_S_MAX` starts
-/// per second.
+/// The most tasks in a cluster. If all have the shortest interval, they reach the scheduler's rate
+/// limit, `TASK_STARTS_PER_S_MAX`.
 const TASKS_MAX: usize = 200;
 
 /// The amount by which fencing tokens are raised when the latest tokens may have been lost. It
 /// exceeds the number of attempts that a task makes in a thousand years.
 pub const FENCE_JUMP: u64 = 1 << 32;
 /// If the clocks step back by up to this much, a task waits for them to catch up, so that an
-/// ordinary correction repeats no tick.
+/// ordinary clock correction repeats no tick.
 pub const CLOCK_STEP_MS_MAX: u64 = 5 * 60_000;
 /// If the clocks step back by more than this, a task rewinds its cursor even if that repeats ticks.
 const TICK_AHEAD_MS_MAX: u64 = 3 * 86_400_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tasks {
-    pub all: BTreeMap<String, Shared<Task>>,
+    pub by_name: BTreeMap<String, Shared<Task>>,
     /// Rises with every change of a task.
     pub revision: u64,
     /// The highest fencing token of any removed task. A new task starts above it.
     pub fence_floor: u64,
     /// The latest leader that announced itself.
     pub leader: Option<Leader>,
-    /// Stored as a section of the control state.
+    /// The program sessions that may hold ids (named locks) of registers. The control state
+    /// serializes this field separately.
     #[serde(skip)]
     pub sessions: Shared<ProgramSessions>,
 }
 
-/// A leader of the control group. Leaders are ordered by Raft term, and then by node.
+/// A leader of the cluster's Raft group. Leaders are ordered by Raft term, and then by node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Leader {
     pub term: u64,
@@ -83,7 +85,7 @@ pub struct Task {
     /// The fencing token and outcome of the latest report, so that a repeated report is accepted.
     last_report: Option<(u64, LedgerOutcome)>,
     pub run: Option<Run>,
-    pub rows: Rows,
+    pub ledger_rows: LedgerRows,
 }
 
 /// A run in progress: the work for a tick that has no ledger row yet.
@@ -92,14 +94,14 @@ pub struct Run {
     pub tick_ms: u64,
     pub is_manual: bool,
     /// The running attempt, or `None` between two attempts.
-    pub current: Option<TaskAttempt>,
+    pub current_attempt: Option<TaskAttempt>,
     /// The last finished attempt that reached a program.
     pub last_attempt: Option<TaskAttempt>,
-    /// The result that the row records if no further attempt ends.
+    /// The result so far. The run's ledger row gets it, unless a later attempt replaces it.
     pub result: RunResult,
 }
 
-/// Stored in the control journal: variants are appended, never reordered.
+/// A change of the tasks. Stored in the Raft log: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskCommand {
     /// Creates or changes a task. Its next fencing token is above `fence_floor`.
@@ -141,11 +143,11 @@ pub enum TaskChange {
     RunNow {
         at_ms: u64,
     },
-    /// A holder reports the end of its attempt. [`LedgerOutcome::Missed`] means that nothing
-    /// happened, so the attempt does not count.
+    /// A holder (the node or program that runs an attempt) reports the end of its attempt.
+    /// [`LedgerOutcome::Missed`] means that nothing happened, so the attempt does not count.
     Report {
         fence: u64,
-        end: RunResult,
+        result: RunResult,
     },
     /// Drops ledger rows up to this number, which have been copied into the ledger's bucket.
     Trim {
@@ -178,9 +180,9 @@ pub enum Decision {
     SkipTicks {
         ticks: Ticks,
         is_manual: bool,
-        end: RunResult,
+        result: RunResult,
     },
-    /// Moves a cursor from the future to the present.
+    /// Moves the cursor back to the present, after the clocks have stepped back.
     Rewind,
     /// Writes the ledger row for the ticks of a replaced schedule that never ran.
     CloseSchedule { due: Option<Ticks> },
@@ -203,7 +205,7 @@ impl TaskCommand {
                 name, definition, ..
             } => {
                 let call = definition
-                    .public_call()
+                    .call_without_query()
                     .map(|url| format!(", calls {}", mark_private(url)))
                     .unwrap_or_default();
                 format!("sets task `{name}`: {}{call}", definition.schedule)
@@ -226,12 +228,12 @@ impl TaskCommand {
 
 impl Tasks {
     /// Whether this cluster ever had a task or a program.
-    pub fn is_used(&self) -> bool {
+    pub fn was_ever_used(&self) -> bool {
         self.revision > 0 || self.leader.is_some()
     }
 
     pub fn find(&self, name: &str) -> Result<&Task, TaskError> {
-        self.all
+        self.by_name
             .get(name)
             .map(|task| &**task)
             .ok_or_else(|| TaskError::NotFound(name.to_owned()))
@@ -242,13 +244,13 @@ impl Tasks {
         &self,
         session: &ProgramSession,
     ) -> impl Iterator<Item = (&String, &Shared<Task>)> {
-        self.all.iter().filter(move |(_, task)| {
+        self.by_name.iter().filter(move |(_, task)| {
             task.current_attempt()
                 .is_some_and(|current| current.holder.session.as_ref() == Some(session))
         })
     }
 
-    /// An error leaves the state unchanged.
+    /// Applies a command. An error leaves the state unchanged.
     pub fn apply(&mut self, command: TaskCommand) -> Result<Applied, TaskError> {
         match command {
             TaskCommand::Put {
@@ -257,14 +259,14 @@ impl Tasks {
                 fence_floor,
                 at_ms,
             } => {
-                let task = self.define(&name, *definition, fence_floor, at_ms)?;
+                let task = self.build_task(&name, *definition, fence_floor, at_ms)?;
                 Ok(self.store(name, task))
             }
             TaskCommand::Remove { name } => {
                 let task = self.find(&name)?;
                 // A new task of this name would begin while the old holder still relies on its
                 // lease.
-                if task.definition.is_always() && task.run.is_some() {
+                if task.definition.runs_always() && task.run.is_some() {
                     return Err(TaskError::conflict(
                         &name,
                         "is running; pause it first, which stops its command",
@@ -307,7 +309,7 @@ impl Tasks {
     pub(crate) fn queue_run(&mut self, name: &str, at_ms: u64) -> Result<Applied, TaskError> {
         let mut task = self.find(name)?.clone();
         // The time must differ from that of the last served request, or this request would count as
-        // served. It is made odd, as for `RunNow`.
+        // served. It is made odd so that it never equals a tick, as for `RunNow`.
         task.requested_ms = if at_ms | 1 == task.served_request_ms {
             task.served_request_ms + 2
         } else {
@@ -317,13 +319,14 @@ impl Tasks {
         Ok(self.store(name.to_owned(), task))
     }
 
-    /// Ends the current attempt. With `is_last` it also ends the run, even if attempts remain.
-    pub(crate) fn report(
+    /// Ends the current attempt. With `is_last_attempt` it also ends the run, even if attempts
+    /// remain.
+    pub(crate) fn report_result(
         &mut self,
         name: &str,
         fence: u64,
-        end: RunResult,
-        is_last: bool,
+        result: RunResult,
+        is_last_attempt: bool,
     ) -> Result<(), TaskError> {
         let mut task = self.find(name)?.clone();
         if task
@@ -336,15 +339,15 @@ impl Tasks {
             });
         }
 
-        task.change(name, TaskChange::Report { fence, end }, self.leader)?;
-        if is_last {
+        task.change(name, TaskChange::Report { fence, result }, self.leader)?;
+        if is_last_attempt {
             task.end_run();
         }
         self.store(name.to_owned(), task);
         Ok(())
     }
 
-    fn define(
+    fn build_task(
         &self,
         name: &str,
         definition: Definition,
@@ -352,8 +355,10 @@ impl Tasks {
         at_ms: u64,
     ) -> Result<Task, TaskError> {
         if let Ok(existing) = self.find(name) {
-            if (existing.definition.on, existing.definition.is_always())
-                != (definition.on, definition.is_always())
+            if (
+                existing.definition.runs_on,
+                existing.definition.runs_always(),
+            ) != (definition.runs_on, definition.runs_always())
             {
                 return Err(TaskError::conflict(
                     name,
@@ -368,7 +373,7 @@ impl Tasks {
         }
 
         check_name(name)?;
-        if self.all.len() >= TASKS_MAX {
+        if self.by_name.len() >= TASKS_MAX {
             return Err(TaskError::Full {
                 what: "tasks".to_owned(),
                 max: TASKS_MAX,
@@ -389,7 +394,7 @@ impl Tasks {
             fence: self.fence_floor.max(fence_floor),
             last_report: None,
             run: None,
-            rows: Rows::default(),
+            ledger_rows: LedgerRows::default(),
         })
     }
 
@@ -399,7 +404,7 @@ impl Tasks {
         }
 
         self.revision += 1;
-        let previous = self.all.insert(
+        let previous = self.by_name.insert(
             name,
             Task {
                 revision: self.revision,
@@ -410,21 +415,22 @@ impl Tasks {
         if previous.is_some() {
             Applied::Changed
         } else {
-            Applied::Made
+            Applied::Created
         }
     }
 
     fn remove(&mut self, name: &str) {
         self.fence_floor = self
             .fence_floor
-            .max(self.all.remove(name).map_or(0, |task| task.fence));
+            .max(self.by_name.remove(name).map_or(0, |task| task.fence));
         self.revision += 1;
     }
 
-    /// Raises all fencing tokens and revisions above any that lost voters may have issued.
-    pub fn skip_lost_numbers(&mut self) {
-        if self.is_used() {
-            for task in self.all.values_mut() {
+    /// Raises all fencing tokens and revisions above any that may have been issued in lost Raft log
+    /// entries. It is called when the cluster recovers from losing a majority of its Raft voters.
+    pub fn raise_tokens_after_recovery(&mut self) {
+        if self.was_ever_used() {
+            for task in self.by_name.values_mut() {
                 task.fence += FENCE_JUMP;
                 task.revision += FENCE_JUMP;
             }
@@ -434,11 +440,12 @@ impl Tasks {
         }
     }
 
-    /// Synchronizes a node's own tasks with the cluster's tasks that run on each node.
+    /// Updates `self`, a node's local state of the tasks that run on every node, from the
+    /// definitions in `cluster_tasks`.
     pub fn sync_from_cluster(&mut self, cluster_tasks: &Self, now_ms: u64) {
-        let removed = self.all.iter().filter(|(name, task)| {
+        let removed = self.by_name.iter().filter(|(name, task)| {
             cluster_tasks
-                .all
+                .by_name
                 .get(*name)
                 .is_none_or(|cluster_task| cluster_task.id != task.id)
         });
@@ -449,11 +456,11 @@ impl Tasks {
         // A node does not run the ticks that were due before it knew of the task.
         let first_seen_ms = now_ms.saturating_sub(TASK_POLL_DELAY_MS_MAX);
         for (name, cluster_task) in cluster_tasks
-            .all
+            .by_name
             .iter()
-            .filter(|(_, task)| task.definition.on == On::Each)
+            .filter(|(_, task)| task.definition.runs_on == On::Each)
         {
-            let mut task = self.find(name).cloned().unwrap_or_else(|_new| Task {
+            let mut task = self.find(name).cloned().unwrap_or_else(|_not_found| Task {
                 cursor_ms: cluster_task.cursor_ms.max(first_seen_ms),
                 served_request_ms: cluster_task.requested_ms.min(first_seen_ms),
                 fence: self.fence_floor,
@@ -481,13 +488,13 @@ pub fn check_name(name: &str) -> Result<(), TaskError> {
     let rule = format!(
         "a task's name has 1 to {BUCKET_NAME_BYTES_MAX} of a-z 0-9 . _ - and begins with a letter or digit"
     );
-    key::check_bucket_name(name).map_err(|_of_buckets| TaskError::invalid("name", rule))
+    key::check_bucket_name(name).map_err(|_bucket_name_error| TaskError::invalid("name", rule))
 }
 
 impl Task {
     /// The running attempt.
     pub fn current_attempt(&self) -> Option<&TaskAttempt> {
-        self.run.as_ref()?.current.as_ref()
+        self.run.as_ref()?.current_attempt.as_ref()
     }
 
     /// The request time of a manual run that has not begun yet.
@@ -507,12 +514,14 @@ impl Task {
             return None;
         }
 
-        // A clock that had reached that time gradually would have left no earlier tick unhandled.
-        let has_clock_jumped = now_ms > self.cursor_before_rewind_ms + self.definition.late_ms
+        // If the clock had reached the old cursor gradually, all ticks before that time would have
+        // been handled. So an unhandled tick shows a jump.
+        let has_clock_jumped = now_ms
+            > self.cursor_before_rewind_ms + self.definition.start_delay_ms_max
             || self
                 .definition
                 .schedule
-                .next(self.cursor_ms)
+                .next_tick_after(self.cursor_ms)
                 .is_some_and(|next_ms| next_ms < self.cursor_before_rewind_ms);
         has_clock_jumped.then_some(self.cursor_before_rewind_ms)
     }
@@ -528,14 +537,14 @@ impl Task {
                 && self
                     .definition
                     .schedule
-                    .next(now_ms)
+                    .next_tick_after(now_ms)
                     .is_some_and(is_blocked))
     }
 
     fn has_run_lately(&self, tick_ms: u64) -> bool {
         self.run.as_ref().is_some_and(|run| run.tick_ms == tick_ms)
             || self
-                .rows
+                .ledger_rows
                 .all()
                 .iter()
                 .any(|row| row.last_attempt.is_some() && row.ticks.first_ms == tick_ms)
@@ -566,7 +575,7 @@ impl Task {
                 self.resumed_ms = at_ms;
             }
             TaskChange::Resume { .. } => {}
-            TaskChange::RunNow { .. } if self.definition.is_always() => {
+            TaskChange::RunNow { .. } if self.definition.runs_always() => {
                 return Err(TaskError::conflict(
                     name,
                     "has no schedule: it runs whenever a program is there for it",
@@ -575,28 +584,26 @@ impl Task {
             TaskChange::RunNow { .. } if self.run.is_some() => {
                 return Err(TaskError::conflict(name, "has a run under way"));
             }
-            // The time is made odd, so that its idempotency key differs from that of a tick on a
-            // whole second.
+            // A run's idempotency key is derived from its time. The time is made odd, so that the
+            // key differs from that of a tick, which falls on a whole second.
             TaskChange::RunNow { at_ms } => self.requested_ms = at_ms | 1,
-            TaskChange::Report { fence, end }
+            TaskChange::Report { fence, result }
                 if self
                     .current_attempt()
                     .is_some_and(|current| current.fence == fence) =>
             {
-                self.last_report = Some((fence, end.outcome));
-                self.end_attempt(end);
+                self.last_report = Some((fence, result.outcome));
+                self.end_attempt(result);
             }
-            TaskChange::Report { fence, end } if self.last_report == Some((fence, end.outcome)) => {
-            }
+            TaskChange::Report { fence, result }
+                if self.last_report == Some((fence, result.outcome)) => {}
             TaskChange::Report { fence, .. } => {
                 return Err(TaskError::Fenced {
                     given: fence,
                     latest: self.fence,
                 });
             }
-            TaskChange::Trim {
-                last_copied_row: copied,
-            } => self.rows.trim(copied),
+            TaskChange::Trim { last_copied_row } => self.ledger_rows.trim(last_copied_row),
             TaskChange::Decide {
                 leader,
                 revision,
@@ -634,7 +641,7 @@ impl Task {
                     at_ms,
                 ));
 
-                if self.definition.is_always() {
+                if self.definition.runs_always() {
                     self.begin_run(at_ms, false, at_ms);
                 }
                 self.begin_attempt(holder, timed_out_holder, at_ms);
@@ -646,15 +653,15 @@ impl Task {
             Decision::SkipTicks {
                 ticks,
                 is_manual,
-                end,
+                result,
             } => {
-                self.advance(ticks.last_ms, is_manual);
-                self.record(ticks, is_manual, None, end);
+                self.mark_tick_handled(ticks.last_ms, is_manual);
+                self.push_ledger_row(ticks, is_manual, None, result);
             }
             Decision::CloseSchedule { due } => {
                 self.replaced_schedule = None;
                 if let Some(ticks) = due {
-                    self.record(
+                    self.push_ledger_row(
                         ticks,
                         false,
                         None,
@@ -667,7 +674,7 @@ impl Task {
                 let note = format!(
                     "the last tick, {cursor_text}, lies in the future and is set aside: the clocks were wrong"
                 );
-                self.record(
+                self.push_ledger_row(
                     Ticks {
                         count: 0,
                         ..Ticks::one(at_ms)
@@ -684,7 +691,7 @@ impl Task {
         }
     }
 
-    fn advance(&mut self, tick_ms: u64, is_manual: bool) {
+    fn mark_tick_handled(&mut self, tick_ms: u64, is_manual: bool) {
         if is_manual {
             self.served_request_ms = tick_ms
         } else {
@@ -693,11 +700,11 @@ impl Task {
     }
 
     fn begin_run(&mut self, tick_ms: u64, is_manual: bool, at_ms: u64) {
-        self.advance(tick_ms, is_manual);
+        self.mark_tick_handled(tick_ms, is_manual);
         self.run = Some(Run {
             tick_ms,
             is_manual,
-            current: None,
+            current_attempt: None,
             last_attempt: None,
             result: RunResult::new(LedgerOutcome::Missed, "", at_ms),
         });
@@ -714,7 +721,7 @@ impl Task {
         let number = run.last_attempt.as_ref().map_or(1, |last| last.number + 1);
         let taken_over_from =
             timed_out_holder.or_else(|| run.last_attempt.as_ref()?.taken_over_from.clone());
-        run.current = Some(TaskAttempt {
+        run.current_attempt = Some(TaskAttempt {
             holder,
             fence: self.fence,
             number,
@@ -725,7 +732,7 @@ impl Task {
 
     fn end_attempt(&mut self, end: RunResult) {
         let Some(run) = &mut self.run else { return };
-        let Some(ended_attempt) = run.current.take() else {
+        let Some(ended_attempt) = run.current_attempt.take() else {
             return;
         };
 
@@ -736,19 +743,19 @@ impl Task {
             return;
         }
 
-        let is_last = end.outcome == LedgerOutcome::Ok
-            || ended_attempt.number >= self.definition.tries
-            || self.definition.is_always();
+        let is_last_attempt = end.outcome == LedgerOutcome::Ok
+            || ended_attempt.number >= self.definition.attempts_max
+            || self.definition.runs_always();
         run.last_attempt = Some(ended_attempt);
         run.result = end;
-        if is_last {
+        if is_last_attempt {
             self.end_run();
         }
     }
 
     fn end_run(&mut self) {
         if let Some(run) = self.run.take() {
-            self.record(
+            self.push_ledger_row(
                 Ticks::one(run.tick_ms),
                 run.is_manual,
                 run.last_attempt,
@@ -757,20 +764,21 @@ impl Task {
         }
     }
 
-    fn record(
+    fn push_ledger_row(
         &mut self,
         ticks: Ticks,
         is_manual: bool,
         last_attempt: Option<TaskAttempt>,
-        end: RunResult,
+        result: RunResult,
     ) {
-        // A change writes one row at most, and revisions do not repeat even after a recovery.
-        self.rows.push(LedgerRow {
+        // The revision is a unique row number: a change writes one row at most, and revisions do
+        // not repeat even after a recovery.
+        self.ledger_rows.push(LedgerRow {
             number: self.revision,
             ticks,
             is_manual,
             last_attempt,
-            result: end,
+            result,
         });
     }
 }

@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 
 use super::TaskError;
 use super::definition::{Document, On};
-use super::ledger::{BUCKET, LedgerOutcome, LedgerRow, RunResult};
+use super::ledger::{LEDGER_BUCKET, LedgerOutcome, LedgerRow, RunResult};
 use super::program::{AttemptHolder, Program, ProgramSession};
 use super::schedule::Ticks;
-use super::scheduler::{Lease, Now, Scheduler, SchedulerStep, TaskRequest, TaskResponse};
+use super::scheduler::{LeaderClocks, Lease, Scheduler, SchedulerStep, TaskRequest, TaskResponse};
 use super::state::{Decision, FENCE_JUMP, Leader, Task, TaskChange, TaskCommand, Tasks};
 use crate::control::layout::tests::three_node_cluster;
 use crate::control::{Command, State};
@@ -42,11 +42,11 @@ fn holder(name: &str) -> AttemptHolder {
     }
 }
 
-/// A scheduler with one task, `t`, on a leader whose commands are committed at once.
+/// A scheduler with one task, `t`, on a Raft leader whose commands are committed at once.
 struct TestLeader {
     tasks: Tasks,
     scheduler: Scheduler,
-    now: Now,
+    now: LeaderClocks,
 }
 
 impl TestLeader {
@@ -57,7 +57,7 @@ impl TestLeader {
         Self {
             tasks,
             scheduler,
-            now: Now {
+            now: LeaderClocks {
                 steady_ms: 0,
                 wall_ms: START_MS,
                 confirmed_ago_ms: 0,
@@ -66,7 +66,7 @@ impl TestLeader {
     }
 
     fn task(&self) -> &Task {
-        &self.tasks.all["t"]
+        &self.tasks.by_name["t"]
     }
 
     fn set_clock(&mut self, wall_ms: u64) {
@@ -111,9 +111,9 @@ impl TestLeader {
     }
 
     fn report_success(&mut self, fence: u64) -> Result<(), TaskError> {
-        let end = RunResult::new(LedgerOutcome::Ok, "", self.now.wall_ms);
+        let result = RunResult::new(LedgerOutcome::Ok, "", self.now.wall_ms);
         self.tasks
-            .apply(TaskChange::Report { fence, end }.into_command("t"))
+            .apply(TaskChange::Report { fence, result }.into_command("t"))
             .map(drop)
     }
 
@@ -126,9 +126,10 @@ impl TestLeader {
         Some(lease.tick_ms)
     }
 
+    /// The outcome and the number of ticks of each row in the task's history.
     fn rows(&self) -> Vec<(&'static str, u64)> {
         self.task()
-            .rows
+            .ledger_rows
             .all()
             .iter()
             .map(|row| (row.result.outcome.name(), row.ticks.count))
@@ -184,7 +185,7 @@ fn a_clock_that_goes_back_runs_no_tick_again() {
 
 #[test]
 fn every_tick_runs_on_time_after_a_start_with_a_clock_that_was_ahead() {
-    for (every, interval) in [("10m", 10 * MINUTE_MS), ("1d", DAY_MS), ("7d", 7 * DAY_MS)] {
+    for (every, interval_ms) in [("10m", 10 * MINUTE_MS), ("1d", DAY_MS), ("7d", 7 * DAY_MS)] {
         for ahead_ms in [
             3 * 60 * MINUTE_MS,
             DAY_MS + 120 * MINUTE_MS,
@@ -194,7 +195,7 @@ fn every_tick_runs_on_time_after_a_start_with_a_clock_that_was_ahead() {
             let mut node = TestLeader::new(json!({ "every": every }));
             node.run_at(START_MS + ahead_ms);
             assert_eq!(node.run_at(START_MS + MINUTE_MS), None);
-            for tick in (1..400).map(|number| START_MS + number * interval) {
+            for tick in (1..400).map(|number| START_MS + number * interval_ms) {
                 node.wait(1);
                 assert_eq!(
                     node.run_at(tick),
@@ -219,7 +220,7 @@ fn a_task_runs_while_the_clock_is_behind_and_misses_nothing_when_it_is_right_aga
             START_MS + 20 * MINUTE_MS,
         ];
         assert_eq!(
-            times.map(|at| node.run_at(at) == Some(at)),
+            times.map(|at_ms| node.run_at(at_ms) == Some(at_ms)),
             [true, false, true, false, true]
         );
         assert_eq!(
@@ -240,7 +241,7 @@ fn a_nightly_job_does_not_run_again_when_the_clock_goes_back_over_it() {
     let mut node = TestLeader::new(json!({ "cron": "0 2 * * *" }));
     let tick = START_MS + 120 * MINUTE_MS;
     assert_eq!(
-        [tick, START_MS, tick, tick + DAY_MS].map(|at| node.run_at(at)),
+        [tick, START_MS, tick, tick + DAY_MS].map(|at_ms| node.run_at(at_ms)),
         [Some(tick), None, None, Some(tick + DAY_MS)]
     );
 }
@@ -305,13 +306,13 @@ fn paused_leader_restarts_timeouts_and_a_timed_out_last_attempt_ends_as_unknown(
 
 #[test]
 fn overlapping_tick_is_skipped_or_waits_and_paused_ticks_share_one_ledger_row() {
-    for (overlap, next) in [("skip", None), ("wait", Some(START_MS + 2 * MINUTE_MS))] {
+    for (overlap, expected_tick) in [("skip", None), ("wait", Some(START_MS + 2 * MINUTE_MS))] {
         let mut node = TestLeader::new(json!({ "every": "1m", "overlap": overlap }));
         node.wait(60);
         node.take("a").unwrap();
         node.wait(61);
         node.report_success(1).unwrap();
-        assert_eq!(node.run_at(node.now.wall_ms), next);
+        assert_eq!(node.run_at(node.now.wall_ms), expected_tick);
         node.tasks
             .apply(TaskChange::Pause.into_command("t"))
             .unwrap();
@@ -373,7 +374,7 @@ fn program_name_belongs_to_one_session_until_it_times_out_even_across_elections(
             url: None,
         };
         matches!(
-            node.send(TaskRequest::Program { program, is_new }),
+            node.send(TaskRequest::ProgramHeartbeat { program, is_new }),
             TaskResponse::Program { .. }
         )
     };
@@ -435,20 +436,20 @@ fn fencing_tokens_keep_rising_across_removal_and_recovery() {
         .and_then(|_| node.tasks.apply(put("t", json!({ "always": true }))))
         .unwrap();
     assert_eq!(node.take("a").unwrap().fence, 2);
-    node.tasks.skip_lost_numbers();
+    node.tasks.raise_tokens_after_recovery();
     node.wait(11);
     assert_eq!(node.take("b").unwrap().fence, FENCE_JUMP + 3);
     let mut recovered_state = State::default();
     recovered_state.skip_lost_ids(0);
     recovered_state
-        .apply(Command::Begin(
+        .apply(Command::Bootstrap(
             three_node_cluster().cluster_identity.unwrap(),
         ))
         .unwrap();
     recovered_state
         .apply(Command::Task(put("t", json!({ "always": true }))))
         .unwrap();
-    assert_eq!(recovered_state.tasks.all["t"].fence, FENCE_JUMP);
+    assert_eq!(recovered_state.tasks.by_name["t"].fence, FENCE_JUMP);
 }
 
 #[test]
@@ -456,9 +457,9 @@ fn state_with_tasks_round_trips_with_or_without_a_release_update() {
     let mut state = three_node_cluster();
     let command = Command::Task(put("t", json!({ "always": true })));
     state.apply(command).unwrap();
-    assert!(state.buckets.contains_key(BUCKET));
+    assert!(state.buckets.contains_key(LEDGER_BUCKET));
     for newest in ["", "1.3.0"] {
-        state.update.newest = newest.to_owned();
+        state.update.newest_release = newest.to_owned();
         assert_eq!(
             postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(),
             state
@@ -509,7 +510,7 @@ fn serialization_matches_the_golden_file() {
             Decision::SkipTicks {
                 ticks: Ticks::one(6),
                 is_manual: false,
-                end: result_with(LedgerOutcome::Missed),
+                result: result_with(LedgerOutcome::Missed),
             },
         ),
         decide(6, Decision::Rewind),
@@ -517,7 +518,7 @@ fn serialization_matches_the_golden_file() {
         decide(8, begin(7, true)),
         TaskChange::Report {
             fence: 3,
-            end: result_with(LedgerOutcome::Failed),
+            result: result_with(LedgerOutcome::Failed),
         }
         .into_command("t"),
         TaskChange::Pause.into_command("t"),
@@ -539,7 +540,7 @@ fn serialization_matches_the_golden_file() {
     for command in &commands {
         tasks.apply(command.clone()).unwrap();
     }
-    let row = &tasks.all["t"].rows.all()[0];
+    let row = &tasks.by_name["t"].ledger_rows.all()[0];
     let commands = commands
         .into_iter()
         .flat_map(|command| Command::Task(command).to_bytes())

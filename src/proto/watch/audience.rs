@@ -1,7 +1,7 @@
-//! The latest events of one bucket, for the clients of one node. Clients with the same prefix share
-//! one queue of event numbers, and each event is stored only once. So memory is bounded however
-//! slowly clients read: a client that falls behind gets a reset, after which it must discard its
-//! cached state.
+//! Buffers the latest change events of one bucket for the clients that watch it at one node.
+//! Clients that watch the same key prefix share one queue of event numbers, and each event is
+//! stored only once. So memory is bounded however slowly clients read: a client that falls behind
+//! gets a reset, after which it must discard its cached state.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +19,7 @@ const LINGERING_MAX: usize = 16_384;
 
 /// What a client gets next, with the event number to continue from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next<E> {
+pub enum NextEvent<E> {
     Reset(u64),
     Event(u64, E),
 }
@@ -33,7 +33,7 @@ struct RetainedEvent<E> {
 }
 
 #[derive(Debug)]
-struct Prefix<S> {
+struct WatchedPrefix<S> {
     clients: usize,
     last_leave_ms: u64,
     /// A client whose last event number is below this number has missed an event.
@@ -46,11 +46,12 @@ struct Prefix<S> {
 #[derive(Debug)]
 pub struct Audience<E, S> {
     last_number: u64,
+    /// Clients get nothing before the first reset, which marks the start of the watch.
     has_sent_first_reset: bool,
     events: BTreeMap<u64, RetainedEvent<E>>,
     bytes: usize,
     /// The prefixes are grouped by length, so that matching a key takes one lookup for each length.
-    prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, Prefix<S>>>,
+    prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, WatchedPrefix<S>>>,
     /// The number of prefixes without a client.
     lingering_count: usize,
 }
@@ -69,10 +70,10 @@ impl<E, S> Default for Audience<E, S> {
 }
 
 impl<E: Clone, S: Default> Audience<E, S> {
-    /// Adds a client, and returns its signal.
+    /// Adds a client of this key prefix, and returns the signal that wakes the prefix's clients.
     pub fn join(&mut self, prefix: &[u8]) -> &S {
-        let same_length = self.prefixes.entry(prefix.len()).or_default();
-        if same_length
+        let prefixes_of_length = self.prefixes.entry(prefix.len()).or_default();
+        if prefixes_of_length
             .get(prefix)
             .is_some_and(|entry| entry.clients == 0)
         {
@@ -80,25 +81,27 @@ impl<E: Clone, S: Default> Audience<E, S> {
         }
 
         let last_number = &mut self.last_number;
-        let entry = same_length.entry(prefix.to_vec()).or_insert_with(|| {
-            *last_number += 1;
-            Prefix {
-                clients: 0,
-                last_leave_ms: 0,
-                complete_from: *last_number,
-                event_numbers: VecDeque::new(),
-                signal: S::default(),
-            }
-        });
+        let entry = prefixes_of_length
+            .entry(prefix.to_vec())
+            .or_insert_with(|| {
+                *last_number += 1;
+                WatchedPrefix {
+                    clients: 0,
+                    last_leave_ms: 0,
+                    complete_from: *last_number,
+                    event_numbers: VecDeque::new(),
+                    signal: S::default(),
+                }
+            });
         entry.clients += 1;
         &entry.signal
     }
 
     pub fn leave(&mut self, prefix: &[u8], now_ms: u64) {
-        let Some(same_length) = self.prefixes.get_mut(&prefix.len()) else {
+        let Some(prefixes_of_length) = self.prefixes.get_mut(&prefix.len()) else {
             return;
         };
-        let Some(entry) = same_length
+        let Some(entry) = prefixes_of_length
             .get_mut(prefix)
             .filter(|entry| entry.clients > 0)
         else {
@@ -108,7 +111,7 @@ impl<E: Clone, S: Default> Audience<E, S> {
         entry.clients -= 1;
         entry.last_leave_ms = now_ms;
         if entry.clients == 0 && self.lingering_count >= LINGERING_MAX {
-            same_length.remove(prefix);
+            prefixes_of_length.remove(prefix);
         } else if entry.clients == 0 {
             self.lingering_count += 1;
         }
@@ -118,7 +121,7 @@ impl<E: Clone, S: Default> Audience<E, S> {
         self.prefixes.is_empty()
     }
 
-    pub fn clients(&self) -> usize {
+    pub fn client_count(&self) -> usize {
         self.prefixes
             .values()
             .flat_map(BTreeMap::values)
@@ -127,16 +130,20 @@ impl<E: Clone, S: Default> Audience<E, S> {
     }
 
     pub fn is_watched(&self, key: &[u8]) -> bool {
-        self.prefixes.range(..=key.len()).any(|(len, same_length)| {
-            key.get(..*len)
-                .is_some_and(|start| same_length.contains_key(start))
-        })
+        self.prefixes
+            .range(..=key.len())
+            .any(|(len, prefixes_of_length)| {
+                key.get(..*len)
+                    .is_some_and(|prefix| prefixes_of_length.contains_key(prefix))
+            })
     }
 
-    fn matching_prefixes(&mut self, key: &[u8]) -> impl Iterator<Item = &mut Prefix<S>> {
+    fn matching_prefixes(&mut self, key: &[u8]) -> impl Iterator<Item = &mut WatchedPrefix<S>> {
         self.prefixes
             .range_mut(..=key.len())
-            .filter_map(move |(len, same_length)| same_length.get_mut(key.get(..*len)?))
+            .filter_map(move |(len, prefixes_of_length)| {
+                prefixes_of_length.get_mut(key.get(..*len)?)
+            })
     }
 
     pub fn publish(&mut self, key: &[u8], event: E, bytes: usize, now_ms: u64, wake: impl Fn(&S)) {
@@ -192,17 +199,17 @@ impl<E: Clone, S: Default> Audience<E, S> {
     /// Forgets old events, and prefixes without clients.
     pub fn tick(&mut self, now_ms: u64) {
         self.trim(now_ms);
-        self.prefixes.retain(|_, same_length| {
-            let count_before = same_length.len();
-            same_length
+        self.prefixes.retain(|_, prefixes_of_length| {
+            let count_before = prefixes_of_length.len();
+            prefixes_of_length
                 .retain(|_, entry| entry.clients > 0 || now_ms < entry.last_leave_ms + LINGER_MS);
-            self.lingering_count -= count_before - same_length.len();
-            !same_length.is_empty()
+            self.lingering_count -= count_before - prefixes_of_length.len();
+            !prefixes_of_length.is_empty()
         });
     }
 
     /// Returns what follows the event number `last_seen`, which is `None` for a new client.
-    pub fn next(&self, prefix: &[u8], last_seen: Option<u64>) -> Option<Next<E>> {
+    pub fn next(&self, prefix: &[u8], last_seen: Option<u64>) -> Option<NextEvent<E>> {
         if !self.has_sent_first_reset {
             return None;
         }
@@ -211,7 +218,7 @@ impl<E: Clone, S: Default> Audience<E, S> {
         let Some(last_seen) = last_seen
             .filter(|last_seen| (entry.complete_from..=self.last_number).contains(last_seen))
         else {
-            return Some(Next::Reset(self.last_number));
+            return Some(NextEvent::Reset(self.last_number));
         };
 
         let number = entry.event_numbers.get(
@@ -219,13 +226,16 @@ impl<E: Clone, S: Default> Audience<E, S> {
                 .event_numbers
                 .partition_point(|number| *number <= last_seen),
         )?;
-        Some(Next::Event(*number, self.events.get(number)?.event.clone()))
+        Some(NextEvent::Event(
+            *number,
+            self.events.get(number)?.event.clone(),
+        ))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Audience, BYTES_MAX, LINGER_MS, Next};
+    use super::{Audience, BYTES_MAX, LINGER_MS, NextEvent};
 
     #[test]
     fn only_a_client_that_falls_behind_gets_a_reset() {
@@ -238,25 +248,25 @@ mod tests {
             "not before all owners are polled"
         );
         audience.reset(|()| ());
-        let Some(Next::Reset(start)) = audience.next(b"busy/", None) else {
+        let Some(NextEvent::Reset(first_reset_number)) = audience.next(b"busy/", None) else {
             panic!()
         };
-        let mut last_seen = start;
+        let mut last_seen = first_reset_number;
         for event in 0..100 {
             audience.publish(b"busy/1", event, BYTES_MAX / 10, 0, |()| ());
             last_seen += 1;
             assert_eq!(
                 audience.next(b"busy/", Some(last_seen - 1)),
-                Some(Next::Event(last_seen, event))
+                Some(NextEvent::Event(last_seen, event))
             );
         }
         assert!(audience.bytes <= BYTES_MAX);
         assert!(!audience.is_watched(b"other"));
         assert_eq!(
-            audience.next(b"busy/", Some(start)),
-            Some(Next::Reset(last_seen))
+            audience.next(b"busy/", Some(first_reset_number)),
+            Some(NextEvent::Reset(last_seen))
         );
-        assert_eq!(audience.next(b"quiet/", Some(start)), None);
+        assert_eq!(audience.next(b"quiet/", Some(first_reset_number)), None);
 
         // A client that returns after its prefix was dropped gets a reset, because no changes were
         // collected for the prefix meanwhile.
@@ -265,7 +275,7 @@ mod tests {
         audience.join(b"quiet/");
         assert_eq!(
             audience.next(b"quiet/", Some(last_seen)),
-            Some(Next::Reset(last_seen + 1))
+            Some(NextEvent::Reset(last_seen + 1))
         );
     }
 

@@ -1,5 +1,5 @@
-//! The keys of one bucket that changed on one node, in the order of its journal, for the nodes that
-//! poll it.
+//! A feed is an in-memory queue of the keys of one bucket that changed on this node, in the order
+//! in which they were written. Nodes with watching clients poll it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +16,8 @@ const BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(super) const KEY_OVERHEAD_BYTES: usize = 48;
 /// The most keys in one response. A page of the longest keys still fits into a message.
 const PAGE_KEYS_MAX: usize = 1024;
-/// A poller that is silent for this long is forgotten, and gets a reset if it returns.
+/// A poller that is silent for this long is forgotten, and learns of a gap ([`FeedPage::has_gap`]) if
+/// it returns.
 pub const POLLER_LEASE_MS: u64 = 30_000;
 /// How long a poll waits for a change. Its response also serves as the polled node's heartbeat.
 pub const POLL_WAIT_MS: u64 = 1000;
@@ -26,16 +27,16 @@ pub const POLL_WAIT_MS: u64 = 1000;
 pub struct Cursor {
     /// The feed's id. Each new feed gets a random id, so that a position from before a restart is
     /// rejected.
-    pub feed: u64,
+    pub feed_id: u64,
     pub position: u64,
 }
 
 /// The response to a poll.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Page {
+pub struct FeedPage {
     /// Each changed key, with the causal context of this node's durable copy.
     pub changes: Vec<(Blob, Context)>,
-    pub next: Cursor,
+    pub next_cursor: Cursor,
     /// The poller may have missed changes: its cursor was missing or is no longer in the feed, or a
     /// changed key has been purged.
     pub has_gap: bool,
@@ -43,9 +44,10 @@ pub struct Page {
     pub layout_version: u64,
 }
 
-impl Page {
+impl FeedPage {
     /// Adds a changed key with the causal context of this node's copy. A key whose tombstone was
-    /// purged before this poll has no context, so only a reset can notify clients of its deletion.
+    /// purged before this poll has no context, so the page reports a gap instead, which makes the
+    /// clients discard their cached state.
     pub fn add(&mut self, key: Blob, local_context: Option<Context>) {
         match local_context {
             Some(context) => self.changes.push((key, context)),
@@ -76,7 +78,7 @@ impl Feed {
         }
     }
 
-    fn end(&self) -> u64 {
+    fn end_position(&self) -> u64 {
         self.first_position + self.keys.len() as u64
     }
 
@@ -105,24 +107,26 @@ impl Feed {
         now_ms: u64,
     ) -> (Vec<Blob>, Cursor, bool) {
         let valid_cursor = cursor.filter(|cursor| {
-            cursor.feed == self.id && (self.first_position..=self.end()).contains(&cursor.position)
+            cursor.feed_id == self.id
+                && (self.first_position..=self.end_position()).contains(&cursor.position)
         });
-        let from = valid_cursor.map_or(self.end(), |cursor| cursor.position);
-        self.pollers.insert(poller, (from, now_ms));
+        let start_position = valid_cursor.map_or(self.end_position(), |cursor| cursor.position);
+        self.pollers.insert(poller, (start_position, now_ms));
 
-        let skipped = usize::try_from(from - self.first_position).unwrap_or(usize::MAX);
+        let keys_to_skip =
+            usize::try_from(start_position - self.first_position).unwrap_or(usize::MAX);
         let keys: Vec<Blob> = self
             .keys
             .iter()
-            .skip(skipped)
+            .skip(keys_to_skip)
             .take(PAGE_KEYS_MAX)
             .cloned()
             .collect();
         self.prune_and_check_pollers(now_ms);
 
         let next = Cursor {
-            feed: self.id,
-            position: from + keys.len() as u64,
+            feed_id: self.id,
+            position: start_position + keys.len() as u64,
         };
         (keys, next, valid_cursor.is_none())
     }
@@ -142,7 +146,7 @@ impl Feed {
             .values()
             .map(|(position, _)| *position)
             .min()
-            .unwrap_or(self.end());
+            .unwrap_or(self.end_position());
         while self.first_position < oldest_needed_position {
             self.pop();
         }
@@ -162,7 +166,17 @@ mod tests {
         let poller = NodeId(1);
         let (_, start, has_gap) = feed.poll(poller, None, 0);
         assert!(has_gap);
-        assert!(feed.poll(NodeId(2), Some(Cursor { feed: 8, ..start }), 0).2);
+        assert!(
+            feed.poll(
+                NodeId(2),
+                Some(Cursor {
+                    feed_id: 8,
+                    ..start
+                }),
+                0
+            )
+            .2
+        );
         feed.push(key(1));
         // A response may be lost, so the same poll gives the same keys.
         let (keys, next, has_gap) = feed.poll(poller, Some(start), 1);

@@ -1,12 +1,13 @@
-//! Generates the keys of values that clients append to a bucket. Each key is a UUID of version 7
-//! (RFC 9562), whose text sorts by time.
+//! Generates the keys of values that clients append to a bucket under a key prefix (a topic). Each
+//! key is a UUID of version 7 (RFC 9562), whose text sorts by time.
 
 use crate::diagnostics::dates;
 use ringfort_base::{checksum, codec};
 
 /// The longest key, without its prefix.
 pub const GENERATED_KEY_BYTES_MAX: usize = 45;
-/// A counter follows the milliseconds, as in method 1 of the RFC.
+/// The width of the counter that follows the millisecond timestamp in a UUID, as in method 1 of the
+/// RFC.
 const COUNTER_BITS: u32 = 12;
 
 /// Keys keep rising if the clock steps back by up to this much. After a larger step they follow the
@@ -16,13 +17,13 @@ pub const STEP_BACK_MS_MAX: u64 = dates::AHEAD_MS_MAX;
 
 /// Generates one node's keys in ascending order.
 #[derive(Debug, Clone, Copy)]
-pub struct Sequence {
+pub struct KeyGenerator {
     last_time_and_counter: u64,
 }
 
-impl Sequence {
-    /// Every key will sort after all keys from before `ms`.
-    pub fn from(ms: u64) -> Self {
+impl KeyGenerator {
+    /// Creates a generator whose keys sort after all keys from before the time `ms`.
+    pub fn starting_at(ms: u64) -> Self {
         Self {
             last_time_and_counter: ms << COUNTER_BITS,
         }
@@ -51,8 +52,8 @@ impl Sequence {
 fn format_uuid(bits: u128, version: u8) -> String {
     let bits = bits & !(0xf << 76 | 0b11 << 62) | u128::from(version) << 76 | 0b10 << 62;
     let mut text = format!("{bits:032x}");
-    for at in [20, 16, 12, 8] {
-        text.insert(at, '-');
+    for hyphen_index in [20, 16, 12, 8] {
+        text.insert(hyphen_index, '-');
     }
     text
 }
@@ -68,7 +69,9 @@ pub fn key_for_idempotent_append(idempotency_key: &[u8], operation: &[u8]) -> St
         .map(u128::from_be_bytes)
         .filter(|bits| format_uuid(*bits, 7).replace('-', "") == digits);
 
-    // Two callers that choose the same UUID must not replace each other's values.
+    // An idempotency key that is a version 7 UUID is used in the key, which then sorts by time. A
+    // hash of `operation` follows it, so that two callers who choose the same UUID do not replace
+    // each other's values.
     match uuid {
         Some(bits) => format!(
             "{}-{}",
@@ -81,14 +84,16 @@ pub fn key_for_idempotent_append(idempotency_key: &[u8], operation: &[u8]) -> St
 
 #[cfg(test)]
 mod tests {
-    use super::{GENERATED_KEY_BYTES_MAX, STEP_BACK_MS_MAX, Sequence, key_for_idempotent_append};
+    use super::{
+        GENERATED_KEY_BYTES_MAX, KeyGenerator, STEP_BACK_MS_MAX, key_for_idempotent_append,
+    };
 
     /// The example of RFC 9562, A.6.
     const EXAMPLE: &str = "017f22e2-79b0-7cc3-98c4-dc0c0c07398f";
 
     #[test]
     fn keys_rise_even_if_the_clock_stops_or_shows_a_year_before_2026() {
-        let mut sequence = Sequence::from(0);
+        let mut sequence = KeyGenerator::starting_at(0);
         let now_ms = 0x017f_22e2_79b0;
         let times = [now_ms; 0xcc4]
             .into_iter()
@@ -108,11 +113,13 @@ mod tests {
             (365 * 86_400_000, now_ms),
             (STEP_BACK_MS_MAX, now_ms + STEP_BACK_MS_MAX),
         ] {
-            let mut sequence = Sequence::from(0);
+            let mut sequence = KeyGenerator::starting_at(0);
             sequence.next(now_ms + ahead_ms, 0);
             assert_eq!(sequence.next(now_ms, 0).1, next_ms);
             assert_eq!(
-                Sequence::from(now_ms + ahead_ms).next(now_ms, 0).1,
+                KeyGenerator::starting_at(now_ms + ahead_ms)
+                    .next(now_ms, 0)
+                    .1,
                 next_ms,
                 "after a restart"
             );

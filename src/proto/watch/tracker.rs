@@ -2,15 +2,18 @@
 //! clients. If it may have missed a report, it emits a reset, after which clients must discard
 //! their cached state.
 //!
-//! An acknowledged write is on W of the N owners. So while N − W + 1 owners of each partition
-//! respond without a gap, at least one of them reports the write. A report stays pending until a
-//! quorum read has included the reporting owner's copy.
+//! The tracker polls each owner for the keys that have changed there. It does no I/O: its caller,
+//! the driver, sends the polls and performs the reads.
+//!
+//! An acknowledged write is on W (the write quorum) of the N owners. So while N − W + 1 owners of
+//! each partition respond without a gap, at least one of them reports the write. A report stays
+//! pending until a quorum read has included the reporting owner's copy.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::feed::{Cursor, KEY_OVERHEAD_BYTES, Page};
+use super::feed::{Cursor, FeedPage, KEY_OVERHEAD_BYTES};
 use crate::cluster::ring::layout::Layout;
-use crate::cluster::ring::numbers::BucketNumbers;
+use crate::cluster::ring::numbers::BucketReplication;
 use crate::kv::causal::Context;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{NodeId, PartitionId};
@@ -27,8 +30,9 @@ const RESET_EVERY_MS: u64 = 5000;
 /// limit a reset is cheaper than catching up.
 const PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
 const CONCURRENT_READS_MAX: usize = 128;
-/// The size of each of the two generations of the cache of last reads. With that cache, the other
-/// owners' reports of the same change need no further read.
+/// The cache of each key's last read has two generations of this size. When the young generation is
+/// full, it replaces the old generation. With that cache, the other owners' reports of the same
+/// change need no further read.
 const LAST_READS_PER_GENERATION: usize = 8192;
 /// How often the driver calls [`Tracker::tick`].
 pub const TICK_MS: u64 = 250;
@@ -37,8 +41,8 @@ pub const TICK_MS: u64 = 250;
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Quorum {
     epoch: u64,
-    /// The owners that serve reads. A new owner that is still being filled would report every old
-    /// key.
+    /// The owners that serve reads. A new owner that is still copying the partition is left out,
+    /// because it would report every old key.
     owners: Vec<NodeId>,
     required_count: usize,
 }
@@ -52,6 +56,7 @@ struct Owner {
 /// What is known of a key that waits for its read.
 #[derive(Debug, Clone, Default)]
 struct PendingRead {
+    /// The owners that reported a change, each with the causal context of its copy.
     reports: Vec<(NodeId, Context)>,
     /// Whether the key is read even without a report.
     is_forced: bool,
@@ -62,9 +67,9 @@ struct PendingRead {
 #[derive(Debug)]
 struct LastRead {
     read_context: Context,
-    /// The context of the last report for which a read found nothing. A deletion in a strong
-    /// bucket, or a purged deletion, leaves no context, so only its report distinguishes it from
-    /// the previous deletion.
+    /// The causal context of the last report for which a read found nothing. A read gets an empty
+    /// context after a deletion in a strong bucket, or once the tombstone is purged. So only the
+    /// owner's report distinguishes such a deletion from the previous deletion.
     deletion_report: Context,
 }
 
@@ -81,7 +86,7 @@ pub enum TrackerEffect {
 #[derive(Debug)]
 pub struct Tracker {
     own_node: NodeId,
-    layout: u64,
+    layout_version: u64,
     quorums: Vec<Quorum>,
     owners: BTreeMap<NodeId, Owner>,
     pending: BTreeMap<Blob, PendingRead>,
@@ -89,8 +94,9 @@ pub struct Tracker {
     /// The keys of `pending` that may be read now, oldest first.
     queue: VecDeque<Blob>,
     /// The keys of `pending` that wait for the next tick.
-    deferred: BTreeSet<Blob>,
-    reading: BTreeMap<Blob, (PendingRead, Option<NodeId>)>,
+    deferred_keys: BTreeSet<Blob>,
+    /// The reads in progress, each with the reporting owner whose copy it must include.
+    reads_in_flight: BTreeMap<Blob, (PendingRead, Option<NodeId>)>,
     last_reads: [BTreeMap<Blob, LastRead>; 2],
     began_ms: u64,
     last_reset_ms: Option<u64>,
@@ -102,36 +108,41 @@ fn pending_key_bytes(key: &Blob) -> usize {
 }
 
 impl Tracker {
-    pub fn new(own_node: NodeId, layout: &Layout, numbers: BucketNumbers, now_ms: u64) -> Self {
+    pub fn new(
+        own_node: NodeId,
+        layout: &Layout,
+        quorum_sizes: BucketReplication,
+        now_ms: u64,
+    ) -> Self {
         let mut tracker = Self {
             own_node,
-            layout: 0,
+            layout_version: 0,
             quorums: Vec::new(),
             owners: BTreeMap::new(),
             pending: BTreeMap::new(),
             pending_bytes: 0,
             queue: VecDeque::new(),
-            deferred: BTreeSet::new(),
-            reading: BTreeMap::new(),
+            deferred_keys: BTreeSet::new(),
+            reads_in_flight: BTreeMap::new(),
             last_reads: Default::default(),
             began_ms: now_ms,
             last_reset_ms: None,
             needs_reset: true,
         };
-        tracker.adopt_layout(layout, numbers);
+        tracker.adopt_layout(layout, quorum_sizes);
         tracker
     }
 
-    /// Adopts the current layout.
-    pub fn adopt_layout(&mut self, layout: &Layout, numbers: BucketNumbers) {
+    /// Updates the owners to poll from the cluster's partition layout. Any change causes a reset.
+    pub fn adopt_layout(&mut self, layout: &Layout, quorum_sizes: BucketReplication) {
         let quorums = layout.assignments().map(|(_, assignment)| Quorum {
             epoch: assignment.epoch,
-            owners: assignment.read_quorum(numbers).owners.into_owned(),
-            required_count: assignment.covering_owner_count(numbers),
+            owners: assignment.read_quorum(quorum_sizes).owners.into_owned(),
+            required_count: assignment.covering_owner_count(quorum_sizes),
         });
         let quorums: Vec<Quorum> = quorums.collect();
 
-        self.layout = layout.version;
+        self.layout_version = layout.version;
         if quorums != self.quorums {
             let owners: BTreeSet<NodeId> = quorums
                 .iter()
@@ -158,7 +169,7 @@ impl Tracker {
         &mut self,
         from: NodeId,
         request_cursor: Option<Cursor>,
-        page: Page,
+        page: FeedPage,
         watched_partition: impl Fn(&[u8]) -> Option<PartitionId>,
         now_ms: u64,
     ) {
@@ -170,9 +181,10 @@ impl Tracker {
             return;
         };
 
-        owner.cursor = Some(page.next);
-        // With an old layout this node may be polling the wrong owners.
-        if page.layout_version <= self.layout {
+        owner.cursor = Some(page.next_cursor);
+        // If the owner knows a newer layout, this node may be polling the wrong owners, so the
+        // response does not count.
+        if page.layout_version <= self.layout_version {
             owner.responded_ms = Some(now_ms);
         }
         self.needs_reset |= page.has_gap;
@@ -181,7 +193,7 @@ impl Tracker {
             let quorum = watched_partition(&key.0)
                 .and_then(|partition| self.quorums.get(usize::from(partition.0)));
             if quorum.is_some_and(|quorum| quorum.owners.contains(&from))
-                && !self.is_settled(&key, &context)
+                && !self.is_covered_by_last_read(&key, &context)
             {
                 self.add(
                     key,
@@ -194,14 +206,19 @@ impl Tracker {
         }
 
         if self.pending_bytes > PENDING_BYTES_MAX {
-            (self.pending, self.queue, self.deferred, self.pending_bytes) = Default::default();
+            (
+                self.pending,
+                self.queue,
+                self.deferred_keys,
+                self.pending_bytes,
+            ) = Default::default();
             self.needs_reset = true;
         }
     }
 
     /// Schedules a read without a report. It is used after a reset, for the clients that watch
     /// exactly this key.
-    pub fn recheck(&mut self, key: Blob) {
+    pub fn force_read(&mut self, key: Blob) {
         self.add(
             key,
             PendingRead {
@@ -212,8 +229,10 @@ impl Tracker {
     }
 
     fn add(&mut self, key: Blob, addition: PendingRead) {
-        let was_deferred = self.deferred.remove(&key);
-        if (was_deferred || !self.pending.contains_key(&key)) && !self.reading.contains_key(&key) {
+        let was_deferred = self.deferred_keys.remove(&key);
+        if (was_deferred || !self.pending.contains_key(&key))
+            && !self.reads_in_flight.contains_key(&key)
+        {
             self.queue.push_back(key.clone());
         }
         self.merge_pending(key, addition);
@@ -242,7 +261,7 @@ impl Tracker {
             .find_map(|generation| generation.get(key))
     }
 
-    fn is_settled(&self, key: &Blob, context: &Context) -> bool {
+    fn is_covered_by_last_read(&self, key: &Blob, context: &Context) -> bool {
         self.last_read_of(key)
             .is_some_and(|last_read| last_read.read_context.includes(context))
     }
@@ -256,7 +275,7 @@ impl Tracker {
 
     /// Whether a change may go unnoticed now.
     pub fn may_miss_changes(&self, now_ms: u64) -> bool {
-        let responsive: BTreeSet<NodeId> = self
+        let responsive_owners: BTreeSet<NodeId> = self
             .owners
             .keys()
             .copied()
@@ -266,16 +285,16 @@ impl Tracker {
             quorum
                 .owners
                 .iter()
-                .filter(|owner| responsive.contains(owner))
+                .filter(|owner| responsive_owners.contains(owner))
                 .count()
                 < quorum.required_count
         };
 
         let retried_reads = self
-            .deferred
+            .deferred_keys
             .iter()
             .filter_map(|key| self.pending.get(key))
-            .chain(self.reading.values().map(|(pending, _)| pending));
+            .chain(self.reads_in_flight.values().map(|(pending, _)| pending));
 
         self.quorums.iter().any(lacks_owners)
             || retried_reads
@@ -289,7 +308,7 @@ impl Tracker {
             .last_reset_ms
             .is_some_and(|last_ms| now_ms >= last_ms + RESET_EVERY_MS);
         self.needs_reset |= is_reset_due && self.may_miss_changes(now_ms);
-        self.queue.extend(std::mem::take(&mut self.deferred));
+        self.queue.extend(std::mem::take(&mut self.deferred_keys));
     }
 
     pub fn poll_effect(&mut self, now_ms: u64) -> Option<TrackerEffect> {
@@ -301,7 +320,7 @@ impl Tracker {
             return Some(TrackerEffect::Reset);
         }
 
-        while self.reading.len() < CONCURRENT_READS_MAX {
+        while self.reads_in_flight.len() < CONCURRENT_READS_MAX {
             let key = self.queue.pop_front()?;
             let Some(mut pending) = self.pending.remove(&key) else {
                 continue;
@@ -309,28 +328,29 @@ impl Tracker {
             self.pending_bytes -= pending_key_bytes(&key);
 
             let is_owner = |node: &NodeId| self.owners.contains_key(node);
-            pending
-                .reports
-                .retain(|(node, context)| is_owner(node) && !self.is_settled(&key, context));
+            pending.reports.retain(|(node, context)| {
+                is_owner(node) && !self.is_covered_by_last_read(&key, context)
+            });
 
-            let responsive = pending
+            let responsive_owners = pending
                 .reports
                 .iter()
                 .map(|(node, _)| *node)
                 .filter(|node| self.is_responsive(*node, now_ms));
             // Prefer this node's copy, which costs no message. After a failure, try the next
             // reporter.
-            let reporter = responsive
+            let reporter = responsive_owners
                 .min_by_key(|node| *node != self.own_node || pending.failing_since_ms.is_some());
             if reporter.is_some() || pending.is_forced {
-                self.reading.insert(key.clone(), (pending, reporter));
+                self.reads_in_flight
+                    .insert(key.clone(), (pending, reporter));
                 return Some(TrackerEffect::Read { key, reporter });
             }
 
             // Only unresponsive owners hold the write. It may still be acknowledged, so the read is
             // deferred until one of them responds again.
             if !pending.reports.is_empty() {
-                self.deferred.insert(key.clone());
+                self.deferred_keys.insert(key.clone());
                 self.merge_pending(
                     key,
                     PendingRead {
@@ -346,7 +366,7 @@ impl Tracker {
     /// Completes a read and returns whether the key has changed. `read_context` is the causal
     /// context that was read: empty if there is no object, and `None` if the read failed.
     pub fn finish_read(&mut self, key: &Blob, read_context: Option<&Context>, now_ms: u64) -> bool {
-        let Some((mut pending, reporter)) = self.reading.remove(key) else {
+        let Some((mut pending, reporter)) = self.reads_in_flight.remove(key) else {
             return false;
         };
 
@@ -355,12 +375,12 @@ impl Tracker {
         if let Some(read_context) = read_context {
             // A read without a reporter produces no event. Do not record it, or later reports of
             // the same change would be dropped as duplicates.
-            if let Some((_, reported)) = pending
+            if let Some((_, reported_context)) = pending
                 .reports
                 .iter()
                 .find(|(node, _)| Some(*node) == reporter)
             {
-                is_change = self.record_read(key, read_context, reported);
+                is_change = self.record_read(key, read_context, reported_context);
                 pending.reports.retain(|(node, context)| {
                     Some(*node) != reporter && !read_context.includes(context)
                 });
@@ -376,7 +396,7 @@ impl Tracker {
 
         let needs_another_read = pending.is_forced || !pending.reports.is_empty();
         if read_context.is_none() {
-            self.deferred.insert(key.clone());
+            self.deferred_keys.insert(key.clone());
         } else if needs_another_read || has_new_reports {
             self.queue.push_back(key.clone());
         }
@@ -387,7 +407,12 @@ impl Tracker {
     }
 
     /// Records the result of a read, and returns whether it differs from the previous read.
-    fn record_read(&mut self, key: &Blob, read_context: &Context, reported: &Context) -> bool {
+    fn record_read(
+        &mut self,
+        key: &Blob,
+        read_context: &Context,
+        reported_context: &Context,
+    ) -> bool {
         let unchanged_read = self
             .last_read_of(key)
             .filter(|last| last.read_context == *read_context);
@@ -395,16 +420,16 @@ impl Tracker {
         let mut deletion_report = unchanged_read
             .map(|last| last.deletion_report.clone())
             .unwrap_or_default();
-        if *read_context == Context::new() && !deletion_report.includes(reported) {
+        if *read_context == Context::new() && !deletion_report.includes(reported_context) {
             is_change = true;
-            deletion_report = reported.clone();
+            deletion_report = reported_context.clone();
         }
 
-        let [young, old] = &mut self.last_reads;
-        if young.len() >= LAST_READS_PER_GENERATION {
-            *old = std::mem::take(young);
+        let [young_generation, old_generation] = &mut self.last_reads;
+        if young_generation.len() >= LAST_READS_PER_GENERATION {
+            *old_generation = std::mem::take(young_generation);
         }
-        young.insert(
+        young_generation.insert(
             key.clone(),
             LastRead {
                 read_context: read_context.clone(),
@@ -426,17 +451,17 @@ mod tests {
         let own_node = NodeId(1);
         let key = Blob(b"k".to_vec().into());
         let layout = single_node_layout();
-        let mut tracker = Tracker::new(own_node, &layout, BucketNumbers::default(), 0);
+        let mut tracker = Tracker::new(own_node, &layout, BucketReplication::default(), 0);
         let mut is_change = |counter| {
             let mut context = Context::new();
             context.add(dot(own_node.0, counter));
-            let next = Cursor {
-                feed: 1,
+            let next_cursor = Cursor {
+                feed_id: 1,
                 position: counter,
             };
-            let page = Page {
+            let page = FeedPage {
                 changes: vec![(key.clone(), context)],
-                next,
+                next_cursor,
                 has_gap: false,
                 layout_version: 0,
             };

@@ -1,4 +1,5 @@
-//! Collects the clocks from which [`ClusterTime`] is derived.
+//! Estimates the cluster's time ([`ClusterTime`]) from the wall clocks that the nodes report by
+//! gossip, so that one wrong clock is outvoted.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,11 +14,13 @@ use ringfort_proto::cluster::time::{ClusterTime, REPORT_LAG_MS};
 const CLOCK_WAIT: Duration = Duration::from_secs(3);
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long [`Cluster::stamp_ms`] extrapolates before it consults the clocks again.
-const STAMP_REFRESH_MS: u64 = 50;
+/// How long a cached version timestamp is extrapolated before the nodes' clocks are consulted
+/// again.
+const VERSION_CLOCK_REFRESH_MS: u64 = 50;
 
-/// Caches the last result of [`Cluster::stamp_ms`]. The cached time advances with the steady
-/// (monotonic) clock, so a jump of this node's wall clock cannot affect a version's timestamp.
+/// Caches the time with which new versions of values are timestamped. The cached time advances with
+/// the steady (monotonic) clock, so a jump of this node's wall clock cannot affect a version's
+/// timestamp.
 #[derive(Default)]
 pub(super) struct VersionClock {
     /// The difference between the timestamp and the steady clock, in wrapping arithmetic.
@@ -44,18 +47,19 @@ impl Cluster {
             }
         };
 
-        let known_ms = view.owners.iter().filter_map(clock_of).collect();
-        (known_ms, view.owners.len())
+        let clocks_ms = view.owners.iter().filter_map(clock_of).collect();
+        (clocks_ms, view.owners.len())
     }
 
     /// The cluster's time. `None` while this node knows too few clocks to detect a wrong clock.
     pub fn time(&self) -> Option<ClusterTime> {
         let own_ms = WallTime::now().as_millis();
-        let (known_ms, owner_count) = self.owner_clocks(own_ms);
-        ClusterTime::from_clocks(own_ms, known_ms, owner_count)
+        let (clocks_ms, owner_count) = self.owner_clocks(own_ms);
+        ClusterTime::from_clocks(own_ms, clocks_ms, owner_count)
     }
 
-    /// Like [`Self::time`], but waits a moment on a node that has just started.
+    /// Like [`Self::time`], but waits up to `CLOCK_WAIT` for a peer's clock, which a node that has
+    /// just started does not know yet.
     pub async fn wait_for_time(&self) -> Result<ClusterTime, NodeError> {
         let started = time::mono();
 
@@ -73,19 +77,19 @@ impl Cluster {
         }
     }
 
-    /// [`Self::time`], or else this node's own clock.
+    /// The cluster's time if it is known, and otherwise the time of this node's own clock.
     pub fn time_or_own(&self) -> ClusterTime {
         self.time()
             .unwrap_or_else(|| ClusterTime::agreed(WallTime::now().as_millis()))
     }
 
     /// The earliest that the cluster's time can be.
-    pub fn time_ms(&self) -> u64 {
+    pub fn earliest_time_ms(&self) -> u64 {
         self.time_or_own().now_ms
     }
 
     /// The timestamp for a new version of a value. See [`ClusterTime::stamp_ms`].
-    pub fn stamp_ms(&self) -> u64 {
+    pub fn version_time_ms(&self) -> u64 {
         let VersionClock {
             offset_ms,
             valid_until_ms,
@@ -97,14 +101,14 @@ impl Cluster {
         }
 
         let own_ms = WallTime::now().as_millis();
-        let (known_ms, owner_count) = self.owner_clocks(own_ms);
-        let version_ms = ClusterTime::stamp_ms(own_ms, known_ms, owner_count);
+        let (clocks_ms, owner_count) = self.owner_clocks(own_ms);
+        let version_ms = ClusterTime::version_clock_ms(own_ms, clocks_ms, owner_count);
         offset_ms.store(version_ms.wrapping_sub(steady_ms), Ordering::Relaxed);
-        valid_until_ms.store(steady_ms + STAMP_REFRESH_MS, Ordering::Release);
+        valid_until_ms.store(steady_ms + VERSION_CLOCK_REFRESH_MS, Ordering::Release);
         version_ms
     }
 
-    /// Waits until [`Self::stamp_ms`] no longer depends on this node's clock alone. Fails on a node
+    /// Waits until version timestamps no longer depend on this node's clock alone. Fails on a node
     /// that has started without its peers.
     pub async fn wait_for_version_clock(&self) -> Result<(), NodeError> {
         let VersionClock {
@@ -121,7 +125,7 @@ impl Cluster {
     }
 
     /// An upper bound of the cluster's time. A node whose own clock is wrong knows the time only
-    /// from its peers' reports, so the bound then includes their lag.
+    /// from its peers' reports, so the bound then includes the delay of those reports.
     pub fn latest_time_ms(&self) -> u64 {
         let own_ms = WallTime::now().as_millis();
         let time_ms = self.time_or_own().latest_ms();
@@ -145,11 +149,11 @@ impl Cluster {
 
     /// Whether this node knows the clocks of all owners, or has waited long enough for them. Use
     /// this check for work that must continue while most nodes are unreachable.
-    pub fn knows_time(&self) -> bool {
+    pub fn has_waited_for_clocks(&self) -> bool {
         if time::millis(self.started_at.elapsed()) > TASK_POLL_DELAY_MS_MAX {
             return true;
         }
-        let (known_ms, owner_count) = self.owner_clocks(WallTime::now().as_millis());
-        known_ms.len() == owner_count
+        let (clocks_ms, owner_count) = self.owner_clocks(WallTime::now().as_millis());
+        clocks_ms.len() == owner_count
     }
 }

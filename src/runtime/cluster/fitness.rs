@@ -1,6 +1,8 @@
-//! Chooses the node for work that any node can do, such as calls of the app's objects, timers, jobs
-//! and the link to a second site. A node is *fit* if it is up and serving, and neither impaired nor
-//! drained. An unfit node still votes and responds, and gets such work only if no fit node is left.
+//! Chooses the node for work that any node can do, such as running the deployed app's stateful
+//! objects, timers and jobs, or replicating to a second site. A node is *fit* if it is up and
+//! serving, and neither impaired nor drained (taken out of client traffic by an operator). An unfit
+//! node still votes in Raft and responds to requests, and gets such work only if no fit node is
+//! left.
 
 use std::sync::atomic::Ordering;
 
@@ -10,7 +12,8 @@ use ringfort_proto::cluster::member::message::Serving;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::kv::key::IndexKey;
 
-/// A reason why this node is unfit. Each variant is one bit, which only one subsystem sets.
+/// A reason why this node is unfit. Each variant is one bit of a bit set, and only one subsystem
+/// sets or clears that bit.
 #[derive(Debug, Clone, Copy)]
 pub enum Impairment {
     /// The data disk is full or stalled.
@@ -44,7 +47,7 @@ impl Cluster {
         let Some(peer) = peer_status.get(&node) else {
             return false;
         };
-        let Some(report) = &peer.news else {
+        let Some(report) = &peer.report else {
             return false;
         };
         peer.status == Status::Up && report.serving == Serving::Yes && !report.alarms.is_impaired()
@@ -58,8 +61,9 @@ impl Cluster {
             .filter(|node| self.is_up(*node))
             .collect();
         if live_nodes.iter().any(|node| !self.is_fit(*node)) {
-            let serving = self.serving_nodes();
-            live_nodes.sort_by_cached_key(|node| (!self.is_fit(*node), !serving.contains(node)));
+            let serving_nodes = self.serving_nodes();
+            live_nodes
+                .sort_by_cached_key(|node| (!self.is_fit(*node), !serving_nodes.contains(node)));
         }
         live_nodes
     }
@@ -67,9 +71,9 @@ impl Cluster {
     /// The owners of a key that are up. The first in the list does the work for the key.
     pub fn live_owners(&self, key: &IndexKey) -> Vec<NodeId> {
         let view = self.control.view();
-        let owners = view.bucket(key.bucket()).map(|bucket| {
+        let owners = view.bucket_info(key.bucket()).map(|bucket| {
             view.assignment(key.partition())
-                .write_owners(bucket.numbers)
+                .write_owners(bucket.replication)
         });
         self.live_by_fitness(owners.into_iter().flatten())
     }
@@ -93,7 +97,7 @@ impl Cluster {
     }
 
     /// Whether this node is unfit, and a fit peer can take over its work.
-    pub fn yields_work(&self) -> bool {
+    pub fn should_hand_over_work(&self) -> bool {
         !self.is_fit(self.identity.node) && self.peer_status().keys().any(|node| self.is_fit(*node))
     }
 }

@@ -1,7 +1,8 @@
-//! Hints record which keys other owners have missed, for delivery when those owners return. The
-//! hints for each node form a queue of segments on disk (`store::hints`). Only the first and the
-//! last segment are in memory. Anti-entropy repairs the key of a lost or dropped hint, and a hint
-//! never counts towards a quorum.
+//! Hinted handoff. A *hint* records that another owner (replica) of a key has missed a write, so
+//! that the key can be sent when that owner returns. The hints for each node form a queue of
+//! segments on disk (`store::hints`). Only the first and the last segment are in memory.
+//! Anti-entropy repairs the key of a lost or dropped hint, and a hint never counts towards a
+//! quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,26 +12,26 @@ use parking_lot::Mutex;
 
 use ringfort_base::id::NodeId;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_store::hints::{HintFiles, bytes_of};
+use ringfort_store::hints::{HintFiles, hint_bytes};
 
 /// A segment holds about 17,000 keys of 24 bytes. A key appears at most once per segment, however
 /// often it is written.
 const SEGMENT_BYTES: u64 = 512 * 1024;
 /// The size limit of the open segment while saving is not possible. Further hints are dropped.
-const OPEN_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
+const OPEN_SEGMENT_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
 /// The size limit of the hints for all nodes together. It fits 34 million keys of 24 bytes, or
 /// three days at 111 writes a second.
 const DISK_BYTES_MAX: u64 = 1 << 30;
-/// The maximum number of refused hints that move to the end of the queue. If more are refused, the
-/// node is assumed to refuse everything.
-const REQUEUED_MAX: usize = 1000;
+/// The most hints that may fail in one segment and still move to the end of the queue. If more
+/// fail, the receiving node is assumed to refuse everything, and the same segment is retried.
+const REQUEUED_HINTS_MAX: usize = 1000;
 
 /// The segment that takes new hints.
 #[derive(Debug, Default)]
 struct OpenSegment {
     number: u64,
     keys: BTreeSet<IndexKey>,
-    unsaved: Vec<IndexKey>,
+    unsaved_keys: Vec<IndexKey>,
     bytes: u64,
 }
 
@@ -39,17 +40,18 @@ struct OpenSegment {
 struct HintQueue {
     /// The remaining hints of the segment under delivery.
     head: VecDeque<IndexKey>,
+    /// The number of the segment under delivery.
     head_number: Option<u64>,
     /// The size in bytes of each segment that is only on disk, by segment number.
-    closed: BTreeMap<u64, u64>,
+    closed_segments: BTreeMap<u64, u64>,
     open: OpenSegment,
 }
 
 impl OpenSegment {
     fn push(&mut self, key: &IndexKey) {
         if self.keys.insert(key.clone()) {
-            self.unsaved.push(key.clone());
-            self.bytes += bytes_of(key);
+            self.unsaved_keys.push(key.clone());
+            self.bytes += hint_bytes(key);
         }
     }
 
@@ -83,12 +85,12 @@ fn ok_or_log<T>(result: io::Result<T>) -> Option<T> {
 }
 
 impl Hints {
-    /// Starts with the segments of earlier runs.
+    /// Builds the queues from the segment files that earlier runs of this node have left.
     pub fn open(files: HintFiles) -> Self {
         let mut queues = BTreeMap::<NodeId, HintQueue>::new();
         for (node, number, bytes) in ok_or_log(files.list()).into_iter().flatten() {
             let queue = queues.entry(node).or_default();
-            queue.closed.insert(number, bytes);
+            queue.closed_segments.insert(number, bytes);
             queue.open.number = queue.open.number.max(number + 1);
         }
 
@@ -103,7 +105,7 @@ impl Hints {
     pub fn record(&self, node: NodeId, key: &IndexKey) {
         let mut queues = self.queues.lock();
         let open = &mut queues.entry(node).or_default().open;
-        if open.bytes < OPEN_BYTES_MAX {
+        if open.bytes < OPEN_SEGMENT_BYTES_MAX {
             open.push(key);
         } else {
             self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -125,21 +127,21 @@ impl Hints {
     }
 
     /// The bytes of all undelivered hints.
-    pub fn bytes(&self) -> u64 {
+    pub fn undelivered_bytes(&self) -> u64 {
         let queue_bytes = |queue: &HintQueue| {
-            let head_bytes: u64 = queue.head.iter().map(bytes_of).sum();
-            let closed_bytes: u64 = queue.closed.values().sum();
+            let head_bytes: u64 = queue.head.iter().map(hint_bytes).sum();
+            let closed_bytes: u64 = queue.closed_segments.values().sum();
             head_bytes + closed_bytes + queue.open.bytes
         };
         self.queues.lock().values().map(queue_bytes).sum()
     }
 
     /// The number of hints that were dropped since the start, because the open segment was full.
-    pub fn dropped(&self) -> u64 {
+    pub fn dropped_count(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Whether a node may have missed this key.
+    /// Whether a hint for this key may still be queued for the node.
     pub fn is_pending(&self, node: NodeId, key: &IndexKey) -> bool {
         let queues = self.queues.lock();
         let Some(queue) = queues.get(&node) else {
@@ -147,34 +149,42 @@ impl Hints {
         };
 
         // A closed segment is only on disk, so it may hold any key.
-        !queue.closed.is_empty() || queue.open.keys.contains(key) || queue.head.contains(key)
+        !queue.closed_segments.is_empty()
+            || queue.open.keys.contains(key)
+            || queue.head.contains(key)
     }
 
     pub fn has_unsaved(&self) -> bool {
         self.queues
             .lock()
             .values()
-            .any(|queue| !queue.open.unsaved.is_empty())
+            .any(|queue| !queue.open.unsaved_keys.is_empty())
     }
 
     /// Appends new hints to their files. Blocks.
     pub fn save(&self) {
         let files = self.files.lock();
-        if self.bytes() >= DISK_BYTES_MAX {
+        if self.undelivered_bytes() >= DISK_BYTES_MAX {
             return;
         }
 
         // The keys are collected first, so that `queues` is not locked during the disk writes.
         let mut appends = Vec::new();
         for (node, queue) in self.queues.lock().iter_mut() {
-            if queue.open.unsaved.is_empty() {
+            if queue.open.unsaved_keys.is_empty() {
                 continue;
             }
 
-            appends.push((*node, queue.open.number, mem::take(&mut queue.open.unsaved)));
+            appends.push((
+                *node,
+                queue.open.number,
+                mem::take(&mut queue.open.unsaved_keys),
+            ));
             if queue.open.bytes >= SEGMENT_BYTES {
                 let full_segment = queue.open.take();
-                queue.closed.insert(full_segment.number, full_segment.bytes);
+                queue
+                    .closed_segments
+                    .insert(full_segment.number, full_segment.bytes);
             }
         }
 
@@ -183,13 +193,14 @@ impl Hints {
         }
     }
 
-    /// Loads a node's next segment, unless more than `REQUEUED_MAX` hints of the current segment
-    /// are left. Returns the number of hints to deliver, or `None` if the queue is empty. Blocks.
-    pub fn load(&self, node: NodeId) -> Option<usize> {
+    /// Loads a node's next segment, unless more than `REQUEUED_HINTS_MAX` hints of the current
+    /// segment are left. Returns the number of hints to deliver, or `None` if the queue is empty.
+    /// Blocks.
+    pub fn load_next_segment(&self, node: NodeId) -> Option<usize> {
         let files = self.files.lock();
         let mut queues = self.queues.lock();
         let queue = queues.get_mut(&node)?;
-        if queue.head.len() > REQUEUED_MAX {
+        if queue.head.len() > REQUEUED_HINTS_MAX {
             return Some(queue.head.len());
         }
 
@@ -198,7 +209,7 @@ impl Hints {
         }
 
         let finished_number = queue.head_number.take();
-        let closed_number = queue.closed.pop_first().map(|(number, _)| number);
+        let closed_number = queue.closed_segments.pop_first().map(|(number, _)| number);
         if closed_number.is_some() {
             queue.head_number = closed_number;
         } else if queue.open.keys.is_empty() {
@@ -214,7 +225,8 @@ impl Hints {
             ok_or_log(files.remove(node, number));
         }
 
-        // The hints are sorted, because adjacent keys share blocks of the index.
+        // The hints are sorted, because delivery reads each key's value, and adjacent keys share
+        // blocks of the storage index.
         let keys_on_disk = closed_number.and_then(|number| ok_or_log(files.read(node, number)));
         let sorted_keys: BTreeSet<IndexKey> = keys_on_disk.into_iter().flatten().collect();
         let mut queues = self.queues.lock();
@@ -271,7 +283,7 @@ impl Hints {
         };
 
         for number in queue
-            .closed
+            .closed_segments
             .into_keys()
             .chain(queue.head_number)
             .chain([queue.open.number])
@@ -311,7 +323,7 @@ mod tests {
         let mut undelivered: BTreeSet<_> = (0..5000).map(key).collect();
         assert!(hints.is_pending(ABSENT_NODE, &key(0)));
         assert!(!hints.is_pending(NodeId(3), &key(0)));
-        while let Some(count) = hints.load(ABSENT_NODE) {
+        while let Some(count) = hints.load_next_segment(ABSENT_NODE) {
             let try_deliver = |hint: &IndexKey| {
                 (*hint != key(0) || undelivered.len() == 1) && undelivered.remove(hint)
             };
@@ -335,8 +347,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let hints = Hints::open(HintFiles::new(dir.path().to_owned()));
         (0..5000).for_each(|number| hints.record(ABSENT_NODE, &key(number)));
-        assert!(hints.bytes() < OPEN_BYTES_MAX + 1024);
-        assert_eq!(hints.count_in_memory() as u64 + hints.dropped(), 5000);
+        assert!(hints.undelivered_bytes() < OPEN_SEGMENT_BYTES_MAX + 1024);
+        assert_eq!(hints.count_in_memory() as u64 + hints.dropped_count(), 5000);
 
         hints.save();
         hints.remove_node(ABSENT_NODE);

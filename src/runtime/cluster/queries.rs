@@ -9,7 +9,7 @@ use futures_util::future;
 use ringfort_base::codec::Blob;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::member::message::Serving;
-use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
+use ringfort_proto::cluster::member::view::{ConnectionState, PeerState, Status};
 use ringfort_proto::message::{RefusalReason, Request, RequestFrame, Response, ResponseFrame};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -30,6 +30,7 @@ pub const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const NOT_UNDERSTOOD: &str = "its answer is not understood";
 
+/// A machine that gave no usable response, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SilentMachine")]
 pub struct Unanswered {
@@ -61,8 +62,9 @@ pub fn json_response(document: &impl Serialize) -> DiagnosisResponse {
     })
 }
 
-/// Whether a peer needs a release of format level four or higher to decode this query.
-fn needs_level_four(query: &DiagnosisQuery) -> bool {
+/// Whether only releases of format level 4 or higher can decode this query. The format level is the
+/// version of the stored and transmitted data formats.
+fn needs_format_level_4(query: &DiagnosisQuery) -> bool {
     matches!(
         query,
         DiagnosisQuery::BackupChunk { .. }
@@ -127,8 +129,8 @@ impl Cluster {
         }
     }
 
-    /// Sends a request to all other members at once. Returns the responses, beginning with
-    /// `local_response`, and the machines that did not respond.
+    /// Sends a query to all other members at once, and decodes their JSON responses. Returns the
+    /// responses, beginning with `local_response`, and the machines that did not respond.
     pub async fn ask_all<T: DeserializeOwned>(
         self: &Arc<Self>,
         query: DiagnosisQuery,
@@ -169,7 +171,7 @@ impl Cluster {
         (responses, unanswered)
     }
 
-    /// Sends a request to one peer, and returns its JSON.
+    /// Sends a query to one peer, and returns the JSON of its response.
     pub async fn ask_json(
         self: &Arc<Self>,
         node: NodeId,
@@ -186,7 +188,7 @@ impl Cluster {
         if !self.is_up(node) {
             return Err(QueryError::Down);
         }
-        if needs_level_four(&query) && Level::of_release(&release) < Level::FOUR {
+        if needs_format_level_4(&query) && Level::of_release(&release) < Level::FOUR {
             return Err(QueryError::OldRelease { release });
         }
 
@@ -201,6 +203,8 @@ impl Cluster {
         }
     }
 
+    /// Sends a diagnostic request to one peer. The error says, for display, why no response
+    /// arrived.
     pub async fn diagnose(
         self: &Arc<Self>,
         node: NodeId,
@@ -208,13 +212,13 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<DiagnosisResponse, &'static str> {
         let steady_ms = SteadyTime::now().as_millis();
-        let left_ms = time::millis(timeout);
+        let time_left_ms = time::millis(timeout);
         let request = Request::Diagnosis(Box::new(request.clone()));
         let body = RequestFrame {
             epoch: 0,
             view_index: 0,
             steady_ms,
-            time_left_ms: left_ms,
+            time_left_ms,
             purge_floor: 0,
             log_stamp: self.log_timestamp(),
             request,
@@ -229,7 +233,7 @@ impl Cluster {
                 ..
             }) => Ok(*response),
             Ok(ResponseFrame {
-                response: Response::Refused(RefusalReason::NotYet),
+                response: Response::Refused(RefusalReason::Unavailable),
                 ..
             }) => Err("it is starting"),
             Ok(_) => Err(NOT_UNDERSTOOD),
@@ -238,9 +242,11 @@ impl Cluster {
         }
     }
 
-    /// The control log index that a node has applied. `None` if the node does not respond.
-    pub async fn view_index_of(self: &Arc<Self>, node: NodeId) -> Option<u64> {
-        // A node answers this request from memory, whatever state the node is in.
+    /// The index up to which a node has applied the Raft log of the control state. `None` if the
+    /// node does not respond.
+    pub async fn control_index_of(self: &Arc<Self>, node: NodeId) -> Option<u64> {
+        // Every response carries the index. This request is used because a node answers it from
+        // memory, whatever state the node is in.
         let body = self
             .request_frame(Request::LastSeenPositions, DIAGNOSIS_TIMEOUT)
             .encode();
@@ -255,20 +261,20 @@ impl Cluster {
     pub fn serving_nodes(&self) -> BTreeSet<NodeId> {
         let serves = |peer: &PeerState| {
             let reports_serving = peer
-                .news
+                .report
                 .as_ref()
                 .is_some_and(|report| matches!(report.serving, Serving::Yes | Serving::Draining));
             reports_serving
-                && peer.link == Link::Good
+                && peer.link == ConnectionState::Good
                 && matches!(peer.status, Status::Up | Status::Suspect)
         };
 
         let peer_status = self.peer_status();
-        let others = peer_status
+        let serving_peers = peer_status
             .iter()
             .filter(|(node, peer)| **node != self.identity.node && serves(peer))
             .map(|(node, _)| *node);
-        others
+        serving_peers
             .chain(self.is_serving().then_some(self.identity.node))
             .collect()
     }

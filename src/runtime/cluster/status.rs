@@ -1,5 +1,6 @@
-//! Which nodes are up and reachable, and what each reports about itself. Gossip writes the status
-//! of the peers. The diagnostics write this node's own report, which gossip sends to the peers.
+//! Which nodes are up and reachable, and what each reports about itself. The gossip protocol
+//! supplies the status of the peers. The diagnostics subsystem supplies this node's own report,
+//! which gossip sends to the peers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,13 +11,15 @@ use tokio::sync::watch;
 use crate::cluster::Cluster;
 use crate::peer_status::PeerStatuses;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::SILENCE_SUSPECT_AFTER;
+use ringfort_base::limits::FIRST_CONTACT_GRACE;
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_observe::alarm::{Alarm, Subject};
 use ringfort_proto::alarm_code::{Code, CodeSet};
-use ringfort_proto::cluster::member::message::{Digests, DiskNews, HandoffNews, News};
+use ringfort_proto::cluster::member::message::{
+    DiskUsageReport, HandoffReport, StateDigests, StatusReport,
+};
 use ringfort_proto::cluster::member::view::{PeerState, Status};
-use ringfort_proto::cluster::ring::layout::List;
+use ringfort_proto::cluster::ring::layout::PreferenceList;
 use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::cluster::ring::survives::Margin;
 use ringfort_proto::control::State;
@@ -27,21 +30,22 @@ use ringfort_proto::control::part::Drain;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LoadReport {
     /// The CPU load, in percent of the machine's processors.
-    pub load: u8,
+    pub cpu_load: u8,
     /// Requests a second, over the last minute.
     pub requests_per_s: u32,
-    pub disk: DiskNews,
-    pub handoff: HandoffNews,
+    pub disk: DiskUsageReport,
+    /// The node's progress in receiving the partitions that were newly assigned to it.
+    pub handoff: HandoffReport,
     /// Digests of the data that the node holds. `None` until they are computed.
-    pub digests: Option<Digests>,
+    pub digests: Option<StateDigests>,
     /// The node's wall clock at the time of the report.
     pub wall_ms: u64,
 }
 
 impl LoadReport {
-    pub fn from_gossip(news: &News) -> Self {
-        let News {
-            load,
+    pub fn from_gossip(news: &StatusReport) -> Self {
+        let StatusReport {
+            load_percent,
             requests_per_s,
             disk,
             handoff,
@@ -50,7 +54,7 @@ impl LoadReport {
             ..
         } = *news;
         Self {
-            load,
+            cpu_load: load_percent,
             requests_per_s,
             disk,
             handoff,
@@ -60,7 +64,7 @@ impl LoadReport {
     }
 }
 
-/// What the diagnostics last found on this node.
+/// The latest load figures and alarms of this node.
 #[derive(Default)]
 pub(super) struct OwnReport {
     load: LoadReport,
@@ -86,10 +90,13 @@ impl Cluster {
         let state = self.control.state();
         let peers = self.peer_status();
         let now_ms = SteadyTime::now().as_millis();
-        let admitted_after_ms = (WallTime::now() - SILENCE_SUSPECT_AFTER).as_millis();
+        let admitted_after_ms = (WallTime::now() - FIRST_CONTACT_GRACE).as_millis();
 
         let is_awaited = |id: &NodeId| {
-            *id != self.identity.node && peers.get(id).is_none_or(|peer| peer.is_awaited(now_ms))
+            *id != self.identity.node
+                && peers
+                    .get(id)
+                    .is_none_or(|peer| peer.may_be_starting(now_ms))
         };
         state
             .members
@@ -99,12 +106,14 @@ impl Cluster {
             .collect()
     }
 
-    /// The nodes that are not shown as down. Requests and plans use [`Self::live_nodes`].
+    /// The nodes that operators see as not down: the live nodes, and those that have just been
+    /// admitted. For routing and planning, use [`Self::live_nodes`] instead.
     pub fn live_or_arriving(&self) -> BTreeSet<NodeId> {
         &self.live_nodes() | &self.arriving_nodes()
     }
 
-    /// The members that are up and not drained.
+    /// The members that are up and not drained. An operator drains a node to direct clients to
+    /// other nodes.
     pub fn undrained_nodes(&self) -> BTreeSet<NodeId> {
         let state = self.control.state();
         let mut nodes = self.live_nodes();
@@ -132,8 +141,9 @@ impl Cluster {
             .collect()
     }
 
-    /// The peers that this node cannot reach, if their absence makes it refuse requests that other
-    /// nodes can serve. Devices should then use another node. In all other cases the set is empty.
+    /// Returns the peers that this node cannot reach, but only if it lacks a quorum without them
+    /// while other nodes still have one. Clients should then use another node. Otherwise returns an
+    /// empty set.
     pub fn needed_unreachable_nodes(&self) -> BTreeSet<NodeId> {
         let unreachable = self.unreachable_nodes();
         let state = self.control.state();
@@ -164,12 +174,12 @@ impl Cluster {
         let live = self.live_nodes();
         let live_owner_count = state
             .layout
-            .nodes
+            .candidates
             .keys()
             .filter(|node| live.contains(node))
             .count();
 
-        let seen_majority = 2 * live_owner_count > state.layout.nodes.len();
+        let seen_majority = 2 * live_owner_count > state.layout.candidates.len();
         if seen_majority {
             self.seen_majority.store(true, Ordering::Release);
         }
@@ -188,7 +198,7 @@ impl Cluster {
         }
         self.peer_status()
             .get(&node)?
-            .news
+            .report
             .as_ref()
             .map(LoadReport::from_gossip)
     }
@@ -209,7 +219,7 @@ impl Cluster {
 
     /// Whether a node's last report has this alarm.
     pub fn has_alarm(&self, node: NodeId, code: Code) -> bool {
-        let peer_alarms = || Some(self.peer_status().get(&node)?.news.as_ref()?.alarms);
+        let peer_alarms = || Some(self.peer_status().get(&node)?.report.as_ref()?.alarms);
         let alarms = if node == self.identity.node {
             self.own_alarms()
         } else {
@@ -238,15 +248,15 @@ impl Cluster {
         report.unreachable_nodes = link_alarms.filter_map(|alarm| alarm.node).collect();
     }
 
-    /// Stores the peers' reports. Subscribers wake only for a change of status, because the load
-    /// figures change with every report.
+    /// Stores the peers' reports. Subscribers are woken only by a change of status, and not by the
+    /// load figures, which change with every report.
     pub fn publish_peer_status(&self, peer_status: PeerStatuses) {
         let status_of = |(node, peer): (&NodeId, &PeerState)| {
             (
                 *node,
                 peer.status,
                 peer.reason,
-                peer.news.as_ref().map(|news| news.serving),
+                peer.report.as_ref().map(|news| news.serving),
             )
         };
         self.peer_status.send_if_modified(|current| {
@@ -265,16 +275,17 @@ impl Cluster {
 }
 
 /// How many more machines can fail before requests start to fail, given that the nodes in `up` are
-/// up. `None` if no data is placed.
+/// up. `None` if no partition has been assigned to a node.
 pub fn failure_margin(state: &State, up: &BTreeSet<NodeId>) -> Option<Margin> {
-    survives::survives(&state.layout, up, &state.user_numbers())
+    survives::fault_tolerance(&state.layout, up, &state.user_bucket_quorums())
         .strict
         .map(|margins| margins.machines)
 }
 
 /// Whether every owner has received the data of its partitions, and no partition is moving.
-pub fn is_synced(state: &State) -> bool {
-    let is_list_synced = |list: &List| list.owners.iter().all(|owner| list.is_synced(*owner));
+pub fn are_all_partitions_synced(state: &State) -> bool {
+    let is_list_synced =
+        |list: &PreferenceList| list.owners.iter().all(|owner| list.is_synced(*owner));
     state
         .layout
         .assignments()

@@ -5,9 +5,9 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use ringfort_base::id::NodeId;
-use ringfort_net::peer::round_trips::Pings;
+use ringfort_net::peer::round_trips::PingCounts;
 use ringfort_net::tls::PeerIdentity;
-use ringfort_proto::message::Ended;
+use ringfort_proto::message::WriteOutcome;
 
 /// Why a request to a peer got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,14 +55,14 @@ pub trait Wire: Send + Sync + 'static {
     /// The recent round-trip time to a member, if known.
     fn round_trip(&self, to: NodeId) -> Option<Duration>;
 
-    /// The last pings to a member.
-    fn pings(&self, to: NodeId) -> Pings;
+    /// The results of the latest pings to a member.
+    fn pings(&self, to: NodeId) -> PingCounts;
 
     /// The time since anything arrived from a member. `None` if nothing ever did.
     fn time_since_received(&self, from: NodeId) -> Option<Duration>;
 
-    /// Whether this node has failed to connect to a member for requests. This node may still
-    /// receive messages from that member.
+    /// Whether this node has failed to open its connection for requests to a member. This node may
+    /// still receive messages from that member.
     fn is_down(&self, to: NodeId) -> bool;
 
     /// Bytes queued for all members.
@@ -73,4 +73,4 @@ pub trait Wire: Send + Sync + 'static {
 }
 
 /// The result of a forwarded write, and the owner that reported it.
-pub type ForwardReply = (NodeId, Ended);
+pub type ForwardReply = (NodeId, WriteOutcome);

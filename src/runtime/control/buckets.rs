@@ -16,8 +16,11 @@ use ringfort_proto::restore_marker;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BucketOptions {
     pub kind: Option<Kind>,
+    /// The number of replicas of each key.
     pub n: Option<u8>,
+    /// The number of replicas that must respond to a read.
     pub r: Option<u8>,
+    /// The number of replicas that must acknowledge a write.
     pub w: Option<u8>,
     /// `Some(None)` removes the time to live.
     pub ttl_ms: Option<Option<u64>>,
@@ -31,22 +34,22 @@ pub struct BucketOptions {
 
 impl BucketOptions {
     /// Chooses the control command that can express these options.
-    pub fn command(self, name: &str, definition: Definition) -> Command {
+    pub fn into_command(self, name: &str, definition: Definition) -> Command {
         if self.partition_by == Some(PartitionBy::Prefix) {
-            let strong = self.strong_fields.unwrap_or_default();
+            let strong_fields = self.strong_fields.unwrap_or_default();
             return Command::Schema(SchemaCommand::PutByPrefix {
                 name: name.to_owned(),
                 definition,
-                strong,
+                strong_fields,
             });
         }
 
         match self.strong_fields {
-            Some(strong) if !strong.is_empty() || definition.kind == Kind::Map => {
+            Some(strong_fields) if !strong_fields.is_empty() || definition.kind == Kind::Map => {
                 Command::Schema(SchemaCommand::PutMap {
                     name: name.to_owned(),
                     definition,
-                    strong,
+                    strong_fields,
                 })
             }
             _ => Command::PutBucket {
@@ -65,14 +68,15 @@ impl Control {
         name: &str,
         options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // A caller with a `base` has made its commands conditional on that state, and handles a
-        // conflict itself.
-        if caller.base.is_some() {
-            self.group.catch_up().await?;
+        // This caller's commands are already conditional on a snapshot of the control state, so the
+        // caller handles a conflict itself.
+        if caller.base_state.is_some() {
+            self.raft.catch_up().await?;
             return self.try_put_bucket(caller, name, options).await;
         }
 
-        // Unset options must keep the values of the newest definition.
+        // Unset options must keep the values of the newest definition, so `edit` repeats the
+        // attempt after a concurrent change.
         let options = &options;
         let put = |author| async move { self.try_put_bucket(&author, name, options.clone()).await };
         self.edit(caller, |_| Ok(()), put).await
@@ -102,16 +106,16 @@ impl Control {
             self.state().check_partition_by(name, requested)?;
         }
 
-        let definition = with_options(existing_definition.unwrap_or_default(), &options);
+        let definition = apply_options(existing_definition.unwrap_or_default(), &options);
         self.state()
             .check_no_new_ttl_on_linked_map(name, &definition)?;
 
-        let command = options.command(name, definition);
+        let command = options.into_command(name, definition);
         let applied = self.submit(caller, command).await?;
-        if applied == Applied::Made {
+        if applied == Applied::Created {
             tracing::info!(bucket = name, "bucket made");
         }
-        Ok(applied == Applied::Made)
+        Ok(applied == Applied::Created)
     }
 
     pub fn buckets(&self) -> Vec<(String, Bucket)> {
@@ -124,7 +128,7 @@ impl Control {
 
 /// Applies the options. Changing `n` resets `r` and `w` to a majority of `n`, unless the options
 /// set them too.
-pub fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
+pub fn apply_options(mut old: Definition, options: &BucketOptions) -> Definition {
     if let Some(n) = options.n
         && n != old.n
     {
@@ -149,7 +153,7 @@ pub fn with_options(mut old: Definition, options: &BucketOptions) -> Definition 
 
 #[cfg(test)]
 mod tests {
-    use super::{BucketOptions, with_options};
+    use super::{BucketOptions, apply_options};
     use ringfort_proto::kv::bucket::Definition;
 
     fn with_replicas(old: Definition, n: u8, w: Option<u8>) -> Definition {
@@ -158,7 +162,7 @@ mod tests {
             w,
             ..BucketOptions::default()
         };
-        with_options(old, &options)
+        apply_options(old, &options)
     }
 
     #[test]
@@ -177,14 +181,14 @@ mod tests {
 
     #[test]
     fn an_unchanged_n_keeps_the_quorums() {
-        let strict = Definition {
+        let write_all_definition = Definition {
             n: 3,
             r: 1,
             w: 3,
             ..Definition::default()
         };
-        let with_n = |n| with_replicas(strict.clone(), n, None);
-        assert_eq!(with_n(3), strict);
+        let with_n = |n| with_replicas(write_all_definition.clone(), n, None);
+        assert_eq!(with_n(3), write_all_definition);
         assert_eq!((with_n(5).r, with_n(5).w), (3, 3));
     }
 }

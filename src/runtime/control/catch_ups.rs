@@ -1,14 +1,14 @@
-//! Coalesces queries for the control leader's progress, so that only one runs at a time. Callers
-//! that arrive during a query share the next query, because the running query may predate the
-//! change that they need. So a flood of requests for unknown names causes no flood of queries, yet
-//! every request waits for a fresh result.
+//! Coalesces the queries by which this node catches up with the Raft leader, so that only one runs
+//! at a time. Callers that arrive during a query share the next query, because the running query
+//! may predate the change that they need. So a flood of requests for unknown buckets or other
+//! unknown names causes no flood of queries, yet every request waits for a fresh result.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Mutex;
 
 #[derive(Debug, Default)]
-pub(crate) struct CatchUps {
+pub(crate) struct CatchUpCoalescer {
     /// The sequence number of the newest query that has started.
     last_started: AtomicU64,
     /// The sequence number of the newest query that has finished. The holder of the lock runs the
@@ -16,7 +16,7 @@ pub(crate) struct CatchUps {
     last_finished: Mutex<u64>,
 }
 
-impl CatchUps {
+impl CatchUpCoalescer {
     /// Returns once a query that started after this call has finished, successfully or not. An
     /// older query may predate the change that the caller needs. Runs `query` unless another caller
     /// has run such a query.
@@ -42,11 +42,11 @@ mod tests {
     use futures_util::future::join_all;
     use tokio::sync::Semaphore;
 
-    use super::CatchUps;
+    use super::CatchUpCoalescer;
 
     #[tokio::test]
-    async fn callers_that_arrive_during_a_request_share_the_next_one() {
-        let catch_ups = CatchUps::default();
+    async fn callers_that_arrive_during_a_query_share_the_next_query() {
+        let catch_ups = CatchUpCoalescer::default();
         let query_count = AtomicU64::new(0);
         let responses = Semaphore::new(0);
         let query = async || {
@@ -69,8 +69,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cancelled_caller_leaves_the_request_to_the_next() {
-        let catch_ups = Arc::new(CatchUps::default());
+    async fn the_next_caller_runs_its_own_query_if_the_first_is_cancelled() {
+        let catch_ups = Arc::new(CatchUpCoalescer::default());
         let query_count = AtomicU64::new(0);
         let mut cancelled_caller = Box::pin(catch_ups.wait_for_fresh_query(std::future::pending()));
         assert!(futures_util::poll!(&mut cancelled_caller).is_pending());

@@ -1,6 +1,7 @@
-//! Requires contact with the control group for actions of operators and admins, so that a revoked
-//! token cannot take those actions on a node that is cut off. The machine's owner is exempt. All
-//! other requests work without contact, unless the node is no longer a member.
+//! Operator and admin actions require recent contact with the control group (the Raft group that
+//! replicates users and tokens). Otherwise a revoked token would keep working on a node that is cut
+//! off. The machine's owner, who uses the local socket, is exempt. All other requests work without
+//! contact, unless the node is no longer a member.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use ringfort_proto::access::scope::Need;
 
 /// A node without contact with the control group for longer than this refuses operator and admin
 /// actions. So a revoked token can take those actions for at most this long.
-const CONTROL_CONTACT_MAX: Duration = Duration::from_secs(2);
+const CONTACT_AGE_MAX: Duration = Duration::from_secs(2);
 /// How long an operator's or admin's request waits for contact. This is about the length of an
 /// election, so that an election fails no request, and a refusal still comes within two seconds.
 const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -37,8 +38,8 @@ fn is_exempt(caller: &Caller, need: Need) -> bool {
             | Need::Observe
             | Need::Metrics
             | Need::SignedIn
-            | Need::Site
-            | Need::Owner => true,
+            | Need::SecondSite
+            | Need::NodeOwner => true,
         }
 }
 
@@ -55,16 +56,16 @@ impl Control {
             return None;
         }
 
-        // The group measures the age with a clock that stops during a suspend, so the pause is
-        // added.
+        // The Raft group measures the age with a clock that stops during a suspend, so the length
+        // of a recent suspend is added.
         let age = self
-            .group
+            .raft
             .contact_age()
             .map(|age| age + pulse::last_pause_within(age));
 
         match age {
-            Some(age) if age <= CONTROL_CONTACT_MAX => {
-                let until = now + (CONTROL_CONTACT_MAX - age);
+            Some(age) if age <= CONTACT_AGE_MAX => {
+                let until = now + (CONTACT_AGE_MAX - age);
                 self.contact_until_ms
                     .store(until.as_millis(), Ordering::Relaxed);
                 None
@@ -88,10 +89,10 @@ impl Control {
         let started = time::mono();
         while self.contact_age_if_stale().is_some() {
             if started.elapsed() >= CONTROL_CONTACT_TIMEOUT
-                && !self.group.should_extend_wait(started)
+                && !self.raft.should_extend_wait(started)
             {
                 return Err(NodeError::NoContact {
-                    age: self.group.contact_age(),
+                    age: self.raft.contact_age(),
                 });
             }
             Box::pin(tokio::time::sleep(CONTROL_TICK)).await;
@@ -129,7 +130,7 @@ mod tests {
                 assert!(is_allowed_without_contact(need), "{need:?}");
             }
         }
-        for need in [Need::Operate, Need::Admin, Need::Owner] {
+        for need in [Need::Operate, Need::Admin, Need::NodeOwner] {
             assert!(is_exempt(&admin_via(Via::Local), need), "{need:?}");
         }
     }

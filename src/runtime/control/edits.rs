@@ -1,5 +1,6 @@
-//! Records manual edits of values in the audit log, so that a key's page can show who made them.
-//! Writes by devices are too frequent to audit.
+//! Records manual edits of values (changes that a person makes by hand) in the audit log, so that
+//! the console's page for a key can show who made them. Writes by devices are too frequent to
+//! audit.
 
 use crate::caller::Caller;
 use crate::control::Control;
@@ -18,7 +19,7 @@ pub enum ManualChange {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Edit {
+pub struct ManualEdit {
     /// The name of the user or token that made the edit.
     pub by: String,
     /// When the edit was made, in wall-clock time.
@@ -26,8 +27,8 @@ pub struct Edit {
 }
 
 impl Control {
-    /// Adds an audit entry for an edit that has been made. Without a majority of the control group,
-    /// only a warning is logged, so that data stays editable.
+    /// Adds an audit entry for an edit that has been made. If the Raft group that holds the audit
+    /// log has no majority, only a warning is logged, so that data stays editable.
     pub async fn audit_manual_change(
         &self,
         caller: &Caller,
@@ -41,14 +42,15 @@ impl Control {
         let (action, description) = match change {
             ManualChange::EditValue => (AuditAction::EditValue, "changes a value"),
             ManualChange::DeleteValue => (AuditAction::DeleteData, "deletes a value"),
-            // If the upload replaces a file, the timeline gets another entry for that.
+            // If the upload replaces a file, the cluster's timeline of events records the
+            // replacement separately.
             ManualChange::UploadFile => (AuditAction::Create, "uploads a file"),
             ManualChange::DeleteFile => (AuditAction::DeleteData, "deletes a file"),
             ManualChange::PutJob => (AuditAction::WriteData, "puts a job"),
         };
 
         let record = action
-            .on(ResourceKind::Bucket, bucket)
+            .on_resource(ResourceKind::Bucket, bucket)
             .with_detail(Detail::Key(hash));
         let audit_text = format!("{description} in bucket `{bucket}` by hand (key {hash:016x})");
         if let Err(error) = self.record_audit(caller, record, audit_text).await {
@@ -57,16 +59,16 @@ impl Control {
     }
 
     /// The last manual edit of a key, if the audit log still has its entry.
-    pub fn last_edit(&self, bucket: &str, key: &Key) -> Option<Edit> {
+    pub fn last_edit(&self, bucket: &str, key: &Key) -> Option<ManualEdit> {
         let record = AuditAction::EditValue
-            .on(ResourceKind::Bucket, bucket)
+            .on_resource(ResourceKind::Bucket, bucket)
             .with_detail(Detail::Key(self.key_hash(bucket, key)?));
         let state = self.state();
         let entry = state
             .audit
             .entries()
             .rfind(|entry| entry.record == record)?;
-        Some(Edit {
+        Some(ManualEdit {
             by: entry.by.name.clone(),
             at_ms: entry.by.at_ms,
         })

@@ -1,4 +1,5 @@
-//! A snapshot of the control state, with lookup tables derived from it.
+//! A snapshot of the control state (the cluster's Raft-replicated metadata), with lookup tables
+//! derived from it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -7,12 +8,12 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::NodeError;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_proto::change_log::backlog::Log;
+use ringfort_proto::change_log::backlog::LogDefinition;
 use ringfort_proto::change_log::entry::Addressees;
-use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::cluster::clock::ExpiryTime;
 use ringfort_proto::cluster::ring::layout;
 use ringfort_proto::cluster::ring::layout::Assignment;
-use ringfort_proto::cluster::ring::numbers::BucketNumbers;
+use ringfort_proto::cluster::ring::numbers::BucketReplication;
 use ringfort_proto::control::{Bucket, State};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{self, IndexKey};
@@ -22,15 +23,16 @@ use ringfort_proto::restore_marker;
 use ringfort_proto::site::exchange;
 use ringfort_proto::sources::definition::Mode;
 
-/// A bucket's kind and quorum numbers, for lookups by id.
+/// A bucket's kind, replica count and quorum sizes, for lookups by id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BucketInfo {
     pub kind: Kind,
-    pub numbers: BucketNumbers,
+    pub replication: BucketReplication,
 }
 
 /// The control state at one point of its log.
 pub struct View {
+    /// The Raft log index of `state`.
     pub index: u64,
     /// The control log index that a peer must have applied before it serves a request built from
     /// this view.
@@ -39,16 +41,18 @@ pub struct View {
     /// The members that own a partition.
     pub(crate) owners: BTreeSet<NodeId>,
     buckets: BTreeMap<BucketId, BucketInfo>,
-    /// See [`View::operation_scope`].
+    /// The hash of each bucket's name, for the buckets whose idempotency keys are scoped by name.
     name_hashes: HashMap<BucketId, u64>,
     /// Buckets that are shared with a second site.
     linked_buckets: BTreeSet<BucketId>,
     /// Buckets that refuse requests because their restore is unfinished.
     restoring_buckets: BTreeSet<String>,
-    /// The name of the source that writes each mirrored bucket, by bucket name.
+    /// For each bucket that mirrors a file, the name of its source (the scheduled import that
+    /// writes it).
     mirror_sources: BTreeMap<String, String>,
-    /// The change logs, by the id of the bucket whose changes they hold.
-    pub logs: BTreeMap<BucketId, Log>,
+    /// The change logs that feed sinks (deliveries to other systems), by the id of the bucket whose
+    /// changes they hold.
+    pub change_logs: BTreeMap<BucketId, LogDefinition>,
 }
 
 impl View {
@@ -59,21 +63,22 @@ impl View {
     /// that change until the next election, so requests must not wait for it unless they depend on
     /// it.
     pub fn successor(&self, index: u64, state: Arc<State>) -> Self {
-        // Copy the parts that do not affect data requests, so that the comparison ignores them.
-        let mut old = State {
+        // Copy the parts that do not affect data requests from the new state into the old state, so
+        // that the comparison below ignores them.
+        let mut old_state = State {
             audit: state.audit.clone(),
             access_audit: state.access_audit.clone(),
             ..State::clone(&self.state)
         };
-        old.sections.trust = state.sections.trust.clone();
-        old.sections.history = state.sections.history.clone();
-        old.sections.session_audit = state.sections.session_audit.clone();
-        old.sections.operations = state.sections.operations.clone();
-        old.invites = state.invites.clone();
-        old.next_invite = state.next_invite;
-        old.sessions = state.sessions.clone();
+        old_state.sections.trust = state.sections.trust.clone();
+        old_state.sections.history = state.sections.history.clone();
+        old_state.sections.session_audit = state.sections.session_audit.clone();
+        old_state.sections.operations = state.sections.operations.clone();
+        old_state.invites = state.invites.clone();
+        old_state.next_invite_id = state.next_invite_id;
+        old_state.sessions = state.sessions.clone();
 
-        let required_index = if old == *state {
+        let required_index = if old_state == *state {
             self.required_index.min(index)
         } else {
             index
@@ -88,7 +93,7 @@ impl View {
     pub fn new(index: u64, state: Arc<State>) -> Self {
         let info_of = |bucket: &Bucket| BucketInfo {
             kind: bucket.definition.kind,
-            numbers: bucket.numbers,
+            replication: bucket.replication,
         };
         let buckets = state
             .buckets
@@ -98,7 +103,7 @@ impl View {
 
         let restoring_buckets = state
             .unfinished_restores()
-            .flat_map(|restore| restore.closed)
+            .flat_map(|restore| restore.closed_buckets)
             .collect();
 
         let mirror_sources = state
@@ -136,7 +141,7 @@ impl View {
         Self {
             index,
             required_index: index,
-            logs: state.logs(),
+            change_logs: state.change_logs(),
             state,
             owners,
             buckets,
@@ -149,15 +154,20 @@ impl View {
 
     /// How much longer this tombstone must be retained for the second site, even if that site has
     /// received it.
-    pub fn tombstone_retention_left_ms(&self, key: &IndexKey, object: &Object, time: Time) -> u64 {
-        let stamp_ms = object
+    pub fn tombstone_retention_left_ms(
+        &self,
+        key: &IndexKey,
+        object: &Object,
+        time: ExpiryTime,
+    ) -> u64 {
+        let version_time_ms = object
             .highest_version()
             .map_or(0, |(stamp, _)| stamp.0 >> 16);
         let written_ms =
-            stamp_ms.saturating_sub_signed(self.state.sections.site.clock_offset_ms.min(0));
+            version_time_ms.saturating_sub_signed(self.state.sections.site.clock_offset_ms.min(0));
 
         if self.linked_buckets.contains(&key.bucket()) {
-            exchange::tombstone_retention_left_ms(object, time.now_ms(written_ms))
+            exchange::tombstone_retention_left_ms(object, time.now_ms_for(written_ms))
         } else {
             0
         }
@@ -166,22 +176,25 @@ impl View {
     /// The bytes that scope an `Idempotency-Key` to one key. They are derived from the bucket's
     /// name, so that a second site recognises a retry. An older bucket remains scoped by its id,
     /// because a change of scope would apply a retried write twice.
-    pub fn operation_scope(&self, key: &IndexKey) -> Vec<u8> {
+    pub fn idempotency_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
             Some(name_hash) => [&name_hash.to_le_bytes(), key.user_key()].concat(),
             None => key.as_bytes().to_vec(),
         }
     }
 
-    /// Refuses a plain write to a register or a queue. Such a write would bypass the register's
-    /// fencing tokens or the queue's state transitions.
+    /// Refuses a plain write to a queue, or to a register (a bucket that grants each id to one
+    /// program at a time). Such a write would bypass the register's fencing tokens or the queue's
+    /// state transitions.
     pub fn check_accepts_plain_writes(&self, bucket: &str) -> Result<(), NodeError> {
-        // Fast path for a cluster without registers and queues: each register has an entry in
-        // `floors`, and each queue has a schema.
-        if self.state.sections.fences.floors.is_empty() && self.state.sections.schemas.is_empty() {
+        // Fast path for a cluster without registers and queues: each register has a lower bound for
+        // its fencing tokens, and each queue has a schema.
+        if self.state.sections.fence_floors.floors.is_empty()
+            && self.state.sections.schemas.is_empty()
+        {
             return Ok(());
         }
-        Ok(self.state.check_takes_values(bucket)?)
+        Ok(self.state.check_accepts_plain_writes(bucket)?)
     }
 
     /// Refuses a client's write to a register or a queue. Also refuses a write to a bucket that
@@ -199,8 +212,8 @@ impl View {
     }
 
     /// The id of a bucket's change log, and the sinks that receive a new change.
-    pub fn log_of(&self, bucket: BucketId) -> Option<(BucketId, Addressees)> {
-        let log = self.logs.get(&bucket)?;
+    pub fn change_log_of(&self, bucket: BucketId) -> Option<(BucketId, Addressees)> {
+        let log = self.change_logs.get(&bucket)?;
         Some((log.id, log.sinks.addressees()?))
     }
 
@@ -210,7 +223,7 @@ impl View {
 
     /// Whether these nodes could acknowledge a write to some key of a bucket without any other
     /// node.
-    pub fn can_write_alone(&self, numbers: BucketNumbers, nodes: &[NodeId]) -> bool {
+    pub fn can_write_alone(&self, numbers: BucketReplication, nodes: &[NodeId]) -> bool {
         let mut quorums = self
             .state
             .layout
@@ -221,16 +234,16 @@ impl View {
 
     /// Fails unless these nodes include a read quorum of each partition of a bucket.
     pub fn check_read_quorums(&self, bucket: BucketId, nodes: &[NodeId]) -> Result<(), NodeError> {
-        let info = self.bucket(bucket).ok_or(NodeError::BucketGone)?;
+        let info = self.bucket_info(bucket).ok_or(NodeError::BucketGone)?;
 
         for (_, assignment) in self.state.layout.assignments() {
-            let layout::Quorum {
-                owners,
-                required: need,
-            } = assignment.read_quorum(info.numbers);
+            let layout::Quorum { owners, required } = assignment.read_quorum(info.replication);
             let answered = owners.iter().filter(|owner| nodes.contains(owner)).count();
-            if answered < need {
-                return Err(NodeError::TooFewOwners { answered, need });
+            if answered < required {
+                return Err(NodeError::TooFewOwners {
+                    answered,
+                    need: required,
+                });
             }
         }
         Ok(())
@@ -275,7 +288,7 @@ impl View {
         }
     }
 
-    pub fn bucket(&self, id: BucketId) -> Option<BucketInfo> {
+    pub fn bucket_info(&self, id: BucketId) -> Option<BucketInfo> {
         self.buckets.get(&id).copied()
     }
 
@@ -289,7 +302,7 @@ impl View {
 pub fn to_owned_quorum(quorum: layout::Quorum<'_>) -> Quorum {
     Quorum {
         owners: quorum.owners.into_owned(),
-        need: quorum.required,
+        needed_count: quorum.required,
     }
 }
 
@@ -304,21 +317,21 @@ mod tests {
     #[test]
     fn requests_wait_only_for_changes_that_may_concern_data() {
         let mut state = State::default();
-        state.sections.format = Level::OLDEST.format();
-        let first = View::new(5, Arc::new(state.clone()));
+        state.sections.format = Level::OLDEST.to_format();
+        let first_view = View::new(5, Arc::new(state.clone()));
         state.sections.trust.is_enforced = true;
-        state.next_invite += 1;
+        state.next_invite_id += 1;
         let restart = AuditAction::RestartNode.on_node(NodeId(1));
-        let by = Attribution::local("ops", 1);
+        let attribution = Attribution::local("ops", 1);
         state
-            .apply(Command::Note.with_audit(by, String::new(), restart))
+            .apply(Command::AuditOnly.with_audit(attribution, String::new(), restart))
             .unwrap();
-        let second = first.successor(6, Arc::new(state.clone()));
+        let second_view = first_view.successor(6, Arc::new(state.clone()));
         state.layout.version += 1;
         assert_eq!(
             [
-                second.required_index,
-                second.successor(7, Arc::new(state)).required_index
+                second_view.required_index,
+                second_view.successor(7, Arc::new(state)).required_index
             ],
             [5, 7]
         );

@@ -1,26 +1,28 @@
-//! Simulates the passing of months for a test. If only the wall clock moved, the node would detect
-//! a jump and remove no expired values for days. So this drill also moves the boot-time clock with
-//! which the wall clock is compared. Timeouts and leases keep their real clock.
+//! Fault injection that simulates the passing of months, for tests. The keyword `age=SECONDS` in
+//! the fault-injection file sets the elapsed time. If only the wall clock moved, the node would
+//! detect a jump and remove no expired values for days. So this module also moves the boot-time
+//! clock with which the wall clock is compared. Timeouts and leases keep their real clock.
 
 use std::path::Path;
 
 use parking_lot::Mutex;
 
-use super::{CUT_FILE, number_of, read};
+use super::{DRILL_FILE_VAR, number_after, read_drill_file};
 use ringfort_base::time::{self, BootTime, WallTime};
 
 /// The simulated elapsed time. The lock makes both clocks move in one step.
 static AGE_MS: Mutex<u64> = Mutex::new(0);
 
-/// Applies the simulated time at the start of a process, which would otherwise begin in the past.
-pub fn begin() {
-    let Some(path) = std::env::var_os(CUT_FILE) else {
+/// Applies the simulated time at the start of the process. Otherwise a restarted node's clock would
+/// be back at the real time until the file is first polled.
+pub fn apply_at_startup() {
+    let Some(path) = std::env::var_os(DRILL_FILE_VAR) else {
         return;
     };
-    set(number_of(&read(Path::new(&path)), "age="), 0);
+    set_clock_offsets(number_after(&read_drill_file(Path::new(&path)), "age="), 0);
 }
 
-pub(super) fn set(age_s: u32, clock_error_s: i64) {
+pub(super) fn set_clock_offsets(age_s: u32, clock_error_s: i64) {
     let mut age_ms = AGE_MS.lock();
     *age_ms = u64::from(age_s) * 1000;
     time::set_wall_offset(

@@ -1,6 +1,6 @@
-//! Causes real failures of the process or a part of it, to exercise crash reporting and takeover.
-//! In the drill file, `WORD@NODE` addresses one node, and `WORD` addresses every node that reads
-//! the file.
+//! Fault injection (a *drill*) that causes real failures of the process or a part of it, to test
+//! crash reporting and failover. In the drill file, whose keywords select the faults, `WORD@NODE`
+//! addresses one node, and `WORD` addresses every node that reads the file.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,19 +10,19 @@ use parking_lot::Mutex;
 
 use super::keywords_for;
 use crate::worker;
-use ringfort_base::cgroup::Group;
+use ringfort_base::cgroup::MemoryCgroup;
 use ringfort_base::id::NodeId;
 use ringfort_base::{exit, memory};
 
-/// The number of tasks that the `deadlock` drill blocks. It exceeds the number of threads in a
-/// runtime.
+/// The number of tasks that the `deadlock` drill blocks. It exceeds the number of the async
+/// runtime's threads, so that all of them block.
 const BLOCKED_TASKS: usize = 1024;
 /// Bytes allocated at a time until memory runs out.
 const ALLOCATION_BYTES: usize = 4 * 1024 * 1024;
 
 static PANIC_IN_REQUEST: AtomicBool = AtomicBool::new(false);
 static PANIC_IN_BODY: AtomicBool = AtomicBool::new(false);
-static PANIC_IN_FEED: AtomicBool = AtomicBool::new(false);
+static PANIC_IN_BODY_PRODUCER: AtomicBool = AtomicBool::new(false);
 static DEADLOCK_MUTEX: Mutex<()> = Mutex::new(());
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +38,7 @@ enum DrillFailure {
     Deadlock,
     Exit1,
     Oom,
+    /// Exits with status 1 at every start too, which causes a crash loop.
     Loop,
 }
 
@@ -55,27 +56,27 @@ const FAILURES_BY_KEYWORD: [(&str, DrillFailure); 10] = [
 ];
 
 /// The failures that the file named at the last poll.
-pub(super) struct Failures {
+pub(super) struct FailureTrigger {
     node: NodeId,
-    seen: BTreeSet<DrillFailure>,
+    triggered: BTreeSet<DrillFailure>,
 }
 
-impl Failures {
+impl FailureTrigger {
     /// Ignores the words that are already in the file, which were meant for the previous process.
     /// `exit1-always` is the exception.
-    pub(super) fn begin(text: &str, node: NodeId) -> Self {
-        let mut seen = named_failures(text, node);
-        seen.remove(&DrillFailure::Loop);
-        Self { node, seen }
+    pub(super) fn new(text: &str, node: NodeId) -> Self {
+        let mut triggered = named_failures(text, node);
+        triggered.remove(&DrillFailure::Loop);
+        Self { node, triggered }
     }
 
     /// Causes each failure whose word is new.
     pub(super) fn trigger_new(&mut self, text: &str) {
         let current_failures = named_failures(text, self.node);
-        for failure in current_failures.difference(&self.seen) {
+        for failure in current_failures.difference(&self.triggered) {
             cause_failure(*failure);
         }
-        self.seen = current_failures;
+        self.triggered = current_failures;
     }
 }
 
@@ -95,7 +96,7 @@ pub fn maybe_panic_in_request() {
     }
 }
 
-/// Called when a piece of a body is sent.
+/// Called when a chunk of a response body is sent. Panics if a drill has requested that.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
 pub fn maybe_panic_in_body() {
     if take_flag(&PANIC_IN_BODY) {
@@ -103,10 +104,11 @@ pub fn maybe_panic_in_body() {
     }
 }
 
-/// Called when a piece of a body is passed on.
+/// Called by the task that produces or forwards a body, for each chunk. Panics if a drill has
+/// requested that.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
-pub fn maybe_panic_in_feed() {
-    if take_flag(&PANIC_IN_FEED) {
+pub fn maybe_panic_in_body_producer() {
+    if take_flag(&PANIC_IN_BODY_PRODUCER) {
         panic!("a drill made this feed panic");
     }
 }
@@ -123,14 +125,14 @@ fn cause_failure(failure: DrillFailure) {
     match failure {
         DrillFailure::PanicRequest => PANIC_IN_REQUEST.store(true, Ordering::SeqCst),
         DrillFailure::PanicBody => PANIC_IN_BODY.store(true, Ordering::SeqCst),
-        DrillFailure::PanicFeed => PANIC_IN_FEED.store(true, Ordering::SeqCst),
+        DrillFailure::PanicFeed => PANIC_IN_BODY_PRODUCER.store(true, Ordering::SeqCst),
         DrillFailure::PanicTask => drop(worker::spawn("drilled task", async {
             panic!("a drill made this task panic")
         })),
         DrillFailure::Abort => std::process::abort(),
         DrillFailure::Segv => memory::segfault(),
         DrillFailure::Deadlock => block_all_threads(),
-        DrillFailure::Exit1 | DrillFailure::Loop => exit::die_for_drill(),
+        DrillFailure::Exit1 | DrillFailure::Loop => exit::die_for_injected_fault(),
         DrillFailure::Oom => exhaust_memory(),
     }
 }
@@ -161,7 +163,10 @@ fn block_all_threads() {
 
 /// Allocates until the kernel kills the process, but only in a cgroup with a memory limit.
 fn exhaust_memory() {
-    if Group::own().and_then(|group| group.limit()).is_none() {
+    if MemoryCgroup::own()
+        .and_then(|group| group.limit_bytes())
+        .is_none()
+    {
         tracing::error!(
             "a drill would take all memory of this machine: put this node into a control group with a limit first"
         );
@@ -180,7 +185,7 @@ fn exhaust_memory() {
 
 #[cfg(test)]
 mod tests {
-    use super::{DrillFailure, Failures, named_failures};
+    use super::{DrillFailure, FailureTrigger, named_failures};
     use ringfort_base::id::NodeId;
 
     #[test]
@@ -195,8 +200,8 @@ mod tests {
             [DrillFailure::Abort, DrillFailure::Oom]
         );
         assert_eq!(failures_in("abort@22 abort@ @2"), []);
-        let at_start = Failures::begin("abort@2 exit1-always@2", NodeId(2));
-        assert!(at_start.seen.contains(&DrillFailure::Abort));
-        assert!(!at_start.seen.contains(&DrillFailure::Loop));
+        let at_start = FailureTrigger::new("abort@2 exit1-always@2", NodeId(2));
+        assert!(at_start.triggered.contains(&DrillFailure::Abort));
+        assert!(!at_start.triggered.contains(&DrillFailure::Loop));
     }
 }

@@ -1,18 +1,19 @@
-//! A supervised task panics while the drill file contains `panic-kept`. This exercises task
-//! restarts, and what follows when they do not help: the process exits, and the supervisor takes
-//! over.
+//! Fault injection: a self-restarting background task panics while the fault-injection file
+//! contains `panic-kept`. This tests the restarts of the task. After too many panics the process
+//! exits, so it also tests the restart of the process by its supervisor.
 
 use std::path::PathBuf;
 
-use crate::drill::{CUT_FILE, read};
+use crate::drill::{DRILL_FILE_VAR, read_drill_file};
 use crate::worker;
-use ringfort_base::limits::CUT_FILE_EVERY;
+use ringfort_base::limits::FAULT_FILE_POLL_INTERVAL;
 
 const KEYWORD: &str = "panic-kept";
 
-/// Starts to poll the drill file, if the environment names one.
-pub fn begin() {
-    let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else {
+/// Starts the task, if the environment variable `RINGFORT_TEST_CUT_FILE` names a fault-injection
+/// file.
+pub fn spawn_panic_injector() {
+    let Some(path) = std::env::var_os(DRILL_FILE_VAR).map(PathBuf::from) else {
         return;
     };
     worker::spawn_supervised("drilled", move || panic_on_keyword(path.clone()));
@@ -21,9 +22,12 @@ pub fn begin() {
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
 async fn panic_on_keyword(path: PathBuf) {
     loop {
-        if read(&path).split_whitespace().any(|word| word == KEYWORD) {
+        if read_drill_file(&path)
+            .split_whitespace()
+            .any(|word| word == KEYWORD)
+        {
             panic!("a drill made this task fail");
         }
-        tokio::time::sleep(CUT_FILE_EVERY).await;
+        tokio::time::sleep(FAULT_FILE_POLL_INTERVAL).await;
     }
 }

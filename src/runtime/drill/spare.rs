@@ -1,6 +1,6 @@
-//! Turns features off while the drill file names them, to show their cost and the effect of their
-//! absence. `no-box` stops the black box (the recorder of logs and metrics), and `no-seats` stops
-//! changes to the control group's voters.
+//! Fault injection that turns features off while the fault-injection file names them, to show their
+//! cost and the effect of their absence. `no-box` stops the black box (the recorder of logs and
+//! metrics), and `no-seats` stops changes to the set of Raft voters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -8,8 +8,8 @@ static NO_BLACK_BOX: AtomicBool = AtomicBool::new(false);
 static NO_VOTER_CHANGES: AtomicBool = AtomicBool::new(false);
 
 /// Turns off the features that the text names, and turns on the others.
-pub(super) fn apply(text: &str) {
-    let parts = [
+pub(super) fn apply_keywords(text: &str) {
+    let features = [
         ("no-box", "the black box", &NO_BLACK_BOX),
         (
             "no-seats",
@@ -17,11 +17,11 @@ pub(super) fn apply(text: &str) {
             &NO_VOTER_CHANGES,
         ),
     ];
-    for (word, part, is_off) in parts {
+    for (word, feature, is_off) in features {
         let is_named = text.split_whitespace().any(|file_word| file_word == word);
         if is_off.swap(is_named, Ordering::Relaxed) != is_named {
             tracing::warn!(
-                "a drill turned {part} {}",
+                "a drill turned {feature} {}",
                 if is_named { "off" } else { "on" }
             );
         }

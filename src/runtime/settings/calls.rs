@@ -1,5 +1,6 @@
-//! How sinks, sources, tasks, the app, the site link and single sign-on connect to their servers:
-//! through the site's proxy, and trusting the site's certificate authorities.
+//! Opens outgoing connections to other servers, through the configured proxy and trusting the
+//! configured certificate authorities (CAs). Change delivery, scheduled imports, tasks, the app,
+//! the link to a second site and single sign-on all connect this way.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,21 +20,22 @@ use ringfort_proto::control::copy::COPY_IS_ISOLATED;
 
 const AUTHORITIES_TTL: Duration = Duration::from_secs(60);
 
-/// The cluster is a restored copy, which connects to no server.
+/// The cluster is a copy that was restored from another cluster's backup. Such a copy must connect
+/// to no server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{COPY_IS_ISOLATED}")]
-pub struct Isolated;
+pub struct IsolatedCopy;
 
-/// Why [`Calls`] made no connection. The server has received no request.
+/// Why [`OutboundConnector`] made no connection. The server has received no request.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     #[error(transparent)]
-    Isolated(#[from] Isolated),
+    Isolated(#[from] IsolatedCopy),
     #[error(transparent)]
     SystemAuthorities(RootsError),
     #[error("`call_ca`: {0}")]
-    OwnAuthorities(#[source] RootsError),
-    /// The task that reads the authorities has failed.
+    ConfiguredAuthorities(#[source] RootsError),
+    /// The blocking task that reads the CA certificates has failed.
     #[error(transparent)]
     Worker(#[from] NodeError),
     #[error(transparent)]
@@ -44,19 +46,20 @@ pub enum CallError {
 
 /// The settings for outgoing connections.
 #[derive(Debug, Default)]
-pub struct Calls {
+pub struct OutboundConnector {
     pub proxy: Option<Proxy>,
     proxy_exemptions: Vec<String>,
-    /// The site's authorities, as PEM text or a file. They are trusted in addition to the system's.
+    /// The configured CA certificates, as PEM text or a file name. They are trusted in addition to
+    /// the system's.
     authorities: Option<String>,
-    /// The parsed authorities, and when they were loaded.
+    /// The parsed CA certificates, and when they were loaded.
     cached_authorities: Mutex<Option<(Instant, Arc<RootCertStore>)>>,
     /// Set on a restored copy of a cluster, which must connect to no server.
     refuses_all: bool,
 }
 
-impl Calls {
-    pub(super) fn of(config: &Config) -> Self {
+impl OutboundConnector {
+    pub(super) fn from_config(config: &Config) -> Self {
         Self {
             proxy: config
                 .non_empty_value("call_proxy")
@@ -69,7 +72,7 @@ impl Calls {
     }
 
     /// Settings that refuse every connection, for a restored copy.
-    pub(super) fn refusing() -> Self {
+    pub(super) fn refusing_all() -> Self {
         Self {
             refuses_all: true,
             ..Self::default()
@@ -77,9 +80,9 @@ impl Calls {
     }
 
     /// Fails on a restored copy. [`Self::connect`] checks this by itself.
-    pub fn check_allowed(&self) -> Result<(), Isolated> {
+    pub fn check_allowed(&self) -> Result<(), IsolatedCopy> {
         if self.refuses_all {
-            Err(Isolated)
+            Err(IsolatedCopy)
         } else {
             Ok(())
         }
@@ -121,7 +124,7 @@ impl Calls {
             })
     }
 
-    /// The trusted authorities. They are cached for a minute.
+    /// The trusted CA certificates. They are cached for a minute.
     pub async fn authorities(&self) -> Result<Arc<RootCertStore>, CallError> {
         if let Some((loaded_at, cached)) = self.cached_authorities.lock().clone()
             && loaded_at.elapsed() < AUTHORITIES_TTL
@@ -131,17 +134,18 @@ impl Calls {
 
         let site_authorities = self.authorities.clone();
         let load = move || match site_authorities {
-            // A container may have no system authorities, so a failure to load those is ignored.
+            // A container may have no system trust store, so a failure to load that store is
+            // ignored.
             Some(site_authorities) => roots::load(Some(&site_authorities))
                 .map(|site_authorities| {
                     [site_authorities, roots::load(None).unwrap_or_default()].concat()
                 })
-                .map_err(CallError::OwnAuthorities),
+                .map_err(CallError::ConfiguredAuthorities),
             None => roots::load(None).map_err(CallError::SystemAuthorities),
         };
 
         let loaded = worker::block("reading certificate authorities", move || {
-            Ok(load().map(roots::store))
+            Ok(load().map(roots::build_store))
         });
         let loaded = loaded.await??;
         *self.cached_authorities.lock() = Some((time::mono(), Arc::clone(&loaded)));

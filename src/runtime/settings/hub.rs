@@ -1,18 +1,18 @@
-//! The settings for check-ins with the vendor's hub, and for the time window in which updates may
-//! be installed.
+//! The settings for check-ins (periodic status reports) with the vendor's server, the *hub*, and
+//! for the time window in which updates may be installed.
 
 use std::time::Duration;
 
 use crate::hub::HubClient;
-use crate::vendor::Vendor;
+use crate::vendor::VendorServer;
 use ringfort_base::units;
 use ringfort_config::Config;
 use ringfort_proto::hub::Consent;
 use ringfort_proto::hub::address::HubAddress;
 use ringfort_proto::hub::window::Window;
 
-const HUB_INTERVAL: Duration = Duration::from_secs(15 * 60);
-/// The default interval without a hub server, for mailing the summary and reading the list of
+const DEFAULT_CHECK_IN_INTERVAL: Duration = Duration::from_secs(15 * 60);
+/// The default interval without a hub server, for mailing the status report and reading the list of
 /// releases.
 const DAILY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
@@ -23,14 +23,14 @@ pub struct HubSettings {
     /// Set if `hub_url` is a mail address.
     pub mail_to: Option<String>,
     /// Whether the hub's requests for support bundles are granted.
-    pub consent: Consent,
+    pub bundle_consent: Consent,
     pub check_in_interval: Duration,
     /// The update window, and its text as the admin wrote it.
-    pub window: Option<(Window, String)>,
+    pub update_window: Option<(Window, String)>,
 }
 
 impl HubSettings {
-    pub(super) fn of(config: &Config, server_at: impl Fn(String) -> Vendor) -> Self {
+    pub(super) fn from_config(config: &Config, server_at: impl Fn(String) -> VendorServer) -> Self {
         let url = config.non_empty_value("hub_url").unwrap_or_default();
         let (client, mail_to) = match HubAddress::parse(&url) {
             Ok(HubAddress::Http { site, token }) => (
@@ -38,29 +38,29 @@ impl HubSettings {
                 None,
             ),
             Ok(HubAddress::Mail(address)) => (None, Some(address.to_owned())),
-            // The address is unset, because the configuration has already refused any invalid
-            // value.
+            // An error means that the address is unset, because an invalid address is refused when
+            // the configuration is read.
             Err(_unset) => (None, None),
         };
 
-        let every_ms = config
+        let configured_interval_ms = config
             .non_empty_value("check_in_every")
             .and_then(|text| units::parse_duration_ms(&text).ok());
-        let every = match every_ms {
-            Some(every_ms) => Duration::from_millis(every_ms),
-            None if client.is_some() => HUB_INTERVAL,
+        let check_in_interval = match configured_interval_ms {
+            Some(configured_interval_ms) => Duration::from_millis(configured_interval_ms),
+            None if client.is_some() => DEFAULT_CHECK_IN_INTERVAL,
             None => DAILY_INTERVAL,
         };
 
         Self {
-            check_in_interval: every,
+            check_in_interval,
             client,
             mail_to,
-            consent: config
+            bundle_consent: config
                 .non_empty_value("hub_bundles")
                 .and_then(|name| Consent::from_name(&name))
                 .unwrap_or_default(),
-            window: config
+            update_window: config
                 .non_empty_value("update_window")
                 .and_then(|text| Some((text.parse().ok()?, text))),
         }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use lettre::Message;
 use lettre::message::{Mailbox, MultiPart, SinglePart};
 
-use crate::settings::support::Support;
+use crate::settings::support::SupportSettings;
 use ringfort_base::address;
 use ringfort_base::rng;
 use ringfort_base::text;
@@ -18,7 +18,7 @@ use ringfort_proto::secret::Secret;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MailOptions {
-    /// The scheme of a [`Security`], followed by HOST or HOST:PORT.
+    /// The URL of the SMTP relay, such as `smtp://HOST:PORT`. Its scheme selects the [`Security`].
     pub server: String,
     pub user: String,
     password: Option<Password>,
@@ -29,13 +29,14 @@ pub struct MailOptions {
     /// The trusted certificate authorities, as PEM text or a file name. `None` uses the system's
     /// trust store.
     pub authorities: Option<String>,
-    /// Whether the cluster has a `mail_ca` that this machine must not use.
+    /// Whether this machine ignores the cluster's `mail_ca`, to protect the password in its own
+    /// file.
     ignores_authorities: bool,
     /// Whether to send a mail each Monday even if nothing is wrong. A missing weekly mail then
     /// shows that sending is broken.
-    pub is_weekly: bool,
+    pub sends_weekly_mail: bool,
     /// The name with which this machine greets the relay.
-    pub host: String,
+    pub helo_name: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +92,7 @@ pub fn parse_relay_url(server: &str) -> Option<(String, u16, Security)> {
         return None;
     }
 
-    let relay = address::Server::of(server)?;
+    let relay = address::Server::from_url(server)?;
     let (security, default_port) = match relay.scheme.as_str() {
         "smtps" => (Security::Tls, 465),
         "smtp" => (Security::StartTls, 587),
@@ -114,7 +115,7 @@ fn mailbox(text: &str) -> Result<Mailbox, MailError> {
 }
 
 /// Validates the value of a setting that holds a relay or mail addresses. Other keys always pass.
-pub fn check(key: &str, value: &str) -> Result<(), MailError> {
+pub fn check_setting(key: &str, value: &str) -> Result<(), MailError> {
     match key {
         MAIL_SERVER => parse_relay_url(value)
             .map(drop)
@@ -137,7 +138,11 @@ pub fn check(key: &str, value: &str) -> Result<(), MailError> {
 }
 
 impl MailOptions {
-    pub fn of(config: &Config, shared_password: Option<&Secret>, node_name: &str) -> Option<Self> {
+    pub fn from_config(
+        config: &Config,
+        cluster_password: Option<&Secret>,
+        node_name: &str,
+    ) -> Option<Self> {
         // The password in the machine's file goes only to the relay that the same file names. An
         // admin must not be able to get the password by setting another relay for the cluster.
         let password_file = if config.is_set_by_cluster(MAIL_SERVER) {
@@ -150,13 +155,13 @@ impl MailOptions {
         let ignores_authorities = password_file.is_some() && config.is_set_by_cluster("mail_ca");
         let password = match password_file {
             Some(password_file) => Some(Password::File(password_file.into())),
-            None => shared_password.cloned().map(Password::FromClusterSettings),
+            None => cluster_password.cloned().map(Password::FromClusterSettings),
         };
 
         // RFC 5321 §4.1.4 asks for the fully qualified host name, which the kernel often does not
         // know.
         let full_name = config
-            .names()
+            .certificate_names()
             .into_iter()
             .find(|name| name.contains('.') && name.parse::<IpAddr>().is_err());
 
@@ -175,10 +180,10 @@ impl MailOptions {
                 config.non_empty_value("mail_ca")
             },
             ignores_authorities,
-            is_weekly: config
+            sends_weekly_mail: config
                 .non_empty_value("mail_weekly")
                 .is_some_and(|value| value == "true"),
-            host: full_name.unwrap_or_else(|| {
+            helo_name: full_name.unwrap_or_else(|| {
                 rustix::system::uname()
                     .nodename()
                     .to_string_lossy()
@@ -198,11 +203,11 @@ impl MailOptions {
 
     /// These options, addressed to the recipients of support bundles. A site without a support
     /// address sends bundles to `mail_to`.
-    pub fn for_bundles(&self, support: &Support) -> Option<Self> {
-        let to = if support.mail.is_empty() {
+    pub fn for_bundles(&self, support: &SupportSettings) -> Option<Self> {
+        let to = if support.mail_recipients.is_empty() {
             &self.to
         } else {
-            &support.mail
+            &support.mail_recipients
         };
         (!to.is_empty()).then(|| Self {
             to: to.clone(),
@@ -215,8 +220,8 @@ impl MailOptions {
         Self { to, ..self.clone() }
     }
 
-    /// The recipients that are configured for one alarm of the app. With `None`, returns the
-    /// recipients of all its alarms.
+    /// The recipients that are configured for one alarm of the app. If `alarm` is `None`, returns
+    /// the recipients of all the app's alarms.
     pub fn recipients_of(&self, alarm: Option<&str>) -> Vec<String> {
         let rules = self
             .alarm_recipients
@@ -287,7 +292,7 @@ mod tests {
     fn the_password_in_a_machines_file_never_goes_to_a_relay_that_an_admin_named() {
         let machine =
             Config::from_text("mail_user = \"u\"\nmail_password_file = \"/etc/passwd\"").unwrap();
-        let config = machine.with_cluster(
+        let config = machine.with_cluster_settings(
             &[(
                 "mail_server".to_owned(),
                 Secret::new("smtp://other".to_owned()),
@@ -295,7 +300,7 @@ mod tests {
             .into(),
         );
         assert_eq!(
-            MailOptions::of(&config, None, "n1")
+            MailOptions::from_config(&config, None, "n1")
                 .unwrap()
                 .password()
                 .unwrap(),
@@ -308,9 +313,10 @@ mod tests {
         let machine =
             Config::from_text("mail_server = \"smtp://relay\"\nmail_password_file = \"/p\"")
                 .unwrap();
-        let config = machine
-            .with_cluster(&[("mail_ca".to_owned(), Secret::new("/ca.pem".to_owned()))].into());
-        let ignoring_options = MailOptions::of(&config, None, "n1").unwrap();
+        let config = machine.with_cluster_settings(
+            &[("mail_ca".to_owned(), Secret::new("/ca.pem".to_owned()))].into(),
+        );
+        let ignoring_options = MailOptions::from_config(&config, None, "n1").unwrap();
         assert_eq!(ignoring_options.authorities, None);
         assert!(
             ignoring_options
@@ -325,7 +331,7 @@ mod tests {
             "mail_server = \"smtp://relay\"\nmail_to = \"Support <help@vendor.example>\"",
         )
         .unwrap();
-        MailOptions::of(&config, None, "n1").unwrap()
+        MailOptions::from_config(&config, None, "n1").unwrap()
     }
 
     #[test]
@@ -366,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_relay_has_a_host_and_a_port() {
+    fn a_relay_url_is_parsed_into_host_port_and_security() {
         assert_eq!(
             parse_relay_url("smtp://a.example/"),
             Some(("a.example".to_owned(), 587, Security::StartTls))

@@ -40,7 +40,7 @@ fn parse(bytes: &[u8]) -> Result<VerifyingKey, ParseKeyError> {
     parse_verifying_key(bytes).map(|key| key.to_bytes())
 }
 
-fn read(entry: &str) -> Result<VerifyingKey, ReleaseKeyError> {
+fn read_key_entry(entry: &str) -> Result<VerifyingKey, ReleaseKeyError> {
     match entry.strip_prefix(INLINE_PREFIX) {
         Some(hex) => codec::from_hex(hex).ok_or(ReleaseKeyError::MalformedInline),
         None => read_file(Path::new(entry)),
@@ -61,12 +61,12 @@ pub fn read_file(path: &Path) -> Result<VerifyingKey, ReleaseKeyError> {
 }
 
 /// The built-in and the configured keys. A key that cannot be read is skipped. Blocks.
-pub fn trusted(configured: &[String]) -> Vec<VerifyingKey> {
+pub fn trusted_keys(configured: &[String]) -> Vec<VerifyingKey> {
     let built_in = BuiltInKeys::iter()
         .filter(|name| name.ends_with(".pub"))
         .filter_map(|name| BuiltInKeys::get(&name));
     let configured = configured.iter().map(|entry| {
-        read(entry).inspect_err(|error| {
+        read_key_entry(entry).inspect_err(|error| {
             let error = error.to_string();
             tracing::error!(error, "a key for releases cannot be read");
         })
@@ -78,13 +78,14 @@ pub fn trusted(configured: &[String]) -> Vec<VerifyingKey> {
 }
 
 /// Replaces each file name in a list with the key in that file. Blocks.
-pub fn inline(list: &str) -> Result<String, ReleaseKeyError> {
+pub fn inline_key_files(list: &str) -> Result<String, ReleaseKeyError> {
     let entries = list
         .split(',')
         .map(str::trim)
         .filter(|entry| !entry.is_empty());
-    let keys =
-        entries.map(|entry| read(entry).map(|key| format!("{INLINE_PREFIX}{}", codec::hex(&key))));
+    let keys = entries.map(|entry| {
+        read_key_entry(entry).map(|key| format!("{INLINE_PREFIX}{}", codec::hex(&key)))
+    });
     Ok(keys.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
@@ -97,9 +98,9 @@ mod tests {
 
     #[test]
     fn a_private_key_is_refused_with_its_own_error() {
-        let private = encode_signing_key(&SigningKey::from_bytes(&[7; 32]));
+        let private_key = encode_signing_key(&SigningKey::from_bytes(&[7; 32]));
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), private.as_bytes()).unwrap();
+        std::fs::write(file.path(), private_key.as_bytes()).unwrap();
         std::assert_matches!(read_file(file.path()), Err(ReleaseKeyError::Private { .. }));
     }
 }

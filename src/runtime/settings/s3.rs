@@ -20,7 +20,7 @@ pub struct S3Folder {
 }
 
 impl S3Folder {
-    pub(super) fn of(config: &Config, cluster_settings: &Settings) -> Option<Self> {
+    pub(super) fn from_config(config: &Config, cluster_settings: &Settings) -> Option<Self> {
         let folder = config
             .non_empty_value("backup_s3_folder")
             .unwrap_or_default();
@@ -50,7 +50,7 @@ impl S3Folder {
         })
     }
 
-    pub fn has_keys(&self) -> bool {
+    pub fn has_credentials(&self) -> bool {
         self.access_key.is_some() && self.secret.is_some()
     }
 

@@ -1,25 +1,29 @@
 //! Binds each stored secret to the server, proxy and certificate authority that it was set with.
 //! Otherwise an admin could read the secret by pointing those settings at their own server. The
-//! owner of a machine is mostly exempt, because the owner can read its disk anyway.
+//! owner of a machine (a person with local access to it) is mostly exempt, because the owner can
+//! read the machine's disk anyway.
 
 use ringfort_base::redact;
-use ringfort_proto::control::settings::{self, Changes, MAIL_PASSWORD, MAIL_SERVER, Settings};
+use ringfort_proto::control::settings::{
+    self, MAIL_PASSWORD, MAIL_SERVER, SettingChanges, Settings,
+};
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET, S3_URL};
 
 /// The settings whose URL may contain a secret.
 const URL_SETTINGS: [&str; 3] = ["update_url", "support_url", "hub_url"];
-/// The settings that decide through which proxy, and with which authority, those URLs are reached.
+/// The settings that decide through which proxy, and with which certificate authority, those URLs
+/// are reached.
 pub(super) const ROUTE_SETTINGS: [&str; 2] = ["update_proxy", "update_ca"];
 
 /// Whether whoever controls the setting `route_setting` could read a password or a signature in
 /// `address`.
-pub(super) fn reveals(route_setting: &str, address: &str) -> bool {
+pub(super) fn could_reveal_secret(route_setting: &str, address: &str) -> bool {
     // A proxy can read only plain HTTP. Reading HTTPS takes a trusted certificate authority.
-    redact::addresses(address) != address
+    redact::without_credentials(address) != address
         && (route_setting == "update_ca") == address.starts_with("https://")
 }
 
-fn gets_new_value(settings: &Settings, changes: &Changes, key: &str) -> bool {
+fn gets_new_value(settings: &Settings, changes: &SettingChanges, key: &str) -> bool {
     changes
         .get(key)
         .and_then(Option::as_ref)
@@ -30,7 +34,7 @@ fn gets_new_value(settings: &Settings, changes: &Changes, key: &str) -> bool {
 /// setting, and the setting that holds the URL.
 pub(super) fn find_revealing_change(
     settings: &Settings,
-    changes: &Changes,
+    changes: &SettingChanges,
 ) -> Option<(&'static str, &'static str)> {
     for route_setting in ROUTE_SETTINGS {
         if !gets_new_value(settings, changes, route_setting) {
@@ -40,7 +44,7 @@ pub(super) fn find_revealing_change(
         for key in URL_SETTINGS {
             if !changes.contains_key(key)
                 && let Some(address) = settings.get(key)
-                && reveals(route_setting, address.reveal())
+                && could_reveal_secret(route_setting, address.reveal())
             {
                 return Some((route_setting, key));
             }
@@ -49,10 +53,11 @@ pub(super) fn find_revealing_change(
     None
 }
 
-/// The passwords that these changes must also remove.
-pub fn dropped_passwords(
+/// The stored passwords that must be removed along with these changes, because the changes would
+/// send them to another server.
+pub fn passwords_to_drop(
     settings: &Settings,
-    changes: &Changes,
+    changes: &SettingChanges,
     is_owner: bool,
 ) -> Vec<&'static str> {
     let mut dropped = Vec::new();
@@ -73,14 +78,15 @@ pub fn dropped_passwords(
     dropped
 }
 
-/// Whether these changes must also remove the mail password. The password may have been set for a
-/// relay that only a machine's file names.
-fn drops_mail_password(settings: &Settings, changes: &Changes, is_owner: bool) -> bool {
+/// Whether these changes must also remove the mail password. Setting a relay for the first time
+/// counts as a change too, because the password may have been set for a relay that only a machine's
+/// file names.
+fn drops_mail_password(settings: &Settings, changes: &SettingChanges, is_owner: bool) -> bool {
     let changes_server = !is_owner
         && [MAIL_SERVER, "mail_ca"]
             .into_iter()
             .any(|key| gets_new_value(settings, changes, key));
     let keeps_password =
         settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD);
-    (changes_server && keeps_password) || settings::drops_password(settings, changes)
+    (changes_server && keeps_password) || settings::drops_mail_password(settings, changes)
 }

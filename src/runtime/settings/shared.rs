@@ -15,7 +15,7 @@ use ringfort_config::Source;
 use ringfort_config::shared::{self, GUARDS};
 use ringfort_net::roots;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD, MAIL_SERVER, S3_URL};
+use ringfort_proto::control::settings::{MAIL_PASSWORD, MAIL_SERVER, S3_URL, SettingChanges};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::refusal::{Reason, invalid_field};
@@ -25,6 +25,7 @@ use ringfort_proto::secret::Secret;
 #[schemars(rename = "Setting")]
 pub struct SettingView {
     pub key: String,
+    /// The group of related settings that this setting belongs to.
     pub group: String,
     /// The value without any secrets in it. Null if the setting is not set, or is a password.
     pub value: Option<String>,
@@ -38,6 +39,7 @@ pub struct SettingView {
     pub locked: Vec<Lock>,
 }
 
+/// A value in one machine's own configuration that overrides a setting of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Lock {
     pub machine: String,
@@ -74,10 +76,11 @@ fn unknown_setting_error(key: &str) -> NodeError {
         .into()
 }
 
-/// The settings that a backup may hold. Passwords and addresses with a secret are left out. So is
-/// the hub's address, because a restored copy must not impersonate the site. So is the update
-/// window, because a copy does not know which versions were rolled back.
-pub fn for_backup(state: &State) -> BTreeMap<String, String> {
+/// The settings that a backup may hold. Passwords and addresses with a secret are left out. The
+/// address of the vendor's hub is left out, because a restored copy of the cluster must not report
+/// to the vendor as the original. The update window is left out, because a copy does not know which
+/// versions were rolled back.
+pub fn settings_for_backup(state: &State) -> BTreeMap<String, String> {
     let settings = state
         .sections
         .settings
@@ -96,12 +99,12 @@ impl Configuration {
     pub async fn view(&self) -> SettingsView {
         let (responses, unanswered) = self
             .cluster
-            .ask_all(DiagnosisQuery::Locks, DIAGNOSIS_TIMEOUT, async {
+            .ask_all(DiagnosisQuery::SettingOverrides, DIAGNOSIS_TIMEOUT, async {
                 self.local_overrides()
             })
             .await;
         let state = self.control.state();
-        let view = |(key, group): (&'static str, shared::Group)| {
+        let view = |(key, group): (&'static str, shared::KeyGroup)| {
             let value = state.sections.settings.get(key);
             let (default, help) = shared::default_and_help(key);
             SettingView {
@@ -155,7 +158,7 @@ impl Configuration {
                 value,
                 source,
             };
-            shared::group(key).map(|_| (key.to_owned(), lock))
+            shared::find_group(key).map(|_| (key.to_owned(), lock))
         });
         overrides.collect()
     }
@@ -168,19 +171,20 @@ impl Configuration {
         caller: &Caller,
         values: &[(&str, &str)],
     ) -> Result<ChangeEffects, NodeError> {
-        let mut changes = Changes::new();
+        let mut changes = SettingChanges::new();
         for (key, value) in values {
             changes.insert((*key).to_owned(), self.validate(caller, key, value).await?);
         }
 
         // The audit entry quotes the old values, so this node's copy of the settings must be
         // current.
-        self.control.group.catch_up().await?;
-        let old = self.control.state().sections.settings.clone();
-        let is_owner = caller.may(Need::Owner);
+        self.control.raft.catch_up().await?;
+        let old_settings = self.control.state().sections.settings.clone();
+        let is_owner = caller.may(Need::NodeOwner);
 
         if !is_owner
-            && let Some((route_setting, address)) = secrets::find_revealing_change(&old, &changes)
+            && let Some((route_setting, address)) =
+                secrets::find_revealing_change(&old_settings, &changes)
         {
             return Err(NodeError::conflict(format!(
                 "{route_setting}: it could reveal the secret in `{address}`; unset `{address}`, set `{route_setting}`, and \
@@ -188,37 +192,47 @@ impl Configuration {
             )));
         }
 
-        let dropped = secrets::dropped_passwords(&old, &changes, is_owner);
-        let dropped_password = !dropped.is_empty();
-        changes.extend(dropped.into_iter().map(|key| (key.to_owned(), None)));
+        let dropped_keys = secrets::passwords_to_drop(&old_settings, &changes, is_owner);
+        let dropped_password = !dropped_keys.is_empty();
+        changes.extend(dropped_keys.into_iter().map(|key| (key.to_owned(), None)));
 
-        let text = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
+        let text_of = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
         if changes.contains_key(MAIL_SERVER) || changes.contains_key(MAIL_USER) {
-            let new_value_of = |key| text(changes.get(key).map_or(old.get(key), Option::as_ref));
+            let new_value_of = |key| {
+                text_of(
+                    changes
+                        .get(key)
+                        .map_or(old_settings.get(key), Option::as_ref),
+                )
+            };
             mail::check_login(&new_value_of(MAIL_SERVER), &new_value_of(MAIL_USER))
                 .map_err(|why| invalid_value_error(MAIL_USER, why))?;
         }
 
         let actual_changes = changes
             .iter()
-            .filter(|(key, new)| old.get(*key) != new.as_ref());
+            .filter(|(key, new)| old_settings.get(*key) != new.as_ref());
         let descriptions: Vec<_> = actual_changes
             .map(|(key, new)| {
-                shared::describe_change(key, &text(old.get(key)), &text(new.as_ref()))
+                shared::describe_change(
+                    key,
+                    &text_of(old_settings.get(key)),
+                    &text_of(new.as_ref()),
+                )
             })
             .collect();
         if !descriptions.is_empty() {
             let level = changes
                 .iter()
-                .map(|(key, new)| shared::required_level(key, &text(new.as_ref())))
+                .map(|(key, new)| shared::required_level(key, &text_of(new.as_ref())))
                 .max()
                 .unwrap_or_default();
             Box::pin(self.control.require_level(caller, level)).await?;
             let audit_text = format!("changes the settings: {}", descriptions.join("; "));
             self.control
-                .submit_with_text(caller, audit_text, Command::Set(changes))
+                .submit_with_text(caller, audit_text, Command::ChangeSettings(changes))
                 .await?;
-            self.change_machine(|_| {});
+            self.change_machine_config(|_| {});
         }
         Ok(ChangeEffects { dropped_password })
     }
@@ -233,7 +247,7 @@ impl Configuration {
         let (key, group) = shared::keys()
             .find(|(known_key, _)| *known_key == key)
             .ok_or_else(|| unknown_setting_error(key))?;
-        if group == GUARDS && !caller.may(Need::Owner) {
+        if group == GUARDS && !caller.may(Need::NodeOwner) {
             return Err(NodeError::Forbidden(format!(
                 "`{key}` guards the machines from their admins, so only their owner sets it; nothing was changed; on one of \
                  the machines, run `sudo ringfort config set {key} VALUE`"
@@ -251,15 +265,15 @@ impl Configuration {
             return Ok(None);
         }
 
-        let check_result = self.machine.lock().in_force.check_shared(key, &value);
+        let check_result = self.machine.lock().in_force.check_shared_value(key, &value);
         check_result.map_err(|why| invalid_value_error(key, why))?;
-        mail::check(key, &value).map_err(|why| invalid_value_error(key, why))?;
+        mail::check_setting(key, &value).map_err(|why| invalid_value_error(key, why))?;
 
         let normalize = move || match key {
             // Replace file names with the keys in them, because the other machines do not have
             // those files.
             "update_keys" => {
-                release_keys::inline(&value).map_err(|why| invalid_value_error(key, why))
+                release_keys::inline_key_files(&value).map_err(|why| invalid_value_error(key, why))
             }
             _ if shared::is_pem(&value) && key.ends_with("_ca") => roots::load(Some(&value))
                 .map(|_| value)
@@ -276,27 +290,27 @@ impl Configuration {
     pub async fn restore(
         &self,
         caller: &Caller,
-        saved: &BTreeMap<String, String>,
+        backup_settings: &BTreeMap<String, String>,
     ) -> Result<Vec<String>, NodeError> {
         let state = self.control.state();
         let mut values = Vec::new();
         let mut skipped = Vec::new();
 
         let reveals_secret = |key: &String, value: &String| {
-            let change = Changes::from([(key.clone(), Some(Secret::new(value.clone())))]);
-            !caller.may(Need::Owner)
+            let change = SettingChanges::from([(key.clone(), Some(Secret::new(value.clone())))]);
+            !caller.may(Need::NodeOwner)
                 && secrets::find_revealing_change(&state.sections.settings, &change).is_some()
         };
         // If S3 is configured, no S3 setting is restored. The restore may be reading from that
         // storage, and setting a folder or region would change its address.
         let has_s3 = state.sections.settings.contains_key(S3_URL);
 
-        for (key, value) in saved {
+        for (key, value) in backup_settings {
             let is_s3_in_use = has_s3 && key.starts_with("backup_s3_");
             match state.sections.settings.get(key) {
                 Some(current) if current.reveal() == value => {}
-                // An admin can forge a backup, so a restore must not bypass the checks that protect
-                // the machine's owner.
+                // An admin can forge a backup, so a restored setting must pass the same checks as a
+                // setting that the admin changes directly.
                 None if !is_s3_in_use
                     && !reveals_secret(key, value)
                     && self.validate(caller, key, value).await.is_ok() =>

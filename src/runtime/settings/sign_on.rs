@@ -1,4 +1,4 @@
-//! The settings of single sign-on.
+//! The settings of single sign-on with OpenID Connect.
 
 use ringfort_config::Config;
 use ringfort_proto::access::scope::Scope;
@@ -9,26 +9,28 @@ use ringfort_proto::secret::Secret;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignOnOptions {
     pub issuer: String,
-    pub client: String,
-    /// `None` for a public client.
-    pub secret: Option<Secret>,
-    /// Each pair grants a scope to the members of one of the provider's groups.
+    pub client_id: String,
+    /// `None` for a public OAuth client, which has no secret.
+    pub client_secret: Option<Secret>,
+    /// Maps a group of the identity provider to the Ringfort access scope (not an OAuth scope) that
+    /// the group's members get.
     pub grants: Vec<(String, Scope)>,
-    /// The claim that lists a user's groups.
-    pub claim: String,
+    /// The name of the token claim that lists a user's groups.
+    pub groups_claim: String,
     /// The OAuth scopes to request. If empty, they are chosen from those that the provider offers.
     pub request_scopes: Vec<String>,
+    /// The audiences that an ID token may name besides the client id.
     pub audiences: Vec<String>,
 }
 
 impl SignOnOptions {
-    pub(super) fn of(config: &Config, cluster_settings: &Settings) -> Option<Self> {
+    pub(super) fn from_config(config: &Config, cluster_settings: &Settings) -> Option<Self> {
         Some(Self {
             issuer: config.non_empty_value("oidc_issuer")?,
-            client: config.non_empty_value("oidc_client")?,
-            secret: cluster_settings.get(OIDC_SECRET).cloned(),
+            client_id: config.non_empty_value("oidc_client")?,
+            client_secret: cluster_settings.get(OIDC_SECRET).cloned(),
             grants: sign_on::parse_grants(&config.non_empty_value("oidc_scopes")?).ok()?,
-            claim: config.non_empty_value("oidc_claim")?,
+            groups_claim: config.non_empty_value("oidc_claim")?,
             request_scopes: config
                 .list("oidc_request_scopes")
                 .iter()

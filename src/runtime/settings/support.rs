@@ -1,5 +1,5 @@
-//! The settings for the vendor's support: the key that encrypts support bundles, and where the
-//! bundles are sent.
+//! The settings for the vendor's support: the key that encrypts support bundles (archives of
+//! diagnostic data), and where the bundles are sent.
 
 use std::path::Path;
 use std::{fs, io};
@@ -7,39 +7,40 @@ use std::{fs, io};
 use crate::error::NodeError;
 use crate::hub::HubClient;
 use crate::settings::hub::HubSettings;
-use crate::vendor::Vendor;
+use crate::vendor::VendorServer;
 use ringfort_config::Config;
 use ringfort_config::age_key::AgeKey;
 use ringfort_store::data_dir;
 
-/// A copy of the cluster's `support_key` for the rescue console, which cannot rely on the control
-/// state.
+/// A copy of the cluster's `support_key` for the rescue console. That console runs when the node
+/// cannot start, so it cannot rely on the cluster's replicated settings.
 const KEY_FILE: &str = "identity/support_key";
 
 #[derive(Debug, Clone, Default)]
-pub struct Support {
+pub struct SupportSettings {
     /// The key to which bundles are encrypted.
     pub key: Option<AgeKey>,
-    pub upload: Option<Vendor>,
+    pub upload_server: Option<VendorServer>,
     /// The addresses to which bundles are mailed if there is no upload server.
-    pub mail: Vec<String>,
+    pub mail_recipients: Vec<String>,
 }
 
-impl Support {
-    /// Bundles go to the hub if no other destination is set.
-    pub(super) fn of(
+impl SupportSettings {
+    /// Bundles go to the hub (the vendor's server for status reports) if no other destination is
+    /// set.
+    pub(super) fn from_config(
         config: &Config,
         hub: &HubSettings,
-        server_at: impl Fn(String) -> Vendor,
+        server_at: impl Fn(String) -> VendorServer,
     ) -> Self {
         let mut support = Self {
             key: config.support_key(),
-            upload: config.support_url().map(server_at),
-            mail: config.list("support_mail"),
+            upload_server: config.support_url().map(server_at),
+            mail_recipients: config.list("support_mail"),
         };
-        if support.upload.is_none() && support.mail.is_empty() {
-            support.upload = hub.client.as_ref().map(HubClient::inbox);
-            support.mail.extend(hub.mail_to.clone());
+        if support.upload_server.is_none() && support.mail_recipients.is_empty() {
+            support.upload_server = hub.client.as_ref().map(HubClient::bundle_inbox);
+            support.mail_recipients.extend(hub.mail_to.clone());
         }
         support
     }

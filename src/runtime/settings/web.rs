@@ -1,4 +1,4 @@
-//! The settings of the app's web pages.
+//! The settings of the web pages that the deployed app serves.
 
 use std::net::IpAddr;
 
@@ -12,13 +12,13 @@ pub struct WebSettings {
     pub url: Option<String>,
     /// Where browsers find the console, without a final slash.
     pub console_url: Option<String>,
-    /// The peers whose `X-Forwarded-For` is trusted.
-    pub proxies: Vec<IpAddr>,
+    /// The reverse proxies whose `X-Forwarded-For` is trusted.
+    pub trusted_proxies: Vec<IpAddr>,
 }
 
 impl WebSettings {
     /// Invalid values cannot occur here, because the configuration has already checked them.
-    pub(super) fn of(config: &Config) -> Self {
+    pub(super) fn from_config(config: &Config) -> Self {
         let url = |key| {
             config
                 .non_empty_value(key)
@@ -34,7 +34,7 @@ impl WebSettings {
             }),
             url: url("web_url"),
             console_url: url("web_console_url"),
-            proxies: config
+            trusted_proxies: config
                 .list("web_proxies")
                 .iter()
                 .filter_map(|address| address.parse().ok())
@@ -47,7 +47,8 @@ impl WebSettings {
         self.url.as_deref()?.split('/').nth(2).map(without_port)
     }
 
-    /// Checks that the app's pages receive the console's cookie, but that their scripts cannot
+    /// Checks that the URLs of the app's pages and of the console differ only in their port. The
+    /// pages then receive the console's sign-in cookie, but as another origin their scripts cannot
     /// access the console.
     pub fn check_urls(&self) -> Result<(), &'static str> {
         let origin = |url: &String| {

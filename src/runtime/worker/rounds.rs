@@ -7,10 +7,12 @@ use std::time::Duration;
 /// Background work that runs in rounds for as long as the node does.
 ///
 /// `Progress` carries over from one round to the next, and is reset after a panic. A subsystem with
-/// several workers implements the trait once for each `Progress`.
+/// several workers implements the trait once for each worker, each time with a different `Progress`
+/// type.
 pub trait Worker<Progress: Default + Send = ()>: Send + Sync + 'static {
     /// The worker's name in the console, the support bundle and the log.
     const NAME: &'static str;
+    /// How the worker ends when the node stops.
     const STOP: Stop = Stop::AfterRound;
     /// When the first round begins.
     const START: Wake = Wake::Now;
@@ -35,16 +37,17 @@ pub trait Worker<Progress: Default + Send = ()>: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wake {
     Now,
-    /// At the next [tick](ringfort_base::tick) of this period.
+    /// At the next [tick](ringfort_base::tick) of a periodic timer with this period.
     Tick(Duration),
     After(Duration),
+    /// When the control state (the cluster's Raft-replicated metadata) changes.
     ControlChange,
     ControlChangeOrTick(Duration),
     SettingsChange,
     SettingsChangeOrTick(Duration),
     /// Only at the worker's own [`Worker::signal`].
     Signal,
-    /// The worker is done, and ignores its signal too.
+    /// There is no further round, even if the worker's signal fires.
     Never,
 }
 
@@ -56,7 +59,7 @@ pub enum Stop {
     /// The current round is cancelled.
     Cancel,
     /// Like `Cancel`, but later: when the node has answered its last request.
-    AtClose,
+    CancelAfterLastRequest,
     /// The worker runs until the process ends.
     Never,
 }

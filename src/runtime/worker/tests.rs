@@ -38,10 +38,15 @@ async fn a_supervised_task_is_restarted_after_a_panic_and_the_failure_is_recorde
     supervised.await.unwrap();
     let stats = stats_of("test-kept");
     assert_eq!(
-        (stats.kind, stats.failed, stats.restarts, stats.running),
+        (
+            stats.kind,
+            stats.failure_count,
+            stats.restarts,
+            stats.running
+        ),
         (Kind::Kept, 1, 1, 0)
     );
-    assert_eq!(stats.failure.unwrap().why, "the first life ends badly");
+    assert_eq!(stats.last_panic.unwrap().why, "the first life ends badly");
     assert!(stats.started_at > ringfort_base::time::WallTime::ZERO);
 }
 
@@ -54,7 +59,12 @@ async fn a_panicking_task_is_counted_and_does_not_affect_other_tasks() {
     assert_eq!(healthy_task.await.unwrap(), Some("test-once"));
     let stats = stats_of("test-once");
     assert_eq!(
-        (stats.starts, stats.failed, stats.running, stats.restarts),
+        (
+            stats.starts,
+            stats.failure_count,
+            stats.running,
+            stats.restarts
+        ),
         (2, 1, 0, 0)
     );
 }
@@ -73,7 +83,7 @@ async fn blocking_work_is_named_and_measured_and_a_panic_becomes_an_error() {
         })
     );
     let stats = stats_of("test-blocking");
-    assert_eq!((stats.polls, stats.failed), (2, 1));
+    assert_eq!((stats.polls, stats.failure_count), (2, 1));
     assert!(stats.busy <= started_at.elapsed());
     assert!(stats.longest_poll <= stats.busy + std::time::Duration::from_micros(1));
 }
@@ -85,16 +95,16 @@ async fn busy_time_is_measured_since_the_last_sample() {
         while started_at.elapsed().as_millis() < 5 {}
     };
     spawn("test-sampled", async move { spin() }).await.unwrap();
-    tasks::sample();
-    let before = tasks::oldest_sample().unwrap();
+    tasks::record_sample();
+    let sample = tasks::oldest_sample().unwrap();
     spawn("test-sampled", async move { spin() }).await.unwrap();
-    let after = stats_of("test-sampled");
-    let busy_at_sample = before.busy.get("test-sampled").copied().unwrap_or_default();
+    let stats = stats_of("test-sampled");
+    let busy_at_sample = sample.busy.get("test-sampled").copied().unwrap_or_default();
     assert!(
-        after.busy - busy_at_sample >= std::time::Duration::from_millis(5),
-        "{after:?}, before {busy_at_sample:?}"
+        stats.busy - busy_at_sample >= std::time::Duration::from_millis(5),
+        "{stats:?}, before {busy_at_sample:?}"
     );
-    assert!(after.longest_poll >= std::time::Duration::from_millis(5));
+    assert!(stats.longest_poll >= std::time::Duration::from_millis(5));
 }
 
 #[tokio::test]

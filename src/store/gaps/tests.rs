@@ -4,10 +4,10 @@ use std::fs;
 
 use tempfile::TempDir;
 
-use super::{Extent, FILE_NAME, Gaps};
+use super::{FILE_NAME, GapExtent, Gaps};
 use crate::index::salvage::LostRange;
 use ringfort_base::id::BucketId;
-use ringfort_proto::cluster::summary::{Footprint, Summary};
+use ringfort_proto::cluster::summary::{Footprint, PartitionSummary};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 
@@ -17,12 +17,12 @@ const GOLDEN: &str = concat!(
 );
 
 /// A directory whose file has one gap, from key `a` to key `b`.
-fn dir_with_gap(hides_newer: bool) -> TempDir {
+fn dir_with_gap(may_be_outdated: bool) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let keys = b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec();
     let lost = LostRange {
         keys,
-        may_be_outdated: hides_newer,
+        may_be_outdated,
     };
     Gaps::open(dir.path()).unwrap().add(&[lost]).unwrap();
     dir
@@ -45,7 +45,7 @@ fn the_file_format_is_stable() {
     assert!(
         Gaps::open(dir.path())
             .unwrap()
-            .hides_newer(b"\x07\0\0\0\x01aa")
+            .may_be_outdated(b"\x07\0\0\0\x01aa")
     );
 }
 
@@ -68,7 +68,7 @@ fn ranges_written_by_an_older_release_are_read_as_gaps() {
     assert!(gaps.contains(b"\x07\0\0\0\x01aa"));
     assert!(!gaps.contains(b"\x07\0\0\0\x01b"));
     assert!(
-        gaps.unverified().is_empty(),
+        gaps.unverified_partitions().is_empty(),
         "its summaries were built from what is left"
     );
 }
@@ -80,7 +80,7 @@ fn a_damaged_file_marks_every_key_as_possibly_lost() {
     assert!(
         Gaps::open(dir.path())
             .unwrap()
-            .hides_newer(b"\x09\0\0\0\x02z")
+            .may_be_outdated(b"\x09\0\0\0\x02z")
     );
 }
 
@@ -99,9 +99,9 @@ fn a_summary_narrows_a_gap_to_the_leaf_of_the_lost_key() {
         .take(20)
         .collect();
     let summary_of = |keys: &[IndexKey]| {
-        let mut summary = Summary::default();
+        let mut summary = PartitionSummary::default();
         for key in keys {
-            summary.replace(
+            summary.record_change(
                 key.bucket(),
                 key.as_bytes(),
                 None,
@@ -113,7 +113,7 @@ fn a_summary_narrows_a_gap_to_the_leaf_of_the_lost_key() {
 
     let gaps = Gaps::default();
     gaps.add(&[LostRange::everything(true)]).unwrap();
-    gaps.verify(partition, &summary_of(&keys), &summary_of(&keys[1..]))
+    gaps.narrow_unverified(partition, &summary_of(&keys), &summary_of(&keys[1..]))
         .unwrap();
 
     let keys_in_gaps: Vec<_> = keys
@@ -121,6 +121,6 @@ fn a_summary_narrows_a_gap_to_the_leaf_of_the_lost_key() {
         .filter(|key| gaps.contains(key.as_bytes()))
         .collect();
     assert_eq!(keys_in_gaps, [&keys[0]]);
-    assert_eq!(gaps.all().last().unwrap().extent, Extent::Missing(1));
-    assert_eq!(gaps.unverified().len(), 255);
+    assert_eq!(gaps.all().last().unwrap().extent, GapExtent::MissingKeys(1));
+    assert_eq!(gaps.unverified_partitions().len(), 255);
 }

@@ -1,7 +1,8 @@
 //! `identity/operators` holds the names, scopes and password hashes of operators, for signing in
-//! when the control state is unavailable. The worker process writes the file on every change, and
-//! the rescue console reads it. The file is only an emergency copy and misses changes made while
-//! this node was down. It holds no sessions, tokens or devices.
+//! when the cluster's replicated list of users is unavailable. The running node writes the file on
+//! every change. The rescue console, which runs when the node cannot start, reads it. The file is
+//! only an emergency copy and misses changes made while this node was down. It holds no sessions,
+//! tokens or devices.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +20,7 @@ use ringfort_proto::access::scope::Scope;
 /// An argon2id hash has about a hundred bytes.
 const PASSWORD_HASH_BYTES_MAX: usize = 256;
 /// The limit fits the maximum number of operators with the longest entries.
-const OPERATORS_BYTES_MAX: usize = 1024 * 1024;
+const FILE_BYTES_MAX: usize = 1024 * 1024;
 
 const FILE_NAME: &str = "operators";
 const VERSION: u8 = 1;
@@ -70,7 +71,7 @@ pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
         return Ok(None);
     }
 
-    let bytes = file::read(&path, OPERATORS_BYTES_MAX, Privacy::Secret)?;
+    let bytes = file::read(&path, FILE_BYTES_MAX, Privacy::Secret)?;
     let damaged = |reason: String| IdentityError::Damaged {
         path: path.clone(),
         reason,
@@ -104,7 +105,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::{
-        FILE_NAME, OPERATORS_BYTES_MAX, Operator, Operators, PASSWORD_HASH_BYTES_MAX, read, write,
+        FILE_BYTES_MAX, FILE_NAME, Operator, Operators, PASSWORD_HASH_BYTES_MAX, read, write,
     };
     use ringfort_base::limits::USERS_MAX;
     use ringfort_proto::access::scope::Scope;
@@ -157,7 +158,7 @@ mod tests {
             valid_text.replace("\"version\"", "\"extra\": 1, \"version\""),
             valid_text.replace("$argon2id$x", &"x".repeat(PASSWORD_HASH_BYTES_MAX + 1)),
             valid_text.get(..valid_text.len() / 2).unwrap().to_owned(),
-            format!("{valid_text}{}", " ".repeat(OPERATORS_BYTES_MAX)),
+            format!("{valid_text}{}", " ".repeat(FILE_BYTES_MAX)),
         ];
         for text in invalid_texts {
             fs::write(&path, &text).unwrap();

@@ -3,7 +3,8 @@
 //! It does not expire, because membership decides whether a node is accepted.
 //!
 //! A *voucher* is a further certificate for the node's key, signed by the member that admitted the
-//! node. The vouchers of that member follow it.
+//! node. Peers that do not know the key yet can verify it through that member. In `node.pem` the
+//! node's certificate is followed by its voucher, and then by the admitting member's own vouchers.
 
 use std::path::Path;
 
@@ -25,7 +26,7 @@ pub(super) const KEY_FILE: &str = "node.key";
 
 /// A node's credentials, as PEM text.
 #[derive(Debug, Clone)]
-pub struct PeerFiles {
+pub struct PeerCredentials {
     pub authority: String,
     pub certificate: String,
     pub key: Redacted<String>,
@@ -33,15 +34,15 @@ pub struct PeerFiles {
 
 /// Reads this node's credentials. A certificate that does not name this node is reissued for the
 /// same key.
-pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerFiles, IdentityError> {
-    check(dir)?;
+pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerCredentials, IdentityError> {
+    check_files(dir)?;
     let path = dir.join(CERTIFICATE_FILE);
     let mut certificate = identity::read_text(&path, Privacy::Secret)?;
     let key = identity::read_text(&dir.join(KEY_FILE), Privacy::Secret)?;
 
     let ids_in = |text: &str| {
         let der = CertificateDer::from_pem_slice(text.as_bytes()).ok()?;
-        certificate::read(&der).and_then(|facts| certificate::peer_identity(&facts))
+        certificate::parse_fields(&der).and_then(|facts| certificate::peer_identity(&facts))
     };
     if ids_in(&certificate) != Some((node_identity.cluster, node_identity.node)) {
         certificate = reissue(dir, node_identity, &identity::authority(dir)?)?;
@@ -50,7 +51,7 @@ pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerFiles, IdentityE
 
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?
         + &identity::replacement::second_authority(dir)?.unwrap_or_default();
-    Ok(PeerFiles {
+    Ok(PeerCredentials {
         authority,
         certificate,
         key: Redacted::new(key),
@@ -58,8 +59,8 @@ pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerFiles, IdentityE
 }
 
 /// Fails if a file that the node needs to start is missing or damaged. Changes nothing.
-pub fn check(dir: &Path) -> Result<(), IdentityError> {
-    // Permissions are not checked here, because startup restricts those that are too wide.
+pub fn check_files(dir: &Path) -> Result<(), IdentityError> {
+    // Permissions are not checked here, because startup tightens permissions that are too wide.
     let read_file = |name| identity::read_text(&dir.join(name), Privacy::Public);
     let damaged = |name, reason: &str| IdentityError::Damaged {
         path: dir.join(name),
@@ -71,28 +72,34 @@ pub fn check(dir: &Path) -> Result<(), IdentityError> {
         .map_err(|error| damaged(KEY_FILE, &error.to_string()))?;
     let authority = CertificateDer::from_pem_slice(read_file(AUTHORITY_FILE)?.as_bytes()).ok();
     authority
-        .and_then(|der| certificate::read(&der))
+        .and_then(|der| certificate::parse_fields(&der))
         .map(drop)
         .ok_or_else(|| damaged(AUTHORITY_FILE, "it is no certificate"))
 }
 
 /// Creates a key, a certificate and this node's voucher for a newly admitted node.
-pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, IdentityError> {
+pub fn issue(
+    dir: &Path,
+    cluster: ClusterId,
+    node: NodeId,
+) -> Result<PeerCredentials, IdentityError> {
     let issuer = identity::authority(dir)?;
     let key = super::new_key()?;
-    let mut certificate = params(cluster, node)?.signed_by(&key, &issuer)?.pem();
+    let mut certificate = certificate_params(cluster, node)?
+        .signed_by(&key, &issuer)?
+        .pem();
 
     let mut voucher_issuer = CertificateParams::default();
     voucher_issuer
         .distinguished_name
         .push(DnType::CommonName, "Ringfort member");
-    certificate += &params(cluster, node)?
+    certificate += &certificate_params(cluster, node)?
         .signed_by(&key, &Issuer::new(voucher_issuer, own_key(dir)?))?
         .pem();
     certificate += &vouchers(dir, VOUCHERS_MAX - 1)?;
 
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?;
-    Ok(PeerFiles {
+    Ok(PeerCredentials {
         authority,
         certificate,
         key: Redacted::new(key.serialize_pem()),
@@ -105,7 +112,7 @@ pub(super) fn reissue(
     node_identity: &Identity,
     issuer: &Issuer<'_, KeyPair>,
 ) -> Result<String, IdentityError> {
-    let certificate = params(node_identity.cluster, node_identity.node)?
+    let certificate = certificate_params(node_identity.cluster, node_identity.node)?
         .signed_by(&own_key(dir)?, issuer)?
         .pem();
     Ok(certificate + &vouchers(dir, VOUCHERS_MAX)?)
@@ -131,8 +138,12 @@ fn vouchers(dir: &Path, limit: usize) -> Result<String, IdentityError> {
         .collect())
 }
 
-/// The certificate is valid from 1970, because many clocks start there.
-pub(super) fn params(cluster: ClusterId, node: NodeId) -> Result<CertificateParams, rcgen::Error> {
+/// The parameters of a node's certificate. It is valid from 1970, because a clock that was never
+/// set often shows that year.
+pub(super) fn certificate_params(
+    cluster: ClusterId,
+    node: NodeId,
+) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(vec![certificate::peer_name(cluster, node)])?;
     params.distinguished_name.push(
         DnType::CommonName,
@@ -158,7 +169,7 @@ mod tests {
 
     fn ids_in(pem: &str) -> Option<(ringfort_base::id::ClusterId, NodeId)> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
-        certificate::peer_identity(&certificate::read(&der).unwrap())
+        certificate::peer_identity(&certificate::parse_fields(&der).unwrap())
     }
 
     #[test]

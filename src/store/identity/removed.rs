@@ -17,10 +17,10 @@ pub fn reason(dir: &Path) -> Option<String> {
 
 /// Deletes the certificate authority's private key, and marks the node as removed. The key is
 /// deleted first, because a deletion also works on a full disk. The call is safe to retry.
-pub fn mark(dir: &Path, reason: &str) -> io::Result<()> {
+pub fn mark_as_removed(dir: &Path, reason: &str) -> io::Result<()> {
     for file in [
         AUTHORITY_KEY_FILE,
-        replacement::NEW_FILE,
+        replacement::NEW_AUTHORITY_FILE,
         replacement::STAGED_KEY_FILE,
     ] {
         replacement::remove(dir, file)?;

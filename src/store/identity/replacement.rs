@@ -29,10 +29,10 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec};
 use ringfort_proto::control::trust::TrustStep;
 
-pub(super) const NEW_FILE: &str = "ca-new.key";
-pub(super) const OLD_FILE: &str = "ca-old.pem";
+pub(super) const NEW_AUTHORITY_FILE: &str = "ca-new.key";
+pub(super) const OLD_AUTHORITY_FILE: &str = "ca-old.pem";
 /// This file lists the SHA-256 of each earlier authority, one per line.
-const FORMER_FILE: &str = "ca-former";
+const FORMER_HASHES_FILE: &str = "ca-former";
 pub(super) const STAGED_KEY_FILE: &str = "ca.key.next";
 /// The temporary name and the final name of each file that a switch replaces.
 const STAGED_FILES: [(&str, &str); 3] = [
@@ -45,12 +45,12 @@ const STAGED_FILES: [(&str, &str); 3] = [
 static SWITCH_LOCK: Mutex<()> = Mutex::new(());
 
 /// SHA-256 of the first certificate in a PEM text.
-pub fn sha256(pem: &str) -> Option<[u8; 32]> {
+pub fn certificate_sha256(pem: &str) -> Option<[u8; 32]> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
     Some(checksum::sha256(&[&der]))
 }
 
-fn key_and_certificate(pem: &str) -> (&str, &str) {
+fn split_key_and_certificate(pem: &str) -> (&str, &str) {
     pem.split_at(pem.find("-----BEGIN CERTIFICATE").unwrap_or(pem.len()))
 }
 
@@ -78,24 +78,28 @@ fn remove_durably(dir: &Path, file: &str) -> Result<(), IdentityError> {
 /// The authority that this node trusts besides `ca.pem` during a replacement: the old authority
 /// after the switch, and the new authority before it.
 pub fn second_authority(dir: &Path) -> Result<Option<String>, IdentityError> {
-    let old = read(dir, OLD_FILE)?;
-    let new = read(dir, NEW_FILE)?.map(|pem| key_and_certificate(&pem).1.to_owned());
-    Ok(old.or(new))
+    let old_authority = read(dir, OLD_AUTHORITY_FILE)?;
+    let new_authority =
+        read(dir, NEW_AUTHORITY_FILE)?.map(|pem| split_key_and_certificate(&pem).1.to_owned());
+    Ok(old_authority.or(new_authority))
 }
 
 /// Whether this is the SHA-256 of the current or a former authority of this node's cluster. Former
-/// authorities count, because a container keeps starting with its first join token.
-pub fn is_current_or_former(dir: &Path, authority: [u8; 32]) -> Result<bool, IdentityError> {
-    let is_former = read(dir, FORMER_FILE)?
-        .is_some_and(|former_hashes| former_hashes.contains(&codec::hex(&authority)));
-    Ok(is_former || sha256(&server::authority(dir)?) == Some(authority))
+/// authorities count, because a container is restarted with its original join token, which names
+/// the authority of that time.
+pub fn is_current_or_former(dir: &Path, authority_hash: [u8; 32]) -> Result<bool, IdentityError> {
+    let is_former = read(dir, FORMER_HASHES_FILE)?
+        .is_some_and(|former_hashes| former_hashes.contains(&codec::hex(&authority_hash)));
+    Ok(is_former || certificate_sha256(&server::authority_pem(dir)?) == Some(authority_hash))
 }
 
 /// Creates a new authority, unless an earlier attempt with an unknown outcome has already created
 /// one. Returns the SHA-256 of its certificate.
 pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError> {
     let _switch_guard = complete_switch_and_lock(dir)?;
-    if let Some(existing_hash) = read(dir, NEW_FILE)?.and_then(|pem| sha256(&pem)) {
+    if let Some(existing_hash) =
+        read(dir, NEW_AUTHORITY_FILE)?.and_then(|pem| certificate_sha256(&pem))
+    {
         return Ok(existing_hash);
     }
 
@@ -108,58 +112,66 @@ pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError>
     );
     let certificate = identity::authority_params(name)?.self_signed(&key)?;
 
-    write_new(dir, &(key.serialize_pem() + &certificate.pem()))?;
+    write_new_authority(dir, &(key.serialize_pem() + &certificate.pem()))?;
     Ok(checksum::sha256(&[certificate.der()]))
 }
 
 /// Stores the key and certificate that [`find`] returned on another node.
 pub fn receive(dir: &Path, pem: &str) -> Result<(), IdentityError> {
     let _switch_guard = complete_switch_and_lock(dir)?;
-    KeyPair::from_pem(key_and_certificate(pem).0)?;
-    write_new(dir, pem)
+    KeyPair::from_pem(split_key_and_certificate(pem).0)?;
+    write_new_authority(dir, pem)
 }
 
-fn write_new(dir: &Path, pem: &str) -> Result<(), IdentityError> {
+fn write_new_authority(dir: &Path, pem: &str) -> Result<(), IdentityError> {
     // A directory restored from a snapshot may still have `ca-old.pem` from the last replacement.
     // Together with `ca-new.key`, that file would look like a committed switch.
-    remove_durably(dir, OLD_FILE)?;
-    write_text(dir.join(NEW_FILE), pem)
+    remove_durably(dir, OLD_AUTHORITY_FILE)?;
+    write_text(dir.join(NEW_AUTHORITY_FILE), pem)
 }
 
-/// The key and the certificate of this authority, if this node has them.
-pub fn find(dir: &Path, authority: [u8; 32]) -> Result<Option<Redacted<String>>, IdentityError> {
+/// The key and the certificate of the authority with this SHA-256, if this node has them.
+pub fn find(
+    dir: &Path,
+    authority_hash: [u8; 32],
+) -> Result<Option<Redacted<String>>, IdentityError> {
     let _switch_guard = complete_switch_and_lock(dir)?;
-    let current = read(dir, AUTHORITY_KEY_FILE)?
+    let current_pem = read(dir, AUTHORITY_KEY_FILE)?
         .zip(read(dir, AUTHORITY_FILE)?)
         .map(|(key, pem)| key + &pem);
-    Ok(read(dir, NEW_FILE)?
+    Ok(read(dir, NEW_AUTHORITY_FILE)?
         .into_iter()
-        .chain(current)
-        .find(|pem| sha256(pem) == Some(authority))
+        .chain(current_pem)
+        .find(|pem| certificate_sha256(pem) == Some(authority_hash))
         .map(Redacted::new))
 }
 
 /// Performs one step of the replacement. Returns false, and changes nothing, if this node must
 /// first [`receive`] the authority.
-pub fn take_step(dir: &Path, authority: [u8; 32], step: TrustStep) -> Result<bool, IdentityError> {
+pub fn take_step(
+    dir: &Path,
+    authority_hash: [u8; 32],
+    step: TrustStep,
+) -> Result<bool, IdentityError> {
     let _switch_guard = complete_switch_and_lock(dir)?;
-    let current = server::authority(dir)?;
-    let is_current = sha256(&current) == Some(authority);
-    let is_prepared = read(dir, NEW_FILE)?.and_then(|pem| sha256(&pem)) == Some(authority);
+    let current_pem = server::authority_pem(dir)?;
+    let is_current = certificate_sha256(&current_pem) == Some(authority_hash);
+    let is_prepared = read(dir, NEW_AUTHORITY_FILE)?.and_then(|pem| certificate_sha256(&pem))
+        == Some(authority_hash);
 
     match step {
-        TrustStep::Cancel if is_prepared => remove_durably(dir, NEW_FILE)?,
+        TrustStep::Cancel if is_prepared => remove_durably(dir, NEW_AUTHORITY_FILE)?,
         TrustStep::Cancel => {}
         _ if !is_current && !is_prepared => return Ok(false),
         TrustStep::Switch | TrustStep::Finish if !is_current => {
-            commit_switch(dir, &current)?;
+            commit_switch(dir, &current_pem)?;
             complete_switch(dir)?;
         }
         TrustStep::Prepare | TrustStep::Switch | TrustStep::Finish => {}
     }
 
     if step == TrustStep::Finish {
-        remove_durably(dir, OLD_FILE)?;
+        remove_durably(dir, OLD_AUTHORITY_FILE)?;
     }
     Ok(true)
 }
@@ -173,16 +185,16 @@ pub fn complete_switch_and_lock(dir: &Path) -> Result<MutexGuard<'static, ()>, I
 }
 
 /// Stages the new files, and then commits the switch by writing `ca-old.pem`.
-fn commit_switch(dir: &Path, old: &str) -> Result<(), IdentityError> {
-    let former = read(dir, FORMER_FILE)?.unwrap_or_default();
-    if let Some(line) = sha256(old).map(|old| codec::hex(&old) + "\n")
-        && !former.contains(&line)
+fn commit_switch(dir: &Path, old_authority: &str) -> Result<(), IdentityError> {
+    let former_hashes = read(dir, FORMER_HASHES_FILE)?.unwrap_or_default();
+    if let Some(line) = certificate_sha256(old_authority).map(|hash| codec::hex(&hash) + "\n")
+        && !former_hashes.contains(&line)
     {
-        write_text(dir.join(FORMER_FILE), &(former + &line))?;
+        write_text(dir.join(FORMER_HASHES_FILE), &(former_hashes + &line))?;
     }
 
-    let new = identity::read_text(&dir.join(NEW_FILE), Privacy::Secret)?;
-    let (key, certificate) = key_and_certificate(&new);
+    let new_authority = identity::read_text(&dir.join(NEW_AUTHORITY_FILE), Privacy::Secret)?;
+    let (key, certificate) = split_key_and_certificate(&new_authority);
     let missing_identity_error = || IdentityError::Io {
         path: dir.join("node.json"),
         source: io::ErrorKind::NotFound.into(),
@@ -199,12 +211,12 @@ fn commit_switch(dir: &Path, old: &str) -> Result<(), IdentityError> {
     {
         write_text(dir.join(staged), text)?;
     }
-    write_text(dir.join(OLD_FILE), old)
+    write_text(dir.join(OLD_AUTHORITY_FILE), old_authority)
 }
 
 /// Renames the staged files into place, if a switch was committed.
 fn complete_switch(dir: &Path) -> Result<(), IdentityError> {
-    if read(dir, OLD_FILE)?.is_none() || read(dir, NEW_FILE)?.is_none() {
+    if read(dir, OLD_AUTHORITY_FILE)?.is_none() || read(dir, NEW_AUTHORITY_FILE)?.is_none() {
         return Ok(());
     }
 
@@ -219,7 +231,7 @@ fn complete_switch(dir: &Path) -> Result<(), IdentityError> {
         source,
     })?;
 
-    remove_durably(dir, NEW_FILE)
+    remove_durably(dir, NEW_AUTHORITY_FILE)
 }
 
 #[cfg(test)]
@@ -232,53 +244,53 @@ mod tests {
         for (renamed_count, failing_file) in STAGED_FILES
             .map(|names| names.0)
             .into_iter()
-            .chain([OLD_FILE])
+            .chain([OLD_AUTHORITY_FILE])
             .enumerate()
         {
             let dir = tempfile::tempdir().unwrap();
             let dir = dir.path();
             let node_identity = identity::create(dir, "n1").unwrap();
-            let old = server::authority(dir).unwrap();
+            let old_pem = server::authority_pem(dir).unwrap();
             let pinned_key = peer::public_key(dir).unwrap();
             assert!(!take_step(dir, [1; 32], TrustStep::Switch).unwrap());
-            let new = create(dir, node_identity.cluster).unwrap();
-            let pem = find(dir, new).unwrap().unwrap();
+            let new_hash = create(dir, node_identity.cluster).unwrap();
+            let pem = find(dir, new_hash).unwrap().unwrap();
 
-            let obstacle = dir.join(format!("{failing_file}.new"));
-            fs::create_dir(&obstacle).unwrap();
-            assert!(take_step(dir, new, TrustStep::Switch).is_err());
+            let blocking_dir = dir.join(format!("{failing_file}.new"));
+            fs::create_dir(&blocking_dir).unwrap();
+            assert!(take_step(dir, new_hash, TrustStep::Switch).is_err());
             assert!(
                 server::issue(dir, &node_identity, &[], 0)
                     .unwrap()
-                    .ends_with(old.as_bytes())
+                    .ends_with(old_pem.as_bytes())
             );
-            fs::remove_dir(obstacle).unwrap();
-            commit_switch(dir, &old).unwrap();
+            fs::remove_dir(blocking_dir).unwrap();
+            commit_switch(dir, &old_pem).unwrap();
             STAGED_FILES
                 .iter()
                 .take(renamed_count)
                 .for_each(|(from, to)| fs::rename(dir.join(from), dir.join(to)).unwrap());
             drop(complete_switch_and_lock(dir).unwrap());
 
-            assert!(!dir.join(NEW_FILE).exists());
-            assert!(find(dir, new).unwrap() == Some(pem));
+            assert!(!dir.join(NEW_AUTHORITY_FILE).exists());
+            assert!(find(dir, new_hash).unwrap() == Some(pem));
             let files = peer::read(dir, &node_identity).unwrap();
             let [node_certificate, authority] = [&files.certificate, &files.authority]
                 .map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap());
             assert_eq!(
-                certificate::read(&node_certificate).unwrap().issuer,
-                certificate::read(&authority).unwrap().issuer
+                certificate::parse_fields(&node_certificate).unwrap().issuer,
+                certificate::parse_fields(&authority).unwrap().issuer
             );
             assert_eq!(
                 certificate::parse_peer_certificate(&node_certificate)
                     .unwrap()
-                    .key,
+                    .public_key,
                 pinned_key
             );
-            assert!(files.authority.ends_with(&old));
-            assert!(take_step(dir, new, TrustStep::Finish).unwrap());
+            assert!(files.authority.ends_with(&old_pem));
+            assert!(take_step(dir, new_hash, TrustStep::Finish).unwrap());
             assert!(second_authority(dir).unwrap().is_none());
-            assert!(is_current_or_former(dir, sha256(&old).unwrap()).unwrap());
+            assert!(is_current_or_former(dir, certificate_sha256(&old_pem).unwrap()).unwrap());
         }
     }
 }

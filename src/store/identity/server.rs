@@ -1,7 +1,7 @@
 //! The certificate that this node presents to devices, programs and browsers, issued by the
-//! cluster's authority. `server.pem` holds the key, the certificate and the authority, so that they
-//! are replaced atomically. The chain includes the authority so that a client can verify it by its
-//! fingerprint alone (`ringfort ca fetch`).
+//! cluster's certificate authority. `server.pem` holds the key, the certificate and the authority,
+//! so that they are replaced atomically. The chain includes the authority so that a client can
+//! verify it by its fingerprint alone (`ringfort ca fetch`).
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -14,23 +14,24 @@ use crate::identity::{AUTHORITY_FILE, Identity, IdentityError};
 use crate::{data_dir, identity};
 use ringfort_base::file;
 use ringfort_base::file::Privacy;
-use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_VALID};
+use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_VALIDITY};
 use ringfort_proto::access::certificate;
 
 /// A certificate is valid from this long before its creation, to allow for clients whose clocks are
 /// behind.
 const SERVER_CERTIFICATE_BACKDATE: Duration = Duration::from_secs(2 * 24 * 3600);
 const _: () = assert!(
-    SERVER_CERTIFICATE_VALID.as_secs() + SERVER_CERTIFICATE_BACKDATE.as_secs() <= 398 * 24 * 3600
+    SERVER_CERTIFICATE_VALIDITY.as_secs() + SERVER_CERTIFICATE_BACKDATE.as_secs()
+        <= 398 * 24 * 3600
 );
 
 const SERVER_FILE: &str = "server.pem";
 
 /// The upper bound for the time of issue, because the year in a certificate has only four digits.
-const CLOCK_S_MAX: u64 = 200_000_000_000;
+const ISSUE_TIME_S_MAX: u64 = 200_000_000_000;
 
 /// The authority's certificate as PEM text.
-pub fn authority(dir: &Path) -> Result<String, IdentityError> {
+pub fn authority_pem(dir: &Path) -> Result<String, IdentityError> {
     identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)
 }
 
@@ -43,16 +44,16 @@ pub fn read(dir: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     }
 }
 
-/// The addresses that a certificate repeats as DNS names, because Mbed TLS 2 looks for an address
-/// only there. An IPv6 address is not repeated: a DNS name with colons is malformed, and a strict
-/// client may reject the whole certificate.
+/// Returns the IPv4 addresses among `names`. A certificate also lists them as DNS names, because
+/// Mbed TLS 2 matches an address only against DNS names. An IPv6 address is not repeated: a DNS
+/// name with colons is malformed, and a strict client may reject the whole certificate.
 fn ipv4_names(names: &[String]) -> impl Iterator<Item = &String> {
     names.iter().filter(|name| name.parse::<Ipv4Addr>().is_ok())
 }
 
 /// Whether a certificate has exactly the entries that [`issue`] writes for these names.
 pub fn has_exact_names(der: &[u8], names: &[String]) -> bool {
-    let mut actual = certificate::read(der)
+    let mut actual = certificate::parse_fields(der)
         .map(|facts| facts.names)
         .unwrap_or_default();
     let mut expected: Vec<String> = names.iter().chain(ipv4_names(names)).cloned().collect();
@@ -85,10 +86,10 @@ pub fn issue(
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let now = Duration::from_secs((now_ms / 1000).min(CLOCK_S_MAX));
+    let now = Duration::from_secs((now_ms / 1000).min(ISSUE_TIME_S_MAX));
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(SERVER_CERTIFICATE_BACKDATE);
-    params.not_after = epoch + now + SERVER_CERTIFICATE_VALID;
+    params.not_after = epoch + now + SERVER_CERTIFICATE_VALIDITY;
 
     let key = super::new_key()?;
     let certificate = params.signed_by(&key, &issuer)?;
@@ -96,7 +97,7 @@ pub fn issue(
         "{}{}{}",
         key.serialize_pem(),
         certificate.pem(),
-        authority(dir)?
+        authority_pem(dir)?
     );
 
     let path = dir.join(SERVER_FILE);

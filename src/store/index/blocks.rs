@@ -1,6 +1,6 @@
-//! Reads the intact data blocks of a damaged table. It needs neither the table's block index nor
-//! its trailer: the data blocks come first in the file, in key order, and each has a header with
-//! its length and checksum.
+//! Reads the intact data blocks of a damaged SSTable. This needs neither the table's block index
+//! nor its trailer: the data blocks come first in the file, in key order, and each has a header
+//! with its length and checksum.
 
 use std::fs::File;
 use std::io;
@@ -18,11 +18,11 @@ use rustix::io::Errno;
 /// The unit in which a disk fails.
 const SECTOR_BYTES: usize = 4096;
 
-pub(super) enum Piece {
+pub(super) enum TablePiece {
     /// The entries of one intact block.
     Entries(Vec<InternalValue>),
     /// Damaged bytes that may have held entries.
-    Hole,
+    Damaged,
 }
 
 /// The content of a file. Sectors that the disk cannot read are zeros, and a missing file is empty.
@@ -46,13 +46,13 @@ pub(super) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// The pieces of a table's data section, in order.
-pub(super) fn pieces(file: &[u8]) -> impl Iterator<Item = Piece> {
+pub(super) fn read_pieces(file: &[u8]) -> impl Iterator<Item = TablePiece> {
     let mut rest = Some(file);
     std::iter::from_fn(move || {
         let current = rest.take()?;
         let Ok(header) = Header::decode_from(&mut &*current) else {
             rest = find_next_header(current);
-            return Some(Piece::Hole);
+            return Some(TablePiece::Damaged);
         };
         if header.block_type != BlockType::Data {
             return None;
@@ -61,10 +61,10 @@ pub(super) fn pieces(file: &[u8]) -> impl Iterator<Item = Piece> {
         let Some((block, remaining)) =
             current.split_at_checked(Header::serialized_len() + header.data_length as usize)
         else {
-            return Some(Piece::Hole);
+            return Some(TablePiece::Damaged);
         };
         rest = Some(remaining);
-        Some(decode(block).map_or(Piece::Hole, Piece::Entries))
+        Some(decode(block).map_or(TablePiece::Damaged, TablePiece::Entries))
     })
 }
 
@@ -75,9 +75,10 @@ fn find_next_header(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 fn decode(block: &[u8]) -> Option<Vec<InternalValue>> {
-    // Only the table's metadata names the compression, and it may be lost. A plain block begins
-    // with the type of its first entry, which is below 16. LZ4 begins with a token whose upper four
-    // bits count at least one literal.
+    // Only the table's metadata names the compression, and it may be lost. So the first byte
+    // decides. An uncompressed block begins with the type of its first entry, which is below 16. An
+    // LZ4 block begins with a byte of at least 16, because its upper four bits count the literals,
+    // of which there is at least one.
     let first_byte = *block.get(Header::serialized_len())?;
     let compression = if first_byte < 16 {
         CompressionType::None

@@ -1,6 +1,6 @@
 //! Reads large objects through a small, separate cache. In the main cache, one download would evict
-//! the Bloom filters that every other read needs. lsm-tree caches each block that it loads, so each
-//! table is opened a second time with the separate cache.
+//! the Bloom filters that every other read needs. The `lsm-tree` crate puts each block that it
+//! loads into its table's cache, so each table is opened a second time with the separate cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,14 +22,17 @@ pub(super) struct BulkReader {
 
 impl BulkReader {
     pub(super) fn new() -> Self {
-        let cache = Arc::new(Cache::with_capacity_bytes(cache_size::scaled(CACHE_BYTES)));
+        let cache = Arc::new(Cache::with_capacity_bytes(cache_size::scaled_for_tests(
+            CACHE_BYTES,
+        )));
         Self {
             cache,
             reopened: Mutex::default(),
         }
     }
 
-    /// Reads a key from the tables. Also returns `None` if a memtable may have a newer change.
+    /// Reads a key from the tables. Returns `None` if the key is absent, and also if a memtable may
+    /// have a newer change.
     pub(super) fn get(&self, view: &View, key: &[u8]) -> Result<Option<Slice>> {
         if view.get_in_memory(key).is_some() {
             return Ok(None);

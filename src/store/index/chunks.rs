@@ -1,13 +1,14 @@
 //! The storage index: an LSM tree in which the large objects of selected buckets are replaced by
-//! pointers into append-only files. Compactions then move only a few bytes per chunk (ADR 45; Lu
-//! 2016, "WiscKey").
+//! pointers into append-only files. Those objects are the *chunks* into which users' files are
+//! split. Compactions then move only a few bytes per chunk (key-value separation, as in Lu 2016,
+//! "WiscKey"; see ADR 45).
 //!
-//! - The files are synced before a memtable is sealed, so no table points to bytes that a crash can
-//!   lose.
+//! - The files are synced before a memtable is sealed (closed for flushing), so no table points to
+//!   bytes that a crash can lose.
 //! - A file is deleted only after the changes that removed its last pointer are flushed, and no
 //!   snapshot holds it.
-//! - An object may always stay in the tree instead. [`collect`] moves it later, and frees the space
-//!   of old ones.
+//! - It is always valid for a large object to stay in the tree instead. The garbage collector in
+//!   [`collect`] moves it to a file later, and frees the space of replaced and deleted objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -20,7 +21,7 @@ use parking_lot::Mutex;
 use self::files::{Appender, ChunkFiles, FileId, Pointer};
 use crate::index::fjall::{FjallIndex, PreparedSalvage, from_io};
 use crate::index::position::IndexPosition;
-use crate::index::{FrozenScan, Index, IndexChange, IndexError, Visit};
+use crate::index::{Index, IndexChange, IndexError, ScanVisitor, SnapshotScan};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::id::BucketId;
 use ringfort_proto::kv::key::IndexKey;
@@ -45,22 +46,23 @@ pub struct ChunkedIndex {
 struct ChunkWriter {
     appender: Appender,
     /// The buckets whose large objects go into files.
-    buckets: BTreeMap<BucketId, Backlog>,
-    /// The bytes in chunk files that the last batch made obsolete. They are subtracted from the
-    /// tree's garbage count.
+    buckets: BTreeMap<BucketId, BucketGarbage>,
+    /// The bytes in chunk files that the last batch of changes made obsolete. They are subtracted
+    /// from the garbage that the caller reports next, because they are not in the tree.
     replaced_bytes: u64,
-    /// Files to which only outdated tables point. They move to `sealed_obsolete` when the memtable
-    /// is next sealed, and are deleted after that memtable is flushed.
-    obsolete: Vec<FileId>,
-    sealed_obsolete: Vec<FileId>,
+    /// Files that garbage collection has emptied, but to which tables on disk may still point. They
+    /// move to the list below when the memtable is next sealed, and are deleted after that memtable
+    /// is flushed.
+    obsolete_files: Vec<FileId>,
+    sealed_obsolete_files: Vec<FileId>,
     /// The error of a failed fsync. An fsync is never retried, so all later writes fail with this
     /// error.
     failure: Option<IndexError>,
 }
 
-/// The garbage that has accumulated in a bucket since its last collection began.
+/// The garbage that has accumulated in a bucket since its last garbage collection began.
 #[derive(Default)]
-struct Backlog {
+struct BucketGarbage {
     garbage_bytes: u64,
     /// Whether a collection has scanned the bucket. False after startup, and while large objects
     /// may be in the tree.
@@ -76,7 +78,7 @@ impl ChunkedIndex {
         let buckets = files
             .pin()
             .keys()
-            .map(|file| (file.bucket, Backlog::default()))
+            .map(|file| (file.bucket, BucketGarbage::default()))
             .collect();
         Ok(Self {
             tree,
@@ -120,23 +122,24 @@ impl ChunkedIndex {
     fn resolve(
         &self,
         key: &[u8],
-        mut stored: RecordBytes,
+        mut tree_entry: RecordBytes,
     ) -> Result<Option<RecordBytes>, IndexError> {
-        while let Some(pointer) = Pointer::decode(key, &stored) {
+        while let Some(pointer) = Pointer::decode(key, &tree_entry) {
             if let Some(file) = self.files.pin().get(&pointer.file) {
                 return file.read(pointer).map(Some);
             }
 
-            // Either a collection has just moved the object, or its file is lost.
+            // The pointer's file is gone. Either garbage collection has just moved the object, or
+            // the file is lost.
             match self.tree.get_shared(key)? {
-                Some(newer) if newer == stored => {
+                Some(current_entry) if current_entry == tree_entry => {
                     return Ok(Some(files::lost_object_placeholder()));
                 }
-                Some(newer) => stored = newer,
+                Some(current_entry) => tree_entry = current_entry,
                 None => return Ok(None),
             }
         }
-        Ok(Some(stored))
+        Ok(Some(tree_entry))
     }
 
     /// Appends a large object to a chunk file. Returns the entry for the tree: a pointer, the
@@ -153,9 +156,9 @@ impl ChunkedIndex {
         };
 
         match self.tree.get_shared(key) {
-            Ok(old) => {
-                let bytes = old
-                    .and_then(|old| Pointer::decode(key, &old))
+            Ok(old_entry) => {
+                let bytes = old_entry
+                    .and_then(|old_entry| Pointer::decode(key, &old_entry))
                     .map_or(0, Pointer::bytes);
                 backlog.garbage_bytes += bytes;
                 writer.replaced_bytes += bytes;
@@ -188,9 +191,9 @@ impl ChunkWriter {
 
 /// Runs a scan of the tree, and visits objects in place of pointers.
 fn scan_resolved(
-    scan: impl FnOnce(&mut Visit<'_>) -> Result<(), IndexError>,
+    scan: impl FnOnce(&mut ScanVisitor<'_>) -> Result<(), IndexError>,
     resolve: impl Fn(&[u8], Pointer) -> Result<Option<RecordBytes>, IndexError>,
-    visit: &mut Visit<'_>,
+    visit: &mut ScanVisitor<'_>,
 ) -> Result<(), IndexError> {
     let mut result = Ok(());
     scan(
@@ -253,31 +256,36 @@ impl Index for ChunkedIndex {
         self.tree.apply_shared(&tree_entries)
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), IndexError> {
         let resolve = |key: &[u8], pointer: Pointer| self.resolve(key, pointer.encode(key));
         scan_resolved(|visit| self.tree.scan(from, to, visit), resolve, visit)
     }
 
-    fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
+    fn scan_back(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut ScanVisitor<'_>,
+    ) -> Result<(), IndexError> {
         let resolve = |key: &[u8], pointer: Pointer| self.resolve(key, pointer.encode(key));
         scan_resolved(|visit| self.tree.scan_back(from, to, visit), resolve, visit)
     }
 
-    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
-        let (scan, pinned) = self
+    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
+        let (scan, pinned_files) = self
             .files
-            .while_unchanged(|chunk_files| (self.tree.freeze(pending), Arc::clone(chunk_files)));
+            .with_files_locked(|chunk_files| (self.tree.freeze(pending), Arc::clone(chunk_files)));
         Box::new(move |from, to, visit| {
             scan_resolved(
                 |visit| scan(from, to, visit),
-                |_, pointer| files::read(&pinned, pointer).map(Some),
+                |_, pointer| files::read(&pinned_files, pointer).map(Some),
                 visit,
             )
         })
     }
 
     fn is_full(&self) -> bool {
-        self.tree.is_full() || self.writer.lock().appender.is_full()
+        self.tree.is_full() || self.writer.lock().appender.needs_sync()
     }
 
     fn has_unsealed_changes(&self) -> bool {
@@ -300,7 +308,9 @@ impl Index for ChunkedIndex {
         {
             Ok(()) => {
                 self.tree.seal();
-                writer.sealed_obsolete.append(&mut writer.obsolete);
+                writer
+                    .sealed_obsolete_files
+                    .append(&mut writer.obsolete_files);
             }
             Err(error) => writer.failure = Some(error),
         }
@@ -310,7 +320,7 @@ impl Index for ChunkedIndex {
         let obsolete = {
             let writer = self.writer.lock();
             writer.check_not_failed()?;
-            writer.sealed_obsolete.clone()
+            writer.sealed_obsolete_files.clone()
         };
         self.tree.wait_for_flush(deadline)?;
 
@@ -318,7 +328,7 @@ impl Index for ChunkedIndex {
             self.files.remove(&obsolete);
             self.writer
                 .lock()
-                .sealed_obsolete
+                .sealed_obsolete_files
                 .retain(|file| !obsolete.contains(file));
         }
         Ok(())

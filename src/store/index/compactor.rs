@@ -1,6 +1,7 @@
-//! The thread that writes the tables of the index: it flushes memtables, compacts, and reclaims
-//! space. It replaces fjall's worker, which compacts without regard to free space and exits as soon
-//! as the disk is full.
+//! The thread that writes the tables of the index (an LSM tree): it flushes memtables, compacts,
+//! and runs reclaim passes, which free the space of removed and replaced values (garbage). It
+//! replaces the worker of the LSM library fjall, which compacts without regard to free space and
+//! exits as soon as the disk is full.
 //!
 //! If a merge (a compaction) reads a damaged table, merges are suspended until that table is
 //! replaced. Flushes continue.
@@ -19,7 +20,7 @@ use crate::index::IndexError;
 use crate::index::chunks::files;
 use crate::index::fjall::from_lsm;
 use crate::index::levels::{CompactionOutcome, Levels, MERGE_BYTES_MAX, bytes_of};
-use crate::index::reclaim::{self, Pass};
+use crate::index::reclaim::{self, ReclaimPass};
 use ringfort_base::time;
 
 /// The delay between new garbage and the reclaim pass (`reclaim::Pass`) that it triggers, because
@@ -28,7 +29,8 @@ const PASS_DELAY: Duration = Duration::from_secs(1);
 /// After a throttled step, or a pass that freed nothing, reclaiming pauses for this multiple of the
 /// time that the step or pass took.
 const PAUSE_FACTOR: u32 = 20;
-/// A pass that has worked for this long pauses after each step, unless space is short.
+/// A pass that has worked for this long is throttled: it pauses after each step, unless space is
+/// short.
 const UNTHROTTLED_WORK_MAX: Duration = Duration::from_secs(10);
 /// The delay before work that failed for lack of disk space is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -48,11 +50,11 @@ struct Shared {
     state: Mutex<CompactorState>,
     changed: Condvar,
     garbage_bytes: AtomicU64,
-    /// Held during each merge, and during a salvage.
-    merging: Mutex<()>,
+    /// Held during each merge, and during a salvage (the replacement of damaged tables).
+    merge_lock: Mutex<()>,
 }
 
-/// The handle of the thread. Dropping it waits for the current step.
+/// The handle of the thread. Dropping it waits for the current flush or merge.
 #[derive(Default)]
 pub(super) struct Compactor {
     shared: Arc<Shared>,
@@ -81,7 +83,7 @@ impl Compactor {
         Ok(())
     }
 
-    /// Waits for the current step, and ends the thread.
+    /// Waits for the current flush or merge, and ends the thread.
     pub(super) fn stop(&self) {
         self.shared.state.lock().is_closed = true;
         self.wake();
@@ -94,7 +96,7 @@ impl Compactor {
     }
 
     /// Why merges are suspended, if they are.
-    pub(super) fn damage(&self) -> Option<IndexError> {
+    pub(super) fn suspension_cause(&self) -> Option<IndexError> {
         self.shared.state.lock().damage.clone()
     }
 
@@ -102,7 +104,7 @@ impl Compactor {
     /// [`Self::resume_merges`] is called.
     pub(super) fn suspend_merges(&self, cause: IndexError) -> MutexGuard<'_, ()> {
         self.shared.state.lock().damage.get_or_insert(cause);
-        self.shared.merging.lock()
+        self.shared.merge_lock.lock()
     }
 
     pub(super) fn resume_merges(&self) {
@@ -110,7 +112,8 @@ impl Compactor {
         self.wake();
     }
 
-    /// Wakes the thread, for example because a memtable was sealed.
+    /// Wakes the thread, for example because a memtable was sealed (closed to writes) and needs a
+    /// flush.
     pub(super) fn wake(&self) {
         self.shared.state.lock().is_woken = true;
         self.shared.changed.notify_one();
@@ -133,7 +136,7 @@ impl Compactor {
     }
 
     /// The error that ended the thread, if any.
-    pub(super) fn check(&self) -> Result<(), IndexError> {
+    pub(super) fn check_failure(&self) -> Result<(), IndexError> {
         self.shared.state.lock().failure.clone().map_or(Ok(()), Err)
     }
 }
@@ -148,16 +151,16 @@ struct Worker {
     levels: Levels,
     shared: Arc<Shared>,
     is_short_of_space: bool,
-    compact_at: Option<Instant>,
+    next_compaction_at: Option<Instant>,
     /// When the next reclaim pass begins, if one is scheduled.
-    pass_at: Option<Instant>,
+    next_pass_at: Option<Instant>,
     /// The pass under way, and how long it has worked.
-    pass: Option<(Pass, Duration)>,
-    /// The part of the garbage count that has been flushed to tables.
+    pass: Option<(ReclaimPass, Duration)>,
+    /// The part of `Shared::garbage_bytes` whose changes have been flushed to tables.
     flushed_garbage_bytes: u64,
-    /// The part of the garbage count that the current pass covers.
+    /// The part of `Shared::garbage_bytes` that the current pass covers.
     covered_garbage_bytes: u64,
-    /// Whether the next pass runs regardless of the garbage count.
+    /// Whether the next pass runs regardless of the amount of garbage.
     is_pass_forced: bool,
     paused_until: Instant,
 }
@@ -191,8 +194,8 @@ impl Worker {
             levels,
             shared,
             is_short_of_space: false,
-            compact_at: Some(now),
-            pass_at: None,
+            next_compaction_at: Some(now),
+            next_pass_at: None,
             pass: None,
             flushed_garbage_bytes: 0,
             covered_garbage_bytes: 0,
@@ -203,10 +206,10 @@ impl Worker {
 
     fn run(&mut self) -> lsm_tree::Result<()> {
         let shared = Arc::clone(&self.shared);
-        while self.wait() {
+        while self.wait_for_work() {
             self.flush()?;
 
-            let Some(_merging) = shared.merging.try_lock() else {
+            let Some(_merge_guard) = shared.merge_lock.try_lock() else {
                 continue;
             };
             if shared.state.lock().damage.is_some() {
@@ -218,7 +221,7 @@ impl Worker {
                     let error = from_lsm(&error);
                     tracing::warn!(%error, "a merge cannot read its tables; merges are suspended");
                     shared.state.lock().damage = Some(error);
-                    self.compact_at = Some(time::mono() + RETRY_AFTER);
+                    self.next_compaction_at = Some(time::mono() + RETRY_AFTER);
                 }
                 result => result?,
             }
@@ -228,28 +231,32 @@ impl Worker {
 
     /// Runs the next compaction, or the next step of a pass, if one is due.
     fn merge(&mut self) -> lsm_tree::Result<()> {
-        if self.compact_at.is_some_and(|at| at <= time::mono()) {
-            self.compact_at = match self.levels.compact()? {
+        if self.next_compaction_at.is_some_and(|at| at <= time::mono()) {
+            self.next_compaction_at = match self.levels.compact()? {
                 CompactionOutcome::Done => Some(time::mono()),
                 CompactionOutcome::NothingToDo => None,
                 CompactionOutcome::NoRoom => Some(time::mono() + RETRY_AFTER),
             };
-        } else if self.reclaim_at().is_some_and(|at| at <= time::mono()) {
+        } else if self.next_reclaim_at().is_some_and(|at| at <= time::mono()) {
             self.reclaim()?;
 
             // Flushes continue during a long step, and may have filled level 0.
             if self.levels.is_level_0_full() {
-                self.compact_at.get_or_insert_with(time::mono);
+                self.next_compaction_at.get_or_insert_with(time::mono);
             }
         }
         Ok(())
     }
 
     /// Waits for work. Returns false when the index closes.
-    fn wait(&mut self) -> bool {
+    fn wait_for_work(&mut self) -> bool {
         let mut state = self.shared.state.lock();
         if !state.is_woken {
-            let next_merge = self.compact_at.into_iter().chain(self.reclaim_at()).min();
+            let next_merge = self
+                .next_compaction_at
+                .into_iter()
+                .chain(self.next_reclaim_at())
+                .min();
             match next_merge {
                 Some(at) if state.damage.is_none() => {
                     self.shared.changed.wait_until(&mut state, at);
@@ -259,7 +266,7 @@ impl Worker {
         }
 
         if state.is_short_of_space && !self.is_short_of_space {
-            self.pass_at.get_or_insert(time::mono() + PASS_DELAY);
+            self.next_pass_at.get_or_insert(time::mono() + PASS_DELAY);
             self.paused_until = time::mono();
         }
 
@@ -273,16 +280,16 @@ impl Worker {
         let new_tables = self.levels.flush()?;
         let now = time::mono();
         if std::mem::replace(&mut self.flushed_garbage_bytes, garbage_bytes) < garbage_bytes {
-            self.pass_at.get_or_insert(now + PASS_DELAY);
+            self.next_pass_at.get_or_insert(now + PASS_DELAY);
         }
 
         if new_tables.is_empty() {
             return Ok(());
         }
 
-        self.compact_at = Some(now);
+        self.next_compaction_at = Some(now);
         if self.is_short_of_space {
-            self.pass_at.get_or_insert(now + PASS_DELAY);
+            self.next_pass_at.get_or_insert(now + PASS_DELAY);
         }
         if self.is_short_of_space && has_removals(&new_tables) {
             self.paused_until = now;
@@ -290,18 +297,18 @@ impl Worker {
         Ok(())
     }
 
-    fn reclaim_at(&self) -> Option<Instant> {
+    fn next_reclaim_at(&self) -> Option<Instant> {
         if self.pass.is_some() {
             Some(self.paused_until)
         } else {
-            self.pass_at.map(|at| at.max(self.paused_until))
+            self.next_pass_at.map(|at| at.max(self.paused_until))
         }
     }
 
     /// Begins a pass if it is worthwhile. A pass reads all tables, so it normally requires garbage
     /// in proportion to their size.
-    fn begin_pass(&mut self) -> Option<(Pass, Duration)> {
-        self.pass_at = None;
+    fn begin_pass(&mut self) -> Option<(ReclaimPass, Duration)> {
+        self.next_pass_at = None;
         self.covered_garbage_bytes = self.flushed_garbage_bytes;
 
         let is_needed = std::mem::take(&mut self.is_pass_forced)
@@ -312,7 +319,7 @@ impl Worker {
             );
         is_needed.then(|| {
             (
-                Pass::begin(&self.levels, self.is_short_of_space),
+                ReclaimPass::begin(&self.levels, self.is_short_of_space),
                 Duration::ZERO,
             )
         })
@@ -349,10 +356,13 @@ impl Worker {
                     index_bytes = bytes_of(&self.levels.tables()),
                     "the index reclaimed disk space"
                 );
-                // The remaining tables may be small enough for a single merge.
-                if bytes_of(&self.levels.tables()) < pass.bytes_before().min(MERGE_BYTES_MAX) {
+                // Run another pass, because the remaining tables may now be small enough to be
+                // rewritten in a single merge.
+                if bytes_of(&self.levels.tables())
+                    < pass.index_bytes_at_start().min(MERGE_BYTES_MAX)
+                {
                     self.is_pass_forced = true;
-                    self.pass_at.get_or_insert(now);
+                    self.next_pass_at.get_or_insert(now);
                 }
             }
             Some(CompactionOutcome::NothingToDo) => {
@@ -362,7 +372,7 @@ impl Worker {
                 tracing::warn!(
                     "the index needs more free space to reclaim space; delete other files on its disk"
                 );
-                self.pass_at = Some(now);
+                self.next_pass_at = Some(now);
                 self.paused_until = now + RETRY_AFTER + work_time * PAUSE_FACTOR;
             }
         }

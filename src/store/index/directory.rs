@@ -1,4 +1,6 @@
-//! Opens the directory of the storage index, and repairs what keeps it from opening.
+//! Opens the directory of the storage index, an LSM tree of the library fjall, and repairs what
+//! keeps it from opening. To salvage a damaged table is to replace it with a table of its readable
+//! entries.
 //!
 //! ```text
 //! index/db                the LSM tree
@@ -7,7 +9,8 @@
 //! index/damaged           damaged tables, kept for inspection
 //! index/REBUILD           makes the next start check every table
 //! ```
-//! A node never silently gets an empty index, because the journal lacks the checkpointed data.
+//! A missing index is never silently replaced with an empty one: the journal (the write-ahead log)
+//! keeps only the writes since its last checkpoint, so it cannot rebuild the index.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,7 +22,7 @@ use lsm_tree::{Table, TableId};
 
 use crate::data_dir::{self, ignore_not_found, remove_dir, sync_dir};
 use crate::gaps::Gaps;
-use crate::index::blocks::{self, Piece};
+use crate::index::blocks::{self, TablePiece};
 use crate::index::chunks::ChunkedIndex;
 use crate::index::chunks::files::{self, ChunkFiles, Pointer};
 use crate::index::fjall::{FjallIndex, KEYSPACE_DIR, from_io, from_lsm};
@@ -60,17 +63,17 @@ pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     })
 }
 
-/// Opens the index under `dir`, and salvages what is damaged. `checkpoint` is the first commit
-/// group that the journal replays, if that is known. Fails with `Corrupt` only if no table is left;
-/// [`replace_missing`] can then create an empty index.
+/// Opens the index under `dir`, and salvages what is damaged. `checkpoint` is the number of the
+/// first commit group (batch of records) that the journal replays, if that is known. Fails with
+/// `Corrupt` only if no table is left; [`replace_missing`] can then create an empty index.
 pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError> {
-    finish_earlier_rebuild(dir).map_err(|error| from_io(&error))?;
+    finish_legacy_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
     let mut repair = Repair::new(dir, &gaps);
 
-    // A salvage records its gaps as unverified before it installs the new manifest. So if there are
-    // any, a salvage may have been interrupted.
-    let must_check_all_tables = is_check_requested(dir) || !gaps.unverified().is_empty();
+    // Before a salvage installs its new manifest, it records the lost key ranges as unverified
+    // gaps. So if there are unverified gaps, a salvage may have been interrupted.
+    let must_check_all_tables = is_check_requested(dir) || !gaps.unverified_partitions().is_empty();
     let manifest = repair.read_or_rebuild_manifest(checkpoint)?;
     if must_check_all_tables {
         repair.salvage_tables(&manifest, |_| true)?;
@@ -98,7 +101,7 @@ pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError
 pub fn replace_missing(dir: &Path) -> Result<(), IndexError> {
     Gaps::open(dir)?.add(&[LostRange::everything(false)])?;
 
-    let keyspace = keyspace_of(dir);
+    let keyspace = keyspace_dir(dir);
     fs::create_dir_all(keyspace.join(TABLES_FOLDER))
         .and_then(|()| Manifest::of_last_level(Vec::new()).install(&keyspace))
         .and_then(|()| keyspace.ancestors().skip(1).take(3).try_for_each(sync_dir))
@@ -114,8 +117,8 @@ fn is_check_requested(dir: &Path) -> bool {
     dir.join(CHECK_REQUEST_FILE).exists()
 }
 
-/// Opens the tree and reads its journal position, so that damage to the block with that position is
-/// found, and repaired, at startup.
+/// Opens the tree and reads the entry that records how much of the journal the tree holds, so that
+/// damage to that entry's block is found, and repaired, at startup.
 fn open_tree(dir: &Path) -> Result<FjallIndex, IndexError> {
     // fjall panics on some kinds of damage, which must not end the process.
     let tree = catch_unwind(AssertUnwindSafe(|| FjallIndex::open(&dir.join(DB_DIR))))
@@ -139,7 +142,7 @@ impl<'a> Repair<'a> {
     fn new(dir: &'a Path, gaps: &'a Gaps) -> Self {
         Self {
             dir,
-            keyspace: keyspace_of(dir),
+            keyspace: keyspace_dir(dir),
             gaps,
             repairs: Vec::new(),
         }
@@ -156,8 +159,9 @@ impl<'a> Repair<'a> {
             result => return result,
         };
 
-        let files = manifest::table_file_ids(&self.keyspace).map_err(|error| from_io(&error))?;
-        let Some(mut last_id) = files.last().copied() else {
+        let table_ids =
+            manifest::table_file_ids(&self.keyspace).map_err(|error| from_io(&error))?;
+        let Some(mut last_id) = table_ids.last().copied() else {
             return Err(cause);
         };
         let mut next_id = || {
@@ -169,7 +173,7 @@ impl<'a> Repair<'a> {
         self.install(&manifest, &[LostRange::everything(true)])?;
         self.repairs.push(format!(
             "{cause}; a new list was made from the {} table files",
-            files.len()
+            table_ids.len()
         ));
         Ok(manifest)
     }
@@ -182,13 +186,13 @@ impl<'a> Repair<'a> {
         is_suspect: impl Fn(ListedTable) -> bool,
     ) -> Result<bool, IndexError> {
         let files = TableFiles::new(&self.keyspace);
-        let mut damaged = BTreeSet::new();
+        let mut damaged_ids = BTreeSet::new();
         for listed in manifest.tables().filter(|listed| is_suspect(**listed)) {
             if !files.is_intact(*listed)? {
-                damaged.insert(listed.id);
+                damaged_ids.insert(listed.id);
             }
         }
-        if damaged.is_empty() {
+        if damaged_ids.is_empty() {
             return Ok(false);
         }
 
@@ -196,7 +200,7 @@ impl<'a> Repair<'a> {
             manifest::table_file_ids(&self.keyspace).map_err(|error| from_io(&error))?;
         let mut last_id = existing_ids
             .into_iter()
-            .chain(damaged.iter().copied())
+            .chain(damaged_ids.iter().copied())
             .max()
             .unwrap_or(0);
         let mut next_id = || {
@@ -205,14 +209,14 @@ impl<'a> Repair<'a> {
         };
         fs::create_dir_all(self.keyspace.join(TABLES_FOLDER)).map_err(|error| from_io(&error))?;
         let replacements =
-            Salvage::new(&self.keyspace, &mut next_id).replace(manifest, &damaged)?;
+            Salvage::new(&self.keyspace, &mut next_id).replace(manifest, &damaged_ids)?;
 
         let mut manifest = manifest.clone();
         replacements.apply_to(&mut manifest);
-        salvage::keep_for_inspection(&self.keyspace, &damaged, &self.dir.join(DAMAGED_DIR));
-        self.install(&manifest, &replacements.lost)?;
+        salvage::keep_for_inspection(&self.keyspace, &damaged_ids, &self.dir.join(DAMAGED_DIR));
+        self.install(&manifest, &replacements.lost_ranges)?;
         self.repairs.push(format!(
-            "the damaged tables {damaged:?} were replaced by what is readable of them"
+            "the damaged tables {damaged_ids:?} were replaced by what is readable of them"
         ));
         Ok(true)
     }
@@ -232,7 +236,7 @@ impl<'a> Repair<'a> {
         let is_unreadable = |listed| {
             files
                 .open(listed)
-                .and_then(|table| position_in(std::slice::from_ref(&table)))
+                .and_then(|table| journal_position_in(std::slice::from_ref(&table)))
                 .is_err()
         };
         if self.salvage_tables(&Manifest::read(&self.keyspace)?, is_unreadable)?
@@ -243,7 +247,7 @@ impl<'a> Repair<'a> {
 
         // Check all tables, and recreate fjall's other files, which hold no data.
         self.salvage_tables(&Manifest::read(&self.keyspace)?, |_| true)?;
-        settings::recreate(&self.dir.join(DB_DIR)).map_err(|error| from_io(&error))?;
+        settings::recreate_engine_files(&self.dir.join(DB_DIR)).map_err(|error| from_io(&error))?;
         let tree = open_tree(self.dir)?;
         self.repairs.push(format!(
             "the index did not open ({cause}); the engine's own files were written again"
@@ -252,27 +256,28 @@ impl<'a> Repair<'a> {
     }
 }
 
-/// Fails with `Corrupt` if the manifest is damaged, or older than a flush on which the journal
-/// relies.
+/// Reads the manifest. Fails with `Corrupt` if it is damaged, or outdated: it omits a table with
+/// writes that the journal no longer replays.
 fn read_current_manifest(keyspace: &Path, checkpoint: Option<u64>) -> Result<Manifest, IndexError> {
     let manifest = Manifest::read(keyspace)?;
-    let mut unlisted = manifest::table_file_ids(keyspace).map_err(|error| from_io(&error))?;
+    let mut unlisted_ids = manifest::table_file_ids(keyspace).map_err(|error| from_io(&error))?;
     for listed in manifest.tables() {
-        unlisted.remove(&listed.id);
+        unlisted_ids.remove(&listed.id);
     }
 
-    // A killed process also leaves unlisted tables, but those are harmless: they are unfinished, or
-    // were merged, or hold only what the journal replays.
+    // A table file that the manifest does not list may also be left by a killed process. Such
+    // tables are harmless: they are unfinished, or were merged, or hold only what the journal
+    // replays.
     let files = TableFiles::new(keyspace);
-    let position_of = |id: TableId| {
-        position_in(&[files.open_unlisted(id).ok()?])
+    let next_group_of = |id: TableId| {
+        journal_position_in(&[files.open_unlisted(id).ok()?])
             .ok()?
-            .map(|at| at.next_group)
+            .map(|position| position.next_group)
     };
     let is_checkpointed = |group: &u64| checkpoint.is_none_or(|checkpoint| *group <= checkpoint);
-    let Some(newest_unlisted) = unlisted
+    let Some(newest_unlisted) = unlisted_ids
         .into_iter()
-        .filter_map(position_of)
+        .filter_map(next_group_of)
         .filter(is_checkpointed)
         .max()
     else {
@@ -281,7 +286,7 @@ fn read_current_manifest(keyspace: &Path, checkpoint: Option<u64>) -> Result<Man
 
     let newest_listed = manifest
         .tables()
-        .filter_map(|listed| position_of(listed.id))
+        .filter_map(|listed| next_group_of(listed.id))
         .max();
     if newest_listed < Some(newest_unlisted) {
         let detail = format!(
@@ -293,8 +298,8 @@ fn read_current_manifest(keyspace: &Path, checkpoint: Option<u64>) -> Result<Man
     Ok(manifest)
 }
 
-fn position_in(tables: &[Table]) -> Result<Option<IndexPosition>, IndexError> {
-    let entry = guard::find(tables, &END_OF_KEYS).map_err(|error| from_lsm(&error))?;
+fn journal_position_in(tables: &[Table]) -> Result<Option<IndexPosition>, IndexError> {
+    let entry = guard::find_entry(tables, &END_OF_KEYS).map_err(|error| from_lsm(&error))?;
     Ok(entry.as_ref().and_then(IndexPosition::decode))
 }
 
@@ -305,7 +310,7 @@ pub enum ExamineOutcome {
         position: Option<IndexPosition>,
         last_change: Option<u64>,
     },
-    /// No object was visited, because the remaining tables alone would show outdated objects.
+    /// No object was visited, because the intact tables alone would show outdated objects.
     DamagedTables(Vec<DamagedTable>),
 }
 
@@ -334,16 +339,17 @@ pub fn examine(
         })
         .join(KEYSPACE_DIR);
     let files = TableFiles::new(&keyspace);
-    let mut intact = Vec::new();
+    let mut intact_tables = Vec::new();
     let mut damaged = Vec::new();
 
     for listed in read_current_manifest(&keyspace, checkpoint)?.tables() {
         if files.is_intact(*listed)? {
-            intact.push(files.open(*listed)?);
+            intact_tables.push(files.open(*listed)?);
         } else {
             let path = files.path(listed.id);
             let bytes = blocks::read_file(&path).map_err(|error| from_io(&error))?;
-            let has_lost_entries = blocks::pieces(&bytes).any(|piece| matches!(piece, Piece::Hole));
+            let has_lost_entries =
+                blocks::read_pieces(&bytes).any(|piece| matches!(piece, TablePiece::Damaged));
             damaged.push(DamagedTable {
                 path,
                 has_lost_entries,
@@ -355,7 +361,7 @@ pub fn examine(
     }
 
     let chunks = ChunkFiles::open(&dir.join(CHUNKS_DIR))?.pin();
-    for entry in tables::newest_values(&intact) {
+    for entry in tables::newest_values(&intact_tables) {
         let entry = entry?;
         let key = &*entry.key.user_key;
         match Pointer::decode(key, &entry.value) {
@@ -365,22 +371,23 @@ pub fn examine(
         }
     }
 
-    let last_change = intact.iter().map(Table::get_highest_seqno).max();
-    let entry = guard::find(&intact, &END_OF_KEYS).map_err(|error| from_lsm(&error))?;
+    let last_change = intact_tables.iter().map(Table::get_highest_seqno).max();
+    let entry =
+        guard::find_entry(&intact_tables, &END_OF_KEYS).map_err(|error| from_lsm(&error))?;
     Ok(ExamineOutcome::Intact {
-        position: IndexPosition::if_current(entry, last_change),
+        position: IndexPosition::decode_if_current(entry, last_change),
         last_change,
     })
 }
 
-/// Salvages the tables under `dir`, and visits the newest value of each key. For a file chunk,
-/// `visit` gets the pointer instead of the data.
+/// Salvages the tables under `dir`, and visits the newest value of each key. For an object that is
+/// stored in `index/chunks`, `visit` gets the pointer instead of the data.
 pub fn visit_salvaged(
     dir: &Path,
     checkpoint: Option<u64>,
     visit: &mut dyn FnMut(&[u8], &[u8]),
 ) -> Result<(), IndexError> {
-    finish_earlier_rebuild(dir).map_err(|error| from_io(&error))?;
+    finish_legacy_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
     let mut repair = Repair::new(dir, &gaps);
     let manifest = match repair.read_or_rebuild_manifest(checkpoint) {
@@ -403,18 +410,18 @@ pub fn visit_salvaged(
     Ok(())
 }
 
-fn keyspace_of(dir: &Path) -> PathBuf {
+fn keyspace_dir(dir: &Path) -> PathBuf {
     dir.join(DB_DIR).join(KEYSPACE_DIR)
 }
 
-fn finish_earlier_rebuild(dir: &Path) -> io::Result<()> {
+fn finish_legacy_rebuild(dir: &Path) -> io::Result<()> {
     remove_dir(&dir.join(PARTIAL_REBUILD_DIR))?;
     if !dir.join(COMPLETE_REBUILD_DIR).exists() {
         return Ok(());
     }
 
     if dir.join(DB_DIR).exists() {
-        data_dir::set_aside(&dir.join(DB_DIR))?;
+        data_dir::rename_as_lost(&dir.join(DB_DIR))?;
     }
     fs::rename(dir.join(COMPLETE_REBUILD_DIR), dir.join(DB_DIR))?;
     sync_dir(dir)

@@ -1,14 +1,17 @@
-//! The index, stored in the LSM tree library fjall. Our own thread writes the tables (module
-//! `compactor`), and reads and inserts go through the module `view`.
+//! The storage index: the sorted map from keys to objects, stored with the LSM tree library fjall
+//! (the "engine"). Our own thread writes the tables (module `compactor`), and reads and inserts go
+//! through the module `view`.
 //!
-//! Every open discards fjall's own journal. Its records are already in tables or in our journal
-//! after the checkpoint, and in a test a flipped bit in it lost records silently. Only the tables
-//! are trusted, because their checksums detect every flipped bit. Without a journal fjall restarts
-//! its sequence at 0, so we number the changes ourselves, above the highest number in the tables
-//! (ADR 5). This design relies on undocumented parts of fjall, so fjall's version is pinned.
+//! Every open discards fjall's own journal. It is not needed, because each of its records is
+//! already in a table or will be replayed from Ringfort's journal. It is also unsafe: in a test,
+//! one flipped bit in it lost records silently. Only the tables are trusted, because their
+//! checksums detect every flipped bit. Without a journal fjall restarts its sequence at 0, so we
+//! number the changes ourselves, above the highest number in the tables (ADR 5). This design relies
+//! on undocumented parts of fjall, so fjall's version is pinned.
 //!
-//! A keyspace's list of tables is trusted only if its checksum matches. If a list or keyspace is
-//! missing, fjall creates an empty one and deletes the tables that no list names.
+//! A keyspace (one tree of a fjall database) lists its tables in a manifest. We verify the
+//! manifests before fjall opens them, because fjall replaces a missing manifest or keyspace with an
+//! empty one, and then deletes the unlisted tables.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -37,13 +40,13 @@ use crate::index::salvage::{self, LostRange, Replacements, Salvage};
 use crate::index::table_check::TableCheck;
 use crate::index::view::Views;
 use crate::index::{
-    END_OF_KEYS, FrozenScan, Index, IndexChange, IndexError, Visit, directory, voice,
+    END_OF_KEYS, Index, IndexChange, IndexError, ScanVisitor, SnapshotScan, directory, voice,
 };
 use crate::journal::writer::RecordBytes;
 use ringfort_base::time;
 
-/// The size at which a memtable is sealed. A larger one means fewer compactions, and more memory
-/// while writes go on.
+/// The size at which a memtable is sealed (closed to writes, and queued for a flush). A larger size
+/// means fewer compactions, and more memory while writes go on.
 const INDEX_MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
 
 pub(super) const KEYSPACE: &str = "objects";
@@ -52,21 +55,21 @@ pub const KEYSPACE_DIR: &str = "keyspaces/1";
 /// The file that names a keyspace's current manifest (its list of tables).
 pub const CURRENT_FILE: &str = "current";
 /// The directory in which fjall stores the names and settings of its keyspaces.
-pub(super) const NAMES_DIR: &str = "keyspaces/0";
+pub(super) const KEYSPACE_NAMES_DIR: &str = "keyspaces/0";
 /// Without this file, fjall treats the directory as a new database.
 pub(super) const VERSION_FILE: &str = "version";
 
 /// A smaller object is copied out of its block. Otherwise a cache that holds the object would keep
 /// the whole block in memory.
-const SHARED_BYTES_MIN: usize = 32 * 1024;
+const ZERO_COPY_BYTES_MIN: usize = 32 * 1024;
 /// The polling interval for flushes, because fjall offers no notification.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Writes wait once this many memtables are unflushed. This is fjall's own limit.
 const SEALED_MEMTABLES_MAX: usize = 4;
 /// Writes wait once level 0 has this many runs. This is fjall's own limit.
 pub(super) const LEVEL_0_RUNS_MAX: usize = 20;
-/// The limit on level 0 runs while merges wait for a salvage. The manifest stores the number of
-/// runs in one byte.
+/// The limit on level 0 runs while merges wait for a salvage (the replacement of a damaged table).
+/// It must stay below 256, because the manifest stores the number of runs in one byte.
 const LEVEL_0_RUNS_MAX_WHILE_DAMAGED: usize = 200;
 
 pub struct FjallIndex {
@@ -81,9 +84,9 @@ pub struct FjallIndex {
     seqno: SequenceNumberCounter,
     dir: PathBuf,
     cache_bytes: u64,
-    bulk: OnceLock<BulkReader>,
-    /// Whether the owner of this index salvages damaged tables. Otherwise writes fail once a merge
-    /// has read a damaged table.
+    bulk_reader: OnceLock<BulkReader>,
+    /// Whether the code that uses this index salvages damaged tables. Otherwise writes fail once a
+    /// merge has read a damaged table.
     is_salvage_expected: AtomicBool,
     /// The bytes of values that the changes in the active memtable have made obsolete.
     unsealed_garbage_bytes: AtomicU64,
@@ -96,15 +99,15 @@ pub struct FjallIndex {
 pub(crate) struct PreparedSalvage<'a> {
     damaged: BTreeSet<TableId>,
     replacements: Replacements,
-    _no_merge: MutexGuard<'a, ()>,
+    _merge_lock: MutexGuard<'a, ()>,
 }
 
 impl PreparedSalvage<'_> {
-    pub(crate) fn lost(&self) -> &[LostRange] {
-        &self.replacements.lost
+    pub(crate) fn lost_ranges(&self) -> &[LostRange] {
+        &self.replacements.lost_ranges
     }
 
-    pub(crate) fn table_count(&self) -> usize {
+    pub(crate) fn damaged_table_count(&self) -> usize {
         self.damaged.len()
     }
 }
@@ -142,7 +145,7 @@ impl FjallIndex {
             .database
             .lock()
             .as_ref()
-            .is_some_and(|(_, objects)| super::migrate::has_current_settings(&objects.config))
+            .is_some_and(|(_, keyspace)| super::migrate::has_current_settings(&keyspace.config))
         {
             settings::remove_template(dir);
             return Ok(index);
@@ -158,12 +161,12 @@ impl FjallIndex {
     fn start(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         voice::install_logger();
         let guard = Arc::new(CompactionGuard::new(dir));
-        let (database, objects) = open_database(dir, cache_bytes, &guard)?;
+        let (database, keyspace) = open_database(dir, cache_bytes, &guard)?;
 
-        let views = Arc::new(Views::new(&objects.tree));
+        let views = Arc::new(Views::new(&keyspace.tree));
         let index = Self {
             compactor: Compactor::default(),
-            database: Mutex::new(Some((database, objects))),
+            database: Mutex::new(Some((database, keyspace))),
             seqno: SequenceNumberCounter::new(
                 views
                     .current()
@@ -174,7 +177,7 @@ impl FjallIndex {
             guard,
             dir: dir.to_owned(),
             cache_bytes,
-            bulk: OnceLock::new(),
+            bulk_reader: OnceLock::new(),
             is_salvage_expected: AtomicBool::new(false),
             unsealed_garbage_bytes: AtomicU64::new(0),
             poll_timer: (Mutex::new(()), Condvar::new()),
@@ -214,7 +217,7 @@ impl FjallIndex {
     /// Whether a merge could not read its input. Merges then wait for a salvage, or for
     /// [`Self::resume_merges`].
     pub(super) fn are_merges_suspended(&self) -> bool {
-        self.compactor.damage().is_some()
+        self.compactor.suspension_cause().is_some()
     }
 
     pub(super) fn resume_merges(&self) {
@@ -230,7 +233,7 @@ impl FjallIndex {
         let cause = IndexError::Corrupt {
             detail: "a table does not match its checksum".to_owned(),
         };
-        let _no_merge = self.compactor.suspend_merges(cause);
+        let _merge_lock = self.compactor.suspend_merges(cause);
 
         // Skip tables that are gone: a merge may have replaced a damaged table whose data blocks
         // were intact.
@@ -248,7 +251,7 @@ impl FjallIndex {
         Ok(PreparedSalvage {
             damaged,
             replacements,
-            _no_merge,
+            _merge_lock,
         })
     }
 
@@ -264,7 +267,7 @@ impl FjallIndex {
     fn reopen_with(&self, salvage: &PreparedSalvage<'_>) -> Result<(), IndexError> {
         let old_view = self.views.current();
         assert!(
-            old_view.active.is_empty() && old_view.sealed_count() == 0,
+            old_view.active_memtable.is_empty() && old_view.sealed_memtable_count() == 0,
             "the new tree would lack changes in memory"
         );
         let mut manifest = Manifest::of(&old_view.tree);
@@ -293,8 +296,8 @@ impl FjallIndex {
         }
 
         self.views.switch_to(&objects.tree);
-        if let Some(bulk) = self.bulk.get() {
-            bulk.clear();
+        if let Some(reader) = self.bulk_reader.get() {
+            reader.clear();
         }
         self.start_compactor()
     }
@@ -315,7 +318,7 @@ impl FjallIndex {
     /// Whether a memtable of this size should be sealed. Sealing takes the tree's lock, so the
     /// limit is doubled while a merge is about to hold that lock.
     fn is_full_at(&self, memtable_bytes: u64) -> bool {
-        let limit = cache_size::scaled(INDEX_MEMTABLE_BYTES);
+        let limit = cache_size::scaled_for_tests(INDEX_MEMTABLE_BYTES);
         if self.guard.is_merge_finishing.load(Ordering::Acquire) {
             memtable_bytes >= 2 * limit
         } else {
@@ -328,9 +331,9 @@ impl FjallIndex {
     /// memtable that takes the next changes.
     fn wait_for_write_capacity(&self) -> Result<Arc<Memtable>, IndexError> {
         loop {
-            self.compactor.check()?;
+            self.compactor.check_failure()?;
             let view = self.views.current();
-            let runs_max = match self.compactor.damage() {
+            let level_0_runs_max = match self.compactor.suspension_cause() {
                 None => LEVEL_0_RUNS_MAX,
                 Some(_)
                     if self.is_salvage_expected.load(Ordering::Relaxed)
@@ -340,8 +343,10 @@ impl FjallIndex {
                 }
                 Some(damage) => return Err(damage),
             };
-            if view.sealed_count() < SEALED_MEMTABLES_MAX && view.level_0_runs < runs_max {
-                return Ok(Arc::clone(&view.active));
+            if view.sealed_memtable_count() < SEALED_MEMTABLES_MAX
+                && view.level_0_runs < level_0_runs_max
+            {
+                return Ok(Arc::clone(&view.active_memtable));
             }
 
             drop(view);
@@ -353,10 +358,11 @@ impl FjallIndex {
 
     /// Waits until no sealed memtable is left. The tree drops a memtable once its tables are in the
     /// synced manifest, so its changes are then durable. The highest sequence number in the tables
-    /// cannot serve as this signal, because a compaction drops removals, even the newest.
+    /// cannot serve as this signal, because a compaction may drop the newest change if it is a
+    /// tombstone.
     fn poll_for_flush(&self, interval: Duration, deadline: Instant) -> Result<(), IndexError> {
-        while self.views.current().sealed_count() > 0 {
-            self.compactor.check()?;
+        while self.views.current().sealed_memtable_count() > 0 {
+            self.compactor.check_failure()?;
             let remaining = deadline.saturating_duration_since(time::mono());
             if remaining.is_zero() {
                 return Err(IndexError::Stalled);
@@ -368,7 +374,7 @@ impl FjallIndex {
         Ok(())
     }
 
-    fn value(&self, key: &[u8]) -> Result<Option<lsm_tree::Slice>, IndexError> {
+    fn get_value(&self, key: &[u8]) -> Result<Option<lsm_tree::Slice>, IndexError> {
         let entry = self
             .views
             .current()
@@ -387,26 +393,26 @@ fn open_database(
 ) -> Result<(Database, Keyspace), IndexError> {
     let filter: Arc<dyn Factory> = guard.clone();
     let database = Database::builder(dir)
-        .cache_size(cache_size::scaled(cache_bytes))
+        .cache_size(cache_size::scaled_for_tests(cache_bytes))
         .worker_threads_unchecked(0)
         .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
         .manual_journal_persist(true)
         .open()
         .map_err(from_fjall)?;
-    let objects = database
+    let keyspace = database
         .keyspace(KEYSPACE, settings::keyspace_options)
         .map_err(from_fjall)?;
-    Ok((database, objects))
+    Ok((database, keyspace))
 }
 
 /// Refuses a directory in which fjall would create an empty database, and discards fjall's journal.
 fn prepare_to_open(dir: &Path) -> Result<(), IndexError> {
     std::fs::metadata(dir.join(VERSION_FILE)).map_err(|error| from_io(&error))?;
-    manifest::read_checked(&dir.join(KEYSPACE_DIR))?;
+    manifest::read_verified_bytes(&dir.join(KEYSPACE_DIR))?;
 
-    // An outdated manifest of the keyspace names may list no table. fjall would then delete our
-    // keyspace, because it has no name.
-    if Manifest::read(&dir.join(NAMES_DIR))?
+    // fjall stores the names of keyspaces in a tree of their own. If that tree's manifest is
+    // outdated and lists no table, fjall finds no name for our keyspace and deletes it.
+    if Manifest::read(&dir.join(KEYSPACE_NAMES_DIR))?
         .tables()
         .next()
         .is_none()
@@ -416,10 +422,10 @@ fn prepare_to_open(dir: &Path) -> Result<(), IndexError> {
         });
     }
 
-    discard_journal(dir).map_err(|error| from_io(&error))
+    discard_fjall_journal(dir).map_err(|error| from_io(&error))
 }
 
-fn discard_journal(dir: &Path) -> io::Result<()> {
+fn discard_fjall_journal(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "jnl") {
@@ -431,7 +437,7 @@ fn discard_journal(dir: &Path) -> io::Result<()> {
 
 fn visit_all(
     entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
-    visit: &mut Visit<'_>,
+    visit: &mut ScanVisitor<'_>,
 ) -> Result<(), IndexError> {
     for entry in entries {
         let entry = entry.map_err(|error| from_lsm(&error))?;
@@ -444,13 +450,13 @@ fn visit_all(
 
 impl Index for FjallIndex {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
-        Ok(self.value(key)?.map(|object| object.to_vec()))
+        Ok(self.get_value(key)?.map(|object| object.to_vec()))
     }
 
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
-        let stored = self.value(key)?;
+        let stored = self.get_value(key)?;
         Ok(stored.map(|object| {
-            if object.len() >= SHARED_BYTES_MIN {
+            if object.len() >= ZERO_COPY_BYTES_MIN {
                 object.into()
             } else {
                 RecordBytes::new(&object)
@@ -460,7 +466,7 @@ impl Index for FjallIndex {
 
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         let stored = self
-            .bulk
+            .bulk_reader
             .get_or_init(BulkReader::new)
             .get(&self.views.current(), key);
         Ok(stored.map_err(|error| from_lsm(&error))?.map(Into::into))
@@ -486,17 +492,22 @@ impl Index for FjallIndex {
         Ok(())
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), IndexError> {
         visit_all(self.views.current().range(from, to), visit)
     }
 
-    fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
+    fn scan_back(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut ScanVisitor<'_>,
+    ) -> Result<(), IndexError> {
         visit_all(self.views.current().range(from, to).rev(), visit)
     }
 
-    /// Pins a single version of the tree. fjall's own snapshots would also keep every later
-    /// memtable in memory.
-    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
+    /// Takes a snapshot by pinning a single version of the tree. fjall's own snapshots would also
+    /// keep every later memtable in memory.
+    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
         let view = self.views.current();
         let next_seqno = self.seqno.get();
 
@@ -518,16 +529,16 @@ impl Index for FjallIndex {
     }
 
     fn is_full(&self) -> bool {
-        self.is_full_at(self.views.current().active.size())
+        self.is_full_at(self.views.current().active_memtable.size())
     }
 
     fn has_unsealed_changes(&self) -> bool {
-        !self.views.current().active.is_empty()
+        !self.views.current().active_memtable.is_empty()
     }
 
     fn record_position(&self, position: IndexPosition) {
         self.insert(
-            &self.views.current().active,
+            &self.views.current().active_memtable,
             &END_OF_KEYS,
             Some(position.encode().into()),
         );
@@ -536,11 +547,14 @@ impl Index for FjallIndex {
     fn position(&self) -> Result<Option<IndexPosition>, IndexError> {
         let view = self.views.current();
         let entry = view.get(&END_OF_KEYS).map_err(|error| from_lsm(&error))?;
-        Ok(IndexPosition::if_current(entry, view.highest_seqno()))
+        Ok(IndexPosition::decode_if_current(
+            entry,
+            view.highest_seqno(),
+        ))
     }
 
     fn seal(&self) {
-        if self.has_unsealed_changes() && self.views.rotate() {
+        if self.has_unsealed_changes() && self.views.rotate_memtable() {
             let garbage_bytes = self.unsealed_garbage_bytes.swap(0, Ordering::Relaxed);
             self.compactor
                 .garbage_bytes()
@@ -587,7 +601,7 @@ impl Index for FjallIndex {
     /// Reads the tree instead of a view, because a view can name a manifest that the engine has
     /// just deleted. May wait for the tree's lock.
     fn files(&self) -> Vec<PathBuf> {
-        let _not_while_reopening = self.database.lock();
+        let _reopen_lock = self.database.lock();
         let version = self.views.current().tree.current_version();
         let keyspace = self.dir.join(KEYSPACE_DIR);
 

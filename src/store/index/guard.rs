@@ -1,6 +1,6 @@
 //! The filter that every compaction of the index runs through. It stops a compaction before the
 //! disk is full, drops replaced values while a single table is rewritten, and syncs the new tables
-//! before the engine locks the tree.
+//! before the engine (lsm-tree) locks the tree, which shortens the time under that lock.
 
 use std::fs::File;
 use std::io;
@@ -22,15 +22,16 @@ use crate::space;
 /// Free space that a compaction leaves for logs and small files.
 const MARGIN_BYTES: u64 = 8 * 1024 * 1024;
 /// A compaction checks free space each time it has written this much. A compaction that writes less
-/// may use [`MARGIN_BYTES`].
-const CHECK_EVERY_BYTES: u64 = 1024 * 1024;
+/// in total may use the space of [`MARGIN_BYTES`].
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 1024 * 1024;
 /// How many of the newest table files [`Filter::sync_output`] syncs. Syncing a table that is
 /// already on disk costs almost nothing.
 const SYNCED_FILES_MAX: usize = 8;
 
 pub(super) struct CompactionGuard {
     dir: PathBuf,
-    /// The tables whose keys the current compaction drops. See [`CompactionGuard::dropping_keys_of`].
+    /// The tables whose keys the current compaction drops. See
+    /// [`CompactionGuard::dropping_keys_of`].
     newer_tables: AssertUnwindSafe<Mutex<Vec<Table>>>,
     /// Set when a merge has read all its input. The engine then locks the tree until the merge's
     /// output is in the manifest.
@@ -48,8 +49,8 @@ impl CompactionGuard {
 
     /// Whether the disk has room for a compaction that writes `bytes`.
     pub(super) fn has_room(&self, bytes: u64) -> bool {
-        let margin = if bytes < CHECK_EVERY_BYTES {
-            CHECK_EVERY_BYTES
+        let margin = if bytes < SPACE_CHECK_INTERVAL_BYTES {
+            SPACE_CHECK_INTERVAL_BYTES
         } else {
             MARGIN_BYTES
         };
@@ -75,11 +76,11 @@ impl CompactionGuard {
 fn has_free_space(dir: &Path, bytes: u64) -> bool {
     space::measure(dir)
         .ok()
-        .is_none_or(|space| space.free >= bytes && space.has_inodes_for_checkpoint())
+        .is_none_or(|space| space.free_bytes >= bytes && space.has_inodes_for_checkpoint())
 }
 
 /// Searches the tables in order, and returns the first entry for `key`: a value or a tombstone.
-pub(super) fn find(tables: &[Table], key: &[u8]) -> lsm_tree::Result<Option<InternalValue>> {
+pub(super) fn find_entry(tables: &[Table], key: &[u8]) -> lsm_tree::Result<Option<InternalValue>> {
     let hash = Builder::get_hash(key);
     let mut candidates = tables
         .iter()
@@ -98,9 +99,9 @@ impl Factory for CompactionGuard {
         Box::new(Filter {
             dir: self.dir.clone(),
             newer_tables: self.newer_tables.lock().clone(),
-            unchecked_bytes: 0,
+            bytes_since_space_check: 0,
             has_large_output: false,
-            is_finishing: Arc::clone(&self.is_merge_finishing),
+            is_merge_finishing: Arc::clone(&self.is_merge_finishing),
         })
     }
 }
@@ -108,9 +109,9 @@ impl Factory for CompactionGuard {
 struct Filter {
     dir: PathBuf,
     newer_tables: Vec<Table>,
-    unchecked_bytes: u64,
+    bytes_since_space_check: u64,
     has_large_output: bool,
-    is_finishing: Arc<AtomicBool>,
+    is_merge_finishing: Arc<AtomicBool>,
 }
 
 impl Filter {
@@ -118,11 +119,11 @@ impl Filter {
     /// added others since.
     fn sync_output(&self) -> io::Result<()> {
         let keyspace = self.dir.join(KEYSPACE_DIR);
-        let newest = manifest::table_file_ids(&keyspace)?
+        let newest_ids = manifest::table_file_ids(&keyspace)?
             .into_iter()
             .rev()
             .take(SYNCED_FILES_MAX);
-        newest
+        newest_ids
             .map(|id| manifest::table_path(&keyspace, id))
             .try_for_each(|path| File::open(path)?.sync_data())
     }
@@ -130,13 +131,13 @@ impl Filter {
 
 impl CompactionFilter for Filter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        if !self.newer_tables.is_empty() && find(&self.newer_tables, item.key())?.is_some() {
+        if !self.newer_tables.is_empty() && find_entry(&self.newer_tables, item.key())?.is_some() {
             return Ok(Verdict::Destroy);
         }
 
-        self.unchecked_bytes += (item.key().len() + item.value()?.len()) as u64;
-        if self.unchecked_bytes >= CHECK_EVERY_BYTES {
-            self.unchecked_bytes = 0;
+        self.bytes_since_space_check += (item.key().len() + item.value()?.len()) as u64;
+        if self.bytes_since_space_check >= SPACE_CHECK_INTERVAL_BYTES {
+            self.bytes_since_space_check = 0;
             self.has_large_output = true;
             if !has_free_space(&self.dir, MARGIN_BYTES) {
                 return Err(io::Error::from(io::ErrorKind::StorageFull).into());
@@ -147,12 +148,13 @@ impl CompactionFilter for Filter {
     }
 
     fn finish(self: Box<Self>) {
-        // The engine syncs its last table again under the lock, and reports any error then.
+        // An error can be ignored here: the engine syncs its last table again under the tree's
+        // lock, and reports the error then.
         if self.has_large_output
             && let Err(error) = self.sync_output()
         {
             tracing::debug!(%error, "the tables of a merge were not synced in advance");
         }
-        self.is_finishing.store(true, Ordering::Release);
+        self.is_merge_finishing.store(true, Ordering::Release);
     }
 }

@@ -1,6 +1,7 @@
-//! The operations that change the tables of the index: flush, compact, and rewrite one table. Only
-//! the compactor's thread calls them, so the levels do not change between a choice and its
-//! execution. Every step leaves a valid tree on disk.
+//! The operations that change the tables of the index, a leveled LSM tree of the library lsm-tree
+//! (the "engine"): flush, compact, and rewrite one table. Only the compactor's thread calls them,
+//! so the levels do not change between choosing a compaction and running it. Every step leaves a
+//! valid tree on disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,8 +24,9 @@ const LAST_LEVEL: u8 = 6;
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The engine's default for the number of tables at which level 0 is compacted.
 const LEVEL_0_TABLES_MAX: usize = 4;
-/// The tables of level 0 are merged only with each other until they make up 1/N of the input of a
-/// merge with the next level, or reach [`LEVEL_0_SELF_MERGE_BYTES_MAX`].
+/// While level 0 is small, its tables are merged only with each other. It is merged into the next
+/// level once its size reaches that merge's total input divided by this number, or
+/// [`LEVEL_0_SELF_MERGE_BYTES_MAX`].
 const LEVEL_0_SHARE_DIVISOR: u64 = 8;
 const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
 /// The maximum input size of a merge that we choose ourselves, instead of the engine.
@@ -70,7 +72,7 @@ impl Levels {
         self.tree.current_version().iter_tables().cloned().collect()
     }
 
-    pub(super) fn level(&self, level: u8) -> Vec<Table> {
+    pub(super) fn level_tables(&self, level: u8) -> Vec<Table> {
         let version = self.tree.current_version();
         let runs = version
             .level(level.into())
@@ -82,7 +84,7 @@ impl Levels {
     /// The levels below level 0 that hold tables, from the top.
     fn used_levels(&self) -> Vec<u8> {
         (1..=LAST_LEVEL)
-            .filter(|level| !self.level(*level).is_empty())
+            .filter(|level| !self.level_tables(*level).is_empty())
             .collect()
     }
 
@@ -112,31 +114,31 @@ impl Levels {
             self.views.refresh();
         }
         Ok(self
-            .level(0)
+            .level_tables(0)
             .into_iter()
             .filter(|table| table.id() >= first_new_id)
             .collect())
     }
 
     pub(super) fn is_level_0_full(&self) -> bool {
-        self.level(0).len() >= LEVEL_0_TABLES_MAX
+        self.level_tables(0).len() >= LEVEL_0_TABLES_MAX
     }
 
     /// Runs the engine's next ordinary compaction, or a smaller one if the disk has no room for it.
     pub(super) fn compact(&self) -> Result<CompactionOutcome> {
         let strategy = Leveled::default();
-        let level_0_tables = self.level(0);
-        let bytes = match self.preview(&strategy) {
+        let level_0_tables = self.level_tables(0);
+        let input_bytes = match self.preview_compaction(&strategy) {
             Choice::DoNothing => return Ok(CompactionOutcome::NothingToDo),
             Choice::Move(_) | Choice::Drop(_) => 0,
             Choice::Merge(input) => {
                 let is_input = |table: &Table| input.table_ids.contains(&table.id());
-                let bytes = bytes_of(self.tables().iter().filter(|table| is_input(table)));
+                let input_bytes = bytes_of(self.tables().iter().filter(|table| is_input(table)));
 
-                // Even a tiny table spans all partitions, so merging it down would rewrite the
-                // whole next level.
+                // Even a tiny table of level 0 spans the whole key range, so merging it down would
+                // rewrite the whole next level.
                 let is_small = bytes_of(&level_0_tables)
-                    < LEVEL_0_SELF_MERGE_BYTES_MAX.min(bytes / LEVEL_0_SHARE_DIVISOR);
+                    < LEVEL_0_SELF_MERGE_BYTES_MAX.min(input_bytes / LEVEL_0_SHARE_DIVISOR);
                 if is_small
                     && level_0_tables.iter().any(is_input)
                     && self
@@ -145,11 +147,12 @@ impl Levels {
                 {
                     return Ok(CompactionOutcome::Done);
                 }
-                bytes
+                input_bytes
             }
         };
 
-        let outcome = self.compact_if_room(bytes, || self.with_flushes(|| self.run(strategy)))?;
+        let outcome =
+            self.compact_if_room(input_bytes, || self.while_flushing(|| self.run(strategy)))?;
         if outcome == CompactionOutcome::Done || level_0_tables.len() < LEVEL_0_TABLES_MAX {
             return Ok(outcome);
         }
@@ -158,8 +161,8 @@ impl Levels {
             return self.drain_level_0(bytes_of(&level_0_tables));
         }
 
-        // Writes are blocked until this merge is done, so it is attempted even if space seems too
-        // short. If it fails, the index fails.
+        // Level 0 has reached its limit, so writes are blocked until this merge is done. It is
+        // therefore attempted even if space seems too short. If it fails, the index fails.
         match self.drain_level_0(0)? {
             CompactionOutcome::NoRoom => Err(io::Error::from(io::ErrorKind::StorageFull).into()),
             outcome @ (CompactionOutcome::Done | CompactionOutcome::NothingToDo) => Ok(outcome),
@@ -169,24 +172,24 @@ impl Levels {
     /// Merges all tables into the last level, which also drops tombstones.
     pub(super) fn merge_all(&self, live_bytes: u64) -> Result<CompactionOutcome> {
         let merge = || self.publish(self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS));
-        self.compact_if_room(live_bytes, || self.with_flushes(merge))
+        self.compact_if_room(live_bytes, || self.while_flushing(merge))
     }
 
-    /// Merges level 0 into the next used level. If that merge would be too large, level 0 is moved
-    /// to the free level above that level instead. Tables that are flushed meanwhile stay in level
-    /// 0.
+    /// Merges level 0 into the next used level. If that merge would be too large, level 0 is merged
+    /// into the empty level just above that one instead. Tables that are flushed meanwhile stay in
+    /// level 0.
     pub(super) fn drain_level_0(&self, live_bytes: u64) -> Result<CompactionOutcome> {
-        if self.level(0).is_empty() {
+        if self.level_tables(0).is_empty() {
             return Ok(CompactionOutcome::NothingToDo);
         }
 
         let top_level = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
-        let merged_bytes = live_bytes + bytes_of(&self.level(top_level));
+        let merged_bytes = live_bytes + bytes_of(&self.level_tables(top_level));
         // Level 1 stays free for `rewrite`.
         if top_level <= 2 || (merged_bytes <= MERGE_BYTES_MAX && self.guard.has_room(merged_bytes))
         {
             self.compact_if_room(merged_bytes, || {
-                self.with_flushes(|| self.run(PullDown(0, top_level)))
+                self.while_flushing(|| self.run(PullDown(0, top_level)))
             })
         } else {
             self.compact_if_room(live_bytes, || self.run(PullDown(0, top_level - 1)))
@@ -197,14 +200,15 @@ impl Levels {
     /// empty.
     ///
     /// The engine has no call for this, and its strategy trait cannot be implemented outside its
-    /// crate. So we free the level above the table, put a marker table with one of the table's keys
-    /// there, and have the leveled strategy merge the marker down.
-    pub(super) fn rewrite(&self, id: TableId, live_bytes: u64) -> Result<CompactionOutcome> {
-        if self.merge_leftovers()? == CompactionOutcome::NoRoom {
+    /// crate. So we empty the level above the table, and put there a marker: a tiny table with one
+    /// of the table's keys. The leveled strategy then merges the marker with the table, while our
+    /// compaction filter drops the replaced values.
+    pub(super) fn rewrite_table(&self, id: TableId, live_bytes: u64) -> Result<CompactionOutcome> {
+        if self.merge_leftover_marker()? == CompactionOutcome::NoRoom {
             return Ok(CompactionOutcome::NoRoom);
         }
 
-        let Some((table, newer)) = self.table_with_newer_tables(id) else {
+        let Some((table, newer_tables)) = self.table_with_newer_tables(id) else {
             return Ok(CompactionOutcome::NothingToDo);
         };
 
@@ -215,9 +219,9 @@ impl Levels {
             .current_version()
             .iter_levels()
             .all(|level| level.run_count() <= 1);
-        if newer.is_empty()
+        if newer_tables.is_empty()
             || !has_single_runs
-            || !self.level(0).is_empty()
+            || !self.level_tables(0).is_empty()
             || self.used_levels().len() == usize::from(LAST_LEVEL)
         {
             return Ok(CompactionOutcome::NothingToDo);
@@ -225,14 +229,18 @@ impl Levels {
 
         // The marker table holds a copy of the key's newest entry, so it changes no read, whichever
         // level a crash leaves it on.
-        let Some(entry) = guard::find(&self.tables(), table.metadata.key_range.min())? else {
+        let Some(entry) = guard::find_entry(&self.tables(), table.metadata.key_range.min())? else {
             return Ok(CompactionOutcome::NothingToDo);
         };
 
         self.compact_if_room(live_bytes, || {
             self.move_levels_down()?;
 
-            let is_above = |level: &u8| self.level(*level).iter().all(|table| table.id() != id);
+            let is_above = |level: &u8| {
+                self.level_tables(*level)
+                    .iter()
+                    .all(|table| table.id() != id)
+            };
             let levels_above: Vec<u8> = self
                 .used_levels()
                 .into_iter()
@@ -245,24 +253,25 @@ impl Levels {
                 .iter()
                 .try_for_each(|level| self.run(MoveDown(*level, level - 1)))?;
 
-            let marker = self.add_table(entry)?;
+            let marker_id = self.add_marker_table(entry)?;
             self.run(MoveDown(0, *freed_level))?;
 
             let strategy = strategy_to_merge_level(levels_above.len());
             // With any other input the filter could drop the newest value of a key.
-            if let Choice::Merge(input) = self.preview(&strategy)
-                && input.table_ids == [marker, id].into_iter().collect()
+            if let Choice::Merge(input) = self.preview_compaction(&strategy)
+                && input.table_ids == [marker_id, id].into_iter().collect()
             {
-                self.guard.dropping_keys_of(newer, || self.run(strategy))?;
+                self.guard
+                    .dropping_keys_of(newer_tables, || self.run(strategy))?;
             }
             self.move_levels_down()
         })
     }
 
-    /// An interrupted `rewrite` leaves a level with a single entry. If no level is free any more,
-    /// this merges the level above such a leftover into it.
-    fn merge_leftovers(&self) -> Result<CompactionOutcome> {
-        let is_leftover = |level: &u8| matches!(&self.level(*level)[..], [table] if table.metadata.item_count == 1);
+    /// An interrupted `rewrite` leaves its marker table alone on a level. If no level is empty any
+    /// more, this empties the level above such a marker by merging it into the marker's level.
+    fn merge_leftover_marker(&self) -> Result<CompactionOutcome> {
+        let is_leftover = |level: &u8| matches!(&self.level_tables(*level)[..], [table] if table.metadata.item_count == 1);
         let Some(level) = (2..LAST_LEVEL).find(is_leftover) else {
             return Ok(CompactionOutcome::NothingToDo);
         };
@@ -270,7 +279,7 @@ impl Levels {
             return Ok(CompactionOutcome::NothingToDo);
         }
 
-        self.compact_if_room(bytes_of(&self.level(level - 1)), || {
+        self.compact_if_room(bytes_of(&self.level_tables(level - 1)), || {
             self.run(PullDown(level - 1, level))
         })
     }
@@ -288,7 +297,7 @@ impl Levels {
     }
 
     /// Adds a table with one entry to level 0.
-    fn add_table(&self, entry: InternalValue) -> Result<TableId> {
+    fn add_marker_table(&self, entry: InternalValue) -> Result<TableId> {
         let id = self.tree.get_next_table_id();
         let config = self.tree.tree_config();
         let path = config
@@ -315,7 +324,7 @@ impl Levels {
         Ok(id)
     }
 
-    fn preview(&self, strategy: &Leveled) -> Choice {
+    fn preview_compaction(&self, strategy: &Leveled) -> Choice {
         strategy.choose(
             &self.tree.current_version(),
             self.tree.tree_config(),
@@ -340,7 +349,7 @@ impl Levels {
     /// Runs a merge or a scan while a second thread flushes. A merge of deep levels can take a
     /// minute, and a checkpoint that waited for it would stall the index. The merge must not write
     /// to level 0, where its output would hide the newer tables.
-    pub(super) fn with_flushes<T>(&self, merge: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(super) fn while_flushing<T>(&self, merge: impl FnOnce() -> Result<T>) -> Result<T> {
         thread::scope(|scope| {
             let (stop_sender, stop_receiver) = mpsc::sync_channel::<()>(0);
             let flusher = thread::Builder::new()
@@ -357,7 +366,8 @@ impl Levels {
             let merged = merge();
             drop(stop_sender);
 
-            // If the thread could not be spawned, the flushes run after the merge.
+            // If the thread could not be spawned, sealed memtables wait for the caller's next
+            // flush.
             let Ok(flusher) = flusher else { return merged };
             flusher
                 .join()
@@ -408,8 +418,9 @@ impl Levels {
 /// Returns a leveled strategy under which exactly one level is over capacity: the level that has
 /// `levels_above` used levels above it.
 fn strategy_to_merge_level(levels_above: usize) -> Leveled {
-    // Each ratio gives a level's capacity relative to the level above. The first level may hold 255
-    // tables.
+    // Each ratio gives a level's capacity relative to the level above. The tiny ratio puts the
+    // chosen level over capacity, and the huge one restores the capacity of the levels below it.
+    // The threshold of 255 tables keeps level 0 from being chosen.
     let mut ratios = vec![10.0; levels_above.saturating_sub(1)];
     ratios.extend([1e-20, 1e22, 10.0]);
     Leveled::default()

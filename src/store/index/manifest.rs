@@ -1,11 +1,14 @@
 //! Reads and writes the manifest, which is lsm-tree's list of tables. The library opens a tree only
-//! if every listed table opens, and has no call to replace one table, so a salvage edits the list
-//! itself.
+//! if every listed table opens, and has no call to replace one table, so the salvage of a damaged
+//! table edits the list itself.
 //!
 //! ```text
-//! current  = list number u64 · XXH3-128 of the file v<list number> · 0          all little-endian
+//! current  = manifest number n: u64 · XXH3-128 of the file v<n> · 0          all little-endian
 //! v<n>     = an archive of the crate `sfa`, whose section `tables` is:
-//! tables   = levels u8, each: runs u8, each: tables u32, each: id u64 · 0 · XXH3-128 of its file · global seqno u64
+//! tables   = level count u8 · the levels
+//! level    = run count u8 · the runs
+//! run      = table count u32 · the tables
+//! table    = id u64 · 0 · XXH3-128 of its file · global seqno u64
 //! ```
 //! lsm-tree writes the checksum in `current` but never checks it.
 
@@ -23,7 +26,7 @@ use crate::data_dir;
 use crate::index::IndexError;
 use crate::index::fjall::{CURRENT_FILE, from_io};
 
-const LEVELS: u8 = 7;
+const LEVEL_COUNT: u8 = 7;
 const TABLES_SECTION: &str = "tables";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +72,7 @@ impl Manifest {
 
     /// A manifest with only this run, in the last level.
     pub fn of_last_level(run: Run) -> Self {
-        let empty_levels = iter::repeat_n(Vec::new(), usize::from(LEVELS) - 1);
+        let empty_levels = iter::repeat_n(Vec::new(), usize::from(LEVEL_COUNT) - 1);
         let last_level = if run.is_empty() {
             Vec::new()
         } else {
@@ -82,7 +85,7 @@ impl Manifest {
 
     /// Fails with `Corrupt` if the manifest is missing or damaged.
     pub fn read(keyspace: &Path) -> Result<Self, IndexError> {
-        let bytes = read_checked(keyspace)?;
+        let bytes = read_verified_bytes(keyspace)?;
         decode(&bytes).ok_or_else(|| corrupt(keyspace, "its list of tables has an unknown format"))
     }
 
@@ -97,22 +100,28 @@ impl Manifest {
     }
 
     /// Replaces table `id` with `new`, or removes it if `new` is `None`.
-    pub fn replace(&mut self, id: TableId, new: Option<ListedTable>) {
+    pub fn replace(&mut self, id: TableId, replacement: Option<ListedTable>) {
         for level in &mut self.levels {
             for run in level.iter_mut() {
                 *run = run
                     .iter()
-                    .filter_map(|table| if table.id == id { new } else { Some(*table) })
+                    .filter_map(|table| {
+                        if table.id == id {
+                            replacement
+                        } else {
+                            Some(*table)
+                        }
+                    })
                     .collect();
             }
             level.retain(|run| !run.is_empty());
         }
     }
 
-    /// Makes this the keyspace's current manifest, atomically and durably. The next open deletes
-    /// the table files that the manifest does not list.
+    /// Makes this the current manifest of the tree in the directory `keyspace`, atomically and
+    /// durably. The next open deletes the table files that the manifest does not list.
     pub fn install(&self, keyspace: &Path) -> io::Result<()> {
-        let number = numbered_files(keyspace, "v")?
+        let number = file_numbers(keyspace, "v")?
             .last()
             .map_or(0, |last| last + 1);
         let bytes = self.encode()?;
@@ -128,7 +137,7 @@ impl Manifest {
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {
-        let mut tables = vec![LEVELS];
+        let mut tables = vec![LEVEL_COUNT];
         for level in &self.levels {
             tables.put_u8(level.len().try_into().map_err(io::Error::other)?);
             for run in level {
@@ -142,13 +151,13 @@ impl Manifest {
             }
         }
 
-        // The other sections describe a tree without blob files. A test compares them with those of
-        // the library.
+        // All sections but `tables` are constant, and describe a tree without blob files. A test
+        // compares them with the sections that the library writes.
         let sections: [(&str, &[u8]); 8] = [
             ("format_version", &[3]),
             ("crate_version", b"3.1.14"),
             ("tree_type", &[0]),
-            ("level_count", &[LEVELS]),
+            ("level_count", &[LEVEL_COUNT]),
             ("filter_hash_type", &[0]),
             (TABLES_SECTION, &tables),
             ("blob_files", &[0; 4]),
@@ -195,7 +204,7 @@ fn decode_table(rest: &mut &[u8]) -> Option<ListedTable> {
 }
 
 /// Returns the bytes of the current manifest. Fails with `Corrupt` if it is missing or damaged.
-pub(super) fn read_checked(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
+pub(super) fn read_verified_bytes(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
     let read = |name: &str| {
         fs::read(keyspace.join(name)).map_err(|error| match from_io(&error) {
             IndexError::Corrupt { detail } => corrupt(
@@ -225,7 +234,7 @@ pub(super) fn read_checked(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
     };
 
     // Damage to the manifest changes about half the bits of its hash. A difference of one bit means
-    // that only the checksum is damaged.
+    // that only the stored checksum is damaged, so the manifest is accepted.
     let manifest = read(&format!("v{number}"))?;
     if (xxh3_128(&manifest) ^ checksum).count_ones() > 1 {
         return Err(corrupt(keyspace, "its list of tables is damaged"));
@@ -245,10 +254,10 @@ pub(super) fn table_path(keyspace: &Path, id: TableId) -> PathBuf {
 
 /// The ids of all table files, whether they are listed or not.
 pub(super) fn table_file_ids(keyspace: &Path) -> io::Result<BTreeSet<TableId>> {
-    numbered_files(&keyspace.join(TABLES_FOLDER), "")
+    file_numbers(&keyspace.join(TABLES_FOLDER), "")
 }
 
-fn numbered_files(dir: &Path, prefix: &str) -> io::Result<BTreeSet<u64>> {
+fn file_numbers(dir: &Path, prefix: &str) -> io::Result<BTreeSet<u64>> {
     let mut numbers = BTreeSet::new();
     if !dir.try_exists()? {
         return Ok(numbers);
@@ -271,10 +280,10 @@ mod tests {
     use lsm_tree::compaction::PullDown;
     use lsm_tree::{AbstractTree, Config, SeqNo, SequenceNumberCounter};
 
-    use super::{Manifest, read_checked};
+    use super::{Manifest, read_verified_bytes};
 
     #[test]
-    fn a_list_is_read_and_written_exactly_as_the_library_does() {
+    fn a_manifest_is_read_and_written_exactly_as_the_library_does() {
         let dir = tempfile::tempdir().unwrap();
         let tree = Config::new(
             dir.path(),
@@ -295,7 +304,7 @@ mod tests {
         assert_eq!(manifest, Manifest::of(&tree));
         assert_eq!(
             manifest.encode().unwrap(),
-            read_checked(dir.path()).unwrap()
+            read_verified_bytes(dir.path()).unwrap()
         );
     }
 }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use parking_lot::RwLock;
 
 use crate::index::position::IndexPosition;
-use crate::index::{FrozenScan, Index, IndexChange, IndexError, Visit};
+use crate::index::{Index, IndexChange, IndexError, ScanVisitor, SnapshotScan};
 use crate::journal::writer::RecordBytes;
 
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ impl Index for MemoryIndex {
         Ok(())
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), IndexError> {
         let map = self.map.read();
         for (key, object) in map.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))) {
             if visit(key, object).is_break() {
@@ -42,7 +42,12 @@ impl Index for MemoryIndex {
         Ok(())
     }
 
-    fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
+    fn scan_back(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut ScanVisitor<'_>,
+    ) -> Result<(), IndexError> {
         let map = self.map.read();
         for (key, object) in map
             .range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)))
@@ -55,7 +60,7 @@ impl Index for MemoryIndex {
         Ok(())
     }
 
-    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
+    fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> SnapshotScan {
         let mut map = self.map.read().clone();
         for (key, object) in pending {
             match object {

@@ -1,9 +1,9 @@
 //! Upgrades an index of release 0.1.0 to 0.4.0 to the current settings. Those releases did not
-//! partition filters and block indexes.
+//! split the Bloom filter and the block index of a table into small blocks ("partitions").
 //!
 //! The other differences in the data directories of those releases need no migration code, because
 //! ordinary repairs handle them: a peer certificate without the node's name is reissued, outdated
-//! summaries are rebuilt, and the garbage collector moves chunks out of the tree.
+//! Merkle trees are rebuilt, and the garbage collector moves file chunks out of the LSM tree.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +12,7 @@ use std::path::Path;
 use fjall::KeyspaceCreateOptions;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use super::fjall::NAMES_DIR;
+use super::fjall::KEYSPACE_NAMES_DIR;
 use super::settings;
 
 pub(super) fn has_current_settings(stored: &KeyspaceCreateOptions) -> bool {
@@ -29,12 +29,12 @@ pub(super) fn replace_settings(dir: &Path) -> io::Result<()> {
     let template = settings::create_template(dir)?;
     renameat_with(
         CWD,
-        template.join(NAMES_DIR),
+        template.join(KEYSPACE_NAMES_DIR),
         CWD,
-        dir.join(NAMES_DIR),
+        dir.join(KEYSPACE_NAMES_DIR),
         RenameFlags::EXCHANGE,
     )?;
-    File::open(dir.join(NAMES_DIR).join(".."))?.sync_all()?;
+    File::open(dir.join(KEYSPACE_NAMES_DIR).join(".."))?.sync_all()?;
     settings::remove_template(dir);
     Ok(())
 }
@@ -64,11 +64,11 @@ mod tests {
                 database,
             )
         };
-        let old = open();
-        assert!(!has_current_settings(&old.0.config));
-        old.0.tree.insert("k", "v", 7);
-        old.0.tree.flush_active_memtable(0).unwrap();
-        drop(old);
+        let old_database = open();
+        assert!(!has_current_settings(&old_database.0.config));
+        old_database.0.tree.insert("k", "v", 7);
+        old_database.0.tree.flush_active_memtable(0).unwrap();
+        drop(old_database);
         // Simulate the directory that an interrupted migration leaves.
         std::fs::create_dir_all(dir.path().join(TEMPLATE_DIR).join("keyspaces/0")).unwrap();
         for _ in 0..2 {

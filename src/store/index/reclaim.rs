@@ -1,7 +1,7 @@
-//! Frees the disk space of removed and replaced values. The engine compacts only when writes fill a
-//! level, so on its own it would keep them for ever. A pass measures the garbage in each table,
-//! then rewrites the tables that have enough garbage. It needs free space for the live part of one
-//! table only, and keeps no state on disk.
+//! Frees the disk space of removed and replaced values (garbage). The LSM engine compacts only when
+//! writes fill a level, so on its own it would keep them for ever. A reclaim pass measures the
+//! garbage in each table, then rewrites the tables that have enough garbage. It needs free space
+//! for the live part of one table only, and keeps no state on disk.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,10 @@ mod tests;
 
 /// Less garbage than this is left to ordinary compactions.
 const GARBAGE_BYTES_MIN: u64 = 1024 * 1024;
-/// Data is rewritten when 1/N of it is garbage. This bounds the wear on flash memory.
+/// A table is rewritten once its garbage reaches its size divided by this number. The threshold
+/// bounds the wear on flash memory.
 const GARBAGE_DIVISOR: u64 = 10;
-/// Replaces [`GARBAGE_DIVISOR`] while free space is below the reserve.
+/// Replaces [`GARBAGE_DIVISOR`] while the disk is short of space.
 const LOW_SPACE_GARBAGE_DIVISOR: u64 = 100;
 /// An index with at most this much live data is rewritten in a single merge.
 const SMALL_INDEX_BYTES: u64 = 64 * 1024 * 1024;
@@ -40,17 +41,17 @@ pub(super) fn is_worth_measuring(garbage_bytes: u64, index_bytes: u64) -> bool {
 }
 
 /// One pass over the tables, in steps, so that flushes and ordinary compactions run in between.
-pub(super) struct Pass {
+pub(super) struct ReclaimPass {
     garbage_divisor: u64,
     bytes_before: u64,
-    unmeasured: Vec<TableId>,
+    unmeasured_tables: Vec<TableId>,
     garbage: BTreeMap<TableId, Garbage>,
-    /// The tables still to rewrite, the one with the least live data last. `None` until all tables
-    /// are measured.
-    to_rewrite: Option<Vec<TableId>>,
+    /// The tables still to rewrite, in reverse order: the table with the least live data is popped
+    /// first. `None` until all tables are measured.
+    tables_to_rewrite: Option<Vec<TableId>>,
 }
 
-impl Pass {
+impl ReclaimPass {
     pub(super) fn begin(levels: &Levels, is_short_of_space: bool) -> Self {
         let garbage_divisor = if is_short_of_space {
             LOW_SPACE_GARBAGE_DIVISOR
@@ -58,38 +59,38 @@ impl Pass {
             GARBAGE_DIVISOR
         };
         let tables = levels.tables();
-        let unmeasured = tables.iter().map(Table::id).collect();
+        let unmeasured_tables = tables.iter().map(Table::id).collect();
         Self {
             garbage_divisor,
             bytes_before: bytes_of(&tables),
-            unmeasured,
+            unmeasured_tables,
             garbage: BTreeMap::new(),
-            to_rewrite: None,
+            tables_to_rewrite: None,
         }
     }
 
-    pub(super) fn bytes_before(&self) -> u64 {
+    pub(super) fn index_bytes_at_start(&self) -> u64 {
         self.bytes_before
     }
 
     /// Measures or rewrites one table. Returns the outcome when the pass has ended.
     pub(super) fn step(&mut self, levels: &Levels) -> Result<Option<CompactionOutcome>> {
-        if let Some(id) = self.unmeasured.pop() {
+        if let Some(id) = self.unmeasured_tables.pop() {
             let scan = || {
                 levels
                     .table_with_newer_tables(id)
-                    .map(|(table, newer)| measure(&table, &newer))
+                    .map(|(table, newer)| measure_garbage(&table, &newer))
                     .transpose()
             };
             self.garbage
-                .extend(levels.with_flushes(scan)?.map(|garbage| (id, garbage)));
+                .extend(levels.while_flushing(scan)?.map(|garbage| (id, garbage)));
             return Ok(None);
         }
 
-        let Some(to_rewrite) = &mut self.to_rewrite else {
+        let Some(tables_to_rewrite) = &mut self.tables_to_rewrite else {
             return self.choose_tables(levels);
         };
-        let Some(id) = to_rewrite.pop() else {
+        let Some(id) = tables_to_rewrite.pop() else {
             return Ok(Some(CompactionOutcome::Done));
         };
         let Some(live_bytes) = levels
@@ -99,18 +100,18 @@ impl Pass {
             return Ok(None);
         };
 
-        let level_0_bytes = self.live_bytes(&levels.level(0));
+        let level_0_bytes = self.live_bytes(&levels.level_tables(0));
         if levels.drain_level_0(level_0_bytes)? == CompactionOutcome::NoRoom {
             return Ok(Some(CompactionOutcome::NoRoom));
         }
 
         // A flush refilled level 0 during that merge, so the table is tried again.
-        if !levels.level(0).is_empty() {
-            self.to_rewrite.get_or_insert_default().push(id);
+        if !levels.level_tables(0).is_empty() {
+            self.tables_to_rewrite.get_or_insert_default().push(id);
             return Ok(None);
         }
 
-        match levels.rewrite(id, live_bytes)? {
+        match levels.rewrite_table(id, live_bytes)? {
             CompactionOutcome::NoRoom => Ok(Some(CompactionOutcome::NoRoom)),
             CompactionOutcome::Done | CompactionOutcome::NothingToDo => Ok(None),
         }
@@ -137,7 +138,7 @@ impl Pass {
             self.garbage_of(table).value_bytes * self.garbage_divisor >= table.metadata.file_size
         });
 
-        // The first rewrite also costs a merge of the upper levels.
+        // The first rewrite must merge level 0 down, so the garbage must also justify that merge.
         if !self.is_worth_rewriting(
             bytes_of(&tables) - self.live_bytes(&tables),
             total_bytes.min(MERGE_BYTES_MAX),
@@ -146,7 +147,7 @@ impl Pass {
         }
 
         tables.sort_by_key(|table| self.live_bytes(std::slice::from_ref(table)));
-        self.to_rewrite = Some(tables.iter().rev().map(Table::id).collect());
+        self.tables_to_rewrite = Some(tables.iter().rev().map(Table::id).collect());
         Ok(None)
     }
 
@@ -168,8 +169,8 @@ impl Pass {
     }
 }
 
-fn measure(table: &Table, newer: &[Table]) -> Result<Garbage> {
-    if newer.is_empty() && table.tombstone_count() == 0 {
+fn measure_garbage(table: &Table, newer_tables: &[Table]) -> Result<Garbage> {
+    if newer_tables.is_empty() && table.tombstone_count() == 0 {
         return Ok(Garbage::default());
     }
 
@@ -183,16 +184,19 @@ fn measure(table: &Table, newer: &[Table]) -> Result<Garbage> {
         total_bytes += bytes;
         if entry.is_tombstone() {
             garbage.tombstone_bytes += bytes;
-        } else if previous_key.as_ref() == Some(key) || guard::find(newer, key)?.is_some() {
+        } else if previous_key.as_ref() == Some(key)
+            || guard::find_entry(newer_tables, key)?.is_some()
+        {
             garbage.value_bytes += bytes;
         }
         previous_key = Some(entry.key.user_key);
     }
 
-    // The sizes are scaled to the file, because a table may be compressed.
-    let on_disk = |bytes: u64| bytes.saturating_mul(table.metadata.file_size) / total_bytes.max(1);
+    // The sizes are scaled to the size of the file, because a table may be compressed.
+    let to_disk_bytes =
+        |bytes: u64| bytes.saturating_mul(table.metadata.file_size) / total_bytes.max(1);
     Ok(Garbage {
-        value_bytes: on_disk(garbage.value_bytes),
-        tombstone_bytes: on_disk(garbage.tombstone_bytes),
+        value_bytes: to_disk_bytes(garbage.value_bytes),
+        tombstone_bytes: to_disk_bytes(garbage.tombstone_bytes),
     })
 }

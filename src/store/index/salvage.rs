@@ -1,6 +1,7 @@
-//! Replaces damaged tables by tables with their readable entries, and reports the key ranges that
-//! were lost. It writes only new files. Nothing changes for readers until the caller installs the
-//! new manifest, so a salvage can be interrupted and repeated.
+//! Replaces damaged tables of the LSM tree by tables with their readable entries, and reports the
+//! key ranges that were lost. It writes only new files. Nothing changes for readers until the
+//! caller installs the new manifest (the list of tables), so a salvage can be interrupted and
+//! repeated.
 //!
 //! A lost entry may have replaced a value in an older table, and that value must not reappear. If
 //! the damaged table's Bloom filter contains the key, the new table gets an empty value for it,
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 use lsm_tree::table::filter::standard_bloom::Builder;
 use lsm_tree::{InternalValue, SeqNo, Table, TableId, UserKey, ValueType};
 
-use crate::index::blocks::{self, Piece};
+use crate::index::blocks::{self, TablePiece};
 use crate::index::fjall::{from_io, from_lsm};
 use crate::index::manifest::{self, ListedTable, Manifest, Run};
 use crate::index::tables::{self, NewTable, TableFiles};
@@ -37,10 +38,10 @@ pub struct LostRange {
 }
 
 impl LostRange {
-    pub fn everything(hides_newer: bool) -> Self {
+    pub fn everything(may_be_outdated: bool) -> Self {
         Self {
             keys: Vec::new()..END_OF_KEYS.to_vec(),
-            may_be_outdated: hides_newer,
+            may_be_outdated,
         }
     }
 }
@@ -50,7 +51,7 @@ impl LostRange {
 pub(super) struct Replacements {
     /// The replacement for each damaged table, or `None` if nothing in that table was readable.
     tables: BTreeMap<TableId, Option<ListedTable>>,
-    pub lost: Vec<LostRange>,
+    pub lost_ranges: Vec<LostRange>,
 }
 
 impl Replacements {
@@ -61,7 +62,7 @@ impl Replacements {
     }
 }
 
-/// Salvages the tables of one keyspace. No merge may run meanwhile.
+/// Salvages the tables of the tree in the directory `keyspace`. No merge may run meanwhile.
 pub(super) struct Salvage<'a> {
     keyspace: PathBuf,
     files: TableFiles,
@@ -87,17 +88,17 @@ impl<'a> Salvage<'a> {
         damaged: &BTreeSet<TableId>,
     ) -> Result<Replacements, IndexError> {
         let result = self.replace_all(manifest, damaged);
-        self.clean_up_after(result)
+        self.remove_new_files_on_error(result)
     }
 
     /// Merges all table files into a new last level, for a keyspace whose manifest is lost. Any key
     /// may be missing from the result.
     pub fn merge_files(mut self) -> Result<Manifest, IndexError> {
         let result = self.merge_all();
-        self.clean_up_after(result)
+        self.remove_new_files_on_error(result)
     }
 
-    fn clean_up_after<T>(&self, result: Result<T, IndexError>) -> Result<T, IndexError> {
+    fn remove_new_files_on_error<T>(&self, result: Result<T, IndexError>) -> Result<T, IndexError> {
         if result.is_err() {
             for id in &self.created_ids {
                 let _best_effort = fs::remove_file(self.files.path(*id));
@@ -121,7 +122,8 @@ impl<'a> Salvage<'a> {
             }
         }
 
-        // The oldest run is repaired first, so that the tables below a damaged one are readable.
+        // The oldest run is repaired first, so that all older tables are readable when a damaged
+        // table is repaired.
         let runs: Vec<&Run> = manifest.runs().collect();
         let mut older = Vec::new();
         for (depth, run) in runs.iter().enumerate().rev() {
@@ -132,17 +134,19 @@ impl<'a> Salvage<'a> {
                 .flatten()
                 .filter_map(|listed| open_tables.get(&listed.id));
             let newer: Vec<Table> = newer.cloned().collect();
-            let mut readable = Vec::new();
+            let mut readable_tables = Vec::new();
 
             for (position, listed) in run.iter().enumerate() {
                 let table = open_tables.get(&listed.id);
                 if !damaged.contains(&listed.id) {
-                    readable.extend(table.cloned());
+                    readable_tables.extend(table.cloned());
                     continue;
                 }
 
-                let bounds =
-                    table.map_or_else(|| between_neighbours(run, position, &open_tables), range_of);
+                let bounds = table.map_or_else(
+                    || range_between_neighbours(run, position, &open_tables),
+                    range_of,
+                );
                 let context = DamageContext {
                     table,
                     bounds,
@@ -150,15 +154,15 @@ impl<'a> Salvage<'a> {
                     older: &older,
                 };
                 let replacement =
-                    self.copy_readable_entries(listed.id, &context, &mut replacements.lost)?;
-                readable.extend(
+                    self.copy_readable_entries(listed.id, &context, &mut replacements.lost_ranges)?;
+                readable_tables.extend(
                     replacement
                         .map(|replacement| self.files.open(replacement))
                         .transpose()?,
                 );
                 replacements.tables.insert(listed.id, replacement);
             }
-            older.extend(readable);
+            older.extend(readable_tables);
         }
         Ok(replacements)
     }
@@ -172,14 +176,16 @@ impl<'a> Salvage<'a> {
         lost: &mut Vec<LostRange>,
     ) -> Result<Option<ListedTable>, IndexError> {
         let file = blocks::read_file(&self.files.path(id)).map_err(|error| from_io(&error))?;
-        let mut new_table = self.create()?;
+        let mut new_table = self.create_table()?;
         let mut next_key = context.bounds.start.clone();
         let mut is_after_hole = false;
 
-        for piece in blocks::pieces(&file) {
+        for piece in blocks::read_pieces(&file) {
             let entries = match piece {
-                Piece::Entries(entries) if context.is_plausible(&entries, &next_key) => entries,
-                Piece::Entries(_) | Piece::Hole => {
+                TablePiece::Entries(entries) if context.is_plausible(&entries, &next_key) => {
+                    entries
+                }
+                TablePiece::Entries(_) | TablePiece::Damaged => {
                     is_after_hole = true;
                     continue;
                 }
@@ -192,7 +198,7 @@ impl<'a> Salvage<'a> {
                             .cover_hole(next_key..entry.key.user_key.to_vec(), &mut new_table)?,
                     );
                 }
-                next_key = successor(&entry.key.user_key);
+                next_key = successor_key(&entry.key.user_key);
                 new_table.write(entry)?;
             }
         }
@@ -209,7 +215,7 @@ impl<'a> Salvage<'a> {
             match self.files.open_unlisted(id) {
                 Ok(table) if table.iter().all(|entry| entry.is_ok()) => inputs.push(table),
                 Ok(_) | Err(_) => {
-                    let bounds = Vec::new()..successor(&END_OF_KEYS);
+                    let bounds = Vec::new()..successor_key(&END_OF_KEYS);
                     let context = DamageContext {
                         table: None,
                         bounds,
@@ -223,10 +229,10 @@ impl<'a> Salvage<'a> {
         }
 
         let mut run = Run::new();
-        let mut new_table = self.create()?;
+        let mut new_table = self.create_table()?;
         for entry in tables::newest_values(&inputs) {
             if new_table.bytes() >= TABLE_BYTES {
-                run.extend(std::mem::replace(&mut new_table, self.create()?).finish()?);
+                run.extend(std::mem::replace(&mut new_table, self.create_table()?).finish()?);
             }
             new_table.write(entry?)?;
         }
@@ -234,7 +240,7 @@ impl<'a> Salvage<'a> {
         Ok(Manifest::of_last_level(run))
     }
 
-    fn create(&mut self) -> Result<NewTable, IndexError> {
+    fn create_table(&mut self) -> Result<NewTable, IndexError> {
         let id = (self.next_id)();
         self.created_ids.push(id);
         self.files.create(id)
@@ -261,13 +267,14 @@ impl DamageContext<'_> {
         let key = &*first.key.user_key;
         let is_in_order = next_key <= key && *last.key.user_key < *self.bounds.end;
 
-        let is_unknown_to =
+        let lacks_first_key =
             |table: &Table| matches!(table.get(key, SeqNo::MAX, Builder::get_hash(key)), Ok(None));
-        is_in_order && !self.table.is_some_and(is_unknown_to)
+        is_in_order && !self.table.is_some_and(lacks_first_key)
     }
 
-    /// Keeps outdated values from reappearing where a hole may have held their replacements.
-    /// Returns the lost range, or `None` if the hole held no key.
+    /// Handles a hole (an unreadable part of the table) with the range `keys`. For each key of an
+    /// older table whose newer entry was in the hole, writes an empty value, so that the outdated
+    /// value does not reappear. Returns the lost range, or `None` if the hole held no key.
     fn cover_hole(
         &self,
         keys: Range<Vec<u8>>,
@@ -284,10 +291,10 @@ impl DamageContext<'_> {
             .iter()
             .flat_map(|table| table.range(range.clone()));
         let Some(table) = self.table else {
-            let hides_newer = older_entries.next().is_some();
+            let may_be_outdated = older_entries.next().is_some();
             return Ok(Some(LostRange {
                 keys,
-                may_be_outdated: hides_newer,
+                may_be_outdated,
             }));
         };
 
@@ -296,12 +303,12 @@ impl DamageContext<'_> {
             let entry = entry.map_err(|error| from_lsm(&error))?;
             let key = entry.key.user_key;
 
-            // A lookup fails only if the Bloom filter contains the key, because only then is the
-            // damaged block read.
+            // The lookup reads the damaged block, and so fails, only if the Bloom filter contains
+            // the key. A failure therefore means that the key was probably in the hole.
             let was_in_hole = table
                 .get(&key, SeqNo::MAX, Builder::get_hash(&key))
                 .is_err();
-            if was_in_hole && !matches!(guard::find(self.newer, &key), Ok(Some(_))) {
+            if was_in_hole && !matches!(guard::find_entry(self.newer, &key), Ok(Some(_))) {
                 let seqno = replaced_seqnos.entry(key).or_default();
                 *seqno = entry.key.seqno.max(*seqno);
             }
@@ -323,30 +330,34 @@ impl DamageContext<'_> {
 }
 
 fn range_of(table: &Table) -> Range<Vec<u8>> {
-    table.metadata.key_range.min().to_vec()..successor(table.metadata.key_range.max())
+    table.metadata.key_range.min().to_vec()..successor_key(table.metadata.key_range.max())
 }
 
 /// The key range between the nearest tables before and after `position` that could be opened.
-fn between_neighbours(
+fn range_between_neighbours(
     run: &Run,
     position: usize,
     open_tables: &BTreeMap<TableId, Table>,
 ) -> Range<Vec<u8>> {
-    let before = run
+    let previous_table = run
         .iter()
         .take(position)
         .rev()
         .find_map(|listed| open_tables.get(&listed.id));
-    let after = run
+    let next_table = run
         .iter()
         .skip(position + 1)
         .find_map(|listed| open_tables.get(&listed.id));
 
-    let start = before.map_or_else(Vec::new, |table| range_of(table).end);
-    start..after.map_or_else(|| successor(&END_OF_KEYS), |table| range_of(table).start)
+    let start = previous_table.map_or_else(Vec::new, |table| range_of(table).end);
+    start
+        ..next_table.map_or_else(
+            || successor_key(&END_OF_KEYS),
+            |table| range_of(table).start,
+        )
 }
 
-fn successor(key: &[u8]) -> Vec<u8> {
+fn successor_key(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 

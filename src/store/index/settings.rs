@@ -1,4 +1,5 @@
-//! How the tables of the index are laid out and cached.
+//! The options of the storage index, an LSM tree of the library fjall: the layout of its tables and
+//! the size of its block cache.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -6,15 +7,15 @@ use std::{fs, io};
 use fjall::config::PartitioningPolicy;
 use fjall::{Database, KeyspaceCreateOptions};
 
-use super::fjall::{KEYSPACE, NAMES_DIR, VERSION_FILE};
+use super::fjall::{KEYSPACE, KEYSPACE_NAMES_DIR, VERSION_FILE};
 use crate::data_dir::sync_parent;
 
-/// The block cache gets 1/N of the memory. It holds filters and block indexes, which need about 2
-/// MiB for a million small keys. Values come from the kernel's page cache, which takes all free
-/// memory.
+/// The block cache gets the machine's memory divided by this number. It holds filters and block
+/// indexes, which need about 2 MiB for a million small keys. Values come from the kernel's page
+/// cache, which takes all free memory.
 const CACHE_DIVISOR: u64 = 512;
-/// On a machine with little memory the cache gets 1/[`SMALL_CACHE_DIVISOR`] instead, up to this
-/// size, because compactions push the filters out of a small page cache.
+/// On a machine with little memory the cache gets the memory divided by [`SMALL_CACHE_DIVISOR`]
+/// instead, up to this size, because compactions push the filters out of a small page cache.
 const SMALL_CACHE_BYTES: u64 = 64 << 20;
 const SMALL_CACHE_DIVISOR: u64 = 16;
 const CACHE_BYTES_MIN: u64 = 16 << 20;
@@ -34,8 +35,9 @@ pub(super) fn cache_bytes(memory_bytes: Option<u64>) -> u64 {
 }
 
 /// The keyspace's options. Filters and block indexes are partitioned into small blocks. An
-/// unpartitioned one can reach 3 MB, more than a shard of the cache admits, so each lookup would
-/// read it again. This includes level 0, because its tables can move to lower levels unchanged.
+/// unpartitioned filter or index can reach 3 MB, more than a shard of the cache admits, so each
+/// lookup would read it again. Level 0 is partitioned too, because its tables can move to lower
+/// levels unchanged.
 pub(super) fn keyspace_options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .max_memtable_size(UNREACHABLE_MEMTABLE_BYTES)
@@ -46,15 +48,15 @@ pub(super) fn keyspace_options() -> KeyspaceCreateOptions {
 
 /// Recreates all files of a closed database except those of its keyspace. After an interruption the
 /// database fails to open, so the next start calls this again.
-pub(super) fn recreate(dir: &Path) -> io::Result<()> {
+pub(super) fn recreate_engine_files(dir: &Path) -> io::Result<()> {
     let template = create_template(dir)?;
-    if dir.join(NAMES_DIR).exists() {
-        fs::remove_dir_all(dir.join(NAMES_DIR))?;
+    if dir.join(KEYSPACE_NAMES_DIR).exists() {
+        fs::remove_dir_all(dir.join(KEYSPACE_NAMES_DIR))?;
     }
 
-    // `NAMES_DIR` comes last: while it is missing, we refuse to open the database. fjall would
-    // delete the keyspace as unknown.
-    for name in [LOCK_FILE, VERSION_FILE, NAMES_DIR] {
+    // `KEYSPACE_NAMES_DIR` comes last: while it is missing, we refuse to open the database, because fjall
+    // would delete a keyspace whose name it does not find.
+    for name in [LOCK_FILE, VERSION_FILE, KEYSPACE_NAMES_DIR] {
         let path = dir.join(name);
         fs::rename(template.join(name), &path)?;
         sync_parent(&path)?;
@@ -141,7 +143,7 @@ mod tests {
         drop(first_open);
 
         let (keyspace, _database) = open();
-        let before = bytes_read();
+        let bytes_before = bytes_read();
         assert!(
             keyspace
                 .tree
@@ -149,7 +151,7 @@ mod tests {
                 .unwrap()
                 .is_some()
         );
-        let bytes = bytes_read() - before;
+        let bytes = bytes_read() - bytes_before;
         assert!(bytes < 32 * 1024, "{bytes}");
     }
 }

@@ -1,6 +1,6 @@
-//! Compares a table's file with the checksum in the manifest. A scan of the keys is no substitute:
-//! it skips the Bloom filters, and may be served from the block cache or the kernel's page cache
-//! for years.
+//! Compares the file of an LSM table with its checksum in the manifest (the list of tables). A scan
+//! of the keys is no substitute: it skips the Bloom filters, and may be served from the block cache
+//! or the kernel's page cache for years.
 
 use std::fs::File;
 use std::io;
@@ -24,9 +24,9 @@ const ALIGNMENT: usize = 4096;
 #[derive(Clone)]
 pub struct TableCheck {
     path: PathBuf,
-    listed: ListedTable,
+    manifest_entry: ListedTable,
     /// Keeps a merge from deleting the file.
-    _pinned: Option<Table>,
+    _pinned_table: Option<Table>,
     offset: u64,
     hasher: Box<Xxh3Default>,
 }
@@ -34,23 +34,23 @@ pub struct TableCheck {
 impl TableCheck {
     pub(super) fn new(table: &Table) -> Self {
         Self {
-            _pinned: Some(table.clone()),
+            _pinned_table: Some(table.clone()),
             ..Self::of_file(table.path.to_path_buf(), ListedTable::of(table))
         }
     }
 
-    pub(super) fn of_file(path: PathBuf, listed: ListedTable) -> Self {
+    pub(super) fn of_file(path: PathBuf, manifest_entry: ListedTable) -> Self {
         Self {
             path,
-            listed,
-            _pinned: None,
+            manifest_entry,
+            _pinned_table: None,
             offset: 0,
             hasher: Box::default(),
         }
     }
 
-    pub fn id(&self) -> u64 {
-        self.listed.id
+    pub fn table_id(&self) -> u64 {
+        self.manifest_entry.id
     }
 
     /// Reads the next page. Returns the page's size, and `self` to continue with, or `None` at the
@@ -68,7 +68,7 @@ impl TableCheck {
 
         if length > 0 {
             Ok((length as u64, Some(self)))
-        } else if self.hasher.digest128() == self.listed.checksum {
+        } else if self.hasher.digest128() == self.manifest_entry.checksum {
             Ok((0, None))
         } else {
             Err(self.corruption_error("its checksum does not match"))

@@ -1,5 +1,6 @@
-//! Opens and writes single tables without a tree. lsm-tree deletes unlisted tables when it opens a
-//! tree, so code that examines or repairs a directory must work on the files directly.
+//! Opens and writes single LSM tables without opening their tree. When the library lsm-tree opens a
+//! tree, it deletes the tables that the manifest does not list, so code that examines or repairs a
+//! directory must work on the files directly.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use crate::index::table_check::TableCheck;
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
 const OPEN_FILES_MAX: usize = 64;
 
-/// The table files of one keyspace.
+/// The table files of the tree in the directory `keyspace`.
 pub(super) struct TableFiles {
     keyspace: PathBuf,
     cache: Arc<Cache>,

@@ -1,9 +1,10 @@
-//! The memtables and tables of a tree, for readers and for the thread that inserts.
+//! Gives readers and the inserting thread access to the memtables and tables of an LSM tree,
+//! without taking the tree's lock.
 //!
-//! lsm-tree holds the write lock of its versions while it syncs the last table of a merge and the
-//! manifest, and lsm-tree's own reads and inserts all take that lock. On a slow disk that would
-//! stop every request. So whoever changes the tree publishes a [`View`] afterwards, and nothing
-//! else takes the lock.
+//! The library lsm-tree holds the write lock on its version history while it syncs the last table
+//! of a merge and the manifest, and lsm-tree's own reads and inserts all take that lock. On a slow
+//! disk that would stop every request. So whoever changes the tree publishes a [`View`] afterwards,
+//! and nothing else takes the lock.
 
 use std::sync::Arc;
 
@@ -20,22 +21,25 @@ pub(super) type Entries = Box<dyn DoubleEndedIterator<Item = Result<InternalValu
 type RangeScan = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entries + Send + Sync>;
 
 /// The memtables and tables of a tree at one moment. A view keeps the table files from being
-/// deleted. Later inserts are visible until the active memtable is sealed.
+/// deleted. Later inserts are visible until the active memtable is sealed (closed to writes, and
+/// queued for a flush).
 pub(super) struct View {
-    pub active: Arc<Memtable>,
+    pub active_memtable: Arc<Memtable>,
     /// The sealed memtables, the newest first.
     sealed: Vec<Arc<Memtable>>,
     /// The runs of tables, the newest first. The tables of a run are sorted and disjoint.
     runs: Vec<Vec<Table>>,
     pub level_0_runs: usize,
-    /// The version number of the manifest. It rises with every flush and merge.
+    /// The version number of the manifest (the list of tables). It rises with every flush and
+    /// merge.
     pub manifest_version: u64,
     pub tree: AnyTree,
     range: RangeScan,
 }
 
 impl View {
-    /// `sealed` may include memtables that have been flushed.
+    /// Captures the current state of `tree`. Memtables in `sealed` that have been flushed since are
+    /// left out.
     fn of(tree: &AnyTree, mut sealed: Vec<Arc<Memtable>>) -> Self {
         // The memtables are counted before the tables are listed, so that a concurrent flush leaves
         // its entries in a memtable, a table or both.
@@ -49,7 +53,7 @@ impl View {
 
         let latest = tree.get_version_history_lock().latest_version();
         Self {
-            active: Arc::clone(&latest.active_memtable),
+            active_memtable: Arc::clone(&latest.active_memtable),
             sealed,
             runs,
             level_0_runs: version.level(0).map_or(0, |level| level.run_count()),
@@ -117,7 +121,7 @@ impl View {
         self.runs.iter().flatten()
     }
 
-    pub fn sealed_count(&self) -> usize {
+    pub fn sealed_memtable_count(&self) -> usize {
         self.sealed.len()
     }
 
@@ -131,7 +135,7 @@ impl View {
     }
 
     fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
-        std::iter::once(&self.active).chain(&self.sealed)
+        std::iter::once(&self.active_memtable).chain(&self.sealed)
     }
 }
 
@@ -140,14 +144,14 @@ pub(super) struct Views {
     current: RwLock<Arc<View>>,
     /// Serializes the threads that publish a view. Readers never take this lock, because its holder
     /// may wait for the tree's lock.
-    publishing: Mutex<()>,
+    publish_lock: Mutex<()>,
 }
 
 impl Views {
     pub fn new(tree: &AnyTree) -> Self {
         Self {
             current: RwLock::new(Arc::new(View::of(tree, Vec::new()))),
-            publishing: Mutex::new(()),
+            publish_lock: Mutex::new(()),
         }
     }
 
@@ -157,30 +161,30 @@ impl Views {
 
     /// Publishes the result of a flush or a merge.
     pub fn refresh(&self) {
-        let _publishing = self.publishing.lock();
-        let old = self.current();
-        self.publish(View::of(&old.tree, old.sealed.clone()));
+        let _publish_guard = self.publish_lock.lock();
+        let old_view = self.current();
+        self.publish(View::of(&old_view.tree, old_view.sealed.clone()));
     }
 
     /// Seals the active memtable, unless it is empty. Returns whether it did. No insert may run at
     /// the same time.
-    pub fn rotate(&self) -> bool {
-        let _publishing = self.publishing.lock();
-        let old = self.current();
-        let Some(newly_sealed) = old.tree.rotate_memtable() else {
+    pub fn rotate_memtable(&self) -> bool {
+        let _publish_guard = self.publish_lock.lock();
+        let old_view = self.current();
+        let Some(newly_sealed) = old_view.tree.rotate_memtable() else {
             return false;
         };
 
         let sealed = std::iter::once(newly_sealed)
-            .chain(old.sealed.iter().cloned())
+            .chain(old_view.sealed.iter().cloned())
             .collect();
-        self.publish(View::of(&old.tree, sealed));
+        self.publish(View::of(&old_view.tree, sealed));
         true
     }
 
     /// Switches to a reopened tree. All memtables of the old tree must be flushed.
     pub fn switch_to(&self, tree: &AnyTree) {
-        let _publishing = self.publishing.lock();
+        let _publish_guard = self.publish_lock.lock();
         self.publish(View::of(tree, Vec::new()));
     }
 

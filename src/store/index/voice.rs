@@ -1,5 +1,6 @@
-//! Captures the storage engine's `log` output. The engine reports its first error only there; later
-//! calls just return "poisoned".
+//! Forwards the `log` output of the storage engine (fjall and lsm-tree) to `tracing`, and records
+//! its first error. The engine reports that error only in its log; later calls just return
+//! "poisoned".
 
 use std::collections::BTreeMap;
 use std::sync::Once;
@@ -9,8 +10,9 @@ use log::{Level, LevelFilter, Log, Metadata, Record};
 use parking_lot::Mutex;
 use ringfort_base::time;
 
-/// The engine logs each read of a damaged block, and a partition handoff retries that read until
-/// the block is repaired.
+/// An identical message is logged at most once in this time. The engine logs each read of a damaged
+/// block, and the copying of a partition to another node retries that read until the block is
+/// repaired.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 const RECENT_MESSAGES_MAX: usize = 1000;
 

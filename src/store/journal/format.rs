@@ -1,4 +1,6 @@
-//! The byte layout of the journal. All numbers are little-endian.
+//! The byte layout of the journal (the write-ahead log). A segment is one file, and a group is a
+//! batch of records that is written and synced together. Each field below is followed by its size
+//! in bytes. All numbers are little-endian.
 //!
 //! ```text
 //! segment  = header 64 B, then groups without gaps, then zeros to its preallocated size
@@ -9,17 +11,18 @@
 //! body     = records, each: len 4 · bytes
 //! chain'   = first 16 bytes of SHA-256 over the header (which holds the chain so far and the body's checksum)
 //! ```
-//! The tag is random per journal, so another journal's bytes in reused blocks fail the checks.
+//! The tag is a random number that identifies the journal. Bytes that another journal left in
+//! reused disk blocks have a different tag, and are rejected.
 
 use crate::journal::Position;
 use ringfort_base::checksum;
-use ringfort_base::limits::{GROUP_BYTES_MAX, MERGED_BYTES_MAX};
+use ringfort_base::limits::{COMMIT_GROUP_BYTES_MAX, MERGED_RECORD_BYTES_MAX};
 
 pub const SEGMENT_HEADER_BYTES: usize = 64;
 pub const GROUP_HEADER_BYTES: usize = 64;
 pub const RECORD_HEADER_BYTES: usize = 4;
 /// Groups begin at multiples of this.
-pub const ALIGN: usize = 8;
+pub const GROUP_ALIGN: usize = 8;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"RFSEGM01";
 const GROUP_MAGIC: &[u8; 4] = b"RFG1";
@@ -27,15 +30,15 @@ const CRC_OFFSET: usize = 60;
 
 /// Flags an idle mark: an empty group that is appended when the journal goes idle. It shows that
 /// the group before it was written completely.
-pub const FLAG_MARK: u32 = 1;
+pub const FLAG_IDLE_MARK: u32 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupHeader {
     /// Bytes of the body before padding.
     pub body_len: u32,
     pub group: u64,
-    pub records: u32,
-    /// [`FLAG_MARK`] or 0.
+    pub record_count: u32,
+    /// [`FLAG_IDLE_MARK`] or 0.
     pub flags: u32,
     /// The hash chain over all earlier groups.
     pub chain: [u8; 16],
@@ -52,7 +55,7 @@ pub fn parse_segment_name(name: &str) -> Option<u64> {
     (segment_name(number) == name).then_some(number)
 }
 
-pub fn segment_header(tag: u64, segment: u64, size: u64) -> Vec<u8> {
+pub fn encode_segment_header(tag: u64, segment: u64, size: u64) -> Vec<u8> {
     let mut bytes = SEGMENT_MAGIC.to_vec();
     bytes.extend_from_slice(&tag.to_le_bytes());
     bytes.extend_from_slice(&segment.to_le_bytes());
@@ -69,7 +72,7 @@ fn finish_header(mut bytes: Vec<u8>) -> Vec<u8> {
 
 /// The size of a group with a body of `body_len` bytes, including header and padding.
 pub fn group_bytes(body_len: usize) -> usize {
-    GROUP_HEADER_BYTES + body_len.next_multiple_of(ALIGN)
+    GROUP_HEADER_BYTES + body_len.next_multiple_of(GROUP_ALIGN)
 }
 
 /// Bytes that one record adds to a group's body.
@@ -91,7 +94,7 @@ pub fn encode_group<'a>(
         .map(|record| record_bytes(record.len()))
         .sum();
 
-    let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES + unpadded_bytes + ALIGN);
+    let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES + unpadded_bytes + GROUP_ALIGN);
     bytes.resize(GROUP_HEADER_BYTES, 0);
     let mut record_count: u32 = 0;
     for record in records {
@@ -101,18 +104,18 @@ pub fn encode_group<'a>(
     }
 
     let body_len = checked_len(bytes.len() - GROUP_HEADER_BYTES);
-    bytes.resize(bytes.len().next_multiple_of(ALIGN), 0);
+    bytes.resize(bytes.len().next_multiple_of(GROUP_ALIGN), 0);
     let body_crc = checksum::crc32c(&[bytes.get(GROUP_HEADER_BYTES..).unwrap_or_default()]);
     let header = GroupHeader {
         body_len,
         group: at.group,
-        records: record_count,
+        record_count,
         flags,
         chain: at.chain,
         body_crc,
     };
 
-    let header = encode_header(tag, &header);
+    let header = encode_group_header(tag, &header);
     if let Some(header_slot) = bytes.get_mut(..GROUP_HEADER_BYTES) {
         header_slot.copy_from_slice(&header);
     }
@@ -127,22 +130,22 @@ pub fn encode_group<'a>(
 }
 
 fn checked_len(len: usize) -> u32 {
-    // The writer gathers at most GROUP_BYTES_MAX, or a single larger record. Panic, so that an
-    // oversized group never reaches the disk.
+    // A group holds at most `GROUP_BYTES_MAX`, or one larger record of up to `MERGED_RECORD_BYTES_MAX`.
+    // Panic, so that an oversized group never reaches the disk.
     match u32::try_from(len) {
-        Ok(checked) if len <= GROUP_BYTES_MAX + MERGED_BYTES_MAX => checked,
+        Ok(checked) if len <= COMMIT_GROUP_BYTES_MAX + MERGED_RECORD_BYTES_MAX => checked,
         Ok(_) | Err(_) => {
             unreachable!("a group of {len} bytes was gathered, more than GROUP_BYTES_MAX")
         }
     }
 }
 
-fn encode_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
+fn encode_group_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES);
     bytes.extend_from_slice(GROUP_MAGIC.as_slice());
     bytes.extend_from_slice(&header.body_len.to_le_bytes());
     bytes.extend_from_slice(&header.group.to_le_bytes());
-    bytes.extend_from_slice(&header.records.to_le_bytes());
+    bytes.extend_from_slice(&header.record_count.to_le_bytes());
     bytes.extend_from_slice(&header.flags.to_le_bytes());
     bytes.extend_from_slice(&header.chain);
     bytes.extend_from_slice(&tag.to_le_bytes());
@@ -164,7 +167,7 @@ pub fn written_len(mut bytes: &[u8]) -> usize {
 }
 
 /// Returns `None` unless the bytes are a valid group header of the journal with this tag.
-pub fn decode_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
+pub fn decode_group_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
     let bytes: &[u8; GROUP_HEADER_BYTES] = bytes.first_chunk()?;
     if !bytes.starts_with(GROUP_MAGIC) {
         return None;
@@ -173,13 +176,13 @@ pub fn decode_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
     let header = GroupHeader {
         body_len: u32_at(bytes, 4)?,
         group: u64_at(bytes, 8)?,
-        records: u32_at(bytes, 16)?,
+        record_count: u32_at(bytes, 16)?,
         flags: u32_at(bytes, 20)?,
         chain: *bytes.get(24..)?.first_chunk()?,
         body_crc: u32_at(bytes, 48)?,
     };
     // Encoding again compares every byte: magic, tag, zeros and checksum.
-    (encode_header(tag, &header).as_slice() == bytes).then_some(header)
+    (encode_group_header(tag, &header).as_slice() == bytes).then_some(header)
 }
 
 /// A group that passed all checks.
@@ -196,17 +199,17 @@ pub struct Group<'a> {
 /// Decodes the group at the start of `bytes`, or returns `None` if it is invalid. The caller checks
 /// its number and chain.
 pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
-    let header = decode_header(tag, bytes)?;
+    let header = decode_group_header(tag, bytes)?;
     let body_len = usize::try_from(header.body_len).ok()?;
-    let padded =
-        bytes.get(GROUP_HEADER_BYTES..GROUP_HEADER_BYTES + body_len.next_multiple_of(ALIGN))?;
-    if checksum::crc32c(&[padded]) != header.body_crc {
+    let padded_body = bytes
+        .get(GROUP_HEADER_BYTES..GROUP_HEADER_BYTES + body_len.next_multiple_of(GROUP_ALIGN))?;
+    if checksum::crc32c(&[padded_body]) != header.body_crc {
         return None;
     }
 
-    let mut rest = padded.get(..body_len)?;
+    let mut rest = padded_body.get(..body_len)?;
     let mut records = Vec::new();
-    for _ in 0..header.records {
+    for _ in 0..header.record_count {
         let (len, tail) = rest.split_first_chunk::<RECORD_HEADER_BYTES>()?;
         let len = usize::try_from(u32::from_le_bytes(*len)).ok()?;
         let (record, tail) = tail.split_at_checked(len)?;
@@ -218,7 +221,7 @@ pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
     rest.is_empty().then_some(Group {
         header,
         records,
-        len: GROUP_HEADER_BYTES + padded.len(),
+        len: GROUP_HEADER_BYTES + padded_body.len(),
         chain,
     })
 }

@@ -1,5 +1,6 @@
-//! The open journal: appends and syncs groups, rotates and purges segments, and updates the
-//! superblock. It starts no threads.
+//! An open journal (write-ahead log). It appends and syncs groups (batches of records), starts and
+//! removes segment files, and updates the superblock, which records where replay starts. It starts
+//! no threads.
 
 use std::io;
 use std::ops::{Range, RangeInclusive};
@@ -25,11 +26,12 @@ pub struct Segment<F> {
 /// How a new segment gets its zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FillMethod {
-    /// Zeros are written page by page. Larger pieces make the page cache keep large folios, and
-    /// every sync of a small group then writes a whole folio: four times the bytes, as measured.
+    /// Zeros are written page by page. Larger writes make Linux cache the file in large folios
+    /// (runs of pages), and every sync of a small group then writes a whole folio. We measured four
+    /// times as many bytes written.
     Pages,
     /// Zeros are written in larger pieces, for a busy journal whose groups are as large as a folio.
-    /// This halves the CPU time per segment, which is as much as reusing old segments would save.
+    /// This halves the CPU time to create a segment. Reusing old segment files would save no more.
     Folios,
     /// The blocks are only reserved. For large groups, zeros would double the bytes written for
     /// little gain.
@@ -39,14 +41,16 @@ pub(super) enum FillMethod {
 const PAGE_BYTES: usize = 4096;
 const FOLIO_BYTES: usize = 32 * 1024;
 
-/// A group of at least this size counts as large. Every group that holds a file chunk does.
+/// A group of at least this size counts as large. Every group that holds a chunk of an uploaded
+/// file is large.
 pub(super) const LARGE_GROUP_BYTES: usize = 64 * 1024;
 /// After this many small groups in a row, the reserved blocks ahead of them are filled with zeros.
 const SMALL_GROUPS_BEFORE_FILL: u32 = 256;
 /// The size of each step in which reserved blocks are filled.
 const FILL_AHEAD_BYTES: u64 = 256 * 1024;
 
-/// A truncated group is zeroed in pieces of this size, so that a large group needs no large buffer.
+/// An unfinished group is zeroed in pieces of this size, so that a large group needs no large
+/// buffer.
 const ZERO_PIECE_BYTES: usize = 256 * 1024;
 
 /// A new segment is synced in steps of this size, because one large sync would delay the syncs of
@@ -58,50 +62,54 @@ pub struct Log<D: Disk> {
     pub(super) disk: Arc<D>,
     pub(super) sizes: SegmentSizes,
     pub(super) superblock_file: D::File,
-    /// The superblock slot to write first. The other slot is intact.
+    /// Which of the superblock's two copies to write first, 0 or 1. The other copy is intact.
     pub(super) superblock_slot: u64,
     pub(super) superblock: Superblock,
     pub(super) current_segment: Segment<D::File>,
     pub(super) next_segment: Option<Segment<D::File>>,
     /// Where the next group goes.
     pub(super) write_position: Position,
-    /// The last group is an idle mark (see [`Log::append_mark`]), or there is no group.
-    pub(super) ends_with_mark: bool,
+    /// Whether the last group is an idle mark (an empty group, see [`Log::append_idle_mark`]), or there
+    /// is no group.
+    pub(super) ends_with_idle_mark: bool,
     /// A group was written and not yet synced.
     pub(super) has_unsynced_group: bool,
     /// The superblock has not been written since the last rotation.
     pub(super) is_superblock_stale: bool,
-    /// Writes that failed on a full disk and must precede any other.
+    /// Repairs of the current segment that must be written before anything else. They stay here
+    /// while the disk is full.
     pub(super) pending_writes: Option<PendingWrites>,
     /// The number of groups since the last large group.
     pub(super) consecutive_small_groups: u32,
 }
 
-/// Writes that wait for disk space. A copy-on-write file system (btrfs, ZFS, a file that a snapshot
-/// shares) needs new blocks for each write, even into a segment that was already filled with zeros.
+/// Writes that must wait while the disk is full, although they only overwrite bytes. A
+/// copy-on-write file system (btrfs, ZFS, a file that a snapshot shares) needs new blocks for each
+/// write, even into a segment that was already filled with zeros.
 #[derive(Debug)]
 pub(super) struct PendingWrites {
     /// The end offset of an unfinished group that must be zeroed.
     pub(super) zero_until: u64,
-    /// After an unclean shutdown, the current segment's bytes up to the last group. They may be
-    /// only in the page cache.
+    /// After an unclean shutdown, the current segment's bytes up to the end of the last group. They
+    /// are written again, because they may be only in the page cache.
     pub(super) bytes_to_rewrite: Vec<u8>,
     /// The superblock as recovery read it.
     pub(super) stored_superblock: Option<superblock::StoredSuperblock>,
 }
 
-/// Creates a zero-filled segment, syncs it and renames it to its final name. On most file systems
-/// later writes to it need no more space. If filling fails, the partial file is removed.
-pub fn prepare<D: Disk>(
+/// Creates a zero-filled segment, syncs it and renames it to its final name. `tag` is the journal's
+/// random id. On most file systems later writes to it need no more space. If filling fails, the
+/// partial file is removed.
+pub fn prepare_segment<D: Disk>(
     disk: &D,
     tag: u64,
     number: u64,
     size: u64,
 ) -> io::Result<Segment<D::File>> {
-    prepare_with(disk, tag, number, size, FillMethod::Pages)
+    prepare_segment_with(disk, tag, number, size, FillMethod::Pages)
 }
 
-pub(super) fn prepare_with<D: Disk>(
+pub(super) fn prepare_segment_with<D: Disk>(
     disk: &D,
     tag: u64,
     number: u64,
@@ -109,22 +117,22 @@ pub(super) fn prepare_with<D: Disk>(
     method: FillMethod,
 ) -> io::Result<Segment<D::File>> {
     let name = format::segment_name(number);
-    let temporary = format!("{name}.new");
-    let segment = match fill(disk, &temporary, tag, number, size, method) {
+    let temporary_name = format!("{name}.new");
+    let segment = match create_filled_segment(disk, &temporary_name, tag, number, size, method) {
         Ok(segment) => segment,
         Err(error) => {
             // Best effort: a leftover is removed at the next open as well.
-            let _leftover = disk.remove(&temporary);
+            let _best_effort = disk.remove(&temporary_name);
             return Err(error);
         }
     };
 
-    disk.rename(&temporary, &name)?;
+    disk.rename(&temporary_name, &name)?;
     disk.sync_dir()?;
     Ok(segment)
 }
 
-fn fill<D: Disk>(
+fn create_filled_segment<D: Disk>(
     disk: &D,
     name: &str,
     tag: u64,
@@ -143,7 +151,7 @@ fn fill<D: Disk>(
     }
     let file = disk.create(name)?;
 
-    let mut first_piece = format::segment_header(tag, number, size);
+    let mut first_piece = format::encode_segment_header(tag, number, size);
     first_piece.resize(
         piece_bytes.min(usize::try_from(size).unwrap_or(piece_bytes)),
         0,
@@ -151,7 +159,8 @@ fn fill<D: Disk>(
     disk::write_all_at(&file, &first_piece, 0)?;
     let mut offset = first_piece.len() as u64;
 
-    // Not every file system can reserve blocks. On a full disk the zeros fail too.
+    // If reserving fails, fall back to zeros: not every file system can reserve blocks. If the disk
+    // is full, writing the zeros reports that.
     if method == FillMethod::Reserve && file.allocate(size).is_ok() {
         file.sync_data()?;
         return Ok(Segment {
@@ -178,7 +187,7 @@ fn fill<D: Disk>(
     }
 }
 
-pub fn zero<F: DiskFile>(file: &F, from: u64, to: u64) -> io::Result<()> {
+pub fn write_zeros<F: DiskFile>(file: &F, from: u64, to: u64) -> io::Result<()> {
     zero_in_pieces(file, from, to, ZERO_PIECE_BYTES)
 }
 
@@ -205,12 +214,12 @@ impl<D: Disk> Log<D> {
         self.write_position
     }
 
-    /// Whether the last group still needs an idle mark after it: see [`Log::append_mark`].
-    pub fn needs_mark(&self) -> bool {
-        !self.ends_with_mark
+    /// Whether the last group still needs an idle mark after it: see [`Log::append_idle_mark`].
+    pub fn needs_idle_mark(&self) -> bool {
+        !self.ends_with_idle_mark
     }
 
-    /// The arguments of [`prepare`] for the next segment: disk, tag, number and size. `None` if
+    /// The arguments of [`prepare_segment`] for the next segment: disk, tag, number and size. `None` if
     /// that segment is already prepared.
     pub fn next_segment_to_prepare(&self) -> Option<(Arc<D>, u64, u64, u64)> {
         let arguments = (
@@ -232,7 +241,8 @@ impl<D: Disk> Log<D> {
     pub fn record_bytes_max(&self) -> usize {
         let segment_bytes = usize::try_from(self.sizes.later_bytes).unwrap_or(usize::MAX);
         segment_bytes.saturating_sub(
-            format::SEGMENT_HEADER_BYTES + format::group_bytes(format::record_bytes(format::ALIGN)),
+            format::SEGMENT_HEADER_BYTES
+                + format::group_bytes(format::record_bytes(format::GROUP_ALIGN)),
         )
     }
 
@@ -244,7 +254,7 @@ impl<D: Disk> Log<D> {
             // Overwrite zeros with zeros, because only a write shows whether the file system has
             // free blocks.
             let end = self.write_position.offset + format::group_bytes(body_len) as u64;
-            return zero(&self.current_segment.file, self.write_position.offset, end)
+            return write_zeros(&self.current_segment.file, self.write_position.offset, end)
                 .map_err(classify_write_error);
         }
         if self.next_segment.is_none() {
@@ -261,21 +271,25 @@ impl<D: Disk> Log<D> {
         };
 
         let file = &self.current_segment.file;
-        zero(file, self.write_position.offset, pending_writes.zero_until)
+        write_zeros(file, self.write_position.offset, pending_writes.zero_until)
             .and_then(|()| disk::write_all_at(file, &pending_writes.bytes_to_rewrite, 0))
             .map_err(classify_write_error)?;
         file.sync_data()
             .map_err(|source| JournalError::Poisoned { source })?;
 
-        if let Some(found) = &pending_writes.stored_superblock {
-            superblock::renew(&self.superblock_file, found, &self.superblock)?;
+        if let Some(stored_superblock) = &pending_writes.stored_superblock {
+            superblock::write_after_open(
+                &self.superblock_file,
+                stored_superblock,
+                &self.superblock,
+            )?;
         }
         self.pending_writes = None;
         Ok(())
     }
 
     fn create_next_segment(&self) -> Result<Segment<D::File>, JournalError> {
-        prepare(
+        prepare_segment(
             &*self.disk,
             self.superblock.tag,
             self.current_segment.number + 1,
@@ -284,7 +298,7 @@ impl<D: Disk> Log<D> {
         .map_err(|source| JournalError::NoSpace { source })
     }
 
-    pub fn set_next(&mut self, segment: Segment<D::File>) {
+    pub fn set_next_segment(&mut self, segment: Segment<D::File>) {
         assert_eq!(
             segment.number,
             self.current_segment.number + 1,
@@ -341,8 +355,9 @@ impl<D: Disk> Log<D> {
         );
         self.fill_ahead(body_len, end.offset)?;
 
-        // Skip trailing zeros, which are already on disk. A partial write then always lacks a
-        // nonzero byte and fails its checksum, so recovery cannot mistake it for a complete group.
+        // Skip the group's trailing zeros, because the segment is already zero-filled. A partial
+        // write then always lacks a nonzero byte and fails its checksum, so recovery cannot mistake
+        // it for a complete group.
         let len = format::written_len(&bytes);
         if let Err(source) = disk::write_all_at(
             &self.current_segment.file,
@@ -361,13 +376,14 @@ impl<D: Disk> Log<D> {
         }
 
         self.write_position = end;
-        self.ends_with_mark = flags & format::FLAG_MARK != 0;
+        self.ends_with_idle_mark = flags & format::FLAG_IDLE_MARK != 0;
         self.has_unsynced_group = true;
         Ok(end)
     }
 
-    /// Fills the blocks after offset `end` with zeros once groups have become small. This keeps
-    /// their syncs cheap in a segment whose blocks were only reserved.
+    /// Fills the blocks after offset `end` with zeros once groups have become small. Otherwise, in
+    /// a segment whose blocks were only reserved, each small sync would also write file system
+    /// metadata.
     fn fill_ahead(&mut self, body_len: usize, end: u64) -> Result<(), JournalError> {
         self.consecutive_small_groups = if body_len < LARGE_GROUP_BYTES {
             self.consecutive_small_groups.saturating_add(1)
@@ -414,8 +430,8 @@ impl<D: Disk> Log<D> {
 
     /// Writes and syncs an idle mark, which is an empty group. It lets recovery tell damage to the
     /// preceding group from an unfinished write.
-    pub fn append_mark(&mut self) -> Result<Position, JournalError> {
-        let end = self.append_flagged(format::FLAG_MARK, [])?;
+    pub fn append_idle_mark(&mut self) -> Result<Position, JournalError> {
+        let end = self.append_flagged(format::FLAG_IDLE_MARK, [])?;
         self.sync()?;
         Ok(end)
     }
@@ -435,16 +451,17 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Records a checkpoint: everything before `checkpoint` is durable elsewhere. Removes the
-    /// segments before it. Ignores a position below the current checkpoint. If only an idle mark
-    /// follows, the checkpoint covers the mark too. `Io` means that only the removal failed.
+    /// Records a checkpoint: everything before `checkpoint` is durable elsewhere, such as in the
+    /// index, and needs no replay. Removes the segments before it. Ignores a position below the
+    /// current checkpoint. If only an idle mark follows, the checkpoint covers the mark too. `Io`
+    /// means that only the removal failed.
     pub fn checkpoint(&mut self, checkpoint: Position) -> Result<(), JournalError> {
-        let unneeded = self.record_checkpoint(checkpoint)?;
-        self.purge(unneeded)
+        let unneeded_segments = self.record_checkpoint(checkpoint)?;
+        self.remove_segments(unneeded_segments)
     }
 
-    /// The first half of [`Log::checkpoint`]. Returns the segments that the next open no longer needs.
-    /// After `NoSpace` nothing was recorded. After `Poisoned` the process must exit.
+    /// The first half of [`Log::checkpoint`]. Returns the segments that the next open no longer
+    /// needs. After `NoSpace` nothing was recorded. After `Poisoned` the process must exit.
     pub fn record_checkpoint(&mut self, checkpoint: Position) -> Result<Range<u64>, JournalError> {
         if checkpoint.group <= self.superblock.checkpoint.group {
             return Ok(0..0);
@@ -455,7 +472,7 @@ impl<D: Disk> Log<D> {
         );
 
         let only_a_mark_follows =
-            self.ends_with_mark && checkpoint.group + 1 == self.write_position.group;
+            self.ends_with_idle_mark && checkpoint.group + 1 == self.write_position.group;
         let checkpoint = if only_a_mark_follows {
             self.write_position
         } else {
@@ -470,10 +487,11 @@ impl<D: Disk> Log<D> {
         Ok(previous_checkpoint.segment..first_needed_segment)
     }
 
-    /// The second half of [`Log::checkpoint`]: removes the segments, skipping any that are already gone.
-    pub fn purge(&self, unneeded: Range<u64>) -> Result<(), JournalError> {
-        let is_empty = unneeded.is_empty();
-        for number in unneeded {
+    /// The second half of [`Log::checkpoint`]: removes the segments, skipping any that are already
+    /// gone.
+    pub fn remove_segments(&self, unneeded_segments: Range<u64>) -> Result<(), JournalError> {
+        let is_empty = unneeded_segments.is_empty();
+        for number in unneeded_segments {
             if let Err(error) = self.disk.remove(&format::segment_name(number))
                 && error.kind() != io::ErrorKind::NotFound
             {
@@ -495,7 +513,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Records a clean shutdown, so that the next open need not rewrite the last segment. After
-    /// `NoSpace` the next open takes the slow path.
+    /// `NoSpace` the next open rewrites it, as after a crash.
     pub fn close(mut self) -> Result<(), JournalError> {
         self.superblock.is_closed_cleanly = true;
         self.write_superblock()

@@ -1,5 +1,5 @@
-//! Shares the range of segments that the next open needs. The thread that owns the log updates the
-//! range, and the check for missing files reads it.
+//! Shares, between threads, the range of segment files that the journal needs to be opened again.
+//! The thread that owns the log updates the range, and the check for missing files reads it.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};

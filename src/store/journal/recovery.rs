@@ -1,6 +1,7 @@
-//! Recovery opens a log from its files, or rejects them as corrupt. An invalid commit group
-//! followed by a later group is corruption, because a group is written only after its predecessor
-//! is durable. An invalid last group is an unfinished write, which recovery truncates and reports.
+//! Recovery opens a log from its files, or rejects them as corrupt. The log consists of segment
+//! files of commit groups (batches of records that were synced together). An invalid group followed
+//! by a later group is corruption, because a group is written only after its predecessor is
+//! durable. An invalid last group is an unfinished write, which recovery truncates and reports.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::journal::log::{Log, PendingWrites, Segment};
 use crate::journal::superblock::Superblock;
 use crate::journal::{
-    JournalError, Position, Report, SegmentSizes, TruncatedGroup, format, log, superblock,
+    JournalError, Position, RecoveryReport, SegmentSizes, TruncatedGroup, format, log, superblock,
 };
 use ringfort_base::id::{ClusterId, NodeId};
 
@@ -21,11 +22,12 @@ pub struct JournalIdentity {
     pub node: NodeId,
     /// The generation is 0 for a new node, and rises each time an operator accepts a data loss.
     pub generation: u64,
+    /// A random number that every segment and group of this journal carries.
     pub tag: u64,
 }
 
 /// Receives the records of each group and the position after it.
-pub type Replay<'a> = dyn FnMut(&[&[u8]], Position) -> Result<(), JournalError> + 'a;
+pub type ReplayFn<'a> = dyn FnMut(&[&[u8]], Position) -> Result<(), JournalError> + 'a;
 
 /// Opens a journal and passes each group after the checkpoint to `replay`. If the directory has no
 /// journal, creates one with `identity`, or fails with `Corrupt` if that is `None`. After `Corrupt`
@@ -34,28 +36,31 @@ pub fn open<D: Disk>(
     disk: Arc<D>,
     sizes: SegmentSizes,
     identity: Option<JournalIdentity>,
-    replay: &mut Replay<'_>,
-) -> Result<(Log<D>, Report), JournalError> {
-    let names = remove_leftovers(&*disk)?;
-    if !names.iter().any(|name| name == superblock::NAME) {
-        let identity =
-            identity.ok_or_else(|| JournalError::corrupt(superblock::NAME, "it is missing"))?;
-        return Ok((create(disk, sizes, identity, &names)?, Report::default()));
+    replay: &mut ReplayFn<'_>,
+) -> Result<(Log<D>, RecoveryReport), JournalError> {
+    let names = remove_unfinished_files(&*disk)?;
+    if !names.iter().any(|name| name == superblock::FILE_NAME) {
+        let identity = identity
+            .ok_or_else(|| JournalError::corrupt(superblock::FILE_NAME, "it is missing"))?;
+        return Ok((
+            create(disk, sizes, identity, &names)?,
+            RecoveryReport::default(),
+        ));
     }
 
-    // A process killed between a rename and its sync leaves a rename that a power cut could still
-    // undo.
+    // The previous process may have been killed between a rename and the sync of the directory.
+    // Sync it now, so that a power cut cannot undo that rename.
     disk.sync_dir()
         .map_err(JournalError::io("syncing the journal's directory"))?;
 
     let superblock_file = disk
-        .open(superblock::NAME)
+        .open(superblock::FILE_NAME)
         .map_err(JournalError::io("opening the superblock"))?;
     let stored = superblock::read(&superblock_file)?;
     let superblock = stored.superblock;
-    let mut report = Report {
+    let mut report = RecoveryReport {
         repairs: stored.repair.iter().cloned().collect(),
-        ..Report::default()
+        ..RecoveryReport::default()
     };
 
     let segment_numbers: BTreeSet<u64> = names
@@ -69,22 +74,22 @@ pub fn open<D: Disk>(
         report: &mut report,
     };
     let ScanEnd {
-        at,
-        ends_with_mark,
+        at: write_position,
+        ends_with_mark: ends_with_idle_mark,
         file: segment_file,
         bytes,
     } = scan.run(replay)?;
 
     let renewed_superblock = Superblock {
         sequence: superblock.sequence + 1,
-        durable_group: at.group - 1,
+        durable_group: write_position.group - 1,
         is_closed_cleanly: false,
         ..superblock
     };
     let size = bytes.len() as u64;
     let pending_writes = PendingWrites {
         stored_superblock: Some(stored),
-        ..scan.plan_truncation(at, bytes)
+        ..scan.plan_truncation(write_position, bytes)
     };
 
     let mut log = Log {
@@ -94,14 +99,14 @@ pub fn open<D: Disk>(
         superblock_slot: 0,
         superblock: renewed_superblock,
         current_segment: Segment {
-            number: at.segment,
+            number: write_position.segment,
             size,
             filled_to: size,
             file: segment_file,
         },
-        next_segment: scan.reuse_spare_segment(at.segment + 1)?,
-        write_position: at,
-        ends_with_mark,
+        next_segment: scan.reuse_spare_segment(write_position.segment + 1)?,
+        write_position,
+        ends_with_idle_mark,
         has_unsynced_group: false,
         is_superblock_stale: false,
         pending_writes: Some(pending_writes),
@@ -111,11 +116,12 @@ pub fn open<D: Disk>(
     match log.retry_pending_writes() {
         // Old segments are removed only after the superblock is renewed, because the superblock's
         // older copy may still need them.
-        Ok(()) => scan.remove_before(superblock.checkpoint.segment)?,
+        Ok(()) => scan.remove_segments_before(superblock.checkpoint.segment)?,
         Err(JournalError::NoSpace { source }) => {
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
-            // A sync needs no space and makes a killed process's writes durable. It cannot restore
-            // what a failed sync lost.
+            // The segment cannot be rewritten, so only sync it. That needs no space, and makes a
+            // killed process's writes durable, though not those that an earlier failed sync
+            // dropped.
             log.current_segment
                 .file
                 .sync_data()
@@ -130,21 +136,21 @@ pub fn open<D: Disk>(
 /// anything.
 pub fn examine<D: Disk>(
     disk: &D,
-    replay: &mut Replay<'_>,
-) -> Result<(Superblock, Report), JournalError> {
+    replay: &mut ReplayFn<'_>,
+) -> Result<(Superblock, RecoveryReport), JournalError> {
     let names = disk
         .list()
         .map_err(JournalError::io("listing the journal"))?;
     let file = disk
-        .open(superblock::NAME)
-        .map_err(|error| JournalError::corrupt(superblock::NAME, error.to_string()))?;
+        .open(superblock::FILE_NAME)
+        .map_err(|error| JournalError::corrupt(superblock::FILE_NAME, error.to_string()))?;
     let superblock::StoredSuperblock {
         superblock, repair, ..
     } = superblock::read(&file)?;
 
-    let mut report = Report {
+    let mut report = RecoveryReport {
         repairs: repair.into_iter().collect(),
-        ..Report::default()
+        ..RecoveryReport::default()
     };
     let segment_numbers = names
         .iter()
@@ -166,23 +172,23 @@ pub fn read_superblock<D: Disk>(disk: &D) -> Result<Option<Superblock>, JournalE
     let names = disk
         .list()
         .map_err(JournalError::io("listing the journal"))?;
-    if !names.iter().any(|name| name == superblock::NAME) {
+    if !names.iter().any(|name| name == superblock::FILE_NAME) {
         return Ok(None);
     }
 
     let file = disk
-        .open(superblock::NAME)
+        .open(superblock::FILE_NAME)
         .map_err(JournalError::io("opening the superblock"))?;
     Ok(Some(superblock::read(&file)?.superblock))
 }
 
 /// The owner of the journal in a directory, or `None` if there is no journal. Changes nothing.
-pub fn owner<D: Disk>(disk: &D) -> Result<Option<(ClusterId, NodeId)>, JournalError> {
+pub fn read_owner<D: Disk>(disk: &D) -> Result<Option<(ClusterId, NodeId)>, JournalError> {
     Ok(read_superblock(disk)?.map(|superblock| (superblock.cluster, superblock.node)))
 }
 
 /// Removes files whose creation was interrupted, and returns the remaining names.
-fn remove_leftovers<D: Disk>(disk: &D) -> Result<Vec<String>, JournalError> {
+fn remove_unfinished_files<D: Disk>(disk: &D) -> Result<Vec<String>, JournalError> {
     let (leftovers, names): (Vec<_>, Vec<_>) = disk
         .list()
         .map_err(JournalError::io("listing the journal"))?
@@ -206,9 +212,9 @@ fn create<D: Disk>(
 ) -> Result<Log<D>, JournalError> {
     for name in names {
         let number = format::parse_segment_name(name);
-        if number != Some(1) || !is_unused(&*disk, name)? {
+        if number != Some(1) || !is_unused_segment(&*disk, name)? {
             return Err(JournalError::corrupt(
-                superblock::NAME,
+                superblock::FILE_NAME,
                 "it is missing, though segments are there",
             ));
         }
@@ -216,11 +222,11 @@ fn create<D: Disk>(
             .map_err(JournalError::io("removing an unfinished segment"))?;
     }
 
-    create_at(disk, sizes, identity, 1)
+    create_with_first_group(disk, sizes, identity, 1)
 }
 
 /// Creates a journal in an empty directory. Its groups are numbered from `first_group`.
-pub fn create_at<D: Disk>(
+pub fn create_with_first_group<D: Disk>(
     disk: Arc<D>,
     sizes: SegmentSizes,
     identity: JournalIdentity,
@@ -228,7 +234,7 @@ pub fn create_at<D: Disk>(
 ) -> Result<Log<D>, JournalError> {
     let no_space = |source| JournalError::NoSpace { source };
     let first_segment =
-        log::prepare(&*disk, identity.tag, 1, sizes.first_bytes).map_err(no_space)?;
+        log::prepare_segment(&*disk, identity.tag, 1, sizes.first_bytes).map_err(no_space)?;
 
     let chain =
         ringfort_base::checksum::sha256_16(&[b"ringfort journal", &identity.tag.to_le_bytes()]);
@@ -260,7 +266,7 @@ pub fn create_at<D: Disk>(
         current_segment: first_segment,
         next_segment: None,
         write_position: start,
-        ends_with_mark: true,
+        ends_with_idle_mark: true,
         has_unsynced_group: false,
         is_superblock_stale: false,
         pending_writes: None,
@@ -268,16 +274,16 @@ pub fn create_at<D: Disk>(
     })
 }
 
-fn is_unused<D: Disk>(disk: &D, name: &str) -> Result<bool, JournalError> {
+fn is_unused_segment<D: Disk>(disk: &D, name: &str) -> Result<bool, JournalError> {
     let (_, bytes) = read_segment(disk, name)?;
     Ok(is_zero_from(&bytes, format::SEGMENT_HEADER_BYTES as u64))
 }
 
 fn read_segment<D: Disk>(disk: &D, name: &str) -> Result<(D::File, Vec<u8>), JournalError> {
-    let io = || JournalError::io("reading a segment");
-    let file = disk.open(name).map_err(io())?;
-    let len = usize::try_from(file.size().map_err(io())?).unwrap_or(usize::MAX);
-    let bytes = disk::read_exact_at(&file, 0, len).map_err(io())?;
+    let to_journal_error = || JournalError::io("reading a segment");
+    let file = disk.open(name).map_err(to_journal_error())?;
+    let len = usize::try_from(file.size().map_err(to_journal_error())?).unwrap_or(usize::MAX);
+    let bytes = disk::read_exact_at(&file, 0, len).map_err(to_journal_error())?;
     Ok((file, bytes))
 }
 
@@ -286,7 +292,7 @@ struct SegmentScan<'a, D: Disk> {
     disk: &'a D,
     superblock: Superblock,
     segment_numbers: BTreeSet<u64>,
-    report: &'a mut Report,
+    report: &'a mut RecoveryReport,
 }
 
 /// Where a scan ended.
@@ -300,7 +306,7 @@ struct ScanEnd<F> {
 
 impl<D: Disk> SegmentScan<'_, D> {
     /// Replays from the checkpoint to the end, and checks the end.
-    fn run(&mut self, replay: &mut Replay<'_>) -> Result<ScanEnd<D::File>, JournalError> {
+    fn run(&mut self, replay: &mut ReplayFn<'_>) -> Result<ScanEnd<D::File>, JournalError> {
         let mut at = self.superblock.checkpoint;
         let mut ends_with_mark = true;
         loop {
@@ -309,7 +315,7 @@ impl<D: Disk> SegmentScan<'_, D> {
                 return Err(JournalError::corrupt(name, "it is missing"));
             }
             let (file, bytes) = read_segment(self.disk, &name)?;
-            self.check_segment(&name, at.segment, &bytes)?;
+            self.check_segment_header(&name, at.segment, &bytes)?;
 
             while let Some(group) = self.expected_group(&bytes, at) {
                 let end = Position {
@@ -319,9 +325,9 @@ impl<D: Disk> SegmentScan<'_, D> {
                     segment: at.segment,
                 };
                 replay(&group.records, end)?;
-                ends_with_mark = group.header.flags & format::FLAG_MARK != 0;
-                self.report.groups += 1;
-                self.report.records += group.records.len() as u64;
+                ends_with_mark = group.header.flags & format::FLAG_IDLE_MARK != 0;
+                self.report.replayed_groups += 1;
+                self.report.replayed_records += group.records.len() as u64;
                 at = end;
             }
 
@@ -355,8 +361,13 @@ impl<D: Disk> SegmentScan<'_, D> {
         }
     }
 
-    fn check_segment(&self, name: &str, number: u64, bytes: &[u8]) -> Result<(), JournalError> {
-        let header = format::segment_header(self.superblock.tag, number, bytes.len() as u64);
+    fn check_segment_header(
+        &self,
+        name: &str,
+        number: u64,
+        bytes: &[u8],
+    ) -> Result<(), JournalError> {
+        let header = format::encode_segment_header(self.superblock.tag, number, bytes.len() as u64);
         if bytes.starts_with(&header) {
             Ok(())
         } else {
@@ -375,13 +386,14 @@ impl<D: Disk> SegmentScan<'_, D> {
     }
 
     /// Whether a segment exists and was in use, not just prepared. An empty segment was in use if
-    /// its successor exists: an earlier recovery truncated its first group.
+    /// its successor exists. It is then empty because an earlier recovery truncated its first
+    /// group.
     fn was_in_use(&self, number: u64) -> Result<bool, JournalError> {
         if !self.segment_numbers.contains(&number) {
             return Ok(false);
         }
         Ok(self.segment_numbers.contains(&(number + 1))
-            || !is_unused(self.disk, &format::segment_name(number))?)
+            || !is_unused_segment(self.disk, &format::segment_name(number))?)
     }
 
     /// Whether the expected group is at `at` in the next segment. If so, no group is missing
@@ -395,7 +407,7 @@ impl<D: Disk> SegmentScan<'_, D> {
     fn check_end(&self, name: &str, bytes: &[u8], at: Position) -> Result<(), JournalError> {
         let location = format!("{name} at byte {}", at.offset);
         let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
-        let mut later_groups = headers(self.superblock.tag, bytes, start)
+        let mut later_groups = group_headers(self.superblock.tag, bytes, start)
             .filter(|(_, header)| header.group > at.group);
         if let Some((offset, header)) = later_groups.next() {
             let reason = format!(
@@ -409,7 +421,7 @@ impl<D: Disk> SegmentScan<'_, D> {
             let (_, bytes) = read_segment(self.disk, &format::segment_name(*number))?;
             let is_past_next = *number > at.segment + 1;
             if is_past_next
-                || headers(self.superblock.tag, &bytes, 0)
+                || group_headers(self.superblock.tag, &bytes, 0)
                     .any(|(_, header)| header.group >= at.group)
             {
                 let reason = format!(
@@ -428,7 +440,7 @@ impl<D: Disk> SegmentScan<'_, D> {
             return Err(JournalError::corrupt(location, reason));
         }
 
-        if self.report.groups == 0
+        if self.report.replayed_groups == 0
             && !self.superblock.is_closed_cleanly
             && self.ends_before(bytes, start)
         {
@@ -437,7 +449,7 @@ impl<D: Disk> SegmentScan<'_, D> {
         }
 
         let rest = bytes.get(start..).unwrap_or_default();
-        match format::decode_header(self.superblock.tag, rest) {
+        match format::decode_group_header(self.superblock.tag, rest) {
             // A valid header with the wrong number or chain was not written after the preceding
             // group.
             Some(header) if header.group != at.group || header.chain != at.chain => {
@@ -450,10 +462,11 @@ impl<D: Disk> SegmentScan<'_, D> {
         }
     }
 
-    /// Whether a segment's last group ends before `offset`, with only zeros after it. Other damage
-    /// to the groups before the checkpoint is harmless.
+    /// Whether a segment's last group ends before `offset` (the checkpoint), with only zeros after
+    /// it, as in an older copy of the segment. Other damage before the checkpoint is harmless,
+    /// because those groups are not replayed.
     fn ends_before(&self, bytes: &[u8], offset: usize) -> bool {
-        let last = headers(self.superblock.tag, bytes, 0).last();
+        let last = group_headers(self.superblock.tag, bytes, 0).last();
         let end = last.map_or(format::SEGMENT_HEADER_BYTES, |(at, header)| {
             at + format::group_bytes(header.body_len as usize)
         });
@@ -466,16 +479,17 @@ impl<D: Disk> SegmentScan<'_, D> {
         let tail = bytes.get(start..).unwrap_or_default();
         let unfinished_bytes = format::written_len(tail) as u64;
         if unfinished_bytes > 0 {
-            let records =
-                format::decode_header(self.superblock.tag, tail).map(|header| header.records);
-            self.report.truncated = Some(TruncatedGroup {
+            let record_count = format::decode_group_header(self.superblock.tag, tail)
+                .map(|header| header.record_count);
+            self.report.truncated_group = Some(TruncatedGroup {
                 group: at.group,
                 bytes: unfinished_bytes,
-                records,
+                record_count,
             });
         }
 
-        // After a failed fsync the page cache may hold data that never reached the disk.
+        // Unless the shutdown was clean, rewrite the valid groups: after a failed fsync the page
+        // cache may hold data that never reached the disk.
         bytes.truncate(if self.superblock.is_closed_cleanly {
             0
         } else {
@@ -499,7 +513,7 @@ impl<D: Disk> SegmentScan<'_, D> {
 
         let name = format::segment_name(number);
         let (file, bytes) = read_segment(self.disk, &name)?;
-        let is_intact = self.check_segment(&name, number, &bytes).is_ok()
+        let is_intact = self.check_segment_header(&name, number, &bytes).is_ok()
             && is_zero_from(&bytes, format::SEGMENT_HEADER_BYTES as u64);
         if is_intact {
             let size = bytes.len() as u64;
@@ -520,8 +534,8 @@ impl<D: Disk> SegmentScan<'_, D> {
         Ok(None)
     }
 
-    /// Finishes a purge that a crash interrupted.
-    fn remove_before(&self, first_needed: u64) -> Result<(), JournalError> {
+    /// Removes the segments before the checkpoint, in case a crash interrupted their removal.
+    fn remove_segments_before(&self, first_needed: u64) -> Result<(), JournalError> {
         for number in self.segment_numbers.range(..first_needed) {
             self.disk
                 .remove(&format::segment_name(*number))
@@ -536,15 +550,15 @@ fn is_zero_from(bytes: &[u8], from: u64) -> bool {
 }
 
 /// Every valid group header at or after `start`, with its offset.
-pub(super) fn headers(
+pub(super) fn group_headers(
     tag: u64,
     bytes: &[u8],
     start: usize,
 ) -> impl Iterator<Item = (usize, format::GroupHeader)> + '_ {
-    let first = start.next_multiple_of(format::ALIGN);
+    let first = start.next_multiple_of(format::GROUP_ALIGN);
 
     // A header starts with its magic, so none starts in the trailing zeros.
     (first..format::written_len(bytes))
-        .step_by(format::ALIGN)
-        .filter_map(move |at| Some((at, format::decode_header(tag, bytes.get(at..)?)?)))
+        .step_by(format::GROUP_ALIGN)
+        .filter_map(move |at| Some((at, format::decode_group_header(tag, bytes.get(at..)?)?)))
 }

@@ -1,5 +1,5 @@
-//! Reads every intact commit group of a journal, including those before the checkpoint and those
-//! after a damaged part. Changes nothing.
+//! Reads, for a repair, every intact commit group (batch of records) of a journal, including those
+//! before the checkpoint and those after a damaged part. Changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,39 +27,41 @@ pub struct Salvage {
     pub has_truncated_segment: bool,
 }
 
-/// Searches every segment for intact groups. The tag comes from the superblock or, failing that,
-/// from a segment's header.
+/// Searches every segment for intact groups. Recognizing a group needs the journal's tag (its
+/// random id), which comes from the superblock or, failing that, from a segment's header.
 pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
     let io = || JournalError::io("reading the damaged journal");
     let superblock = disk
-        .open(superblock::NAME)
+        .open(superblock::FILE_NAME)
         .ok()
         .and_then(|file| superblock::read(&file).ok())
         .map(|stored| stored.superblock);
     let mut groups = BTreeMap::new();
     let mut damaged_groups = BTreeMap::new();
-    let mut has_cut_segment = false;
+    let mut has_truncated_segment = false;
 
-    let numbers: BTreeSet<_> = disk
+    let segment_numbers: BTreeSet<_> = disk
         .list()
         .map_err(io())?
         .iter()
         .filter_map(|name| format::parse_segment_name(name))
         .collect();
-    for number in numbers {
+    for number in segment_numbers {
         let file = disk.open(&format::segment_name(number)).map_err(io())?;
         let len = usize::try_from(file.size().map_err(io())?).unwrap_or(usize::MAX);
         let bytes = disk::read_exact_at(&file, 0, len).map_err(io())?;
 
-        let groups_before = groups.len();
+        let previous_group_count = groups.len();
         if let Some(tag) = superblock
             .map(|superblock| superblock.tag)
             .or_else(|| tag_of(&bytes))
         {
             read_segment(tag, &bytes, &mut groups, &mut damaged_groups);
         }
-        let is_truncated = size_of_segment(&bytes).is_none_or(|size| size > bytes.len() as u64);
-        has_cut_segment = is_truncated || (has_cut_segment && groups.len() == groups_before);
+        let is_truncated =
+            declared_segment_size(&bytes).is_none_or(|size| size > bytes.len() as u64);
+        has_truncated_segment =
+            is_truncated || (has_truncated_segment && groups.len() == previous_group_count);
     }
 
     let first_group = superblock.map_or(1, |superblock| superblock.checkpoint.group);
@@ -68,34 +70,34 @@ pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
         .last_key_value()
         .map_or(0, |(group, _)| *group)
         .max(durable_group);
-    let missing = (first_group..=last_group)
+    let missing_groups = (first_group..=last_group)
         .filter(|group| !groups.contains_key(group))
         .collect();
     Ok(Salvage {
         superblock,
         groups,
-        missing_groups: missing,
+        missing_groups,
         damaged_groups,
-        has_truncated_segment: has_cut_segment,
+        has_truncated_segment,
     })
 }
 
 fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, damaged_groups: &mut Groups) {
     let mut previous_end = format::SEGMENT_HEADER_BYTES;
 
-    for (at, header) in recovery::headers(tag, bytes, 0) {
+    for (offset, header) in recovery::group_headers(tag, bytes, 0) {
         // Bytes between two groups are the body of a group whose header is damaged. If several
-        // groups are missing, their records cannot be distinguished.
-        if let Some(body) = bytes.get(previous_end + format::GROUP_HEADER_BYTES..at)
+        // groups in a row are missing, all those bytes are attributed to the last of them.
+        if let Some(body) = bytes.get(previous_end + format::GROUP_HEADER_BYTES..offset)
             && header.group > 1
             && !groups.contains_key(&(header.group - 1))
         {
             damaged_groups
                 .entry(header.group - 1)
-                .or_insert_with(|| records_in(body));
+                .or_insert_with(|| split_records(body));
         }
 
-        let rest = bytes.get(at..).unwrap_or_default();
+        let rest = bytes.get(offset..).unwrap_or_default();
         let len = format::group_bytes(header.body_len as usize);
         if let Some(group) = format::decode_group(tag, rest) {
             groups.insert(
@@ -106,17 +108,17 @@ fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, damaged_groups: &mu
             let body = rest
                 .get(format::GROUP_HEADER_BYTES..len.min(rest.len()))
                 .unwrap_or_default();
-            let mut records = records_in(body);
-            records.resize(header.records as usize, Vec::new());
+            let mut records = split_records(body);
+            records.resize(header.record_count as usize, Vec::new());
             damaged_groups.insert(header.group, records);
         }
-        previous_end = at + len;
+        previous_end = offset + len;
     }
 }
 
 /// Splits an unverified body into records. A remainder that cannot be split becomes one empty
 /// record.
-fn records_in(mut body: &[u8]) -> Vec<Vec<u8>> {
+fn split_records(mut body: &[u8]) -> Vec<Vec<u8>> {
     let mut records = Vec::new();
     while let Some((len, rest)) = body.split_first_chunk::<{ format::RECORD_HEADER_BYTES }>() {
         let split = rest
@@ -129,8 +131,8 @@ fn records_in(mut body: &[u8]) -> Vec<Vec<u8>> {
     records
 }
 
-/// The size in a segment's header, unchecked.
-fn size_of_segment(bytes: &[u8]) -> Option<u64> {
+/// The file size that a segment's header states. The header's checksum is not verified.
+fn declared_segment_size(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(24..)?.first_chunk()?))
 }
 
@@ -141,7 +143,7 @@ fn tag_of(bytes: &[u8]) -> Option<u64> {
     let first_group = bytes.get(format::SEGMENT_HEADER_BYTES..)?;
 
     match u64_at(format::SEGMENT_HEADER_BYTES + 40) {
-        Some(tag) if format::decode_header(tag, first_group).is_some() => Some(tag),
+        Some(tag) if format::decode_group_header(tag, first_group).is_some() => Some(tag),
         Some(_) | None => u64_at(8),
     }
 }

@@ -1,10 +1,10 @@
-//! The superblock records the journal's owner, where replay starts and the last durable group. Its
-//! file has two slots of 4 KiB. The slots are written and synced one after the other, so one is
-//! always intact. No segment is removed, even by recovery, until both slots are written, so either
-//! slot alone is enough.
+//! The superblock records the node that owns the journal, where replay starts, and the last durable
+//! group (batch of records). Its file holds two copies, in slots of 4 KiB. The slots are written
+//! and synced one after the other, so one is always intact. No segment is removed, even by
+//! recovery, until both slots are written, so either slot alone is enough.
 //!
 //! ```text
-//! slot = "RFSUPR01" 8 · postcard · zeros · crc32c of the 4092 bytes before 4
+//! slot = "RFSUPR01" · `Superblock` as postcard · zeros · crc32c of the 4092 bytes before
 //! ```
 
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use crate::journal::{JournalError, Position, log};
 use ringfort_base::checksum;
 use ringfort_base::id::{ClusterId, NodeId};
 
-pub const NAME: &str = "superblock";
+pub const FILE_NAME: &str = "superblock";
 /// The temporary name during creation.
 pub const TEMPORARY_NAME: &str = "superblock.new";
 
@@ -24,7 +24,7 @@ const MAGIC: &[u8; 8] = b"RFSUPR01";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Superblock {
-    /// Counts the writes, which identifies the newer slot.
+    /// Rises with each write of the superblock, so the slot with the higher number is newer.
     pub sequence: u64,
     pub cluster: ClusterId,
     pub node: NodeId,
@@ -68,14 +68,14 @@ pub fn create<D: Disk>(disk: &D, superblock: &Superblock) -> Result<D::File, Jou
     let slot = superblock.encode();
     disk::write_all_at(&file, &[slot.as_slice(), &slot].concat(), 0).map_err(io())?;
     file.sync_data().map_err(io())?;
-    disk.rename(TEMPORARY_NAME, NAME).map_err(io())?;
+    disk.rename(TEMPORARY_NAME, FILE_NAME).map_err(io())?;
     disk.sync_dir().map_err(io())?;
     Ok(file)
 }
 
 /// Writes and syncs slot `first_slot`, then the other slot, which must be intact. After an error at
 /// least one slot is intact, and `first_slot` is the slot that failed. For a file that was just
-/// opened, use [`renew`].
+/// opened, use [`write_after_open`].
 pub fn write<F: DiskFile>(
     file: &F,
     first_slot: &mut u64,
@@ -90,9 +90,9 @@ pub fn write<F: DiskFile>(
 
 /// Like [`write()`], for a file that was just opened. Its slots may differ, one may be damaged, and
 /// after a failed sync the page cache may hold data that never reached the disk. So this first
-/// rewrites the trusted slot unchanged, then updates the other, and updates the trusted one last.
-/// At least one slot is always intact. Retry after `NoSpace`.
-pub fn renew<F: DiskFile>(
+/// rewrites the slot that `stored` was read from, unchanged. It then updates the other slot, and
+/// finally the slot that was read. At least one slot is always intact. Retry after `NoSpace`.
+pub fn write_after_open<F: DiskFile>(
     file: &F,
     stored: &StoredSuperblock,
     superblock: &Superblock,
@@ -120,7 +120,7 @@ pub struct StoredSuperblock {
     pub superblock: Superblock,
     /// The slot that holds `superblock`, 0 or 1.
     slot: u64,
-    /// Describes what is wrong with the other slot.
+    /// If the other slot is damaged or older, a description of that for the recovery report.
     pub repair: Option<String>,
 }
 
@@ -132,7 +132,7 @@ pub fn read<F: DiskFile>(file: &F) -> Result<StoredSuperblock, JournalError> {
         .map_err(JournalError::io("reading the superblock"))?;
     if len != 2 * SLOT_BYTES as u64 {
         return Err(JournalError::corrupt(
-            NAME,
+            FILE_NAME,
             format!("it has {len} bytes instead of {}", 2 * SLOT_BYTES),
         ));
     }
@@ -142,12 +142,14 @@ pub fn read<F: DiskFile>(file: &F) -> Result<StoredSuperblock, JournalError> {
     let (first, second) = bytes.split_at(SLOT_BYTES);
     let (superblock, slot, problem) = match (Superblock::decode(first), Superblock::decode(second))
     {
-        (Some(a), Some(b)) if a == b => (a, 0, None),
-        (Some(a), Some(b)) if a.sequence >= b.sequence => (a, 0, Some("second copy was older")),
-        (Some(_), Some(b)) => (b, 1, Some("first copy was older")),
+        (Some(first_copy), Some(second_copy)) if first_copy == second_copy => (first_copy, 0, None),
+        (Some(first_copy), Some(second_copy)) if first_copy.sequence >= second_copy.sequence => {
+            (first_copy, 0, Some("second copy was older"))
+        }
+        (Some(_), Some(second_copy)) => (second_copy, 1, Some("first copy was older")),
         (Some(intact), None) => (intact, 0, Some("second copy was damaged")),
         (None, Some(intact)) => (intact, 1, Some("first copy was damaged")),
-        (None, None) => return Err(JournalError::corrupt(NAME, "both copies are damaged")),
+        (None, None) => return Err(JournalError::corrupt(FILE_NAME, "both copies are damaged")),
     };
 
     Ok(StoredSuperblock {

@@ -11,20 +11,21 @@ use std::sync::Arc;
 use crate::journal::log::Log;
 use crate::journal::recovery::JournalIdentity;
 use crate::journal::tests::memory_disk::MemoryDisk;
-use crate::journal::{JournalError, Report, SegmentSizes, format, recovery, writer};
+use crate::journal::{JournalError, RecoveryReport, SegmentSizes, format, recovery, writer};
 use ringfort_base::id::{ClusterId, NodeId};
 
 /// The default tag (random journal id) in these tests.
 const TAG: u64 = 0x7461_6773;
 
-/// The records of one commit group.
+/// The records of one commit group: a batch that is written and synced together.
 type Records = Vec<Vec<u8>>;
 
 /// An opened journal, with its recovery report and the groups that it replayed.
 struct OpenedJournal {
     log: Log<MemoryDisk>,
-    report: Report,
-    /// The replayed groups in order, including idle marks, which have no records.
+    report: RecoveryReport,
+    /// The replayed groups in order, including idle marks (empty groups that an idle journal
+    /// appends).
     groups: Vec<Records>,
 }
 
@@ -100,11 +101,11 @@ impl XorShift {
 #[test]
 fn writer_estimate_decays_to_one_after_a_burst() {
     let mut writers = 64;
-    let mut groups = 0;
+    let mut group_count = 0;
     while writers > 1 {
         writers = writer::threads::estimate_writers(writers, 1);
-        groups += 1;
-        assert!(groups < 100, "it waits for {writers} for ever");
+        group_count += 1;
+        assert!(group_count < 100, "it waits for {writers} for ever");
     }
     assert_eq!(writer::threads::estimate_writers(8, 64), 64);
 }

@@ -1,5 +1,6 @@
-//! The journal's interface for writers: a bounded queue of records, each with an ack. The module
-//! `threads` writes the records to disk.
+//! The journal's interface for writers: a bounded queue of records, each with an ack channel that
+//! reports whether the record became durable. The module `threads` writes the records to disk in
+//! groups: batches that share one sync.
 
 pub(super) mod threads;
 
@@ -18,11 +19,11 @@ use crate::disk::Disk;
 use crate::journal::log::{Log, Segment};
 use crate::journal::needed::NeededSegments;
 use crate::journal::{JournalError, Position};
-use ringfort_base::limits::MERGED_BYTES_MAX;
+use ringfort_base::limits::MERGED_RECORD_BYTES_MAX;
 use ringfort_base::time;
 use ringfort_observe::alarm::detect::SYNC_BUCKETS;
 
-type Ack = oneshot::Sender<Result<(), NotCommitted>>;
+type Ack = oneshot::Sender<Result<(), CommitError>>;
 
 /// The limit on queued bytes. Beyond it, new writes are refused, and clients get HTTP 503.
 const JOURNAL_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -33,12 +34,13 @@ pub(crate) const JOURNAL_MARK_IDLE: Duration = Duration::from_millis(10);
 /// writes of a lightly loaded node.
 const JOURNAL_MARK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The bytes of a record. The store's overlay of unindexed writes, its cache and the index's
-/// memtable share them with the journal.
+/// The bytes of a record. They are reference-counted, so that the store's in-memory maps and the
+/// index's memtable can share them with the journal.
 pub type RecordBytes = byteview::ByteView;
 
 thread_local! {
-    /// Whether this thread is inside [`Journal::batch_submissions`], which defers waking the writer.
+    /// Whether this thread is inside [`Journal::batch_submissions`], which defers waking the
+    /// writer.
     static IS_BATCHING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -46,7 +48,7 @@ thread_local! {
 pub type Sequence = u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotCommitted {
+pub enum CommitError {
     /// Recovery will not find the record.
     #[error("the disk is full; nothing was written")]
     NoSpace,
@@ -56,23 +58,23 @@ pub enum NotCommitted {
 
 /// Why a record was not queued. Nothing was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotSubmitted {
+pub enum SubmitError {
     #[error("{JOURNAL_QUEUE_BYTES_MAX} bytes are waiting for the disk already")]
     Busy,
     /// The record exceeds the size of a group or of a segment.
     #[error("the record has {len} bytes, more than this journal takes")]
     TooLarge { len: usize },
-    /// The journal is closing or poisoned.
+    /// The journal is closing, or poisoned (a write or sync failed).
     #[error("the journal is closed")]
     Closed,
 }
 
 /// Receives each durable commit group in order. It runs on the writer's thread and must be fast.
 pub trait Follower: Send + 'static {
-    /// `last` is the sequence of the last record, and `end` is the position after the group.
+    /// `last` is the sequence number of the last record, and `end` is the position after the group.
     fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, end: Position);
-    /// These records, ending at `last`, will never be durable. Anything built on them must be
-    /// discarded.
+    /// These records, ending at `last`, will never be durable. Any in-memory state that includes
+    /// them must be discarded.
     fn refused(&mut self, records: &[RecordBytes], last: Sequence);
 }
 
@@ -113,7 +115,7 @@ struct Queue<F> {
     is_preparing_segment: bool,
     /// The id and the deadline of each [`Journal::pause`].
     pauses: Vec<(u64, Instant)>,
-    closed: bool,
+    is_closed: bool,
 }
 
 struct Shared<F> {
@@ -121,7 +123,7 @@ struct Shared<F> {
     wake: Condvar,
     durable_sequence: AtomicU64,
     durable_group: AtomicU64,
-    needed: NeededSegments,
+    needed_segments: NeededSegments,
     stats: Stats,
 }
 
@@ -130,7 +132,7 @@ impl<F> Shared<F> {
         self.queue.lock()
     }
 
-    fn wake_if_enough(&self, queue: MutexGuard<'_, Queue<F>>) {
+    fn wake_writer_if_enough_records(&self, queue: MutexGuard<'_, Queue<F>>) {
         let has_enough_records = queue.records.len() >= queue.wake_threshold;
         drop(queue);
         if has_enough_records {
@@ -140,9 +142,9 @@ impl<F> Shared<F> {
 
     /// Closes the queue and returns its records. Dropping them wakes their waiters with an unknown
     /// outcome.
-    fn abandon(&self) -> VecDeque<QueuedRecord> {
+    fn close_and_drain(&self) -> VecDeque<QueuedRecord> {
         let mut queue = self.lock();
-        queue.closed = true;
+        queue.is_closed = true;
         queue.reservations.clear();
         std::mem::take(&mut queue.records)
     }
@@ -177,16 +179,16 @@ impl<D: Disk> Journal<D> {
                 prepared_segment: None,
                 is_preparing_segment: false,
                 pauses: Vec::new(),
-                closed: false,
+                is_closed: false,
             }),
             wake: Condvar::new(),
             durable_sequence: AtomicU64::new(0),
             durable_group: AtomicU64::new(log.position().group - 1),
-            needed: NeededSegments::new(&log.needed_segments()),
+            needed_segments: NeededSegments::new(&log.needed_segments()),
             stats: Stats::default(),
         });
 
-        let record_bytes_max = log.record_bytes_max().min(MERGED_BYTES_MAX);
+        let record_bytes_max = log.record_bytes_max().min(MERGED_RECORD_BYTES_MAX);
         let writer = threads::spawn(name, log, &shared, follower, on_poison)?;
         Ok(Self {
             record_bytes_max,
@@ -200,7 +202,7 @@ impl<D: Disk> Journal<D> {
         &self,
         record: impl Into<RecordBytes>,
         ack: Ack,
-    ) -> Result<Sequence, NotSubmitted> {
+    ) -> Result<Sequence, SubmitError> {
         self.submit_all([(record.into(), ack)])
     }
 
@@ -208,19 +210,19 @@ impl<D: Disk> Journal<D> {
     pub fn submit_all<const N: usize>(
         &self,
         records: [(RecordBytes, Ack); N],
-    ) -> Result<Sequence, NotSubmitted> {
+    ) -> Result<Sequence, SubmitError> {
         let lengths = records.each_ref().map(|(record, _)| record.len());
         if let Some(len) = lengths.into_iter().find(|len| *len > self.record_bytes_max) {
-            return Err(NotSubmitted::TooLarge { len });
+            return Err(SubmitError::TooLarge { len });
         }
 
         let mut queue = self.shared.lock();
         let bytes = lengths.iter().sum::<usize>();
-        if queue.closed {
-            return Err(NotSubmitted::Closed);
+        if queue.is_closed {
+            return Err(SubmitError::Closed);
         }
         if queue.bytes + bytes > JOURNAL_QUEUE_BYTES_MAX {
-            return Err(NotSubmitted::Busy);
+            return Err(SubmitError::Busy);
         }
 
         queue.bytes += bytes;
@@ -231,7 +233,7 @@ impl<D: Disk> Journal<D> {
         }
 
         if !IS_BATCHING.get() {
-            self.shared.wake_if_enough(queue);
+            self.shared.wake_writer_if_enough_records(queue);
         }
         Ok(sequence)
     }
@@ -243,12 +245,14 @@ impl<D: Disk> Journal<D> {
         IS_BATCHING.set(true);
         let result = panic::catch_unwind(AssertUnwindSafe(submit));
         IS_BATCHING.set(false);
-        self.shared.wake_if_enough(self.shared.lock());
+        self.shared
+            .wake_writer_if_enough_records(self.shared.lock());
         result.unwrap_or_else(|panic| panic::resume_unwind(panic))
     }
 
-    /// Stops [`Self::durable_sequence`] from advancing, and delays further acks, until [`Self::resume`] or
-    /// the deadline.
+    /// Stops [`Self::durable_sequence`] from advancing, and delays further acks, so that a snapshot
+    /// can be taken. The pause lasts until [`Self::resume`] is called with `id`, or until the
+    /// deadline.
     pub fn pause(&self, id: u64, deadline: Instant) {
         self.shared.lock().pauses.push((id, deadline));
     }
@@ -277,24 +281,24 @@ impl<D: Disk> Journal<D> {
     }
 
     pub fn needed_segments(&self) -> &NeededSegments {
-        &self.shared.needed
+        &self.shared.needed_segments
     }
 
-    /// Records a checkpoint: everything before `position` is durable elsewhere. Old segments are
-    /// removed soon after.
+    /// Records a checkpoint: everything before `position` is durable elsewhere, such as in the
+    /// index, and needs no replay. Old segments are removed soon after.
     pub fn checkpoint(&self, position: Position) {
         self.shared.lock().pending_checkpoint = Some(position);
         self.shared.wake.notify_one();
     }
 
     /// Makes room for a record of `len` bytes and reports whether that succeeded. Concurrent
-    /// requests all get the result of the largest request. If the journal closes, the sender is
-    /// dropped.
+    /// requests all get the result of the largest request. If the journal closes, the receiver gets
+    /// an error.
     #[must_use]
     pub fn reserve(&self, len: usize) -> oneshot::Receiver<bool> {
         let (sender, receiver) = oneshot::channel();
         let mut queue = self.shared.lock();
-        if !queue.closed {
+        if !queue.is_closed {
             queue.reservations.push((len, sender));
         }
         drop(queue);
@@ -308,7 +312,7 @@ impl<D: Disk> Journal<D> {
 
     /// Writes the queued records, closes the journal cleanly and waits for the thread.
     pub fn close(&self) {
-        self.shared.lock().closed = true;
+        self.shared.lock().is_closed = true;
         self.shared.wake.notify_one();
         let writer = self.writer.lock().take();
         if let Some(writer) = writer
@@ -321,7 +325,7 @@ impl<D: Disk> Journal<D> {
 
 impl<D: Disk> Drop for Journal<D> {
     fn drop(&mut self) {
-        self.shared.lock().closed = true;
+        self.shared.lock().is_closed = true;
         self.shared.wake.notify_one();
     }
 }

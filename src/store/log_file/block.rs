@@ -1,5 +1,6 @@
-//! The index entries that summarize blocks of lines. They are stored in a file beside the segment,
-//! 64 bytes each with their own checksum, and can always be rebuilt from the lines.
+//! The index of a log segment (one file of text lines). Each entry summarizes a block of lines, so
+//! that a search can skip the block. The entries are stored in a file beside the segment, 64 bytes
+//! each with their own checksum, and can always be rebuilt from the lines.
 //!
 //! ```text
 //! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ timestamp_min u64 │ timestamp_max u64
@@ -19,12 +20,12 @@ pub struct Block {
     /// The offset within the segment.
     pub offset: u32,
     pub bytes: u32,
-    pub lines: u32,
-    /// One bit for each level that occurs in the block.
-    pub levels: u8,
+    pub line_count: u32,
+    /// One bit for each severity level that occurs in the block.
+    pub level_mask: u8,
     pub timestamp_min: u64,
     pub timestamp_max: u64,
-    /// The union of the lines' search bits.
+    /// The bitwise OR of [`LineProperties::search_bits`] of all lines.
     pub search_bits: u128,
 }
 
@@ -34,8 +35,8 @@ impl Block {
         Self {
             offset,
             bytes: 0,
-            lines: 0,
-            levels: 0,
+            line_count: 0,
+            level_mask: 0,
             timestamp_min: u64::MAX,
             timestamp_max: 0,
             search_bits: 0,
@@ -51,9 +52,9 @@ impl Block {
         self.bytes = self
             .bytes
             .saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
-        self.lines = self.lines.saturating_add(1);
+        self.line_count = self.line_count.saturating_add(1);
         if let Some(properties) = properties {
-            self.levels |= level_bit(properties.level);
+            self.level_mask |= level_bit(properties.level);
             self.timestamp_min = self.timestamp_min.min(properties.timestamp);
             self.timestamp_max = self.timestamp_max.max(properties.timestamp);
             self.search_bits |= properties.search_bits;
@@ -64,8 +65,8 @@ impl Block {
         let mut bytes = Vec::with_capacity(ENTRY_BYTES);
         bytes.extend_from_slice(&self.offset.to_le_bytes());
         bytes.extend_from_slice(&self.bytes.to_le_bytes());
-        bytes.extend_from_slice(&self.lines.to_le_bytes());
-        bytes.push(self.levels);
+        bytes.extend_from_slice(&self.line_count.to_le_bytes());
+        bytes.push(self.level_mask);
         bytes.extend_from_slice(&[0; 11]);
         bytes.extend_from_slice(&self.timestamp_min.to_le_bytes());
         bytes.extend_from_slice(&self.timestamp_max.to_le_bytes());
@@ -97,8 +98,8 @@ impl Block {
         Some(Self {
             offset: u32_at(0)?,
             bytes: u32_at(4)?,
-            lines: u32_at(8)?,
-            levels: *body.get(12)?,
+            line_count: u32_at(8)?,
+            level_mask: *body.get(12)?,
             timestamp_min: u64_at(24)?,
             timestamp_max: u64_at(32)?,
             search_bits,
@@ -125,7 +126,7 @@ pub fn decode_all(bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
     blocks
 }
 
-/// The bit for a level in [`Block::levels`]. Levels above 7 share the bit of level 7.
+/// The bit for a level in [`Block::level_mask`]. Levels above 7 share the bit of level 7.
 pub fn level_bit(level: u8) -> u8 {
     1 << level.min(7)
 }

@@ -1,5 +1,7 @@
 //! Reads a log in pages, forward or backward. It shares no state with the writer, so it works in
-//! another process and on the log of a stopped node.
+//! another process and on the log of a stopped node. A line's position is its byte offset in the
+//! whole log. The log consists of segment files, and a segment's `base` is the position of its
+//! first line.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -35,9 +37,9 @@ pub struct PageQuery {
     pub since: u64,
     /// The highest timestamp, inclusive.
     pub until: u64,
-    /// The highest level, inclusive.
+    /// The least severe level that matches. Level 0 is the most severe.
     pub level_max: u8,
-    /// The search bits that a line must have, all of them.
+    /// A line matches only if it has all of these [`LineProperties::search_bits`].
     pub search_bits: u128,
     pub lines_max: usize,
     /// A page may exceed this by its last line.
@@ -92,12 +94,13 @@ pub struct Page {
     /// The lines are in the requested order.
     pub lines: Vec<Line>,
     /// The position of the next page in the same direction.
-    pub next: u64,
+    pub next_position: u64,
     /// Whether the log's end, or its beginning, was reached.
     pub is_last: bool,
     /// How many of the scanned lines were unreadable.
     pub damaged_lines: u64,
-    /// The segment of the requested position was already removed.
+    /// Whether lines are missing because the segment with the requested position was already
+    /// removed.
     pub has_missed_lines: bool,
     /// The timestamp of the last line that was scanned or skipped, or 0.
     pub reached_timestamp: u64,
@@ -106,7 +109,7 @@ pub struct Page {
 
 impl Page {
     /// Merges `lines` into the page and keeps those with the highest timestamps.
-    fn keep_highest(&mut self, mut lines: Vec<Line>, query: &PageQuery) {
+    fn keep_newest(&mut self, mut lines: Vec<Line>, query: &PageQuery) {
         lines.append(&mut self.lines);
         lines.sort_by_key(|line| line.properties.timestamp);
         self.bytes = 0;
@@ -139,7 +142,7 @@ impl Reader {
         Self { dir, parse_line }
     }
 
-    pub fn page(
+    pub fn read_page(
         &self,
         start: ReadFrom,
         query: &PageQuery,
@@ -152,7 +155,7 @@ impl Reader {
         match start {
             ReadFrom::From(from) => {
                 page.has_missed_lines = from < first_position;
-                page.next = from.max(first_position);
+                page.next_position = from.max(first_position);
                 // Start with the segment that contains the position.
                 let first_segment = bases
                     .partition_point(|base| *base <= from)
@@ -165,7 +168,7 @@ impl Reader {
             }
             ReadFrom::Before(before) => {
                 page.has_missed_lines = before < first_position;
-                page.next = before;
+                page.next_position = before;
                 for base in bases.iter().rev().filter(|base| **base < before) {
                     if !self.scan_backward(*base, query, filter, &mut page)? {
                         return Ok(page);
@@ -179,15 +182,15 @@ impl Reader {
     }
 
     /// Returns the lines with the highest timestamps. If the clock was set back, those are not the
-    /// last lines of the log, and a caller that continues below [`Page::reached_timestamp`] would otherwise
-    /// never see them.
-    pub fn newest(&self, query: &PageQuery, filter: &dyn LineFilter) -> io::Result<Page> {
-        let mut page = self.page(ReadFrom::Before(u64::MAX), query, filter)?;
-        let mut before = page.next;
-        let mut ended = page.is_last;
+    /// last lines of the log, and a caller that pages backward by [`Page::reached_timestamp`] would
+    /// miss them if only the last lines were returned.
+    pub fn read_newest(&self, query: &PageQuery, filter: &dyn LineFilter) -> io::Result<Page> {
+        let mut page = self.read_page(ReadFrom::Before(u64::MAX), query, filter)?;
+        let mut before = page.next_position;
+        let mut is_at_log_start = page.is_last;
 
         // If the page ended at the deadline without being full, it is returned unchanged.
-        while !ended && page.is_full(query) {
+        while !is_at_log_start && page.is_full(query) {
             let Some(lowest_timestamp) = page
                 .lines
                 .iter()
@@ -203,12 +206,12 @@ impl Reader {
                 since: lowest_timestamp.saturating_add(1),
                 ..*query
             };
-            let newer_page = self.page(ReadFrom::Before(before), &newer_query, filter)?;
+            let newer_page = self.read_page(ReadFrom::Before(before), &newer_query, filter)?;
             if newer_page.lines.is_empty() {
                 break;
             }
-            (before, ended) = (newer_page.next, newer_page.is_last);
-            page.keep_highest(newer_page.lines, query);
+            (before, is_at_log_start) = (newer_page.next_position, newer_page.is_last);
+            page.keep_newest(newer_page.lines, query);
         }
         Ok(page)
     }
@@ -219,13 +222,13 @@ impl Reader {
             lines_max,
             ..PageQuery::default()
         };
-        let mut page = self.page(ReadFrom::Before(u64::MAX), &query, &MatchAll)?;
+        let mut page = self.read_page(ReadFrom::Before(u64::MAX), &query, &MatchAll)?;
         page.lines.reverse();
         Ok(page.lines)
     }
 
     /// The position after the last line, including a torn one.
-    pub fn end(&self) -> io::Result<u64> {
+    pub fn end_position(&self) -> io::Result<u64> {
         let Some(last) = segment_positions(&self.dir)?.pop() else {
             return Ok(0);
         };
@@ -252,33 +255,33 @@ impl Reader {
         filter: &dyn LineFilter,
         page: &mut Page,
     ) -> io::Result<bool> {
-        let Some((log, blocks)) = self.segment(base)? else {
+        let Some((log, blocks)) = self.open_segment(base)? else {
             return Ok(true);
         };
         for block in blocks {
-            if base + u64::from(block.end()) <= page.next {
+            if base + u64::from(block.end()) <= page.next_position {
                 continue;
             }
             if page.must_end(query) {
                 return Ok(false);
             }
             if let Some(bytes) = self.read_block(&log, &block, query, filter)? {
-                for (position, line) in lines(base + u64::from(block.offset), &bytes) {
-                    if position < page.next {
+                for (position, line) in split_lines(base + u64::from(block.offset), &bytes) {
+                    if position < page.next_position {
                         continue;
                     }
                     if page.must_end(query) {
                         return Ok(false);
                     }
                     self.add_if_match(position, line, query, filter, page);
-                    page.next = position + line.len() as u64 + 1;
+                    page.next_position = position + line.len() as u64 + 1;
                 }
             }
 
             if block.timestamp_max > 0 {
                 page.reached_timestamp = block.timestamp_max;
             }
-            page.next = base + u64::from(block.end());
+            page.next_position = base + u64::from(block.end());
         }
         Ok(true)
     }
@@ -290,11 +293,11 @@ impl Reader {
         filter: &dyn LineFilter,
         page: &mut Page,
     ) -> io::Result<bool> {
-        let Some((log, blocks)) = self.segment(base)? else {
+        let Some((log, blocks)) = self.open_segment(base)? else {
             return Ok(true);
         };
         for block in blocks.into_iter().rev() {
-            if base + u64::from(block.offset) >= page.next {
+            if base + u64::from(block.offset) >= page.next_position {
                 continue;
             }
             if page.must_end(query) {
@@ -302,23 +305,23 @@ impl Reader {
             }
             if let Some(bytes) = self.read_block(&log, &block, query, filter)? {
                 let block_lines: Vec<(u64, &[u8])> =
-                    lines(base + u64::from(block.offset), &bytes).collect();
+                    split_lines(base + u64::from(block.offset), &bytes).collect();
                 for (position, line) in block_lines.into_iter().rev() {
-                    if position >= page.next {
+                    if position >= page.next_position {
                         continue;
                     }
                     if page.must_end(query) {
                         return Ok(false);
                     }
                     self.add_if_match(position, line, query, filter, page);
-                    page.next = position;
+                    page.next_position = position;
                 }
             }
 
             if block.timestamp_min < u64::MAX {
                 page.reached_timestamp = block.timestamp_min;
             }
-            page.next = base + u64::from(block.offset);
+            page.next_position = base + u64::from(block.offset);
         }
         Ok(true)
     }
@@ -351,7 +354,7 @@ impl Reader {
     }
 
     /// Returns `None` if the segment was removed.
-    fn segment(&self, base: u64) -> io::Result<Option<(File, Vec<Block>)>> {
+    fn open_segment(&self, base: u64) -> io::Result<Option<(File, Vec<Block>)>> {
         let log = match File::open(log_path(&self.dir, base)) {
             Ok(log) => log,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -370,7 +373,7 @@ impl Reader {
         filter: &dyn LineFilter,
     ) -> io::Result<Option<Vec<u8>>> {
         // A block that is not indexed has `lines == 0` and must be read.
-        if block.lines > 0 && !may_match(block, query) {
+        if block.line_count > 0 && !may_match(block, query) {
             return Ok(None);
         }
         let bytes = read_exact_at(log, u64::from(block.offset), block.bytes as usize)?;
@@ -381,22 +384,22 @@ impl Reader {
 fn may_match(block: &Block, query: &PageQuery) -> bool {
     // A block with only damaged lines has no level. The block is read anyway, so that those lines
     // are counted.
-    if block.levels == 0 {
+    if block.level_mask == 0 {
         return true;
     }
 
-    let level_mask = match query.level_max {
+    let requested_levels = match query.level_max {
         7.. => u8::MAX,
         level_max => (block::level_bit(level_max) << 1).wrapping_sub(1),
     };
-    let has_level = block.levels & level_mask != 0;
+    let has_level = block.level_mask & requested_levels != 0;
     let overlaps_in_time = block.timestamp_min <= query.until && block.timestamp_max >= query.since;
     let has_search_bits = block.search_bits & query.search_bits == query.search_bits;
     has_level && overlaps_in_time && has_search_bits
 }
 
 /// Splits bytes into lines with their positions.
-fn lines(position: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+fn split_lines(position: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     let lines = bytes.split_inclusive(|byte| *byte == b'\n');
     lines.scan(position, |next, line| {
         let at = *next;
@@ -446,27 +449,32 @@ fn block_bounds(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
     let size = log.size()?;
     let mut blocks = indexed_blocks(dir, base, size);
 
-    let mut at = blocks.last().map_or(0, Block::end);
-    while let Some(bytes) = next_block(log, at, size)? {
+    let mut offset = blocks.last().map_or(0, Block::end);
+    while let Some(bytes) = next_block_bytes(log, offset, size)? {
         blocks.push(Block {
             bytes,
-            ..Block::empty_at(at)
+            ..Block::empty_at(offset)
         });
-        at = at.saturating_add(bytes);
+        offset = offset.saturating_add(bytes);
     }
     Ok(blocks)
 }
 
 /// Like `block_bounds`, but also summarizes the blocks that are not indexed.
-pub fn blocks(dir: &Path, base: u64, log: &File, parse_line: ParseLine) -> io::Result<Vec<Block>> {
+pub fn summarized_blocks(
+    dir: &Path,
+    base: u64,
+    log: &File,
+    parse_line: ParseLine,
+) -> io::Result<Vec<Block>> {
     let mut blocks = block_bounds(dir, base, log)?;
-    for block in blocks.iter_mut().filter(|block| block.lines == 0) {
+    for block in blocks.iter_mut().filter(|block| block.line_count == 0) {
         let bytes = read_exact_at(log, u64::from(block.offset), block.bytes as usize)?;
         let mut summary = Block::empty_at(block.offset);
-        for (_, line) in lines(0, &bytes) {
+        for (_, line) in split_lines(0, &bytes) {
             summary.add_line(line.len() + 1, parse_line(line).as_ref());
         }
-        // A run of damaged bytes has no final newline, so the sum above is one byte too large.
+        // A run of damaged bytes has no final newline, so the sum above may be one byte too large.
         summary.bytes = block.bytes;
         *block = summary;
     }
@@ -475,25 +483,25 @@ pub fn blocks(dir: &Path, base: u64, log: &File, parse_line: ParseLine) -> io::R
 
 /// The size of the next block of complete lines, or `None` if no complete line is left. A run
 /// without a newline that is longer than any valid line is damaged, and becomes its own block.
-fn next_block(log: &File, offset: u32, size: u64) -> io::Result<Option<u32>> {
+fn next_block_bytes(log: &File, offset: u32, size: u64) -> io::Result<Option<u32>> {
     let remaining_bytes =
         usize::try_from(size.saturating_sub(u64::from(offset))).unwrap_or(usize::MAX);
     let mut bytes = vec![0; remaining_bytes.min(LOG_BLOCK_BYTES.max(LOG_LINE_BYTES_MAX + 1))];
 
-    let mut filled = 0;
-    while let Some(rest) = bytes.get_mut(filled..)
+    let mut bytes_read = 0;
+    while let Some(rest) = bytes.get_mut(bytes_read..)
         && !rest.is_empty()
     {
-        match log.read_at(rest, u64::from(offset) + filled as u64)? {
+        match log.read_at(rest, u64::from(offset) + bytes_read as u64)? {
             0 => break,
-            read => filled += read,
+            read => bytes_read += read,
         }
     }
-    bytes.truncate(filled);
+    bytes.truncate(bytes_read);
 
     let block_bytes = match bytes.iter().rposition(|byte| *byte == b'\n') {
         Some(last_newline) => last_newline + 1,
-        None if filled > LOG_LINE_BYTES_MAX => filled,
+        None if bytes_read > LOG_LINE_BYTES_MAX => bytes_read,
         None => return Ok(None),
     };
     Ok(u32::try_from(block_bytes).ok())

@@ -10,7 +10,7 @@ use super::read::{LineFilter, MatchAll, Page, PageQuery, ReadFrom, Reader};
 use super::{LineProperties, SizeLimits, Writer, read};
 use ringfort_base::time;
 
-const BOUNDS: SizeLimits = SizeLimits {
+const LIMITS: SizeLimits = SizeLimits {
     segment_bytes: 256 * 1024,
     total_bytes: 1024 * 1024,
 };
@@ -46,7 +46,7 @@ fn append(writer: &mut Writer, timestamp: u64, level: u8, search_bits: u128) -> 
 }
 
 fn filled_log(dir: &Path, lines: u64) -> Writer {
-    let mut writer = Writer::open(dir, BOUNDS, parse_line).unwrap();
+    let mut writer = Writer::open(dir, LIMITS, parse_line).unwrap();
     for timestamp in 1..=lines {
         append(
             &mut writer,
@@ -61,7 +61,7 @@ fn filled_log(dir: &Path, lines: u64) -> Writer {
 
 fn page_from(writer: &Writer, position: u64, query: &PageQuery) -> Page {
     let start = ReadFrom::From(position);
-    writer.reader().page(start, query, &MatchAll).unwrap()
+    writer.reader().read_page(start, query, &MatchAll).unwrap()
 }
 
 fn timestamps(page: &Page) -> Vec<u64> {
@@ -71,23 +71,23 @@ fn timestamps(page: &Page) -> Vec<u64> {
         .collect()
 }
 
-fn read_all_timestamps(reader: &Reader, query: &PageQuery, forward: bool) -> Vec<u64> {
+fn read_all_timestamps(reader: &Reader, query: &PageQuery, is_forward: bool) -> Vec<u64> {
     let mut result = Vec::new();
-    let mut start = if forward {
+    let mut start = if is_forward {
         ReadFrom::From(0)
     } else {
         ReadFrom::Before(u64::MAX)
     };
     loop {
-        let page = reader.page(start, query, &MatchAll).unwrap();
+        let page = reader.read_page(start, query, &MatchAll).unwrap();
         result.extend(timestamps(&page));
         if page.is_last {
             return result;
         }
-        start = if forward {
-            ReadFrom::From(page.next)
+        start = if is_forward {
+            ReadFrom::From(page.next_position)
         } else {
-            ReadFrom::Before(page.next)
+            ReadFrom::Before(page.next_position)
         };
     }
 }
@@ -108,11 +108,11 @@ fn lines_are_read_in_both_directions_page_by_page_and_none_twice() {
         read_all_timestamps(&writer.reader(), &query, false),
         (1..=5000).rev().collect::<Vec<_>>()
     );
-    let small = PageQuery {
+    let one_byte_query = PageQuery {
         bytes_max: 1,
         ..PageQuery::default()
     };
-    assert_eq!(timestamps(&page_from(&writer, 0, &small)), [1]);
+    assert_eq!(timestamps(&page_from(&writer, 0, &one_byte_query)), [1]);
     let tail = writer.reader().tail(2).unwrap();
     assert_eq!(
         tail.iter()
@@ -135,12 +135,12 @@ fn query_filters_by_time_level_and_search_bits() {
         read_all_timestamps(&reader, &range, true),
         (700..=720).collect::<Vec<_>>()
     );
-    let errors = PageQuery {
+    let errors_query = PageQuery {
         level_max: 0,
         ..PageQuery::default()
     };
     assert_eq!(
-        read_all_timestamps(&reader, &errors, false),
+        read_all_timestamps(&reader, &errors_query, false),
         [5000, 4000, 3000, 2000, 1000]
     );
     let one_bit = PageQuery {
@@ -168,7 +168,7 @@ fn a_full_log_drops_its_oldest_segment_and_reports_it() {
     for timestamp in 101..60_000 {
         append(&mut writer, timestamp, 2, 0);
         if timestamp % 500 == 0 {
-            assert!(writer.reader().bytes().unwrap() <= BOUNDS.total_bytes);
+            assert!(writer.reader().bytes().unwrap() <= LIMITS.total_bytes);
         }
     }
     writer.flush().unwrap();
@@ -185,7 +185,7 @@ fn a_full_log_drops_its_oldest_segment_and_reports_it() {
     );
     let remaining = read_all_timestamps(&writer.reader(), &PageQuery::default(), true);
     assert_eq!(remaining, (remaining[0]..60_000).collect::<Vec<_>>());
-    assert!(writer.reader().bytes().unwrap() > BOUNDS.total_bytes / 2);
+    assert!(writer.reader().bytes().unwrap() > LIMITS.total_bytes / 2);
 }
 
 #[test]
@@ -202,17 +202,17 @@ fn a_torn_last_line_is_cut_off_and_the_log_goes_on() {
         .unwrap()
         .write_all(b"12 2 0 to")
         .unwrap();
-    let seen = read_all_timestamps(
+    let read_timestamps = read_all_timestamps(
         &Reader::new(dir.path().to_owned(), parse_line),
         &PageQuery::default(),
         true,
     );
     assert_eq!(
-        seen,
+        read_timestamps,
         (1..=11).collect::<Vec<_>>(),
         "who reads does not wait for a writer to cut it off"
     );
-    let mut writer = Writer::open(dir.path(), BOUNDS, parse_line).unwrap();
+    let mut writer = Writer::open(dir.path(), LIMITS, parse_line).unwrap();
     assert!(append(&mut writer, 13, 2, 0) > last_position);
     writer.flush().unwrap();
     assert_eq!(
@@ -236,7 +236,7 @@ fn damaged_lines_are_counted_and_skipped() {
         if is_index_removed {
             fs::remove_file(dir.path().join("00000000000000000000.idx")).unwrap();
         }
-        let writer = Writer::open(dir.path(), BOUNDS, parse_line).unwrap();
+        let writer = Writer::open(dir.path(), LIMITS, parse_line).unwrap();
         let unlimited = PageQuery {
             lines_max: usize::MAX,
             bytes_max: usize::MAX,
@@ -258,51 +258,55 @@ fn damaged_lines_are_counted_and_skipped() {
 fn missing_or_damaged_index_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
     drop(filled_log(dir.path(), 12_000));
-    let index = |base: u64| dir.path().join(format!("{base:020}.idx"));
+    let index_path = |base: u64| dir.path().join(format!("{base:020}.idx"));
     let bases = read::segment_positions(dir.path()).unwrap();
     assert!(bases.len() > 2, "{bases:?}");
     let original_index: Vec<Vec<u8>> = bases
         .iter()
-        .map(|base| fs::read(index(*base)).unwrap())
+        .map(|base| fs::read(index_path(*base)).unwrap())
         .collect();
-    fs::remove_file(index(bases[0])).unwrap();
-    let mut bytes = fs::read(index(bases[1])).unwrap();
+    fs::remove_file(index_path(bases[0])).unwrap();
+    let mut bytes = fs::read(index_path(bases[1])).unwrap();
     bytes[70] ^= 1;
-    fs::write(index(bases[1]), bytes).unwrap();
+    fs::write(index_path(bases[1]), bytes).unwrap();
     let query = PageQuery {
         level_max: 0,
         ..PageQuery::default()
     };
-    let errors: Vec<u64> = (1..=12).map(|n| n * 1000).collect();
+    let error_timestamps: Vec<u64> = (1..=12).map(|n| n * 1000).collect();
     assert_eq!(
         read_all_timestamps(
             &Reader::new(dir.path().to_owned(), parse_line),
             &query,
             true
         ),
-        errors
+        error_timestamps
     );
-    let reader = Writer::open(dir.path(), BOUNDS, parse_line)
+    let reader = Writer::open(dir.path(), LIMITS, parse_line)
         .unwrap()
         .reader();
     for (base, original_index) in bases.iter().zip(original_index) {
-        let rebuilt_index = fs::read(index(*base)).unwrap();
+        let rebuilt_index = fs::read(index_path(*base)).unwrap();
         assert!(!rebuilt_index.is_empty(), "{base}");
         assert!(
             rebuilt_index.len().abs_diff(original_index.len()) <= 64,
             "{base}"
         );
     }
-    assert_eq!(read_all_timestamps(&reader, &query, true), errors);
+    assert_eq!(read_all_timestamps(&reader, &query, true), error_timestamps);
 }
 
 #[test]
 fn empty_multiline_and_oversized_lines_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = filled_log(dir.path(), 1);
-    let long = vec![b'x'; 40_000];
-    for bad in [b"".as_slice(), b"a\nb", &long] {
-        assert!(writer.append(&LineProperties::default(), bad).is_err());
+    let oversized_line = vec![b'x'; 40_000];
+    for invalid_line in [b"".as_slice(), b"a\nb", &oversized_line] {
+        assert!(
+            writer
+                .append(&LineProperties::default(), invalid_line)
+                .is_err()
+        );
     }
     assert_eq!(
         read_all_timestamps(&writer.reader(), &PageQuery::default(), true),
@@ -314,19 +318,19 @@ fn empty_multiline_and_oversized_lines_are_refused() {
 fn reader_gets_each_line_once_while_the_writer_appends() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = filled_log(dir.path(), 0);
-    let mut next = 0;
-    let mut seen = Vec::new();
+    let mut next_position = 0;
+    let mut read_timestamps = Vec::new();
     for timestamp in 1..=3000 {
         append(&mut writer, timestamp, 2, 0);
         if timestamp % 7 == 0 {
             writer.flush().unwrap();
-            let page = page_from(&writer, next, &PageQuery::default());
+            let page = page_from(&writer, next_position, &PageQuery::default());
             assert!(page.is_last);
-            seen.extend(timestamps(&page));
-            next = page.next;
+            read_timestamps.extend(timestamps(&page));
+            next_position = page.next_position;
         }
     }
-    assert_eq!(seen, (1..=2996).collect::<Vec<_>>());
+    assert_eq!(read_timestamps, (1..=2996).collect::<Vec<_>>());
 }
 
 #[test]
@@ -347,16 +351,20 @@ fn a_search_ends_at_its_deadline_and_goes_on_from_there() {
         ..PageQuery::default()
     };
     let page = reader
-        .page(ReadFrom::Before(u64::MAX), &expired_query, &MatchNothing)
+        .read_page(ReadFrom::Before(u64::MAX), &expired_query, &MatchNothing)
         .unwrap();
     assert!(!page.is_last);
     assert!(page.lines.is_empty());
-    let unhurried_query = PageQuery {
+    let long_deadline_query = PageQuery {
         deadline: Some(time::mono() + Duration::from_secs(60)),
         ..PageQuery::default()
     };
     let page = reader
-        .page(ReadFrom::Before(page.next), &unhurried_query, &MatchNothing)
+        .read_page(
+            ReadFrom::Before(page.next_position),
+            &long_deadline_query,
+            &MatchNothing,
+        )
         .unwrap();
     assert!(page.is_last, "{}", page.reached_timestamp);
     assert!(page.reached_timestamp == 1, "{}", page.reached_timestamp);

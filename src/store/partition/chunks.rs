@@ -1,16 +1,17 @@
-//! Runs the garbage collection of file chunks ([`crate::index::chunks`]), and keeps the partition
-//! summaries and the checkpoints consistent with it. All calls block.
+//! Runs the garbage collection of the files that hold large objects (chunks) outside the LSM tree:
+//! see [`crate::index::chunks`]. Moving a chunk changes the index, so this module keeps the saved
+//! Merkle trees and the checkpoints consistent with each move. All calls block.
 
 use std::collections::BTreeSet;
 
-use crate::index::chunks::collect::{Collection, CollectionStep, DiskSpace};
+use crate::index::chunks::collect::{CollectionStep, DiskSpace, GarbageCollection};
 use crate::partition::StoreError;
 use crate::partition::open::DiskStore;
 use ringfort_base::id::BucketId;
 
 pub enum CollectionProgress {
-    /// One page is done, and the collection continues.
-    InProgress(Collection),
+    /// One batch of keys is done, and the collection continues.
+    InProgress(GarbageCollection),
     /// The collection is complete.
     Complete,
     /// The disk had too little room for the rest.
@@ -31,13 +32,13 @@ impl DiskStore {
         &self,
         bucket: BucketId,
         chunk_buckets: &BTreeSet<BucketId>,
-    ) -> Collection {
+    ) -> GarbageCollection {
         self.shared.index.begin_collection(bucket, chunk_buckets)
     }
 
     pub fn collect_page(
         &self,
-        mut collection: Collection,
+        mut collection: GarbageCollection,
         space: DiskSpace,
     ) -> Result<CollectionProgress, StoreError> {
         let index = &self.shared.index;
@@ -48,13 +49,13 @@ impl DiskStore {
             CollectionStep::Moves(moves) => {
                 self.shared
                     .summaries
-                    .rearrange(index, || index.relocate(&moves))?;
-                self.progress.wake();
+                    .relocate_objects(index, || index.relocate(&moves))?;
+                self.index_progress.wake();
                 Ok(CollectionProgress::InProgress(collection))
             }
             CollectionStep::Ended { needs_checkpoint } => {
                 if needs_checkpoint {
-                    self.progress.force_checkpoint();
+                    self.index_progress.force_checkpoint();
                 }
                 collection.check_damage()?;
                 Ok(if collection.is_incomplete() {

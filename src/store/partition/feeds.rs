@@ -1,5 +1,6 @@
-//! Keeps a change feed for each bucket that some node watches: the keys whose writes have become
-//! durable. If no bucket is watched, a commit costs only one atomic load.
+//! Keeps a change feed for each bucket that some node watches. A feed is an in-memory list of the
+//! keys whose writes have recently become durable, which nodes poll. If no bucket is watched, a
+//! commit costs only one atomic load.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,14 +24,15 @@ const LOCAL_POLLER: NodeId = NodeId(u64::MAX);
 
 #[derive(Default)]
 pub struct Feeds {
-    is_used: AtomicBool,
+    has_feeds: AtomicBool,
     feeds: Mutex<BTreeMap<BucketId, (Feed, watch::Sender<()>)>>,
 }
 
 /// The result of a poll. See [`Feed::poll`].
-pub struct Polled {
+pub struct PollResult {
     pub keys: Vec<Blob>,
-    pub next: Cursor,
+    pub next_cursor: Cursor,
+    /// Whether the poller may have missed keys.
     pub has_gap: bool,
     /// This receiver is notified when the feed gets more keys.
     pub changed: watch::Receiver<()>,
@@ -39,21 +41,21 @@ pub struct Polled {
 impl Feeds {
     /// Runs on the journal's thread, after the records can be read and before they are
     /// acknowledged.
-    pub(super) fn committed(&self, records: &[RecordBytes]) {
-        if !self.is_used.load(Ordering::SeqCst) {
+    pub(super) fn on_committed(&self, records: &[RecordBytes]) {
+        if !self.has_feeds.load(Ordering::SeqCst) {
             return;
         }
 
         let mut feeds = self.feeds.lock();
-        self.forget_unpolled(&mut feeds);
+        self.remove_unpolled_feeds(&mut feeds);
 
         for record in records {
-            // A removal changes no value: the key has moved to other owners, or was deleted long
-            // before.
+            // Skip removal records, which change no value: the key has moved to other nodes, or its
+            // tombstone was purged.
             let Some(JournalRecord::Object { key, .. }) = record::decode(record) else {
                 continue;
             };
-            let key = IndexKey::of_record(key);
+            let key = IndexKey::from_validated(key);
             if let Some((feed, changed)) = feeds.get_mut(&key.bucket()) {
                 feed.push(Blob(key.user_key().to_vec().into()));
                 // Skip the notification if nobody listens, because it visits all of tokio's waiter
@@ -65,22 +67,22 @@ impl Feeds {
         }
     }
 
-    fn forget_unpolled(&self, feeds: &mut BTreeMap<BucketId, (Feed, watch::Sender<()>)>) {
+    fn remove_unpolled_feeds(&self, feeds: &mut BTreeMap<BucketId, (Feed, watch::Sender<()>)>) {
         let now_ms = SteadyTime::now().as_millis();
         feeds.retain(|_, (feed, _)| feed.prune_and_check_pollers(now_ms));
-        self.is_used.store(!feeds.is_empty(), Ordering::SeqCst);
+        self.has_feeds.store(!feeds.is_empty(), Ordering::SeqCst);
     }
 
-    /// Returns all changes after the cursor. Only one subsystem of this node may drain a bucket,
-    /// which is a queue or a strongly consistent bucket.
-    pub fn drain(&self, bucket: BucketId, after: Option<Cursor>) -> Option<Polled> {
+    /// Returns all changes after the cursor. This node uses it for queues and strongly consistent
+    /// buckets. All callers share one poller id, so only one subsystem may drain each bucket.
+    pub fn drain(&self, bucket: BucketId, after: Option<Cursor>) -> Option<PollResult> {
         let mut combined = self.poll(bucket, LOCAL_POLLER, after)?;
         let mut may_have_more = !combined.keys.is_empty();
         while may_have_more {
-            let mut page = self.poll(bucket, LOCAL_POLLER, Some(combined.next))?;
+            let mut page = self.poll(bucket, LOCAL_POLLER, Some(combined.next_cursor))?;
             may_have_more = !page.keys.is_empty();
             combined.keys.append(&mut page.keys);
-            combined = Polled {
+            combined = PollResult {
                 keys: combined.keys,
                 has_gap: combined.has_gap || page.has_gap,
                 ..page
@@ -89,11 +91,17 @@ impl Feeds {
         Some(combined)
     }
 
-    /// Starts the bucket's feed if needed. Returns `None` if there are too many feeds.
-    pub fn poll(&self, bucket: BucketId, poller: NodeId, after: Option<Cursor>) -> Option<Polled> {
+    /// Returns the next changed keys after the cursor, and starts the bucket's feed if needed.
+    /// Returns `None` if there are too many feeds.
+    pub fn poll(
+        &self,
+        bucket: BucketId,
+        poller: NodeId,
+        after: Option<Cursor>,
+    ) -> Option<PollResult> {
         let mut feeds = self.feeds.lock();
         if !feeds.contains_key(&bucket) {
-            self.forget_unpolled(&mut feeds);
+            self.remove_unpolled_feeds(&mut feeds);
             let watched_buckets = feeds
                 .values()
                 .filter(|(feed, _)| feed.has_other_pollers_than(LOCAL_POLLER))
@@ -104,14 +112,14 @@ impl Feeds {
             }
 
             feeds.insert(bucket, (Feed::new(id), watch::Sender::new(())));
-            self.is_used.store(true, Ordering::SeqCst);
+            self.has_feeds.store(true, Ordering::SeqCst);
         }
 
         let (feed, changed) = feeds.get_mut(&bucket)?;
-        let (keys, next, has_gap) = feed.poll(poller, after, SteadyTime::now().as_millis());
-        Some(Polled {
+        let (keys, next_cursor, has_gap) = feed.poll(poller, after, SteadyTime::now().as_millis());
+        Some(PollResult {
             keys,
-            next,
+            next_cursor,
             has_gap,
             changed: changed.subscribe(),
         })

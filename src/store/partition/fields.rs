@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_proto::cluster::merkle::Leaves;
+use ringfort_proto::cluster::merkle::LeafSet;
 use ringfort_proto::kv::index::{self, Candidates, IndexResponse, Search};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::{Partitions, ScanOrder};
@@ -36,11 +36,11 @@ use crate::index::{END_OF_KEYS, Index, IndexError};
 const SCANNED_ROWS_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
-/// A value with fewer elements than this counts only its own size toward the limit of the overlay
-/// (the writes not yet indexed).
+/// The overlay (the writes not yet indexed) has a size limit. A value with fewer list elements than
+/// this counts only its own size toward that limit, and nothing for its rows.
 const CHARGED_ELEMENTS_MIN: usize = 64;
-/// The bytes that one row counts toward the overlay's limit. A full overlay then stands for two
-/// million rows, which take seconds to write.
+/// The bytes that one row counts toward the overlay's limit. A full overlay then corresponds to
+/// about two million rows, which take seconds to write.
 const ROW_CHARGE_BYTES: usize = 32;
 
 /// The indexes by id, each with the partitions that are built.
@@ -48,13 +48,13 @@ type BuildProgress = BTreeMap<u64, (index::Index, Partitions)>;
 
 /// State shared by the indexer and queries.
 #[derive(Default)]
-pub struct Fields {
+pub struct FieldIndexes {
     tree: RwLock<Option<FjallIndex>>,
-    built: Mutex<BuildProgress>,
-    /// The indexes in the control state, until the indexer picks them up.
-    configured: Mutex<Option<Vec<index::Index>>>,
+    build_progress: Mutex<BuildProgress>,
+    /// A new list of configured indexes that the indexer has not picked up yet.
+    new_configuration: Mutex<Option<Vec<index::Index>>>,
     /// The buckets that have an index.
-    buckets: RwLock<BTreeSet<BucketId>>,
+    indexed_buckets: RwLock<BTreeSet<BucketId>>,
     is_damaged: AtomicBool,
     /// Keys for which the scrub found a row missing. The indexer checks them again.
     keys_to_recheck: Mutex<Vec<IndexKey>>,
@@ -68,10 +68,10 @@ fn row_key(id: u64, position: &[u8]) -> Vec<u8> {
     [&id.to_be_bytes(), position].concat()
 }
 
-impl Fields {
+impl FieldIndexes {
     /// The partitions in which an index is built.
     pub fn built_partitions(&self, index: &index::Index) -> Partitions {
-        self.built
+        self.build_progress
             .lock()
             .get(&index.id())
             .map(|(_, built)| *built)
@@ -88,10 +88,12 @@ impl Fields {
     }
 
     /// The bytes that a record counts toward the limit of the overlay. An index on a list makes a
-    /// row of each element, so a small value can cause much work. The commas in a value bound the
-    /// number of its elements.
+    /// row of each element, so a small value can cause much work. The number of commas in the value
+    /// estimates the number of its elements without parsing it.
     pub(super) fn overlay_cost_bytes(&self, key: &IndexKey, record: &[u8]) -> usize {
-        if record.len() < CHARGED_ELEMENTS_MIN * 2 || !self.buckets.read().contains(&key.bucket()) {
+        if record.len() < CHARGED_ELEMENTS_MIN * 2
+            || !self.indexed_buckets.read().contains(&key.bucket())
+        {
             return record.len();
         }
 
@@ -143,8 +145,8 @@ fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
     let mut candidates = Candidates::default();
     let mut scanned_rows = 0;
     let mut bytes = 0;
-    let from = row_key(id, &search.span.from.0);
-    let to = row_key(id, &search.span.to.0);
+    let from = row_key(id, &search.range.from.0);
+    let to = row_key(id, &search.range.to.0);
 
     let mut visit = |row: &[u8], partition: &[u8]| {
         let position = row.get(size_of::<u64>()..).unwrap_or_default();
@@ -152,7 +154,7 @@ fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
             .first()
             .is_some_and(|partition| search.partitions.contains(PartitionId(*partition)));
         if is_requested
-            && index::key_of(position).is_some_and(|key| key.starts_with(&search.prefix.0))
+            && index::key_of(position).is_some_and(|key| key.starts_with(&search.key_prefix.0))
         {
             candidates.positions.push(Blob(position.to_vec().into()));
             bytes += position.len();
@@ -165,46 +167,46 @@ fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
         {
             return ControlFlow::Continue(());
         }
-        candidates.reached = Some(Blob(position.to_vec().into()));
+        candidates.scanned_through = Some(Blob(position.to_vec().into()));
         ControlFlow::Break(())
     };
 
-    match search.span.way {
+    match search.range.order {
         _ if from >= to => {}
         ScanOrder::Forward => tree.scan(&from, &to, &mut visit)?,
-        ScanOrder::Back => tree.scan_back(&from, &to, &mut visit)?,
+        ScanOrder::Backward => tree.scan_back(&from, &to, &mut visit)?,
     }
     Ok(candidates)
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    pub fn fields(&self) -> &Fields {
-        &self.shared.fields
+    pub fn field_indexes(&self) -> &FieldIndexes {
+        &self.shared.field_indexes
     }
 
     /// Sets the configured indexes. New ones are built in the background, and all others are
     /// removed.
     pub fn set_field_indexes(&self, indexes: Vec<index::Index>) {
-        *self.shared.fields.configured.lock() = Some(indexes);
-        self.progress.wake();
+        *self.shared.field_indexes.new_configuration.lock() = Some(indexes);
+        self.index_progress.wake();
     }
 
     /// Throws away a damaged tree of field indexes, and builds it again.
-    pub fn rebuild_fields(&self, cause: &dyn std::fmt::Display) {
-        self.shared.fields.report_damage(cause);
-        self.progress.wake();
+    pub fn rebuild_field_indexes(&self, cause: &dyn std::fmt::Display) {
+        self.shared.field_indexes.report_damage(cause);
+        self.index_progress.wake();
     }
 
     /// Returns the next matching positions, for the objects that the main index held when the
     /// search began. Blocks.
-    pub fn search(&self, search: &Search) -> IndexResponse {
+    pub fn search_field_index(&self, search: &Search) -> IndexResponse {
         let bucket = search.index.bucket;
-        let is_lost = |partition: &PartitionId| {
+        let has_lost_keys = |partition: &PartitionId| {
             self.shared
                 .gaps
-                .affects(*partition, bucket, Leaves::ALL, [None, None])
+                .affects_listing(*partition, bucket, LeafSet::ALL, [None, None])
         };
-        let lost_partitions: Partitions = search.partitions.iter().filter(is_lost).collect();
+        let lost_partitions: Partitions = search.partitions.iter().filter(has_lost_keys).collect();
         if lost_partitions.is_empty() {
             self.search_despite_gaps(search)
         } else {
@@ -212,20 +214,20 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
     }
 
-    /// Like [`Self::search`], but also searches partitions in which the main index has lost keys.
+    /// Like [`Self::search_field_index`], but also searches partitions in which the main index has lost keys.
     /// The result may omit lost keys, or include keys that cannot be read.
     pub fn search_despite_gaps(&self, search: &Search) -> IndexResponse {
-        let fields = &self.shared.fields;
+        let fields = &self.shared.field_indexes;
         let tree = fields.tree.read();
         let built = fields.built_partitions(&search.index);
-        let unbuilt: Partitions = search
+        let unbuilt_partitions: Partitions = search
             .partitions
             .iter()
             .filter(|partition| !built.contains(*partition))
             .collect();
         let result = match tree.as_ref() {
-            Some(tree) if unbuilt.is_empty() => scan(tree, search),
-            Some(_) | None => return IndexResponse::Building(unbuilt),
+            Some(tree) if unbuilt_partitions.is_empty() => scan(tree, search),
+            Some(_) | None => return IndexResponse::Building(unbuilt_partitions),
         };
 
         // Detect an index that was removed during the scan. The indexer takes an index out of
@@ -236,7 +238,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         match result {
             Ok(candidates) if is_still_built => return IndexResponse::Found(candidates),
             Ok(_) => {}
-            Err(error) => self.rebuild_fields(&error),
+            Err(error) => self.rebuild_field_indexes(&error),
         }
         IndexResponse::Building(search.partitions)
     }

@@ -13,22 +13,22 @@ use crate::partition::Store;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NeededFiles {
-    /// Losing one of these may lose new writes.
+    /// The journal's files. Losing one may lose recent and future writes.
     pub journal: BTreeSet<PathBuf>,
-    /// Losing one of these loses older writes.
+    /// The index's files. Losing one loses older writes.
     pub index: BTreeSet<PathBuf>,
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// The files that the next open needs. If a file is missing and a later call still lists it,
-    /// someone else removed it.
-    pub fn files(&self, journal_dir: &Path) -> NeededFiles {
+    /// something other than the store removed it.
+    pub fn needed_files(&self, journal_dir: &Path) -> NeededFiles {
         let segments = self
             .journal()
             .needed_segments()
             .segments()
             .map(format::segment_name);
-        let fixed_names = [superblock::NAME, marks::NAME].map(str::to_owned);
+        let fixed_names = [superblock::FILE_NAME, marks::FILE_NAME].map(str::to_owned);
         let journal = fixed_names
             .into_iter()
             .chain(segments)
@@ -40,8 +40,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
     }
 
-    /// While set, the store refuses writes from devices and other nodes, because the next start
-    /// would not find them.
+    /// While this flag is set, the store refuses writes from clients and other nodes, because the
+    /// next start would not find those writes.
     pub fn set_files_missing(&self, are_files_missing: bool) {
         self.shared
             .are_files_missing

@@ -1,7 +1,7 @@
 //! The index thread. It applies the journal's durable records to the index in batches, and removes
 //! them from the overlay (the in-memory map of unindexed writes). It periodically takes a
 //! checkpoint: it syncs the index, and tells the journal up to which position no replay is needed.
-//! A watchdog checks the thread's progress.
+//! It also maintains the secondary indexes on JSON fields. A watchdog checks the thread's progress.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,7 +19,7 @@ use crate::journal::{Position, writer};
 use crate::partition::record::JournalRecord;
 use crate::partition::{Shared, record};
 use ringfort_base::id::PartitionId;
-use ringfort_base::limits::INDEX_STALL_EXIT;
+use ringfort_base::limits::INDEX_STALL_TIMEOUT;
 use ringfort_base::{allocator, time};
 use ringfort_proto::kv::key::IndexKey;
 
@@ -30,14 +30,15 @@ const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
 /// Smaller amounts are already durable in the journal, and flushing small tables wears the disk.
 const WORTHWHILE_CHECKPOINT_BYTES: u64 = 1024 * 1024;
 /// The thread frees its memory after it has been idle for this long.
-const CHECKPOINT_IDLE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Durable records are applied once a batch has this size, or after [`INDEX_BATCH_DELAY`], or at
 /// once when a scan waits for them.
 const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
 const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// The longest time that sizable removals wait for a checkpoint. They free disk space only once
-/// they are flushed to tables, and a trickle of writes would keep them in memory for days.
+/// The longest time that removals of at least [`WORTHWHILE_CHECKPOINT_BYTES`] wait for a
+/// checkpoint. They free disk space only once they are flushed to tables, and a trickle of writes
+/// would keep them in memory for days.
 const REMOVALS_FLUSHED_WITHIN: Duration = Duration::from_secs(240);
 
 /// Why the index stopped accepting changes.
@@ -56,7 +57,7 @@ struct Batch {
     /// The journal position after the last record.
     end: Position,
     /// The latest time to apply the batch.
-    due: Instant,
+    deadline: Instant,
 }
 
 impl Batch {
@@ -70,38 +71,38 @@ struct Queue {
     /// The overlay's limit bounds this queue, because every record is counted there before it is
     /// submitted.
     batches: VecDeque<Batch>,
-    /// The highest sequence that a reader has waited for.
+    /// The highest record sequence number that a reader has waited for.
     awaited_sequence: Sequence,
-    applied: Sequence,
+    applied_sequence: Sequence,
     /// When the thread began its current step.
     busy_since: Option<Instant>,
     failure: Option<IndexFailure>,
-    /// A checkpoint is requested once this record is applied.
+    /// A requested checkpoint is taken once the record with this sequence number is applied.
     checkpoint_after: Option<Sequence>,
-    /// The next checkpoint runs even if the journal needs none.
+    /// The next checkpoint runs even if no records were applied since the last one.
     is_checkpoint_forced: bool,
-    /// Whether checkpoints are suspended: see [`FollowerProgress::suspend_checkpoints`].
+    /// Whether checkpoints are suspended: see [`IndexThreadProgress::suspend_checkpoints`].
     are_checkpoints_suspended: bool,
-    closed: bool,
-    ended: bool,
+    is_closed: bool,
+    has_thread_ended: bool,
 }
 
 /// The progress of the index, shared by its thread, writers and waiting readers.
 #[derive(Default)]
-pub struct FollowerProgress {
+pub struct IndexThreadProgress {
     queue: Mutex<Queue>,
     work_available: Condvar,
     progress_made: Condvar,
 }
 
-impl FollowerProgress {
+impl IndexThreadProgress {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock()
     }
 
     /// The sequence of the last record that was applied to the index.
-    pub fn applied(&self) -> Sequence {
-        self.lock().applied
+    pub fn applied_sequence(&self) -> Sequence {
+        self.lock().applied_sequence
     }
 
     /// How long the current step has taken.
@@ -119,7 +120,7 @@ impl FollowerProgress {
     /// `deadline`, or with `Io` if the index has failed.
     pub fn wait_for(&self, sequence: Sequence, deadline: Instant) -> Result<(), IndexError> {
         let mut queue = self.lock();
-        while queue.applied < sequence {
+        while queue.applied_sequence < sequence {
             if let Some(failure) = &queue.failure {
                 return Err(IndexError::Io {
                     detail: failure.reason.clone(),
@@ -169,24 +170,24 @@ impl FollowerProgress {
     /// Lets the thread finish its queue and waits for it to end.
     pub(super) fn close(&self) {
         let mut queue = self.lock();
-        queue.closed = true;
+        queue.is_closed = true;
         self.work_available.notify_one();
-        while !queue.ended {
+        while !queue.has_thread_ended {
             self.progress_made.wait(&mut queue);
         }
     }
 }
 
-/// Runs on the journal's thread and queues durable groups for the index thread.
-pub struct Follower<I> {
+/// Runs on the journal's thread and queues each durable batch of records for the index thread.
+pub struct JournalFollower<I> {
     pub(super) shared: Arc<Shared<I>>,
-    pub(super) progress: Arc<FollowerProgress>,
+    pub(super) progress: Arc<IndexThreadProgress>,
 }
 
-impl<I: Index> writer::Follower for Follower<I> {
+impl<I: Index> writer::Follower for JournalFollower<I> {
     fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, end: Position) {
-        self.shared.feeds.committed(&records);
-        self.shared.log_events.committed(&records);
+        self.shared.feeds.on_committed(&records);
+        self.shared.log_events.on_committed(&records);
 
         let bytes = records.iter().map(|record| record.len() as u64).sum();
         let mut queue = self.progress.lock();
@@ -207,18 +208,19 @@ impl<I: Index> writer::Follower for Follower<I> {
                 bytes,
                 last_sequence: last,
                 end,
-                due: time::mono() + INDEX_BATCH_DELAY,
+                deadline: time::mono() + INDEX_BATCH_DELAY,
             });
         }
         self.progress.work_available.notify_one();
     }
 
     fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
-        // Keep older versions of the same key, which may be durable but not yet in the index.
+        // Evict only the refused versions. Older versions of the same key may be durable but not
+        // yet in the index.
         let previous_sequence = last - records.len() as u64;
-        let has_changes = records
-            .iter()
-            .any(|record| record::decode(record).is_some_and(|record| record.change().is_some()));
+        let has_changes = records.iter().any(|record| {
+            record::decode(record).is_some_and(|record| record.key_and_object().is_some())
+        });
         if has_changes {
             self.shared.is_actor_blocked.store(true, Ordering::Release);
         }
@@ -226,11 +228,11 @@ impl<I: Index> writer::Follower for Follower<I> {
         for record in records {
             if let Some((key, _)) = record::decode(record)
                 .as_ref()
-                .and_then(JournalRecord::change)
+                .and_then(JournalRecord::key_and_object)
             {
                 evict_from_overlay(
                     &self.shared,
-                    &IndexKey::of_record(key),
+                    &IndexKey::from_validated(key),
                     EvictionReason::Refused,
                     |sequence| previous_sequence < sequence && sequence <= last,
                 );
@@ -265,7 +267,7 @@ fn evict_from_overlay<I>(
             .map(|entry| entry.object.clone());
         if let (EvictionReason::Applied, Some(object)) = (reason, newest) {
             partition.index_changes += 1;
-            partition.recent.put(key, object);
+            partition.cache.put(key, object);
         }
 
         let charged_bytes = entries
@@ -285,7 +287,7 @@ fn evict_from_overlay<I>(
 }
 
 /// Keeps the last change of each key, and sorts them, because the index takes keys faster in order.
-pub(super) fn keep_newest(changes: &mut Vec<(&[u8], Option<RecordBytes>)>) {
+pub(super) fn keep_newest_per_key(changes: &mut Vec<(&[u8], Option<RecordBytes>)>) {
     // The sort is stable, so the newest change of a key comes first and stays.
     changes.reverse();
     changes.sort_by_key(|(key, _)| *key);
@@ -294,13 +296,13 @@ pub(super) fn keep_newest(changes: &mut Vec<(&[u8], Option<RecordBytes>)>) {
 
 pub(super) struct IndexWriter<I> {
     pub(super) shared: Arc<Shared<I>>,
-    pub(super) progress: Arc<FollowerProgress>,
+    pub(super) progress: Arc<IndexThreadProgress>,
     /// Reports the position of a checkpoint to the journal.
     pub(super) report_checkpoint: Box<dyn Fn(Position) + Send>,
-    pub(super) fields: Indexer,
+    pub(super) field_indexer: Indexer,
     /// The index holds every record before this journal position.
-    pub(super) applied: Position,
-    /// The last checkpoint.
+    pub(super) applied_position: Position,
+    /// The journal position of the last checkpoint.
     pub(super) last_checkpoint: Position,
     pub(super) bytes_since_checkpoint: u64,
     /// Whether changes were applied since memory was last freed.
@@ -313,8 +315,8 @@ pub(super) struct IndexWriter<I> {
 
 enum IndexWork {
     Apply(Batch),
-    /// A step for the indexes on fields.
-    Fields,
+    /// One step of work on the secondary indexes, such as building a new one.
+    FieldIndexStep,
     Checkpoint,
     /// Free memory, and checkpoint if that is worthwhile, because writes have paused.
     Idle,
@@ -346,7 +348,7 @@ impl<I: Index> IndexWriter<I> {
             }
 
             if is_last_step || result.is_err() {
-                queue.ended = true;
+                queue.has_thread_ended = true;
                 self.progress.progress_made.notify_all();
                 return;
             }
@@ -356,7 +358,7 @@ impl<I: Index> IndexWriter<I> {
     fn step(&mut self, work: IndexWork) -> Result<(), IndexError> {
         match work {
             IndexWork::Apply(batch) => self.apply(&batch),
-            IndexWork::Fields => self.fields.step(&self.shared.index),
+            IndexWork::FieldIndexStep => self.field_indexer.step(&self.shared.index),
             IndexWork::Idle => self.handle_idle(),
             IndexWork::End if self.progress.lock().are_checkpoints_suspended => Ok(()),
             IndexWork::Checkpoint | IndexWork::End => self.checkpoint(),
@@ -364,18 +366,20 @@ impl<I: Index> IndexWriter<I> {
     }
 
     fn has_changes_since_checkpoint(&self) -> bool {
-        self.applied.group != self.last_checkpoint.group
+        self.applied_position.group != self.last_checkpoint.group
             || self.shared.summaries.freed_bytes() > 0
-            || self.fields.unflushed_bytes() > 0
+            || self.field_indexer.unflushed_bytes() > 0
     }
 
     fn is_worth_a_checkpoint(&self) -> bool {
         let bytes = self.bytes_since_checkpoint
             + self.shared.summaries.freed_bytes()
-            + self.fields.unflushed_bytes();
-        let is_short = self.shared.is_short_of_space.load(Ordering::Relaxed);
+            + self.field_indexer.unflushed_bytes();
+        let is_short_of_space = self.shared.is_short_of_space.load(Ordering::Relaxed);
         self.has_changes_since_checkpoint()
-            && (bytes >= WORTHWHILE_CHECKPOINT_BYTES || is_short || self.is_first_checkpoint)
+            && (bytes >= WORTHWHILE_CHECKPOINT_BYTES
+                || is_short_of_space
+                || self.is_first_checkpoint)
     }
 
     fn are_removals_due(&self) -> bool {
@@ -385,8 +389,10 @@ impl<I: Index> IndexWriter<I> {
 
     /// Returns whether a checkpoint is due, and clears the request that asked for it.
     fn take_due_checkpoint(&self, queue: &mut Queue) -> bool {
-        let applied = queue.applied;
-        let request = queue.checkpoint_after.take_if(|up_to| *up_to <= applied);
+        let applied_sequence = queue.applied_sequence;
+        let request = queue
+            .checkpoint_after
+            .take_if(|up_to| *up_to <= applied_sequence);
         if request.is_some() && self.has_changes_since_checkpoint() {
             return true;
         }
@@ -396,7 +402,7 @@ impl<I: Index> IndexWriter<I> {
 
         let bytes = self
             .bytes_since_checkpoint
-            .max(self.fields.unflushed_bytes());
+            .max(self.field_indexer.unflushed_bytes());
         bytes >= CHECKPOINT_BYTES || self.are_removals_due()
     }
 
@@ -408,40 +414,45 @@ impl<I: Index> IndexWriter<I> {
                 return IndexWork::Checkpoint;
             }
 
-            let is_urgent = queue.awaited_sequence > queue.applied
+            let is_urgent = queue.awaited_sequence > queue.applied_sequence
                 || queue.checkpoint_after.is_some()
-                || queue.closed;
-            if let Some(batch) = queue
-                .batches
-                .pop_front_if(|batch| is_urgent || batch.is_full() || batch.due <= time::mono())
-            {
+                || queue.is_closed;
+            if let Some(batch) = queue.batches.pop_front_if(|batch| {
+                is_urgent || batch.is_full() || batch.deadline <= time::mono()
+            }) {
                 return IndexWork::Apply(batch);
             }
-            if queue.closed {
+            if queue.is_closed {
                 return IndexWork::End;
             }
 
-            let fields_due = self.fields.next_work_at(!queue.are_checkpoints_suspended);
-            if fields_due.is_some_and(|due| due <= time::mono()) {
-                return IndexWork::Fields;
+            let fields_work_at = self
+                .field_indexer
+                .next_work_at(!queue.are_checkpoints_suspended);
+            if fields_work_at.is_some_and(|deadline| deadline <= time::mono()) {
+                return IndexWork::FieldIndexStep;
             }
 
-            if let Some(due) = queue.batches.front().map(|batch| batch.due) {
-                self.progress.work_available.wait_until(&mut queue, due);
+            if let Some(deadline) = queue.batches.front().map(|batch| batch.deadline) {
+                self.progress
+                    .work_available
+                    .wait_until(&mut queue, deadline);
             } else if self.has_memory_to_free || self.is_worth_a_checkpoint() {
                 let timeout = self
                     .progress
                     .work_available
-                    .wait_for(&mut queue, CHECKPOINT_IDLE);
+                    .wait_for(&mut queue, IDLE_TIMEOUT);
                 if timeout.timed_out()
                     && !queue.are_checkpoints_suspended
                     && queue.batches.is_empty()
-                    && !queue.closed
+                    && !queue.is_closed
                 {
                     return IndexWork::Idle;
                 }
-            } else if let Some(due) = fields_due {
-                self.progress.work_available.wait_until(&mut queue, due);
+            } else if let Some(deadline) = fields_work_at {
+                self.progress
+                    .work_available
+                    .wait_until(&mut queue, deadline);
             } else {
                 self.progress.work_available.wait(&mut queue);
             }
@@ -453,16 +464,17 @@ impl<I: Index> IndexWriter<I> {
         for bytes in &batch.records {
             if let Some((key, _)) = record::decode(bytes)
                 .as_ref()
-                .and_then(JournalRecord::change)
+                .and_then(JournalRecord::key_and_object)
             {
-                changes.push((key, record::object_in(bytes)));
+                changes.push((key, record::sealed_object_in(bytes)));
             }
         }
-        keep_newest(&mut changes);
+        keep_newest_per_key(&mut changes);
 
-        // The rows of one batch can take longer than the watchdog allows for a step.
+        // Report progress in between, because writing the secondary index rows of one batch can
+        // take longer than the watchdog allows for a step.
         let on_progress = || self.progress.lock().busy_since = Some(time::mono());
-        self.fields.apply_changes(
+        self.field_indexer.apply_changes(
             &self.shared.index,
             &IndexChange::borrow_all(&changes),
             false,
@@ -480,36 +492,37 @@ impl<I: Index> IndexWriter<I> {
         for (key, _) in &changes {
             evict_from_overlay(
                 &self.shared,
-                &IndexKey::of_record(key),
+                &IndexKey::from_validated(key),
                 EvictionReason::Applied,
                 |sequence| sequence <= batch.last_sequence,
             );
         }
 
         self.bytes_since_checkpoint += batch.bytes;
-        self.applied = batch.end;
+        self.applied_position = batch.end;
         self.has_memory_to_free = true;
-        self.progress.lock().applied = batch.last_sequence;
+        self.progress.lock().applied_sequence = batch.last_sequence;
         self.progress.progress_made.notify_all();
         Ok(())
     }
 
     fn checkpoint(&mut self) -> Result<(), IndexError> {
-        self.fields.settle()?;
+        self.field_indexer.flush()?;
         self.shared
             .summaries
-            .seal(&self.shared.index, self.fields.manifest_version())?;
+            .seal(&self.shared.index, self.field_indexer.manifest_version())?;
         self.shared
             .index
-            .wait_for_flush(time::mono() + INDEX_STALL_EXIT)?;
+            .wait_for_flush(time::mono() + INDEX_STALL_TIMEOUT)?;
 
-        self.last_checkpoint = self.applied;
+        self.last_checkpoint = self.applied_position;
         self.last_checkpoint_at = time::mono();
         self.bytes_since_checkpoint = 0;
         self.is_first_checkpoint = false;
         (self.report_checkpoint)(self.last_checkpoint);
 
-        // A burst leaves large hash tables, and a node with steady writes is never idle.
+        // A burst of writes leaves the overlay's hash tables large. Shrink them here, because a
+        // node with steady writes never reaches `handle_idle`.
         for partition in PartitionId::all() {
             self.shared.lock(partition).overlay.shrink_to_fit();
         }

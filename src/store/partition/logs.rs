@@ -1,5 +1,6 @@
-//! Reports to the sinks (which deliver changes to other systems) which change log objects were
-//! committed or removed. Without a sink, a commit costs only one atomic load.
+//! A sink delivers the changes of buckets to another system. Changes wait for delivery in a change
+//! log, which is stored as ordinary objects. This module reports to the sinks which of those
+//! objects were committed or removed. Without a sink, a commit costs only one atomic load.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -8,37 +9,37 @@ use tokio::sync::watch;
 
 use crate::journal::writer::RecordBytes;
 use crate::partition::record::{self, JournalRecord};
-use ringfort_proto::change_log::entry::{self, Slot};
+use ringfort_proto::change_log::entry::{self, LogKey};
 use ringfort_proto::kv::key::IndexKey;
 
-/// The slot that identifies a change log object, and the size of its journal record, or `None` if
-/// the object was removed.
-pub type LogEvent = (Slot, Option<u64>);
+/// The identity of a change log object (its parsed key), and the size of its journal record, or
+/// `None` if the object was removed.
+pub type ChangeLogEvent = (LogKey, Option<u64>);
 
 #[derive(Default)]
-pub struct LogEvents {
+pub struct ChangeLogEvents {
     is_enabled: AtomicBool,
-    events: Mutex<Vec<LogEvent>>,
+    events: Mutex<Vec<ChangeLogEvent>>,
     changed: watch::Sender<()>,
 }
 
-impl LogEvents {
+impl ChangeLogEvents {
     /// Runs on the journal's thread, after the records can be read and before they are
     /// acknowledged.
-    pub(super) fn committed(&self, records: &[RecordBytes]) {
+    pub(super) fn on_committed(&self, records: &[RecordBytes]) {
         if !self.is_enabled.load(Ordering::SeqCst) {
             return;
         }
 
         let to_event = |bytes: &RecordBytes| {
             let record = record::decode(bytes);
-            let (key, object) = record.as_ref().and_then(JournalRecord::change)?;
-            let key = IndexKey::of_record(key);
-            if !entry::is_log(key.bucket()) {
+            let (key, object) = record.as_ref().and_then(JournalRecord::key_and_object)?;
+            let key = IndexKey::from_validated(key);
+            if !entry::is_log_bucket(key.bucket()) {
                 return None;
             }
             Some((
-                Slot::from_key(key.bucket(), key.user_key())?,
+                LogKey::from_key(key.bucket(), key.user_key())?,
                 object.map(|_| bytes.len() as u64),
             ))
         };
@@ -58,7 +59,7 @@ impl LogEvents {
     }
 
     /// The events since the last call, in the journal's order.
-    pub fn take(&self) -> Vec<LogEvent> {
+    pub fn take(&self) -> Vec<ChangeLogEvent> {
         std::mem::take(&mut self.events.lock())
     }
 

@@ -1,22 +1,25 @@
 //! Merges another node's copy of a key into this node's copy. The parameter `floor` is the
-//! partition's purge floor on that node when it read the copy: see `proto::cluster::purge`.
+//! partition's purge floor on that node when it read the copy. The floor rises with each purge
+//! (permanent removal) of tombstones. A copy that was read under a lower floor than ours is
+//! refused, because it may have been deleted since: see `proto::cluster::purge`.
 
 use crate::disk::Disk;
 use crate::index::Index;
-use crate::partition::{Decision, Origin, Pending, Store, StoreError, record};
-use ringfort_proto::change_log::entry::{self, Slot};
+use crate::partition::{Decision, Origin, PendingCommit, Store, StoreError, record};
+use ringfort_proto::change_log::entry::{self, LogKey};
 use ringfort_proto::files::CHUNK_BYTES;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::kv::object::{Object, Stamp};
-use ringfort_proto::kv::wire::Sealed;
+use ringfort_proto::kv::wire::SealedObject;
 
 pub struct MergeOutcome {
     /// `None` if the result is already durable.
-    pub pending: Option<Pending>,
-    /// The highest timestamp among the result's siblings, and its dot (write id).
+    pub pending: Option<PendingCommit>,
+    /// The highest timestamp among the result's siblings (concurrent values), and the dot (write
+    /// id) of that sibling.
     pub highest_version: Option<(Stamp, Dot)>,
 }
 
@@ -29,19 +32,20 @@ impl<D: Disk, I: Index> Store<D, I> {
         object: &Object,
         kind: Kind,
         floor: u64,
-    ) -> Result<Option<Pending>, StoreError> {
+    ) -> Result<Option<PendingCommit>, StoreError> {
         Ok(self.merge_sealed(key, object, None, kind, floor)?.pending)
     }
 
-    /// Overwrites a local copy that may hold purged values with `object` from other nodes, or
-    /// removes the copy if `object` is `None`. An absent key stays absent.
+    /// Overwrites a local copy that may hold deleted values, whose tombstones were purged, with
+    /// `object` from other nodes, or removes the copy if `object` is `None`. An absent key stays
+    /// absent.
     pub fn replace(
         &self,
         key: &IndexKey,
         object: Option<Object>,
         kind: Kind,
         floor: u64,
-    ) -> Result<Option<Pending>, StoreError> {
+    ) -> Result<Option<PendingCommit>, StoreError> {
         if let Some(object) = &object {
             self.check_space(object, kind)?;
         }
@@ -62,26 +66,28 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self,
         key: &IndexKey,
         object: &Object,
-        sealed: Option<&Sealed>,
+        sealed: Option<&SealedObject>,
         kind: Kind,
         floor: u64,
     ) -> Result<MergeOutcome, StoreError> {
         let origin = Origin::Remote(floor);
-        let skips_lookup = is_numbered_entry(key, object);
-        let (mut partition, local) = if skips_lookup {
-            // All copies of such an entry are equal, so the index lookup can be skipped.
+        let skips_lookup = is_immutable_log_entry(key, object);
+        let (mut partition, local_object) = if skips_lookup {
+            // All copies of such a change log entry are equal, so the index lookup can be skipped.
             self.check_writable()?;
             (self.shared.lock(key.partition()), None)
         } else {
             self.begin_change(origin, key)?
         };
 
-        let merged = local.as_ref().map(|local| merge(local, object, kind));
+        let merged = local_object
+            .as_ref()
+            .map(|local_object| merge(local_object, object, kind));
         let result = merged.as_ref().unwrap_or(object);
         let highest_version = result.highest_version();
-        if local.as_ref() == Some(result) {
+        if local_object.as_ref() == Some(result) {
             return Ok(MergeOutcome {
-                pending: self.confirm(&partition, key)?,
+                pending: self.barrier_unless_durable(&partition, key)?,
                 highest_version,
             });
         }
@@ -92,7 +98,7 @@ impl<D: Disk, I: Index> Store<D, I> {
             Some(sealed) if result == object => record::encode_sealed(key, sealed.as_bytes()),
             Some(_) | None => record::encode(key, result),
         };
-        let old = (!skips_lookup).then_some(local.as_ref());
+        let old = (!skips_lookup).then_some(local_object.as_ref());
         Ok(MergeOutcome {
             pending: Some(self.submit(&mut partition, origin, None, key, old, record)?),
             highest_version,
@@ -110,18 +116,18 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 }
 
-/// Whether this change log entry was created together with its value, in which case its dot (write
-/// id) equals its entry number.
-fn is_numbered_entry(key: &IndexKey, object: &Object) -> bool {
-    if !entry::is_log(key.bucket()) {
+/// Whether `object` is a change log entry that was written together with the value that it logs.
+/// The dot (write id) of such an entry equals its entry number.
+fn is_immutable_log_entry(key: &IndexKey, object: &Object) -> bool {
+    if !entry::is_log_bucket(key.bucket()) {
         return false;
     }
 
     match (
-        Slot::from_key(key.bucket(), key.user_key()),
+        LogKey::from_key(key.bucket(), key.user_key()),
         &object.siblings[..],
     ) {
-        (Some(Slot::Entry(id)), [sibling]) => sibling.dot == id.number,
+        (Some(LogKey::Entry(id)), [sibling]) => sibling.dot == id.number,
         _ => false,
     }
 }

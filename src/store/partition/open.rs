@@ -1,5 +1,5 @@
-//! Opens a store: opens the index, replays the journal, records a new incarnation and starts the
-//! threads. Nothing is served until all of that is done.
+//! Opens a store: opens the index, replays the journal, records a new incarnation (the random id of
+//! this run of the node) and starts the threads. Nothing is served until all of that is done.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::thread;
 use parking_lot::RwLock;
 
 use super::fields::indexer::Indexer;
-use crate::damage::Damage;
+use crate::damage::DamageTracker;
 use crate::disk::{Disk, FsDisk};
 use crate::gaps::Gaps;
 use crate::index::chunks::ChunkedIndex;
@@ -17,8 +17,8 @@ use crate::index::directory::{self, OpenIndex};
 use crate::index::{Index, IndexError};
 use crate::journal::log::Log;
 use crate::journal::writer::{Journal, OnPoison};
-use crate::journal::{JournalError, Position, Report, SegmentSizes, recovery};
-use crate::partition::follow::{Follower, FollowerProgress, IndexWriter};
+use crate::journal::{JournalError, Position, RecoveryReport, SegmentSizes, recovery};
+use crate::partition::follow::{IndexThreadProgress, IndexWriter, JournalFollower};
 use crate::partition::replay::Replay;
 use crate::partition::summaries::{self, PreviousVersion, Summaries};
 use crate::partition::{Shared, Store, empty_partitions, record};
@@ -33,7 +33,7 @@ const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The directory of the field indexes, relative to the index directory.
 pub const FIELDS_DIR: &str = "fields";
-pub const SIZES: SegmentSizes = SegmentSizes {
+pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
     first_bytes: FIRST_SEGMENT_BYTES,
     later_bytes: SEGMENT_BYTES,
 };
@@ -55,8 +55,9 @@ pub enum OpenError {
     },
 }
 
+/// The node whose store is opened.
 #[derive(Debug, Clone, Copy)]
-pub struct Owner {
+pub struct StoreOwner {
     pub cluster: ClusterId,
     pub node: NodeId,
     /// Whether this is the node's first start, which may create a missing journal and index.
@@ -65,30 +66,30 @@ pub struct Owner {
 
 pub type DiskStore = Store<FsDisk, ChunkedIndex>;
 
-/// Fails with `Foreign` if one of these journals belongs to another node. Ignores unreadable ones,
-/// because opening them reports the error. Changes nothing.
+/// Fails with `WrongOwner` if one of these journals belongs to another node. Ignores unreadable
+/// journals, because opening them reports the error. Changes nothing.
 pub fn check_owner(
     journal_dirs: &[PathBuf],
     cluster: ClusterId,
     node: NodeId,
 ) -> Result<(), OpenError> {
     for journal_dir in journal_dirs {
-        let owner = recovery::owner(&FsDisk::new(journal_dir.clone()))
+        let journal_owner = recovery::read_owner(&FsDisk::new(journal_dir.clone()))
             .ok()
             .flatten();
-        if let Some(owner) = owner
-            && owner != (cluster, node)
+        if let Some(journal_owner) = journal_owner
+            && journal_owner != (cluster, node)
         {
-            let (cluster, node) = owner;
+            let (cluster, node) = journal_owner;
             return Err(OpenError::WrongOwner { cluster, node });
         }
     }
     Ok(())
 }
 
-/// The first commit group that the journal in `dir` replays. `None` if its superblock is
-/// unreadable; opening the journal reports that error.
-pub fn checkpoint_of(dir: &Path) -> Option<u64> {
+/// The number of the first commit group (batch of records) that the journal in `dir` replays.
+/// `None` if its superblock is unreadable; opening the journal reports that error.
+pub fn read_checkpoint_group(dir: &Path) -> Option<u64> {
     recovery::read_superblock(&FsDisk::new(dir.to_owned()))
         .ok()?
         .map(|superblock| superblock.checkpoint.group)
@@ -97,9 +98,9 @@ pub fn checkpoint_of(dir: &Path) -> Option<u64> {
 pub fn open_dir(
     journal_dir: &Path,
     index_dir: &Path,
-    owner: Owner,
+    owner: StoreOwner,
     on_poison: OnPoison,
-) -> Result<(DiskStore, Report), OpenError> {
+) -> Result<(DiskStore, RecoveryReport), OpenError> {
     let OpenIndex {
         index: tree,
         gaps,
@@ -107,12 +108,12 @@ pub fn open_dir(
     } = if owner.is_first_start {
         directory::create(index_dir)?
     } else {
-        directory::open(index_dir, checkpoint_of(journal_dir))?
+        directory::open(index_dir, read_checkpoint_group(journal_dir))?
     };
 
     let db_dir = index_dir.join(directory::DB_DIR);
     let recorded_position = tree.position()?;
-    let next_group = summaries::exact_position(&db_dir, tree.last_change())?
+    let next_group = summaries::saved_position_if_current(&db_dir, tree.last_change())?
         .or(recorded_position.map(|position| position.next_group));
     let parts = IndexParts {
         summaries: Summaries::open(Some(&db_dir), &tree)?,
@@ -127,7 +128,7 @@ pub fn open_dir(
 
     let (store, mut report) = open_with(
         Arc::new(FsDisk::new(journal_dir.to_owned())),
-        SIZES,
+        SEGMENT_SIZES,
         parts,
         owner,
         on_poison,
@@ -144,9 +145,9 @@ pub fn open<D: Disk, I: Index>(
     disk: Arc<D>,
     sizes: SegmentSizes,
     index: I,
-    owner: Owner,
+    owner: StoreOwner,
     on_poison: OnPoison,
-) -> Result<(Store<D, I>, Report), OpenError> {
+) -> Result<(Store<D, I>, RecoveryReport), OpenError> {
     let summaries = Summaries::open(None, &index)?;
     let parts = IndexParts {
         index,
@@ -178,16 +179,16 @@ fn open_with<D: Disk, I: Index>(
         gaps,
         next_group,
     }: IndexParts<I>,
-    owner: Owner,
+    owner: StoreOwner,
     on_poison: OnPoison,
-) -> Result<(Store<D, I>, Report), OpenError> {
-    let io = |doing| move |source| OpenError::Io { doing, source };
+) -> Result<(Store<D, I>, RecoveryReport), OpenError> {
+    let io_error = |doing| move |source| OpenError::Io { doing, source };
     let shared = Arc::new(Shared {
         summaries,
-        damage: Damage::default(),
+        damage: DamageTracker::default(),
         feeds: super::feeds::Feeds::default(),
-        log_events: super::logs::LogEvents::default(),
-        fields: Arc::clone(&fields.shared),
+        log_events: super::logs::ChangeLogEvents::default(),
+        field_indexes: Arc::clone(&fields.shared),
         partitions: empty_partitions(),
         overlay_bytes: AtomicUsize::new(0),
         index,
@@ -206,10 +207,10 @@ fn open_with<D: Disk, I: Index>(
                 node: superblock.node,
             });
         }
-        replay.reach_checkpoint(&superblock, next_group)?;
+        replay.catch_up_to_checkpoint(&superblock, next_group)?;
     }
 
-    let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
+    let tag = rng::nonzero_u64().map_err(io_error("asking for randomness"))?;
     let journal_identity = recovery::JournalIdentity {
         cluster: owner.cluster,
         node: owner.node,
@@ -226,10 +227,10 @@ fn open_with<D: Disk, I: Index>(
     report.repairs.extend(replay.finish(log.position().group)?);
     let checkpoint = log.superblock().checkpoint;
 
-    let incarnation = Incarnation(rng::nonzero_u64().map_err(io("asking for randomness"))?);
+    let incarnation = Incarnation(rng::nonzero_u64().map_err(io_error("asking for randomness"))?);
 
-    // With a full disk the node serves reads, but creates no versions until an incarnation is on
-    // disk.
+    // With a full disk the node serves reads, but creates no new versions until an incarnation is
+    // on disk, because every version carries that id.
     match write_incarnation(&mut log, incarnation) {
         Err(JournalError::NoSpace { .. }) => shared.is_actor_blocked.store(true, Ordering::Release),
         result => result?,
@@ -241,17 +242,25 @@ fn open_with<D: Disk, I: Index>(
         Some(log.position().group),
     )?;
 
-    let progress = Arc::new(FollowerProgress::default());
+    let index_progress = Arc::new(IndexThreadProgress::default());
     let applied = log.position();
-    let follower = Follower {
+    let follower = JournalFollower {
         shared: Arc::clone(&shared),
-        progress: Arc::clone(&progress),
+        progress: Arc::clone(&index_progress),
     };
     let journal = Arc::new(
-        Journal::spawn("journal", log, follower, on_poison).map_err(io("starting a thread"))?,
+        Journal::spawn("journal", log, follower, on_poison)
+            .map_err(io_error("starting a thread"))?,
     );
-    spawn_index_thread(&shared, &progress, &journal, fields, applied, checkpoint)
-        .map_err(io("starting a thread"))?;
+    spawn_index_thread(
+        &shared,
+        &index_progress,
+        &journal,
+        fields,
+        applied,
+        checkpoint,
+    )
+    .map_err(io_error("starting a thread"))?;
 
     let actor = Actor {
         node: owner.node,
@@ -262,7 +271,7 @@ fn open_with<D: Disk, I: Index>(
             shared,
             journal,
             disk,
-            progress,
+            index_progress,
             actor: RwLock::new(actor),
         },
         report,
@@ -285,10 +294,10 @@ fn write_incarnation<D: Disk>(
 
 fn spawn_index_thread<D: Disk, I: Index>(
     shared: &Arc<Shared<I>>,
-    progress: &Arc<FollowerProgress>,
+    progress: &Arc<IndexThreadProgress>,
     journal: &Arc<Journal<D>>,
-    fields: Indexer,
-    applied: Position,
+    field_indexer: Indexer,
+    applied_position: Position,
     checkpoint: Position,
 ) -> std::io::Result<()> {
     // The reference is weak, because the journal's own thread ends only when the last handle is
@@ -302,8 +311,8 @@ fn spawn_index_thread<D: Disk, I: Index>(
                 journal.checkpoint(position);
             }
         }),
-        fields,
-        applied,
+        field_indexer,
+        applied_position,
         last_checkpoint: checkpoint,
         bytes_since_checkpoint: 0,
         has_memory_to_free: false,

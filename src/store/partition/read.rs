@@ -1,7 +1,7 @@
 //! Reads one key: from the overlay (the writes not yet in the index), else from the cache, else
-//! from the index. Memory holds only sealed objects (encoded, with a checksum), because a single
-//! allocation causes fewer CPU cache misses than a decoded object. Their checksums are verified
-//! when they enter memory.
+//! from the index. Memory holds only sealed objects (encoded, with a checksum), because a sealed
+//! object is a single allocation, and so causes fewer CPU cache misses than a decoded object.
+//! Checksums are verified when the objects enter memory.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use ringfort_base::codec::{self, DecodeError};
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, verified};
-use ringfort_proto::kv::wire::Sealed;
+use ringfort_proto::kv::wire::SealedObject;
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// Reads the newest durable version of a key.
@@ -24,7 +24,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(self
             .decode(
                 key,
-                self.sealed_up_to(key, self.journal.durable_sequence())?,
+                self.read_sealed_up_to(key, self.journal.durable_sequence())?,
             )?
             .map(Arc::new))
     }
@@ -46,27 +46,29 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
     }
 
-    /// Like [`Self::read`], but returns only the causal context.
+    /// Like [`Self::read`], but returns only the causal context: the set of writes that the object
+    /// has seen.
     pub fn read_context(&self, key: &IndexKey) -> Result<Option<Context>, StoreError> {
-        let sealed = self.sealed_up_to(key, self.journal.durable_sequence())?;
+        let sealed = self.read_sealed_up_to(key, self.journal.durable_sequence())?;
         sealed
             .map(|sealed| {
-                verified::context(&sealed).map_err(|error| self.report_decode_error(key, &error))
+                verified::decode_context(&sealed)
+                    .map_err(|error| self.report_decode_error(key, &error))
             })
             .transpose()
     }
 
     /// Like [`Self::read`], but returns the encoded object, to be sent to another node.
-    pub fn read_sealed(&self, key: &IndexKey) -> Result<Option<Sealed>, StoreError> {
+    pub fn read_sealed(&self, key: &IndexKey) -> Result<Option<SealedObject>, StoreError> {
         Ok(self
-            .sealed_up_to(key, self.journal.durable_sequence())?
-            .map(|sealed| Sealed::of_encoded(Bytes::from_owner(sealed))))
+            .read_sealed_up_to(key, self.journal.durable_sequence())?
+            .map(|sealed| SealedObject::of_encoded(Bytes::from_owner(sealed))))
     }
 
     /// Reads the newest version of a key, durable or not.
-    pub fn newest(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
+    pub fn read_newest(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
         Ok(self
-            .decode(key, self.sealed_up_to(key, Sequence::MAX)?)?
+            .decode(key, self.read_sealed_up_to(key, Sequence::MAX)?)?
             .map(Arc::new))
     }
 
@@ -80,7 +82,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         newest.is_none_or(|entry| entry.sequence <= self.journal.durable_sequence())
     }
 
-    /// Whether the durable version and the newest version of a key both have this fingerprint.
+    /// Whether the durable version and the newest version of a key both have this fingerprint (a
+    /// hash of the object).
     pub fn has_durable_fingerprint(&self, key: &IndexKey, fingerprint: u64) -> bool {
         let has_fingerprint = |result: Result<Option<Arc<Object>>, StoreError>| {
             result
@@ -88,21 +91,21 @@ impl<D: Disk, I: Index> Store<D, I> {
                 .flatten()
                 .is_some_and(|object| object.fingerprint() == fingerprint)
         };
-        has_fingerprint(self.newest(key)) && has_fingerprint(self.read(key))
+        has_fingerprint(self.read_newest(key)) && has_fingerprint(self.read(key))
     }
 
-    /// [`Self::newest`] under the partition's lock.
-    pub(super) fn newest_in(
+    /// [`Self::read_newest`] under the partition's lock.
+    pub(super) fn read_newest_locked(
         &self,
         partition: &Partition,
         key: &IndexKey,
     ) -> Result<Option<Object>, StoreError> {
-        self.read_unless_lost(key, || self.stored_in(partition, key))
+        self.read_unless_lost(key, || self.read_newest_despite_gaps(partition, key))
     }
 
-    /// Like [`Self::newest_in`], but does not fail for a key in a gap (a key range that the index
+    /// Like [`Self::read_newest_locked`], but does not fail for a key in a gap (a key range that the index
     /// may have lost).
-    pub(super) fn stored_in(
+    pub(super) fn read_newest_despite_gaps(
         &self,
         partition: &Partition,
         key: &IndexKey,
@@ -126,7 +129,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         let gap_state = || {
             (
                 gaps.contains(key.as_bytes()),
-                gaps.hides_newer(key.as_bytes()),
+                gaps.may_be_outdated(key.as_bytes()),
             )
         };
 
@@ -142,21 +145,21 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(value)
     }
 
-    fn sealed_up_to(
+    fn read_sealed_up_to(
         &self,
         key: &IndexKey,
-        limit: Sequence,
+        sequence_max: Sequence,
     ) -> Result<Option<RecordBytes>, StoreError> {
-        self.read_unless_lost(key, || self.stored_up_to(key, limit))
+        self.read_unless_lost(key, || self.read_sealed_despite_gaps(key, sequence_max))
     }
 
-    fn stored_up_to(
+    fn read_sealed_despite_gaps(
         &self,
         key: &IndexKey,
-        limit: Sequence,
+        sequence_max: Sequence,
     ) -> Result<Option<RecordBytes>, StoreError> {
         let partition = self.shared.lock(key.partition());
-        if let Some(sealed) = read_from_memory(&partition, key, limit) {
+        if let Some(sealed) = read_from_memory(&partition, key, sequence_max) {
             return Ok(sealed);
         }
 
@@ -169,7 +172,7 @@ impl<D: Disk, I: Index> Store<D, I> {
             let mut partition = self.shared.lock(key.partition());
             // If the index changed during the read, the value may be stale.
             if partition.index_changes == index_changes_before {
-                partition.recent.put(key, sealed.clone());
+                partition.cache.put(key, sealed.clone());
             }
         }
         Ok(sealed)
@@ -193,7 +196,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         key: &IndexKey,
         sealed: Option<RecordBytes>,
     ) -> Result<Option<Object>, StoreError> {
-        let object = sealed.map(|sealed| verified::object(&Bytes::from_owner(sealed)));
+        let object = sealed.map(|sealed| verified::decode_object(&Bytes::from_owner(sealed)));
         object
             .transpose()
             .map_err(|error| self.report_decode_error(key, &error))
@@ -209,7 +212,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     fn report_damage(&self, key: &IndexKey, error: StoreError) -> StoreError {
-        // Damage in a gap is known already.
+        // Damage in a gap (a lost key range) has been recorded already.
         if !self.shared.gaps.contains(key.as_bytes()) {
             self.shared.damage.record(key.partition(), &error);
         }
@@ -217,12 +220,12 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 }
 
-/// The newest version in memory whose sequence is at most `limit`. `Some(None)` means that the key
-/// was removed.
+/// The newest version in memory whose sequence number is at most `sequence_max`. `Some(None)` means
+/// that the key was removed.
 fn read_from_memory(
     partition: &Partition,
     key: &IndexKey,
-    limit: Sequence,
+    sequence_max: Sequence,
 ) -> Option<Option<RecordBytes>> {
     let entries = partition
         .overlay
@@ -231,7 +234,7 @@ fn read_from_memory(
     let in_overlay = entries
         .iter()
         .rev()
-        .find(|entry| entry.sequence <= limit)
+        .find(|entry| entry.sequence <= sequence_max)
         .map(|entry| entry.object.clone());
-    in_overlay.or_else(|| partition.recent.get(key).map(Some))
+    in_overlay.or_else(|| partition.cache.get(key).map(Some))
 }

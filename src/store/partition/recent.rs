@@ -1,6 +1,6 @@
 //! Caches recently read or written objects in their sealed form (encoded, with a checksum). An
-//! entry always equals the version in the index. Newer versions are in the overlay, which holds the
-//! writes that the index has not applied yet.
+//! entry always equals the version in the index, the LSM tree that stores the objects. Newer
+//! versions are in the overlay, which holds the writes that the index has not applied yet.
 
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
@@ -17,8 +17,8 @@ use ringfort_proto::kv::key::IndexKey;
 /// The size of the caches of all partitions together.
 const TOTAL_CACHE_BYTES: usize = 16 * 1024 * 1024;
 
-/// The capacity of a partition's cache during a tombstone purge: enough for one page of small
-/// objects.
+/// The capacity of a partition's cache during a purge, which removes tombstones page by page. It is
+/// enough for one page of small objects.
 const ENLARGED_CACHE_BYTES: u64 = 512 * 1024;
 /// A purge of fewer objects does not enlarge the cache, because the gain would not justify emptying
 /// the cache afterwards.
@@ -46,7 +46,7 @@ pub(super) struct ObjectCache(Cache<IndexKey, RecordBytes, EntryWeighter>);
 impl Default for ObjectCache {
     fn default() -> Self {
         Self(Cache::with_weighter(
-            cache_size::scaled((TOTAL_CACHE_BYTES / PARTITIONS) as u64),
+            cache_size::scaled_for_tests((TOTAL_CACHE_BYTES / PARTITIONS) as u64),
             EntryWeighter,
         ))
     }
@@ -89,8 +89,8 @@ impl<D: Disk, I: Index> Store<D, I> {
 
         self.shared
             .lock(partition)
-            .recent
+            .cache
             .0
-            .set_capacity(cache_size::scaled(ENLARGED_CACHE_BYTES));
+            .set_capacity(cache_size::scaled_for_tests(ENLARGED_CACHE_BYTES));
     }
 }

@@ -1,10 +1,10 @@
-//! The records of the node's journal.
+//! Encodes and decodes the records of the node's journal (write-ahead log).
 //!
 //! ```text
 //! object      = 1 · key_len u16 little-endian · index key · sealed object
-//! incarnation = 2 · random 8 bytes: written at every open before the first dot
-//! barrier     = 3: empty; when it is durable, so is everything submitted before it
-//! removal     = 4 · index key: this node drops the key; a deletion by a client is an object
+//! incarnation = 2 · random 8 bytes: the new writer id, recorded at each open before any write
+//! barrier     = 3: no payload; when a barrier is durable, so are all earlier records
+//! removal     = 4 · index key: this node drops the key (a client's delete is a tombstone object)
 //! ```
 
 use ringfort_base::id::Incarnation;
@@ -29,7 +29,7 @@ pub enum JournalRecord<'a> {
 
 impl<'a> JournalRecord<'a> {
     /// The key that the record changes and its new object, which is `None` for a removal.
-    pub fn change(&self) -> Option<(&'a [u8], Option<&'a [u8]>)> {
+    pub fn key_and_object(&self) -> Option<(&'a [u8], Option<&'a [u8]>)> {
         match self {
             Self::Object { key, object } => Some((key, Some(object))),
             Self::Removal { key } => Some((key, None)),
@@ -39,9 +39,9 @@ impl<'a> JournalRecord<'a> {
 }
 
 fn object_record_header(key: &IndexKey) -> SmallVec<u8, 64> {
-    let len = u16::try_from(key.as_bytes().len())
+    let key_len = u16::try_from(key.as_bytes().len())
         .unwrap_or_else(|_| unreachable!("a key has at most 1029 bytes"));
-    let [low, high] = len.to_le_bytes();
+    let [low, high] = key_len.to_le_bytes();
     let mut header = SmallVec::from([OBJECT, low, high]);
     header.extend_from_slice_copy(key.as_bytes());
     header
@@ -58,7 +58,7 @@ pub fn encode_sealed(key: &IndexKey, sealed: &[u8]) -> RecordBytes {
 }
 
 /// Returns the sealed object in a record without copying it, or `None` for other kinds of record.
-pub fn object_in(record: &RecordBytes) -> Option<RecordBytes> {
+pub fn sealed_object_in(record: &RecordBytes) -> Option<RecordBytes> {
     let JournalRecord::Object { object, .. } = decode(record)? else {
         return None;
     };
@@ -71,8 +71,9 @@ pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
     record
 }
 
-/// The two records that begin an incarnation: the incarnation record and a barrier. Releases before
-/// 0.5.0, which maintain no partition summaries, omit the barrier.
+/// The two records that begin an incarnation (a new writer id of this node): the incarnation record
+/// and a barrier. Releases before 0.5.0 omit the barrier. A replay thus detects that such a release
+/// has run, and has not updated the partitions' Merkle trees.
 pub fn encode_incarnation_start(incarnation: Incarnation) -> [Vec<u8>; 2] {
     [encode_incarnation(incarnation), encode_barrier()]
 }
@@ -96,8 +97,8 @@ pub fn decode(record: &[u8]) -> Option<JournalRecord<'_>> {
     let (kind, rest) = record.split_first()?;
     match *kind {
         OBJECT => {
-            let (len, rest) = rest.split_first_chunk::<2>()?;
-            let (key, object) = rest.split_at_checked(usize::from(u16::from_le_bytes(*len)))?;
+            let (key_len, rest) = rest.split_first_chunk::<2>()?;
+            let (key, object) = rest.split_at_checked(usize::from(u16::from_le_bytes(*key_len)))?;
             Some(JournalRecord::Object { key, object })
         }
         INCARNATION => Some(JournalRecord::Incarnation(Incarnation(u64::from_le_bytes(

@@ -18,8 +18,9 @@ const PAGE_KEYS: usize = 2000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// The highest number among the buckets that have data on this node. Reads only memory, so it
-    /// misses the indexed data of a partition whose summary is being rebuilt.
+    /// The highest number among the buckets that have data on this node. Reads only memory, namely
+    /// the pending writes and each partition's summary (its per-bucket totals). So it misses the
+    /// stored data of a partition whose summary is being rebuilt.
     #[expect(
         clippy::disallowed_methods,
         reason = "a maximum does not depend on the order"
@@ -53,26 +54,26 @@ impl<D: Disk, I: Index> Store<D, I> {
     ) -> Result<Option<Vec<u8>>, StoreError> {
         let index = &self.shared.index;
         let mut cursor = cursor.or_else(|| Some(vec![partition.0]));
-        let mut to_delete = Vec::new();
+        let mut page_entries = Vec::new();
         let mut page_bytes = 0;
 
-        while to_delete.is_empty()
-            && let Some(from) = cursor.take()
+        while page_entries.is_empty()
+            && let Some(scan_start) = cursor.take()
         {
             index.scan(
-                &from,
+                &scan_start,
                 &end_of_partition(partition),
                 &mut |key_bytes, sealed| {
-                    let key = IndexKey::of_record(key_bytes);
+                    let key = IndexKey::from_validated(key_bytes);
                     if !is_removed(key.bucket()) {
                         cursor = Some(
                             end_of_bucket(partition, key.bucket()).max([key_bytes, &[0]].concat()),
                         );
-                    } else if to_delete.len() >= PAGE_KEYS || page_bytes >= PAGE_BYTES {
+                    } else if page_entries.len() >= PAGE_KEYS || page_bytes >= PAGE_BYTES {
                         cursor = Some(key_bytes.to_vec());
                     } else {
                         page_bytes += sealed.len();
-                        to_delete.push((
+                        page_entries.push((
                             key,
                             footprint(key_bytes, sealed).map_or(PreviousVersion::Unknown, |old| {
                                 PreviousVersion::Known(Some(old))
@@ -85,14 +86,14 @@ impl<D: Disk, I: Index> Store<D, I> {
             )?;
         }
 
-        if !to_delete.is_empty() {
-            let removals: Vec<_> = to_delete
+        if !page_entries.is_empty() {
+            let removals: Vec<_> = page_entries
                 .iter()
                 .map(|(key, _)| (key.as_bytes(), None))
                 .collect();
             let old_version_of = |key: &IndexKey| {
-                let position = to_delete.partition_point(|(page_key, _)| page_key < key);
-                to_delete
+                let position = page_entries.partition_point(|(page_key, _)| page_key < key);
+                page_entries
                     .get(position)
                     .map_or(PreviousVersion::Unknown, |(_, old_version)| *old_version)
             };
@@ -100,7 +101,7 @@ impl<D: Disk, I: Index> Store<D, I> {
                 .summaries
                 .apply(index, &removals, old_version_of, None)?;
             self.shared.clear_cache(partition);
-            self.progress.wake();
+            self.index_progress.wake();
         }
 
         if cursor.is_none() {

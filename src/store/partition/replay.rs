@@ -1,9 +1,10 @@
-//! Applies the journal to the index at startup, so that the index holds every journaled write.
+//! Applies the journal (write-ahead log) to the index (the LSM tree that stores the objects) at
+//! startup, so that the index holds every journaled write.
 //!
 //! Usually this replays the groups (batches of records) after the journal's checkpoint. But the
 //! journal or the index may have been restored from an older copy, and the index may have lost
-//! tables. So the replay first compares their positions, and also replays any earlier groups that
-//! the index lacks.
+//! tables. So the replay first compares how far the journal and the index reach, and also replays
+//! any earlier groups that the index lacks.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::journal::writer::RecordBytes;
 use crate::journal::{JournalError, recovery};
 use crate::partition::Shared;
 use crate::partition::fields::indexer::Indexer;
-use crate::partition::follow::keep_newest;
+use crate::partition::follow::keep_newest_per_key;
 use crate::partition::open::OpenError;
 use crate::partition::record::{self, JournalRecord};
 use crate::partition::salvage::JournalTail;
@@ -24,19 +25,21 @@ use ringfort_proto::kv::key::IndexKey;
 
 pub(super) struct Replay<'a, D, I> {
     shared: &'a Shared<I>,
-    fields: &'a mut Indexer,
+    field_indexer: &'a mut Indexer,
     disk: &'a Arc<D>,
-    /// Whether gaps (key ranges that the index may have lost) must still be verified. That happens
-    /// when the replay reaches the position that the partition summaries describe.
+    /// Whether gaps (key ranges that the index may have lost) must still be narrowed by comparing
+    /// the index with its saved summaries (each partition's Merkle trees). That is possible only
+    /// once the replay reaches the journal position at which the summaries were saved.
     must_verify_gaps: bool,
+    /// A description of each repair that the replay has found necessary.
     repairs: Vec<String>,
 }
 
 impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
-    pub fn new(shared: &'a Shared<I>, fields: &'a mut Indexer, disk: &'a Arc<D>) -> Self {
+    pub fn new(shared: &'a Shared<I>, field_indexer: &'a mut Indexer, disk: &'a Arc<D>) -> Self {
         Self {
             shared,
-            fields,
+            field_indexer,
             disk,
             must_verify_gaps: false,
             repairs: Vec::new(),
@@ -46,26 +49,26 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
     /// Applies the groups before the checkpoint that the index lacks, or records the missing data
     /// as gaps. `next_group` is the first group that the index may lack. Fails with `Corrupt` if
     /// the journal ends before the position of the index.
-    pub fn reach_checkpoint(
+    pub fn catch_up_to_checkpoint(
         &mut self,
         superblock: &Superblock,
         next_group: Option<u64>,
     ) -> Result<(), OpenError> {
         self.refuse_older_journal(superblock)?;
-        let checkpoint = superblock.checkpoint.group;
+        let checkpoint_group = superblock.checkpoint.group;
         let position = IndexPosition {
-            next_group: checkpoint,
-            fields_manifest_version: self.fields.manifest_version(),
+            next_group: checkpoint_group,
+            fields_manifest_version: self.field_indexer.manifest_version(),
         };
         self.shared.summaries.begin_replay(position);
 
         let first_missing_group =
-            next_group.filter(|next_group| is_behind(*next_group, checkpoint));
-        if first_missing_group.is_none() && self.shared.gaps.unverified().is_empty() {
+            next_group.filter(|next_group| is_behind_checkpoint(*next_group, checkpoint_group));
+        if first_missing_group.is_none() && self.shared.gaps.unverified_partitions().is_empty() {
             return Ok(());
         }
 
-        let tail = JournalTail::read(self.disk, checkpoint)?;
+        let tail = JournalTail::read(self.disk, checkpoint_group)?;
         if let Some(first_group) = first_missing_group {
             self.catch_up(&tail, first_group)?;
         }
@@ -73,7 +76,7 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         let mut repair = self.shared.summaries.begin_repair();
         repair.restart_scrub();
         self.shared.fill_gaps_from(&tail, &mut repair)?;
-        self.must_verify_gaps = !self.shared.gaps.unverified().is_empty();
+        self.must_verify_gaps = !self.shared.gaps.unverified_partitions().is_empty();
 
         // Save the index's position. The gaps now record what the index lacks, so the next startup
         // must not treat the index as behind again.
@@ -112,7 +115,7 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
 
         // An index that has lost tables may lack the versions that these groups replace. The
         // summaries then cannot be updated, so discard them.
-        if !self.shared.gaps.unverified().is_empty()
+        if !self.shared.gaps.unverified_partitions().is_empty()
             && first_group >= self.shared.summaries.next_group()
         {
             self.shared.summaries.begin_repair().discard()?;
@@ -126,8 +129,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         Ok(())
     }
 
-    /// Applies a journal group to the index again. Groups come in journal order, so the last
-    /// version wins and replay is idempotent.
+    /// Applies a journal group to the index again. Replay is idempotent: groups come in journal
+    /// order, so each key ends at its last version.
     pub fn apply_group(
         &mut self,
         records: &[&[u8]],
@@ -145,13 +148,13 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             .collect::<Result<_, _>>()?;
 
         let mut changes = Vec::with_capacity(records.len());
-        for (key, object) in decoded.iter().filter_map(JournalRecord::change) {
+        for (key, object) in decoded.iter().filter_map(JournalRecord::key_and_object) {
             IndexKey::parse(key).ok_or_else(unknown_record_error)?;
             changes.push((key, object.map(RecordBytes::new)));
         }
-        keep_newest(&mut changes);
+        keep_newest_per_key(&mut changes);
 
-        self.apply(
+        self.apply_changes(
             &changes,
             group_number,
             record::is_start_of_older_release(&decoded),
@@ -162,7 +165,7 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         })
     }
 
-    fn apply(
+    fn apply_changes(
         &mut self,
         changes: &[(&[u8], Option<RecordBytes>)],
         group_number: u64,
@@ -175,13 +178,13 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             self.verify_gaps(group_number)?;
         }
 
-        self.fields
+        self.field_indexer
             .apply_changes(index, &IndexChange::borrow_all(changes), true, &|| ())?;
         summaries.replay(index, changes, group_number, is_start_of_older_release)
     }
 
     /// Narrows the unverified gaps by comparing the index with its summaries. `next_group` is the
-    /// position of the index.
+    /// first group that the index lacks.
     fn verify_gaps(&mut self, next_group: u64) -> Result<(), IndexError> {
         self.must_verify_gaps = false;
         self.shared.summaries.end_replay(next_group)?;
@@ -201,8 +204,8 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
 
 /// Whether an index whose first missing group is `next_group` may lack groups before the
 /// checkpoint. A difference of one is normal, because a checkpoint may skip one empty group.
-pub(crate) fn is_behind(next_group: u64, checkpoint: u64) -> bool {
-    next_group + 1 < checkpoint
+pub(crate) fn is_behind_checkpoint(next_group: u64, checkpoint_group: u64) -> bool {
+    next_group + 1 < checkpoint_group
 }
 
 /// Fails with `Corrupt` if a journal ends before the position of its index.

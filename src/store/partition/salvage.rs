@@ -1,6 +1,7 @@
-//! Repairs the index of an open store. It replaces damaged tables, and restores lost objects from
-//! the journal if the journal still has them. The key ranges that remain lost (gaps) are refilled
-//! from other replicas. All calls block.
+//! Repairs the index (the LSM tree that stores the objects) of an open store. The repair replaces
+//! damaged tables, and restores lost objects from the journal (write-ahead log) if the journal
+//! still has them. The key ranges that remain lost (gaps) are refilled from other replicas. All
+//! calls block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::journal::writer::RecordBytes;
 use crate::partition::open::DiskStore;
 use crate::partition::record::{self, JournalRecord};
 use crate::partition::summaries::RepairGuard;
-use crate::partition::{Origin, Pending, Shared, Store, StoreError};
+use crate::partition::{Origin, PendingCommit, Shared, Store, StoreError};
 use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::bucket::Kind;
@@ -26,18 +27,20 @@ use ringfort_proto::kv::object::merge::merge;
 pub struct Refill {
     /// The merged copies of the other replicas, or `None` if no replica has the key.
     pub object: Option<Object>,
+    /// The kind of the key's bucket, which determines how objects merge.
     pub kind: Kind,
-    /// The lowest purge floor at which the copies were read. A node with a higher floor rejects
-    /// them, because they may predate a tombstone purge.
-    pub floor: u64,
+    /// The lowest purge floor that the replicas had when they read the copies. A partition's purge
+    /// floor rises with each purge of tombstones. A node with a higher floor rejects the copies,
+    /// because they may hold a value whose tombstone has been purged since.
+    pub purge_floor: u64,
     /// Whether those replicas together hold every acknowledged write. If so, the local value is
     /// dropped, because it may have been deleted since.
-    pub is_complete: bool,
+    pub has_all_acked_writes: bool,
 }
 
-/// The unbroken run of journal groups that ends with the last group applied to the index. It may
-/// begin before the checkpoint. A key's last record in this run is the version that the index
-/// should hold.
+/// The unbroken run of journal groups (batches of records) that ends with the last group applied to
+/// the index. It may begin before the checkpoint. A key's last record in this run is the version
+/// that the index should hold.
 pub(crate) struct JournalTail {
     journal: Salvage,
     groups: std::ops::Range<u64>,
@@ -68,8 +71,9 @@ impl JournalTail {
             .then(|| self.journal.groups.range(first_group..self.groups.end))
     }
 
-    /// Whether the tail has every write that the node ever accepted.
-    fn is_complete(&self) -> bool {
+    /// Whether the tail has every write that the node ever accepted: it begins with the first
+    /// group, and no repair has replaced the journal.
+    fn has_all_writes(&self) -> bool {
         self.groups.start == 1
             && self
                 .journal
@@ -77,6 +81,7 @@ impl JournalTail {
                 .is_some_and(|superblock| superblock.generation == 0)
     }
 
+    /// The last change of each selected key: its object, or `None` for a removal.
     fn last_changes(
         &self,
         is_selected: impl Fn(&[u8]) -> bool,
@@ -89,7 +94,7 @@ impl JournalTail {
         let changes = records.filter_map(|bytes| {
             record::decode(bytes)
                 .as_ref()
-                .and_then(JournalRecord::change)
+                .and_then(JournalRecord::key_and_object)
         });
         let last_by_key: BTreeMap<_, _> = changes.filter(|(key, _)| is_selected(key)).collect();
         last_by_key
@@ -100,7 +105,8 @@ impl JournalTail {
 }
 
 impl<I: Index> Shared<I> {
-    /// Restores the keys of the unverified gaps from the journal, if the journal still has them.
+    /// Restores the keys of the unverified gaps from the journal, if the journal still has them. A
+    /// gap is unverified until the scrub (the background integrity check) has narrowed it.
     pub(super) fn fill_gaps_from(
         &self,
         tail: &JournalTail,
@@ -109,7 +115,7 @@ impl<I: Index> Shared<I> {
         let changes = tail.last_changes(|key| self.gaps.is_unverified(key));
         repair.rewrite(&self.index, changes)?;
 
-        if tail.is_complete() {
+        if tail.has_all_writes() {
             self.gaps.close_unverified()
         } else {
             Ok(())
@@ -127,7 +133,7 @@ impl<I: Index> Shared<I> {
         let tail = JournalTail::read(disk, repair.next_group())?;
         let mut changes = tail.last_changes(|key| keys.iter().any(|damaged| damaged == key));
 
-        let mut lost = Vec::new();
+        let mut lost_keys = Vec::new();
         for key in keys {
             match self.index.get_shared(key)? {
                 Some(object)
@@ -135,22 +141,26 @@ impl<I: Index> Shared<I> {
                 {
                     changes.insert(key, Some(object));
                 }
-                Some(_) if !changes.contains_key(key.as_slice()) => lost.push(key.clone()),
+                Some(_) if !changes.contains_key(key.as_slice()) => lost_keys.push(key.clone()),
                 Some(_) | None => {}
             }
         }
 
         tracing::error!(
             rewritten = changes.len(),
-            lost = lost.len(),
+            lost = lost_keys.len(),
             "stored objects are damaged"
         );
         repair.rewrite(&self.index, changes)?;
-        self.gaps.add_damaged_objects(&lost)?;
+        self.gaps.add_damaged_objects(&lost_keys)?;
 
-        // The partition's summary still includes the lost objects, so it must be rebuilt. Keep it
-        // for now if it is needed to verify other gaps.
-        for partition in lost.iter().map(|key| IndexKey::of_record(key).partition()) {
+        // The partition's summary (its Merkle trees) still includes the lost objects, so it must be
+        // rebuilt. But if the partition has unverified gaps, keep the summary for now, because the
+        // scrub narrows those gaps by comparing it with the stored objects.
+        for partition in lost_keys
+            .iter()
+            .map(|key| IndexKey::from_validated(key).partition())
+        {
             self.damage.record(
                 partition,
                 &StoreError::Corrupt {
@@ -158,7 +168,7 @@ impl<I: Index> Shared<I> {
                 },
             );
             self.clear_cache(partition);
-            if !self.gaps.unverified().contains(partition) {
+            if !self.gaps.unverified_partitions().contains(partition) {
                 repair.invalidate(partition);
             }
         }
@@ -176,23 +186,27 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// the index only if the store has gaps or known damage.
     pub fn is_lost(&self, key: &IndexKey) -> bool {
         let may_be_lost = !self.shared.gaps.is_empty() || self.shared.damage.is_damaged();
-        may_be_lost && matches!(self.newest(key), Err(StoreError::Corrupt { .. }))
+        may_be_lost && matches!(self.read_newest(key), Err(StoreError::Corrupt { .. }))
     }
 
-    /// Whether the stored object has this fingerprint, even if it lies in a gap.
+    /// Whether the stored object has this fingerprint (content hash), even if it lies in a gap.
     pub fn has_stored_fingerprint(&self, key: &IndexKey, fingerprint: u64) -> bool {
-        let stored = self.stored_in(&self.shared.lock(key.partition()), key);
+        let stored = self.read_newest_despite_gaps(&self.shared.lock(key.partition()), key);
         matches!(stored, Ok(Some(object)) if object.fingerprint() == fingerprint)
     }
 
     /// Stores the other replicas' data for a lost key. A key that is not lost stays unchanged.
-    pub fn refill(&self, key: &IndexKey, refill: Refill) -> Result<Option<Pending>, StoreError> {
+    pub fn refill(
+        &self,
+        key: &IndexKey,
+        refill: Refill,
+    ) -> Result<Option<PendingCommit>, StoreError> {
         self.check_writable()?;
         let mut partition = self.shared.lock(key.partition());
 
-        let (local, is_stored) = match self.stored_in(&partition, key) {
-            Ok(Some(_)) if !self.shared.gaps.hides_newer(key.as_bytes()) => return Ok(None),
-            Ok(Some(local)) => ((!refill.is_complete).then_some(local), true),
+        let (local, is_stored) = match self.read_newest_despite_gaps(&partition, key) {
+            Ok(Some(_)) if !self.shared.gaps.may_be_outdated(key.as_bytes()) => return Ok(None),
+            Ok(Some(local)) => ((!refill.has_all_acked_writes).then_some(local), true),
             Ok(None) => (None, false),
             Err(StoreError::Corrupt { .. }) => (None, true),
             Err(error) => return Err(error),
@@ -204,7 +218,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         };
 
         let record = match object {
-            Some(_) if partition.floor.refuses(refill.floor, false) => {
+            Some(_) if partition.purge_floor.refuses(refill.purge_floor, false) => {
                 return Err(StoreError::BelowPurgeFloor);
             }
             Some(object) => {
@@ -212,7 +226,7 @@ impl<D: Disk, I: Index> Store<D, I> {
                 record::encode(key, &object)
             }
             None if is_stored => {
-                partition.floor.enforce();
+                partition.purge_floor.enforce();
                 record::encode_removal(key).into()
             }
             None => return Ok(None),
@@ -220,7 +234,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
         self.submit(
             &mut partition,
-            Origin::Remote(refill.floor),
+            Origin::Remote(refill.purge_floor),
             None,
             key,
             None,
@@ -229,12 +243,13 @@ impl<D: Disk, I: Index> Store<D, I> {
         .map(Some)
     }
 
-    /// Closes each gap, except for its parts in the buckets that are paired with it. All refills
-    /// must be durable, and the node must have [switched](Self::renew_actor) to a new actor.
+    /// Closes the gaps in `closed`. Each comes with a list of buckets, in which that gap stays
+    /// open. All refills must be durable, and the node must have [switched](Self::renew_actor) to a
+    /// new actor (writer id).
     pub fn close_gaps(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
-        let before = self.shared.gaps.all();
+        let gaps_before = self.shared.gaps.all();
         self.shared.gaps.close(closed)?;
-        if self.shared.gaps.all() != before {
+        if self.shared.gaps.all() != gaps_before {
             self.shared.damage.count_repair();
         }
         Ok(())
@@ -243,12 +258,13 @@ impl<D: Disk, I: Index> Store<D, I> {
 
 impl DiskStore {
     /// The integrity checks of a partition: one for each table that may hold its keys, one for the
-    /// file chunks of each bucket, and one for each table of the field indexes.
+    /// chunks of the files stored in each bucket, and one for each table of the field (secondary)
+    /// indexes.
     pub fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
         let mut checks = self.shared.index.disk_checks(partition);
         checks.extend(
             self.shared
-                .fields
+                .field_indexes
                 .table_checks()
                 .into_iter()
                 .map(DiskCheck::FieldTable),
@@ -259,14 +275,14 @@ impl DiskStore {
     /// Runs the next page of a check, and repairs the damaged chunks in it. Returns the bytes read,
     /// and the rest of the check.
     pub fn check_page(&self, check: DiskCheck) -> Result<(u64, Option<DiskCheck>), StoreError> {
-        let mut damaged = Vec::new();
-        let page = check.read_page(&mut damaged)?;
+        let mut damaged_keys = Vec::new();
+        let bytes_and_rest = check.read_page(&mut damaged_keys)?;
 
-        damaged.retain(|key| !self.shared.gaps.contains(key));
-        if !damaged.is_empty() {
-            self.shared.repair_objects(&self.disk, &damaged)?;
+        damaged_keys.retain(|key| !self.shared.gaps.contains(key));
+        if !damaged_keys.is_empty() {
+            self.shared.repair_objects(&self.disk, &damaged_keys)?;
         }
-        Ok(page)
+        Ok(bytes_and_rest)
     }
 
     /// Whether table merges (compactions) are suspended, because a merge could not read a table.
@@ -281,14 +297,14 @@ impl DiskStore {
     /// Replaces damaged tables with their readable parts, and records the rest as gaps. Reads
     /// continue throughout. Writes to the index pause only during the last step, whose duration
     /// does not depend on the size of the tables.
-    pub fn salvage_tables(&self, damaged: &BTreeSet<u64>) -> Result<(), StoreError> {
+    pub fn salvage_tables(&self, damaged_table_ids: &BTreeSet<u64>) -> Result<(), StoreError> {
         let Shared {
             index,
             summaries,
             gaps,
             ..
         } = &*self.shared;
-        let salvage = index.prepare_salvage(damaged)?;
+        let salvage = index.prepare_salvage(damaged_table_ids)?;
 
         let mut repair = summaries.begin_repair();
         let tail = JournalTail::read(&self.disk, repair.next_group())?;
@@ -297,7 +313,7 @@ impl DiskStore {
         // Record the gaps before the tables are replaced, so that no entry is ever missing without
         // a gap that covers it.
         repair.restart_scrub();
-        gaps.add(salvage.lost())?;
+        gaps.add(salvage.lost_ranges())?;
         index.finish_salvage(&salvage)?;
 
         // Clear the caches. A lost key that is still cached would appear intact, so it would not be
@@ -307,9 +323,9 @@ impl DiskStore {
         }
         self.shared.fill_gaps_from(&tail, &mut repair)?;
 
-        let ranges_lost = salvage.lost().len();
+        let ranges_lost = salvage.lost_ranges().len();
         tracing::warn!(
-            tables = salvage.table_count(),
+            tables = salvage.damaged_table_count(),
             ranges_lost,
             "damaged tables were replaced by what is readable"
         );

@@ -1,11 +1,11 @@
-//! Ordered scans of a partition. A scan sees the durable objects that the index held when it began.
-//! After an error, the scan is incomplete.
+//! Ordered scans of a partition. A scan sees the durable objects that the index (the LSM tree that
+//! stores them) held when the scan began. After an error, the scan is incomplete.
 
 use std::ops::{Bound, ControlFlow, Range};
 
 use crate::disk::Disk;
 use crate::gaps::Gap;
-use crate::index::{END_OF_KEYS, FrozenScan, Index, IndexError, Visit};
+use crate::index::{END_OF_KEYS, Index, IndexError, ScanVisitor, SnapshotScan};
 use crate::partition::{Store, StoreError};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
@@ -15,10 +15,12 @@ use ringfort_proto::kv::object::Object;
 #[derive(Clone, Copy)]
 pub struct RawEntry<'a> {
     pub key: &'a [u8],
+    /// The encoded object with its checksum.
     pub sealed: &'a [u8],
 }
 
 impl RawEntry<'_> {
+    /// Verifies the checksum, and returns the object's content hash.
     pub fn fingerprint(self) -> Result<u64, StoreError> {
         Ok(super::summaries::footprint(self.key, self.sealed)?.fingerprint)
     }
@@ -38,7 +40,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Takes a snapshot of all durable objects, for [`Self::scan_at`]. The journal must be paused.
     #[expect(clippy::disallowed_methods, reason = "the index sorts the keys")]
-    pub fn freeze(&self) -> FrozenScan {
+    pub fn take_snapshot(&self) -> SnapshotScan {
         let durable_sequence = self.journal.durable_sequence();
 
         // Read the overlay (the writes that the index has not applied yet) first, because a version
@@ -70,10 +72,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         })
     }
 
-    /// Like [`Self::scan`], but reads from the snapshot `frozen` if there is one.
+    /// Like [`Self::scan`], but reads from `snapshot` if there is one.
     pub fn scan_at(
         &self,
-        frozen: Option<&FrozenScan>,
+        snapshot: Option<&SnapshotScan>,
         partition: PartitionId,
         bucket: BucketId,
         from: Bound<&[u8]>,
@@ -88,7 +90,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         let to = end_of_bucket(partition, bucket);
 
         self.check_no_gap(partition, &from, &to)?;
-        let scan_result = scan_decoded(visit, |visit| match frozen {
+        let scan_result = scan_decoded(visit, |visit| match snapshot {
             Some(scan) => scan(&from, &to, visit),
             None => self.shared.index.scan(&from, &to, visit),
         });
@@ -123,7 +125,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Visits the entries of one bucket that follow the key `after`, without decoding them. Unlike
     /// [`Self::scan`], it does not fail on a gap.
-    pub fn scan_keys(
+    pub fn scan_bucket_raw(
         &self,
         partition: PartitionId,
         bucket: BucketId,
@@ -154,8 +156,9 @@ impl<D: Disk, I: Index> Store<D, I> {
             .inspect_err(|error| self.shared.damage.record(partition, error))
     }
 
-    /// Fails if the range overlaps a gap. A scan calls this before and after it reads, because a
-    /// gap is recorded before its keys vanish, and closed after they are back.
+    /// Fails if the range overlaps a gap (a range of keys that may be lost). A scan calls this
+    /// before and after it reads, because a gap is recorded before its keys vanish, and closed
+    /// after they are back.
     fn check_no_gap(
         &self,
         partition: PartitionId,
@@ -171,7 +174,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Visits the entries that are left in a gap, without decoding them.
-    pub fn scan_gap(&self, gap: &Gap, visit: &mut Visit<'_>) -> Result<(), StoreError> {
+    pub fn scan_gap(&self, gap: &Gap, visit: &mut ScanVisitor<'_>) -> Result<(), StoreError> {
         let mut visit_if_in_gap = |key: &[u8], sealed: &[u8]| {
             if gap.contains(key) {
                 visit(key, sealed)
@@ -186,10 +189,10 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Visits a partition's entries without decoding them, for integrity checks.
-    pub fn scan_raw(
+    pub fn scan_partition_raw(
         &self,
         partition: PartitionId,
-        visit: &mut Visit<'_>,
+        visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StoreError> {
         let scan_result =
             self.shared
@@ -204,24 +207,24 @@ impl<D: Disk, I: Index> Store<D, I> {
 /// Runs an index scan and decodes each entry. Stops at the first damaged one.
 fn scan_decoded(
     visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
-    scan: impl FnOnce(&mut Visit<'_>) -> Result<(), IndexError>,
+    scan: impl FnOnce(&mut ScanVisitor<'_>) -> Result<(), IndexError>,
 ) -> Result<(), StoreError> {
-    let mut damage = None;
+    let mut corruption_error = None;
     scan(&mut |key, bytes| {
-        // The object's checksum covers its key, so the key needs no check here. Only the scrub also
-        // hashes each key to check its partition.
-        let key = IndexKey::of_record(key);
+        // The object's checksum covers its key, so the key needs no check here. Only the scrub (the
+        // background integrity check) also checks that each key hashes to its partition.
+        let key = IndexKey::from_validated(key);
         match Object::decode(&key, bytes) {
             Ok(object) => visit(&key, object),
             Err(error) => {
-                damage = Some(StoreError::Corrupt {
+                corruption_error = Some(StoreError::Corrupt {
                     detail: format!("key {}: {error}", key.user_key().escape_ascii()),
                 });
                 ControlFlow::Break(())
             }
         }
     })?;
-    damage.map_or(Ok(()), Err)
+    corruption_error.map_or(Ok(()), Err)
 }
 
 /// The bytes of an index key, as a bound of a scan.

@@ -1,11 +1,13 @@
-//! Keeps each partition's [`Summary`] (its totals and Merkle hashes) and the due index (its
-//! tombstones and expiring objects) consistent with the index. Every change of the index passes
-//! through [`Summaries`]. Summaries and due index are derived data: the scrub rebuilds them when
-//! they are missing or may be wrong.
+//! Keeps two kinds of derived data consistent with the index, the LSM tree that stores the objects.
+//! A partition's [`PartitionSummary`] holds its totals and Merkle trees. The due index lists tombstones and
+//! expiring objects by the time at which they are due to be purged. Every change of the index
+//! passes through [`Summaries`]. The scrub (the background integrity check) rebuilds the derived
+//! data when it is missing or may be wrong.
 //!
-//! They are saved with their journal position before each memtable is sealed for a flush, so the
-//! index's tables are never ahead of them. A replay up to that position therefore restores exactly
-//! the index that they describe. Only later journal groups are added to them.
+//! The summaries are saved with their position in the journal (write-ahead log) before each
+//! memtable is sealed for a flush, so the index's tables are never newer than the saved summaries.
+//! A replay up to that position therefore restores exactly the index that the summaries describe.
+//! The replay updates the summaries only with later journal groups (batches of records).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,14 +18,14 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use self::due::{DueChanges, DueIndex};
 use self::saved::{SavedSummaries, SummaryFile};
-use self::scrub::{Pass, Scan};
+use self::scrub::{PartitionScan, ScrubPass};
 use crate::index::position::IndexPosition;
 use crate::index::{Index, IndexError};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::limits::{INDEX_STALL_EXIT, PARTITIONS, SETTLED_AFTER};
+use ringfort_base::limits::{INDEX_STALL_TIMEOUT, PARTITION_QUIET_AFTER, PARTITIONS};
 use ringfort_base::{codec, time};
-use ringfort_proto::cluster::summary::{Footprint, Summary, Totals};
+use ringfort_proto::cluster::summary::{BucketTotals, Footprint, PartitionSummary};
 use ringfort_proto::kv::key::IndexKey;
 
 pub mod due;
@@ -35,7 +37,8 @@ mod tests;
 /// What the index holds for a key before a change.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum PreviousVersion {
-    /// The footprint of the old version, or `None` if the key is absent.
+    /// The old version's footprint (what it contributes to the summary), or `None` if the key is
+    /// absent.
     Known(Option<Footprint>),
     /// The old version is unknown, and must be read from the index.
     Unknown,
@@ -50,18 +53,19 @@ struct Delta {
 }
 
 impl Delta {
-    fn apply_to(&self, summary: &mut Summary) {
-        summary.replace(self.key.bucket(), self.key.as_bytes(), self.old, self.new);
+    fn apply_to(&self, summary: &mut PartitionSummary) {
+        summary.record_change(self.key.bucket(), self.key.as_bytes(), self.old, self.new);
     }
 }
 
 /// The state that readers see. Its lock is never held across disk access.
 struct PublishedState {
     /// A partition is missing until the scrub has rebuilt its summary.
-    summaries: BTreeMap<PartitionId, Summary>,
+    summaries: BTreeMap<PartitionId, PartitionSummary>,
+    /// When the index last changed in each partition. `None` if not since startup.
     changed_at: [Option<Instant>; PARTITIONS],
     /// The scrub's progress over all partitions.
-    pass: Pass,
+    scrub_pass: ScrubPass,
 }
 
 /// The state of the writer. Its lock is held while the index and the summaries change, so that they
@@ -73,7 +77,7 @@ struct SummaryWriter {
     /// The journal position of the index itself. During a replay it may be behind the summaries.
     position: IndexPosition,
     /// The scrub's progress in the partition that it is reading.
-    scan: Option<Scan>,
+    scrub_scan: Option<PartitionScan>,
 }
 
 /// A guard that blocks all other writes to the index during a repair.
@@ -85,7 +89,7 @@ pub(super) struct RepairGuard<'a> {
 pub struct Summaries {
     writer: Mutex<SummaryWriter>,
     published: RwLock<PublishedState>,
-    due: DueIndex,
+    due_index: DueIndex,
     file: SummaryFile,
     /// Bytes that removals and deletions have freed since the memtable was last sealed.
     freed_bytes: AtomicU64,
@@ -98,12 +102,12 @@ impl Summaries {
         let published = PublishedState {
             summaries: BTreeMap::new(),
             changed_at: [None; _],
-            pass: Pass::default(),
+            scrub_pass: ScrubPass::default(),
         };
         let mut this = Self {
             writer: Mutex::default(),
             published: RwLock::new(published),
-            due: DueIndex::new(dir),
+            due_index: DueIndex::new(dir),
             file: SummaryFile::new(dir)?,
             freed_bytes: AtomicU64::new(0),
         };
@@ -113,18 +117,19 @@ impl Summaries {
         match this.file.read() {
             Some(saved)
                 if index.last_change() <= saved.last_change
-                    && this
-                        .due
-                        .open(saved.due_garbage_bytes, &saved.due_unflushed.0) =>
+                    && this.due_index.open(
+                        saved.due_index_garbage_bytes,
+                        &saved.unflushed_due_index_changes.0,
+                    ) =>
             {
-                index.restore_garbage(saved.garbage_bytes);
+                index.restore_garbage(saved.main_index_garbage_bytes);
                 *this.writer.get_mut() = SummaryWriter {
-                    next_group: saved.next_group,
-                    scan: saved.scan,
+                    next_group: saved.next_journal_group,
+                    scrub_scan: saved.scrub_scan,
                     ..SummaryWriter::default()
                 };
                 this.published.get_mut().summaries = saved.summaries.into_owned();
-                this.published.get_mut().pass = saved.pass;
+                this.published.get_mut().scrub_pass = saved.scrub_pass;
             }
             Some(_) | None => this.discard(&mut this.writer.lock())?,
         }
@@ -133,17 +138,21 @@ impl Summaries {
 
     /// Calls `read` with a partition's summary, which includes every change that the index has
     /// applied. Returns `None` while the summary is being rebuilt.
-    pub fn read<T>(&self, partition: PartitionId, read: impl FnOnce(&Summary) -> T) -> Option<T> {
+    pub fn read<T>(
+        &self,
+        partition: PartitionId,
+        read: impl FnOnce(&PartitionSummary) -> T,
+    ) -> Option<T> {
         self.published.read().summaries.get(&partition).map(read)
     }
 
-    /// The totals of one bucket in one partition. Periodic jobs use their root hash to skip a
-    /// partition that has not changed.
-    pub fn bucket(&self, partition: PartitionId, bucket: BucketId) -> Option<Totals> {
-        self.read(partition, |summary| summary.bucket(bucket))
+    /// The totals of one bucket in one partition. Periodic jobs use the Merkle root hash in these
+    /// totals to skip a partition that has not changed.
+    pub fn bucket_totals(&self, partition: PartitionId, bucket: BucketId) -> Option<BucketTotals> {
+        self.read(partition, |summary| summary.bucket_totals(bucket))
     }
 
-    /// Whether the index has applied no change to this partition within `SETTLED_AFTER`.
+    /// Whether the index has applied no recent change to this partition.
     pub(super) fn is_quiet(&self, partition: PartitionId) -> bool {
         let changed_at = self
             .published
@@ -152,18 +161,18 @@ impl Summaries {
             .get(usize::from(partition.0))
             .copied()
             .flatten();
-        changed_at.is_none_or(|at| at.elapsed() >= SETTLED_AFTER)
+        changed_at.is_none_or(|last_change| last_change.elapsed() >= PARTITION_QUIET_AFTER)
     }
 
-    pub fn due(&self) -> &DueIndex {
-        &self.due
+    pub fn due_index(&self) -> &DueIndex {
+        &self.due_index
     }
 
     pub(super) fn freed_bytes(&self) -> u64 {
         self.freed_bytes.load(Ordering::Relaxed)
     }
 
-    /// Applies `changes` to the index and to the summaries. Their keys must be distinct.
+    /// Applies `changes` to the index and to the summaries. No two changes may have the same key.
     /// `next_group` is the journal position after the changes, if they come from the journal.
     pub(super) fn apply(
         &self,
@@ -176,16 +185,19 @@ impl Summaries {
 
         let mut deltas = Vec::with_capacity(changes.len());
         for (key, object) in changes {
-            let key = IndexKey::of_record(key);
+            let key = IndexKey::from_validated(key);
             let old = match previous_version(&key) {
                 PreviousVersion::Known(old) => Ok(old),
                 PreviousVersion::Unknown => read_footprint(index, &key),
             };
-            let new = object.as_deref().map(Footprint::of_verified).transpose();
+            let new = object
+                .as_deref()
+                .map(Footprint::of_verified_bytes)
+                .transpose();
             match (old, new) {
                 (Ok(old), Ok(new)) => deltas.push(Delta { key, old, new }),
-                // A version is unreadable, so the scrub must rebuild the summary. The scrub also
-                // reports the damage, if any is left.
+                // A version is unreadable, so the scrub must rebuild the summary. If the stored
+                // object is still damaged by then, the scrub also reports it.
                 (Err(_), _) | (_, Err(_)) => self.invalidate(writer, key.partition()),
             }
         }
@@ -205,15 +217,15 @@ impl Summaries {
         }
     }
 
-    /// Runs `change`, which moves objects on disk without altering them, and returns the number of
-    /// bytes that it has freed.
-    pub(super) fn rearrange(
+    /// Runs `relocate` under the writer's lock. `relocate` must move objects on disk without
+    /// altering them, and return the number of bytes that it has freed.
+    pub(super) fn relocate_objects(
         &self,
         index: &impl Index,
-        change: impl FnOnce() -> Result<u64, IndexError>,
+        relocate: impl FnOnce() -> Result<u64, IndexError>,
     ) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
-        self.freed_bytes.fetch_add(change()?, Ordering::Relaxed);
+        self.freed_bytes.fetch_add(relocate()?, Ordering::Relaxed);
         if index.is_full() {
             self.save_and_seal(writer, index)
         } else {
@@ -242,7 +254,7 @@ impl Summaries {
             if let Some(changed_at) = published.changed_at.get_mut(usize::from(partition.0)) {
                 *changed_at = Some(now);
             }
-            if let Some(scan) = &mut writer.scan {
+            if let Some(scan) = &mut writer.scrub_scan {
                 scan.record_delta(delta);
             }
             due_changes.record_delta(delta);
@@ -252,7 +264,7 @@ impl Summaries {
 
         index.add_garbage(freed_bytes);
         self.freed_bytes.fetch_add(freed_bytes, Ordering::Relaxed);
-        self.discard_on_error(writer, self.due.write(&due_changes))
+        self.discard_on_error(writer, self.due_index.write(&due_changes))
     }
 
     /// Sets the position of the index before the replay.
@@ -287,7 +299,8 @@ impl Summaries {
             self.discard(&mut writer)?;
         }
 
-        if is_in_summaries || (writer.scan.is_none() && self.published.read().summaries.is_empty())
+        if is_in_summaries
+            || (writer.scrub_scan.is_none() && self.published.read().summaries.is_empty())
         {
             index.apply_shared(changes)?;
             writer.next_group = writer.next_group.max(group + 1);
@@ -319,10 +332,10 @@ impl Summaries {
     }
 
     /// Saves the summaries, and seals the memtable, which starts the flush of all changes so far.
-    /// `fields_list` is [`IndexPosition::fields_manifest_version`].
-    pub(super) fn seal(&self, index: &impl Index, fields_list: u64) -> Result<(), IndexError> {
+    /// `fields_version` is stored as [`IndexPosition::fields_manifest_version`].
+    pub(super) fn seal(&self, index: &impl Index, fields_version: u64) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
-        writer.position.fields_manifest_version = fields_list;
+        writer.position.fields_manifest_version = fields_version;
         self.save_and_seal(writer, index)
     }
 
@@ -345,17 +358,17 @@ impl Summaries {
     /// Writes the summaries to their file. Fails only if an outdated file can be neither replaced
     /// nor removed.
     fn save(&self, writer: &mut SummaryWriter, index: &impl Index) -> Result<(), IndexError> {
-        self.discard_on_error(writer, self.due.flush())?;
+        self.discard_on_error(writer, self.due_index.flush())?;
 
         let published = self.published.read();
         let saved = SavedSummaries {
-            next_group: writer.next_group,
+            next_journal_group: writer.next_group,
             last_change: index.last_change(),
-            garbage_bytes: index.garbage_bytes(),
-            due_garbage_bytes: self.due.garbage_bytes(),
-            due_unflushed: self.due.unflushed(),
-            pass: published.pass,
-            scan: writer.scan.clone(),
+            main_index_garbage_bytes: index.garbage_bytes(),
+            due_index_garbage_bytes: self.due_index.garbage_bytes(),
+            unflushed_due_index_changes: self.due_index.unflushed_changes(),
+            scrub_pass: published.scrub_pass,
+            scrub_scan: writer.scrub_scan.clone(),
             summaries: std::borrow::Cow::Borrowed(&published.summaries),
         };
         let bytes = saved.encode();
@@ -378,19 +391,21 @@ impl Summaries {
 
     /// Drops one partition's summary, so that the scrub rebuilds it.
     fn invalidate(&self, writer: &mut SummaryWriter, partition: PartitionId) {
-        writer.scan.take_if(|scan| scan.partition == partition);
+        writer
+            .scrub_scan
+            .take_if(|scan| scan.partition == partition);
         self.published.write().summaries.remove(&partition);
     }
 
     /// Drops all summaries, their file and the due index, so that the scrub rebuilds them.
     fn discard(&self, writer: &mut SummaryWriter) -> Result<(), IndexError> {
-        writer.scan = None;
+        writer.scrub_scan = None;
         self.published.write().summaries.clear();
         self.file.remove()?;
 
         // The summaries file is gone, so nothing refers to the old due index any more. If the
         // removal fails, it is retried when the next row is written, or at the next startup.
-        if let Err(error) = self.due.remove() {
+        if let Err(error) = self.due_index.remove() {
             tracing::warn!(%error, "the outdated due index cannot be removed yet");
         }
         Ok(())
@@ -427,13 +442,13 @@ impl RepairGuard<'_> {
     pub fn flush(&mut self, index: &impl Index) -> Result<(), IndexError> {
         index.record_position(self.writer.position);
         self.summaries.save_and_seal(&mut self.writer, index)?;
-        index.wait_for_flush(time::mono() + INDEX_STALL_EXIT / 2)
+        index.wait_for_flush(time::mono() + INDEX_STALL_TIMEOUT / 2)
     }
 
     /// Makes the scrub restart its current partition, because keys that it has already read may now
     /// be lost.
     pub fn restart_scrub(&mut self) {
-        self.writer.scan = None;
+        self.writer.scrub_scan = None;
     }
 
     /// Drops all summaries.
@@ -448,14 +463,14 @@ impl RepairGuard<'_> {
 
 /// The journal position of the summaries that are saved in `dir`. Returns `None` unless they were
 /// saved when the index's newest change was `last_change`.
-pub(crate) fn exact_position(
+pub(crate) fn saved_position_if_current(
     dir: &Path,
     last_change: Option<u64>,
 ) -> Result<Option<u64>, IndexError> {
     let saved = SummaryFile::new(Some(dir))?.read();
     Ok(saved
         .filter(|saved| saved.last_change == last_change)
-        .map(|saved| saved.next_group))
+        .map(|saved| saved.next_journal_group))
 }
 
 /// Deletes the saved summaries in `dir`, so that they are rebuilt after the next startup.
@@ -464,8 +479,8 @@ pub(crate) fn remove_saved(dir: &Path) -> Result<(), IndexError> {
 }
 
 impl SummaryWriter {
-    /// Whether `group` follows the last group that the summaries include. A checkpoint of the
-    /// journal may skip one empty group.
+    /// Whether `group` follows the last group that the summaries include. One group may be missing
+    /// in between, because a checkpoint of the journal may skip one empty group.
     fn continues_at(&self, group: u64) -> bool {
         (self.next_group..=self.next_group + 1).contains(&group)
     }
@@ -495,11 +510,11 @@ fn read_footprint(index: &impl Index, key: &IndexKey) -> Result<Option<Footprint
 /// to its partition's summary.
 pub(crate) fn footprint(key: &[u8], sealed: &[u8]) -> Result<Footprint, IndexError> {
     codec::verify(key, sealed)
-        .and_then(|()| Footprint::of_verified(sealed))
+        .and_then(|()| Footprint::of_verified_bytes(sealed))
         .map_err(|error| IndexError::Corrupt {
             detail: format!(
                 "key {}: {error}",
-                IndexKey::of_record(key).user_key().escape_ascii()
+                IndexKey::from_validated(key).user_key().escape_ascii()
             ),
         })
 }

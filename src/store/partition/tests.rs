@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::{Condvar, Mutex};
-use ringfort_proto::kv::wire::Sealed;
+use ringfort_proto::kv::wire::SealedObject;
 
 use crate::disk::{Disk, DiskFile, FsDisk};
 use crate::index::Index;
 use crate::index::memory::MemoryIndex;
 use crate::journal::SegmentSizes;
-use crate::partition::open::{Owner, SIZES};
-use crate::partition::{Decision, NextVersion, Pending, Store, StoreError, open};
+use crate::partition::open::{SEGMENT_SIZES, StoreOwner};
+use crate::partition::{Decision, NextVersion, PendingCommit, Store, StoreError, open};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, ClusterId, Incarnation, NodeId, PartitionId};
 use ringfort_base::limits::{OPERATION_BUDGET, RECORD_BYTES_MAX, REPLICAS_MAX};
@@ -33,17 +33,17 @@ mod purge;
 struct DiskFaults {
     syncs_blocked: Mutex<bool>,
     is_full: AtomicBool,
-    changed: Condvar,
+    syncs_blocked_changed: Condvar,
 }
 
 impl DiskFaults {
     fn set_syncs_blocked(&self, syncs_blocked: bool) {
         *self.syncs_blocked.lock() = syncs_blocked;
-        self.changed.notify_all();
+        self.syncs_blocked_changed.notify_all();
     }
 
     fn wait_until_unblocked(&self) {
-        self.changed
+        self.syncs_blocked_changed
             .wait_while(&mut self.syncs_blocked.lock(), |syncs_blocked| {
                 *syncs_blocked
             });
@@ -130,7 +130,7 @@ impl Fixture {
             FsDisk::new(self.dir.path().to_owned()),
             Arc::clone(&self.faults),
         ));
-        let owner = Owner {
+        let owner = StoreOwner {
             cluster: ClusterId(1),
             node: NodeId(1),
             is_first_start,
@@ -167,7 +167,7 @@ fn dot_of(node: u64, counter: u64) -> Dot {
 }
 
 /// Overwrites the value of `key` with `text`.
-fn put(store: &TestStore, key: &str, text: &str) -> Pending {
+fn put(store: &TestStore, key: &str, text: &str) -> PendingCommit {
     let decide = |old: Option<&Object>, next: NextVersion| {
         let dot = Dot {
             actor: store.actor(),
@@ -185,7 +185,7 @@ fn put(store: &TestStore, key: &str, text: &str) -> Pending {
 
 /// Asserts that a change was written, and waits until it is durable.
 #[track_caller]
-fn assert_written(change: Result<Option<Pending>, StoreError>) {
+fn assert_written(change: Result<Option<PendingCommit>, StoreError>) {
     change.unwrap().unwrap().durable_blocking().unwrap();
 }
 
@@ -201,14 +201,17 @@ fn renew_actor(store: &TestStore) {
 
 fn wait_for_index(store: &TestStore) {
     let deadline = time::mono() + OPERATION_BUDGET;
-    let durable = store.journal().durable_sequence();
-    store.progress().wait_for(durable, deadline).unwrap();
+    let durable_sequence = store.journal().durable_sequence();
+    store
+        .index_progress()
+        .wait_for(durable_sequence, deadline)
+        .unwrap();
 }
 
 fn text_of(object: &Object) -> String {
     object
-        .live(0)
-        .map(|sibling| String::from_utf8(sibling.live(0).unwrap().1.0.to_vec()).unwrap())
+        .live_siblings(0)
+        .map(|sibling| String::from_utf8(sibling.live_value(0).unwrap().1.0.to_vec()).unwrap())
         .collect()
 }
 
@@ -276,9 +279,9 @@ fn the_index_gets_the_newest_change_of_each_key_in_a_batch() {
             &Object::decode(&key, &store.read_index(&key).unwrap()?).unwrap(),
         ))
     };
-    let indexed = ["a", "b", "c"].map(index_key).map(text_in_index);
+    let indexed_texts = ["a", "b", "c"].map(index_key).map(text_in_index);
     assert_eq!(
-        indexed,
+        indexed_texts,
         [Some("49".to_owned()), None, Some("49".to_owned())]
     );
     assert_eq!(store.overlay_bytes(), 0);
@@ -286,7 +289,7 @@ fn the_index_gets_the_newest_change_of_each_key_in_a_batch() {
 }
 
 #[test]
-fn holds_is_true_only_for_the_newest_version_once_durable() {
+fn has_durable_fingerprint_is_true_only_for_the_newest_version_once_durable() {
     let fixture = Fixture::new();
     let store = fixture.open(MemoryIndex::default(), true);
     put(&store, "k", "old").durable_blocking().unwrap();
@@ -296,7 +299,7 @@ fn holds_is_true_only_for_the_newest_version_once_durable() {
     fixture.faults.set_syncs_blocked(true);
     let pending = put(&store, "k", "new");
     let new_fingerprint = store
-        .newest(&index_key("k"))
+        .read_newest(&index_key("k"))
         .unwrap()
         .unwrap()
         .fingerprint();
@@ -343,8 +346,10 @@ fn suspended_checkpoints_only_cause_a_replay() {
         let fixture = Fixture::new();
         let store = fixture.open(MemoryIndex::default(), true);
         put(&store, "a", "x").durable_blocking().unwrap();
-        store.progress().suspend_checkpoints(checkpoints_suspended);
-        store.progress().request_checkpoint();
+        store
+            .index_progress()
+            .suspend_checkpoints(checkpoints_suspended);
+        store.index_progress().request_checkpoint();
         store.close();
         drop(store);
         let store = fixture.open(MemoryIndex::default(), false);
@@ -402,7 +407,7 @@ fn a_removed_key_stays_absent_after_a_restart() {
     store.close();
 }
 
-/// An object with three siblings that `owner` wrote, `bytes` in total.
+/// An object with three siblings (concurrent values) that node `owner` wrote, `bytes` in total.
 fn large_object(owner: u64, bytes: usize) -> Object {
     let mut object = Object::default();
     for counter in 1..=3 {
@@ -415,13 +420,14 @@ fn large_object(owner: u64, bytes: usize) -> Object {
 fn a_merge_may_exceed_the_size_limit_of_a_write() {
     let fixture = Fixture::new();
     let largest_write_bytes = RECORD_BYTES_MAX - 1024;
-    let open = |is_first_start| fixture.open_sized(MemoryIndex::default(), is_first_start, SIZES);
+    let open =
+        |is_first_start| fixture.open_sized(MemoryIndex::default(), is_first_start, SEGMENT_SIZES);
     let store = open(true);
     let key = index_key("a");
     let owner_count = u64::from(REPLICAS_MAX);
     let put = |object: Object| {
-        let updated = store.update(&key, |_, _| Decision::Store(Arc::new(object), ()));
-        updated.map(|(pending, ())| pending)
+        let update_result = store.update(&key, |_, _| Decision::Store(Arc::new(object), ()));
+        update_result.map(|(pending, ())| pending)
     };
     assert_written(put(large_object(1, largest_write_bytes)));
     let remote_objects = (2..=owner_count).map(|owner| large_object(owner, largest_write_bytes));
@@ -461,7 +467,8 @@ fn a_write_that_the_disk_refused_requires_a_new_actor() {
     std::assert_matches!(write_error, Some(StoreError::NoSpace), "{write_error:?}");
     fixture.faults.is_full.store(false, Ordering::Relaxed);
     assert!(store.is_actor_blocked());
-    // The actor's next dot would cover the failed write's dot, which another replica may hold.
+    // Local writes fail until the node has a new actor (writer id). The old actor's next version
+    // would claim to have seen the failed write, which another replica may hold.
     let next_write = store.update(&index_key("a"), |old, _| {
         Decision::Store(Arc::new(old.unwrap().clone()), ())
     });
@@ -492,18 +499,18 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
         .unwrap();
     let store = fixture.open(index, true);
     std::assert_matches!(store.read(&key), Err(StoreError::Corrupt { .. }));
-    let replaced = store.update(&key, |_, _| -> Decision<()> {
+    let update_result = store.update(&key, |_, _| -> Decision<()> {
         panic!("nothing to decide on")
     });
-    std::assert_matches!(replaced, Err(StoreError::Corrupt { .. }));
-    let scanned = store.scan(
+    std::assert_matches!(update_result, Err(StoreError::Corrupt { .. }));
+    let scan_result = store.scan(
         key.partition(),
         BucketId(1),
         Bound::Unbounded,
         &mut |_, _| ControlFlow::Continue(()),
     );
     std::assert_matches!(
-        scanned,
+        scan_result,
         Err(StoreError::Corrupt { .. }),
         "never silently a part"
     );
@@ -511,7 +518,7 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
     assert!(damage.count >= 2, "somebody is told");
     assert!(
         damage
-            .last
+            .latest_damage
             .is_some_and(|(partition, _)| partition == key.partition()),
         "somebody is told"
     );
@@ -579,8 +586,8 @@ fn removing_buckets_deletes_only_their_data() {
     );
 }
 
-/// Concurrent reads see every acknowledged write, whether it is in the overlay, the cache or the
-/// index.
+/// Concurrent reads see every acknowledged write, whether it is in the overlay (the writes that the
+/// index has not applied yet), the cache or the index.
 #[test]
 fn a_read_never_returns_a_version_older_than_an_acknowledged_write() {
     let fixture = Fixture::new();
@@ -592,8 +599,10 @@ fn a_read_never_returns_a_version_older_than_an_acknowledged_write() {
             scope.spawn(|| {
                 while last_acknowledged.load(Ordering::Acquire) < 1000 {
                     let acknowledged_before_read = last_acknowledged.load(Ordering::Acquire);
-                    for read_result in [store.read(&index_key("k")), store.newest(&index_key("k"))]
-                    {
+                    for read_result in [
+                        store.read(&index_key("k")),
+                        store.read_newest(&index_key("k")),
+                    ] {
                         let version: usize =
                             text_of(&read_result.unwrap().unwrap()).parse().unwrap();
                         assert!(
@@ -610,7 +619,7 @@ fn a_read_never_returns_a_version_older_than_an_acknowledged_write() {
                 .unwrap();
             last_acknowledged.store(number, Ordering::Release);
             if number % 100 == 0 {
-                store.progress().request_checkpoint();
+                store.index_progress().request_checkpoint();
             }
         }
     });
@@ -633,7 +642,7 @@ fn read_context_and_read_sealed_return_only_the_durable_version() {
     assert_eq!(store.read_context(&key).unwrap().unwrap(), old.context);
     assert_eq!(
         store.read_sealed(&key).unwrap(),
-        Some(Sealed::of(&key, &old))
+        Some(SealedObject::of(&key, &old))
     );
     fixture.faults.set_syncs_blocked(false);
     pending.durable_blocking().unwrap();
@@ -689,13 +698,13 @@ fn a_replacement_drops_a_sibling_that_a_merge_would_keep() {
     ));
     assert_eq!(read(&store, "k").as_deref(), Some("purged new"));
 
-    let replaced = store.replace(
+    let replace_result = store.replace(
         &index_key("k"),
         Some(remote_object_with("new")),
         Kind::Siblings,
         0,
     );
-    assert_written(replaced);
+    assert_written(replace_result);
     assert_eq!(read(&store, "k").as_deref(), Some("new"));
     store.close();
 }
@@ -703,7 +712,7 @@ fn a_replacement_drops_a_sibling_that_a_merge_would_keep() {
 #[test]
 fn a_large_replacement_is_refused_when_disk_space_is_short() {
     let fixture = Fixture::new();
-    let store = fixture.open_sized(MemoryIndex::default(), true, SIZES);
+    let store = fixture.open_sized(MemoryIndex::default(), true, SEGMENT_SIZES);
     put(&store, "k", "old").durable_blocking().unwrap();
     store.set_short_of_space(true);
 
@@ -726,7 +735,7 @@ fn a_large_replacement_is_refused_when_disk_space_is_short() {
 #[test]
 fn a_page_of_a_purge_stays_cached_until_other_partitions_are_purged() {
     let fixture = Fixture::new();
-    let store = fixture.open_sized(MemoryIndex::default(), true, SIZES);
+    let store = fixture.open_sized(MemoryIndex::default(), true, SEGMENT_SIZES);
     let partition = PartitionId(0);
     let keys: Vec<_> = (0..500_u32)
         .map(|n| IndexKey::in_partition(partition, BucketId(1), &n.to_be_bytes()))
@@ -743,7 +752,7 @@ fn a_page_of_a_purge_stays_cached_until_other_partitions_are_purged() {
         keys.iter()
             .for_each(|key| assert!(store.read(key).unwrap().is_some()));
         keys.iter()
-            .filter(|key| store.shared.lock(partition).recent.get(key).is_some())
+            .filter(|key| store.shared.lock(partition).cache.get(key).is_some())
             .count()
     };
 

@@ -1,8 +1,8 @@
-//! Replaces a damaged journal with a new journal that holds its readable records.
+//! Replaces a damaged journal (write-ahead log) with a new journal that holds its readable records.
 //!
-//! The new journal begins at the first group (batch of records) that the index lacks. Earlier
-//! groups are left out, because replaying them without the lost groups could overwrite newer
-//! objects with older ones.
+//! The new journal begins at the first group (batch of records) that the index (the LSM tree that
+//! stores the objects) lacks. Earlier groups are left out, because replaying them without the lost
+//! groups could overwrite newer objects with older ones.
 //!
 //! ```text
 //! journal.rebuild   being filled; removed when the repair is repeated
@@ -23,10 +23,10 @@ use crate::journal::recovery::{self, JournalIdentity};
 use crate::journal::salvage::{self, Salvage};
 use crate::journal::{JournalError, format, superblock};
 use crate::partition::fields::indexer;
-use crate::partition::open::{self, OpenError, Owner, SIZES};
+use crate::partition::open::{self, OpenError, SEGMENT_SIZES, StoreOwner};
 use crate::partition::record::{self, JournalRecord};
 use crate::partition::summaries;
-use ringfort_base::limits::GROUP_BYTES_MAX;
+use ringfort_base::limits::COMMIT_GROUP_BYTES_MAX;
 use ringfort_base::rng;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -49,57 +49,64 @@ pub struct JournalRepair {
     pub lost_keys: BTreeSet<IndexKey>,
     records: Vec<Vec<u8>>,
     first_group: u64,
+    /// The generation of the new journal, which is one above that of the old journal.
     generation: u64,
-    /// Whether the summaries and the field indexes describe the index at `first_group`.
+    /// Whether the summaries (each partition's Merkle trees) and the field (secondary) indexes
+    /// match the index as it is just before `first_group`.
     is_derived_data_current: bool,
 }
 
 impl JournalRepair {
     /// Plans a repair, or returns `None` if the journal needs none. If the index has lost all its
     /// tables, it must be replaced before this call.
-    pub fn plan(journal: &Path, index: &Path) -> Result<Option<Self>, OpenError> {
-        let checkpoint = open::checkpoint_of(journal);
-        let (position, summaries_match_index) = super::position_of_index(index, checkpoint)?;
+    pub fn plan(journal_dir: &Path, index_dir: &Path) -> Result<Option<Self>, OpenError> {
+        let checkpoint = open::read_checkpoint_group(journal_dir);
+        let (index_next_group, summaries_match_index) =
+            super::position_of_index(index_dir, checkpoint)?;
 
-        let disk = Arc::new(FsDisk::new(journal.to_owned()));
+        let disk = Arc::new(FsDisk::new(journal_dir.to_owned()));
         match recovery::examine(&*disk, &mut |_, _| Ok(())) {
             Ok((_, report))
-                if position.is_none_or(|next_group| next_group <= report.last_group + 1) =>
+                if index_next_group
+                    .is_none_or(|next_group| next_group <= report.last_group + 1) =>
             {
                 return Ok(None);
             }
             Ok(_) | Err(JournalError::Corrupt { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        Self::read(&disk, checkpoint, (position, summaries_match_index)).map(Some)
+        Self::read(&disk, checkpoint, (index_next_group, summaries_match_index)).map(Some)
     }
 
     /// Rewrites an intact journal without the groups that the index has applied, so that a later
     /// salvage cannot restore their records. Returns the path to which the old journal was moved.
     pub fn drop_applied_groups(
-        journal: &Path,
-        index: &Path,
-        owner: Owner,
+        journal_dir: &Path,
+        index_dir: &Path,
+        owner: StoreOwner,
     ) -> Result<PathBuf, OpenError> {
-        let checkpoint = open::checkpoint_of(journal);
-        let position = super::position_of_index(index, checkpoint)?;
+        let checkpoint = open::read_checkpoint_group(journal_dir);
+        let position = super::position_of_index(index_dir, checkpoint)?;
         Self::read(
-            &Arc::new(FsDisk::new(journal.to_owned())),
+            &Arc::new(FsDisk::new(journal_dir.to_owned())),
             checkpoint,
             position,
         )?
-        .install(journal, index, owner)
+        .install(journal_dir, index_dir, owner)
     }
 
     fn read(
         disk: &Arc<FsDisk>,
         checkpoint: Option<u64>,
-        (position, summaries_match_index): (Option<u64>, bool),
+        (index_next_group, summaries_match_index): (Option<u64>, bool),
     ) -> Result<Self, OpenError> {
         let salvage = salvage::read(disk)?;
-        let first_group = match (position, checkpoint) {
-            // A checkpoint may skip one empty group.
-            (Some(position), Some(checkpoint)) if position + 1 == checkpoint => checkpoint,
+        let first_group = match (index_next_group, checkpoint) {
+            // A checkpoint may skip one empty group, so an index that is one group behind the
+            // checkpoint lacks nothing.
+            (Some(index_next_group), Some(checkpoint)) if index_next_group + 1 == checkpoint => {
+                checkpoint
+            }
             (Some(group), _) | (None, Some(group)) => group,
             (None, None) => start_of_last_run(&salvage),
         };
@@ -130,19 +137,22 @@ impl JournalRepair {
         let mut last_write_ms = earlier_records
             .filter_map(|bytes| write_time_ms(bytes))
             .next();
-        let mut unended_loss = None;
+        let mut open_loss_interval = None;
 
         for group_number in self.first_group..end.next_group {
             let Some(records) = salvage.groups.remove(&group_number) else {
-                let remnant = salvage.damaged_groups.remove(&group_number);
-                if remnant.as_ref().is_none_or(|records| !records.is_empty()) {
-                    unended_loss.get_or_insert(LostWrites {
+                let damaged_records = salvage.damaged_groups.remove(&group_number);
+                if damaged_records
+                    .as_ref()
+                    .is_none_or(|records| !records.is_empty())
+                {
+                    open_loss_interval.get_or_insert(LostWrites {
                         after_ms: last_write_ms,
                         before_ms: None,
                     });
                 }
-                for bytes in remnant.into_iter().flatten() {
-                    self.add_unverified(bytes);
+                for bytes in damaged_records.into_iter().flatten() {
+                    self.add_record_if_intact(bytes);
                 }
                 continue;
             };
@@ -154,7 +164,7 @@ impl JournalRepair {
                 .filter_map(|bytes| write_time_ms(bytes))
                 .max();
             if newest_ms.is_some() && newest_ms >= last_write_ms {
-                if let Some(loss) = unended_loss.take() {
+                if let Some(loss) = open_loss_interval.take() {
                     self.lost_writes.push(LostWrites {
                         before_ms: newest_ms,
                         ..loss
@@ -169,27 +179,27 @@ impl JournalRepair {
         }
 
         if end.may_be_truncated {
-            unended_loss.get_or_insert(LostWrites {
+            open_loss_interval.get_or_insert(LostWrites {
                 after_ms: last_write_ms,
                 before_ms: None,
             });
         }
-        self.lost_writes.extend(unended_loss);
+        self.lost_writes.extend(open_loss_interval);
     }
 
     fn add_record(&mut self, bytes: Vec<u8>) {
         if let Some((key, _)) = record::decode(&bytes)
             .as_ref()
-            .and_then(JournalRecord::change)
+            .and_then(JournalRecord::key_and_object)
         {
-            self.lost_keys.remove(&IndexKey::of_record(key));
+            self.lost_keys.remove(&IndexKey::from_validated(key));
             self.records.push(bytes);
         }
     }
 
     /// Adds a record of a damaged group if it holds an intact object. Only objects can be verified,
     /// because each has its own checksum, which also covers its key.
-    fn add_unverified(&mut self, bytes: Vec<u8>) {
+    fn add_record_if_intact(&mut self, bytes: Vec<u8>) {
         let Some(JournalRecord::Object { key, object }) = record::decode(&bytes) else {
             return;
         };
@@ -206,46 +216,58 @@ impl JournalRepair {
 
     /// Writes the new journal and puts it in place. Returns the path to which the damaged journal
     /// was moved.
-    pub fn install(self, journal: &Path, index: &Path, owner: Owner) -> Result<PathBuf, OpenError> {
+    pub fn install(
+        self,
+        journal_dir: &Path,
+        index_dir: &Path,
+        owner: StoreOwner,
+    ) -> Result<PathBuf, OpenError> {
         let to_open_error = |source| OpenError::Io {
             doing: "replacing the damaged journal",
             source,
         };
-        let unfinished_dir = journal.with_extension(UNFINISHED_EXTENSION);
+        let unfinished_dir = journal_dir.with_extension(UNFINISHED_EXTENSION);
         if unfinished_dir.exists() {
             fs::remove_dir_all(&unfinished_dir).map_err(to_open_error)?;
         }
         data_dir::create_private_dir(&unfinished_dir).map_err(to_open_error)?;
 
-        let tag = rng::nonzero_u64().map_err(to_open_error)?;
+        let journal_nonce = rng::nonzero_u64().map_err(to_open_error)?;
         let identity = JournalIdentity {
             cluster: owner.cluster,
             node: owner.node,
             generation: self.generation,
-            tag,
+            tag: journal_nonce,
         };
-        let mut log = recovery::create_at(
+        let mut log = recovery::create_with_first_group(
             Arc::new(FsDisk::new(unfinished_dir.clone())),
-            SIZES,
+            SEGMENT_SIZES,
             identity,
             self.first_group,
         )?;
         append_all(&mut log, &self.records)?;
         log.close()?;
-        copy_other_files(journal, &unfinished_dir).map_err(to_open_error)?;
+        copy_other_files(journal_dir, &unfinished_dir).map_err(to_open_error)?;
 
         // The field indexes and the summaries are valid only if the replay begins at the same group
         // as before. Otherwise they must be rebuilt.
         if !self.is_derived_data_current {
-            indexer::remove_tree(&index.join(open::FIELDS_DIR))?;
-            super::advance_position(index, open::checkpoint_of(journal), self.first_group)?;
-            summaries::remove_saved(&index.join(directory::DB_DIR))?;
+            indexer::remove_tree(&index_dir.join(open::FIELDS_DIR))?;
+            super::advance_position(
+                index_dir,
+                open::read_checkpoint_group(journal_dir),
+                self.first_group,
+            )?;
+            summaries::remove_saved(&index_dir.join(directory::DB_DIR))?;
         }
 
-        fs::rename(&unfinished_dir, journal.with_extension(COMPLETE_EXTENSION))
-            .map_err(to_open_error)?;
-        let old_journal_path = finish_replacement(journal).map_err(to_open_error)?;
-        Ok(old_journal_path.unwrap_or_else(|| journal.to_owned()))
+        fs::rename(
+            &unfinished_dir,
+            journal_dir.with_extension(COMPLETE_EXTENSION),
+        )
+        .map_err(to_open_error)?;
+        let old_journal_path = finish_replacement(journal_dir).map_err(to_open_error)?;
+        Ok(old_journal_path.unwrap_or_else(|| journal_dir.to_owned()))
     }
 }
 
@@ -271,7 +293,8 @@ impl JournalEnd {
         let next_group = last_seen_group.max(last_durable_group) + 1;
 
         // After a clean shutdown there are no later groups. But if the index is ahead of the
-        // superblock, the superblock is an older copy, and proves nothing.
+        // superblock (the journal's header file), the superblock is an older copy, and proves
+        // nothing.
         let was_closed_cleanly = salvage
             .superblock
             .is_some_and(|superblock| superblock.is_closed_cleanly)
@@ -301,8 +324,12 @@ fn write_time_ms(record: &[u8]) -> Option<u64> {
     let JournalRecord::Object { key, object } = record::decode(record)? else {
         return None;
     };
-    let object = Object::decode(&IndexKey::of_record(key), object).ok()?;
-    object.siblings.iter().map(|sibling| sibling.at_ms()).max()
+    let object = Object::decode(&IndexKey::from_validated(key), object).ok()?;
+    object
+        .siblings
+        .iter()
+        .map(|sibling| sibling.written_ms())
+        .max()
 }
 
 /// Appends the records in large groups, because each group costs a sync.
@@ -311,7 +338,7 @@ fn append_all(log: &mut Log<FsDisk>, mut records: &[Vec<u8>]) -> Result<(), Jour
         let mut bytes = 0;
         let fits = |record: &&Vec<u8>| {
             bytes += format::record_bytes(record.len());
-            bytes <= GROUP_BYTES_MAX
+            bytes <= COMMIT_GROUP_BYTES_MAX
         };
         let (group, rest) = records.split_at(records.iter().take_while(fits).count().max(1));
 
@@ -322,13 +349,14 @@ fn append_all(log: &mut Log<FsDisk>, mut records: &[Vec<u8>]) -> Result<(), Jour
     Ok(())
 }
 
-/// Copies the node's other state files, such as `marks`, which share the journal's directory.
+/// Copies the node's other state files, such as `marks` (its partition ownership state), which
+/// share the journal's directory.
 fn copy_other_files(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let name = entry.file_name();
         let is_journal = name.to_str().is_some_and(|name| {
-            name == superblock::NAME
+            name == superblock::FILE_NAME
                 || name.ends_with(".new")
                 || format::parse_segment_name(name).is_some()
         });
@@ -342,21 +370,21 @@ fn copy_other_files(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Puts a complete new journal in place, if there is one. Must be called before anything reads the
 /// journal's directory. Returns the path to which the damaged journal was moved.
-pub fn finish_replacement(journal: &Path) -> io::Result<Option<PathBuf>> {
-    let new_journal_path = journal.with_extension(COMPLETE_EXTENSION);
+pub fn finish_replacement(journal_dir: &Path) -> io::Result<Option<PathBuf>> {
+    let new_journal_path = journal_dir.with_extension(COMPLETE_EXTENSION);
     if !new_journal_path.try_exists()? {
         return Ok(None);
     }
 
     // If an earlier attempt was interrupted after it moved the damaged journal, the directory is
     // empty: startup has just created it.
-    let is_empty = fs::read_dir(journal)?.next().is_none();
+    let is_empty = fs::read_dir(journal_dir)?.next().is_none();
     let old_journal_path = if is_empty {
         None
     } else {
-        Some(data_dir::set_aside(journal)?)
+        Some(data_dir::rename_as_lost(journal_dir)?)
     };
-    fs::rename(&new_journal_path, journal)?;
-    data_dir::sync_parent(journal)?;
+    fs::rename(&new_journal_path, journal_dir)?;
+    data_dir::sync_parent(journal_dir)?;
     Ok(old_journal_path)
 }

@@ -17,7 +17,7 @@ use crate::disk::FsDisk;
 use crate::index::Index;
 use crate::index::chunks::check::CheckId;
 use crate::journal::{JournalError, recovery};
-use crate::partition::open::{self, DiskStore, OpenError, Owner, SIZES};
+use crate::partition::open::{self, DiskStore, OpenError, SEGMENT_SIZES, StoreOwner};
 use crate::partition::summaries::scrub::ScrubOutcome;
 use crate::partition::{Decision, StoreError};
 use ringfort_base::codec::Blob;
@@ -29,7 +29,7 @@ use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 use ringfort_proto::kv::rows::{Partitions, ScanOrder};
 use ringfort_proto::kv::strong::cell::{self, Ballot};
 
-const OWNER: Owner = Owner {
+const OWNER: StoreOwner = StoreOwner {
     cluster: ClusterId(1),
     node: NodeId(1),
     is_first_start: false,
@@ -78,7 +78,7 @@ impl DataDir {
             .for_each(|name| fs::create_dir(data_dir.path(name)).unwrap());
 
         let store = data_dir
-            .open_as(Owner {
+            .open_as(StoreOwner {
                 is_first_start: true,
                 ..OWNER
             })
@@ -88,12 +88,12 @@ impl DataDir {
         data_dir
     }
 
-    /// A store with 600 keys in two tables. The newer table overwrites 100 keys and adds 5. The
+    /// A store with 600 keys in two LSM tables. The newer table overwrites 100 keys and adds 5. The
     /// journal has none of these writes.
     fn with_two_tables() -> Self {
         let mut data_dir = Self::new();
-        data_dir.run(|data_dir, store| data_dir.write(store, 0..595, 1));
-        data_dir.run(|data_dir, store| data_dir.write(store, (0..100).chain(595..600), 2));
+        data_dir.with_store(|data_dir, store| data_dir.write(store, 0..595, 1));
+        data_dir.with_store(|data_dir, store| data_dir.write(store, (0..100).chain(595..600), 2));
         data_dir.drop_checkpointed_groups();
         data_dir
     }
@@ -102,7 +102,7 @@ impl DataDir {
         self.dir.path().join(name)
     }
 
-    fn open_as(&self, owner: Owner) -> Result<DiskStore, OpenError> {
+    fn open_as(&self, owner: StoreOwner) -> Result<DiskStore, OpenError> {
         let on_poison = Box::new(|error: &_| panic!("{error}"));
         Ok(open::open_dir(&self.path("journal"), &self.path("index"), owner, on_poison)?.0)
     }
@@ -111,22 +111,22 @@ impl DataDir {
         self.open_as(OWNER).unwrap()
     }
 
-    fn run<T>(&mut self, work: impl FnOnce(&mut Self, &DiskStore) -> T) -> T {
+    fn with_store<T>(&mut self, work: impl FnOnce(&mut Self, &DiskStore) -> T) -> T {
         let store = self.open();
         let result = work(self, &store);
         store.close_and_wait();
         result
     }
 
-    /// Runs `work`, and stops without a checkpoint, as in a crash.
-    fn run_and_crash(&mut self, work: impl FnOnce(&mut Self, &DiskStore)) {
-        self.run(|data_dir, store| {
-            store.progress().suspend_checkpoints(true);
+    /// Opens the store and runs `work`. Then stops without a checkpoint, as in a crash.
+    fn with_store_then_crash(&mut self, work: impl FnOnce(&mut Self, &DiskStore)) {
+        self.with_store(|data_dir, store| {
+            store.index_progress().suspend_checkpoints(true);
             work(data_dir, store);
         });
     }
 
-    /// Writes the keys in one journal group.
+    /// Writes the keys in one journal group (one batch of the write-ahead log).
     fn write(&mut self, store: &DiskStore, numbers: impl IntoIterator<Item = u32>, version: u64) {
         let submit = |number| {
             self.versions.insert(number, version);
@@ -156,10 +156,15 @@ impl DataDir {
             generation: 1,
             tag: superblock.tag,
         };
-        recovery::create_at(disk, SIZES, journal_identity, superblock.checkpoint.group)
-            .unwrap()
-            .close()
-            .unwrap();
+        recovery::create_with_first_group(
+            disk,
+            SEGMENT_SIZES,
+            journal_identity,
+            superblock.checkpoint.group,
+        )
+        .unwrap()
+        .close()
+        .unwrap();
     }
 
     /// The paths of the index's tables, oldest first.
@@ -284,9 +289,10 @@ fn truncate(path: &Path, len: u64) {
         .unwrap();
 }
 
-/// Checks the tables and salvages the damaged ones, as the node's background scrub does.
+/// Checks the tables and salvages the damaged ones, as the node's scrub (background integrity
+/// check) does.
 fn salvage(store: &DiskStore) {
-    let mut damaged = BTreeSet::new();
+    let mut damaged_table_ids = BTreeSet::new();
     for check in PartitionId::all()
         .step_by(64)
         .flat_map(|partition| store.disk_checks(partition))
@@ -298,12 +304,12 @@ fn salvage(store: &DiskStore) {
         while let Some(check) = remaining_check.take() {
             match store.check_page(check) {
                 Ok((_, next)) => remaining_check = next,
-                Err(_) => _ = damaged.insert(id),
+                Err(_) => _ = damaged_table_ids.insert(id),
             }
         }
     }
 
-    store.salvage_tables(&damaged).unwrap();
+    store.salvage_tables(&damaged_table_ids).unwrap();
     scrub(store);
 }
 
@@ -325,26 +331,26 @@ fn town_index() -> index::Index {
     )
 }
 
-/// Waits until the field index is built, and counts its rows.
+/// Waits until the secondary index of the field `town` is built, and counts its rows.
 fn count_index_rows(store: &DiskStore) -> usize {
     store.set_field_indexes(vec![town_index()]);
     wait_until("the index", || {
-        store.fields().built_partitions(&town_index()) == Partitions::ALL
+        store.field_indexes().built_partitions(&town_index()) == Partitions::ALL
     });
     store
-        .progress()
+        .index_progress()
         .wait_for(store.journal().durable_sequence(), time::mono() + TIMEOUT)
         .unwrap();
 
-    let span = Selection::default().span(ScanOrder::Forward);
+    let range = Selection::default().position_range(ScanOrder::Forward);
     let search = Search {
         index: town_index(),
         partitions: Partitions::ALL,
-        span,
-        prefix: Blob::default(),
+        range,
+        key_prefix: Blob::default(),
         limit: 10_000,
     };
-    let IndexResponse::Found(found) = store.search(&search) else {
+    let IndexResponse::Found(found) = store.search_field_index(&search) else {
         panic!("the index is not usable")
     };
     found.positions.len()
@@ -358,7 +364,7 @@ fn truncating_the_last_byte_of_a_table_loses_no_key() {
     }
 
     for _restart in 0..2 {
-        data_dir.run(|data_dir, store| {
+        data_dir.with_store(|data_dir, store| {
             assert!(data_dir.corrupt_keys(store).is_empty() && store.gaps().is_empty())
         });
     }
@@ -368,34 +374,35 @@ fn truncating_the_last_byte_of_a_table_loses_no_key() {
 fn a_deleted_table_loses_its_keys_and_older_values_return_only_once_the_loss_is_accepted() {
     let mut data_dir = DataDir::with_two_tables();
     fs::remove_file(data_dir.tables().pop().unwrap()).unwrap();
-    let in_table: BTreeSet<u32> = (0..100).chain(595..600).collect();
+    let keys_in_deleted_table: BTreeSet<u32> = (0..100).chain(595..600).collect();
 
     for _restart in 0..2 {
-        let corrupt = data_dir.run(|data_dir, store| data_dir.corrupt_keys(store));
-        assert!(corrupt.is_superset(&in_table), "{corrupt:?}");
+        let corrupt = data_dir.with_store(|data_dir, store| data_dir.corrupt_keys(store));
+        assert!(corrupt.is_superset(&keys_in_deleted_table), "{corrupt:?}");
         assert!(corrupt.len() < 110, "{corrupt:?}");
     }
 
     let lost = LostKeys::find(&data_dir.path("journal"), &data_dir.path("index"), OWNER).unwrap();
-    for number in &in_table {
+    for number in &keys_in_deleted_table {
         assert!(
             lost.gaps
                 .iter()
-                .any(|gap| gap.hides_newer && gap.contains(key(*number).as_bytes()))
+                .any(|gap| gap.may_hide_newer && gap.contains(key(*number).as_bytes()))
         );
     }
     lost.accept(&data_dir.path("index")).unwrap();
     let expected = ((595..600).collect(), (0..100).collect());
-    data_dir.run(|data_dir, store| assert_eq!(data_dir.absent_and_outdated(store), expected));
+    data_dir
+        .with_store(|data_dir, store| assert_eq!(data_dir.absent_and_outdated(store), expected));
 }
 
 #[test]
 fn the_keys_of_a_deleted_table_are_restored_from_the_journal() {
     let mut data_dir = DataDir::with_two_tables();
-    data_dir.run(|data_dir, store| data_dir.write(store, 50..150, 3));
+    data_dir.with_store(|data_dir, store| data_dir.write(store, 50..150, 3));
     fs::remove_file(data_dir.tables().pop().unwrap()).unwrap();
 
-    data_dir.run(|data_dir, store| {
+    data_dir.with_store(|data_dir, store| {
         assert!(data_dir.corrupt_keys(store).is_empty() && store.gaps().is_empty())
     });
 }
@@ -413,29 +420,31 @@ fn losing_the_index_metadata_loses_no_key() {
         }
         .unwrap();
 
-        data_dir.run(|data_dir, store| {
+        data_dir.with_store(|data_dir, store| {
             assert!(
                 data_dir.corrupt_keys(store).is_empty() && store.gaps().is_empty(),
                 "{name}"
             )
         });
-        data_dir.run(|data_dir, store| data_dir.write(store, 0..3, 3));
-        data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty(), "{name}"));
+        data_dir.with_store(|data_dir, store| data_dir.write(store, 0..3, 3));
+        data_dir.with_store(|data_dir, store| {
+            assert!(data_dir.corrupt_keys(store).is_empty(), "{name}")
+        });
     }
 }
 
 #[test]
 fn restoring_an_older_table_list_does_not_lose_newer_tables() {
     let mut data_dir = DataDir::with_two_tables();
-    let older = data_dir.copy();
-    data_dir.run(|data_dir, store| data_dir.write(store, 50..150, 3));
+    let older_copy = data_dir.copy();
+    data_dir.with_store(|data_dir, store| data_dir.write(store, 50..150, 3));
     data_dir.drop_checkpointed_groups();
     copy_files(
-        &older.path("index/db/keyspaces/1"),
+        &older_copy.path("index/db/keyspaces/1"),
         &data_dir.path("index/db/keyspaces/1"),
     );
 
-    data_dir.run(|data_dir, store| {
+    data_dir.with_store(|data_dir, store| {
         assert!(data_dir.corrupt_keys(store).is_empty() && store.gaps().is_empty())
     });
 }
@@ -443,17 +452,17 @@ fn restoring_an_older_table_list_does_not_lose_newer_tables() {
 #[test]
 fn an_older_index_catches_up_from_the_journal_or_reports_every_key_as_corrupt() {
     let mut data_dir = DataDir::new();
-    data_dir.run(|data_dir, store| data_dir.write(store, 0..600, 1));
-    let older = data_dir.copy();
-    data_dir.run(|data_dir, store| data_dir.write(store, 50..150, 3));
+    data_dir.with_store(|data_dir, store| data_dir.write(store, 0..600, 1));
+    let older_copy = data_dir.copy();
+    data_dir.with_store(|data_dir, store| data_dir.write(store, 50..150, 3));
     fs::remove_dir_all(data_dir.path("index")).unwrap();
-    copy_files(&older.path("index"), &data_dir.path("index"));
+    copy_files(&older_copy.path("index"), &data_dir.path("index"));
 
     let mut without_journal = data_dir.copy();
     without_journal.drop_checkpointed_groups();
-    data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
+    data_dir.with_store(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
     for _restart in 0..2 {
-        without_journal.run(|data_dir, store| {
+        without_journal.with_store(|data_dir, store| {
             assert_eq!(
                 (data_dir.corrupt_keys(store).len(), store.gaps().all().len()),
                 (600, 256)
@@ -476,15 +485,15 @@ fn a_flipped_bit_loses_only_its_block_and_exposes_no_older_value() {
             usize::try_from(xxh3_64_with_seed(b"offset", round) % len).unwrap(),
         );
 
-        let corrupt = data_dir.run(|data_dir, store| {
+        let corrupt = data_dir.with_store(|data_dir, store| {
             salvage(store);
 
             // A new key that shares a Merkle leaf with a lost key also counts as lost, so skip it.
-            let writable: Vec<_> = (1000..1020)
+            let writable_keys: Vec<_> = (1000..1020)
                 .filter(|number| !store.is_lost(&key(*number)))
                 .collect();
-            assert!(writable.len() >= 18, "round {round}");
-            data_dir.write(store, writable, 1);
+            assert!(writable_keys.len() >= 18, "round {round}");
+            data_dir.write(store, writable_keys, 1);
             data_dir.corrupt_keys(store)
         });
         assert!(corrupt.len() < 25, "round {round}: {corrupt:?}");
@@ -493,7 +502,7 @@ fn a_flipped_bit_loses_only_its_block_and_exposes_no_older_value() {
             .unwrap()
             .accept(&data_dir.path("index"))
             .unwrap();
-        data_dir.run(|data_dir, store| {
+        data_dir.with_store(|data_dir, store| {
             assert_eq!(
                 data_dir.absent_and_outdated(store),
                 (corrupt, BTreeSet::new()),
@@ -509,7 +518,7 @@ fn a_damaged_table_suspends_merges_until_the_salvage_but_not_writes() {
     let table = data_dir.tables().remove(0);
     flip_bit_at(&table, offset_of(&table, "\"300/1|"));
 
-    data_dir.run(|data_dir, store| {
+    data_dir.with_store(|data_dir, store| {
         let mut next_key_number = 1000;
         let mut flush = |data_dir: &mut DataDir| {
             let newest_table = data_dir.tables().pop();
@@ -518,14 +527,14 @@ fn a_damaged_table_suspends_merges_until_the_salvage_but_not_writes() {
                 .collect();
             next_key_number += 50;
             data_dir.write(store, new_keys, 1);
-            store.progress().request_checkpoint();
+            store.index_progress().request_checkpoint();
             wait_until("a flush", || data_dir.tables().pop() != newest_table);
         };
 
         assert!(store.read(&key(300)).is_err());
         (0..25).for_each(|_| flush(data_dir));
         assert!(store.are_merges_suspended());
-        assert!(store.progress().failure().is_none());
+        assert!(store.index_progress().failure().is_none());
 
         salvage(store);
         wait_until("a merge", || data_dir.tables().len() < 5);
@@ -538,7 +547,7 @@ fn a_damaged_table_suspends_merges_until_the_salvage_but_not_writes() {
 #[test]
 fn truncating_the_journal_before_its_checkpoint_loses_nothing() {
     let mut data_dir = DataDir::new();
-    data_dir.run(|data_dir, store| {
+    data_dir.with_store(|data_dir, store| {
         data_dir.write(store, 0..20, 1);
         data_dir.write(store, 0..20, 2);
     });
@@ -551,15 +560,15 @@ fn truncating_the_journal_before_its_checkpoint_loses_nothing() {
     assert!(repair.lost_writes.is_empty());
     assert!(repair.lost_keys.is_empty());
     for _restart in 0..2 {
-        data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
+        data_dir.with_store(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
     }
 }
 
 #[test]
 fn a_damaged_record_loses_only_its_key_and_the_field_index_has_the_other_keys() {
     let mut data_dir = DataDir::new();
-    data_dir.run(|_, store| assert_eq!(count_index_rows(store), 0));
-    data_dir.run_and_crash(|data_dir, store| {
+    data_dir.with_store(|_, store| assert_eq!(count_index_rows(store), 0));
+    data_dir.with_store_then_crash(|data_dir, store| {
         [0..10, 10..20, 20..30]
             .into_iter()
             .for_each(|keys| data_dir.write(store, keys, 1))
@@ -572,7 +581,7 @@ fn a_damaged_record_loses_only_its_key_and_the_field_index_has_the_other_keys() 
     let repair = data_dir.repair_journal();
     assert_eq!(repair.lost_keys, [key(15)].into());
     assert_eq!(repair.lost_writes.len(), 1);
-    data_dir.run(|data_dir, store| {
+    data_dir.with_store(|data_dir, store| {
         assert_eq!(
             data_dir.absent_and_outdated(store),
             ([15].into(), BTreeSet::new())
@@ -584,24 +593,24 @@ fn a_damaged_record_loses_only_its_key_and_the_field_index_has_the_other_keys() 
 #[test]
 fn an_older_journal_is_refused_and_its_repair_keeps_the_newer_values() {
     let mut data_dir = DataDir::new();
-    data_dir.run_and_crash(|data_dir, store| data_dir.write(store, 0..20, 1));
-    let older = data_dir.copy();
-    data_dir.run(|data_dir, store| data_dir.write(store, 0..20, 2));
-    copy_files(&older.path("journal"), &data_dir.path("journal"));
+    data_dir.with_store_then_crash(|data_dir, store| data_dir.write(store, 0..20, 1));
+    let older_copy = data_dir.copy();
+    data_dir.with_store(|data_dir, store| data_dir.write(store, 0..20, 2));
+    copy_files(&older_copy.path("journal"), &data_dir.path("journal"));
 
     assert_eq!(
         data_dir.repair_journal().lost_writes.len(),
         1,
         "what followed the last flush is unknown"
     );
-    data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
+    data_dir.with_store(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
 }
 
 #[test]
-fn neither_the_cache_nor_a_frozen_scan_hides_a_lost_key() {
+fn neither_the_cache_nor_a_snapshot_hides_a_lost_key() {
     let mut data_dir = DataDir::with_two_tables();
     data_dir.drop_checkpointed_groups();
-    data_dir.run(|data_dir, store| {
+    data_dir.with_store(|data_dir, store| {
         assert!(data_dir.corrupt_keys(store).is_empty());
         let table = data_dir.tables().pop().unwrap();
         flip_bit_at(&table, 100);
@@ -616,25 +625,25 @@ fn neither_the_cache_nor_a_frozen_scan_hides_a_lost_key() {
             .find(|key| store.is_lost(key))
             .unwrap();
 
-        let frozen = store.freeze();
+        let snapshot = store.take_snapshot();
         store.gaps().clear().unwrap();
         let visit = &mut |_: &IndexKey, _| ControlFlow::Continue(());
-        let scanned = store.scan_at(
-            Some(&frozen),
+        let scan_result = store.scan_at(
+            Some(&snapshot),
             lost_key.partition(),
             lost_key.bucket(),
             Bound::Unbounded,
             visit,
         );
-        std::assert_matches!(scanned, Err(StoreError::Corrupt { .. }));
+        std::assert_matches!(scan_result, Err(StoreError::Corrupt { .. }));
     });
 }
 
 #[test]
 fn a_salvage_does_not_restore_records_from_dropped_groups() {
     let mut data_dir = DataDir::new();
-    data_dir.run(|data_dir, store| data_dir.write(store, 0..20, 1));
-    data_dir.run(|data_dir, store| data_dir.write(store, 20..40, 1));
+    data_dir.with_store(|data_dir, store| data_dir.write(store, 0..20, 1));
+    data_dir.with_store(|data_dir, store| data_dir.write(store, 20..40, 1));
     let last_group = || {
         recovery::examine(&FsDisk::new(data_dir.path("journal")), &mut |_, _| Ok(()))
             .unwrap()
@@ -649,9 +658,9 @@ fn a_salvage_does_not_restore_records_from_dropped_groups() {
         "peers would see the journal go back"
     );
 
-    data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
+    data_dir.with_store(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
     fs::remove_file(data_dir.tables().remove(0)).unwrap();
-    data_dir.run(|data_dir, store| assert!(!data_dir.corrupt_keys(store).is_empty()));
+    data_dir.with_store(|data_dir, store| assert!(!data_dir.corrupt_keys(store).is_empty()));
 }
 
 #[test]
@@ -659,21 +668,21 @@ fn a_lost_superblock_loses_no_key_after_restarts_without_writes() {
     let mut data_dir = DataDir::with_two_tables();
     data_dir.drop_checkpointed_groups();
     for _restart in 0..3 {
-        data_dir.run(|_, _| ());
+        data_dir.with_store(|_, _| ());
     }
     fs::remove_file(data_dir.path("journal/superblock")).unwrap();
 
     assert!(data_dir.repair_journal().lost_keys.is_empty());
-    data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
+    data_dir.with_store(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
 }
 
 #[test]
 fn an_interrupted_journal_replacement_resumes() {
-    for is_set_aside in [false, true] {
+    for is_old_journal_moved in [false, true] {
         let mut data_dir = DataDir::with_two_tables();
         fs::rename(data_dir.path("journal"), data_dir.path("journal.fresh")).unwrap();
         fs::create_dir(data_dir.path("journal")).unwrap();
-        if !is_set_aside {
+        if !is_old_journal_moved {
             fs::write(data_dir.path("journal/superblock"), "damaged").unwrap();
         }
 
@@ -681,26 +690,29 @@ fn an_interrupted_journal_replacement_resumes() {
             finish_replacement(&data_dir.path("journal"))
                 .unwrap()
                 .is_none(),
-            is_set_aside
+            is_old_journal_moved
         );
-        data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
+        data_dir.with_store(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
     }
 }
 
 #[test]
 fn an_older_field_index_is_rebuilt_at_startup_or_by_the_scrub() {
     let mut data_dir = DataDir::new();
-    data_dir.run(|_, store| assert_eq!(count_index_rows(store), 0));
-    let older = data_dir.copy();
-    data_dir.run(|data_dir, store| data_dir.write(store, 0..20, 1));
+    data_dir.with_store(|_, store| assert_eq!(count_index_rows(store), 0));
+    let older_copy = data_dir.copy();
+    data_dir.with_store(|data_dir, store| data_dir.write(store, 0..20, 1));
     let restore_older_field_index = |data_dir: &DataDir| {
         fs::remove_dir_all(data_dir.path("index/fields")).unwrap();
-        copy_files(&older.path("index/fields"), &data_dir.path("index/fields"));
+        copy_files(
+            &older_copy.path("index/fields"),
+            &data_dir.path("index/fields"),
+        );
     };
 
     let mut rebuilt_at_startup = data_dir.copy();
     restore_older_field_index(&rebuilt_at_startup);
-    rebuilt_at_startup.run(|_, store| assert_eq!(count_index_rows(store), 20));
+    rebuilt_at_startup.with_store(|_, store| assert_eq!(count_index_rows(store), 20));
 
     // Make the index look like one of release 0.5.0, which records no journal position.
     let tree = crate::index::fjall::FjallIndex::open(&data_dir.path("index/db")).unwrap();
@@ -708,10 +720,12 @@ fn an_older_field_index_is_rebuilt_at_startup_or_by_the_scrub() {
     tree.settle(time::mono() + TIMEOUT).unwrap();
     drop(tree);
     restore_older_field_index(&data_dir);
-    data_dir.run(|_, store| {
+    data_dir.with_store(|_, store| {
         assert_eq!(count_index_rows(store), 0);
         scrub(store);
-        wait_until("a mismatch", || store.fields().missing_row_rebuilds() > 0);
+        wait_until("a mismatch", || {
+            store.field_indexes().missing_row_rebuilds() > 0
+        });
         assert_eq!(count_index_rows(store), 20);
     });
 }

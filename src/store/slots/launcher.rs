@@ -1,10 +1,10 @@
 //! Records which release has taken over from the installed program as the launcher, the first
 //! process of a node.
 //!
-//! The worker process writes `slots/settled` once its release can no longer be rolled back. A
-//! launcher of an older release then writes `slots/launcher.json`, and executes the program in that
-//! release's slot (directory). The installed program, however old, reads both files, so their
-//! formats may only gain fields.
+//! The worker process, which serves requests, writes `slots/settled` once its release can no longer
+//! be rolled back. A launcher of an older release then writes `slots/launcher.json`, and executes
+//! the program in that release's slot (directory). The installed program, however old, reads both
+//! files, so their formats may only gain fields.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -21,18 +21,19 @@ pub struct Takeover {
     pub release: String,
     /// The program that the service was started with.
     pub installed: PathBuf,
-    /// The inode and change time of the slot's program. A copied file has different ones, so a
-    /// command never runs a program that came with somebody else's data directory.
+    /// The inode number and ctime (seconds, nanoseconds) of the slot's program. These differ for a
+    /// copy of the file, so a command never runs a program that came with somebody else's data
+    /// directory.
     file: (u64, i64, i64),
 }
 
 impl Takeover {
     pub fn new(data_path: &Path, release: &str, installed: PathBuf) -> io::Result<Self> {
-        let file = fs::metadata(slots::program_path(data_path, release))?;
+        let metadata = fs::metadata(slots::program_path(data_path, release))?;
         Ok(Self {
             release: release.to_owned(),
             installed,
-            file: (file.ino(), file.ctime(), file.ctime_nsec()),
+            file: (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()),
         })
     }
 
@@ -70,7 +71,7 @@ pub fn settled_release(data_path: &Path) -> Option<String> {
 }
 
 /// Records that `release` can no longer be rolled back.
-pub fn settle(data_path: &Path, release: &str) -> io::Result<()> {
+pub fn record_settled_release(data_path: &Path, release: &str) -> io::Result<()> {
     if settled_release(data_path).as_deref() == Some(release) {
         return Ok(());
     }
@@ -103,7 +104,7 @@ mod tests {
             file: (1, 2, 3),
         };
         takeover.write(dir.path()).unwrap();
-        super::settle(dir.path(), "0.7.0").unwrap();
+        super::record_settled_release(dir.path(), "0.7.0").unwrap();
 
         let written =
             ["launcher.json", "settled"].map(|name| fs::read_to_string(slots.join(name)).unwrap());

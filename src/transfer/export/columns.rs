@@ -30,11 +30,11 @@ impl Columns {
     /// too many columns.
     pub fn add_fields(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
         let key_text = key_text(key)?;
-        let object = parse_cells(key, body)?;
-        for (name, is_key) in &mut self.matches_key_by_field {
-            *is_key &= object.get(name).is_some_and(|value| value == key_text);
+        let cells = parse_cells(key, body)?;
+        for (name, matches_key) in &mut self.matches_key_by_field {
+            *matches_key &= cells.get(name).is_some_and(|value| value == key_text);
         }
-        for (name, value) in object {
+        for (name, value) in cells {
             if !self.matches_key_by_field.contains_key(&name) {
                 self.names.push(name.clone());
                 self.matches_key_by_field
@@ -47,12 +47,13 @@ impl Columns {
             let message = format!(
                 "the values have more than {EXPORT_COLUMNS_MAX} different fields; export as NDJSON"
             );
-            return Err(NodeError::Unsuitable(message));
+            return Err(NodeError::Unprocessable(message));
         }
         Ok(())
     }
 
-    /// Puts imported columns first, in their original order, and adds a key column if needed.
+    /// Puts `imported_columns`, the columns of the files that were imported into the bucket, first
+    /// and in their original order, and adds a key column if needed.
     #[must_use]
     pub fn into_ordered(mut self, imported_columns: &[String]) -> Self {
         if self.row_count == 0 {
@@ -68,7 +69,11 @@ impl Columns {
         };
         sort::by_key(&mut self.names, import_order);
 
-        if !self.matches_key_by_field.values().any(|is_key| *is_key) {
+        if !self
+            .matches_key_by_field
+            .values()
+            .any(|matches_key| *matches_key)
+        {
             let mut name = KEY_COLUMN_NAME.to_owned();
             while self.matches_key_by_field.contains_key(&name) {
                 name.insert(0, '_');
@@ -89,7 +94,7 @@ impl Columns {
     /// fields as empty cells. Fails if the value is not a JSON object or has a field that is not a
     /// column.
     pub fn row(&self, key: &Key, body: &[u8]) -> Result<Vec<String>, NodeError> {
-        let mut object = parse_cells(key, body)?;
+        let mut cells = parse_cells(key, body)?;
         let mut row: Vec<String> = Vec::with_capacity(self.names.len() + 1);
         if self.key_column.is_some() {
             row.push(key_text(key)?.to_owned());
@@ -97,16 +102,16 @@ impl Columns {
         row.extend(
             self.names
                 .iter()
-                .map(|name| object.remove(name).unwrap_or_default()),
+                .map(|name| cells.remove(name).unwrap_or_default()),
         );
 
-        match object.keys().next() {
+        match cells.keys().next() {
             None => Ok(row),
             Some(new_field) => {
                 let message = format!(
                     "field `{new_field}` came in while the export ran; begin it again, or export as NDJSON"
                 );
-                Err(NodeError::Unsuitable(message))
+                Err(NodeError::Unprocessable(message))
             }
         }
     }
@@ -132,15 +137,15 @@ fn parse_cells(key: &Key, body: &[u8]) -> Result<BTreeMap<String, String>, NodeE
         .and_then(|fields| fields.into_iter().map(to_cell).collect())
         .map_err(|error| {
             let key = key.as_bytes().escape_ascii();
-            NodeError::Unsuitable(format!(
+            NodeError::Unprocessable(format!(
                 "the value of `{key}` is not a JSON object ({error}); export as NDJSON"
             ))
         })
 }
 
 fn key_text(key: &Key) -> Result<&str, NodeError> {
-    std::str::from_utf8(key.as_bytes()).map_err(|_invalid| {
-        NodeError::Unsuitable(format!(
+    std::str::from_utf8(key.as_bytes()).map_err(|_utf8_error| {
+        NodeError::Unprocessable(format!(
             "key `{}` is not UTF-8 text; export as NDJSON",
             key.as_bytes().escape_ascii()
         ))
@@ -159,11 +164,11 @@ mod tests {
 
         std::assert_matches!(
             columns.add_fields(&binary, b"{}"),
-            Err(NodeError::Unsuitable(_))
+            Err(NodeError::Unprocessable(_))
         );
         std::assert_matches!(
             columns.into_ordered(&[]).row(&binary, b"{}"),
-            Err(NodeError::Unsuitable(_))
+            Err(NodeError::Unprocessable(_))
         );
     }
 

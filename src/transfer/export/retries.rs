@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use ringfort_base::backoff::Backoff;
 use ringfort_base::time;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::random::draw;
+use ringfort_runtime::random::random_u64;
 
 /// How long a page is retried. This is long enough for another machine to restart.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,14 +37,14 @@ impl PageRetries {
             NodeError::TooSlow { .. }
                 | NodeError::TooFewOwners { .. }
                 | NodeError::Busy
-                | NodeError::NotSettled
+                | NodeError::ReadRepairFailed
         );
         if !is_transient || time::mono() >= self.deadline {
             return Err(error);
         }
 
         tracing::debug!(%error, "a page of a backup is read again");
-        sleep(self.backoff.next_delay(draw())).await;
+        sleep(self.backoff.next_delay(random_u64())).await;
         Ok(())
     }
 }

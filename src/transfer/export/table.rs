@@ -13,8 +13,8 @@ const DIGITS_MAX: usize = 15;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CsvStyle {
     pub separator: u8,
-    /// Adds a byte order mark. Text that a spreadsheet would convert is wrapped in a formula, such
-    /// as `="007"`.
+    /// Whether to add a byte order mark, and to wrap text that a spreadsheet would convert in a
+    /// formula, such as `="007"`.
     pub for_spreadsheet: bool,
 }
 
@@ -59,7 +59,7 @@ impl CsvStyle {
         }
 
         let to_node_error = |error: csv::Error| {
-            NodeError::Unsuitable(format!("a row cannot be written as CSV: {error}"))
+            NodeError::Unprocessable(format!("a row cannot be written as CSV: {error}"))
         };
         let mut writer = csv::WriterBuilder::new()
             .delimiter(self.separator)
@@ -82,7 +82,7 @@ fn spreadsheet_would_convert(text: &str) -> bool {
 }
 
 /// Quotes `text` as a CSV cell that a spreadsheet displays unchanged.
-pub fn quote_cell(text: &str) -> String {
+pub fn quote_for_spreadsheet(text: &str) -> String {
     let text = if spreadsheet_would_convert(text) {
         as_formula(text)
     } else {

@@ -1,7 +1,7 @@
 //! Checks the zip archive of a workbook before calamine, the `.xlsx` library, opens it. calamine
 //! trusts its input: it holds whole parts (files of the archive) in memory, and copies some strings
-//! once for each use. So every part that calamine will read is measured first, with the same XML
-//! parser.
+//! once for each use. So every part that calamine will read is first checked against size limits,
+//! with the XML parser that calamine uses.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -19,7 +19,8 @@ use ringfort_base::compressed::ImportLimit;
 /// Limits the size of the archive's list of parts, which the zip library holds in memory. The limit
 /// allows tens of thousands of parts.
 const DIRECTORY_BYTES_MAX: u64 = 8 << 20;
-/// Limits one tag, text or cell. A spreadsheet's cell has at most 32,767 characters.
+/// The size limit of one XML tag, text node or cell. This is ample, because a spreadsheet's cell
+/// has at most 32,767 characters.
 const TEXT_BYTES_MAX: u64 = 4 << 20;
 /// Limits the path of a part, which calamine copies for each sheet.
 const PATH_BYTES_MAX: usize = 1024;
@@ -37,7 +38,7 @@ const STYLE_OVERHEAD_BYTES: usize = 512;
 
 /// The role of a part (a file in the archive), which decides how calamine reads it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
+enum PartRole {
     /// The relationships file that points to the workbook part.
     PackageLinks,
     /// The relationships file that points to the parts of the sheets.
@@ -49,10 +50,10 @@ enum Role {
     Sheet,
 }
 
-impl Role {
+impl PartRole {
     /// The size limit of a part with this role, in MiB. `None` for a part that calamine streams
     /// instead of holding it in memory.
-    fn mib_max(self) -> Option<u64> {
+    fn size_limit_mib(self) -> Option<u64> {
         match self {
             Self::SharedStrings => Some(64),
             Self::Workbook | Self::Styles => Some(16),
@@ -66,7 +67,7 @@ struct Part {
     /// The part's path in lower case, because calamine ignores case.
     name: String,
     /// The unpacked size that the archive declares, which may be false.
-    bytes: u64,
+    declared_bytes: u64,
 }
 
 struct Archive<'f> {
@@ -95,37 +96,37 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
         archive
             .parts
             .iter()
-            .fold(0, |sum, part| part.bytes.saturating_add(sum)),
+            .fold(0, |sum, part| part.declared_bytes.saturating_add(sum)),
         SAVE_AS_CSV_ADVICE,
     )?;
     for (role, name) in [
-        (Role::SharedStrings, "sharedstrings.xml"),
-        (Role::Styles, "styles.xml"),
-        (Role::Theme, "theme1.xml"),
+        (PartRole::SharedStrings, "sharedstrings.xml"),
+        (PartRole::Styles, "styles.xml"),
+        (PartRole::Theme, "theme1.xml"),
     ] {
         archive.check_parts(role, &[name.to_owned()].into())?;
     }
 
-    let workbooks = archive.workbook_names()?;
-    archive.check_parts(Role::Workbook, &workbooks)?;
-    let links = workbooks
+    let workbook_names = archive.workbook_names()?;
+    archive.check_parts(PartRole::Workbook, &workbook_names)?;
+    let relationship_files = workbook_names
         .iter()
         .map(|name| format!("{name}.rels"))
         .collect();
-    let sheets = archive.check_parts(Role::WorkbookLinks, &links)?;
-    archive.check_parts(Role::Sheet, &sheets).map(drop)
+    let sheet_names = archive.check_parts(PartRole::WorkbookLinks, &relationship_files)?;
+    archive.check_parts(PartRole::Sheet, &sheet_names).map(drop)
 }
 
 /// Whether a workbook that has passed [`check`] requests a recalculation when it is opened.
 /// Programs that cannot evaluate formulas set this flag.
-pub fn asks_for_calculation(file: &File) -> io::Result<bool> {
+pub fn requests_recalculation(file: &File) -> io::Result<bool> {
     let mut archive = Archive::open(file)?;
-    let workbooks = archive.workbook_names()?;
+    let workbook_names = archive.workbook_names()?;
 
     let Archive { mut zip, parts } = archive;
     for (index, part) in parts.iter().enumerate() {
-        if workbooks.contains(file_name(&part.name))
-            && has_full_calc_on_load(zip.by_index(index).map_err(invalid_archive)?)?
+        if workbook_names.contains(file_name(&part.name))
+            && has_full_calc_on_load(zip.by_index(index).map_err(invalid_archive_error)?)?
         {
             return Ok(true);
         }
@@ -159,7 +160,7 @@ fn file_name(path: &str) -> &str {
     path.rsplit(['/', '\\']).next().unwrap_or(path)
 }
 
-fn invalid_archive(error: ZipError) -> io::Error {
+fn invalid_archive_error(error: ZipError) -> io::Error {
     content_error(format!(
         "{NOT_A_WORKBOOK_MESSAGE}; if it is a workbook, it is damaged or cut off ({error})"
     ))
@@ -171,15 +172,15 @@ impl<'f> Archive<'f> {
             inner: BufReader::new(file),
             bytes_left: DIRECTORY_BYTES_MAX,
         })
-        .map_err(invalid_archive)?;
-        let mut zip = ZipArchive::new(BufReader::new(file)).map_err(invalid_archive)?;
+        .map_err(invalid_archive_error)?;
+        let mut zip = ZipArchive::new(BufReader::new(file)).map_err(invalid_archive_error)?;
 
         let mut parts = Vec::new();
         for index in 0..zip.len() {
-            let part = zip.by_index_raw(index).map_err(invalid_archive)?;
+            let part = zip.by_index_raw(index).map_err(invalid_archive_error)?;
             parts.push(Part {
                 name: String::from_utf8_lossy(part.name_raw()).to_ascii_lowercase(),
-                bytes: part.size(),
+                declared_bytes: part.size(),
             });
         }
         Ok(Self { zip, parts })
@@ -187,7 +188,7 @@ impl<'f> Archive<'f> {
 
     /// The file names that calamine may open as the workbook part.
     fn workbook_names(&mut self) -> io::Result<BTreeSet<String>> {
-        let mut names = self.check_parts(Role::PackageLinks, &[".rels".to_owned()].into())?;
+        let mut names = self.check_parts(PartRole::PackageLinks, &[".rels".to_owned()].into())?;
         // calamine falls back to this name if the link ends with a slash.
         names.insert("workbook.xml".to_owned());
         Ok(names)
@@ -197,11 +198,18 @@ impl<'f> Archive<'f> {
     /// link to.
     fn check_parts(
         &mut self,
-        role: Role,
+        role: PartRole,
         names: &BTreeSet<String>,
     ) -> io::Result<BTreeSet<String>> {
         let mut link_targets = BTreeSet::new();
-        for (index, Part { name, bytes }) in self.parts.iter().enumerate() {
+        for (
+            index,
+            Part {
+                name,
+                declared_bytes,
+            },
+        ) in self.parts.iter().enumerate()
+        {
             if !names.contains(file_name(name)) {
                 continue;
             }
@@ -211,15 +219,18 @@ impl<'f> Archive<'f> {
                     "the workbook's part {name} {problem}; {SAVE_AS_CSV_ADVICE}"
                 ))
             };
-            if let Some(mib) = role.mib_max().filter(|mib| *bytes > mib << 20) {
+            if let Some(mib) = role
+                .size_limit_mib()
+                .filter(|mib| *declared_bytes > mib << 20)
+            {
                 return Err(too_large_error(format!("has more than {mib} MiB")));
             }
 
-            let part = self.zip.by_index(index).map_err(invalid_archive)?;
-            let mut content = part.take(bytes.saturating_add(1));
+            let part = self.zip.by_index(index).map_err(invalid_archive_error)?;
+            let mut content = part.take(declared_bytes.saturating_add(1));
             // Do not parse the theme: it is small, and calamine ignores a theme that it cannot
             // parse.
-            let limits_check = if role == Role::Theme {
+            let limits_check = if role == PartRole::Theme {
                 Ok(())
             } else {
                 check_part_limits(&mut content, role, &mut link_targets)
@@ -254,7 +265,7 @@ struct LimitedReader<R> {
 
 impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.inner.read(buffer)?;
+        let bytes_read = self.inner.read(buffer)?;
         let limit_error = || {
             io::Error::other(format!(
                 "no list of parts ends within {} MiB",
@@ -263,9 +274,9 @@ impl<R: Read> Read for LimitedReader<R> {
         };
         self.bytes_left = self
             .bytes_left
-            .checked_sub(read as u64)
+            .checked_sub(bytes_read as u64)
             .ok_or_else(limit_error)?;
-        Ok(read)
+        Ok(bytes_read)
     }
 }
 
@@ -286,12 +297,12 @@ enum PartError {
 
 #[derive(Default)]
 struct PartStats {
-    tags: usize,
-    /// The attribute bytes of the longest tag so far. This bounds the font name or number format
-    /// that a style copies.
+    tag_count: usize,
+    /// The largest size of one tag's attributes so far. No font name or number format that a style
+    /// copies can be longer.
     longest_tag_bytes: usize,
     /// The number of sheets, shared strings or styles, depending on the part's role.
-    items: usize,
+    item_count: usize,
     depth: usize,
     /// The depth of the cell or shared string that is open. calamine concatenates all text in it,
     /// so the size limit applies to the whole element.
@@ -302,7 +313,7 @@ struct PartStats {
 /// `link_targets`.
 fn check_part_limits(
     part: impl Read,
-    role: Role,
+    role: PartRole,
     link_targets: &mut BTreeSet<String>,
 ) -> Result<(), PartError> {
     let mut xml = quick_xml::Reader::from_reader(BufReader::new(part).take(TEXT_BYTES_MAX));
@@ -343,15 +354,15 @@ fn check_part_limits(
     }
 }
 
-/// For the fuzzer: measures `part` in each role that is parsed.
-pub fn measure_in_all_roles(part: &[u8]) {
+/// For the fuzzer: checks the limits of `part` once for each role whose XML is parsed.
+pub fn check_limits_in_all_roles(part: &[u8]) {
     for role in [
-        Role::PackageLinks,
-        Role::WorkbookLinks,
-        Role::Workbook,
-        Role::SharedStrings,
-        Role::Styles,
-        Role::Sheet,
+        PartRole::PackageLinks,
+        PartRole::WorkbookLinks,
+        PartRole::Workbook,
+        PartRole::SharedStrings,
+        PartRole::Styles,
+        PartRole::Sheet,
     ] {
         let _ignored = check_part_limits(part, role, &mut BTreeSet::new());
     }
@@ -374,34 +385,34 @@ impl PartStats {
     fn count_tag(
         &mut self,
         tag: &BytesStart<'_>,
-        role: Role,
+        role: PartRole,
         link_targets: &mut BTreeSet<String>,
     ) -> Result<(), PartError> {
-        self.tags += 1;
+        self.tag_count += 1;
         match (role, tag.local_name().as_ref()) {
-            (Role::Styles, name) => self.count_style(name, tag.attributes_raw().len()),
-            (Role::Workbook, "sheet") => self.count_item(SHEETS_MAX, "sheets"),
-            (Role::SharedStrings, "si") => self.count_item(SHARED_STRINGS_MAX, "texts"),
-            (Role::PackageLinks, "Relationship") => {
+            (PartRole::Styles, name) => self.count_style(name, tag.attributes_raw().len()),
+            (PartRole::Workbook, "sheet") => self.count_item(SHEETS_MAX, "sheets"),
+            (PartRole::SharedStrings, "si") => self.count_item(SHARED_STRINGS_MAX, "texts"),
+            (PartRole::PackageLinks, "Relationship") => {
                 record_link(tag, "officeDocument", link_targets)
             }
-            (Role::WorkbookLinks, "Relationship") => record_link(tag, "sheet", link_targets),
+            (PartRole::WorkbookLinks, "Relationship") => record_link(tag, "sheet", link_targets),
             _ => Ok(()),
         }
     }
 
-    fn count_style(&mut self, tag_name: &str, bytes: usize) -> Result<(), PartError> {
+    fn count_style(&mut self, tag_name: &str, attribute_bytes: usize) -> Result<(), PartError> {
         match tag_name {
-            "xf" => self.items += 1,
+            "xf" => self.item_count += 1,
             // These tags have long lists of namespaces, which no style copies.
             "styleSheet" | "ext" => {}
-            _ => self.longest_tag_bytes = self.longest_tag_bytes.max(bytes),
+            _ => self.longest_tag_bytes = self.longest_tag_bytes.max(attribute_bytes),
         }
 
-        let bytes = self
-            .items
+        let estimated_bytes = self
+            .item_count
             .saturating_mul(2 * self.longest_tag_bytes + STYLE_OVERHEAD_BYTES);
-        let fits = self.tags <= STYLE_TAGS_MAX && bytes <= STYLE_BYTES_MAX;
+        let fits = self.tag_count <= STYLE_TAGS_MAX && estimated_bytes <= STYLE_BYTES_MAX;
         if fits {
             Ok(())
         } else {
@@ -410,8 +421,8 @@ impl PartStats {
     }
 
     fn count_item(&mut self, limit: usize, item_name: &str) -> Result<(), PartError> {
-        self.items += 1;
-        if self.items > limit {
+        self.item_count += 1;
+        if self.item_count > limit {
             Err(PartError::TooLarge(format!(
                 "has more than {limit} {item_name}"
             )))
@@ -421,8 +432,9 @@ impl PartStats {
     }
 }
 
-/// Records the file name of a link's target, if the link's type ends with `type_suffix`. Chart
-/// sheets are included, because calamine opens sheets by name.
+/// Records the file name of a link's target, if the link's type ends with `type_suffix`. The suffix
+/// `sheet` also matches chart sheets. That is intended, because calamine opens a sheet by its name,
+/// whatever its type.
 fn record_link(
     tag: &BytesStart<'_>,
     type_suffix: &str,
@@ -437,7 +449,8 @@ fn record_link(
             .map(|attribute| attribute.value.as_ref())
     };
 
-    let is_wanted = attribute_values("Type").any(|value: &str| value.ends_with(type_suffix));
+    let has_matching_type =
+        attribute_values("Type").any(|value: &str| value.ends_with(type_suffix));
     for target in attribute_values("Target") {
         if target.len() > PATH_BYTES_MAX {
             return Err(PartError::TooLarge(format!(
@@ -446,12 +459,13 @@ fn record_link(
         }
         // calamine would decode an entity or replace a line break, and so open a different part
         // from the one that is checked here.
-        if is_wanted && target.contains(|letter: char| letter == '&' || letter.is_control()) {
+        if has_matching_type && target.contains(|letter: char| letter == '&' || letter.is_control())
+        {
             return Err(PartError::Damaged(
                 "the path of a part has an entity or a control character".to_owned(),
             ));
         }
-        if is_wanted {
+        if has_matching_type {
             link_targets.insert(file_name(target).to_ascii_lowercase());
         }
     }

@@ -48,9 +48,9 @@ pub enum SuspectedRowKind {
     Comment,
     Footer,
     /// A further row of the header, such as units.
-    Heading,
-    /// A subtotal, a section heading or a footer.
-    Label,
+    ExtraHeaderRow,
+    /// A subtotal, a section heading or a footer; the row does not show which.
+    SubtotalOrHeading,
 }
 
 impl SuspectedRowKind {
@@ -59,8 +59,8 @@ impl SuspectedRowKind {
             Self::Total => "a total",
             Self::Comment => "a comment",
             Self::Footer => "a footer",
-            Self::Heading => "a part of the header",
-            Self::Label => "a total, a heading or a footer",
+            Self::ExtraHeaderRow => "a part of the header",
+            Self::SubtotalOrHeading => "a total, a heading or a footer",
         };
         format!(
             "this row may be {description}; say how many rows at the end are no data, even if none (`--skip-footer`)"
@@ -69,25 +69,25 @@ impl SuspectedRowKind {
 }
 
 /// Reads the rows between a table's header and its footer.
-pub struct Body<R> {
+pub struct TableBody<R> {
     table: CsvReader<R>,
     /// Rows that were read ahead, to check whether the end of the file is near.
     buffered_rows: VecDeque<(RowInfo, Fields)>,
-    current: Fields,
+    current_fields: Fields,
     /// The number of footer rows, if the user specified it. All other rows are then data.
     skip_footer: Option<usize>,
     /// The lines that may be part of the header, because they have words in numeric columns.
     heading_lines: Vec<u64>,
     /// The lowest number of non-empty fields in any data row so far.
     fewest_values: usize,
-    /// What the first fields of the rows of data have in common.
+    /// What the values in the first column of the data rows have in common.
     first_column: FirstColumnPattern,
     is_in_footer: bool,
     /// The line at which the header is first repeated, as happens when two files are concatenated.
     repeated_header_line: Option<u64>,
 }
 
-fn filled_values(fields: &Fields) -> impl Iterator<Item = &str> {
+fn non_empty_values(fields: &Fields) -> impl Iterator<Item = &str> {
     fields
         .iter()
         .map(str::trim)
@@ -96,35 +96,35 @@ fn filled_values(fields: &Fields) -> impl Iterator<Item = &str> {
 
 /// Whether a row begins with the label of a total, and has no other field of only letters.
 fn may_be_total(fields: &Fields) -> bool {
-    let mut filled_values = filled_values(fields);
-    let label = filled_values
+    let mut non_empty_values = non_empty_values(fields);
+    let label = non_empty_values
         .next()
         .filter(|first| first.len() <= LABEL_BYTES_MAX)
         .unwrap_or_default();
     label.starts_with(char::is_alphabetic)
         && TOTAL_LABELS.contains(&label.trim_end_matches([':', ' ']).to_lowercase().as_str())
-        && filled_values.all(|value| !value.chars().all(char::is_alphabetic))
+        && non_empty_values.all(|value| !value.chars().all(char::is_alphabetic))
 }
 
 /// Whether a row is a ruled line, such as `-----`.
 fn is_ruled_line(fields: &Fields) -> bool {
-    let is_ruling =
+    let is_rule_text =
         |value: &str| value.len() >= 3 && value.bytes().all(|byte| b"-=_*".contains(&byte));
-    filled_values(fields).next().is_some() && filled_values(fields).all(is_ruling)
+    non_empty_values(fields).next().is_some() && non_empty_values(fields).all(is_rule_text)
 }
 
 /// Whether a row is the count that database shells print below a result, such as
 /// `(20 rows affected)`.
 fn is_row_count(fields: &Fields) -> bool {
-    let inner = fields
+    let text_in_parentheses = fields
         .get(0)
         .and_then(|first| first.trim().strip_prefix('(')?.strip_suffix(')'));
-    let Some((count, unit)) = inner.and_then(|inner| inner.split_once(' ')) else {
+    let Some((count, unit)) = text_in_parentheses.and_then(|text| text.split_once(' ')) else {
         return false;
     };
     count.parse::<u64>().is_ok()
         && unit.starts_with(char::is_alphabetic)
-        && filled_values(fields).count() == 1
+        && non_empty_values(fields).count() == 1
 }
 
 #[derive(Default)]
@@ -143,8 +143,8 @@ impl FirstColumnPattern {
     }
 
     /// Whether `field` breaks the pattern: it has no digit although all earlier fields had one, or
-    /// has a space although none did. A code in capitals, such as `EDDF`, counts as an id, so it
-    /// never does.
+    /// has a space although none did. A code in capitals, such as `EDDF`, counts as an id, and
+    /// never breaks the pattern.
     fn is_unusual(&self, field: &str) -> bool {
         let is_code =
             field.bytes().all(|byte| byte.is_ascii_uppercase()) && !has_total_label(field);
@@ -179,12 +179,12 @@ fn is_same_name(field: &str, column: &str) -> bool {
         .eq_ignore_ascii_case(column.trim())
 }
 
-impl<R: BufRead> Body<R> {
+impl<R: BufRead> TableBody<R> {
     pub fn new(table: CsvReader<R>, skip_footer: Option<u32>, heading_lines: Vec<u64>) -> Self {
         Self {
             table,
             buffered_rows: VecDeque::new(),
-            current: Fields::default(),
+            current_fields: Fields::default(),
             skip_footer: skip_footer.map(|rows| rows as usize),
             heading_lines,
             fewest_values: usize::MAX,
@@ -200,16 +200,16 @@ impl<R: BufRead> Body<R> {
 
     /// The fields of the row that was returned last.
     pub fn fields(&self) -> &Fields {
-        &self.current
+        &self.current_fields
     }
 
     /// Notes for the report about the rows that were left out. Call this after the last row.
     pub fn notes(&self) -> impl Iterator<Item = String> + use<R> {
-        let repeated = self
+        let repeated_header_note = self
             .repeated_header_line
             .map(|line| format!("line {line} repeats the header, so it was left out"));
         let footer = self.skip_footer.as_ref().and(self.buffered_rows.front());
-        repeated.into_iter().chain(
+        repeated_header_note.into_iter().chain(
             footer.map(|(row, _)| format!("the footer was left out, from line {}", row.line)),
         )
     }
@@ -223,7 +223,7 @@ impl<R: BufRead> Body<R> {
                 return Ok(Some((row, self.classify_row(row, columns.len())?)));
             }
             if !self
-                .current
+                .current_fields
                 .iter()
                 .zip(columns)
                 .all(|(field, column)| is_same_name(field, column))
@@ -241,14 +241,16 @@ impl<R: BufRead> Body<R> {
     /// Whether the current row consists of the names of all columns, in any order.
     fn has_column_names(&self, columns: &[String]) -> bool {
         columns.len() > 1
-            && self.current.len() == columns.len()
+            && self.current_fields.len() == columns.len()
             && self
-                .current
+                .current_fields
                 .iter()
                 .all(|field| columns.iter().any(|column| is_same_name(field, column)))
-            && columns
-                .iter()
-                .all(|column| self.current.iter().any(|field| is_same_name(field, column)))
+            && columns.iter().all(|column| {
+                self.current_fields
+                    .iter()
+                    .any(|field| is_same_name(field, column))
+            })
     }
 
     /// Moves to the next row, and returns `None` at the footer or the end of the file.
@@ -256,7 +258,7 @@ impl<R: BufRead> Body<R> {
         let footer_rows = self.skip_footer.unwrap_or(0);
         if footer_rows == 0 && self.buffered_rows.is_empty() {
             let row = self.table.next_row()?;
-            self.table.swap_fields(&mut self.current);
+            self.table.swap_fields(&mut self.current_fields);
             return Ok(row);
         }
 
@@ -264,7 +266,7 @@ impl<R: BufRead> Body<R> {
         let Some((row, fields)) = self.buffered_rows.pop_front_if(|_| has_row) else {
             return Ok(None);
         };
-        self.current = fields;
+        self.current_fields = fields;
         Ok(Some(row))
     }
 
@@ -288,48 +290,51 @@ impl<R: BufRead> Body<R> {
         Ok(if self.skip_footer.is_some() || row.is_too_long {
             None
         } else if self
-            .current
+            .current_fields
             .get(0)
             .is_some_and(|first| first.starts_with("# ") || first.starts_with("// "))
-            || is_ruled_line(&self.current)
+            || is_ruled_line(&self.current_fields)
         {
             Some(SuspectedRowKind::Comment)
-        } else if may_be_total(&self.current) {
+        } else if may_be_total(&self.current_fields) {
             Some(SuspectedRowKind::Total)
         } else if self.heading_lines.contains(&row.line) {
-            Some(SuspectedRowKind::Heading)
+            Some(SuspectedRowKind::ExtraHeaderRow)
         } else {
             self.classify_by_rows_above(row, column_count)?
         })
     }
 
-    /// Classifies the current row by comparing it with the data rows above it. If it is data, later
-    /// rows are compared with it too.
+    /// Classifies the current row by comparing it with the data rows above it. A row that turns out
+    /// to be data is added to the statistics for later rows.
     fn classify_by_rows_above(
         &mut self,
         row: RowInfo,
         column_count: usize,
     ) -> io::Result<Option<SuspectedRowKind>> {
         self.is_in_footer = self.is_in_footer || self.begins_footer(row, column_count)?;
-        if self.is_in_footer || is_row_count(&self.current) {
+        if self.is_in_footer || is_row_count(&self.current_fields) {
             return Ok(Some(SuspectedRowKind::Footer));
         }
         if self.is_subtotal_or_heading(column_count)? {
-            return Ok(Some(SuspectedRowKind::Label));
+            return Ok(Some(SuspectedRowKind::SubtotalOrHeading));
         }
 
         self.first_column
-            .add(self.current.get(0).unwrap_or_default().trim());
+            .add(self.current_fields.get(0).unwrap_or_default().trim());
         self.first_column.some_follow_blank_line |= row.follows_blank_line;
-        self.fewest_values = self.fewest_values.min(filled_values(&self.current).count());
+        self.fewest_values = self
+            .fewest_values
+            .min(non_empty_values(&self.current_fields).count());
         Ok(None)
     }
 
     /// Whether the row looks like a subtotal or a section heading. This requires two signs, such as
-    /// a "Total" label and empty fields, because one alone is common in data.
+    /// a "Total" label and empty fields, because a single sign is common in data rows.
     fn is_subtotal_or_heading(&mut self, column_count: usize) -> io::Result<bool> {
-        let first_field = self.current.get(0).unwrap_or_default().trim();
-        let is_sparse = filled_values(&self.current).count() < self.fewest_values.min(column_count);
+        let first_field = self.current_fields.get(0).unwrap_or_default().trim();
+        let is_sparse =
+            non_empty_values(&self.current_fields).count() < self.fewest_values.min(column_count);
         let is_unusual = self.first_column.is_unusual(first_field);
         if !has_total_label(first_field) {
             return Ok(is_unusual && is_sparse);
@@ -342,19 +347,20 @@ impl<R: BufRead> Body<R> {
     /// Like [`Self::begins_footer`], for a table with one column, where no row has fewer values
     /// than another. There, a footer consists of sentences that follow single words or an empty
     /// line.
-    fn begins_footer_of_list(&mut self, row: RowInfo) -> io::Result<bool> {
-        let is_sentence = |fields: &Fields| filled_values(fields).any(|text| text.contains(' '));
+    fn begins_single_column_footer(&mut self, row: RowInfo) -> io::Result<bool> {
+        let is_sentence = |fields: &Fields| non_empty_values(fields).any(|text| text.contains(' '));
         let pattern = &self.first_column;
-        let word_count = filled_values(&self.current)
+        let word_count = non_empty_values(&self.current_fields)
             .flat_map(str::split_whitespace)
             .count();
-        // A two-word value among single words is often a name, such as `New York`.
+        // Two words are not enough in a column of words, where they are often a name such as
+        // `New York`. They are enough if all earlier values had digits.
         let is_unusual = pattern.is_established()
             && !pattern.some_have_spaces
             && (word_count > 2 || !pattern.some_lack_digits);
-        if !is_sentence(&self.current)
+        if !is_sentence(&self.current_fields)
             || !(is_unusual
-                || is_row_count(&self.current)
+                || is_row_count(&self.current_fields)
                 || (row.follows_blank_line && !pattern.some_follow_blank_line))
         {
             return Ok(false);
@@ -373,25 +379,25 @@ impl<R: BufRead> Body<R> {
     /// Whether the current row begins a footer: it is a sentence or follows an empty line, and it
     /// and all later rows have fewer values than any data row.
     fn begins_footer(&mut self, row: RowInfo, column_count: usize) -> io::Result<bool> {
-        let value_count = filled_values(&self.current).count();
+        let value_count = non_empty_values(&self.current_fields).count();
         let fewest_values = self.fewest_values;
         if column_count == 1 && fewest_values == 1 {
-            return self.begins_footer_of_list(row);
+            return self.begins_single_column_footer(row);
         }
         if value_count >= fewest_values || fewest_values == usize::MAX {
             return Ok(false);
         }
 
-        let is_sentence =
-            value_count == 1 && filled_values(&self.current).all(|text| text.contains(' '));
-        let stands_apart = row.follows_blank_line && value_count < column_count;
-        if !is_sentence && !stands_apart {
+        let is_sentence = value_count == 1
+            && non_empty_values(&self.current_fields).all(|text| text.contains(' '));
+        let is_short_after_blank_line = row.follows_blank_line && value_count < column_count;
+        if !is_sentence && !is_short_after_blank_line {
             return Ok(false);
         }
         for index in 0..FOOTER_ROWS_MAX as usize {
             match self.read_ahead(index)? {
                 None => return Ok(true),
-                Some(fields) if filled_values(fields).count() >= fewest_values => break,
+                Some(fields) if non_empty_values(fields).count() >= fewest_values => break,
                 Some(_) => {}
             }
         }

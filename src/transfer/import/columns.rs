@@ -6,8 +6,9 @@ use std::io;
 use crate::import::layout;
 use crate::import::refusal::summarized_error;
 
-/// The pseudo-column that stands for the row's number in `--key`.
-pub const ROW_NUMBER: &str = ":row";
+/// The pseudo-column that stands for the row's number in `--key`, the option that names the key's
+/// columns.
+pub const ROW_NUMBER_COLUMN: &str = ":row";
 /// Separates the parts of a key.
 const KEY_SEPARATOR: &str = "/";
 /// The most renamed columns that a note lists.
@@ -15,21 +16,21 @@ const RENAMES_LISTED_MAX: usize = 5;
 
 /// Appends the column's number to each repeated name, and returns a note for the report. If the row
 /// does not look like a header, the names stay unchanged, so that the file is refused later.
-pub fn make_distinct(columns: &mut [String]) -> Option<String> {
+pub fn make_names_unique(columns: &mut [String]) -> Option<String> {
     let named_count = columns.iter().filter(|name| !name.is_empty()).count();
     let mut used_names: BTreeSet<String> = columns.iter().cloned().collect();
-    let mut seen = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     let has_repeated_number = columns
         .iter()
-        .any(|name| !seen.insert(name) && layout::is_number(name));
+        .any(|name| !seen_names.insert(name) && layout::is_number(name));
     if has_repeated_number || named_count * 2 <= columns.len() {
         return None;
     }
 
-    let mut seen = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     let mut rename_notes = Vec::new();
     for (number, name) in (1..).zip(columns.iter_mut()) {
-        if seen.insert(name.clone()) {
+        if seen_names.insert(name.clone()) {
             continue;
         }
 
@@ -79,17 +80,17 @@ pub enum KeyPart {
 
 /// Parses `--key`: the name of a column, or else several names separated by commas. Fails if a name
 /// is not in the header.
-pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPart>> {
+pub fn parse_key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPart>> {
     let Some(key) = key else {
         return Ok(vec![KeyPart::Column(0)]);
     };
     let find_part = |name: &str| {
         // Also match trimmed names, because a user cannot see surrounding spaces in a spreadsheet.
-        let exact = columns.iter().position(|column| column == name);
-        let column = exact
+        let exact_match = columns.iter().position(|column| column == name);
+        let column = exact_match
             .or_else(|| columns.iter().position(|column| column.trim() == name))
             .map(KeyPart::Column);
-        column.or((name == ROW_NUMBER).then_some(KeyPart::RowNumber))
+        column.or((name == ROW_NUMBER_COLUMN).then_some(KeyPart::RowNumber))
     };
 
     if let Some(single_part) = find_part(key) {

@@ -1,5 +1,6 @@
-//! Applies the number formats that display an integer as a code, such as `00000` or `00000\-0000`.
-//! In a workbook, only the format holds the leading zeros of postal codes and article numbers.
+//! Applies the spreadsheet number formats that display an integer as a code (an identifier), such
+//! as `00000` or `00000\-0000`. In a workbook, only the format holds the leading zeros of postal
+//! codes and article numbers.
 
 /// The longest number format that spreadsheets allow.
 const FORMAT_BYTES_MAX: usize = 255;
@@ -7,15 +8,15 @@ const FORMAT_BYTES_MAX: usize = 255;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Token {
     /// The placeholder `0`: shows a digit, or a zero if the number has no digit there.
-    Zero,
+    DigitOrZero,
     /// The placeholder `#`: shows a digit, or nothing if the number has no digit there.
-    Digit,
+    OptionalDigit,
     Literal(char),
 }
 
 impl Token {
     fn is_placeholder(self) -> bool {
-        matches!(self, Self::Zero | Self::Digit)
+        matches!(self, Self::DigitOrZero | Self::OptionalDigit)
     }
 }
 
@@ -35,18 +36,18 @@ pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     let digit_span = tokens.get(first_placeholder..=last_placeholder)?;
     // A format that begins with `#`, such as `# ##0`, groups the thousands of an amount, and is not
     // a code.
-    if digit_span.first() != Some(&Token::Zero) {
+    if digit_span.first() != Some(&Token::DigitOrZero) {
         return None;
     }
 
     // Text around contiguous digits is a unit or a currency, and is dropped. Text between digits,
     // or letters before several digits (`ART-00012`), belong to the code.
-    let has_letters = tokens
+    let has_text_prefix = tokens
         .iter()
         .take(first_placeholder)
         .any(|token| matches!(token, Token::Literal(letter) if letter.is_alphanumeric()));
     let keeps_literals = !digit_span.iter().all(|token| token.is_placeholder())
-        || has_letters && digit_span.len() > 1;
+        || has_text_prefix && digit_span.len() > 1;
     Some(
         fill_placeholders(if keeps_literals { &tokens } else { digit_span }, number)
             .trim()
@@ -54,8 +55,8 @@ pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     )
 }
 
-/// The section of a format that applies to `number`: the first section, or the second if the first
-/// has a condition `[<=LIMIT]` that the number fails.
+/// A format consists of sections separated by `;`. Returns the section that applies to `number`:
+/// the first, or the second if the first has a condition `[<=LIMIT]` that the number fails.
 fn applicable_section<'f>(format: &'f str, number: &str) -> Option<&'f str> {
     let mut sections = format.split(';');
     let first = sections.next()?;
@@ -79,8 +80,8 @@ fn tokenize(format_section: &str) -> Option<Vec<Token>> {
     let mut characters = format_section.chars();
     while let Some(character) = characters.next() {
         match character {
-            '0' => tokens.push(Token::Zero),
-            '#' => tokens.push(Token::Digit),
+            '0' => tokens.push(Token::DigitOrZero),
+            '#' => tokens.push(Token::OptionalDigit),
             '\\' => tokens.push(Token::Literal(characters.next()?)),
             '"' => tokens.extend(
                 characters
@@ -110,7 +111,8 @@ fn fill_placeholders(tokens: &[Token], number: &str) -> String {
             reversed.push(*character);
             continue;
         }
-        // Pad `#` with a zero too, because the leftmost placeholder is always `0`.
+        // A `#` without a digit also gets a zero. The leftmost placeholder is always `0`, so the
+        // `#` lies within the zero-padded number.
         reversed.push(digits.next().unwrap_or('0'));
         placeholders_left -= 1;
         if placeholders_left == 0 {

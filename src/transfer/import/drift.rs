@@ -1,6 +1,7 @@
-//! Detects how an import changes the columns, by comparing a sample of its rows with the stored
-//! values of the same keys. A file with a renamed or emptied column imports without an error, but
-//! breaks the clients that read the bucket. The result names columns, and never quotes a value.
+//! Detects schema drift: how an import changes a bucket's columns. It does so by comparing a sample
+//! of its rows with the stored values of the same keys. A file with a renamed or emptied column
+//! imports without an error, but breaks the clients that read the bucket. The result names columns,
+//! and never quotes a value.
 
 use std::collections::BTreeMap;
 
@@ -48,13 +49,13 @@ impl Sample {
     /// Adds the row to the sample if it is a small JSON object and its key digest is among the
     /// smallest so far.
     pub(super) fn offer(&mut self, digest: u64, entry: &ImportEntry) {
-        let has_room = self.0.len() < SAMPLE_ROWS_MAX
+        let belongs_in_sample = self.0.len() < SAMPLE_ROWS_MAX
             || self
                 .0
                 .last_key_value()
                 .is_some_and(|(last, _)| digest <= *last);
         if let [Action::Put { body, .. }] = entry.values.as_slice()
-            && has_room
+            && belongs_in_sample
             && let Some(row) = parse_row(&body.0)
         {
             self.0.insert(digest, (entry.key.clone(), row));
@@ -65,12 +66,12 @@ impl Sample {
     }
 
     /// Compares the sample with the stored rows of the same keys, and describes any changed
-    /// columns. `known_columns` are the columns of earlier imports.
+    /// columns. `imported_columns` are the columns of earlier imports.
     pub(super) async fn compare(
         &self,
         kv: &Keys,
         bucket: &str,
-        known_columns: &[String],
+        imported_columns: &[String],
     ) -> Result<Option<Drift>, NodeError> {
         let stored = future::try_join_all(
             self.0
@@ -85,13 +86,13 @@ impl Sample {
                 let stored = stored?;
                 let (_, body) = stored
                     .object
-                    .live(stored.now_ms)
+                    .live_siblings(stored.now_ms)
                     .next()?
-                    .live(stored.now_ms)?;
+                    .live_value(stored.now_ms)?;
                 Some((parse_row(&body.0)?, new_row.clone()))
             })
             .unzip();
-        Ok(describe_differences(&old_rows, &new_rows, known_columns))
+        Ok(describe_differences(&old_rows, &new_rows, imported_columns))
     }
 }
 
@@ -107,12 +108,12 @@ pub(super) async fn find_lost_column(
     is_replaced: impl Fn(&[u8]) -> bool,
 ) -> Result<Option<Drift>, NodeError> {
     let missing_columns: Vec<&String> = bucket
-        .columns
+        .csv_columns
         .iter()
         .filter(|column| !file_columns.contains(column))
         .collect();
     let old_key_column = bucket
-        .columns
+        .csv_columns
         .first()
         .filter(|key| is_keyed_by_first_column && file_columns.first() != Some(key));
     if file_columns.is_empty() || (missing_columns.is_empty() && old_key_column.is_none()) {
@@ -122,27 +123,27 @@ pub(super) async fn find_lost_column(
     let mut lost_column = None;
     let mut visited_count = 0;
     let mut compared_count = 0;
-    // Infer the key column from the stored rows, because an admin may have approved an earlier
-    // import with a different key column.
-    let mut shares_key_column = false;
-    let mut replaces_other_row = false;
+    // Infer the old key column from the stored rows instead of the bucket's column list, because an
+    // admin may have approved an earlier import with a different key column.
+    let mut has_same_key_column = false;
+    let mut overwrites_unrelated_row = false;
     let visit = |key: &[u8], object: &Object| {
-        let is_needed = old_key_column.is_some() || is_replaced(key);
-        if is_needed
+        let should_compare = old_key_column.is_some() || is_replaced(key);
+        if should_compare
             && let Some(row) = object
-                .live(0)
+                .live_siblings(0)
                 .next()
-                .and_then(|value| parse_row(&value.live(0)?.1.0))
+                .and_then(|value| parse_row(&value.live_value(0)?.1.0))
         {
             let cell = file_columns
                 .first()
                 .and_then(|name| row.get(name)?.as_str());
             let key_matches_first_column =
                 cell.is_some_and(|cell| cell.trim().as_bytes() == key.trim_ascii());
-            shares_key_column |= key_matches_first_column;
+            has_same_key_column |= key_matches_first_column;
             compared_count += 1;
             if is_replaced(key) {
-                replaces_other_row |= !key_matches_first_column;
+                overwrites_unrelated_row |= !key_matches_first_column;
                 lost_column = missing_columns
                     .iter()
                     .find(|name| row.contains_key(name.as_str()));
@@ -161,7 +162,9 @@ pub(super) async fn find_lost_column(
 
     let description = match (lost_column, old_key_column) {
         (Some(name), _) => format!("{} is gone", display_name(name)),
-        (None, Some(key)) if replaces_other_row || (compared_count > 0 && !shares_key_column) => {
+        (None, Some(key))
+            if overwrites_unrelated_row || (compared_count > 0 && !has_same_key_column) =>
+        {
             format!("the key is no longer {}", display_name(key))
         }
         (None, _) => return Ok(None),
@@ -204,12 +207,12 @@ fn kind_of(cell: &Value) -> &'static str {
 }
 
 /// Describes how the columns of `new_rows` differ from those of `old_rows`. A removed field is
-/// named only if it is in `known_columns`, the columns of earlier imports, because any other field
-/// name may itself be data that a device wrote.
+/// named only if it is in `imported_columns`, the columns of earlier imports, because any other
+/// field name may itself be data that a device wrote.
 fn describe_differences(
     old_rows: &[Row],
     new_rows: &[Row],
-    known_columns: &[String],
+    imported_columns: &[String],
 ) -> Option<Drift> {
     let is_most_rows = |count: usize| count >= CHANGED_ROWS_MIN && count * 10 >= old_rows.len() * 8;
     let [old_columns, new_columns] = [old_rows, new_rows].map(|rows| {
@@ -240,8 +243,8 @@ fn describe_differences(
         match new_columns.get(name) {
             None => {
                 loses_column = true;
-                let is_known = known_columns.iter().any(|column| column == name);
-                changes.push(if is_known {
+                let is_imported_column = imported_columns.iter().any(|column| column == name);
+                changes.push(if is_imported_column {
                     format!("{} is gone", display_name(name))
                 } else {
                     "a field is gone".to_owned()
@@ -266,10 +269,10 @@ fn describe_differences(
             Some(_) => {}
         }
     }
-    let added = new_columns.iter().filter(|(name, kinds)| {
+    let added_columns = new_columns.iter().filter(|(name, kinds)| {
         is_most_rows(kinds.values().sum()) && !old_columns.contains_key(*name)
     });
-    changes.extend(added.map(|(name, _)| format!("{} is new", display_name(name))));
+    changes.extend(added_columns.map(|(name, _)| format!("{} is new", display_name(name))));
 
     // Name no column if all of them differ: the file may have lost its header, and the names would
     // then be values.

@@ -2,11 +2,12 @@
 //!
 //! ```text
 //! {"key":"a","value":{"x":1}}                                       a JSON value
-//! {"key_b64":"/w==","value_b64":"…","content_type":"image/png"}    bytes; "content_encoding" if they are encoded
+//! {"key_b64":"/w==","value_b64":"…","content_type":"image/png"}     a binary key and value
 //! {"key":"b","value":1,"expires":"2026-12-18T18:00:00.000Z"}        a value that expires
 //! {"key":"c","siblings":[{"value":1},{"value":2}]}                  concurrent values
 //! ```
-//! The first line also has the bucket's definition as `"bucket"`, unless that is the default.
+//! A compressed value also has `"content_encoding"`. The first line also has the bucket's
+//! definition as `"bucket"`, unless the bucket has the default definition.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,20 +15,20 @@ use std::io;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::import::rows::{ImportEntry, Rejection, key_candidates, parse_fields};
+use crate::import::rows::{ImportEntry, RowRejection, key_candidates, parse_fields};
 use crate::import::text::content_error;
 use ringfort_base::codec::Blob;
 use ringfort_base::{codec, time};
 use ringfort_proto::kv::bucket::{Definition, PartitionBy};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
-use ringfort_proto::typed_time::{FORMS, Period};
+use ringfort_proto::typed_time::{ACCEPTED_FORMS, Period};
 
 const JSON_CONTENT_TYPE: &str = "application/json";
 
 #[derive(Serialize, Deserialize, Default)]
 #[serde(deny_unknown_fields)]
-struct Line<'a> {
+struct ExportLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -48,7 +49,7 @@ struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
     #[serde(borrow, default, skip_serializing_if = "Vec::is_empty")]
-    siblings: Vec<Line<'a>>,
+    siblings: Vec<ExportLine<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     bucket: Option<SourceBucket>,
 }
@@ -58,6 +59,7 @@ struct Line<'a> {
 pub struct SourceBucket {
     #[serde(flatten)]
     pub definition: Definition,
+    /// The record fields that are strongly consistent.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub strong_fields: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "PartitionBy::is_key")]
@@ -71,7 +73,7 @@ fn keep_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawV
 
 /// How to write a JSON value that has line breaks or surrounding spaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Spacing {
+pub enum JsonWhitespace {
     /// Write the value as JSON on one line, for the programs that read an export.
     Flattened,
     /// Write the value in base64 to keep its exact bytes, because a device may check a signature or
@@ -80,20 +82,21 @@ pub enum Spacing {
 }
 
 /// Writes the live values of a key as one line, or nothing if there are none.
-pub fn write(
+pub fn write_line(
     key: &Key,
     live_siblings: &[&Sibling],
     now_ms: u64,
-    (bucket, spacing): (Option<&SourceBucket>, Spacing),
+    (bucket, spacing): (Option<&SourceBucket>, JsonWhitespace),
     output: &mut Vec<u8>,
 ) -> io::Result<()> {
     let values: Vec<_> = live_siblings
         .iter()
-        .filter_map(|sibling| Some((sibling, sibling.live(now_ms)?)))
+        .filter_map(|sibling| Some((sibling, sibling.live_value(now_ms)?)))
         .collect();
     let as_json = |(sibling, (content_type, body)): &(&&Sibling, (&str, &Blob))| {
-        single_line_json(sibling, content_type, &body.0)
-            .filter(|json| spacing == Spacing::Flattened || json.get().as_bytes() == &*body.0)
+        single_line_json(sibling, content_type, &body.0).filter(|json| {
+            spacing == JsonWhitespace::Flattened || json.get().as_bytes() == &*body.0
+        })
     };
     let json_values: Vec<_> = values.iter().map(as_json).collect();
 
@@ -103,18 +106,18 @@ pub fn write(
             .zip(&json_values)
             .map(|((sibling, (content_type, body)), json)| {
                 let base64_body = json.is_none().then(|| codec::base64(&body.0));
-                Line {
+                ExportLine {
                     value: json.as_deref(),
                     content_type: base64_body.is_some().then(|| (*content_type).to_owned()),
                     content_encoding: Some(sibling.coding().to_owned())
                         .filter(|coding| !coding.is_empty()),
                     value_b64: base64_body,
                     expires: sibling.expires_ms.map(time::rfc3339),
-                    ..Line::default()
+                    ..ExportLine::default()
                 }
             });
 
-    let Some(first) = lines.next() else {
+    let Some(first_value) = lines.next() else {
         return Ok(());
     };
     let (key, key_b64) = match key.as_text() {
@@ -123,20 +126,20 @@ pub fn write(
     };
     let mut siblings: Vec<_> = lines.collect();
     let line = if siblings.is_empty() {
-        Line {
+        ExportLine {
             key,
             key_b64,
             bucket: bucket.cloned(),
-            ..first
+            ..first_value
         }
     } else {
-        siblings.insert(0, first);
-        Line {
+        siblings.insert(0, first_value);
+        ExportLine {
             key,
             key_b64,
             siblings,
             bucket: bucket.cloned(),
-            ..Line::default()
+            ..ExportLine::default()
         }
     };
 
@@ -156,8 +159,8 @@ fn single_line_json(sibling: &Sibling, content_type: &str, body: &[u8]) -> Optio
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }
 
-/// Refuses a file whose first value is not an export line, and lists the fields that `--key` could
-/// name.
+/// Refuses a file whose first value is not an export line, and lists the fields that the user could
+/// choose as the key with `--key`.
 pub fn check_first_line(text: &[u8]) -> io::Result<()> {
     match parse_fields(text) {
         Ok(fields) if !fields.contains_key("key") && !fields.contains_key("key_b64") => {
@@ -171,9 +174,12 @@ pub fn check_first_line(text: &[u8]) -> io::Result<()> {
 }
 
 /// Parses a line into its entry and, if the line has one, the bucket's definition.
-pub fn read(text: &[u8], now_ms: u64) -> Result<(ImportEntry, Option<SourceBucket>), Rejection> {
+pub fn parse_line(
+    text: &[u8],
+    now_ms: u64,
+) -> Result<(ImportEntry, Option<SourceBucket>), RowRejection> {
     let reject = |reason: &str| (1, reason.to_owned());
-    let mut line: Line<'_> = serde_json::from_slice(text).map_err(|error| {
+    let mut line: ExportLine<'_> = serde_json::from_slice(text).map_err(|error| {
         (
             (error.column() as u64).max(1),
             format!("not a line of an export: {error}"),
@@ -206,12 +212,12 @@ pub fn read(text: &[u8], now_ms: u64) -> Result<(ImportEntry, Option<SourceBucke
 }
 
 /// The write that stores a line's value. `None` for an expired value.
-fn parse_action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Rejection> {
+fn parse_action(line: ExportLine<'_>, now_ms: u64) -> Result<Option<Action>, RowRejection> {
     let reject = |reason: String| (1, reason);
     let ttl_ms = match &line.expires {
         Some(text) => {
-            let expires =
-                Period::parse(text).ok_or_else(|| reject(format!("`expires` is not {FORMS}")))?;
+            let expires = Period::parse(text)
+                .ok_or_else(|| reject(format!("`expires` is not {ACCEPTED_FORMS}")))?;
             match expires.first_ms.checked_sub(now_ms) {
                 Some(0) | None => return Ok(None),
                 remaining_ms => remaining_ms,
@@ -228,8 +234,9 @@ fn parse_action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Rejection
         (None, Some(value)) => {
             let media_type = line.content_type.unwrap_or_default();
             let coding = line.content_encoding.unwrap_or_default();
-            // Check the content type before joining it with the encoding. A line feed separates the
-            // two, so a line feed in the content type would be misread.
+            // The content type and the encoding are stored as one string, separated by a line feed.
+            // Check the content type first, because a line feed in it would be read as that
+            // separator.
             check_content_type(&media_type).map_err(|error| reject(error.to_string()))?;
             let content_type =
                 coding::join(&media_type, &coding).map_err(|error| reject(error.to_string()))?;

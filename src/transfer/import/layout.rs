@@ -15,7 +15,7 @@ use crate::import::rows::ParseOptions;
 use crate::import::table;
 use crate::import::table::{CsvReader, SAMPLE_ROWS, SEPARATORS};
 use crate::import::text::content_error;
-use subheads::Subheads;
+use subheads::Subheadings;
 
 /// The most title lines that are skipped automatically, without `skip_lines`.
 const TITLE_LINES_MAX: u32 = 30;
@@ -34,35 +34,37 @@ pub const SKIP_LINES_ADVICE: &str =
 pub struct Sample<'t> {
     pub text: &'t [u8],
     /// Whether the sample reaches the end of the file, so that its last row is complete.
-    pub is_whole: bool,
+    pub is_whole_file: bool,
     /// The line number of the sample's first line in the file.
-    pub line: u64,
+    pub first_line: u64,
 }
 
+/// Where the table is in a file, and how its columns are separated.
 #[derive(Debug, Clone, Default)]
 pub struct Layout {
     pub separator: u8,
     /// The number of lines in the sample above the header.
     pub title_lines: u32,
     /// The number of empty columns to the left of the table.
-    pub margin: usize,
+    pub left_margin_columns: usize,
     /// Whether the header lacks the name of the first column, as in files written by the R
     /// language.
-    pub lacks_first_name: bool,
+    pub is_first_column_unnamed: bool,
     /// The number of columns to the right of the header's last name that have values.
     pub unnamed_columns: usize,
     /// The rows directly below the header that may belong to it, such as a row of units.
-    pub subheads: Subheads,
+    pub subheadings: Subheadings,
 }
 
 /// A row of the sample.
 struct SampleRow {
     line: u64,
     fields: Vec<String>,
+    /// Whether the row's first field is in quotes.
     begins_quoted: bool,
     follows_blank_line: bool,
     /// Whether the reader removed a space after each separator.
-    is_spaced: bool,
+    has_space_after_separator: bool,
 }
 
 impl SampleRow {
@@ -84,13 +86,13 @@ impl SampleRow {
 
     /// Whether the row fits a header of this width: it has a field for each column, and no value
     /// beyond them.
-    fn fits(&self, columns: usize) -> bool {
+    fn fits_width(&self, columns: usize) -> bool {
         self.fields.len() >= columns && self.width() <= columns
     }
 
     /// Whether a space follows a separator, as it follows a comma in a sentence.
     fn is_prose(&self) -> bool {
-        self.is_spaced
+        self.has_space_after_separator
             || self
                 .fields
                 .iter()
@@ -105,20 +107,21 @@ impl SampleRow {
             .map(|index| self.field(index))
             .skip_while(|name| name.is_empty());
         let mut seen = BTreeSet::new();
-        let has_series = headless::has_series(self);
-        names.all(|name| !is_missing(name) && (has_series || !is_number(name)) && seen.insert(name))
-            && seen.len() > 1
+        let is_number_series = headless::has_consecutive_numbers(self);
+        names.all(|name| {
+            !is_missing(name) && (is_number_series || !is_number(name)) && seen.insert(name)
+        }) && seen.len() > 1
     }
 
     /// Whether a column has a name in this row, and only numbers in the rows below.
-    fn has_numeric_column(&self, below: &[SampleRow]) -> bool {
+    fn has_numeric_column(&self, rows_below: &[SampleRow]) -> bool {
         let width = self.width();
         (0..width)
             .filter(|index| !self.field(*index).is_empty())
             .any(|index| {
-                let column = below
+                let column = rows_below
                     .iter()
-                    .filter(|row| row.fits(width))
+                    .filter(|row| row.fits_width(width))
                     .map(|row| row.field(index));
                 let mut values = column.filter(|value| !is_missing(value)).peekable();
                 values.peek().is_some() && values.all(is_number)
@@ -148,40 +151,41 @@ impl Sample<'_> {
         let Ok(mut table) = CsvReader::with_header(self.text, separator, 1) else {
             return Vec::new();
         };
-        let mut records = Vec::<SampleRow>::new();
+        let mut sample_rows = Vec::<SampleRow>::new();
         // Parse errors are reported when the rows are read.
-        while records.len() <= SAMPLE_ROWS
+        while sample_rows.len() <= SAMPLE_ROWS
             && let Ok(Some(row)) = table.next_row()
         {
             let fields = table.fields();
-            let begins_quoted = fields.begins_quoted();
-            let is_spaced = table.is_spaced();
-            records.push(SampleRow {
-                line: self.line + row.line - 1,
+            let begins_quoted = fields.is_first_field_quoted();
+            let has_space_after_separator = table.has_space_after_separator();
+            sample_rows.push(SampleRow {
+                line: self.first_line + row.line - 1,
                 fields: fields.iter().map(str::to_owned).collect(),
                 begins_quoted,
                 follows_blank_line: row.follows_blank_line,
-                is_spaced,
+                has_space_after_separator,
             });
         }
 
-        if !self.is_whole && records.len() > 1 {
-            records.pop();
+        if !self.is_whole_file && sample_rows.len() > 1 {
+            sample_rows.pop();
         }
-        records
+        sample_rows
     }
 
     fn without_first_lines(mut self, lines: u32, options: &ParseOptions) -> io::Result<Self> {
         skip_lines(&mut self.text, lines, options)?;
         Ok(Self {
-            line: self.line + u64::from(lines),
+            first_line: self.first_line + u64::from(lines),
             ..self
         })
     }
 }
 
 /// Skips lines, which end with LF, CR LF or CR. In a CSV file, every line break counts, even within
-/// quotes. In a converted sheet, quoted line breaks do not count, so each row is one line.
+/// quotes. In a workbook sheet that was converted to CSV, quoted line breaks do not count, so each
+/// row is one line.
 pub fn skip_lines(
     text: &mut impl BufRead,
     mut lines: u32,
@@ -209,20 +213,24 @@ pub fn find(
     separator: Option<u8>,
     options: &ParseOptions,
 ) -> io::Result<Layout> {
-    let first_row_separator =
-        separator.map_or_else(|| table::detect_separator(sample.text, sample.line), Ok);
-    let records = first_row_separator
+    let first_row_separator = separator.map_or_else(
+        || table::detect_separator(sample.text, sample.first_line),
+        Ok,
+    );
+    let sample_rows = first_row_separator
         .as_ref()
         .map(|separator| sample.parse_rows(*separator))
         .unwrap_or_default();
-    let is_first_row_fitting = first_row_fits(&records);
-    let is_single_column =
-        is_first_row_fitting && records.first().is_some_and(|header| header.width() == 1);
+    let first_row_fits_as_header = first_row_fits(&sample_rows);
+    let is_single_column = first_row_fits_as_header
+        && sample_rows
+            .first()
+            .is_some_and(|header| header.width() == 1);
 
     let separators = separator
         .as_ref()
         .map_or(SEPARATORS.as_slice(), std::slice::from_ref);
-    let irregular_layout = if is_first_row_fitting && !is_single_column {
+    let irregular_layout = if first_row_fits_as_header && !is_single_column {
         None
     } else {
         find_irregular_layout(sample, separators, is_single_column, options)?
@@ -236,37 +244,37 @@ pub fn find(
         },
     };
 
-    let records = sample
+    let sample_rows = sample
         .without_first_lines(layout.title_lines, options)?
         .parse_rows(layout.separator);
-    let margins = records.iter().map(|row| {
+    let margins = sample_rows.iter().map(|row| {
         row.fields
             .iter()
             .take_while(|field| field.is_empty())
             .count()
     });
     let margin = margins.min().unwrap_or(0);
-    // Earlier releases stored a single empty column under the name "" if another column was the
-    // key. Keep doing so, for compatibility.
+    // If exactly one empty column is left of the table and the user named the key column, earlier
+    // releases stored the empty column under the name "". Keep doing so, for compatibility.
     let keeps_margin =
         margin == 1 && options.key.is_some() && options.sheet.is_none() && is_regular;
-    layout.margin = if keeps_margin { 0 } else { margin };
-    if is_regular && !is_first_row_fitting {
-        layout.unnamed_columns = count_unnamed_columns(&records, options);
+    layout.left_margin_columns = if keeps_margin { 0 } else { margin };
+    if is_regular && !first_row_fits_as_header {
+        layout.unnamed_columns = count_unnamed_columns(&sample_rows, options);
     }
 
-    if options.skip_lines.is_none() && !layout.lacks_first_name {
-        headless::check(&records)?;
+    if options.skip_lines.is_none() && !layout.is_first_column_unnamed {
+        headless::check(&sample_rows)?;
     }
-    layout.subheads = Subheads::find(&records, options.skip_lines.is_none())?;
+    layout.subheadings = Subheadings::find(&sample_rows, options.skip_lines.is_none())?;
     Ok(layout)
 }
 
 /// The number of columns to the right of the header's last name that have values. In a CSV file,
-/// they count only if the header has empty fields for them, because a row that is longer than its
-/// header may have an unquoted separator.
-fn count_unnamed_columns(records: &[SampleRow], options: &ParseOptions) -> usize {
-    let Some((header, rows)) = records.split_first() else {
+/// such columns count only if the header has an empty field for each. Otherwise the extra values
+/// may come from a separator inside an unquoted value.
+fn count_unnamed_columns(sample_rows: &[SampleRow], options: &ParseOptions) -> usize {
+    let Some((header, rows)) = sample_rows.split_first() else {
         return 0;
     };
     let widest = rows.iter().map(SampleRow::width).max().unwrap_or(0);
@@ -304,7 +312,7 @@ pub fn count_comment_lines(
                 line_count,
                 Sample {
                     text,
-                    is_whole: true,
+                    is_whole_file: true,
                     ..rest
                 },
             ));
@@ -324,12 +332,13 @@ pub fn count_comment_lines(
     if rest.text.is_empty() {
         return Ok(0);
     }
-    let Some(separator) = separator.or_else(|| table::detect_separator(rest.text, rest.line).ok())
+    let Some(separator) =
+        separator.or_else(|| table::detect_separator(rest.text, rest.first_line).ok())
     else {
         return Ok(0);
     };
-    let records = rest.parse_rows(separator);
-    let Some((first_plain_row, rows)) = records.split_first() else {
+    let sample_rows = rest.parse_rows(separator);
+    let Some((first_plain_row, rows)) = sample_rows.split_first() else {
         return Ok(0);
     };
 
@@ -338,16 +347,16 @@ pub fn count_comment_lines(
         .filter_map(|(_, line)| line.parse_rows(separator).into_iter().next())
         .collect();
     match locate_header(&comments, first_plain_row, rows, options.key.as_deref()) {
-        Some(HeaderPosition::Top) => Ok(0),
+        Some(HeaderPosition::FirstLine) => Ok(0),
         Some(HeaderPosition::LastComment) => Ok(lines_above_last_comment),
-        Some(HeaderPosition::Below) => Ok(line_count),
+        Some(HeaderPosition::BelowComments) => Ok(line_count),
         None => Err(content_error(format!(
             "line {} begins with `#`, and both it and line {} may be the header; say how many lines are above the \
              header (`--skip-lines {}` or `--skip-lines {}`)",
-            last_comment.line,
-            rest.line,
-            last_comment.line - 1,
-            rest.line - 1
+            last_comment.first_line,
+            rest.first_line,
+            last_comment.first_line - 1,
+            rest.first_line - 1
         ))),
     }
 }
@@ -355,11 +364,11 @@ pub fn count_comment_lines(
 /// Where the header is in a file whose first lines begin with `#`.
 enum HeaderPosition {
     /// The first line is the header.
-    Top,
+    FirstLine,
     /// The last line that begins with `#` is the header.
     LastComment,
     /// The header is below all lines that begin with `#`.
-    Below,
+    BelowComments,
 }
 
 /// Locates the header, or returns `None` if that is ambiguous. `hash_lines` are the lines that
@@ -371,32 +380,32 @@ fn locate_header(
     key: Option<&str>,
 ) -> Option<HeaderPosition> {
     let Some((last_hash_line, earlier_hash_lines)) = hash_lines.split_last() else {
-        return Some(HeaderPosition::Below);
+        return Some(HeaderPosition::BelowComments);
     };
     let has_key = |row: &SampleRow| row.fields.iter().any(|field| Some(field.trim()) == key);
-    let is_as_wide = |line: &SampleRow| first_plain_row.fits(line.width());
+    let has_table_width = |line: &SampleRow| first_plain_row.fits_width(line.width());
     let begins_like_comment = |line: &SampleRow| line.field(0).starts_with("# ");
     let is_sentence = |line: &SampleRow| {
         begins_like_comment(line) && line.is_prose() && !first_plain_row.is_prose()
     };
 
     if has_key(first_plain_row) && !hash_lines.iter().any(has_key) {
-        return Some(HeaderPosition::Below);
+        return Some(HeaderPosition::BelowComments);
     }
     // The `#` may be part of a column name and of its values, as in `#rgb,name` above `#f00,red`.
-    let are_table_rows =
-        hash_lines.iter().all(is_as_wide) && !hash_lines.iter().skip(1).any(begins_like_comment);
+    let are_table_rows = hash_lines.iter().all(has_table_width)
+        && !hash_lines.iter().skip(1).any(begins_like_comment);
     if are_table_rows
         && hash_lines
             .first()
             .is_some_and(|top| !begins_like_comment(top) || !earlier_hash_lines.is_empty())
     {
-        return Some(HeaderPosition::Top);
+        return Some(HeaderPosition::FirstLine);
     }
-    if !is_as_wide(last_hash_line)
+    if !has_table_width(last_hash_line)
         || is_sentence(last_hash_line) && first_plain_row.could_be_header()
     {
-        return Some(HeaderPosition::Below);
+        return Some(HeaderPosition::BelowComments);
     }
 
     if first_plain_row.width() == 1 {
@@ -405,7 +414,7 @@ fn locate_header(
             earlier_hash_lines.is_empty(),
         ) {
             (true, _) => Some(HeaderPosition::LastComment),
-            (false, false) => Some(HeaderPosition::Below),
+            (false, false) => Some(HeaderPosition::BelowComments),
             (false, true) => None,
         };
     }
@@ -417,9 +426,9 @@ fn locate_header(
 }
 
 /// Whether the first row fits as the header: at least half of the other rows have its width, and at
-/// most one name inside it is empty.
-fn first_row_fits(records: &[SampleRow]) -> bool {
-    let Some((header, rows)) = records.split_first() else {
+/// most one field between its first and last name is empty.
+fn first_row_fits(sample_rows: &[SampleRow]) -> bool {
+    let Some((header, rows)) = sample_rows.split_first() else {
         return false;
     };
     let width = header.width();
@@ -429,7 +438,8 @@ fn first_row_fits(records: &[SampleRow]) -> bool {
         .take(width)
         .skip_while(|name| name.is_empty())
         .filter(|name| name.is_empty());
-    empty_names.count() < 2 && rows.iter().filter(|row| row.fits(width)).count() * 2 >= rows.len()
+    empty_names.count() < 2
+        && rows.iter().filter(|row| row.fits_width(width)).count() * 2 >= rows.len()
 }
 
 /// Looks for title lines or an unnamed first column, in a file whose first row does not fit the
@@ -446,7 +456,7 @@ fn find_irregular_layout(
     } else {
         None
     };
-    if let Some(Candidate {
+    if let Some(HeaderCandidate {
         layout,
         is_certain: true,
     }) = &header
@@ -461,24 +471,24 @@ fn find_irregular_layout(
             break;
         }
 
-        let records = sample.parse_rows(separator);
-        let Some((names, rows)) = records.split_first() else {
+        let sample_rows = sample.parse_rows(separator);
+        let Some((header_row, rows)) = sample_rows.split_first() else {
             continue;
         };
-        let name_count = names.fields.len();
+        let name_count = header_row.fields.len();
         if rows.len() < 2 || !rows.iter().all(|row| row.fields.len() == name_count + 1) {
             continue;
         }
 
-        if has_row_names(names, rows, separator) {
+        if has_row_labels(header_row, rows, separator) {
             return Ok(Some(Layout {
                 separator,
-                lacks_first_name: true,
+                is_first_column_unnamed: true,
                 ..Layout::default()
             }));
         }
         if name_count > 1 {
-            let line = sample.line;
+            let line = sample.first_line;
             let fields = name_count + 1;
             return Err(content_error(format!(
                 "line {line} has {name_count} names, and the rows below it have {fields} fields; add the missing name, or \
@@ -488,11 +498,11 @@ fn find_irregular_layout(
         }
     }
 
-    let Some(Candidate { layout, .. }) = header else {
+    let Some(HeaderCandidate { layout, .. }) = header else {
         return Ok(None);
     };
-    let first_line = sample.line;
-    let line = sample.line + u64::from(layout.title_lines);
+    let first_line = sample.first_line;
+    let line = sample.first_line + u64::from(layout.title_lines);
     Err(content_error(format!(
         "line {first_line} does not fit the rows below it, and line {line} may be the header; say how many lines are above \
          the header (`--skip-lines {}`)",
@@ -501,7 +511,7 @@ fn find_irregular_layout(
 }
 
 /// A possible header: a row of names whose width matches the rows below it.
-struct Candidate {
+struct HeaderCandidate {
     layout: Layout,
     is_certain: bool,
 }
@@ -512,7 +522,7 @@ fn find_header_below_titles(
     separators: &[u8],
     is_single_column: bool,
     options: &ParseOptions,
-) -> io::Result<Option<Candidate>> {
+) -> io::Result<Option<HeaderCandidate>> {
     let mut lines_above = Vec::new();
     let mut rest = sample;
     for title_lines in 1..=TITLE_LINES_MAX {
@@ -523,7 +533,7 @@ fn find_header_below_titles(
             .unwrap_or_default();
         lines_above.push(Sample {
             text,
-            is_whole: true,
+            is_whole_file: true,
             ..rest
         });
         rest = next;
@@ -547,7 +557,7 @@ fn find_header_below_titles(
                 .collect();
             let is_certain =
                 header_certainty(&widths, &rest.parse_rows(*separator), is_single_column)?;
-            Some(Candidate {
+            Some(HeaderCandidate {
                 layout: Layout {
                     separator: *separator,
                     title_lines,
@@ -557,7 +567,7 @@ fn find_header_below_titles(
             })
         });
         if let Some(candidate) = candidates.next() {
-            return Ok(Some(Candidate {
+            return Ok(Some(HeaderCandidate {
                 is_certain: candidate.is_certain && candidates.next().is_none(),
                 ..candidate
             }));
@@ -574,29 +584,30 @@ fn count_filled_fields(line: Sample<'_>, separator: u8) -> usize {
     )
 }
 
-/// Whether the first of `records` is the header: `Some(true)` if certainly, `Some(false)` if
+/// Whether the first of `sample_rows` is the header: `Some(true)` if certainly, `Some(false)` if
 /// possibly, and `None` if not. `filled_counts_above` has the number of non-empty fields in each
 /// line above that row.
 fn header_certainty(
     filled_counts_above: &[usize],
-    records: &[SampleRow],
+    sample_rows: &[SampleRow],
     is_single_column: bool,
 ) -> Option<bool> {
-    let (header, rows) = records.split_first()?;
+    let (header, rows) = sample_rows.split_first()?;
     let width = header.width();
-    // Ignore a footer below an empty line, because it may have more rows than a short table.
-    let is_footer = |at: &usize| {
-        rows.get(*at..)
-            .is_some_and(|rest| rest.iter().all(|row| !row.fits(width)))
+    // Leave out a footer that follows an empty line. Below a short table, the footer's rows could
+    // outnumber the rows that fit the header.
+    let is_footer = |row_index: &usize| {
+        rows.get(*row_index..)
+            .is_some_and(|rest| rest.iter().all(|row| !row.fits_width(width)))
     };
-    let footer_at = rows
+    let footer_index = rows
         .iter()
         .position(|row| row.follows_blank_line)
-        .filter(|at| *at > 1)
+        .filter(|row_index| *row_index > 1)
         .filter(is_footer);
-    let rows = rows.get(..footer_at.unwrap_or(rows.len()))?;
+    let rows = rows.get(..footer_index.unwrap_or(rows.len()))?;
     let name_count = header.filled_count();
-    let fitting_count = rows.iter().filter(|row| row.fits(width)).count();
+    let fitting_count = rows.iter().filter(|row| row.fits_width(width)).count();
     let title_count = filled_counts_above
         .iter()
         .filter(|filled| **filled > 0)
@@ -609,12 +620,12 @@ fn header_certainty(
         return None;
     }
 
-    let outnumbers_titles = records.len() >= title_count;
+    let outnumbers_titles = sample_rows.len() >= title_count;
     let has_numbers = header.has_numeric_column(rows);
     if is_single_column && (!outnumbers_titles || header.is_prose() && !has_numbers) {
         return None;
     }
-    // A line above this row that has as many values may be the real header.
+    // A line above with as many values as this row may be the real header.
     if filled_counts_above.contains(&name_count) {
         return outnumbers_titles.then_some(false);
     }
@@ -634,8 +645,8 @@ fn header_certainty(
     });
     let has_other_candidate = (0..rows.len())
         .filter_map(|index| rows.get(index..)?.split_first())
-        .any(|(row, below)| {
-            below.len() > 2 && row.could_be_header() && row.has_numeric_column(below)
+        .any(|(row, rows_below)| {
+            rows_below.len() > 2 && row.could_be_header() && row.has_numeric_column(rows_below)
         });
     let is_certain = has_numbers
         || (are_titles_narrower || follows_blank_line)
@@ -647,7 +658,7 @@ fn header_certainty(
 
 /// Whether each row's extra field is certainly a row label in the first column, and not the result
 /// of an unquoted separator.
-fn has_row_names(names: &SampleRow, rows: &[SampleRow], separator: u8) -> bool {
+fn has_row_labels(header_row: &SampleRow, rows: &[SampleRow], separator: u8) -> bool {
     let numbers: Option<Vec<u64>> = rows.iter().map(|row| row.field(0).parse().ok()).collect();
     let is_rising = numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b));
     let is_distinct = rows
@@ -656,7 +667,7 @@ fn has_row_names(names: &SampleRow, rows: &[SampleRow], separator: u8) -> bool {
         .collect::<BTreeSet<_>>()
         .len()
         == rows.len();
-    let is_quoted = names.begins_quoted && rows.iter().all(|row| row.begins_quoted);
+    let is_quoted = header_row.begins_quoted && rows.iter().all(|row| row.begins_quoted);
     let has_decimal_points = rows
         .iter()
         .flat_map(|row| &row.fields)
@@ -666,21 +677,22 @@ fn has_row_names(names: &SampleRow, rows: &[SampleRow], separator: u8) -> bool {
             row.field(index).parse::<i64>().is_ok() && row.field(index + 1).parse::<u64>().is_ok()
         })
     };
-    let name_count = names.fields.len();
+    let name_count = header_row.fields.len();
     let may_be_decimal = separator == b','
         && !has_decimal_points
         && (usize::from(is_quoted)..name_count).any(may_be_split_decimal);
 
-    if names.filled_count() < name_count || !is_distinct {
+    if header_row.filled_count() < name_count || !is_distinct {
         false
     } else if is_quoted {
-        // One name above two columns of text could also be a title.
+        // A single name above two columns of text could be a title instead of a header, so it
+        // requires numbers in the second column.
         is_rising
             || !may_be_decimal && (name_count > 1 || rows.iter().all(|row| is_number(row.field(1))))
     } else {
         let is_counter = COUNTER_COLUMN_NAMES
             .iter()
-            .any(|name| names.field(0).eq_ignore_ascii_case(name));
+            .any(|name| header_row.field(0).eq_ignore_ascii_case(name));
         name_count > 1
             && is_rising
             && !may_be_decimal

@@ -5,11 +5,12 @@ use std::{fmt, io};
 
 use ringfort_runtime::error::NodeError;
 
-/// The error of the first pass over a file.
+/// The error of an import's first pass, which validates the file and stores nothing.
 #[derive(Debug)]
 pub struct FileRefusal {
     pub error: NodeError,
-    /// The reason without any content of the file, for a support bundle.
+    /// The reason without any content of the file, so that it can go into a support bundle (a
+    /// diagnostics archive).
     pub summary: Option<String>,
 }
 
@@ -30,7 +31,7 @@ pub(super) fn summarized_error(message: String, summary: String) -> io::Error {
 impl FileRefusal {
     pub(super) fn unsuitable(message: String, summary: String) -> Self {
         Self {
-            error: NodeError::Unsuitable(message),
+            error: NodeError::Unprocessable(message),
             summary: Some(summary),
         }
     }
@@ -40,7 +41,7 @@ impl FileRefusal {
             .get_ref()
             .and_then(|inner| inner.downcast_ref::<SummarizedError>());
         Self {
-            error: NodeError::Unsuitable(format!("{error}; nothing was stored")),
+            error: NodeError::Unprocessable(format!("{error}; nothing was stored")),
             summary: summarized.map(|inner| inner.summary.clone()),
         }
     }

@@ -8,8 +8,8 @@ use std::path::Path;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::import::body::Body;
-use crate::import::columns::{KeyPart, ROW_NUMBER};
+use crate::import::body::TableBody;
+use crate::import::columns::{KeyPart, ROW_NUMBER_COLUMN};
 use crate::import::layout::{Layout, SKIP_LINES_ADVICE, Sample};
 use crate::import::table::{CsvReader, Fields};
 use crate::import::text::{Encoding, TextReader, ZIP_MAGIC, content_error};
@@ -54,7 +54,7 @@ impl Format {
     /// Detects the format from the first bytes of a file. Fails with advice if they are neither
     /// text nor a workbook.
     pub fn from_content(sample: &[u8]) -> io::Result<Self> {
-        let head = compressed::head(compressed::gunzipped(sample)?)?;
+        let head = compressed::read_head(compressed::gunzipped(sample)?)?;
         if head.starts_with(ZIP_MAGIC) {
             return Ok(Self::Csv);
         }
@@ -73,9 +73,9 @@ impl Format {
 #[derive(Debug, Clone)]
 pub struct ParseOptions {
     pub format: Format,
-    /// The field that holds the key, a comma-separated list of fields, or `:row`. `results[].id`
-    /// also names the array with the rows. By default CSV uses the first column, and JSON is read
-    /// as a Ringfort export.
+    /// The field that holds the key, a comma-separated list of fields, or `:row`. In JSON, a value
+    /// such as `results[].id` also names the array that holds the rows. By default CSV uses the
+    /// first column, and JSON is read as a Ringfort export.
     pub key: Option<String>,
     pub encoding: Option<Encoding>,
     pub separator: Option<u8>,
@@ -96,36 +96,36 @@ pub struct ImportEntry {
 
 /// Why a row is not stored: the position in the row, and the reason. The position starts at 1, and
 /// is a field for CSV and a character for JSON.
-pub type Rejection = (u64, String);
+pub type RowRejection = (u64, String);
 
 #[derive(Debug)]
 pub struct ImportRow {
     /// The row's first line, starting at 1. The header counts as a line.
     pub line: u64,
-    pub entry: Result<ImportEntry, Rejection>,
+    pub entry: Result<ImportEntry, RowRejection>,
 }
 
 /// Reads a file row by row.
 pub struct Rows<R> {
-    source: Source<R>,
+    source: RowSource<R>,
     /// The time at which the expiry of exported values is evaluated.
     now_ms: u64,
     /// The definition of the bucket that an export came from.
     definition: Option<exported::SourceBucket>,
-    /// The number of lines skipped before the JSON values. It is added to the JSON reader's line
-    /// numbers, which start at 1.
+    /// The number of lines skipped before the JSON values. The JSON reader starts counting after
+    /// them, so this number is added to its line numbers.
     skipped_lines: u64,
     /// Rows so far, including rejected ones.
     row_count: u64,
 }
 
-enum Source<R> {
+enum RowSource<R> {
     Table {
-        table: Body<TextReader<R>>,
+        table: TableBody<TextReader<R>>,
         header: Header,
     },
     /// JSON objects whose key is in the field `key`.
-    Keyed {
+    KeyedJson {
         values: JsonSplitter<TextReader<R>>,
         key: String,
     },
@@ -139,13 +139,14 @@ enum Source<R> {
 /// The columns of a table.
 struct Header {
     columns: Vec<String>,
-    key: Vec<KeyPart>,
+    key_parts: Vec<KeyPart>,
     /// Notes about the layout, for the report.
     notes: Vec<String>,
     /// The number of empty columns to the left of the table.
     margin: usize,
-    /// The number of fields in the header row, including empty ones. `None` for a workbook's sheet,
-    /// whose values are always in the right column.
+    /// The number of fields in the header row, including empty ones. Extra values are accepted only
+    /// in a row with this many fields. `None` for a workbook's sheet, where no stray separator can
+    /// shift a value into another column.
     field_count: Option<usize>,
     /// Whether the file has a byte order mark, which suggests that it is meant for a spreadsheet. A
     /// field `="007"` then means the text 007.
@@ -165,16 +166,16 @@ impl<R: Read> Rows<R> {
                 ));
             }
             (Format::Ndjson, Some(key)) => match key.split_once(wrapper::ARRAY_PATH_SEPARATOR) {
-                Some((path, key)) => Source::Keyed {
+                Some((path, key)) => RowSource::KeyedJson {
                     values: JsonSplitter::open_nested_array(text, IMPORT_ROW_BYTES_MAX, path),
                     key: key.to_owned(),
                 },
-                None => Source::Keyed {
+                None => RowSource::KeyedJson {
                     values: JsonSplitter::open(text, IMPORT_ROW_BYTES_MAX)?,
                     key: key.clone(),
                 },
             },
-            (Format::Ndjson, None) => Source::Exported {
+            (Format::Ndjson, None) => RowSource::Exported {
                 values: JsonSplitter::open(text, EXPORTED_LINE_BYTES_MAX)?,
                 is_first: true,
             },
@@ -190,7 +191,7 @@ impl<R: Read> Rows<R> {
 
     /// Notes for the report about the layout, and about the rows read so far.
     pub fn notes(&self) -> Vec<String> {
-        let Source::Table { header, table } = &self.source else {
+        let RowSource::Table { header, table } = &self.source else {
             return Vec::new();
         };
         header.notes.iter().cloned().chain(table.notes()).collect()
@@ -199,8 +200,8 @@ impl<R: Read> Rows<R> {
     /// The names of a table's columns; none for JSON.
     pub fn columns(&self) -> &[String] {
         match &self.source {
-            Source::Table { header, .. } => &header.columns,
-            Source::Keyed { .. } | Source::Exported { .. } => &[],
+            RowSource::Table { header, .. } => &header.columns,
+            RowSource::KeyedJson { .. } | RowSource::Exported { .. } => &[],
         }
     }
 
@@ -213,8 +214,8 @@ impl<R: Read> Rows<R> {
     /// The next row that is not empty. An error means that the rest of the file is unreadable.
     pub fn next_row(&mut self) -> io::Result<Option<ImportRow>> {
         let next_row = match &mut self.source {
-            Source::Table { table, header } => table.next_row(&header.columns)?,
-            Source::Keyed { values, .. } | Source::Exported { values, .. } => {
+            RowSource::Table { table, header } => table.next_row(&header.columns)?,
+            RowSource::KeyedJson { values, .. } | RowSource::Exported { values, .. } => {
                 values.next_value()?.map(|row| (row, None))
             }
         };
@@ -231,7 +232,7 @@ impl<R: Read> Rows<R> {
 
         let entry = match &mut self.source {
             _ if is_too_long => {
-                let is_exported = matches!(self.source, Source::Exported { .. });
+                let is_exported = matches!(self.source, RowSource::Exported { .. });
                 let mib = if is_exported {
                     EXPORTED_LINE_BYTES_MAX
                 } else {
@@ -244,16 +245,16 @@ impl<R: Read> Rows<R> {
                     ),
                 ))
             }
-            Source::Table { table, header } => match suspected_kind {
+            RowSource::Table { table, header } => match suspected_kind {
                 Some(suspected_kind) => Err((1, suspected_kind.rejection_reason())),
                 None => table_entry(header, table.fields(), self.row_count),
             },
-            Source::Keyed { values, key } => keyed_entry(key, values.text(), self.row_count),
-            Source::Exported { values, is_first } => {
+            RowSource::KeyedJson { values, key } => keyed_entry(key, values.text(), self.row_count),
+            RowSource::Exported { values, is_first } => {
                 if std::mem::take(is_first) {
                     exported::check_first_line(values.text())?;
                 }
-                exported::read(values.text(), self.now_ms).map(|(entry, definition)| {
+                exported::parse_line(values.text(), self.now_ms).map(|(entry, definition)| {
                     self.definition = definition.or(self.definition.take());
                     entry
                 })
@@ -266,16 +267,16 @@ impl<R: Read> Rows<R> {
     }
 
     /// The text of the row that was read last.
-    pub fn text(&self) -> String {
+    pub fn last_row_text(&self) -> String {
         match &self.source {
-            Source::Table { table, .. } => {
+            RowSource::Table { table, .. } => {
                 let mut writer = csv::WriterBuilder::new()
                     .delimiter(table.separator())
                     .from_writer(Vec::new());
-                let written = writer
+                let write_result = writer
                     .write_record(table.fields().iter())
                     .and_then(|()| Ok(writer.flush()?));
-                let bytes = written
+                let bytes = write_result
                     .ok()
                     .and_then(|()| writer.into_inner().ok())
                     .unwrap_or_default();
@@ -283,7 +284,7 @@ impl<R: Read> Rows<R> {
                     .trim_end_matches('\n')
                     .to_owned()
             }
-            Source::Keyed { values, .. } | Source::Exported { values, .. } => {
+            RowSource::KeyedJson { values, .. } | RowSource::Exported { values, .. } => {
                 String::from_utf8_lossy(values.text()).into_owned()
             }
         }
@@ -303,11 +304,11 @@ pub(super) fn open_text<R: Read>(
         0
     };
     layout::skip_lines(&mut text, skipped_lines, options)?;
-    text.sample()?;
+    text.peek_sample()?;
     Ok((text, skipped_lines))
 }
 
-fn check_value_sizes(entry: ImportEntry) -> Result<ImportEntry, Rejection> {
+fn check_value_sizes(entry: ImportEntry) -> Result<ImportEntry, RowRejection> {
     let sizes = entry.values.iter().map(|value| match value {
         Action::Put { body, .. } => body.0.len(),
         Action::Delete | Action::Patch(_) => 0,
@@ -342,7 +343,10 @@ pub(super) fn too_few_valid_message(rows: u64, rejected: u64, format: Format) ->
     }
 }
 
-fn open_table<R: Read>(mut text: TextReader<R>, options: &ParseOptions) -> io::Result<Source<R>> {
+fn open_table<R: Read>(
+    mut text: TextReader<R>,
+    options: &ParseOptions,
+) -> io::Result<RowSource<R>> {
     let (declared_separator, separator_line_len) = parse_separator_line(text.fill_buf()?);
     text.consume(separator_line_len);
     let skipped_lines = options
@@ -362,11 +366,11 @@ fn open_table<R: Read>(mut text: TextReader<R>, options: &ParseOptions) -> io::R
         return open_table_without_header(text, names, (separator, first_line), options);
     }
 
-    let (head, is_whole) = text.sample()?;
+    let (head, is_whole_file) = text.peek_sample()?;
     let sample = Sample {
         text: head,
-        is_whole,
-        line: u64::from(skipped_lines) + 1,
+        is_whole_file,
+        first_line: u64::from(skipped_lines) + 1,
     };
     let comment_lines = if options.skip_lines.is_none() {
         layout::count_comment_lines(sample, separator, options)?
@@ -375,14 +379,14 @@ fn open_table<R: Read>(mut text: TextReader<R>, options: &ParseOptions) -> io::R
     };
     layout::skip_lines(&mut text, comment_lines, options)?;
 
-    let (head, is_whole) = text.sample()?;
+    let (head, is_whole_file) = text.peek_sample()?;
     let sample = Sample {
         text: head,
-        is_whole,
-        line: u64::from(skipped_lines) + u64::from(comment_lines) + 1,
+        is_whole_file,
+        first_line: u64::from(skipped_lines) + u64::from(comment_lines) + 1,
     };
     let layout = layout::find(sample, separator, options)?;
-    let line = sample.line + u64::from(layout.title_lines);
+    let line = sample.first_line + u64::from(layout.title_lines);
     layout::skip_lines(&mut text, layout.title_lines, options)?;
 
     let has_bom = text.has_bom();
@@ -404,7 +408,7 @@ fn open_table<R: Read>(mut text: TextReader<R>, options: &ParseOptions) -> io::R
             "line {line} is the header; the text above it was skipped"
         ));
     }
-    if layout.lacks_first_name {
+    if layout.is_first_column_unnamed {
         notes.push(
             "the header has no name for the first column, so that column is stored under the name \"\"".to_owned(),
         );
@@ -422,29 +426,29 @@ fn open_table<R: Read>(mut text: TextReader<R>, options: &ParseOptions) -> io::R
     }
 
     check_header_size(&columns)?;
-    notes.extend(columns::make_distinct(&mut columns));
+    notes.extend(columns::make_names_unique(&mut columns));
     check_header(&columns)?;
-    let key = columns::key_parts(options.key.as_deref(), &columns)?;
+    let key_parts = columns::parse_key_parts(options.key.as_deref(), &columns)?;
     let field_count = options.sheet.is_none().then_some(table.fields().len());
 
-    notes.extend(layout.subheads.note());
-    for _ in 0..layout.subheads.rows {
+    notes.extend(layout.subheadings.note());
+    for _ in 0..layout.subheadings.row_count {
         table.next_row()?;
     }
 
     let header = Header {
         columns,
-        key,
+        key_parts,
         notes,
-        margin: layout.margin,
+        margin: layout.left_margin_columns,
         field_count,
         has_bom,
     };
-    Ok(Source::Table {
-        table: Body::new(
+    Ok(RowSource::Table {
+        table: TableBody::new(
             table,
             options.table.skip_footer,
-            layout.subheads.doubtful_lines,
+            layout.subheadings.ambiguous_lines,
         ),
         header,
     })
@@ -459,10 +463,10 @@ fn column_names(header: &Fields, layout: &Layout, has_bom: bool) -> Vec<String> 
             name.to_owned()
         }
     };
-    let unnamed = layout.lacks_first_name.then(String::new);
-    let mut columns: Vec<String> = unnamed
+    let empty_first_name = layout.is_first_column_unnamed.then(String::new);
+    let mut columns: Vec<String> = empty_first_name
         .into_iter()
-        .chain(header.iter().skip(layout.margin).map(to_name))
+        .chain(header.iter().skip(layout.left_margin_columns).map(to_name))
         .collect();
 
     // Drop trailing unnamed columns, which spreadsheets write for cells that were once used.
@@ -478,20 +482,20 @@ fn open_table_without_header<R: Read>(
     names: &str,
     (separator, line): (Option<u8>, u64),
     options: &ParseOptions,
-) -> io::Result<Source<R>> {
+) -> io::Result<RowSource<R>> {
     let columns: Vec<String> = names
         .split(',')
         .map(|name| name.trim().to_owned())
         .collect();
     check_header(&columns)?;
-    let key = columns::key_parts(options.key.as_deref(), &columns)?;
+    let key_parts = columns::parse_key_parts(options.key.as_deref(), &columns)?;
 
     let has_bom = text.has_bom();
     let table = match (&options.sheet, separator) {
         (Some(_), _) => CsvReader::from_sheet(text, line),
         (None, Some(separator)) => CsvReader::with_header(text, separator, line)?,
         (None, None) => {
-            let separator = table::detect_separator(text.sample()?.0, line)?;
+            let separator = table::detect_separator(text.peek_sample()?.0, line)?;
             CsvReader::with_header(text, separator, line)?
         }
     };
@@ -499,13 +503,13 @@ fn open_table_without_header<R: Read>(
     let header = Header {
         field_count: Some(columns.len()),
         columns,
-        key,
+        key_parts,
         notes: Vec::new(),
         margin: 0,
         has_bom,
     };
-    Ok(Source::Table {
-        table: Body::new(table, options.table.skip_footer, Vec::new()),
+    Ok(RowSource::Table {
+        table: TableBody::new(table, options.table.skip_footer, Vec::new()),
         header,
     })
 }
@@ -547,10 +551,10 @@ pub fn check_header(columns: &[String]) -> io::Result<()> {
         if let Some(earlier_index) = index_by_name.insert(column, index) {
             let first = earlier_index + 1;
             let second = index + 1;
-            let duplicate = format!(
+            let message = format!(
                 "columns {first} and {second} of the header row have the same name, `{column}`"
             );
-            return Err(content_error(format!("{duplicate}; {SKIP_LINES_ADVICE}")));
+            return Err(content_error(format!("{message}; {SKIP_LINES_ADVICE}")));
         }
     }
     Ok(())
@@ -561,7 +565,7 @@ fn table_entry(
     header: &Header,
     fields: &Fields,
     row_number: u64,
-) -> Result<ImportEntry, Rejection> {
+) -> Result<ImportEntry, RowRejection> {
     let columns = &header.columns;
     let margin = header.margin;
     let width = margin + columns.len();
@@ -577,16 +581,19 @@ fn table_entry(
     }
 
     // Keep a few values to the right of the last named column, such as a remark. But reject a row
-    // with more fields than the header row, because it may have an unquoted separator.
-    let unnamed: Vec<_> = (width..fields.len())
+    // with more fields than the header row, because the extra field may come from a separator
+    // inside an unquoted value.
+    let unnamed_columns: Vec<_> = (width..fields.len())
         .filter(has_text)
         .map(|index| (index, format!("column_{}", index - margin + 1)))
         .collect();
     let is_aligned = header.field_count.is_none_or(|count| count == fields.len());
-    let are_few = columns.len() >= unnamed.len().max(2)
-        && !unnamed.iter().any(|(_, name)| columns.contains(name));
-    if let Some((index, _)) = unnamed.first()
-        && (!is_aligned || !are_few)
+    let can_keep_unnamed = columns.len() >= unnamed_columns.len().max(2)
+        && !unnamed_columns
+            .iter()
+            .any(|(_, name)| columns.contains(name));
+    if let Some((index, _)) = unnamed_columns.first()
+        && (!is_aligned || !can_keep_unnamed)
     {
         return Err(width_mismatch(*index));
     }
@@ -605,7 +612,7 @@ fn table_entry(
         }
     };
     let mut body = vec![b'{'];
-    let extra_fields = unnamed
+    let extra_fields = unnamed_columns
         .iter()
         .filter_map(|(index, name)| Some((name, fields.get(*index)?)));
     for (index, (column, field)) in columns
@@ -628,13 +635,13 @@ fn table_entry(
         KeyPart::Column(index) => cell_text(fields.get(margin + index).unwrap_or_default()),
         KeyPart::RowNumber => row_number.to_string(),
     };
-    let key_field_index = if let Some(KeyPart::Column(index)) = header.key.first() {
+    let key_field_index = if let Some(KeyPart::Column(index)) = header.key_parts.first() {
         margin + index
     } else {
         0
     };
     let key = Key::new(columns::join_key_parts(
-        &header.key.iter().map(part_text).collect::<Vec<_>>(),
+        &header.key_parts.iter().map(part_text).collect::<Vec<_>>(),
     ))
     .map_err(|error| (to_u64(key_field_index) + 1, error.to_string()))?;
     Ok(ImportEntry {
@@ -678,9 +685,9 @@ pub fn json_put_action(body: Vec<u8>) -> Action {
 
 /// Makes an entry of a JSON object whose key is in one of its fields. The object is stored byte for
 /// byte.
-fn keyed_entry(key: &str, text: &[u8], row_number: u64) -> Result<ImportEntry, Rejection> {
-    let key =
-        key_of(&parse_fields(text)?, key, row_number).map_err(|error| (1, error.to_string()))?;
+fn keyed_entry(key_spec: &str, text: &[u8], row_number: u64) -> Result<ImportEntry, RowRejection> {
+    let key = key_of(&parse_fields(text)?, key_spec, row_number)
+        .map_err(|error| (1, error.to_string()))?;
     Ok(ImportEntry {
         key,
         values: vec![json_put_action(text.to_vec())],
@@ -698,36 +705,37 @@ pub(super) enum RowKeyError {
     Invalid(KeyError),
 }
 
-/// The key of a JSON row. `key` is a field's name, or else a comma-separated list of names. The
-/// pseudo-field `:row` gives `row_number`.
+/// The key of a JSON row. `key_spec` is a field's name, or else a comma-separated list of names.
+/// The pseudo-field `:row` gives `row_number`.
 pub(super) fn key_of(
     fields: &JsonFields<'_>,
-    key: &str,
+    key_spec: &str,
     row_number: u64,
 ) -> Result<Key, RowKeyError> {
     let part = |name: &str| match find_field(fields, name) {
         Some(value) => scalar_text(value).ok_or_else(|| RowKeyError::NotScalar {
             name: name.to_owned(),
         }),
-        None if name == ROW_NUMBER => Ok(row_number.to_string()),
+        None if name == ROW_NUMBER_COLUMN => Ok(row_number.to_string()),
         None => Err(RowKeyError::MissingField {
             name: name.to_owned(),
         }),
     };
-    let parts = if key.contains(',') && find_field(fields, key).is_none() {
-        key.split(',')
+    let parts = if key_spec.contains(',') && find_field(fields, key_spec).is_none() {
+        key_spec
+            .split(',')
             .map(str::trim)
             .map(part)
             .collect::<Result<_, _>>()?
     } else {
-        vec![part(key)?]
+        vec![part(key_spec)?]
     };
     Key::new(columns::join_key_parts(&parts)).map_err(RowKeyError::Invalid)
 }
 
 type JsonFields<'t> = BTreeMap<String, &'t RawValue>;
 
-pub fn parse_fields(text: &[u8]) -> Result<JsonFields<'_>, Rejection> {
+pub fn parse_fields(text: &[u8]) -> Result<JsonFields<'_>, RowRejection> {
     serde_json::from_slice(text).map_err(|error| {
         let problem = if error.is_data() {
             "not a JSON object"
@@ -747,8 +755,8 @@ fn find_field<'t>(fields: &JsonFields<'t>, path: &str) -> Option<&'t RawValue> {
     find_field(&serde_json::from_str(fields.get(name)?.get()).ok()?, rest)
 }
 
-/// Converts a string or number to a key. Also accepts the objects that MongoDB writes for its
-/// types, such as `{"$oid": "…"}`.
+/// The text of a string or number, for use in a key. Also accepts the objects that MongoDB writes
+/// for its types, such as `{"$oid": "…"}`.
 fn scalar_text(value: &RawValue) -> Option<String> {
     match serde_json::from_str(value.get()).ok()? {
         Value::String(text) => Some(text),

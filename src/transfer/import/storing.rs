@@ -1,4 +1,5 @@
-//! Writes the entries of a file to their replicas, throttled by the disk and the storage index.
+//! Writes the rows of an import or a restore to their replicas. It limits the bytes in flight, and
+//! waits when the storage engine falls behind.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use ringfort_base::limits::{
 };
 use ringfort_base::time;
 use ringfort_kv::Keys;
-use ringfort_kv::row_write::{ExistingRow, RowEffect, RowWrite};
+use ringfort_kv::row_write::{ExistingValuePolicy, RowEffect, RowWrite};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::{Kind, NO_TTL_MESSAGE};
 use ringfort_proto::kv::key::Key;
@@ -31,7 +32,8 @@ const LISTED_ERRORS_MAX: usize = 100;
 const SIBLING_OVERHEAD_BYTES: usize = 160;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-const INDEX_WAIT: Duration = Duration::from_millis(100);
+/// The longest wait for the storage index to catch up, before a refused write is retried.
+const INDEX_CATCH_UP_WAIT: Duration = Duration::from_millis(100);
 
 /// Returns the text of a row, to help the user fix the file.
 type RowText<'t> = &'t dyn Fn() -> String;
@@ -43,7 +45,7 @@ enum RowRefusal {
         "the key has {count} values side by side, and a bucket of kind {} keeps one",
         .kind.name()
     )]
-    SiblingsNotKept { count: usize, kind: Kind },
+    SiblingsUnsupported { count: usize, kind: Kind },
     #[error(
         "the key has {count} values of {bytes} bytes side by side, and a write leaves at most {SIBLINGS_MAX} \
          values or {} MiB; merge them first, or restore a backup",
@@ -52,45 +54,44 @@ enum RowRefusal {
     SiblingLimit { count: usize, bytes: usize },
     /// `rule` explains why the bucket does not allow a TTL.
     #[error("the value expires, but {rule}")]
-    Expires { rule: &'static str },
+    TtlNotAllowed { rule: &'static str },
     #[error(transparent)]
     Record(#[from] Refusal),
 }
 
 pub struct ProgressReporter {
     sender: mpsc::Sender<ImportProgress>,
-    done: u64,
-    rows: u64,
+    processed_rows: u64,
+    total_rows: u64,
     reported_at: Instant,
 }
 
 impl ProgressReporter {
-    pub fn new(sender: mpsc::Sender<ImportProgress>, rows: u64) -> Self {
+    pub fn new(sender: mpsc::Sender<ImportProgress>, total_rows: u64) -> Self {
         Self {
             sender,
-            done: 0,
-            rows,
+            processed_rows: 0,
+            total_rows,
             reported_at: time::mono(),
         }
     }
 
-    /// Counts a row, and sends a progress event if one is due. Fails if the receiver is gone, which
-    /// ends the import.
-    fn count_row(&mut self, in_flight: usize) -> Result<(), NodeError> {
-        self.done += 1;
+    /// Counts a row, and sends a progress event at most once per `PROGRESS_INTERVAL`. Fails if the
+    /// receiver is gone, which ends the import.
+    fn count_row(&mut self, rows_in_flight: usize) -> Result<(), NodeError> {
+        self.processed_rows += 1;
         if self.reported_at.elapsed() < PROGRESS_INTERVAL {
             return Ok(());
         }
 
         self.reported_at = time::mono();
-        let done = self.done.saturating_sub(in_flight as u64);
+        let done = self.processed_rows.saturating_sub(rows_in_flight as u64);
         match self.sender.try_send(ImportProgress::Progress {
             done,
-            rows: self.rows,
+            rows: self.total_rows,
         }) {
             Err(mpsc::error::TrySendError::Closed(_)) => Err(NodeError::Unknown),
-            // An event may be dropped if the channel is full, because the next one has newer
-            // numbers.
+            // If the channel is full, drop the event. The next event supersedes it.
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => Ok(()),
         }
     }
@@ -100,7 +101,7 @@ impl ProgressReporter {
 pub struct ImportWriter {
     kv: Keys,
     bucket: Bucket,
-    existing: ExistingRow,
+    on_existing_key: ExistingValuePolicy,
     /// The pending writes, each with its line number and its weight: the bytes that it counts
     /// against [`IMPORT_BYTES_IN_FLIGHT`].
     in_flight: VecDeque<(u64, usize, RowWrite)>,
@@ -115,14 +116,14 @@ impl ImportWriter {
     pub fn new(
         kv: Keys,
         bucket: Bucket,
-        existing: ExistingRow,
+        on_existing_key: ExistingValuePolicy,
         report: ImportReport,
         progress: ProgressReporter,
     ) -> Self {
         Self {
             kv,
             bucket,
-            existing,
+            on_existing_key,
             in_flight: VecDeque::new(),
             in_flight_weight: 0,
             report,
@@ -131,8 +132,8 @@ impl ImportWriter {
         }
     }
 
-    /// Sets the lease of the task that runs the import. A row is then written only while that lease
-    /// is valid.
+    /// Sets the lease under which a scheduled task runs the import on this node. A row is then
+    /// written only while that lease is valid.
     pub fn with_lease(self, lease: Option<LeaseWatch>) -> Self {
         Self { lease, ..self }
     }
@@ -158,11 +159,11 @@ impl ImportWriter {
     pub fn record_invalid_row(
         &mut self,
         error: RowError,
-        text: RowText<'_>,
+        row_text: RowText<'_>,
     ) -> Result<(), NodeError> {
         self.begin_row()?;
         self.report.rejected += 1;
-        self.report_error(error, text())
+        self.report_error(error, row_text())
     }
 
     /// Counts a row that is skipped because the row in `last_line` has the same key.
@@ -170,7 +171,7 @@ impl ImportWriter {
         &mut self,
         line: u64,
         last_line: u64,
-        text: RowText<'_>,
+        row_text: RowText<'_>,
     ) -> Result<(), NodeError> {
         self.begin_row()?;
         self.report.replaced += 1;
@@ -181,7 +182,7 @@ impl ImportWriter {
                 column: 1,
                 reason,
             },
-            text(),
+            row_text(),
         )
     }
 
@@ -191,12 +192,14 @@ impl ImportWriter {
         &mut self,
         line: u64,
         entry: ImportEntry,
-        text: RowText<'_>,
+        row_text: RowText<'_>,
     ) -> Result<(), NodeError> {
         self.begin_row()?;
         match self.normalize(entry) {
             Ok((entry, None)) => self.store_values(line, entry),
-            Ok((_, Some(refusal))) | Err(refusal) => self.reject(line, refusal.to_string(), text()),
+            Ok((_, Some(refusal))) | Err(refusal) => {
+                self.reject(line, refusal.to_string(), row_text())
+            }
         }
     }
 
@@ -214,11 +217,18 @@ impl ImportWriter {
             // A normal write would collapse two equal siblings into one.
             Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
             Ok((entry, _)) => {
-                let bytes = entry.values.iter().map(stored_bytes).sum::<usize>();
-                let row =
-                    self.kv
-                        .put_merged_row(&self.bucket, &entry.key, entry.values, self.existing);
-                self.track_write(line, bytes + row.bytes_in_flight(&Action::Delete), row)
+                let bytes = entry
+                    .values
+                    .iter()
+                    .map(estimate_stored_bytes)
+                    .sum::<usize>();
+                let write = self.kv.put_merged_row(
+                    &self.bucket,
+                    &entry.key,
+                    entry.values,
+                    self.on_existing_key,
+                );
+                self.track_write(line, bytes + write.bytes_in_flight(&Action::Delete), write)
             }
             Err(reason) => {
                 let reason = format!(
@@ -236,19 +246,21 @@ impl ImportWriter {
         ImportEntry { key, values }: ImportEntry,
     ) -> Result<(), NodeError> {
         let mut values = values.into_iter();
-        let Some(first) = values.next() else {
+        let Some(first_value) = values.next() else {
             self.report.expired += 1;
             return Ok(());
         };
         if values.len() == 0 {
-            return self.store(line, &key, first, self.existing);
+            return self.store(line, &key, first_value, self.on_existing_key);
         }
 
         self.drain_to(0)?;
         let unchanged_before = self.report.unchanged;
-        self.store(line, &key, first, self.existing)?;
+        self.store(line, &key, first_value, self.on_existing_key)?;
         self.drain_to(0)?;
-        if self.existing == ExistingRow::Keep && self.report.unchanged > unchanged_before {
+        if self.on_existing_key == ExistingValuePolicy::Keep
+            && self.report.unchanged > unchanged_before
+        {
             return Ok(());
         }
 
@@ -259,10 +271,10 @@ impl ImportWriter {
             ..
         } = self.report;
         for value in values {
-            self.store(line, &key, value, ExistingRow::AddSibling)?;
+            self.store(line, &key, value, ExistingValuePolicy::AddSibling)?;
             self.drain_to(0)?;
         }
-        // All siblings count as one row.
+        // Restore the counters, because all siblings together count as one row.
         (
             self.report.stored,
             self.report.changed,
@@ -281,7 +293,7 @@ impl ImportWriter {
         let kind = self.bucket.definition.kind;
         let count = entry.values.len();
         if count > 1 && kind != Kind::Siblings {
-            return Err(RowRefusal::SiblingsNotKept { count, kind });
+            return Err(RowRefusal::SiblingsUnsupported { count, kind });
         }
 
         let exceeded_limit = match (kind, entry.values.as_mut_slice()) {
@@ -293,7 +305,7 @@ impl ImportWriter {
                     },
                 ],
             ) => {
-                return Err(RowRefusal::Expires {
+                return Err(RowRefusal::TtlNotAllowed {
                     rule: NO_TTL_MESSAGE,
                 });
             }
@@ -304,6 +316,7 @@ impl ImportWriter {
         Ok((entry, exceeded_limit))
     }
 
+    /// Like [`Self::normalize`], for the value of a map bucket: a JSON record of fields.
     fn normalize_record(&self, record: &mut Action) -> Result<Option<RowRefusal>, RowRefusal> {
         let Action::Put {
             content_type,
@@ -315,24 +328,24 @@ impl ImportWriter {
         };
         let view = self.kv.view();
         if let Some(rule) = ttl_ms.and_then(|_| view.state.why_no_ttl(self.bucket.id)) {
-            return Err(RowRefusal::Expires { rule });
+            return Err(RowRefusal::TtlNotAllowed { rule });
         }
 
         let json = map::normalize(&body.0)?;
         // The limits apply separately to the fields that replicas merge and to the strongly
         // consistent fields.
-        let within_limits = match view.state.strong_fields(self.bucket.id) {
+        let limit_check = match view.state.strong_fields(self.bucket.id) {
             Some((names, _)) => {
-                let (merged, strong) = map::split(&json, names);
-                map::patch_plain(None, &strong)?;
-                map::check_put(merged.as_bytes())
+                let (merged_fields, strong_fields) = map::split_strong_fields(&json, names);
+                map::patch_plain_json(None, &strong_fields)?;
+                map::check_put(merged_fields.as_bytes())
             }
             None => map::check_put(json.as_bytes()),
         };
 
-        map::JSON.clone_into(content_type);
+        map::JSON_CONTENT_TYPE.clone_into(content_type);
         *body = Blob(json.into_bytes().into());
-        Ok(within_limits.err().map(RowRefusal::Record))
+        Ok(limit_check.err().map(RowRefusal::Record))
     }
 
     /// Records the rejection of a row that is already counted in `report.rows`.
@@ -363,18 +376,21 @@ impl ImportWriter {
         line: u64,
         key: &Key,
         action: Action,
-        existing: ExistingRow,
+        on_existing_key: ExistingValuePolicy,
     ) -> Result<(), NodeError> {
         let deadline = time::mono() + OPERATION_BUDGET;
         let write = loop {
-            match self.kv.put_row(&self.bucket, key, action.clone(), existing) {
+            match self
+                .kv
+                .put_row(&self.bucket, key, action.clone(), on_existing_key)
+            {
                 // This import's own writes fill the queue: wait for them, then retry.
                 Err(NodeError::Busy) if !self.in_flight.is_empty() => self.drain_to(0)?,
                 // The storage index lags behind the journal: wait for it to catch up.
                 Err(NodeError::Busy) if time::mono() < deadline => {
-                    self.kv.wait_for_index(INDEX_WAIT)
+                    self.kv.wait_for_index_progress(INDEX_CATCH_UP_WAIT)
                 }
-                other => break other,
+                result => break result,
             }
         };
 
@@ -384,9 +400,9 @@ impl ImportWriter {
         }
     }
 
-    fn track_write(&mut self, line: u64, weight: usize, row: RowWrite) -> Result<(), NodeError> {
+    fn track_write(&mut self, line: u64, weight: usize, write: RowWrite) -> Result<(), NodeError> {
         self.in_flight_weight += weight;
-        self.in_flight.push_back((line, weight, row));
+        self.in_flight.push_back((line, weight, write));
         if self.in_flight_weight >= IMPORT_BYTES_IN_FLIGHT {
             self.drain_to(IMPORT_BYTES_IN_FLIGHT / 2)?;
         }
@@ -395,17 +411,21 @@ impl ImportWriter {
 
     /// Waits for the oldest rows until at most `weight_max` weight is in flight.
     fn drain_to(&mut self, weight_max: usize) -> Result<(), NodeError> {
-        // Start all retries before waiting for any of them, so that they run concurrently.
-        let mut oldest = Vec::new();
+        // Waiting for a write's first attempt starts its retry, if it needs one. Do that for all
+        // writes before waiting for any to be durable, so that the retries run concurrently.
+        let mut oldest_writes = Vec::new();
         while self.in_flight_weight > weight_max
-            && let Some((line, weight, row)) = self.in_flight.pop_front()
+            && let Some((line, weight, write)) = self.in_flight.pop_front()
         {
             self.in_flight_weight -= weight;
-            oldest.push((line, row.wait_for_first_attempt(&self.kv)));
+            oldest_writes.push((line, write.wait_for_first_attempt(&self.kv)));
         }
 
-        oldest.into_iter().try_for_each(|(line, row)| {
-            self.record_outcome(line, row.and_then(|row| row.durable_blocking(&self.kv)))
+        oldest_writes.into_iter().try_for_each(|(line, write)| {
+            self.record_outcome(
+                line,
+                write.and_then(|write| write.block_until_durable(&self.kv)),
+            )
         })
     }
 
@@ -446,7 +466,7 @@ impl ImportWriter {
 }
 
 /// An upper estimate of a value's size in its stored object.
-fn stored_bytes(value: &Action) -> usize {
+fn estimate_stored_bytes(value: &Action) -> usize {
     if let Action::Put {
         content_type, body, ..
     } = value
@@ -460,7 +480,7 @@ fn stored_bytes(value: &Action) -> usize {
 /// Describes the write limit that these siblings exceed. `None` if they are within the limits.
 fn exceeded_sibling_limit(siblings: &[Action]) -> Option<RowRefusal> {
     let count = siblings.len();
-    let bytes = siblings.iter().map(stored_bytes).sum::<usize>();
+    let bytes = siblings.iter().map(estimate_stored_bytes).sum::<usize>();
     (count > SIBLINGS_MAX || bytes + KEY_BYTES_MAX > RECORD_BYTES_MAX)
         .then_some(RowRefusal::SiblingLimit { count, bytes })
 }

@@ -21,50 +21,51 @@ pub struct CsvReader<R> {
     /// Whether a CR ended the last row, so that a following LF is skipped.
     is_after_cr: bool,
     /// Whether a space follows each separator. That space is not part of the field.
-    is_spaced: bool,
+    has_space_after_separator: bool,
     /// Whether the input is a converted workbook sheet. `line` then counts rows, and ignores line
     /// breaks in cells.
     is_sheet: bool,
     fields: Fields,
 }
 
-/// The fields of one row, concatenated.
+/// The fields of one row, stored back to back in one buffer.
 #[derive(Debug, Default)]
 pub struct Fields {
     text: Vec<u8>,
     /// The offset in `text` at which each field ends.
-    ends: Vec<usize>,
-    begins_quoted: bool,
+    field_ends: Vec<usize>,
+    /// Whether the row's first field is in quotes.
+    is_first_field_quoted: bool,
 }
 
 impl Fields {
     pub fn len(&self) -> usize {
-        self.ends.len()
+        self.field_ends.len()
     }
 
     pub fn get(&self, index: usize) -> Option<&str> {
-        let begin = index
-            .checked_sub(1)
-            .map_or(Some(0), |before| self.ends.get(before).copied())?;
-        std::str::from_utf8(self.text.get(begin..*self.ends.get(index)?)?).ok()
+        let begin = index.checked_sub(1).map_or(Some(0), |previous_index| {
+            self.field_ends.get(previous_index).copied()
+        })?;
+        std::str::from_utf8(self.text.get(begin..*self.field_ends.get(index)?)?).ok()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         (0..self.len()).filter_map(|index| self.get(index))
     }
 
-    pub fn begins_quoted(&self) -> bool {
-        self.begins_quoted
+    pub fn is_first_field_quoted(&self) -> bool {
+        self.is_first_field_quoted
     }
 
     fn clear(&mut self) {
         self.text.clear();
-        self.ends.clear();
-        self.begins_quoted = false;
+        self.field_ends.clear();
+        self.is_first_field_quoted = false;
     }
 
     fn end_field(&mut self) {
-        self.ends.push(self.text.len());
+        self.field_ends.push(self.text.len());
     }
 }
 
@@ -94,7 +95,7 @@ impl<R: BufRead> CsvReader<R> {
             separator,
             line,
             is_after_cr: false,
-            is_spaced: false,
+            has_space_after_separator: false,
             is_sheet: false,
             fields: Fields::default(),
         }
@@ -118,10 +119,10 @@ impl<R: BufRead> CsvReader<R> {
             .next()
             .unwrap_or_default();
         let mut later_names = header.split(|byte| *byte == separator).skip(1).peekable();
-        let is_spaced =
+        let has_space_after_separator =
             later_names.peek().is_some() && later_names.all(|name| name.starts_with(b" "));
         Ok(Self {
-            is_spaced,
+            has_space_after_separator,
             ..Self::new(reader, separator, line)
         })
     }
@@ -131,8 +132,8 @@ impl<R: BufRead> CsvReader<R> {
     }
 
     /// Whether a space follows each separator of the header row.
-    pub fn is_spaced(&self) -> bool {
-        self.is_spaced
+    pub fn has_space_after_separator(&self) -> bool {
+        self.has_space_after_separator
     }
 
     /// The fields of the row that was read last.
@@ -142,8 +143,8 @@ impl<R: BufRead> CsvReader<R> {
 
     /// Hands over the fields of the last row in exchange for a buffer to reuse, so that reading a
     /// row needs no allocation.
-    pub fn swap_fields(&mut self, other: &mut Fields) {
-        std::mem::swap(&mut self.fields, other);
+    pub fn swap_fields(&mut self, spare_buffer: &mut Fields) {
+        std::mem::swap(&mut self.fields, spare_buffer);
     }
 
     /// Reads the next row that has any text. Fails if its quotes leave the end of the row unclear.
@@ -200,10 +201,10 @@ impl<R: BufRead> CsvReader<R> {
                         self.line += u64::from(byte == b'\n' && !self.is_sheet);
                         self.fields.text.push(byte);
                     }
-                    (ReaderState::FieldStart, b' ') if self.is_spaced => {}
+                    (ReaderState::FieldStart, b' ') if self.has_space_after_separator => {}
                     (ReaderState::FieldStart, b'"') => {
                         (state, quote_line) = (ReaderState::Quoted, self.line);
-                        self.fields.begins_quoted |= self.fields.ends.is_empty();
+                        self.fields.is_first_field_quoted |= self.fields.field_ends.is_empty();
                     }
                     (ReaderState::AfterQuote, b'"') => {
                         state = ReaderState::Quoted;
@@ -250,8 +251,10 @@ impl<R: BufRead> CsvReader<R> {
 }
 
 /// Detects the separator that gives the header and the rows the same number of fields. Fails if
-/// several separators do, or if the first row is a title.
+/// that does not single out one separator, or if the first row is a title.
 pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
+    // Each candidate is a separator, the header's field count, and whether all rows have that
+    // count.
     let mut candidates: Vec<(u8, usize, bool)> = Vec::new();
     let mut columns_below_title = None;
     for separator in SEPARATORS {
@@ -268,15 +271,17 @@ pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
         }
 
         match field_counts.as_slice() {
-            [header, rows @ ..] if *header > 1 => {
+            [header_field_count, rows @ ..] if *header_field_count > 1 => {
                 candidates.push((
                     separator,
-                    *header,
-                    rows.iter().all(|columns| columns == header),
+                    *header_field_count,
+                    rows.iter().all(|columns| columns == header_field_count),
                 ));
             }
-            [_, first, rows @ ..] if *first > 1 && rows.iter().all(|columns| columns == first) => {
-                columns_below_title = Some(*first);
+            [_, field_count, rows @ ..]
+                if *field_count > 1 && rows.iter().all(|columns| columns == field_count) =>
+            {
+                columns_below_title = Some(*field_count);
             }
             _ => {}
         }
@@ -295,8 +300,8 @@ pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
     match (candidates.as_slice(), consistent.as_slice()) {
         ([], _) => Ok(b','),
         ([(separator, ..)], _) | (_, [(separator, ..)]) => Ok(*separator),
-        (all, _) => {
-            let names: Vec<_> = all
+        (all_candidates, _) => {
+            let descriptions: Vec<_> = all_candidates
                 .iter()
                 .map(|(separator, columns, _)| {
                     format!("{columns} with {}", describe_separator(*separator))
@@ -305,7 +310,7 @@ pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
             let advice = "say what stands between the columns (`--separator`)";
             Err(content_error(format!(
                 "line {line}: the header has {}; {advice}",
-                names.join(", ")
+                descriptions.join(", ")
             )))
         }
     }

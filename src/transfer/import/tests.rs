@@ -67,37 +67,40 @@ fn csv(bytes: &[u8]) -> Result<Vec<String>, String> {
 }
 
 #[test]
-fn a_table_is_read_whatever_program_saved_it() {
+fn a_table_is_read_with_any_separator_line_ending_or_unicode_encoding() {
     let expected = [
         r#"2 1={"id":"1","ort":"Köln"}"#,
         r#"3 2={"id":"2","ort":"a;b,\"c\""}"#,
     ]
     .map(str::to_owned);
-    let comma = "id,ort\n1,Köln\n2,\"a;b,\"\"c\"\"\"\n";
-    let semicolon = "id;ort\r\n1;Köln\r\n2;\"a;b,\"\"c\"\"\"\r\n";
+    let comma_file = "id,ort\n1,Köln\n2,\"a;b,\"\"c\"\"\"\n";
+    let semicolon_file = "id;ort\r\n1;Köln\r\n2;\"a;b,\"\"c\"\"\"\r\n";
     let utf16 = |text: &str| {
         text.encode_utf16()
             .flat_map(u16::to_le_bytes)
             .collect::<Vec<_>>()
     };
     let files: Vec<Vec<u8>> = vec![
-        comma.into(),
-        comma.trim_end().into(),
-        comma.replace('\n', "\r").into(),
-        semicolon.into(),
-        format!("\u{feff}{semicolon}").into(),
+        comma_file.into(),
+        comma_file.trim_end().into(),
+        comma_file.replace('\n', "\r").into(),
+        semicolon_file.into(),
+        format!("\u{feff}{semicolon_file}").into(),
         "id, ort\n1, Köln\n2, \"a;b,\"\"c\"\"\"\n   \n".into(),
         format!(
             "{}\r\n;;\r\n;\r\n",
-            semicolon
+            semicolon_file
                 .replace("ort\r\n", "ort;\r\n")
                 .replace("Köln\r\n", "Köln;\r\n")
         )
         .into(),
-        comma.replacen(',', "\t", 2).replace("2,", "2\t").into(),
-        comma.replacen(',', "|", 2).replace("2,", "2|").into(),
-        utf16(&format!("\u{feff}{semicolon}")),
-        utf16(semicolon),
+        comma_file
+            .replacen(',', "\t", 2)
+            .replace("2,", "2\t")
+            .into(),
+        comma_file.replacen(',', "|", 2).replace("2,", "2|").into(),
+        utf16(&format!("\u{feff}{semicolon_file}")),
+        utf16(semicolon_file),
     ];
     for file in files {
         assert_eq!(
@@ -107,7 +110,7 @@ fn a_table_is_read_whatever_program_saved_it() {
             String::from_utf8_lossy(&file)
         );
     }
-    let with_separator_line = format!("sep=;\r\n{semicolon}");
+    let with_separator_line = format!("sep=;\r\n{semicolon_file}");
     assert_eq!(
         csv(with_separator_line.as_bytes()).unwrap()[0],
         r#"3 1={"id":"1","ort":"Köln"}"#
@@ -181,8 +184,8 @@ fn an_invalid_row_is_rejected_alone_with_its_line_number() {
         ];
         assert_eq!(rows, expected, "{line_ending:?}");
     }
-    let long = format!("a,b\n1,{}\n2,x\n", "y".repeat(3 << 20));
-    let rows = csv(long.as_bytes()).unwrap();
+    let file_with_long_row = format!("a,b\n1,{}\n2,x\n", "y".repeat(3 << 20));
+    let rows = csv(file_with_long_row.as_bytes()).unwrap();
     assert!(
         rows[0].starts_with("2 1: the row has more than 2 MiB"),
         "{}",
@@ -235,10 +238,13 @@ fn json_is_read_in_every_layout() {
             "{file}"
         );
     }
-    let pretty = "{\n  \"id\": \"a]\\\"\"\n}\n{\n  \"id\": \"b\"\n}\n";
-    assert_eq!(read(pretty.as_bytes(), &keyed_by_id).unwrap().len(), 2);
-    let broken = "{\"id\":1\n{\"id\":2}\nx\n{\"id\":3}\n";
-    let rows = read(broken.as_bytes(), &keyed_by_id).unwrap();
+    let pretty_printed = "{\n  \"id\": \"a]\\\"\"\n}\n{\n  \"id\": \"b\"\n}\n";
+    assert_eq!(
+        read(pretty_printed.as_bytes(), &keyed_by_id).unwrap().len(),
+        2
+    );
+    let with_invalid_lines = "{\"id\":1\n{\"id\":2}\nx\n{\"id\":3}\n";
+    let rows = read(with_invalid_lines.as_bytes(), &keyed_by_id).unwrap();
     assert!(rows[0].starts_with("1 "), "{rows:?}");
     assert!(rows[0].contains("not JSON"), "{rows:?}");
     assert!(rows[1] == "2 2={\"id\":2}", "{rows:?}");
@@ -285,12 +291,12 @@ fn the_lines_of_an_export_can_be_imported() {
         error,
         "this is no export of ringfort; say which field is the key (`--key`): serial, site"
     );
-    for bad in [
+    for invalid_line in [
         r#"{"key":"a"}"#,
         r#"{"key":"a","key_b64":"","value":1}"#,
         r#"{"key":"a","value_b64":"!"}"#,
     ] {
-        let rows = read_export(bad).unwrap();
+        let rows = read_export(invalid_line).unwrap();
         assert!(!rows[0].contains('='), "{rows:?}");
     }
 }

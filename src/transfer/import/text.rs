@@ -14,12 +14,13 @@ use crate::import::refusal::summarized_error;
 /// Bytes read and decoded at a time.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// The upper half of the Western European DOS code page. Spreadsheets use it for "CSV (MS-DOS)",
-/// but the Encoding Standard and `encoding_rs` lack it.
+/// The characters of bytes 128 to 255 in code page 850 (DOS, Western Europe). Spreadsheets use this
+/// code page for "CSV (MS-DOS)", but the Encoding Standard and `encoding_rs` lack it.
 const CODE_PAGE_850: &str = "ÇüéâäàåçêëèïîìÄÅÉæÆôöòûùÿÖÜø£Ø×ƒáíóúñÑªº¿®¬½¼¡«»░▒▓│┤ÁÂÀ©╣║╗╝¢¥┐└┴┬├─┼ãÃ╚╔╩╦╠═╬¤ðÐÊËÈıÍÎÏ┘┌█▄¦Ì▀ÓßÔÒõÕµþÞÚÛÙýÝ¯´\u{ad}±‗¾¶§÷¸°¨·¹³²■\u{a0}";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
+    /// An encoding of the WHATWG Encoding Standard.
     Standard(&'static encoding_rs::Encoding),
     CodePage850,
 }
@@ -57,9 +58,9 @@ const BINARY_SIGNATURES: [(&[u8], &str); 4] = [
     ),
 ];
 
-/// The tags that web pages begin with. Not every tag counts, because some CSV headers look like
-/// `<TICKER>,<DATE>`.
-const PAGE_TAGS: [&str; 14] = [
+/// The tags that web pages begin with. Other tags do not indicate a web page, because some CSV
+/// headers look like `<TICKER>,<DATE>`.
+const WEB_PAGE_TAGS: [&str; 14] = [
     "html", "head", "body", "meta", "title", "script", "style", "link", "div", "table", "form",
     "h1", "p", "error",
 ];
@@ -86,7 +87,7 @@ pub fn is_web_page(head: &[u8]) -> bool {
     ["!doctype", "?xml", "!--"]
         .iter()
         .any(|name| tag.starts_with(name.as_bytes()))
-        || PAGE_TAGS.iter().any(is_tag)
+        || WEB_PAGE_TAGS.iter().any(is_tag)
 }
 
 /// A file as UTF-8 text, without its byte order mark.
@@ -97,11 +98,13 @@ pub struct TextReader<R> {
     decoder: Result<Decoder, [char; 128]>,
     /// Whether the file begins with a byte order mark, as files saved by spreadsheets do.
     has_bom: bool,
+    /// The current chunk of the file. Its bytes before `raw_offset` are decoded.
     raw: Vec<u8>,
     raw_offset: usize,
     is_input_ended: bool,
     /// Whether the whole file has been decoded.
-    is_decoded: bool,
+    is_fully_decoded: bool,
+    /// The decoded text. Its bytes before `text_offset` are consumed.
     text: Vec<u8>,
     text_offset: usize,
     /// The line and column of the next character to decode, starting at 1.
@@ -120,7 +123,7 @@ impl<R: Read> TextReader<R> {
             raw: Vec::new(),
             raw_offset: 0,
             is_input_ended: false,
-            is_decoded: false,
+            is_fully_decoded: false,
             text: Vec::new(),
             text_offset: 0,
             line: 1,
@@ -134,7 +137,7 @@ impl<R: Read> TextReader<R> {
         {
             return Err(content_error((*remedy).to_owned()));
         }
-        if let Some(advice) = compressed::advice(&text.raw) {
+        if let Some(advice) = compressed::unpack_advice(&text.raw) {
             return Err(content_error(advice));
         }
         if is_web_page(&text.raw) {
@@ -165,16 +168,16 @@ impl<R: Read> TextReader<R> {
 
     /// Returns the upcoming text without consuming it, and whether that text reaches the end of the
     /// file. Unlike `fill_buf`, this appends the next chunk if the current one is partly consumed.
-    pub fn sample(&mut self) -> io::Result<(&[u8], bool)> {
+    pub fn peek_sample(&mut self) -> io::Result<(&[u8], bool)> {
         self.fill_buf()?;
-        if self.text_offset > 0 && !self.is_decoded {
+        if self.text_offset > 0 && !self.is_fully_decoded {
             let mut rest = self.text.split_off(self.text_offset);
             rest.extend_from_slice(self.fill_buf()?);
             (self.text, self.text_offset) = (rest, 0);
         }
         Ok((
             self.text.get(self.text_offset..).unwrap_or_default(),
-            self.is_decoded,
+            self.is_fully_decoded,
         ))
     }
 
@@ -192,7 +195,7 @@ impl<R: Read> TextReader<R> {
                     self.is_input_ended = true;
                     break;
                 }
-                Ok(read) => len += read,
+                Ok(bytes_read) => len += bytes_read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -218,28 +221,29 @@ impl<R: Read> TextReader<R> {
                         .extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                 }
                 self.raw_offset = self.raw.len();
-                self.is_decoded = self.is_input_ended;
+                self.is_fully_decoded = self.is_input_ended;
                 None
             }
             Ok(decoder) => {
                 self.text.resize(CHUNK_BYTES, 0);
-                let (result, read, written) = decoder.decode_to_utf8_without_replacement(
-                    raw,
-                    &mut self.text,
-                    self.is_input_ended,
-                );
-                self.raw_offset += read;
-                self.text.truncate(written);
+                let (result, bytes_read, bytes_written) = decoder
+                    .decode_to_utf8_without_replacement(raw, &mut self.text, self.is_input_ended);
+                self.raw_offset += bytes_read;
+                self.text.truncate(bytes_written);
                 match result {
                     DecoderResult::InputEmpty => {
-                        self.is_decoded = self.is_input_ended;
+                        self.is_fully_decoded = self.is_input_ended;
                         None
                     }
                     DecoderResult::OutputFull => None,
-                    DecoderResult::Malformed(invalid_len, read_after) => {
-                        let at =
-                            read.saturating_sub(usize::from(invalid_len) + usize::from(read_after));
-                        Some((raw.get(at).copied().unwrap_or_default(), decoder.encoding()))
+                    DecoderResult::Malformed(invalid_len, bytes_read_after) => {
+                        let invalid_offset = bytes_read.saturating_sub(
+                            usize::from(invalid_len) + usize::from(bytes_read_after),
+                        );
+                        Some((
+                            raw.get(invalid_offset).copied().unwrap_or_default(),
+                            decoder.encoding(),
+                        ))
                     }
                 }
             }
@@ -288,7 +292,7 @@ impl<R: Read> Read for TextReader<R> {
 
 impl<R: Read> BufRead for TextReader<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.text_offset >= self.text.len() && !self.is_decoded {
+        while self.text_offset >= self.text.len() && !self.is_fully_decoded {
             if self.raw_offset >= self.raw.len() && !self.is_input_ended {
                 self.read_chunk()?;
             }

@@ -18,6 +18,7 @@ pub(crate) struct UnpackedFile {
     pub file: File,
     /// How to read `file`. Its `sheet` is set only if the upload was a workbook.
     pub parse_options: ParseOptions,
+    /// Remarks for the import's report, such as which sheet was read.
     pub notes: Vec<String>,
 }
 
@@ -30,7 +31,7 @@ pub fn unpack(
 ) -> Result<UnpackedFile, NodeError> {
     try_unpack(file, parse_options, disk).map_err(|error| match error.downcast::<NodeError>() {
         Ok(error) => error,
-        Err(error) => NodeError::Unsuitable(format!("{error}; nothing was stored")),
+        Err(error) => NodeError::Unprocessable(format!("{error}; nothing was stored")),
     })
 }
 
@@ -39,9 +40,9 @@ fn try_unpack(
     parse_options: ParseOptions,
     disk: &DataDisk,
 ) -> io::Result<UnpackedFile> {
-    let limit = ImportLimit::of_file(file.metadata()?.len());
-    let is_gzip = compressed::head(rewound(&file)?)?.starts_with(GZIP_MAGIC);
-    if !compressed::head(limit.gunzipped(rewound(&file)?)?)?.starts_with(ZIP_MAGIC) {
+    let limit = ImportLimit::for_file_size(file.metadata()?.len());
+    let is_gzip = compressed::read_head(rewound(&file)?)?.starts_with(GZIP_MAGIC);
+    if !compressed::read_head(limit.gunzipped(rewound(&file)?)?)?.starts_with(ZIP_MAGIC) {
         if is_gzip {
             // Check the size limit by decompressing only, which is much faster than parsing the
             // rows.

@@ -12,7 +12,7 @@ use crate::import::wrapper::WrapperScanner;
 
 /// Where one value ends and the next begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Layout {
+enum ValueFraming {
     /// A value ends with its line, so an invalid line affects no other.
     Lines,
     /// A value ends where its brackets close. Commas and white space between values are skipped.
@@ -23,7 +23,7 @@ pub struct JsonSplitter<R> {
     reader: R,
     /// The size limit of one value.
     bytes_max: usize,
-    layout: Layout,
+    framing: ValueFraming,
     /// Whether the opening bracket of the top-level array has yet to be skipped.
     must_skip_array_start: bool,
     /// Whether the closing bracket of the top-level array has yet to be read.
@@ -39,24 +39,26 @@ struct NestedArray {
     /// The path of the array with the rows, such as `data.items`.
     path: String,
     wrapper: WrapperScanner,
+    /// Whether the reader is inside the array.
     is_open: bool,
+    /// Whether the file has had an array at `path` so far.
     was_found: bool,
 }
 
 impl<R: BufRead> JsonSplitter<R> {
-    /// Detects the layout from the beginning of the file.
+    /// Detects how values are delimited, from the beginning of the file.
     pub fn open(mut reader: R, bytes_max: usize) -> io::Result<Self> {
         let sample = reader.fill_buf()?;
         let must_skip_array_start = sample.trim_ascii_start().starts_with(b"[");
-        let layout = if must_skip_array_start || spans_lines(sample) {
-            Layout::Brackets
+        let framing = if must_skip_array_start || first_value_spans_lines(sample) {
+            ValueFraming::Brackets
         } else {
-            Layout::Lines
+            ValueFraming::Lines
         };
         Ok(Self {
             reader,
             bytes_max,
-            layout,
+            framing,
             must_skip_array_start,
             is_array_open: must_skip_array_start,
             line: 1,
@@ -77,7 +79,7 @@ impl<R: BufRead> JsonSplitter<R> {
         Self {
             reader,
             bytes_max,
-            layout: Layout::Brackets,
+            framing: ValueFraming::Brackets,
             must_skip_array_start: false,
             is_array_open: false,
             line: 1,
@@ -86,7 +88,8 @@ impl<R: BufRead> JsonSplitter<R> {
         }
     }
 
-    /// Moves to the next element of the selected arrays. Returns false at the end of the file.
+    /// If the rows are in a nested array, moves to its next element, and returns false at the end
+    /// of the file. Otherwise returns true.
     fn find_element(&mut self) -> io::Result<bool> {
         let Some(nested_array) = &mut self.nested_array else {
             return Ok(true);
@@ -141,9 +144,9 @@ impl<R: BufRead> JsonSplitter<R> {
             if !self.find_element()? {
                 return Ok(None);
             }
-            let row = match self.layout {
-                Layout::Lines => self.read_line()?,
-                Layout::Brackets => self.read_brackets()?,
+            let row = match self.framing {
+                ValueFraming::Lines => self.read_line()?,
+                ValueFraming::Brackets => self.read_bracketed_value()?,
             };
             if row.is_none_or(|row| row.is_too_long) || !self.text().is_empty() {
                 return Ok(row);
@@ -183,11 +186,11 @@ impl<R: BufRead> JsonSplitter<R> {
         }
     }
 
-    fn read_brackets(&mut self) -> io::Result<Option<RowInfo>> {
+    fn read_bracketed_value(&mut self) -> io::Result<Option<RowInfo>> {
         self.text.clear();
         let mut depth = 0_usize;
         let mut in_string = false;
-        let mut escaped = false;
+        let mut is_escaped = false;
         let mut row = None::<RowInfo>;
 
         loop {
@@ -234,8 +237,8 @@ impl<R: BufRead> JsonSplitter<R> {
                 });
                 self.text.push(*byte);
                 match byte {
-                    _ if escaped => escaped = false,
-                    b'\\' if in_string => escaped = true,
+                    _ if is_escaped => is_escaped = false,
+                    b'\\' if in_string => is_escaped = true,
                     b'"' => in_string = !in_string,
                     b'{' | b'[' if !in_string => depth += 1,
                     b'}' | b']' if !in_string => depth = depth.saturating_sub(1),
@@ -259,7 +262,7 @@ impl<R: BufRead> JsonSplitter<R> {
 }
 
 /// Whether the first line begins a value that continues on the next lines.
-fn spans_lines(sample: &[u8]) -> bool {
+fn first_value_spans_lines(sample: &[u8]) -> bool {
     let mut lines = sample.trim_ascii_start().split(|byte| *byte == b'\n');
     let first_line = lines.next().unwrap_or_default();
     let second_line = lines.next();

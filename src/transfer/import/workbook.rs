@@ -22,7 +22,8 @@ const COLUMNS_MAX: usize = 16_384;
 const PADDED_FIELDS_MAX: usize = 2048;
 /// Limits the text of one row, which is held in memory. A longer row could not be stored.
 const ROW_BYTES_MAX: usize = 16 << 20;
-/// A sheet with more non-empty rows than this is not considered a cover page.
+/// A sheet with more non-empty rows than this is not considered a cover page (a title sheet that
+/// precedes the data).
 const COVER_ROWS_MAX: usize = 30;
 /// How many cells are read to distinguish a cover page from a table.
 const PREVIEW_CELLS: usize = 10_000;
@@ -32,7 +33,8 @@ const PREVIEW_CHARS: usize = 256;
 const SHEETS_CONSIDERED_MAX: usize = 20;
 /// The Gregorian calendar repeats after 400 years.
 const DAYS_OF_400_YEARS: f64 = 146_097.0;
-/// The spreadsheet date serial of 1 January 10000, the first day that is out of range.
+/// Spreadsheets store a date as a serial, a count of days. This is the serial of 1 January 10000,
+/// the first day that is out of range.
 const DATE_SERIAL_END: f64 = 2_958_466.0;
 
 type Workbook<'f> = Xlsx<BufReader<&'f File>>;
@@ -50,7 +52,7 @@ pub fn write_csv(
     options: &ParseOptions,
     output: &mut impl Write,
 ) -> io::Result<(String, Option<String>)> {
-    let is_uncalculated = archive::asks_for_calculation(file)?;
+    let needs_recalculation = archive::requests_recalculation(file)?;
     let mut workbook = Xlsx::new(BufReader::new(file)).map_err(damaged_workbook_error)?;
     let sheets = workbook
         .sheets_metadata()
@@ -73,7 +75,7 @@ pub fn write_csv(
             ))
         };
         let name = name.ok_or_else(missing_sheet_error)?;
-        if !write_sheet(&mut workbook, name, is_uncalculated, output)? {
+        if !write_sheet(&mut workbook, name, needs_recalculation, output)? {
             return Err(content_error(format!(
                 "sheet `{name}` is empty; the workbook has: {}",
                 list_names(names())
@@ -82,24 +84,24 @@ pub fn write_csv(
         return Ok((name.clone(), None));
     }
 
-    // Limit the sheets that are tried. Many sheets can refer to the same part of the archive, so a
-    // small file could cause unbounded reading.
-    let visible = sheets
+    // Limit the sheets that are tried. Many sheets can refer to the same XML file in the archive,
+    // so a small file could cause unbounded reading.
+    let visible_sheets = sheets
         .iter()
         .filter(|(_, is_visible)| *is_visible)
         .map(|(name, _)| name);
-    let visible: Vec<_> = visible.take(SHEETS_CONSIDERED_MAX).collect();
-    for (at, name) in visible.iter().copied().enumerate() {
-        if let Some(later_sheets) = visible
-            .get(at + 1..)
+    let visible_sheets: Vec<_> = visible_sheets.take(SHEETS_CONSIDERED_MAX).collect();
+    for (sheet_index, name) in visible_sheets.iter().copied().enumerate() {
+        if let Some(later_sheets) = visible_sheets
+            .get(sheet_index + 1..)
             .filter(|later_sheets| !later_sheets.is_empty())
         {
             check_sheet_is_unambiguous(&mut workbook, name, later_sheets, options.key.as_deref())?;
         }
-        if write_sheet(&mut workbook, name, is_uncalculated, output)? {
-            let others = list_names(names().filter(|other| *other != name));
-            let note = format!("sheet `{name}` was read; the workbook also has: {others}");
-            return Ok((name.clone(), (!others.is_empty()).then_some(note)));
+        if write_sheet(&mut workbook, name, needs_recalculation, output)? {
+            let other_names = list_names(names().filter(|other| *other != name));
+            let note = format!("sheet `{name}` was read; the workbook also has: {other_names}");
+            return Ok((name.clone(), (!other_names.is_empty()).then_some(note)));
         }
     }
     Err(content_error(format!(
@@ -109,9 +111,9 @@ pub fn write_csv(
 }
 
 /// The beginning of a sheet: the non-empty cell texts of each non-empty row.
-struct Preview(Vec<Vec<String>>);
+struct SheetPreview(Vec<Vec<String>>);
 
-impl Preview {
+impl SheetPreview {
     fn read(workbook: &mut Workbook<'_>, name: &str) -> io::Result<Self> {
         let mut cells = workbook
             .worksheet_cells_reader(name)
@@ -142,7 +144,7 @@ impl Preview {
 
     /// Whether the sheet looks like a cover page: a title, then a few lines of text or of labels
     /// with their values.
-    fn is_cover(&self, key: Option<&str>) -> bool {
+    fn is_cover_page(&self, key: Option<&str>) -> bool {
         self.0.first().is_some_and(|title| title.len() == 1)
             && self.0.len() <= COVER_ROWS_MAX
             && self.0.iter().all(|row| row.len() <= 2)
@@ -176,12 +178,12 @@ fn check_sheet_is_unambiguous(
     later_sheets: &[&String],
     key: Option<&str>,
 ) -> io::Result<()> {
-    let chosen_preview = Preview::read(workbook, name)?;
+    let chosen_preview = SheetPreview::read(workbook, name)?;
     for other_name in later_sheets {
-        let preview = Preview::read(workbook, other_name)?;
+        let preview = SheetPreview::read(workbook, other_name)?;
         let ambiguity = if !preview.is_table() {
             continue;
-        } else if chosen_preview.is_cover(key) {
+        } else if chosen_preview.is_cover_page(key) {
             format!(
                 "the first sheet, `{name}`, looks like a cover page, and sheet `{other_name}` has a table"
             )
@@ -205,9 +207,9 @@ fn check_sheet_is_unambiguous(
 fn check_formulas(
     workbook: &mut Workbook<'_>,
     name: &str,
-    is_uncalculated: bool,
+    needs_recalculation: bool,
 ) -> io::Result<()> {
-    let refusal = |(row, column): (u32, u32)| {
+    let missing_result_error = |(row, column): (u32, u32)| {
         content_error(format!(
             "the formula in row {}, column {} has no saved result; open the workbook in a spreadsheet and save it",
             u64::from(row) + 1,
@@ -219,7 +221,7 @@ fn check_formulas(
         .worksheet_cells_reader(name)
         .map_err(damaged_workbook_error)?;
     let mut first_formula_position = None;
-    let mut are_placeholders = is_uncalculated;
+    let mut are_results_placeholders = needs_recalculation;
     while let Some(cell) = cells
         .next_cell_with_formula_metadata()
         .map_err(damaged_workbook_error)?
@@ -228,14 +230,14 @@ fn check_formulas(
             continue;
         }
         if cell.value == DataRef::Empty {
-            return Err(refusal(cell.pos));
+            return Err(missing_result_error(cell.pos));
         }
         first_formula_position.get_or_insert(cell.pos);
-        are_placeholders &= is_zero(&cell.value);
+        are_results_placeholders &= is_zero(&cell.value);
     }
 
     match first_formula_position {
-        Some(position) if are_placeholders => Err(refusal(position)),
+        Some(position) if are_results_placeholders => Err(missing_result_error(position)),
         Some(_) | None => Ok(()),
     }
 }
@@ -246,14 +248,14 @@ fn is_zero(value: &DataRef<'_>) -> bool {
 }
 
 fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
-    let shown: Vec<_> = names
+    let listed_names: Vec<_> = names
         .by_ref()
         .take(SHEETS_CONSIDERED_MAX)
         .map(String::as_str)
         .collect();
     match names.count() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
+        0 => listed_names.join(", "),
+        unlisted_count => format!("{} and {unlisted_count} more", listed_names.join(", ")),
     }
 }
 
@@ -261,7 +263,7 @@ fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
 fn write_sheet(
     workbook: &mut Workbook<'_>,
     name: &str,
-    is_uncalculated: bool,
+    needs_recalculation: bool,
     output: &mut impl Write,
 ) -> io::Result<bool> {
     let has_1904_epoch = workbook.has_1904_epoch();
@@ -332,8 +334,8 @@ fn write_sheet(
 
     // The cell reader above does not report formulas, so checking them takes a second pass.
     drop((cells, fields));
-    if has_empty_cells || (is_uncalculated && has_zeros) {
-        check_formulas(workbook, name, is_uncalculated)?;
+    if has_empty_cells || (needs_recalculation && has_zeros) {
+        check_formulas(workbook, name, needs_recalculation)?;
     }
     Ok(widest_row_len > 0)
 }
@@ -345,13 +347,13 @@ fn write_row(
     widest_row_len: usize,
     output: &mut impl Write,
 ) -> io::Result<()> {
-    for at in 0..fields.len().max(widest_row_len.min(PADDED_FIELDS_MAX)) {
-        if at > 0 {
+    for column in 0..fields.len().max(widest_row_len.min(PADDED_FIELDS_MAX)) {
+        if column > 0 {
             output.write_all(b",")?;
         }
-        // With quotes around every text, nothing in a cell can look like a file's signature or a
-        // separator.
-        if let Some(field) = fields.get(at).filter(|field| !field.is_empty()) {
+        // Quote every text, so that the CSV reader never mistakes a cell's content for a separator,
+        // or for the magic bytes of a file format.
+        if let Some(field) = fields.get(column).filter(|field| !field.is_empty()) {
             write!(output, "\"{}\"", field.replace('"', "\"\""))?;
         }
     }
@@ -429,12 +431,12 @@ fn format_date(serial: f64, shows_time: bool, has_1904_epoch: bool) -> String {
     } else {
         (0.0, 0)
     };
-    let moment = ExcelDateTime::new(
+    let date_time = ExcelDateTime::new(
         serial + shift_days,
         ExcelDateTimeType::DateTime,
         has_1904_epoch,
     );
-    let (year, month, day, hour, minute, second, milli) = moment.to_ymd_hms_milli();
+    let (year, month, day, hour, minute, second, milli) = date_time.to_ymd_hms_milli();
     let ms = ((u64::from(hour) * 60 + u64::from(minute)) * 60 + u64::from(second)) * 1000
         + u64::from(milli);
 

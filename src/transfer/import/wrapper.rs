@@ -9,7 +9,8 @@ use crate::import::text::content_error;
 use crate::import::values::JsonSplitter;
 use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
-/// Separates the path of the array from the key of its rows in `--key`, as in `results[].id`.
+/// Separates the path of the array from the key of its rows in the option `--key`, as in
+/// `results[].id`.
 pub const ARRAY_PATH_SEPARATOR: &str = "[].";
 /// How deeply an array of rows may be nested in objects. Deeper arrays are skipped.
 const DEPTH_MAX: usize = 8;
@@ -17,8 +18,8 @@ const NAME_BYTES_MAX: usize = 256;
 /// The most arrays that are considered as the source of the rows.
 const ARRAYS_MAX: usize = 16;
 
-/// Names of arrays that are never treated as the rows. A web service that fails responds with such
-/// an array in place of its data.
+/// Names of arrays that are never chosen automatically as the rows. A web service that fails may
+/// respond with such an array in place of its data.
 const IGNORED_ARRAYS: [&str; 5] = ["error", "errors", "warnings", "messages", "links"];
 
 /// Scans JSON for arrays that are nested only in objects, not in other arrays.
@@ -37,8 +38,8 @@ pub struct WrapperScanner {
 }
 
 impl WrapperScanner {
-    /// Reads past the `[` of the next array, and returns its path. The caller reads up to its `]`,
-    /// or calls [`Self::skip_array`].
+    /// Reads past the `[` of the next array, and returns its path. The caller must then either read
+    /// up to the array's `]`, or call [`Self::skip_array`].
     pub fn next_array(
         &mut self,
         reader: &mut impl BufRead,
@@ -59,8 +60,8 @@ impl WrapperScanner {
                 *line += u64::from(*byte == b'\n');
                 self.scan_byte(*byte)
             });
-            let used = array_start.map_or(chunk.len(), |at| at + 1);
-            reader.consume(used);
+            let consumed_bytes = array_start.map_or(chunk.len(), |at| at + 1);
+            reader.consume(consumed_bytes);
             if array_start.is_some() {
                 return Ok(Some(self.path.join(".")));
             }
@@ -112,10 +113,10 @@ impl WrapperScanner {
 
 /// The paths of all arrays that hold objects. Empty unless the file consists of exactly one object.
 fn arrays_of_objects(mut reader: impl BufRead) -> io::Result<Vec<String>> {
-    let mut wrapper = WrapperScanner::default();
+    let mut scanner = WrapperScanner::default();
     let mut paths = Vec::new();
-    while wrapper.top_level_objects <= 1
-        && let Some(path) = wrapper.next_array(&mut reader, &mut 0)?
+    while scanner.top_level_objects <= 1
+        && let Some(path) = scanner.next_array(&mut reader, &mut 0)?
     {
         while reader
             .fill_buf()?
@@ -130,9 +131,9 @@ fn arrays_of_objects(mut reader: impl BufRead) -> io::Result<Vec<String>> {
         if !is_ignored && reader.fill_buf()?.starts_with(b"{") && paths.len() < ARRAYS_MAX {
             paths.push(path);
         }
-        wrapper.skip_array();
+        scanner.skip_array();
     }
-    Ok(if wrapper.top_level_objects == 1 {
+    Ok(if scanner.top_level_objects == 1 {
         paths
     } else {
         Vec::new()
@@ -143,14 +144,14 @@ fn arrays_of_objects(mut reader: impl BufRead) -> io::Result<Vec<String>> {
 /// as `results[].id`. `None` if the file has no array of objects. Fails unless the rows of exactly
 /// one array have the field `key`.
 pub fn find_nested_key<R: BufRead>(
-    open: impl Fn() -> io::Result<R>,
+    open_text: impl Fn() -> io::Result<R>,
     key: Option<&str>,
 ) -> io::Result<Option<String>> {
-    let paths = arrays_of_objects(open()?)?;
+    let paths = arrays_of_objects(open_text()?)?;
     let mut matching_keys = Vec::new();
     let mut array_descriptions = Vec::new();
     for path in &paths {
-        let mut values = JsonSplitter::open_nested_array(open()?, IMPORT_ROW_BYTES_MAX, path);
+        let mut values = JsonSplitter::open_nested_array(open_text()?, IMPORT_ROW_BYTES_MAX, path);
         values.next_value()?;
         let Ok(fields) = rows::parse_fields(values.text()) else {
             continue;
@@ -176,9 +177,9 @@ pub fn find_nested_key<R: BufRead>(
             "there is no field `{key}`; {}",
             array_descriptions.join("; ")
         ))),
-        ([only], _) => Ok(Some(only.clone())),
-        (several, _) => {
-            let options: Vec<_> = several
+        ([only_match], _) => Ok(Some(only_match.clone())),
+        (several_matches, _) => {
+            let options: Vec<_> = several_matches
                 .iter()
                 .map(|key| format!("`--key '{key}'`"))
                 .collect();

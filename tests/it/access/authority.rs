@@ -13,10 +13,10 @@ use ringfort::base::id::NodeId;
 use ringfort::cli::client::Client;
 use ringfort::cli::trust::Trust;
 use ringfort::net::client::full_body;
-use ringfort::net::peer::{LaneState, Peers, Settings, guest};
+use ringfort::net::peer::{LaneState, Peers, TransportSettings, guest};
 use ringfort::net::tls::PeerIdentity;
 use ringfort::proto::cluster::join::JoinResponse;
-use ringfort::store::identity::peer::{self, PeerFiles};
+use ringfort::store::identity::peer::{self, PeerCredentials};
 use ringfort::store::identity::{self, replacement};
 use serde_json::{Value, json};
 
@@ -144,7 +144,7 @@ impl Site {
     fn device(&self, at: usize, token: Option<&str>, authorities: &str) -> Client {
         let file = self.dir.path().join("ca.pem");
         fs::write(&file, authorities).unwrap();
-        client(&self.url(at), token).with_trust(Trust::file(&file).unwrap())
+        client(&self.url(at), token).with_trust(Trust::from_ca_file(&file).unwrap())
     }
 
     /// Why a member refuses all lanes of a transport. Fails if it accepts one.
@@ -160,7 +160,7 @@ impl Site {
         let link = link.await;
         for lane in &link.lanes {
             assert!(lane.state == LaneState::Down, "{link:?}");
-            assert!(!lane.inbound, "{link:?}");
+            assert!(!lane.has_inbound, "{link:?}");
         }
         peers.close().await;
         format!("{link:?}")
@@ -181,11 +181,11 @@ fn posing_as(copy: &Path, node: u64, address: &str) -> Peers {
 fn transport(
     copy: &Path,
     node: u64,
-    PeerFiles {
+    PeerCredentials {
         authority,
         certificate,
         key,
-    }: PeerFiles,
+    }: PeerCredentials,
     address: &str,
 ) -> Peers {
     let cluster = identity::read(copy).unwrap().unwrap().cluster;
@@ -197,7 +197,7 @@ fn transport(
         key,
     };
     Peers::start(
-        Settings::bind(address.parse().unwrap()).unwrap(),
+        TransportSettings::bind(address.parse().unwrap()).unwrap(),
         &identity,
         Arc::new(RecordingInbox::default()),
     )
@@ -413,7 +413,7 @@ async fn the_authority_is_replaced_under_load_with_a_kill_in_each_step() {
                 &transport(
                     &copy,
                     3,
-                    PeerFiles {
+                    PeerCredentials {
                         authority: old + &new,
                         ..files
                     },
@@ -520,7 +520,7 @@ async fn a_machine_of_another_architecture_is_told_why_it_cannot_join() {
     } else {
         "knock aarch64"
     };
-    let authority = replacement::sha256(&site.good(0, "ca").await.out).unwrap();
+    let authority = replacement::certificate_sha256(&site.good(0, "ca").await.out).unwrap();
     let answer = guest::send_join_request(
         &site.peer_address(0),
         authority,

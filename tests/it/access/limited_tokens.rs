@@ -288,8 +288,8 @@ async fn no_page_offers_people_what_they_may_not() {
             .await;
         for page in pages {
             let open = row(&rows, "GET", page.split('?').next().unwrap())
-                .need
-                .met_by(&[scope]);
+                .required_rights
+                .is_met_by(&[scope]);
             let shown = call(&person, "GET", page, &[("accept", "text/html")], "").await;
             assert_eq!(
                 shown.status,
@@ -298,9 +298,9 @@ async fn no_page_offers_people_what_they_may_not() {
                 scope.name()
             );
             for (method, path) in offers(shown.text()) {
-                let need = row(&rows, method, &path).need;
+                let need = row(&rows, method, &path).required_rights;
                 assert!(
-                    need.met_by(&[scope]),
+                    need.is_met_by(&[scope]),
                     "{page} offers {method} {path} to {}",
                     scope.name()
                 );

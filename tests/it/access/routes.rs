@@ -10,7 +10,7 @@ use axum::routing::{get, post};
 use ringfort::admin::access::session::Session;
 use ringfort::base::listen::Listen;
 use ringfort::base::redact::Redacted;
-use ringfort::http::reach::Touches;
+use ringfort::http::reach::AccessedData;
 use ringfort::http::route::{self, Route, RouteSet};
 use ringfort::http::{served, server};
 use ringfort::node::Node;
@@ -67,7 +67,7 @@ impl Row {
 
     /// Whether it is answered to anybody, over loopback.
     fn is_open(&self) -> bool {
-        matches!(self.route.need, Need::Nothing | Need::Metrics)
+        matches!(self.route.required_rights, Need::Nothing | Need::Metrics)
     }
 }
 
@@ -86,7 +86,7 @@ fn opens(need: Need) -> Vec<Scope> {
         Need::Admin => vec![Admin],
         Need::ReadRoutes => vec![Scope::Routes, DataRead, Data, Admin],
         Need::Routes => vec![Scope::Routes, Admin],
-        Need::Owner | Need::Site => vec![],
+        Need::NodeOwner | Need::SecondSite => vec![],
     }
 }
 
@@ -134,7 +134,10 @@ impl Keys {
             .unwrap();
         node.access.sign_out(&leaving).await.unwrap();
         eventually("the token expires", async || {
-            node.access.caller_of(&expired, None).is_err().then_some(())
+            node.access
+                .caller_of_token(&expired, None)
+                .is_err()
+                .then_some(())
         })
         .await;
         Self {
@@ -315,7 +318,7 @@ impl House {
         let method = row.route.method;
         for scope in Scope::ALL
             .into_iter()
-            .filter(|scope| !opens(row.route.need).contains(scope))
+            .filter(|scope| !opens(row.route.required_rights).contains(scope))
         {
             if !scope.is_for_pages() {
                 let got = self
@@ -335,8 +338,8 @@ impl House {
         }
         // Nothing in the path is in its part of the data.
         let says = matches!(
-            row.route.touches,
-            Touches::Nothing | Touches::CheckedByHandler
+            row.route.accessed_data,
+            AccessedData::Nothing | AccessedData::CheckedByHandler
         );
         if !row.is_open() && !says {
             let got = self
@@ -437,7 +440,7 @@ impl House {
 
     /// Whoever may gets in.
     async fn welcome(&mut self, row: Row) {
-        for scope in opens(row.route.need)
+        for scope in opens(row.route.required_rights)
             .into_iter()
             .filter(|scope| !scope.is_for_pages())
         {
@@ -518,7 +521,7 @@ async fn serve(
     let address = listeners.addresses()[0].address;
     let (stop, stopped) = watch::channel(false);
     let serving = tokio::spawn(listeners.serve(
-        served::assemble(node.clone(), faces),
+        served::assemble_routes(node.clone(), faces),
         Some(node.clone()),
         stopped,
     ));
@@ -592,8 +595,8 @@ async fn what_is_not_in_the_table_is_not_served() {
     };
     let face = RouteSet {
         routes: rows,
-        layers,
-        refuse: route::refuse_as_json,
+        add_layers: layers,
+        render_refusal: route::refuse_as_json,
         path_prefix: "/",
     };
     let (address, stop, serving) = serve(&opened.node, vec![face]).await;
@@ -775,7 +778,7 @@ fn whatever_a_button_changes_a_token_can_change_too() {
         if OF_A_BROWSER.contains(&button.path) {
             // Nothing that somebody had to be let in for hides here.
             std::assert_matches!(
-                button.need,
+                button.required_rights,
                 Need::Nothing | Need::SignedIn,
                 "{} needs a pair",
                 button.path
@@ -789,9 +792,9 @@ fn whatever_a_button_changes_a_token_can_change_too() {
             .iter()
             .find(|row| row.method == *method && row.path == *path);
         let row = row.unwrap_or_else(|| panic!("{}: there is no {method} {path}", button.path));
-        for scope in opens(button.need) {
+        for scope in opens(button.required_rights) {
             assert!(
-                opens(row.need).contains(&scope),
+                opens(row.required_rights).contains(&scope),
                 "{} opens {}, not {method} {path}",
                 scope.name(),
                 button.path

@@ -12,7 +12,7 @@ use regex_automata::meta;
 use regex_automata::util::syntax;
 use ringfort::cli::client::Client;
 use ringfort::diagnostics::logs;
-use ringfort::runtime::drill::CUT_FILE;
+use ringfort::runtime::drill::DRILL_FILE_VAR;
 use serde_json::json;
 
 use crate::support::access::write_pair;
@@ -161,7 +161,7 @@ async fn house() -> House {
     )
     .unwrap();
     let environment = [
-        (CUT_FILE, drill.to_str().unwrap()),
+        (DRILL_FILE_VAR, drill.to_str().unwrap()),
         ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
     ];
     let mut nodes = Vec::new();

@@ -70,7 +70,11 @@ fn few_were_looked_at(wrong: usize, took: Duration) {
 /// machine.
 async fn guess_until_the_wait_is_long(guess: impl AsyncFn() -> SignInError) {
     eventually("a long wait", async || {
-        matches!(guess().await, SignInError::TooMany { retry_after_s: 4.. }).then_some(())
+        matches!(
+            guess().await,
+            SignInError::TooManyAttempts { retry_after_s: 4.. }
+        )
+        .then_some(())
     })
     .await;
 }
@@ -109,7 +113,7 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
         (&*caller.name, caller.via, caller.may(Need::Admin)),
         ("ann", Via::Session, true)
     );
-    assert!(!caller.may(Need::Owner));
+    assert!(!caller.may(Need::NodeOwner));
 
     node.access.sign_out(&caller).await.unwrap();
     assert!(!is_in(node, &a));
@@ -144,7 +148,7 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
         node.access
             .sign_in("ann", secret(PASSWORD), from("10.1.1.2"))
             .await,
-        Err(SignInError::Wrong)
+        Err(SignInError::WrongNameOrPassword)
     );
     let again = node
         .access
@@ -194,7 +198,7 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
             .await
     };
     let wrong = change(&caller, "not it at all", "another fine morning").await;
-    std::assert_matches!(wrong, Err(SignInError::WrongCurrent), "{wrong:?}");
+    std::assert_matches!(wrong, Err(SignInError::WrongCurrentPassword), "{wrong:?}");
     std::assert_matches!(
         change(&caller, PASSWORD, "password1").await,
         Err(SignInError::Node(_))
@@ -237,12 +241,12 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
         .unwrap();
     let link = node
         .access
-        .make_link(&Caller::local(), "kiosk", Duration::from_secs(60))
+        .create_sign_in_link(&Caller::local(), "kiosk", Duration::from_secs(60))
         .await
         .unwrap();
     let kiosk = node
         .access
-        .use_link(link.code.reveal(), None)
+        .sign_in_with_link(link.code.reveal(), None)
         .await
         .unwrap();
     let kiosk = node
@@ -282,7 +286,7 @@ async fn guessing_the_current_password_costs_the_waits_of_a_sign_in() {
     }
     let wrong = outcomes
         .iter()
-        .filter(|error| matches!(error, SignInError::WrongCurrent))
+        .filter(|error| matches!(error, SignInError::WrongCurrentPassword))
         .count();
     few_were_looked_at(wrong, began.elapsed());
     guess_until_the_wait_is_long(async || {
@@ -297,7 +301,7 @@ async fn guessing_the_current_password_costs_the_waits_of_a_sign_in() {
         .access
         .sign_in("ann", secret(PASSWORD), from("10.6.6.6"))
         .await;
-    std::assert_matches!(there, Err(SignInError::TooMany { .. }));
+    std::assert_matches!(there, Err(SignInError::TooManyAttempts { .. }));
     assert!(
         node.access
             .sign_in("ann", secret(PASSWORD), from("10.1.1.1"))
@@ -329,7 +333,7 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
     );
     let wrong = node
         .access
-        .claim(
+        .create_first_user(
             "AAAA-AAAA-AAAA-AAAA",
             "eve",
             secret(PASSWORD),
@@ -339,7 +343,7 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
     std::assert_matches!(wrong, Err(SignInError::WrongCode));
     let weak = node
         .access
-        .claim(&code, "ann", secret("password1"), from("10.1.1.1"))
+        .create_first_user(&code, "ann", secret("password1"), from("10.1.1.1"))
         .await;
     assert!(matches!(weak, Err(SignInError::Node(_))));
     assert!(node.access.is_unclaimed());
@@ -351,7 +355,7 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
         let from = from(&format!("10.1.1.{visitor}"));
         visitors.push(tokio::spawn(async move {
             node.access
-                .claim(
+                .create_first_user(
                     &code.to_lowercase(),
                     &format!("user{visitor}"),
                     secret(PASSWORD),
@@ -381,7 +385,7 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
         .unwrap();
     let late = node
         .access
-        .claim(&code, "eve", secret(PASSWORD), from("10.1.2.1"))
+        .create_first_user(&code, "eve", secret(PASSWORD), from("10.1.2.1"))
         .await;
     std::assert_matches!(late, Err(SignInError::WrongCode));
     assert_ne!(node.access.claim_code().unwrap().unwrap().reveal(), &code);
@@ -399,7 +403,7 @@ async fn guessing_the_claim_code_costs_waits() {
     for _ in 0..50 {
         outcomes.push(
             node.access
-                .claim(
+                .create_first_user(
                     "AAAA-AAAA-AAAA-AAAA",
                     "eve",
                     secret(PASSWORD),
@@ -416,7 +420,7 @@ async fn guessing_the_claim_code_costs_waits() {
     few_were_looked_at(wrong, began.elapsed());
     guess_until_the_wait_is_long(async || {
         node.access
-            .claim(
+            .create_first_user(
                 "AAAA-AAAA-AAAA-AAAA",
                 "eve",
                 secret(PASSWORD),
@@ -428,12 +432,12 @@ async fn guessing_the_claim_code_costs_waits() {
     .await;
     assert!(
         node.access
-            .claim(&code, "eve", secret(PASSWORD), from("10.6.6.6"))
+            .create_first_user(&code, "eve", secret(PASSWORD), from("10.6.6.6"))
             .await
             .is_err()
     );
     node.access
-        .claim(&code, "ann", secret(PASSWORD), from("10.1.1.1"))
+        .create_first_user(&code, "ann", secret(PASSWORD), from("10.1.1.1"))
         .await
         .unwrap();
     close(opened).await;
@@ -447,7 +451,12 @@ async fn a_link_signs_in_once_as_its_user_until_it_ends() {
     let owner = Caller::local();
     let long = Duration::from_secs(60);
     let at_once = Duration::ZERO;
-    assert!(node.access.make_link(&owner, "nobody", long).await.is_err());
+    assert!(
+        node.access
+            .create_sign_in_link(&owner, "nobody", long)
+            .await
+            .is_err()
+    );
     assert!(
         node.access
             .set_scopes(&owner, "dev", vec![Scope::Admin])
@@ -460,34 +469,46 @@ async fn a_link_signs_in_once_as_its_user_until_it_ends() {
             node.access
                 .sign_in("dev", secret(password), from("10.1.1.1"))
                 .await,
-            Err(SignInError::Wrong)
+            Err(SignInError::WrongNameOrPassword)
         );
     }
-    let link = node.access.make_link(&owner, "dev", long).await.unwrap();
+    let link = node
+        .access
+        .create_sign_in_link(&owner, "dev", long)
+        .await
+        .unwrap();
     let session = node
         .access
-        .use_link(link.code.reveal(), from("10.1.1.2"))
+        .sign_in_with_link(link.code.reveal(), from("10.1.1.2"))
         .await
         .unwrap();
     assert!(is_in(node, &session));
     assert!(session.user == "dev");
     let again = node
         .access
-        .use_link(link.code.reveal(), from("10.1.1.2"))
+        .sign_in_with_link(link.code.reveal(), from("10.1.1.2"))
         .await;
     std::assert_matches!(again, Err(SignInError::WrongCode));
-    let ended = node.access.make_link(&owner, "dev", at_once).await.unwrap();
+    let ended = node
+        .access
+        .create_sign_in_link(&owner, "dev", at_once)
+        .await
+        .unwrap();
     std::assert_matches!(
         node.access
-            .use_link(ended.code.reveal(), from("10.1.1.2"))
+            .sign_in_with_link(ended.code.reveal(), from("10.1.1.2"))
             .await,
         Err(SignInError::WrongCode)
     );
-    let orphan = node.access.make_link(&owner, "dev", long).await.unwrap();
+    let orphan = node
+        .access
+        .create_sign_in_link(&owner, "dev", long)
+        .await
+        .unwrap();
     node.access.remove_user(&owner, "dev").await.unwrap();
     assert!(
         node.access
-            .use_link(orphan.code.reveal(), from("10.1.1.3"))
+            .sign_in_with_link(orphan.code.reveal(), from("10.1.1.3"))
             .await
             .is_err()
     );
@@ -522,15 +543,15 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
     let mut too_many = 0;
     for guess in guesses {
         match guess.await.unwrap() {
-            SignInError::Wrong => wrong += 1,
-            SignInError::TooMany { retry_after_s } => {
+            SignInError::WrongNameOrPassword => wrong += 1,
+            SignInError::TooManyAttempts { retry_after_s } => {
                 assert!((1..=60).contains(&retry_after_s), "{retry_after_s}");
                 too_many += 1;
             }
-            other @ (SignInError::WrongCurrent
+            other @ (SignInError::WrongCurrentPassword
             | SignInError::WrongCode
             | SignInError::Refused(_)
-            | SignInError::ProviderFails
+            | SignInError::SignOnProviderFailed
             | SignInError::Node(_)) => panic!("{other}"),
         }
     }
@@ -547,7 +568,7 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
             .access
             .sign_in("nobody", secret("wrong"), from("10.6.6.6"))
             .await;
-        matches!(guess, Err(SignInError::Wrong)).then_some(())
+        matches!(guess, Err(SignInError::WrongNameOrPassword)).then_some(())
     })
     .await;
     // The right password has to wait there too.
@@ -562,7 +583,7 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
         .access
         .sign_in("ann", secret(PASSWORD), from("10.6.6.6"))
         .await;
-    std::assert_matches!(there, Err(SignInError::TooMany { .. }));
+    std::assert_matches!(there, Err(SignInError::TooManyAttempts { .. }));
     // It gets in from anywhere else.
     assert!(is_in(
         node,
@@ -730,7 +751,7 @@ async fn a_link_ends_with_its_user_and_with_a_new_password() {
     };
     let link = async || {
         node.access
-            .make_link(&owner, "bob", Duration::from_secs(60))
+            .create_sign_in_link(&owner, "bob", Duration::from_secs(60))
             .await
             .unwrap()
             .code
@@ -740,7 +761,9 @@ async fn a_link_ends_with_its_user_and_with_a_new_password() {
     node.access.remove_user(&owner, "bob").await.unwrap();
     add(Scope::Admin).await;
     std::assert_matches!(
-        node.access.use_link(of_another_bob.reveal(), None).await,
+        node.access
+            .sign_in_with_link(of_another_bob.reveal(), None)
+            .await,
         Err(SignInError::WrongCode)
     );
     let before = link().await;
@@ -749,12 +772,12 @@ async fn a_link_ends_with_its_user_and_with_a_new_password() {
         .await
         .unwrap();
     std::assert_matches!(
-        node.access.use_link(before.reveal(), None).await,
+        node.access.sign_in_with_link(before.reveal(), None).await,
         Err(SignInError::WrongCode)
     );
     assert!(
         node.access
-            .use_link(link().await.reveal(), None)
+            .sign_in_with_link(link().await.reveal(), None)
             .await
             .is_ok()
     );

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use flate2::write::GzEncoder;
 use ringfort::cli::client::Client;
-use ringfort_backup::format::{Line, Part, Reader, Writer};
+use ringfort_backup::format::{Line, Reader, Record, Writer};
 use ringfort_base::codec;
 use ringfort_features::fleets::keys;
 use serde_json::{Value, json};
@@ -21,10 +21,10 @@ fn with_package(backup: &[u8], package: &[u8]) -> Vec<u8> {
     let mut writer = Writer::default();
     while let Some(line) = reader.next_line().unwrap() {
         match line {
-            Line::Part(part) if matches!(*part, Part::App(_)) => {
-                writer.write_part(&Part::App(codec::base64(package)))
+            Line::Record(part) if matches!(*part, Record::App(_)) => {
+                writer.write_record(&Record::App(codec::base64(package)))
             }
-            Line::Part(part) => writer.write_part(&part),
+            Line::Record(part) => writer.write_record(&part),
             Line::Value(text) => writer.write_lines(&[text, b"\n"].concat()),
         }
         .unwrap();

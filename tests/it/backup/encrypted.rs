@@ -3,7 +3,7 @@
 use std::fs;
 
 use ringfort::base::time::WallTime;
-use ringfort::proto::kv::backup::name_of;
+use ringfort::proto::kv::backup::file_name;
 use serde_json::json;
 
 use crate::support::backup::{ask, fill, values};
@@ -148,7 +148,7 @@ async fn an_automatic_backup_opens_with_either_key_and_prunes_plain_and_encrypte
     let kept = dir.path().join("kept");
     let mut node = Node::start(&data).await;
     fill(&node.owner()).await;
-    let old = name_of(
+    let old = file_name(
         node.status().await["name"].as_str().unwrap(),
         WallTime::now().as_millis() - 2 * DAY_MS,
     );

@@ -3,7 +3,7 @@
 
 use hyper::Method;
 use ringfort::base::time::WallTime;
-use ringfort::proto::kv::backup::name_of;
+use ringfort::proto::kv::backup::file_name;
 use serde_json::json;
 
 use crate::support::backup::{ask, fill};
@@ -26,7 +26,7 @@ async fn a_scheduled_backup_prunes_only_older_files_of_its_own_and_no_good_one_f
     let foreign = include_bytes!("../../fixtures/backup-1.gz");
     let now_ms = WallTime::now().as_millis();
     let place = |node: &str, at_ms, bytes: &[u8]| {
-        let path = kept.join(name_of(node, at_ms));
+        let path = kept.join(file_name(node, at_ms));
         std::fs::write(&path, bytes).unwrap();
         path
     };

@@ -56,7 +56,7 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
         ("rescue-manual", "/manual/operation/alarms"),
     ];
     let rows = rescue::route_set()
-        .rows
+        .routes
         .iter()
         .filter(|row| row.method == "GET" && !NO_PAGES.contains(&row.path));
     for row in rows.map(|row| row.path.replace("{id}", "").replace("{*page}", "")) {

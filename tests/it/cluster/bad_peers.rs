@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ringfort::base::codec::Blob;
 use ringfort::base::id::{BucketId, NodeId, OpId};
-use ringfort::net::peer::{CallError, Inbox, Peers, Settings};
+use ringfort::net::peer::{CallError, Inbox, Peers, TransportSettings};
 use ringfort::net::tls::PeerIdentity;
 use ringfort::net::wire::Lane;
 use ringfort::proto::kv::key::{IndexKey, Key};
@@ -165,7 +165,7 @@ impl Evil {
         let inbox = Arc::clone(&heard) as Arc<dyn Inbox>;
         // The kernel may still be taking the port from who was killed.
         let settings = eventually("its port is free", async || {
-            Settings::bind(address.parse().unwrap()).ok()
+            TransportSettings::bind(address.parse().unwrap()).ok()
         })
         .await;
         let peers = Peers::start(settings, &proof, inbox).unwrap();
@@ -196,9 +196,9 @@ impl Evil {
             },
             basis: Basis::Current,
             condition: Condition::None,
-            op: OpId(u128::from(job)),
+            op_id: OpId(u128::from(job)),
             has_idempotency_key: false,
-            w: None,
+            write_quorum: None,
         };
         let request = Request::Forward(Box::new(forwarded));
         let question = RequestFrame {
@@ -350,10 +350,10 @@ async fn gossip_that_is_no_gossip_and_requests_of_old_layouts_change_nothing() {
         evil.ask(1, epoch(&ring, &old) - 1, &old, 1).await.ok()
     })
     .await;
-    assert_eq!(told, Response::Refused(RefusalReason::Stale));
+    assert_eq!(told, Response::Refused(RefusalReason::StaleEpoch));
     assert_eq!(
         evil.ask(1, 0, &old, 2).await,
-        Ok(Response::Refused(RefusalReason::Stale))
+        Ok(Response::Refused(RefusalReason::StaleEpoch))
     );
     assert_eq!(
         evil.ask(1, epoch(&ring, &fresh), &fresh, 3).await,

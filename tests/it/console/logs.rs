@@ -23,7 +23,7 @@ fn start_ms() -> u64 {
 
 fn line(at_ms: u64, level: Level, message: &str, (name, value): (&str, &str)) -> LogRecord {
     LogRecord {
-        stamp: Stamp::of_ms(at_ms),
+        stamp: Stamp::start_of_ms(at_ms),
         node: NodeId(1),
         n: at_ms,
         level,
@@ -44,10 +44,10 @@ async fn start_with_log(dir: &Path, lines: impl IntoIterator<Item = LogRecord>) 
         segment_bytes: 8 << 20,
         total_bytes: 64 << 20,
     };
-    let mut writer = Writer::open(&log, bounds, logs::read_mark).unwrap();
+    let mut writer = Writer::open(&log, bounds, logs::indexed_properties).unwrap();
     for line in lines.into_iter().map(|line| line.encode()) {
         writer
-            .append(&logs::read_mark(&line).unwrap(), &line)
+            .append(&logs::indexed_properties(&line).unwrap(), &line)
             .unwrap();
     }
     drop(writer);

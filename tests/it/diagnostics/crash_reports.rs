@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use ringfort::base::id::NodeId;
 use ringfort::base::time;
 use ringfort::observe::crash::{CrashId, Kind, Report};
-use ringfort::store::crashes::Crashes;
+use ringfort::store::crashes::CrashReportDir;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -399,7 +399,7 @@ fn ended_with_token(mut command: Command, token: &str) -> Ended {
 
 /// Two reports of a node that is none of this cluster any more, and one of this one.
 fn plant(data: &Path) -> [String; 3] {
-    let kept = Crashes::in_data_dir(data);
+    let kept = CrashReportDir::in_data_dir(data);
     let plant = |at: &str, node: u64, kind: Kind, reason: &str, name: &str, said: &str| {
         let at_ms = time::parse_rfc3339(at).unwrap();
         let id = CrashId::new(at_ms, NodeId(node), 7);
@@ -583,7 +583,10 @@ async fn a_crash_appears_on_the_open_page_that_it_fits() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("drill");
     let environment = [
-        (ringfort::runtime::drill::CUT_FILE, file.to_str().unwrap()),
+        (
+            ringfort::runtime::drill::DRILL_FILE_VAR,
+            file.to_str().unwrap(),
+        ),
         ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
     ];
     let node = Node::start_with(&dir.path().join("data"), &[], &environment).await;

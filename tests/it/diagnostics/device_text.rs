@@ -5,7 +5,7 @@ use std::process::Command;
 
 use ringfort::base::time::WallTime;
 use ringfort::observe::crash::Report;
-use ringfort::store::crashes::Crashes;
+use ringfort::store::crashes::CrashReportDir;
 use serde_json::{Value, json};
 
 use crate::support::bundle::unpacked;
@@ -79,7 +79,7 @@ async fn what_an_older_release_quoted_is_not_shown_and_a_token_stops_no_bundle()
         &format!("pasted {token} by mistake"),
         1,
     );
-    Crashes::in_data_dir(&node.data)
+    CrashReportDir::in_data_dir(&node.data)
         .store(&Report {
             events: alarm.lines().map(str::to_owned).collect(),
             ..crash(WallTime::now().as_millis())

@@ -4,8 +4,8 @@
 
 use std::path::Path;
 
-use ringfort::observe::logline::text::is_harmless;
-use ringfort::runtime::drill::CUT_FILE;
+use ringfort::observe::logline::text::is_safe_to_display;
+use ringfort::runtime::drill::DRILL_FILE_VAR;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
@@ -38,7 +38,7 @@ impl Drop for Elsewhere {
 async fn written(dir: &Path, in_front: &[&str], journal: Option<&str>) -> String {
     let drill = dir.join(EVIL);
     let mut environment = vec![
-        (CUT_FILE, drill.to_str().unwrap()),
+        (DRILL_FILE_VAR, drill.to_str().unwrap()),
         ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
     ];
     environment.extend(journal.map(|journal| ("JOURNAL_STREAM", journal)));
@@ -80,7 +80,7 @@ async fn written(dir: &Path, in_front: &[&str], journal: Option<&str>) -> String
 fn is_text(log: &str) {
     for line in log.lines() {
         assert!(
-            line.chars().all(|c| is_harmless(c) || c == '\t'),
+            line.chars().all(|c| is_safe_to_display(c) || c == '\t'),
             "{line:?}"
         );
     }

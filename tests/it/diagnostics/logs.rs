@@ -249,7 +249,7 @@ async fn any_node_answers_for_all_in_causal_order_and_a_node_that_is_gone_with_i
 
 /// A line as a node writes it.
 fn line(n: u64, level: &str, target: &str, message: &str) -> Vec<u8> {
-    let stamp = Stamp::of_ms(1_790_000_000_000 + n);
+    let stamp = Stamp::start_of_ms(1_790_000_000_000 + n);
     format!(r#"{{"stamp":"{stamp}","node":1,"n":{n},"level":"{level}","target":"{target}","message":"{message}","fields":{{"number":"{n}"}}}}"#)
         .into_bytes()
 }
@@ -265,7 +265,7 @@ async fn a_page_of_a_million_lines_comes_within_300_ms_whatever_is_looked_for() 
         segment_bytes: 8 << 20,
         total_bytes: 192 << 20,
     };
-    let mut writer = Writer::open(&book, bounds, logs::read_mark).unwrap();
+    let mut writer = Writer::open(&book, bounds, logs::indexed_properties).unwrap();
     for n in 1..=1_000_000_u64 {
         let (level, target, message) = match n {
             400_000 => ("error", "ringfort::store::journal", "the needle in it"),
@@ -283,7 +283,7 @@ async fn a_page_of_a_million_lines_comes_within_300_ms_whatever_is_looked_for() 
         };
         let line = line(n, level, target, message);
         writer
-            .append(&logs::read_mark(&line).unwrap(), &line)
+            .append(&logs::indexed_properties(&line).unwrap(), &line)
             .unwrap();
     }
     drop(writer);
@@ -363,7 +363,7 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
     assert!(Node::start(&data).await.stop().success());
     // A line of another release, or of a peer that wants to do harm.
     let record = LogRecord {
-        stamp: Stamp::of_ms(WallTime::now().as_millis()),
+        stamp: Stamp::start_of_ms(WallTime::now().as_millis()),
         node: NodeId(1),
         n: 1,
         level: Level::Error,
@@ -377,9 +377,10 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
         segment_bytes: 8 << 20,
         total_bytes: 64 << 20,
     };
-    let mut writer = Writer::open(&data.join("blackbox/log"), bounds, logs::read_mark).unwrap();
+    let mut writer =
+        Writer::open(&data.join("blackbox/log"), bounds, logs::indexed_properties).unwrap();
     writer
-        .append(&logs::read_mark(&encoded).unwrap(), &encoded)
+        .append(&logs::indexed_properties(&encoded).unwrap(), &encoded)
         .unwrap();
     drop(writer);
     let node = Node::start(&data).await;
@@ -664,7 +665,10 @@ async fn p99(node: &Node, seconds: u64) -> Duration {
 async fn before_a_storm(dir: &Path) -> (Node, std::path::PathBuf) {
     let file = dir.join("storm");
     let environment = [
-        (ringfort::runtime::drill::CUT_FILE, file.to_str().unwrap()),
+        (
+            ringfort::runtime::drill::DRILL_FILE_VAR,
+            file.to_str().unwrap(),
+        ),
         ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
     ];
     let node = Node::start_with(&dir.join("data"), &[], &environment).await;
@@ -754,7 +758,7 @@ fn a_log_takes_lines_without_waiting_and_keeps_them_in_order() {
     kept.close();
     let filter = Filter::new(LineSearch::default(), None, None).unwrap();
     let found = logs::reader(dir.path().join("log"))
-        .page(ReadFrom::From(0), &PageQuery::default(), &Fits(filter))
+        .read_page(ReadFrom::From(0), &PageQuery::default(), &Fits(filter))
         .unwrap();
     assert!(found.is_last);
     assert!(found.lines.is_empty());

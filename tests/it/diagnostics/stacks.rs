@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use ringfort::observe::crash::{self, Report};
-use ringfort::runtime::drill::CUT_FILE;
+use ringfort::runtime::drill::DRILL_FILE_VAR;
 use rustix::process::Signal;
 
 use crate::support::cluster::Cluster;
@@ -73,7 +73,7 @@ async fn a_fault_names_its_function_and_keeps_its_exit_status() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("drill");
         let environment = [
-            (CUT_FILE, file.to_str().unwrap()),
+            (DRILL_FILE_VAR, file.to_str().unwrap()),
             ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
         ];
         let node = Node::start_with(&dir.path().join("data"), &[], &environment).await;

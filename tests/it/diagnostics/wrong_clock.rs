@@ -6,7 +6,7 @@ use std::path::Path;
 use ringfort::base::time;
 use ringfort::diagnostics::logs::reader;
 use ringfort::proto::diagnostics::stamp::Stamp;
-use ringfort::store::crashes::{CRASHES_PER_NODE_MAX, Crashes};
+use ringfort::store::crashes::{CRASHES_PER_NODE_MAX, CrashReportDir};
 use rustix::process::Signal;
 
 use crate::support::cluster::Cluster;
@@ -73,7 +73,7 @@ async fn pages_of_the_log_skip_nothing_before_lines_from_the_past() {
 async fn crash_reports_from_the_future_push_out_no_real_ones() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
-    let crashes = Crashes::in_data_dir(&node.data);
+    let crashes = CrashReportDir::in_data_dir(&node.data);
     let now_ms = clock_ms(0);
     let ahead_ms = clock_ms(YEAR_MS);
     for at_ms in (ahead_ms..)

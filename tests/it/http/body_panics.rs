@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 
-use ringfort::runtime::drill::CUT_FILE;
+use ringfort::runtime::drill::DRILL_FILE_VAR;
 use serde_json::json;
 
 use crate::support::{self, Node, call, eventually, send};
@@ -17,7 +17,7 @@ const ROW_BYTES: usize = 30_000;
 async fn node_with_rows(dir: &tempfile::TempDir) -> (Node, PathBuf) {
     let file = dir.path().join("drill");
     let environment = [
-        (CUT_FILE, file.to_str().unwrap()),
+        (DRILL_FILE_VAR, file.to_str().unwrap()),
         ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
     ];
     let node = Node::start_with(&dir.path().join("data"), &[], &environment).await;

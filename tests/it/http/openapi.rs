@@ -8,7 +8,7 @@ use ringfort::api::endpoint::is_empty_key_path;
 use ringfort::api::routes::{openapi_document, route_set};
 use ringfort::base::id::NodeId;
 use ringfort::observe::crash::{CrashId, Kind, Report};
-use ringfort::store::crashes::Crashes;
+use ringfort::store::crashes::CrashReportDir;
 use serde_json::{Value, json};
 
 use crate::support::openapi::{DOCUMENT, check, differences};
@@ -69,7 +69,9 @@ async fn answers_are_what_the_document_says() {
         Kind::Exit,
         "exit".to_owned(),
     );
-    Crashes::in_data_dir(&data).store(&report.finish()).unwrap();
+    CrashReportDir::in_data_dir(&data)
+        .store(&report.finish())
+        .unwrap();
     for (method, path, body) in [
         (
             "PUT",

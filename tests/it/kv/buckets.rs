@@ -557,12 +557,12 @@ async fn every_route_asks_for_the_right_token_and_is_there_for_an_admin() {
     }
     for route in routes::route_set().routes {
         let named = format!("{} {}", route.method, route.path);
-        let open = matches!(route.need, Need::Nothing | Need::Metrics);
+        let open = matches!(route.required_rights, Need::Nothing | Need::Metrics);
         let status = knock(&client(&url, None), route).await.status;
         assert_eq!(status == 401, !open, "{named} without a token: {status}");
         for (scope, client) in &by_scope {
             let status = knock(client, route).await.status;
-            let may = open || route.need.met_by(&[*scope]);
+            let may = open || route.required_rights.is_met_by(&[*scope]);
             assert_eq!(
                 status == 403,
                 !may,
@@ -572,7 +572,7 @@ async fn every_route_asks_for_the_right_token_and_is_there_for_an_admin() {
             assert_ne!(status, 401, "{named}");
         }
         let reply = knock(&admin, route).await;
-        let owners = matches!(route.need, Need::Owner | Need::Site);
+        let owners = matches!(route.required_rights, Need::NodeOwner | Need::SecondSite);
         assert!((reply.status == 403) == owners, "{named}: {}", reply.status);
         assert!(
             ![401, 405].contains(&reply.status),

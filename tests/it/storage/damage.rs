@@ -12,7 +12,7 @@ use ringfort::store::identity;
 use ringfort::store::index::fjall::FjallIndex;
 use ringfort::store::index::{Index, IndexChange};
 use ringfort::store::partition::StoreError;
-use ringfort::store::partition::open::{self, Owner};
+use ringfort::store::partition::open::{self, StoreOwner};
 use serde_json::{Value, json};
 
 use crate::support::damage::{accept_loss, doctor, outgrow_the_first_segment, text};
@@ -131,7 +131,7 @@ async fn read_store(data: &Path) -> Result<(bool, usize), String> {
 
 fn read_store_blocking(data: &Path) -> Result<(bool, usize), String> {
     let who = identity::read(&data.join("identity")).unwrap().unwrap();
-    let owner = Owner {
+    let owner = StoreOwner {
         cluster: who.cluster,
         node: who.node,
         is_first_start: false,
@@ -148,8 +148,8 @@ fn read_store_blocking(data: &Path) -> Result<(bool, usize), String> {
         match store.read(&place(&key(n))) {
             Ok(Some(object)) => {
                 let live: Vec<_> = object
-                    .live(0)
-                    .filter_map(|sibling| sibling.live(0))
+                    .live_siblings(0)
+                    .filter_map(|sibling| sibling.live_value(0))
                     .collect();
                 assert_eq!(live.len(), 1, "{}", key(n));
                 let right = live[0].1.0 == body(n, versions(n));

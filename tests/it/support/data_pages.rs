@@ -116,7 +116,7 @@ pub fn keys_of(html: &str) -> Vec<Vec<u8>> {
     let links = html.split("class=\"keyname mono\" href=\"").skip(1);
     let key = |link: &str| {
         let address = unescape(link.split('"').next().unwrap());
-        ringfort::http::path::decode(address.split_once("?k=").unwrap().1).unwrap()
+        ringfort::http::path::percent_decode(address.split_once("?k=").unwrap().1).unwrap()
     };
     links.map(key).collect()
 }

@@ -9,7 +9,7 @@ use crate::support::api::ask;
 use crate::support::{Node, Reply, call, client};
 
 pub fn factory() -> TokenIssuer {
-    TokenIssuer::new(keys::generate().unwrap().reveal().as_bytes()).unwrap()
+    TokenIssuer::new(keys::generate_private_key().unwrap().reveal().as_bytes()).unwrap()
 }
 
 pub fn definition(factory: &TokenIssuer) -> Value {

@@ -6,7 +6,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use ringfort::base::time::WallTime;
-use ringfort::diagnostics::logs::read_mark;
+use ringfort::diagnostics::logs::indexed_properties;
 use ringfort::observe::logline::LogRecord;
 use ringfort::proto::diagnostics::search::Level;
 use ringfort::proto::diagnostics::stamp::Stamp;
@@ -98,11 +98,12 @@ impl Site {
             segment_bytes: 8 << 20,
             total_bytes: 192 << 20,
         };
-        let mut book = Writer::open(&self.path("data/blackbox/log"), bounds, read_mark).unwrap();
+        let mut book =
+            Writer::open(&self.path("data/blackbox/log"), bounds, indexed_properties).unwrap();
         let last = LogRecord::parse(&book.reader().tail(1).unwrap()[0].bytes).unwrap();
         let mut record = LogRecord {
             level: Level::Info,
-            stamp: Stamp::of_ms(WallTime::now().as_millis() + 1),
+            stamp: Stamp::start_of_ms(WallTime::now().as_millis() + 1),
             ..last
         };
         for message in messages {
@@ -113,7 +114,8 @@ impl Site {
                 ..record
             };
             let line = record.encode();
-            book.append(&read_mark(&line).unwrap(), &line).unwrap();
+            book.append(&indexed_properties(&line).unwrap(), &line)
+                .unwrap();
         }
         book.flush().unwrap();
     }

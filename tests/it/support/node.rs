@@ -241,7 +241,7 @@ pub async fn open_in_process(dir: &Path) -> OpenNode {
         name: "n1".to_owned(),
         disk_reserve_bytes: 0,
         peer_listen: None,
-        advertise: Vec::new(),
+        advertised_addresses: Vec::new(),
         zone: None,
         weight: None,
         is_layout_commit_manual: None,

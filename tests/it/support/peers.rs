@@ -27,7 +27,7 @@ impl Inbox for RecordingInbox {
         async { Vec::new() }.boxed()
     }
 
-    fn is_key_trusted(&self, _proof: &ringfort::net::tls::pins::Proof) -> bool {
+    fn is_key_trusted(&self, _proof: &ringfort::net::tls::pins::PresentedCertificates) -> bool {
         true
     }
 

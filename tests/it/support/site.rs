@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use ringfort::cli::client::Client;
 use ringfort::proto::site::exchange::{self, Call, ChangedKey, Frame};
-use ringfort::proto::site::invite::{self, Code};
+use ringfort::proto::site::invite::{self, SiteInviteCode};
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
@@ -109,7 +109,7 @@ pub async fn a_late_parcel_is_read_again() {
         write(&office, bucket, "k", json!(1)).await;
     }
     let line = invite(&office, json!({ "buckets": ["orders"] })).await;
-    let first = Code::parse(invite::split_link_command(&line).unwrap().2)
+    let first = SiteInviteCode::parse(invite::split_link_command(&line).unwrap().2)
         .unwrap()
         .dial
         .secret;
@@ -130,7 +130,7 @@ pub async fn a_late_parcel_is_read_again() {
     };
     assert_eq!(say(first.reveal(), 2, read("orders")).await.status, 403);
     let accept = Call::Accept {
-        hash: invite::hash("lasting"),
+        secret_hash: invite::hash_secret("lasting"),
         caller_buckets: Default::default(),
         is_caller_unlinked: true,
     };
@@ -139,7 +139,7 @@ pub async fn a_late_parcel_is_read_again() {
     assert_eq!(say("lasting", 3, read("orders")).await.status, 409);
     assert_eq!(say("lasting", 2, read("private")).await.status, 403);
     assert_only_frames_are_accepted(&url, "lasting").await;
-    reply(Call::Status(exchange::Report {
+    reply(Call::Status(exchange::SiteStatusReport {
         skew_ms: 60_000,
         ..Default::default()
     }))
@@ -196,7 +196,7 @@ async fn send_call(url: &str, secret: &str, cluster: u128, body: Call) -> Reply 
     call(
         &support::client(url, Some(secret)),
         "POST",
-        exchange::PATH,
+        exchange::EXCHANGE_PATH,
         &[],
         frame.encode(),
     )
@@ -221,7 +221,7 @@ async fn assert_only_frames_are_accepted(url: &str, secret: &str) {
         call(
             &support::client(url, Some(secret)),
             "POST",
-            exchange::PATH,
+            exchange::EXCHANGE_PATH,
             &[],
             "x"
         )

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use ringfort::base::time::WallTime;
-use ringfort::diagnostics::logs::read_mark;
+use ringfort::diagnostics::logs::indexed_properties;
 use ringfort::observe::logline::LogRecord;
 use ringfort::proto::diagnostics::stamp::Stamp;
 use ringfort::store::log_file::{SizeLimits, Writer};
@@ -41,10 +41,15 @@ pub fn append(data: &Path, book: &str, off_ms: i64, message: &str, count: usize)
         segment_bytes: 8 << 20,
         total_bytes: 192 << 20,
     };
-    let mut book = Writer::open(&data.join("blackbox").join(book), bounds, read_mark).unwrap();
+    let mut book = Writer::open(
+        &data.join("blackbox").join(book),
+        bounds,
+        indexed_properties,
+    )
+    .unwrap();
     let last = LogRecord::parse(&book.reader().tail(1).unwrap()[0].bytes).unwrap();
     let mut record = LogRecord {
-        stamp: Stamp::of_ms(clock_ms(off_ms) + 1),
+        stamp: Stamp::start_of_ms(clock_ms(off_ms) + 1),
         message: message.to_owned(),
         ..last
     };
@@ -55,7 +60,8 @@ pub fn append(data: &Path, book: &str, off_ms: i64, message: &str, count: usize)
             ..record
         };
         let line = record.encode();
-        book.append(&read_mark(&line).unwrap(), &line).unwrap();
+        book.append(&indexed_properties(&line).unwrap(), &line)
+            .unwrap();
     }
     book.flush().unwrap();
 }

@@ -80,5 +80,5 @@ pub async fn ends(node: &Node, ends: &[&str]) -> Value {
 
 /// The oldest release that can open data at this build's highest format level.
 pub fn required_release() -> String {
-    Level::NEWEST.format().unwrap().release
+    Level::NEWEST.to_format().unwrap().release
 }

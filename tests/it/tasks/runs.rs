@@ -102,7 +102,7 @@ fn a_year_of_cron_in_twenty_zones_equals_an_independent_computation() {
         for tick_ms in ticks {
             for after_ms in [last_ms, last_ms.midpoint(*tick_ms) + 1] {
                 assert_eq!(
-                    schedule.next(after_ms),
+                    schedule.next_tick_after(after_ms),
                     Some(*tick_ms),
                     "{schedule} after {}",
                     time::rfc3339(after_ms)
@@ -110,7 +110,10 @@ fn a_year_of_cron_in_twenty_zones_equals_an_independent_computation() {
             }
             last_ms = *tick_ms;
         }
-        assert!(schedule.next(last_ms) >= Some(to_ms), "{schedule}");
+        assert!(
+            schedule.next_tick_after(last_ms) >= Some(to_ms),
+            "{schedule}"
+        );
     }
     println!(
         "{} ticks are equal",

@@ -80,7 +80,7 @@ async fn every_way_to_change_a_key_is_announced() {
     assert_eq!(change(&mut stream).await["value"], 2);
 
     // What happens between two connections is not lost.
-    let last_id = stream.last_id.clone();
+    let last_id = stream.last_event_id.clone();
     drop(stream);
     done(
         &admin,

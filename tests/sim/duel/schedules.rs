@@ -3,7 +3,7 @@
 use super::{Duel, Event, Message, Owner, Weather};
 use crate::rng::Rng;
 use ringfort_base::id::OpId;
-use ringfort_proto::cluster::purge::Floor;
+use ringfort_proto::cluster::purge::PurgeFloor;
 use ringfort_proto::mutant::Mutant;
 
 /// An owner promises and loses its disk, and the only owner that has accepted that
@@ -58,7 +58,7 @@ pub fn write_after_a_purge(mutant: Option<Mutant>) -> Result<usize, String> {
 pub fn write_after_a_move(mutant: Option<Mutant>) -> Result<usize, String> {
     write_to_a_purged_key(mutant, |owner| {
         owner.epoch += 1;
-        owner.floor = Floor::default();
+        owner.floor = PurgeFloor::default();
     })
 }
 

@@ -23,13 +23,13 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::forward;
 use ringfort_proto::kv::forward::Forward;
-use ringfort_proto::kv::map::KeyedAdds;
+use ringfort_proto::kv::map::AddNotePolicy;
 use ringfort_proto::kv::object::apply::ApplyOutcome;
 use ringfort_proto::kv::object::{
-    Action, Basis, Condition, NewVersion, Object, SeenOp, Stamp, Update, apply,
+    Action, Basis, Condition, DedupRecord, NewVersion, Object, Stamp, Update, apply,
 };
 use ringfort_proto::kv::quorum::read::Read;
-use ringfort_proto::kv::quorum::write::{ReadFirst, Write};
+use ringfort_proto::kv::quorum::write::{PreWriteRead, Write};
 use ringfort_proto::kv::quorum::{Quorum, read, write};
 use ringfort_proto::mutant::Mutant;
 
@@ -40,7 +40,7 @@ pub(super) const BUDGET: Us = 2_000_000;
 pub(super) fn rule(rule: layout::Quorum<'_>) -> Quorum {
     Quorum {
         owners: rule.owners.into_owned(),
-        need: rule.required,
+        needed_count: rule.required,
     }
 }
 
@@ -81,7 +81,7 @@ impl Node {
                 let owners = self.nearest(io, assignment.write_owners(bucket.numbers).collect());
                 let core = Forward::new(owners, io.now_ms(), deadline / 1000);
                 let core = if bucket.kind == Kind::Map {
-                    core.once()
+                    core.at_most_once()
                 } else {
                     core
                 };
@@ -116,7 +116,7 @@ impl Node {
             // repeat what was done elsewhere.
             let key = wanted.key;
             let floor = self.floor(io.partition_of[usize::from(key)]);
-            let read = ReadFirst {
+            let read = PreWriteRead {
                 began_ms: self.stamp_ms(io),
             };
             let reply = ReplyTo::Write {
@@ -141,7 +141,7 @@ impl Node {
         &mut self,
         io: &mut Io,
         wanted: &Wanted,
-        (floor, deadline, read): (u64, Us, ReadFirst),
+        (floor, deadline, read): (u64, Us, PreWriteRead),
         reply: ReplyTo,
         found: Result<Option<Arc<Object>>, String>,
     ) {
@@ -164,7 +164,7 @@ impl Node {
             Err(why) => return self.reply(io, &reply, Ended::Failed(why)),
         };
         let numbers = bucket.numbers.latest;
-        let fixed = read.stamp(
+        let fixed = read.write_stamp(
             bucket.kind,
             numbers.r + numbers.w <= numbers.n,
             found.as_deref(),
@@ -212,12 +212,12 @@ impl Node {
             basis: if wanted.replaces_all() || kind == Kind::Map {
                 Basis::Current
             } else {
-                Basis::Read(Some(wanted.basis.clone().unwrap_or_default()))
+                Basis::ReadContext(Some(wanted.basis.clone().unwrap_or_default()))
             },
             condition: Condition::None,
-            op: wanted.op,
+            op_id: wanted.op,
             has_idempotency_key: wanted.keyed,
-            op_until_ms: Some(self.steady_ms(io) + kept),
+            dedup_until_ms: Some(self.steady_ms(io) + kept),
         };
         if matches!(reply, ReplyTo::Client { .. }) {
             update.mark_as_never_repeated();
@@ -231,7 +231,7 @@ impl Node {
         let above = self.highest.get(&partition).copied().flatten();
         let now_ms = self.wall_ms(io);
         let memory = self.memory(io);
-        let (stamp_ms, keyed_adds) = (self.stamp_ms(io), KeyedAdds::Noted);
+        let (stamp_ms, keyed_adds) = (self.stamp_ms(io), AddNotePolicy::Noted);
         NewVersion {
             actor: self.actor,
             counter,
@@ -241,7 +241,7 @@ impl Node {
             clock_lag_ms: 0,
             highest_purged: above,
             dedup_clock: memory,
-            keyed_adds,
+            add_notes: keyed_adds,
         }
     }
 
@@ -396,10 +396,10 @@ impl Node {
         let mut read = rule(assignment.read_quorum(bucket.numbers));
         read.owners = self.nearest(io, read.owners);
         if all {
-            read.need = read.owners.len();
+            read.needed_count = read.owners.len();
         }
         let settle = assignment
-            .settle_quorums(bucket.numbers)
+            .stable_read_quorums(bucket.numbers)
             .map(rule)
             .collect();
         let included = if let ReplyTo::Tracker { reporter, .. } = reply {
@@ -416,7 +416,7 @@ impl Node {
             io.now_ms(),
             deadline / 1000,
         );
-        let core = included.into_iter().fold(core, Read::including);
+        let core = included.into_iter().fold(core, Read::requiring_owner);
         let work = Work::Read {
             core: Box::new(core),
             key,
@@ -520,19 +520,19 @@ impl Node {
             Work::Write { core, .. } | Work::Own { core, .. } => match tell {
                 Tell::Held(top, round) => core.handle(
                     from,
-                    write::Input::Held {
+                    write::Input::Stored {
                         round: *round,
                         lww_winner: *top,
                     },
                     now_ms,
                 ),
-                Tell::Refused(Why::Stale) => core.handle(from, write::Input::Stale, now_ms),
+                Tell::Refused(Why::Stale) => core.handle(from, write::Input::StaleEpoch, now_ms),
                 Tell::Refused(_) => core.handle(from, write::Input::Refused, now_ms),
                 _ => {}
             },
             Work::Read { core, .. } => match tell {
                 Tell::Held(_, round) => {
-                    core.handle(from, read::Input::Held { round: *round }, now_ms)
+                    core.handle(from, read::Input::WriteBackStored { round: *round }, now_ms)
                 }
                 Tell::Digest(digest) => {
                     let context = digest.as_ref().map(|(context, _)| context.clone());
@@ -541,14 +541,16 @@ impl Node {
                 Tell::Object(object) => {
                     core.handle(from, read::Input::Object(object.clone()), now_ms)
                 }
-                Tell::Refused(Why::Stale) => core.handle(from, read::Input::Stale, now_ms),
+                Tell::Refused(Why::Stale) => core.handle(from, read::Input::StaleEpoch, now_ms),
                 Tell::Refused(_) => core.handle(from, read::Input::Refused, now_ms),
                 _ => {}
             },
             Work::Forward { core, .. } => match tell {
                 Tell::Received => core.handle(from, forward::Input::Received, now_ms),
-                Tell::Refused(_) => core.handle(from, forward::Input::NotDone, now_ms),
-                Tell::Ended(Ended::Failed(_)) => core.handle(from, forward::Input::Failed, now_ms),
+                Tell::Refused(_) => core.handle(from, forward::Input::Declined, now_ms),
+                Tell::Ended(Ended::Failed(_)) => {
+                    core.handle(from, forward::Input::Rejected, now_ms)
+                }
                 Tell::Ended(ended) => {
                     let ended = ended.clone();
                     let Some(job) = self.jobs.remove(&id) else {
@@ -659,19 +661,21 @@ impl Node {
                 let ask = with_entry(entry.clone(), Ask::Merge(key, object, round));
                 self.ask_at(io, to, id, (epoch, floor), ask);
             }
-            write::WriteEffect::Hint { to } => self.hints.extend(
+            write::WriteEffect::StoreHint { to } => self.hints.extend(
                 entry
                     .iter()
                     .map(|(entry, _)| (to, *entry))
                     .chain([(to, key)]),
             ),
-            write::WriteEffect::Remint { above } => self.remint(io, id, key, above),
+            write::WriteEffect::Remint {
+                stamp_to_beat: above,
+            } => self.remint(io, id, key, above),
             // When this node's view has come as far as the owner's, all writes of older epochs
             // begin again.
-            write::WriteEffect::Refresh if self.view >= job.ahead => {
+            write::WriteEffect::RefreshRules if self.view >= job.ahead => {
                 self.refresh_write(io, id, key)
             }
-            write::WriteEffect::Refresh => {}
+            write::WriteEffect::RefreshRules => {}
             write::WriteEffect::Answer(write::Answer::Ok { acked_by }) => {
                 io.trace(|| format!("n{} acks k{key}: {acked_by:?}", self.id));
                 io.changes.acked.push((key, wanted.op, *dot));
@@ -696,8 +700,8 @@ impl Node {
         };
         let mut context = wanted.basis.clone().unwrap_or_default();
         match core.object().ops.iter().find(|seen| seen.id == wanted.op) {
-            Some(SeenOp {
-                answer: Some(answer),
+            Some(DedupRecord {
+                client_context: Some(answer),
                 ..
             }) => context.merge(answer),
             Some(seen) => context.add(seen.dot),
@@ -929,8 +933,8 @@ impl Node {
             read::ReadEffect::WriteBack { to, object, round } => {
                 self.ask_at(io, to, id, (epoch, floor), Ask::Merge(key, object, round));
             }
-            read::ReadEffect::Refresh if self.view >= job.ahead => self.read_again(io, id),
-            read::ReadEffect::Refresh => job.begins_again = true,
+            read::ReadEffect::Restart if self.view >= job.ahead => self.read_again(io, id),
+            read::ReadEffect::Restart => job.begins_again = true,
             read::ReadEffect::Answer(read::Answer::Found(found)) => {
                 self.found(io, &reply, Ok(found))
             }
@@ -950,7 +954,7 @@ impl Node {
         };
         let left = deadline.saturating_sub(io.queue.now());
         match effect {
-            forward::ForwardEffect::Ask(to) => {
+            forward::ForwardEffect::SendTo(to) => {
                 let epoch = job.epoch;
                 let wanted = wanted.clone();
                 self.ask(io, to, id, epoch, Ask::Forward(wanted, left));

@@ -14,7 +14,7 @@ use crate::node::{Job, Node, Then};
 use crate::wire::{Ask, Tell};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::cluster::handoff::{LocalCopy, Pull, PullEffect};
-use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::cluster::ring::sources::MergeSources;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::strong::cell::Cell;
 use ringfort_proto::mutant::Mutant;
@@ -22,7 +22,7 @@ use ringfort_proto::mutant::Mutant;
 /// A partition on its way here.
 #[derive(Debug)]
 pub struct Pulling {
-    sources: Sources,
+    sources: MergeSources,
     pull: Pull<KeyId>,
 }
 
@@ -49,7 +49,7 @@ impl Node {
             };
             let Some(sources) = wanted
                 .into_iter()
-                .find(|sources| sources.target_list > done)
+                .find(|sources| sources.target_list_id > done)
             else {
                 self.pulls.remove(&partition);
                 continue;
@@ -64,7 +64,7 @@ impl Node {
             }
             if !io.partition_of.contains(&partition) {
                 // Nothing can be in it.
-                self.note(io, Note::Synced(partition, sources.target_list));
+                self.note(io, Note::Synced(partition, sources.target_list_id));
                 continue;
             }
             let from = self.nearest(io, sources.nodes());
@@ -113,7 +113,7 @@ impl Node {
                     request_id: question,
                     keys,
                 } => (from, question, Ask::These(partition, keys)),
-                PullEffect::Merged { .. } => {
+                PullEffect::SourceMerged { .. } => {
                     if !self.see_whether_enough(io, partition)
                         && let Some(pulling) = self.pulls.get_mut(&partition)
                     {
@@ -137,10 +137,13 @@ impl Node {
         let Some(pulling) = self.pulls.get(&partition) else {
             return false;
         };
-        if !pulling.sources.is_satisfied_by(pulling.pull.merged()) {
+        if !pulling
+            .sources
+            .is_satisfied_by(pulling.pull.merged_sources())
+        {
             return false;
         }
-        let since = pulling.sources.target_list;
+        let since = pulling.sources.target_list_id;
         self.pulls.remove(&partition);
         io.trace(|| {
             format!(

@@ -8,7 +8,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::forward::Forward;
 use ringfort_proto::kv::quorum::read::Read;
-use ringfort_proto::kv::quorum::write::{ReadFirst, Write};
+use ringfort_proto::kv::quorum::write::{PreWriteRead, Write};
 use ringfort_proto::paxos::operation::Request;
 use ringfort_proto::paxos::proposer::Proposer;
 use ringfort_proto::paxos::read::FastRead;
@@ -40,7 +40,7 @@ pub enum ReplyTo {
         floor: u64,
         /// Until when.
         deadline: Us,
-        read: ReadFirst,
+        read: PreWriteRead,
         /// Who waits for that.
         reply: Box<ReplyTo>,
     },

@@ -15,10 +15,10 @@ use crate::queue::Us;
 use crate::wire::Ask;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, OpId, PartitionId};
-use ringfort_proto::change_log::delivery::{Answer, Delivery};
+use ringfort_proto::change_log::delivery::{Delivery, ReceiverResponse};
 use ringfort_proto::change_log::entry::{Addressees, EntryId, Segment};
-use ringfort_proto::change_log::progress::{DeliveryProgress, Ledger};
-use ringfort_proto::change_log::tally::Tally;
+use ringfort_proto::change_log::progress::{DeliveryProgress, ProgressLedger};
+use ringfort_proto::change_log::tally::EntryNumberSet;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::object::apply::{self, ApplyOutcome};
@@ -36,9 +36,9 @@ const POSTS_IN_A_TICK: usize = 8;
 #[derive(Default)]
 pub struct Sender {
     numbers: BTreeMap<(Actor, usize, PartitionId, Addressees), u64>,
-    ledger: Ledger,
+    ledger: ProgressLedger,
     /// With the answer that is on its way.
-    deliveries: BTreeMap<SinkId, (Delivery<KeyId>, Option<Answer>)>,
+    deliveries: BTreeMap<SinkId, (Delivery<KeyId>, Option<ReceiverResponse>)>,
     next_save: Us,
 }
 
@@ -67,9 +67,9 @@ impl Node {
             action,
             basis: Basis::Current,
             condition: Condition::None,
-            op: OpId(0),
+            op_id: OpId(0),
             has_idempotency_key: false,
-            op_until_ms: None,
+            dedup_until_ms: None,
         };
         self.minted
             .insert(io.partition_of[usize::from(key)], mint.counter);
@@ -98,7 +98,7 @@ impl Node {
             .entry((self.actor, bucket, partition, addressees))
             .or_default();
         *counter += 1;
-        let number = addressees.number(self.actor, *counter);
+        let number = addressees.entry_number(self.actor, *counter);
         let id = EntryId {
             segment: Segment::at(BucketId(bucket as u32), partition, self.wall_ms(io)),
             number,
@@ -167,7 +167,7 @@ impl Node {
             let progress: &DeliveryProgress = stored
                 .entry(id.segment)
                 .or_insert_with(|| self.stored_progress(io, id.segment));
-            if progress.done().contains(id.number) {
+            if progress.removable().contains(id.number) {
                 self.submit(io, Record::Forgotten(key), None);
             } else if self.sends(io, view, key) {
                 mine.push(key);
@@ -204,17 +204,17 @@ impl Node {
         for _ in 0..POSTS_IN_A_TICK {
             if let Some(answer) = on_its_way.take() {
                 for (key, outcome) in delivery.handle_response(answer, now_ms) {
-                    ledger.record(sink, io.changes.entries[&key].id, outcome, "");
+                    ledger.record_outcome(sink, io.changes.entries[&key].id, outcome, "");
                 }
                 io.changes.busy_until = io.changes.busy_until.max(delivery.not_before_ms() * 1000);
             }
             let waits = |key: &KeyId| {
                 let EntryId { segment, number } = io.changes.entries[key].id;
                 !ledger
-                    .waiting(sink, segment, &Tally::from_iter([number]))
+                    .waiting_entries(sink, segment, &EntryNumberSet::from_iter([number]))
                     .is_empty()
             };
-            let Some(batch) = delivery.next(now_ms, || {
+            let Some(batch) = delivery.next_batch(now_ms, || {
                 mine.iter()
                     .copied()
                     .filter(waits)
@@ -232,9 +232,9 @@ impl Node {
 
     fn save_and_copy(&mut self, io: &mut Io, view: &View, mine: &[KeyId]) {
         for entry in mine.iter().map(|index_key| &io.changes.entries[index_key]) {
-            self.sender.ledger.retire(
+            self.sender.ledger.mark_removable(
                 entry.id.segment,
-                &Tally::from_iter([entry.id.number]),
+                &EntryNumberSet::from_iter([entry.id.number]),
                 &view.sinks,
             );
         }
@@ -321,7 +321,7 @@ impl Node {
             (write::WriteEffect::Send { to, object, round }, _) => {
                 self.ask(io, to, job, epoch, Ask::Merge(index_key, object, round))
             }
-            (write::WriteEffect::Hint { to }, _) => drop(self.hints.insert((to, index_key))),
+            (write::WriteEffect::StoreHint { to }, _) => drop(self.hints.insert((to, index_key))),
             (
                 write::WriteEffect::Answer(write::Answer::Ok { .. }),
                 Purpose::Save(segment, progress),

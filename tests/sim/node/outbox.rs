@@ -53,12 +53,12 @@ impl Node {
     }
 
     fn log_version(&mut self, io: &mut Io, key: KeyId, dot: Dot) {
-        let Some(sink) = self.view(io).sinks.last() else {
+        let Some(sink) = self.view(io).sinks.newest_present() else {
             return;
         };
         let trim = Trim {
-            logged: vec![dot],
-            sink: Some(sink),
+            logged_dots: vec![dot],
+            newest_sink: Some(sink),
         };
         self.log_alone(
             io,

@@ -7,7 +7,7 @@ use crate::disk::Disk;
 use crate::io::{Event, Io};
 use crate::marks::MarksFile;
 use ringfort_proto::cluster::ring::layout::Assignment;
-use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::cluster::ring::sources::MergeSources;
 
 impl Node {
     pub fn lose_disk(&mut self, io: &mut Io) {
@@ -20,7 +20,7 @@ impl Node {
         (self.refills, self.view) = (true, io.log.len() - 1);
     }
 
-    pub(super) fn refill_of(&self, assignment: &Assignment, view: &View) -> Option<Sources> {
+    pub(super) fn refill_of(&self, assignment: &Assignment, view: &View) -> Option<MergeSources> {
         assignment
             .lists()
             .any(|list| list.owners.contains(&self.id))
@@ -34,7 +34,7 @@ impl Node {
         self.pull_slots(io, view);
         let lacks = |(partition, assignment)| {
             self.refill_of(assignment, view).is_some_and(|sources| {
-                self.marks.durable.synced.get(&partition) < Some(&sources.target_list)
+                self.marks.durable.synced.get(&partition) < Some(&sources.target_list_id)
             })
         };
         self.refills = view.layout.assignments().any(lacks);

@@ -12,9 +12,11 @@ use crate::node::{Node, Then};
 use crate::queue::Us;
 use crate::wire::{Ask, Tell, Why};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_proto::cluster::exchange::ledger::Ledger;
-use ringfort_proto::cluster::exchange::{Compare, ExchangeEffect, Pair, Root};
-use ringfort_proto::cluster::merkle::{Leaves, Scope, Tree};
+use ringfort_proto::cluster::exchange::ledger::ComparisonLedger;
+use ringfort_proto::cluster::exchange::{
+    ExchangeEffect, FingerprintPair, MerkleRoot, ReplicaComparison,
+};
+use ringfort_proto::cluster::merkle::{LeafSet, SearchScope, Tree};
 use ringfort_proto::cluster::{exchange, merkle};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::mutant::Mutant;
@@ -27,14 +29,14 @@ const PAGE: usize = 2;
 /// What a node knows of the others' copies.
 #[derive(Debug, Default)]
 pub struct Repairs {
-    ledger: Ledger,
+    ledger: ComparisonLedger,
     comparing: BTreeMap<(NodeId, PartitionId), Comparing>,
     next_roots: Us,
 }
 
 #[derive(Debug)]
 struct Comparing {
-    core: Compare<KeyId>,
+    core: ReplicaComparison<KeyId>,
     /// In which it was begun: in another one nobody answers.
     epoch: u64,
     /// What was asked last.
@@ -49,7 +51,7 @@ struct Comparing {
 enum Asked {
     Nothing,
     Leaves,
-    Digests(Leaves, Option<KeyId>),
+    Digests(LeafSet, Option<KeyId>),
     Again(Vec<KeyId>),
     Objects,
 }
@@ -144,7 +146,7 @@ impl Node {
         io: &Io,
         other: NodeId,
         partition: PartitionId,
-        leaves: Leaves,
+        leaves: LeafSet,
         after: Option<KeyId>,
     ) -> Vec<(KeyId, u64)> {
         let mut all = self.shared(io, other, partition);
@@ -154,26 +156,32 @@ impl Node {
         all
     }
 
-    fn root(&self, io: &Io, other: NodeId, partition: PartitionId, epoch: u64) -> Option<Root> {
+    fn root(
+        &self,
+        io: &Io,
+        other: NodeId,
+        partition: PartitionId,
+        epoch: u64,
+    ) -> Option<MerkleRoot> {
         let view = io.log.view(self.view);
         if Self::assignment(view, partition).epoch != epoch || !self.may_give(io, partition) {
             return None;
         }
-        let mut root = Root {
-            sum: 0,
-            settled: true,
+        let mut root = MerkleRoot {
+            hash: 0,
+            is_settled: true,
         };
         for (number, of) in io.partition_of.iter().enumerate() {
             let key = KeyId::try_from(number).unwrap_or(KeyId::MAX);
             if *of != partition {
                 continue;
             }
-            root.settled &= self.disk.is_durable(key);
+            root.is_settled &= self.disk.is_durable(key);
             if let Some(print) = self.disk.durable.print(number)
                 && self.shares(io, view, other, number)
             {
-                root.sum = root
-                    .sum
+                root.hash = root
+                    .hash
                     .wrapping_add(merkle::entry_hash(&bytes(key), print));
             }
         }
@@ -235,7 +243,7 @@ impl Node {
                 continue;
             };
             io.compared_at = io.queue.now();
-            let core = Compare::begin(mode, now_ms);
+            let core = ReplicaComparison::begin(mode, now_ms);
             let comparing = Comparing {
                 core,
                 epoch,
@@ -254,7 +262,7 @@ impl Node {
         io: &mut Io,
         other: NodeId,
         partition: PartitionId,
-        tell: impl FnOnce(&mut Compare<KeyId>, u64),
+        tell: impl FnOnce(&mut ReplicaComparison<KeyId>, u64),
     ) {
         let pair = (other, partition);
         let now_ms = io.now_ms();
@@ -274,7 +282,7 @@ impl Node {
             && comparing.core.has_ended()
         {
             let outcome = comparing.core.outcome();
-            let pages = comparing.core.pages();
+            let pages = comparing.core.pages_compared();
             self.repairs.comparing.remove(&pair);
             self.repairs
                 .ledger
@@ -299,9 +307,9 @@ impl Node {
             ExchangeEffect::RequestLeaves {
                 request_id: question,
             } => (question, Asked::Leaves, Ask::Leaves(partition)),
-            ExchangeEffect::RequestDigests {
+            ExchangeEffect::RequestFingerprints {
                 request_id: question,
-                scope: Scope { leaves, .. },
+                scope: SearchScope { leaves, .. },
                 after,
             } => (
                 question,
@@ -376,16 +384,17 @@ impl Node {
                 let mut mine = self.in_leaves(io, other, partition, leaves, after);
                 mine.retain(|(key, _)| last.is_none_or(|last| *key <= last));
                 self.compare_on(io, other, partition, |core, now_ms| {
-                    core.handle_digests(question, mine, theirs, last, now_ms)
+                    core.handle_fingerprints(question, mine, theirs, last, now_ms)
                 });
             }
             (Asked::Again(keys), Tell::Digests(theirs, _)) => {
                 let theirs: BTreeMap<KeyId, u64> = theirs.into_iter().collect();
-                let pair = |key: &KeyId| Pair {
+                let pair = |key: &KeyId| FingerprintPair {
                     mine: self.newest_print(*key),
                     theirs: theirs.get(key).copied(),
                 };
-                let now: BTreeMap<KeyId, Pair> = keys.iter().map(|key| (*key, pair(key))).collect();
+                let now: BTreeMap<KeyId, FingerprintPair> =
+                    keys.iter().map(|key| (*key, pair(key))).collect();
                 self.compare_on(io, other, partition, |core, now_ms| {
                     core.handle_recheck(question, &now, now_ms)
                 });

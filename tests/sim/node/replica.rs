@@ -287,7 +287,7 @@ impl Node {
             if let Some(object) = object
                 && io.partition_of[number] == partition
                 && after.is_none_or(|after| key > after)
-                && assignment.gives(self.id, to, view.buckets[io.bucket_of[number]].numbers)
+                && assignment.sends_bucket(self.id, to, view.buckets[io.bucket_of[number]].numbers)
             {
                 found.push((key, Arc::clone(object)));
             }

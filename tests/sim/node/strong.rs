@@ -50,8 +50,8 @@ impl Node {
         let numbers = view.buckets[io.bucket_of[number]].numbers;
         (
             PaxosQuorums {
-                writes: assignment.write_quorums(numbers).map(rule).collect(),
-                reads: rule(assignment.read_quorum(numbers)),
+                write_quorums: assignment.write_quorums(numbers).map(rule).collect(),
+                read_quorum: rule(assignment.read_quorum(numbers)),
             },
             assignment.epoch,
         )
@@ -145,7 +145,7 @@ impl Node {
             io.lives[host_of(*owner)].1 && io.net.is_up(host_of(*owner), self.host)
         };
         let Some(first) = rules
-            .reads
+            .read_quorum
             .owners
             .into_iter()
             .find(is_live)
@@ -211,7 +211,7 @@ impl Node {
                 promise.redeem(held.map(Arc::as_ref), self.actor, (epoch, floor))
             }),
             quorums: rules,
-            dot: Dot {
+            first_dot: Dot {
                 actor: self.actor,
                 counter: self.proposers.dots,
             },
@@ -223,7 +223,7 @@ impl Node {
                 idempotency_key_ms: name_ms,
             },
             context: ProposalContext {
-                sink: self.view(io).sinks.last(),
+                newest_sink: self.view(io).sinks.newest_present(),
                 time: ClusterTime::agreed(self.wall_ms(io)),
             },
         }
@@ -242,16 +242,20 @@ impl Node {
             match core.poll_effect() {
                 Some(ProposerEffect::Start) => {
                     let start = self.start_of(io, id, key);
-                    io.strong.lineage.begin(start.dot, start.context.sink);
+                    io.strong
+                        .lineage
+                        .begin(start.first_dot, start.context.newest_sink);
                     if let Some(Work::Propose { core, .. }) =
                         self.jobs.get_mut(&id).map(|job| &mut job.work)
                     {
                         let (dot, parent) = (
-                            start.dot,
+                            start.first_dot,
                             start.last_chosen.as_ref().map(|cell| cell.accepted),
                         );
                         core.start(start, io.now_ms());
-                        if let Some(parent) = parent.filter(|_| core.proposed().next().is_some()) {
+                        if let Some(parent) =
+                            parent.filter(|_| core.proposed_operations().next().is_some())
+                        {
                             io.strong.lineage.promised(dot, parent);
                         }
                     }
@@ -265,7 +269,7 @@ impl Node {
                     let checked = io
                         .strong
                         .lineage
-                        .send(&Cell::of(Some(&proposal)), core.proposed());
+                        .send(&Cell::of(Some(&proposal)), core.proposed_operations());
                     io.check(checked);
                     self.proposers.sent.insert(key, Arc::clone(&proposal));
                     io.strong.writers.extend(

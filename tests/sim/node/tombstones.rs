@@ -13,7 +13,7 @@ use crate::node::{Node, Then};
 use crate::queue::Us;
 use crate::wire::{Ask, Tell, Why};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::cluster::clock::ExpiryTime;
 use ringfort_proto::cluster::purge;
 use ringfort_proto::cluster::purge::{Purge, PurgeEffect};
 use ringfort_proto::kv::object::{DedupClock, Object, Stamp};
@@ -68,7 +68,7 @@ impl Node {
         purge::may_purge(
             object,
             self.memory(io),
-            Time::fully_trusted(self.wall_ms(io)),
+            ExpiryTime::fully_trusted(self.wall_ms(io)),
         )
     }
 
@@ -82,7 +82,7 @@ impl Node {
         };
         let object = self.disk.durable.objects[number].as_ref();
         object.is_some_and(|object| {
-            purge::may_purge(object, then, Time::fully_trusted(self.wall_ms(io)))
+            purge::may_purge(object, then, ExpiryTime::fully_trusted(self.wall_ms(io)))
         })
     }
 
@@ -190,7 +190,7 @@ impl Node {
                         Ask::Tombstones(partition, floor, tombstones),
                     );
                 }
-                PurgeEffect::Raise { floor } => {
+                PurgeEffect::RaiseFloor { floor } => {
                     if !self.agree(io, partition, floor, None)
                         && let Some(core) = self.purges.running.get_mut(&partition)
                     {
@@ -257,7 +257,7 @@ impl Node {
         floor: u64,
         reply: Option<Agreed>,
     ) -> bool {
-        if !self.floors.entry(partition).or_default().agree(floor) {
+        if !self.floors.entry(partition).or_default().agree_to(floor) {
             return false;
         }
         for number in

@@ -16,8 +16,8 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::watch::audience::{Audience, Next};
-use ringfort_proto::watch::feed::{Cursor, Feed, POLL_WAIT_MS, Page};
+use ringfort_proto::watch::audience::{Audience, NextEvent};
+use ringfort_proto::watch::feed::{Cursor, Feed, FeedPage, POLL_WAIT_MS};
 use ringfort_proto::watch::tracker::{Tracker, TrackerEffect};
 
 type Found = Option<Arc<Object>>;
@@ -132,9 +132,9 @@ impl Node {
         if keys.is_empty() && !has_gap && io.queue.now() < until {
             return self.watch.waiting.push((poll, until));
         }
-        let mut page = Page {
+        let mut page = FeedPage {
             changes: Vec::new(),
-            next,
+            next_cursor: next,
             has_gap,
             layout_version: self.view(io).layout.version,
         };
@@ -260,14 +260,14 @@ impl Node {
             let watched = &mut buckets[bucket];
             match watched.audience.next(b"", watched.seen) {
                 None => return,
-                Some(Next::Reset(number)) => {
+                Some(NextEvent::Reset(number)) => {
                     io.trace(|| format!("n{} resets bucket {bucket}", self.id));
                     watched.seen = Some(number);
                     places(io, bucket)
                         .into_iter()
                         .for_each(|key| program.drop_key(key));
                 }
-                Some(Next::Event(number, (key, context))) => {
+                Some(NextEvent::Event(number, (key, context))) => {
                     io.trace(|| format!("n{} announces k{key} {context:?}", self.id));
                     watched.seen = Some(number);
                     io.announced += 1;

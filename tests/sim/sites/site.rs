@@ -8,13 +8,13 @@ use super::{BUCKETS, KEYS, Name};
 use crate::rng::Rng;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{ClusterId, Incarnation, NodeId, OpId, PartitionId};
-use ringfort_proto::cluster::clock::Time;
-use ringfort_proto::cluster::purge::{self, Floor};
+use ringfort_proto::cluster::clock::ExpiryTime;
+use ringfort_proto::cluster::purge::{self, PurgeFloor};
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::bucket::{Definition, Kind};
 use ringfort_proto::kv::causal::{Actor, Context};
 use ringfort_proto::kv::key::{IndexKey, Key};
-use ringfort_proto::kv::map::KeyedAdds;
+use ringfort_proto::kv::map::AddNotePolicy;
 use ringfort_proto::kv::map::patch::Patch;
 use ringfort_proto::kv::object::apply::{self, ApplyOutcome};
 use ringfort_proto::kv::object::merge::merge;
@@ -22,9 +22,9 @@ use ringfort_proto::kv::object::{
     Action, Basis, Condition, DedupClock, NewVersion, Object, Stamp, Update,
 };
 use ringfort_proto::level::Level;
-use ringfort_proto::site::exchange::{self, ChangedKey, Floors, Parcel};
-use ringfort_proto::site::first_link::Contents;
-use ringfort_proto::site::{Direction, Link, Role, SiteCommand, Terms};
+use ringfort_proto::site::exchange::{self, ChangedKey, Parcel, SitePurgeFloors};
+use ringfort_proto::site::first_link::BucketContents;
+use ringfort_proto::site::{Direction, Link, LinkTerms, Role, SiteCommand};
 
 const MEMORY: DedupClock = DedupClock {
     now_ms: 0,
@@ -46,7 +46,7 @@ struct Machine {
 pub struct Site {
     state: State,
     machines: [Machine; 2],
-    floors: BTreeMap<PartitionId, Floor>,
+    floors: BTreeMap<PartitionId, PurgeFloor>,
     purged: BTreeMap<PartitionId, Stamp>,
     pub log: Vec<Entry>,
     entries: u64,
@@ -89,12 +89,13 @@ impl Site {
         let mut state = State::default();
         let birth = ClusterIdentity {
             cluster: ClusterId(cluster),
-            node: NodeId(1),
-            at_ms: 0,
+            first_node: NodeId(1),
+            created_ms: 0,
             context_secret: [0; 32],
         };
-        let level = Command::RaiseLevel(Level::NEWEST.format().expect("a level above the base"));
-        for command in [Command::Begin(birth), level]
+        let level =
+            Command::RaiseFormatLevel(Level::NEWEST.to_format().expect("a level above the base"));
+        for command in [Command::Bootstrap(birth), level]
             .into_iter()
             .chain(BUCKETS.map(|(bucket, _)| create(bucket)))
         {
@@ -157,7 +158,7 @@ impl Site {
             let bodies = object
                 .siblings
                 .iter()
-                .filter_map(|sibling| sibling.live(now_ms));
+                .filter_map(|sibling| sibling.live_value(now_ms));
             let mut values: Vec<_> = bodies
                 .map(|(_, body)| String::from_utf8_lossy(&body.0).into_owned())
                 .collect();
@@ -184,13 +185,13 @@ impl Site {
             Change::Put if kind == Kind::Map => put(format!("{{\"n\":{value}}}")),
             Change::Put | Change::PutBeside => put(value.to_string()),
             Change::Add => Action::Patch(
-                Patch::of_operations(format!("{{\"n\":{{\"add\":{value}}}}}").as_bytes())
+                Patch::parse_operations(format!("{{\"n\":{{\"add\":{value}}}}}").as_bytes())
                     .expect("an add"),
             ),
             Change::Delete => Action::Delete,
         };
         let basis = if change == Change::PutBeside {
-            Basis::Read(Some(Context::new()))
+            Basis::ReadContext(Some(Context::new()))
         } else {
             Basis::Current
         };
@@ -200,9 +201,9 @@ impl Site {
             action,
             basis,
             condition: Condition::None,
-            op,
+            op_id: op,
             has_idempotency_key: false,
-            op_until_ms: None,
+            dedup_until_ms: None,
         };
         let key = self.index_key(name);
         let old = self.read(name);
@@ -220,7 +221,7 @@ impl Site {
             now_ms,
             stamp_ms: now_ms,
             fixed_stamp: None,
-            keyed_adds: KeyedAdds::Noted,
+            add_notes: AddNotePolicy::Noted,
             clock_lag_ms: 0,
             highest_purged: above,
             dedup_clock: MEMORY,
@@ -285,12 +286,12 @@ impl Site {
         }
     }
 
-    pub fn floor(&self, partition: PartitionId) -> Floor {
+    pub fn floor(&self, partition: PartitionId) -> PurgeFloor {
         self.floors.get(&partition).copied().unwrap_or_default()
     }
 
     /// False if the object was read before a purge here.
-    pub fn merge(&mut self, name: Name, object: &Object, floors: &Floors) -> bool {
+    pub fn merge(&mut self, name: Name, object: &Object, floors: &SitePurgeFloors) -> bool {
         let partition = self.index_key(name).partition();
         let is_held = self.read(name).is_some();
         let is_fresh = floors
@@ -309,7 +310,9 @@ impl Site {
         let is_unsent = self.is_copying || self.log.iter().any(|entry| entry.name == name);
         let may_go = |object: &Object| {
             let is_kept = is_linked && exchange::tombstone_retention_left_ms(object, now_ms) > 0;
-            purge::may_purge(object, MEMORY, Time::fully_trusted(now_ms)) && !is_unsent && !is_kept
+            purge::may_purge(object, MEMORY, ExpiryTime::fully_trusted(now_ms))
+                && !is_unsent
+                && !is_kept
         };
         let Some((stamp, _)) = self
             .read(name)
@@ -341,8 +344,8 @@ impl Site {
         machine.counters.clear();
     }
 
-    pub fn contents(&self, bucket: &'static str, now_ms: u64) -> Contents {
-        let mut contents = Contents::default();
+    pub fn contents(&self, bucket: &'static str, now_ms: u64) -> BucketContents {
+        let mut contents = BucketContents::default();
         let mut objects = KEYS.into_iter().filter_map(|key| self.read((bucket, key)));
         let _has_read_all =
             objects.all(|object| contents.record_key(kind_of(bucket), &object, now_ms));
@@ -377,7 +380,7 @@ impl Site {
             }
         }
         let buckets = BUCKETS.map(|(bucket, _)| bucket.to_owned()).into();
-        let terms = Terms {
+        let terms = LinkTerms {
             buckets,
             direction: Direction::Both,
             lag_alarm_ms: 1000,

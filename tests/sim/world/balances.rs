@@ -80,7 +80,7 @@ impl World {
         // Where tombstones go, names are forgotten within a second.
         let name = (!self.io.tombstones).then_some(request.op);
         let operation = request.amount.map_or(Operation::Read, |amount| {
-            let patch = Patch::of_operations(
+            let patch = Patch::parse_operations(
                 json!({ "balance": { "add": amount, "least": 0 } })
                     .to_string()
                     .as_bytes(),
@@ -105,7 +105,7 @@ impl World {
         match end {
             ProposalOutcome::Done(OperationOutcome::Found(found)) => {
                 let shown: Option<Value> =
-                    found.and_then(|value| serde_json::from_slice(&value.live(0)?.1.0).ok());
+                    found.and_then(|value| serde_json::from_slice(&value.live_value(0)?.1.0).ok());
                 self.io.check(self.balances.check(
                     &request,
                     shown.map_or(Some(0), |shown| shown["balance"].as_i64()),

@@ -13,7 +13,7 @@ pub(super) const FRESH_AFTER: Us = 10_000_000;
 fn values(object: Option<&Object>) -> Vec<Dot> {
     object
         .into_iter()
-        .flat_map(|object| object.live(0))
+        .flat_map(|object| object.live_siblings(0))
         .map(|sibling| sibling.dot)
         .collect()
 }

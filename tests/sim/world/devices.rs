@@ -279,7 +279,7 @@ impl World {
                 self.io.check(checked);
                 if found
                     .as_ref()
-                    .is_some_and(|object| object.live(0).next().is_none())
+                    .is_some_and(|object| object.live_siblings(0).next().is_none())
                     && self
                         .io
                         .purged_at
@@ -293,7 +293,7 @@ impl World {
                     client,
                     found
                         .as_ref()
-                        .is_some_and(|object| object.live(0).next().is_some()),
+                        .is_some_and(|object| object.live_siblings(0).next().is_some()),
                 );
                 self.clients[client].seen[doing.key] = found.map(|object| object.context.clone());
                 if self.calm && now > crate::world::ROUGH + LAST_READS {

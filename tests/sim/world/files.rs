@@ -98,7 +98,7 @@ impl Files {
 fn extent(upload: UploadId) -> Extent {
     Extent {
         upload,
-        chunks: CHUNKS as u32,
+        chunks_max: CHUNKS as u32,
     }
 }
 
@@ -118,13 +118,13 @@ fn row_of(value: Option<&Sibling>) -> FileMetadata {
         FileMetadata::decode(&body.0).unwrap_or_else(|error| unreachable!("a row: {error}"))
     };
     value
-        .and_then(|value| value.live(0))
+        .and_then(|value| value.live_value(0))
         .map(decode)
         .unwrap_or_default()
 }
 
 fn value_of(object: Option<&Object>) -> Option<&Sibling> {
-    object?.live(0).next()
+    object?.live_siblings(0).next()
 }
 
 impl World {
@@ -169,7 +169,7 @@ impl World {
                     size,
                     sha256: [0; 32],
                     content_type: String::new(),
-                    at_ms: 0,
+                    uploaded_ms: 0,
                 };
                 let mut steps = vec![Step::Edit(Edit::Begin(
                     extent(upload),
@@ -363,7 +363,7 @@ impl World {
                     };
                     let action = new.encode().map_or(Action::Delete, put);
                     let condition = value.map_or(Condition::Absent, |value| {
-                        Condition::Matches(vec![etag(value.dot)])
+                        Condition::MatchesEtag(vec![etag(value.dot)])
                     });
                     let operation = Operation::Write {
                         action,

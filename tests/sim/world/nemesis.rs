@@ -7,7 +7,7 @@ use crate::io::{Event, node_of};
 use crate::net::Host;
 use crate::queue::Us;
 use ringfort_base::id::NodeId;
-use ringfort_proto::cluster::ring::numbers::Numbers;
+use ringfort_proto::cluster::ring::numbers::ReplicationParams;
 use ringfort_proto::kv::bucket::Kind;
 
 impl World {
@@ -190,7 +190,7 @@ impl World {
             return;
         }
         let before = self.io.log.len();
-        self.change(&Change::Numbers(bucket, Numbers { n, r, w }));
+        self.change(&Change::Numbers(bucket, ReplicationParams { n, r, w }));
         if self.io.log.len() > before {
             self.io.faults.hit(Fault::Numbers);
         }

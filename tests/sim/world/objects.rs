@@ -94,13 +94,13 @@ fn state_of(row: &ObjectRow) -> Option<State> {
 }
 
 fn row_of(cell: Option<&Object>) -> ObjectRow {
-    let body = cell.and_then(|cell| cell.live(0).next()?.live(0));
+    let body = cell.and_then(|cell| cell.live_siblings(0).next()?.live_value(0));
     body.map(|(_, body)| ObjectRow::decode(&body.0).unwrap_or_else(|| unreachable!("no row")))
         .unwrap_or_default()
 }
 
 fn number_of(put: &Put) -> u128 {
-    put.text()
+    put.value_text()
         .parse()
         .unwrap_or_else(|error| unreachable!("{error}"))
 }
@@ -164,8 +164,9 @@ impl World {
                 Some(TurnStep::Read) if is_first && self.io.rng.chance(700_000) => {
                     let cell =
                         self.io.rng.pick(&self.nodes).disk.newest.objects[actor.key].as_deref();
-                    let value = cell.and_then(|cell| cell.live(0).next());
-                    let found = value.and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
+                    let value = cell.and_then(|cell| cell.live_siblings(0).next());
+                    let found =
+                        value.and_then(|it| Some((&it.live_value(0)?.1.0[..], etag(it.dot))));
                     actor.next = Some(actor.turn.start_from_local_row(found, now_ms));
                 }
                 None | Some(TurnStep::End) => return self.give_up(client, actor),
@@ -220,7 +221,7 @@ impl World {
         action: Action,
         condition: &Condition,
     ) -> Option<String> {
-        let expected = if let Condition::Matches(etags) = condition {
+        let expected = if let Condition::MatchesEtag(etags) = condition {
             etags.first()
         } else {
             None
@@ -455,7 +456,7 @@ impl World {
             ProposalOutcome::Done(OperationOutcome::Found(value)) => {
                 let found = value
                     .as_ref()
-                    .and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
+                    .and_then(|it| Some((&it.live_value(0)?.1.0[..], etag(it.dot))));
                 Some(actor.turn.on_read(found, now_ms))
             }
             ProposalOutcome::Done(OperationOutcome::Written { dot, .. }) => {

@@ -17,7 +17,7 @@ use ringfort_proto::mutant::Mutant;
 use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
 use ringfort_proto::paxos::proposer::ProposalOutcome;
 use ringfort_proto::queue::id::Tag;
-use ringfort_proto::queue::row::{self, Body, Head, QueueRow};
+use ringfort_proto::queue::row::{self, Body, QueueRow, RowHeader};
 use ringfort_proto::queue::step::{
     JobCommand, LeaseTerms, LeasedJob, NewJob, QueueStep, Reply, Report, TargetJobs,
 };
@@ -73,7 +73,7 @@ pub struct Queues {
 }
 
 fn body_of(cell: Option<&Object>) -> Option<&[u8]> {
-    Some(&cell::value(cell?)?.live(0)?.1.0)
+    Some(&cell::value(cell?)?.live_value(0)?.1.0)
 }
 
 impl World {
@@ -129,8 +129,8 @@ impl World {
         let place = self.queues.held.iter().position(|(at, ..)| *at <= now)?;
         let (_, key, taken) = self.queues.held.remove(place);
         let LeasedJob {
-            job,
-            take,
+            job_id: job,
+            take_id: take,
             attempt_number: nth_try,
             ..
         } = taken;
@@ -166,7 +166,7 @@ impl World {
                     job,
                     take,
                     report,
-                    next,
+                    next_lease: next,
                 },
             ));
         }
@@ -186,12 +186,12 @@ impl World {
             0..10 => QueueStep::Put(NewJob {
                 content_type: String::new(),
                 body: Body::Text(self.next_op.to_string()),
-                since_ms: None,
+                enqueued_ms: None,
                 delay_ms: *rng.pick(&[0, 0, 0, 700]),
                 ttl_ms: rng
                     .pick(&[None, Some(900), Some(4000)])
                     .filter(|_| is_mortal),
-                tries: if is_mortal {
+                attempts_max: if is_mortal {
                     rng.within(1, 3) as u32
                 } else {
                     1000
@@ -227,7 +227,7 @@ impl World {
                 continue;
             };
             let head = body_of(self.nodes[host].disk.durable.objects[key].as_deref())
-                .and_then(Head::decode);
+                .and_then(RowHeader::decode);
             if place == 0 && head.is_some_and(|head| row::is_in_the_future(head.at, now_ms)) {
                 return Some((key, QueueStep::Advance));
             }
@@ -321,22 +321,23 @@ impl World {
             counts,
             ..
         } = &mut self.queues;
-        let put_began = acked.get(&taken.job).map_or(0, |(_, began, _)| *began);
+        let put_began = acked.get(&taken.job_id).map_or(0, |(_, began, _)| *began);
         let mut ahead = acked
             .iter()
             .filter(|(_, (key, _, ended))| *key == request.key && *ended < put_began);
         let body = taken.body.clone().into_bytes().unwrap_or_default();
         let flaws = [
             (
-                done.get(&taken.job).is_some_and(|at| *at < request.began),
+                done.get(&taken.job_id)
+                    .is_some_and(|at| *at < request.began),
                 "is back after it was done",
             ),
             (
-                *id_of_body.entry(body).or_insert(taken.job) != taken.job,
+                *id_of_body.entry(body).or_insert(taken.job_id) != taken.job_id,
                 "was put twice",
             ),
             (
-                request.key < MORTAL && !tries.insert((taken.job, taken.attempt_number)),
+                request.key < MORTAL && !tries.insert((taken.job_id, taken.attempt_number)),
                 "has two receipts for one try",
             ),
             (
@@ -363,7 +364,7 @@ impl World {
             (0..GROUPS).flat_map(|key| self.hosts_of(key).into_iter().map(move |host| (key, host)))
         {
             let head = body_of(self.nodes[host].disk.durable.objects[key].as_deref())
-                .and_then(Head::decode);
+                .and_then(RowHeader::decode);
             if head.is_some_and(|head| head.ready.is_some()) {
                 return Err(Violation(
                     Promise::Well,

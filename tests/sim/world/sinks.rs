@@ -59,7 +59,7 @@ impl World {
             .last()
             .buckets
             .iter()
-            .all(|it| it.numbers.old.is_none() && it.numbers.latest.n >= 3);
+            .all(|it| it.numbers.previous.is_none() && it.numbers.latest.n >= 3);
         let is_safe = has_copies
             && !self.nodes.iter().any(|node| node.refills)
             && layout
@@ -182,7 +182,7 @@ impl World {
                     Some(DeliveryOutcome::Delivered) => table.contains(&entry.id),
                     Some(DeliveryOutcome::Parked) => entry.is_poison(sink),
                     Some(DeliveryOutcome::Dropped) => false,
-                    None => !entry.addressees.include(sink) || copies(*index_key).count() == 0,
+                    None => !entry.addressees.includes(sink) || copies(*index_key).count() == 0,
                 };
                 if !is_true {
                     return broken(

@@ -75,7 +75,7 @@ impl World {
         let seen: Option<(OpId, Dot)> = self.last_seen.get(&key).copied().flatten();
         let if_unchanged = (
             seen.map_or(Condition::Absent, |(_, dot)| {
-                Condition::Matches(vec![etag(dot)])
+                Condition::MatchesEtag(vec![etag(dot)])
             }),
             Some(seen.map(|(op, _)| op)),
         );

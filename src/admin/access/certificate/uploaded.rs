@@ -1,12 +1,12 @@
-//! Stores a certificate that an admin uploads. The file stays on the machine that received it, so
-//! its key is neither in the control state nor in a backup. `tls_cert` in the machine's
-//! configuration file takes precedence.
+//! Stores a TLS server certificate that an admin uploads. The file stays on the machine that
+//! received it, so its private key is neither replicated nor backed up. If the machine's
+//! configuration file sets `tls_cert`, that certificate is served instead.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use super::{Files, InvalidFile, parse};
+use super::{CertificateFiles, InvalidFile, parse};
 use ringfort_base::text;
 use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::record::AuditAction;
@@ -17,12 +17,13 @@ use ringfort_runtime::certificate::{CertificateOrigin, CertificateView};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::settings::{Configuration, Reload};
+use ringfort_runtime::settings::{Configuration, ReloadScope};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 
-/// Holds both the key and the chain, so that they change atomically.
-const FILE: &str = "identity/uploaded.pem";
+/// The file's path within the data directory. One file holds both the private key and the
+/// certificate chain, so that they change atomically.
+const UPLOADED_PEM_PATH: &str = "identity/uploaded.pem";
 
 #[derive(Debug, thiserror::Error)]
 enum UploadError {
@@ -48,38 +49,39 @@ enum UploadError {
 
 /// Returns the paths of the uploaded certificate, if the data directory has one. Does blocking file
 /// I/O.
-pub fn files(data_dir_path: &Path) -> Option<Files> {
-    let path = data_dir_path.join(FILE);
-    path.exists().then(|| Files {
+pub fn existing_files(data_dir_path: &Path) -> Option<CertificateFiles> {
+    let path = data_dir_path.join(UPLOADED_PEM_PATH);
+    path.exists().then(|| CertificateFiles {
         certificate: path.clone(),
         key: path,
     })
 }
 
-pub(super) fn is_uploaded(files: &Files) -> bool {
-    files.certificate.ends_with(FILE)
+pub(super) fn is_uploaded(files: &CertificateFiles) -> bool {
+    files.certificate.ends_with(UPLOADED_PEM_PATH)
 }
 
 /// Adds and removes this machine's uploaded certificate.
-pub struct Uploads {
+pub struct CertificateUploads {
     path: PathBuf,
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
 }
 
-impl Uploads {
+impl CertificateUploads {
     pub fn new(runtime: &Runtime) -> Self {
         Self {
-            path: runtime.disk.dir().join(FILE),
+            path: runtime.disk.dir().join(UPLOADED_PEM_PATH),
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
         }
     }
 
-    /// Serves this certificate to new connections. `key` may be empty if `certificate` includes the
-    /// key. The two must match and be valid now.
+    /// Stores the certificate and serves it to new connections. `key` may be empty if `certificate`
+    /// includes the private key. The key must match the certificate, and the certificate must be
+    /// valid now.
     pub async fn put(
         &self,
         caller: &Caller,
@@ -113,7 +115,7 @@ impl Uploads {
             "uploads a certificate to {}: {}",
             self.cluster.identity.name, view.fingerprint
         );
-        self.change(caller, audit_text, move |path| {
+        self.audit_and_change_file(caller, audit_text, move |path| {
             data_dir::write_atomically(path, pem.as_bytes())
         })
         .await?;
@@ -129,7 +131,7 @@ impl Uploads {
                 .into());
         }
 
-        self.change(
+        self.audit_and_change_file(
             caller,
             format!(
                 "takes the uploaded certificate off {}",
@@ -140,7 +142,7 @@ impl Uploads {
         .await
     }
 
-    async fn change(
+    async fn audit_and_change_file(
         &self,
         caller: &Caller,
         audit_text: String,
@@ -152,7 +154,7 @@ impl Uploads {
                 caller,
                 AuditAction::ChangeCertificate,
                 audit_text,
-                Command::NoteAccess,
+                Command::AccessAuditOnly,
             )
             .await?;
 
@@ -161,7 +163,7 @@ impl Uploads {
         worker::block_io(description, move || change(&path)).await?;
 
         self.configuration
-            .reload(Reload::Certificate)
+            .reload(ReloadScope::Certificate)
             .await
             .map(drop)
     }
@@ -178,7 +180,7 @@ fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView),
         return Err(UploadError::Binary);
     }
 
-    let [certificate, key] = [certificate, key].map(text::decode_keys);
+    let [certificate, key] = [certificate, key].map(text::decode_key_file);
     let pem = format!("{}\n{}\n", certificate.trim(), key.trim());
     if pem.len() > ringfort_base::limits::PEM_BYTES_MAX {
         return Err(UploadError::TooLarge);

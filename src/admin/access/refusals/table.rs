@@ -1,5 +1,5 @@
-//! Counts refused requests by code, token and bucket. The table holds only names that the cluster
-//! issued and valid bucket names, and no other text from a request.
+//! Counts refused requests by error code, token and bucket. The table stores only the names of the
+//! cluster's own tokens and fleets, and valid bucket names. It stores no other text from a request.
 //!
 //! A group is one combination of code, token and bucket. A group "keeps failing" while it is in a
 //! long, ongoing streak of refusals.
@@ -18,7 +18,7 @@ use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, message, schema, sort};
 use ringfort_features::fleets::{NAME_PREFIX, jwt};
 use ringfort_observe::alarm::Moment;
-use ringfort_observe::refusals::{GROUPS_MAX, Group, GroupStats, Refusal, TokenState};
+use ringfort_observe::refusals::{GROUPS_MAX, GroupKey, GroupStats, Refusal, TokenState};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::key;
@@ -32,7 +32,8 @@ pub enum PresentedCredential {
     NoToken { is_authenticated: bool },
     /// The name of a valid token.
     Token(Arc<str>),
-    /// The hash of an invalid token, and the fleet that the token names as its issuer.
+    /// The hash of an invalid token, and the fleet (group of devices) that the token names as its
+    /// issuer.
     Invalid([u8; 32], Option<Box<str>>),
 }
 
@@ -46,7 +47,7 @@ impl PresentedCredential {
             None => match bearer() {
                 Some(token) => Self::Invalid(
                     checksum::sha256(&[token.as_bytes()]),
-                    jwt::issuer(&token).map(Box::from),
+                    jwt::unverified_issuer(&token).map(Box::from),
                 ),
                 None => Self::NoToken {
                     is_authenticated: false,
@@ -79,7 +80,7 @@ pub struct RefusalView {
     /// Why the last request was refused. It never quotes the request.
     #[serde(default)]
     pub reason: Option<String>,
-    /// Whether the group is in a long, ongoing streak of refusals.
+    /// Whether these requests are part of a long, ongoing streak of refusals.
     pub keeps_failing: bool,
     /// The machines that refused these requests.
     pub machines: Vec<String>,
@@ -88,8 +89,10 @@ pub struct RefusalView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RefusedRequests")]
 pub struct RefusalsView {
-    /// Groups with `keeps_failing` come first; otherwise the most recently refused come first.
+    /// Entries with `keeps_failing` come first. After that, the order is by the last refusal,
+    /// newest first.
     pub refused: Vec<RefusalView>,
+    /// The machines that did not respond, whose refusals are therefore missing.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -120,10 +123,10 @@ impl RefusalView {
     }
 }
 
-/// Whether a problem code means that the cluster failed, in which case other alarms report the
-/// cause. Hitting a limit, such as `busy`, is not a failure.
+/// Whether an error code means that the cluster itself failed. Other alarms report such failures.
+/// Reaching a limit, as with the code `busy`, is not a failure.
 fn is_cluster_failure(code: &str) -> bool {
-    const CODES: [&str; 14] = [
+    const FAILURE_CODES: [&str; 14] = [
         "no_quorum",
         "outcome_unknown",
         "no_control",
@@ -139,7 +142,7 @@ fn is_cluster_failure(code: &str) -> bool {
         "corrupt",
         "internal",
     ];
-    CODES.contains(&code)
+    FAILURE_CODES.contains(&code)
 }
 
 impl Refusals {
@@ -152,18 +155,18 @@ impl Refusals {
             PresentedCredential::NoToken { .. } => (TokenState::None, None),
             PresentedCredential::Token(name) => (TokenState::Valid, Some(Arc::clone(name))),
             PresentedCredential::Invalid(hash, fleet) => {
-                self.identify_invalid(hash, fleet.as_deref())
+                self.identify_invalid_token(hash, fleet.as_deref())
             }
         }
     }
 
-    fn identify_invalid(
+    fn identify_invalid_token(
         &self,
         hash: &[u8; 32],
         fleet: Option<&str>,
     ) -> (TokenState, Option<Arc<str>>) {
         let state = self.control.state();
-        match (state.token_with_hash(hash), state.removed_token(hash)) {
+        match (state.token_with_hash(hash), state.removed_token_name(hash)) {
             (Some((_, token)), _) => (TokenState::Expired, Some(token.name.as_str().into())),
             (None, Some(name)) => (TokenState::Removed, Some(name.into())),
             (None, None) => match self.fleets.identify_cached_token(hash) {
@@ -171,8 +174,11 @@ impl Refusals {
                     (TokenState::Valid, Some(name))
                 }
                 Some((name, Some(DeviceRejection::Expired))) => (TokenState::Expired, Some(name)),
-                Some((name, Some(DeviceRejection::Changed))) => (TokenState::Removed, Some(name)),
-                Some((_, Some(DeviceRejection::TooEarly | DeviceRejection::OtherSite))) | None => {
+                Some((name, Some(DeviceRejection::FleetChanged))) => {
+                    (TokenState::Removed, Some(name))
+                }
+                Some((_, Some(DeviceRejection::NotYetValid | DeviceRejection::OtherSite)))
+                | None => {
                     let existing_fleet =
                         fleet.filter(|name| state.sections.fleets.contains_key(*name));
                     (
@@ -187,14 +193,16 @@ impl Refusals {
     pub fn record(&self, mut refusal: Refusal<'_>, credential: &PresentedCredential) {
         let state = self.control.state();
         let (token_state, token) = self.identify_token(credential);
-        // Only the table records this reason. In the response, it would reveal which fleets exist.
+        // This reason goes only into the table. Sending it to the client would reveal which fleets
+        // exist.
         if matches!(credential, PresentedCredential::Invalid(_, Some(fleet)) if !state.sections.fleets.contains_key(&**fleet))
         {
-            refusal.last.reason =
+            refusal.details.reason =
                 Some("the token's `iss` names a fleet that this cluster does not have".into());
         }
 
-        // An unauthenticated caller must not get arbitrary text into a report.
+        // For an unauthenticated caller, record the bucket's name only if the bucket exists, so
+        // that such a caller cannot put arbitrary text into a report.
         let is_authenticated = matches!(
             credential,
             PresentedCredential::Token(_)
@@ -206,7 +214,7 @@ impl Refusals {
             key::check_bucket_name(name).is_ok()
                 && (is_authenticated || state.buckets.contains_key(*name))
         });
-        let group = Group {
+        let group = GroupKey {
             code: refusal.code,
             token_state,
             token,
@@ -217,62 +225,73 @@ impl Refusals {
             steady_ms: SteadyTime::now().as_millis(),
             wall_ms: WallTime::now().as_millis(),
         };
-        let requests = self.telemetry.data_requests_total();
-        self.table.lock().count(&group, refusal, requests, now);
+        let request_count = self.telemetry.data_requests_total();
+        self.table
+            .lock()
+            .record_refusal(&group, refusal, request_count, now);
     }
 
-    /// Counts a refusal that happens before the request is routed. `message` must quote nothing
-    /// that the client sent.
-    pub fn record_connection(&self, code: &'static str, message: &str, from: Option<IpAddr>) {
+    /// Counts a refused connection, or a request that is refused before it is routed. `message`
+    /// must quote nothing that the client sent.
+    pub fn record_connection_refusal(
+        &self,
+        code: &'static str,
+        message: &str,
+        client_ip: Option<IpAddr>,
+    ) {
         let anonymous = PresentedCredential::from_request(None, || None);
-        self.record(Refusal::of_connection(code, message, from), &anonymous);
+        self.record(Refusal::of_connection(code, message, client_ip), &anonymous);
     }
 
-    /// Returns this node's groups of refusals. `include` is called with whether a group keeps
-    /// failing, and returns whether to include the group.
-    fn rows(&self, include: impl Fn(bool) -> bool) -> Vec<RefusalView> {
+    /// Returns one row for each of this node's groups that passes the filter `include`. The
+    /// filter's argument is whether the group keeps failing.
+    fn filtered_rows(&self, include: impl Fn(bool) -> bool) -> Vec<RefusalView> {
         let table = self.table.lock();
         let steady_ms = SteadyTime::now().as_millis();
-        let view = |(group, row): (&Group, &GroupStats)| {
+        let to_view = |(group, stats): (&GroupKey, &GroupStats)| {
             // Cluster failures have their own alarms, and refusing a blocked device is what the
             // admin intended.
             let is_exempt_from_alarm =
                 is_cluster_failure(group.code) || group.code == "device_blocked";
-            let keeps_failing = row.keeps_failing(group, steady_ms) && !is_exempt_from_alarm;
+            let keeps_failing = stats.keeps_failing(group, steady_ms) && !is_exempt_from_alarm;
             include(keeps_failing).then(|| RefusalView {
                 code: group.code.to_owned(),
                 token: group.token.as_deref().map(str::to_owned),
                 token_state: group.token_state,
                 bucket: group.bucket.clone(),
-                count: row.count,
-                first: time::rfc3339(row.first_ms),
-                last: time::rfc3339(row.last_ms),
-                from: row.last.from,
-                route: row
-                    .last
+                count: stats.count,
+                first: time::rfc3339(stats.first_ms),
+                last: time::rfc3339(stats.last_ms),
+                from: stats.last_refusal.client_address,
+                route: stats
+                    .last_refusal
                     .route
                     .map(|(method, path)| format!("{method} {path}")),
-                reason: row.last.reason.as_ref().map(message::without_outcome),
+                reason: stats
+                    .last_refusal
+                    .reason
+                    .as_ref()
+                    .map(message::without_outcome),
                 keeps_failing,
                 machines: vec![self.cluster.identity.name.clone()],
             })
         };
-        table.rows.iter().filter_map(view).collect()
+        table.rows.iter().filter_map(to_view).collect()
     }
 
     pub fn local_refusal_rows(&self) -> Vec<RefusalView> {
-        self.rows(|_| true)
+        self.filtered_rows(|_| true)
     }
 
     /// The groups that keep failing at this machine, the largest first.
     pub fn failing_groups(&self) -> Vec<RefusalView> {
-        let mut rows = self.rows(|keeps_failing| keeps_failing);
+        let mut rows = self.filtered_rows(|keeps_failing| keeps_failing);
         sort::by_key(&mut rows, |row| std::cmp::Reverse(row.count));
         rows
     }
 
     /// Collects the refusal tables of all nodes, and merges the rows of equal groups.
-    pub async fn view(&self) -> RefusalsView {
+    pub async fn cluster_view(&self) -> RefusalsView {
         let (tables, unanswered) = self
             .cluster
             .ask_all(DiagnosisQuery::Refusals, DIAGNOSIS_TIMEOUT, async {
@@ -308,15 +327,15 @@ impl Refusals {
     /// Renders the table for `/metrics`. Names of tokens and buckets need no escaping, because they
     /// cannot contain a character that is special in a Prometheus label.
     pub fn render_prometheus(&self) -> String {
-        const NAME: &str = "ringfort_refused_total";
+        const METRIC_NAME: &str = "ringfort_refused_total";
         let mut text = format!(
-            "# HELP {NAME} Refused requests, by code, token and bucket.\n# TYPE {NAME} counter\n"
+            "# HELP {METRIC_NAME} Refused requests, by code, token and bucket.\n# TYPE {METRIC_NAME} counter\n"
         );
         let mut write_line = |code: &str, token: &str, state: &str, bucket: &str, count: u64| {
             let labels = format!(
                 "code=\"{code}\",token=\"{token}\",token_state=\"{state}\",bucket=\"{bucket}\""
             );
-            let _infallible = writeln!(text, "{NAME}{{{labels}}} {count}");
+            let _infallible = writeln!(text, "{METRIC_NAME}{{{labels}}} {count}");
         };
 
         for RefusalView {
@@ -341,7 +360,7 @@ impl Refusals {
             "",
             TokenState::None.name(),
             "",
-            self.table.lock().dropped,
+            self.table.lock().evicted_refusals,
         );
         text
     }

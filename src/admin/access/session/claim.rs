@@ -1,6 +1,6 @@
-//! The claim code lets a person create the cluster's first user. Only the owner of the process and
-//! readers of its terminal or system log can see the code. It is held in memory only, and expires
-//! once a user exists.
+//! The claim code is a random secret that lets a person create the cluster's first user. Only the
+//! owner of the process and readers of its terminal or system log can see the code. The code is
+//! held in memory only, and expires once a user exists.
 
 use crate::access::Access;
 use ringfort_base::checksum;
@@ -8,23 +8,24 @@ use ringfort_base::redact::Redacted;
 use ringfort_runtime::caller::random_secret;
 use ringfort_runtime::error::NodeError;
 
-/// The account name under which wrong claim codes are throttled. No user can have this name.
-pub(super) const THROTTLED_AS: &str = "<claim>";
+/// For throttling, a wrong claim code counts as a failed sign-in to this account name. No user can
+/// have this name.
+pub(super) const THROTTLE_ACCOUNT: &str = "<claim>";
 
 /// The symbols of a claim code, without those that are easily confused: I and 1, O and 0.
 const ALPHABET: &[u8; 32] = b"ABCDEFGHJKLMNPQRSTUVWXYZ23456789";
 /// The length of a code. Each symbol has 5 random bits, which makes 80 in total.
 const SYMBOLS_PER_CODE: usize = 16;
-/// A code is split into groups so that it is easy to read aloud.
+/// A code is split into hyphen-separated groups of this size, so that it is easy to read aloud.
 const SYMBOLS_PER_GROUP: usize = 4;
 
-pub struct Claim {
+pub struct ClaimCode {
     code: Redacted<String>,
 }
 
-impl Claim {
-    fn new(random: &[u8; 32]) -> Self {
-        let symbol = |byte: &u8| {
+impl ClaimCode {
+    fn new(random_bytes: &[u8; 32]) -> Self {
+        let to_symbol = |byte: &u8| {
             char::from(
                 ALPHABET
                     .get(usize::from(byte % 32))
@@ -33,7 +34,11 @@ impl Claim {
             )
         };
 
-        let symbols: Vec<char> = random.iter().take(SYMBOLS_PER_CODE).map(symbol).collect();
+        let symbols: Vec<char> = random_bytes
+            .iter()
+            .take(SYMBOLS_PER_CODE)
+            .map(to_symbol)
+            .collect();
         let groups: Vec<String> = symbols
             .chunks(SYMBOLS_PER_GROUP)
             .map(|group| group.iter().collect())
@@ -68,14 +73,14 @@ impl Access {
             return Ok(None);
         }
 
-        let new_claim = Claim::new(&random_secret()?);
+        let new_claim = ClaimCode::new(&random_secret()?);
         let mut claim = self.claim.lock();
         Ok(Some(claim.get_or_insert(new_claim).code.clone()))
     }
 
     /// Logs the code, for whoever started this process to read in the terminal or the service
     /// manager's journal.
-    pub fn announce_claim(&self) {
+    pub fn log_claim_code(&self) {
         match self.claim_code() {
             Ok(Some(code)) => {
                 let page = self
@@ -100,19 +105,19 @@ impl Access {
     }
 
     /// Discards the code, so that it stays invalid even if all users are removed later.
-    pub(crate) fn close_claim(&self) {
+    pub(crate) fn discard_claim_code(&self) {
         *self.claim.lock() = None;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Claim;
+    use super::ClaimCode;
 
     #[test]
     fn a_code_is_readable_and_matches_regardless_of_case_and_separators() {
-        let random = std::array::from_fn(|i| u8::try_from(i * 11 % 256).unwrap());
-        let claim = Claim::new(&random);
+        let random_bytes = std::array::from_fn(|i| u8::try_from(i * 11 % 256).unwrap());
+        let claim = ClaimCode::new(&random_bytes);
         let code = claim.code.reveal();
         let groups: Vec<&str> = code.split('-').collect();
         assert!(groups.len() == 4, "{code}");
@@ -142,7 +147,7 @@ mod tests {
         let mut count_by_code = std::collections::BTreeMap::new();
         for byte in 0..=255 {
             *count_by_code
-                .entry(Claim::new(&[byte; 32]).code.reveal().clone())
+                .entry(ClaimCode::new(&[byte; 32]).code.reveal().clone())
                 .or_insert(0) += 1;
         }
         assert!(count_by_code.len() == 32);

@@ -10,7 +10,7 @@ use crate::access::session::{SignInError, claim, link};
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::time;
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::access::throttle::{Key, Rule, Throttle};
+use ringfort_proto::access::throttle::{Throttle, ThrottleKey, ThrottleRule};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::worker::{Wake, Worker};
 
@@ -21,9 +21,10 @@ const UNTHROTTLED_FAILURES_PER_ACCOUNT: u32 = 5;
 const SIGN_IN_WAIT_PER_ACCOUNT_MAX: Duration = Duration::from_secs(300);
 /// Failures allowed per IP address before throttling begins. Several people may share an address.
 const UNTHROTTLED_FAILURES_PER_ADDRESS: u32 = 20;
-/// The longest wait for one address. It is short, because other people may share the address.
+/// The longest wait between attempts from one address. It is short, because other people may share
+/// the address.
 const SIGN_IN_WAIT_PER_ADDRESS_MAX: Duration = Duration::from_secs(60);
-/// The first wait; each further failure doubles it.
+/// The wait after the first throttled failure. Each further failure doubles the wait.
 const SIGN_IN_WAIT_FIRST: Duration = Duration::from_secs(1);
 /// Failures are forgotten after this long without a new failure. This is longer than any wait.
 const SIGN_IN_FORGET_AFTER: Duration = Duration::from_secs(1800);
@@ -32,16 +33,17 @@ const SIGN_IN_RECORDS_MAX: usize = 20_000;
 /// The audit log gets at most one entry per account and address in this interval. Further failures
 /// are counted in the next entry.
 const AUDIT_FAILURES_EVERY: Duration = Duration::from_secs(60);
-/// How often pending failures are checked. It bounds the extra delay of their audit entry.
+/// How often to check whether failures are waiting to be written to the audit log.
 const AUDIT_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The most pairs of account and address that get their own audit entry. All further pairs share
 /// one entry, so that nobody can flood the audit log.
 const AUDIT_FAILURE_GROUPS_MAX: usize = 8;
 
-/// An attempt that the throttle allowed.
+/// A sign-in attempt that the throttle allowed. It counts as a failure unless it is passed to
+/// [`SignInGuard::record_success`] or [`SignInGuard::cancel_attempt`].
 pub struct Attempt {
-    account: Key,
-    address: Key,
+    account: ThrottleKey,
+    address: ThrottleKey,
 }
 
 /// What the failures of one audit entry have in common: the account or sign-in method, and the
@@ -49,26 +51,25 @@ pub struct Attempt {
 type FailureGroup = (String, Option<IpAddr>);
 
 /// Throttles sign-in attempts, and batches their failures for the audit log.
-pub struct Guard {
+pub struct SignInGuard {
     secret: HmacKey,
     throttle: Throttle,
-    /// Counts of the failures that are not yet in the audit log, by group. A count stays until the
-    /// audit log has recorded it.
-    pending: BTreeMap<FailureGroup, u64>,
-    /// The pending failures of the groups that did not fit into `pending`.
+    /// How many failures of each [`FailureGroup`] are not yet in the audit log.
+    unrecorded_counts: BTreeMap<FailureGroup, u64>,
+    /// The number of unrecorded failures whose group did not fit into `unrecorded_counts`.
     overflow_count: u64,
     last_audit_ms: u64,
 }
 
-impl Guard {
-    /// `secret` is the key for hashing accounts and addresses, so that an attacker cannot target a
-    /// particular throttle record.
+impl SignInGuard {
+    /// `secret` is the HMAC key that turns accounts and addresses into throttle keys. Because it is
+    /// secret, an attacker cannot choose input that maps to another person's throttle record.
     pub fn new(secret: &[u8; 32]) -> Self {
         let throttle = Throttle::new(SIGN_IN_RECORDS_MAX, time::millis(SIGN_IN_FORGET_AFTER));
         Self {
             secret: HmacKey::new(secret),
             throttle,
-            pending: BTreeMap::new(),
+            unrecorded_counts: BTreeMap::new(),
             overflow_count: 0,
             last_audit_ms: 0,
         }
@@ -76,13 +77,13 @@ impl Guard {
 
     /// Allows an attempt, unless the address is throttled, or the account is throttled for that
     /// address.
-    pub fn begin(
+    pub fn begin_attempt(
         &mut self,
         account: &str,
-        from: Option<IpAddr>,
+        client_ip: Option<IpAddr>,
         now_ms: u64,
     ) -> Result<Attempt, SignInError> {
-        let address = network(from);
+        let address = network_key(client_ip);
         let attempt = Attempt {
             account: self
                 .secret
@@ -90,11 +91,11 @@ impl Guard {
             address: self.secret.mac_16(&[b"address", &address]),
         };
 
-        let first_ms = time::millis(SIGN_IN_WAIT_FIRST);
-        let rule = |free, max| Rule {
-            free_failures: free,
-            first_wait_ms: first_ms,
-            wait_ms_max: time::millis(max),
+        let first_wait_ms = time::millis(SIGN_IN_WAIT_FIRST);
+        let rule = |free_failures, wait_max| ThrottleRule {
+            free_failures,
+            first_wait_ms,
+            wait_ms_max: time::millis(wait_max),
         };
         let keys = [
             (
@@ -115,7 +116,7 @@ impl Guard {
 
         match self.throttle.begin_attempt(&keys, now_ms) {
             Ok(()) => Ok(attempt),
-            Err(wait) => Err(SignInError::TooMany {
+            Err(wait) => Err(SignInError::TooManyAttempts {
                 retry_after_s: u32::try_from(wait.ms.div_ceil(1000)).unwrap_or(u32::MAX),
             }),
         }
@@ -123,32 +124,33 @@ impl Guard {
 
     /// Clears the failures of the account at this address, and subtracts the attempt from the
     /// address's failure count.
-    pub fn succeeded(&mut self, attempt: &Attempt) {
-        self.throttle.forget(&attempt.account);
-        self.throttle.take_back(&attempt.address);
+    pub fn record_success(&mut self, attempt: &Attempt) {
+        self.throttle.clear_failures(&attempt.account);
+        self.throttle.refund_attempt(&attempt.address);
     }
 
     /// Stops counting an attempt as a failure, because its credential was never checked.
-    pub fn cancel(&mut self, attempt: &Attempt) {
-        self.throttle.take_back(&attempt.account);
-        self.throttle.take_back(&attempt.address);
+    pub fn cancel_attempt(&mut self, attempt: &Attempt) {
+        self.throttle.refund_attempt(&attempt.account);
+        self.throttle.refund_attempt(&attempt.address);
     }
 
-    fn count(&mut self, group: FailureGroup) {
-        let has_room = self.pending.len() < AUDIT_FAILURE_GROUPS_MAX;
-        match self.pending.get_mut(&group) {
+    fn count_failure(&mut self, group: FailureGroup) {
+        let has_room = self.unrecorded_counts.len() < AUDIT_FAILURE_GROUPS_MAX;
+        match self.unrecorded_counts.get_mut(&group) {
             Some(count) => *count += 1,
             None if has_room => {
-                self.pending.insert(group, 1);
+                self.unrecorded_counts.insert(group, 1);
             }
             None => self.overflow_count += 1,
         }
     }
 
-    /// Returns the audit entries that are due, at most once per [`AUDIT_FAILURES_EVERY`]. The entry
-    /// without a group holds the overflow count.
-    fn due_entries(&mut self, now_ms: u64) -> Vec<(Option<FailureGroup>, u64)> {
-        let is_empty = self.pending.is_empty() && self.overflow_count == 0;
+    /// Returns the failure counts to write to the audit log now, or nothing if the last write was
+    /// less than [`AUDIT_FAILURES_EVERY`] ago. The entry whose group is `None` holds
+    /// `overflow_count`.
+    fn entries_to_audit(&mut self, now_ms: u64) -> Vec<(Option<FailureGroup>, u64)> {
+        let is_empty = self.unrecorded_counts.is_empty() && self.overflow_count == 0;
         let is_too_soon = self.last_audit_ms != 0
             && now_ms < self.last_audit_ms + time::millis(AUDIT_FAILURES_EVERY);
         if is_empty || is_too_soon {
@@ -157,7 +159,7 @@ impl Guard {
 
         self.last_audit_ms = now_ms.max(1);
         let grouped = self
-            .pending
+            .unrecorded_counts
             .iter()
             .map(|(group, count)| (Some(group.clone()), *count));
         grouped
@@ -171,20 +173,20 @@ impl Guard {
             self.overflow_count = self.overflow_count.saturating_sub(count);
             return;
         };
-        if let Some(remaining) = self.pending.get_mut(group) {
+        if let Some(remaining) = self.unrecorded_counts.get_mut(group) {
             *remaining = remaining.saturating_sub(count);
             if *remaining == 0 {
-                self.pending.remove(group);
+                self.unrecorded_counts.remove(group);
             }
         }
     }
 }
 
-/// The address and text of an audit entry.
-fn describe(group: Option<&FailureGroup>, count: u64) -> (Option<IpAddr>, String) {
+/// Returns the client address and the text of the audit entry for `count` failures.
+fn audit_entry(group: Option<&FailureGroup>, count: u64) -> (Option<IpAddr>, String) {
     match group {
-        Some((account_or_method, from)) => (
-            *from,
+        Some((account_or_method, client_ip)) => (
+            *client_ip,
             format!("{count} failed to sign in {account_or_method}"),
         ),
         None => (
@@ -194,16 +196,16 @@ fn describe(group: Option<&FailureGroup>, count: u64) -> (Option<IpAddr>, String
     }
 }
 
-/// The throttle's key for an address. An IPv6 /64 counts as one address, because it belongs to one
-/// customer (RFC 6177).
-fn network(from: Option<IpAddr>) -> [u8; 17] {
-    let (kind, bits) = match from.map(|from| from.to_canonical()) {
+/// The throttle's key for an address. An IPv6 /64 counts as one address, because a single
+/// subscriber usually has the whole /64 (RFC 6177).
+fn network_key(client_ip: Option<IpAddr>) -> [u8; 17] {
+    let (ip_version, bits) = match client_ip.map(|client_ip| client_ip.to_canonical()) {
         None => (0, 0),
         Some(IpAddr::V4(v4)) => (4, u128::from(v4.to_bits())),
         Some(IpAddr::V6(v6)) => (6, Ipv6Addr::to_bits(v6) >> 64),
     };
 
-    let mut bytes = [kind; 17];
+    let mut bytes = [ip_version; 17];
     for (target, byte) in bytes.iter_mut().skip(1).zip(bits.to_be_bytes()) {
         *target = byte;
     }
@@ -211,42 +213,53 @@ fn network(from: Option<IpAddr>) -> [u8; 17] {
 }
 
 impl Access {
-    pub(super) fn attempt(
+    pub(super) fn begin_attempt(
         &self,
         account: &str,
-        from: Option<IpAddr>,
+        client_ip: Option<IpAddr>,
     ) -> Result<Attempt, SignInError> {
-        self.guard.lock().begin(account, from, self.steady_ms())
+        self.sign_in_guard
+            .lock()
+            .begin_attempt(account, client_ip, self.uptime_ms())
     }
 
     /// Counts a failure and records it in the audit log, at once or within a minute.
-    pub(super) async fn record_failure(&self, account: &str, from: Option<IpAddr>) {
+    pub(super) async fn record_failure(&self, account: &str, client_ip: Option<IpAddr>) {
         // A person may have typed a password into the name field, so the name is logged only if
         // such a user exists.
         let account_or_method = match account {
-            claim::THROTTLED_AS => "with a claim code".to_owned(),
-            link::THROTTLED_AS => "with a one-time link".to_owned(),
-            super::sign_on::THROTTLED_AS => "with single sign-on".to_owned(),
+            claim::THROTTLE_ACCOUNT => "with a claim code".to_owned(),
+            link::THROTTLE_ACCOUNT => "with a one-time link".to_owned(),
+            super::sign_on::THROTTLE_ACCOUNT => "with single sign-on".to_owned(),
             name if self.control.state().users.contains_key(name) => format!("as `{name}`"),
             _unknown => "as nobody of this cluster".to_owned(),
         };
 
-        self.guard.lock().count((account_or_method, from));
+        self.sign_in_guard
+            .lock()
+            .count_failure((account_or_method, client_ip));
         self.audit_failures().await;
     }
 
     /// Writes the pending failures to the audit log. If a write fails or is cancelled, it is
     /// retried in a minute.
     pub(crate) async fn audit_failures(&self) {
-        let entries = self.guard.lock().due_entries(self.steady_ms());
+        let entries = self.sign_in_guard.lock().entries_to_audit(self.uptime_ms());
         for (group, count) in entries {
-            let (from, audit_text) = describe(group.as_ref(), count);
+            let (client_ip, audit_text) = audit_entry(group.as_ref(), count);
             match self
                 .control
-                .record_audit(&Caller::anonymous(from), AuditAction::Session, audit_text)
+                .record_audit(
+                    &Caller::anonymous(client_ip),
+                    AuditAction::Session,
+                    audit_text,
+                )
                 .await
             {
-                Ok(()) => self.guard.lock().mark_recorded(group.as_ref(), count),
+                Ok(()) => self
+                    .sign_in_guard
+                    .lock()
+                    .mark_recorded(group.as_ref(), count),
                 Err(error) => {
                     tracing::warn!(%error, "failed sign-ins could not be audited");
                     ringfort_runtime::worker::record_error(&error);
@@ -255,7 +268,7 @@ impl Access {
         }
     }
 
-    fn steady_ms(&self) -> u64 {
+    fn uptime_ms(&self) -> u64 {
         time::millis(time::mono().saturating_duration_since(self.cluster.started_at))
     }
 }
@@ -274,82 +287,95 @@ impl Worker for Access {
 mod tests {
     use std::net::IpAddr;
 
-    use super::{Guard, describe, network};
+    use super::{SignInGuard, audit_entry, network_key};
 
     fn ip(text: &str) -> Option<IpAddr> {
         Some(text.parse().unwrap())
     }
 
-    /// Takes the due entries and marks them as recorded.
-    fn record_due(guard: &mut Guard, now_ms: u64) -> Vec<String> {
+    /// Marks the entries that are ready for the audit log as recorded, and returns their texts.
+    fn record_ready_entries(guard: &mut SignInGuard, now_ms: u64) -> Vec<String> {
         let mut lines = Vec::new();
-        for (group, count) in guard.due_entries(now_ms) {
+        for (group, count) in guard.entries_to_audit(now_ms) {
             guard.mark_recorded(group.as_ref(), count);
-            lines.push(describe(group.as_ref(), count).1);
+            lines.push(audit_entry(group.as_ref(), count).1);
         }
         lines
     }
 
     #[test]
     fn an_ipv6_64_network_counts_as_one_address() {
-        assert_eq!(network(ip("2001:db8::1")), network(ip("2001:db8::ffff:1")));
-        assert_ne!(network(ip("2001:db8::1")), network(ip("2001:db8:0:1::1")));
-        assert_eq!(network(ip("::ffff:10.0.0.1")), network(ip("10.0.0.1")));
-        assert_ne!(network(ip("10.0.0.2")), network(ip("10.0.0.1")));
-        assert_ne!(network(None), network(ip("0.0.0.0")));
+        assert_eq!(
+            network_key(ip("2001:db8::1")),
+            network_key(ip("2001:db8::ffff:1"))
+        );
+        assert_ne!(
+            network_key(ip("2001:db8::1")),
+            network_key(ip("2001:db8:0:1::1"))
+        );
+        assert_eq!(
+            network_key(ip("::ffff:10.0.0.1")),
+            network_key(ip("10.0.0.1"))
+        );
+        assert_ne!(network_key(ip("10.0.0.2")), network_key(ip("10.0.0.1")));
+        assert_ne!(network_key(None), network_key(ip("0.0.0.0")));
     }
 
     #[test]
     fn throttling_is_per_address_and_per_account() {
-        let mut guard = Guard::new(&[7; 32]);
+        let mut guard = SignInGuard::new(&[7; 32]);
         let mut allowed_attempts = 0;
         for _ in 0..1000 {
-            if guard.begin("admin", ip("10.0.0.1"), 0).is_ok() {
+            if guard.begin_attempt("admin", ip("10.0.0.1"), 0).is_ok() {
                 allowed_attempts += 1;
             }
         }
         assert_eq!(allowed_attempts, 6);
-        assert!(guard.begin("admin", ip("10.0.0.2"), 0).is_ok());
+        assert!(guard.begin_attempt("admin", ip("10.0.0.2"), 0).is_ok());
         let allowed_for_other_accounts = (0..1000)
-            .filter(|i| guard.begin(&format!("user {i}"), ip("10.0.0.1"), 0).is_ok())
+            .filter(|i| {
+                guard
+                    .begin_attempt(&format!("user {i}"), ip("10.0.0.1"), 0)
+                    .is_ok()
+            })
             .count();
         assert_eq!(allowed_for_other_accounts, 21 - 6);
-        assert!(guard.begin("someone", ip("10.0.0.1"), 0).is_err());
-        assert!(guard.begin("someone", ip("10.0.0.2"), 0).is_ok());
+        assert!(guard.begin_attempt("someone", ip("10.0.0.1"), 0).is_err());
+        assert!(guard.begin_attempt("someone", ip("10.0.0.2"), 0).is_ok());
     }
 
     #[test]
     fn many_failures_give_a_few_audit_entries_per_minute_that_count_them_all() {
-        let mut guard = Guard::new(&[7; 32]);
+        let mut guard = SignInGuard::new(&[7; 32]);
         for round in 0..500_u32 {
-            guard.count(("as `ann`".to_owned(), ip("10.0.0.1")));
-            guard.count(("as nobody".to_owned(), Some(IpAddr::V4(round.into()))));
+            guard.count_failure(("as `ann`".to_owned(), ip("10.0.0.1")));
+            guard.count_failure(("as nobody".to_owned(), Some(IpAddr::V4(round.into()))));
         }
-        let lines = record_due(&mut guard, 5);
+        let lines = record_ready_entries(&mut guard, 5);
         assert_eq!(lines.len(), 9);
-        let counted: u64 = lines
+        let total_failures: u64 = lines
             .iter()
             .filter_map(|line| line.split(' ').next()?.parse::<u64>().ok())
             .sum();
-        assert_eq!(counted, 1000);
-        guard.count(("as `ann`".to_owned(), ip("10.0.0.1")));
-        assert!(guard.due_entries(59_000).is_empty());
+        assert_eq!(total_failures, 1000);
+        guard.count_failure(("as `ann`".to_owned(), ip("10.0.0.1")));
+        assert!(guard.entries_to_audit(59_000).is_empty());
         assert_eq!(
-            record_due(&mut guard, 60_005),
+            record_ready_entries(&mut guard, 60_005),
             ["1 failed to sign in as `ann`"]
         );
-        assert!(guard.due_entries(600_000).is_empty());
+        assert!(guard.entries_to_audit(600_000).is_empty());
     }
 
     #[test]
-    fn failures_that_the_audit_did_not_record_are_due_again() {
-        let mut guard = Guard::new(&[7; 32]);
+    fn failures_that_the_audit_log_did_not_record_are_retried() {
+        let mut guard = SignInGuard::new(&[7; 32]);
         let ann = || ("as `ann`".to_owned(), ip("10.0.0.1"));
         for round in 0..20_u32 {
-            guard.count(("as nobody".to_owned(), Some(IpAddr::V4(round.into()))));
-            guard.count(ann());
+            guard.count_failure(("as nobody".to_owned(), Some(IpAddr::V4(round.into()))));
+            guard.count_failure(ann());
         }
-        let unrecorded_entries = guard.due_entries(5);
+        let unrecorded_entries = guard.entries_to_audit(5);
         assert_eq!(
             unrecorded_entries
                 .iter()
@@ -358,11 +384,17 @@ mod tests {
             40
         );
         // Meanwhile another failure arrives, and one of the entries is recorded after all.
-        guard.count(ann());
+        guard.count_failure(ann());
         guard.mark_recorded(Some(&ann()), 20);
-        assert!(guard.due_entries(6).is_empty(), "not before its time");
-        let due_again = guard.due_entries(60_005);
-        assert_eq!(due_again.iter().map(|(_, count)| count).sum::<u64>(), 21);
-        assert!(due_again.contains(&(Some(ann()), 1)), "{due_again:?}");
+        assert!(guard.entries_to_audit(6).is_empty(), "not before its time");
+        let retried_entries = guard.entries_to_audit(60_005);
+        assert_eq!(
+            retried_entries.iter().map(|(_, count)| count).sum::<u64>(),
+            21
+        );
+        assert!(
+            retried_entries.contains(&(Some(ann()), 1)),
+            "{retried_entries:?}"
+        );
     }
 }

@@ -21,30 +21,32 @@ use ringfort_runtime::error::NodeError;
 /// Limit on unused links. Only admins create them.
 const SIGN_IN_LINKS_MAX: usize = 64;
 
-/// The account name under which wrong link codes are throttled. No user can have this name.
-pub(super) const THROTTLED_AS: &str = "<link>";
+/// For throttling, a wrong link code counts as a failed sign-in to this account name. No user can
+/// have this name.
+pub(super) const THROTTLE_ACCOUNT: &str = "<link>";
 
 pub(super) struct Link {
     pub user: String,
     /// The user's password hash when the link was made.
     pub password_hash: String,
     /// When the user was created. Distinguishes the user from a later user with the same name.
-    user_made_ms: u64,
-    basis_of_rights: String,
+    user_created_ms: u64,
+    /// The single sign-on settings that determined the user's scopes when the link was created.
+    oidc_settings: String,
     issuer: IssuingAdmin,
-    deadline: Instant,
+    expires_at: Instant,
 }
 
 impl Link {
-    /// Checks the link against the control state, because any node can change the user or the admin
-    /// who issued the link.
+    /// Whether the link is unexpired, its user is unchanged, and the admin who issued it is still
+    /// authorized. This is read from the replicated `state`, because any node can change users.
     fn is_valid(&self, state: &State) -> bool {
         let user = state.users.get(&self.user);
-        self.deadline > time::mono()
+        self.expires_at > time::mono()
             && user.is_some_and(|user| {
-                user.made_ms == self.user_made_ms && user.password_hash == self.password_hash
+                user.made_ms == self.user_created_ms && user.password_hash == self.password_hash
             })
-            && user.is_some_and(|user| oidc_settings_snapshot(state, user) == self.basis_of_rights)
+            && user.is_some_and(|user| oidc_settings_snapshot(state, user) == self.oidc_settings)
             && self
                 .issuer
                 .still_authorizes(state, WallTime::now().as_millis())
@@ -53,7 +55,7 @@ impl Link {
 
 /// Unused links, by the hash of their code.
 #[derive(Default)]
-pub struct Links(BTreeMap<[u8; 32], Link>);
+pub struct UnusedLinks(BTreeMap<[u8; 32], Link>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignInLink {
@@ -66,13 +68,13 @@ pub struct SignInLink {
 impl Access {
     /// Creates a one-time link for a user. Fails with [`Refused::Full`] if too many unused links
     /// exist.
-    pub async fn make_link(
+    pub async fn create_sign_in_link(
         &self,
         caller: &Caller,
         user: &str,
         ttl: Duration,
     ) -> Result<SignInLink, NodeError> {
-        self.control.group.catch_up().await?;
+        self.control.raft.catch_up().await?;
         let state = self.control.state();
         let user_record = state
             .users
@@ -82,22 +84,22 @@ impl Access {
         let link = Link {
             user: user.to_owned(),
             password_hash: user_record.password_hash.clone(),
-            user_made_ms: user_record.made_ms,
-            basis_of_rights: oidc_settings_snapshot(&state, user_record),
+            user_created_ms: user_record.made_ms,
+            oidc_settings: oidc_settings_snapshot(&state, user_record),
             issuer: caller.as_issuing_admin(&state)?,
-            deadline: time::mono() + ttl,
+            expires_at: time::mono() + ttl,
         };
         let code = codec::base64url(&random_secret()?);
 
         self.drop_invalid_links();
         {
-            let mut links = self.links.lock();
+            let mut links = self.sign_in_links.lock();
             if links.0.len() >= SIGN_IN_LINKS_MAX {
-                let full = Refused::Full {
+                let limit_error = Refused::Full {
                     what: "sign-in links waiting to be used",
                     max: SIGN_IN_LINKS_MAX,
                 };
-                return Err(NodeError::Control(full));
+                return Err(NodeError::Control(limit_error));
             }
             links.0.insert(checksum::sha256(&[code.as_bytes()]), link);
         }
@@ -106,9 +108,9 @@ impl Access {
         self.control
             .submit_with_record(
                 caller,
-                AuditAction::Grant.on(ResourceKind::User, user),
+                AuditAction::Grant.on_resource(ResourceKind::User, user),
                 audit_text,
-                Command::NoteAccess,
+                Command::AccessAuditOnly,
             )
             .await?;
 
@@ -120,21 +122,22 @@ impl Access {
     }
 
     pub(crate) fn drop_invalid_links(&self) {
-        let mut links = self.links.lock();
+        let mut links = self.sign_in_links.lock();
         let state = self.control.state();
         links.0.retain(|_, link| link.is_valid(&state));
     }
 
-    /// Uses up a link, and returns it if it is still valid.
+    /// Consumes a link, and returns it if it is still valid.
     pub(super) async fn take_link(&self, code: &str) -> Result<Option<Link>, NodeError> {
         let hash = checksum::sha256(&[code.as_bytes()]);
-        if !self.links.lock().0.contains_key(&hash) {
+        if !self.sign_in_links.lock().0.contains_key(&hash) {
             return Ok(None);
         }
 
-        // Another node may have removed the user or the issuer a moment ago.
-        self.control.group.catch_up().await?;
-        let link = self.links.lock().0.remove(&hash);
+        // Catch up with the Raft log, because another node may have removed the user or the issuing
+        // admin a moment ago.
+        self.control.raft.catch_up().await?;
+        let link = self.sign_in_links.lock().0.remove(&hash);
         Ok(link.filter(|link| link.is_valid(&self.control.state())))
     }
 }

@@ -1,6 +1,8 @@
 //! Implements single sign-on with OpenID Connect. A sign-in in progress is stored only in the
-//! browser's cookie, so unauthenticated requests fill no table, and any machine behind a load
-//! balancer can finish it.
+//! browser's cookie. So unauthenticated requests cannot fill the server's memory, and any machine
+//! behind a load balancer can finish the sign-in.
+//!
+//! The "provider" is the identity provider. "Discovery" fetches its metadata and signing keys.
 
 mod provider;
 pub mod tokens;
@@ -37,21 +39,22 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
-pub const CALLBACK: &str = "/sign-in/oidc/callback";
-/// The account name under which failed single sign-ons are throttled. No user can have this name.
-pub(super) const THROTTLED_AS: &str = "<sign-on>";
+pub const CALLBACK_PATH: &str = "/sign-in/oidc/callback";
+/// For throttling, a failed single sign-on counts as a failed sign-in to this account name. No user
+/// can have this name.
+pub(super) const THROTTLE_ACCOUNT: &str = "<sign-on>";
 /// How long a discovery result is reused. Anybody can begin a sign-in, so this limits the requests
 /// to the provider.
 const DISCOVERY_TTL: Duration = Duration::from_secs(5);
-/// The most sign-in requests that may wait for the provider at once. More would use up the request
-/// slots that devices need.
+/// The most sign-in requests that may wait for the provider at once. Each counts against the node's
+/// limit on concurrent requests, so more of them would crowd out the requests of devices.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// The time between two checks of the provider: while it works, and while it fails.
-const CHECK_EVERY: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(30)];
+const CHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(30)];
 
-/// A sign-in between its start and the browser's return.
+/// The state of one sign-in, from the redirect to the provider until the browser returns.
 #[derive(Serialize, Deserialize)]
-pub struct Flow {
+pub struct SignOnFlow {
     secret: [u8; 32],
     /// The redirect URI.
     callback: String,
@@ -59,33 +62,33 @@ pub struct Flow {
     pub next: String,
 }
 
-impl Flow {
-    /// `base` is the console's base URL as the browser sees it.
-    pub fn new(base: &str, next: &str) -> Result<Self, NodeError> {
+impl SignOnFlow {
+    /// `base_url` is the console's base URL as the browser sees it.
+    pub fn new(base_url: &str, next: &str) -> Result<Self, NodeError> {
         Ok(Self {
             secret: random_secret()?,
-            callback: format!("{base}{CALLBACK}"),
+            callback: format!("{base_url}{CALLBACK_PATH}"),
             next: next.to_owned(),
         })
     }
 
     pub fn to_cookie(&self) -> String {
-        codec::base64url(&codec::seal(1, CALLBACK.as_bytes(), self))
+        codec::base64url(&codec::seal(1, CALLBACK_PATH.as_bytes(), self))
     }
 
-    pub fn of_cookie(text: &str) -> Option<Self> {
-        codec::unseal(1, CALLBACK.as_bytes(), &codec::from_base64url(text)?).ok()
+    pub fn from_cookie(text: &str) -> Option<Self> {
+        codec::unseal(1, CALLBACK_PATH.as_bytes(), &codec::from_base64url(text)?).ok()
     }
 
     /// The `state` parameter, which the provider sends back with the browser.
     pub fn state(&self) -> String {
-        let [state, ..] = self.derived_values();
+        let [state, ..] = self.state_nonce_and_verifier();
         state
     }
 
     /// Derives the state, the nonce and the PKCE verifier from the flow's secret. The cookie cannot
     /// be reconstructed from the state and the nonce (OpenID Connect Core, 15.5.2).
-    fn derived_values(&self) -> [String; 3] {
+    fn state_nonce_and_verifier(&self) -> [String; 3] {
         ["state", "nonce", "verifier"]
             .map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
     }
@@ -107,7 +110,7 @@ pub enum SignOnTestError {
     Node(#[from] NodeError),
     #[error(transparent)]
     Discovery(#[from] Arc<ProviderError>),
-    /// The token endpoint fails, or refuses the client.
+    /// The provider's token endpoint fails, or rejects Ringfort's OAuth client credentials.
     #[error("{why}")]
     TokenEndpoint { why: String },
     /// The provider refuses the client, but the cause may be the placeholder redirect URI that the
@@ -128,11 +131,12 @@ pub struct SignOn {
     access: Arc<Access>,
     control: Arc<Control>,
     configuration: Arc<Configuration>,
-    permits: Semaphore,
+    request_permits: Semaphore,
     last_discovery: Mutex<Option<Discovery>>,
-    failure: Mutex<Option<String>>,
-    /// The redirect URI of the last sign-in, which the test of the settings reuses.
-    last_callback: Mutex<Option<String>>,
+    provider_failure: Mutex<Option<String>>,
+    /// The redirect URI of the last sign-in. The test of the single sign-on settings reuses this
+    /// URI.
+    last_redirect_uri: Mutex<Option<String>>,
     accepted_count: AtomicU64,
     failed_count: AtomicU64,
 }
@@ -143,10 +147,10 @@ impl SignOn {
             access,
             control: runtime.control.clone(),
             configuration: runtime.configuration.clone(),
-            permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
+            request_permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
             last_discovery: Mutex::default(),
-            failure: Mutex::default(),
-            last_callback: Mutex::default(),
+            provider_failure: Mutex::default(),
+            last_redirect_uri: Mutex::default(),
             accepted_count: AtomicU64::new(0),
             failed_count: AtomicU64::new(0),
         }
@@ -157,16 +161,16 @@ impl SignOn {
     }
 
     /// The issuer's URL, and the provider's other URLs if the last discovery succeeded.
-    pub fn urls(&self) -> Vec<String> {
+    pub fn provider_urls(&self) -> Vec<String> {
         let Some(options) = self.configuration.current().sign_on.clone() else {
             return Vec::new();
         };
-        let discovered = self
+        let discovered_urls = self
             .last_discovery
             .lock()
             .as_ref()
             .and_then(|(_, provider)| Some(provider.as_ref().ok()?.urls()));
-        discovered
+        discovered_urls
             .into_iter()
             .flatten()
             .chain([options.issuer])
@@ -183,19 +187,19 @@ impl SignOn {
     }
 
     /// Returns the provider's URL to which the browser is redirected.
-    pub async fn begin(&self, flow: &Flow) -> Result<String, SignInError> {
+    pub async fn begin(&self, flow: &SignOnFlow) -> Result<String, SignInError> {
         self.control.check_membership()?;
         let _permit = self
-            .permits
+            .request_permits
             .try_acquire()
             .map_err(|_full| NodeError::Busy)?;
 
-        let cached = self
+        let cached_discovery = self
             .last_discovery
             .lock()
             .clone()
             .filter(|(discovered_at, _)| discovered_at.elapsed() < DISCOVERY_TTL);
-        let provider = if let Some((_, provider)) = cached {
+        let provider = if let Some((_, provider)) = cached_discovery {
             provider
         } else {
             self.discover().await
@@ -211,41 +215,43 @@ impl SignOn {
     /// browser sent no flow cookie.
     pub async fn finish(
         &self,
-        flow: Option<&Flow>,
+        flow: Option<&SignOnFlow>,
         params: CallbackParams,
-        from: Option<IpAddr>,
+        client_ip: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
         self.control.check_membership()?;
         let _permit = self
-            .permits
+            .request_permits
             .try_acquire()
             .map_err(|_full| NodeError::Busy)?;
 
-        // Any web page can make a browser send a wrong `state`, so check it before the attempt
-        // counts against the client's address.
+        // Check `state` before the throttle counts the attempt. Otherwise any web page could get a
+        // client's address throttled, by making its browser send a wrong `state`.
         let wrong_state_reason =
             "the state is wrong: this browser did not begin the sign-in, or it took too long";
         let flow = flow.filter(|flow| Some(flow.state()) == params.state);
         let flow = flow.ok_or_else(|| SignInError::Refused(wrong_state_reason.to_owned()))?;
 
-        let attempt = self.access.attempt(THROTTLED_AS, from)?;
-        let session = match Box::pin(self.identify(flow, params)).await {
+        let attempt = self.access.begin_attempt(THROTTLE_ACCOUNT, client_ip)?;
+        let session = match Box::pin(self.identify_person(flow, params)).await {
             Ok((options, person)) => {
-                *self.failure.lock() = None;
-                Box::pin(self.sign_in(&options, &person, from)).await
+                *self.provider_failure.lock() = None;
+                Box::pin(self.sign_in(&options, &person, client_ip)).await
             }
             Err(failure) => Err(self.report_failure(failure)),
         };
 
         if session.is_ok() {
             self.accepted_count.fetch_add(1, Ordering::Relaxed);
-            self.access.guard.lock().succeeded(&attempt);
+            self.access.sign_in_guard.lock().record_success(&attempt);
         } else {
             self.failed_count.fetch_add(1, Ordering::Relaxed);
-            if matches!(session, Err(SignInError::ProviderFails)) {
-                self.access.guard.lock().cancel(&attempt);
+            if matches!(session, Err(SignInError::SignOnProviderFailed)) {
+                self.access.sign_in_guard.lock().cancel_attempt(&attempt);
             }
-            self.access.record_failure(THROTTLED_AS, from).await;
+            self.access
+                .record_failure(THROTTLE_ACCOUNT, client_ip)
+                .await;
         }
         session
     }
@@ -255,7 +261,8 @@ impl SignOn {
     fn report_failure(&self, failure: ProviderFailure) -> SignInError {
         match failure {
             ProviderFailure::Refused(why) => {
-                // Only the start of the reason is logged, because the rest may quote a claim.
+                // Only the start of the reason is logged, because the rest may quote a claim of the
+                // user's token.
                 tracing::warn!(
                     why = why.split(['`', ';']).next(),
                     "a single sign-on is refused"
@@ -264,13 +271,13 @@ impl SignOn {
             }
             ProviderFailure::Provider(why) | ProviderFailure::UnauthorizedClient(why) => {
                 self.set_provider_failure(Some(why));
-                SignInError::ProviderFails
+                SignInError::SignOnProviderFailed
             }
         }
     }
 
-    /// Whether the provider is checked periodically. A cluster that is a restored copy contacts the
-    /// provider only when somebody signs in.
+    /// Whether the provider is checked periodically. A cluster that was restored from a backup, and
+    /// not yet promoted to replace the original, contacts the provider only when somebody signs in.
     fn is_monitored(&self) -> bool {
         let settings = self.configuration.current();
         settings.sign_on.is_some() && settings.after_promotion.is_none()
@@ -284,16 +291,16 @@ impl SignOn {
         } else {
             None
         };
-        if std::mem::replace(&mut *self.failure.lock(), failure.clone()).is_none()
+        if std::mem::replace(&mut *self.provider_failure.lock(), failure.clone()).is_none()
             && let Some(error) = failure
         {
             tracing::warn!(error, "the provider of single sign-on fails");
         }
     }
 
-    async fn identify(
+    async fn identify_person(
         &self,
-        flow: &Flow,
+        flow: &SignOnFlow,
         params: CallbackParams,
     ) -> Result<(SignOnOptions, Person), ProviderFailure> {
         let refused = |why: &str| ProviderFailure::Refused(why.to_owned());
@@ -326,10 +333,10 @@ impl SignOn {
             return Err(refused("the answer is from another issuer"));
         }
 
-        *self.last_callback.lock() = Some(flow.callback.clone());
+        *self.last_redirect_uri.lock() = Some(flow.callback.clone());
         Ok((
             provider.options.clone(),
-            provider.identify(flow, &code).await?,
+            provider.identify_person(flow, &code).await?,
         ))
     }
 
@@ -337,34 +344,35 @@ impl SignOn {
         &self,
         options: &SignOnOptions,
         person: &Person,
-        from: Option<IpAddr>,
+        client_ip: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
         self.control
-            .group
+            .raft
             .catch_up()
             .await
             .map_err(NodeError::from)?;
         let state = self.control.state();
-        let identity_marker = sign_on::identity_hash(&options.issuer, &person.subject);
-        let name = sign_on::user_name(&state, &identity_marker, &person.name);
+        let identity_hash = sign_on::identity_hash(&options.issuer, &person.subject);
+        let name = sign_on::user_name(&state, &identity_hash, &person.name);
         let name =
             name.ok_or_else(|| SignInError::Refused("another user has your name".to_owned()))?;
-        let caller = sign_in_caller(&name, from);
+        let caller = sign_in_caller(&name, client_ip);
 
         let groups = match &person.groups {
             Ok(groups) => groups,
-            // Keycloak omits the claim if the list of groups is empty. The user is not removed,
-            // because the cause may also be a wrong `oidc_claim` setting.
+            // The groups claim is unusable. Keycloak omits it for a user without groups, so end the
+            // user's sessions. Do not remove the user, because the cause may instead be a wrong
+            // `oidc_claim` setting.
             Err(why) => {
                 self.end_sessions(&caller, &name).await?;
                 return Err(self.report_failure(ProviderFailure::Refused(format!(
                     "{why}; Ringfort reads the claim `{}`",
-                    options.claim
+                    options.groups_claim
                 ))));
             }
         };
 
-        let scopes = sign_on::scopes(&options.grants, groups);
+        let scopes = sign_on::granted_scopes(&options.grants, groups);
         if scopes.is_empty() {
             let audit_text = format!(
                 "is in no group of `oidc_scopes` any more, which removes user `{name}` and its sessions"
@@ -386,7 +394,7 @@ impl SignOn {
             .is_none_or(|user| user.scopes != scopes)
         {
             let user = User {
-                password_hash: identity_marker.clone(),
+                password_hash: identity_hash.clone(),
                 scopes,
                 made_ms: WallTime::now().as_millis(),
             };
@@ -396,7 +404,7 @@ impl SignOn {
             };
             self.change_user(&caller, command.describe(), command)
                 .await?;
-            self.access.close_claim();
+            self.access.discard_claim_code();
         }
 
         self.access
@@ -409,9 +417,9 @@ impl SignOn {
         self.access
             .begin_session(
                 &name,
-                from,
+                client_ip,
                 "signs in with single sign-on",
-                Some(identity_marker),
+                Some(identity_hash),
             )
             .await
     }
@@ -456,7 +464,7 @@ impl SignOn {
     }
 
     /// Tests the settings, and raises or clears the alarm about the provider accordingly.
-    pub async fn test(&self) -> Result<String, SignOnTestError> {
+    pub async fn test_settings(&self) -> Result<String, SignOnTestError> {
         let result = Box::pin(self.redeem_unissued_code()).await;
         self.set_provider_failure(match &result {
             Ok(_) | Err(SignOnTestError::Inconclusive { .. }) => None,
@@ -465,27 +473,28 @@ impl SignOn {
         result
     }
 
-    /// Redeems an authorization code that was never issued. The error shows whether the provider
-    /// accepts the client, because a provider checks the client before the code (RFC 6749, 4.1.3).
+    /// Redeems an authorization code that was never issued. The provider's error shows whether it
+    /// accepts Ringfort's client credentials, because a provider checks those before the code (RFC
+    /// 6749, 4.1.3).
     async fn redeem_unissued_code(&self) -> Result<String, SignOnTestError> {
-        let last_callback = self.last_callback.lock().clone();
-        let mut flow = Flow::new("https://localhost", "")?;
-        if let Some(callback) = &last_callback {
+        let last_redirect_uri = self.last_redirect_uri.lock().clone();
+        let mut flow = SignOnFlow::new("https://localhost", "")?;
+        if let Some(callback) = &last_redirect_uri {
             flow.callback.clone_from(callback);
         }
         let provider = self.discover().await?;
-        let warning = match &provider.options.claim {
-            claim if sign_on::is_editable(claim) => {
+        let warning = match &provider.options.groups_claim {
+            claim if sign_on::is_user_editable_claim(claim) => {
                 format!(". Make sure that people cannot edit their `{claim}`")
             }
             _ => String::new(),
         };
 
-        match provider.redeem(&flow, "ringfort-test").await {
+        match provider.redeem_code(&flow, "ringfort-test").await {
             Err(ProviderFailure::Refused(_)) => Ok(format!(
                 "it reads the provider's keys, and the provider does not refuse the client{warning}"
             )),
-            Err(ProviderFailure::UnauthorizedClient(why)) if last_callback.is_none() => {
+            Err(ProviderFailure::UnauthorizedClient(why)) if last_redirect_uri.is_none() => {
                 Err(SignOnTestError::Inconclusive { why })
             }
             Err(ProviderFailure::Provider(why) | ProviderFailure::UnauthorizedClient(why)) => {
@@ -518,17 +527,17 @@ impl Subsystem for SignOn {
         .into()
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+    fn own_findings(&self, this_machine: Subject) -> Vec<Finding> {
         let advice = "Correct that, and run `ringfort config test oidc`. Local users and one-time links still work.";
         let finding = |why| {
             Finding::new(
                 Code::SignOnFailing,
-                me,
+                this_machine,
                 format!("The provider of single sign-on fails: {why}."),
                 advice,
             )
         };
-        self.failure.lock().iter().map(finding).collect()
+        self.provider_failure.lock().iter().map(finding).collect()
     }
 }
 
@@ -542,13 +551,13 @@ impl Worker for SignOn {
         *self.last_discovery.lock() = None;
         if !self.is_monitored() {
             self.set_provider_failure(None);
-        } else if self.failure.lock().is_some() {
-            let _already_recorded = self.test().await;
+        } else if self.provider_failure.lock().is_some() {
+            let _already_recorded = self.test_settings().await;
         } else if let Err(error) = self.discover().await {
             self.set_provider_failure(Some(error.to_string()));
         }
 
-        if let Some(failure) = &*self.failure.lock() {
+        if let Some(failure) = &*self.provider_failure.lock() {
             worker::record_error(failure);
         }
         Wake::SettingsChange
@@ -559,11 +568,13 @@ impl Worker for SignOn {
             return std::future::pending().await;
         }
 
-        let [interval_while_working, interval_while_failing] = CHECK_EVERY;
-        let began = time::mono();
+        let [interval_while_working, interval_while_failing] = CHECK_INTERVALS;
+        let wait_start = time::mono();
         loop {
             tokio::time::sleep(interval_while_failing).await;
-            if began.elapsed() >= interval_while_working || self.failure.lock().is_some() {
+            if wait_start.elapsed() >= interval_while_working
+                || self.provider_failure.lock().is_some()
+            {
                 return;
             }
         }

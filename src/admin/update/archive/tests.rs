@@ -11,28 +11,28 @@ use zipsign_api::sign::copy_and_sign_tar;
 use super::{ReleaseError, unpack};
 use ringfort_runtime::program::TARGET;
 
-const KEY: [u8; 32] = [7; 32];
+const SIGNING_KEY: [u8; 32] = [7; 32];
 
 /// Builds and signs an archive with a dummy program in the directory `name`, as
-/// `installer/build-release` does. `context` is the file name that the signature covers.
-fn signed_archive(dir: &Path, name: &str, context: &str) -> Vec<u8> {
-    let inner = dir.join(name);
-    fs::create_dir(&inner).unwrap();
-    fs::write(inner.join("ringfort"), "#!/bin/sh\n").unwrap();
-    let tar = Command::new("tar")
+/// `installer/build-release` does. `signed_name` is the file name that the signature covers.
+fn signed_archive(dir: &Path, name: &str, signed_name: &str) -> Vec<u8> {
+    let program_dir = dir.join(name);
+    fs::create_dir(&program_dir).unwrap();
+    fs::write(program_dir.join("ringfort"), "#!/bin/sh\n").unwrap();
+    let tar_status = Command::new("tar")
         .current_dir(dir)
         .args(["-czf", "plain.tar.gz", name])
         .status()
         .unwrap();
-    assert!(tar.success());
-    fs::remove_dir_all(inner).unwrap();
-    let mut plain = File::open(dir.join("plain.tar.gz")).unwrap();
-    let mut out = File::create(dir.join("signed")).unwrap();
+    assert!(tar_status.success());
+    fs::remove_dir_all(program_dir).unwrap();
+    let mut unsigned_archive = File::open(dir.join("plain.tar.gz")).unwrap();
+    let mut signed_file = File::create(dir.join("signed")).unwrap();
     copy_and_sign_tar(
-        &mut plain,
-        &mut out,
-        &[SigningKey::from_bytes(&KEY)],
-        Some(context.as_bytes()),
+        &mut unsigned_archive,
+        &mut signed_file,
+        &[SigningKey::from_bytes(&SIGNING_KEY)],
+        Some(signed_name.as_bytes()),
     )
     .unwrap();
     fs::read(dir.join("signed")).unwrap()
@@ -53,13 +53,15 @@ fn unpack_upload(bytes: &[u8], keys: &[[u8; 32]]) -> Result<String, ReleaseError
 #[test]
 fn only_a_complete_signed_release_for_this_platform_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
-    let trusted = [SigningKey::from_bytes(&KEY).verifying_key().to_bytes()];
-    let other_keys = [SigningKey::from_bytes(&[8; 32]).verifying_key().to_bytes()];
+    let trusted_keys = [SigningKey::from_bytes(&SIGNING_KEY)
+        .verifying_key()
+        .to_bytes()];
+    let untrusted_keys = [SigningKey::from_bytes(&[8; 32]).verifying_key().to_bytes()];
     let name = format!("ringfort-0.9.1-{TARGET}");
     let release = signed_archive(dir.path(), &name, &format!("{name}.tar.gz"));
-    assert_eq!(unpack_upload(&release, &trusted).unwrap(), "0.9.1");
+    assert_eq!(unpack_upload(&release, &trusted_keys).unwrap(), "0.9.1");
     assert_eq!(
-        unpack_upload(&release, &[other_keys[0], trusted[0]]).unwrap(),
+        unpack_upload(&release, &[untrusted_keys[0], trusted_keys[0]]).unwrap(),
         "0.9.1"
     );
     let assert_refused = |bytes: &[u8], keys: &[[u8; 32]], expected_text: &str| {
@@ -67,28 +69,32 @@ fn only_a_complete_signed_release_for_this_platform_is_accepted() {
         assert!(reason.contains(expected_text), "{reason}");
     };
     assert_refused(&release, &[], "trusts no key");
-    assert_refused(&release, &other_keys, "of no key that this machine trusts");
-    assert_refused(&release[..release.len() / 2], &trusted, "not whole");
-    let plain = fs::read(dir.path().join("plain.tar.gz")).unwrap();
-    assert_refused(&plain, &trusted, "not signed");
+    assert_refused(
+        &release,
+        &untrusted_keys,
+        "of no key that this machine trusts",
+    );
+    assert_refused(&release[..release.len() / 2], &trusted_keys, "not whole");
+    let unsigned_archive = fs::read(dir.path().join("plain.tar.gz")).unwrap();
+    assert_refused(&unsigned_archive, &trusted_keys, "not signed");
     assert_refused(
         &signed_archive(dir.path(), &name, "ringfort-0.9.2.tar.gz"),
-        &trusted,
+        &trusted_keys,
         "of no key",
     );
     let other_target_name = "ringfort-0.9.1-riscv64gc-unknown-linux-gnu";
     assert_refused(
         &signed_archive(dir.path(), other_target_name, other_target_name),
-        &trusted,
+        &trusted_keys,
         "another kind of machine",
     );
     assert_refused(
         &signed_archive(dir.path(), "holiday-pictures", ""),
-        &trusted,
+        &trusted_keys,
         "no release of Ringfort",
     );
     for not_a_release in [&b""[..], b"PK\x03\x04 a zip"] {
-        assert_refused(not_a_release, &trusted, "no release of Ringfort");
+        assert_refused(not_a_release, &trusted_keys, "no release of Ringfort");
     }
     let unzipped = Command::new("gzip")
         .args(["-dc"])
@@ -96,8 +102,8 @@ fn only_a_complete_signed_release_for_this_platform_is_accepted() {
         .output()
         .unwrap()
         .stdout;
-    assert_refused(&unzipped, &trusted, "unpacked on its way");
+    assert_refused(&unzipped, &trusted_keys, "unpacked on its way");
     let mut damaged = release.clone();
     damaged[60] ^= 0xff;
-    assert!(unpack_upload(&damaged, &trusted).is_err());
+    assert!(unpack_upload(&damaged, &trusted_keys).is_err());
 }

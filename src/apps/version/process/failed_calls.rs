@@ -1,5 +1,6 @@
-//! Handles the calls that an engine process reports as failed. It decides which error the caller
-//! gets, whether the failure is the app's own, and whether the process must be replaced.
+//! Handles the calls that an engine process (a child process that runs the app's JavaScript)
+//! reports as failed. This module decides which error the caller gets, whether the failure is the
+//! app's own, and whether the process must be replaced.
 
 use super::{OpenCall, Process, ProcessPhase};
 use crate::blame::DependencyFailure;
@@ -11,27 +12,27 @@ use ringfort_engine::wire::{Cause, ThrownError};
 
 impl Process {
     /// Ends a call whose code did not catch the error response to one of its own requests.
-    pub(super) fn fail_by_obstacle(&mut self, call: u64, status: u16) {
-        // An obstacle is an error response that is not the app's fault. A call that received none
-        // has failed through a promise that it shares with another call, so it inherits the most
-        // recent obstacle.
+    pub(super) fn fail_on_error_response(&mut self, call: u64, status: u16) {
+        // A dependency failure is an error response that is not the app's fault. A call with no
+        // dependency failure of its own has failed through a promise shared with another call, so
+        // it inherits the most recent dependency failure.
         if status != 500
-            && let Some(open) = self.calls.get_mut(&call)
-            && open.obstacle.is_none()
-            && let Some((_, obstacle)) = self.obstacles.back()
+            && let Some(open_call) = self.open_calls.get_mut(&call)
+            && open_call.dependency_failure.is_none()
+            && let Some((_, failure)) = self.dependency_failures.back()
         {
-            open.record_obstacle(obstacle.clone());
+            open_call.record_dependency_failure(failure.clone());
         }
         self.finish_call(call, Err(CallError::NestedRequestFailed { status }));
     }
 
-    pub(super) fn without_secrets(&self, thrown: &ThrownError) -> ThrownError {
+    pub(super) fn mask_secrets(&self, thrown: &ThrownError) -> ThrownError {
         let [class, message, stack] =
             [&thrown.class, &thrown.message, &thrown.stack].map(|text| self.mask.apply(text));
         let causes = thrown
             .causes
             .iter()
-            .map(|cause| self.without_secrets(cause))
+            .map(|cause| self.mask_secrets(cause))
             .collect();
         ThrownError {
             class,
@@ -47,47 +48,55 @@ impl Process {
     pub(super) fn fail_call(&mut self, call: u64, cause: Cause, thrown: ThrownError) {
         // A job's own `AbortSignal.timeout` can end its wait before the request to the server
         // fails, so count that timeout as the server's outage.
-        if self.role == Role::Workers
+        if self.role == Role::QueueWorkers
             && thrown.class == "TimeoutError"
-            && let Some(open) = self
-                .calls
+            && let Some(open_call) = self
+                .open_calls
                 .get_mut(&call)
-                .filter(|open| open.pending_server_requests > 0)
+                .filter(|open_call| open_call.pending_server_requests > 0)
         {
-            let outage = Some("a server did not respond within the job's own timeout".to_owned());
-            open.record_obstacle(DependencyFailure::Server(ServerFailure { outage }));
+            let outage_message =
+                Some("a server did not respond within the job's own timeout".to_owned());
+            open_call.record_dependency_failure(DependencyFailure::ExternalServer(ServerFailure {
+                outage_message,
+            }));
         }
 
-        let open = if matches!(self.role, Role::Handlers | Role::Visitors) {
+        let open_call = if matches!(self.role, Role::Handlers | Role::Visitors) {
             None
         } else {
-            self.calls.get(&call)
+            self.open_calls.get(&call)
         };
         let failure = EngineFailure::Call(
             cause,
             ThrownError {
-                export: open.map(|it| it.call.work.export().to_owned()),
+                export: open_call.map(|it| it.call.work.export_name().to_owned()),
                 ..thrown
             },
         );
 
         let why = failure.summary_line(&self.version.package);
-        let refusal_status = self.calls.get(&call).and_then(OpenCall::refusal_status);
+        let refusal_status = self
+            .open_calls
+            .get(&call)
+            .and_then(OpenCall::refusal_status);
         let error = match (self.role, cause, refusal_status) {
             (Role::Methods | Role::VisitorMethods, Cause::Threw, Some(status)) => {
                 CallError::NestedRequestFailed { status }
             }
             // Another job in this process may have used up the memory, so do not blame this job.
-            (Role::Workers, Cause::OutOfMemory, _) if self.calls.len() > 1 => CallError::Unknown,
-            _ => CallError::Failed(why.clone()),
+            (Role::QueueWorkers, Cause::OutOfMemory, _) if self.open_calls.len() > 1 => {
+                CallError::OutcomeUnknown
+            }
+            _ => CallError::CodeFailed(why.clone()),
         };
 
         match cause {
             // A failure that follows a refusal by Ringfort needs no crash report.
             Cause::Status500 if refusal_status.is_some() => return,
             Cause::Threw if refusal_status.is_some() && self.is_speculative(call) => {
-                if let Some(open) = self.calls.remove(&call) {
-                    open.call.refuse(CallError::Deferred);
+                if let Some(open_call) = self.open_calls.remove(&call) {
+                    open_call.call.refuse(CallError::Deferred);
                 }
                 return;
             }
@@ -109,13 +118,18 @@ impl Process {
     /// Whether the call is a method that runs on the local copy of an object's row, which may be
     /// stale.
     fn is_speculative(&self, call: u64) -> bool {
-        self.calls
+        self.open_calls
             .get(&call)
-            .is_some_and(|open| open.call.work.is_speculative())
+            .is_some_and(|open_call| open_call.call.work.is_speculative())
     }
 
     fn fail_speculative_call(&mut self, call: u64, failure: EngineFailure) {
-        let Some(OpenCall { call, obstacle, .. }) = self.calls.remove(&call) else {
+        let Some(OpenCall {
+            call,
+            dependency_failure,
+            ..
+        }) = self.open_calls.remove(&call)
+        else {
             return;
         };
 
@@ -133,16 +147,16 @@ impl Process {
             call,
             failure,
             broke_process,
-            had_dependency_failure: obstacle.is_some(),
+            had_dependency_failure: dependency_failure.is_some(),
         }
-        .send();
+        .send_to_caller();
     }
 
     /// Marks the process as broken because `call` exceeded a limit. Also bans the calling device,
     /// unless the call only timed out.
     fn handle_exceeded_limit(&mut self, call: u64, failure: EngineFailure) {
-        if let Some(open) = self.calls.get(&call) {
-            self.version.ban_sender(&open.call, &failure);
+        if let Some(open_call) = self.open_calls.get(&call) {
+            self.version.ban_sender(&open_call.call, &failure);
         }
         self.mark_broken(failure, Some(call));
     }
@@ -161,9 +175,12 @@ impl Process {
             self.handle_exceeded_limit(call, failure.clone());
         }
 
-        self.finish_call(call, Err(CallError::Failed(why.to_owned())));
-        for (_, open) in self.calls.extract_if(.., |_, open| !open.may_have_written) {
-            self.version.requeue(open.call);
+        self.finish_call(call, Err(CallError::CodeFailed(why.to_owned())));
+        for (_, open_call) in self
+            .open_calls
+            .extract_if(.., |_, open_call| !open_call.may_have_written)
+        {
+            self.version.requeue(open_call.call);
         }
         failure
     }

@@ -1,5 +1,6 @@
-//! The two copies of this program that `ringfort alone` starts: the guard, and the process that
-//! becomes the command.
+//! The code of the two child processes that `ringfort alone` starts from this same program. The
+//! guard kills the command when this machine's lease on it ends. The other child replaces itself
+//! with the command.
 
 use std::io;
 use std::io::{IoSliceMut, IsTerminal};
@@ -18,7 +19,7 @@ use crate::alone::guard::{
 };
 use crate::alone::{AloneArguments, Signals, descendants};
 use crate::output;
-use ringfort_base::limits::TASK_POLL;
+use ringfort_base::limits::TASK_POLL_INTERVAL;
 use ringfort_base::time::BootTime;
 use ringfort_diagnostics::supervisor;
 
@@ -38,8 +39,8 @@ pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result
         return result.map(|()| Some(0));
     }
 
-    let has_parent = supervisor::die_with(role.parse().map_err(io::Error::other)?)?;
-    if !has_parent {
+    let is_guard_alive = supervisor::die_with(role.parse().map_err(io::Error::other)?)?;
+    if !is_guard_alive {
         return Ok(Some(0));
     }
     let Some((program, program_arguments)) = arguments.command.split_first() else {
@@ -62,7 +63,7 @@ pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result
 /// Starts the command when `alone` requests it. Returns when the lease is over or `alone` is gone.
 async fn run_guard(name: &str) -> io::Result<()> {
     let _ignored_signals = Signals::listen()?;
-    let child_ended = unix::signal(unix::SignalKind::child())?;
+    let sigchld = unix::signal(unix::SignalKind::child())?;
     descendants::adopt_orphans()?;
 
     let input = receive_stdin()?;
@@ -83,14 +84,14 @@ async fn run_guard(name: &str) -> io::Result<()> {
             .env("RINGFORT_FENCE", fence.to_string())
             .stdin(input)
             .spawn()?;
-        supervise(channel, child_ended, Pid::from_child(&child), lease_end).await;
+        supervise(channel, sigchld, Pid::from_child(&child), lease_end).await;
     }
     Ok(())
 }
 
 async fn supervise(
     mut channel: Channel,
-    mut child_ended: unix::Signal,
+    mut sigchld: unix::Signal,
     command_pid: Pid,
     mut lease_end: BootTime,
 ) {
@@ -106,17 +107,17 @@ async fn supervise(
                 }
                 Some(GuardRequest::SignalCommand(number)) => {
                     let target = command_pid.zip(Signal::from_named_raw(number));
-                    let _already_exited = target.map(|(pid, signal)| rustix::process::kill_process(pid, signal));
+                    let _kill_result = target.map(|(pid, signal)| rustix::process::kill_process(pid, signal));
                 }
                 Some(GuardRequest::Start { .. }) | None => return,
             },
-            _ = child_ended.recv() => {}
+            _ = sigchld.recv() => {}
             // Timers pause while the machine sleeps, but the lease does not, so poll.
-            () = sleep(TASK_POLL / 2) => {}
+            () = sleep(TASK_POLL_INTERVAL / 2) => {}
         }
 
         for event in reap(&mut command_pid) {
-            let _already_exited = channel.send(&event).await;
+            let _send_result = channel.send(&event).await;
         }
     }
 }
@@ -158,8 +159,9 @@ fn receive_stdin() -> io::Result<Stdio> {
         return Err(io::ErrorKind::BrokenPipe.into());
     };
 
-    // Withhold a terminal, because the kernel suspends a background process group that reads from
-    // it.
+    // If the input is a terminal, give the command `/dev/null` instead. The command runs in a
+    // background process group, and the kernel suspends such a group when it reads from the
+    // terminal.
     Ok(descriptors
         .find(|input| !input.is_terminal())
         .map_or_else(Stdio::null, Stdio::from))

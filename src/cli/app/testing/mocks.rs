@@ -31,7 +31,7 @@ pub(super) struct Mocks {
     request_receiver: tokio::sync::Mutex<mpsc::Receiver<Value>>,
     next_id: AtomicU64,
     /// The requests that wait for the test's response, by ID.
-    pending: Mutex<BTreeMap<u64, oneshot::Sender<MockResponse>>>,
+    pending_requests: Mutex<BTreeMap<u64, oneshot::Sender<MockResponse>>>,
 }
 
 #[derive(Deserialize)]
@@ -64,7 +64,7 @@ impl Mocks {
             request_sender,
             request_receiver: request_receiver.into(),
             next_id: AtomicU64::new(0),
-            pending: Mutex::default(),
+            pending_requests: Mutex::default(),
         })
     }
 
@@ -84,7 +84,7 @@ impl Mocks {
                     }
                     Err(error) => return mock_server_failure(error),
                 },
-                Some(_app_sees_any_error) = connections.next() => {}
+                Some(_connection_result) = connections.next() => {}
             }
         }
     }
@@ -99,8 +99,8 @@ impl Mocks {
     }
 
     pub(super) fn respond(&self, response: MockResponse) {
-        if let Some(pending) = self.pending.lock().remove(&response.id) {
-            let _app_disconnected = pending.send(response);
+        if let Some(response_sender) = self.pending_requests.lock().remove(&response.id) {
+            let _send_result = response_sender.send(response);
         }
     }
 
@@ -119,7 +119,7 @@ impl Mocks {
 
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (response_sender, response_receiver) = oneshot::channel();
-        self.pending.lock().insert(id, response_sender);
+        self.pending_requests.lock().insert(id, response_sender);
         let method = head.method.as_str();
         let request = json!({ "id": id, "server": server, "method": method, "path": path, "headers": headers, "body": body });
         self.request_sender.send(request).await.ok()?;

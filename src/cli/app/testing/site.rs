@@ -1,5 +1,5 @@
-//! The environment of one test: its node, its mocks and its clock. It responds to the requests of
-//! `prelude/testing.js`.
+//! The environment of one app test: its temporary node, its mock servers and its clock. It responds
+//! to the requests that the test's JavaScript helpers (`prelude/testing.js`) send.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,13 +25,13 @@ use ringfort_base::exit::Exit;
 use ringfort_base::time::WallTime;
 use ringfort_features::task_view::TaskView;
 use ringfort_net::client::full_body;
-use ringfort_proto::app::export_of;
+use ringfort_proto::app::export_name_of;
 use ringfort_proto::due;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const CLOCK_OFFSET_SECONDS_MAX: u64 = 3660 * 86_400;
-/// The largest allowed value of a task's `late` setting, which limits how long after its due time a
-/// run may start.
+/// The largest allowed value of a scheduled task's `late` setting, which limits how long after its
+/// scheduled time a run may still start.
 const TASK_LATENESS_MAX: &str = "400d";
 
 pub(super) struct TestEnvironment {
@@ -69,7 +69,12 @@ impl TestEnvironment {
             ..
         } in tasks
         {
-            if definition.call.as_deref().and_then(export_of).is_some() {
+            if definition
+                .call
+                .as_deref()
+                .and_then(export_name_of)
+                .is_some()
+            {
                 definition.late = Some(TASK_LATENESS_MAX.to_owned());
                 node.control_client
                     .put(&format!("/v1/tasks/{name}"), &json!(definition))
@@ -135,7 +140,7 @@ impl TestEnvironment {
             }
             ["user", name, rights, path @ ..] => {
                 let cookie = self
-                    .cookie(
+                    .session_cookie(
                         &decode(name),
                         serde_json::from_str(&decode(rights)).map_err(Failure::bad_data)?,
                     )
@@ -173,7 +178,7 @@ impl TestEnvironment {
         Ok(json_response(StatusCode::OK, &document))
     }
 
-    async fn cookie(&self, name: &str, rights: Value) -> Result<String, Failure> {
+    async fn session_cookie(&self, name: &str, rights: Value) -> Result<String, Failure> {
         let mut sessions = self.sessions.lock().await;
         if let Some((_, cookie)) = sessions
             .get(name)
@@ -187,8 +192,8 @@ impl TestEnvironment {
         Ok(cookie)
     }
 
-    /// Moves the node's clock forward, and waits until all due timers have run. Returns the clock's
-    /// total offset in milliseconds.
+    /// Moves the node's clock forward, and waits until all timers that this expires have run.
+    /// Returns the clock's total offset in milliseconds.
     async fn advance_clock(&self, seconds: u64) -> Result<u64, Failure> {
         let add = |offset_seconds: u64| {
             offset_seconds
@@ -199,7 +204,7 @@ impl TestEnvironment {
             self.clock_offset_seconds
                 .try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         let offset_seconds = previous_offset
-            .map_err(|_too_far| Failure::bad_data("a test can advance by 3660d in all"))?
+            .map_err(|_current_offset| Failure::bad_data("a test can advance by 3660d in all"))?
             + seconds;
 
         let now_ms = WallTime::now().as_millis() + offset_seconds * 1000;
@@ -244,14 +249,14 @@ async fn forward(
     client: &Client,
     path: &str,
     request: &Request<Bytes>,
-    more_headers: &[(&str, &str)],
+    extra_headers: &[(&str, &str)],
 ) -> Result<Response<Bytes>, Failure> {
     let headers = request
         .headers()
         .iter()
         .map(|(name, value)| value.to_str().map(|value| (name.as_str(), value)));
     let headers: Vec<_> = headers
-        .chain(more_headers.iter().copied().map(Ok))
+        .chain(extra_headers.iter().copied().map(Ok))
         .collect::<Result<_, _>>()
         .map_err(Failure::bad_data)?;
     let mut response = client

@@ -1,14 +1,14 @@
-//! Tests that the schedule has the documented distribution.
+//! Tests that the request schedule of `ringfort load` has the documented distribution.
 
 use std::time::Duration;
 
 use super::{Arrival, Operation, Plan, PlanOptions};
 
 const OPTIONS: PlanOptions = PlanOptions {
-    rate: 10_000,
-    length: Duration::from_secs(20),
+    requests_per_s: 10_000,
+    duration: Duration::from_secs(20),
     read_percent: 95,
-    devices: 1_000_000,
+    device_count: 1_000_000,
     seed: 7,
     is_sequential: false,
 };
@@ -21,20 +21,25 @@ fn all_arrivals(options: PlanOptions) -> Vec<Arrival> {
 #[test]
 fn arrivals_are_a_poisson_process_of_the_configured_rate() {
     let arrivals = all_arrivals(OPTIONS);
-    // The expected count is 200,000. The range allows five standard deviations, which is 2,236.
+    // The expected count is 200,000. The range allows five standard deviations (2,236) to either
+    // side.
     assert!(
         (197_764..202_236).contains(&arrivals.len()),
         "{}",
         arrivals.len()
     );
-    assert!(arrivals.is_sorted_by_key(|arrival| arrival.due));
-    assert!(arrivals.iter().all(|arrival| arrival.due < OPTIONS.length));
+    assert!(arrivals.is_sorted_by_key(|arrival| arrival.scheduled_at));
+    assert!(
+        arrivals
+            .iter()
+            .all(|arrival| arrival.scheduled_at < OPTIONS.duration)
+    );
     // In a Poisson process, the variance of the arrivals per interval equals their mean, which here
     // is 10 per millisecond.
     let mut counts_per_ms = vec![0.0_f64; 20_000];
     arrivals
         .iter()
-        .for_each(|arrival| counts_per_ms[arrival.due.as_millis() as usize] += 1.0);
+        .for_each(|arrival| counts_per_ms[arrival.scheduled_at.as_millis() as usize] += 1.0);
     let mean = counts_per_ms.iter().sum::<f64>() / 20_000.0;
     let variance = counts_per_ms
         .iter()
@@ -51,32 +56,32 @@ fn arrivals_are_a_poisson_process_of_the_configured_rate() {
 #[test]
 fn operations_and_devices_are_drawn_as_configured() {
     let arrivals = all_arrivals(OPTIONS);
-    let reads = arrivals
+    let read_count = arrivals
         .iter()
         .filter(|arrival| arrival.operation == Operation::Read)
         .count();
-    let share = reads as f64 / arrivals.len() as f64;
+    let share = read_count as f64 / arrivals.len() as f64;
     assert!((0.947..0.953).contains(&share), "{share}");
     assert!(
         arrivals
             .iter()
-            .all(|arrival| arrival.device < OPTIONS.devices)
+            .all(|arrival| arrival.device < OPTIONS.device_count)
     );
     let lowest_quarter_count = arrivals
         .iter()
-        .filter(|arrival| arrival.device < OPTIONS.devices / 4)
+        .filter(|arrival| arrival.device < OPTIONS.device_count / 4)
         .count();
     let share = lowest_quarter_count as f64 / arrivals.len() as f64;
     assert!((0.245..0.255).contains(&share), "{share}");
-    for (mix, operation) in [(0, Operation::Write), (100, Operation::Read)] {
+    for (read_percent, operation) in [(0, Operation::Write), (100, Operation::Read)] {
         assert!(
             all_arrivals(PlanOptions {
-                read_percent: mix,
+                read_percent,
                 ..OPTIONS
             })
             .iter()
             .all(|arrival| arrival.operation == operation),
-            "{mix}"
+            "{read_percent}"
         );
     }
 }
@@ -91,35 +96,38 @@ fn the_seed_determines_the_schedule() {
 }
 
 #[test]
-fn due_requests_that_were_never_sent_count_as_missed() {
+fn scheduled_requests_that_were_never_sent_count_as_missed() {
     let mut plan = Plan::new(OPTIONS);
-    let taken = std::iter::from_fn(|| plan.next(Duration::ZERO))
+    let taken_count = std::iter::from_fn(|| plan.next(Duration::ZERO))
         .take(1000)
         .count();
-    let total = all_arrivals(OPTIONS).len();
+    let total_count = all_arrivals(OPTIONS).len();
     assert_eq!(
-        taken as u64 + plan.end_and_count_missed(OPTIONS.length),
-        total as u64
+        taken_count as u64 + plan.end_and_count_missed(OPTIONS.duration),
+        total_count as u64
     );
     assert_eq!(plan.next(Duration::ZERO), None, "the schedule has ended");
     let mut interrupted_plan = Plan::new(OPTIONS);
     let due_in_first_half = all_arrivals(OPTIONS)
         .iter()
-        .filter(|arrival| arrival.due < OPTIONS.length / 2)
+        .filter(|arrival| arrival.scheduled_at < OPTIONS.duration / 2)
         .count();
     assert_eq!(
-        interrupted_plan.end_and_count_missed(OPTIONS.length / 2),
+        interrupted_plan.end_and_count_missed(OPTIONS.duration / 2),
         due_in_first_half as u64
     );
 }
 
 #[test]
-fn a_closed_loop_request_is_due_when_it_is_taken() {
-    let mut plan = Plan::new(PlanOptions { rate: 0, ..OPTIONS });
+fn at_rate_zero_each_request_is_scheduled_for_the_current_time() {
+    let mut plan = Plan::new(PlanOptions {
+        requests_per_s: 0,
+        ..OPTIONS
+    });
     assert_eq!(
-        plan.next(Duration::from_secs(3)).unwrap().due,
+        plan.next(Duration::from_secs(3)).unwrap().scheduled_at,
         Duration::from_secs(3)
     );
-    assert_eq!(plan.next(OPTIONS.length), None);
-    assert_eq!(plan.end_and_count_missed(OPTIONS.length), 0);
+    assert_eq!(plan.next(OPTIONS.duration), None);
+    assert_eq!(plan.end_and_count_missed(OPTIONS.duration), 0);
 }

@@ -1,4 +1,5 @@
-//! Tests that the counts add up, and that the verdicts match docs/operation/load-testing.md.
+//! Tests that the request counts of `ringfort load` add up, and that the verdicts match
+//! docs/operation/load-testing.md.
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use ringfort_cluster::repair::nodes::NodeConvergence;
 use ringfort_observe::agree::{AgreementVerdict, Part};
 
 /// The report of a machine whose copies are all equal.
-fn row(id: u64, name: &str) -> NodeConvergence {
+fn healthy_row(id: u64, name: &str) -> NodeConvergence {
     let digest = Some("0123456789abcdef".to_owned());
     NodeConvergence {
         id: NodeId(id),
@@ -32,7 +32,11 @@ fn row(id: u64, name: &str) -> NodeConvergence {
 }
 
 fn headline_of_three_nodes(change: impl FnOnce(&mut [NodeConvergence])) -> (&'static str, String) {
-    let mut rows = [row(1, "a"), row(2, "b"), row(3, "c")];
+    let mut rows = [
+        healthy_row(1, "a"),
+        healthy_row(2, "b"),
+        healthy_row(3, "c"),
+    ];
     change(&mut rows);
     sentence(&rows)
 }
@@ -44,7 +48,7 @@ fn the_headline_is_the_most_serious_finding() {
         headline_of_three_nodes(|_| ()),
         expected("ok", "All copies are equal.")
     );
-    assert_eq!(sentence(&[row(1, "a")]).0, "ok");
+    assert_eq!(sentence(&[healthy_row(1, "a")]).0, "ok");
     let comparing = headline_of_three_nodes(|rows| rows[1].data = None);
     assert_eq!(
         comparing,
@@ -56,9 +60,9 @@ fn the_headline_is_the_most_serious_finding() {
         damaged,
         expected("warn", "Machine b has found damaged data on the disk.")
     );
-    let cut_off = headline_of_three_nodes(|rows| rows[2].uncompared_s = Some(300));
+    let uncompared = headline_of_three_nodes(|rows| rows[2].uncompared_s = Some(300));
     assert_eq!(
-        cut_off,
+        uncompared,
         expected(
             "warn",
             "Machine c cannot be compared with this one, so the copies may differ."
@@ -129,7 +133,7 @@ fn the_headline_is_the_most_serious_finding() {
 
 #[test]
 fn each_machine_state_has_a_label_and_an_explanation() {
-    let mut report = row(1, "a");
+    let mut report = healthy_row(1, "a");
     assert_eq!(
         (light(&report).word, why(&report)),
         ("equal", String::new())

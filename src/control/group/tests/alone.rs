@@ -5,11 +5,11 @@ use std::task::Poll;
 use std::time::Duration;
 use std::{fs, thread};
 
-use crate::consensus::{Consensus, Proposal};
+use crate::consensus::{Consensus, ProposalFuture};
 use crate::group::Group;
 use crate::group::tests::{
-    accept_loss, add_session, add_token, begin_cluster, open, put_admin, put_bucket, recovery,
-    remove_bucket, set_many_columns,
+    accept_loss, add_session, add_token, begin_cluster, open_single_node, put_admin, put_bucket,
+    recovery_params, remove_bucket, set_many_columns,
 };
 use crate::{recover, snapshot};
 use ringfort_base::id::NodeId;
@@ -20,7 +20,7 @@ use ringfort_proto::level::Level;
 
 /// Polls a proposal once and drops it, like a client that disconnects before its command is
 /// durable.
-async fn poll_once_and_drop(proposal: Proposal<'_>) {
+async fn poll_once_and_drop(proposal: ProposalFuture<'_>) {
     let mut proposal = proposal;
     std::future::poll_fn(|context| {
         let _pending = proposal.as_mut().poll(context);
@@ -30,12 +30,12 @@ async fn poll_once_and_drop(proposal: Proposal<'_>) {
 }
 
 #[tokio::test]
-async fn a_command_that_loses_a_race_for_its_condition_is_not_logged() {
+async fn a_conditional_command_that_loses_a_race_is_not_logged() {
     let dir = tempfile::tempdir().unwrap();
-    let group = open(dir.path()).await;
+    let group = open_single_node(dir.path()).await;
     group.propose(begin_cluster()).await.unwrap();
-    let raise = Command::RaiseLevel(Level::FOUR.format().unwrap());
-    group.propose(raise).await.unwrap();
+    let raise_format_level = Command::RaiseFormatLevel(Level::FOUR.to_format().unwrap());
+    group.propose(raise_format_level).await.unwrap();
     group.propose(put_bucket("first")).await.unwrap();
 
     for round in 0..20 {
@@ -52,10 +52,11 @@ async fn a_command_that_loses_a_race_for_its_condition_is_not_logged() {
             Command::PutBucket { name, definition }.if_unchanged_since(&base_state)
         });
 
-        let [first, second] = racing_commands.map(|command| group.propose(command));
-        let (first, second) = tokio::join!(first, second);
+        let [first_proposal, second_proposal] =
+            racing_commands.map(|command| group.propose(command));
+        let (first_result, second_result) = tokio::join!(first_proposal, second_proposal);
 
-        assert_ne!(first.is_ok(), second.is_ok());
+        assert_ne!(first_result.is_ok(), second_result.is_ok());
         assert_eq!(group.view().0, next_index + 1);
     }
 }
@@ -63,10 +64,10 @@ async fn a_command_that_loses_a_race_for_its_condition_is_not_logged() {
 #[tokio::test]
 async fn an_abandoned_proposal_still_takes_effect() {
     let dir = tempfile::tempdir().unwrap();
-    let group = open(dir.path()).await;
+    let group = open_single_node(dir.path()).await;
     group.propose(begin_cluster()).await.unwrap();
     poll_once_and_drop(group.propose(put_bucket("a"))).await;
-    assert_eq!(group.propose(put_bucket("b")).await, Ok(Applied::Made));
+    assert_eq!(group.propose(put_bucket("b")).await, Ok(Applied::Created));
     poll_once_and_drop(group.propose(remove_bucket("b"))).await;
     // Concurrent commands may commit in either order, so wait until the removal is applied.
     let mut view_receiver = group.watch();
@@ -82,15 +83,15 @@ async fn an_abandoned_proposal_still_takes_effect() {
     assert_eq!(state_before.buckets.keys().collect::<Vec<_>>(), ["a"]);
     group.close();
     drop(group);
-    assert_eq!(open(dir.path()).await.state(), state_before);
+    assert_eq!(open_single_node(dir.path()).await.state(), state_before);
 }
 
 #[tokio::test]
 async fn the_state_survives_restarts_and_snapshots() {
     let dir = tempfile::tempdir().unwrap();
-    let group = open(dir.path()).await;
+    let group = open_single_node(dir.path()).await;
     group.propose(begin_cluster()).await.unwrap();
-    // Large enough for several snapshots.
+    // Log enough bytes to trigger several snapshots.
     for round in 0..200_u32 {
         let columns: Vec<_> = (0..200)
             .map(|i| format!("column {round} {i:040}"))
@@ -99,7 +100,7 @@ async fn the_state_survives_restarts_and_snapshots() {
         if round == 0 {
             assert_eq!(
                 group.propose(put_bucket(bucket.clone())).await,
-                Ok(Applied::Made)
+                Ok(Applied::Created)
             );
         }
         assert_eq!(
@@ -111,9 +112,9 @@ async fn the_state_survives_restarts_and_snapshots() {
     group.close();
     drop(group);
     assert!(dir.path().join("snapshot").exists());
-    let segments = std::fs::read_dir(dir.path()).unwrap().count();
-    assert!(segments < 6, "the past is purged: {segments} files");
-    let group = open(dir.path()).await;
+    let file_count = std::fs::read_dir(dir.path()).unwrap().count();
+    assert!(file_count < 6, "the past is purged: {file_count} files");
+    let group = open_single_node(dir.path()).await;
     assert_eq!(group.state(), state_before);
     assert!(group.propose(remove_bucket("b")).await.is_err());
     group.close();
@@ -151,7 +152,7 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
             .enable_all()
             .build()
             .unwrap();
-        let group = runtime.block_on(open(&path));
+        let group = runtime.block_on(open_single_node(&path));
         runtime.block_on(fill_log(&group));
         sender.send(()).unwrap();
         let state_before = group.state();
@@ -171,15 +172,18 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
     // The snapshot holds the state from when it was triggered, and no second snapshot was written
     // concurrently.
     let bytes = piped_bytes;
-    let decoded = snapshot::decode(&bytes).unwrap();
-    let snapshot_round: u32 = decoded.state.buckets["a"].columns[0]
+    let decoded_snapshot = snapshot::decode(&bytes).unwrap();
+    let snapshot_round: u32 = decoded_snapshot.state.buckets["a"].csv_columns[0]
         .split(' ')
         .nth(1)
         .unwrap()
         .parse()
         .unwrap();
     // Four entries precede round 0: the membership, the leader's blank entry, and two commands.
-    assert_eq!(decoded.last.unwrap().index, u64::from(snapshot_round) + 4);
+    assert_eq!(
+        decoded_snapshot.last_entry.unwrap().index,
+        u64::from(snapshot_round) + 4
+    );
     assert!(snapshot_round < 29);
     // A FIFO cannot be synced, so the snapshot failed. The log still has every entry.
     assert!(!dir.path().join("snapshot").exists());
@@ -188,13 +192,13 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
         .enable_all()
         .build()
         .unwrap();
-    let group = runtime.block_on(open(dir.path()));
+    let group = runtime.block_on(open_single_node(dir.path()));
     assert_eq!(group.state(), state_before);
     group.close();
     drop(group);
     // With that snapshot in place, the replay neither skips nor repeats a later entry.
     fs::write(dir.path().join("snapshot"), bytes).unwrap();
-    let group = runtime.block_on(open(dir.path()));
+    let group = runtime.block_on(open_single_node(dir.path()));
     assert_eq!(group.state(), state_before);
     group.close();
 }
@@ -202,7 +206,7 @@ fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
 #[tokio::test]
 async fn a_command_copies_only_what_it_changes() {
     let dir = tempfile::tempdir().unwrap();
-    let group = open(dir.path()).await;
+    let group = open_single_node(dir.path()).await;
     fill_log(&group).await;
     group.propose(put_admin()).await.unwrap();
     group.propose(add_token()).await.unwrap();
@@ -237,7 +241,7 @@ async fn the_repair_of_a_damaged_snapshot_reports_the_loss_and_reuses_no_id() {
     let data_dir = tempfile::tempdir().unwrap();
     let dir = data_dir.path().join("control");
     fs::create_dir(&dir).unwrap();
-    let group = open(&dir).await;
+    let group = open_single_node(&dir).await;
     group.propose(begin_cluster()).await.unwrap();
     group.propose(put_bucket("a")).await.unwrap();
     group.propose(put_bucket("b")).await.unwrap();
@@ -246,7 +250,7 @@ async fn the_repair_of_a_damaged_snapshot_reports_the_loss_and_reuses_no_id() {
     drop(group);
     // A recovery moves the whole state into a snapshot, and leaves an empty log.
     let aside_dir = data_dir.path().join("aside-1");
-    recover::recover(&dir, &aside_dir, NodeId(1), recovery(1, &[])).unwrap();
+    recover::recover(&dir, &aside_dir, NodeId(1), recovery_params(1, &[])).unwrap();
     let path = dir.join(snapshot::FILE_NAME);
     let mut bytes = fs::read(&path).unwrap();
     bytes[9] ^= 1;
@@ -258,7 +262,7 @@ async fn the_repair_of_a_damaged_snapshot_reports_the_loss_and_reuses_no_id() {
             .any(|loss| loss.contains("the cluster begins again")),
         "{losses:?}"
     );
-    let group = open(&dir).await;
+    let group = open_single_node(&dir).await;
     let state = group.state();
     let cluster_of = |state: &State| {
         state
@@ -271,8 +275,8 @@ async fn the_repair_of_a_damaged_snapshot_reports_the_loss_and_reuses_no_id() {
         state.layout.version > state_before.layout.version,
         "what the node adopted is behind this"
     );
-    assert!(state.next_bucket > state_before.next_bucket);
-    assert!(state.next_token > state_before.next_token);
+    assert!(state.next_bucket_id > state_before.next_bucket_id);
+    assert!(state.next_token_id > state_before.next_token_id);
     group.propose(put_bucket("c")).await.unwrap();
     let new_bucket_id = group.state().buckets["c"].id;
     assert!(

@@ -1,5 +1,5 @@
-//! Tests that the group keeps one history through network partitions, frozen leaders, one-way links
-//! and killed processes.
+//! Tests that all nodes of the Raft group keep the same log through network partitions, frozen
+//! leaders, one-way links and killed processes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use crate::consensus::{Consensus, ProposeError};
 use crate::group::StartMode;
 use crate::group::tests::{
-    Cluster, Net, bucket_names, eventually, is_unavailable, open_with, put_bucket, send_request,
+    Cluster, SimulatedNetwork, bucket_names, eventually, is_unavailable, open_with_error_callback,
+    put_bucket, send_request,
 };
 use crate::message::Request;
 use crate::task::spawn;
@@ -23,17 +24,21 @@ type Outcomes = BTreeMap<String, Result<Applied, ProposeError>>;
 
 /// Creates buckets through each node in rotation until `stop` is set. Returns the outcome for each
 /// bucket name.
-async fn create_buckets(net: Arc<Net>, writer: u64, stop: Arc<AtomicBool>) -> Outcomes {
+async fn create_buckets(
+    net: Arc<SimulatedNetwork>,
+    writer_index: u64,
+    stop: Arc<AtomicBool>,
+) -> Outcomes {
     let mut outcomes = Outcomes::new();
     for round in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let Some(group) = net.node(1 + (writer + round) % 3) else {
+        let Some(group) = net.node(1 + (writer_index + round) % 3) else {
             tokio::task::yield_now().await;
             continue;
         };
-        let name = format!("w{writer}-{round}");
+        let name = format!("w{writer_index}-{round}");
         let outcome = group.propose(put_bucket(name.clone())).await;
         outcomes.insert(name, outcome);
     }
@@ -77,7 +82,9 @@ async fn acknowledged_commands_survive_partitions_kills_and_frozen_leaders() {
         match fault {
             0 => cluster.isolate(leader),
             1 => cluster.freeze(leader),
-            2 => followers.iter().for_each(|to| cluster.cut(leader, *to)),
+            2 => followers
+                .iter()
+                .for_each(|to| cluster.cut_link(leader, *to)),
             _ => cluster.kill(leader).await,
         }
         wait_for_progress(&cluster, &followers).await;
@@ -87,7 +94,7 @@ async fn acknowledged_commands_survive_partitions_kills_and_frozen_leaders() {
                 .leader()
                 .is_some_and(|new_leader| new_leader.0 != leader),
         );
-        cluster.heal();
+        cluster.heal_network();
         if fault == 3 {
             cluster.start(leader, StartMode::Existing).await;
         }
@@ -100,13 +107,13 @@ async fn acknowledged_commands_survive_partitions_kills_and_frozen_leaders() {
         outcomes.extend(writer.await.unwrap());
     }
     let state = cluster.converged_state().await;
-    let mut acked = 0;
+    let mut acked_count = 0;
     for (name, outcome) in &outcomes {
         let exists = state.buckets.contains_key(name);
         match outcome {
-            Ok(Applied::Made) => {
+            Ok(Applied::Created) => {
                 assert!(exists, "{name} was acked and is lost");
-                acked += 1;
+                acked_count += 1;
             }
             Err(ProposeError::Unknown) => {}
             outcome if is_unavailable(outcome) => {
@@ -115,8 +122,11 @@ async fn acknowledged_commands_survive_partitions_kills_and_frozen_leaders() {
             outcome => panic!("{name}: {outcome:?}"),
         }
     }
-    assert!(acked > 50, "{acked} acked");
-    assert!(bucket_names(&state).len() >= acked, "{acked} acked");
+    assert!(acked_count > 50, "{acked_count} acked");
+    assert!(
+        bucket_names(&state).len() >= acked_count,
+        "{acked_count} acked"
+    );
     cluster.close();
 }
 
@@ -130,10 +140,10 @@ async fn a_voter_that_was_cut_off_or_receives_nothing_does_not_depose_the_leader
     let follower = cluster.node(follower_id);
     let is_leader_unchanged =
         || (leader_group.status().term, leader_group.leader()) == (term, Some(leader_group.0.me));
-    for one_way in [false, true] {
-        if one_way {
+    for is_one_way in [false, true] {
+        if is_one_way {
             // The follower can send, but receives nothing from the leader.
-            cluster.cut(leader, follower_id);
+            cluster.cut_link(leader, follower_id);
         } else {
             cluster.isolate(follower_id);
         }
@@ -142,15 +152,15 @@ async fn a_voter_that_was_cut_off_or_receives_nothing_does_not_depose_the_leader
         })
         .await;
         // Wait long enough for several pre-vote attempts.
-        let until = time::mono() + 4 * CONTROL_LEASE;
-        eventually("time to try", || (time::mono() > until).then_some(())).await;
+        let wait_until = time::mono() + 4 * CONTROL_LEASE;
+        eventually("time to try", || (time::mono() > wait_until).then_some(())).await;
         assert_eq!(follower.status().term, term, "it raised its term");
-        let name = format!("meanwhile-{one_way}");
+        let name = format!("meanwhile-{is_one_way}");
         leader_group
             .propose(put_bucket(name.clone()))
             .await
             .unwrap();
-        cluster.heal();
+        cluster.heal_network();
         eventually("it is back", || {
             follower.state().buckets.contains_key(&name).then_some(())
         })
@@ -165,7 +175,7 @@ async fn a_voter_that_was_cut_off_or_receives_nothing_does_not_depose_the_leader
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_all_lanes_cut_every_node_refuses_within_two_seconds_with_a_reason() {
+async fn isolated_nodes_refuse_commands_within_two_seconds_with_a_reason() {
     let cluster = Cluster::with_nodes(3).await;
     cluster.leader().await;
     (1..=3).for_each(|node| cluster.isolate(node));
@@ -203,10 +213,10 @@ async fn with_all_lanes_cut_every_node_refuses_within_two_seconds_with_a_reason(
             "{reason}"
         );
     }
-    cluster.heal();
+    cluster.heal_network();
     assert_eq!(
         cluster.node(2).propose(put_bucket("healed")).await,
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     );
     cluster.close();
 }
@@ -256,8 +266,9 @@ async fn a_leader_with_a_slow_disk_sends_heartbeats_for_two_seconds_and_then_ste
 async fn an_unexpected_raft_shutdown_runs_the_fatal_error_callback() {
     let dir = tempfile::tempdir().unwrap();
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    let on_poison = Box::new(move |error: &JournalError| sender.send(error.to_string()).unwrap());
-    let group = open_with(dir.path(), on_poison).await;
+    let on_fatal_error =
+        Box::new(move |error: &JournalError| sender.send(error.to_string()).unwrap());
+    let group = open_with_error_callback(dir.path(), on_fatal_error).await;
     group.0.raft.shutdown().await.unwrap();
     assert!(receiver.await.unwrap().contains("the control group ended"));
     assert!(is_unavailable(&group.propose(put_bucket("late")).await));

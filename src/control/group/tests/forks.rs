@@ -1,5 +1,5 @@
-//! Tests forked histories: two of three voters are rolled back to older disk images, and then reuse
-//! terms, indexes and ids.
+//! Tests diverged Raft logs (forked histories): two of three voters are rolled back to older disk
+//! images, and then reuse terms, indexes and ids.
 
 use std::fs;
 
@@ -8,13 +8,13 @@ use crate::fork::Fork;
 use crate::group::StartMode;
 use crate::group::tests::{
     Cluster, append_request, bucket_names, copy_files, eventually, leader_ballot, put_bucket,
-    recovery, send_request,
+    recovery_params, send_request,
 };
 use crate::message::{Request, Response};
 use crate::recover;
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
-use ringfort_proto::control::history::Lineage;
+use ringfort_proto::control::history::LogSummary;
 
 async fn start_and_create_bucket(cluster: &mut Cluster, nodes: &[u64], bucket: &str) {
     for node in nodes {
@@ -30,7 +30,7 @@ async fn start_and_create_bucket(cluster: &mut Cluster, nodes: &[u64], bucket: &
 /// bucket `notices` with the same id.
 async fn forked_cluster() -> Cluster {
     let mut cluster = Cluster::with_nodes(3).await;
-    cluster.raise_level().await;
+    cluster.raise_format_level().await;
     cluster.commit(1, put_bucket("first")).await;
     cluster.converged_state().await;
     for node in 1..=3 {
@@ -72,7 +72,7 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
 
     cluster.kill(3).await;
     assert_eq!(
-        bucket_names(&recover::examine(&cluster.dir(3)).unwrap().0),
+        bucket_names(&recover::read_state(&cluster.dir(3)).unwrap().0),
         ["first", "salaries"],
         "its log took entries"
     );
@@ -80,13 +80,17 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
         &cluster.dir(3),
         &cluster.dir(3).with_extension("lost"),
         NodeId(3),
-        recovery(1, &[]),
+        recovery_params(1, &[]),
     )
     .unwrap();
     cluster.start(3, StartMode::Existing).await;
-    let (candidates, live) = super::candidates(&[1, 2, 3]);
+    let (candidates, live_nodes) = super::reconcile_arguments(&[1, 2, 3]);
     for node in [1, 2] {
-        cluster.node(3).reconcile(&candidates, &live).await.unwrap();
+        cluster
+            .node(3)
+            .reconcile_membership(&candidates, &live_nodes)
+            .await
+            .unwrap();
         let group = cluster.node(node);
         tokio::time::timeout(super::TIMEOUT, group.wait_until_restart_required())
             .await
@@ -95,7 +99,7 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
             Fork::read(&cluster.dir(node)).unwrap(),
             Some(Fork {
                 generation: 1,
-                first_bucket: disputed_bucket
+                first_bucket_to_drop: disputed_bucket
             })
         );
         assert!(
@@ -121,23 +125,23 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_rejects_entries_until_it_has_accepted_the_leaders_history() {
     let cluster = Cluster::single_node().await;
-    cluster.raise_level().await;
+    cluster.raise_format_level().await;
     let group = cluster.node(1);
     group.propose(put_bucket("a")).await.unwrap();
     let send = async |request| send_request(&group, 2, request).await;
 
     let ballot = leader_ballot(9, 2);
     let heartbeat = append_request(ballot, Vec::new());
-    assert_eq!(send(heartbeat.clone()).await, Response::NotIntroduced);
+    assert_eq!(send(heartbeat.clone()).await, Response::NeedsIntroduction);
     assert_eq!(
         send(Request::Introduce {
             ballot,
-            lineage: Lineage::default()
+            lineage: LogSummary::default()
         })
         .await,
         Response::Diverged
     );
-    assert_eq!(send(heartbeat).await, Response::NotIntroduced);
+    assert_eq!(send(heartbeat).await, Response::NeedsIntroduction);
     cluster.close();
 }
 
@@ -146,7 +150,7 @@ fn the_fork_file_matches_its_golden_bytes() {
     let dir = tempfile::tempdir().unwrap();
     Fork {
         generation: 2,
-        first_bucket: 300,
+        first_bucket_to_drop: 300,
     }
     .write(&dir.path().join("control"))
     .unwrap();

@@ -1,14 +1,14 @@
-//! Tests the stored and wire formats against golden bytes, which must never be edited, and tests
-//! that invalid requests are rejected.
+//! Tests the stored and wire formats against fixed expected encodings (golden bytes), which must
+//! never be edited. Also tests that invalid requests are rejected.
 
 use crate::consensus::Consensus;
 use crate::group::handle::CONTROL_STATE_BYTES_MAX;
 use crate::group::tests::{
-    add_session, append_request, begin_cluster, leader_ballot, open, put_admin, session,
+    add_session, append_request, begin_cluster, leader_ballot, open_single_node, put_admin, session,
 };
 use crate::log::record::{Base, RaftRecord};
 use crate::message::{
-    CONTROL_MESSAGE_BYTES_MAX, Proposed, Request, RequestFrame, Response, ResponseFrame,
+    CONTROL_MESSAGE_BYTES_MAX, ProposalOutcome, Request, RequestFrame, Response, ResponseFrame,
 };
 use crate::snapshot;
 use crate::types::{Ballot, EntryContent, EntryId, LogEntry, Members, MembershipEntry};
@@ -30,7 +30,7 @@ const ENTRY_ID: EntryId = EntryId {
 const BALLOT: Ballot = Ballot {
     term: 3,
     node: 2,
-    committed: true,
+    is_committed: true,
 };
 
 fn members() -> Members {
@@ -55,11 +55,11 @@ fn records() -> Vec<RaftRecord> {
         }))),
         entry_record(EntryContent::Members(members())),
         RaftRecord::Ballot(BALLOT),
-        RaftRecord::Truncate { since: 9 },
+        RaftRecord::Truncate { from_index: 9 },
         RaftRecord::Base(Base {
-            purged: ENTRY_ID,
+            last_purged: ENTRY_ID,
             ballot: Some(BALLOT),
-            committed: None,
+            last_committed: None,
         }),
         RaftRecord::Committed(ENTRY_ID),
     ]
@@ -77,11 +77,11 @@ const RECORDS_HEX: [&str; 7] = [
 
 #[test]
 fn records_match_their_golden_bytes() {
-    let stored: Vec<String> = records()
+    let records_hex: Vec<String> = records()
         .iter()
         .map(|record| codec::hex(&record.seal()))
         .collect();
-    assert_eq!(stored, RECORDS_HEX);
+    assert_eq!(records_hex, RECORDS_HEX);
     for record in records() {
         assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
     }
@@ -97,7 +97,7 @@ fn tokens_with_and_without_limits_match_their_golden_bytes() {
         ["b/c/"].into_iter(),
     )
     .unwrap();
-    for (rights, golden) in [
+    for (rights, golden_hex) in [
         (
             vec![Scope::DeviceRead, Scope::DeviceWrite].into(),
             TOKEN_HEX,
@@ -116,7 +116,7 @@ fn tokens_with_and_without_limits_match_their_golden_bytes() {
             content: EntryContent::Command(Box::new(Command::AddToken(token))),
         };
         let record = RaftRecord::Entry(entry);
-        assert_eq!(codec::hex(&record.seal()), golden);
+        assert_eq!(codec::hex(&record.seal()), golden_hex);
         assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
     }
 }
@@ -131,9 +131,9 @@ fn sample_state() -> State {
         at_ms: 5,
     };
     for command in [put_admin(), add_session()] {
-        let attributed_command = Command::Ordered {
+        let attributed_command = Command::LegacyAudited {
             by: by.clone(),
-            what: command.describe(),
+            audit_text: command.describe(),
             command: Box::new(command),
         };
         state.apply(attributed_command).unwrap();
@@ -150,7 +150,7 @@ fn a_snapshot_round_trips_but_another_version_or_a_flipped_bit_is_rejected() {
     let bytes = snapshot::encode(Some(ENTRY_ID), &membership, &sample_state());
     let decoded = snapshot::decode(&bytes).unwrap();
     assert_eq!(
-        (decoded.last, &decoded.membership, &decoded.state),
+        (decoded.last_entry, &decoded.membership, &decoded.state),
         (Some(ENTRY_ID), &membership, &sample_state())
     );
     assert_eq!(decoded.state.access_audit.head().seq, 1);
@@ -163,10 +163,10 @@ fn a_snapshot_round_trips_but_another_version_or_a_flipped_bit_is_rejected() {
         snapshot::decode(&next_version_bytes).err(),
         Some(DecodeError::Version { .. })
     );
-    let mut flipped = bytes;
-    flipped[20] ^= 1;
+    let mut corrupted_bytes = bytes;
+    corrupted_bytes[20] ^= 1;
     assert_eq!(
-        snapshot::decode(&flipped).err(),
+        snapshot::decode(&corrupted_bytes).err(),
         Some(DecodeError::Checksum)
     );
 }
@@ -185,21 +185,21 @@ fn a_request_and_its_response_match_their_golden_bytes() {
         what: "token",
         name: "7".into(),
     };
-    let reply = ResponseFrame {
+    let response_frame = ResponseFrame {
         generation: 2,
-        response: Response::Proposed(Proposed::Refused(refused)),
+        response: Response::Proposed(ProposalOutcome::Refused(refused)),
     };
     assert_eq!(
         (
             codec::hex(&frame.seal()).as_str(),
-            codec::hex(&reply.seal()).as_str()
+            codec::hex(&response_frame.seal()).as_str()
         ),
         (REQUEST_HEX, RESPONSE_HEX)
     );
     assert_eq!(RequestFrame::unseal(&frame.seal()), Some(frame));
     assert_eq!(
-        ResponseFrame::unseal(&reply.seal()),
-        Some(reply),
+        ResponseFrame::unseal(&response_frame.seal()),
+        Some(response_frame),
         "also the words of a refusal are the same"
     );
 }
@@ -207,11 +207,11 @@ fn a_request_and_its_response_match_their_golden_bytes() {
 #[tokio::test]
 async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let group = open(dir.path()).await;
+    let group = open_single_node(dir.path()).await;
     group.propose(begin_cluster()).await.unwrap();
-    let position_before = (group.status().term, group.status().last);
+    let position_before = (group.status().term, group.status().last_entry);
     let response_to = async |body: Vec<u8>| {
-        ResponseFrame::unseal(&group.handle(NodeId(2), body).await)
+        ResponseFrame::unseal(&group.handle_request(NodeId(2), body).await)
             .unwrap()
             .response
     };
@@ -225,7 +225,7 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
     assert!(is_unable(
         &send_request(Request::Vote {
             ballot: receivers_ballot,
-            last: Some(ENTRY_ID)
+            last_entry: Some(ENTRY_ID)
         })
         .await
     ));
@@ -245,8 +245,11 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
         vec![entry(0, Members::default())],
         vec![entry(0, with_voters(vec![[1].into(), [].into()]))],
         vec![entry(0, with_voters(vec![(0..1000).collect()]))],
-        vec![entry(5, Members::sole(2))],
-        vec![entry(0, Members::sole(2)), entry(2, Members::sole(2))],
+        vec![entry(5, Members::with_sole_voter(2))],
+        vec![
+            entry(0, Members::with_sole_voter(2)),
+            entry(2, Members::with_sole_voter(2)),
+        ],
     ] {
         assert!(is_unable(
             &send_request(append_request(ballot, entries)).await
@@ -254,11 +257,11 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
     }
     let membership = MembershipEntry {
         id: Some(ENTRY_ID),
-        members: Members::sole(2),
+        members: Members::with_sole_voter(2),
     };
-    let snapshot_chunk = |last, offset| Request::SnapshotChunk {
+    let snapshot_chunk = |last_entry, offset| Request::SnapshotChunk {
         ballot,
-        last,
+        last_entry,
         membership: membership.clone(),
         offset,
         bytes: codec::Blob(vec![0; 10].into()),
@@ -275,15 +278,18 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
     assert!(is_unable(
         &send_request(snapshot_chunk(Some(ENTRY_ID), u64::MAX)).await
     ));
-    assert_eq!((group.status().term, group.status().last), position_before);
-    let proposed = send_request(Request::Propose(Blob(Command::Note.to_bytes().into()))).await;
+    assert_eq!(
+        (group.status().term, group.status().last_entry),
+        position_before
+    );
+    let response = send_request(Request::Propose(Blob(Command::AuditOnly.to_bytes().into()))).await;
     std::assert_matches!(
-        proposed,
-        Response::Proposed(Proposed::Done {
-            applied: Applied::Noted,
+        response,
+        Response::Proposed(ProposalOutcome::Done {
+            applied: Applied::AuditOnly,
             ..
         }),
-        "{proposed:?}"
+        "{response:?}"
     );
     group.close();
 }
@@ -311,11 +317,11 @@ fn the_variant_indexes_of_commands_are_stable() {
             Command::ChangePassword {
                 key: [4; 32],
                 session: session(),
-                proved_hash: "x".into(),
+                verified_old_hash: "x".into(),
                 password_hash: "y".into(),
             },
         ),
-        (17, Command::NoteAccess),
+        (17, Command::AccessAuditOnly),
     ];
     for (variant_index, command) in commands {
         let sealed = codec::seal(1, b"control command", &command);

@@ -1,15 +1,15 @@
-//! Tests the growth from one node to several, the restart of all nodes, and the recovery from a
-//! single surviving voter.
+//! Tests the growth of the Raft group from one node to several, the restart of all nodes, and the
+//! recovery from a single surviving voter.
 
 use std::time::Duration;
 
 use crate::consensus::{Consensus, ProposeError};
 use crate::group::StartMode;
 use crate::group::tests::{
-    Cluster, bucket_names, eventually, put_bucket, recovery, remove_bucket, send_request,
+    Cluster, bucket_names, eventually, put_bucket, recovery_params, remove_bucket, send_request,
     set_many_columns,
 };
-use crate::message::{Proposed, Request, Response, ResponseFrame, Role};
+use crate::message::{ProposalOutcome, Request, Response, ResponseFrame, Role};
 use crate::recover;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
@@ -43,7 +43,7 @@ async fn a_single_node_grows_to_three_that_accept_commands_and_survive_a_restart
     );
     assert_eq!(
         node_2.propose(put_bucket("by-a-learner")).await,
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     );
     assert!(
         node_2.state().buckets.contains_key("by-a-learner"),
@@ -55,7 +55,7 @@ async fn a_single_node_grows_to_three_that_accept_commands_and_survive_a_restart
         let group = cluster.node(node);
         assert_eq!(
             group.propose(put_bucket(format!("by-{node}"))).await,
-            Ok(Applied::Made)
+            Ok(Applied::Created)
         );
         assert_eq!(
             group.propose(put_bucket(format!("by-{node}"))).await,
@@ -91,7 +91,7 @@ async fn a_single_node_grows_to_three_that_accept_commands_and_survive_a_restart
     cluster.leader().await;
     assert_eq!(
         cluster.node(2).propose(put_bucket("after")).await,
-        Ok(Applied::Made)
+        Ok(Applied::Created)
     );
     let state_after = cluster.converged_state().await;
     assert_eq!(
@@ -118,10 +118,16 @@ async fn a_sole_voter_leads_at_once_and_has_its_state_after_opening() {
     assert_eq!(group.contact_age(), Some(Duration::ZERO));
     let term = group.status().term;
     cluster.kill(1).await;
-    // After a recovery the node's vote is uncommitted, so the node must win an election. It starts
-    // that election at once.
+    // After a recovery the node is no longer the leader, so it must win an election. It starts that
+    // election at once.
     let aside_dir = cluster.dirs[&1].path().join("aside");
-    recover::recover(&cluster.dir(1), &aside_dir, NodeId(1), recovery(1, &[])).unwrap();
+    recover::recover(
+        &cluster.dir(1),
+        &aside_dir,
+        NodeId(1),
+        recovery_params(1, &[]),
+    )
+    .unwrap();
     let group = cluster.start(1, StartMode::Existing).await;
     assert!(group.status().term > term);
     assert!(group.status().role == Role::Leader);
@@ -187,15 +193,15 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
     // Give the learner an entry that the survivor lacks.
     cluster.isolate(survivor);
     cluster.commit(4, put_bucket("only-elsewhere")).await;
-    let learners_last_entry = cluster.node(4).status().last;
+    let learners_last_entry = cluster.node(4).status().last_entry;
     for node in 1..=3 {
         cluster.kill(node).await;
     }
-    cluster.heal();
+    cluster.heal_network();
     let dir = cluster.dir(survivor);
     let survivor_state = recover::read_survivor(&dir).unwrap();
     assert!(
-        survivor_state.last < learners_last_entry,
+        survivor_state.last_entry < learners_last_entry,
         "whoever asks can tell"
     );
     assert!(
@@ -203,21 +209,26 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
         "whoever asks can tell"
     );
     assert_eq!(survivor_state.members.voters, [[1, 2, 3].into()]);
-    assert!(survivor_state.committed <= survivor_state.last);
-    assert!(survivor_state.committed.is_some());
+    assert!(survivor_state.last_committed <= survivor_state.last_entry);
+    assert!(survivor_state.last_committed.is_some());
     let aside_dir = cluster.dirs[&survivor].path().join("aside");
     assert!(
-        recover::recover(&dir, &aside_dir, NodeId(survivor), recovery(0, &[])).is_err(),
+        recover::recover(&dir, &aside_dir, NodeId(survivor), recovery_params(0, &[])).is_err(),
         "that generation has begun"
     );
-    recover::recover(&dir, &aside_dir, NodeId(survivor), recovery(7, &[])).unwrap();
+    recover::recover(&dir, &aside_dir, NodeId(survivor), recovery_params(7, &[])).unwrap();
     let group = cluster.start(survivor, StartMode::Existing).await;
     assert_eq!(
         (group.voters(), group.state().generation),
         (vec![NodeId(survivor)], 7)
     );
-    assert_eq!(group.propose(put_bucket("after")).await, Ok(Applied::Made));
-    let status = group.status_of(NodeId(4), Duration::from_secs(5)).await;
+    assert_eq!(
+        group.propose(put_bucket("after")).await,
+        Ok(Applied::Created)
+    );
+    let status = group
+        .request_status(NodeId(4), Duration::from_secs(5))
+        .await;
     assert!(status.is_err(), "what it says is of an old generation");
     // The learner is added again, and discards the entry that the survivor lacked.
     cluster.set_members(&[survivor, 4]).await;
@@ -227,22 +238,24 @@ async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation
         (vec!["after", "kept"], 7)
     );
     let status = group
-        .status_of(NodeId(4), Duration::from_secs(5))
+        .request_status(NodeId(4), Duration::from_secs(5))
         .await
         .unwrap();
     assert_eq!((status.generation, status.role), (7, Role::Learner));
-    // If a lost voter returns, its requests are rejected because of their old generation.
+    // If a lost voter returns, its requests are rejected because their generation (a number that
+    // rises with each recovery) is outdated.
     for request in [
         Request::Status,
         Request::PreVoteCheck {
-            last: learners_last_entry,
+            last_entry: learners_last_entry,
         },
         Request::Propose(Blob(put_bucket("old").to_bytes().into())),
     ] {
         let frame = request.seal(6);
-        let reply = ResponseFrame::unseal(&group.handle(NodeId(1), frame).await).unwrap();
+        let response_frame =
+            ResponseFrame::unseal(&group.handle_request(NodeId(1), frame).await).unwrap();
         assert_eq!(
-            (reply.response, reply.generation),
+            (response_frame.response, response_frame.generation),
             (Response::OutdatedGeneration, 7)
         );
     }
@@ -276,19 +289,19 @@ async fn a_node_may_not_send_reports_about_another_node() {
         release: "9.9.9".into(),
         name: None,
     };
-    let report = Command::Cluster(ClusterChange::Report {
+    let report = Command::Cluster(ClusterChange::ReportProgress {
         node: me,
-        adopted: 1,
-        synced: Vec::new(),
+        adopted_version: 1,
+        synced_lists: Vec::new(),
     });
-    let loss_report = Command::Cluster(ClusterChange::Lost { node: me });
-    let announce = Command::Cluster(ClusterChange::Announce {
+    let loss_report = Command::Cluster(ClusterChange::DataLost { node: me });
+    let announce_command = Command::Cluster(ClusterChange::Announce {
         node: me,
         announcement,
     });
-    let as_operator = |command: &Command| Command::Ordered {
+    let as_operator = |command: &Command| Command::LegacyAudited {
         by: by.clone(),
-        what: "does it".into(),
+        audit_text: "does it".into(),
         command: Box::new(command.clone()),
     };
     let propose_from = async |command: &Command, from: NodeId| {
@@ -296,13 +309,18 @@ async fn a_node_may_not_send_reports_about_another_node() {
         send_request(&leader, from.0, request).await
     };
     let state_before = leader.state();
-    for command in [&report, &as_operator(&report), &loss_report, &announce] {
-        let refused = Response::Proposed(Proposed::Unavailable(
+    for command in [
+        &report,
+        &as_operator(&report),
+        &loss_report,
+        &announce_command,
+    ] {
+        let expected_refusal = Response::Proposed(ProposalOutcome::Unavailable(
             "a node speaks for itself only".into(),
         ));
         assert_eq!(
             propose_from(command, NodeId(2)).await,
-            refused,
+            expected_refusal,
             "{command:?}"
         );
     }
@@ -311,14 +329,14 @@ async fn a_node_may_not_send_reports_about_another_node() {
     // may come from any node.
     for (command, from) in [
         (&report, me),
-        (&announce, me),
+        (&announce_command, me),
         (&as_operator(&loss_report), NodeId(2)),
         (&put_bucket("b"), NodeId(2)),
     ] {
         let response = propose_from(command, from).await;
         std::assert_matches!(
             response,
-            Response::Proposed(Proposed::Done { .. }),
+            Response::Proposed(ProposalOutcome::Done { .. }),
             "{command:?}: {response:?}"
         );
     }

@@ -1,5 +1,6 @@
-//! Tests a voter whose journal was rolled back. It has lost votes that it cast and entries that it
-//! acknowledged, and must not resume a leadership that it had.
+//! Tests a Raft voter whose log on disk (its journal) was rolled back to an older copy. The voter
+//! has lost votes that it cast and entries that it acknowledged. If it was the leader, it must not
+//! resume leading.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use crate::group::tests::{
     Cluster, append_request, bucket_names, copy_files, eventually, leader_ballot, put_bucket,
     send_request,
 };
-use crate::message::{Appended, Request, Response};
+use crate::message::{AppendOutcome, Request, Response};
 use crate::types::Ballot;
 use ringfort_proto::cluster::durability::VoteGuard;
 
@@ -20,13 +21,13 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
     let mut cluster = Cluster::with_nodes(3).await;
-    let victim = cluster.leader().await;
-    cluster.commit(victim, put_bucket("before")).await;
-    let peers: Vec<u64> = (1..=3).filter(|node| *node != victim).collect();
-    cluster.kill(victim).await;
-    let journal_backup = cluster.dirs[&victim].path().join("kept");
-    copy_files(&cluster.dir(victim), &journal_backup);
-    let group = cluster.start(victim, StartMode::Existing).await;
+    let old_leader = cluster.leader().await;
+    cluster.commit(old_leader, put_bucket("before")).await;
+    let peers: Vec<u64> = (1..=3).filter(|node| *node != old_leader).collect();
+    cluster.kill(old_leader).await;
+    let journal_backup = cluster.dirs[&old_leader].path().join("kept");
+    copy_files(&cluster.dir(old_leader), &journal_backup);
+    let group = cluster.start(old_leader, StartMode::Existing).await;
     cluster.converged_state().await;
     for number in 0..20 {
         let name = format!("b{number}");
@@ -34,11 +35,11 @@ async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
         group.propose(put_bucket(name)).await.unwrap();
     }
     drop(group);
-    cluster.kill(victim).await;
-    std::fs::remove_dir_all(cluster.dir(victim)).unwrap();
-    std::fs::rename(&journal_backup, cluster.dir(victim)).unwrap();
+    cluster.kill(old_leader).await;
+    std::fs::remove_dir_all(cluster.dir(old_leader)).unwrap();
+    std::fs::rename(&journal_backup, cluster.dir(old_leader)).unwrap();
     let group = cluster
-        .start_with(victim, StartMode::Existing, VoteGuard::CollectingTerms)
+        .start_with_vote_guard(old_leader, StartMode::Existing, VoteGuard::CollectingTerms)
         .await;
     // The node no longer considers itself the leader, and refuses votes, pre-votes and entries.
     assert_eq!(group.leader(), None);
@@ -47,14 +48,14 @@ async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
     let ballot = Ballot {
         term: term + 5,
         node: peer,
-        committed: false,
+        is_committed: false,
     };
-    let vote = || Request::Vote {
+    let vote_request = || Request::Vote {
         ballot,
-        last: cluster.node(peer).0.last_entry(),
+        last_entry: cluster.node(peer).0.last_entry(),
     };
     std::assert_matches!(
-        send_request(&group, peer, vote()).await,
+        send_request(&group, peer, vote_request()).await,
         Response::Unable(_)
     );
     assert_eq!(
@@ -62,7 +63,7 @@ async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
             &group,
             peer,
             Request::PreVoteCheck {
-                last: cluster.node(peer).0.last_entry()
+                last_entry: cluster.node(peer).0.last_entry()
             }
         )
         .await,
@@ -80,10 +81,10 @@ async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
     };
     assert!(safe_term > term, "{safe_term} {term}");
     group.set_vote_guard(VoteGuard::CatchingUp { safe_term });
-    let higher_vote_response = Response::Appended(Appended::HigherVote(Ballot {
+    let higher_vote_response = Response::Appended(AppendOutcome::HigherVote(Ballot {
         term: safe_term,
-        node: victim,
-        committed: false,
+        node: old_leader,
+        is_committed: false,
     }));
     assert_eq!(
         send_request(&group, peer, heartbeat(safe_term - 1)).await,
@@ -109,7 +110,8 @@ async fn a_rolled_back_leader_catches_up_from_a_leader_elected_without_it() {
     cluster.close();
 }
 
-/// A majority of responses is not enough to determine in which terms a node may have voted.
+/// The lowest safe term is the first in which a node cannot have voted. Responses from only a
+/// majority of the voters are not enough to determine it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lowest_safe_term_needs_a_response_from_every_other_voter() {
     let cluster = Cluster::with_nodes(3).await;
@@ -123,11 +125,11 @@ async fn the_lowest_safe_term_needs_a_response_from_every_other_voter() {
             .await
             .is_some_and(|safe_term| safe_term > peer_terms.into_iter().max().unwrap())
     );
-    cluster.cut(1, unreachable_voter);
+    cluster.cut_link(1, unreachable_voter);
     assert_eq!(
         node_1.lowest_safe_term(Duration::from_millis(200)).await,
         None
     );
-    cluster.heal();
+    cluster.heal_network();
     cluster.close();
 }

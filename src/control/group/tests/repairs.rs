@@ -1,5 +1,5 @@
-//! Tests the repair of a control directory, and that the node afterwards survives repeated restarts
-//! and accepts commands.
+//! Tests the repair of a control directory (the Raft log and snapshot). After a repair, the node
+//! must survive repeated restarts and accept commands.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::consensus::Consensus;
 use crate::group::StartMode;
 use crate::group::tests::{
     Cluster, accept_loss, add_token, bucket_names, eventually, journal_identity, put_bucket,
-    recovery, remove_bucket, set_many_columns,
+    recovery_params, remove_bucket, set_many_columns,
 };
 use crate::recover::salvage;
 use crate::types::{EntryId, Members, MembershipEntry};
@@ -25,15 +25,15 @@ use ringfort_store::memory;
 async fn assert_survives_restarts(cluster: &mut Cluster, node: u64) {
     for run in 0..3 {
         let group = cluster.start(node, StartMode::Existing).await;
-        assert!((0..run).all(|earlier| {
+        assert!((0..run).all(|earlier_run| {
             group
                 .state()
                 .buckets
-                .contains_key(&format!("run-{earlier}"))
+                .contains_key(&format!("run-{earlier_run}"))
         }));
         assert_eq!(
             group.propose(put_bucket(format!("run-{run}"))).await,
-            Ok(Applied::Made)
+            Ok(Applied::Created)
         );
         drop(group);
         cluster.kill(node).await;
@@ -45,7 +45,13 @@ async fn a_recovered_group_starts_any_number_of_times() {
     let mut cluster = Cluster::single_node().await;
     cluster.kill(1).await;
     let aside_dir = cluster.dirs[&1].path().join("aside");
-    recover::recover(&cluster.dir(1), &aside_dir, NodeId(1), recovery(1, &[])).unwrap();
+    recover::recover(
+        &cluster.dir(1),
+        &aside_dir,
+        NodeId(1),
+        recovery_params(1, &[]),
+    )
+    .unwrap();
     assert_survives_restarts(&mut cluster, 1).await;
 }
 
@@ -74,7 +80,7 @@ async fn a_directory_recovered_or_repaired_by_release_0_5_0_opens() {
 
         assert_survives_restarts(&mut cluster, 1).await;
         assert!(
-            bucket_names(&recover::examine(&cluster.dir(1)).unwrap().0).contains(&"readings"),
+            bucket_names(&recover::read_state(&cluster.dir(1)).unwrap().0).contains(&"readings"),
             "{case}"
         );
     }
@@ -94,9 +100,9 @@ async fn a_node_that_is_killed_between_its_first_snapshot_and_the_purge_starts_a
     };
     let membership = MembershipEntry {
         id: Some(first_entry),
-        members: Members::sole(1),
+        members: Members::with_sole_voter(1),
     };
-    let bytes = snapshot::encode(leader.status().last, &membership, &leader.state());
+    let bytes = snapshot::encode(leader.status().last_entry, &membership, &leader.state());
     snapshot::write(&cluster.dir(2), &bytes).unwrap();
 
     cluster.start(2, StartMode::Existing).await;
@@ -147,15 +153,15 @@ fn flip_bit_in(path: &Path, text: &[u8]) {
 }
 
 /// A stopped single node with four buckets, and a token that it has revoked.
-async fn stopped_with_four_buckets() -> (Cluster, Arc<State>) {
+async fn stopped_node_with_four_buckets() -> (Cluster, Arc<State>) {
     let cluster = Cluster::single_node().await;
     let group = cluster.net.nodes.lock().remove(&1).unwrap();
-    group.keep_copy(&cluster.dir(1), ClusterId(5));
-    let commands = [add_token(), Command::RemoveToken { id: 1 }];
+    group.maintain_state_copy(&cluster.dir(1), ClusterId(5));
+    let token_commands = [add_token(), Command::RemoveToken { id: 1 }];
     for command in ["first", "second", "third", "fourth"]
         .map(put_bucket)
         .into_iter()
-        .chain(commands)
+        .chain(token_commands)
     {
         group.propose(command).await.unwrap();
     }
@@ -170,16 +176,16 @@ fn aside_dir(cluster: &Cluster) -> PathBuf {
 fn repair(cluster: &Cluster) -> (Vec<String>, State) {
     let dir = cluster.dir(1);
     assert!(
-        salvage::heal_member(&dir, journal_identity(1)).is_err(),
+        salvage::repair_member_if_damaged(&dir, journal_identity(1)).is_err(),
         "a single node waits for an operator"
     );
     let losses = accept_loss(&dir, &aside_dir(cluster));
-    (losses, recover::examine(&dir).unwrap().0)
+    (losses, recover::read_state(&dir).unwrap().0)
 }
 
 #[tokio::test]
 async fn a_single_node_keeps_its_buckets_and_their_ids_whatever_happens_to_the_directory() {
-    let damages: [fn(&Path); 4] = [
+    let damage_cases: [fn(&Path); 4] = [
         |dir| flip_bit_in(&dir.join(FIRST_SEGMENT_FILE), b"second"),
         |dir| {
             fs::File::options()
@@ -196,8 +202,8 @@ async fn a_single_node_keeps_its_buckets_and_their_ids_whatever_happens_to_the_d
                 .unwrap()
         },
     ];
-    for (case_index, damage) in damages.into_iter().enumerate() {
-        let (mut cluster, state_before) = stopped_with_four_buckets().await;
+    for (case_index, damage) in damage_cases.into_iter().enumerate() {
+        let (mut cluster, state_before) = stopped_node_with_four_buckets().await;
         damage(&cluster.dir(1));
 
         let (losses, state) = repair(&cluster);
@@ -216,10 +222,10 @@ async fn a_single_node_keeps_its_buckets_and_their_ids_whatever_happens_to_the_d
 }
 
 #[tokio::test]
-async fn the_copy_is_rewritten_when_a_bucket_is_removed() {
+async fn the_state_copy_is_rewritten_when_a_bucket_is_removed() {
     let cluster = Cluster::single_node().await;
     let group = cluster.node(1);
-    group.keep_copy(&cluster.dir(1), ClusterId(5));
+    group.maintain_state_copy(&cluster.dir(1), ClusterId(5));
 
     for (command, is_present) in [(put_bucket("a"), true), (remove_bucket("a"), false)] {
         group.propose(command).await.unwrap();
@@ -240,8 +246,8 @@ async fn the_copy_is_rewritten_when_a_bucket_is_removed() {
 }
 
 #[tokio::test]
-async fn without_the_copy_buckets_after_a_lost_entry_get_new_ids() {
-    let (mut cluster, state_before) = stopped_with_four_buckets().await;
+async fn buckets_created_after_a_lost_entry_get_new_ids_if_the_state_copy_is_missing() {
+    let (mut cluster, state_before) = stopped_node_with_four_buckets().await;
     flip_bit_in(&cluster.dir(1).join(FIRST_SEGMENT_FILE), b"second");
     copy::remove(&cluster.dir(1)).unwrap();
 
@@ -249,7 +255,7 @@ async fn without_the_copy_buckets_after_a_lost_entry_get_new_ids() {
     assert_eq!(bucket_names(&state), ["first", "fourth", "third"]);
     assert_eq!(state.buckets["first"], state_before.buckets["first"]);
     for name in ["third", "fourth"] {
-        assert!(state.buckets[name].id.0 >= state_before.next_bucket);
+        assert!(state.buckets[name].id.0 >= state_before.next_bucket_id);
         assert!(
             losses
                 .iter()
@@ -264,11 +270,11 @@ async fn without_the_copy_buckets_after_a_lost_entry_get_new_ids() {
 
 #[tokio::test]
 async fn an_older_directory_is_refused_and_does_not_replace_the_newer_state() {
-    let (mut cluster, _) = stopped_with_four_buckets().await;
+    let (mut cluster, _) = stopped_node_with_four_buckets().await;
     let (dir, old_dir) = (cluster.dir(1), cluster.dir(1).with_extension("old"));
     super::copy_files(&dir, &old_dir);
     let group = cluster.start(1, StartMode::Existing).await;
-    group.keep_copy(&dir, ClusterId(5));
+    group.maintain_state_copy(&dir, ClusterId(5));
     group.propose(put_bucket("fifth")).await.unwrap();
     group.close();
 
@@ -281,7 +287,7 @@ async fn an_older_directory_is_refused_and_does_not_replace_the_newer_state() {
 #[tokio::test]
 async fn an_interrupted_repair_is_repeated_or_completed() {
     for is_between_renames in [false, true] {
-        let (mut cluster, state_before) = stopped_with_four_buckets().await;
+        let (mut cluster, state_before) = stopped_node_with_four_buckets().await;
         let dir = cluster.dir(1);
         fs::remove_file(dir.join("superblock")).unwrap();
         let (losses, _) = repair(&cluster);
@@ -299,7 +305,7 @@ async fn an_interrupted_repair_is_repeated_or_completed() {
             "{losses_of_retry:?}"
         );
         assert_eq!(
-            recover::examine(&dir).unwrap().0.buckets,
+            recover::read_state(&dir).unwrap().0.buckets,
             state_before.buckets
         );
         assert_survives_restarts(&mut cluster, 1).await;
@@ -307,25 +313,30 @@ async fn an_interrupted_repair_is_repeated_or_completed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_member_gives_up_its_vote_and_gets_the_state_from_the_others() {
+async fn a_damaged_member_stops_voting_and_gets_the_state_from_its_peers() {
     let mut cluster = Cluster::with_nodes(3).await;
     for name in ["first", "second", "third"] {
         cluster.commit(1, put_bucket(name)).await;
     }
     let state_before = cluster.converged_state().await;
     cluster.kill(1).await;
-    let (dir, journal) = (cluster.dir(1), cluster.dir(1).with_file_name("journal"));
-    fs::create_dir(&journal).unwrap();
+    let (dir, journal_dir) = (cluster.dir(1), cluster.dir(1).with_file_name("journal"));
+    fs::create_dir(&journal_dir).unwrap();
     flip_bit_in(&dir.join(FIRST_SEGMENT_FILE), b"second");
 
     assert!(
-        salvage::heal_member(&dir, journal_identity(1))
+        salvage::repair_member_if_damaged(&dir, journal_identity(1))
             .unwrap()
             .is_some()
     );
-    assert!(memory::read(&journal).unwrap().unwrap().has_lost_raft_state);
+    assert!(
+        memory::read(&journal_dir)
+            .unwrap()
+            .unwrap()
+            .has_lost_raft_state
+    );
     let group = cluster
-        .start_with(1, StartMode::Existing, VoteGuard::CollectingTerms)
+        .start_with_vote_guard(1, StartMode::Existing, VoteGuard::CollectingTerms)
         .await;
     assert_eq!(
         (bucket_names(&group.state()), group.voters().len()),

@@ -1,4 +1,4 @@
-//! Tests a group in which one node has a slow link: a round trip of 300 ms, and 1 Mbit/s.
+//! Tests a Raft group in which one node has a slow link: a round trip of 300 ms, and 1 Mbit/s.
 
 use crate::consensus::Consensus;
 use crate::group::tests::{Cluster, eventually, put_bucket};
@@ -19,32 +19,35 @@ fn largest_command(letter: char) -> Command {
 
 async fn cluster_with_bucket(node_count: u64) -> Cluster {
     let cluster = Cluster::with_nodes(node_count).await;
-    cluster.raise_level().await;
+    cluster.raise_format_level().await;
     cluster.commit(1, put_bucket("a")).await;
     cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_behind_a_slow_line_joins_and_catches_up() {
+async fn a_node_behind_a_slow_link_joins_and_catches_up() {
     let mut cluster = cluster_with_bucket(1).await;
     cluster.commit(1, largest_command('a')).await;
 
-    cluster.slow_down(2);
+    cluster.slow_down_link(2);
     let slow_node = cluster.join(2).await;
     cluster.set_members(&[1, 2]).await;
-    assert_eq!(slow_node.propose(put_bucket("b")).await, Ok(Applied::Made));
+    assert_eq!(
+        slow_node.propose(put_bucket("b")).await,
+        Ok(Applied::Created)
+    );
     cluster.converged_state().await;
     eventually("contact", || slow_node.contact_age()).await;
     cluster.close();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_behind_a_slow_line_commits_the_largest_command() {
+async fn a_follower_behind_a_slow_link_commits_the_largest_command() {
     let cluster = cluster_with_bucket(3).await;
     let follower = cluster.leader().await % 3 + 1;
     cluster.converged_state().await;
 
-    cluster.slow_down(follower);
+    cluster.slow_down_link(follower);
     assert_eq!(
         cluster.node(follower).propose(largest_command('a')).await,
         Ok(Applied::Changed)
@@ -57,13 +60,13 @@ async fn a_follower_behind_a_slow_line_commits_the_largest_command() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_behind_a_slow_line_commits_the_largest_command_and_keeps_its_lead() {
+async fn a_leader_behind_a_slow_link_commits_the_largest_command_and_stays_leader() {
     let cluster = cluster_with_bucket(3).await;
     let leader = cluster.node(cluster.leader().await);
     let term = leader.status().term;
 
-    cluster.slow_down(leader.0.me.0);
-    assert_eq!(leader.propose(put_bucket("b")).await, Ok(Applied::Made));
+    cluster.slow_down_link(leader.0.me.0);
+    assert_eq!(leader.propose(put_bucket("b")).await, Ok(Applied::Created));
     assert_eq!(
         leader.propose(largest_command('a')).await,
         Ok(Applied::Changed)

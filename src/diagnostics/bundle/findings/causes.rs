@@ -1,21 +1,23 @@
-//! Correlates the lasting changes in request outcomes, the alarms and the app's errors, so that the
-//! report states each cause once.
+//! Correlates alarms, errors of the app (the customer's deployed code) and *lasting changes*, so
+//! that the report of a diagnostics bundle states each cause once. A lasting change is a sustained
+//! shift in the rate, errors or latency of some kind of request or background work.
 
 use serde_json::Value;
 
 use super::{Finding, parse_at};
-use crate::bundle::documents::{Documents, items, list, number, text};
+use crate::bundle::documents::{Documents, document_items, items, number, text};
 use crate::history::trends::view::Impact;
 use ringfort_base::{time, units};
 use ringfort_observe::outcomes::dependencies::RecentError;
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
-use ringfort_observe::outcomes::{EXPORT, SERVER, Series, WAITING};
+use ringfort_observe::outcomes::{KIND_EXPORT, KIND_SERVER, Series, WAITING};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
 /// An error without an alarm counts as a current problem if it has occurred at least this often.
 const ERROR_COUNT_MIN: u64 = 3;
-/// Such an error must also have occurred within this many seconds.
+/// An error without an alarm counts as a current problem only if it last occurred within this many
+/// seconds.
 const ERROR_AGE_S_MAX: u64 = 120;
 /// The maximum number of errors that one finding shows, most frequent first. The full list can be
 /// long, because errors that quote a time or an address all count as different.
@@ -23,11 +25,12 @@ const ERRORS_SHOWN_MAX: usize = 5;
 /// If an external server's error caused its caller's error, their last occurrences are at most this
 /// far apart.
 const ERROR_GAP_S_MAX: u64 = 10;
-/// The tolerance for comparing start times. The start of an older change is known only to within
-/// five minutes.
-const ONSET_SLACK_MS: u64 = 5 * 60_000;
-/// An app is expected to raise its alarm about a silent device within this time.
-const SILENCE_ALARM_DELAY_MS_MAX: u64 = 30 * 60_000;
+/// The tolerance for comparing the start times of alarms and lasting changes. The start of a change
+/// that is not recent is known only to within five minutes.
+const START_TIME_TOLERANCE_MS: u64 = 5 * 60_000;
+/// If a device's calls stop reaching the app, the app is expected to raise its own alarm about that
+/// device within this time.
+const APP_ALARM_DELAY_MS_MAX: u64 = 30 * 60_000;
 
 /// A lasting change in the outcomes of requests or background work, as read from the bundle.
 struct LastingChange {
@@ -37,20 +40,20 @@ struct LastingChange {
     change_kind: String,
     impact: Impact,
     is_fault: bool,
-    affected: Vec<Resource>,
+    affected_resources: Vec<Resource>,
     /// The import sources that fill the bucket, if the change is about reads of missing keys.
-    sources: Vec<Resource>,
+    import_sources: Vec<Resource>,
 }
 
-/// Adds the lasting changes that are failures to `current_findings`, each with the alarms that it
-/// caused. Returns the other changes, which may be intended.
+/// Adds each lasting change that is a failure to `current_findings`, and turns the alarms that the
+/// change caused into its consequences. Returns the other changes, which may be intentional.
 pub(super) fn correlate(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
 ) -> Vec<Finding> {
     let mut root_causes: Vec<Finding> = Vec::new();
     let mut trends = Vec::new();
-    for change_json in list(documents, "outcomes", "/changes") {
+    for change_json in document_items(documents, "outcomes", "/changes") {
         let mut change = LastingChange::read(documents, change_json);
         if let Some(index) = current_findings
             .iter()
@@ -88,22 +91,23 @@ pub(super) fn correlate(
 
     // Critical findings come first, then the causes found here, then the rest.
     current_findings.splice(..0, root_causes);
-    let critical = Vec::from_iter(current_findings.extract_if(.., |finding| finding.is_critical));
-    current_findings.splice(..0, critical);
+    let critical_findings =
+        Vec::from_iter(current_findings.extract_if(.., |finding| finding.is_critical));
+    current_findings.splice(..0, critical_findings);
 
     add_errors(documents, current_findings);
     trends
 }
 
 /// Finds each external server whose errors ended together with the errors of an export (a function
-/// of the app) that calls it. The export's alarms become consequences of the server's failure. This
-/// is needed because alarms outlast their cause, and a bundle is usually made after the cause has
-/// ended.
+/// of the app) that calls it. The export's alarms become consequences of the server's failure. The
+/// server's failure would otherwise go unreported, because it has usually ended when the bundle is
+/// made, while the alarms are still raised.
 fn ended_server_failures(
     documents: &Documents,
     current_findings: &mut Vec<Finding>,
 ) -> Vec<Finding> {
-    let errors = list(documents, "outcomes", "/errors")
+    let errors = document_items(documents, "outcomes", "/errors")
         .iter()
         .filter_map(|error| parse_at::<RecentError>(error, ""));
     let errors = Vec::from_iter(errors.filter(|error| error.count >= ERROR_COUNT_MIN));
@@ -121,20 +125,21 @@ fn ended_server_failures(
             continue;
         };
 
-        let effects = errors.iter().filter(|effect| {
-            effect
+        let caller_errors = errors.iter().filter(|caller_error| {
+            caller_error
                 .resources
                 .first()
                 .is_some_and(|export| callers.contains(export))
         });
-        let effects = Vec::from_iter(
-            effects.filter(|effect| effect.age_s.abs_diff(error.age_s) <= ERROR_GAP_S_MAX),
-        );
+        let caller_errors =
+            Vec::from_iter(caller_errors.filter(|caller_error| {
+                caller_error.age_s.abs_diff(error.age_s) <= ERROR_GAP_S_MAX
+            }));
 
-        let is_effect = |alarm: &mut Finding| {
+        let is_consequence = |alarm: &mut Finding| {
             let is_affected = |resource: &Resource| {
                 *resource != Resource::APP
-                    && effects
+                    && caller_errors
                         .iter()
                         .any(|error| error.resources.contains(resource))
             };
@@ -144,7 +149,7 @@ fn ended_server_failures(
             ) && alarm.resources.iter().any(is_affected)
         };
 
-        let alarms = Vec::from_iter(current_findings.extract_if(.., is_effect));
+        let alarms = Vec::from_iter(current_findings.extract_if(.., is_consequence));
         let Some(since) = alarms.iter().map(|alarm| alarm.since.clone()).min() else {
             continue;
         };
@@ -157,7 +162,7 @@ fn ended_server_failures(
             since,
             errors: [error]
                 .into_iter()
-                .chain(effects)
+                .chain(caller_errors)
                 .map(|error| error.reason.clone())
                 .collect(),
             to_do:
@@ -172,8 +177,8 @@ fn ended_server_failures(
 
 /// The lines that the report shows for an alarm in the list of its cause's consequences.
 fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
-    // Dead-lettered jobs and parked sink deliveries need an operator's action even after their
-    // cause is fixed.
+    // Dead-lettered jobs and parked (set-aside) sink deliveries need an operator's action even
+    // after their cause is fixed.
     let outlasts_cause = matches!(alarm.code, Some(Code::JobsDead | Code::SinkParked));
     let line = if outlasts_cause {
         format!("{} {}", alarm.cause, alarm.to_do)
@@ -185,7 +190,7 @@ fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
 
 /// Adds each recent error of the app to the finding about the affected export, queue, task or sink.
 fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
-    for error in list(documents, "outcomes", "/errors") {
+    for error in document_items(documents, "outcomes", "/errors") {
         let reason = text(error, "/reason");
         if current_findings
             .iter()
@@ -212,7 +217,7 @@ fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
             .is_some_and(|resource| resource.kind != ResourceKind::Server);
         let count = number(error, "/count").unwrap_or(0);
         if let Some(finding) = current_findings.iter_mut().find(is_about_error) {
-            // A finding without a code is a lasting change, which already lists its errors.
+            // A finding without an alarm code is a lasting change, which already lists its errors.
             let has_room = finding.code.is_some() && finding.errors.len() < ERRORS_SHOWN_MAX;
             if has_room {
                 finding.errors.push(reason);
@@ -245,16 +250,16 @@ impl LastingChange {
         };
         let change_kind = text(value, "/change");
 
-        // Older bundles have no impact. An impact that only a newer release knows counts as a
-        // failure, so that it does not appear harmless.
+        // The field `impact` is absent in data from older releases. An unknown value comes from a
+        // newer release, and counts as a failure so that it does not appear harmless.
         let impact = value.get("impact").map_or(Impact::Changed, |impact| {
             parse_at(impact, "").unwrap_or(Impact::WorkFails)
         });
         let is_fault = impact != Impact::Changed;
         let needs_caveat = !is_fault && change_kind != "floods";
 
-        let mut evidence = Vec::from_iter(hot_key(documents, value));
-        evidence.extend(missing_secret(documents, value));
+        let mut evidence = Vec::from_iter(describe_hot_key(documents, value));
+        evidence.extend(describe_missing_secret(documents, value));
         evidence.extend(
             texts("/meanwhile")
                 .into_iter()
@@ -285,17 +290,17 @@ impl LastingChange {
             shortly_before: texts("/shortly_before"),
         };
 
-        let affected = known_resources(value, "/affected");
+        let affected_resources = known_resources(value, "/affected");
         let series: Series = parse_at(value, "").unwrap_or_default();
-        let sources = sources_of_missing_keys(documents, &series);
+        let import_sources = sources_of_missing_keys(documents, &series);
         Self {
             finding,
             series,
             change_kind,
             impact,
             is_fault,
-            affected,
-            sources,
+            affected_resources,
+            import_sources,
         }
     }
 
@@ -305,19 +310,19 @@ impl LastingChange {
         let Some(code) = alarm.code else {
             return false;
         };
-        if self.series.kind == SERVER {
+        if self.series.kind == KIND_SERVER {
             return false;
         }
 
         let result = self.series.result.as_str();
-        let names_component = self
+        let alarm_names_component = self
             .series
             .component()
             .is_some_and(|resource| alarm.resources.contains(&resource));
 
         if matches!(code, Code::AccessRefused | Code::RequestsRefused) {
             // The last resource is the caller.
-            let names_caller = self
+            let alarm_names_caller = self
                 .finding
                 .resources
                 .last()
@@ -325,9 +330,9 @@ impl LastingChange {
             let is_same_kind =
                 (code == Code::AccessRefused) == ["unauthorized", "forbidden"].contains(&result);
             return is_same_kind
-                && self.series.is_refusal()
-                && self.series.is_request()
-                && names_caller;
+                && self.series.is_error_code()
+                && self.series.is_client_request()
+                && alarm_names_caller;
         }
 
         if matches!(code, Code::AppFailing | Code::AppBehind) {
@@ -335,7 +340,7 @@ impl LastingChange {
         }
         if code == Code::SourceFailed
             && self
-                .sources
+                .import_sources
                 .iter()
                 .any(|resource| alarm.resources.contains(resource))
         {
@@ -345,10 +350,10 @@ impl LastingChange {
             code,
             Code::SinkBehind | Code::SinkParked | Code::SiteFailing | Code::SourceFailed
         ) {
-            return names_component && matches!(self.series.kind.as_str(), "sink" | "source");
+            return alarm_names_component && matches!(self.series.kind.as_str(), "sink" | "source");
         }
         if code == Code::QueueUnattended {
-            return names_component && (result == WAITING || result == "group_full");
+            return alarm_names_component && (result == WAITING || result == "group_full");
         }
 
         let causes_slowness = matches!(
@@ -363,7 +368,7 @@ impl LastingChange {
             _ if self.change_kind == SLOWED => {
                 causes_slowness
                     && self.finding.linked_changes.is_empty()
-                    && !self.is_much_older(alarm)
+                    && !self.began_long_after(alarm)
             }
             "busy" | "too_slow" => causes_slowness || code == Code::IndexBehind,
             "no_quorum" | "no_contact" | "outcome_unknown" | "app_unavailable"
@@ -376,23 +381,25 @@ impl LastingChange {
     /// Whether the alarm is a consequence of this change.
     fn explains(&self, alarm: &Finding) -> bool {
         let Some(code) = alarm.code else { return false };
-        let of_kind = |kind| {
+        let resources_of_kind = |kind| {
             alarm
                 .resources
                 .iter()
                 .filter(move |resource| resource.kind == kind)
         };
         let affects_all_of_kind = |kind| {
-            of_kind(kind).next().is_some()
-                && of_kind(kind).all(|resource| self.affected.contains(resource))
+            resources_of_kind(kind).next().is_some()
+                && resources_of_kind(kind)
+                    .all(|resource| self.affected_resources.contains(resource))
         };
 
-        // These alarms can stay raised for a long time, and a mere slowdown causes none of them.
+        // These alarms can stay raised for a long time, so they may predate this change. They also
+        // need real failures, so a mere slowdown does not explain them.
         let needs_failure = matches!(
             code,
             Code::JobsDead | Code::SinkParked | Code::RequestsRefused
         );
-        if needs_failure && (self.impact == Impact::WorkSlow || self.is_much_older(alarm)) {
+        if needs_failure && (self.impact == Impact::WorkSlow || self.began_long_after(alarm)) {
             return false;
         }
 
@@ -401,13 +408,14 @@ impl LastingChange {
                 .resources
                 .iter()
                 .all(|resource| resource.kind != ResourceKind::Bucket);
-            let is_underlying_cause = [EXPORT, SERVER].contains(&self.series.kind.as_str())
+            let is_underlying_cause = [KIND_EXPORT, KIND_SERVER]
+                .contains(&self.series.kind.as_str())
                 || !self.finding.consequences.is_empty();
             return is_underlying_cause
                 && (affects_all_of_kind(ResourceKind::Bucket)
                     || (concerns_app
                         && self.impact == Impact::RequestsFail
-                        && self.affected.contains(&Resource::APP)));
+                        && self.affected_resources.contains(&Resource::APP)));
         }
 
         let resource_kinds_by_code = [
@@ -425,17 +433,18 @@ impl LastingChange {
                 .any(|(alarm_code, kind)| alarm_code == code && affects_all_of_kind(kind))
     }
 
-    /// Whether the app's objects raised this alarm shortly after calls from devices began to fail.
-    /// The app cannot see those failures, so the alarm's own advice does not mention them.
+    /// Whether `alarm` is one that the app's stateful objects raised shortly after this change made
+    /// calls from devices fail. The app never sees those calls, so its alarm cannot name them as
+    /// the cause.
     fn may_explain_app_alarm(&self, alarm: &Finding) -> bool {
-        // The refusal of a single device must not replace an alarm about other devices as the
-        // reported cause.
+        // Require more than the refusal of a single device, which cannot explain an alarm about the
+        // other devices of its fleet.
         let is_fleet_refused = ["unauthorized", "device_blocked"]
             .contains(&self.series.result.as_str())
             && (self.impact == Impact::RequestsFail || !self.finding.linked_changes.is_empty())
             && CallerName(&self.series.token).resource().kind == ResourceKind::Fleet;
         let fails_app_calls =
-            self.impact == Impact::RequestsFail && self.affected.contains(&Resource::APP);
+            self.impact == Impact::RequestsFail && self.affected_resources.contains(&Resource::APP);
         let concerns_objects = alarm.code == Some(Code::AppAlarm)
             && alarm
                 .resources
@@ -444,20 +453,20 @@ impl LastingChange {
 
         let times = time::parse_rfc3339(&alarm.since).zip(time::parse_rfc3339(&self.finding.since));
         let is_soon_after = times.is_some_and(|(raised_ms, began_ms)| {
-            (began_ms..began_ms + SILENCE_ALARM_DELAY_MS_MAX).contains(&raised_ms)
+            (began_ms..began_ms + APP_ALARM_DELAY_MS_MAX).contains(&raised_ms)
         });
         (is_fleet_refused || fails_app_calls) && concerns_objects && is_soon_after
     }
 
     /// Whether the alarm was raised clearly before this change began.
-    fn is_much_older(&self, alarm: &Finding) -> bool {
+    fn began_long_after(&self, alarm: &Finding) -> bool {
         let times = time::parse_rfc3339(&alarm.since).zip(time::parse_rfc3339(&self.finding.since));
-        times.is_some_and(|(raised_ms, began_ms)| raised_ms + ONSET_SLACK_MS < began_ms)
+        times.is_some_and(|(raised_ms, began_ms)| raised_ms + START_TIME_TOLERANCE_MS < began_ms)
     }
 
     /// Adds this change to the finding of the alarm that explains it.
     fn attach_to(self, alarm: &mut Finding) {
-        // Prefer the suspected causes that are linked to this failure over those of the alarm,
+        // Prefer this failure's suspected causes over the alarm's own. They are more precise,
         // because only the failure records when calls last succeeded.
         if self.change_kind == FAILS && alarm.code.is_some_and(Code::is_about_usage) {
             if alarm.concurrent_changes.is_empty() {
@@ -494,7 +503,7 @@ fn sources_of_missing_keys(documents: &Documents, series: &Series) -> Vec<Resour
     let fills_bucket = |source: &&Value| {
         series.is_miss() && series.kind == "bucket" && text(source, "/bucket") == series.object
     };
-    let sources = list(documents, "sources", "/sources")
+    let sources = document_items(documents, "sources", "/sources")
         .iter()
         .filter(fills_bucket);
     sources
@@ -502,14 +511,15 @@ fn sources_of_missing_keys(documents: &Documents, series: &Series) -> Vec<Resour
         .collect()
 }
 
-/// Notes that no secret is set for a server which refuses calls with 401 or 403.
-fn missing_secret(documents: &Documents, change: &Value) -> Option<String> {
-    let is_refused = text(change, "/kind") == SERVER
+/// Returns a line of evidence if an external server refuses calls with 401 or 403, and no secret
+/// (credential) is configured for it.
+fn describe_missing_secret(documents: &Documents, change: &Value) -> Option<String> {
+    let is_refused = text(change, "/kind") == KIND_SERVER
         && ["401", "403"].contains(&text(change, "/detail").as_str());
     let lacks_secret = |server: &Value| {
         server.get("name") == change.get("object") && text(server, "/has_secret") == "false"
     };
-    let servers = list(documents, "app", "/app/servers");
+    let servers = document_items(documents, "app", "/app/servers");
 
     if is_refused && servers.iter().any(lacks_secret) {
         Some("No secret is set for this server.".to_owned())
@@ -522,7 +532,7 @@ fn missing_secret(documents: &Documents, change: &Value) -> Option<String> {
 fn sink_error(documents: &Documents, change: &Value) -> Option<String> {
     let is_same_sink =
         |sink: &&Value| text(change, "/kind") == "sink" && sink.get("name") == change.get("object");
-    let sink = list(documents, "sinks", "/sinks")
+    let sink = document_items(documents, "sinks", "/sinks")
         .iter()
         .find(is_same_sink)?;
     Some(sink.get("failure")?.as_str()?.to_owned())
@@ -530,14 +540,14 @@ fn sink_error(documents: &Documents, change: &Value) -> Option<String> {
 
 /// Describes the key that gets most of the sampled requests to the change's bucket, if there is
 /// such a key.
-fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
-    let keys = list(documents, "requests", "/busiest")
+fn describe_hot_key(documents: &Documents, change: &Value) -> Option<String> {
+    let keys = document_items(documents, "requests", "/busiest")
         .iter()
         .filter(|key| key.get("bucket") == change.get("object"));
     let request_count = |key: &Value| key.get("requests").and_then(Value::as_u64).unwrap_or(0);
 
     // Requests are counted per key regardless of their result. The busiest key therefore explains
-    // conflicts or a rise in load, but not misses.
+    // conflicts or a rise in load, but not reads of missing keys.
     let result = text(change, "/result");
     let is_load_related = ["condition_failed", "siblings"].contains(&result.as_str())
         || (result == "ok" && text(change, "/change") == "rose");

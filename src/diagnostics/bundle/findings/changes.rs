@@ -1,10 +1,11 @@
-//! The findings of a bundle's report that come from recorded changes: changed columns, buckets
-//! removed from a sink, staged or paused work, and the latest changes to data and settings.
+//! Builds those findings of a diagnostics bundle's report that come from recorded changes: imports
+//! with changed columns, buckets removed from a sink (a stream of changes to an external system),
+//! scheduled or paused work, and the latest changes to data and settings.
 
 use serde_json::Value;
 
 use super::{Finding, PAST_EVENTS_MAX, alarm_facts, parse_at};
-use crate::bundle::documents::{Documents, items, list, text};
+use crate::bundle::documents::{Documents, document_items, items, text};
 use crate::timeline::suspects::{Onset, SuspectChange, Suspects};
 use ringfort_base::{time, units};
 use ringfort_observe::alarm::remedy::Remedy;
@@ -16,34 +17,36 @@ use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 /// An alarm about refusals or a backlog is raised up to this long after its problem has begun.
 const ALARM_LAG_MS: u64 = 30_000;
 
-/// The changes in the timeline, the latest first.
+/// The changes to data and settings in the timeline (the log of cluster events), newest first.
 fn timeline_changes(documents: &Documents) -> Vec<SuspectChange> {
     let parse_change = |entry: &Value| {
         let facts = parse_at(entry, "/facts")?;
         SuspectChange::new(text(entry, "/at"), text(entry, "/text"), facts)
     };
-    list(documents, "timeline", "/entries")
+    document_items(documents, "timeline", "/entries")
         .iter()
         .rev()
         .filter_map(parse_change)
         .collect()
 }
 
-/// For an alarm that is caused by clients or configuration and not by a machine's fault, adds the
-/// changes that may explain it, and advice that support staff can pass on to the customer.
+/// Adds to `finding` the changes that may explain its alarm, and advice that support staff can pass
+/// on to the customer. This applies only to alarms that clients or configuration cause, not to
+/// faults of a machine.
 pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut Finding) {
     if Code::from_name(&text(alarm, "/code")) == Some(Code::AppAlarm) {
         return link_deployment(documents, finding);
     }
 
-    let is_usage_alarm =
-        |code: &Code| code.is_shared() || matches!(code, Code::JobsDead | Code::QueueUnattended);
+    let is_usage_alarm = |code: &Code| {
+        code.has_common_cause() || matches!(code, Code::JobsDead | Code::QueueUnattended)
+    };
     let Some(code) = Code::from_name(&text(alarm, "/code")).filter(is_usage_alarm) else {
         return;
     };
 
     let facts = alarm_facts(alarm);
-    let remedy = Remedy::of(code, None, &facts);
+    let remedy = Remedy::for_alarm(code, None, &facts);
     finding.to_do = format!(
         "{} In the site's console: {}.",
         remedy.to_do(&finding.to_do),
@@ -59,15 +62,16 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
         .min()
         .unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))
         ..=onsets_ms.fold(since_ms, u64::max) + 1000;
-    let onset = if code == Code::AppFailing && !facts.onsets_ms.is_empty() {
+    let onset_precision = if code == Code::AppFailing && !facts.onsets_ms.is_empty() {
         Onset::Exact
     } else {
-        Onset::Noticed
+        Onset::AlarmTimeOnly
     };
     let mut changes = timeline_changes(documents);
 
-    // The only cluster-wide `app_failing` alarm reports a rollback of the app. It already names
-    // both versions, and the rollback is a result of the failure, so link no change to the alarm.
+    // The only cluster-wide `app_failing` alarm reports a rollback of the app. That alarm already
+    // names both versions. Link no change to it, because the rollback is a result of the failure
+    // and not its cause.
     if code == Code::AppFailing
         && facts.machine.is_none()
         && alarm.get("node").is_none_or(Value::is_null)
@@ -88,19 +92,19 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     }
 
     let Suspects {
-        linked,
+        linked_changes,
         shortly_before,
         ..
-    } = Suspects::of(
+    } = Suspects::select_from(
         &changes,
         &facts.resources,
         Some(code),
-        (&onset_range_ms, onset),
+        (&onset_range_ms, onset_precision),
     );
-    finding.linked_changes = linked;
+    finding.linked_changes = linked_changes;
     finding.shortly_before = shortly_before;
 
-    // The problem began before its alarm was raised.
+    // If the problem began before its alarm was raised, report the earlier time.
     if let Some(onset_ms) = facts
         .onsets_ms
         .iter()
@@ -112,27 +116,27 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     if code == Code::SinkParked {
         finding
             .evidence
-            .extend(rejected_deliveries(documents, &facts.resources));
+            .extend(describe_rejected_deliveries(documents, &facts.resources));
     }
 }
 
 /// When a request similar to the refused ones last succeeded. A similar request has the same
 /// caller, and the same bucket if `refused_resources` names a bucket.
 fn last_success_ms(documents: &Documents, refused_resources: &[Resource]) -> Option<u64> {
-    let names_bucket = refused_resources
+    let includes_bucket = refused_resources
         .iter()
         .any(|resource| resource.kind == ResourceKind::Bucket);
     let is_similar_success = |series: &Series| {
         series.result == OK
-            && series.is_request()
+            && series.is_client_request()
             && refused_resources.contains(&CallerName(&series.token).resource())
-            && (!names_bucket
+            && (!includes_bucket
                 || series
                     .component()
                     .is_some_and(|resource| refused_resources.contains(&resource)))
     };
 
-    let all_series = list(documents, "outcomes", "/series").iter();
+    let all_series = document_items(documents, "outcomes", "/series").iter();
     let successes = all_series.filter(|entry| {
         parse_at(entry, "").is_some_and(|series: Series| is_similar_success(&series))
     });
@@ -141,16 +145,16 @@ fn last_success_ms(documents: &Documents, refused_resources: &[Resource]) -> Opt
         .max()
 }
 
-/// Reports that the receiver of a sink has rejected changes. The alarm `sink_parked` does not show
-/// whether changes were parked because of a rejection or by an operator.
-fn rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<String> {
+/// Reports that the receiver of a sink has rejected changes. The alarm `sink_parked` shows only
+/// that changes were set aside, not whether a rejection or an operator caused that.
+fn describe_rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<String> {
     let is_rejection = |series: &&Value| {
         let sink = ResourceKind::Sink.named(&text(series, "/object"));
         text(series, "/kind") == "sink"
             && text(series, "/result") == "rejected"
             && sinks.contains(&sink)
     };
-    let series = list(documents, "outcomes", "/series")
+    let series = document_items(documents, "outcomes", "/series")
         .iter()
         .find(is_rejection)?;
     Some(format!(
@@ -160,13 +164,13 @@ fn rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<Stri
 }
 
 /// Links an alarm that the app raised to a deployment just before the alarm, because the new
-/// version may raise it wrongly.
+/// version may raise the alarm by mistake.
 fn link_deployment(documents: &Documents, finding: &mut Finding) {
     let Some(since_ms) = time::parse_rfc3339(&finding.since) else {
         return;
     };
     // The first version of an app is not a suspect, because no earlier version is known to work.
-    if list(documents, "app", "/app/versions").len() < 2 {
+    if document_items(documents, "app", "/app/versions").len() < 2 {
         return;
     }
 
@@ -174,13 +178,13 @@ fn link_deployment(documents: &Documents, finding: &mut Finding) {
     deployments.retain(|change| change.facts.action == Some(AuditAction::Deploy));
 
     let onset_range_ms = since_ms.saturating_sub(ALARM_LAG_MS)..=since_ms;
-    finding.linked_changes = Suspects::of(
+    finding.linked_changes = Suspects::select_from(
         &deployments,
         &[Resource::APP],
         None,
         (&onset_range_ms, Onset::Approximate),
     )
-    .linked;
+    .linked_changes;
     if !finding.linked_changes.is_empty() {
         finding.cause += " This follows a new version of the app.";
         finding.to_do = format!(
@@ -191,13 +195,13 @@ fn link_deployment(documents: &Documents, finding: &mut Finding) {
 }
 
 /// Reports, for each bucket, the latest import that changed the bucket's columns. Such an import
-/// breaks readers without any error.
+/// can break the bucket's readers although it reports no error.
 pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
-    let mut seen = std::collections::BTreeSet::new();
+    let mut reported_buckets = std::collections::BTreeSet::new();
     let mut changes = timeline_changes(documents);
     changes.retain(|change| {
         change.facts.action == Some(AuditAction::ChangeColumns)
-            && seen.insert(change.facts.resources.clone())
+            && reported_buckets.insert(change.facts.resources.clone())
     });
 
     let changes = changes.into_iter().map(|change| Finding {
@@ -217,22 +221,24 @@ pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
 /// Reports each bucket that was removed from its last sink and still gets writes. The sink's
 /// receiver then misses changes, although nothing fails.
 pub(super) fn buckets_dropped_from_sinks(documents: &Documents) -> Vec<Finding> {
-    let sinks = list(documents, "sinks", "/sinks");
+    let sinks = document_items(documents, "sinks", "/sinks");
     let has_sink = |bucket: &str| {
         sinks
             .iter()
             .flat_map(|sink| items(sink, "/bucket"))
             .any(|name| name == bucket)
     };
-    let is_written = |bucket: &str| {
-        list(documents, "outcomes", "/series").iter().any(|series| {
-            ["/activity", "/object", "/result"].map(|pointer| text(series, pointer))
-                == [WRITES, bucket, OK]
-                && parse_at(series, "/last_minute").is_some_and(|rate: f64| rate > 0.0)
-        })
+    let gets_writes = |bucket: &str| {
+        document_items(documents, "outcomes", "/series")
+            .iter()
+            .any(|series| {
+                ["/activity", "/object", "/result"].map(|pointer| text(series, pointer))
+                    == [WRITES, bucket, OK]
+                    && parse_at(series, "/last_minute").is_some_and(|rate: f64| rate > 0.0)
+            })
     };
 
-    let mut seen = std::collections::BTreeSet::new();
+    let mut reported_buckets = std::collections::BTreeSet::new();
     let mut findings = Vec::new();
     for change in timeline_changes(documents)
         .into_iter()
@@ -256,8 +262,8 @@ pub(super) fn buckets_dropped_from_sinks(documents: &Documents) -> Vec<Finding> 
         }
 
         for bucket in buckets {
-            let is_dropped = !has_sink(&bucket.name) && is_written(&bucket.name);
-            if !is_dropped || !seen.insert(bucket.name.clone()) {
+            let is_dropped = !has_sink(&bucket.name) && gets_writes(&bucket.name);
+            if !is_dropped || !reported_buckets.insert(bucket.name.clone()) {
                 continue;
             }
 
@@ -275,9 +281,10 @@ pub(super) fn buckets_dropped_from_sinks(documents: &Documents) -> Vec<Finding> 
     findings
 }
 
-/// Describes staged document versions, and paused tasks, sources and sinks.
-pub(super) fn pending(documents: &Documents) -> Vec<String> {
-    let staged = list(documents, "documents", "/staged")
+/// Describes the document versions that are staged (scheduled to take effect later), and the paused
+/// tasks, import sources and sinks.
+pub(super) fn describe_staged_and_paused(documents: &Documents) -> Vec<String> {
+    let staged = document_items(documents, "documents", "/staged")
         .iter()
         .take(2 * PAST_EVENTS_MAX)
         .map(describe_staged);
@@ -285,7 +292,7 @@ pub(super) fn pending(documents: &Documents) -> Vec<String> {
     let paused = [("Task", "tasks"), ("Source", "sources"), ("Sink", "sinks")]
         .into_iter()
         .flat_map(|(kind, document)| {
-            let paused = list(documents, document, &format!("/{document}"))
+            let paused = document_items(documents, document, &format!("/{document}"))
                 .iter()
                 .filter(|item| text(item, "/state") == "paused");
             paused.map(move |item| format!("{kind} `{}` is paused.", text(item, "/name")))
@@ -296,7 +303,7 @@ pub(super) fn pending(documents: &Documents) -> Vec<String> {
 fn describe_staged(staged: &Value) -> String {
     let [name, version, effective_at, staged_at, author] =
         ["/name", "/version", "/from", "/at", "/by"].map(|pointer| text(staged, pointer));
-    let ahead_ms = time::parse_rfc3339(&effective_at)
+    let lead_time_ms = time::parse_rfc3339(&effective_at)
         .zip(time::parse_rfc3339(&staged_at))
         .map_or(0, |(effective_ms, staged_ms)| {
             effective_ms.saturating_sub(staged_ms)
@@ -304,12 +311,12 @@ fn describe_staged(staged: &Value) -> String {
 
     format!(
         "Version {version} of document `{name}` is staged for {effective_at}. {author} staged it at {staged_at}, {} ahead.",
-        units::duration(ahead_ms / 1000)
+        units::duration(lead_time_ms / 1000)
     )
 }
 
 /// The latest changes that can remove data or access.
-pub(super) fn removals(documents: &Documents) -> Vec<String> {
+pub(super) fn destructive_changes(documents: &Documents) -> Vec<String> {
     let removals = timeline_changes(documents)
         .into_iter()
         .filter(|change| change.effects.is_destructive);
@@ -319,8 +326,8 @@ pub(super) fn removals(documents: &Documents) -> Vec<String> {
         .collect()
 }
 
-/// The latest changes, except for [`removals`] and admissions of nodes.
-pub(super) fn latest(documents: &Documents) -> Vec<String> {
+/// The latest changes, except for [`destructive_changes`] and admissions of nodes.
+pub(super) fn latest_other_changes(documents: &Documents) -> Vec<String> {
     let is_listed = |change: &SuspectChange| {
         !change.effects.is_destructive && change.facts.action != Some(AuditAction::AdmitNode)
     };

@@ -1,5 +1,6 @@
-//! Combines the machines' views of each other to find why a machine does not respond, and which
-//! machine the bad links have in common.
+//! Builds the findings about the network for a diagnostics bundle's report. It combines the
+//! machines' views of each other to find why a machine does not respond, and which machine the bad
+//! links have in common.
 
 use std::collections::BTreeSet;
 
@@ -7,43 +8,46 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::{Finding, describe_memory};
-use crate::bundle::documents::{Documents, items, list, number, text};
+use crate::bundle::documents::{Documents, document_items, items, number, text};
 use crate::inside::peers::{Connect, PeerView};
 use ringfort_base::limits::LATE_TIMERS_PERCENT;
 
 /// At this CPU load or more, a machine responds to pings late.
 const BUSY_PERCENT: u64 = 90;
 
-/// A link with this many late pings is bad. A single pause of a process delays at most four pings
-/// before the connection is closed.
-const PINGS_LATE_MIN: usize = 5;
+/// A link with this many late pings counts as bad. One pause of a process cannot reach this number,
+/// because the connection is closed after at most four delayed pings.
+const LATE_PINGS_THRESHOLD: usize = 5;
 
 /// One machine's view of its link to a peer.
 struct PeerLink {
-    from: u64,
+    from_node: u64,
     from_name: String,
     to: PeerView,
 }
 
 impl PeerLink {
-    fn touches(&self, node: u64) -> bool {
-        self.from == node || self.to.node == node
+    fn has_endpoint(&self, node: u64) -> bool {
+        self.from_node == node || self.to.node == node
     }
 
     /// The ids of both ends, the lower first, so that both directions give the same pair.
-    fn pair(&self) -> (u64, u64) {
-        (self.from.min(self.to.node), self.from.max(self.to.node))
+    fn endpoint_pair(&self) -> (u64, u64) {
+        (
+            self.from_node.min(self.to.node),
+            self.from_node.max(self.to.node),
+        )
     }
 }
 
 /// Each machine's view of each of its peers.
 fn links(documents: &Documents) -> Vec<PeerLink> {
-    let all_links = list(documents, "machines", "/machines")
+    let all_links = document_items(documents, "machines", "/machines")
         .iter()
         .flat_map(|machine| {
             items(machine, "/peers").iter().filter_map(move |peer| {
                 Some(PeerLink {
-                    from: number(machine, "/node")?,
+                    from_node: number(machine, "/node")?,
                     from_name: text(machine, "/name"),
                     to: PeerView::deserialize(peer).ok()?,
                 })
@@ -52,22 +56,22 @@ fn links(documents: &Documents) -> Vec<PeerLink> {
     all_links.collect()
 }
 
-fn machine(documents: &Documents, node: u64) -> Option<&Value> {
-    list(documents, "machines", "/machines")
+fn find_machine(documents: &Documents, node: u64) -> Option<&Value> {
+    document_items(documents, "machines", "/machines")
         .iter()
         .find(|machine| number(machine, "/node") == Some(node))
 }
 
-/// Explains a `member_vanished` alarm. Returns `None` for other alarms, or if the other machines'
-/// observations disagree.
-pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Finding> {
+/// Explains a `member_vanished` alarm, which means that a machine stopped responding for no known
+/// reason. Returns `None` for other alarms, or if the other machines' observations disagree.
+pub(super) fn explain_vanished_member(documents: &Documents, alarm: &Value) -> Option<Finding> {
     if text(alarm, "/code") != "member_vanished" {
         return None;
     }
 
     let node = number(alarm, "/node")?;
     let links = links(documents);
-    let inbound: Vec<&PeerLink> = links
+    let inbound_links: Vec<&PeerLink> = links
         .iter()
         .filter(|link| link.to.node == node && link.to.connect.is_some())
         .collect();
@@ -77,12 +81,13 @@ pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Fi
             Some(Connect::Timeout | Connect::Unreachable)
         )
     };
-    // Any response is more informative than none.
-    let most_informative = inbound
+    // Prefer a connection attempt that got some response, such as a refusal, because it reveals
+    // more than a timeout.
+    let most_informative = inbound_links
         .iter()
         .find(|link| !has_no_response(link))
-        .or(inbound.first())?;
-    if inbound
+        .or(inbound_links.first())?;
+    if inbound_links
         .iter()
         .any(|link| !has_no_response(link) && link.to.connect != most_informative.to.connect)
     {
@@ -107,13 +112,13 @@ pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Fi
     };
     finding
         .evidence
-        .extend(inbound.iter().filter_map(describe_attempt));
-    let last_figures =
-        machine(documents, node).and_then(|machine| items(machine, "/figures").last());
+        .extend(inbound_links.iter().filter_map(describe_attempt));
+    let last_metrics =
+        find_machine(documents, node).and_then(|machine| items(machine, "/figures").last());
     finding
         .evidence
-        .extend(last_figures.and_then(|last_figures| {
-            describe_memory(last_figures, "/memory_bytes", "/machine_free_bytes")
+        .extend(last_metrics.and_then(|last_metrics| {
+            describe_memory(last_metrics, "/memory_bytes", "/machine_free_bytes")
         }));
 
     finding.consequences.push(text(alarm, "/cause"));
@@ -182,7 +187,8 @@ pub(super) struct LossyLinks {
 }
 
 impl LossyLinks {
-    /// Whether the alarm is only one machine's symptom of these lossy links.
+    /// Whether the alarm is merely a symptom of these lossy links, as seen at one of their
+    /// endpoints.
     pub(super) fn explains(&self, alarm: &Value) -> bool {
         ["member_flaps", "link_flaps", "link_slow"].contains(&text(alarm, "/code").as_str())
             && number(alarm, "/node").is_some_and(|node| self.endpoints.contains(&node))
@@ -191,51 +197,55 @@ impl LossyLinks {
 
 /// Detects links with many late pings, and blames the machine that they all share, if there is one.
 /// A single bad link cannot show which end is at fault.
-pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
+pub(super) fn find_lossy_links(documents: &Documents) -> Option<LossyLinks> {
     let mut links = links(documents);
-    // Ignore links to a machine that is gone, because their ping statistics are stale.
+    // Ignore links to a machine that is down, because their ping statistics are stale.
     links.retain(|link| link.to.pings > 0 && (link.to.connect.is_none() || link.to.breaks > 1));
     let bad_links: Vec<&PeerLink> = links
         .iter()
-        .filter(|link| link.to.pings_late >= PINGS_LATE_MIN)
+        .filter(|link| link.to.pings_late >= LATE_PINGS_THRESHOLD)
         .collect();
 
     let first_link = bad_links.first()?;
     let pairs = bad_links
         .iter()
-        .map(|link| link.pair())
+        .map(|link| link.endpoint_pair())
         .collect::<BTreeSet<_>>();
     let endpoints = [
-        (first_link.from, &first_link.from_name),
+        (first_link.from_node, &first_link.from_name),
         (first_link.to.node, &first_link.to.name),
     ];
     let common_machine = endpoints
         .into_iter()
-        .find(|(node, _)| pairs.len() > 1 && bad_links.iter().all(|link| link.touches(*node)));
+        .find(|(node, _)| pairs.len() > 1 && bad_links.iter().all(|link| link.has_endpoint(*node)));
 
-    let members = list(documents, "members", "/members").iter();
-    let loads = members.filter_map(|member| {
+    let members = document_items(documents, "members", "/members").iter();
+    let high_loads = members.filter_map(|member| {
         Some((
             text(member, "/name"),
             number(member, "/figures/load").filter(|load| *load >= BUSY_PERCENT)?,
         ))
     });
-    let busy_machines: Vec<String> = loads
+    let busy_machines: Vec<String> = high_loads
         .map(|(name, load)| format!("{name} ({load} %)"))
         .collect();
     // If several machines are busy, a few late pings may all involve the same machine by chance.
-    let is_by_chance = busy_machines.len() > 1
+    let may_be_coincidence = busy_machines.len() > 1
         && bad_links
             .iter()
             .all(|link| link.to.pings_late * 10 < link.to.pings);
-    let common_machine = if is_by_chance { None } else { common_machine };
+    let common_machine = if may_be_coincidence {
+        None
+    } else {
+        common_machine
+    };
 
     let mut finding = match common_machine {
         Some((node, name)) => blame_common_machine(
             documents,
             node,
             name,
-            links.iter().any(|link| !link.touches(node)),
+            links.iter().any(|link| !link.has_endpoint(node)),
         ),
         None => Finding {
             cause: match pairs.len() {
@@ -243,7 +253,7 @@ pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
                     "Packets between {} and {} are lost or late.",
                     first_link.from_name, first_link.to.name
                 ),
-                _ if is_by_chance => "A few packets are lost or late.".to_owned(),
+                _ if may_be_coincidence => "A few packets are lost or late.".to_owned(),
                 count => format!(
                     "Packets are lost or late on {count} links that have no machine in common."
                 ),
@@ -293,7 +303,8 @@ fn blame_common_machine(
         ..Finding::default()
     };
 
-    match machine(documents, node).and_then(|machine| number(machine, "/process/late_percent")) {
+    match find_machine(documents, node).and_then(|machine| number(machine, "/process/late_percent"))
+    {
         Some(late_percent) if late_percent >= LATE_TIMERS_PERCENT => {
             finding.cause = format!(
                 "{name} answers late: it waited for its processor for {late_percent} % of the last seconds."

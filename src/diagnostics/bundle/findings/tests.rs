@@ -1,4 +1,4 @@
-//! Tests the findings of a bundle's report, with hard-coded JSON documents as input.
+//! Tests the findings of a diagnostics bundle's report, with hard-coded JSON documents as input.
 
 use serde_json::{Value, json};
 
@@ -7,14 +7,15 @@ use ringfort_proto::diagnostics::facts::AlarmFacts;
 use super::Findings;
 
 fn findings_for_alarms(alarms: &[Value]) -> Findings {
-    let reported: Vec<Value> = alarms
+    let reported_alarms: Vec<Value> = alarms
         .iter()
         .map(|alarm| json!({ "alarm": alarm }))
         .collect();
-    Findings::of(&[("alarms", json!({ "alarms": reported }))].into())
+    Findings::of(&[("alarms", json!({ "alarms": reported_alarms }))].into())
 }
 
-/// The findings for three machines, with late pings on `bad_links`.
+/// The findings for three machines, with many late pings on `bad_links`. `late_percent` is the
+/// share of time for which each machine's own timers ran late.
 fn findings_for_links(bad_links: &[(u64, u64)], late_percent: u64) -> Findings {
     let machine = |from: u64| {
         let late_pings = |to| {
@@ -105,15 +106,15 @@ fn drains_crashes_and_disk_damage_are_reported_without_an_alarm() {
         ]
         .into(),
     );
-    for part in [
+    for expected_text in [
         "n1 found damage",
         "somebody drained it: a new disk",
         "n3 went down, 2 times: SIGSEGV",
         "this report has no stack",
     ] {
         assert!(
-            findings.to_string().contains(part),
-            "no {part} in {findings}"
+            findings.to_string().contains(expected_text),
+            "no {expected_text} in {findings}"
         );
     }
     assert_eq!(findings.cleared_alarms, [": down", ": it lost its files"]);
@@ -270,7 +271,7 @@ fn an_alarm_of_the_app_is_linked_only_to_an_upgrade_just_before_it() {
 }
 
 #[test]
-fn a_lost_quorum_comes_before_other_failures() {
+fn lost_quorum_is_listed_before_other_failures() {
     let alarms = [
         json!({ "alarm": { "code": "member_vanished", "node": 2, "cause": "2 vanished" } }),
         json!({ "alarm": { "code": "no_quorum", "cause": "no quorum", "follows_from": "member_vanished" } }),
@@ -288,22 +289,22 @@ fn a_lost_quorum_comes_before_other_failures() {
 
 #[test]
 fn a_missing_secret_and_a_rejected_delivery_are_evidence() {
-    let refused =
+    let refused_calls =
         json!({ "impact": "work_fails", "kind": "server", "object": "erp", "detail": "401" });
-    let rejected =
+    let rejected_series =
         json!({ "kind": "sink", "object": "sales", "result": "rejected", "last": "noon" });
     let sink = json!({ "kind": "sink", "object": "sales" });
-    let parked = json!({ "code": "sink_parked", "since": "2027-01-03T08:05:45Z", "facts": { "resources": [sink] } });
+    let parked_alarm = json!({ "code": "sink_parked", "since": "2027-01-03T08:05:45Z", "facts": { "resources": [sink] } });
     let documents = [
         (
             "outcomes",
-            json!({ "changes": [refused], "series": [rejected] }),
+            json!({ "changes": [refused_calls], "series": [rejected_series] }),
         ),
         (
             "app",
             json!({ "app": { "servers": [{ "name": "erp", "has_secret": false }] } }),
         ),
-        ("alarms", json!({ "alarms": [{ "alarm": parked }] })),
+        ("alarms", json!({ "alarms": [{ "alarm": parked_alarm }] })),
     ];
 
     let findings = Findings::of(&documents.into()).current;

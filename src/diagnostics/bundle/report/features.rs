@@ -1,12 +1,13 @@
-//! The report's tables of request outcomes, resources and features. A feature that is not in use
-//! has no rows, so its table is omitted.
+//! The tables of a diagnostics bundle's report that cover request outcomes, resource usage and
+//! features such as queues and sinks. A feature that is not in use has no rows, so its table is
+//! omitted.
 
 use serde_json::Value;
 
-use super::{Section, Table, cells, run_rows, table};
-use crate::bundle::documents::{Documents, list, mib, number, text};
+use super::{Table, TableSpec, build_table, cells, run_rows};
+use crate::bundle::documents::{Documents, document_items, format_mib, number, text};
 
-const SECTIONS: &[Section] = &[
+const TABLE_SPECS: &[TableSpec] = &[
     (
         "outcomes",
         "What clients get (counts per minute)",
@@ -135,9 +136,10 @@ const SECTIONS: &[Section] = &[
 const VERSION_COLUMNS: &str =
     "Document=/name|Version=/version|In force from=/from|Made=/at|By=/by|Content=/what";
 
-/// The features that have no definition besides their bucket. Each entry has an HTML id, a title,
-/// and the keywords that select the feature's outcome series by their field `activity`.
-const OUTCOME_SECTIONS: [(&str, &str, &[&str]); 5] = [
+/// The tables for features that have no configuration of their own to show, only request
+/// statistics. Each entry has an HTML id, a title and keywords. A table shows the time series whose
+/// field `activity` contains one of its keywords.
+const OUTCOME_TABLE_SPECS: [(&str, &str, &[&str]); 5] = [
     (
         "presence",
         "Presence",
@@ -150,23 +152,23 @@ const OUTCOME_SECTIONS: [(&str, &str, &[&str]); 5] = [
 ];
 
 pub(super) fn tables(documents: &Documents) -> Vec<Table> {
-    let has_app = !list(documents, "app", "/app/versions").is_empty();
-    let mut tables = vec![resources(documents)];
+    let has_app = !document_items(documents, "app", "/app/versions").is_empty();
+    let mut tables = vec![resource_usage_table(documents)];
 
-    for section in SECTIONS {
-        let (_, _, document, ..) = *section;
+    for spec in TABLE_SPECS {
+        let (_, _, document, ..) = *spec;
         if document != "app" || has_app {
-            tables.push(table(documents, *section));
+            tables.push(build_table(documents, *spec));
         }
     }
 
-    for (id, title, keywords) in OUTCOME_SECTIONS {
+    for (id, title, keywords) in OUTCOME_TABLE_SPECS {
         let is_of_feature = |row: &&Value| {
             keywords
                 .iter()
                 .any(|keyword| text(row, "/activity").contains(keyword))
         };
-        let rows = list(documents, "outcomes", "/series")
+        let rows = document_items(documents, "outcomes", "/series")
             .iter()
             .filter(is_of_feature);
         let rows = rows
@@ -176,18 +178,18 @@ pub(super) fn tables(documents: &Documents) -> Vec<Table> {
         tables.push(Table::new(id, title, &headings, rows));
     }
 
-    tables.extend([source_runs(documents), second_site(documents)]);
+    tables.extend([source_runs_table(documents), second_site_table(documents)]);
     tables
 }
 
-fn source_runs(documents: &Documents) -> Table {
+fn source_runs_table(documents: &Documents) -> Table {
     let headings = ["Source", "Due", "Outcome", "Rows", "Columns", "Why"];
     let pointers = ["/at", "/verdict", "/what", "/columns", "/failure"];
-    let rows = run_rows(list(documents, "sources", "/sources"), &pointers);
+    let rows = run_rows(document_items(documents, "sources", "/sources"), &pointers);
     Table::new("source-runs", "Latest runs of sources", &headings, rows)
 }
 
-fn second_site(documents: &Documents) -> Table {
+fn second_site_table(documents: &Documents) -> Table {
     let link = documents
         .get("site")
         .and_then(|site| site.get("link"))
@@ -216,49 +218,49 @@ fn second_site(documents: &Documents) -> Table {
     Table::new("site", "Second site", &headings, Vec::from_iter(row))
 }
 
-fn resources(documents: &Documents) -> Table {
-    let pools = list(documents, "requests", "/pools").iter();
+fn resource_usage_table(documents: &Documents) -> Table {
+    let pools = document_items(documents, "requests", "/pools").iter();
     let mut rows: Vec<_> = pools
         .map(|pool| cells(pool, &["/machine", "/what", "/used", "/limit"]))
         .collect();
 
-    for machine in list(documents, "machines", "/machines") {
+    for machine in document_items(documents, "machines", "/machines") {
         let name = text(machine, "/name");
-        let member = list(documents, "members", "/members")
+        let member = document_items(documents, "members", "/members")
             .iter()
             .find(|member| text(member, "/name") == name);
-        let count = |pointer| number(machine, pointer).map(|count| count.to_string());
+        let count_at = |pointer| number(machine, pointer).map(|count| count.to_string());
         let load = member
             .and_then(|member| number(member, "/figures/load"))
             .map(|percent| format!("{percent} %"));
-        let quota = count("/process/cpu_limit_percent")
+        let quota = count_at("/process/cpu_limit_percent")
             .map(|percent| format!("{percent} % of one processor"));
-        let free =
-            mib(machine, "/process/machine_free").map(|free| format!("none; {free} are free"));
+        let no_limit_text = format_mib(machine, "/process/machine_free")
+            .map(|free| format!("none; {free} are free"));
         let disk_used = number(machine, "/disk/total")
             .zip(number(machine, "/disk/free"))
             .map(|(total, free)| total.saturating_sub(free));
 
-        let figures = [
+        let usages = [
             ("Processors", load, quota.or(Some("100 %".to_owned()))),
             (
                 "Memory",
-                mib(machine, "/process/memory"),
-                mib(machine, "/process/memory_limit").or(free),
+                format_mib(machine, "/process/memory"),
+                format_mib(machine, "/process/memory_limit").or(no_limit_text),
             ),
             (
                 "Disk",
-                mib(&disk_used.into(), ""),
-                mib(machine, "/disk/total"),
+                format_mib(&disk_used.into(), ""),
+                format_mib(machine, "/disk/total"),
             ),
             (
                 "Open files",
-                count("/process/open_files"),
-                count("/process/open_files_max"),
+                count_at("/process/open_files"),
+                count_at("/process/open_files_max"),
             ),
         ];
-        rows.extend(figures.into_iter().filter_map(|(what, used, limit)| {
-            Some(vec![name.clone(), what.to_owned(), used?, limit?])
+        rows.extend(usages.into_iter().filter_map(|(label, used, limit)| {
+            Some(vec![name.clone(), label.to_owned(), used?, limit?])
         }));
     }
 

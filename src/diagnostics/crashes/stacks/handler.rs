@@ -1,6 +1,7 @@
-//! The worker process's signal handlers. A signal may arrive inside the allocator or with any lock
-//! held, so the handlers only make system calls. The kernel copies the stack, so a corrupt stack
-//! pointer cannot cause a second fault.
+//! The worker process's signal handlers, which write a snapshot of a thread's registers and stack
+//! to the buffer that the supervisor process reads. A signal may arrive inside the allocator or
+//! with any lock held, so the handlers only make system calls. They copy the stack with `pwrite`,
+//! so that only the kernel reads it and a corrupt stack pointer cannot cause a second fault.
 #![expect(
     unsafe_code,
     reason = "signal handlers have no safe interface (ADR 49)"
@@ -33,7 +34,7 @@ struct HandlerState {
     buffer: File,
     next_slot: AtomicU32,
     /// The actions that [`FATAL_SIGNALS`] had before this handler was installed.
-    previous: [libc::sigaction; FATAL_SIGNALS.len()],
+    previous_actions: [libc::sigaction; FATAL_SIGNALS.len()],
 }
 
 static STATE: OnceLock<HandlerState> = OnceLock::new();
@@ -41,15 +42,15 @@ static STATE: OnceLock<HandlerState> = OnceLock::new();
 pub(super) fn install(buffer: File) -> io::Result<()> {
     // SAFETY: all zeroes are a valid `sigaction`.
     let mut action: libc::sigaction = unsafe { mem::zeroed() };
-    let mut previous = [action; FATAL_SIGNALS.len()];
-    for (signal, previous) in FATAL_SIGNALS.into_iter().zip(&mut previous) {
+    let mut previous_actions = [action; FATAL_SIGNALS.len()];
+    for (signal, previous_action) in FATAL_SIGNALS.into_iter().zip(&mut previous_actions) {
         // SAFETY: this only reads the current action into a valid struct.
-        check_status(unsafe { libc::sigaction(signal, ptr::null(), previous) })?;
+        check_status(unsafe { libc::sigaction(signal, ptr::null(), previous_action) })?;
     }
     STATE.get_or_init(|| HandlerState {
         buffer,
         next_slot: AtomicU32::new(0),
-        previous,
+        previous_actions,
     });
 
     // The standard library gives each thread an alternate signal stack. That stack has room for
@@ -103,8 +104,8 @@ extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: 
             // Restore the previous actions. When this handler returns, the fault occurs again and
             // triggers its previous action. The exit status, the core dump and the standard
             // library's stack overflow message thus stay the same as without this handler.
-            for (signal, previous) in FATAL_SIGNALS.iter().zip(&state.previous) {
-                libc::sigaction(*signal, previous, ptr::null_mut());
+            for (signal, previous_action) in FATAL_SIGNALS.iter().zip(&state.previous_actions) {
+                libc::sigaction(*signal, previous_action, ptr::null_mut());
             }
             if !is_fault {
                 libc::signal(signal, libc::SIG_DFL);
@@ -136,17 +137,17 @@ fn write_snapshot(state: &HandlerState, header: &SnapshotHeader) {
     // After a stack overflow the first pages are unreadable, so skip them. A later unreadable page
     // marks the end of the stack.
     let start = stack_start(header.registers.sp);
-    let mut has_copied = false;
+    let mut has_copied_a_page = false;
     for offset in (0..STACK_BYTES as u64).step_by(PAGE_BYTES) {
         let is_copied = write(
             start.wrapping_add(offset) as *const c_void,
             PAGE_BYTES,
             PAGE_BYTES as u64 + offset,
         );
-        if has_copied && !is_copied {
+        if has_copied_a_page && !is_copied {
             break;
         }
-        has_copied = is_copied;
+        has_copied_a_page = is_copied;
     }
 
     let mut name = [0_u8; NAME_BYTES];
@@ -154,7 +155,7 @@ fn write_snapshot(state: &HandlerState, header: &SnapshotHeader) {
     unsafe { libc::prctl(libc::PR_GET_NAME, name.as_mut_ptr()) };
     write(name.as_ptr().cast(), NAME_BYTES, NAME_OFFSET);
 
-    // The header comes last, because it marks the slot as complete.
+    // Write the header last, because it marks the slot as complete.
     let encoded = header.encode();
     write(encoded.as_ptr().cast(), size_of_val(&encoded), 0);
 }

@@ -1,4 +1,5 @@
-//! Tests real faults that a node cannot trigger on demand, and the order of threads after a hang.
+//! Tests the backtraces of real faults (a stack overflow and a bus error), and the order in which
+//! the report of a hang lists threads.
 
 use std::hint::black_box;
 use std::os::unix::process::ExitStatusExt;
@@ -8,14 +9,15 @@ use std::sync::atomic::Ordering;
 use procfs::process::ProcState;
 
 use super::{
-    Backtrace, RUNTIME_THREAD, STACK_BUFFER, StackBuffer, Thread, describe_hang, install_handlers,
+    Backtrace, RUNTIME_THREAD_NAME, STACK_BUFFER_FD_ENV, StackBuffer, Thread, describe_hang,
+    install_handlers,
 };
 use ringfort_base::memory;
 
 /// Runs the current test again in a child process, which calls `fault`. Returns the signal that
 /// ended the child, and the child's backtrace.
 fn crash_child(fault: fn()) -> (i32, Backtrace) {
-    if std::env::var_os(STACK_BUFFER).is_some() {
+    if std::env::var_os(STACK_BUFFER_FD_ENV).is_some() {
         install_handlers().unwrap();
         std::thread::Builder::new()
             .name("victim".to_owned())
@@ -33,7 +35,7 @@ fn crash_child(fault: fn()) -> (i32, Backtrace) {
         .current_dir(&dir);
     let buffer = StackBuffer::create().unwrap();
     let output = buffer
-        .share_with_child(|descriptor| child.env(STACK_BUFFER, descriptor).output())
+        .share_with_child(|descriptor| child.env(STACK_BUFFER_FD_ENV, descriptor).output())
         .unwrap();
 
     let signal = output
@@ -44,7 +46,7 @@ fn crash_child(fault: fn()) -> (i32, Backtrace) {
 }
 
 #[test]
-fn a_stack_overflow_names_the_recursion_and_still_aborts() {
+fn stack_overflow_aborts_and_its_backtrace_shows_the_recursion() {
     #[inline(never)]
     fn recurse() {
         let frame = black_box([0_u8; 512]);
@@ -70,12 +72,12 @@ fn a_stack_overflow_names_the_recursion_and_still_aborts() {
 }
 
 #[test]
-fn a_bus_error_names_its_function() {
+fn backtrace_of_a_bus_error_shows_the_faulting_function() {
     #[inline(never)]
     fn read_truncated_file() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4096).unwrap();
-        let mapped = memory::shared_words(&file, 1).unwrap();
+        let mapped = memory::map_shared_words(&file, 1).unwrap();
         file.set_len(0).unwrap();
         black_box(mapped[0].load(Ordering::SeqCst));
     }
@@ -113,11 +115,19 @@ fn hang_backtrace(threads: &[(&str, ProcState, &[&str])]) -> Backtrace {
 #[test]
 fn a_spinning_thread_precedes_blocked_and_idle_ones() {
     let backtrace = hang_backtrace(&[
-        (RUNTIME_THREAD, ProcState::Sleeping, &["tokio::park"]),
+        (RUNTIME_THREAD_NAME, ProcState::Sleeping, &["tokio::park"]),
         ("compactor", ProcState::Running, &["ringfort::merge"]),
-        (RUNTIME_THREAD, ProcState::Sleeping, &["ringfort::lock"]),
-        (RUNTIME_THREAD, ProcState::Running, &["ringfort::spin"]),
-        (RUNTIME_THREAD, ProcState::Sleeping, &["ringfort::lock"]),
+        (
+            RUNTIME_THREAD_NAME,
+            ProcState::Sleeping,
+            &["ringfort::lock"],
+        ),
+        (RUNTIME_THREAD_NAME, ProcState::Running, &["ringfort::spin"]),
+        (
+            RUNTIME_THREAD_NAME,
+            ProcState::Sleeping,
+            &["ringfort::lock"],
+        ),
     ]);
 
     let expected = [
@@ -136,10 +146,10 @@ fn a_spinning_thread_precedes_blocked_and_idle_ones() {
 fn thread_that_waits_for_a_disk_precedes_an_idle_thread() {
     let backtrace = hang_backtrace(&[
         ("log", ProcState::Sleeping, &["ringfort::wait"]),
-        (RUNTIME_THREAD, ProcState::Waiting, &[]),
+        (RUNTIME_THREAD_NAME, ProcState::Waiting, &[]),
     ]);
 
-    assert_eq!(backtrace.thread.as_deref(), Some(RUNTIME_THREAD));
+    assert_eq!(backtrace.thread.as_deref(), Some(RUNTIME_THREAD_NAME));
     assert!(
         backtrace.lines[0].starts_with("no stack: "),
         "{backtrace:#?}"

@@ -25,7 +25,7 @@ const BLOCK_BYTES: u64 = 64 * 1024;
 
 pub(super) struct Unwinder<'a> {
     elf: ElfFile64<'a, NativeEndian, &'a ReadCache<File>>,
-    tables: UnwinderNative<&'a [u8]>,
+    unwind_tables: UnwinderNative<&'a [u8]>,
     /// The functions that start in each block, with their addresses.
     blocks: Vec<Vec<(Range<u64>, SymbolIndex)>>,
 }
@@ -45,10 +45,10 @@ impl<'a> Unwinder<'a> {
             elf.section_by_name(name)
                 .map(|section| section.address()..section.address() + section.size())
         };
-        let text = section_range(".text")
+        let text_range = section_range(".text")
             .ok_or_else(|| io::Error::other("the binary has no code section"))?;
 
-        let mut blocks = vec![Vec::new(); block_of(text.end) + 1];
+        let mut blocks = vec![Vec::new(); block_of(text_range.end) + 1];
         for symbol in elf
             .symbols()
             .filter(|symbol| symbol.kind() == SymbolKind::Text)
@@ -66,7 +66,7 @@ impl<'a> Unwinder<'a> {
                 .map_err(io::Error::other)
         };
         let sections = ExplicitModuleSectionInfo {
-            text_svma: Some(text.clone()),
+            text_svma: Some(text_range.clone()),
             eh_frame_svma: section_range(".eh_frame"),
             eh_frame: section_data(".eh_frame")?,
             eh_frame_hdr_svma: section_range(".eh_frame_hdr"),
@@ -76,12 +76,12 @@ impl<'a> Unwinder<'a> {
 
         // Let the module's address range start at 0. A call through a null pointer then counts as a
         // leaf function, and its caller stays in the backtrace.
-        let mut tables = UnwinderNative::new();
-        tables.add_module(Module::new(String::new(), 0..text.end, 0, sections));
+        let mut unwind_tables = UnwinderNative::new();
+        unwind_tables.add_module(Module::new(String::new(), 0..text_range.end, 0, sections));
 
         Ok(Self {
             elf,
-            tables,
+            unwind_tables,
             blocks,
         })
     }
@@ -90,7 +90,7 @@ impl<'a> Unwinder<'a> {
     pub(super) fn functions(&self, copy: &StackCopy) -> Vec<String> {
         let registers = copy.registers;
         let u64_at = |address: u64| {
-            let offset = usize::try_from(address.checked_sub(copy.start)?).ok()?;
+            let offset = usize::try_from(address.checked_sub(copy.start_address)?).ok()?;
             copy.memory
                 .get(offset..)?
                 .first_chunk()
@@ -99,7 +99,7 @@ impl<'a> Unwinder<'a> {
         };
         let mut read = |address| u64_at(address).ok_or(());
         let mut cache: CacheNative = CacheNative::new();
-        let mut frames = self.tables.iter_frames(
+        let mut frames = self.unwind_tables.iter_frames(
             registers.pc,
             native_registers(registers),
             &mut cache,
@@ -119,8 +119,8 @@ impl<'a> Unwinder<'a> {
     }
 
     fn function_name(&self, address: u64) -> Option<String> {
-        // A function that starts before this address's block is in the nearest earlier block that
-        // is not empty.
+        // The function starts either in this address's block or in the nearest earlier block that
+        // is not empty, so search those two.
         let candidates = self
             .blocks
             .get(..=block_of(address))?
@@ -133,7 +133,7 @@ impl<'a> Unwinder<'a> {
             .find(|(addresses, _)| addresses.contains(&address))?;
 
         let mangled = self.elf.symbol_by_index(*index).ok()?.name().ok()?;
-        Some(module_name::for_users(&format!(
+        Some(module_name::to_public_names(&format!(
             "{:#}",
             rustc_demangle::demangle(mangled)
         )))

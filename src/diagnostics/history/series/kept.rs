@@ -1,4 +1,5 @@
-//! The stored form of the charts' history. Samples travel to other nodes in the same format.
+//! The on-disk format of the metric samples behind the console's charts. Samples are sent to other
+//! nodes in the same encoding.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +9,8 @@ use ringfort_base::codec;
 use ringfort_base::time::WallTime;
 
 const VERSION: u8 = 1;
-/// Distinguishes a history from other data that `codec::seal` encodes.
+/// This label is included in the checksum, so that other encoded data cannot be mistaken for
+/// samples.
 const CHECKSUM_CONTEXT: &[u8] = b"history";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -18,20 +20,20 @@ pub(super) struct StoredHistory {
 }
 
 /// Encodes samples for another node.
-pub fn seal(samples: &[Sample]) -> Vec<u8> {
+pub fn encode_samples(samples: &[Sample]) -> Vec<u8> {
     codec::seal(VERSION, CHECKSUM_CONTEXT, &samples)
 }
 
 /// Decodes samples from another node. Returns no samples if the bytes are invalid.
-pub fn unseal(bytes: &[u8]) -> Vec<Sample> {
+pub fn decode_samples(bytes: &[u8]) -> Vec<Sample> {
     codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes).unwrap_or_default()
 }
 
 impl Series {
     pub(super) fn to_stored(&self) -> StoredHistory {
         StoredHistory {
-            minutes: self.coarse.iter().copied().collect(),
-            hours: self.hourly.iter().copied().collect(),
+            minutes: self.minute_samples.iter().copied().collect(),
+            hours: self.hour_samples.iter().copied().collect(),
         }
     }
 
@@ -43,10 +45,14 @@ impl Series {
         };
 
         self.mono_offset_ms = last.mono_ms + now_ms.saturating_sub(last.at_ms);
-        self.coarse
-            .extend(stored.minutes.into_iter().take(self.coarse.capacity()));
-        self.hourly
-            .extend(stored.hours.into_iter().take(self.hourly.capacity()));
+        self.minute_samples.extend(
+            stored
+                .minutes
+                .into_iter()
+                .take(self.minute_samples.capacity()),
+        );
+        self.hour_samples
+            .extend(stored.hours.into_iter().take(self.hour_samples.capacity()));
     }
 }
 

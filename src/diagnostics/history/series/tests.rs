@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{Counters, Forecast, OperationSample, Range, Sample, Series, kept};
-use crate::history::series::{SAMPLES_COARSE, SAMPLES_FINE};
+use crate::history::series::{FINE_SAMPLES_MAX, MINUTE_SAMPLES_MAX};
 use ringfort_base::codec;
 use ringfort_runtime::telemetry::{Operation, Telemetry};
 
@@ -15,8 +15,8 @@ fn counters_at(mono_s: u64, telemetry: &Telemetry) -> Counters {
         at_ms: 1_795_188_990_000 + mono_s * 1000,
         mono_ms: mono_s * 1000,
         operations: telemetry.counts(),
-        records: mono_s * 10,
-        syncs: mono_s,
+        journal_records: mono_s * 10,
+        journal_syncs: mono_s,
         disk_free: Some(100_000 * MIB),
     }
 }
@@ -33,7 +33,7 @@ fn sample_is_the_difference_between_two_counter_snapshots() {
     let sample = Sample::between(&start_counters, &counters_at(10, &telemetry));
     let [get, put, delete, ..] = sample.operations;
     assert_eq!(
-        (get.count, get.failed, put.count, put.failed),
+        (get.count, get.failed_count, put.count, put.failed_count),
         (1000, 0, 1, 1)
     );
     let is_near =
@@ -43,7 +43,7 @@ fn sample_is_the_difference_between_two_counter_snapshots() {
     assert!(is_near(put.p99_us, 40_000), "{get:?} {put:?}");
     assert_eq!((delete.count, delete.p50_us), (0, None));
     assert!((sample.per_second(u64::from(get.count)) - 100.0).abs() < 1e-9);
-    assert_eq!((sample.records, sample.syncs), (100, 10));
+    assert_eq!((sample.journal_records, sample.journal_syncs), (100, 10));
 }
 
 #[test]
@@ -52,9 +52,9 @@ fn ring_buffers_never_reallocate() {
     let mut series = Series::default();
     let capacity = |series: &Series| {
         (
-            series.fine.capacity(),
-            series.coarse.capacity(),
-            series.recent.capacity(),
+            series.fine_samples.capacity(),
+            series.minute_samples.capacity(),
+            series.recent_counters.capacity(),
         )
     };
     let initial_capacity = capacity(&series);
@@ -62,8 +62,8 @@ fn ring_buffers_never_reallocate() {
         series.add(counters_at(tick * 5, &telemetry));
     }
     assert_eq!(
-        (series.fine.len(), series.coarse.len()),
-        (SAMPLES_FINE, SAMPLES_COARSE)
+        (series.fine_samples.len(), series.minute_samples.len()),
+        (FINE_SAMPLES_MAX, MINUTE_SAMPLES_MAX)
     );
     assert_eq!(
         capacity(&series),
@@ -71,16 +71,21 @@ fn ring_buffers_never_reallocate() {
         "no memory was asked for while it ran"
     );
     let minute = series.last_minute().unwrap();
-    assert_eq!((minute.span_ms, minute.records), (60_000, 600));
-    assert!(series.coarse.iter().all(|sample| sample.span_ms == 60_000));
+    assert_eq!((minute.span_ms, minute.journal_records), (60_000, 600));
+    assert!(
+        series
+            .minute_samples
+            .iter()
+            .all(|sample| sample.span_ms == 60_000)
+    );
 }
 
 #[test]
-fn minutes_become_hours_and_both_survive_a_restart() {
+fn minute_samples_are_merged_into_hours_and_both_survive_a_restart() {
     let telemetry = Telemetry::default();
     let mut before_restart = Series::default();
     (0..=5 * 720).for_each(|tick| before_restart.add(counters_at(tick * 5, &telemetry)));
-    assert_eq!(before_restart.hourly.len(), 5);
+    assert_eq!(before_restart.hour_samples.len(), 5);
     let bytes = codec::seal(1, b"history", &before_restart.to_stored());
     let mut after_restart = Series::default();
     after_restart.restore(
@@ -93,17 +98,20 @@ fn minutes_become_hours_and_both_survive_a_restart() {
             ..counters_at(tick * 5, &telemetry)
         })
     });
-    assert_eq!(after_restart.coarse.len(), before_restart.coarse.len() + 2);
+    assert_eq!(
+        after_restart.minute_samples.len(),
+        before_restart.minute_samples.len() + 2
+    );
     assert!(
         after_restart
-            .coarse
+            .minute_samples
             .iter()
-            .zip(after_restart.coarse.iter().skip(1))
+            .zip(after_restart.minute_samples.iter().skip(1))
             .all(|(one, next)| one.mono_ms < next.mono_ms)
     );
     let week = after_restart.samples(Range::Week);
     assert_eq!(
-        (week.len(), week[1].span_ms, week[1].records),
+        (week.len(), week[1].span_ms, week[1].journal_records),
         (6, 3_600_000, 36_000)
     );
 }
@@ -132,12 +140,12 @@ fn samples_taken_with_a_wrong_clock_are_omitted_and_the_rest_remain() {
             });
         }
         for range in [Range::Day, Range::Week] {
-            let shown = series
+            let shown_samples = series
                 .samples(range)
                 .into_iter()
                 .filter(|sample| sample.at_ms > counters_at(0, &telemetry).at_ms);
             assert_eq!(
-                shown.map(|sample| sample.span_ms).sum::<u64>(),
+                shown_samples.map(|sample| sample.span_ms).sum::<u64>(),
                 (minutes - 5) * 60_000,
                 "{clock_error_ms} {range:?}"
             );
@@ -150,7 +158,7 @@ fn samples_taken_with_a_wrong_clock_are_omitted_and_the_rest_remain() {
 fn history_format_1_matches_the_golden_bytes() {
     let operation = OperationSample {
         count: 300,
-        failed: 1,
+        failed_count: 1,
         p50_us: Some(200),
         p99_us: None,
     };
@@ -160,14 +168,17 @@ fn history_format_1_matches_the_golden_bytes() {
         mono_ms: 2,
         span_ms: 3,
         operations,
-        records: 4,
-        syncs: 5,
+        journal_records: 4,
+        journal_syncs: 5,
         disk_free: Some(6),
     };
     let golden = "0101010203ac020101c80100ac020101c80100ac020101c80100ac020101c80100ac020101c80100ac020101c801000405010687ea0be0";
-    assert_eq!(codec::hex(&kept::seal(&[sample])), golden);
-    assert_eq!(kept::unseal(&kept::seal(&[sample])), [sample]);
-    assert_eq!(kept::unseal(b"not it"), []);
+    assert_eq!(codec::hex(&kept::encode_samples(&[sample])), golden);
+    assert_eq!(
+        kept::decode_samples(&kept::encode_samples(&[sample])),
+        [sample]
+    );
+    assert_eq!(kept::decode_samples(b"not it"), []);
 }
 
 fn forecast_of(minutes: u64, free_at_minute: impl Fn(u64) -> u64) -> Forecast {
@@ -182,12 +193,12 @@ fn forecast_of(minutes: u64, free_at_minute: impl Fn(u64) -> u64) -> Forecast {
 }
 
 #[test]
-fn a_forecast_gives_a_time_only_for_a_long_and_shrinking_history() {
+fn forecast_gives_a_time_only_with_enough_history_and_shrinking_free_space() {
     assert_eq!(
         forecast_of(5, |_| 9000 * MIB),
         Forecast::NotEnoughHistory {
-            have_s: 240,
-            need_s: 2700
+            available_s: 240,
+            needed_s: 2700
         }
     );
     assert_eq!(
@@ -215,9 +226,9 @@ fn a_forecast_gives_a_time_only_for_a_long_and_shrinking_history() {
         "{seconds} {bytes_per_day}"
     );
     // Old history is ignored: free space shrank fast, but has been steady for seven hours.
-    let steady = forecast_of(1000, |minute| (90_000 - 10 * minute.min(560)) * MIB);
+    let steady_forecast = forecast_of(1000, |minute| (90_000 - 10 * minute.min(560)) * MIB);
     assert_eq!(
-        steady,
+        steady_forecast,
         Forecast::Steady {
             history_s: 6 * 3600
         }

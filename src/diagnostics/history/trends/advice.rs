@@ -1,11 +1,12 @@
-//! Advises an operator what to check for each kind of lasting change, based on its usual causes.
+//! Advises an operator what to check for each kind of trend (a lasting change in the results that
+//! clients get), based on its usual causes.
 
 use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;
 use ringfort_observe::outcomes::trends::Trend;
 use ringfort_observe::outcomes::{
-    CLIENT_DISCONNECTED, EMPTY, EXPORT, JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, NOTHING_NEW, OK,
-    SERVER, Series, WAITING,
+    CLIENT_DISCONNECTED, EMPTY, JOB_PUTS, JOB_TAKES, KIND_EXPORT, KIND_SERVER, NEW_JOBS,
+    NO_ADDRESS, NOTHING_NEW, OK, Series, WAITING,
 };
 
 /// Returns what to check first for a trend, or an empty string if there is no advice.
@@ -18,19 +19,19 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
     };
 
     match series.result.as_str() {
-        _ if series.kind == SERVER => for_server(trend),
+        _ if series.kind == KIND_SERVER => for_server(trend),
         _ if series.is_outage() => "Check which machines are down, cut off or overloaded.",
         _ if trend.change == SLOWED => {
             "Check the load of the machines, and whether each call now handles more data."
         }
-        "duplicate" if series.kind == EXPORT => {
+        "duplicate" if series.kind == KIND_EXPORT => {
             "These calls repeat an earlier `once` key, so they get its stored result and the method does not run. \
              Check where the keys come from."
         }
-        "failed" if series.kind == EXPORT => {
+        "failed" if series.kind == KIND_EXPORT => {
             "Start from its error. The app's log at the site has the full text."
         }
-        _ if series.kind == EXPORT || (series.is_nested() && series.result == OK) => "",
+        _ if series.kind == KIND_EXPORT || (series.is_sent_by_app() && series.result == OK) => "",
         "status" => {
             "The app sends this status itself. Check what those clients send, and the app's log."
         }
@@ -75,19 +76,19 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
              ask for, and look for a job that holds up its group."
         }
         WAITING => "Check whether the workers run, and keep up.",
-        _ if matches!(trend.change, "fell" | "stopped") => for_fall(trend, all_series),
+        _ if matches!(trend.change, "fell" | "stopped") => for_decline(trend, all_series),
         _ => "",
     }
 }
 
-/// Explains a problem code whose name is not self-explanatory. Returns an empty string for other
-/// results.
+/// Explains the series' result if it is an error code whose name is not self-explanatory. Otherwise
+/// returns an empty string.
 pub(super) fn explain_result(series: &Series) -> &'static str {
     match series.result.as_str() {
         "version_needed" => {
             "A version of that document is staged, so a change must name it in `If-Match`."
         }
-        "forbidden" if series.is_nested() => "The app's manifest does not allow that use.",
+        "forbidden" if series.is_sent_by_app() => "The app's manifest does not allow that use.",
         "range_not_satisfiable" => "Those ranges begin after the last byte.",
         "stale_receipt" => "The lease of those jobs had ended.",
         "object_unreadable" => {
@@ -98,7 +99,7 @@ pub(super) fn explain_result(series: &Series) -> &'static str {
 }
 
 /// Returns the advice for a series that has fallen or stopped.
-fn for_fall(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
+fn for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
     let series = &trend.series;
     let active_series = || {
         all_series
@@ -148,7 +149,7 @@ fn has_empty_polls(trend: &Trend, all_series: &[SeriesView]) -> bool {
     })
 }
 
-/// Returns the advice for a change in the app's calls to one of its servers.
+/// Returns the advice for a change in the app's calls to an external server.
 fn for_server(trend: &Trend) -> &'static str {
     match (trend.series.result.as_str(), trend.series.detail.as_str()) {
         _ if trend.change == SLOWED => "Ask that server's operator why it is slow.",

@@ -1,5 +1,7 @@
-//! Adds evidence to each cause (a group of related symptoms): the errors of its components, and the
-//! changes that were made when the symptoms began. A cause's lead is its root symptom.
+//! Adds evidence to each cause (a group of related symptoms, such as failing or slow requests): the
+//! errors of the affected components, and the changes to configuration or data that were made when
+//! the symptoms began. A cause's `lead` is its root symptom. A finding is a cause with its
+//! evidence, reported as a [`LastingChange`].
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -9,15 +11,15 @@ use super::view::{Impact, LastingChange, OutcomesView, SeriesView};
 use crate::timeline::EntryView;
 use crate::timeline::suspects::{DEFINITION_EFFECT_DELAY_MS, Onset, SuspectChange, Suspects};
 use ringfort_base::{sort, time};
-use ringfort_observe::outcomes::causes::Cause;
-use ringfort_observe::outcomes::dependencies::{Dependencies, Obstacle};
+use ringfort_observe::outcomes::causes::SymptomGroup;
+use ringfort_observe::outcomes::dependencies::{BlockingCondition, Dependencies};
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
 use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::traffic::{Period, Traffic};
 use ringfort_observe::outcomes::trends::Trend;
 use ringfort_observe::outcomes::{
-    DELETES, EXPORT, HANDLER, JOB_PUTS, JOB_REPORTS, JOB_TAKES, JOB_TRIES, Measure, NEW_JOBS, OK,
-    SERVER, Series, WAITING, WRITES,
+    DELETES, HTTP_HANDLER_EXPORT, JOB_ATTEMPTS, JOB_PUTS, JOB_REPORTS, JOB_TAKES, KIND_EXPORT,
+    KIND_SERVER, Measure, NEW_JOBS, OK, Series, WAITING, WRITES,
 };
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
@@ -26,20 +28,23 @@ use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 /// The maximum number of lasting changes to report. [`OutcomesView::series`] still lists every
 /// series.
 const FINDINGS_MAX: usize = 20;
-/// The maximum number of effects listed for a change, and also of concurrent trends.
+/// The maximum length of each of a finding's two lists of other trends: its effects, and the trends
+/// that began at about the same time.
 const RELATED_TRENDS_MAX: usize = 8;
 const OTHER_SERIES_MAX: usize = 3;
 const ERRORS_MAX: usize = 3;
 /// An error of the app's process counts as evidence only if it occurred at least this often.
 const PROCESS_ERRORS_MIN: u64 = 3;
-/// Writes are suspected as a cause only if their caller wrote nothing for this long before.
+/// Writes are suspected as a cause only if the same client had written nothing to the bucket during
+/// this period before the symptom began.
 const IDLE_BEFORE_WRITES_S: u64 = 60;
-/// If client errors exceed this share of all requests, they count as a failure of the site.
-/// Removing a fleet's key has this effect, for example.
-const WIDESPREAD_SHARE: f64 = 0.2;
+/// If client errors exceed this share of all requests, they count as a failure of the whole
+/// cluster. This happens, for example, when the key that a fleet of devices signs in with is
+/// removed.
+const WIDESPREAD_ERROR_SHARE: f64 = 0.2;
 const MINUTE_S: u64 = 60;
 
-/// The observations of the whole site, from which the evidence is drawn.
+/// The observations of the whole site (this cluster), from which the evidence is drawn.
 pub(super) struct SiteEvidence<'s> {
     pub(super) view: &'s OutcomesView,
     pub(super) traffic: &'s Traffic,
@@ -48,11 +53,11 @@ pub(super) struct SiteEvidence<'s> {
 }
 
 impl SiteEvidence<'_> {
-    /// Turns causes into lasting changes with their evidence, the worst impact first. `entries` is
-    /// the timeline, oldest first.
+    /// Turns causes into findings, the worst impact first. `entries` is the cluster's timeline of
+    /// events, oldest first.
     pub(super) fn explain(
         &self,
-        mut causes: Vec<Cause>,
+        mut causes: Vec<SymptomGroup>,
         entries: Vec<EntryView>,
     ) -> Vec<LastingChange> {
         causes.retain_mut(|cause| {
@@ -71,14 +76,17 @@ impl SiteEvidence<'_> {
                 .filter_map(|it| SuspectChange::new(it.at, it.text, it.facts?)),
         );
 
-        // One change that breaks several components is one finding.
-        let mut merged: Vec<(Cause, Suspects)> = Vec::new();
+        // Merge causes that have the same suspects, so that one change which breaks several
+        // components gives one finding.
+        let mut merged: Vec<(SymptomGroup, Suspects)> = Vec::new();
         for mut cause in causes.into_iter().take(FINDINGS_MAX) {
             let mut suspects = self.suspects(&cause, &changes);
-            // A new version of the app may read an optional key that is missing, and then fail for
-            // another reason. So the first effect becomes the lead, in place of the miss.
-            let may_be_routine = cause.lead.change == FAILS && !cause.lead.series.is_failure();
-            if may_be_routine
+            // A "not found" result is weak evidence after the app has changed: the new version may
+            // read an optional key that is missing, and then fail for an unrelated reason. So the
+            // first effect replaces the "not found" symptom as the lead.
+            let may_be_harmless_miss =
+                cause.lead.change == FAILS && !cause.lead.series.is_failure();
+            if may_be_harmless_miss
                 && suspects.changed_resources.contains(&Resource::APP)
                 && !cause.effects.is_empty()
             {
@@ -87,13 +95,13 @@ impl SiteEvidence<'_> {
                 suspects = self.suspects(&cause, &changes);
             }
 
-            let is_same_change = |(other, other_suspects): &&mut (Cause, Suspects)| {
+            let is_same_change = |(other, other_suspects): &&mut (SymptomGroup, Suspects)| {
                 !other_suspects.changed_resources.is_empty()
                     && other_suspects.changed_resources == suspects.changed_resources
                     && other.lead.began_with(&cause.lead)
             };
             match merged.iter_mut().find(is_same_change) {
-                Some((existing_cause, _)) => existing_cause.absorb(cause),
+                Some((existing_cause, _)) => existing_cause.add_as_related(cause),
                 None => merged.push((cause, suspects)),
             }
         }
@@ -110,13 +118,14 @@ impl SiteEvidence<'_> {
             )
         });
 
-        // A timeline entry that explains one change is not listed again as a coincidence beside the
-        // other changes.
-        let linked = Vec::from_iter(findings.iter().flat_map(|change| change.linked.clone()));
+        // A timeline entry that is linked to one finding is not listed again as a coincidence under
+        // the other findings.
+        let linked_entries =
+            Vec::from_iter(findings.iter().flat_map(|change| change.linked.clone()));
         for change in &mut findings {
             change
                 .shortly_before
-                .retain(|nearby| !linked.iter().any(|line| line.ends_with(nearby)));
+                .retain(|nearby| !linked_entries.iter().any(|line| line.ends_with(nearby)));
         }
         findings
     }
@@ -126,8 +135,8 @@ impl SiteEvidence<'_> {
         self.now_ms.saturating_sub(age_s * 1000)
     }
 
-    /// Selects the changes that may explain `cause`.
-    fn suspects(&self, cause: &Cause, changes: &[SuspectChange]) -> Suspects {
+    /// Selects the entries of `changes` that may explain `cause`.
+    fn suspects(&self, cause: &SymptomGroup, changes: &[SuspectChange]) -> Suspects {
         let lead = &cause.lead;
         if lead.series.is_outage() {
             return Suspects::default();
@@ -140,21 +149,27 @@ impl SiteEvidence<'_> {
         } else {
             Onset::Approximate
         };
-        let code = ["unauthorized", "forbidden"]
+        let alarm_code = ["unauthorized", "forbidden"]
             .contains(&lead.series.result.as_str())
             .then_some(Code::AccessRefused);
 
-        // The app's rights come from its manifest, and not from a token.
-        let mut resources = cause.suspects(self.dependencies);
-        if code.is_some() && lead.series.is_nested() {
+        // The app's own ("nested") requests get their permissions from its manifest, not from a
+        // token. So if they are refused, suspect a change to the app.
+        let mut resources = cause.suspected_resources(self.dependencies);
+        if alarm_code.is_some() && lead.series.is_sent_by_app() {
             resources.extend([Resource::APP]);
         }
-        let code = if lead.series.is_nested() { None } else { code };
+        let alarm_code = if lead.series.is_sent_by_app() {
+            None
+        } else {
+            alarm_code
+        };
 
-        // A document's content never makes Ringfort refuse a request. The last write before the
-        // refusals is merely the last one that succeeded.
-        let is_refused_by_document =
-            lead.series.kind == "document" && lead.series.is_request() && lead.series.is_refusal();
+        // A write to a document is no suspect when requests for that document are refused, because
+        // the content never causes a refusal. That write was merely the last one to succeed.
+        let is_refused_by_document = lead.series.kind == "document"
+            && lead.series.is_client_request()
+            && lead.series.is_error_code();
         let is_harmless = |change: &&SuspectChange| {
             is_refused_by_document && change.facts.action == Some(AuditAction::WriteData)
         };
@@ -165,36 +180,37 @@ impl SiteEvidence<'_> {
                 .cloned(),
         );
 
-        let mut suspects = Suspects::of(&changes, &resources, code, (&began_ms, onset));
-        if suspects.linked.is_empty() && code.is_none() {
+        let mut suspects =
+            Suspects::select_from(&changes, &resources, alarm_code, (&began_ms, onset));
+        if suspects.linked_changes.is_empty() && alarm_code.is_none() {
             self.add_isolated_writes(cause, &resources, &mut suspects);
         }
-        if suspects.linked.is_empty() && lead.series.is_miss() {
+        if suspects.linked_changes.is_empty() && lead.series.is_miss() {
             self.add_changed_task(lead, &resources, &changes, &mut suspects);
         }
 
-        // If an export or a server has failed since its first call, the suspected changes created
-        // it and did not break it.
-        if lead.is_fault() && [EXPORT, SERVER].contains(&lead.series.kind.as_str()) {
+        // If calls to an export (a function of the app) or to an external server have never worked,
+        // the suspected changes created it and did not break it.
+        if lead.is_fault() && [KIND_EXPORT, KIND_SERVER].contains(&lead.series.kind.as_str()) {
             let periods = self
                 .traffic
                 .periods(&|it| it.kind == lead.series.kind && it.object == lead.series.object);
-            let has_worked = |it: &Period| it.began_s() > lead.age_s && it.calls > 0.0;
+            let has_worked = |it: &Period| it.start_age_s() > lead.age_s && it.calls > 0.0;
             if !periods.iter().any(has_worked) {
                 suspects.shortly_before.clear();
                 suspects.changed_resources.clear();
                 if periods.iter().sum::<Period>().failed_share() < 0.95 {
-                    suspects.linked.clear();
+                    suspects.linked_changes.clear();
                 }
             }
         }
         suspects
     }
 
-    /// Adds a change to a task's definition as a suspect for missing keys. Keys that a task
-    /// rewrites expire one TTL after the task has changed, so this searches further back than for
-    /// other changes. The change is evidence only if the writes to the bucket stopped at the same
-    /// time.
+    /// Adds a change to a task's definition as a suspect for missing keys. If a task stops
+    /// rewriting its keys, they expire only one TTL later, so this searches further back than for
+    /// other changes. The change counts as evidence only if the writes to the bucket stopped at the
+    /// same time.
     fn add_changed_task(
         &self,
         misses: &Trend,
@@ -223,8 +239,8 @@ impl SiteEvidence<'_> {
 
             let is_within_window =
                 (misses.age_s..=misses.age_s + DEFINITION_EFFECT_DELAY_MS / 1000).contains(&age_s);
-            if is_within_window && has_ended_at(&writes, age_s, misses.age_s) {
-                suspects.linked.push(format!(
+            if is_within_window && have_calls_stopped_at_change(&writes, age_s, misses.age_s) {
+                suspects.linked_changes.push(format!(
                     "The writes to this bucket stopped with a change of {task}, at {at}: {text}"
                 ));
                 suspects.changed_resources.insert(task.clone());
@@ -234,9 +250,15 @@ impl SiteEvidence<'_> {
         }
     }
 
-    /// Suspects writes that occurred only when the symptom began. Such writes are found in the
-    /// series, because the timeline does not record the writes of programs.
-    fn add_isolated_writes(&self, cause: &Cause, resources: &[Resource], suspects: &mut Suspects) {
+    /// Adds a burst of writes as a suspect if it occurred only when the symptom began. Such writes
+    /// must be found in the request counts, because the timeline does not record writes by client
+    /// programs.
+    fn add_isolated_writes(
+        &self,
+        cause: &SymptomGroup,
+        resources: &[Resource],
+        suspects: &mut Suspects,
+    ) {
         let ages_s = onset_ages_s(&cause.lead);
         let is_candidate = |series: &&Series| {
             [WRITES, DELETES, "uploads"].contains(&series.activity.as_str())
@@ -257,10 +279,10 @@ impl SiteEvidence<'_> {
             {
                 let writes = series.lowercase_subject();
                 let count: f64 = periods.iter().map(|it| it.calls).sum();
-                let at = time::rfc3339(self.time_ms(first_period.began_s()) / 1000 * 1000);
+                let at = time::rfc3339(self.time_ms(first_period.start_age_s()) / 1000 * 1000);
 
                 if may_cause(series, &cause.lead.series) {
-                    suspects.linked.push(format!(
+                    suspects.linked_changes.push(format!(
                         "It began with {writes}: {count:.0} at about {at}, and none since."
                     ));
                     suspects.changed_resources.insert(bucket);
@@ -275,10 +297,10 @@ impl SiteEvidence<'_> {
 
     fn describe(
         &self,
-        cause: &Cause,
+        cause: &SymptomGroup,
         Suspects {
-            linked,
-            changed_resources: changed,
+            linked_changes,
+            changed_resources,
             shortly_before,
         }: Suspects,
     ) -> LastingChange {
@@ -290,14 +312,15 @@ impl SiteEvidence<'_> {
                 .map(|trend| trend.text.clone())
                 .collect()
         };
-        let is_server_change = lead.series.kind == SERVER
-            && changed
+        let is_server_change = lead.series.kind == KIND_SERVER
+            && changed_resources
                 .iter()
                 .all(|it| it.kind != ResourceKind::Document && *it != Resource::CALL_SETTINGS);
-        let changed = Vec::from_iter(changed.iter().map(ToString::to_string)).join(" and of ");
+        let changed_names =
+            Vec::from_iter(changed_resources.iter().map(ToString::to_string)).join(" and of ");
 
-        // A task or a timer has no series of its own, so add the users of each export that fails or
-        // is slow.
+        // Tasks and timers have no series of their own, so they never appear as symptoms. Count
+        // them as affected if they use an export that fails or is slow.
         let faults = Vec::from_iter(cause.symptoms().filter(|it| it.is_fault()));
         let symptoms = [lead]
             .into_iter()
@@ -306,15 +329,15 @@ impl SiteEvidence<'_> {
         let mut affected = BTreeSet::from_iter(symptoms.filter_map(|it| it.series.component()));
         for export in faults
             .iter()
-            .filter(|it| it.series.kind == EXPORT)
+            .filter(|it| it.series.kind == KIND_EXPORT)
             .filter_map(|it| it.series.component())
         {
             affected.extend(self.dependencies.users_of(&export).cloned());
         }
 
         let errors = self.view.errors.iter().filter(|error| {
-            // Every fault within the app lists the app as affected, so a single death of its
-            // process is no evidence for that fault.
+            // Every fault in the app's code lists the app as affected, so every crash of the app's
+            // process would match. Ignore rare crashes, which are probably unrelated.
             let is_isolated_crash =
                 error.resources.first() == Some(&Resource::APP) && error.count < PROCESS_ERRORS_MIN;
             cause.is_fault()
@@ -330,17 +353,17 @@ impl SiteEvidence<'_> {
             .map(|error| error.reason.clone())
             .collect();
 
-        let to_do = if changed.is_empty() || is_server_change {
+        let next_step = if changed_names.is_empty() || is_server_change {
             advice::for_trend(lead, &self.view.series)
         } else if cause.is_fault() {
             "Check that change, and undo it if it was a mistake."
         } else {
             "Check whether that change was meant to have this effect."
         };
-        let trigger_sentence = if changed.is_empty() {
-            changed
+        let trigger_sentence = if changed_names.is_empty() {
+            changed_names
         } else {
-            format!("This follows a change of {changed}.")
+            format!("This follows a change of {changed_names}.")
         };
         let trigger = format!(
             "{} {trigger_sentence}",
@@ -357,8 +380,8 @@ impl SiteEvidence<'_> {
             since: time::rfc3339(self.time_ms(lead.age_s) / 1000 * 1000),
             beside: texts(&cause.related),
             meanwhile: self.describe_other_series(cause),
-            to_do: to_do.to_owned(),
-            linked,
+            to_do: next_step.to_owned(),
+            linked: linked_changes,
             shortly_before,
             impact: cause
                 .symptoms()
@@ -372,7 +395,7 @@ impl SiteEvidence<'_> {
         };
 
         match self.obstacle(cause) {
-            Some(Obstacle { text, to_do, .. }) => LastingChange {
+            Some(BlockingCondition { text, to_do, .. }) => LastingChange {
                 trigger: text,
                 to_do,
                 impact: change.impact.max(Impact::WorkSlow),
@@ -384,9 +407,10 @@ impl SiteEvidence<'_> {
         }
     }
 
-    /// Returns the obstacle that explains why work has fallen off or piles up. An obstacle does not
-    /// explain work that runs and fails.
-    fn obstacle(&self, cause: &Cause) -> Option<Obstacle> {
+    /// Returns the obstacle (a condition that blocks work without causing errors, such as a hung
+    /// worker) that explains why throughput has fallen or work piles up. Returns `None` for work
+    /// that runs and fails.
+    fn obstacle(&self, cause: &SymptomGroup) -> Option<BlockingCondition> {
         let Trend { series, change, .. } = &cause.lead;
         let is_stalled = ["fell", "stopped"].contains(change)
             && ![JOB_PUTS, NEW_JOBS].contains(&series.activity.as_str());
@@ -406,10 +430,10 @@ impl SiteEvidence<'_> {
         known_obstacle.or_else(|| self.hung_workers(component))
     }
 
-    /// Detects workers that hang in a job. If they send reports, but finish no attempt and take no
-    /// other job, they can only be extending their leases.
-    fn hung_workers(&self, queue: Resource) -> Option<Obstacle> {
-        let has_recent = |select: &dyn Fn(&Series) -> bool| {
+    /// Detects queue workers that hang in a job. If workers send job reports, but finish no attempt
+    /// and take no other job, those reports can only be lease extensions.
+    fn hung_workers(&self, queue: Resource) -> Option<BlockingCondition> {
+        let has_recent_calls = |select: &dyn Fn(&Series) -> bool| {
             self.traffic
                 .total(
                     &|series| {
@@ -420,14 +444,14 @@ impl SiteEvidence<'_> {
                 .calls
                 > 0.0
         };
-        let only_extends =
-            has_recent(&|series| series.activity == JOB_REPORTS && series.result == OK)
-                && !has_recent(&|series| {
-                    series.activity == JOB_TRIES
+        let only_extends_leases =
+            has_recent_calls(&|series| series.activity == JOB_REPORTS && series.result == OK)
+                && !has_recent_calls(&|series| {
+                    series.activity == JOB_ATTEMPTS
                         || (series.activity == JOB_TAKES && series.result == OK)
                 });
 
-        only_extends.then(|| Obstacle {
+        only_extends_leases.then(|| BlockingCondition {
             resource: queue,
             text: "A worker holds a job and keeps extending its lease, and has finished none in the last minute."
                 .to_owned(),
@@ -439,7 +463,7 @@ impl SiteEvidence<'_> {
 
     /// Describes the busiest other series of the object that the root symptom is about. Returns
     /// nothing for a fault, whose text already states the share of affected calls.
-    fn describe_other_series(&self, cause: &Cause) -> Vec<String> {
+    fn describe_other_series(&self, cause: &SymptomGroup) -> Vec<String> {
         let object = &cause.lead.series.object;
         if cause.lead.is_fault() || object.is_empty() {
             return Vec::new();
@@ -470,32 +494,34 @@ impl SiteEvidence<'_> {
     }
 }
 
-/// Whether writes can be evidence for a symptom in their bucket, although the written keys are
-/// unknown. Uploads cannot: an upload may have added a file that nobody reads, and the timeline
-/// already records uploads that replace a fleet's file.
+/// Whether `writes` may have caused `symptom` in the same bucket, given that the written keys are
+/// unknown. Writes never explain refused requests. Uploads are excluded too: an upload may have
+/// added a file that nobody reads, and the timeline already records uploads that replace a file
+/// which devices download.
 fn may_cause(writes: &Series, symptom: &Series) -> bool {
-    let is_refused = symptom.is_request() && symptom.kind == "bucket" && symptom.is_refusal();
+    let is_refused =
+        symptom.is_client_request() && symptom.kind == "bucket" && symptom.is_error_code();
     writes.activity != "uploads" && !is_refused
 }
 
-/// Whether `periods` have calls shortly before a change, and none from the change until the later
-/// onset of a symptom. `change_age_s` and `onset_age_s` count seconds before now.
-fn has_ended_at(periods: &[Period], change_age_s: u64, onset_age_s: u64) -> bool {
+/// Whether the calls in `periods` stopped at a change: there are calls shortly before it, and none
+/// between it and the symptom's onset. `change_age_s` and `onset_age_s` count seconds before now.
+fn have_calls_stopped_at_change(periods: &[Period], change_age_s: u64, onset_age_s: u64) -> bool {
     let last_before_onset = periods
         .iter()
         .find(|period| period.calls > 0.0 && period.age_s >= onset_age_s);
     // The keys expired `change_age_s - onset_age_s` after the change, so the task must have
     // rewritten them at least that often.
     last_before_onset.is_some_and(|period| {
-        period.began_s() >= change_age_s
+        period.start_age_s() >= change_age_s
             && period.age_s <= change_age_s + (change_age_s - onset_age_s).max(MINUTE_S)
     })
 }
 
 /// Returns the range of ages at which a trend may have begun.
 fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
-    // A fault began within its first time slot of the history. A slot covers more than one step
-    // only once it is about half an hour old.
+    // A fault began within the first history slot that shows it. Recent slots are one step long;
+    // only slots that are about half an hour old are merged into longer ones.
     let slot_s = if trend.is_fault() && trend.age_s <= 25 * 60 {
         STEP_S
     } else {
@@ -505,11 +531,12 @@ fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
 }
 
 fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
-    // A large site always has some misconfigured device, which must not hide a real outage.
+    // Errors that clients cause rank low unless they are widespread. A large site always has some
+    // misconfigured device, which must not outrank a real outage.
     let calls = |select: &dyn Fn(&Series) -> bool| traffic.total(select, MINUTE_S).calls;
     let is_widespread = || {
         calls(&|it| it.is_client_error() && it.is_failure())
-            > WIDESPREAD_SHARE * calls(&Series::is_request)
+            > WIDESPREAD_ERROR_SHARE * calls(&Series::is_client_request)
     };
     let is_caused_by_client =
         || trend.series.is_operator_error() || (trend.series.is_client_error() && !is_widespread());
@@ -517,10 +544,11 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
         return Impact::ClientRefused;
     }
 
-    // If each device has its own token, only the series of the app's HTTP handler has enough calls
-    // to show a fault.
-    let is_handler = trend.series.kind == EXPORT && trend.series.object == HANDLER;
-    match (trend.change, trend.series.is_request() || is_handler) {
+    // Treat the app's HTTP handler like requests. If each device has its own token, the requests
+    // are split over many small series, and only the handler's series has enough calls to show a
+    // fault.
+    let is_handler = trend.series.kind == KIND_EXPORT && trend.series.object == HTTP_HANDLER_EXPORT;
+    match (trend.change, trend.series.is_client_request() || is_handler) {
         (FAILS, true) => Impact::RequestsFail,
         (SLOWED, true) => Impact::RequestsSlow,
         (FAILS, false) => Impact::WorkFails,
@@ -547,7 +575,9 @@ fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) 
 
 #[cfg(test)]
 mod tests {
-    use super::{DELETES, Measure, OK, Period, Series, WRITES, has_ended_at, may_cause};
+    use super::{
+        DELETES, Measure, OK, Period, Series, WRITES, have_calls_stopped_at_change, may_cause,
+    };
 
     #[test]
     fn a_change_of_a_task_explains_missing_keys_only_if_the_writes_ended_with_it() {
@@ -557,7 +587,7 @@ mod tests {
                 (period.age_s, period.span_s, period.calls) = (*age_s, 10, 1.0);
                 period
             };
-            has_ended_at(&Vec::from_iter(ages_s.iter().map(period)), 220, 160)
+            have_calls_stopped_at_change(&Vec::from_iter(ages_s.iter().map(period)), 220, 160)
         };
 
         assert!(has_ended_with_writes_at(&[220, 240]));

@@ -1,4 +1,5 @@
-//! Collects the slowest requests, the busiest keys, and the use and limit of each machine's pools.
+//! Collects the cluster's slowest requests and busiest keys, and the use and limit of each
+//! machine's resource pools, such as connections.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Trends;
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::{codec, sort};
-use ringfort_proto::access::fleet::Target;
+use ringfort_proto::access::fleet::AccessTarget;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::caller::Caller;
@@ -40,7 +41,8 @@ pub struct KeyView {
     pub bucket: String,
     /// The key, or null if the caller may not read it.
     pub key: Option<String>,
-    /// A keyed hash that replaces the key in support bundles. Only this cluster can compute it.
+    /// An HMAC of the key, which support bundles show instead of the key. Only this cluster can
+    /// compute it.
     pub hash: String,
     /// The number of requests, estimated by sampling.
     pub requests: u64,
@@ -59,23 +61,23 @@ pub struct PoolView {
 
 impl Trends {
     pub fn local_load(&self) -> LocalLoad {
-        let pool = |(what, used, limit): (&str, usize, usize)| PoolView {
+        let pool = |(pool_name, used, limit): (&str, usize, usize)| PoolView {
             machine: self.cluster.identity.name.clone(),
-            what: what.to_owned(),
+            what: pool_name.to_owned(),
             used: used as u64,
             limit: limit as u64,
         };
         let extremes = &self.outcomes.extremes;
         LocalLoad {
-            slowest: extremes.slowest(),
-            keys: extremes.busiest(),
-            pools: self.permits.pools().map(pool).into(),
+            slowest: extremes.slowest_requests(),
+            keys: extremes.busiest_keys(),
+            pools: self.permits.pool_usage().map(pool).into(),
         }
     }
 
-    /// Merges the load of all machines. Keys that `reader` may not read appear only as hashes.
-    pub async fn load(&self, reader: &Caller) -> LoadView {
-        let (machines, unanswered) = self
+    /// Merges the load of all machines. Keys that `caller` may not read appear only as hashes.
+    pub async fn load(&self, caller: &Caller) -> LoadView {
+        let (machine_loads, unanswered) = self
             .cluster
             .ask_all(DiagnosisQuery::Load, DIAGNOSIS_TIMEOUT, async {
                 self.local_load()
@@ -93,7 +95,7 @@ impl Trends {
             slowest,
             keys,
             pools,
-        } in machines
+        } in machine_loads
         {
             view.slowest.extend(slowest);
             view.pools.extend(pools);
@@ -106,21 +108,21 @@ impl Trends {
             one.machine.cmp(&other.machine)
         });
 
-        // Use an HMAC, because a short key such as a meter's number could be recovered from a plain
-        // hash.
+        // Use an HMAC, because a short key such as a device's serial number could be recovered from
+        // a plain hash by brute force.
         let secret = HmacKey::new(
             &self
                 .control
                 .state()
                 .cluster_identity
                 .as_ref()
-                .map_or([0; 32], |origin| origin.context_secret),
+                .map_or([0; 32], |identity| identity.context_secret),
         );
         let key_views = requests_by_key
             .into_iter()
             .map(|((bucket, key), requests)| {
-                let may_read = reader.may(Need::ReadData)
-                    && reader.may_access(Need::ReadValues, &bucket, Target::Key(&key));
+                let may_read = caller.may(Need::ReadData)
+                    && caller.may_access(Need::ReadValues, &bucket, AccessTarget::Key(&key));
                 let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
                 KeyView {
                     key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()),

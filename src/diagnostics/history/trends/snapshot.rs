@@ -1,5 +1,6 @@
-//! Collects the outcomes and dependencies of all machines, and caches their analysis for the pages
-//! that show it live.
+//! Collects from all machines the outcomes (the results that clients got) and the dependencies
+//! between components, such as which queue calls which app function. Analyzes them, and caches the
+//! result for the console pages that update live.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,18 +12,18 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::Short;
 use ringfort_observe::outcomes::causes;
 use ringfort_observe::outcomes::dependencies::Dependencies;
-use ringfort_observe::outcomes::history::{History, Merged, PARTS};
+use ringfort_observe::outcomes::history::{HISTORY_PARTS, History, MergedHistory};
 use ringfort_observe::outcomes::traffic::Traffic;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 /// A cached snapshot is dropped at this age, to free its memory and to avoid showing stale data.
-const AGE_MAX: Duration = Duration::from_secs(30);
+const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(30);
 /// How long a page waits for a new snapshot if it could show the cached one instead.
 const REFRESH_WAIT: Duration = Duration::from_millis(300);
 /// How long a page waits for a new snapshot if none is cached.
-const FIRST_WAIT: Duration = Duration::from_secs(2);
+const UNCACHED_WAIT: Duration = Duration::from_secs(2);
 const DAY_S: u64 = 86_400;
 
 /// The analysis of all machines' outcomes at one moment.
@@ -37,14 +38,16 @@ pub struct Snapshot {
 #[derive(Default)]
 pub(super) struct SnapshotCache {
     latest: Option<(Instant, Arc<Snapshot>)>,
-    /// Whether a refresh has begun since this machine last added a step to its history.
+    /// Whether a refresh has begun in the current ten-second step of the history. This limits
+    /// refreshes to one per step.
     is_refresh_started: bool,
 }
 
 impl SnapshotCache {
     pub(super) fn handle_step(&mut self) {
         self.is_refresh_started = false;
-        self.latest.take_if(|(at, _)| at.elapsed() > AGE_MAX);
+        self.latest
+            .take_if(|(at, _)| at.elapsed() > SNAPSHOT_AGE_MAX);
     }
 }
 
@@ -67,7 +70,7 @@ impl Trends {
         let refresh = async {
             if was_refresh_started {
                 // Wait for a refresh that is still running.
-                drop(self.comparison_lock.lock().await);
+                drop(self.analysis_lock.lock().await);
             } else {
                 // The refresh has its own task, so that it continues after the timeout.
                 let this = Arc::clone(self);
@@ -77,8 +80,12 @@ impl Trends {
                 drop(task.await);
             }
         };
-        let wait = if is_cached { REFRESH_WAIT } else { FIRST_WAIT };
-        let _may_finish_later = tokio::time::timeout(wait, refresh).await;
+        let wait = if is_cached {
+            REFRESH_WAIT
+        } else {
+            UNCACHED_WAIT
+        };
+        let _timeout_result = tokio::time::timeout(wait, refresh).await;
 
         self.cache
             .lock()
@@ -89,20 +96,24 @@ impl Trends {
 
     /// Collects a new snapshot from all machines, and caches it.
     pub async fn collect(&self) -> Result<Arc<Snapshot>, NodeError> {
-        let _guard = self.comparison_lock.lock().await;
+        let _guard = self.analysis_lock.lock().await;
         let at_ms = WallTime::now().as_millis();
-        let ((counts, unanswered), times, dependencies, crash) = tokio::join!(
-            self.gather(0..PARTS),
-            async { self.gather(PARTS..2 * PARTS).await.0 },
+        let ((counts, unanswered), durations, dependencies, crash) = tokio::join!(
+            self.gather_histories(0..HISTORY_PARTS),
+            async {
+                self.gather_histories(HISTORY_PARTS..2 * HISTORY_PARTS)
+                    .await
+                    .0
+            },
             self.gather_dependencies(),
             self.crash_reports
-                .latest_crash(at_ms.saturating_sub(DAY_S * 1000)),
+                .latest_fatal_crash(at_ms.saturating_sub(DAY_S * 1000)),
         );
 
         let analyze = move || {
-            let traffic = merge_histories(&counts, &times);
+            let traffic = merge_histories(&counts, &durations);
             Ok((
-                causes::find(&traffic, &dependencies),
+                causes::group_symptoms(&traffic, &dependencies),
                 SeriesView::all(&traffic, at_ms),
                 traffic,
                 dependencies,
@@ -112,13 +123,13 @@ impl Trends {
             worker::block("comparing outcomes", analyze).await?;
 
         let mut view = OutcomesView::new(series, &traffic, &dependencies, unanswered);
-        if let Some(oldest_s) = causes
+        if let Some(oldest_onset_age_s) = causes
             .iter()
             .map(|it| it.lead.age_s + it.lead.uncertainty_s)
             .max()
         {
             let filter = Filter {
-                since_ms: at_ms.saturating_sub((oldest_s + DAY_S) * 1000),
+                since_ms: at_ms.saturating_sub((oldest_onset_age_s + DAY_S) * 1000),
                 ..Filter::default()
             };
             let entries = self.timeline.view(&filter).await.entries;
@@ -162,22 +173,22 @@ impl Trends {
     }
 }
 
-fn merge_histories(counts: &[History], times: &[History]) -> Traffic {
+fn merge_histories(counts: &[History], durations: &[History]) -> Traffic {
     // Find how far back the durations are complete. A machine that was upgraded may have counts
     // that are older than its first recorded duration. A newly joined machine lacks both, so it
     // does not limit the span.
-    let known_s = |part| Merged::of(std::slice::from_ref(part)).covered_s();
+    let covered_s = |part| MergedHistory::of(std::slice::from_ref(part)).covered_s();
     let spans = counts
         .iter()
-        .zip(times)
-        .map(|(counts, times)| (known_s(counts), known_s(times)));
-    let timed_s = spans
-        .filter(|(counted_s, timed_s)| timed_s < counted_s)
-        .map(|(_, timed_s)| timed_s)
+        .zip(durations)
+        .map(|(counts, durations)| (covered_s(counts), covered_s(durations)));
+    let durations_s = spans
+        .filter(|(counts_s, durations_s)| durations_s < counts_s)
+        .map(|(_, durations_s)| durations_s)
         .min();
     Traffic {
-        counts: Merged::of(counts),
-        times: Merged::of(times),
-        durations_cover_s: timed_s.unwrap_or(u64::MAX),
+        counts: MergedHistory::of(counts),
+        durations: MergedHistory::of(durations),
+        durations_covered_s: durations_s.unwrap_or(u64::MAX),
     }
 }

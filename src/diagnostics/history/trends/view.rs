@@ -1,5 +1,6 @@
-//! The outcomes of the whole cluster and their lasting changes, as the API, the console and support
-//! bundles show them.
+//! The outcomes (the results that clients got) of the whole cluster, as the API, the console and
+//! support bundles show them. A series counts the outcomes of one kind. A lasting change is a
+//! sustained shift in a series, such as a rise in failures.
 
 use std::borrow::Borrow;
 
@@ -36,8 +37,8 @@ pub struct OutcomesView {
 pub struct LastingChange {
     #[serde(flatten)]
     pub series: Series,
-    /// How the series changed. `floods` means that most requests now get this result, regardless of
-    /// earlier results.
+    /// How the series changed. `floods` means that most requests now get this result, whether or
+    /// not that is new.
     #[schemars(transform = schema::one_of(&["rose", "began", "fell", "stopped", "floods", "fails", "slowed"]))]
     pub change: String,
     pub text: String,
@@ -46,13 +47,14 @@ pub struct LastingChange {
     pub resources: Vec<Resource>,
     #[schemars(transform = schema::time)]
     pub since: String,
-    /// Other changes at about the same time, for the same object or caller.
+    /// Other lasting changes that began at about the same time, for the same object or caller.
     pub beside: Vec<String>,
     /// The busiest other series of the same object in the last minute.
     pub meanwhile: Vec<String>,
     /// What to check first. May be empty.
     pub to_do: String,
-    /// Timeline entries that changed one of the affected resources, and so may be the cause.
+    /// Timeline entries that record a change to one of the affected resources, and so may be the
+    /// cause.
     pub linked: Vec<String>,
     /// Timeline entries from shortly before the change, with no known link to it.
     pub shortly_before: Vec<String>,
@@ -80,11 +82,14 @@ pub struct LastingChange {
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Impact {
+    /// Only a rate has changed. Nothing fails or is slow.
     #[default]
     Changed,
     /// A client's own requests are invalid, and make up a small part of all requests.
     ClientRefused,
+    /// Background work, such as jobs and tasks, is slow.
     WorkSlow,
+    /// Background work fails.
     WorkFails,
     RequestsSlow,
     RequestsFail,
@@ -127,7 +132,7 @@ impl OutcomesView {
                 "What happens in the series that find no room in the table."
             }
             ..DAY_S => "Whether it is so every day at this time. The counts cover less than a day.",
-            known_s if known_s < 7 * DAY_S => {
+            covered_s if covered_s < 7 * DAY_S => {
                 "Whether it is so every week. The counts cover less than a week."
             }
             _ => "",
@@ -185,25 +190,31 @@ impl SeriesView {
     pub(super) fn all(
         Traffic {
             counts,
-            times,
-            durations_cover_s: timed_s,
+            durations,
+            durations_covered_s,
         }: &Traffic,
         now_ms: u64,
     ) -> Vec<Self> {
-        let mean_ms = |series| counts.mean_ms(times, series, MEAN_DURATION_PERIOD_S.min(*timed_s));
+        let mean_ms = |series| {
+            counts.mean_ms(
+                durations,
+                series,
+                MEAN_DURATION_PERIOD_S.min(*durations_covered_s),
+            )
+        };
         counts
             .curves()
-            .map(|(series, curve)| Self::of(series, &curve, mean_ms(series), now_ms))
+            .map(|(series, points)| Self::from_points(series, &points, mean_ms(series), now_ms))
             .collect()
     }
 
-    fn of(series: &Series, curve: &[Point], mean_ms: Option<f64>, now_ms: u64) -> Self {
+    fn from_points(series: &Series, points: &[Point], mean_ms: Option<f64>, now_ms: u64) -> Self {
         let mean_over =
-            |span_s| (mean(curve.iter().filter(|it| it.age_s < span_s)) * 100.0).round() / 100.0;
-        let last_active_age_s = curve
+            |span_s| (mean(points.iter().filter(|it| it.age_s < span_s)) * 100.0).round() / 100.0;
+        let last_active_age_s = points
             .iter()
             .find(|it| it.value > 0.0)
-            .or(curve.last())
+            .or(points.last())
             .map_or(0, |it| it.age_s);
         Self {
             series: series.clone(),

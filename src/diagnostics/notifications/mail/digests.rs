@@ -1,6 +1,9 @@
-//! Mails digests of the objects that raise an alarm of the app. The recipients in `mail_to` get
-//! only the number of objects, and those in `mail_alarms` get the ids. Each tick reads one page of
-//! objects per alarm, so more objects lengthen the scan but do not raise the cost of a tick.
+//! Mails digests of the alarms that the hosted app defines. A digest reports the app's objects (its
+//! stateful instances) that have newly raised one alarm. The recipients in the setting `mail_to`
+//! get only the number of objects, and those in `mail_alarms` get the ids.
+//!
+//! Each periodic call of [`Digests::scan`] reads one page of objects per alarm, so more objects
+//! make a full scan take longer, but do not make a call more expensive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +11,7 @@ use super::ledger::MailLedger;
 use super::outbox::Outbox;
 use ringfort_base::checksum;
 use ringfort_base::time::WallTime;
-use ringfort_observe::alarm::{Key, Subject};
+use ringfort_observe::alarm::{AlarmKey, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::app_alarms::{AppAlarm, AppAlarms, IdPage};
 use ringfort_runtime::error::NodeError;
@@ -17,33 +20,35 @@ use ringfort_runtime::settings::mail::{MailOptions, one_line};
 /// A scan pauses until the next digest once its unsent ids take this many bytes.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 
+/// The scan of each alarm that is raised or still has unsent ids.
 pub(super) struct Digests(BTreeMap<Subject, (AppAlarm, AlarmScan)>);
 
-/// Scans the objects that have raised a given alarm, page by page and in repeated rounds.
+/// Scans the objects that have raised one alarm, page by page. A round is one pass over all pages.
+/// An object is reported if the previous round did not find it.
 #[derive(Default)]
 struct AlarmScan {
     cursor: Option<Vec<u8>>,
     /// Hashes of the ids that the previous round found and the current round has not yet seen.
-    previous: BTreeSet<u64>,
+    previous_round: BTreeSet<u64>,
     /// Hashes of the ids that the current round has found so far.
-    current: BTreeSet<u64>,
-    /// The ids that wait for the next digest. They are still reported if their alarm ends.
+    current_round: BTreeSet<u64>,
+    /// The ids that wait for the next digest. They are reported even if the alarm ends first.
     unsent: BTreeSet<String>,
 }
 
 impl AlarmScan {
-    fn add(&mut self, IdPage { ids, next }: IdPage) {
+    fn add(&mut self, IdPage { ids, next_cursor }: IdPage) {
         for id in ids {
             let hash = checksum::sha256_u64(&[id.as_bytes()]);
-            if self.current.insert(hash) && !self.previous.remove(&hash) {
+            if self.current_round.insert(hash) && !self.previous_round.remove(&hash) {
                 self.unsent.insert(id);
             }
         }
 
-        if next.is_none() {
-            self.previous = std::mem::take(&mut self.current);
+        if next_cursor.is_none() {
+            self.previous_round = std::mem::take(&mut self.current_round);
         }
-        self.cursor = next;
+        self.cursor = next_cursor;
     }
 }
 
@@ -69,7 +74,7 @@ impl Digests {
 
     /// Resets the scans of all alarms that are not `raised`, so that their objects count as new
     /// from now on. Unsent ids are retained.
-    pub(super) fn forget_all_but(&mut self, raised: &[AppAlarm]) {
+    pub(super) fn reset_scans_except(&mut self, raised: &[AppAlarm]) {
         self.0.retain(|subject, (_, scan)| {
             if raised.iter().any(|alarm| alarm.subject == *subject) {
                 return true;
@@ -84,7 +89,7 @@ impl Digests {
 
     pub(super) async fn scan(&mut self, source: &dyn AppAlarms) {
         let raised = source.list();
-        self.forget_all_but(&raised);
+        self.reset_scans_except(&raised);
 
         for alarm in raised {
             let (stored_alarm, scan) = self
@@ -105,13 +110,13 @@ impl Digests {
         }
     }
 
-    /// Queues the digests that are due. `mailed` holds the alarms that were already mailed to
-    /// `mail_to`.
+    /// Queues the digests that are due. `mailed_alarms` holds the alarms that were already mailed
+    /// to `mail_to`.
     pub(super) async fn send(
         &mut self,
         outbox: &Outbox,
         options: &MailOptions,
-        mailed: &BTreeSet<Key>,
+        mailed_alarms: &BTreeSet<AlarmKey>,
         ledger: &mut MailLedger,
     ) -> Result<(), NodeError> {
         for (alarm, AlarmScan { unsent, .. }) in self.0.values_mut() {
@@ -122,9 +127,10 @@ impl Digests {
             }
             let (subject, text) = describe(alarm, unsent.len());
 
-            // The ordinary mail of a new alarm covers its first object.
+            // The ordinary mail about a new alarm already reports one object. A mail with the count
+            // is needed only for more objects, or for objects that came after that mail.
             let needs_count_mail = unsent.len() > 1
-                || mailed.contains(&Key {
+                || mailed_alarms.contains(&AlarmKey {
                     code: Code::AppAlarm,
                     subject: alarm.subject,
                 });
@@ -142,14 +148,14 @@ impl Digests {
                 .iter()
                 .map(|id| format!("  {}\n", one_line(id)))
                 .collect();
-            for (to, details) in [
+            for (recipients, details) in [
                 (id_recipients, &*ids),
                 (
                     count_recipients,
                     "The console lists them under App, Objects.\n",
                 ),
             ] {
-                let options = options.addressed_to(to);
+                let options = options.addressed_to(recipients);
                 if !options.to.is_empty() {
                     let text = format!("{text}\n{details}");
                     outbox.queue_text(&options, &subject, text).await?;
@@ -201,7 +207,7 @@ mod tests {
         let reported = pages.map(|(ids, is_last)| {
             scan.add(IdPage {
                 ids: ids.chars().map(String::from).collect(),
-                next: (!is_last).then(Vec::new),
+                next_cursor: (!is_last).then(Vec::new),
             });
             String::from_iter(std::mem::take(&mut scan.unsent))
         });

@@ -1,5 +1,5 @@
-//! Records on disk what this machine has mailed, so that a crash loop does not send a mail at each
-//! start.
+//! The mail ledger records on disk which mails this machine has sent, so that the rate limits
+//! survive a restart and a crash loop does not send a mail at each start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,8 +16,8 @@ use ringfort_store::data_dir;
 
 /// The hourly limit on mails about alarms and crashes. More would tell the reader nothing new.
 const MAIL_ALARMS_PER_HOUR: u32 = 6;
-/// Each alarm of the app may send this many digests in a burst, and then one per
-/// [`DIGEST_EVERY_MS`].
+/// Each alarm of the app may send this many digests (mails that list the objects which raised the
+/// alarm) in a burst, and then one per [`DIGEST_EVERY_MS`].
 const DIGEST_BURST: u64 = 3;
 const DIGEST_EVERY_MS: u64 = 600_000;
 
@@ -32,7 +32,8 @@ pub(super) struct MailLedger {
     hour: u64,
     /// The number of mails about alarms and crashes in that hour.
     count: u32,
-    /// Fingerprints of recent crashes that were mailed.
+    /// The fingerprints of recent crashes that were mailed. Crashes with the same cause have the
+    /// same fingerprint.
     pub(super) crashes: BTreeSet<String>,
     /// Crash reports that need no further mail, even if the clock changes later.
     pub(super) reports: BTreeSet<CrashId>,
@@ -72,14 +73,14 @@ impl MailLedger {
     pub(super) fn new_crashes(&mut self, mut reports: Vec<Short>, now_ms: u64) -> Vec<Short> {
         let recent_range_ms = now_ms.saturating_sub(time::millis(UNSENT_MAIL_TTL))
             ..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
-        // A machine that was off for a week reports an old crash, which still needs a mail. So the
-        // time at which the report was made counts too.
-        let at_ms = |crash: &Short| {
+        // A machine that was off for a week reports an old crash only now, and that crash still
+        // needs a mail. So use the later of the crash's time and the report's creation time.
+        let effective_time_ms = |crash: &Short| {
             time::parse_rfc3339(&crash.at)
                 .unwrap_or_default()
                 .max(crash.id.created_ms())
         };
-        let is_recent = |crash: &Short| recent_range_ms.contains(&at_ms(crash));
+        let is_recent = |crash: &Short| recent_range_ms.contains(&effective_time_ms(crash));
 
         self.reports
             .retain(|id| reports.iter().any(|crash| crash.id == *id));
@@ -91,7 +92,8 @@ impl MailLedger {
 
         // A report with a wrong date has no known age, so it is mailed once.
         let is_misdated = |crash: &Short| {
-            dates::is_future(at_ms(crash), now_ms) || dates::is_too_early(at_ms(crash))
+            dates::is_future(effective_time_ms(crash), now_ms)
+                || dates::is_too_early(effective_time_ms(crash))
         };
         reports.retain(|crash| {
             !self.reports.contains(&crash.id) && (is_recent(crash) || is_misdated(crash))
@@ -102,7 +104,8 @@ impl MailLedger {
     /// Returns whether the alarm's rate limit allows a digest now, and counts the digest if so.
     /// Digests do not count towards the hourly limit for the cluster's own alarms.
     pub(super) fn admit_digest(&mut self, alarm: String, now_ms: u64) -> bool {
-        // A refill time after `latest_ms` can only come from a wrong clock, so it is discarded.
+        // `refilled_ms` is when an alarm's burst allowance is full again. Drop the entries that are
+        // already full, and those beyond `latest_ms`, which only a wrong clock can produce.
         let latest_ms = now_ms + DIGEST_BURST * DIGEST_EVERY_MS;
         self.digests
             .retain(|_, refilled_ms| (now_ms..=latest_ms).contains(refilled_ms));
@@ -129,9 +132,15 @@ mod tests {
 
     const DAY_MS: u64 = 86_400_000;
 
-    fn report(made_ms: u64, at_ms: u64, kind: Kind, reason: &str) -> Short {
-        let id = CrashId::new(made_ms, NodeId(1), 7);
-        let report = Report::new(id, time::rfc3339(at_ms), at_ms, kind, reason.to_owned());
+    fn report(created_ms: u64, crashed_ms: u64, kind: Kind, reason: &str) -> Short {
+        let id = CrashId::new(created_ms, NodeId(1), 7);
+        let report = Report::new(
+            id,
+            time::rfc3339(crashed_ms),
+            crashed_ms,
+            kind,
+            reason.to_owned(),
+        );
         report.finish().summary()
     }
 
@@ -158,16 +167,16 @@ mod tests {
     #[test]
     fn wrong_clock_neither_repeats_a_crash_mail_nor_suppresses_later_ones() {
         let now = 21_000 * DAY_MS;
-        let ahead = 21_365 * DAY_MS;
-        let behind = 19_000 * DAY_MS;
+        let clock_ahead_ms = 21_365 * DAY_MS;
+        let clock_behind_ms = 19_000 * DAY_MS;
         let crash = |at_ms| report(at_ms, at_ms, Kind::Exit, "exit status 1");
-        for at_ms in [now, ahead, behind] {
+        for at_ms in [now, clock_ahead_ms, clock_behind_ms] {
             let mut ledger = MailLedger::default();
             let reports = vec![crash(now - 30 * DAY_MS), crash(at_ms)];
             assert_eq!(ledger.new_crashes(reports.clone(), now), [crash(at_ms)]);
             ledger.crashes.insert(crash(at_ms).fingerprint);
             ledger.reports.insert(crash(at_ms).id);
-            for clock_ms in [now + 4 * DAY_MS, ahead, behind, now] {
+            for clock_ms in [now + 4 * DAY_MS, clock_ahead_ms, clock_behind_ms, now] {
                 assert!(
                     ledger.new_crashes(reports.clone(), clock_ms).is_empty(),
                     "{ledger:?}"

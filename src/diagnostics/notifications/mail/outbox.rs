@@ -1,4 +1,5 @@
-//! Keeps mails on disk until the relay accepts them, schedules retries, and tracks why mail fails.
+//! The outgoing mail queue. Stores mails on disk until the SMTP relay accepts them, schedules
+//! retries, and tracks why mail fails.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +15,7 @@ use super::{SendError, queue};
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::cluster::clock::ExpiryTime;
 use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::mail::MailOptions;
@@ -24,22 +25,23 @@ use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
 /// The delay before the first retry of a mail. It is long enough for a relay to restart.
-const RETRY_FIRST: Duration = Duration::from_secs(10);
-/// The retry delay doubles up to this limit. It outlasts greylisting, and avoids resending
-/// megabytes every minute for days.
-const RETRY_MAX: Duration = Duration::from_secs(600);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
+/// The retry delay doubles up to this limit. The limit is longer than a greylisting delay, and
+/// avoids resending megabytes every minute for days.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 /// The wait after a refused login is long, because directory services lock an account after a few
 /// failures in half an hour.
-const LOGIN_RETRY: Duration = Duration::from_secs(3600);
+const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(3600);
 /// How often the login is tested while no mail is queued. Otherwise a changed password would be
 /// noticed only when an alarm mail fails.
 const LOGIN_CHECK_EVERY: Duration = Duration::from_secs(120);
 /// A relay that is unreachable for this long raises an alarm.
 const UNREACHABLE_ALARM_AFTER: Duration = Duration::from_secs(60);
-/// A mail that is deferred for this long raises an alarm. It is longer than greylisting.
+/// A mail that the relay defers for this long raises an alarm. This is longer than a greylisting
+/// delay, so greylisting alone raises no alarm.
 const DEFERRED_ALARM_AFTER: Duration = Duration::from_secs(20 * 60);
-/// How long the alarm about an abandoned mail lasts.
-const GIVEN_UP_ALARM_DURATION: Duration = Duration::from_secs(24 * 3600);
+/// How long the alarm lasts after the relay has permanently rejected a mail.
+const REJECTION_ALARM_DURATION: Duration = Duration::from_secs(24 * 3600);
 
 pub struct Outbox {
     pub(super) directory: PathBuf,
@@ -67,33 +69,33 @@ struct DeliveryState {
 }
 
 struct Backoff {
-    since: Instant,
-    until: Instant,
-    pause: Duration,
+    failing_since: Instant,
+    retry_at: Instant,
+    delay: Duration,
     failure: RelayFailure,
 }
 
 impl Backoff {
-    fn after(previous: Option<Self>, failure: RelayFailure) -> Self {
+    fn after_failure(previous: Option<Self>, failure: RelayFailure) -> Self {
         let now = time::mono();
-        let doubled = previous
+        let doubled_delay = previous
             .as_ref()
-            .map(|backoff| (backoff.pause * 2).min(RETRY_MAX));
-        let pause = if failure.kind == FailureKind::Login {
-            LOGIN_RETRY
+            .map(|backoff| (backoff.delay * 2).min(RETRY_DELAY_MAX));
+        let delay = if failure.kind == FailureKind::Login {
+            LOGIN_RETRY_DELAY
         } else {
-            doubled.unwrap_or(RETRY_FIRST)
+            doubled_delay.unwrap_or(RETRY_DELAY_MIN)
         };
         Self {
-            since: previous.map_or(now, |backoff| backoff.since),
-            until: now + pause,
-            pause,
+            failing_since: previous.map_or(now, |backoff| backoff.failing_since),
+            retry_at: now + delay,
+            delay,
             failure,
         }
     }
 
     fn is_active(&self) -> bool {
-        self.until > time::mono()
+        self.retry_at > time::mono()
     }
 }
 
@@ -108,7 +110,7 @@ impl DeliveryState {
             {
                 tracing::warn!(why = failure.why, "mail waits for its relay");
                 worker::record_error(&failure.why);
-                self.blocked = Some(Backoff::after(previous, failure));
+                self.blocked = Some(Backoff::after_failure(previous, failure));
                 None
             }
             other => {
@@ -120,9 +122,9 @@ impl DeliveryState {
 }
 
 impl Outbox {
-    pub fn new(data: &Path, stopping: Stopping) -> Self {
+    pub fn new(data_dir: &Path, stopping: Stopping) -> Self {
         Self {
-            directory: data.join("bundles/mail"),
+            directory: data_dir.join("bundles/mail"),
             stopping,
             queued_count: AtomicU32::default(),
             delivery: Mutex::default(),
@@ -130,8 +132,8 @@ impl Outbox {
         }
     }
 
-    /// Writes one file per recipient, with the address in its first line. A retry for one recipient
-    /// then sends no duplicate to the other recipients. Returns the files.
+    /// Queues a mail as one file per recipient, with the address in the file's first line, so that
+    /// a retry for one recipient sends no duplicate to the others. Returns the paths of the files.
     pub(super) async fn queue(
         &self,
         options: &MailOptions,
@@ -173,12 +175,13 @@ impl Outbox {
         self.queue(options, mail).await.map(drop)
     }
 
-    /// Sends the mails that are due. With `checks_login`, it also logs in periodically without a
-    /// mail. Returns the file and the reason for each mail that the relay has rejected permanently.
-    pub(super) async fn send(
+    /// Sends each queued mail that is not waiting for a retry delay. With `checks_login`, it also
+    /// tests the login periodically while the queue is empty. Returns the file and the reason for
+    /// each mail that the relay has rejected permanently.
+    pub(super) async fn send_queued(
         &self,
         options: &MailOptions,
-        trusted_time: Time,
+        trusted_time: ExpiryTime,
         checks_login: bool,
     ) -> Vec<(PathBuf, String)> {
         let mut rejected_mails = Vec::new();
@@ -208,10 +211,11 @@ impl Outbox {
                 return rejected_mails;
             }
 
-            let is_due = delivery
+            let is_login_check_due = delivery
                 .last_login_at
                 .is_none_or(|at| at.elapsed() >= LOGIN_CHECK_EVERY);
-            delivery.blocked.is_some() || (checks_login && is_due && !options.user.is_empty())
+            delivery.blocked.is_some()
+                || (checks_login && is_login_check_due && !options.user.is_empty())
         };
 
         if needs_login_check && paths.is_empty() {
@@ -250,7 +254,7 @@ impl Outbox {
                 Some(failure) => {
                     tracing::warn!(why = failure.why, "a mail waits for its relay");
                     worker::record_error(&failure.why);
-                    let backoff = Backoff::after(delivery.deferred.remove(&path), failure);
+                    let backoff = Backoff::after_failure(delivery.deferred.remove(&path), failure);
                     delivery.deferred.insert(path, backoff);
                 }
                 // The next mail would fail in the same way.
@@ -288,7 +292,7 @@ impl Outbox {
 
     /// Sends a test mail to each recipient, without the queue. Success resumes a paused queue and
     /// clears the alarm.
-    pub(crate) async fn test(
+    pub(crate) async fn send_test_mail(
         &self,
         options: &MailOptions,
         machine: &str,
@@ -310,11 +314,11 @@ impl Outbox {
         for to in &options.to {
             let recipient = to.clone();
             let mail = mail.clone();
-            let sent = Relay::with_session(options, COMMAND_TIMEOUT, move |relay| {
+            let send_result = Relay::with_session(options, COMMAND_TIMEOUT, move |relay| {
                 relay.send(&recipient, &mail)
             })
             .await;
-            sent.map_err(|source| SendError::NotTaken {
+            send_result.map_err(|source| SendError::NotTaken {
                 to: to.clone(),
                 source,
             })?;
@@ -339,7 +343,7 @@ impl Outbox {
     }
 
     /// Describes the current problem with mail, even if it may be transient.
-    pub fn trouble(&self) -> Option<String> {
+    pub fn current_problem(&self) -> Option<String> {
         self.problem_older_than(Duration::ZERO, Duration::ZERO)
     }
 
@@ -356,17 +360,17 @@ impl Outbox {
         let blocked = delivery
             .blocked
             .as_ref()
-            .filter(|backoff| backoff.since.elapsed() >= unreachable_for);
+            .filter(|backoff| backoff.failing_since.elapsed() >= unreachable_for);
         let backoff = blocked.or_else(|| {
             delivery
                 .deferred
                 .values()
-                .find(|backoff| backoff.since.elapsed() >= deferred_for)
+                .find(|backoff| backoff.failing_since.elapsed() >= deferred_for)
         });
         let recent_rejection = delivery
             .last_rejection
             .as_ref()
-            .filter(|(at, _)| at.elapsed() < GIVEN_UP_ALARM_DURATION);
+            .filter(|(at, _)| at.elapsed() < REJECTION_ALARM_DURATION);
 
         if let Some(backoff) = backoff {
             return Some(format!("Mail waits: {}.", backoff.failure.why));
@@ -407,9 +411,9 @@ fn send_file(relay: &mut Relay, path: &Path) -> Result<(), RelayFailure> {
     match relay.send(&to, text.get(1..).unwrap_or_default()) {
         Err(failure) if failure.kind != FailureKind::Rejected => Err(failure),
         result => {
-            // Remove the file before `QUIT`, because a node that ends in between would send the
-            // mail again.
-            let _gone = fs::remove_file(path);
+            // Remove the file before the SMTP `QUIT`. Otherwise a node that stops during `QUIT`
+            // would send the mail again.
+            let _remove_result = fs::remove_file(path);
             result.map_err(|failure| RelayFailure {
                 why: format!("it was for {}, and {}", mark_private(&to), failure.why),
                 ..failure

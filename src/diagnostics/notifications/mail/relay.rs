@@ -51,7 +51,7 @@ pub(crate) struct RelayFailure {
 }
 
 impl FailureKind {
-    fn because(self, why: impl ToString) -> RelayFailure {
+    fn with_reason(self, why: impl ToString) -> RelayFailure {
         RelayFailure {
             kind: self,
             why: why.to_string(),
@@ -66,7 +66,7 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Connects, and runs `work` on a blocking thread.
+    /// Connects to the relay, and runs `work` with the connection on a blocking thread.
     pub async fn with_session<T: Send + 'static>(
         options: &MailOptions,
         timeout: Duration,
@@ -74,14 +74,14 @@ impl Relay {
     ) -> Result<T, RelayFailure> {
         let unreachable_error = |why: String| {
             FailureKind::Unreachable
-                .because(format!("the relay is not reached: {}", mark_private(&why)))
+                .with_reason(format!("the relay is not reached: {}", mark_private(&why)))
         };
         let (host, port, security) = parse_relay_url(&options.server)
-            .ok_or_else(|| FailureKind::Unreachable.because("`mail_server` is no address"))?;
-        // Validate the login again, because a configuration file can contain values that the
-        // cluster's settings would reject.
+            .ok_or_else(|| FailureKind::Unreachable.with_reason("`mail_server` is no address"))?;
+        // Validate the login settings again, because they may come from a configuration file, which
+        // skips the validation of the cluster-wide settings.
         check_login(&options.server, &options.user)
-            .map_err(|why| FailureKind::Login.because(why))?;
+            .map_err(|why| FailureKind::Login.with_reason(why))?;
 
         let addresses = resolve::resolve(&host, port)
             .await
@@ -111,14 +111,14 @@ impl Relay {
         };
         worker::block("sending a mail", session)
             .await
-            .map_err(|error| FailureKind::Unreachable.because(error))?
+            .map_err(|error| FailureKind::Unreachable.with_reason(error))?
     }
 
     /// Returns the parameters of the extension `keyword` in the relay's EHLO reply.
     fn extension_parameters(&mut self, keyword: &str) -> Option<String> {
         let reply = self
             .connection
-            .command(Ehlo::new(ClientId::Domain(self.options.host.clone())))
+            .command(Ehlo::new(ClientId::Domain(self.options.helo_name.clone())))
             .ok()?;
         reply.message().find_map(|line| {
             Some(
@@ -148,9 +148,9 @@ impl Relay {
         let password = self
             .options
             .password()
-            .map_err(|why| FailureKind::Login.because(why))?;
+            .map_err(|why| FailureKind::Login.with_reason(why))?;
         let password = password.ok_or_else(|| {
-            FailureKind::Login.because("`mail_user` is set, and no password for this relay")
+            FailureKind::Login.with_reason("`mail_user` is set, and no password for this relay")
         })?;
 
         if self
@@ -165,7 +165,7 @@ impl Relay {
             let why = format!(
                 "the relay offers {offered_mechanisms}, and Ringfort logs in by PLAIN or LOGIN; use a connector without a login"
             );
-            return Err(FailureKind::Login.because(why));
+            return Err(FailureKind::Login.with_reason(why));
         }
 
         let result = self.connection.auth(
@@ -178,11 +178,11 @@ impl Relay {
 
         let reason = mark_private(&describe_error(&error));
         match error.status() {
-            Some(code) if error.is_permanent() => Err(FailureKind::Login.because(format!(
+            Some(code) if error.is_permanent() => Err(FailureKind::Login.with_reason(format!(
                 "the relay refused the user or the password ({code}): {reason}"
             ))),
             Some(_) | None => Err(FailureKind::Unreachable
-                .because(format!("the login at the relay failed: {reason}"))),
+                .with_reason(format!("the login at the relay failed: {reason}"))),
         }
     }
 
@@ -204,7 +204,7 @@ impl Relay {
             .map_err(|error| classify_error(&error))?;
         self.connection
             .set_timeout(Some(timeout))
-            .map_err(|error| FailureKind::Deferred.because(error))?;
+            .map_err(|error| FailureKind::Deferred.with_reason(error))?;
         self.connection
             .message(mail)
             .map(drop)
@@ -212,7 +212,7 @@ impl Relay {
     }
 
     /// Checks whether the relay would accept a mail for these recipients.
-    pub(crate) fn try_recipients(&mut self, to: &[String]) -> Result<(), RelayFailure> {
+    pub(crate) fn check_recipients(&mut self, to: &[String]) -> Result<(), RelayFailure> {
         self.send_envelope(to, false)
     }
 
@@ -222,7 +222,8 @@ impl Relay {
 
         let parse_address = |text: &str| {
             let invalid_address_error = |_| {
-                FailureKind::Rejected.because(format!("{} is no mail address", mark_private(text)))
+                FailureKind::Rejected
+                    .with_reason(format!("{} is no mail address", mark_private(text)))
             };
             text.parse::<Mailbox>()
                 .map(|mailbox| mailbox.email)
@@ -291,8 +292,9 @@ impl Connector<'_> {
         let MailOptions {
             user, authorities, ..
         } = self.options;
-        // A local relay without a login needs no TLS: nobody can eavesdrop on loopback, and a local
-        // Postfix offers a certificate that no authority has signed.
+        // A relay on this machine that needs no login needs no TLS either, because nobody can
+        // eavesdrop on loopback. Requiring TLS would fail with a local Postfix, whose certificate
+        // is self-signed.
         let is_local = self.address.ip().is_loopback()
             && user.is_empty()
             && self.security == Security::StartTls;
@@ -315,9 +317,10 @@ impl Connector<'_> {
         };
 
         if authorities.is_some() && is_certificate_error(&error) {
-            // `mail_ca` may hold the relay's own certificate, which fails validation as a CA. So
-            // connect without validation, and compare the certificates. lettre still checks that
-            // the relay has the private key, and only the greeting is sent before the comparison.
+            // The setting `mail_ca` may hold the relay's own certificate instead of a CA
+            // certificate, and validation then fails. So connect without validation, and accept the
+            // relay only if its certificate equals a configured one. lettre still checks that the
+            // relay has the private key, and only the SMTP greeting is sent before the comparison.
             let non_validating_tls = tls
                 .dangerous_accept_invalid_certs(true)
                 .dangerous_accept_invalid_hostnames(true)
@@ -344,7 +347,7 @@ impl Connector<'_> {
         SmtpConnection::connect(
             self.address,
             Some(self.timeout),
-            &ClientId::Domain(self.options.host.clone()),
+            &ClientId::Domain(self.options.helo_name.clone()),
             tls,
             None,
         )
@@ -353,12 +356,12 @@ impl Connector<'_> {
     fn connect_with_tls(
         &self,
         tls: &TlsParameters,
-        may_be_plain: bool,
+        allows_plaintext: bool,
     ) -> Result<SmtpConnection, Error> {
         let mut connection = self.greet((self.security == Security::Tls).then_some(tls))?;
 
-        if self.security == Security::StartTls && (connection.can_starttls() || !may_be_plain) {
-            connection.starttls(tls, &ClientId::Domain(self.options.host.clone()))?;
+        if self.security == Security::StartTls && (connection.can_starttls() || !allows_plaintext) {
+            connection.starttls(tls, &ClientId::Domain(self.options.helo_name.clone()))?;
         }
         Ok(connection)
     }
@@ -369,7 +372,7 @@ impl Connector<'_> {
             Some(ErrorKind::ConnectionRefused) if self.address.port() == 587 => {
                 "; many relays listen on port 25: add :25".to_owned()
             }
-            // lettre reports a missing STARTTLS only as an error of the client.
+            // If the relay lacks STARTTLS, lettre reports only a generic client error.
             _ if self.security == Security::StartTls
                 && (error.is_client() || is_tls_failure(&error)) =>
             {
@@ -388,7 +391,8 @@ impl Connector<'_> {
     }
 }
 
-/// lettre reports a failed handshake as a network error that wraps the error of rustls.
+/// Returns the rustls error inside `error`, if any. lettre reports a failed TLS handshake as a
+/// network error that wraps the rustls error.
 fn tls_error(error: &Error) -> Option<&rustls::Error> {
     let mut causes =
         std::iter::successors(std::error::Error::source(error), |cause| cause.source());
@@ -413,17 +417,17 @@ fn classify_error(error: &Error) -> RelayFailure {
     let text = mark_private(&describe_error(error));
     match error.status().map(u16::from) {
         // Status 530 means "Authentication required" (RFC 4954 §6).
-        Some(530) => FailureKind::Login.because(format!(
+        Some(530) => FailureKind::Login.with_reason(format!(
             "the relay asks for a login or for TLS (530): {text}"
         )),
         Some(code @ 500..) => {
-            FailureKind::Rejected.because(format!("the relay refused it ({code}): {text}"))
+            FailureKind::Rejected.with_reason(format!("the relay refused it ({code}): {text}"))
         }
         Some(code) => {
-            FailureKind::Deferred.because(format!("the relay puts it off ({code}): {text}"))
+            FailureKind::Deferred.with_reason(format!("the relay puts it off ({code}): {text}"))
         }
         None => {
-            FailureKind::Deferred.because(format!("the connection to the relay failed: {text}"))
+            FailureKind::Deferred.with_reason(format!("the connection to the relay failed: {text}"))
         }
     }
 }

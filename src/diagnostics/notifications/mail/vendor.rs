@@ -1,5 +1,5 @@
-//! Sends the mails that belong to the cluster's check-ins with the vendor: the status summary for
-//! the vendor, and notices for the site's admins.
+//! Sends the mails that belong to check-ins, the cluster's periodic status reports to the vendor:
+//! the status summary for the vendor, and notices for the site's admins.
 
 use lettre::message::{MultiPart, SinglePart};
 
@@ -14,7 +14,7 @@ impl Mailer {
     pub async fn mail_summary(&self, to: &str, summary: Vec<u8>) -> Result<(), NodeError> {
         let settings = self.configuration.current();
         let no_relay_error = || {
-            NodeError::Unsuitable(
+            NodeError::Unprocessable(
                 "`hub_url` is a mail address, but `mail_server` is not set".to_owned(),
             )
         };
@@ -28,18 +28,19 @@ impl Mailer {
             Some(key) => (
                 "json.age",
                 sealed::encrypt(key, &summary)
-                    .map_err(|error| NodeError::Unsuitable(error.to_string()))?,
+                    .map_err(|error| NodeError::Unprocessable(error.to_string()))?,
             ),
             None => ("json", summary),
         };
         let cluster = self.cluster.identity.cluster;
-        // A longer name would be folded as RFC 2231 says, which `munpack` cannot read.
-        let name = format!("summary-{:.8}.{extension}", cluster.to_string());
+        // A longer file name would be split over several header lines (RFC 2231), which the
+        // `munpack` tool cannot read.
+        let file_name = format!("summary-{:.8}.{extension}", cluster.to_string());
         let parts = MultiPart::mixed()
             .singlepart(SinglePart::plain(
                 "`ringfort bundle summary` reads the attachment.\n".to_owned(),
             ))
-            .singlepart(attachment(&name, bytes)?);
+            .singlepart(attachment(&file_name, bytes)?);
 
         let subject = format!("Ringfort: summary of cluster {cluster}");
         let mail = options.compose(&subject, parts).map_err(SendError::from)?;

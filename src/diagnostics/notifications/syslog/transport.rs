@@ -1,5 +1,5 @@
-//! Formats messages according to RFC 5424, and frames each with a length prefix or a trailing line
-//! feed (RFC 5425, RFC 6587).
+//! Formats syslog messages according to RFC 5424, and frames each with a length prefix or a
+//! trailing line feed (RFC 5425, RFC 6587).
 //!
 //! Syslog has no acknowledgements. A kernel accepts bytes for a server that hangs, and a load
 //! balancer accepts them for a server that is down. So messages count as delivered only if their
@@ -23,16 +23,18 @@ use ringfort_runtime::worker;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a connection must stay open before its messages count as delivered. A load balancer
-/// whose server is down retries for some seconds, and then closes the connection. No usual timeout
-/// of load balancers lies within `CLOSE_TIMEOUT` after this value, so such a close is not mistaken
-/// for a confirmation.
+/// whose server is down retries for some seconds, and then closes the connection. The value is
+/// chosen so that no common load balancer timeout falls within `CLOSE_TIMEOUT` after it. Otherwise
+/// the balancer's close could be mistaken for the server's confirmation.
 const HOLD_DURATION: Duration = Duration::from_millis(12_500);
+/// After we close our half, the server must close its half within this time to confirm the
+/// messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How much longer than the close timeout we wait, to measure how slowly the server closes.
 const LATE_CLOSE_WAIT: Duration = Duration::from_secs(5);
 const HOLD_DURATION_MAX: Duration = Duration::from_secs(60);
-/// No messages are written during this last part of a connection, so that a slow server can catch
-/// up.
+/// No messages are written during this final period of a connection, so that a slow server can
+/// finish reading before the close.
 const CATCH_UP_TIME: Duration = Duration::from_millis(2500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -62,7 +64,7 @@ pub(crate) enum SyslogError {
 }
 
 impl SyslogError {
-    pub(super) fn send(server: &SyslogServer, source: io::Error) -> Self {
+    pub(super) fn from_send_failure(server: &SyslogServer, source: io::Error) -> Self {
         Self::Send {
             url: server.url.clone(),
             source,
@@ -75,12 +77,12 @@ pub(super) fn message(
     priority: u8,
     at_ms: u64,
     machine: &str,
-    kind: &str,
+    message_id: &str,
     document: &impl Serialize,
 ) -> String {
     let json = serde_json::to_string(document).unwrap_or_default();
     format!(
-        "<{priority}>1 {} {} ringfort - {kind} - {json}",
+        "<{priority}>1 {} {} ringfort - {message_id} - {json}",
         time::rfc3339(at_ms),
         machine.replace(' ', "_")
     )
@@ -90,11 +92,11 @@ pub(super) fn message(
 pub(super) fn message_now(
     priority: u8,
     machine: &str,
-    kind: &str,
+    message_id: &str,
     document: &impl Serialize,
 ) -> String {
     let now_ms = WallTime::now().as_millis();
-    message(priority, now_ms, machine, kind, document)
+    message(priority, now_ms, machine, message_id, document)
 }
 
 /// Connection timing, adapted to how the server behaved in earlier connections.
@@ -121,28 +123,28 @@ impl ServerTiming {
 /// messages.
 pub(super) struct Connection<'c> {
     stream: Box<dyn Stream>,
-    has_line_ends: bool,
-    machine: &'c str,
+    uses_line_feed_framing: bool,
+    machine_name: &'c str,
     timing: &'c mut ServerTiming,
     opened_at: Instant,
-    written_at: Instant,
+    last_written_at: Instant,
 }
 
 impl<'c> Connection<'c> {
     pub(super) async fn open(
         server: &SyslogServer,
-        machine: &'c str,
+        machine_name: &'c str,
         timing: &'c mut ServerTiming,
     ) -> Result<Self, SyslogError> {
         let stream = connect(server).await?;
         let opened_at = Instant::now();
         Ok(Self {
             stream,
-            has_line_ends: server.has_line_ends,
-            machine,
+            uses_line_feed_framing: server.has_line_ends,
+            machine_name,
             timing,
             opened_at,
-            written_at: opened_at,
+            last_written_at: opened_at,
         })
     }
 
@@ -152,7 +154,7 @@ impl<'c> Connection<'c> {
 
     pub(super) async fn write(&mut self, messages: &[String]) -> io::Result<()> {
         let frame = |text: &String| {
-            if self.has_line_ends {
+            if self.uses_line_feed_framing {
                 format!("{text}\n")
             } else {
                 format!("{} {text}", text.len())
@@ -160,7 +162,7 @@ impl<'c> Connection<'c> {
         };
         let frames: String = messages.iter().map(frame).collect();
         if !frames.is_empty() {
-            self.written_at = Instant::now();
+            self.last_written_at = Instant::now();
         }
 
         let write = async {
@@ -175,22 +177,24 @@ impl<'c> Connection<'c> {
     /// Keeps the connection open for `duration`. Fails if the server closes it or sends anything
     /// meanwhile.
     pub(super) async fn hold(&mut self, duration: Duration) -> io::Result<()> {
-        let end = Instant::now() + duration;
-        while Instant::now() < end {
-            if self.timing.needs_keepalives && self.written_at.elapsed() >= KEEPALIVE_INTERVAL {
+        let deadline = Instant::now() + duration;
+        while Instant::now() < deadline {
+            if self.timing.needs_keepalives && self.last_written_at.elapsed() >= KEEPALIVE_INTERVAL
+            {
                 let text = serde_json::json!({ "text": "This message keeps the connection open." });
-                let keepalive = message_now(FACILITY_DAEMON + DEBUG, self.machine, "mark", &text);
+                let keepalive =
+                    message_now(FACILITY_DAEMON + DEBUG, self.machine_name, "mark", &text);
                 self.write(&[keepalive]).await?;
             }
 
             if timeout_at(
-                end.min(Instant::now() + KEEPALIVE_INTERVAL),
+                deadline.min(Instant::now() + KEEPALIVE_INTERVAL),
                 self.stream.read_u8(),
             )
             .await
             .is_ok()
             {
-                self.timing.needs_keepalives |= self.written_at.elapsed() > KEEPALIVE_INTERVAL;
+                self.timing.needs_keepalives |= self.last_written_at.elapsed() > KEEPALIVE_INTERVAL;
                 return Err(refused_error());
             }
         }
@@ -229,8 +233,9 @@ impl<'c> Connection<'c> {
             return Ok(());
         }
 
-        // Either the server is slow, or a load balancer has timed out. The next connection stays
-        // open for longer than this one, which distinguishes the two cases.
+        // Either the server is slow, or a load balancer has timed out. Hold the next connection
+        // open for longer than this one: a slow server will then confirm, whereas a load balancer
+        // will close during the hold.
         if self.opened_at.elapsed() < HOLD_DURATION_MAX {
             self.timing.hold_duration = self.opened_at.elapsed() + CATCH_UP_TIME;
             self.timing.close_timeout = close_started_at.elapsed() + CLOSE_TIMEOUT;
@@ -272,7 +277,7 @@ async fn connect(
 
     let authorities = authorities.clone();
     let root_store = worker::block("reading certificate authorities", move || {
-        Ok(roots::load(authorities.as_deref()).map(roots::store))
+        Ok(roots::load(authorities.as_deref()).map(roots::build_store))
     });
     endpoint
         .connect(root_store.await??)
@@ -299,24 +304,24 @@ fn tls_advice(error: &ConnectError) -> &'static str {
 mod tests {
     use super::*;
 
-    async fn send(stream: tokio::io::DuplexStream, has_line_ends: bool) -> io::Result<()> {
+    async fn send(stream: tokio::io::DuplexStream, uses_line_feed_framing: bool) -> io::Result<()> {
         let mut timing = ServerTiming::DEFAULT;
-        send_with_timing(&mut timing, stream, has_line_ends).await
+        send_with_timing(&mut timing, stream, uses_line_feed_framing).await
     }
 
     async fn send_with_timing(
         timing: &mut ServerTiming,
         stream: tokio::io::DuplexStream,
-        has_line_ends: bool,
+        uses_line_feed_framing: bool,
     ) -> io::Result<()> {
         let opened_at = Instant::now();
         let mut connection = Connection {
             stream: Box::new(stream),
-            has_line_ends,
-            machine: "n1",
+            uses_line_feed_framing,
+            machine_name: "n1",
             timing,
             opened_at,
-            written_at: opened_at,
+            last_written_at: opened_at,
         };
         connection
             .write(&[message(
@@ -333,7 +338,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn frame_has_a_length_prefix_or_a_trailing_line_feed() {
         let message = r#"<109>1 1970-01-01T00:00:01.500Z n1 ringfort - audit - "ä\n""#;
-        for (has_line_ends, frame) in [
+        for (uses_line_feed_framing, frame) in [
             (false, format!("60 {message}")),
             (true, format!("{message}\n")),
         ] {
@@ -344,7 +349,7 @@ mod tests {
                 text
             };
             assert_eq!(
-                tokio::join!(send(client_end, has_line_ends), serve).1,
+                tokio::join!(send(client_end, uses_line_feed_framing), serve).1,
                 frame
             );
         }
@@ -380,14 +385,17 @@ mod tests {
             let mut timing = ServerTiming::DEFAULT;
             for _ in 0..3 {
                 let (client_end, server_end) = tokio::io::duplex(4096);
-                let give_up = async move {
+                let load_balancer = async move {
                     tokio::time::sleep(Duration::from_secs(seconds)).await;
                     drop(server_end);
                 };
                 assert!(
-                    tokio::join!(send_with_timing(&mut timing, client_end, false), give_up)
-                        .0
-                        .is_err(),
+                    tokio::join!(
+                        send_with_timing(&mut timing, client_end, false),
+                        load_balancer
+                    )
+                    .0
+                    .is_err(),
                     "{seconds}"
                 );
             }

@@ -1,7 +1,8 @@
-//! The file in which a node keeps its device contacts across a restart: a sequence of pages.
+//! The file in which a node saves the last contact (latest request) of each device across a
+//! restart. It is a sequence of pages, each with a version and a checksum.
 //!
 //! ```text
-//! length: u32 LE │ sealed (fleet, [(id, contact)]) │ length │ …
+//! length: u32 LE │ page (fleet, [(id, contact)]) │ length │ …
 //! ```
 
 use std::io::{self, BufRead, Write};
@@ -9,17 +10,17 @@ use std::io::{self, BufRead, Write};
 use super::table::Contact;
 use ringfort_base::codec;
 
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 const CHECKSUM_CONTEXT: &[u8] = b"devices";
 /// This limit keeps a corrupt length field from exhausting the memory. It is far above the size of
 /// a page with the longest ids.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// A fleet's key, and some of its device ids with their contacts.
+/// A fleet's key in the contact table, and some of its device ids with their contacts.
 pub(super) type ContactPage = (String, Vec<(String, Contact)>);
 
 pub(super) fn write_page(file: &mut impl Write, page: &ContactPage) -> io::Result<()> {
-    let encoded = codec::seal(VERSION, CHECKSUM_CONTEXT, page);
+    let encoded = codec::seal(FORMAT_VERSION, CHECKSUM_CONTEXT, page);
     file.write_all(
         &u32::try_from(encoded.len())
             .map_err(io::Error::other)?
@@ -40,7 +41,7 @@ pub(super) fn read_page(file: &mut impl BufRead) -> io::Result<Option<io::Result
     let mut encoded = vec![0; (u32::from_le_bytes(length) as usize).min(PAGE_BYTES_MAX)];
     file.read_exact(&mut encoded)?;
     Ok(Some(
-        codec::unseal(VERSION, CHECKSUM_CONTEXT, &encoded).map_err(io::Error::other),
+        codec::unseal(FORMAT_VERSION, CHECKSUM_CONTEXT, &encoded).map_err(io::Error::other),
     ))
 }
 

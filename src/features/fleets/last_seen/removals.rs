@@ -1,5 +1,6 @@
-//! The devices that were removed since the last-seen table was last saved. They are listed in a
-//! small separate file, so that a removal is durable without saving millions of table rows.
+//! The devices that were removed since the last-seen table (the latest request of each device) was
+//! last saved. They are listed in a small separate file, so that a removal is durable without
+//! saving millions of table rows.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,7 +9,7 @@ use std::{fs, io};
 use ringfort_base::codec;
 use ringfort_store::data_dir;
 
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 const CHECKSUM_CONTEXT: &[u8] = b"removed devices";
 
 pub(super) struct Removals {
@@ -22,7 +23,9 @@ impl Removals {
     /// Reads the file. The list is used only for diagnostics, so an error does not stop the node.
     pub(super) fn open(path: PathBuf) -> Self {
         let devices = match fs::read(&path) {
-            Ok(bytes) => codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).map_err(io::Error::other),
+            Ok(bytes) => {
+                codec::unseal(FORMAT_VERSION, CHECKSUM_CONTEXT, &bytes).map_err(io::Error::other)
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(error),
         };
@@ -40,7 +43,7 @@ impl Removals {
     }
 
     /// Whether the last-seen table should be saved, so that this file can be emptied or repaired.
-    pub(super) fn needs_save(&self) -> bool {
+    pub(super) fn needs_table_save(&self) -> bool {
         self.is_damaged || !self.devices.is_empty()
     }
 
@@ -49,15 +52,15 @@ impl Removals {
     }
 
     pub(super) fn ids_in(&self, fleet: &str) -> BTreeSet<&str> {
-        let in_fleet = self.devices.iter().filter(|(name, _)| name == fleet);
-        in_fleet.map(|(_, id)| id.as_str()).collect()
+        let fleet_devices = self.devices.iter().filter(|(name, _)| name == fleet);
+        fleet_devices.map(|(_, id)| id.as_str()).collect()
     }
 
     /// Records a removal durably.
     pub(super) fn add(&mut self, fleet: &str, id: &str) -> io::Result<()> {
         let mut devices = self.devices.clone();
         devices.push((fleet.to_owned(), id.to_owned()));
-        self.store(devices)
+        self.write_to_disk(devices)
     }
 
     /// Drops the oldest `count` removals. Call this once a saved table no longer contains those
@@ -66,13 +69,13 @@ impl Removals {
         if count == 0 && !self.is_damaged {
             return Ok(());
         }
-        self.store(self.devices.iter().skip(count).cloned().collect())
+        self.write_to_disk(self.devices.iter().skip(count).cloned().collect())
     }
 
-    fn store(&mut self, devices: Vec<(String, String)>) -> io::Result<()> {
+    fn write_to_disk(&mut self, devices: Vec<(String, String)>) -> io::Result<()> {
         data_dir::write_atomically(
             &self.path,
-            &codec::seal(VERSION, CHECKSUM_CONTEXT, &devices),
+            &codec::seal(FORMAT_VERSION, CHECKSUM_CONTEXT, &devices),
         )?;
         self.devices = devices;
         self.is_damaged = false;
@@ -108,10 +111,10 @@ mod tests {
         let path = dir.path().join("removed");
         std::fs::write(&path, "damage").unwrap();
         let mut removals = Removals::open(path.clone());
-        assert!(removals.needs_save());
+        assert!(removals.needs_table_save());
 
         removals.drop_oldest(0).unwrap();
 
-        assert!(!Removals::open(path).needs_save());
+        assert!(!Removals::open(path).needs_table_save());
     }
 }

@@ -57,34 +57,36 @@ pub(super) struct ContactTable {
 #[derive(Default)]
 struct FleetTable {
     contacts: BTreeMap<Box<str>, Contact>,
-    sample: Sample,
-    /// One sample for each of the latest periods of [`ACTIVE_WINDOW_S`], keyed by the period's number.
-    /// These samples exist because a few active devices among a million would not show in `sample`.
-    recent_samples: BTreeMap<u32, Sample>,
+    sample: DeviceSample,
+    /// One sample for each recent period of [`ACTIVE_WINDOW_S`] seconds, keyed by the period's
+    /// number. These samples exist because a few active devices among a million would not show in
+    /// `sample`.
+    recent_samples: BTreeMap<u32, DeviceSample>,
 }
 
-/// A sample of devices: all those whose hash is at most `limit` (a theta sketch). Every node
-/// samples the same devices, so a device that uses several nodes counts once.
+/// A sample of devices: all those whose hash is at most `limit` (a theta sketch), each with the
+/// time of its last request. Every node samples the same devices, so a device that uses several
+/// nodes counts once.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Sample {
+pub struct DeviceSample {
     limit: u64,
     at_s_by_hash: BTreeMap<u64, u32>,
 }
 
 /// Whether a request at `at_s` is recent.
 pub fn is_active(at_s: u32, now_s: u32) -> bool {
-    is_within(ACTIVE_WINDOW_S, at_s, now_s)
+    is_within_period(ACTIVE_WINDOW_S, at_s, now_s)
 }
 
 /// Whether a request at `at_s` is at most `period_s` old. A time far in the future comes from a
 /// wrong clock, and gives false.
-pub fn is_within(period_s: u32, at_s: u32, now_s: u32) -> bool {
+pub fn is_within_period(period_s: u32, at_s: u32, now_s: u32) -> bool {
     (now_s.saturating_sub(period_s)..=now_s.saturating_add(ACTIVE_WINDOW_S)).contains(&at_s)
 }
 
 /// Ranks the contacts that different nodes have recorded for one device; the latest has the highest
 /// rank. A time far in the future comes from a wrong clock, and ranks lowest.
-pub fn recency(at_s: u32, now_s: u32) -> u32 {
+pub fn recency_rank(at_s: u32, now_s: u32) -> u32 {
     if at_s > now_s.saturating_add(ACTIVE_WINDOW_S) {
         0
     } else {
@@ -101,7 +103,7 @@ impl ContactTable {
         self.fleets.values().map(|fleet| fleet.contacts.len()).sum()
     }
 
-    pub(super) fn fleets(&self) -> Vec<String> {
+    pub(super) fn fleet_keys(&self) -> Vec<String> {
         self.fleets.keys().cloned().collect()
     }
 
@@ -139,7 +141,8 @@ impl ContactTable {
             .map(|(id, contact)| (&**id, *contact))
     }
 
-    /// Adds a day to a device's idle time, and forgets the device beyond [`IDLE_DAYS_MAX`].
+    /// Adds a day to a device's idle time, and forgets the device once that time exceeds
+    /// [`IDLE_DAYS_MAX`].
     pub(super) fn add_idle_day(&mut self, fleet: &str, id: &str) {
         let Some(table) = self.fleets.get_mut(fleet) else {
             return;
@@ -169,7 +172,7 @@ impl ContactTable {
         self.fleets.remove(fleet)
     }
 
-    pub(super) fn sample(&self, fleet: &str) -> Sample {
+    pub(super) fn sample(&self, fleet: &str) -> DeviceSample {
         self.fleets
             .get(fleet)
             .map(|table| table.sample.clone())
@@ -177,7 +180,7 @@ impl ContactTable {
     }
 
     /// A sample of the devices that may be active.
-    pub(super) fn recent_sample(&self, fleet: &str, now_s: u32) -> Sample {
+    pub(super) fn recent_sample(&self, fleet: &str, now_s: u32) -> DeviceSample {
         let periods = self
             .fleets
             .get(fleet)
@@ -185,7 +188,7 @@ impl ContactTable {
             .flat_map(|table| &table.recent_samples);
         let recent_periods =
             periods.filter(|(period, _)| period.abs_diff(now_s / ACTIVE_WINDOW_S) <= 1);
-        Sample::union(
+        DeviceSample::union(
             recent_periods.map(|(_, sample)| sample.clone()).collect(),
             now_s,
         )
@@ -208,7 +211,7 @@ impl FleetTable {
     }
 }
 
-impl Default for Sample {
+impl Default for DeviceSample {
     fn default() -> Self {
         Self {
             limit: u64::MAX,
@@ -217,7 +220,7 @@ impl Default for Sample {
     }
 }
 
-impl Sample {
+impl DeviceSample {
     fn insert(&mut self, hash: u64, at_s: u32) {
         if hash > self.limit {
             return;
@@ -243,7 +246,7 @@ impl Sample {
 
         for (hash, at_s) in samples.into_iter().flat_map(|sample| sample.at_s_by_hash) {
             let merged_at_s = union.at_s_by_hash.get(&hash).copied().unwrap_or(0);
-            union.insert(hash, merged_at_s.max(recency(at_s, now_s)));
+            union.insert(hash, merged_at_s.max(recency_rank(at_s, now_s)));
         }
         union
     }
@@ -253,19 +256,19 @@ impl Sample {
     }
 
     /// Estimates the number of devices whose last request time satisfies `matches`.
-    pub(super) fn count(&self, matches: impl Fn(u32) -> bool) -> u64 {
-        let sampled = self
+    pub(super) fn estimate_count(&self, matches: impl Fn(u32) -> bool) -> u64 {
+        let sampled_count = self
             .at_s_by_hash
             .values()
             .filter(|at_s| matches(**at_s))
             .count() as u128;
-        u64::try_from((sampled << 64) / (u128::from(self.limit) + 1)).unwrap_or(u64::MAX)
+        u64::try_from((sampled_count << 64) / (u128::from(self.limit) + 1)).unwrap_or(u64::MAX)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Contact, ContactTable, IDLE_DAYS_MAX, Sample, is_active};
+    use super::{Contact, ContactTable, DeviceSample, IDLE_DAYS_MAX, is_active};
 
     fn table_with_devices(ids: std::ops::Range<u32>, at_s: u32) -> ContactTable {
         let mut table = ContactTable::default();
@@ -285,8 +288,9 @@ mod tests {
     }
 
     fn total_and_active_counts(tables: &[ContactTable]) -> (u64, u64) {
-        let union = Sample::union(tables.iter().map(|table| table.sample("f")).collect(), 5000);
-        let recent = Sample::union(
+        let union =
+            DeviceSample::union(tables.iter().map(|table| table.sample("f")).collect(), 5000);
+        let recent = DeviceSample::union(
             tables
                 .iter()
                 .map(|table| table.recent_sample("f", 5000))
@@ -294,8 +298,8 @@ mod tests {
             5000,
         );
         (
-            union.count(|_| true),
-            recent.count(|at_s| is_active(at_s, 5000)),
+            union.estimate_count(|_| true),
+            recent.estimate_count(|at_s| is_active(at_s, 5000)),
         )
     }
 
@@ -321,12 +325,12 @@ mod tests {
             (1000, 600)
         );
 
-        let (known, active) = total_and_active_counts(&[
+        let (total, active) = total_and_active_counts(&[
             table_with_devices(0..30_000, 1),
             table_with_devices(20_000..50_000, 5000),
         ]);
-        assert!(known.abs_diff(50_000) < 5000, "{known} {active}");
-        assert!(active.abs_diff(30_000) < 3000, "{known} {active}");
+        assert!(total.abs_diff(50_000) < 5000, "{total} {active}");
+        assert!(active.abs_diff(30_000) < 3000, "{total} {active}");
     }
 
     #[test]

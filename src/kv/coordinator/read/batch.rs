@@ -1,6 +1,7 @@
 //! Drives the reads that begin at the same moment as one batch: one task, one timer, and one
-//! message to each owner for all digests. Each read has its own quorum state machine. A read joins
-//! only a message that has not been sent, so no response is older than the read.
+//! message to each owner (replica) for all digests. A digest is the causal context of the owner's
+//! copy, without the value. Each read has its own quorum state machine. A read joins only a message
+//! that has not been sent yet, so it never gets a response that predates its start.
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -35,12 +36,13 @@ struct ReadBatch {
     unsent_messages: Vec<DigestMessage>,
 }
 
-/// A request to one owner for the digests of several keys, each with its epoch.
+/// A request to one owner for the digests of several keys. Each key comes with its partition's
+/// epoch (the version of the owner assignment).
 struct DigestMessage {
     to: NodeId,
     keys: Vec<(WireKey, u64)>,
     /// The index of each key's read.
-    reads: SmallVec<usize, 8>,
+    read_indexes: SmallVec<usize, 8>,
 }
 
 /// Adds a read to the open batch, and spawns the batch's task if the read opened the batch.
@@ -113,14 +115,14 @@ impl ReadBatch {
     }
 
     /// Applies an event to one read, and moves the resulting requests to the batch.
-    fn advance(&mut self, index: usize, event: impl FnOnce(&mut CoordinatedRead, &Keys)) {
+    fn advance(&mut self, index: usize, apply_event: impl FnOnce(&mut CoordinatedRead, &Keys)) {
         let keys_max = self.reads.len().min(MESSAGE_KEYS_MAX);
         let Some(slot) = self.reads.get_mut(index) else {
             return;
         };
         let Some(read) = slot else { return };
 
-        event(read, &self.kv);
+        apply_event(read, &self.kv);
         read.perform_effects(&self.kv);
         if !read.has_work() {
             *slot = None;
@@ -143,50 +145,61 @@ impl ReadBatch {
                 None => self.unsent_messages.push_mut(DigestMessage {
                     to,
                     keys: Vec::with_capacity(keys_max),
-                    reads: SmallVec::with_capacity(keys_max),
+                    read_indexes: SmallVec::with_capacity(keys_max),
                 }),
             };
             message.keys.push((WireKey::from(&read.key), read.epoch()));
-            message.reads.push(index);
+            message.read_indexes.push(index);
         }
     }
 
-    fn send(&self, DigestMessage { to, keys, reads }: DigestMessage) {
+    fn send(
+        &self,
+        DigestMessage {
+            to,
+            keys,
+            read_indexes,
+        }: DigestMessage,
+    ) {
         let cluster = &self.kv.0.cluster;
         let body = cluster
             .request_frame(Request::Contexts(keys), REPLICA_RESPONSE_TIMEOUT)
             .encode();
         let response = cluster.send_request(to, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
         self.in_flight.push(Box::pin(
-            response.map(move |response| parse_responses(to, &reads, response.ok())),
+            response.map(move |response| parse_responses(to, &read_indexes, response.ok())),
         ));
     }
 }
 
 /// Splits an owner's response into one response for each read. If any key is missing from it, all
 /// reads get a refusal.
-fn parse_responses(from: NodeId, reads: &[usize], frame: Option<ResponseFrame>) -> Responses {
-    let (contexts, view) = match frame {
+fn parse_responses(
+    from: NodeId,
+    read_indexes: &[usize],
+    frame: Option<ResponseFrame>,
+) -> Responses {
+    let (contexts, view_index) = match frame {
         Some(ResponseFrame {
             response: Response::Contexts(key_results),
-            view_index: view,
+            view_index,
             ..
-        }) if key_results.len() == reads.len() => (key_results, view),
-        Some(_) | None => (vec![Err(RefusalReason::NotYet); reads.len()], 0),
+        }) if key_results.len() == read_indexes.len() => (key_results, view_index),
+        Some(_) | None => (vec![Err(RefusalReason::Unavailable); read_indexes.len()], 0),
     };
 
     let to_response = |context| match context {
         Ok(context) => OwnerResponse::Owner(from, Input::Digest(context)),
-        Err(RefusalReason::Stale) => OwnerResponse::Stale(from, view),
+        Err(RefusalReason::StaleEpoch) => OwnerResponse::Stale(from, view_index),
         Err(
-            RefusalReason::NotYet
+            RefusalReason::Unavailable
             | RefusalReason::NotOwner
-            | RefusalReason::BelowFloor
+            | RefusalReason::BelowPurgeFloor
             | RefusalReason::Invalid
-            | RefusalReason::Failed,
+            | RefusalReason::ReadFailed,
         ) => OwnerResponse::Owner(from, Input::Refused),
     };
-    reads
+    read_indexes
         .iter()
         .copied()
         .zip(contexts.into_iter().map(to_response))
@@ -203,7 +216,7 @@ mod tests {
     fn a_response_that_lacks_a_key_is_a_refusal_for_all_reads() {
         let from = NodeId(2);
         let parse = |response: Option<Response>| {
-            let frame = |response| ResponseFrame {
+            let frame_with = |response| ResponseFrame {
                 view_index: 9,
                 steady_ms: 0,
                 durable_positions: None,
@@ -212,9 +225,9 @@ mod tests {
                 log_stamp: 0,
                 response,
             };
-            parse_responses(from, &[3, 7], response.map(frame)).into_vec()
+            parse_responses(from, &[3, 7], response.map(frame_with)).into_vec()
         };
-        let complete_response = Response::Contexts(vec![Ok(None), Err(RefusalReason::Stale)]);
+        let complete_response = Response::Contexts(vec![Ok(None), Err(RefusalReason::StaleEpoch)]);
         assert_eq!(
             parse(Some(complete_response)),
             [

@@ -1,6 +1,7 @@
 //! Tests callers that send invalid bytes or lack valid credentials. Each such caller is
 //! disconnected and counted, and the node keeps serving its peers. A guest is a caller without a
-//! certificate, which may only ask to join.
+//! certificate, which may only ask to join. A lane is a peer's connection for one class of traffic,
+//! and a Hello is the first frame on a connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::peer::arrive::ARRIVALS_MAX;
 use crate::peer::count::TransportEvent;
 use crate::peer::guest::GuestError;
 use crate::peer::twins::DuplicateNode;
-use crate::peer::{JOIN_REQUESTS_MAX, Settings, guest};
+use crate::peer::{JOIN_REQUESTS_MAX, TransportSettings, guest};
 use crate::tls::{PeerIdentity, PeerTls, verify};
 use crate::wire;
 use crate::wire::decode::Decoder;
@@ -35,10 +36,10 @@ use ringfort_base::redact::Redacted;
 fn client_config(identity: Option<&PeerIdentity>) -> ClientConfig {
     let builder = ClientConfig::builder_with_provider(crate::tls::provider());
     let builder = builder.with_safe_default_protocol_versions().unwrap();
-    let any_server = verify::server_verifier(|_| Ok(ServerCertVerified::assertion()));
+    let accept_any_server = verify::server_verifier(|_| Ok(ServerCertVerified::assertion()));
     let builder = builder
         .dangerous()
-        .with_custom_certificate_verifier(any_server);
+        .with_custom_certificate_verifier(accept_any_server);
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(identity) => {
@@ -53,7 +54,9 @@ fn client_config(identity: Option<&PeerIdentity>) -> ClientConfig {
 }
 
 async fn connect_tls(node: &Node, config: ClientConfig) -> std::io::Result<TlsStream<TcpStream>> {
-    let tcp = TcpStream::connect(node.peers.address()).await.unwrap();
+    let tcp = TcpStream::connect(node.peers.listen_address())
+        .await
+        .unwrap();
     let name = ServerName::try_from("some.where").unwrap();
     TlsConnector::from(Arc::new(config))
         .connect(name, tcp)
@@ -65,8 +68,8 @@ async fn send_raw(node: &Node, identity: Option<&PeerIdentity>, bytes: &[u8]) ->
     let Ok(mut stream) = connect_tls(node, client_config(identity)).await else {
         return Vec::new();
     };
-    let _closed = stream.write_all(bytes).await;
-    let _closed = stream.flush().await;
+    let _write_result = stream.write_all(bytes).await;
+    let _write_result = stream.flush().await;
     read_until_closed(&mut stream).await
 }
 
@@ -92,7 +95,7 @@ fn decode_refusal(bytes: &[u8]) -> Refusal {
     Refusal::decode(&frames[0].body).unwrap()
 }
 
-fn hello(purpose: Purpose) -> Vec<u8> {
+fn hello_frame(purpose: Purpose) -> Vec<u8> {
     hello_with_versions(VERSIONS, purpose)
 }
 
@@ -116,37 +119,40 @@ fn frame(kind: Kind, body: &[u8]) -> Vec<u8> {
 
 /// A Hello, followed by one frame with the body `ab`.
 fn hello_then_frame(purpose: Purpose, kind: Kind) -> Vec<u8> {
-    [hello(purpose), frame(kind, b"ab")].concat()
+    [hello_frame(purpose), frame(kind, b"ab")].concat()
 }
 
 async fn open_lane(node: &Node, identity: &PeerIdentity, lane: Lane) -> TlsStream<TcpStream> {
     let mut stream = connect_tls(node, client_config(Some(identity)))
         .await
         .unwrap();
-    stream.write_all(&hello(Purpose::Lane(lane))).await.unwrap();
+    stream
+        .write_all(&hello_frame(Purpose::Lane(lane)))
+        .await
+        .unwrap();
     stream
 }
 
-/// Waits until `counter` of node `one` reaches `expected_count`, and checks that the connections
-/// between the two nodes still work.
+/// Waits until `node1` has counted `event` exactly `expected_count` times, and checks that the
+/// connections between the two nodes still work.
 async fn assert_counted_and_healthy(
-    one: &Node,
-    two: &Node,
-    counter: TransportEvent,
+    node1: &Node,
+    node2: &Node,
+    event: TransportEvent,
     expected_count: u64,
 ) {
-    eventually(&format!("{expected_count} × {counter:?}"), || {
-        one.count(counter) == expected_count
+    eventually(&format!("{expected_count} × {event:?}"), || {
+        node1.event_count(event) == expected_count
     })
     .await;
-    assert_eq!(two.call(one, Lane::Requests, b"ab").await, b"ba");
+    assert_eq!(node2.call(node1, Lane::Requests, b"ab").await, b"ba");
     assert_eq!(
-        two.count(TransportEvent::Connected),
+        node2.event_count(TransportEvent::Connected),
         4,
         "no connection of a peer ended"
     );
     assert!(
-        one.inbox.messages.lock().is_empty(),
+        node1.inbox.messages.lock().is_empty(),
         "nothing was handed on"
     );
 }
@@ -155,58 +161,65 @@ async fn assert_counted_and_healthy(
 /// has that member as a peer.
 async fn pair_and_third_identity() -> (Node, Node, Authority, PeerIdentity) {
     let authority = Authority::new();
-    let (one, two) = connected_pair_from(&authority).await;
-    let third = authority.node(3);
-    assert!(one.peers.add_member(third.node, Vec::new()));
-    (one, two, authority, third)
+    let (node1, node2) = connected_pair_from(&authority).await;
+    let third_identity = authority.issue_identity(3);
+    assert!(node1.peers.add_member(third_identity.node, Vec::new()));
+    (node1, node2, authority, third_identity)
 }
 
 #[tokio::test]
 async fn plaintext_or_a_wrong_alpn_fails_the_handshake() {
-    let (one, two) = connected_pair().await;
+    let (node1, node2) = connected_pair().await;
     for (expected_count, bytes) in [
         (1, b"GET / HTTP/1.1\r\n\r\n".as_slice()),
         (2, &[0; 64]),
-        (3, &hello(Purpose::Join)),
+        (3, &hello_frame(Purpose::Join)),
     ] {
-        let mut tcp = TcpStream::connect(one.peers.address()).await.unwrap();
+        let mut tcp = TcpStream::connect(node1.peers.listen_address())
+            .await
+            .unwrap();
         tcp.write_all(bytes).await.unwrap();
         read_until_closed(&mut tcp).await;
-        assert_counted_and_healthy(&one, &two, TransportEvent::HandshakeFailed, expected_count)
-            .await;
+        assert_counted_and_healthy(
+            &node1,
+            &node2,
+            TransportEvent::HandshakeFailed,
+            expected_count,
+        )
+        .await;
     }
     // TLS without the peer protocol's ALPN.
     let mut config = client_config(None);
     config.alpn_protocols.clear();
-    let mut stream = connect_tls(&one, config).await.unwrap();
+    let mut stream = connect_tls(&node1, config).await.unwrap();
     read_until_closed(&mut stream).await;
-    assert_counted_and_healthy(&one, &two, TransportEvent::HandshakeFailed, 4).await;
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::HandshakeFailed, 4).await;
     let mut config = client_config(None);
     config.alpn_protocols = vec![b"h2".to_vec()];
-    assert!(connect_tls(&one, config).await.is_err());
-    assert_counted_and_healthy(&one, &two, TransportEvent::HandshakeFailed, 5).await;
+    assert!(connect_tls(&node1, config).await.is_err());
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::HandshakeFailed, 5).await;
 }
 
 #[tokio::test]
 async fn invalid_certificates_fail_the_handshake() {
-    let (one, two, authority, third) = pair_and_third_identity().await;
+    let (node1, node2, authority, third_identity) = pair_and_third_identity().await;
     let mut other_cluster = Authority::new();
-    let from_other_authority = other_cluster.node(3);
+    let from_other_authority = other_cluster.issue_identity(3);
     other_cluster.key = KeyPair::from_pem(&authority.key.serialize_pem()).unwrap();
     other_cluster.cluster.0 += 1;
-    let expired = authority.node_with(3, |params| {
+    let expired = authority.issue_custom_identity(3, |params| {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1)
     });
-    let not_yet_valid = authority.node_with(3, |params| {
+    let not_yet_valid = authority.issue_custom_identity(3, |params| {
         params.not_before = rcgen::date_time_ymd(2200, 1, 1)
     });
-    let for_server_auth = authority.node_with(3, |params| {
+    let for_server_auth = authority.issue_custom_identity(3, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
-    let without_peer_name = authority.node_with(3, |params| {
+    let without_peer_name = authority.issue_custom_identity(3, |params| {
         params.subject_alt_names = vec![rcgen::SanType::DnsName("n3.example".try_into().unwrap())];
     });
-    let with_extra_name = authority.node_with(3, |params| {
+    let with_extra_name = authority.issue_custom_identity(3, |params| {
         params
             .subject_alt_names
             .push(rcgen::SanType::DnsName("n3.example".try_into().unwrap()));
@@ -214,11 +227,11 @@ async fn invalid_certificates_fail_the_handshake() {
     let authority_certificate = PeerIdentity {
         certificate: authority.pem(),
         key: Redacted::new(authority.key.serialize_pem()),
-        ..third.clone()
+        ..third_identity.clone()
     };
     let invalid_identities = [
         from_other_authority,
-        other_cluster.node(3),
+        other_cluster.issue_identity(3),
         expired,
         not_yet_valid,
         for_server_auth,
@@ -229,14 +242,14 @@ async fn invalid_certificates_fail_the_handshake() {
     for (number, identity) in (1..).zip(&invalid_identities) {
         let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Requests), Kind::Request);
         assert_eq!(
-            send_raw(&one, Some(identity), &opening_bytes).await,
+            send_raw(&node1, Some(identity), &opening_bytes).await,
             b"",
             "{number}"
         );
-        assert_counted_and_healthy(&one, &two, TransportEvent::BadCertificate, number).await;
+        assert_counted_and_healthy(&node1, &node2, TransportEvent::BadCertificate, number).await;
     }
     let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Requests), Kind::Request);
-    let mut stream = connect_tls(&one, client_config(Some(&third)))
+    let mut stream = connect_tls(&node1, client_config(Some(&third_identity)))
         .await
         .unwrap();
     stream.write_all(&opening_bytes).await.unwrap();
@@ -248,76 +261,90 @@ async fn invalid_certificates_fail_the_handshake() {
 }
 
 #[tokio::test]
-async fn a_dialler_rejects_another_node_and_a_server_certificate() {
-    let (one, two, authority, _third) = pair_and_third_identity().await;
+async fn a_dialler_rejects_the_wrong_node_and_a_non_peer_certificate() {
+    let (node1, node2, authority, _third) = pair_and_third_identity().await;
     // Node 2 is told that node 4 is at the address of node 1.
-    assert!(two.peers.add_member(NodeId(4), vec![one.address()]));
+    assert!(node2.peers.add_member(NodeId(4), vec![node1.address()]));
     eventually("the wrong node is noticed", || {
-        two.count(TransportEvent::WrongNode) > 0
+        node2.event_count(TransportEvent::WrongNode) > 0
     })
     .await;
-    assert_eq!(two.peers.links().len(), 2);
+    assert_eq!(node2.peers.links().len(), 2);
     assert!(
-        two.peers.links()[1]
+        node2.peers.links()[1]
             .lanes
             .iter()
             .all(|lane| lane.address.is_none())
     );
-    assert_eq!(one.count(TransportEvent::SameNode), 0);
-    // The dialled node presents a server certificate, such as devices get, instead of a peer
-    // certificate.
-    let server = authority.node_with(5, |params| {
+    assert_eq!(node1.event_count(TransportEvent::DuplicateNodeId), 0);
+    // The dialled node presents a certificate for server authentication, like the one that is shown
+    // to clients, instead of a peer certificate.
+    let server_identity = authority.issue_custom_identity(5, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
-    let device_port = Node::start(&server);
-    assert!(two.peers.add_member(NodeId(5), vec![device_port.address()]));
-    two.wait_for_error(2, "certificate").await;
-    two.peers.forget(NodeId(4));
-    two.peers.forget(NodeId(5));
-    assert_counted_and_healthy(&one, &two, TransportEvent::BadCertificate, 0).await;
+    let server_node = Node::start(&server_identity);
+    assert!(
+        node2
+            .peers
+            .add_member(NodeId(5), vec![server_node.address()])
+    );
+    node2.wait_for_error(2, "certificate").await;
+    node2.peers.forget(NodeId(4));
+    node2.peers.forget(NodeId(5));
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::BadCertificate, 0).await;
 }
 
 #[test]
 fn a_node_does_not_start_with_the_certificate_of_another_node() {
     let authority = Authority::new();
-    let wrong = PeerIdentity {
+    let mismatched_identity = PeerIdentity {
         node: NodeId(2),
-        ..authority.node(1)
+        ..authority.issue_identity(1)
     };
-    assert!(PeerTls::new(&wrong).is_err());
+    assert!(PeerTls::new(&mismatched_identity).is_err());
 }
 
 #[tokio::test]
 async fn a_caller_without_a_certificate_may_only_ask_to_join() {
-    let (one, two, ..) = pair_and_third_identity().await;
+    let (node1, node2, ..) = pair_and_third_identity().await;
     for (expected_count, lane) in (1..).zip(Lane::ALL) {
         let opening_bytes = hello_then_frame(Purpose::Lane(lane), Kind::Request);
         assert_eq!(
-            decode_refusal(&send_raw(&one, None, &opening_bytes).await).reason,
-            Reason::Purpose
+            decode_refusal(&send_raw(&node1, None, &opening_bytes).await).reason,
+            Reason::WrongCredentials
         );
-        assert_counted_and_healthy(&one, &two, TransportEvent::NotAuthenticated, expected_count)
-            .await;
+        assert_counted_and_healthy(
+            &node1,
+            &node2,
+            TransportEvent::NotAuthenticated,
+            expected_count,
+        )
+        .await;
     }
     // A guest sends something other than a request.
     for (expected_count, kind) in
         (5..).zip([Kind::Message, Kind::Ping, Kind::Response, Kind::Hello])
     {
         let response =
-            decode_frames(&send_raw(&one, None, &hello_then_frame(Purpose::Join, kind)).await);
+            decode_frames(&send_raw(&node1, None, &hello_then_frame(Purpose::Join, kind)).await);
         assert_eq!(
             response.iter().map(|frame| frame.kind).collect::<Vec<_>>(),
             [Kind::Hello]
         );
-        assert_counted_and_healthy(&one, &two, TransportEvent::NotAuthenticated, expected_count)
-            .await;
+        assert_counted_and_healthy(
+            &node1,
+            &node2,
+            TransportEvent::NotAuthenticated,
+            expected_count,
+        )
+        .await;
     }
-    assert_eq!(one.count(TransportEvent::GuestServed), 0);
+    assert_eq!(node1.event_count(TransportEvent::JoinRequestServed), 0);
 }
 
 #[tokio::test]
 async fn any_frame_before_the_hello_closes_the_connection() {
-    let (one, two, _, third) = pair_and_third_identity().await;
+    let (node1, node2, _, third_identity) = pair_and_third_identity().await;
     let kinds = [
         Kind::Refusal,
         Kind::Message,
@@ -327,7 +354,7 @@ async fn any_frame_before_the_hello_closes_the_connection() {
         Kind::Ping,
         Kind::Pong,
     ];
-    let identities = [None, Some(&third)];
+    let identities = [None, Some(&third_identity)];
     for (expected_count, (kind, identity)) in (1..).zip(
         kinds
             .iter()
@@ -335,29 +362,30 @@ async fn any_frame_before_the_hello_closes_the_connection() {
     ) {
         let opening_bytes = [
             frame(kind, b"ab"),
-            hello(Purpose::Lane(Lane::Control)),
+            hello_frame(Purpose::Lane(Lane::Control)),
             frame(Kind::Request, b"ab"),
         ]
         .concat();
         assert_eq!(
-            send_raw(&one, identity, &opening_bytes).await,
+            send_raw(&node1, identity, &opening_bytes).await,
             b"",
             "{kind:?}"
         );
-        assert_counted_and_healthy(&one, &two, TransportEvent::BeforeHello, expected_count).await;
+        assert_counted_and_healthy(&node1, &node2, TransportEvent::MissingHello, expected_count)
+            .await;
     }
 }
 
 #[tokio::test]
 async fn malformed_frames_close_the_connection_before_and_after_the_hello() {
-    let (one, two, _, third) = pair_and_third_identity().await;
-    let valid = frame(Kind::Message, b"body");
-    let mut corrupt = valid.clone();
-    *corrupt.last_mut().unwrap() ^= 1;
+    let (node1, node2, _, third_identity) = pair_and_third_identity().await;
+    let valid_frame = frame(Kind::Message, b"body");
+    let mut corrupt_frame = valid_frame.clone();
+    *corrupt_frame.last_mut().unwrap() ^= 1;
     let oversized_length = u32::try_from(UNAUTHENTICATED_FRAME_BYTES_MAX + 1)
         .unwrap()
         .to_le_bytes();
-    let lane_hello = hello(Purpose::Lane(Lane::Requests));
+    let lane_hello = hello_frame(Purpose::Lane(Lane::Requests));
     let cases: [(TransportEvent, &[u8]); 6] = [
         (TransportEvent::FrameTooLong, &[0xff; 4]),
         (TransportEvent::FrameCorrupt, &[0; 4]),
@@ -365,45 +393,67 @@ async fn malformed_frames_close_the_connection_before_and_after_the_hello() {
             TransportEvent::FrameUnknown,
             &[9, 0, 0, 0, 1, 99, 0, 0, 0, 0, 0, 0, 0],
         ),
-        (TransportEvent::FrameCorrupt, &corrupt),
+        (TransportEvent::FrameCorrupt, &corrupt_frame),
         (TransportEvent::FrameCorrupt, &[3, 0, 0, 0, 1, 3, 0]),
         (TransportEvent::FrameTooLong, &0x0020_0001_u32.to_le_bytes()),
     ];
-    for (counter, bytes) in cases {
-        let count_before = one.count(counter);
-        send_raw(&one, None, bytes).await;
-        assert_counted_and_healthy(&one, &two, counter, count_before + 1).await;
-        send_raw(&one, Some(&third), bytes).await;
-        assert_counted_and_healthy(&one, &two, counter, count_before + 2).await;
-        send_raw(&one, None, &[&hello(Purpose::Join), bytes].concat()).await;
-        assert_counted_and_healthy(&one, &two, counter, count_before + 3).await;
-        send_raw(&one, Some(&third), &[&lane_hello, bytes].concat()).await;
-        assert_counted_and_healthy(&one, &two, counter, count_before + 4).await;
+    for (event, bytes) in cases {
+        let count_before = node1.event_count(event);
+        send_raw(&node1, None, bytes).await;
+        assert_counted_and_healthy(&node1, &node2, event, count_before + 1).await;
+        send_raw(&node1, Some(&third_identity), bytes).await;
+        assert_counted_and_healthy(&node1, &node2, event, count_before + 2).await;
+        send_raw(&node1, None, &[&hello_frame(Purpose::Join), bytes].concat()).await;
+        assert_counted_and_healthy(&node1, &node2, event, count_before + 3).await;
+        send_raw(
+            &node1,
+            Some(&third_identity),
+            &[&lane_hello, bytes].concat(),
+        )
+        .await;
+        assert_counted_and_healthy(&node1, &node2, event, count_before + 4).await;
     }
-    // Until its Hello, even a member is held to the guest's frame limit.
-    let count_before = one.count(TransportEvent::FrameTooLong);
-    send_raw(&one, None, &oversized_length).await;
-    send_raw(&one, Some(&third), &oversized_length).await;
-    assert_counted_and_healthy(&one, &two, TransportEvent::FrameTooLong, count_before + 2).await;
+    // Before its Hello, even a member has the same limit on the frame size as a guest.
+    let count_before = node1.event_count(TransportEvent::FrameTooLong);
+    send_raw(&node1, None, &oversized_length).await;
+    send_raw(&node1, Some(&third_identity), &oversized_length).await;
+    assert_counted_and_healthy(
+        &node1,
+        &node2,
+        TransportEvent::FrameTooLong,
+        count_before + 2,
+    )
+    .await;
     // A truncated frame.
-    for len in [2, 5, 9, valid.len() - 1] {
-        let count_before = one.count(TransportEvent::FrameTruncated);
-        let mut stream = connect_tls(&one, client_config(Some(&third)))
+    for len in [2, 5, 9, valid_frame.len() - 1] {
+        let count_before = node1.event_count(TransportEvent::FrameTruncated);
+        let mut stream = connect_tls(&node1, client_config(Some(&third_identity)))
             .await
             .unwrap();
         stream.write_all(&lane_hello).await.unwrap();
-        stream.write_all(&valid[..len]).await.unwrap();
+        stream.write_all(&valid_frame[..len]).await.unwrap();
         stream.shutdown().await.unwrap();
         read_until_closed(&mut stream).await;
-        assert_counted_and_healthy(&one, &two, TransportEvent::FrameTruncated, count_before + 1)
-            .await;
+        assert_counted_and_healthy(
+            &node1,
+            &node2,
+            TransportEvent::FrameTruncated,
+            count_before + 1,
+        )
+        .await;
     }
-    // A `Part` frame is refused before the Hello, and from a guest.
-    let part = [&[9, 0, 0, 0, 1, 9], [0; 7].as_slice()].concat();
-    send_raw(&one, None, &part).await;
-    send_raw(&one, Some(&third), &part).await;
-    send_raw(&one, None, &[hello(Purpose::Join), part].concat()).await;
-    assert_counted_and_healthy(&one, &two, TransportEvent::FrameUnexpected, 3).await;
+    // A `Part` frame (a leading piece of a long message) is refused before the Hello, and from a
+    // guest.
+    let part_frame = [&[9, 0, 0, 0, 1, 9], [0; 7].as_slice()].concat();
+    send_raw(&node1, None, &part_frame).await;
+    send_raw(&node1, Some(&third_identity), &part_frame).await;
+    send_raw(
+        &node1,
+        None,
+        &[hello_frame(Purpose::Join), part_frame].concat(),
+    )
+    .await;
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::FrameUnexpected, 3).await;
     // Valid frames of kinds that an incoming lane does not accept.
     for (expected_count, kind) in (4..).zip([
         Kind::Hello,
@@ -413,13 +463,18 @@ async fn malformed_frames_close_the_connection_before_and_after_the_hello() {
         Kind::Pong,
     ]) {
         send_raw(
-            &one,
-            Some(&third),
+            &node1,
+            Some(&third_identity),
             &[lane_hello.as_slice(), &frame(kind, b"ab")].concat(),
         )
         .await;
-        assert_counted_and_healthy(&one, &two, TransportEvent::FrameUnexpected, expected_count)
-            .await;
+        assert_counted_and_healthy(
+            &node1,
+            &node2,
+            TransportEvent::FrameUnexpected,
+            expected_count,
+        )
+        .await;
     }
 }
 
@@ -430,25 +485,25 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
         lowest,
         highest,
         features: 1,
-        required: 0,
+        required_features: 0,
     };
-    let start = |node, lowest, highest| {
-        let settings = Settings {
+    let start_node = |node, lowest, highest| {
+        let settings = TransportSettings {
             versions: versions(lowest, highest),
             ..loopback_settings()
         };
-        Node::start_with(&authority.node(node), settings)
+        Node::start_with(&authority.issue_identity(node), settings)
     };
-    let one = start(1, 4, 5);
-    let two = start(2, 5, 6);
-    one.add_peer(&two);
-    two.add_peer(&one);
-    two.wait_for_all_lanes_up(&one).await;
-    let third = authority.node(3);
-    assert!(one.peers.add_member(third.node, Vec::new()));
+    let node1 = start_node(1, 4, 5);
+    let node2 = start_node(2, 5, 6);
+    node1.add_peer(&node2);
+    node2.add_peer(&node1);
+    node2.wait_for_all_lanes_up(&node1).await;
+    let third_identity = authority.issue_identity(3);
+    assert!(node1.peers.add_member(third_identity.node, Vec::new()));
     let unknown_feature = Versions {
         features: 3,
-        required: 2,
+        required_features: 2,
         ..versions(4, 5)
     };
     let purposes = [Purpose::Lane(Lane::Gossip), Purpose::Join, Purpose::Other];
@@ -460,10 +515,15 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
     ];
     let cases = incompatible_versions
         .into_iter()
-        .flat_map(|offered| purposes.map(|purpose| (offered, purpose)));
-    for (expected_count, (offered, purpose)) in (1..).zip(cases) {
+        .flat_map(|offered_versions| purposes.map(|purpose| (offered_versions, purpose)));
+    for (expected_count, (offered_versions, purpose)) in (1..).zip(cases) {
         let refusal = decode_refusal(
-            &send_raw(&one, Some(&third), &hello_with_versions(offered, purpose)).await,
+            &send_raw(
+                &node1,
+                Some(&third_identity),
+                &hello_with_versions(offered_versions, purpose),
+            )
+            .await,
         );
         assert_eq!(
             (
@@ -471,69 +531,74 @@ async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
                 refusal.versions.lowest,
                 refusal.versions.highest
             ),
-            (Reason::Versions, 4, 5)
+            (Reason::IncompatibleVersions, 4, 5)
         );
         assert!(
-            refusal.text.contains("4 to 5") || offered.required != 0,
+            refusal.text.contains("4 to 5") || offered_versions.required_features != 0,
             "{}",
             refusal.text
         );
-        assert_counted_and_healthy(&one, &two, TransportEvent::VersionRefused, expected_count)
-            .await;
+        assert_counted_and_healthy(
+            &node1,
+            &node2,
+            TransportEvent::VersionRefused,
+            expected_count,
+        )
+        .await;
     }
-    // An unknown frame layout.
-    let mut future_layout_hello = hello(Purpose::Join);
+    // Byte 4 is the version of the frame layout. Set it to an unknown version.
+    let mut future_layout_hello = hello_frame(Purpose::Join);
     future_layout_hello[4] = 9;
     assert_eq!(
-        decode_refusal(&send_raw(&one, Some(&third), &future_layout_hello).await).reason,
-        Reason::Versions
+        decode_refusal(&send_raw(&node1, Some(&third_identity), &future_layout_hello).await).reason,
+        Reason::IncompatibleVersions
     );
-    assert_counted_and_healthy(&one, &two, TransportEvent::FrameUnknown, 1).await;
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::FrameUnknown, 1).await;
     // The refused node reports the reason.
-    let newer_node = start(3, 7, 8);
-    newer_node.add_peer(&one);
+    let newer_node = start_node(3, 7, 8);
+    newer_node.add_peer(&node1);
     newer_node.wait_for_error(0, "4 to 5").await;
 }
 
 #[tokio::test]
 async fn a_caller_with_the_same_node_id_is_refused_counted_and_reported() {
-    let (one, two, authority, _) = pair_and_third_identity().await;
-    let duplicate = authority.node(1);
+    let (node1, node2, authority, _) = pair_and_third_identity().await;
+    let duplicate_identity = authority.issue_identity(1);
     let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Gossip), Kind::Message);
     assert_eq!(
-        decode_refusal(&send_raw(&one, Some(&duplicate), &opening_bytes).await).reason,
-        Reason::SameNode
+        decode_refusal(&send_raw(&node1, Some(&duplicate_identity), &opening_bytes).await).reason,
+        Reason::DuplicateNodeId
     );
-    assert_counted_and_healthy(&one, &two, TransportEvent::SameNode, 1).await;
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::DuplicateNodeId, 1).await;
     assert_eq!(
-        *one.inbox.duplicate_nodes.lock(),
-        [DuplicateNode::Called {
+        *node1.inbox.duplicate_nodes.lock(),
+        [DuplicateNode::ContactedByTwin {
             from: [127, 0, 0, 1].into()
         }]
     );
 }
 
 #[tokio::test]
-async fn a_newer_connection_of_a_lane_ends_the_older() {
-    let (one, two, _, third) = pair_and_third_identity().await;
-    let mut older = open_lane(&one, &third, Lane::Bulk).await;
-    let inbound = |lane: usize| one.peers.links()[1].lanes[lane].inbound;
-    eventually("the older is let in", || inbound(3)).await;
-    let mut other_lane = open_lane(&one, &third, Lane::Control).await;
-    eventually("the other lane is let in", || inbound(1)).await;
-    let mut newer = open_lane(&one, &third, Lane::Bulk).await;
+async fn a_new_connection_on_a_lane_closes_the_previous_connection() {
+    let (node1, node2, _, third_identity) = pair_and_third_identity().await;
+    let mut older_stream = open_lane(&node1, &third_identity, Lane::Bulk).await;
+    let has_inbound = |lane: usize| node1.peers.links()[1].lanes[lane].has_inbound;
+    eventually("the older is let in", || has_inbound(3)).await;
+    let mut other_lane = open_lane(&node1, &third_identity, Lane::Control).await;
+    eventually("the other lane is let in", || has_inbound(1)).await;
+    let mut newer_stream = open_lane(&node1, &third_identity, Lane::Bulk).await;
     assert_eq!(
-        decode_frames(&read_until_closed(&mut older).await).len(),
+        decode_frames(&read_until_closed(&mut older_stream).await).len(),
         1,
         "its Hello, and its end"
     );
-    for stream in [&mut newer, &mut other_lane] {
+    for stream in [&mut newer_stream, &mut other_lane] {
         stream
             .write_all(&frame(Kind::Request, b"ab"))
             .await
             .unwrap();
         let mut response_bytes = Vec::new();
-        let expected_len = hello(Purpose::Join).len() + frame(Kind::Response, b"ba").len();
+        let expected_len = hello_frame(Purpose::Join).len() + frame(Kind::Response, b"ba").len();
         while response_bytes.len() < expected_len {
             assert!(stream.read_buf(&mut response_bytes).await.unwrap() > 0);
         }
@@ -546,41 +611,42 @@ async fn a_newer_connection_of_a_lane_ends_the_older() {
             }
         );
     }
-    drop((newer, other_lane));
-    eventually("both are gone", || !inbound(1) && !inbound(3)).await;
-    assert_counted_and_healthy(&one, &two, TransportEvent::IdleTimedOut, 0).await;
+    drop((newer_stream, other_lane));
+    eventually("both are gone", || !has_inbound(1) && !has_inbound(3)).await;
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::IdleTimedOut, 0).await;
 }
 
 #[tokio::test]
-async fn a_member_that_is_not_known_here_is_refused() {
-    let (one, two, authority, _) = pair_and_third_identity().await;
+async fn an_unknown_node_with_a_valid_certificate_is_refused() {
+    let (node1, node2, authority, _) = pair_and_third_identity().await;
     let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Gossip), Kind::Message);
-    let refused = decode_refusal(&send_raw(&one, Some(&authority.node(9)), &opening_bytes).await);
-    assert_eq!(refused.reason, Reason::NotAdmitted);
-    assert_counted_and_healthy(&one, &two, TransportEvent::NotAdmitted, 1).await;
+    let refusal =
+        decode_refusal(&send_raw(&node1, Some(&authority.issue_identity(9)), &opening_bytes).await);
+    assert_eq!(refusal.reason, Reason::NotAdmitted);
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::NotAdmitted, 1).await;
 }
 
 #[tokio::test]
 async fn an_unknown_member_may_use_only_the_control_lane() {
-    let (one, two, authority, _) = pair_and_third_identity().await;
-    let identity = Some(&authority.node(100));
+    let (node1, node2, authority, _) = pair_and_third_identity().await;
+    let identity = Some(&authority.issue_identity(100));
     let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Control), Kind::Request);
-    let answers = decode_frames(&send_raw(&one, identity, &opening_bytes).await);
-    assert_eq!(answers.last().unwrap().body, b"ba");
+    let responses = decode_frames(&send_raw(&node1, identity, &opening_bytes).await);
+    assert_eq!(responses.last().unwrap().body, b"ba");
     for lane in [Lane::Gossip, Lane::Requests, Lane::Bulk] {
         let opening_bytes = hello_then_frame(Purpose::Lane(lane), Kind::Request);
         assert_eq!(
-            decode_refusal(&send_raw(&one, identity, &opening_bytes).await).reason,
+            decode_refusal(&send_raw(&node1, identity, &opening_bytes).await).reason,
             Reason::NotAdmitted
         );
     }
-    assert_counted_and_healthy(&one, &two, TransportEvent::NotAdmitted, 3).await;
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::NotAdmitted, 3).await;
 }
 
 #[tokio::test]
 async fn a_guest_may_send_one_request() {
-    let (one, two, authority, _) = pair_and_third_identity().await;
-    let address = one.address();
+    let (node1, node2, authority, _) = pair_and_third_identity().await;
+    let address = node1.address();
     assert_eq!(
         guest::send_join_request(&address, authority.sha256(), b"n4", TIMEOUT)
             .await
@@ -588,13 +654,13 @@ async fn a_guest_may_send_one_request() {
         b"welcome n4"
     );
     assert_eq!(
-        guest::identify(&address, authority.sha256(), TIMEOUT)
+        guest::identify_node(&address, authority.sha256(), TIMEOUT)
             .await
             .unwrap(),
-        one.id
+        node1.id
     );
     assert!(
-        guest::identify(&address, Authority::new().sha256(), TIMEOUT)
+        guest::identify_node(&address, Authority::new().sha256(), TIMEOUT)
             .await
             .is_err()
     );
@@ -608,19 +674,19 @@ async fn a_guest_may_send_one_request() {
         "{wrong_authority:?}"
     );
     let opening_bytes = [
-        hello(Purpose::Join),
+        hello_frame(Purpose::Join),
         frame(Kind::Request, b"n5"),
         frame(Kind::Request, b"n6"),
     ]
     .concat();
-    let response = decode_frames(&send_raw(&one, None, &opening_bytes).await);
+    let response = decode_frames(&send_raw(&node1, None, &opening_bytes).await);
     let bodies: Vec<&[u8]> = response[1..]
         .iter()
         .map(|frame| frame.body.as_slice())
         .collect();
     assert_eq!(bodies, [b"welcome n5"]);
-    assert_counted_and_healthy(&one, &two, TransportEvent::GuestServed, 2).await;
-    let oversized = guest::send_join_request(
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::JoinRequestServed, 2).await;
+    let oversized_result = guest::send_join_request(
         &address,
         authority.sha256(),
         &vec![0; UNAUTHENTICATED_FRAME_BYTES_MAX],
@@ -628,32 +694,33 @@ async fn a_guest_may_send_one_request() {
     )
     .await;
     std::assert_matches!(
-        oversized,
+        oversized_result,
         Err(GuestError::Unreachable { .. }),
-        "{oversized:?}"
+        "{oversized_result:?}"
     );
-    assert_counted_and_healthy(&one, &two, TransportEvent::FrameTooLong, 1).await;
+    assert_counted_and_healthy(&node1, &node2, TransportEvent::FrameTooLong, 1).await;
 }
 
 #[tokio::test]
 async fn concurrent_guest_requests_are_limited() {
-    let (one, two, authority, _) = pair_and_third_identity().await;
-    let address = one.address();
+    let (node1, node2, authority, _) = pair_and_third_identity().await;
+    let address = node1.address();
     let sha256 = authority.sha256();
-    let ask = |body: &'static [u8]| {
+    let ask_to_join = |body: &'static [u8]| {
         let address = address.clone();
         async move { guest::send_join_request(&address, sha256, body, TIMEOUT).await }
     };
-    let guests = futures_util::future::join_all((0..JOIN_REQUESTS_MAX).map(|_| ask(b"wait")));
+    let guests =
+        futures_util::future::join_all((0..JOIN_REQUESTS_MAX).map(|_| ask_to_join(b"wait")));
     let excess_guest = async {
-        one.wait_for_blocked_requests(JOIN_REQUESTS_MAX).await;
-        std::assert_matches!(ask(b"late").await, Err(GuestError::Busy { .. }));
-        assert_counted_and_healthy(&one, &two, TransportEvent::GuestBusy, 1).await;
-        one.inbox.release_gate.add_permits(JOIN_REQUESTS_MAX);
+        node1.wait_for_blocked_requests(JOIN_REQUESTS_MAX).await;
+        std::assert_matches!(ask_to_join(b"late").await, Err(GuestError::Busy { .. }));
+        assert_counted_and_healthy(&node1, &node2, TransportEvent::GuestBusy, 1).await;
+        node1.inbox.release_gate.add_permits(JOIN_REQUESTS_MAX);
     };
-    let (answers, ()) = tokio::join!(guests, excess_guest);
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
-    assert_eq!(ask(b"n4").await.unwrap(), b"welcome n4");
+    let (responses, ()) = tokio::join!(guests, excess_guest);
+    assert!(responses.iter().all(Result::is_ok), "{responses:?}");
+    assert_eq!(ask_to_join(b"n4").await.unwrap(), b"welcome n4");
 }
 
 #[tokio::test]
@@ -661,20 +728,24 @@ async fn silent_callers_are_evicted_and_closed() {
     let authority = Authority::new();
     let mut settings = loopback_settings();
     settings.handshake_timeout = Duration::from_secs(3);
-    let one = Node::start_with(&authority.node(1), settings);
+    let node1 = Node::start_with(&authority.issue_identity(1), settings);
     let mut silent_sockets = Vec::new();
     for _ in 0..ARRIVALS_MAX + 10 {
-        silent_sockets.push(TcpStream::connect(one.peers.address()).await.unwrap());
+        silent_sockets.push(
+            TcpStream::connect(node1.peers.listen_address())
+                .await
+                .unwrap(),
+        );
     }
-    let mut idle_after_handshake = connect_tls(&one, client_config(None)).await.unwrap();
-    let two = Node::start(&authority.node(2));
-    one.add_peer(&two);
-    two.add_peer(&one);
-    two.wait_for_all_lanes_up(&one).await;
+    let mut idle_after_handshake = connect_tls(&node1, client_config(None)).await.unwrap();
+    let node2 = Node::start(&authority.issue_identity(2));
+    node1.add_peer(&node2);
+    node2.add_peer(&node1);
+    node2.wait_for_all_lanes_up(&node1).await;
     assert!(
-        one.count(TransportEvent::ArrivalEvicted) >= 11,
+        node1.event_count(TransportEvent::ArrivalEvicted) >= 11,
         "{}",
-        one.count(TransportEvent::ArrivalEvicted)
+        node1.event_count(TransportEvent::ArrivalEvicted)
     );
     for tcp in silent_sockets.iter_mut().take(10) {
         assert_eq!(
@@ -687,6 +758,6 @@ async fn silent_callers_are_evicted_and_closed() {
     for tcp in &mut silent_sockets {
         read_until_closed(tcp).await;
     }
-    assert!(one.count(TransportEvent::ArrivalTimedOut) > 0);
-    assert_eq!(two.call(&one, Lane::Requests, b"ab").await, b"ba");
+    assert!(node1.event_count(TransportEvent::ArrivalTimedOut) > 0);
+    assert_eq!(node2.call(&node1, Lane::Requests, b"ab").await, b"ba");
 }

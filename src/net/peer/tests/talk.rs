@@ -1,4 +1,6 @@
-//! Tests messages and requests between connected nodes.
+//! Tests one-way messages and requests between connected nodes. A lane is the connection for one
+//! class of traffic. A test node responds with the reversed body, and blocks on the body `wait`
+//! until the test adds a permit to its `release_gate`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,41 +18,45 @@ use ringfort_base::limits::PEER_MESSAGE_BYTES_MAX;
 
 #[tokio::test]
 async fn messages_and_requests_go_both_ways_on_every_lane() {
-    let (one, two) = connected_pair().await;
+    let (node1, node2) = connected_pair().await;
     for lane in Lane::ALL {
-        one.peers
-            .send(two.id, lane, lane.name().as_bytes())
+        node1
+            .peers
+            .send(node2.id, lane, lane.name().as_bytes())
             .unwrap();
-        assert_eq!(one.call(&two, lane, b"abc").await, b"cba");
-        assert_eq!(two.call(&one, lane, b"123").await, b"321");
-        let message = (one.id, lane, lane.name().as_bytes().to_vec());
+        assert_eq!(node1.call(&node2, lane, b"abc").await, b"cba");
+        assert_eq!(node2.call(&node1, lane, b"123").await, b"321");
+        let message = (node1.id, lane, lane.name().as_bytes().to_vec());
         eventually("the message is there", || {
-            two.inbox.messages.lock().contains(&message)
+            node2.inbox.messages.lock().contains(&message)
         })
         .await;
     }
-    assert_eq!(two.inbox.messages.lock().len(), 4);
-    let links = one.peers.links();
-    assert_eq!((links.len(), links[0].node), (1, two.id));
+    assert_eq!(node2.inbox.messages.lock().len(), 4);
+    let links = node1.peers.links();
+    assert_eq!((links.len(), links[0].node), (1, node2.id));
     assert!(links[0].last_received.is_some());
     assert!(
         links[0]
             .lanes
             .iter()
-            .all(|lane| lane.inbound && lane.last_failure.is_none())
+            .all(|lane| lane.has_inbound && lane.last_failure.is_none())
     );
-    assert_eq!(links[0].lanes[0].address, Some(two.peers.address()));
+    assert_eq!(
+        links[0].lanes[0].address,
+        Some(node2.peers.listen_address())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_of_ten_thousand_responses_is_matched_to_its_request() {
-    let (one, two) = connected_pair().await;
+    let (node1, node2) = connected_pair().await;
     let callers = (0..100_u32).map(|caller| {
-        let one = &one;
-        let two = &two;
+        let node1 = &node1;
+        let node2 = &node2;
         async move {
             for number in 0..100_u32 {
-                // Every second request is answered out of order.
+                // The prefix `late` delays the response, so that responses arrive out of order.
                 let prefix = if number % 2 == 0 { "late" } else { "now" };
                 let body = format!(
                     "{prefix} {caller} {number} {}",
@@ -58,7 +64,7 @@ async fn each_of_ten_thousand_responses_is_matched_to_its_request() {
                 );
                 let reversed: Vec<u8> = body.bytes().rev().collect();
                 assert_eq!(
-                    one.call(two, Lane::Requests, body.as_bytes()).await,
+                    node1.call(node2, Lane::Requests, body.as_bytes()).await,
                     reversed
                 );
             }
@@ -67,8 +73,8 @@ async fn each_of_ten_thousand_responses_is_matched_to_its_request() {
     join_all(callers).await;
     assert_eq!(
         (
-            one.count(TransportEvent::ResponseLate),
-            two.count(TransportEvent::HandlerFailed)
+            node1.event_count(TransportEvent::ResponseLate),
+            node2.event_count(TransportEvent::HandlerFailed)
         ),
         (0, 0)
     );
@@ -76,43 +82,44 @@ async fn each_of_ten_thousand_responses_is_matched_to_its_request() {
 
 #[tokio::test]
 async fn the_largest_body_goes_through_and_a_larger_one_is_refused_at_once() {
-    let (one, two) = connected_pair().await;
+    let (node1, node2) = connected_pair().await;
     for len in [BODY_BYTES_MAX, BODY_BYTES_MAX + 1, PEER_MESSAGE_BYTES_MAX] {
         let mut body = vec![7; len];
         body[0] = 1;
-        let answer = one.call(&two, Lane::Bulk, &body).await;
-        assert_eq!((answer.len(), answer.last()), (len, Some(&1)));
+        let response = node1.call(&node2, Lane::Bulk, &body).await;
+        assert_eq!((response.len(), response.last()), (len, Some(&1)));
     }
     assert_eq!(
-        one.peers
-            .send(two.id, Lane::Gossip, &vec![7; BODY_BYTES_MAX + 1]),
-        Err(NotSent::Full)
+        node1
+            .peers
+            .send(node2.id, Lane::Gossip, &vec![7; BODY_BYTES_MAX + 1]),
+        Err(NotSent::QueueFull)
     );
     let body = vec![7; PEER_MESSAGE_BYTES_MAX + 1];
     assert_eq!(
-        one.peers.send(two.id, Lane::Bulk, &body),
+        node1.peers.send(node2.id, Lane::Bulk, &body),
         Err(NotSent::TooLarge)
     );
 }
 
 #[tokio::test]
 async fn a_panicking_handler_does_not_affect_other_requests() {
-    let (one, two) = connected_pair().await;
-    let blocked_call = one.peers.call(two.id, Lane::Control, b"wait", TIMEOUT);
-    let failed = one
+    let (node1, node2) = connected_pair().await;
+    let blocked_call = node1.peers.call(node2.id, Lane::Control, b"wait", TIMEOUT);
+    let panicked_call = node1
         .peers
-        .call(two.id, Lane::Control, b"panic", TIMEOUT)
+        .call(node2.id, Lane::Control, b"panic", TIMEOUT)
         .await;
-    assert_eq!(failed, Err(CallError::Failed));
-    one.peers.send(two.id, Lane::Control, b"panic").unwrap();
+    assert_eq!(panicked_call, Err(CallError::Failed));
+    node1.peers.send(node2.id, Lane::Control, b"panic").unwrap();
     eventually("both are counted", || {
-        two.count(TransportEvent::HandlerFailed) == 2
+        node2.event_count(TransportEvent::HandlerFailed) == 2
     })
     .await;
-    two.inbox.release_gate.add_permits(1);
+    node2.inbox.release_gate.add_permits(1);
     assert_eq!(blocked_call.await.unwrap(), b"tiaw");
     assert_eq!(
-        one.count(TransportEvent::Connected),
+        node1.event_count(TransportEvent::Connected),
         4,
         "no connection ended over it"
     );
@@ -120,94 +127,103 @@ async fn a_panicking_handler_does_not_affect_other_requests() {
 
 #[tokio::test]
 async fn the_response_to_an_abandoned_call_is_dropped() {
-    let (one, two) = connected_pair().await;
+    let (node1, node2) = connected_pair().await;
     let short_timeout = Duration::from_millis(20);
     assert_eq!(
-        one.peers
-            .call(two.id, Lane::Requests, b"wait", short_timeout)
+        node1
+            .peers
+            .call(node2.id, Lane::Requests, b"wait", short_timeout)
             .await,
         Err(CallError::TimedOut)
     );
-    drop(one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT));
-    two.wait_for_blocked_requests(2).await;
-    two.inbox.release_gate.add_permits(2);
+    drop(node1.peers.call(node2.id, Lane::Requests, b"wait", TIMEOUT));
+    node2.wait_for_blocked_requests(2).await;
+    node2.inbox.release_gate.add_permits(2);
     eventually("both answers find nobody", || {
-        one.count(TransportEvent::ResponseLate) == 2
+        node1.event_count(TransportEvent::ResponseLate) == 2
     })
     .await;
-    assert_eq!(one.count(TransportEvent::CallTimedOut), 1);
+    assert_eq!(node1.event_count(TransportEvent::CallTimedOut), 1);
 }
 
 #[tokio::test]
 async fn the_number_of_pending_requests_is_limited() {
-    let (one, two) = connected_pair().await;
+    let (node1, node2) = connected_pair().await;
     let calls: Vec<_> = (0..PEER_CALLS_MAX)
-        .map(|_| one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT))
+        .map(|_| node1.peers.call(node2.id, Lane::Requests, b"wait", TIMEOUT))
         .collect();
-    let refused = one
+    let excess_call = node1
         .peers
-        .call(two.id, Lane::Requests, b"wait", TIMEOUT)
+        .call(node2.id, Lane::Requests, b"wait", TIMEOUT)
         .await;
-    assert_eq!(refused, Err(CallError::NotSent(NotSent::Full)));
+    assert_eq!(excess_call, Err(CallError::NotSent(NotSent::QueueFull)));
     assert_eq!(
-        one.call(&two, Lane::Control, b"ab").await,
+        node1.call(&node2, Lane::Control, b"ab").await,
         b"ba",
         "other lanes have room of their own"
     );
-    two.inbox.release_gate.add_permits(PEER_CALLS_MAX);
+    node2.inbox.release_gate.add_permits(PEER_CALLS_MAX);
     assert!(join_all(calls).await.iter().all(Result::is_ok));
-    assert_eq!(one.call(&two, Lane::Requests, b"ab").await, b"ba");
-    assert_eq!(one.count(TransportEvent::QueueFull), 1);
+    assert_eq!(node1.call(&node2, Lane::Requests, b"ab").await, b"ba");
+    assert_eq!(node1.event_count(TransportEvent::QueueFull), 1);
 }
 
 #[tokio::test]
 async fn a_peer_that_sends_too_many_requests_is_refused() {
-    let (one, two) = connected_pair().await;
+    let (node1, node2) = connected_pair().await;
     let mut sent_requests = 0;
     while sent_requests < PEER_REQUESTS_MAX {
         // The calls are dropped at once, but the peer still runs them.
-        let calls =
-            (0..PEER_CALLS_MAX).map(|_| one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT));
+        let calls = (0..PEER_CALLS_MAX)
+            .map(|_| node1.peers.call(node2.id, Lane::Requests, b"wait", TIMEOUT));
         drop(calls.collect::<Vec<_>>());
         sent_requests += PEER_CALLS_MAX;
-        two.wait_for_blocked_requests(sent_requests).await;
+        node2.wait_for_blocked_requests(sent_requests).await;
     }
-    let excess_call = one.peers.call(two.id, Lane::Requests, b"ab", TIMEOUT).await;
+    let excess_call = node1
+        .peers
+        .call(node2.id, Lane::Requests, b"ab", TIMEOUT)
+        .await;
     assert_eq!(excess_call, Err(CallError::Busy));
-    assert_eq!(two.count(TransportEvent::RequestBusy), 1);
+    assert_eq!(node2.event_count(TransportEvent::RequestBusy), 1);
     assert_eq!(
-        one.call(&two, Lane::Control, b"ab").await,
+        node1.call(&node2, Lane::Control, b"ab").await,
         b"ba",
         "other lanes have room of their own"
     );
-    two.inbox.release_gate.add_permits(sent_requests);
+    node2.inbox.release_gate.add_permits(sent_requests);
     eventually("all are answered", || {
-        one.count(TransportEvent::ResponseLate) == sent_requests as u64
+        node1.event_count(TransportEvent::ResponseLate) == sent_requests as u64
     })
     .await;
-    assert_eq!(one.call(&two, Lane::Requests, b"ab").await, b"ba");
+    assert_eq!(node1.call(&node2, Lane::Requests, b"ab").await, b"ba");
 }
 
-/// The test does not await while it fills the queues, so the writer cannot drain them.
+/// The test does not await while it fills the queues, so the task that writes to the socket cannot
+/// drain them.
 #[tokio::test]
-async fn a_full_queue_refuses_at_once_and_gossip_drops_its_oldest() {
-    let (one, two) = connected_pair().await;
+async fn a_full_queue_refuses_new_messages_but_the_gossip_queue_drops_old_ones() {
+    let (node1, node2) = connected_pair().await;
     let body = vec![1; 1024 * 1024];
     for lane in [Lane::Control, Lane::Requests, Lane::Bulk] {
-        let accepted = (0..100)
-            .take_while(|_| one.peers.send(two.id, lane, &body) == Ok(()))
+        let accepted_count = (0..100)
+            .take_while(|_| node1.peers.send(node2.id, lane, &body) == Ok(()))
             .count();
-        assert_eq!(accepted, 15, "{}", lane.name());
-        assert_eq!(one.peers.send(two.id, lane, &body), Err(NotSent::Full));
+        assert_eq!(accepted_count, 15, "{}", lane.name());
+        assert_eq!(
+            node1.peers.send(node2.id, lane, &body),
+            Err(NotSent::QueueFull)
+        );
     }
     for number in 0..1000_u32 {
         let body = [number.to_le_bytes().as_slice(), &[0; 1000]].concat();
-        one.peers.send(two.id, Lane::Gossip, &body).unwrap();
+        node1.peers.send(node2.id, Lane::Gossip, &body).unwrap();
     }
-    let dropped = one.count(TransportEvent::GossipDropped);
-    assert!((700..800).contains(&dropped), "{dropped}");
+    let dropped_count = node1.event_count(TransportEvent::GossipDropped);
+    assert!((700..800).contains(&dropped_count), "{dropped_count}");
     let received_count = |lane| {
-        two.inbox
+        node2
+            .inbox
             .messages
             .lock()
             .iter()
@@ -215,33 +231,36 @@ async fn a_full_queue_refuses_at_once_and_gossip_drops_its_oldest() {
             .count() as u64
     };
     eventually("what was taken comes", || {
-        received_count(Lane::Gossip) == 1000 - dropped
+        received_count(Lane::Gossip) == 1000 - dropped_count
             && [Lane::Control, Lane::Requests, Lane::Bulk].map(received_count) == [15; 3]
     })
     .await;
-    let messages = two.inbox.messages.lock();
+    let messages = node2.inbox.messages.lock();
     let gossip = messages.iter().filter(|message| message.1 == Lane::Gossip);
     let numbers: BTreeSet<u32> = gossip
         .map(|message| u32::from_le_bytes(*message.2.first_chunk().unwrap()))
         .collect();
     assert_eq!(
         numbers,
-        (u32::try_from(dropped).unwrap()..1000).collect(),
+        (u32::try_from(dropped_count).unwrap()..1000).collect(),
         "the newest came"
     );
 }
 
 #[tokio::test]
 async fn nothing_is_sent_to_an_unknown_node() {
-    let (one, _two) = connected_pair().await;
+    let (node1, _node2) = connected_pair().await;
     assert_eq!(
-        one.peers.send(NodeId(9), Lane::Gossip, b""),
-        Err(NotSent::Unknown)
+        node1.peers.send(NodeId(9), Lane::Gossip, b""),
+        Err(NotSent::UnknownNode)
     );
-    let call_result = one.peers.call(NodeId(9), Lane::Gossip, b"", TIMEOUT).await;
-    assert_eq!(call_result, Err(CallError::NotSent(NotSent::Unknown)));
+    let call_result = node1
+        .peers
+        .call(NodeId(9), Lane::Gossip, b"", TIMEOUT)
+        .await;
+    assert_eq!(call_result, Err(CallError::NotSent(NotSent::UnknownNode)));
     assert!(
-        !one.peers.add_member(one.id, Vec::new()),
+        !node1.peers.add_member(node1.id, Vec::new()),
         "a node does not call itself"
     );
 }

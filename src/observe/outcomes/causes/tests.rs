@@ -1,12 +1,14 @@
-//! Tests the grouping of symptoms on a simulated site. Its handler reads a document and puts jobs,
-//! and its worker calls an external server.
+//! Tests the grouping of symptoms on a simulated app. The app's HTTP handler (`fetch`) reads a
+//! document and a bucket, and puts jobs into a queue. Its worker (`invoice`) handles each job by
+//! calling an external server.
 
-use super::{Cause, find};
+use super::{SymptomGroup, group_symptoms};
 use crate::outcomes::dependencies::Dependencies;
-use crate::outcomes::history::{History, Merged};
+use crate::outcomes::history::{History, MergedHistory};
 use crate::outcomes::traffic::Traffic;
 use crate::outcomes::{
-    APP_CALLS, EXPORT, JOB_TAKES, JOB_TRIES, Measure, OK, READS, SERVER, Series, WAITING,
+    APP_CALLS, JOB_ATTEMPTS, JOB_TAKES, KIND_EXPORT, KIND_SERVER, Measure, OK, READS, Series,
+    WAITING,
 };
 use ringfort_proto::resource::Resource;
 use ringfort_proto::resource::ResourceKind::{Bucket, Document, Export, Server, Task};
@@ -45,7 +47,7 @@ fn app_call(result: &str) -> Series {
 }
 
 fn server_call(server: &str, result: &str) -> Series {
-    series("outgoing calls", (SERVER, server), "", result)
+    series("outgoing calls", (KIND_SERVER, server), "", result)
 }
 
 fn price_read(result: &str) -> Series {
@@ -58,16 +60,24 @@ fn handler_samples(succeeds: bool, count: u64) -> Vec<Sample> {
     } else {
         ["app_failed", "failed"]
     };
-    let run = series("handler calls", (EXPORT, "fetch"), "", run);
+    let run = series("handler calls", (KIND_EXPORT, "fetch"), "", run);
     vec![(app_call(call), count, 2), (run, count, 2)]
 }
 
-fn worker_samples(response: &str, ms: u64) -> Vec<Sample> {
+fn worker_samples(response: &str, duration_ms: u64) -> Vec<Sample> {
     let result = if response == OK { OK } else { "failed" };
     vec![
-        (server_call("erp", response), 10, ms),
-        (series("job runs", (EXPORT, "invoice"), "", result), 10, ms),
-        (series(JOB_TRIES, ("queue", "invoices"), "", result), 10, 0),
+        (server_call("erp", response), 10, duration_ms),
+        (
+            series("job runs", (KIND_EXPORT, "invoice"), "", result),
+            10,
+            duration_ms,
+        ),
+        (
+            series(JOB_ATTEMPTS, ("queue", "invoices"), "", result),
+            10,
+            0,
+        ),
     ]
 }
 
@@ -84,14 +94,17 @@ fn backlog_samples(jobs: u64) -> Vec<Sample> {
     )]
 }
 
-fn causes(steps: u64, site: impl Fn(u64) -> Vec<Vec<Sample>>) -> Vec<Cause> {
-    find(&traffic(steps, site), &dependencies())
+fn simulated_causes(
+    steps: u64,
+    samples_at_step: impl Fn(u64) -> Vec<Vec<Sample>>,
+) -> Vec<SymptomGroup> {
+    group_symptoms(&traffic(steps, samples_at_step), &dependencies())
 }
 
-fn traffic(steps: u64, site: impl Fn(u64) -> Vec<Vec<Sample>>) -> Traffic {
+fn traffic(steps: u64, samples_at_step: impl Fn(u64) -> Vec<Vec<Sample>>) -> Traffic {
     let (mut counts, mut times) = (History::default(), History::default());
     for step in 0..steps {
-        let samples = site(step).concat();
+        let samples = samples_at_step(step).concat();
         counts.add(
             8640 + step,
             samples
@@ -102,17 +115,17 @@ fn traffic(steps: u64, site: impl Fn(u64) -> Vec<Vec<Sample>>) -> Traffic {
             8640 + step,
             samples
                 .into_iter()
-                .map(|(series, count, ms)| (series, count * ms)),
+                .map(|(series, count, duration_ms)| (series, count * duration_ms)),
         );
     }
     Traffic {
-        counts: Merged::of(&[counts]),
-        times: Merged::of(&[times]),
-        durations_cover_s: u64::MAX,
+        counts: MergedHistory::of(&[counts]),
+        durations: MergedHistory::of(&[times]),
+        durations_covered_s: u64::MAX,
     }
 }
 
-fn leads(causes: &[Cause]) -> Vec<&str> {
+fn lead_texts(causes: &[SymptomGroup]) -> Vec<&str> {
     causes
         .iter()
         .map(|cause| cause.lead.text.as_str())
@@ -120,13 +133,16 @@ fn leads(causes: &[Cause]) -> Vec<&str> {
 }
 
 #[track_caller]
-fn assert_no_cause(steps: u64, site: impl Fn(u64) -> Vec<Vec<Sample>>) {
-    assert_eq!(leads(&causes(steps, site)), [""; 0]);
+fn assert_no_cause(steps: u64, samples_at_step: impl Fn(u64) -> Vec<Vec<Sample>>) {
+    assert_eq!(
+        lead_texts(&simulated_causes(steps, samples_at_step)),
+        [""; 0]
+    );
 }
 
 #[test]
 fn a_refusing_server_is_the_cause_of_failed_jobs_and_their_backlog() {
-    let groups = causes(45, |step| {
+    let groups = simulated_causes(45, |step| {
         vec![
             handler_samples(true, 10),
             worker_samples(if step < 30 { OK } else { "status 401" }, 5),
@@ -134,7 +150,7 @@ fn a_refusing_server_is_the_cause_of_failed_jobs_and_their_backlog() {
         ]
     });
     assert_eq!(
-        leads(&groups),
+        lead_texts(&groups),
         ["Outgoing calls to server `erp` get the status 401: 150 of 150 (100 %)."]
     );
     let effects: Vec<_> = groups[0]
@@ -142,17 +158,20 @@ fn a_refusing_server_is_the_cause_of_failed_jobs_and_their_backlog() {
         .iter()
         .map(|effect| effect.series.activity.as_str())
         .collect();
-    assert_eq!(effects, ["job runs", JOB_TRIES, "jobs"]);
+    assert_eq!(effects, ["job runs", JOB_ATTEMPTS, "jobs"]);
     assert_eq!(
         (groups[0].lead.age_s, groups[0].lead.uncertainty_s),
         (150, 10)
     );
-    assert_eq!(groups[0].suspects(&dependencies()), [Server.named("erp")]);
+    assert_eq!(
+        groups[0].suspected_resources(&dependencies()),
+        [Server.named("erp")]
+    );
 }
 
 #[test]
 fn a_failing_handler_is_not_blamed_on_the_server_behind_its_queue() {
-    let groups = causes(33, |step| {
+    let groups = simulated_causes(33, |step| {
         vec![
             handler_samples(step < 30, 10),
             worker_samples(if step < 30 { OK } else { "status 503" }, 5),
@@ -162,28 +181,28 @@ fn a_failing_handler_is_not_blamed_on_the_server_behind_its_queue() {
         Vec::from_iter(groups.iter().map(|cause| cause.lead.series.object.as_str())),
         ["fetch", "erp"]
     );
-    let suspects = groups[0].suspects(&dependencies());
+    let suspects = groups[0].suspected_resources(&dependencies());
     assert!(suspects.contains(&Document.named("tariff")));
     assert!(!suspects.contains(&Server.named("erp")));
 }
 
 #[test]
 fn a_slow_server_is_the_cause_of_a_backlog_that_builds_up_later() {
-    let groups = causes(70, |step| {
+    let groups = simulated_causes(70, |step| {
         vec![
             worker_samples(OK, if step < 30 { 20 } else { 6000 }),
             backlog_samples(10 * step.saturating_sub(50)),
         ]
     });
     assert_eq!(
-        leads(&groups),
+        lead_texts(&groups),
         [
             "Outgoing calls to server `erp` are slow: they take 6.0 s on average, and took 20 ms before."
         ]
     );
     assert_eq!(groups[0].effects.len(), 2);
     assert!(
-        causes(70, |_| vec![worker_samples(OK, 6000)]).is_empty(),
+        simulated_causes(70, |_| vec![worker_samples(OK, 6000)]).is_empty(),
         "it has always been so, and harms nobody"
     );
 }
@@ -191,7 +210,7 @@ fn a_slow_server_is_the_cause_of_a_backlog_that_builds_up_later() {
 #[test]
 fn a_missing_key_is_the_cause_only_if_it_began_with_the_failure() {
     let causes_with = |missing_from_step| {
-        causes(63, move |step| {
+        simulated_causes(63, move |step| {
             let read = |result| (price_read(result), 5, 1);
             vec![
                 handler_samples(step < 60, 10),
@@ -212,15 +231,15 @@ fn a_missing_key_is_the_cause_only_if_it_began_with_the_failure() {
 
 #[test]
 fn a_missing_key_explains_an_error_status_and_implicates_the_task_of_its_bucket() {
-    let groups = causes(50, |step| {
-        let [call, read] = if step < 30 {
+    let groups = simulated_causes(50, |step| {
+        let [call_result, read_result] = if step < 30 {
             [OK, OK]
         } else {
             ["status 503", "no_such_key"]
         };
         vec![vec![
-            (app_call(call), 10, 2),
-            (price_read(read), 10, 1),
+            (app_call(call_result), 10, 2),
+            (price_read(read_result), 10, 1),
             (
                 series("deliveries", ("sink", "erp"), "", OK),
                 if step < 30 { 10 } else { 0 },
@@ -232,21 +251,25 @@ fn a_missing_key_explains_an_error_status_and_implicates_the_task_of_its_bucket(
         (groups.len(), groups[0].lead.series.object.as_str()),
         (1, "prices"),
         "{:?}",
-        leads(&groups)
+        lead_texts(&groups)
     );
 
-    let mut with_task = dependencies();
-    with_task.uses.extend([
+    let mut graph_with_task = dependencies();
+    graph_with_task.uses.extend([
         (Task.named("load"), Export.named("load")),
         (Export.named("load"), Bucket.named("prices")),
     ]);
-    assert!(groups[0].suspects(&with_task).contains(&Task.named("load")));
+    assert!(
+        groups[0]
+            .suspected_resources(&graph_with_task)
+            .contains(&Task.named("load"))
+    );
 }
 
 #[test]
 fn a_failed_dependency_is_not_blamed_if_its_caller_kept_working() {
-    let mut uses_server = dependencies();
-    uses_server
+    let mut graph_with_server = dependencies();
+    graph_with_server
         .uses
         .insert((Export.named("fetch"), Server.named("weather")));
     let traffic = traffic(40, |step| {
@@ -258,7 +281,7 @@ fn a_failed_dependency_is_not_blamed_if_its_caller_kept_working() {
         ]
     });
 
-    let groups = find(&traffic, &uses_server);
+    let groups = group_symptoms(&traffic, &graph_with_server);
     let leads = Vec::from_iter(
         groups
             .iter()
@@ -277,7 +300,7 @@ fn an_ended_failure_is_not_reported_as_a_rate_change() {
 #[test]
 fn a_drained_backlog_is_not_reported() {
     let causes_after = |steps| {
-        causes(steps, |step| {
+        simulated_causes(steps, |step| {
             vec![backlog_samples(if (30..50).contains(&step) {
                 10 * (step - 29)
             } else {
@@ -292,13 +315,13 @@ fn a_drained_backlog_is_not_reported() {
 fn a_low_steady_share_of_failed_job_attempts_is_not_reported() {
     let attempts = |result, count| {
         (
-            series(JOB_TRIES, ("queue", "invoices"), "", result),
+            series(JOB_ATTEMPTS, ("queue", "invoices"), "", result),
             count,
             0,
         )
     };
     let causes_with = |failed_count| {
-        causes(60, move |_| {
+        simulated_causes(60, move |_| {
             vec![vec![attempts(OK, 12), attempts("failed", failed_count)]]
         })
     };
@@ -315,14 +338,18 @@ fn a_failing_server_explains_missing_keys_that_its_caller_no_longer_refreshes() 
         .fills
         .insert((Export.named("load"), Bucket.named("prices")));
     let traffic = traffic(60, |step| {
-        let [call, run] = if step < 30 {
+        let [call_result, run_result] = if step < 30 {
             [OK, OK]
         } else {
             ["server_unfinished", "failed"]
         };
         let samples = vec![
-            (server_call("pricing", call), 1, 5),
-            (series("task runs", (EXPORT, "load"), "", run), 1, 5),
+            (server_call("pricing", call_result), 1, 5),
+            (
+                series("task runs", (KIND_EXPORT, "load"), "", run_result),
+                1,
+                5,
+            ),
             (
                 price_read(if step < 33 { OK } else { "no_such_key" }),
                 10,
@@ -332,22 +359,22 @@ fn a_failing_server_explains_missing_keys_that_its_caller_no_longer_refreshes() 
         vec![samples, handler_samples(step < 33, 10)]
     });
 
-    let groups = find(&traffic, &graph);
+    let groups = group_symptoms(&traffic, &graph);
     assert_eq!(
         (groups.len(), groups[0].lead.series.object.as_str()),
         (1, "pricing"),
         "{:?}",
-        leads(&groups)
+        lead_texts(&groups)
     );
 }
 
 #[test]
 fn rejected_content_implicates_the_documents_of_the_jobs_producer() {
     let suspects = |status| {
-        let groups = causes(45, |step| {
+        let groups = simulated_causes(45, |step| {
             vec![worker_samples(if step < 30 { OK } else { status }, 5)]
         });
-        groups[0].suspects(&dependencies())
+        groups[0].suspected_resources(&dependencies())
     };
     assert!(suspects("status 422").contains(&Document.named("tariff")));
     assert!(!suspects("status 503").contains(&Document.named("tariff")));
@@ -355,14 +382,14 @@ fn rejected_content_implicates_the_documents_of_the_jobs_producer() {
 
 #[test]
 fn recovery_from_fast_failures_is_not_reported_as_a_slowdown() {
-    let site = |step| {
+    let samples_at_step = |step| {
         vec![if step < 3 {
             worker_samples("server_unavailable", 1)
         } else {
             worker_samples(OK, 400)
         }]
     };
-    assert_no_cause(15, site);
+    assert_no_cause(15, samples_at_step);
 }
 
 #[test]
@@ -381,7 +408,7 @@ fn a_brief_rare_or_ended_failure_is_not_reported() {
 fn a_rare_failure_ends_after_a_few_successes() {
     let call = |result| vec![vec![(server_call("erp", result), 1, 5)]];
     let causes_after = |steps| {
-        causes(steps, |step| {
+        simulated_causes(steps, |step| {
             call(if step < 20 && step % 2 == 1 {
                 "status 503"
             } else {
@@ -394,7 +421,7 @@ fn a_rare_failure_ends_after_a_few_successes() {
 
 #[test]
 fn the_onset_of_a_failure_ignores_earlier_failures() {
-    let groups = causes(64, |step| {
+    let groups = simulated_causes(64, |step| {
         vec![
             handler_samples(step < 60 && !(10..30).contains(&step), 50),
             handler_samples(false, 1),
@@ -405,7 +432,7 @@ fn the_onset_of_a_failure_ignores_earlier_failures() {
 
 #[test]
 fn a_rare_call_may_have_broken_at_any_time_since_its_last_success() {
-    let groups = causes(100, |step| {
+    let groups = simulated_causes(100, |step| {
         vec![handler_samples(step < 75, u64::from(step % 6 == 0))]
     });
     assert_eq!(
@@ -416,7 +443,7 @@ fn a_rare_call_may_have_broken_at_any_time_since_its_last_success() {
 
 #[test]
 fn stopped_workers_are_the_cause_of_their_backlog() {
-    let groups = causes(50, |step| {
+    let groups = simulated_causes(50, |step| {
         let takes = (
             series(JOB_TAKES, ("queue", "invoices"), "office", OK),
             if step < 30 { 10 } else { 0 },
@@ -443,14 +470,14 @@ fn occasional_typos_are_not_reported_as_a_lasting_failure() {
 }
 
 #[test]
-fn the_earliest_stopped_stage_is_the_lead_of_the_later_stages() {
-    let groups = causes(45, |step| {
+fn when_several_processing_stages_stop_the_earliest_stage_is_the_cause() {
+    let groups = simulated_causes(45, |step| {
         let count = if step < 30 { 10 } else { 0 };
         let work = [
             series(JOB_TAKES, ("queue", "receipts"), "printer", OK),
             series("deliveries", ("sink", "warehouse"), "", OK),
             series("new jobs", ("queue", "receipts"), "", OK),
-            series("method calls", (EXPORT, "Till.sell"), "", OK),
+            series("method calls", (KIND_EXPORT, "Till.sell"), "", OK),
         ];
         vec![
             handler_samples(true, 10),
@@ -458,7 +485,7 @@ fn the_earliest_stopped_stage_is_the_lead_of_the_later_stages() {
         ]
     });
     assert_eq!(
-        leads(&groups),
+        lead_texts(&groups),
         ["Successful method calls of export `Till.sell` have stopped. There were 60 a minute."]
     );
     assert_eq!(groups[0].related.len(), 3);
@@ -466,7 +493,7 @@ fn the_earliest_stopped_stage_is_the_lead_of_the_later_stages() {
 
 #[test]
 fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
-    let groups = causes(45, |step| {
+    let groups = simulated_causes(45, |step| {
         let takes = |token, count| {
             (
                 series(JOB_TAKES, ("queue", "receipts"), token, OK),
@@ -481,7 +508,7 @@ fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
         }]
     });
     assert_eq!(
-        leads(&groups),
+        lead_texts(&groups),
         [
             "Successful takes of jobs in queue `receipts` by token `printer` fell from 120 to 60 a minute."
         ]
@@ -491,12 +518,12 @@ fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
 #[test]
 fn only_a_server_that_cannot_be_reached_implicates_the_settings_for_calls() {
     for (response, is_suspect) in [("server_unavailable", true), ("status 500", false)] {
-        let groups = causes(45, |step| {
+        let groups = simulated_causes(45, |step| {
             vec![worker_samples(if step < 30 { OK } else { response }, 5)]
         });
         assert_eq!(
             groups[0]
-                .suspects(&dependencies())
+                .suspected_resources(&dependencies())
                 .contains(&Resource::CALL_SETTINGS),
             is_suspect,
             "{response}"
@@ -506,14 +533,14 @@ fn only_a_server_that_cannot_be_reached_implicates_the_settings_for_calls() {
 
 #[test]
 fn a_document_is_not_suspected_if_blocked_devices_reduce_its_fetches() {
-    let groups = causes(45, |step| {
-        let served = if step < 30 { 20 } else { 5 };
+    let groups = simulated_causes(45, |step| {
+        let served_count = if step < 30 { 20 } else { 5 };
         vec![
-            handler_samples(true, served),
-            vec![(app_call("device_blocked"), 20 - served, 1)],
+            handler_samples(true, served_count),
+            vec![(app_call("device_blocked"), 20 - served_count, 1)],
             vec![(
                 series("fetches", ("document", "tariff"), "app:shop", OK),
-                served,
+                served_count,
                 1,
             )],
         ]
@@ -527,20 +554,20 @@ fn a_document_is_not_suspected_if_blocked_devices_reduce_its_fetches() {
     );
     assert!(
         !groups[0]
-            .suspects(&dependencies())
+            .suspected_resources(&dependencies())
             .contains(&Document.named("tariff"))
     );
 }
 
 #[test]
 fn a_complete_outage_counts_no_successes_from_before_it() {
-    let groups = causes(36, |step| match step {
+    let groups = simulated_causes(36, |step| match step {
         ..30 => vec![worker_samples(OK, 5)],
         30 => vec![worker_samples(OK, 5), worker_samples("status 401", 5)],
         _ => vec![worker_samples("status 401", 5)],
     });
     assert_eq!(
-        leads(&groups),
+        lead_texts(&groups),
         ["Outgoing calls to server `erp` get the status 401: 60 of 60 (100 %)."]
     );
 }

@@ -1,8 +1,9 @@
-//! Converts audit entries written before format level 3, which have only a text, to typed records.
-//! The phrases in this file match stored texts, so never change them to match a new message.
+//! Converts audit entries written before the cluster's data format level reached 3, which have only
+//! a text, to typed records. The phrases in this file match stored texts, so never change them to
+//! match a new message.
 
 use crate::access::audit::record::{AuditAction as Action, AuditRecord, Detail};
-use crate::release_file::{Preview, ReleaseFile};
+use crate::release_file::{PendingRelease, ReleaseFile};
 use crate::resource::{Resource, ResourceKind};
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
@@ -14,7 +15,7 @@ const RESTART_NODE_PREFIX: &str = "asks node ";
 const INVITE_NODE_PREFIX: &str = "makes an invite for one node";
 
 /// The first prefix that matches gives the action.
-const PREFIXES: &[(&str, Action)] = &[
+const ACTIONS_BY_PREFIX: &[(&str, Action)] = &[
     ("changes their own", Action::Grant),
     ("sets user", Action::Grant),
     ("sets what user", Action::Grant),
@@ -82,19 +83,19 @@ const PREFIXES: &[(&str, Action)] = &[
     ("uploads ", Action::WriteData),
 ];
 
-pub fn record(text: &str) -> AuditRecord {
+pub fn record_from_text(text: &str) -> AuditRecord {
     let detail = release_detail(text)
         .or_else(|| invite_detail(text))
         .or_else(|| key_detail(text));
     AuditRecord {
-        action: action(text),
-        resources: resources(text),
+        action: action_from_text(text),
+        resources: resources_in_text(text),
         node: number_after(text, "node ").map(NodeId),
         detail,
     }
 }
 
-fn action(text: &str) -> Action {
+fn action_from_text(text: &str) -> Action {
     let sets_ttl = || {
         text.split_once("ttl from ")
             .is_some_and(|(_, rest)| !rest.contains(" to none"))
@@ -103,12 +104,12 @@ fn action(text: &str) -> Action {
         text.split_once(' ')
             .is_some_and(|(_verb, rest)| rest.starts_with("diagnostics bundle "))
     };
-    let by_prefix = PREFIXES
+    let action_by_prefix = ACTIONS_BY_PREFIX
         .iter()
         .find(|(prefix, _)| text.starts_with(prefix))
         .map(|(_, action)| *action);
 
-    match by_prefix {
+    match action_by_prefix {
         Some(Action::Change) if text.ends_with(" for CSV") => Action::Internal,
         Some(Action::Change) if text.starts_with("changes bucket") && sets_ttl() => {
             Action::ChangeTtl
@@ -131,7 +132,7 @@ fn release_detail(text: &str) -> Option<Detail> {
         bytes: bytes.parse().ok()?,
         sha256: codec::from_hex(sha256)?,
     };
-    Some(Detail::Release(Box::new(Preview {
+    Some(Detail::Release(Box::new(PendingRelease {
         release: release.to_owned(),
         file,
     })))
@@ -156,7 +157,7 @@ fn key_detail(text: &str) -> Option<Detail> {
 }
 
 /// Returns the resources that a sentence names, as in "bucket `meters`".
-pub(crate) fn resources(text: &str) -> Vec<Resource> {
+pub(crate) fn resources_in_text(text: &str) -> Vec<Resource> {
     let unquoted = text.split('`').step_by(2);
     let quoted = text.split('`').skip(1).step_by(2);
     let named_resources = unquoted.zip(quoted).filter_map(|(before, name)| {
@@ -172,6 +173,7 @@ pub(crate) fn resources(text: &str) -> Vec<Resource> {
         Some(ResourceKind::parse(&word.to_ascii_lowercase())?.named(name))
     });
 
+    // Matches both "The app" and "the app".
     let app = text.contains("he app").then_some(Resource::APP);
     let site = text.contains("second site").then_some(Resource::SITE);
     named_resources.chain(app).chain(site).collect()

@@ -1,15 +1,15 @@
-//! The typed part of an audit entry. Code branches only on this record; the entry's text is only
-//! displayed.
+//! The typed part of an audit entry. Program logic uses only this record. The entry's text is only
+//! for display.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::release_file::Preview;
+use crate::release_file::PendingRelease;
 use crate::resource::{Resource, ResourceKind};
 use ringfort_base::id::NodeId;
 
 /// What was done. The value is stored, so variants are appended, never reordered, and a new variant
-/// needs a new format level.
+/// needs a new data format level of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(
@@ -34,7 +34,7 @@ pub enum AuditAction {
     Change,
     // A change of a bucket that gives its values a new TTL.
     ChangeTtl,
-    // A change of a user or a fleet.
+    // A change of a user, or of a fleet (a group of devices).
     ChangeRights,
     Remove,
     Pause,
@@ -44,18 +44,19 @@ pub enum AuditAction {
     Block,
     Unblock,
 
-    // Changes content rather than a definition.
+    // Changes stored data rather than configuration.
     WriteData,
     // An operator edits a single value.
     EditValue,
     DeleteData,
     // An import has different columns than the previous import.
     ChangeColumns,
-    // Deploys, rolls back, holds or starts the app.
+    // Deploys, rolls back, suspends or starts the app.
     Deploy,
     Restore,
 
     ChangeCertificate,
+    // Raises the cluster's data format level.
     RaiseLevel,
     CheckRelease,
     CancelRelease,
@@ -74,10 +75,11 @@ pub enum AuditAction {
     ReplaceNode,
     PauseHandoff,
     ResumeHandoff,
+    // A plan is a proposed new assignment of partitions to nodes.
     StagePlan,
     ClearPlan,
     CommitPlan,
-    // Continues after a loss of voters or of data.
+    // Lets the cluster continue after it has lost Raft voters or data.
     Recover,
 }
 
@@ -85,18 +87,22 @@ pub enum AuditAction {
 /// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Detail {
-    Release(Box<Preview>),
-    /// Binds an invite to the credential of the admin who created it; see [`crate::control::maker`].
+    Release(Box<PendingRelease>),
+    /// Binds an invite for a new node to the credential of the admin who created it; see
+    /// [`crate::control::maker`].
     Invite {
+        /// Identifies the invite.
         reference: String,
+        /// A fingerprint of the admin's token or password.
         stamp: String,
     },
     /// The hash of an edited key.
     Key(u64),
     /// A release that was offered rather than uploaded. `sha256` is the hash of the file that the
-    /// vendor's hub offered, or all zeros if the release came from the vendor's list.
+    /// vendor's support server (the hub) offered, or all zeros if the release came from the
+    /// vendor's list of releases.
     OfferedRelease {
-        preview: Box<Preview>,
+        preview: Box<PendingRelease>,
         sha256: [u8; 32],
     },
 }
@@ -112,7 +118,7 @@ pub struct AuditRecord {
 
 impl AuditAction {
     /// A record of this action on one resource.
-    pub fn on(self, kind: ResourceKind, name: &str) -> AuditRecord {
+    pub fn on_resource(self, kind: ResourceKind, name: &str) -> AuditRecord {
         AuditRecord::from(self).with_resources([kind.named(name)])
     }
 

@@ -3,7 +3,7 @@
 use core::net::{IpAddr, Ipv4Addr};
 
 use crate::access::audit::{
-    AUDIT_ENTRIES_MAX, Attribution, AuditEntryView, AuditOutcome, Log, Via,
+    AUDIT_ENTRIES_MAX, Attribution, AuditEntryView, AuditLog, AuditOutcome, Via,
 };
 use ringfort_base::codec;
 
@@ -16,9 +16,9 @@ fn attribution(name: &str, at_ms: u64) -> Attribution {
     }
 }
 
-fn log(entries: u64) -> Log {
-    let mut log = Log::default();
-    for at_ms in 1..=entries {
+fn log_with_entries(count: u64) -> AuditLog {
+    let mut log = AuditLog::default();
+    for at_ms in 1..=count {
         log.push(
             attribution("ann", at_ms),
             format!("makes bucket `b{at_ms}`"),
@@ -31,11 +31,11 @@ fn log(entries: u64) -> Log {
 
 #[test]
 fn any_changed_moved_or_missing_entry_breaks_the_chain() {
-    let intact_log = log(200);
+    let intact_log = log_with_entries(200);
     assert_eq!(intact_log.verify(), Ok(()));
     let sealed = codec::seal(1, b"", &intact_log);
     assert_eq!(
-        codec::unseal::<Log>(1, b"", &sealed),
+        codec::unseal::<AuditLog>(1, b"", &sealed),
         Ok(intact_log.clone())
     );
     let views: Vec<AuditEntryView> = intact_log
@@ -45,13 +45,13 @@ fn any_changed_moved_or_missing_entry_breaks_the_chain() {
     let first_broken_index = |views: &[AuditEntryView]| {
         let mut previous = (0, codec::hex(&[0; 32]));
         views.iter().position(|view| {
-            let follows = view.follows(previous.0, &previous.1);
+            let follows = view.is_valid_successor_of(previous.0, &previous.1);
             previous = (view.seq, view.hash.clone());
             !follows
         })
     };
     assert_eq!(first_broken_index(&views), None);
-    let changes: [fn(&mut AuditEntryView); 8] = [
+    let tamperings: [fn(&mut AuditEntryView); 8] = [
         |view| view.at_ms += 1,
         |view| view.at = "2026-01-01T00:00:00.000Z".to_owned(),
         |view| view.by = "bob".to_owned(),
@@ -61,22 +61,22 @@ fn any_changed_moved_or_missing_entry_breaks_the_chain() {
         |view| view.outcome = AuditOutcome::Changed,
         |view| view.hash = "00".repeat(32),
     ];
-    for change in changes {
+    for tamper in tamperings {
         let mut tampered = views.clone();
-        change(&mut tampered[100]);
+        tamper(&mut tampered[100]);
         assert_eq!(first_broken_index(&tampered), Some(100));
     }
-    let mut missing = views.clone();
-    missing.remove(100);
-    assert_eq!(first_broken_index(&missing), Some(100));
-    let mut swapped = views;
-    swapped.swap(100, 101);
-    assert_eq!(first_broken_index(&swapped), Some(100));
+    let mut with_missing_entry = views.clone();
+    with_missing_entry.remove(100);
+    assert_eq!(first_broken_index(&with_missing_entry), Some(100));
+    let mut with_swapped_entries = views;
+    with_swapped_entries.swap(100, 101);
+    assert_eq!(first_broken_index(&with_swapped_entries), Some(100));
 }
 
 #[test]
 fn a_full_log_drops_old_entries_and_anchors_the_chain_at_the_last_dropped() {
-    let full_log = log(AUDIT_ENTRIES_MAX as u64 + 1000);
+    let full_log = log_with_entries(AUDIT_ENTRIES_MAX as u64 + 1000);
     let entry_count = full_log.entries().count();
     assert!(
         (AUDIT_ENTRIES_MAX..AUDIT_ENTRIES_MAX + 64).contains(&entry_count),
@@ -90,7 +90,7 @@ fn a_full_log_drops_old_entries_and_anchors_the_chain_at_the_last_dropped() {
     assert_eq!(full_log.head().seq, AUDIT_ENTRIES_MAX as u64 + 1000);
     assert_eq!(full_log.entries_after(full_log.head().seq - 3).count(), 3);
     let sealed = codec::seal(1, b"", &full_log);
-    let mut decoded = codec::unseal::<Log>(1, b"", &sealed).unwrap();
+    let mut decoded = codec::unseal::<AuditLog>(1, b"", &sealed).unwrap();
     assert_eq!(decoded, full_log);
     let mut original = full_log;
     decoded.push(
@@ -110,7 +110,7 @@ fn a_full_log_drops_old_entries_and_anchors_the_chain_at_the_last_dropped() {
 
 #[test]
 fn the_hash_matches_the_documented_layout() {
-    let mut log = Log::default();
+    let mut log = AuditLog::default();
     log.push(
         attribution("ann", 1_795_188_990_123),
         "makes bucket `b`".to_owned(),

@@ -1,10 +1,10 @@
 //! Tests which passwords are accepted and which are refused.
 
-use crate::access::password::{COMMON, check};
+use crate::access::password::{COMMON_PASSWORDS, check};
 
 #[test]
 fn common_passwords_are_refused_even_with_affixes_or_lookalikes() {
-    for bad in [
+    for password in [
         "password",
         "Password1",
         "P@ssw0rd",
@@ -22,15 +22,15 @@ fn common_passwords_are_refused_even_with_affixes_or_lookalikes() {
         "trustno1",
         "kennwort",
     ] {
-        let message = check("ann", bad).expect_err(bad).to_string();
-        assert!(!message.contains(bad), "{bad}: {message}");
-        assert!(message.contains("tried first"), "{bad}: {message}");
+        let message = check("ann", password).expect_err(password).to_string();
+        assert!(!message.contains(password), "{password}: {message}");
+        assert!(message.contains("tried first"), "{password}: {message}");
     }
 }
 
 #[test]
 fn patterns_are_refused() {
-    for bad in [
+    for password in [
         "aaaaaaaaaaaa",
         "abababababab",
         "xyzxyzxyz",
@@ -40,13 +40,13 @@ fn patterns_are_refused() {
         "mnbvcxz1234",
         "77777777",
     ] {
-        assert!(check("ann", bad).is_err(), "{bad}");
+        assert!(check("ann", password).is_err(), "{password}");
     }
 }
 
 #[test]
 fn passwords_made_of_the_user_or_product_name_are_refused() {
-    for bad in [
+    for password in [
         "ringfort",
         "Ringfort1",
         "ringfortringfort",
@@ -54,7 +54,7 @@ fn passwords_made_of_the_user_or_product_name_are_refused() {
         "annabel-ringfort",
         "ringfort2026",
     ] {
-        assert!(check("annabel", bad).is_err(), "{bad}");
+        assert!(check("annabel", password).is_err(), "{password}");
     }
     assert_eq!(check("annabel", "annabel plays the tuba"), Ok(()));
     assert_eq!(
@@ -69,23 +69,26 @@ fn lengths_are_counted_in_characters_and_bounded_in_bytes() {
     assert!(check("ann", "k7#Qz1m").is_err());
     assert_eq!(check("ann", "k7#Qz1mv"), Ok(()));
     assert_eq!(check("ann", "żółć gęślą"), Ok(()));
-    let long: String = (0..128).map(|i| format!("{:02x}", i * 37 % 251)).collect();
-    assert_eq!((long.len(), check("ann", &long)), (256, Ok(())));
-    assert!(check("ann", &(long + "x")).is_err());
-    for good in [
+    let longest_password: String = (0..128).map(|i| format!("{:02x}", i * 37 % 251)).collect();
+    assert_eq!(
+        (longest_password.len(), check("ann", &longest_password)),
+        (256, Ok(()))
+    );
+    assert!(check("ann", &(longest_password + "x")).is_err());
+    for password in [
         "correct horse",
         "long enough",
         "tall ships at dawn",
         "vK9-pQ2-xR7",
         "Tr0ub4dor&3",
     ] {
-        assert_eq!(check("ann", good), Ok(()), "{good}");
+        assert_eq!(check("ann", password), Ok(()), "{password}");
     }
 }
 
 #[test]
 fn the_list_of_common_passwords_is_sorted_and_lowercase() {
-    let lines: Vec<&str> = COMMON
+    let lines: Vec<&str> = COMMON_PASSWORDS
         .lines()
         .filter(|line| !line.starts_with('#'))
         .collect();

@@ -1,27 +1,27 @@
 //! Tests the waits that the throttle imposes after failures.
 
-use crate::access::throttle::{Key, Rule, Throttle, Wait};
+use crate::access::throttle::{MustWait, Throttle, ThrottleKey, ThrottleRule};
 
-const RULE: Rule = Rule {
+const RULE: ThrottleRule = ThrottleRule {
     free_failures: 3,
     first_wait_ms: 1000,
     wait_ms_max: 60_000,
 };
-const FORGET_MS: u64 = 600_000;
+const FAILURE_EXPIRY_MS: u64 = 600_000;
 
-fn key(number: u8) -> Key {
+fn key(number: u8) -> ThrottleKey {
     [number; 16]
 }
 
 #[test]
 fn waits_start_after_the_free_failures_and_double_up_to_the_cap() {
-    let mut throttle = Throttle::new(10, FORGET_MS);
-    let mut now = 0;
+    let mut throttle = Throttle::new(10, FAILURE_EXPIRY_MS);
+    let mut now_ms = 0;
     let mut waits = Vec::new();
     for _ in 0..12 {
-        while let Err(Wait { ms }) = throttle.begin_attempt(&[(key(1), RULE)], now) {
+        while let Err(MustWait { ms }) = throttle.begin_attempt(&[(key(1), RULE)], now_ms) {
             waits.push(ms);
-            now += ms;
+            now_ms += ms;
         }
     }
     assert_eq!(
@@ -29,16 +29,16 @@ fn waits_start_after_the_free_failures_and_double_up_to_the_cap() {
         [1000, 2000, 4000, 8000, 16_000, 32_000, 60_000, 60_000]
     );
     // Another key is not affected, and the failures expire after a quiet period.
-    assert_eq!(throttle.begin_attempt(&[(key(2), RULE)], now), Ok(()));
-    now += FORGET_MS;
+    assert_eq!(throttle.begin_attempt(&[(key(2), RULE)], now_ms), Ok(()));
+    now_ms += FAILURE_EXPIRY_MS;
     for _ in 0..3 {
-        assert_eq!(throttle.begin_attempt(&[(key(1), RULE)], now), Ok(()));
+        assert_eq!(throttle.begin_attempt(&[(key(1), RULE)], now_ms), Ok(()));
     }
 }
 
 #[test]
-fn many_attempts_at_once_count_like_many_in_a_row() {
-    let mut throttle = Throttle::new(10, FORGET_MS);
+fn concurrent_attempts_are_counted_like_sequential_attempts() {
+    let mut throttle = Throttle::new(10, FAILURE_EXPIRY_MS);
     let admitted = (0..1000)
         .filter(|_| throttle.begin_attempt(&[(key(1), RULE)], 7).is_ok())
         .count();
@@ -46,17 +46,17 @@ fn many_attempts_at_once_count_like_many_in_a_row() {
     // Refused attempts are not counted, so the wait does not grow.
     assert_eq!(
         throttle.begin_attempt(&[(key(1), RULE)], 7),
-        Err(Wait { ms: 1000 })
+        Err(MustWait { ms: 1000 })
     );
     assert_eq!(throttle.begin_attempt(&[(key(1), RULE)], 1007), Ok(()));
 }
 
 #[test]
 fn successful_and_refused_attempts_do_not_count_as_failures() {
-    let mut throttle = Throttle::new(10, FORGET_MS);
+    let mut throttle = Throttle::new(10, FAILURE_EXPIRY_MS);
     for _ in 0..50 {
         assert_eq!(throttle.begin_attempt(&[(key(1), RULE)], 0), Ok(()));
-        throttle.take_back(&key(1));
+        throttle.refund_attempt(&key(1));
     }
     for _ in 0..4 {
         assert_eq!(throttle.begin_attempt(&[(key(2), RULE)], 0), Ok(()));
@@ -73,13 +73,13 @@ fn successful_and_refused_attempts_do_not_count_as_failures() {
         Ok(()),
         "nothing was counted under the key that was free"
     );
-    throttle.forget(&key(2));
+    throttle.clear_failures(&key(2));
     assert_eq!(throttle.begin_attempt(&[(key(2), RULE)], 0), Ok(()));
 }
 
 #[test]
 fn a_full_throttle_evicts_the_least_recently_updated_key() {
-    let mut throttle = Throttle::new(3, FORGET_MS);
+    let mut throttle = Throttle::new(3, FAILURE_EXPIRY_MS);
     for _ in 0..4 {
         throttle.begin_attempt(&[(key(0), RULE)], 0).unwrap();
     }

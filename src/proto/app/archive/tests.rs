@@ -1,13 +1,14 @@
-//! Runs complete turns (calls of an object) against a row and an archive, each simulated by a
+//! Tests the archiving of an app object's idempotency (`once`) keys. The tests run complete method
+//! calls (turns) against the object's stored row and its archive, each simulated by a
 //! compare-and-set register.
 
 use std::collections::BTreeMap;
 
-use super::{ROW_CALLS_MAX, VERSION, archive_key, moved_archive_key};
+use super::{ROW_CALLS_MAX, VERSION, archive_key, restored_archive_key};
 use crate::app::once::OnceScope;
 use crate::app::row::{Json, ObjectRow};
 use crate::app::turn::{ObjectChange, Refusal, Trigger, Turn, TurnStep};
-use crate::kv::bucket::PLACED_BIT;
+use crate::kv::bucket::COLOCATED_BIT;
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Action, Condition};
 use ringfort_base::checksum;
@@ -19,23 +20,23 @@ const DAY_MS: u64 = 86_400_000;
 #[derive(Default)]
 struct Register {
     value: Option<(Blob, String)>,
-    versions: u64,
+    write_count: u64,
     written_bytes: usize,
 }
 
 impl Register {
     fn write(&mut self, action: Action, condition: &Condition) -> Option<String> {
-        let expected = if let Condition::Matches(etags) = condition {
+        let expected_etag = if let Condition::MatchesEtag(etags) = condition {
             etags.first()
         } else {
             None
         };
-        if expected != self.value.as_ref().map(|(_, etag)| etag) {
+        if expected_etag != self.value.as_ref().map(|(_, etag)| etag) {
             return None;
         }
 
-        self.versions += 1;
-        let etag = self.versions.to_string();
+        self.write_count += 1;
+        let etag = self.write_count.to_string();
         self.value = if let Action::Put { body, .. } = action {
             Some((body, etag.clone()))
         } else {
@@ -150,7 +151,7 @@ fn a_busy_object_deduplicates_700_keys_and_writes_few_bytes_per_call() {
     assert!((1501..=2200).all(|once| counter.add(once) == once));
     assert_eq!(
         counter.run(start_call(1501, "2")).unwrap_err(),
-        Refusal::OnceReused
+        Refusal::OnceKeyReused
     );
     assert_eq!(counter.add(1), 2201);
 }
@@ -248,7 +249,7 @@ fn concurrent_turns_that_stop_at_any_step_count_each_key_once() {
             }
         }
 
-        assert!(counter.archive.versions > 2, "seed {seed}");
+        assert!(counter.archive.write_count > 2, "seed {seed}");
         assert!(
             results
                 .iter()
@@ -267,20 +268,23 @@ fn concurrent_turns_that_stop_at_any_step_count_each_key_once() {
 }
 
 #[test]
-fn an_archive_has_the_owners_of_its_row_also_after_a_restore() {
-    let archives = BucketId(9 | PLACED_BIT);
+fn an_archive_is_in_the_partition_of_its_row_even_after_a_restore() {
+    let archives_bucket = BucketId(9 | COLOCATED_BIT);
     for id in 0..100 {
         let id = Key::new(format!("door-{id}").into_bytes()).unwrap();
-        let [row, restored] = [3, 7].map(|bucket| IndexKey::new(BucketId(bucket), &id));
-        let saved = archive_key(&row).unwrap();
-        let moved = moved_archive_key(&saved, restored.bucket()).unwrap();
+        let [row, restored_row] = [3, 7].map(|bucket| IndexKey::new(BucketId(bucket), &id));
+        let original_key = archive_key(&row).unwrap();
+        let restored_key = restored_archive_key(&original_key, restored_row.bucket()).unwrap();
 
-        assert_eq!(IndexKey::new(archives, &saved).partition(), row.partition());
         assert_eq!(
-            IndexKey::new(archives, &moved).partition(),
-            restored.partition()
+            IndexKey::new(archives_bucket, &original_key).partition(),
+            row.partition()
         );
-        assert_eq!(Some(moved), archive_key(&restored));
+        assert_eq!(
+            IndexKey::new(archives_bucket, &restored_key).partition(),
+            restored_row.partition()
+        );
+        assert_eq!(Some(restored_key), archive_key(&restored_row));
     }
 }
 

@@ -1,4 +1,5 @@
-//! Tests an object's serialization, and the rules that span more time than the simulator covers.
+//! Tests the encoding of an app object's stored row, and the rules for turns (method calls and
+//! timer runs) that span more time than the cluster simulator covers.
 
 use super::{Json, ObjectChange, ObjectRow, Refusal, Trigger, Turn, TurnStep};
 use crate::app::row::STUCK_ALARM;
@@ -55,7 +56,7 @@ fn a_row_matches_the_golden_json() {
 }
 
 #[test]
-fn a_foreign_value_or_a_later_format_is_never_overwritten() {
+fn a_value_that_is_not_a_row_or_has_a_newer_schema_is_never_overwritten() {
     for value in [
         "",
         "{}",
@@ -170,7 +171,7 @@ fn recent_calls_do_not_expire_during_a_long_outage() {
 
 #[test]
 fn a_backlog_refuses_only_calls_that_add_to_it_except_from_the_job_it_waits_for() {
-    let refusal = |waiting_bytes, group, job: Option<&str>| {
+    let refusal_of_call = |waiting_bytes, group, job: Option<&str>| {
         let row = ObjectRow {
             out: change_with_job("full", &"x".repeat(waiting_bytes)).out,
             ..ObjectRow::default()
@@ -190,35 +191,41 @@ fn a_backlog_refuses_only_calls_that_add_to_it_except_from_the_job_it_waits_for(
         );
 
         turn.on_method_result(Ok(change_with_job(group, "new")), 0);
-        assert_eq!(turn.row().out[0].text().len(), waiting_bytes);
+        assert_eq!(turn.row().out[0].value_text().len(), waiting_bytes);
         turn.take_response().and_then(Result::err)
     };
 
     assert_eq!(
-        [refusal(1, "other", None), refusal(1, "full", Some("full"))],
-        [None, None]
-    );
-    std::assert_matches!(refusal(1, "full", None), Some(Refusal::Undelivered(_)));
-    assert_eq!(
         [
-            refusal(1, "full", Some("other")),
-            refusal(300 << 10, "full", Some("full"))
+            refusal_of_call(1, "other", None),
+            refusal_of_call(1, "full", Some("full"))
         ],
         [None, None]
     );
     std::assert_matches!(
-        refusal(300 << 10, "full", Some("other")),
-        Some(Refusal::Undelivered(_))
+        refusal_of_call(1, "full", None),
+        Some(Refusal::PutsUndelivered(_))
+    );
+    assert_eq!(
+        [
+            refusal_of_call(1, "full", Some("other")),
+            refusal_of_call(300 << 10, "full", Some("full"))
+        ],
+        [None, None]
     );
     std::assert_matches!(
-        refusal(600 << 10, "full", Some("full")),
-        Some(Refusal::Threw(_))
+        refusal_of_call(300 << 10, "full", Some("other")),
+        Some(Refusal::PutsUndelivered(_))
+    );
+    std::assert_matches!(
+        refusal_of_call(600 << 10, "full", Some("full")),
+        Some(Refusal::MethodThrew(_))
     );
 }
 
 #[test]
 fn a_repeated_timer_derives_the_same_job_keys_and_the_next_timer_does_not() {
-    let fire = |seed: Tag, text, now_ms| {
+    let fire_timer = |seed: Tag, text, now_ms| {
         let stored = format!(
             r#"{{"due":5,"format":1,"state":1,"wake_at":5,"seed":"{}"}}"#,
             String::from(seed)
@@ -229,15 +236,18 @@ fn a_repeated_timer_derives_the_same_job_keys_and_the_next_timer_does_not() {
         (turn.row().out[0].key.clone(), turn.row().seed.unwrap())
     };
 
-    let (job_key, next_seed) = fire(Tag(1), "invoice", 5);
-    assert_eq!(fire(Tag(1), "invoice", 9999), (job_key.clone(), next_seed));
-    assert_ne!(fire(Tag(1), "another", 5).0, job_key);
-    assert_ne!(fire(next_seed, "invoice", 5).0, job_key);
+    let (job_key, next_seed) = fire_timer(Tag(1), "invoice", 5);
+    assert_eq!(
+        fire_timer(Tag(1), "invoice", 9999),
+        (job_key.clone(), next_seed)
+    );
+    assert_ne!(fire_timer(Tag(1), "another", 5).0, job_key);
+    assert_ne!(fire_timer(next_seed, "invoice", 5).0, job_key);
 }
 
 #[test]
 fn an_old_backlog_is_retried_twice_a_minute() {
-    let failure = Some(super::TimerFailure {
+    let failure = Some(super::BackgroundFailure {
         at: 0,
         tries: 100,
         error: String::new(),
@@ -283,7 +293,7 @@ fn a_slow_clock_does_not_expire_the_calls_of_a_removed_object_early() {
 #[test]
 fn an_error_from_the_local_row_counts_only_if_a_read_confirms_that_row() {
     let row = |etag: &str| Some((&br#"{"format":1,"state":1}"#[..], etag.to_owned()));
-    let after_an_error = || {
+    let turn_after_error = || {
         let mut turn = Turn::new(call(None), 1);
         std::assert_matches!(
             turn.start_from_local_row(row("local"), 0),
@@ -297,14 +307,14 @@ fn an_error_from_the_local_row_counts_only_if_a_read_confirms_that_row() {
         turn
     };
 
-    let mut turn_on_current_row = after_an_error();
+    let mut turn_on_current_row = turn_after_error();
     std::assert_matches!(turn_on_current_row.on_read(row("local"), 0), TurnStep::End);
     assert_eq!(
         turn_on_current_row.take_response().unwrap().err(),
-        Some(Refusal::Threw("empty".into()))
+        Some(Refusal::MethodThrew("empty".into()))
     );
 
-    let mut turn_on_stale_row = after_an_error();
+    let mut turn_on_stale_row = turn_after_error();
     std::assert_matches!(
         turn_on_stale_row.on_read(row("newer"), 0),
         TurnStep::Run { .. }
@@ -313,7 +323,7 @@ fn an_error_from_the_local_row_counts_only_if_a_read_confirms_that_row() {
 }
 
 #[test]
-fn a_delivered_put_stays_while_a_later_one_for_its_key_waits() {
+fn a_delivered_put_stays_in_the_row_while_a_later_put_to_its_key_is_undelivered() {
     let put = |key, number| {
         format!(
             r#"{{"bucket":"b","key":"{key}","value":{{"json":{number}}},"committed":{{"bucket":1,"stamp":{number}}}}}"#
@@ -333,5 +343,8 @@ fn a_delivered_put_stays_while_a_later_one_for_its_key_waits() {
         .map(|put| put.committed.unwrap().stamp.0)
         .collect();
     assert_eq!(waiting, [2, 3]);
-    assert_eq!([0, 1].map(|index| turn.earlier_puts(index).count()), [0, 1]);
+    assert_eq!(
+        [0, 1].map(|index| turn.earlier_puts_to_same_key(index).count()),
+        [0, 1]
+    );
 }

@@ -1,4 +1,5 @@
-//! Tests which log entries a node sends to a sink next, and when it removes an entry.
+//! Tests which change log entries a node sends next to a sink (a system that receives a bucket's
+//! changes), and when the node removes an entry.
 
 use super::*;
 use crate::change_log::entry::{Addressees, HOUR_MS};
@@ -8,14 +9,14 @@ const LOG: BucketId = BucketId(9);
 const SINK: SinkId = SinkId(1);
 const KEEP_MS: u64 = 1000;
 
-/// Configures one log with one sink. The node may send partition 0 from `send_from_ms` on, or does
-/// not send it if that is `None`.
-fn arrange(backlog: &mut Backlog, send_from_ms: Option<u64>) {
-    let log = Log {
+/// Configures one log with one sink. The node is the sender for partition 0 from `send_from_ms` on.
+/// With `None`, the node is not the sender.
+fn configure_log(backlog: &mut Backlog, send_from_ms: Option<u64>) {
+    let log = LogDefinition {
         source_bucket: "b".to_owned(),
         id: LOG,
         sinks: Sinks::new(SINK, [SINK].into()),
-        keep_ms: KEEP_MS,
+        retention_ms: KEEP_MS,
     };
     backlog.update_layout(
         [(LOG, log)].into(),
@@ -31,18 +32,18 @@ fn arrange(backlog: &mut Backlog, send_from_ms: Option<u64>) {
 fn backlog_with<const N: usize>(hours: [u64; N]) -> (Backlog, [FeedEntry; N]) {
     let mut backlog = Backlog::default();
 
-    arrange(&mut backlog, Some(0));
-    let items = hours.map(|hour| {
+    configure_log(&mut backlog, Some(0));
+    let sink_entries = hours.map(|hour| {
         let segment = Segment::at(LOG, PartitionId(0), hour * HOUR_MS);
         let id = EntryId {
             segment,
-            number: Addressees::UpTo(SINK).number(actor(1), hour + 1),
+            number: Addressees::UpTo(SINK).entry_number(actor(1), hour + 1),
         };
-        backlog.on_stored(Slot::Entry(id), 100);
+        backlog.on_stored(LogKey::Entry(id), 100);
         backlog.on_quorum_read(segment, &DeliveryProgress::default(), 0);
         (SINK, id)
     });
-    (backlog, items)
+    (backlog, sink_entries)
 }
 
 #[test]
@@ -55,39 +56,39 @@ fn entries_are_tracked_for_a_future_log_but_not_for_a_removed_log() {
             bucket,
             ..id.segment
         };
-        backlog.on_stored(Slot::Entry(EntryId { segment, ..id }), 1);
+        backlog.on_stored(LogKey::Entry(EntryId { segment, ..id }), 1);
     }
-    arrange(&mut backlog, None);
+    configure_log(&mut backlog, None);
     assert_eq!(
-        [removed_log, future_log].map(|log| backlog.held(log).count()),
+        [removed_log, future_log].map(|log| backlog.held_entries(log).count()),
         [0, 1]
     );
 }
 
 #[test]
 fn leased_entries_are_not_sent_again_until_the_lease_expires() {
-    let (mut backlog, [new, old]) = backlog_with([2, 1]);
-    assert_eq!(backlog.next_batch("s", &[SINK], 1, &[], 0), [old]);
-    assert!(backlog.lease("s", 7, vec![old], 0, 50));
+    let (mut backlog, [newer_entry, older_entry]) = backlog_with([2, 1]);
+    assert_eq!(backlog.next_batch("s", &[SINK], 1, &[], 0), [older_entry]);
+    assert!(backlog.start_lease("s", 7, vec![older_entry], 0, 50));
     assert_eq!(
         (
             backlog.next_batch("s", &[SINK], 9, &[], 49),
             backlog.next_batch("s", &[SINK], 9, &[], 50)
         ),
-        (vec![new], vec![old, new])
+        (vec![newer_entry], vec![older_entry, newer_entry])
     );
     assert_eq!(
         [7, 7, 8].map(|lease| backlog.end_lease("s", lease, 60)),
-        [Some(vec![old]), Some(Vec::new()), None]
+        [Some(vec![older_entry]), Some(Vec::new()), None]
     );
 }
 
 #[test]
 fn a_node_that_takes_over_waits_and_first_reads_what_others_sent() {
     let (mut backlog, [sent, unsent]) = backlog_with([1, 2]);
-    arrange(&mut backlog, None);
+    configure_log(&mut backlog, None);
     assert_eq!(backlog.next_batch("s", &[SINK], 9, &[], 0), []);
-    arrange(&mut backlog, Some(500));
+    configure_log(&mut backlog, Some(500));
     assert_eq!(
         (
             backlog.segments_to_read(499).count(),
@@ -97,13 +98,13 @@ fn a_node_that_takes_over_waits_and_first_reads_what_others_sent() {
         (0, 2, 0)
     );
     let mut previous_senders_progress = DeliveryProgress::default();
-    previous_senders_progress.record(SINK, sent.1.number, DeliveryOutcome::Delivered);
+    previous_senders_progress.record_outcome(SINK, sent.1.number, DeliveryOutcome::Delivered);
     backlog.on_quorum_read(sent.1.segment, &previous_senders_progress, 0);
     backlog.on_quorum_read(unsent.1.segment, &DeliveryProgress::default(), 0);
     assert_eq!(
         (
             backlog.next_batch("s", &[SINK], 9, &[], 500),
-            backlog.unsaved().count()
+            backlog.unsaved_progress().count()
         ),
         (vec![unsent], 0)
     );
@@ -116,80 +117,87 @@ fn a_delivered_entry_is_retained_for_keep_ms_unless_space_is_short() {
         (KEEP_MS + 5, false, true),
         (5, true, true),
     ] {
-        let (mut backlog, [item]) = backlog_with([1]);
+        let (mut backlog, [entry]) = backlog_with([1]);
         let save_and_take_removable = |backlog: &mut Backlog| {
             let progress = backlog
                 .ledger
-                .latest_progress(item.1.segment)
+                .latest_progress(entry.1.segment)
                 .unwrap()
                 .clone();
-            backlog.on_progress_saved(item.1.segment, &progress);
-            backlog.merge_local_progress(item.1.segment, &progress);
+            backlog.on_progress_saved(entry.1.segment, &progress);
+            backlog.merge_local_progress(entry.1.segment, &progress);
             backlog
-                .take_done()
+                .take_removable_entries()
                 .map(|(_, removable)| removable)
                 .unwrap_or_default()
         };
-        backlog.record_outcome(item, DeliveryOutcome::Delivered, "", 5);
+        backlog.record_outcome(entry, DeliveryOutcome::Delivered, "", 5);
         assert!(save_and_take_removable(&mut backlog).is_empty());
-        backlog.retire(wall_ms, is_space_short);
+        backlog.retire_delivered_entries(wall_ms, is_space_short);
         assert_eq!(
-            save_and_take_removable(&mut backlog).contains(item.1.number),
+            save_and_take_removable(&mut backlog).contains(entry.1.number),
             is_removable
         );
-        backlog.on_removed(item.1);
-        assert_eq!((backlog.bytes()[&LOG], backlog.held(LOG).count()), (0, 0));
+        backlog.on_removed(entry.1);
+        assert_eq!(
+            (
+                backlog.bytes_by_log()[&LOG],
+                backlog.held_entries(LOG).count()
+            ),
+            (0, 0)
+        );
     }
 }
 
 #[test]
 fn buckets_are_served_round_robin_regardless_of_entry_age() {
-    let second_feed = (SinkId(2), BucketId(LOG.0 + 1));
+    let second_sink_and_log = (SinkId(2), BucketId(LOG.0 + 1));
     let mut backlog = Backlog::default();
     let log = |(sink, id): (SinkId, BucketId)| {
         (
             id,
-            Log {
+            LogDefinition {
                 source_bucket: String::new(),
                 id,
-                sinks: Sinks::new(second_feed.0, [sink].into()),
-                keep_ms: 0,
+                sinks: Sinks::new(second_sink_and_log.0, [sink].into()),
+                retention_ms: 0,
             },
         )
     };
-    let led_partitions = [LOG, second_feed.1].map(|log| ((log, PartitionId(0)), 0));
+    let sender_partitions = [LOG, second_sink_and_log.1].map(|log| ((log, PartitionId(0)), 0));
     backlog.update_layout(
-        [(SINK, LOG), second_feed].map(log).into(),
+        [(SINK, LOG), second_sink_and_log].map(log).into(),
         BucketId(99),
-        led_partitions.into(),
+        sender_partitions.into(),
     );
 
-    for (log, hour, count) in (1..600)
-        .map(|count| (LOG, 1, count))
-        .chain([(second_feed.1, 2, 1)])
+    for (log, hour, count) in
+        (1..600)
+            .map(|count| (LOG, 1, count))
+            .chain([(second_sink_and_log.1, 2, 1)])
     {
         let segment = Segment::at(log, PartitionId(0), hour * HOUR_MS);
-        let number = Addressees::UpTo(second_feed.0).number(actor(1), count);
-        backlog.on_stored(Slot::Entry(EntryId { segment, number }), 1);
+        let number = Addressees::UpTo(second_sink_and_log.0).entry_number(actor(1), count);
+        backlog.on_stored(LogKey::Entry(EntryId { segment, number }), 1);
         backlog.on_quorum_read(segment, &DeliveryProgress::default(), 0);
     }
     let mut sink_ids_of_next_batch = |limit| {
         backlog
-            .next_batch("s", &[SINK, second_feed.0], limit, &[], 0)
+            .next_batch("s", &[SINK, second_sink_and_log.0], limit, &[], 0)
             .iter()
-            .map(|it| it.0)
+            .map(|entry| entry.0)
             .collect::<Vec<_>>()
     };
     let full_batch = sink_ids_of_next_batch(500);
     assert!(full_batch.len() == 500);
-    assert!(full_batch.contains(&second_feed.0));
+    assert!(full_batch.contains(&second_sink_and_log.0));
     assert_ne!(sink_ids_of_next_batch(1), sink_ids_of_next_batch(1));
 }
 
 #[test]
-fn a_withheld_entry_is_not_confirmed_and_comes_again_later() {
+fn a_withheld_entry_is_not_confirmed_and_is_sent_again_later() {
     let (mut backlog, [withheld, sent]) = backlog_with([1, 2]);
-    assert!(backlog.lease("s", 7, vec![withheld, sent], 0, 50));
+    assert!(backlog.start_lease("s", 7, vec![withheld, sent], 0, 50));
     backlog.withhold("s", 7, &[withheld], 0);
     assert_eq!(backlog.end_lease("s", 7, 0), Some(vec![sent]));
     backlog.record_outcome(sent, DeliveryOutcome::Delivered, "", 0);

@@ -1,8 +1,10 @@
-//! Estimates when anti-entropy will have repaired the known differences between owners. The
-//! estimate is for display only. A repair has these steps:
+//! Estimates when anti-entropy will have repaired the known differences between the owners of
+//! partitions. Owners find differences by exchanging Merkle roots in periodic rounds. The estimate
+//! is for display only. A repair has these steps:
 //!
 //! ```text
-//! found ─ search ─ pause before the recheck ─ fetch and send ─ no writes ─ next round of roots: equal
+//! roots differ → search for the keys → pause → recheck → fetch and send → quiet period
+//!   → roots match in the next round
 //! ```
 //!
 //! Each step assumes that the whole partition is transferred, so the estimate errs on the long
@@ -11,30 +13,30 @@
 
 use crate::cluster::exchange::RECHECK_DELAY_MS;
 use ringfort_base::limits::{
-    ACTIVE_COMPARISONS_MAX, COMPARISONS_AT_ONCE, HANDOFF_BYTES_PER_SECOND,
-    ROOT_COMPARISON_INTERVAL, SEARCH_BYTES_PER_SECOND, SETTLED_AFTER,
+    ACTIVE_COMPARISONS_MAX, COMPARISONS_AT_ONCE, HANDOFF_BYTES_PER_SECOND, PARTITION_QUIET_AFTER,
+    REPAIR_SCAN_BYTES_PER_SECOND, ROOT_COMPARISON_INTERVAL,
 };
 use ringfort_base::time::millis;
 
 /// The differences that await repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Backlog {
-    /// The number of differing pairs of a partition and another owner.
-    pub pairs: usize,
+pub struct RepairBacklog {
+    /// The number of (partition, other owner) pairs whose copies differ.
+    pub pair_count: usize,
     /// The total size of the differing partitions, each counted once for every owner that differs.
     pub pair_bytes: u64,
     /// The total size of the differing partitions, each counted once.
-    pub bytes: u64,
+    pub partition_bytes: u64,
     /// When the newest difference was found.
-    pub since_ms: u64,
+    pub last_found_ms: u64,
 }
 
-impl Backlog {
+impl RepairBacklog {
     /// The time until all roots are seen to match, if nothing else fails. `next_round_ms` is the
     /// time until roots are next exchanged.
-    pub fn heals_in_ms(&self, now_ms: u64, next_round_ms: u64) -> u64 {
+    pub fn time_to_repair_ms(&self, now_ms: u64, next_round_ms: u64) -> u64 {
         let repair_ms = self.repair_duration_ms();
-        let elapsed_ms = now_ms.saturating_sub(self.since_ms);
+        let elapsed_ms = now_ms.saturating_sub(self.last_found_ms);
         let remaining_ms = match repair_ms.checked_sub(elapsed_ms) {
             Some(remaining_ms) => remaining_ms,
             None => next_round_ms.saturating_add(repair_ms),
@@ -46,18 +48,21 @@ impl Backlog {
         next_round_ms.saturating_add(after_round_ms.div_ceil(round_ms).saturating_mul(round_ms))
     }
 
-    /// The time from finding a difference until its repair has settled.
+    /// The time from finding a difference until the end of the quiet period after its repair.
     fn repair_duration_ms(&self) -> u64 {
-        let extra_rounds = self.pairs.div_ceil(COMPARISONS_AT_ONCE).saturating_sub(1) as u64;
-        let concurrency = self.pairs.clamp(1, ACTIVE_COMPARISONS_MAX) as u64;
+        let extra_rounds = self
+            .pair_count
+            .div_ceil(COMPARISONS_AT_ONCE)
+            .saturating_sub(1) as u64;
+        let concurrency = self.pair_count.clamp(1, ACTIVE_COMPARISONS_MAX) as u64;
         let transfer_ms = |bytes: u64, bytes_per_s: u64| bytes.saturating_mul(1000) / bytes_per_s;
         [
-            // Comparisons without a free slot start in a later round.
+            // Comparisons beyond the limit of concurrent comparisons start in a later round.
             extra_rounds.saturating_mul(millis(ROOT_COMPARISON_INTERVAL)),
             RECHECK_DELAY_MS,
             transfer_ms(self.pair_bytes, HANDOFF_BYTES_PER_SECOND * concurrency),
-            millis(SETTLED_AFTER),
-            transfer_ms(self.bytes, SEARCH_BYTES_PER_SECOND),
+            millis(PARTITION_QUIET_AFTER),
+            transfer_ms(self.partition_bytes, REPAIR_SCAN_BYTES_PER_SECOND),
         ]
         .into_iter()
         .fold(0, u64::saturating_add)
@@ -66,26 +71,26 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
-    use super::Backlog;
-    use ringfort_base::limits::{HANDOFF_BYTES_PER_SECOND, SEARCH_BYTES_PER_SECOND};
+    use super::RepairBacklog;
+    use ringfort_base::limits::{HANDOFF_BYTES_PER_SECOND, REPAIR_SCAN_BYTES_PER_SECOND};
 
-    const SMALL_BACKLOG: Backlog = Backlog {
-        pairs: 1,
+    const SMALL_BACKLOG: RepairBacklog = RepairBacklog {
+        pair_count: 1,
         pair_bytes: 0,
-        bytes: 0,
-        since_ms: 1_000,
+        partition_bytes: 0,
+        last_found_ms: 1_000,
     };
 
     #[test]
     fn a_small_difference_is_healed_at_the_first_round_after_its_repair() {
         assert_eq!(
-            SMALL_BACKLOG.heals_in_ms(1_000, 5_000),
+            SMALL_BACKLOG.time_to_repair_ms(1_000, 5_000),
             5_000,
             "2 s and 1 s fit before it"
         );
-        assert_eq!(SMALL_BACKLOG.heals_in_ms(1_000, 2_500), 7_500);
+        assert_eq!(SMALL_BACKLOG.time_to_repair_ms(1_000, 2_500), 7_500);
         assert_eq!(
-            SMALL_BACKLOG.heals_in_ms(3_000, 3_000),
+            SMALL_BACKLOG.time_to_repair_ms(3_000, 3_000),
             3_000,
             "part of it is done"
         );
@@ -93,50 +98,53 @@ mod tests {
 
     #[test]
     fn more_bytes_and_more_pairs_take_longer() {
-        let bytes = 10 * SEARCH_BYTES_PER_SECOND;
-        let large = Backlog {
+        let partition_bytes = 10 * REPAIR_SCAN_BYTES_PER_SECOND;
+        let large_backlog = RepairBacklog {
             pair_bytes: 10 * HANDOFF_BYTES_PER_SECOND,
-            bytes,
+            partition_bytes,
             ..SMALL_BACKLOG
         };
         assert_eq!(
-            large.heals_in_ms(1_000, 5_000),
+            large_backlog.time_to_repair_ms(1_000, 5_000),
             25_000,
             "23 s, and up to a round"
         );
-        let four_pairs = Backlog { pairs: 4, ..large };
+        let four_pairs = RepairBacklog {
+            pair_count: 4,
+            ..large_backlog
+        };
         assert_eq!(
-            four_pairs.heals_in_ms(1_000, 5_000),
+            four_pairs.time_to_repair_ms(1_000, 5_000),
             20_000,
             "four work at a time"
         );
-        let many_pairs = Backlog {
-            pairs: 512,
+        let many_pairs = RepairBacklog {
+            pair_count: 512,
             ..SMALL_BACKLOG
         };
         assert_eq!(
-            many_pairs.heals_in_ms(1_000, 5_000),
+            many_pairs.time_to_repair_ms(1_000, 5_000),
             40_000,
             "eight times as many as have a place at a time"
         );
-        let largest = Backlog {
-            pairs: usize::MAX,
+        let largest_backlog = RepairBacklog {
+            pair_count: usize::MAX,
             pair_bytes: u64::MAX,
-            bytes: u64::MAX,
-            since_ms: 0,
+            partition_bytes: u64::MAX,
+            last_found_ms: 0,
         };
-        assert!(largest.heals_in_ms(0, 0) > 0);
+        assert!(largest_backlog.time_to_repair_ms(0, 0) > 0);
     }
 
     #[test]
     fn an_overdue_repair_is_assumed_to_restart_at_the_next_round() {
         assert_eq!(
-            SMALL_BACKLOG.heals_in_ms(4_000, 2_000),
+            SMALL_BACKLOG.time_to_repair_ms(4_000, 2_000),
             2_000,
             "now it should be"
         );
         assert_eq!(
-            SMALL_BACKLOG.heals_in_ms(60_000, 2_000),
+            SMALL_BACKLOG.time_to_repair_ms(60_000, 2_000),
             7_000,
             "the next round begins, the one behind it finds it done"
         );

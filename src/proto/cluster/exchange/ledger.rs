@@ -1,17 +1,18 @@
-//! Decides when two owners compare a partition, and remembers since when their copies differ.
+//! Schedules anti-entropy: decides from their Merkle roots when two owners compare a partition key
+//! by key, and records since when their copies have differed.
 
 use std::collections::BTreeMap;
 
-use super::{CompareTotals, Mode, Root, starts_comparison};
+use super::{CompareMode, CompareTotals, MerkleRoot, starts_comparison};
 use ringfort_base::id::{NodeId, PartitionId};
 
 /// The interval between comparisons of a partition that is written constantly. The owners compute
 /// their Merkle roots at different moments, so those differ even if nothing is wrong.
 pub const BUSY_COMPARISON_INTERVAL_MS: u64 = 10_000;
-/// While the roots keep differing, one in this many comparisons is [`Mode::Thorough`].
-pub const THOROUGH_EVERY: u32 = 64;
-/// A comparison that reads at least this many pages and repairs nothing is repeated only after a
-/// backoff.
+/// While the roots keep differing, one in this many comparisons is [`CompareMode::Thorough`].
+pub const THOROUGH_COMPARISON_PERIOD: u32 = 64;
+/// A comparison that reads at least this many pages of key fingerprints and repairs nothing is
+/// repeated only after a backoff.
 pub const LONG_SEARCH_PAGES: u32 = 16;
 const BACKOFF_MS_MAX: u64 = 3_600_000;
 /// After this long without a root from the other owner, it is unknown whether the copies differ.
@@ -26,12 +27,13 @@ pub struct CopyState {
     pub differs_since_ms: Option<u64>,
     /// When the roots last differed.
     last_differed_ms: u64,
-    /// When the roots first differed after the other owner's last absence.
+    /// When the roots first differed after the last pause in their exchange, during which the other
+    /// owner was absent.
     resumed_ms: u64,
     /// When the last comparison ended.
-    compared_ms: Option<u64>,
+    last_compared_ms: Option<u64>,
     /// Complete comparisons since the roots last matched.
-    comparisons: u32,
+    comparison_count: u32,
     backoff_ms: u64,
     not_before_ms: u64,
     is_comparing: bool,
@@ -39,12 +41,12 @@ pub struct CopyState {
 
 /// The [`CopyState`] of every partition and other owner.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub struct ComparisonLedger {
     pairs: BTreeMap<(PartitionId, NodeId), CopyState>,
-    healed_ms: Option<u64>,
+    last_difference_duration_ms: Option<u64>,
 }
 
-impl Ledger {
+impl ComparisonLedger {
     /// Records the Merkle roots of both owners. Returns the mode of the comparison that the caller
     /// must start, if any, and marks that comparison as running.
     pub fn record_roots(
@@ -52,13 +54,13 @@ impl Ledger {
         me: NodeId,
         other: NodeId,
         partition: PartitionId,
-        (mine, theirs): (Root, Root),
+        (mine, theirs): (MerkleRoot, MerkleRoot),
         now_ms: u64,
-    ) -> Option<Mode> {
+    ) -> Option<CompareMode> {
         let copy = self.pairs.entry((partition, other)).or_default();
-        if mine.sum == theirs.sum {
+        if mine.hash == theirs.hash {
             if let Some(since_ms) = copy.differs_since_ms {
-                self.healed_ms = Some(now_ms.saturating_sub(since_ms));
+                self.last_difference_duration_ms = Some(now_ms.saturating_sub(since_ms));
             }
             *copy = CopyState {
                 last_matched_ms: Some(now_ms),
@@ -73,16 +75,18 @@ impl Ledger {
         }
         copy.last_differed_ms = now_ms;
 
-        let settled = mine.settled && theirs.settled;
+        let settled = mine.is_settled && theirs.is_settled;
         if settled {
             copy.differs_since_ms.get_or_insert(now_ms);
         }
 
         let is_due = settled
             || copy
-                .compared_ms
+                .last_compared_ms
                 .max(copy.last_matched_ms)
-                .is_none_or(|last| now_ms >= last + BUSY_COMPARISON_INTERVAL_MS);
+                .is_none_or(|last_checked_ms| {
+                    now_ms >= last_checked_ms + BUSY_COMPARISON_INTERVAL_MS
+                });
         if !is_due
             || now_ms < copy.not_before_ms
             || copy.is_comparing
@@ -93,11 +97,11 @@ impl Ledger {
 
         copy.is_comparing = true;
         if settled {
-            Some(Mode::Settled)
-        } else if (copy.comparisons + 1).is_multiple_of(THOROUGH_EVERY) {
-            Some(Mode::Thorough)
+            Some(CompareMode::Settled)
+        } else if (copy.comparison_count + 1).is_multiple_of(THOROUGH_COMPARISON_PERIOD) {
+            Some(CompareMode::Thorough)
         } else {
-            Some(Mode::Busy)
+            Some(CompareMode::Busy)
         }
     }
 
@@ -124,15 +128,15 @@ impl Ledger {
         };
         copy.is_comparing = false;
 
-        if pages >= LONG_SEARCH_PAGES && totals.is_none_or(|totals| totals.differing == 0) {
+        if pages >= LONG_SEARCH_PAGES && totals.is_none_or(|totals| totals.differing_keys == 0) {
             copy.backoff_ms =
                 (2 * copy.backoff_ms).clamp(BUSY_COMPARISON_INTERVAL_MS, BACKOFF_MS_MAX);
             copy.not_before_ms = now_ms + copy.backoff_ms;
         }
 
         if totals.is_some() {
-            copy.compared_ms = Some(now_ms);
-            copy.comparisons += 1;
+            copy.last_compared_ms = Some(now_ms);
+            copy.comparison_count += 1;
             if pages == 0 {
                 // The roots differed only because of writes in flight.
                 copy.differs_since_ms = None;
@@ -148,7 +152,7 @@ impl Ledger {
         });
     }
 
-    pub fn copies(&self) -> impl Iterator<Item = (PartitionId, NodeId, &CopyState)> {
+    pub fn copy_states(&self) -> impl Iterator<Item = (PartitionId, NodeId, &CopyState)> {
         self.pairs
             .iter()
             .map(|((partition, other), copy)| (*partition, *other, copy))
@@ -156,18 +160,22 @@ impl Ledger {
 
     /// Returns the pairs that have differed for at least `min_duration_ms` while both owners were
     /// exchanging roots.
-    pub fn differing_for(&self, min_duration_ms: u64, now_ms: u64) -> Vec<(PartitionId, NodeId)> {
-        let lasting = self.pairs.iter().filter(|(_, copy)| {
+    pub fn pairs_differing_for(
+        &self,
+        min_duration_ms: u64,
+        now_ms: u64,
+    ) -> Vec<(PartitionId, NodeId)> {
+        let lasting_differences = self.pairs.iter().filter(|(_, copy)| {
             now_ms < copy.last_differed_ms + UNCOMPARED_AFTER_MS
                 && copy.differs_since_ms.is_some_and(|since_ms| {
                     now_ms >= since_ms.max(copy.resumed_ms) + min_duration_ms
                 })
         });
-        lasting.map(|(pair, _)| *pair).collect()
+        lasting_differences.map(|(pair, _)| *pair).collect()
     }
 
     /// How long the most recently repaired difference lasted.
     pub fn last_difference_duration_ms(&self) -> Option<u64> {
-        self.healed_ms
+        self.last_difference_duration_ms
     }
 }

@@ -5,20 +5,22 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::ledger::{BUSY_COMPARISON_INTERVAL_MS, LONG_SEARCH_PAGES, Ledger, THOROUGH_EVERY};
-use super::{
-    Compare, CompareTotals, ExchangeEffect, Mode, PAGES_PER_SAMPLE, Pair, RECHECK_DELAY_MS, Root,
-    SAMPLE_INTERVAL_MS, starts_comparison,
+use super::ledger::{
+    BUSY_COMPARISON_INTERVAL_MS, ComparisonLedger, LONG_SEARCH_PAGES, THOROUGH_COMPARISON_PERIOD,
 };
-use crate::cluster::merkle::{Difference, Leaves, Tree};
+use super::{
+    CompareMode, CompareTotals, ExchangeEffect, FingerprintPair, MerkleRoot, PAGES_PER_SAMPLE,
+    RECHECK_DELAY_MS, ReplicaComparison, SAMPLE_INTERVAL_MS, starts_comparison,
+};
+use crate::cluster::merkle::{Difference, LeafSet, Tree};
 use ringfort_base::id::{NodeId, PartitionId};
 
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
 const PARTITION: PartitionId = PartitionId(3);
 
-fn root(sum: u64, settled: bool) -> Root {
-    Root { sum, settled }
+fn root(hash: u64, is_settled: bool) -> MerkleRoot {
+    MerkleRoot { hash, is_settled }
 }
 
 #[test]
@@ -49,14 +51,14 @@ fn partition_started_by_me() -> PartitionId {
 
 /// Records differing roots for a partition that has no recent writes, and whose comparisons `ME`
 /// starts.
-fn report_difference(ledger: &mut Ledger, now_ms: u64) -> Option<Mode> {
+fn report_difference(ledger: &mut ComparisonLedger, now_ms: u64) -> Option<CompareMode> {
     let roots = (root(1, true), root(2, true));
     ledger.record_roots(ME, OTHER, partition_started_by_me(), roots, now_ms)
 }
 
 #[test]
 fn differing_roots_are_compared_at_once_if_settled_and_periodically_if_busy() {
-    let mut ledger = Ledger::default();
+    let mut ledger = ComparisonLedger::default();
     let partition = partition_started_by_me();
     let mut triggers_comparison = |mine, theirs, now_ms| {
         ledger
@@ -77,7 +79,7 @@ fn differing_roots_are_compared_at_once_if_settled_and_periodically_if_busy() {
         "it is under way"
     );
     ledger.record_comparison_ended(OTHER, partition, None, 0, 9);
-    let copy = *ledger.copies().next().unwrap().2;
+    let copy = *ledger.copy_states().next().unwrap().2;
     assert_eq!(
         (copy.last_matched_ms, copy.differs_since_ms),
         (Some(5), Some(7))
@@ -105,7 +107,7 @@ fn differing_roots_are_compared_at_once_if_settled_and_periodically_if_busy() {
         6 + BUSY_COMPARISON_INTERVAL_MS,
     );
     assert_eq!(
-        ledger.copies().next().unwrap().2.differs_since_ms,
+        ledger.copy_states().next().unwrap().2.differs_since_ms,
         None,
         "it was under way"
     );
@@ -124,16 +126,16 @@ fn differing_roots_are_compared_at_once_if_settled_and_periodically_if_busy() {
             .is_none(),
         "the other one asks"
     );
-    assert_eq!(ledger.copies().count(), 2, "but it is known here too");
+    assert_eq!(ledger.copy_states().count(), 2, "but it is known here too");
     ledger.retain(|_, _| false);
-    assert_eq!(ledger.copies().count(), 0);
+    assert_eq!(ledger.copy_states().count(), 0);
 }
 
 #[test]
 fn a_partition_whose_roots_never_match_is_seldom_compared_thoroughly() {
-    let mut ledger = Ledger::default();
-    for number in 1..=THOROUGH_EVERY {
-        let now_ms = u64::from(number) * BUSY_COMPARISON_INTERVAL_MS;
+    let mut ledger = ComparisonLedger::default();
+    for comparison_number in 1..=THOROUGH_COMPARISON_PERIOD {
+        let now_ms = u64::from(comparison_number) * BUSY_COMPARISON_INTERVAL_MS;
         let mode = ledger.record_roots(
             ME,
             OTHER,
@@ -143,10 +145,10 @@ fn a_partition_whose_roots_never_match_is_seldom_compared_thoroughly() {
         );
         assert_eq!(
             mode,
-            Some(if number < THOROUGH_EVERY {
-                Mode::Busy
+            Some(if comparison_number < THOROUGH_COMPARISON_PERIOD {
+                CompareMode::Busy
             } else {
-                Mode::Thorough
+                CompareMode::Thorough
             })
         );
         ledger.record_comparison_ended(
@@ -162,8 +164,8 @@ fn a_partition_whose_roots_never_match_is_seldom_compared_thoroughly() {
 #[test]
 fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
     for outcome in [None, Some(CompareTotals::default())] {
-        let mut ledger = Ledger::default();
-        let mut starts = Vec::new();
+        let mut ledger = ComparisonLedger::default();
+        let mut start_seconds = Vec::new();
         for second in 0..200 {
             if report_difference(&mut ledger, second * 1000).is_some() {
                 ledger.record_comparison_ended(
@@ -173,12 +175,12 @@ fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
                     LONG_SEARCH_PAGES,
                     second * 1000,
                 );
-                starts.push(second);
+                start_seconds.push(second);
             }
         }
-        assert_eq!(starts, [0, 10, 30, 70, 150]);
+        assert_eq!(start_seconds, [0, 10, 30, 70, 150]);
         assert_eq!(
-            ledger.differing_for(200_000, 200_000),
+            ledger.pairs_differing_for(200_000, 200_000),
             [(partition_started_by_me(), OTHER)]
         );
     }
@@ -186,20 +188,23 @@ fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
 
 #[test]
 fn the_absence_of_the_other_owner_does_not_count_as_failed_repair() {
-    let mut ledger = Ledger::default();
+    let mut ledger = ComparisonLedger::default();
     for second in 0..1000 {
         if !(5..600).contains(&second) {
             report_difference(&mut ledger, second * 1000);
         }
         assert_eq!(
-            ledger.differing_for(120_000, second * 1000).is_empty(),
+            ledger
+                .pairs_differing_for(120_000, second * 1000)
+                .is_empty(),
             second < 720,
             "{second}"
         );
     }
 }
 
-/// Returns the difference from an owner that lacks these keys, each given with its fingerprint.
+/// Returns the difference between an owner that has these (key, fingerprint) pairs and an empty
+/// owner.
 fn difference_of_missing_keys(keys: &[(&str, u64)]) -> Difference {
     let mut tree = Tree::default();
     keys.iter()
@@ -207,18 +212,18 @@ fn difference_of_missing_keys(keys: &[(&str, u64)]) -> Difference {
     tree.difference(&Tree::default())
 }
 
-fn one_lost_key() -> Difference {
+fn one_key_difference() -> Difference {
     difference_of_missing_keys(&[("lost", 1)])
 }
 
-fn request_digests(
+fn request_fingerprints(
     request_id: u64,
     difference: &Difference,
     after: Option<u8>,
 ) -> ExchangeEffect<u8> {
-    ExchangeEffect::RequestDigests {
+    ExchangeEffect::RequestFingerprints {
         request_id,
-        scope: difference.scope(),
+        scope: difference.search_scope(),
         after,
     }
 }
@@ -226,13 +231,13 @@ fn request_digests(
 #[test]
 fn writes_in_flight_are_not_searched_for() {
     for (mode, expected_difference) in [
-        (Mode::Busy, one_lost_key()),
+        (CompareMode::Busy, one_key_difference()),
         (
-            Mode::Thorough,
+            CompareMode::Thorough,
             difference_of_missing_keys(&[("lost", 1), ("hot", 1)]),
         ),
     ] {
-        let mut compare = Compare::<u8>::begin(mode, 0);
+        let mut compare = ReplicaComparison::<u8>::begin(mode, 0);
         compare.handle_leaves(
             1,
             difference_of_missing_keys(&[("lost", 1), ("hot", 1), ("earlier", 1)]),
@@ -251,39 +256,39 @@ fn writes_in_flight_are_not_searched_for() {
         );
         assert_eq!(
             compare.poll_effect(),
-            Some(request_digests(3, &expected_difference, None))
+            Some(request_fingerprints(3, &expected_difference, None))
         );
     }
 }
 
 #[test]
 fn a_search_ends_when_a_new_sample_shows_no_difference() {
-    let mut compare = Compare::begin(Mode::Settled, 0);
-    compare.handle_leaves(1, one_lost_key(), 0);
-    while let Some(ExchangeEffect::RequestDigests { request_id, .. }) = compare.poll_effect() {
-        compare.handle_digests(request_id, [], [], Some(request_id), 0);
+    let mut compare = ReplicaComparison::begin(CompareMode::Settled, 0);
+    compare.handle_leaves(1, one_key_difference(), 0);
+    while let Some(ExchangeEffect::RequestFingerprints { request_id, .. }) = compare.poll_effect() {
+        compare.handle_fingerprints(request_id, [], [], Some(request_id), 0);
     }
 
     compare.handle_leaves(u64::from(PAGES_PER_SAMPLE) + 2, Difference::default(), 0);
     assert_eq!(
-        (compare.outcome(), compare.pages()),
+        (compare.outcome(), compare.pages_compared()),
         (Some(CompareTotals::default()), PAGES_PER_SAMPLE)
     );
 }
 
 #[test]
 fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
-    let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
+    let mut compare = ReplicaComparison::<u8>::begin(CompareMode::Settled, 0);
     assert_eq!(
         compare.poll_effect(),
         Some(ExchangeEffect::RequestLeaves { request_id: 1 })
     );
-    compare.handle_leaves(1, one_lost_key(), 1);
+    compare.handle_leaves(1, one_key_difference(), 1);
     assert_eq!(
         compare.poll_effect(),
-        Some(request_digests(2, &one_lost_key(), None))
+        Some(request_fingerprints(2, &one_key_difference(), None))
     );
-    compare.handle_digests(
+    compare.handle_fingerprints(
         2,
         [(1, 10), (2, 20), (3, 30)],
         [(1, 10), (2, 21), (4, 40)],
@@ -292,9 +297,9 @@ fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
     );
     assert_eq!(
         compare.poll_effect(),
-        Some(request_digests(3, &one_lost_key(), Some(4)))
+        Some(request_fingerprints(3, &one_key_difference(), Some(4)))
     );
-    compare.handle_digests(3, [(5, 50)], [], None, 3);
+    compare.handle_fingerprints(3, [(5, 50)], [], None, 3);
     assert_eq!(
         (compare.poll_effect(), compare.poll_timeout()),
         (None, 3 + RECHECK_DELAY_MS)
@@ -307,7 +312,7 @@ fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
             keys: vec![2, 3, 4, 5]
         })
     );
-    let pair = |mine, theirs| Pair { mine, theirs };
+    let pair = |mine, theirs| FingerprintPair { mine, theirs };
     let current_fingerprints = BTreeMap::from([
         (2, pair(Some(20), Some(21))),
         (3, pair(Some(30), Some(30))),
@@ -334,16 +339,16 @@ fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
     assert_eq!(
         compare.outcome(),
         Some(CompareTotals {
-            differing: 3,
-            fetched: 2,
-            sent: 2
+            differing_keys: 3,
+            fetched_objects: 2,
+            sent_objects: 2
         })
     );
 }
 
 /// The fingerprints of a key that both owners hold.
-fn fingerprint_pair(mine: u64, theirs: u64) -> Pair {
-    Pair {
+fn fingerprint_pair(mine: u64, theirs: u64) -> FingerprintPair {
+    FingerprintPair {
         mine: Some(mine),
         theirs: Some(theirs),
     }
@@ -351,12 +356,12 @@ fn fingerprint_pair(mine: u64, theirs: u64) -> Pair {
 
 #[test]
 fn a_key_that_changes_before_the_recheck_is_not_repaired() {
-    for mode in [Mode::Busy, Mode::Thorough] {
-        let mut compare = Compare::<u8>::begin(mode, 0);
-        compare.handle_leaves(1, one_lost_key(), 0);
+    for mode in [CompareMode::Busy, CompareMode::Thorough] {
+        let mut compare = ReplicaComparison::<u8>::begin(mode, 0);
+        compare.handle_leaves(1, one_key_difference(), 0);
         compare.handle_timeout(SAMPLE_INTERVAL_MS);
-        compare.handle_leaves(2, one_lost_key(), SAMPLE_INTERVAL_MS);
-        compare.handle_digests(3, [(1, 10)], [(1, 11)], None, SAMPLE_INTERVAL_MS);
+        compare.handle_leaves(2, one_key_difference(), SAMPLE_INTERVAL_MS);
+        compare.handle_fingerprints(3, [(1, 10)], [(1, 11)], None, SAMPLE_INTERVAL_MS);
         compare.handle_timeout(SAMPLE_INTERVAL_MS + RECHECK_DELAY_MS);
 
         let current_fingerprints = BTreeMap::from([(1, fingerprint_pair(10, 12))]);
@@ -375,9 +380,9 @@ fn a_key_that_changes_before_the_recheck_is_not_repaired() {
 
 #[test]
 fn a_settled_partition_is_repaired_even_if_a_third_owner_changes_it_meanwhile() {
-    let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
-    compare.handle_leaves(1, one_lost_key(), 0);
-    compare.handle_digests(2, [(1, 10), (2, 20)], [(1, 11), (2, 21)], None, 0);
+    let mut compare = ReplicaComparison::<u8>::begin(CompareMode::Settled, 0);
+    compare.handle_leaves(1, one_key_difference(), 0);
+    compare.handle_fingerprints(2, [(1, 10), (2, 20)], [(1, 11), (2, 21)], None, 0);
     compare.handle_timeout(RECHECK_DELAY_MS);
 
     compare.handle_recheck(
@@ -405,7 +410,7 @@ fn a_settled_partition_is_repaired_even_if_a_third_owner_changes_it_meanwhile() 
 
 #[test]
 fn a_comparison_is_aborted_when_the_other_owner_times_out() {
-    let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
+    let mut compare = ReplicaComparison::<u8>::begin(CompareMode::Settled, 0);
     compare.handle_failure(7);
     assert!(!compare.has_ended(), "of another question");
     compare.handle_timeout(super::RESPONSE_TIMEOUT_MS - 1);
@@ -419,7 +424,7 @@ fn a_comparison_is_aborted_when_the_other_owner_times_out() {
         ),
         (true, None, None)
     );
-    compare.handle_leaves(1, one_lost_key(), 9000);
+    compare.handle_leaves(1, one_key_difference(), 9000);
     assert_eq!(compare.poll_effect(), None);
 }
 
@@ -428,20 +433,20 @@ fn a_comparison_is_aborted_when_the_other_owner_times_out() {
 struct TwoOwners([BTreeMap<u8, u64>; 2]);
 
 impl TwoOwners {
-    fn tree(&self, side: usize) -> Tree {
+    fn tree(&self, owner_index: usize) -> Tree {
         let mut tree = Tree::default();
-        self.0[side]
+        self.0[owner_index]
             .iter()
             .for_each(|(key, fingerprint)| tree.add(&[*key], *fingerprint));
         tree
     }
 
-    fn page(&self, side: usize, leaves: Leaves, after: Option<u8>) -> Vec<(u8, u64)> {
+    fn page(&self, owner_index: usize, leaves: LeafSet, after: Option<u8>) -> Vec<(u8, u64)> {
         let copy_entry = |(key, fingerprint): (&u8, &u64)| (*key, *fingerprint);
         let is_in_page = |(key, _): &(u8, u64)| {
             after.is_none_or(|after| *key > after) && leaves.contains_key(&[*key])
         };
-        self.0[side]
+        self.0[owner_index]
             .iter()
             .map(copy_entry)
             .filter(is_in_page)
@@ -449,7 +454,7 @@ impl TwoOwners {
     }
 
     fn compare(&mut self, page_size: usize) -> CompareTotals {
-        let mut compare = Compare::begin(Mode::Settled, 0);
+        let mut compare = ReplicaComparison::begin(CompareMode::Settled, 0);
         let mut now_ms = 0;
         while !compare.has_ended() {
             match compare.poll_effect() {
@@ -464,21 +469,21 @@ impl TwoOwners {
                         now_ms,
                     );
                 }
-                Some(ExchangeEffect::RequestDigests {
+                Some(ExchangeEffect::RequestFingerprints {
                     request_id,
                     scope,
                     after,
                 }) => {
                     let leaves = scope.leaves;
                     let mut theirs = self.page(1, leaves, after);
-                    let last = (theirs.len() > page_size).then(|| theirs[page_size - 1].0);
+                    let last_key = (theirs.len() > page_size).then(|| theirs[page_size - 1].0);
                     theirs.truncate(page_size);
                     let mut mine = self.page(0, leaves, after);
-                    mine.retain(|(key, _)| last.is_none_or(|last| *key <= last));
-                    compare.handle_digests(request_id, mine, theirs, last, now_ms);
+                    mine.retain(|(key, _)| last_key.is_none_or(|last_key| *key <= last_key));
+                    compare.handle_fingerprints(request_id, mine, theirs, last_key, now_ms);
                 }
                 Some(ExchangeEffect::Recheck { request_id, keys }) => {
-                    let pair = |key: &u8| Pair {
+                    let pair = |key: &u8| FingerprintPair {
                         mine: self.0[0].get(key).copied(),
                         theirs: self.0[1].get(key).copied(),
                     };
@@ -486,25 +491,25 @@ impl TwoOwners {
                     compare.handle_recheck(request_id, &current_fingerprints, now_ms);
                 }
                 Some(ExchangeEffect::Fetch { request_id, keys }) => {
-                    let mut changed = 0;
+                    let mut changed_count = 0;
                     for key in keys {
                         let theirs = self.0[1][&key];
                         let mine = self.0[0].entry(key).or_default();
-                        changed += usize::from(theirs > *mine);
+                        changed_count += usize::from(theirs > *mine);
                         *mine = theirs.max(*mine);
                     }
-                    compare.handle_fetched(request_id, changed, now_ms);
+                    compare.handle_fetched(request_id, changed_count, now_ms);
                 }
                 Some(ExchangeEffect::Send { request_id, keys }) => {
-                    let mut count = 0;
+                    let mut sent_count = 0;
                     for (key, theirs) in keys {
                         let mine = self.0[0][&key];
                         if Some(mine) != theirs {
                             self.0[1].insert(key, mine);
-                            count += 1;
+                            sent_count += 1;
                         }
                     }
-                    compare.handle_sent(request_id, count, now_ms);
+                    compare.handle_sent(request_id, sent_count, now_ms);
                 }
             }
         }
@@ -514,7 +519,7 @@ impl TwoOwners {
 
 proptest! {
     #[test]
-    fn two_owners_hold_the_same_after_one_comparison_and_the_next_repairs_nothing(
+    fn two_owners_are_equal_after_one_comparison_and_the_next_repairs_nothing(
         mine in proptest::collection::btree_map(any::<u8>(), 1..4_u64, 0..80),
         theirs in proptest::collection::btree_map(any::<u8>(), 1..4_u64, 0..80),
         page_size in 1..9_usize,
@@ -526,7 +531,7 @@ proptest! {
         }
         let differing = expected.keys().filter(|key| mine.get(*key) != theirs.get(*key)).count();
         let mut owners = TwoOwners([mine, theirs]);
-        prop_assert_eq!(owners.compare(page_size).differing, differing);
+        prop_assert_eq!(owners.compare(page_size).differing_keys, differing);
         prop_assert_eq!(&owners.0[0], &expected);
         prop_assert_eq!(&owners.0[1], &expected);
         prop_assert_eq!(owners.compare(page_size), CompareTotals::default(), "silent when nothing differs");
@@ -535,14 +540,14 @@ proptest! {
 
 #[test]
 fn a_busy_partition_that_was_never_compared_is_compared_at_once() {
-    let mut ledger = Ledger::default();
+    let mut ledger = ComparisonLedger::default();
     let mode = ledger.record_roots(ME, OTHER, PARTITION, (root(1, false), root(2, false)), 0);
     assert_eq!(mode.is_some(), starts_comparison(ME, OTHER, PARTITION));
 }
 
 #[test]
 fn the_duration_of_a_difference_is_recorded_when_the_roots_match_again() {
-    let mut ledger = Ledger::default();
+    let mut ledger = ComparisonLedger::default();
     let mut record_roots = |mine, theirs, now_ms| {
         ledger.record_roots(
             ME,

@@ -1,4 +1,5 @@
-//! A SWIM identity names a node and one of its incarnations (runs of its process).
+//! In the SWIM failure detector, an identity names a node and one of its incarnations (runs of its
+//! process).
 
 use foca::Identity;
 use serde::{Deserialize, Serialize};
@@ -7,7 +8,7 @@ use ringfort_base::id::NodeId;
 
 /// The identity of a member. It omits the cluster's id, because every message carries that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Id {
+pub(super) struct SwimIdentity {
     pub(super) node: NodeId,
     /// The incarnation number, which rises with every start of the process. It comes from disk,
     /// never from a clock.
@@ -16,10 +17,10 @@ pub(super) struct Id {
     pub(super) rejoin_count: u32,
 }
 
-impl Id {
+impl SwimIdentity {
     /// Returns an identity for addressing a node from which no message has arrived yet. Every
     /// incarnation of the node accepts messages for this identity.
-    pub(super) fn any_run(node: NodeId) -> Self {
+    pub(super) fn any_incarnation(node: NodeId) -> Self {
         Self {
             node,
             incarnation: 0,
@@ -28,7 +29,7 @@ impl Id {
     }
 }
 
-impl Identity for Id {
+impl Identity for SwimIdentity {
     type Addr = NodeId;
 
     fn renew(&self) -> Option<Self> {
@@ -51,12 +52,12 @@ impl Identity for Id {
 mod tests {
     use foca::Identity;
 
-    use crate::cluster::member::identity::Id;
+    use crate::cluster::member::identity::SwimIdentity;
     use ringfort_base::id::NodeId;
 
     #[test]
     fn a_renewed_identity_beats_the_old_identity_and_a_restart_beats_both() {
-        let id = Id {
+        let id = SwimIdentity {
             node: NodeId(1),
             incarnation: 5,
             rejoin_count: 9,
@@ -65,14 +66,14 @@ mod tests {
         assert!(renewed.win_addr_conflict(&id));
         assert!(!id.win_addr_conflict(&renewed));
         assert!(!id.win_addr_conflict(&id));
-        let restarted = Id {
+        let restarted = SwimIdentity {
             incarnation: 6,
             rejoin_count: 0,
             ..id
         };
         assert!(restarted.win_addr_conflict(&renewed));
         assert_eq!(
-            Id {
+            SwimIdentity {
                 rejoin_count: u32::MAX,
                 ..id
             }

@@ -1,4 +1,4 @@
-//! Encodes gossip messages.
+//! Encodes the gossip messages of the failure detector, which uses the SWIM protocol.
 //!
 //! ```text
 //! version (1) ‖ cluster (16, LE) ‖ the sender's report on itself (postcard) ‖ a SWIM packet, or nothing
@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::alarm_code::CodeSet;
 use crate::cluster::durability::DurablePositions;
-use crate::cluster::member::identity::Id;
+use crate::cluster::member::identity::SwimIdentity;
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
+use ringfort_base::limits::{RELEASE_NAME_BYTES_MAX, SWIM_PACKET_BYTES};
 use ringfort_base::release;
 
-/// The limit for a SWIM packet plus the sender's report.
+/// The size limit of a whole message: a SWIM packet plus the sender's report.
 pub(crate) const MEMBER_MESSAGE_BYTES_MAX: usize = 1536;
 
 const VERSION: u8 = 5;
 
-/// Whether a node serves devices.
+/// Whether a node serves client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Serving {
@@ -36,23 +36,23 @@ pub enum Serving {
 
 /// The status that a node reports about itself by gossip.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct News {
+pub struct StatusReport {
     pub serving: Serving,
     pub release: String,
     /// The version of the partition layout that the node knows.
-    pub layout: u64,
-    /// The log index of the last control command that the node has applied.
-    pub applied: u64,
+    pub layout_version: u64,
+    /// The index of the last Raft log entry that the node has applied.
+    pub applied_index: u64,
     /// The approximate load of the node's machine, in per cent.
-    pub load: u8,
+    pub load_percent: u8,
     /// The node's average rate of answered requests over the last minute.
     pub requests_per_s: u32,
-    pub disk: DiskNews,
-    pub handoff: HandoffNews,
+    pub disk: DiskUsageReport,
+    pub handoff: HandoffReport,
     /// `None` until the node has verified that its journals lost no durable writes.
     pub durable_positions: Option<DurablePositions>,
     /// `None` until the node has first scanned its data.
-    pub digests: Option<Digests>,
+    pub digests: Option<StateDigests>,
     /// The node's wall clock when it sent the message, in milliseconds, or 0 before the first
     /// reading.
     pub wall_ms: u64,
@@ -60,7 +60,7 @@ pub struct News {
     pub alarms: CodeSet,
 }
 
-impl News {
+impl StatusReport {
     /// Whether the sender's release is too old for this cluster. A node's first report names no
     /// release, and is not rejected.
     pub fn is_unsupported(&self) -> bool {
@@ -70,11 +70,11 @@ impl News {
 
 /// Digests of a node's state, by which the others check that all nodes agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Digests {
-    /// The log index of the last control command that `control` and `layout` include.
-    pub applied: u64,
-    /// The digest of the control state. Different digests at the same index mean different
-    /// histories.
+pub struct StateDigests {
+    /// The index of the last Raft log entry that the digests `control` and `layout` include.
+    pub applied_index: u64,
+    /// The digest of the Raft-replicated control state. Different digests at the same index mean
+    /// that the nodes have applied different commands.
     pub control: u64,
     /// The digest of the layout, which is part of the control state.
     pub layout: u64,
@@ -82,20 +82,20 @@ pub struct Digests {
     pub members: u64,
     /// The digest of all data that the node owns, or `None` before the first full scan.
     pub data: Option<u64>,
-    /// The number of pairs of a partition and another owner whose copy differs from this node's.
-    pub differing: u32,
+    /// The number of partition copies on other owners that differ from this node's copies.
+    pub differing_copies: u32,
     /// Seconds since the oldest of these differences was found.
-    pub oldest_s: Option<u64>,
+    pub oldest_difference_age_s: Option<u64>,
     /// The number of this node's partitions that it has not scanned since their last write.
-    pub unsettled: u32,
+    pub unsettled_partitions: u32,
     /// The estimated seconds until all differences are repaired. `None` if nothing differs, or if
     /// an owner with a differing copy is down.
-    pub heals_s: Option<u64>,
+    pub repair_eta_s: Option<u64>,
 }
 
 /// The usage of a node's disk, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct DiskNews {
+pub struct DiskUsageReport {
     pub free: u64,
     pub total: u64,
     /// The size of the stored data, including tombstones. Until the data has been scanned, this is
@@ -103,10 +103,10 @@ pub struct DiskNews {
     pub stored: u64,
 }
 
-/// The progress of copying partitions to this node (handoff). The number of remaining partitions
-/// follows from the layout.
+/// The progress of copying partitions to this node (handoff). The number of remaining partitions is
+/// left out, because it can be derived from the layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct HandoffNews {
+pub struct HandoffReport {
     /// The bytes of objects received since the node started.
     pub bytes: u64,
     /// The transfer rate, averaged over the last few seconds.
@@ -122,19 +122,19 @@ pub enum Goodbye {
     Stop,
 }
 
-/// A node's report on itself.
+/// A node's report on itself, with the numbers that order its reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GossipRecord {
     pub(super) incarnation: u64,
     /// This number rises with every change of the record.
     pub(super) seq: u64,
     pub(super) goodbye: Option<Goodbye>,
-    pub(super) news: News,
+    pub(super) report: StatusReport,
 }
 
 /// Why a message was ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Ignored {
+pub enum IgnoredMessage {
     #[error("its length is not that of a message")]
     BadLength,
     #[error("its form is not known to this release")]
@@ -143,7 +143,7 @@ pub enum Ignored {
     WrongCluster,
     #[error("its sender is not known as a member")]
     UnknownSender,
-    /// A copy of this node's directory is running.
+    /// Another process runs on a copy of this node's data directory.
     #[error("its sender has this node's own id")]
     DuplicateNodeId,
     #[error("it speaks for another node than its sender")]
@@ -191,39 +191,41 @@ pub(super) fn decode(
     cluster: ClusterId,
     from: NodeId,
     bytes: &[u8],
-) -> Result<(GossipRecord, &[u8]), Ignored> {
+) -> Result<(GossipRecord, &[u8]), IgnoredMessage> {
     if bytes.len() > MEMBER_MESSAGE_BYTES_MAX {
-        return Err(Ignored::BadLength);
+        return Err(IgnoredMessage::BadLength);
     }
 
-    let (version, rest) = bytes.split_first().ok_or(Ignored::BadLength)?;
+    let (version, rest) = bytes.split_first().ok_or(IgnoredMessage::BadLength)?;
     if *version != VERSION {
-        return Err(Ignored::UnknownVersion);
+        return Err(IgnoredMessage::UnknownVersion);
     }
-    let (sender_cluster, rest) = rest.split_first_chunk::<16>().ok_or(Ignored::BadLength)?;
+    let (sender_cluster, rest) = rest
+        .split_first_chunk::<16>()
+        .ok_or(IgnoredMessage::BadLength)?;
     if u128::from_le_bytes(*sender_cluster) != cluster.0 {
-        return Err(Ignored::WrongCluster);
+        return Err(IgnoredMessage::WrongCluster);
     }
 
     let Ok((record, packet)) = postcard::take_from_bytes::<GossipRecord>(rest) else {
-        return Err(Ignored::Malformed);
+        return Err(IgnoredMessage::Malformed);
     };
     let is_release_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+');
-    if record.news.release.len() > RELEASE_BYTES_MAX
-        || !record.news.release.chars().all(is_release_char)
+    if record.report.release.len() > RELEASE_NAME_BYTES_MAX
+        || !record.report.release.chars().all(is_release_char)
     {
-        return Err(Ignored::Malformed);
+        return Err(IgnoredMessage::Malformed);
     }
 
     if packet.len() > SWIM_PACKET_BYTES {
-        return Err(Ignored::BadLength);
+        return Err(IgnoredMessage::BadLength);
     }
     if !packet.is_empty() {
-        let Ok((header, _)) = postcard::take_from_bytes::<Header<Id>>(packet) else {
-            return Err(Ignored::Malformed);
+        let Ok((header, _)) = postcard::take_from_bytes::<Header<SwimIdentity>>(packet) else {
+            return Err(IgnoredMessage::Malformed);
         };
         if header.src.node != from {
-            return Err(Ignored::Impostor);
+            return Err(IgnoredMessage::Impostor);
         }
     }
     Ok((record, packet))
@@ -232,34 +234,34 @@ pub(super) fn decode(
 #[cfg(test)]
 mod tests {
     use super::{
-        Digests, DiskNews, Goodbye, GossipRecord, HandoffNews, MEMBER_MESSAGE_BYTES_MAX, News,
-        Serving, decode, encode,
+        DiskUsageReport, Goodbye, GossipRecord, HandoffReport, MEMBER_MESSAGE_BYTES_MAX, Serving,
+        StateDigests, StatusReport, decode, encode,
     };
-    use crate::alarm_code::{CODES, CodeSet};
-    use crate::cluster::durability::{DurablePositions, Reach};
+    use crate::alarm_code::{ALL_CODES, CodeSet};
+    use crate::cluster::durability::{DurablePositions, JournalPosition};
     use ringfort_base::id::{ClusterId, NodeId};
-    use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
+    use ringfort_base::limits::{RELEASE_NAME_BYTES_MAX, SWIM_PACKET_BYTES};
 
     #[test]
     fn the_largest_record_and_the_largest_packet_fit_in_one_message() {
-        let reach = Reach {
+        let reach = JournalPosition {
             journal_id: u64::MAX,
             group_at_start: u64::MAX,
             last_group: u64::MAX,
         };
-        let news = News {
+        let report = StatusReport {
             serving: Serving::Recovering,
-            release: "9".repeat(RELEASE_BYTES_MAX),
-            layout: u64::MAX,
-            applied: u64::MAX,
-            load: u8::MAX,
+            release: "9".repeat(RELEASE_NAME_BYTES_MAX),
+            layout_version: u64::MAX,
+            applied_index: u64::MAX,
+            load_percent: u8::MAX,
             requests_per_s: u32::MAX,
-            disk: DiskNews {
+            disk: DiskUsageReport {
                 free: u64::MAX,
                 total: u64::MAX,
                 stored: u64::MAX,
             },
-            handoff: HandoffNews {
+            handoff: HandoffReport {
                 bytes: u64::MAX,
                 bytes_per_s: u64::MAX,
                 eta_s: Some(u64::MAX),
@@ -269,25 +271,25 @@ mod tests {
                 data: Some(reach),
                 control: Some(reach),
             }),
-            digests: Some(Digests {
-                applied: u64::MAX,
+            digests: Some(StateDigests {
+                applied_index: u64::MAX,
                 control: u64::MAX,
                 layout: u64::MAX,
                 members: u64::MAX,
                 data: Some(u64::MAX),
-                differing: u32::MAX,
-                oldest_s: Some(u64::MAX),
-                unsettled: u32::MAX,
-                heals_s: Some(u64::MAX),
+                differing_copies: u32::MAX,
+                oldest_difference_age_s: Some(u64::MAX),
+                unsettled_partitions: u32::MAX,
+                repair_eta_s: Some(u64::MAX),
             }),
             wall_ms: u64::MAX,
-            alarms: CodeSet::from_iter(CODES),
+            alarms: CodeSet::from_iter(ALL_CODES),
         };
         let record = GossipRecord {
             incarnation: u64::MAX,
             seq: u64::MAX,
             goodbye: Some(Goodbye::Stop),
-            news,
+            report,
         };
         let message = encode(ClusterId(u128::MAX), &record, &[]);
         assert!(

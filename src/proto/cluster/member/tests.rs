@@ -7,10 +7,11 @@ use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 use crate::cluster::member::message::{
-    Digests, DiskNews, Goodbye, HandoffNews, Ignored, MEMBER_MESSAGE_BYTES_MAX, News, Serving,
+    DiskUsageReport, Goodbye, HandoffReport, IgnoredMessage, MEMBER_MESSAGE_BYTES_MAX, Serving,
+    StateDigests, StatusReport,
 };
-use crate::cluster::member::view::{Link, Reason, Status};
-use crate::cluster::member::{HEALTH_SCORE_MAX, MemberEffect, Membership, Setup};
+use crate::cluster::member::view::{ConnectionState, Status, StatusReason};
+use crate::cluster::member::{HEALTH_SCORE_MAX, MemberEffect, Membership, MembershipConfig};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_test_deps::rounds;
 
@@ -27,7 +28,7 @@ struct Node {
 struct World {
     now_ms: u64,
     /// The number of messages sent so far, excluding lost messages.
-    sent: u64,
+    sent_count: u64,
     rng: SplitMix64,
     nodes: BTreeMap<NodeId, Node>,
     /// The sender, receiver and bytes of each message, by arrival time and sequence number.
@@ -42,13 +43,13 @@ struct World {
 fn statuses_of(member: &Membership) -> Vec<(NodeId, Status)> {
     member
         .view()
-        .map(|(node, seen)| (node, seen.status))
+        .map(|(node, peer)| (node, peer.status))
         .collect()
 }
 
 impl World {
-    fn new(nodes: u64, seed: u64) -> Self {
-        let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
+    fn new(node_count: u64, seed: u64) -> Self {
+        let ids: Vec<NodeId> = (1..=node_count).map(NodeId).collect();
         let mut world = Self::empty(seed);
         for id in &ids {
             world.add(*id, ClusterId(1));
@@ -58,8 +59,8 @@ impl World {
     }
 
     /// A cluster in which all nodes see each other as up.
-    fn formed(nodes: u64, seed: u64) -> Self {
-        let mut world = Self::new(nodes, seed);
+    fn converged(node_count: u64, seed: u64) -> Self {
+        let mut world = Self::new(node_count, seed);
         world.run_until(20_000, Self::all_up);
         world
     }
@@ -67,7 +68,7 @@ impl World {
     fn empty(seed: u64) -> Self {
         Self {
             now_ms: 1000,
-            sent: 0,
+            sent_count: 0,
             rng: SplitMix64::seed_from_u64(seed),
             nodes: BTreeMap::new(),
             in_flight: BTreeMap::new(),
@@ -93,7 +94,7 @@ impl World {
         let now_ms = self.now_ms;
         let node = self.nodes.get_mut(&id).unwrap();
         node.start_count += 1;
-        let setup = Setup {
+        let setup = MembershipConfig {
             cluster: node.cluster,
             node: id,
             incarnation: node.start_count,
@@ -126,9 +127,9 @@ impl World {
             let delay_ms = 1 + self.rng.next_u64() % 20;
             let is_lost = self.rng.next_u64() % 100 < self.loss_percent;
             if !is_lost && !self.cut_links.contains(&(id, to)) {
-                self.sent += 1;
+                self.sent_count += 1;
                 self.in_flight
-                    .insert((now_ms + delay_ms, self.sent), (id, to, bytes));
+                    .insert((now_ms + delay_ms, self.sent_count), (id, to, bytes));
             }
         }
     }
@@ -166,25 +167,26 @@ impl World {
             buffered_messages.push((from, bytes));
         } else if node.member.is_some() {
             self.with_member(to, |member, now_ms| {
-                let _ignored: Result<(), Ignored> = member.handle_message(from, &bytes, now_ms);
+                let _ignored: Result<(), IgnoredMessage> =
+                    member.handle_message(from, &bytes, now_ms);
             });
         }
     }
 
     fn run(&mut self, ms: u64) {
-        let end = self.now_ms + ms;
-        while self.now_ms < end {
+        let end_ms = self.now_ms + ms;
+        while self.now_ms < end_ms {
             self.step();
         }
     }
 
     /// Runs until `condition` holds, and returns the elapsed milliseconds.
-    fn run_until(&mut self, at_most_ms: u64, condition: impl Fn(&Self) -> bool) -> u64 {
+    fn run_until(&mut self, timeout_ms: u64, condition: impl Fn(&Self) -> bool) -> u64 {
         let started_ms = self.now_ms;
         while !condition(self) {
             assert!(
-                self.now_ms < started_ms + at_most_ms,
-                "it is not so after {at_most_ms} ms: {:?}",
+                self.now_ms < started_ms + timeout_ms,
+                "it is not so after {timeout_ms} ms: {:?}",
                 self.statuses()
             );
             self.step();
@@ -230,7 +232,7 @@ impl World {
             .member
             .as_ref()?
             .peer_state(NodeId(subject))
-            .map(|seen| seen.status)
+            .map(|peer| peer.status)
     }
 
     fn statuses(&self) -> Vec<(NodeId, Vec<(NodeId, Status)>)> {
@@ -255,7 +257,7 @@ impl World {
         let others = self.nodes.keys().filter(|id| **id != NodeId(subject));
         others
             .filter_map(|id| self.status(subject, id.0))
-            .all(|seen| seen == status)
+            .all(|observed_status| observed_status == status)
     }
 }
 
@@ -264,9 +266,9 @@ fn an_unsupported_release_is_shut_out_until_it_restarts_with_a_newer_one() {
     let mut world = World::new(3, 1);
     world.run_until(10_000, World::all_up);
 
-    let report_with_release = |release: &str| News {
+    let report_with_release = |release: &str| StatusReport {
         release: release.to_owned(),
-        ..News::default()
+        ..StatusReport::default()
     };
     world.with_member(NodeId(3), |member, now_ms| {
         member.set_report(report_with_release("0.0.1"), now_ms)
@@ -292,20 +294,20 @@ fn percentile(samples: &mut [u64], percent: usize) -> u64 {
 
 /// Kills a random node `kill_count` times, and returns how long each observer took to detect each
 /// death.
-fn detection_times_ms(nodes: u64, kill_count: u64, loss_percent: u64) -> Vec<u64> {
-    let mut world = World::new(nodes, nodes * 1000 + loss_percent);
+fn detection_times_ms(node_count: u64, kill_count: u64, loss_percent: u64) -> Vec<u64> {
+    let mut world = World::new(node_count, node_count * 1000 + loss_percent);
     world.loss_percent = loss_percent;
     world.run_until(20_000, World::all_up);
     let mut durations_ms = Vec::new();
     for _ in 0..kill_count {
         let wait_ms = world.rng.next_u64() % 1500;
         world.run(wait_ms);
-        let victim = world.rng.next_u64() % nodes + 1;
+        let victim = world.rng.next_u64() % node_count + 1;
         world.kill(NodeId(victim));
         world.status_changes.clear();
         let killed_ms = world.now_ms;
         world.run_until(60_000, |world| world.all_see(victim, Status::Down));
-        for observer in (1..=nodes).filter(|id| *id != victim) {
+        for observer in (1..=node_count).filter(|id| *id != victim) {
             let is_detection = |(_, seen_by, subject, status): &&(u64, NodeId, NodeId, Status)| {
                 (*seen_by, *subject, *status) == (NodeId(observer), NodeId(victim), Status::Down)
             };
@@ -321,13 +323,13 @@ fn detection_times_ms(nodes: u64, kill_count: u64, loss_percent: u64) -> Vec<u64
 
 #[test]
 fn all_nodes_detect_a_death_within_six_seconds() {
-    for (nodes, loss_percent) in [(3, 0), (5, 0), (3, 2), (5, 2)] {
-        let mut durations_ms = detection_times_ms(nodes, rounds(100, 1000), loss_percent);
+    for (node_count, loss_percent) in [(3, 0), (5, 0), (3, 2), (5, 2)] {
+        let mut durations_ms = detection_times_ms(node_count, rounds(100, 1000), loss_percent);
         let [p50, p99, max] = [50, 99, 100].map(|percent| percentile(&mut durations_ms, percent));
         println!(
-            "{nodes} nodes, {loss_percent} % lost: a death is known after {p50} ms (p50), {p99} ms (p99), {max} ms at most"
+            "{node_count} nodes, {loss_percent} % lost: a death is known after {p50} ms (p50), {p99} ms (p99), {max} ms at most"
         );
-        assert!(p99 <= 6000, "{nodes} nodes: p99 {p99} ms");
+        assert!(p99 <= 6000, "{node_count} nodes: p99 {p99} ms");
     }
 }
 
@@ -344,7 +346,7 @@ fn no_node_is_falsely_declared_dead_on_a_lossy_network() {
 #[test]
 fn a_paused_node_suspects_no_peer_when_it_resumes() {
     for seed in 0..40 {
-        let mut world = World::formed(5, seed);
+        let mut world = World::converged(5, seed);
         let pause_ms = 600 + world.rng.next_u64() % 12_000;
         world.pause(NodeId(2));
         world.run(pause_ms);
@@ -372,7 +374,7 @@ fn a_paused_node_suspects_no_peer_when_it_resumes() {
 #[test]
 fn a_suspect_is_not_declared_dead_because_its_observer_was_paused() {
     for seed in 0..20 {
-        let mut world = World::formed(3, seed);
+        let mut world = World::converged(3, seed);
         world.pause(NodeId(3));
         world.run_until(5000, |world| world.status(3, 2) == Some(Status::Suspect));
         world.run(1500);
@@ -395,17 +397,17 @@ fn a_suspect_is_not_declared_dead_because_its_observer_was_paused() {
 
 #[test]
 fn an_unhealthy_node_probes_less_often_and_waits_longer_for_a_suspect() {
-    let mut world = World::formed(2, 81);
+    let mut world = World::converged(2, 81);
     let mut sent = [0; 2];
     for (is_unhealthy, sent) in [false, true].into_iter().zip(&mut sent) {
-        let sent_before = world.sent;
+        let sent_before = world.sent_count;
         for _ in 0..60 {
             world.run(1000);
             if is_unhealthy {
                 world.with_member(NodeId(1), |member, now_ms| member.record_lag(1000, now_ms));
             }
         }
-        *sent = world.sent - sent_before;
+        *sent = world.sent_count - sent_before;
     }
     let [healthy_count, unhealthy_count] = sent;
     assert!(
@@ -429,7 +431,7 @@ fn an_unhealthy_node_probes_less_often_and_waits_longer_for_a_suspect() {
 
 #[test]
 fn a_briefly_paused_node_is_not_declared_dead() {
-    let mut world = World::formed(3, 9);
+    let mut world = World::converged(3, 9);
     for _ in 0..50 {
         world.pause(NodeId(3));
         let pause_ms = 200 + world.rng.next_u64() % 2500;
@@ -442,7 +444,7 @@ fn a_briefly_paused_node_is_not_declared_dead() {
 
 #[test]
 fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
-    let mut world = World::formed(5, 11);
+    let mut world = World::converged(5, 11);
     for round in 0..40 {
         let restarting_node = NodeId(round % 5 + 1);
         let is_graceful = round % 2 == 0;
@@ -475,14 +477,14 @@ fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
 
 #[test]
 fn a_goodbye_is_distinguished_from_a_failure() {
-    let mut world = World::formed(3, 5);
+    let mut world = World::converged(3, 5);
     let reason = |world: &World| world.member(1).peer_state(NodeId(3)).unwrap().reason;
     world.with_member(NodeId(3), |member, now_ms| {
         member.leave(Goodbye::Stop, now_ms)
     });
     world.kill(NodeId(3));
     world.run_until(1000, |world| world.all_see(3, Status::Gone));
-    assert_eq!(reason(&world), Reason::Stopped);
+    assert_eq!(reason(&world), StatusReason::Stopped);
     world.run(120_000);
     assert!(world.all_see(3, Status::Gone));
     world.start(NodeId(3));
@@ -495,19 +497,19 @@ fn a_goodbye_is_distinguished_from_a_failure() {
     world.run_until(1000, |world| world.all_see(3, Status::Leaving));
     let took_ms = world.run_until(70_000, |world| world.all_see(3, Status::Down));
     assert!(took_ms >= 50_000, "{took_ms}");
-    assert!(reason(&world) == Reason::RestartTimedOut, "{took_ms}");
+    assert!(reason(&world) == StatusReason::RestartTimedOut, "{took_ms}");
     world.start(NodeId(3));
     world.run_until(15_000, World::all_up);
     world.kill(NodeId(3));
     world.run_until(10_000, |world| world.all_see(3, Status::Suspect));
     world.run_until(10_000, |world| world.all_see(3, Status::Down));
-    assert_eq!(reason(&world), Reason::NoAnswer);
+    assert_eq!(reason(&world), StatusReason::NoAnswer);
     assert!(reason(&world).describe().contains("gave no answer"));
 }
 
 #[test]
-fn a_goodbye_arrives_although_the_first_one_was_lost() {
-    let mut world = World::formed(3, 91);
+fn a_lost_goodbye_is_repeated() {
+    let mut world = World::converged(3, 91);
     world.cut_links = [(NodeId(3), NodeId(1))].into();
     world.with_member(NodeId(3), |member, now_ms| {
         member.leave(Goodbye::Stop, now_ms)
@@ -521,7 +523,7 @@ fn a_goodbye_arrives_although_the_first_one_was_lost() {
 
 #[test]
 fn a_network_partition_is_detected_and_heals() {
-    let mut world = World::formed(5, 21);
+    let mut world = World::converged(5, 21);
     for round in 0..10_u64 {
         let is_on_first_side = |id: u64| id <= 2 + round % 2;
         for a in 1..=5 {
@@ -543,7 +545,7 @@ fn a_network_partition_is_detected_and_heals() {
 
 #[test]
 fn an_isolated_node_finds_its_peers_again() {
-    let mut world = World::formed(4, 31);
+    let mut world = World::converged(4, 31);
     for other in 2..=4 {
         world.cut_links.insert((NodeId(1), NodeId(other)));
         world.cut_links.insert((NodeId(other), NodeId(1)));
@@ -552,13 +554,13 @@ fn an_isolated_node_finds_its_peers_again() {
         (2..=4).all(|other| world.status(other, 1) == Some(Status::Down))
     });
     // For ten minutes node 1 can send but not receive, and keeps announcing itself.
-    let sent_before = world.sent;
+    let sent_before = world.sent_count;
     let started_ms = world.now_ms;
     world.cut_links.retain(|(from, _)| *from != NodeId(1));
     world.nodes.get_mut(&NodeId(1)).unwrap().cluster = ClusterId(1);
     world.run(600_000);
     assert!(world.now_ms - started_ms >= 600_000);
-    assert!(world.sent > sent_before);
+    assert!(world.sent_count > sent_before);
     world.cut_links.clear();
     world.run_until(15_000, World::all_up);
     // A restored connection triggers an announcement at once.
@@ -572,7 +574,7 @@ fn an_isolated_node_finds_its_peers_again() {
     world.cut_links.clear();
     for other in 2..=4 {
         world.with_member(NodeId(1), |member, now_ms| {
-            member.set_link(NodeId(other), Link::Good, now_ms)
+            member.set_link(NodeId(other), ConnectionState::Good, now_ms)
         });
     }
     world.run_until(3000, World::all_up);
@@ -581,14 +583,15 @@ fn an_isolated_node_finds_its_peers_again() {
 #[test]
 fn a_node_that_keeps_sending_does_not_stay_suspect() {
     for seed in 0..60 {
-        let mut world = World::formed(3, seed);
+        let mut world = World::converged(3, seed);
         let others = [NodeId(2), NodeId(3)];
         world.cut_links = others
             .iter()
             .flat_map(|other| [(NodeId(1), *other), (*other, NodeId(1))])
             .collect();
-        // Some cuts end just after the first peer is declared dead. `foca` has then dropped the
-        // timer of its suspicion of the second peer.
+        // With some seeds the links return just after the first peer is declared dead. The SWIM
+        // library `foca` has then dropped the timer that would end its suspicion of the second
+        // peer.
         let cut_ms = 1_000 + world.rng.next_u64() % 9_000;
         world.run(cut_ms);
         world.cut_links.clear();
@@ -597,7 +600,7 @@ fn a_node_that_keeps_sending_does_not_stay_suspect() {
 }
 
 #[test]
-fn two_full_clusters_do_not_merge() {
+fn two_clusters_that_reach_each_other_do_not_merge() {
     let mut world = World::empty(41);
     for id in 1..=6 {
         let cluster = ClusterId(if id <= 3 { 1 } else { 2 });
@@ -620,7 +623,7 @@ fn two_full_clusters_do_not_merge() {
 
 #[test]
 fn a_message_is_checked_before_anything_is_handled() {
-    let mut world = World::formed(3, 51);
+    let mut world = World::converged(3, 51);
     let message = loop {
         world.step();
         if let Some((_, (from, to, bytes))) = world.in_flight.first_key_value() {
@@ -636,45 +639,45 @@ fn a_message_is_checked_before_anything_is_handled() {
     let now_ms = world.now_ms;
     let view_before: Vec<_> = member
         .view()
-        .map(|(node, seen)| (node, seen.clone()))
+        .map(|(node, peer)| (node, peer.clone()))
         .collect();
     assert_eq!(
         member.handle_message(to, &bytes, now_ms),
-        Err(Ignored::DuplicateNodeId)
+        Err(IgnoredMessage::DuplicateNodeId)
     );
     assert_eq!(
         member.handle_message(NodeId(9), &bytes, now_ms),
-        Err(Ignored::UnknownSender)
+        Err(IgnoredMessage::UnknownSender)
     );
     assert_eq!(
         member.handle_message(third_node, &bytes, now_ms),
-        Err(Ignored::Impostor)
+        Err(IgnoredMessage::Impostor)
     );
     let mut wrong_cluster_bytes = bytes.clone();
     wrong_cluster_bytes[1] ^= 1;
     assert_eq!(
         member.handle_message(from, &wrong_cluster_bytes, now_ms),
-        Err(Ignored::WrongCluster)
+        Err(IgnoredMessage::WrongCluster)
     );
     assert_eq!(
         member.handle_message(from, &[&[bytes[0] + 1][..], &bytes[1..]].concat(), now_ms),
-        Err(Ignored::UnknownVersion)
+        Err(IgnoredMessage::UnknownVersion)
     );
     assert_eq!(
         member.handle_message(from, &bytes[..10], now_ms),
-        Err(Ignored::BadLength)
+        Err(IgnoredMessage::BadLength)
     );
     assert_eq!(
         member.handle_message(from, &bytes[..18], now_ms),
-        Err(Ignored::Malformed)
+        Err(IgnoredMessage::Malformed)
     );
     assert_eq!(
         member.handle_message(from, &vec![1; MEMBER_MESSAGE_BYTES_MAX + 1], now_ms),
-        Err(Ignored::BadLength)
+        Err(IgnoredMessage::BadLength)
     );
     let view_after: Vec<_> = member
         .view()
-        .map(|(node, seen)| (node, seen.clone()))
+        .map(|(node, peer)| (node, peer.clone()))
         .collect();
     assert_eq!((view_after, member.poll_effect()), (view_before, None));
     // Random corruption after a valid version and cluster id must not cause a panic.
@@ -686,7 +689,7 @@ fn a_message_is_checked_before_anything_is_handled() {
             corrupted[index] = world.rng.next_u64().to_le_bytes()[0];
         }
         let member = world.nodes.get_mut(&to).unwrap().member.as_mut().unwrap();
-        let _ignored: Result<(), Ignored> = member.handle_message(from, &corrupted, now_ms);
+        let _ignored: Result<(), IgnoredMessage> = member.handle_message(from, &corrupted, now_ms);
         while member.poll_effect().is_some() {}
         member.handle_timeout(now_ms);
     }
@@ -694,7 +697,7 @@ fn a_message_is_checked_before_anything_is_handled() {
 
 #[test]
 fn a_removed_node_leaves_the_view_and_gets_no_messages() {
-    let mut world = World::formed(4, 71);
+    let mut world = World::converged(4, 71);
     for other in 1..=3 {
         world.with_member(NodeId(other), |member, now_ms| {
             member.remove_peer(NodeId(4), now_ms)
@@ -727,14 +730,14 @@ fn the_same_seed_gives_the_same_history() {
         let mut world = World::new(4, seed);
         world.loss_percent = 10;
         world.run(60_000);
-        (world.sent, world.status_changes)
+        (world.sent_count, world.status_changes)
     };
     assert_eq!(history(1), history(1));
     assert_ne!(history(1).0, history(2).0);
 }
 
 #[test]
-fn gossip_pauses_without_updates_and_resumes_with_the_next_one() {
+fn gossip_pauses_without_updates_and_resumes_at_the_next_update() {
     let paused_gossip_count = |world: &World| {
         world
             .nodes
@@ -742,7 +745,7 @@ fn gossip_pauses_without_updates_and_resumes_with_the_next_one() {
             .filter_map(|node| node.member.as_ref()?.paused_gossip.as_ref())
             .count()
     };
-    let mut world = World::formed(3, 1);
+    let mut world = World::converged(3, 1);
     world.run_until(20_000, |world| paused_gossip_count(world) == 3);
     world.kill(NodeId(3));
     world.run_until(3_000, |world| paused_gossip_count(world) == 0);

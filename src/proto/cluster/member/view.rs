@@ -1,17 +1,18 @@
-//! This node's view of one peer: whether the peer is alive, since when and why, whether it is
-//! reachable, and whether it serves clients.
+//! The failure detector's view of one peer: whether the peer is alive, since when and why, whether
+//! it is reachable, and whether it serves clients.
 
 use std::time::Duration;
 
 use foca::State;
 
-use crate::cluster::member::identity::Id;
-use crate::cluster::member::message::{Goodbye, GossipRecord, News};
-use ringfort_base::limits::{GONE_AFTER, RECENT_CONTACT, SILENCE_SUSPECT_AFTER};
+use crate::cluster::member::identity::SwimIdentity;
+use crate::cluster::member::message::{Goodbye, GossipRecord, StatusReport};
+use ringfort_base::limits::{FIRST_CONTACT_GRACE, NODE_LOST_AFTER, RECENT_CONTACT_WINDOW};
 use ringfort_base::time::millis;
 
-/// A peer that has sent a message since it was marked down counts as still sending for this long.
-/// The timeout is long because a node that receives no replies backs off its announcements.
+/// If a peer sends a message after it was marked down, it counts as still sending for this long
+/// after that message. The timeout is long because a node that receives no replies sends less and
+/// less often.
 const DOWN_BUT_SENDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node that announced a restart may be away before it is marked down. The node must
 /// replay its journal before it responds again.
@@ -32,11 +33,11 @@ pub enum Status {
 
 /// Why a peer has its [`Status`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum StatusReason {
     Responsive,
     /// The peer missed one probe from some node.
     MissedProbe,
-    /// The suspicion was not refuted.
+    /// The peer was suspected and did not refute the suspicion in time.
     NoAnswer,
     /// No message from the peer has ever reached this node.
     NoContact,
@@ -46,13 +47,13 @@ pub enum Reason {
     StopAnnounced,
     /// The peer announced a stop, and has stopped.
     Stopped,
-    /// The peer runs a release that is too old to apply this cluster's control state.
+    /// The peer runs a release that is too old to apply this cluster's Raft-replicated state.
     Unsupported,
 }
 
 /// The state of the connection to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Link {
+pub enum ConnectionState {
     #[default]
     Unknown,
     Good,
@@ -65,15 +66,15 @@ pub struct PeerState {
     pub status: Status,
     /// When the status last changed, on the observer's steady clock.
     pub since_ms: u64,
-    pub reason: Reason,
+    pub reason: StatusReason,
     /// Whether the peer is reachable.
-    pub link: Link,
+    pub link: ConnectionState,
     /// The peer's last report, which includes whether it serves.
-    pub news: Option<News>,
+    pub report: Option<StatusReport>,
     /// When that report arrived, on the observer's steady clock. A repeated report does not update
     /// it.
     pub reported_ms: Option<u64>,
-    /// Whether `foca` counts the peer as a member that is not down.
+    /// Whether the SWIM library `foca` counts the peer as a member that is not down.
     is_active: bool,
 }
 
@@ -89,20 +90,20 @@ pub enum MayReturn {
     },
     /// The observer has no report from the node, but has not been observing it for long.
     ObservedTooBriefly {
-        watched_ms: u64,
+        observed_ms: u64,
     },
 }
 
 /// The inputs from which the view of one node is derived.
 pub(super) struct ViewInputs<'a> {
-    pub(super) swim_state: Option<(Id, State)>,
+    pub(super) swim_state: Option<(SwimIdentity, State)>,
     /// The peer's newest record, and when it arrived.
     pub(super) record: Option<(&'a GossipRecord, u64)>,
-    pub(super) link: Link,
+    pub(super) link: ConnectionState,
     pub(super) now_ms: u64,
 }
 
-impl Reason {
+impl StatusReason {
     /// Returns a phrase that follows the node's name in a message.
     pub fn describe(self) -> &'static str {
         match self {
@@ -122,23 +123,23 @@ impl Reason {
 impl PeerState {
     pub(super) fn without_contact(now_ms: u64) -> Self {
         let status = Status::Down;
-        let reason = Reason::NoContact;
-        let link = Link::Unknown;
+        let reason = StatusReason::NoContact;
+        let link = ConnectionState::Unknown;
         Self {
             status,
             since_ms: now_ms,
             reason,
             link,
-            news: None,
+            report: None,
             reported_ms: None,
             is_active: false,
         }
     }
 
     /// Whether no message from the peer has arrived yet, and it may still be starting.
-    pub fn is_awaited(&self, now_ms: u64) -> bool {
-        self.reason == Reason::NoContact
-            && now_ms.saturating_sub(self.since_ms) < millis(SILENCE_SUSPECT_AFTER)
+    pub fn may_be_starting(&self, now_ms: u64) -> bool {
+        self.reason == StatusReason::NoContact
+            && now_ms.saturating_sub(self.since_ms) < millis(FIRST_CONTACT_GRACE)
     }
 
     /// Whether the peer's own messages still arrive, even if it is marked down. A machine that has
@@ -148,21 +149,24 @@ impl PeerState {
             return false;
         };
         let ago_ms = now_ms.saturating_sub(reported_ms);
-        ago_ms < millis(RECENT_CONTACT)
+        ago_ms < millis(RECENT_CONTACT_WINDOW)
             || (reported_ms >= self.since_ms && ago_ms < millis(DOWN_BUT_SENDING_TIMEOUT))
     }
 
     /// Returns why the peer may return, or `None` if it has been away long enough to count as gone.
     pub fn may_return(&self, now_ms: u64) -> Option<MayReturn> {
-        // Other nodes may have seen the peer after its last report arrived at this node.
-        let last_ms = self.since_ms.max(self.reported_ms.unwrap_or(0));
-        let ago_ms = now_ms.saturating_sub(last_ms);
+        // Count from the status change if that came later, because other nodes may have seen the
+        // peer after its last report arrived at this node.
+        let last_seen_ms = self.since_ms.max(self.reported_ms.unwrap_or(0));
+        let ago_ms = now_ms.saturating_sub(last_seen_ms);
         match self.status {
             Status::Up | Status::Suspect => Some(MayReturn::IsUp),
             Status::Leaving => Some(MayReturn::IsLeaving),
-            Status::Down | Status::Gone if ago_ms >= millis(GONE_AFTER) => None,
+            Status::Down | Status::Gone if ago_ms >= millis(NODE_LOST_AFTER) => None,
             Status::Down | Status::Gone if self.reported_ms.is_none() => {
-                Some(MayReturn::ObservedTooBriefly { watched_ms: ago_ms })
+                Some(MayReturn::ObservedTooBriefly {
+                    observed_ms: ago_ms,
+                })
             }
             Status::Down | Status::Gone => Some(MayReturn::WasUpRecently { ago_ms }),
         }
@@ -170,7 +174,7 @@ impl PeerState {
 
     /// Returns the peer's current wall clock, extrapolated from its last report.
     pub fn wall_ms(&self, now_ms: u64) -> Option<u64> {
-        let news = self.news.as_ref().filter(|news| news.wall_ms > 0)?;
+        let news = self.report.as_ref().filter(|news| news.wall_ms > 0)?;
         Some(
             news.wall_ms
                 .saturating_add(now_ms.saturating_sub(self.reported_ms?)),
@@ -195,14 +199,14 @@ impl ViewInputs<'_> {
         };
 
         let is_active = self.state().is_some_and(|state| state != State::Down);
-        let news = self.record.map(|(record, _)| record.news.clone());
+        let report = self.record.map(|(record, _)| record.report.clone());
         let reported_ms = self.record.map(|(_, reported_ms)| reported_ms);
         PeerState {
             status,
             since_ms,
             reason,
             link: self.link,
-            news,
+            report,
             reported_ms,
             is_active,
         }
@@ -212,16 +216,16 @@ impl ViewInputs<'_> {
         self.swim_state.map(|(_, state)| state)
     }
 
-    fn status_and_reason(&self) -> (Status, Reason) {
+    fn status_and_reason(&self) -> (Status, StatusReason) {
         if self
             .record
-            .is_some_and(|(record, _)| record.news.is_unsupported())
+            .is_some_and(|(record, _)| record.report.is_unsupported())
         {
-            return (Status::Down, Reason::Unsupported);
+            return (Status::Down, StatusReason::Unsupported);
         }
 
-        // A goodbye from an earlier incarnation of the peer does not apply to its current
-        // incarnation.
+        // A goodbye (the announcement of an orderly exit) applies only to the incarnation, or run
+        // of the process, that sent it.
         let is_current = |record: &GossipRecord| {
             self.swim_state
                 .is_none_or(|(id, _)| id.incarnation <= record.incarnation)
@@ -236,19 +240,21 @@ impl ViewInputs<'_> {
         match (goodbye, self.state()) {
             (Some((Goodbye::Restart, reported_ms)), _) => {
                 if self.now_ms.saturating_sub(reported_ms) < millis(RESTART_TIMEOUT) {
-                    (Status::Leaving, Reason::RestartAnnounced)
+                    (Status::Leaving, StatusReason::RestartAnnounced)
                 } else {
-                    (Status::Down, Reason::RestartTimedOut)
+                    (Status::Down, StatusReason::RestartTimedOut)
                 }
             }
             (Some((Goodbye::Stop, _)), Some(State::Alive | State::Suspect)) => {
-                (Status::Leaving, Reason::StopAnnounced)
+                (Status::Leaving, StatusReason::StopAnnounced)
             }
-            (Some((Goodbye::Stop, _)), Some(State::Down) | None) => (Status::Gone, Reason::Stopped),
-            (None, Some(State::Alive)) => (Status::Up, Reason::Responsive),
-            (None, Some(State::Suspect)) => (Status::Suspect, Reason::MissedProbe),
-            (None, Some(State::Down)) => (Status::Down, Reason::NoAnswer),
-            (None, None) => (Status::Down, Reason::NoContact),
+            (Some((Goodbye::Stop, _)), Some(State::Down) | None) => {
+                (Status::Gone, StatusReason::Stopped)
+            }
+            (None, Some(State::Alive)) => (Status::Up, StatusReason::Responsive),
+            (None, Some(State::Suspect)) => (Status::Suspect, StatusReason::MissedProbe),
+            (None, Some(State::Down)) => (Status::Down, StatusReason::NoAnswer),
+            (None, None) => (Status::Down, StatusReason::NoContact),
         }
     }
 }
@@ -257,11 +263,13 @@ impl ViewInputs<'_> {
 mod tests {
     use foca::State;
 
-    use crate::cluster::member::identity::Id;
-    use crate::cluster::member::message::{Goodbye, GossipRecord, News};
-    use crate::cluster::member::view::{Link, MayReturn, PeerState, Reason, Status, ViewInputs};
+    use crate::cluster::member::identity::SwimIdentity;
+    use crate::cluster::member::message::{Goodbye, GossipRecord, StatusReport};
+    use crate::cluster::member::view::{
+        ConnectionState, MayReturn, PeerState, Status, StatusReason, ViewInputs,
+    };
     use ringfort_base::id::NodeId;
-    use ringfort_base::limits::{GONE_AFTER, SILENCE_SUSPECT_AFTER};
+    use ringfort_base::limits::{FIRST_CONTACT_GRACE, NODE_LOST_AFTER};
     use ringfort_base::time::millis;
 
     #[test]
@@ -270,13 +278,13 @@ mod tests {
             incarnation: 4,
             seq: 2,
             goodbye: Some(Goodbye::Stop),
-            news: News::default(),
+            report: StatusReport::default(),
         };
-        let derive_state = |start, state, previous: &PeerState| {
+        let derive_state = |incarnation, state, previous: &PeerState| {
             let swim_member = Some((
-                Id {
+                SwimIdentity {
                     node: NodeId(2),
-                    incarnation: start,
+                    incarnation,
                     rejoin_count: 0,
                 },
                 state,
@@ -284,19 +292,19 @@ mod tests {
             ViewInputs {
                 swim_state: swim_member,
                 record: Some((&record, 90)),
-                link: Link::Good,
+                link: ConnectionState::Good,
                 now_ms: 100,
             }
             .next_state(previous)
         };
         let previous = PeerState::without_contact(50);
-        assert!(previous.is_awaited(50));
-        assert!(!previous.is_awaited(50 + millis(SILENCE_SUSPECT_AFTER)));
+        assert!(previous.may_be_starting(50));
+        assert!(!previous.may_be_starting(50 + millis(FIRST_CONTACT_GRACE)));
         let gone = derive_state(4, State::Down, &previous);
-        assert!(!gone.is_awaited(100));
+        assert!(!gone.may_be_starting(100));
         assert_eq!(
             (gone.status, gone.reason, gone.since_ms),
-            (Status::Gone, Reason::Stopped, 100)
+            (Status::Gone, StatusReason::Stopped, 100)
         );
         assert_eq!(
             derive_state(4, State::Alive, &previous).status,
@@ -306,7 +314,7 @@ mod tests {
         let failed = derive_state(5, State::Down, &previous);
         assert_eq!(
             (failed.status, failed.reason, failed.since_ms),
-            (Status::Down, Reason::NoAnswer, 50)
+            (Status::Down, StatusReason::NoAnswer, 50)
         );
     }
 
@@ -341,7 +349,7 @@ mod tests {
 
     #[test]
     fn a_peer_counts_as_gone_only_after_an_hour_of_absence() {
-        let hour_ms = millis(GONE_AFTER);
+        let hour_ms = millis(NODE_LOST_AFTER);
         let peer_state = |status, reported_ms| PeerState {
             status,
             reported_ms,
@@ -387,7 +395,9 @@ mod tests {
             (
                 peer_state(Status::Down, None),
                 one_minute_later_ms,
-                Some(MayReturn::ObservedTooBriefly { watched_ms: 60_000 }),
+                Some(MayReturn::ObservedTooBriefly {
+                    observed_ms: 60_000,
+                }),
             ),
             (peer_state(Status::Down, None), 5000 + hour_ms, None),
         ] {

@@ -1,10 +1,11 @@
-//! Schedules the tombstone purges of one partition. The *due index* has a row for each object that
-//! may become purgeable, in two sections (lanes): deleted and expiring. A sweep walks the due rows
-//! of one lane once, page by page, so keys that cannot be purged do not block later keys. Each
+//! Schedules the tombstone purges of one partition. The *due index* is a table with a row for each
+//! object that may become purgeable, sorted by the time at which the purge is due. It has two
+//! sections (lanes): deleted objects and expiring objects. A sweep walks once through those rows of
+//! one lane that are due, page by page, so keys that cannot be purged do not block later keys. Each
 //! purge costs every member three disk syncs, so a busy lane pauses longer and purges larger
 //! batches.
 
-use super::Due;
+use super::PurgeEligibility;
 use crate::kv::key::IndexKey;
 use ringfort_base::id::{BucketId, PartitionId};
 
@@ -15,8 +16,8 @@ const SLOT_SECONDS: u64 = 600;
 /// bounds.
 const PAUSE_MS_MIN: u64 = 10_000;
 const PAUSE_MS_MAX: u64 = 600_000;
-/// Rows that cannot be purged are read again by each sweep, so each such row raises the limit of
-/// the pause by this much. All partitions together then reread 2,560 rows a second.
+/// Rows that cannot be purged are read again by each sweep, so the longest pause grows by this much
+/// for each such row. All 256 partitions together then reread about 2,560 rows a second.
 const PAUSE_MS_PER_UNPURGED_ROW: u64 = 100;
 const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;
 /// A lane that has had nothing due for this long is no longer busy.
@@ -24,16 +25,16 @@ const IDLE_MS: u64 = 300_000;
 
 /// A section of the due index. The discriminants are stored, so they must not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
+pub enum PurgeLane {
     Deleted = 0,
     Expiring = 1,
 }
 
-impl Lane {
+impl PurgeLane {
     pub const ALL: [Self; 2] = [Self::Deleted, Self::Expiring];
 
-    /// Returns the latest [`DueRow::second`] that is due at this wall time.
-    pub fn due_until(self, wall_ms: u64) -> u64 {
+    /// Returns the latest [`DueRow::due_second`] that is due at this wall time.
+    pub fn last_due_second(self, wall_ms: u64) -> u64 {
         match self {
             Self::Deleted => u64::MAX,
             Self::Expiring => wall_ms / 1000,
@@ -44,35 +45,35 @@ impl Lane {
 /// An object's entry in the due index.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DueRow {
-    pub lane: Lane,
+    pub lane: PurgeLane,
     /// The sort key: when the object was deleted or becomes purgeable, in seconds since 1970.
-    pub second: u64,
+    pub due_second: u64,
     pub key: IndexKey,
 }
 
 impl DueRow {
-    pub fn new(key: &IndexKey, due: Due) -> Self {
+    pub fn new(key: &IndexKey, due: PurgeEligibility) -> Self {
         // The slot boundaries are staggered by partition, which spreads the purges over time.
         let offset_s = u64::from(key.partition().0) * SLOT_SECONDS / 256;
-        let (lane, second) = match due {
-            Due::Deleted { written_ms } => (Lane::Deleted, written_ms / 1000),
-            Due::Expires { at_ms } => (
-                Lane::Expiring,
+        let (lane, due_second) = match due {
+            PurgeEligibility::Deleted { written_ms } => (PurgeLane::Deleted, written_ms / 1000),
+            PurgeEligibility::Expires { at_ms } => (
+                PurgeLane::Expiring,
                 (at_ms.div_ceil(1000) + offset_s).next_multiple_of(SLOT_SECONDS) - offset_s,
             ),
         };
         Self {
             lane,
-            second,
+            due_second,
             key: key.clone(),
         }
     }
 
     /// Returns the position before all rows of this second.
-    pub fn start_of_second(partition: PartitionId, lane: Lane, second: u64) -> Self {
+    pub fn start_of_second(partition: PartitionId, lane: PurgeLane, due_second: u64) -> Self {
         Self {
             lane,
-            second,
+            due_second,
             key: IndexKey::in_partition(partition, BucketId(0), &[]),
         }
     }
@@ -82,8 +83,8 @@ impl DueRow {
 #[derive(Debug)]
 pub struct Sweep {
     pub partition: PartitionId,
-    pub lane: Lane,
-    /// The [`DueRow::second`] at which the next sweep begins. `None` if the lane is empty.
+    pub lane: PurgeLane,
+    /// The [`DueRow::due_second`] at which the next sweep begins. `None` if the lane is empty.
     from_second: Option<u64>,
     /// The row at which the current sweep continues.
     cursor: Option<DueRow>,
@@ -93,7 +94,7 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    pub fn new(partition: PartitionId, lane: Lane) -> Self {
+    pub fn new(partition: PartitionId, lane: PurgeLane) -> Self {
         Self {
             partition,
             lane,
@@ -105,15 +106,15 @@ impl Sweep {
         }
     }
 
-    /// Makes the next sweep cover the rows from this second.
-    pub fn include(&mut self, second: Option<u64>) {
+    /// Makes the next sweep begin no later than this second.
+    pub fn cover_from_second(&mut self, second: Option<u64>) {
         self.from_second = self.from_second.into_iter().chain(second).min();
     }
 
     pub fn is_due(&self, wall_ms: u64, now_ms: u64) -> bool {
         let has_due_rows = self
             .from_second
-            .is_some_and(|second| second <= self.lane.due_until(wall_ms));
+            .is_some_and(|second| second <= self.lane.last_due_second(wall_ms));
         now_ms >= self.not_before_ms && (self.cursor.is_some() || has_due_rows)
     }
 
@@ -134,24 +135,24 @@ impl Sweep {
         self.cursor.get_or_insert_with(start_of_sweep).clone()
     }
 
-    /// Records a finished page. `unpurged` holds its rows that were not purged, and `next` is the
-    /// first row after the page.
+    /// Records a finished page. `unpurged` holds its rows that were not purged, and `next_row` is
+    /// the first row after the page.
     pub fn page_done(
         &mut self,
         row_count: usize,
         unpurged: &[DueRow],
-        next: Option<DueRow>,
+        next_row: Option<DueRow>,
         wall_ms: u64,
         now_ms: u64,
     ) {
-        self.include(unpurged.first().map(|row| row.second));
+        self.cover_from_second(unpurged.first().map(|row| row.due_second));
         self.unpurged_row_count += unpurged.len() as u64;
 
-        self.cursor = next;
+        self.cursor = next_row;
         let first_row_not_due = self
             .cursor
-            .take_if(|next| next.second > self.lane.due_until(wall_ms));
-        self.include(first_row_not_due.map(|row| row.second));
+            .take_if(|next_row| next_row.due_second > self.lane.last_due_second(wall_ms));
+        self.cover_from_second(first_row_not_due.map(|row| row.due_second));
 
         if self.cursor.is_none() && (row_count > 0 || self.unpurged_row_count > 0) {
             let busy_ms = now_ms - *self.busy_since_ms.get_or_insert(now_ms);
@@ -163,7 +164,7 @@ impl Sweep {
     }
 
     /// Shortens the pause, because the disk is full.
-    pub fn hurry(&mut self, now_ms: u64) {
+    pub fn shorten_pause(&mut self, now_ms: u64) {
         self.not_before_ms = self.not_before_ms.min(now_ms + PAUSE_MS_MIN);
     }
 
@@ -180,12 +181,12 @@ mod tests {
     const PARTITION: PartitionId = PartitionId(7);
 
     fn row(second: u64) -> DueRow {
-        DueRow::start_of_second(PARTITION, Lane::Expiring, second)
+        DueRow::start_of_second(PARTITION, PurgeLane::Expiring, second)
     }
 
     #[test]
-    fn refused_rows_do_not_block_later_ones_and_are_tried_again() {
-        let mut sweep = Sweep::new(PARTITION, Lane::Expiring);
+    fn unpurged_rows_do_not_block_later_rows_and_are_retried() {
+        let mut sweep = Sweep::new(PARTITION, PurgeLane::Expiring);
         assert_eq!(sweep.begin_page(0), row(0));
         sweep.page_done(1, &[row(1)], Some(row(2)), 5_000, 0);
         assert!(sweep.is_due(5_000, 0));
@@ -202,10 +203,10 @@ mod tests {
 
     #[test]
     fn steady_deletes_are_purged_every_ten_minutes() {
-        let mut sweep = Sweep::new(PARTITION, Lane::Deleted);
+        let mut sweep = Sweep::new(PARTITION, PurgeLane::Deleted);
         let mut sweeps_in_second_hour = 0;
         for second in 0..7200 {
-            sweep.include(Some(second).filter(|second| second % 50 == 0));
+            sweep.cover_from_second(Some(second).filter(|second| second % 50 == 0));
             if sweep.is_due(0, second * 1000) {
                 sweep.begin_page(second * 1000);
                 sweep.page_done(1, &[], None, 0, second * 1000);
@@ -218,8 +219,8 @@ mod tests {
     #[test]
     fn an_expiring_row_is_never_early_and_at_most_one_slot_late() {
         for at_ms in (0..2_000_000).step_by(999).chain([u64::MAX]) {
-            let late_s =
-                DueRow::new(&row(0).key, Due::Expires { at_ms }).second - at_ms.div_ceil(1000);
+            let late_s = DueRow::new(&row(0).key, PurgeEligibility::Expires { at_ms }).due_second
+                - at_ms.div_ceil(1000);
             assert!(late_s < SLOT_SECONDS);
         }
     }

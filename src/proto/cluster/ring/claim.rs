@@ -1,13 +1,13 @@
 //! The claim algorithm assigns partitions to nodes. It computes a new preference list (ordered
-//! owners) for each partition from the candidate nodes and the previous lists. Its goals, by
-//! priority:
-//! - The owners of a partition are in distinct zones, as far as zones exist.
+//! owners) for each partition from the candidate nodes and the previous lists. Its goals, in order
+//! of priority:
+//! - The owners of a partition are in distinct zones (failure domains), if there are enough zones.
 //! - Each node gets partitions in proportion to its weight.
 //! - As little data as possible moves.
 //!
-//! The algorithm fills the first three positions of the lists together, because they hold nearly
-//! all data, and then each further position. It uses only integers in a fixed order, so all nodes
-//! compute the same lists.
+//! The algorithm fills the first three positions of the lists together, because most buckets have
+//! three replicas, and then each further position. It uses only integers in a fixed order, so all
+//! nodes compute the same lists.
 //!
 //! Source: Garage computes its layout as a minimum-cost flow (Auvolat et al.,
 //! `doc/optimal_layout_report`); riak_core's claim v4 keeps locations apart. This algorithm fixes
@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::ring::claim::flow::Flow;
+use crate::cluster::ring::claim::flow::FlowNetwork;
 use crate::cluster::ring::claim::shares::{Member, Shares};
 use crate::cluster::ring::layout::Candidate;
 use ringfort_base::id::NodeId;
@@ -33,13 +33,14 @@ const LEADING_POSITIONS: usize = 3;
 
 /// The cost of giving a node a partition that it did not have.
 const MOVE_COST: u64 = 1;
-/// The cost of giving a node a position beyond its share. It exceeds the cost of all moves
-/// together, of which there are fewer than 2^10. Zones need no cost, because their limits are hard.
+/// The cost of giving a node a position beyond its share. There are fewer than 2^10 moves, so this
+/// exceeds the cost of all moves together. Zones need no cost, because their limits are hard
+/// constraints.
 const OVER_SHARE_COST: u64 = 1 << 20;
 
-/// Computes the preference lists of all partitions. Each list is as long as there are nodes with a
-/// nonzero weight, up to nine. `previous_lists` is in partition order, and a missing list counts as
-/// empty.
+/// Computes the preference lists of all partitions. Each list has one entry for each node with a
+/// nonzero weight, but at most nine. `previous_lists` is in partition order, and a missing list
+/// counts as empty.
 pub fn claim(
     nodes: &BTreeMap<NodeId, Candidate>,
     previous_lists: &[&[NodeId]],
@@ -76,13 +77,13 @@ pub fn claim(
             .map_or_else(Vec::new, |list| list.iter().map(index_of).collect())
     });
 
-    let claimed = Claim {
+    let new_lists = Claim {
         shares: Shares::new(members),
         previous_lists: previous_lists.collect(),
     }
-    .lists();
+    .compute_lists();
     let id_of = |index: &usize| nodes.get(*index).map(|(id, _)| *id);
-    claimed
+    new_lists
         .iter()
         .map(|list| list.iter().filter_map(id_of).collect())
         .collect()
@@ -98,7 +99,7 @@ struct Claim {
 type Lists = Vec<Vec<usize>>;
 
 impl Claim {
-    fn lists(&self) -> Lists {
+    fn compute_lists(&self) -> Lists {
         let node_count = self.shares.members.len();
         let leading_owners = self.choose_leading_owners(LEADING_POSITIONS.min(node_count));
         let mut lists = self.order_leading_owners(&leading_owners);
@@ -120,7 +121,7 @@ impl Claim {
 
     /// Chooses the first `len` owners of each partition, without an order.
     fn choose_leading_owners(&self, len: usize) -> Lists {
-        let empty = vec![Vec::new(); PARTITIONS];
+        let empty_lists = vec![Vec::new(); PARTITIONS];
         let cost = |partition, node| {
             Some(if self.was_among_first(partition, len, node) {
                 0
@@ -128,15 +129,15 @@ impl Claim {
                 MOVE_COST
             })
         };
-        self.fill_positions(&empty, len, &self.shares.apportion(len), cost)
+        self.fill_positions(&empty_lists, len, &self.shares.apportion(len), cost)
     }
 
     /// Orders each partition's set of owners, so that every list position is distributed by weight
     /// and the first two owners are in distinct zones.
-    fn order_leading_owners(&self, sets: &Lists) -> Lists {
+    fn order_leading_owners(&self, owner_sets: &Lists) -> Lists {
         let node_count = self.shares.members.len();
         let mut partition_count = vec![0; node_count];
-        for node in sets.iter().flatten() {
+        for node in owner_sets.iter().flatten() {
             if let Some(partition_count) = partition_count.get_mut(*node) {
                 *partition_count += 1;
             }
@@ -149,7 +150,7 @@ impl Claim {
                 len + 1,
                 &self.shares.apportion_with_limits(len + 1, &partition_count),
                 |partition, node| {
-                    let is_eligible = sets.get(partition)?.contains(&node)
+                    let is_eligible = owner_sets.get(partition)?.contains(&node)
                         && !lists.get(partition)?.contains(&node);
                     let is_unmoved =
                         self.previous_lists.get(partition)?.get(len) == Some(&Some(node));
@@ -180,7 +181,7 @@ impl Claim {
     ) -> Vec<Vec<usize>> {
         let source = 0;
         let sink = 1;
-        let mut flow = Flow::default();
+        let mut flow = FlowNetwork::default();
         let _: [usize; 2] = [flow.add_vertex(), flow.add_vertex()];
         let node_vertices: Vec<usize> = shares.iter().map(|_| flow.add_vertex()).collect();
 
@@ -196,31 +197,32 @@ impl Claim {
         }
 
         // One unit of flow runs from a partition through a zone to the node that gets the position.
-        let mut memberships = Vec::new();
+        let mut assignment_edges = Vec::new();
         for (partition, list) in lists.iter().enumerate() {
             let vertex = flow.add_vertex();
             let partition_edge = flow.add_edge(source, vertex, len - list.len(), 0);
             let room_by_zone = self.shares.room_by_zone(len, list);
-            // Each partition starts at a different zone and node. Otherwise all partitions would
-            // choose the same combination of nodes.
+            // Ties go to the edge that was added first, so each partition adds its edges starting
+            // from a different zone and node. Otherwise all partitions would choose the same
+            // combination of nodes.
             for (zone, room) in rotated(&room_by_zone, partition) {
                 let zone_vertex = flow.add_vertex();
                 let zone_edge = flow.add_edge(vertex, zone_vertex, *room, 0);
                 for (node, node_vertex) in rotated(&node_vertices, partition)
-                    .filter(|(node, _)| self.shares.zone(*node) == zone)
+                    .filter(|(node, _)| self.shares.zone_of(*node) == zone)
                 {
                     let Some(cost) = cost(partition, node) else {
                         continue;
                     };
-                    let membership = flow.add_edge(zone_vertex, *node_vertex, 1, cost);
-                    memberships.push((partition, node, membership));
+                    let assignment_edge = flow.add_edge(zone_vertex, *node_vertex, 1, cost);
+                    assignment_edges.push((partition, node, assignment_edge));
                     if cost == 0
                         && let Some(share_edge) = share_edges.get(node)
                     {
                         flow.try_send_free_unit(&[
                             partition_edge,
                             zone_edge,
-                            membership,
+                            assignment_edge,
                             *share_edge,
                         ]);
                     }
@@ -228,11 +230,11 @@ impl Claim {
             }
         }
 
-        flow.run(source, sink);
+        flow.send_max_flow(source, sink);
 
         let mut added = vec![Vec::new(); lists.len()];
-        for (partition, node, membership) in memberships {
-            if flow.is_full(membership)
+        for (partition, node, assignment_edge) in assignment_edges {
+            if flow.is_full(assignment_edge)
                 && let Some(added) = added.get_mut(partition)
             {
                 added.push(node);

@@ -1,21 +1,25 @@
 //! Parts of layouts that the unit tests of several modules need.
 
-use crate::cluster::ring::layout::{Candidate, Layout, List};
-use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+use crate::cluster::ring::layout::{Candidate, Layout, PreferenceList};
+use crate::cluster::ring::numbers::{BucketReplication, ReplicationParams};
 use ringfort_base::id::NodeId;
 
-pub(crate) fn nodes(ids: &[u64]) -> Vec<NodeId> {
+pub(crate) fn node_ids(ids: &[u64]) -> Vec<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-pub(crate) fn numbers(n: u8, r: u8, w: u8) -> BucketNumbers {
-    Numbers { n, r, w }.into()
+pub(crate) fn replication(n: u8, r: u8, w: u8) -> BucketReplication {
+    ReplicationParams { n, r, w }.into()
 }
 
-pub(crate) fn list(since: u64, owners: &[u64], synced: &[u64]) -> List {
-    List {
-        synced: nodes(synced),
-        ..List::new(since, nodes(owners))
+pub(crate) fn preference_list(
+    since_version: u64,
+    owners: &[u64],
+    synced: &[u64],
+) -> PreferenceList {
+    PreferenceList {
+        synced: node_ids(synced),
+        ..PreferenceList::new(since_version, node_ids(owners))
     }
 }
 

@@ -1,10 +1,11 @@
-//! Classifies each partition for display by whether all, enough or too few of its owners are up. It
-//! uses the quorums that the `survives` module computes.
+//! Classifies each partition for display by whether all, enough or too few of its owners are up. A
+//! bucket has N replicas, a read quorum R and a write quorum W. This file uses the quorums that the
+//! `survives` module computes.
 
 use std::collections::BTreeSet;
 
-use crate::cluster::ring::layout::{Assignment, Layout, List};
-use crate::cluster::ring::numbers::{BucketNumbers, distinct};
+use crate::cluster::ring::layout::{Assignment, Layout, PreferenceList};
+use crate::cluster::ring::numbers::{BucketReplication, distinct_or_default};
 use crate::cluster::ring::survives::{ListRole, quorums};
 use ringfort_base::id::{NodeId, PartitionId};
 
@@ -13,7 +14,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 pub enum Health {
     /// Every owner is up and has all its data.
     Whole,
-    /// Every request succeeds, but with fewer than N owners.
+    /// Every request succeeds, but fewer than N owners are available.
     Below,
     /// Some requests fail.
     Lost,
@@ -23,31 +24,31 @@ pub enum Health {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionHealth {
     pub partition: PartitionId,
-    /// The worst health among the strict buckets. If there is no bucket at all, the default
-    /// definition stands in.
+    /// The worst health among the strict buckets. If there is no bucket at all, the default N, R
+    /// and W are used.
     pub strict: Option<Health>,
     pub weak: Option<Health>,
 }
 
 pub fn health_of(
     layout: &Layout,
-    live: &BTreeSet<NodeId>,
-    numbers: &[BucketNumbers],
+    live_nodes: &BTreeSet<NodeId>,
+    replication: &[BucketReplication],
 ) -> Vec<PartitionHealth> {
-    let (weak, strict): (Vec<_>, Vec<_>) = distinct(numbers)
+    let (weak_buckets, strict_buckets): (Vec<_>, Vec<_>) = distinct_or_default(replication)
         .into_iter()
-        .partition(|numbers| numbers.latest.is_weak());
+        .partition(|replication| replication.latest.is_weak());
 
-    let worst = |assignment: &Assignment, buckets: &[BucketNumbers]| {
+    let worst_health = |assignment: &Assignment, buckets: &[BucketReplication]| {
         buckets
             .iter()
-            .map(|&numbers| health_for_bucket(assignment, live, numbers))
+            .map(|&replication| health_for_bucket(assignment, live_nodes, replication))
             .max()
     };
     let partition_health = |(partition, assignment)| PartitionHealth {
         partition,
-        strict: worst(assignment, &strict),
-        weak: worst(assignment, &weak),
+        strict: worst_health(assignment, &strict_buckets),
+        weak: worst_health(assignment, &weak_buckets),
     };
 
     layout.assignments().map(partition_health).collect()
@@ -55,15 +56,21 @@ pub fn health_of(
 
 fn health_for_bucket(
     assignment: &Assignment,
-    live: &BTreeSet<NodeId>,
-    numbers: BucketNumbers,
+    live_nodes: &BTreeSet<NodeId>,
+    replication: BucketReplication,
 ) -> Health {
-    let health_of_quorums = |list: &List| {
-        let copies = list.rule(numbers).owners.len();
-        quorums(list, ListRole::of(assignment, list), live, numbers).map(move |(owners, need)| {
-            if owners.len() < need {
+    let health_of_quorums = |list: &PreferenceList| {
+        let replica_count = list.quorum_rule(replication).owners.len();
+        quorums(
+            list,
+            ListRole::of(assignment, list),
+            live_nodes,
+            replication,
+        )
+        .map(move |(owners, required)| {
+            if owners.len() < required {
                 Health::Lost
-            } else if owners.len() < copies {
+            } else if owners.len() < replica_count {
                 Health::Below
             } else {
                 Health::Whole
@@ -84,7 +91,7 @@ mod tests {
     use super::{Health, health_of};
     use crate::cluster::ring::fixtures::{candidate, single_node_layout};
     use crate::cluster::ring::layout::Layout;
-    use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+    use crate::cluster::ring::numbers::{BucketReplication, ReplicationParams};
     use crate::cluster::ring::plan::Plan;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::PARTITIONS;
@@ -96,17 +103,21 @@ mod tests {
         let lists = vec![vec![NodeId(1), NodeId(2), NodeId(3)]; PARTITIONS];
         let plan = Plan {
             base_version: layout.planned_version,
-            nodes: BTreeMap::from([1, 2, 3].map(entry)),
+            candidates: BTreeMap::from([1, 2, 3].map(entry)),
             lists,
         };
-        layout.commit(plan, &[]).unwrap();
+        layout.commit_plan(plan, &[]).unwrap();
         for node in [1, 2, 3, 1, 2, 3] {
             let synced: Vec<_> = layout
                 .assignments()
-                .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)))
+                .flat_map(|(partition, assignment)| {
+                    assignment
+                        .lists()
+                        .map(move |list| (partition, list.since_version))
+                })
                 .collect();
             let version = layout.version;
-            layout.handle_report(NodeId(node), version, &synced, &[]);
+            layout.handle_sync_report(NodeId(node), version, &synced, &[]);
         }
         assert!(layout.is_at_rest());
         layout
@@ -121,9 +132,9 @@ mod tests {
                 .map(|node| NodeId(*node))
                 .collect::<BTreeSet<_>>()
         };
-        let weak = BucketNumbers::from(Numbers { n: 3, r: 1, w: 1 });
-        let health_with = |nodes: &[u64], numbers: &[BucketNumbers]| {
-            let partitions = health_of(&layout, &live(nodes), numbers);
+        let weak = BucketReplication::from(ReplicationParams { n: 3, r: 1, w: 1 });
+        let health_with = |nodes: &[u64], replication: &[BucketReplication]| {
+            let partitions = health_of(&layout, &live(nodes), replication);
             assert_eq!(partitions.len(), PARTITIONS);
             let first_health = (partitions[0].strict, partitions[0].weak);
             assert!(
@@ -133,7 +144,7 @@ mod tests {
             );
             first_health
         };
-        let strict = BucketNumbers::default();
+        let strict = BucketReplication::default();
         assert_eq!(health_with(&[1, 2, 3], &[]), (Some(Health::Whole), None));
         assert_eq!(
             health_with(&[1, 3], &[strict, weak]),

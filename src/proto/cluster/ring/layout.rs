@@ -1,11 +1,12 @@
 //! The layout lists the owners of each partition, which of them count for quorums, and the next
-//! owners during a change (a transition). This file has the types and the queries that requests
-//! need. The `transition` module changes a layout, and `sources` decides which owners a new owner
-//! must copy from.
+//! owners during a change of ownership (a transition). An owner is *synced* once it holds all
+//! earlier acknowledged (acked) writes. This file has the types and the queries that requests need.
+//! The `transition` module changes a layout, and `sources` decides which owners a new owner must
+//! copy from.
 //!
 //! Invariants:
-//! - A list names each node once, and `synced` is a sorted subset of it.
-//! - A list is identified by `since`, the layout version that introduced it.
+//! - A preference list names each owner once, and `synced` is a sorted subset of it.
+//! - A list is identified by `since_version`, the layout version that introduced it.
 //! - A node's report that it is synced in a list stays true through all phases of a transition.
 
 use std::borrow::Cow;
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::ring::numbers::BucketNumbers;
+use crate::cluster::ring::numbers::BucketReplication;
 use crate::cluster::ring::per_partition::PerPartition;
 use crate::mutant::Mutant;
 use ringfort_base::id::{NodeId, PartitionId};
@@ -30,22 +31,22 @@ pub struct Candidate {
     pub weight: u32,
 }
 
-/// The owners of all partitions. It is part of the control state, so every node has the same layout
-/// at the same version.
+/// The owners of all partitions. It is part of the Raft-replicated control state, so every node has
+/// the same layout at the same version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     /// Rises with every change of owners or quorums.
     pub version: u64,
-    /// The version of the last decision on ownership. It does not change when a transition advances
-    /// to its next phase.
+    /// The version at which the last change of owners or quorums was started. It does not change
+    /// when a transition advances to its next phase.
     pub planned_version: u64,
-    /// The candidates of the last plan.
-    pub nodes: BTreeMap<NodeId, Candidate>,
+    /// The nodes that may own partitions, according to the last committed plan.
+    pub candidates: BTreeMap<NodeId, Candidate>,
     /// The zones of nodes that are no longer candidates but are still in a list.
-    pub leaving: BTreeMap<NodeId, String>,
-    /// The highest layout version that each node has stored durably. The node refuses requests from
-    /// older epochs.
-    pub adopted: BTreeMap<NodeId, u64>,
+    pub leaving_zones: BTreeMap<NodeId, String>,
+    /// The highest layout version that each node has stored durably. The node refuses a request
+    /// whose [`Assignment::epoch`] is older than the partition's epoch in that version.
+    pub adopted_versions: BTreeMap<NodeId, u64>,
     pub(super) assignments: PerPartition<Assignment>,
 }
 
@@ -55,17 +56,17 @@ pub struct Assignment {
     /// The layout version in which the partition's owners or quorums last changed. Every request
     /// for the partition carries it.
     pub epoch: u64,
-    pub current: List,
+    pub current: PreferenceList,
     /// The next list, which is set only during a transition.
-    pub next: Option<Next>,
+    pub next: Option<NextList>,
 }
 
 /// Owners in order of preference. A bucket uses the first `n`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct List {
+pub struct PreferenceList {
     /// The layout version that introduced the list. It identifies the list in the reports of nodes.
-    pub since: u64,
-    /// The owners are distinct, and at most nine.
+    pub since_version: u64,
+    /// At most nine distinct nodes.
     pub owners: Vec<NodeId>,
     /// The owners that hold everything acked before this list was introduced, sorted. Only they
     /// count in reads.
@@ -77,11 +78,11 @@ pub struct List {
 
 /// The list that a partition is moving to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Next {
-    pub list: List,
+pub struct NextList {
+    pub list: PreferenceList,
     /// The layout version from which reads use this list. `None` while reads still use the current
     /// list. Writes go to both lists in either case.
-    pub reads_since: Option<u64>,
+    pub reads_since_version: Option<u64>,
 }
 
 /// Owners that may be counted, in order of preference, and how many of them must agree.
@@ -93,70 +94,72 @@ pub struct Quorum<'a> {
 
 /// The owners and quorum sizes that result from applying a bucket's N, R and W to a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Rule<'a> {
+pub(super) struct QuorumRule<'a> {
     /// The first `n` owners of the list.
     pub(super) owners: &'a [NodeId],
     /// The number of synced owners that a read needs.
-    pub(super) read: usize,
+    pub(super) read_size: usize,
     /// The number of owners that a write needs.
-    pub(super) write: usize,
+    pub(super) write_size: usize,
     /// Any set of this many synced owners together holds every acked write.
-    pub(super) merge: usize,
+    pub(super) covering_size: usize,
     /// The smallest quorum with which any node may still read from this list.
-    pub(super) min_read: usize,
+    pub(super) min_read_size: usize,
 }
 
-impl Rule<'_> {
-    /// Whether both have the same owners, in any order, and the same quorum sizes.
-    pub(super) fn is_equivalent(self, other: Rule<'_>) -> bool {
-        let counts = |rule: Rule<'_>| {
+impl QuorumRule<'_> {
+    /// Whether both rules have the same owners, in any order, and the same quorum sizes.
+    pub(super) fn is_equivalent(self, other: QuorumRule<'_>) -> bool {
+        let sizes = |rule: QuorumRule<'_>| {
             (
                 rule.owners.len(),
-                rule.read,
-                rule.write,
-                rule.merge,
-                rule.min_read,
+                rule.read_size,
+                rule.write_size,
+                rule.covering_size,
+                rule.min_read_size,
             )
         };
-        counts(self) == counts(other) && self.owners.iter().all(|node| other.owners.contains(node))
+        sizes(self) == sizes(other) && self.owners.iter().all(|node| other.owners.contains(node))
     }
 }
 
-impl List {
-    pub(super) fn new(since: u64, owners: Vec<NodeId>) -> Self {
+impl PreferenceList {
+    pub(super) fn new(since_version: u64, owners: Vec<NodeId>) -> Self {
         Self {
-            since,
+            since_version,
             owners,
             synced: Vec::new(),
             has_lost_owners: false,
         }
     }
 
-    pub(super) fn rule(&self, numbers: BucketNumbers) -> Rule<'_> {
+    pub(super) fn quorum_rule(&self, replication: BucketReplication) -> QuorumRule<'_> {
         if self.has_lost_owners {
             // A node that has not learned of the removal may still use the old quorums. A quorum of
             // all remaining owners intersects those.
             let owner_count = self.owners.len();
-            return Rule {
+            return QuorumRule {
                 owners: &self.owners,
-                read: owner_count,
-                write: owner_count,
-                merge: owner_count,
-                min_read: 1,
+                read_size: owner_count,
+                write_size: owner_count,
+                covering_size: owner_count,
+                min_read_size: 1,
             };
         }
 
-        let numbers = numbers.for_list(self.since).effective(self.owners.len());
-        let n = usize::from(numbers.n);
-        let read = usize::from(numbers.r);
-        let write = usize::from(numbers.w);
+        let replication = replication
+            .for_list(self.since_version)
+            .effective(self.owners.len());
+        let n = usize::from(replication.n);
+        let read_size = usize::from(replication.r);
+        let write_size = usize::from(replication.w);
         let owners = self.owners.get(..n).unwrap_or(&self.owners);
-        Rule {
+        QuorumRule {
             owners,
-            read,
-            write,
-            merge: (n + 1).saturating_sub(write),
-            min_read: read,
+            read_size,
+            write_size,
+            covering_size: (n + 1).saturating_sub(write_size),
+            min_read_size: read_size,
         }
     }
 
@@ -180,8 +183,8 @@ impl List {
         self.synced.retain(|synced| *synced != node);
     }
 
-    fn read_quorum(&self, numbers: BucketNumbers) -> Quorum<'_> {
-        let rule = self.rule(numbers);
+    fn read_quorum(&self, replication: BucketReplication) -> Quorum<'_> {
+        let rule = self.quorum_rule(replication);
         let owners = if self.synced.len() == self.owners.len() {
             Cow::Borrowed(rule.owners)
         } else {
@@ -193,23 +196,23 @@ impl List {
         };
         Quorum {
             owners,
-            required: rule.read,
+            required: rule.read_size,
         }
     }
 
-    fn settle_quorum(&self, numbers: BucketNumbers) -> Quorum<'_> {
-        let rule = self.rule(numbers);
+    fn stable_read_quorum(&self, replication: BucketReplication) -> Quorum<'_> {
+        let rule = self.quorum_rule(replication);
         Quorum {
             owners: Cow::Borrowed(rule.owners),
-            required: rule.read.min(rule.write),
+            required: rule.read_size.min(rule.write_size),
         }
     }
 
-    fn write_quorum(&self, numbers: BucketNumbers) -> Quorum<'_> {
-        let rule = self.rule(numbers);
+    fn write_quorum(&self, replication: BucketReplication) -> Quorum<'_> {
+        let rule = self.quorum_rule(replication);
         Quorum {
             owners: Cow::Borrowed(rule.owners),
-            required: rule.write,
+            required: rule.write_size,
         }
     }
 }
@@ -217,43 +220,50 @@ impl List {
 impl Assignment {
     /// Returns the quorums that a write needs: one, or two during a transition. An owner in both
     /// lists counts in both.
-    pub fn write_quorums(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
-        self.lists().map(move |list| list.write_quorum(numbers))
+    pub fn write_quorums(
+        &self,
+        replication: BucketReplication,
+    ) -> impl Iterator<Item = Quorum<'_>> {
+        self.lists().map(move |list| list.write_quorum(replication))
     }
 
     /// Returns the quorums that must hold a value before a read may return it, so that no later
     /// read misses the value even if its write was never acked. Each list needs the smaller of R
     /// and W.
-    pub fn settle_quorums(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
-        self.lists().map(move |list| list.settle_quorum(numbers))
+    pub fn stable_read_quorums(
+        &self,
+        replication: BucketReplication,
+    ) -> impl Iterator<Item = Quorum<'_>> {
+        self.lists()
+            .map(move |list| list.stable_read_quorum(replication))
     }
 
     /// The quorum of a read. It may have fewer owners than it needs, and the read then fails.
-    pub fn read_quorum(&self, numbers: BucketNumbers) -> Quorum<'_> {
+    pub fn read_quorum(&self, replication: BucketReplication) -> Quorum<'_> {
         if Mutant::ReadOnlyTheNewLayout.is_on()
             && let Some(next) = &self.next
         {
-            let rule = next.list.rule(numbers);
+            let rule = next.list.quorum_rule(replication);
             return Quorum {
                 owners: Cow::Borrowed(rule.owners),
-                required: rule.read,
+                required: rule.read_size,
             };
         }
-        self.read_list().read_quorum(numbers)
+        self.read_list().read_quorum(replication)
     }
 
     /// Returns how many owners of the list that reads use are needed to cover every acked write.
-    pub fn covering_owner_count(&self, numbers: BucketNumbers) -> usize {
-        self.read_list().rule(numbers).merge
+    pub fn covering_owner_count(&self, replication: BucketReplication) -> usize {
+        self.read_list().quorum_rule(replication).covering_size
     }
 
     /// The distinct nodes that a write is sent to, in order of preference.
-    pub fn write_owners(&self, numbers: BucketNumbers) -> impl Iterator<Item = NodeId> {
-        let current_owners = self.current.rule(numbers).owners;
+    pub fn write_owners(&self, replication: BucketReplication) -> impl Iterator<Item = NodeId> {
+        let current_owners = self.current.quorum_rule(replication).owners;
         let next = self
             .next
             .as_ref()
-            .map_or(&[][..], |next| next.list.rule(numbers).owners);
+            .map_or(&[][..], |next| next.list.quorum_rule(replication).owners);
         current_owners.iter().copied().chain(
             next.iter()
                 .copied()
@@ -263,9 +273,9 @@ impl Assignment {
 
     /// Whether the node stores the bucket's part of the partition, in either list. Only such a node
     /// may assign ids to new writes, and only in the current epoch.
-    pub fn is_owner(&self, node: NodeId, numbers: BucketNumbers) -> bool {
+    pub fn is_owner(&self, node: NodeId, replication: BucketReplication) -> bool {
         self.lists()
-            .any(|list| list.rule(numbers).owners.contains(&node))
+            .any(|list| list.quorum_rule(replication).owners.contains(&node))
     }
 
     /// Whether a request with this epoch is stale and must be refused.
@@ -274,33 +284,33 @@ impl Assignment {
     }
 
     /// Whether a write from `epoch` must not be acked although it has just become durable. While
-    /// the write was being synced, this node may have handed the partition to its new owners
-    /// without it.
+    /// the write was being flushed to disk, this node may have copied the partition to its new
+    /// owners without that write.
     pub fn is_too_late_to_ack(&self, epoch: u64) -> bool {
         self.is_stale_epoch(epoch) && !Mutant::CountWhatCameTooLate.is_on()
     }
 
-    /// Whether a node that has durably adopted the layout version `adopted` may be a handoff
-    /// source. It must be synced, and must refuse all earlier epochs.
-    pub fn may_be_source(&self, node: NodeId, adopted: u64) -> bool {
-        adopted >= self.epoch && self.current.is_synced(node)
+    /// Whether a node that has durably adopted the layout version `adopted_version` may be copied
+    /// from by a new owner. The node must be synced, and must refuse all earlier epochs.
+    pub fn may_be_source(&self, node: NodeId, adopted_version: u64) -> bool {
+        adopted_version >= self.epoch && self.current.is_synced(node)
     }
 
     /// Returns the list that reads use.
-    pub fn read_list(&self) -> &List {
+    pub fn read_list(&self) -> &PreferenceList {
         match &self.next {
-            Some(next) if next.reads_since.is_some() => &next.list,
+            Some(next) if next.reads_since_version.is_some() => &next.list,
             Some(_) | None => &self.current,
         }
     }
 
     /// The list that applies once any transition has ended.
-    pub fn target(&self) -> &List {
+    pub fn target_list(&self) -> &PreferenceList {
         self.next.as_ref().map_or(&self.current, |next| &next.list)
     }
 
     /// Returns the current list, followed by the next list if there is a transition.
-    pub fn lists(&self) -> impl Iterator<Item = &List> {
+    pub fn lists(&self) -> impl Iterator<Item = &PreferenceList> {
         std::iter::once(&self.current).chain(self.next.as_ref().map(|next| &next.list))
     }
 }
@@ -311,12 +321,12 @@ impl Default for Layout {
         Self {
             version: 0,
             planned_version: 0,
-            nodes: BTreeMap::new(),
-            leaving: BTreeMap::new(),
-            adopted: BTreeMap::new(),
+            candidates: BTreeMap::new(),
+            leaving_zones: BTreeMap::new(),
+            adopted_versions: BTreeMap::new(),
             assignments: PerPartition::from_fn(|| Assignment {
                 epoch: 0,
-                current: List::new(0, Vec::new()),
+                current: PreferenceList::new(0, Vec::new()),
                 next: None,
             }),
         }
@@ -327,19 +337,19 @@ impl Layout {
     /// Returns the layout of a cluster with a single node.
     pub fn single_node(node: NodeId, candidate: Candidate) -> Self {
         let version = 1;
-        let now = List {
+        let list = PreferenceList {
             synced: vec![node],
-            ..List::new(version, vec![node])
+            ..PreferenceList::new(version, vec![node])
         };
         Self {
             version,
             planned_version: version,
-            nodes: BTreeMap::from([(node, candidate)]),
-            leaving: BTreeMap::new(),
-            adopted: BTreeMap::from([(node, version)]),
+            candidates: BTreeMap::from([(node, candidate)]),
+            leaving_zones: BTreeMap::new(),
+            adopted_versions: BTreeMap::from([(node, version)]),
             assignments: PerPartition::from_fn(|| Assignment {
                 epoch: version,
-                current: now.clone(),
+                current: list.clone(),
                 next: None,
             }),
         }
@@ -347,15 +357,15 @@ impl Layout {
 
     /// Whether a node is a candidate or still in some list.
     pub fn contains_node(&self, node: NodeId) -> bool {
-        self.nodes.contains_key(&node) || self.leaving.contains_key(&node)
+        self.candidates.contains_key(&node) || self.leaving_zones.contains_key(&node)
     }
 
     /// Returns all other nodes that share a partition with `node`, and so rely on its acks.
     pub fn co_owners_of(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let owned = self
+        let owned_assignments = self
             .assignments()
             .filter(|(_, assignment)| assignment.lists().any(|list| list.owners.contains(&node)));
-        let owners = owned
+        let owners = owned_assignments
             .flat_map(|(_, assignment)| assignment.lists())
             .flat_map(|list| list.owners.iter().copied());
         owners.filter(|owner| *owner != node).collect()
@@ -373,7 +383,7 @@ impl Layout {
     /// Whether the node has been [marked as lost](Self::mark_lost) and has not recovered, or has
     /// never owned anything.
     pub fn is_lost(&self, node: NodeId) -> bool {
-        !self.adopted.contains_key(&node)
+        !self.adopted_versions.contains_key(&node)
             && !self
                 .assignments()
                 .flat_map(|(_, assignment)| assignment.lists())
@@ -403,10 +413,10 @@ impl Layout {
         &self,
         node: NodeId,
         partition: PartitionId,
-        numbers: BucketNumbers,
+        replication: BucketReplication,
     ) -> bool {
         let assignment = self.assignment(partition);
-        let owners = assignment.current.rule(numbers).owners;
+        let owners = assignment.current.quorum_rule(replication).owners;
         if Mutant::ForgetBeforeTheReceiverIsDurable.is_on()
             && let Some(next) = &assignment.next
             && !next.list.owners.contains(&node)
@@ -421,12 +431,12 @@ impl Layout {
                 .all(|&owner| assignment.current.is_synced(owner))
     }
 
-    /// Whether a bucket's previous N, R and W no longer affect any list, so that they can be
-    /// dropped.
-    pub fn is_settled(&self, numbers: BucketNumbers) -> bool {
-        let latest_numbers = BucketNumbers::from(numbers.latest);
+    /// Whether a bucket's previous N, R and W no longer affect any list, so that the previous
+    /// values can be dropped.
+    pub fn is_replication_settled(&self, replication: BucketReplication) -> bool {
+        let latest_replication = BucketReplication::from(replication.latest);
         self.assignments()
             .flat_map(|(_, assignment)| assignment.lists())
-            .all(|list| list.rule(numbers) == list.rule(latest_numbers))
+            .all(|list| list.quorum_rule(replication) == list.quorum_rule(latest_replication))
     }
 }

@@ -1,6 +1,6 @@
-//! A bucket's *numbers* are its replica count N and its quorum sizes R and W. This file computes
-//! their effective values, including on a list of owners that is shorter than N and while the
-//! numbers change.
+//! A bucket's replication parameters are its replica count N and its read and write quorum sizes R
+//! and W. This file computes their effective values, including for a partition whose list of owners
+//! is shorter than N, and while the parameters change.
 
 use std::collections::BTreeSet;
 
@@ -10,20 +10,20 @@ use crate::kv::bucket::Definition;
 
 /// The number of replicas, and how many of them must respond to a read and to a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Numbers {
+pub struct ReplicationParams {
     /// Replicas: the first `n` nodes of a list.
     pub n: u8,
     pub r: u8,
     pub w: u8,
 }
 
-impl Default for Numbers {
+impl Default for ReplicationParams {
     fn default() -> Self {
         Self::from(&Definition::default())
     }
 }
 
-impl From<&Definition> for Numbers {
+impl From<&Definition> for ReplicationParams {
     fn from(definition: &Definition) -> Self {
         Self {
             n: definition.n,
@@ -33,16 +33,16 @@ impl From<&Definition> for Numbers {
     }
 }
 
-impl Numbers {
-    /// Returns the numbers that apply to a list of `owners` nodes. If the list is shorter than `n`,
-    /// all its nodes are replicas, and `r` and `w` are their majority.
+impl ReplicationParams {
+    /// Returns the parameters that apply to a list of `owner_count` nodes. If the list is shorter
+    /// than `n`, all its nodes are replicas, and `r` and `w` are their majority.
     #[must_use]
-    pub fn effective(self, owners: usize) -> Self {
-        match u8::try_from(owners) {
-            Ok(owners) if owners < self.n => {
-                let majority = owners / 2 + 1;
+    pub fn effective(self, owner_count: usize) -> Self {
+        match u8::try_from(owner_count) {
+            Ok(owner_count) if owner_count < self.n => {
+                let majority = owner_count / 2 + 1;
                 Self {
-                    n: owners,
+                    n: owner_count,
                     r: majority,
                     w: majority,
                 }
@@ -57,48 +57,48 @@ impl Numbers {
     }
 }
 
-/// A bucket's numbers. While they change, both the previous and the latest numbers apply.
+/// A bucket's N, R and W. While they change, both the previous and the latest values apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct BucketNumbers {
-    /// The latest numbers.
-    pub latest: Numbers,
-    /// The previous numbers, until the change is finished.
-    pub old: Option<Old>,
+pub struct BucketReplication {
+    pub latest: ReplicationParams,
+    /// The previous parameters, until the change is finished.
+    pub previous: Option<PreviousParams>,
 }
 
-/// The numbers that a bucket had before an unfinished change.
+/// The parameters that a bucket had before an unfinished change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Old {
-    pub numbers: Numbers,
-    /// The numbers apply to lists that were introduced before this layout version.
+pub struct PreviousParams {
+    pub params: ReplicationParams,
+    /// The parameters apply to lists of owners that were introduced before this layout version.
     pub before_version: u64,
 }
 
-impl From<Numbers> for BucketNumbers {
-    fn from(now: Numbers) -> Self {
+impl From<ReplicationParams> for BucketReplication {
+    fn from(latest: ReplicationParams) -> Self {
         Self {
-            latest: now,
-            old: None,
+            latest,
+            previous: None,
         }
     }
 }
 
-impl BucketNumbers {
-    /// The numbers for a list that was introduced in version `since`.
-    pub fn for_list(self, since: u64) -> Numbers {
-        match self.old {
-            Some(old) if since < old.before_version => old.numbers,
+impl BucketReplication {
+    /// Returns the parameters for a list of owners that was introduced in layout version
+    /// `list_version`.
+    pub fn for_list(self, list_version: u64) -> ReplicationParams {
+        match self.previous {
+            Some(old) if list_version < old.before_version => old.params,
             Some(_) | None => self.latest,
         }
     }
 }
 
-/// Returns the distinct entries of `numbers`, of which even a thousand buckets have few. If there
-/// are no buckets, returns the default numbers.
-pub(super) fn distinct(numbers: &[BucketNumbers]) -> Vec<BucketNumbers> {
-    let distinct: BTreeSet<_> = numbers.iter().copied().collect();
+/// Returns the distinct parameters of these buckets, or the default parameters if there is no
+/// bucket. Even a thousand buckets have only a few distinct values.
+pub(super) fn distinct_or_default(buckets: &[BucketReplication]) -> Vec<BucketReplication> {
+    let distinct: BTreeSet<_> = buckets.iter().copied().collect();
     if distinct.is_empty() {
-        vec![BucketNumbers::default()]
+        vec![BucketReplication::default()]
     } else {
         distinct.into_iter().collect()
     }
@@ -106,13 +106,13 @@ pub(super) fn distinct(numbers: &[BucketNumbers]) -> Vec<BucketNumbers> {
 
 #[cfg(test)]
 mod tests {
-    use super::{BucketNumbers, Numbers, Old};
+    use super::{BucketReplication, PreviousParams, ReplicationParams};
 
     #[test]
     fn a_list_shorter_than_n_uses_all_its_nodes_and_majority_quorums() {
-        let configured = Numbers { n: 5, r: 1, w: 5 };
-        let effective_for = |owners| {
-            let Numbers { n, r, w } = configured.effective(owners);
+        let configured = ReplicationParams { n: 5, r: 1, w: 5 };
+        let effective_for = |owner_count| {
+            let ReplicationParams { n, r, w } = configured.effective(owner_count);
             (n, r, w)
         };
         assert_eq!(
@@ -135,13 +135,13 @@ mod tests {
     }
 
     #[test]
-    fn old_numbers_apply_to_lists_from_before_the_change() {
-        let old = Numbers { n: 3, r: 2, w: 2 };
-        let now = Numbers { n: 5, r: 3, w: 3 };
-        let changing = BucketNumbers {
-            latest: now,
-            old: Some(Old {
-                numbers: old,
+    fn previous_parameters_apply_to_lists_from_before_the_change() {
+        let old = ReplicationParams { n: 3, r: 2, w: 2 };
+        let latest = ReplicationParams { n: 5, r: 3, w: 3 };
+        let changing = BucketReplication {
+            latest,
+            previous: Some(PreviousParams {
+                params: old,
                 before_version: 7,
             }),
         };
@@ -151,8 +151,8 @@ mod tests {
                 changing.for_list(7),
                 changing.for_list(8)
             ],
-            [old, now, now]
+            [old, latest, latest]
         );
-        assert_eq!(BucketNumbers::from(now).for_list(0), now);
+        assert_eq!(BucketReplication::from(latest).for_list(0), latest);
     }
 }

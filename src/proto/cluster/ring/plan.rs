@@ -6,22 +6,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::ring::claim::claim;
-use crate::cluster::ring::layout::{Assignment, Candidate, Layout, List};
-use crate::cluster::ring::numbers::{BucketNumbers, Numbers, distinct};
+use crate::cluster::ring::layout::{Assignment, Candidate, Layout, PreferenceList};
+use crate::cluster::ring::numbers::{BucketReplication, ReplicationParams, distinct_or_default};
 use crate::cluster::ring::per_partition::PerPartition;
-use crate::cluster::ring::survives::{Survives, survives};
+use crate::cluster::ring::survives::{FaultTolerance, fault_tolerance};
 use ringfort_base::id::{NodeId, PartitionId};
 
 #[cfg(test)]
 mod tests;
 
-/// The commit command carries the whole plan, so that exactly what was previewed happens.
+/// A proposed assignment of all partitions. The command that commits a plan carries the whole plan,
+/// so that exactly what was previewed happens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     /// The [`Layout::planned_version`] of the layout for which the plan was made.
     pub base_version: u64,
-    /// The new candidates.
-    pub nodes: BTreeMap<NodeId, Candidate>,
+    /// The nodes that may own partitions under this plan.
+    pub candidates: BTreeMap<NodeId, Candidate>,
     /// The owners of each partition, in order of preference.
     pub lists: Vec<Vec<NodeId>>,
 }
@@ -30,16 +31,16 @@ pub struct Plan {
 pub struct Preview {
     /// The partition counts of every node that is among the first three owners of a list, before or
     /// after the change.
-    pub nodes: BTreeMap<NodeId, PartitionCounts>,
+    pub partition_counts: BTreeMap<NodeId, PartitionCounts>,
     /// The minimum set of transfers, as pairs of a partition and a node that gains it.
     pub moves: Vec<(PartitionId, NodeId)>,
     /// The failures that the current layout survives.
-    pub before: Survives,
+    pub before: FaultTolerance,
     /// The failures that the cluster survives during the move, when writes go to the old and the
     /// new owners, and reads go to the old owners.
-    pub during: Survives,
+    pub during: FaultTolerance,
     /// The failures that the cluster survives once the plan is done.
-    pub after: Survives,
+    pub after: FaultTolerance,
 }
 
 /// How many partitions one node owns before and after a plan, and how many it gains and loses.
@@ -52,18 +53,18 @@ pub struct PartitionCounts {
 }
 
 impl Plan {
-    /// Plans the lists for these candidates. Transitions in progress count as done, so that they
-    /// are not restarted. If no candidate has a nonzero weight, the lists are empty and every
-    /// layout rejects the plan.
-    pub fn new(layout: &Layout, nodes: BTreeMap<NodeId, Candidate>) -> Self {
+    /// Plans the lists for these candidates. Changes of ownership (transitions) that are in
+    /// progress count as done, so that they are not restarted. If no candidate has a nonzero
+    /// weight, the lists are empty and every layout rejects the plan.
+    pub fn new(layout: &Layout, candidates: BTreeMap<NodeId, Candidate>) -> Self {
         let previous_lists: Vec<_> = layout
             .assignments()
-            .map(|(_, assignment)| assignment.target().owners.as_slice())
+            .map(|(_, assignment)| assignment.target_list().owners.as_slice())
             .collect();
-        let lists = claim(&nodes, &previous_lists);
+        let lists = claim(&candidates, &previous_lists);
         Self {
             base_version: layout.planned_version,
-            nodes,
+            candidates,
             lists,
         }
     }
@@ -72,23 +73,27 @@ impl Plan {
     pub fn preview(
         &self,
         layout: &Layout,
-        live: &BTreeSet<NodeId>,
-        numbers: &[BucketNumbers],
+        live_nodes: &BTreeSet<NodeId>,
+        replication: &[BucketReplication],
     ) -> Preview {
         let after = self.layout_at_end(layout);
         Preview {
-            nodes: partition_counts(layout, &after),
-            moves: moves(layout, &after, numbers),
-            before: survives(layout, live, numbers),
-            during: survives(&self.layout_at_start(layout, numbers), live, numbers),
-            after: survives(&after, live, numbers),
+            partition_counts: partition_counts(layout, &after),
+            moves: moves(layout, &after, replication),
+            before: fault_tolerance(layout, live_nodes, replication),
+            during: fault_tolerance(
+                &self.layout_at_start(layout, replication),
+                live_nodes,
+                replication,
+            ),
+            after: fault_tolerance(&after, live_nodes, replication),
         }
     }
 
     /// The layout right after the commit, or unchanged if the plan cannot start yet.
-    fn layout_at_start(&self, layout: &Layout, numbers: &[BucketNumbers]) -> Layout {
+    fn layout_at_start(&self, layout: &Layout, replication: &[BucketReplication]) -> Layout {
         let mut committed = layout.clone();
-        match committed.commit(self.clone(), numbers) {
+        match committed.commit_plan(self.clone(), replication) {
             Ok(()) => committed,
             Err(_refused) => layout.clone(),
         }
@@ -96,10 +101,10 @@ impl Plan {
 
     /// The layout once the plan is done.
     fn layout_at_end(&self, layout: &Layout) -> Layout {
-        let since = layout.version + 1;
+        let version = layout.version + 1;
         let mut assignments = PerPartition::from_fn(|| Assignment {
-            epoch: since,
-            current: List::new(since, Vec::new()),
+            epoch: version,
+            current: PreferenceList::new(version, Vec::new()),
             next: None,
         });
         for ((_, assignment), owners) in assignments.iter_mut().zip(&self.lists) {
@@ -108,15 +113,15 @@ impl Plan {
             assignment.current.synced.sort_unstable();
         }
 
-        let nodes = self.nodes.clone();
-        let leaving = BTreeMap::new();
-        let adopted = BTreeMap::new();
+        let candidates = self.candidates.clone();
+        let leaving_zones = BTreeMap::new();
+        let adopted_versions = BTreeMap::new();
         Layout {
-            version: since,
-            planned_version: since,
-            nodes,
-            leaving,
-            adopted,
+            version,
+            planned_version: version,
+            candidates,
+            leaving_zones,
+            adopted_versions,
             assignments,
         }
     }
@@ -127,11 +132,11 @@ impl Layout {
     pub fn after_transitions(&self) -> Self {
         let lists = self
             .assignments()
-            .map(|(_, assignment)| assignment.target().owners.clone())
+            .map(|(_, assignment)| assignment.target_list().owners.clone())
             .collect();
         Plan {
             base_version: self.planned_version,
-            nodes: self.nodes.clone(),
+            candidates: self.candidates.clone(),
             lists,
         }
         .layout_at_end(self)
@@ -142,7 +147,7 @@ impl Layout {
 fn lists_before_and_after<'a>(
     before: &'a Layout,
     after: &'a Layout,
-) -> impl Iterator<Item = (PartitionId, &'a List, &'a List)> {
+) -> impl Iterator<Item = (PartitionId, &'a PreferenceList, &'a PreferenceList)> {
     before
         .assignments()
         .zip(after.assignments())
@@ -151,10 +156,10 @@ fn lists_before_and_after<'a>(
 
 fn partition_counts(before: &Layout, after: &Layout) -> BTreeMap<NodeId, PartitionCounts> {
     let mut nodes = BTreeMap::<NodeId, PartitionCounts>::new();
-    let three_replicas = BucketNumbers::from(Numbers { n: 3, r: 1, w: 1 });
+    let three_replicas = BucketReplication::from(ReplicationParams { n: 3, r: 1, w: 1 });
     for (_, before, after) in lists_before_and_after(before, after) {
-        let before = before.rule(three_replicas).owners;
-        let after = after.rule(three_replicas).owners;
+        let before = before.quorum_rule(three_replicas).owners;
+        let after = after.quorum_rule(three_replicas).owners;
         for node in before {
             let counts = nodes.entry(*node).or_default();
             counts.before += 1;
@@ -169,20 +174,24 @@ fn partition_counts(before: &Layout, after: &Layout) -> BTreeMap<NodeId, Partiti
     nodes
 }
 
-fn moves(before: &Layout, after: &Layout, numbers: &[BucketNumbers]) -> Vec<(PartitionId, NodeId)> {
-    let numbers = distinct(numbers);
+fn moves(
+    before: &Layout,
+    after: &Layout,
+    replication: &[BucketReplication],
+) -> Vec<(PartitionId, NodeId)> {
+    let replication = distinct_or_default(replication);
     let mut moves = Vec::new();
     for (partition, before, after) in lists_before_and_after(before, after) {
-        let added_owners = |&numbers: &BucketNumbers| {
-            let old_owners = before.rule(numbers).owners;
+        let added_owners = |&replication: &BucketReplication| {
+            let old_owners = before.quorum_rule(replication).owners;
             after
-                .rule(numbers)
+                .quorum_rule(replication)
                 .owners
                 .iter()
                 .copied()
                 .filter(|node| !old_owners.contains(node))
         };
-        let new_owners: BTreeSet<_> = numbers.iter().flat_map(added_owners).collect();
+        let new_owners: BTreeSet<_> = replication.iter().flat_map(added_owners).collect();
         moves.extend(new_owners.into_iter().map(|node| (partition, node)));
     }
     moves

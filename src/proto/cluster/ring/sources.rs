@@ -1,54 +1,62 @@
 //! Decides which owners (sources), and how many of them, a node must copy and merge before it
-//! counts as synced, that is, as holding all acked writes of a partition.
+//! counts as synced, that is, as holding all acknowledged (acked) writes of a partition. A
+//! partition has a current list of owners and, during a change of ownership (a transition), also a
+//! next list. N is a bucket's replica count and W is its write quorum.
 
 use std::collections::BTreeSet;
 
-use crate::cluster::ring::layout::{Assignment, List};
-use crate::cluster::ring::numbers::{BucketNumbers, distinct};
+use crate::cluster::ring::layout::{Assignment, PreferenceList};
+use crate::cluster::ring::numbers::{BucketReplication, distinct_or_default};
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
 /// What a node must merge to become synced in one list of a partition.
 ///
-/// A merge counts only if its source was listed here at the time of the merge, and only for the
-/// same pair of lists. An owner that was merged earlier may have become synced in the source list
-/// only afterwards.
+/// A merge counts only if its source was listed in `requirements` at the time of the merge, and
+/// only for the same target and source list. Otherwise the source may not have been synced yet when
+/// it was merged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sources {
-    /// The id ([`List::since`]) of the list in which the node is to become synced.
-    pub target_list: u64,
+pub struct MergeSources {
+    /// The id ([`PreferenceList::since_version`]) of the list in which the node is to become
+    /// synced.
+    pub target_list_id: u64,
     /// The id of the list to which the sources belong.
-    pub source_list: u64,
-    /// The partition's current epoch, which a source must have adopted.
+    pub source_list_id: u64,
+    /// The partition's current epoch (ownership version), which a source must have adopted.
     pub epoch: u64,
     /// The distinct requirements of all buckets. Every requirement must be met.
-    pub needs: Vec<Need>,
+    pub requirements: Vec<MergeRequirement>,
 }
 
 /// A requirement to merge `count` of these owners.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Need {
+pub struct MergeRequirement {
     /// Synced owners of the old list, in order of preference.
     pub owners: Vec<NodeId>,
     pub count: usize,
 }
 
-impl Sources {
+impl MergeSources {
     /// Whether merging the nodes in `merged` is enough to make the node synced.
     pub fn is_satisfied_by(&self, merged: &BTreeSet<NodeId>) -> bool {
-        self.needs.iter().all(|need| {
-            need.owners
+        self.requirements.iter().all(|requirement| {
+            requirement
+                .owners
                 .iter()
                 .filter(|node| merged.contains(node))
                 .count()
-                >= need.count
+                >= requirement.count
         })
     }
 
     /// The distinct sources, in order of preference.
     pub fn nodes(&self) -> Vec<NodeId> {
         let mut nodes = Vec::new();
-        for node in self.needs.iter().flat_map(|need| &need.owners) {
+        for node in self
+            .requirements
+            .iter()
+            .flat_map(|requirement| &requirement.owners)
+        {
             if !nodes.contains(node) {
                 nodes.push(*node);
             }
@@ -65,11 +73,12 @@ impl Assignment {
     /// list was introduced, and later acked writes are on W of the list's owners. The next list
     /// needs N-W+1 owners of the current list: each acked write is on W of those owners, and each
     /// of the W stored the write before it adopted the transition.
-    pub fn sources(&self, node: NodeId, numbers: &[BucketNumbers]) -> Vec<Sources> {
-        let is_unsynced_owner = |list: &&List| list.owners.contains(&node) && !list.is_synced(node);
+    pub fn sources(&self, node: NodeId, replication: &[BucketReplication]) -> Vec<MergeSources> {
+        let is_unsynced_owner =
+            |list: &&PreferenceList| list.owners.contains(&node) && !list.is_synced(node);
         self.lists()
             .filter(is_unsynced_owner)
-            .map(|list| self.sources_for(list, node, &distinct(numbers)))
+            .map(|list| self.sources_for_list(list, node, &distinct_or_default(replication)))
             .collect()
     }
 
@@ -79,125 +88,139 @@ impl Assignment {
     /// is not enough, because a write may have been only on this node and W-1 others. If there are
     /// fewer other owners, the node merges all of them. A write that one owner acked alone can be
     /// lost with that owner.
-    pub fn refill_sources(&self, node: NodeId, numbers: &[BucketNumbers]) -> Sources {
-        let numbers = distinct(numbers);
-        let owned_buckets = numbers
+    pub fn refill_sources(&self, node: NodeId, replication: &[BucketReplication]) -> MergeSources {
+        let replication = distinct_or_default(replication);
+        let owned_buckets = replication
             .into_iter()
-            .filter(|&numbers| self.is_owner(node, numbers));
-        let needs = owned_buckets.map(|numbers| {
-            let rule = self.current.rule(numbers);
+            .filter(|&replication| self.is_owner(node, replication));
+        let needs = owned_buckets.map(|replication| {
+            let rule = self.current.quorum_rule(replication);
             let other_owner_count = rule.owners.iter().filter(|&&owner| owner != node).count();
             let count = if Mutant::RefillFromOneOwner.is_on() {
                 1
             } else {
-                rule.merge
+                rule.covering_size
             };
-            let mut need = self.need(numbers, count.min(other_owner_count));
-            need.owners.retain(|&owner| owner != node);
-            need
+            let mut requirement = self.requirement(replication, count.min(other_owner_count));
+            requirement.owners.retain(|&owner| owner != node);
+            requirement
         });
 
         let list = if self.current.owners.contains(&node) {
             &self.current
         } else {
-            self.target()
+            self.target_list()
         };
-        self.sources_with(list, needs.collect())
+        self.build_sources(list, needs.collect())
     }
 
-    /// Returns the copies that can still be merged if a [full refill](Self::refill_sources) can
+    /// Returns the sources that can still be merged if a [full refill](Self::refill_sources) can
     /// never finish, because its sources are removed or need a refill themselves. Returns `None` if
-    /// a full refill can finish. These copies may lack acked writes, so an operator must accept
+    /// a full refill can finish. These sources may lack acked writes, so an operator must accept
     /// that loss.
-    pub fn partial_refill(
+    pub fn partial_refill_sources(
         &self,
         node: NodeId,
-        numbers: &[BucketNumbers],
+        replication: &[BucketReplication],
         is_member: impl Fn(NodeId) -> bool,
         is_lost: impl Fn(NodeId) -> bool,
-    ) -> Option<Sources> {
+    ) -> Option<MergeSources> {
         let mut is_blocked = false;
         let mut needs = BTreeSet::new();
 
-        for numbers in distinct(numbers)
+        for replication in distinct_or_default(replication)
             .into_iter()
-            .filter(|&numbers| self.is_owner(node, numbers))
+            .filter(|&replication| self.is_owner(node, replication))
         {
-            let rule = self.current.rule(numbers);
+            let rule = self.current.quorum_rule(replication);
             let others = || rule.owners.iter().copied().filter(|&owner| owner != node);
             let members = || others().filter(|&owner| is_member(owner));
 
             // A single synced owner can sync all other owners that are not marked as lost.
-            let has_synced = members().any(|owner| self.current.is_synced(owner));
+            let has_synced_member = members().any(|owner| self.current.is_synced(owner));
             let syncable_count = members()
-                .filter(|&owner| has_synced && !is_lost(owner))
+                .filter(|&owner| has_synced_member && !is_lost(owner))
                 .count();
-            is_blocked |= syncable_count < rule.merge.min(others().count());
+            is_blocked |= syncable_count < rule.covering_size.min(others().count());
 
             let available_owners: Vec<_> = members()
                 .filter(|&owner| self.current.is_synced(owner) || is_lost(owner))
                 .collect();
-            needs.insert(Need {
+            needs.insert(MergeRequirement {
                 count: available_owners.len(),
                 owners: available_owners,
             });
         }
 
-        is_blocked.then(|| Sources {
-            needs: needs.into_iter().collect(),
-            ..self.refill_sources(node, numbers)
+        is_blocked.then(|| MergeSources {
+            requirements: needs.into_iter().collect(),
+            ..self.refill_sources(node, replication)
         })
     }
 
     /// Whether the [other synced owners](Self::refill_sources) hold every acked write of a bucket,
     /// so that `node` can drop its own copy before a refill without losing data.
-    pub fn is_elsewhere(&self, node: NodeId, numbers: BucketNumbers) -> bool {
-        let rule = self.current.rule(numbers);
+    pub fn is_copy_redundant(&self, node: NodeId, replication: BucketReplication) -> bool {
+        let rule = self.current.quorum_rule(replication);
         rule.owners
             .iter()
             .filter(|&&owner| owner != node && self.current.is_synced(owner))
             .count()
-            >= rule.merge
+            >= rule.covering_size
     }
 
     /// Whether `source` sends a bucket's data to the node `to`. It does if `to` owns the bucket in
-    /// either list, and `source` owns it in the current list. To own any other bucket, the node
-    /// needs another transition, in which it merges again.
-    pub fn gives(&self, source: NodeId, to: NodeId, numbers: BucketNumbers) -> bool {
-        self.current.rule(numbers).owners.contains(&source) && self.is_owner(to, numbers)
+    /// either list, and `source` owns it in the current list. Other buckets need not be sent: `to`
+    /// can come to own them only through another transition, in which it merges again.
+    pub fn sends_bucket(&self, source: NodeId, to: NodeId, replication: BucketReplication) -> bool {
+        self.current
+            .quorum_rule(replication)
+            .owners
+            .contains(&source)
+            && self.is_owner(to, replication)
     }
 
     /// Whether both nodes own a bucket in the current list, and so should hold the same data.
-    pub fn are_co_owners(&self, one: NodeId, other: NodeId, numbers: BucketNumbers) -> bool {
-        let owners = self.current.rule(numbers).owners;
-        one != other && owners.contains(&one) && owners.contains(&other)
+    pub fn are_co_owners(
+        &self,
+        node: NodeId,
+        other: NodeId,
+        replication: BucketReplication,
+    ) -> bool {
+        let owners = self.current.quorum_rule(replication).owners;
+        node != other && owners.contains(&node) && owners.contains(&other)
     }
 
-    fn sources_for(&self, list: &List, node: NodeId, numbers: &[BucketNumbers]) -> Sources {
-        let is_next_list = list.since != self.current.since;
-        let owned_buckets = numbers
+    fn sources_for_list(
+        &self,
+        list: &PreferenceList,
+        node: NodeId,
+        replication: &[BucketReplication],
+    ) -> MergeSources {
+        let is_next_list = list.since_version != self.current.since_version;
+        let owned_buckets = replication
             .iter()
             .copied()
-            .filter(|&numbers| list.rule(numbers).owners.contains(&node));
+            .filter(|&replication| list.quorum_rule(replication).owners.contains(&node));
         // A list becomes current only when every bucket can be read from it. So if this node is a
         // bucket's only owner in the current list, the bucket was created after the list, and no
         // source for it exists.
-        let owned_buckets =
-            owned_buckets.filter(|&numbers| is_next_list || list.rule(numbers).owners.len() > 1);
-        let needs = owned_buckets.map(|numbers| {
+        let owned_buckets = owned_buckets
+            .filter(|&replication| is_next_list || list.quorum_rule(replication).owners.len() > 1);
+        let needs = owned_buckets.map(|replication| {
             let count = if is_next_list {
-                self.current.rule(numbers).merge
+                self.current.quorum_rule(replication).covering_size
             } else {
                 1
             };
-            self.need(numbers, count)
+            self.requirement(replication, count)
         });
-        self.sources_with(list, needs.collect())
+        self.build_sources(list, needs.collect())
     }
 
-    fn need(&self, numbers: BucketNumbers, count: usize) -> Need {
-        let owners = self.current.rule(numbers).owners.iter().copied();
-        Need {
+    fn requirement(&self, replication: BucketReplication, count: usize) -> MergeRequirement {
+        let owners = self.current.quorum_rule(replication).owners.iter().copied();
+        MergeRequirement {
             owners: owners
                 .filter(|&owner| self.current.is_synced(owner))
                 .collect(),
@@ -205,12 +228,16 @@ impl Assignment {
         }
     }
 
-    fn sources_with(&self, list: &List, needs: BTreeSet<Need>) -> Sources {
-        Sources {
-            target_list: list.since,
-            source_list: self.current.since,
+    fn build_sources(
+        &self,
+        list: &PreferenceList,
+        needs: BTreeSet<MergeRequirement>,
+    ) -> MergeSources {
+        MergeSources {
+            target_list_id: list.since_version,
+            source_list_id: self.current.since_version,
             epoch: self.epoch,
-            needs: needs.into_iter().collect(),
+            requirements: needs.into_iter().collect(),
         }
     }
 }

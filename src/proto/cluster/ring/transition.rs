@@ -1,15 +1,17 @@
 //! A transition changes the owners of a partition. Writes go to both the current and the next list
-//! of owners throughout. Reads move to the next list once enough of its owners are synced, and then
-//! the current list is dropped. A plan starts a transition, and reports from nodes advance it. An
-//! operator forces it when too few owners remain. The code is deterministic, and only commands of
-//! the control state call it.
+//! of owners throughout. Reads move to the next list once enough of its owners are synced (hold all
+//! acknowledged writes), and then the current list is dropped. A plan starts a transition, and
+//! reports from nodes advance it. An operator can force a transition when too few owners remain.
+//! The code is deterministic, because it runs in the Raft state machine.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::ring::layout::{Assignment, Layout, List, Next};
-use crate::cluster::ring::numbers::{BucketNumbers, Numbers, Old, distinct};
+use crate::cluster::ring::layout::{Assignment, Layout, NextList, PreferenceList};
+use crate::cluster::ring::numbers::{
+    BucketReplication, PreviousParams, ReplicationParams, distinct_or_default,
+};
 use crate::cluster::ring::plan::Plan;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{PARTITIONS, REPLICAS_MAX};
@@ -19,10 +21,10 @@ mod model;
 #[cfg(test)]
 mod tests;
 
-/// Why a change of owners, or of a bucket's numbers (N, R and W), was refused. The layout is
-/// unchanged.
+/// Why a change of owners, or of a bucket's replication parameters (replica count N, quorum sizes R
+/// and W), was refused. The layout is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refused {
+pub enum LayoutChangeError {
     /// Another plan was committed after this plan was made.
     #[error(
         "the layout has changed since this plan was made; nothing was changed; look at the new plan and commit that"
@@ -47,25 +49,29 @@ impl Layout {
     /// Starts a plan. A partition gets a transition only if its owners or quorum sizes change for
     /// some bucket. A next list that does not serve reads yet is replaced, and a transition is
     /// cancelled if the plan restores the current owners. An error leaves the layout unchanged.
-    pub fn commit(&mut self, plan: Plan, numbers: &[BucketNumbers]) -> Result<(), Refused> {
+    pub fn commit_plan(
+        &mut self,
+        plan: Plan,
+        replication: &[BucketReplication],
+    ) -> Result<(), LayoutChangeError> {
         self.validate_plan(&plan)?;
 
-        let numbers = distinct(numbers);
+        let replication = distinct_or_default(replication);
         let version = self.version + 1;
 
         let mut assignments = self.assignments.clone();
         for ((partition, assignment), owners) in assignments.iter_mut().zip(plan.lists) {
             assignment
-                .set_target(owners, version, &numbers)
-                .map_err(|ReadsNextList| Refused::Busy(partition))?;
+                .set_target(owners, version, &replication)
+                .map_err(|ReadsNextList| LayoutChangeError::Busy(partition))?;
         }
 
         self.assignments = assignments;
         self.version = version;
         self.planned_version = version;
 
-        let previous_candidates = std::mem::replace(&mut self.nodes, plan.nodes);
-        self.leaving.extend(
+        let previous_candidates = std::mem::replace(&mut self.candidates, plan.candidates);
+        self.leaving_zones.extend(
             previous_candidates
                 .into_iter()
                 .map(|(node, candidate)| (node, candidate.zone)),
@@ -74,13 +80,13 @@ impl Layout {
         Ok(())
     }
 
-    fn validate_plan(&self, plan: &Plan) -> Result<(), Refused> {
+    fn validate_plan(&self, plan: &Plan) -> Result<(), LayoutChangeError> {
         if plan.base_version != self.planned_version {
-            return Err(Refused::Stale);
+            return Err(LayoutChangeError::Stale);
         }
 
         let may_own = |node: &NodeId| {
-            plan.nodes
+            plan.candidates
                 .get(node)
                 .is_some_and(|candidate| candidate.weight > 0)
         };
@@ -96,45 +102,45 @@ impl Layout {
         if is_complete {
             Ok(())
         } else {
-            Err(Refused::Malformed)
+            Err(LayoutChangeError::Malformed)
         }
     }
 
-    /// Starts a change of one bucket's numbers, and returns the numbers to store. If no list's
-    /// owners or quorum sizes change, the change is complete at once. An error leaves the layout
-    /// unchanged.
-    pub fn change_numbers(
+    /// Starts a change of one bucket's N, R and W, and returns the value to store for the bucket.
+    /// If no list's owners or quorum sizes change, the change is complete at once. An error leaves
+    /// the layout unchanged.
+    pub fn change_replication(
         &mut self,
-        bucket: BucketNumbers,
-        to: Numbers,
-    ) -> Result<BucketNumbers, Refused> {
-        if bucket.old.is_some() {
-            return Err(Refused::Changing);
+        bucket: BucketReplication,
+        new_params: ReplicationParams,
+    ) -> Result<BucketReplication, LayoutChangeError> {
+        if bucket.previous.is_some() {
+            return Err(LayoutChangeError::Changing);
         }
         let version = self.version + 1;
 
-        let changing = BucketNumbers {
-            latest: to,
-            old: Some(Old {
-                numbers: bucket.latest,
+        let changing = BucketReplication {
+            latest: new_params,
+            previous: Some(PreviousParams {
+                params: bucket.latest,
                 before_version: version,
             }),
         };
-        if self.is_settled(changing) {
-            return Ok(to.into());
+        if self.is_replication_settled(changing) {
+            return Ok(new_params.into());
         }
 
         let mut assignments = self.assignments.clone();
         for (partition, assignment) in assignments.iter_mut() {
-            let new_numbers = BucketNumbers::from(to);
+            let new_replication = BucketReplication::from(new_params);
             if assignment
                 .lists()
-                .any(|list| list.rule(changing) != list.rule(new_numbers))
+                .any(|list| list.quorum_rule(changing) != list.quorum_rule(new_replication))
             {
-                let owners = assignment.target().owners.clone();
+                let owners = assignment.target_list().owners.clone();
                 assignment
                     .begin_transition(owners, version)
-                    .map_err(|ReadsNextList| Refused::Busy(partition))?;
+                    .map_err(|ReadsNextList| LayoutChangeError::Busy(partition))?;
             }
         }
 
@@ -145,51 +151,51 @@ impl Layout {
     }
 
     /// Handles a node's report: the layout version that it has adopted, and the lists (by partition
-    /// and [`since`](List::since)) in which it is synced. Returns whether a transition advanced.
+    /// and id) in which it is synced. Returns whether a transition advanced.
     ///
-    /// A report on a partition whose epoch the node has not adopted is ignored, because the node
-    /// may have lost the data since it made the report. The node reports again after adopting the
-    /// epoch.
-    pub fn handle_report(
+    /// A report on a partition whose epoch (ownership version) the node has not adopted is ignored,
+    /// because the node may have lost the data since it made the report. The node reports again
+    /// after adopting the epoch.
+    pub fn handle_sync_report(
         &mut self,
         node: NodeId,
-        adopted: u64,
+        adopted_version: u64,
         synced: &[(PartitionId, u64)],
-        numbers: &[BucketNumbers],
+        replication: &[BucketReplication],
     ) -> bool {
-        if adopted > self.version || !self.is_known(node) {
+        if adopted_version > self.version || !self.is_known(node) {
             return false;
         }
 
-        let highest_adopted = self.adopted.entry(node).or_default();
-        *highest_adopted = adopted.max(*highest_adopted);
+        let highest_adopted = self.adopted_versions.entry(node).or_default();
+        *highest_adopted = adopted_version.max(*highest_adopted);
         for &(partition, since) in synced {
             let assignment = self.assignments.at_mut(partition);
-            if assignment.epoch <= adopted {
+            if assignment.epoch <= adopted_version {
                 assignment.mark_synced(node, since);
             }
         }
 
-        self.advance(numbers)
+        self.advance(replication)
     }
 
     fn is_known(&self, node: NodeId) -> bool {
-        self.nodes.contains_key(&node) || self.leaving.contains_key(&node)
+        self.candidates.contains_key(&node) || self.leaving_zones.contains_key(&node)
     }
 
     /// Advances every transition whose conditions are met, and returns whether any advanced. Call
     /// it after removing a bucket, whose quorums may have blocked a transition.
-    pub fn advance(&mut self, numbers: &[BucketNumbers]) -> bool {
-        let numbers = distinct(numbers);
+    pub fn advance(&mut self, replication: &[BucketReplication]) -> bool {
+        let replication = distinct_or_default(replication);
         let version = self.version + 1;
         let mut has_advanced = false;
         for (_, assignment) in self.assignments.iter_mut() {
             let has_adopted = |node: NodeId, epoch| {
-                self.adopted
+                self.adopted_versions
                     .get(&node)
                     .is_some_and(|adopted| *adopted >= epoch)
             };
-            has_advanced |= assignment.advance(version, &numbers, has_adopted);
+            has_advanced |= assignment.advance(version, &replication, has_adopted);
         }
 
         if has_advanced {
@@ -201,28 +207,29 @@ impl Layout {
 
     /// Forgets nodes that are neither candidates nor in a list.
     fn forget_unlisted_nodes(&mut self) {
-        let listed: BTreeSet<NodeId> = self
+        let listed_nodes: BTreeSet<NodeId> = self
             .assignments()
             .flat_map(|(_, assignment)| assignment.lists())
             .flat_map(|list| list.owners.iter().copied())
             .collect();
-        self.leaving
-            .retain(|node, _| listed.contains(node) && !self.nodes.contains_key(node));
-        self.adopted
-            .retain(|node, _| self.nodes.contains_key(node) || self.leaving.contains_key(node));
+        self.leaving_zones
+            .retain(|node, _| listed_nodes.contains(node) && !self.candidates.contains_key(node));
+        self.adopted_versions.retain(|node, _| {
+            self.candidates.contains_key(node) || self.leaving_zones.contains_key(node)
+        });
     }
 
     /// Marks a node that has or may have lost acked data. The node does not count for reads until
     /// it has merged its [refill sources](Assignment::refill_sources) and reported that. The epochs
-    /// of its partitions rise, so that its earlier ack cannot count towards a write that its
-    /// sources get only later.
+    /// of its partitions rise, so that writes in flight are refused. Otherwise such a write could
+    /// count the node's earlier ack, and reach the sources only after the node has copied them.
     pub fn mark_lost(&mut self, node: NodeId) {
         self.version += 1;
-        self.adopted.remove(&node);
+        self.adopted_versions.remove(&node);
         for (_, assignment) in self.assignments.iter_mut() {
             if assignment.lists().any(|list| list.owners.contains(&node)) {
                 assignment.epoch = self.version;
-                assignment.unsync(node);
+                assignment.mark_unsynced(node);
             }
         }
     }
@@ -236,37 +243,38 @@ impl Layout {
         }
     }
 
-    /// Jumps `by` versions ahead, past all versions and epochs that an abandoned history of the
-    /// control state may have reached. Nodes that follow different histories then reject each
-    /// other's requests.
-    pub fn skip_versions(&mut self, by: u64) {
-        self.version = self.version.saturating_add(by);
+    /// Jumps `version_count` versions ahead, past all versions and epochs that an abandoned history
+    /// of the control state may have reached. Nodes that follow different histories then reject
+    /// each other's requests.
+    pub fn skip_versions(&mut self, version_count: u64) {
+        self.version = self.version.saturating_add(version_count);
         self.planned_version = self.version;
         for (_, assignment) in self.assignments.iter_mut() {
             assignment.epoch = self.version;
         }
     }
 
-    /// Continues without nodes that are gone for good (`--accept-loss`), which stop counting. If a
-    /// partition would be stuck, those nodes are removed from its current list, and its next owners
-    /// merge all remaining owners. If no owner of the current list remains, the owners of the next
-    /// list replace it. Returns the partitions that were stuck, which may have lost acked writes.
+    /// Continues without nodes that are gone for good (`--accept-loss`). They no longer count as
+    /// synced. If a partition would be stuck, those nodes are removed from its current list, and
+    /// its next owners merge all remaining owners. If no owner of the current list remains, the
+    /// owners of the next list replace it. Returns the partitions that were stuck, which may have
+    /// lost acked writes.
     ///
     /// A partition whose owners in both lists are all gone needs another plan first.
     pub fn accept_loss(
         &mut self,
-        gone: &BTreeSet<NodeId>,
-        numbers: &[BucketNumbers],
+        gone_nodes: &BTreeSet<NodeId>,
+        replication: &[BucketReplication],
     ) -> Vec<PartitionId> {
         let version = self.version + 1;
-        let distinct_numbers = distinct(numbers);
+        let distinct_replication = distinct_or_default(replication);
         let mut forced_partitions = Vec::new();
         for (partition, assignment) in self.assignments.iter_mut() {
-            for node in gone {
-                assignment.unsync(*node);
+            for node in gone_nodes {
+                assignment.mark_unsynced(*node);
             }
-            if assignment.is_stuck(gone, &distinct_numbers)
-                && assignment.remove_gone_owners(gone, version, &distinct_numbers)
+            if assignment.is_stuck(gone_nodes, &distinct_replication)
+                && assignment.remove_gone_owners(gone_nodes, version, &distinct_replication)
             {
                 forced_partitions.push(partition);
             }
@@ -278,7 +286,7 @@ impl Layout {
             self.forget_unlisted_nodes();
         }
 
-        self.advance(numbers);
+        self.advance(replication);
         forced_partitions
     }
 }
@@ -292,24 +300,24 @@ impl Assignment {
         &mut self,
         owners: Vec<NodeId>,
         version: u64,
-        numbers: &[BucketNumbers],
+        replication: &[BucketReplication],
     ) -> Result<(), ReadsNextList> {
-        if self.target().owners == owners {
+        if self.target_list().owners == owners {
             return Ok(());
         }
 
         if let Some(next) = &mut self.next {
-            if next.list.can_become(&owners, version, numbers) {
-                next.list.reorder(owners, numbers);
+            if next.list.can_become(&owners, version, replication) {
+                next.list.reorder(owners, replication);
                 return Ok(());
             }
-            if next.reads_since.is_some() {
+            if next.reads_since_version.is_some() {
                 return Err(ReadsNextList);
             }
         }
 
-        if self.current.can_become(&owners, version, numbers) {
-            self.current.reorder(owners, numbers);
+        if self.current.can_become(&owners, version, replication) {
+            self.current.reorder(owners, replication);
             if self.next.take().is_some() {
                 self.epoch = version;
             }
@@ -322,14 +330,14 @@ impl Assignment {
         if self
             .next
             .as_ref()
-            .is_some_and(|next| next.reads_since.is_some())
+            .is_some_and(|next| next.reads_since_version.is_some())
         {
             return Err(ReadsNextList);
         }
         self.epoch = version;
-        self.next = Some(Next {
-            list: List::new(version, owners),
-            reads_since: None,
+        self.next = Some(NextList {
+            list: PreferenceList::new(version, owners),
+            reads_since_version: None,
         });
         Ok(())
     }
@@ -338,7 +346,7 @@ impl Assignment {
         let next = self.next.as_mut().map(|next| &mut next.list);
         if let Some(list) = std::iter::once(&mut self.current)
             .chain(next)
-            .find(|list| list.since == since)
+            .find(|list| list.since_version == since)
         {
             list.mark_synced(node);
         }
@@ -348,38 +356,38 @@ impl Assignment {
     fn advance(
         &mut self,
         version: u64,
-        numbers: &[BucketNumbers],
+        replication: &[BucketReplication],
         has_adopted: impl Fn(NodeId, u64) -> bool,
     ) -> bool {
         let Some(next) = &mut self.next else {
             return false;
         };
-        if !numbers
+        if !replication
             .iter()
-            .all(|&numbers| next.list.can_be_read(numbers))
+            .all(|&replication| next.list.can_be_read(replication))
         {
             return false;
         }
 
-        if let Some(reads) = next.reads_since {
+        if let Some(reads_since_version) = next.reads_since_version {
             // The current list must stay until no read under an earlier epoch can reach a quorum.
 
-            if !numbers.iter().all(|&numbers| {
+            if !replication.iter().all(|&replication| {
                 self.current
-                    .is_unreadable(numbers, |node| has_adopted(node, reads))
+                    .is_unreadable(replication, |node| has_adopted(node, reads_since_version))
             }) {
                 return false;
             }
             self.current = next.list.clone();
             self.next = None;
         } else {
-            next.reads_since = Some(version);
+            next.reads_since_version = Some(version);
         }
         self.epoch = version;
         true
     }
 
-    fn unsync(&mut self, node: NodeId) {
+    fn mark_unsynced(&mut self, node: NodeId) {
         self.current.mark_unsynced(node);
 
         if let Some(next) = &mut self.next {
@@ -387,57 +395,57 @@ impl Assignment {
         }
     }
 
-    /// Whether the partition cannot proceed without the nodes in `gone`, which must already be
-    /// marked as not synced.
-    fn is_stuck(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
+    /// Whether the partition cannot proceed without the nodes in `gone_nodes`, which must already
+    /// be marked as not synced.
+    fn is_stuck(&self, gone_nodes: &BTreeSet<NodeId>, replication: &[BucketReplication]) -> bool {
         match &self.next {
-            None => !numbers
+            None => !replication
                 .iter()
-                .all(|&numbers| self.current.has_synced_owner(numbers)),
+                .all(|&replication| self.current.has_synced_owner(replication)),
             Some(next)
-                if numbers
+                if replication
                     .iter()
-                    .all(|&numbers| next.list.can_be_read(numbers)) =>
+                    .all(|&replication| next.list.can_be_read(replication)) =>
             {
                 false
             }
             Some(next) => {
-                next.is_read_without_quorum(gone, numbers)
-                    || !self.current.can_be_merged(gone, numbers)
+                next.is_read_without_quorum(gone_nodes, replication)
+                    || !self.current.can_be_merged(gone_nodes, replication)
             }
         }
     }
 
-    /// Continues without the nodes in `gone`. Returns whether that changed anything.
+    /// Continues without the nodes in `gone_nodes`. Returns whether that changed anything.
     fn remove_gone_owners(
         &mut self,
-        gone: &BTreeSet<NodeId>,
+        gone_nodes: &BTreeSet<NodeId>,
         version: u64,
-        numbers: &[BucketNumbers],
+        replication: &[BucketReplication],
     ) -> bool {
         let mut next = match &self.next {
             Some(next) => next.clone(),
-            None => Next {
-                list: List::new(version, self.current.owners.clone()),
-                reads_since: None,
+            None => NextList {
+                list: PreferenceList::new(version, self.current.owners.clone()),
+                reads_since_version: None,
             },
         };
-        if next.is_read_without_quorum(gone, numbers) {
+        if next.is_read_without_quorum(gone_nodes, replication) {
             // Acked writes are also on W owners of the current list, so reads can return to that
             // list until another plan is committed.
-            next.reads_since = None;
+            next.reads_since_version = None;
         }
 
-        if !self.current.can_be_merged(gone, numbers) {
-            let mut remaining = self.current.without_gone(gone, numbers);
+        if !self.current.can_be_merged(gone_nodes, replication) {
+            let mut remaining = self.current.without_gone(gone_nodes, replication);
             if remaining.owners.is_empty() {
                 // Each write acked since the transition began is on only some of the next owners,
                 // so each of these owners must merge all the others.
-                remaining = List {
-                    since: version,
-                    ..next.list.without_gone(gone, numbers)
+                remaining = PreferenceList {
+                    since_version: version,
+                    ..next.list.without_gone(gone_nodes, replication)
                 };
-                next.reads_since = None;
+                next.reads_since_version = None;
             }
             if remaining.owners.is_empty() {
                 return self.stop_reading_next(version);
@@ -456,7 +464,7 @@ impl Assignment {
         let was_read = self
             .next
             .as_mut()
-            .and_then(|next| next.reads_since.take())
+            .and_then(|next| next.reads_since_version.take())
             .is_some();
         if was_read {
             self.epoch = version;
@@ -465,38 +473,55 @@ impl Assignment {
     }
 }
 
-impl Next {
+impl NextList {
     /// Whether reads use this list although too few of its owners remain to ever answer.
-    fn is_read_without_quorum(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
-        let remaining =
-            |owners: &[NodeId]| owners.iter().filter(|node| !gone.contains(node)).count();
-        let rules = numbers.iter().map(|&numbers| self.list.rule(numbers));
-        self.reads_since.is_some()
+    fn is_read_without_quorum(
+        &self,
+        gone_nodes: &BTreeSet<NodeId>,
+        replication: &[BucketReplication],
+    ) -> bool {
+        let remaining = |owners: &[NodeId]| {
+            owners
+                .iter()
+                .filter(|node| !gone_nodes.contains(node))
+                .count()
+        };
+        let rules = replication
+            .iter()
+            .map(|&replication| self.list.quorum_rule(replication));
+        self.reads_since_version.is_some()
             && rules
                 .into_iter()
-                .any(|rule| remaining(rule.owners) < rule.read)
+                .any(|rule| remaining(rule.owners) < rule.read_size)
     }
 }
 
-impl List {
+impl PreferenceList {
     /// Whether the list can take these owners without a transition, which requires that every
     /// bucket keeps the same owners and quorum sizes. That must hold under both a bucket's previous
-    /// and latest numbers, so that no change of numbers is left half done.
-    fn can_become(&self, owners: &[NodeId], version: u64, numbers: &[BucketNumbers]) -> bool {
+    /// and its latest N, R and W, so that no change of these values is left half done.
+    fn can_become(
+        &self,
+        owners: &[NodeId],
+        version: u64,
+        replication: &[BucketReplication],
+    ) -> bool {
         let is_equivalent_at = |since| {
             let proposed = Self::new(since, owners.to_vec());
-            numbers
-                .iter()
-                .all(|&numbers| self.rule(numbers).is_equivalent(proposed.rule(numbers)))
+            replication.iter().all(|&replication| {
+                self.quorum_rule(replication)
+                    .is_equivalent(proposed.quorum_rule(replication))
+            })
         };
-        !self.has_lost_owners && is_equivalent_at(self.since) && is_equivalent_at(version)
+        !self.has_lost_owners && is_equivalent_at(self.since_version) && is_equivalent_at(version)
     }
 
     /// Changes the order of the owners, and replaces the tail of the list that no bucket uses yet.
-    /// The tail counts as synced, because any bucket that uses it will be created later.
-    fn reorder(&mut self, owners: Vec<NodeId>, numbers: &[BucketNumbers]) {
+    /// The tail counts as synced, because only a future bucket can use it, and such a bucket has no
+    /// earlier writes.
+    fn reorder(&mut self, owners: Vec<NodeId>, replication: &[BucketReplication]) {
         self.owners = owners;
-        let used_len = self.used_len(numbers);
+        let used_len = self.used_len(replication);
         let (head, tail) = self
             .owners
             .split_at_checked(used_len)
@@ -512,61 +537,75 @@ impl List {
     }
 
     /// Returns how many of the list's leading owners are used by some bucket.
-    fn used_len(&self, numbers: &[BucketNumbers]) -> usize {
-        numbers
+    fn used_len(&self, replication: &[BucketReplication]) -> usize {
+        replication
             .iter()
-            .map(|&numbers| self.rule(numbers).owners.len())
+            .map(|&replication| self.quorum_rule(replication).owners.len())
             .max()
             .unwrap_or(self.owners.len())
     }
 
     /// Whether enough owners are synced for a read from this list.
-    fn can_be_read(&self, numbers: BucketNumbers) -> bool {
-        let rule = self.rule(numbers);
+    fn can_be_read(&self, replication: BucketReplication) -> bool {
+        let rule = self.quorum_rule(replication);
         rule.owners
             .iter()
             .filter(|&&node| self.is_synced(node))
             .count()
-            >= rule.read
+            >= rule.read_size
     }
 
     /// Whether too few owners would still answer a read from this list for it to reach a quorum.
-    fn is_unreadable(&self, numbers: BucketNumbers, refuses: impl Fn(NodeId) -> bool) -> bool {
-        let rule = self.rule(numbers);
-        let answering = rule
+    fn is_unreadable(
+        &self,
+        replication: BucketReplication,
+        refuses: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let rule = self.quorum_rule(replication);
+        let answering_count = rule
             .owners
             .iter()
             .filter(|&&node| self.is_synced(node) && !refuses(node))
             .count();
-        answering < rule.min_read
+        answering_count < rule.min_read_size
     }
 
     /// Whether the remaining owners together hold every acked write, and at least one of them is
     /// synced and so can sync the others.
-    fn can_be_merged(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
-        numbers.iter().all(|&numbers| {
-            let rule = self.rule(numbers);
+    fn can_be_merged(
+        &self,
+        gone_nodes: &BTreeSet<NodeId>,
+        replication: &[BucketReplication],
+    ) -> bool {
+        replication.iter().all(|&replication| {
+            let rule = self.quorum_rule(replication);
             let remaining = rule
                 .owners
                 .iter()
-                .filter(|node| !gone.contains(node))
+                .filter(|node| !gone_nodes.contains(node))
                 .count();
-            remaining >= rule.merge && self.has_synced_owner(numbers)
+            remaining >= rule.covering_size && self.has_synced_owner(replication)
         })
     }
 
-    fn has_synced_owner(&self, numbers: BucketNumbers) -> bool {
-        self.rule(numbers)
+    fn has_synced_owner(&self, replication: BucketReplication) -> bool {
+        self.quorum_rule(replication)
             .owners
             .iter()
             .any(|node| self.is_synced(*node))
     }
 
-    /// Returns the list without the nodes in `gone`. If no remaining owner is synced, all count as
-    /// synced, for lack of a better source.
-    fn without_gone(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Self {
-        let used_owners = self.owners.iter().copied().take(self.used_len(numbers));
-        let owners: Vec<_> = used_owners.filter(|node| !gone.contains(node)).collect();
+    /// Returns the list without the nodes in `gone_nodes`. If no remaining owner is synced, all
+    /// count as synced, for lack of a better source.
+    fn without_gone(
+        &self,
+        gone_nodes: &BTreeSet<NodeId>,
+        replication: &[BucketReplication],
+    ) -> Self {
+        let used_owners = self.owners.iter().copied().take(self.used_len(replication));
+        let owners: Vec<_> = used_owners
+            .filter(|node| !gone_nodes.contains(node))
+            .collect();
         let mut synced: Vec<_> = owners
             .iter()
             .copied()
@@ -577,7 +616,7 @@ impl List {
         }
         synced.sort_unstable();
         Self {
-            since: self.since,
+            since_version: self.since_version,
             owners,
             synced,
             has_lost_owners: true,

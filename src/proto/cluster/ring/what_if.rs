@@ -1,12 +1,12 @@
-//! Previews a change of machines with the same code that plans real changes. It does not modify the
-//! layout.
+//! Previews what adding, removing or reweighting a machine would do, with the same code that plans
+//! real changes. It does not modify the layout (the assignment of partitions to nodes).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::ring::layout::{Candidate, Layout};
-use crate::cluster::ring::numbers::BucketNumbers;
+use crate::cluster::ring::numbers::BucketReplication;
 use crate::cluster::ring::plan::Plan;
-use crate::cluster::ring::survives::Survives;
+use crate::cluster::ring::survives::FaultTolerance;
 use ringfort_base::id::NodeId;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,50 +25,50 @@ pub struct ChangeOutcome {
     /// The number of partition copies that must be transferred to new owners.
     pub copies: usize,
     /// The failures that the cluster survives before the change.
-    pub before: Survives,
+    pub before: FaultTolerance,
     /// The failures that the cluster survives after all data has moved.
-    pub after: Survives,
+    pub after: FaultTolerance,
 }
 
-/// Simulates the change on the layout as it will be once all running transitions have ended.
-/// Returns `None` if no owner would remain, or if the node is not in the layout.
+/// Simulates the change on the layout as it will be once all running changes of ownership have
+/// ended. Returns `None` if no owner would remain, or if the node is not in the layout.
 pub fn simulate(
     layout: &Layout,
-    live: &BTreeSet<NodeId>,
-    numbers: &[BucketNumbers],
+    live_nodes: &BTreeSet<NodeId>,
+    replication: &[BucketReplication],
     change: &RingChange,
 ) -> Option<ChangeOutcome> {
     let layout = &layout.after_transitions();
-    let mut nodes = layout.nodes.clone();
-    let mut live = live.clone();
+    let mut nodes = layout.candidates.clone();
+    let mut live_nodes = live_nodes.clone();
 
     match change {
         RingChange::Join(candidate) => {
             let highest_id = layout
-                .nodes
+                .candidates
                 .keys()
-                .chain(live.iter())
+                .chain(live_nodes.iter())
                 .map(|node| node.0)
                 .max();
             let new_node = NodeId(highest_id.unwrap_or(0) + 1);
             nodes.insert(new_node, candidate.clone());
-            live.insert(new_node);
+            live_nodes.insert(new_node);
         }
         RingChange::Lose(node) => {
             nodes.remove(node)?;
-            live.remove(node);
+            live_nodes.remove(node);
         }
         RingChange::Weigh(node, weight) => nodes.get_mut(node)?.weight = *weight,
     }
 
     let count_owners =
         |nodes: &BTreeMap<NodeId, Candidate>| nodes.values().filter(|node| node.weight > 0).count();
-    let owner_counts = [count_owners(&layout.nodes), count_owners(&nodes)];
+    let owner_counts = [count_owners(&layout.candidates), count_owners(&nodes)];
     if owner_counts.contains(&0) {
         return None;
     }
 
-    let preview = Plan::new(layout, nodes).preview(layout, &live, numbers);
+    let preview = Plan::new(layout, nodes).preview(layout, &live_nodes, replication);
     Some(ChangeOutcome {
         nodes: owner_counts,
         copies: preview.moves.len(),
@@ -83,7 +83,7 @@ mod tests {
 
     use super::{RingChange, simulate};
     use crate::cluster::ring::layout::{Candidate, Layout};
-    use crate::cluster::ring::numbers::BucketNumbers;
+    use crate::cluster::ring::numbers::BucketReplication;
     use crate::cluster::ring::plan::Plan;
     use ringfort_base::id::NodeId;
 
@@ -96,18 +96,18 @@ mod tests {
         let one_node_layout = Layout::single_node(NodeId(1), candidate());
         let candidates: BTreeMap<NodeId, Candidate> =
             (1..=4).map(|node| (NodeId(node), candidate())).collect();
-        let live: BTreeSet<NodeId> = candidates.keys().copied().collect();
+        let live_nodes: BTreeSet<NodeId> = candidates.keys().copied().collect();
         let mut four_node_layout = one_node_layout.clone();
         four_node_layout
-            .commit(
+            .commit_plan(
                 Plan::new(&one_node_layout, candidates),
-                &[BucketNumbers::default()],
+                &[BucketReplication::default()],
             )
             .unwrap();
         let outcome = simulate(
             &four_node_layout,
-            &live,
-            &[BucketNumbers::default()],
+            &live_nodes,
+            &[BucketReplication::default()],
             &RingChange::Join(candidate()),
         )
         .unwrap();
@@ -120,7 +120,7 @@ mod tests {
         assert_eq!(
             simulate(
                 &four_node_layout,
-                &live,
+                &live_nodes,
                 &[],
                 &RingChange::Weigh(NodeId(2), 100)
             )
@@ -129,7 +129,12 @@ mod tests {
             0
         );
         assert_eq!(
-            simulate(&four_node_layout, &live, &[], &RingChange::Lose(NodeId(9))),
+            simulate(
+                &four_node_layout,
+                &live_nodes,
+                &[],
+                &RingChange::Lose(NodeId(9))
+            ),
             None
         );
         assert_eq!(

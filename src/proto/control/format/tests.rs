@@ -1,9 +1,10 @@
-//! Tests when the format level may rise, which releases it excludes, and the stored encoding.
+//! Tests when the format level (the cluster-wide version of the data formats) may rise, which
+//! releases it excludes, and the stored encoding.
 
 use crate::applied::Applied;
 use crate::control::members::tests::{admission, one_node_cluster};
 use crate::control::members::{Admission, ClusterChange};
-use crate::control::tests::fixtures::{assert_stored_end, new_invite};
+use crate::control::tests::fixtures::{assert_stored_bytes_end_with, new_invite};
 use crate::control::update::{MachineProgress, UpdateCommand};
 use crate::control::{Command, State};
 use crate::level::Level;
@@ -13,7 +14,7 @@ use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 
 fn raise_level(state: &mut State) -> Result<Applied, Refused> {
-    state.apply(Command::RaiseLevel(Level::FOUR.format().unwrap()))
+    state.apply(Command::RaiseFormatLevel(Level::FOUR.to_format().unwrap()))
 }
 
 fn set_release_of_all(state: &mut State, release: &str) {
@@ -24,7 +25,8 @@ fn set_release_of_all(state: &mut State, release: &str) {
 }
 
 fn admit(state: &mut State, release: &str) -> Result<Applied, Refused> {
-    let _invite_may_exist = state.apply(Command::Cluster(new_invite(1, None)));
+    // This fails if an earlier call has already added the invite.
+    let _invite_result = state.apply(Command::Cluster(new_invite(1, None)));
     let admission = Admission {
         release: release.to_owned(),
         ..admission(1, 2)
@@ -44,14 +46,14 @@ fn updated_cluster() -> State {
         release: "0.6.0".to_owned(),
         file,
         at_ms: 5,
-        waits: false,
+        starts_paused: false,
     };
     let report = UpdateCommand::Report {
         node: NodeId(1),
         rollout_begun_ms: 5,
         progress: MachineProgress::Updated {
-            away_ms: 0,
-            failed: 0,
+            downtime_ms: 0,
+            failed_requests: 0,
         },
     };
     for command in [offer, report] {
@@ -76,9 +78,12 @@ fn a_release_reads_the_levels_up_to_its_own() {
 #[test]
 fn the_level_cannot_rise_while_a_rollback_is_possible() {
     let mut state = updated_cluster();
-    let refused = raise_level(&mut state).unwrap_err().to_string();
-    assert!(refused.contains("go back to 0.5.0"), "{refused}");
-    assert!(refused.contains("`ringfort update finish`"), "{refused}");
+    let error_text = raise_level(&mut state).unwrap_err().to_string();
+    assert!(error_text.contains("go back to 0.5.0"), "{error_text}");
+    assert!(
+        error_text.contains("`ringfort update finish`"),
+        "{error_text}"
+    );
     assert_eq!(state, updated_cluster());
     state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
     assert_eq!(
@@ -95,7 +100,7 @@ fn the_level_cannot_rise_during_a_rollback_even_before_any_restart() {
         .apply(Command::Update(UpdateCommand::RollBack { at_ms: 6 }))
         .unwrap();
     std::assert_matches!(raise_level(&mut state), Err(Refused::Level(_)));
-    assert_eq!(state.agreed_release(), "0.5.0");
+    assert_eq!(state.oldest_possible_release(), "0.5.0");
 }
 
 #[test]
@@ -163,29 +168,29 @@ fn a_truncated_or_corrupt_state_tail_fails_to_decode() {
 
 #[test]
 fn prefix_buckets_and_staged_restores_match_golden_bytes() {
-    use crate::control::restore::Unfinished;
+    use crate::control::restore::UnfinishedRestore;
     use crate::control::schemas::SchemaCommand::PutByPrefix;
 
     let put = PutByPrefix {
         name: "b".to_owned(),
         definition: Default::default(),
-        strong: Default::default(),
+        strong_fields: Default::default(),
     };
-    let old = Unfinished {
+    let old = UnfinishedRestore {
         marker: "m".to_owned(),
         attempt: None,
-        closed: ["b".to_owned()].into(),
-        opened_from: None,
+        closed_buckets: ["b".to_owned()].into(),
+        opened_backup_time: None,
     };
-    let update = Unfinished {
-        opened_from: Some("t".to_owned()),
+    let update_command = UnfinishedRestore {
+        opened_backup_time: Some("t".to_owned()),
         ..old.clone()
     }
-    .replacing(&old);
+    .into_update_command(&old);
 
     for (command, golden) in [
         (Command::Schema(put), "1d03016201030202000100"),
-        (update, "26016d0001016200016d00010162010174"),
+        (update_command, "26016d0001016200016d00010162010174"),
     ] {
         assert_eq!(codec::hex(&postcard::to_vec(&command).unwrap()), golden);
     }
@@ -213,7 +218,7 @@ fn secrets_groups_and_app_scopes_match_golden_bytes() {
         },
         Command::RestoreUserId {
             name: "u".to_owned(),
-            made_ms: 7,
+            created_ms: 7,
         },
     ];
     let expected = [
@@ -239,7 +244,7 @@ fn secrets_groups_and_app_scopes_match_golden_bytes() {
 fn restored_copies_and_app_buckets_match_golden_bytes_and_need_level_four() {
     use crate::app::{AppCommand, DeclaredBuckets};
     use crate::control::copy::RestoredCopy;
-    use crate::control::restore::{RestoreCommand, Unfinished};
+    use crate::control::restore::{RestoreCommand, UnfinishedRestore};
 
     let copy = RestoredCopy {
         cluster: "c".to_owned(),
@@ -247,13 +252,13 @@ fn restored_copies_and_app_buckets_match_golden_bytes_and_need_level_four() {
     };
     let buckets = DeclaredBuckets {
         all: ["b".to_owned()].into(),
-        of_objects: ["b".to_owned()].into(),
+        object_buckets: ["b".to_owned()].into(),
     };
-    let restore = Unfinished {
+    let restore = UnfinishedRestore {
         marker: "m".to_owned(),
         attempt: None,
-        closed: ["b".to_owned()].into(),
-        opened_from: None,
+        closed_buckets: ["b".to_owned()].into(),
+        opened_backup_time: None,
     };
     let package = "07".repeat(32);
 
@@ -268,7 +273,7 @@ fn restored_copies_and_app_buckets_match_golden_bytes_and_need_level_four() {
             "2b02016d0001016200".to_owned(),
         ),
         (
-            Command::App(AppCommand::Declare {
+            Command::App(AppCommand::RecordDeclaredBuckets {
                 package: [7; 32],
                 buckets: buckets.clone(),
             }),
@@ -282,7 +287,7 @@ fn restored_copies_and_app_buckets_match_golden_bytes_and_need_level_four() {
     let mut state = State::default();
     state.sections.restored_copy = Some(copy);
     state.sections.app_buckets.insert([7; 32], buckets);
-    assert_stored_end(&state, &format!("1904016301741a2701{package}010162010162"));
+    assert_stored_bytes_end_with(&state, &format!("1904016301741a2701{package}010162010162"));
 }
 
 #[test]
@@ -295,14 +300,17 @@ fn site_clock_session_audit_source_tables_and_rolled_back_package_match_golden_b
     let source =
         r#"{"from": "a.csv", "bucket": "b", "every": "1h", "no_header": "id", "skip_footer": 2}"#;
     let source: Document = serde_json::from_str(source).unwrap();
-    let (definition, task) = (source.parse().unwrap(), source.task("s").unwrap());
+    let (definition, task) = (
+        source.parse().unwrap(),
+        source.task_definition("s").unwrap(),
+    );
     let put = SourceCommand::put(
         "s".to_owned(),
         Put {
             definition,
             task,
             secret: None,
-            paused: false,
+            starts_paused: false,
             at_ms: 1,
         },
     );
@@ -315,11 +323,11 @@ fn site_clock_session_audit_source_tables_and_rolled_back_package_match_golden_b
             .iter()
             .all(|command| command.level() == Level::FOUR)
     );
-    let stored = postcard::to_vec(&commands).unwrap();
+    let command_bytes = postcard::to_vec(&commands).unwrap();
 
     let mut state = one_node_cluster();
-    state.sections.format = Level::FOUR.format();
-    let [put, _] = postcard::from_bytes::<[Command; 2]>(&stored).unwrap();
+    state.sections.format = Level::FOUR.to_format();
+    let [put, _] = postcard::from_bytes::<[Command; 2]>(&command_bytes).unwrap();
     state.apply(put).unwrap();
     state.sections.site.clock_offset_ms = -3;
     state.sections.rolled_back_package = Some([7; 32]);
@@ -337,7 +345,7 @@ fn site_clock_session_audit_source_tables_and_rolled_back_package_match_golden_b
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 
     assert_eq!(
-        codec::hex(&stored),
+        codec::hex(&command_bytes),
         "1805017305612e6373760162000000000000000a0080dddb01000108736f757263653a7380dddb01000380dddb010000010102696401\
          021b0305"
     );

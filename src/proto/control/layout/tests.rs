@@ -1,5 +1,5 @@
-//! Tests that layout plans follow changes of membership. `properties` checks the invariants after
-//! random sequences of commands.
+//! Tests that the layout (the assignment of partitions to nodes) follows changes of membership. The
+//! module `properties` checks the invariants after random sequences of commands.
 
 use std::collections::BTreeSet;
 
@@ -22,14 +22,17 @@ use ringfort_test_deps::rounds;
 
 mod properties;
 
-fn change(state: &mut State, change: ClusterChange) -> Result<Applied, Refused> {
+fn apply_change(state: &mut State, change: ClusterChange) -> Result<Applied, Refused> {
     state.apply(Command::Cluster(change))
 }
 
 /// Builds a command to leave, remove or replace a node, without the check for concurrent
 /// departures.
-fn departure(part: NodeDeparture) -> ClusterChange {
-    ClusterChange::Parting { part, seen: None }
+fn departure(node_departure: NodeDeparture) -> ClusterChange {
+    ClusterChange::Depart {
+        departure: node_departure,
+        seen_departure_count: None,
+    }
 }
 
 fn join(state: &mut State) -> NodeId {
@@ -38,32 +41,40 @@ fn join(state: &mut State) -> NodeId {
 
 /// Admits a node, with an invite that may name a node to replace.
 fn join_in_place_of(state: &mut State, old: Option<NodeId>) -> NodeId {
-    let key = u8::try_from(state.next_node).unwrap();
-    change(state, new_invite(key, old)).unwrap();
-    match change(state, ClusterChange::Admit(Box::new(admission(key, key)))) {
+    let secret = u8::try_from(state.next_node_id).unwrap();
+    apply_change(state, new_invite(secret, old)).unwrap();
+    match apply_change(
+        state,
+        ClusterChange::Admit(Box::new(admission(secret, secret))),
+    ) {
         Ok(Applied::Admitted(node)) => node,
         other => panic!("{other:?}"),
     }
 }
 
-fn commit(version: u64) -> ClusterChange {
+fn commit_plan(version: u64) -> ClusterChange {
     ClusterChange::CommitPlan {
         version,
         accept_loss: BTreeSet::new(),
     }
 }
 
-/// A node's report that it has adopted the layout and is synced in all lists.
+/// Builds a node's report that it has adopted the layout and has all data for every preference
+/// list.
 fn full_report(state: &State, node: NodeId) -> ClusterChange {
-    let synced = state
+    let synced_lists = state
         .layout
         .assignments()
-        .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)))
+        .flat_map(|(partition, assignment)| {
+            assignment
+                .lists()
+                .map(move |list| (partition, list.since_version))
+        })
         .collect();
-    ClusterChange::Report {
+    ClusterChange::ReportProgress {
         node,
-        adopted: state.layout.version,
-        synced,
+        adopted_version: state.layout.version,
+        synced_lists,
     }
 }
 
@@ -74,7 +85,8 @@ pub(in crate::control) fn finish_transitions(state: &mut State) {
         let nodes: Vec<NodeId> = state.members.keys().copied().collect();
         for node in nodes {
             let report = full_report(state, node);
-            let _refused_if_removed: Result<_, _> = change(state, report);
+            // The report of a removed node is refused.
+            let _report_result: Result<_, _> = apply_change(state, report);
         }
         if *state == before {
             return;
@@ -115,7 +127,7 @@ fn owners(state: &State) -> BTreeSet<u64> {
 pub(in crate::control) fn owner_lists(state: &State) -> Vec<Vec<NodeId>> {
     let assignments = state.layout.assignments();
     assignments
-        .map(|(_, it)| it.current.owners.clone())
+        .map(|(_, assignment)| assignment.current.owners.clone())
         .collect()
 }
 
@@ -130,7 +142,7 @@ fn with_node_replaced(lists: &[Vec<NodeId>], old: NodeId, new: NodeId) -> Vec<Ve
 use MemberState::{Joining, Leaving, Member, Removed};
 
 #[test]
-fn a_second_node_owns_nothing_until_a_third_comes() {
+fn a_second_node_owns_nothing_until_a_third_joins() {
     let mut state = one_node_cluster();
     join(&mut state);
     finish_transitions(&mut state);
@@ -140,7 +152,7 @@ fn a_second_node_owns_nothing_until_a_third_comes() {
     );
     let sole_owner_name = |state: &State, node| {
         state
-            .only_owner_beside(NodeId(node))
+            .sole_owner_while_waiting(NodeId(node))
             .map(|owner| owner.name.clone())
     };
     assert_eq!(
@@ -165,7 +177,7 @@ fn a_second_node_owns_nothing_until_a_third_comes() {
         [(1, Member), (2, Member), (3, Member)]
     );
     // A cluster that has grown to three owners can shrink to two on request.
-    change(
+    apply_change(
         &mut state,
         departure(NodeDeparture::Leave { node: NodeId(1) }),
     )
@@ -176,7 +188,7 @@ fn a_second_node_owns_nothing_until_a_third_comes() {
         (member_states(&state)[0], owners(&state)),
         ((1, Removed), [2, 3].into())
     );
-    change(
+    apply_change(
         &mut state,
         departure(NodeDeparture::Leave { node: NodeId(2) }),
     )
@@ -185,23 +197,23 @@ fn a_second_node_owns_nothing_until_a_third_comes() {
     assert_eq!(owners(&state), [3].into());
     let last_node = NodeId(3);
     assert_eq!(
-        change(
+        apply_change(
             &mut state,
             departure(NodeDeparture::Leave { node: last_node })
         ),
         Err(Refused::LastNode(last_node))
     );
     assert_eq!(
-        change(&mut state, remove_node(last_node, true)),
+        apply_change(&mut state, remove_node(last_node, true)),
         Err(Refused::LastNode(last_node))
     );
-    let set_zero_weight = ClusterChange::Alter {
+    let set_zero_weight = ClusterChange::SetZoneOrWeight {
         node: last_node,
         zone: None,
         weight: Some(0),
     };
     assert_eq!(
-        change(&mut state, set_zero_weight),
+        apply_change(&mut state, set_zero_weight),
         Err(Refused::LastNode(last_node))
     );
 }
@@ -211,50 +223,50 @@ fn an_operator_can_commit_a_plan_with_two_owners() {
     let mut state = one_node_cluster();
     join(&mut state);
     assert_eq!(
-        change(&mut state, ClusterChange::StagePlan),
+        apply_change(&mut state, ClusterChange::StagePlan),
         Ok(Applied::Changed)
     );
     assert!(
-        state.only_owner_beside(NodeId(2)).is_none(),
+        state.sole_owner_while_waiting(NodeId(2)).is_none(),
         "it waits for the operator"
     );
     assert_eq!(owners(&state), [1].into());
     let live = [NodeId(1), NodeId(2)].into();
-    assert_eq!(state.preview(&live).unwrap().moves.len(), 256);
-    let stale = commit(9);
+    assert_eq!(state.preview_staged_plan(&live).unwrap().moves.len(), 256);
+    let stale_commit = commit_plan(9);
     assert_eq!(
-        change(&mut state, stale),
+        apply_change(&mut state, stale_commit),
         Err(Refused::PlanNotStaged {
             given: 9,
             staged: Some(1)
         })
     );
-    change(&mut state, commit(1)).unwrap();
+    apply_change(&mut state, commit_plan(1)).unwrap();
     finish_transitions(&mut state);
     assert_eq!(
         (owners(&state), member_states(&state)[1]),
         ([1, 2].into(), (2, Member))
     );
-    assert!(state.staged.is_none());
+    assert!(state.staged_plan.is_none());
 }
 
 #[test]
-fn with_manual_commits_everything_waits_for_the_operator() {
+fn with_manual_commits_joins_and_leaves_wait_for_the_operator() {
     let mut state = one_node_cluster();
-    change(
+    apply_change(
         &mut state,
         ClusterChange::SetLayoutCommit(LayoutCommit::Manual),
     )
     .unwrap();
     join(&mut state);
-    assert!(state.staged.is_none());
+    assert!(state.staged_plan.is_none());
     join(&mut state);
-    let version = state.staged.as_ref().as_ref().unwrap().version;
+    let version = state.staged_plan.as_ref().as_ref().unwrap().version;
     assert_eq!(owners(&state), [1].into());
-    change(&mut state, commit(version)).unwrap();
+    apply_change(&mut state, commit_plan(version)).unwrap();
     finish_transitions(&mut state);
     assert_eq!(owners(&state), [1, 2, 3].into());
-    change(
+    apply_change(
         &mut state,
         departure(NodeDeparture::Leave { node: NodeId(2) }),
     )
@@ -263,10 +275,10 @@ fn with_manual_commits_everything_waits_for_the_operator() {
         (member_states(&state)[1], owners(&state).len()),
         ((2, Leaving), 3)
     );
-    change(&mut state, ClusterChange::ClearPlan).unwrap();
+    apply_change(&mut state, ClusterChange::ClearPlan).unwrap();
     assert_eq!(member_states(&state)[1], (2, Member));
     assert_eq!(
-        change(&mut state, ClusterChange::ClearPlan),
+        apply_change(&mut state, ClusterChange::ClearPlan),
         Ok(Applied::Unchanged)
     );
 }
@@ -279,19 +291,25 @@ fn a_removal_reports_its_loss_and_proceeds_only_if_that_is_accepted() {
     let remove = |accept_loss| remove_node(node, accept_loss);
     let before = state.clone();
     assert_eq!(
-        change(&mut state, remove(false)),
+        apply_change(&mut state, remove(false)),
         Err(Refused::WouldLoseData {
             node,
             partitions: 256
         })
     );
     assert!(state == before);
-    assert_eq!(change(&mut state, remove(true)), Ok(Applied::Removed));
+    assert_eq!(apply_change(&mut state, remove(true)), Ok(Applied::Removed));
     finish_transitions(&mut state);
-    assert_eq!((owners(&state), state.gone.is_empty()), ([2].into(), true));
+    assert_eq!(
+        (owners(&state), state.accepted_lost_nodes.is_empty()),
+        ([2].into(), true)
+    );
     // Removing one of three synced nodes loses no data.
     let mut state = three_node_cluster();
-    assert_eq!(change(&mut state, remove(false)), Ok(Applied::Removed));
+    assert_eq!(
+        apply_change(&mut state, remove(false)),
+        Ok(Applied::Removed)
+    );
     finish_transitions(&mut state);
     assert_eq!(
         (owners(&state), member_states(&state)[0]),
@@ -302,15 +320,15 @@ fn a_removal_reports_its_loss_and_proceeds_only_if_that_is_accepted() {
 #[test]
 fn a_join_completes_after_a_dead_owner_is_removed() {
     let mut state = three_node_cluster();
-    let fourth = join(&mut state);
+    let fourth_node = join(&mut state);
     assert!(!state.layout.is_at_rest());
     assert_eq!(
-        change(&mut state, remove_node(NodeId(2), false)),
+        apply_change(&mut state, remove_node(NodeId(2), false)),
         Ok(Applied::Removed)
     );
     finish_transitions(&mut state);
     assert!(state.layout.is_at_rest());
-    assert_eq!(owners(&state), [1, 3, fourth.0].into());
+    assert_eq!(owners(&state), [1, 3, fourth_node.0].into());
 }
 
 #[test]
@@ -318,19 +336,19 @@ fn a_third_node_takes_over_when_all_old_and_new_owners_are_removed() {
     let mut state = one_node_cluster();
     let old = NodeId(1);
     let new = join(&mut state);
-    change(&mut state, departure(NodeDeparture::Replace { old, new })).unwrap();
-    let synced = state
+    apply_change(&mut state, departure(NodeDeparture::Replace { old, new })).unwrap();
+    let synced_lists = state
         .layout
         .assignments()
-        .map(|(p, assignment)| (p, assignment.target().since))
+        .map(|(partition, assignment)| (partition, assignment.target_list().since_version))
         .collect();
-    let adopted = state.layout.version;
-    change(
+    let adopted_version = state.layout.version;
+    apply_change(
         &mut state,
-        ClusterChange::Report {
+        ClusterChange::ReportProgress {
             node: new,
-            adopted,
-            synced,
+            adopted_version,
+            synced_lists,
         },
     )
     .unwrap();
@@ -338,16 +356,16 @@ fn a_third_node_takes_over_when_all_old_and_new_owners_are_removed() {
         assignment
             .next
             .as_ref()
-            .is_some_and(|next| next.reads_since.is_some())
+            .is_some_and(|next| next.reads_since_version.is_some())
     }));
-    let third = join(&mut state);
+    let third_node = join(&mut state);
     for node in [old, new] {
-        change(&mut state, remove_node(node, true)).unwrap();
+        apply_change(&mut state, remove_node(node, true)).unwrap();
     }
     finish_transitions(&mut state);
     assert_eq!(
         (owners(&state), state.layout.is_at_rest()),
-        ([third.0].into(), true)
+        ([third_node.0].into(), true)
     );
 }
 
@@ -361,21 +379,21 @@ fn a_replacement_takes_the_old_nodes_positions_in_the_preference_lists() {
     let old = NodeId(2);
     let new = join(&mut auto_commit_state);
     assert_eq!(
-        change(
+        apply_change(
             &mut auto_commit_state,
             departure(NodeDeparture::Replace { old, new })
         ),
         Err(Refused::UnfitReplacement { old, new })
     );
-    change(
+    apply_change(
         &mut state,
         ClusterChange::SetLayoutCommit(LayoutCommit::Manual),
     )
     .unwrap();
     assert_eq!(join(&mut state), new);
-    change(&mut state, departure(NodeDeparture::Replace { old, new })).unwrap();
-    let version = state.staged.as_ref().as_ref().unwrap().version;
-    change(&mut state, commit(version)).unwrap();
+    apply_change(&mut state, departure(NodeDeparture::Replace { old, new })).unwrap();
+    let version = state.staged_plan.as_ref().as_ref().unwrap().version;
+    apply_change(&mut state, commit_plan(version)).unwrap();
     finish_transitions(&mut state);
     assert_eq!(owner_lists(&state), with_node_replaced(&before, old, new));
     assert_eq!(member_states(&state)[1], (2, Removed));
@@ -403,11 +421,11 @@ fn a_node_invited_as_a_replacement_takes_exactly_the_old_nodes_positions() {
 fn a_replacement_for_an_already_removed_node_joins_normally() {
     let mut state = three_node_cluster();
     let old = NodeId(2);
-    change(&mut state, new_invite(9, Some(old))).unwrap();
-    change(&mut state, remove_node(old, false)).unwrap();
+    apply_change(&mut state, new_invite(9, Some(old))).unwrap();
+    apply_change(&mut state, remove_node(old, false)).unwrap();
     finish_transitions(&mut state);
     let Ok(Applied::Admitted(new)) =
-        change(&mut state, ClusterChange::Admit(Box::new(admission(9, 9))))
+        apply_change(&mut state, ClusterChange::Admit(Box::new(admission(9, 9))))
     else {
         panic!()
     };
@@ -415,7 +433,7 @@ fn a_replacement_for_an_already_removed_node_joins_normally() {
     assert_eq!(owners(&state), [1, 3, new.0].into());
     let invite_for_removed_node = new_invite(8, Some(old));
     std::assert_matches!(
-        change(&mut state, invite_for_removed_node),
+        apply_change(&mut state, invite_for_removed_node),
         Err(Refused::NotFound { .. })
     );
 }
@@ -423,37 +441,40 @@ fn a_replacement_for_an_already_removed_node_joins_normally() {
 #[test]
 fn a_replacement_waits_for_the_running_layout_transition() {
     let mut state = three_node_cluster();
-    let fourth = join(&mut state);
+    let fourth_node = join(&mut state);
     // Advance the transition until reads use the new preference lists, which no plan may then
     // change.
-    let report = full_report(&state, fourth);
-    change(&mut state, report).unwrap();
+    let report = full_report(&state, fourth_node);
+    apply_change(&mut state, report).unwrap();
     assert!(!state.layout.is_at_rest());
     let new = join_in_place_of(&mut state, Some(NodeId(1)));
     finish_transitions(&mut state);
     assert_eq!(
         (owners(&state), state.members[&new].replaces),
-        ([2, 3, fourth.0, new.0].into(), None)
+        ([2, 3, fourth_node.0, new.0].into(), None)
     );
     assert_eq!(member_states(&state)[0], (1, Removed));
 }
 
 #[test]
-fn the_second_of_two_concurrent_leaves_is_checked_again() {
+fn the_second_of_two_concurrent_leaves_is_refused_until_it_is_revalidated() {
     let mut state = three_node_cluster();
-    let seen = Some(state.partings);
-    let leave = |node, seen| ClusterChange::Parting {
-        part: NodeDeparture::Leave { node: NodeId(node) },
-        seen,
+    let seen_departure_count = Some(state.departure_count);
+    let leave = |node, seen_departure_count| ClusterChange::Depart {
+        departure: NodeDeparture::Leave { node: NodeId(node) },
+        seen_departure_count,
     };
-    change(&mut state, leave(2, seen)).unwrap();
+    apply_change(&mut state, leave(2, seen_departure_count)).unwrap();
     assert_eq!(
-        change(&mut state, leave(3, seen)),
+        apply_change(&mut state, leave(3, seen_departure_count)),
         Err(Refused::ConcurrentLeave)
     );
     assert_eq!(member_states(&state)[2], (3, Member));
-    let seen = Some(state.partings);
-    assert_eq!(change(&mut state, leave(3, seen)), Ok(Applied::Changed));
+    let seen_departure_count = Some(state.departure_count);
+    assert_eq!(
+        apply_change(&mut state, leave(3, seen_departure_count)),
+        Ok(Applied::Changed)
+    );
 }
 
 #[test]
@@ -468,11 +489,11 @@ fn a_drain_records_its_reason_and_can_be_ended() {
         }),
     };
     assert_eq!(
-        change(&mut state, drain("a new disk")),
+        apply_change(&mut state, drain("a new disk")),
         Ok(Applied::Changed)
     );
     assert_eq!(
-        change(&mut state, drain("a new disk")),
+        apply_change(&mut state, drain("a new disk")),
         Ok(Applied::Unchanged)
     );
     assert_eq!(
@@ -484,12 +505,12 @@ fn a_drain_records_its_reason_and_can_be_ended() {
     );
     for invalid_reason in ["a\nb", &"x".repeat(201)] {
         std::assert_matches!(
-            change(&mut state, drain(invalid_reason)),
+            apply_change(&mut state, drain(invalid_reason)),
             Err(Refused::BadName(_))
         );
     }
     assert_eq!(
-        change(&mut state, ClusterChange::Drain { node, drain: None }),
+        apply_change(&mut state, ClusterChange::Drain { node, drain: None }),
         Ok(Applied::Changed)
     );
     assert_eq!(
@@ -515,7 +536,10 @@ fn a_quorum_change_needs_a_transition_only_with_several_owners() {
     // transition.
     assert_eq!(state.apply(put(3, 3, 1)), Ok(Applied::Changed));
     assert_eq!(
-        (state.buckets["a"].numbers.old, state.layout.is_at_rest()),
+        (
+            state.buckets["a"].replication.previous,
+            state.layout.is_at_rest()
+        ),
         (None, true)
     );
     for _ in 0..2 {
@@ -523,17 +547,20 @@ fn a_quorum_change_needs_a_transition_only_with_several_owners() {
     }
     finish_transitions(&mut state);
     assert_eq!(state.apply(put(3, 2, 2)), Ok(Applied::Changed));
-    assert!(state.buckets["a"].numbers.old.is_some());
+    assert!(state.buckets["a"].replication.previous.is_some());
     assert!(!state.layout.is_at_rest());
     let before = state.clone();
     assert_eq!(
         state.apply(put(3, 1, 3)),
-        Err(Refused::Layout(transition::Refused::Changing))
+        Err(Refused::Layout(transition::LayoutChangeError::Changing))
     );
     assert!(state == before);
     finish_transitions(&mut state);
     assert_eq!(
-        (state.buckets["a"].numbers.old, state.layout.is_at_rest()),
+        (
+            state.buckets["a"].replication.previous,
+            state.layout.is_at_rest()
+        ),
         (None, true)
     );
 }
@@ -542,12 +569,12 @@ fn a_quorum_change_needs_a_transition_only_with_several_owners() {
 fn a_recovery_must_raise_the_generation() {
     let mut state = one_node_cluster();
     assert_eq!(
-        change(&mut state, ClusterChange::Recovered { generation: 2 }),
+        apply_change(&mut state, ClusterChange::Recovered { generation: 2 }),
         Ok(Applied::Changed)
     );
     let refused = Refused::OldGeneration { given: 2, known: 2 };
     assert_eq!(
-        change(&mut state, ClusterChange::Recovered { generation: 2 }),
+        apply_change(&mut state, ClusterChange::Recovered { generation: 2 }),
         Err(refused)
     );
 }
@@ -561,7 +588,7 @@ fn the_preference_lists_of_a_fixed_command_sequence_match_a_golden_digest() {
         join(&mut state);
         finish_transitions(&mut state);
     }
-    change(
+    apply_change(
         &mut state,
         departure(NodeDeparture::Leave { node: NodeId(3) }),
     )

@@ -9,7 +9,7 @@ use crate::control::members::{
     Admission, Announcement, ClusterChange, INVITES_MAX, LayoutCommit, MemberState,
     REMOVED_NODES_MAX,
 };
-use crate::control::tests::fixtures::{new_invite, ordered, remove_node};
+use crate::control::tests::fixtures::{audited_via, new_invite, remove_node};
 use crate::control::{ClusterIdentity, Command, State};
 use crate::refusal::Refused;
 use ringfort_base::id::{ClusterId, NodeId};
@@ -19,39 +19,41 @@ pub(crate) fn one_node_cluster() -> State {
     let mut state = State::default();
     let cluster_identity = ClusterIdentity {
         cluster: ClusterId(1),
-        node: NodeId(1),
-        at_ms: 1,
+        first_node: NodeId(1),
+        created_ms: 1,
         context_secret: [3; 32],
     };
     assert_eq!(
-        state.apply(Command::Begin(cluster_identity)),
-        Ok(Applied::Made)
+        state.apply(Command::Bootstrap(cluster_identity)),
+        Ok(Applied::Created)
     );
     state
 }
 
-pub(crate) fn admission(secret: u8, key: u8) -> Admission {
+/// Builds a join request. `secret` selects the invite. `nonce` identifies the joining node, and
+/// also determines its name, zone and address.
+pub(crate) fn admission(secret: u8, nonce: u8) -> Admission {
     Admission {
         secret_hash: [secret; 32],
-        key: [key; 32],
-        name: format!("n{key}"),
-        zone: format!("z{}", key % 3),
+        join_nonce_hash: [nonce; 32],
+        name: format!("n{nonce}"),
+        zone: format!("z{}", nonce % 3),
         weight: 100,
-        addresses: vec![format!("10.0.0.{key}:7400")],
-        url: Some(format!("https://n{key}.example:7443")),
+        addresses: vec![format!("10.0.0.{nonce}:7400")],
+        url: Some(format!("https://n{nonce}.example:7443")),
         release: "1.2.0".into(),
         at_ms: 50,
     }
 }
 
-fn admission_at(secret: u8, key: u8, at_ms: u64) -> Admission {
+fn admission_at(secret: u8, nonce: u8, at_ms: u64) -> Admission {
     Admission {
         at_ms,
-        ..admission(secret, key)
+        ..admission(secret, nonce)
     }
 }
 
-fn change(state: &mut State, change: ClusterChange) -> Result<Applied, Refused> {
+fn apply_change(state: &mut State, change: ClusterChange) -> Result<Applied, Refused> {
     let before = state.clone();
     let applied = state.apply(Command::Cluster(change.clone()));
     if matches!(applied, Err(_) | Ok(Applied::Unchanged)) {
@@ -60,20 +62,20 @@ fn change(state: &mut State, change: ClusterChange) -> Result<Applied, Refused> 
     applied
 }
 
-fn invite(state: &mut State, secret: u8, made_ms: u64) -> Result<Applied, Refused> {
-    change(
+fn add_invite(state: &mut State, secret: u8, created_ms: u64) -> Result<Applied, Refused> {
+    apply_change(
         state,
         ClusterChange::Invite {
             hash: [secret; 32],
-            made_ms,
-            expires_ms: made_ms + 100,
+            created_ms,
+            expires_ms: created_ms + 100,
             replaces: None,
         },
     )
 }
 
 fn admit(state: &mut State, admission: Admission) -> Result<Applied, Refused> {
-    change(state, ClusterChange::Admit(Box::new(admission)))
+    apply_change(state, ClusterChange::Admit(Box::new(admission)))
 }
 
 #[test]
@@ -89,12 +91,12 @@ fn a_cluster_begins_with_one_member_that_owns_everything() {
         Layout::single_node(NodeId(1), member.candidate())
     );
     assert_eq!(
-        (state.next_node, state.generation, state.members.len()),
+        (state.next_node_id, state.generation, state.members.len()),
         (2, 0, 1)
     );
-    let mut without_cluster = State::default();
+    let mut unbootstrapped_state = State::default();
     assert_eq!(
-        invite(&mut without_cluster, 1, 0),
+        add_invite(&mut unbootstrapped_state, 1, 0),
         Err(Refused::NotBootstrapped)
     );
 }
@@ -102,18 +104,18 @@ fn a_cluster_begins_with_one_member_that_owns_everything() {
 #[test]
 fn an_invite_admits_one_node_and_a_retry_gets_the_same_id() {
     let mut state = one_node_cluster();
-    assert_eq!(invite(&mut state, 1, 0), Ok(Applied::InviteAdded(1)));
+    assert_eq!(add_invite(&mut state, 1, 0), Ok(Applied::InviteAdded(1)));
     assert_eq!(
         admit(&mut state, admission(1, 5)),
         Ok(Applied::Admitted(NodeId(2)))
     );
-    let after = state.clone();
+    let state_after_admission = state.clone();
     // The response was lost, and the invite has expired before the retry.
     assert_eq!(
         admit(&mut state, admission_at(1, 5, 1000)),
-        Ok(Applied::AdmittedBefore(NodeId(2)))
+        Ok(Applied::AlreadyAdmitted(NodeId(2)))
     );
-    assert!(state == after);
+    assert!(state == state_after_admission);
     assert_eq!(
         admit(&mut state, admission(1, 6)),
         Err(Refused::NotInvited),
@@ -121,14 +123,14 @@ fn an_invite_admits_one_node_and_a_retry_gets_the_same_id() {
     );
     let member = &state.members[&NodeId(2)];
     assert_eq!(
-        (member.state, member.key, member.admitted_ms),
+        (member.state, member.join_nonce_hash, member.admitted_ms),
         (MemberState::Joining, Some([5; 32]), 50)
     );
-    // The same machine with another invite is the same node.
-    assert_eq!(invite(&mut state, 2, 0), Ok(Applied::InviteAdded(2)));
+    // A machine that repeats its nonce with another invite gets the same node id.
+    assert_eq!(add_invite(&mut state, 2, 0), Ok(Applied::InviteAdded(2)));
     assert_eq!(
         admit(&mut state, admission(2, 5)),
-        Ok(Applied::AdmittedBefore(NodeId(2)))
+        Ok(Applied::AlreadyAdmitted(NodeId(2)))
     );
     assert_eq!(state.invites[&2].used_by, None);
 }
@@ -136,12 +138,12 @@ fn an_invite_admits_one_node_and_a_retry_gets_the_same_id() {
 #[test]
 fn every_refused_admission_gets_the_same_error() {
     let mut state = one_node_cluster();
-    invite(&mut state, 1, 0).unwrap();
-    invite(&mut state, 2, 0).unwrap();
-    invite(&mut state, 3, 0).unwrap();
+    add_invite(&mut state, 1, 0).unwrap();
+    add_invite(&mut state, 2, 0).unwrap();
+    add_invite(&mut state, 3, 0).unwrap();
     admit(&mut state, admission(2, 2)).unwrap();
     assert_eq!(
-        change(&mut state, ClusterChange::RemoveInvite { id: 3 }),
+        apply_change(&mut state, ClusterChange::RemoveInvite { id: 3 }),
         Ok(Applied::Removed)
     );
     let unknown = admit(&mut state, admission(9, 9));
@@ -157,7 +159,7 @@ fn every_refused_admission_gets_the_same_error() {
 #[test]
 fn a_joining_node_may_retry_with_new_addresses_but_a_clone_of_a_member_may_not() {
     let mut state = one_node_cluster();
-    invite(&mut state, 1, 0).unwrap();
+    add_invite(&mut state, 1, 0).unwrap();
     assert_eq!(
         admit(&mut state, admission(1, 1)),
         Ok(Applied::Admitted(NodeId(2)))
@@ -176,10 +178,10 @@ fn a_joining_node_may_retry_with_new_addresses_but_a_clone_of_a_member_may_not()
     );
     assert_eq!(
         admit(&mut state, with_new_address),
-        Ok(Applied::AdmittedBefore(NodeId(2)))
+        Ok(Applied::AlreadyAdmitted(NodeId(2)))
     );
     // Node 2 gets data only once a third node is admitted. Then both finish joining.
-    invite(&mut state, 3, 0).unwrap();
+    add_invite(&mut state, 3, 0).unwrap();
     assert_eq!(
         admit(
             &mut state,
@@ -198,10 +200,10 @@ fn a_joining_node_may_retry_with_new_addresses_but_a_clone_of_a_member_may_not()
     };
     assert_eq!(
         admit(&mut state, from_clone),
-        Ok(Applied::AdmittedBefore(NodeId(2)))
+        Ok(Applied::AlreadyAdmitted(NodeId(2)))
     );
     assert_eq!(state.members[&NodeId(2)].addresses, ["10.9.9.9:7400"]);
-    invite(&mut state, 4, 0).unwrap();
+    add_invite(&mut state, 4, 0).unwrap();
     assert_eq!(
         admit(&mut state, admission(4, 1)),
         Err(Refused::NotInvited),
@@ -212,7 +214,7 @@ fn a_joining_node_may_retry_with_new_addresses_but_a_clone_of_a_member_may_not()
 #[test]
 fn an_announcement_is_validated() {
     let mut state = one_node_cluster();
-    invite(&mut state, 1, 0).unwrap();
+    add_invite(&mut state, 1, 0).unwrap();
     let corruptions: [fn(&mut Admission); 13] = [
         |request| request.name = "<img>".into(),
         |request| request.name = "node-1".into(),
@@ -245,7 +247,7 @@ fn an_announcement_is_validated() {
         Ok(Applied::Admitted(NodeId(2))),
         "no refusal used the invite up"
     );
-    let message = Announcement {
+    let valid_announcement = Announcement {
         addresses: vec![],
         url: None,
         release: "1.3.0".into(),
@@ -256,19 +258,19 @@ fn an_announcement_is_validated() {
         announcement,
     };
     assert_eq!(
-        change(&mut state, announce(2, message.clone())),
+        apply_change(&mut state, announce(2, valid_announcement.clone())),
         Ok(Applied::Changed)
     );
     assert_eq!(
-        change(&mut state, announce(2, message.clone())),
+        apply_change(&mut state, announce(2, valid_announcement.clone())),
         Ok(Applied::Unchanged)
     );
     std::assert_matches!(
-        change(&mut state, announce(1, message.clone())),
+        apply_change(&mut state, announce(1, valid_announcement.clone())),
         Err(Refused::NameTaken { .. })
     );
     std::assert_matches!(
-        change(&mut state, announce(7, message)),
+        apply_change(&mut state, announce(7, valid_announcement)),
         Err(Refused::NameTaken { .. } | Refused::NotFound { .. })
     );
 }
@@ -276,19 +278,25 @@ fn an_announcement_is_validated() {
 #[test]
 fn invites_are_limited_in_number_and_lifetime_and_dropped_after_expiry() {
     let mut state = one_node_cluster();
-    let forever = ClusterChange::Invite {
+    let unexpiring_invite = ClusterChange::Invite {
         hash: [0; 32],
-        made_ms: 0,
+        created_ms: 0,
         expires_ms: u64::MAX,
         replaces: None,
     };
-    std::assert_matches!(change(&mut state, forever), Err(Refused::OutOfRange(_)));
+    std::assert_matches!(
+        apply_change(&mut state, unexpiring_invite),
+        Err(Refused::OutOfRange(_))
+    );
     for secret in 1..=u8::try_from(INVITES_MAX).unwrap() {
-        invite(&mut state, secret, 0).unwrap();
+        add_invite(&mut state, secret, 0).unwrap();
     }
-    std::assert_matches!(invite(&mut state, 100, 99), Err(Refused::Full { .. }));
-    std::assert_matches!(invite(&mut state, 1, 50), Err(Refused::NameTaken { .. }));
-    assert!(invite(&mut state, 100, 100).is_ok());
+    std::assert_matches!(add_invite(&mut state, 100, 99), Err(Refused::Full { .. }));
+    std::assert_matches!(
+        add_invite(&mut state, 1, 50),
+        Err(Refused::NameTaken { .. })
+    );
+    assert!(add_invite(&mut state, 100, 100).is_ok());
     assert_eq!(state.invites.len(), 1, "the others have expired");
 }
 
@@ -298,19 +306,19 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_never_reused() {
     let mut issued_ids = BTreeSet::from([NodeId(1)]);
     for round in 0..300_u64 {
         let mut admission = admission(1, 2);
-        admission.key[..8].copy_from_slice(&round.to_le_bytes());
+        admission.join_nonce_hash[..8].copy_from_slice(&round.to_le_bytes());
         admission.at_ms = round * 200;
-        invite(&mut state, 1, round * 200).unwrap();
+        add_invite(&mut state, 1, round * 200).unwrap();
         let Ok(Applied::Admitted(node)) = admit(&mut state, admission.clone()) else {
             panic!("round {round}")
         };
         assert!(issued_ids.insert(node));
         assert_eq!(
-            change(&mut state, remove_node(node, false)),
+            apply_change(&mut state, remove_node(node, false)),
             Ok(Applied::Removed)
         );
         assert_eq!(
-            change(&mut state, remove_node(node, false)),
+            apply_change(&mut state, remove_node(node, false)),
             Ok(Applied::Unchanged)
         );
         assert_eq!(
@@ -330,23 +338,23 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_never_reused() {
 fn an_admission_is_audited_as_access_and_a_report_is_not_audited() {
     let mut state = one_node_cluster();
     let mut apply_audited = |change: ClusterChange| {
-        let command = ordered(Via::Local, Command::Cluster(change));
+        let command = audited_via(Via::Local, Command::Cluster(change));
         state.apply(command).unwrap()
     };
     apply_audited(new_invite(1, None));
     apply_audited(ClusterChange::Admit(Box::new(admission(1, 4))));
     apply_audited(ClusterChange::Admit(Box::new(admission(1, 4))));
     apply_audited(ClusterChange::SetLayoutCommit(LayoutCommit::Manual));
-    apply_audited(ClusterChange::Report {
+    apply_audited(ClusterChange::ReportProgress {
         node: NodeId(1),
-        adopted: 1,
-        synced: vec![],
+        adopted_version: 1,
+        synced_lists: vec![],
     });
-    apply_audited(ClusterChange::Lost { node: NodeId(1) });
-    apply_audited(ClusterChange::Report {
+    apply_audited(ClusterChange::DataLost { node: NodeId(1) });
+    apply_audited(ClusterChange::ReportProgress {
         node: NodeId(1),
-        adopted: 2,
-        synced: vec![],
+        adopted_version: 2,
+        synced_lists: vec![],
     });
     let audit_texts: Vec<_> = state
         .audit

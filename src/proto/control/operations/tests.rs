@@ -7,12 +7,12 @@ use crate::control::Command;
 use crate::control::members::ClusterChange;
 use crate::control::tests::fixtures::one_node_cluster_at;
 use crate::level::Level;
-use crate::release_file::{Preview, ReleaseFile};
+use crate::release_file::{PendingRelease, ReleaseFile};
 use ringfort_base::codec;
 
 const INVITE: Invite = Invite {
     hash: [0; 32],
-    made_ms: 10,
+    created_ms: 10,
     expires_ms: 100,
     replaces: None,
     used_by: None,
@@ -26,39 +26,44 @@ fn apply(state: &mut State, command: Command, record: AuditRecord, at_ms: u64) {
 
 fn request_restart(state: &mut State, node: u64, at_ms: u64) -> bool {
     let record = AuditAction::RestartNode.on_node(NodeId(node));
-    apply(state, Command::Note, record, at_ms);
+    apply(state, Command::AuditOnly, record, at_ms);
     state.sections.operations.is_restart_granted(NodeId(node))
 }
 
-/// A state with an invite, a checked release and a restart.
+/// Returns a state with an invite, a verified release and a granted restart.
 fn state_with_operations(level: Level) -> State {
     let mut state = one_node_cluster_at(level);
 
-    let maker = IssuingAdmin::current(&state, Via::Local, "ops", 0).unwrap();
+    let issuer = IssuingAdmin::current(&state, Via::Local, "ops", 0).unwrap();
     let invite = Command::Cluster(ClusterChange::Invite {
         hash: INVITE.hash,
-        made_ms: INVITE.made_ms,
+        created_ms: INVITE.created_ms,
         expires_ms: INVITE.expires_ms,
         replaces: None,
     });
-    apply(&mut state, invite, maker.audit_record(&INVITE), 1);
+    apply(&mut state, invite, issuer.audit_record(&INVITE), 1);
 
-    let preview = Preview {
+    let preview = PendingRelease {
         release: "9.0.0".to_owned(),
         file: ReleaseFile {
             bytes: 5,
             sha256: [7; 32],
         },
     };
-    let check = preview.audit_record(AuditAction::CheckRelease);
-    apply(&mut state, Command::Note, check, 2);
+    let check_record = preview.audit_record(AuditAction::CheckRelease);
+    apply(&mut state, Command::AuditOnly, check_record, 2);
     assert!(request_restart(&mut state, 1, 3));
     state
 }
 
-fn fill_audit(state: &mut State) {
+fn overflow_audit_logs(state: &mut State) {
     for _ in 0..AUDIT_ENTRIES_MAX + 64 {
-        apply(state, Command::NoteAccess, AuditAction::Inspect.into(), 4);
+        apply(
+            state,
+            Command::AccessAuditOnly,
+            AuditAction::Inspect.into(),
+            4,
+        );
     }
 }
 
@@ -69,16 +74,17 @@ fn round_trip(state: &State) -> State {
 #[test]
 fn operations_outlive_their_audit_entries_and_have_golden_bytes() {
     let mut state = state_with_operations(Level::FOUR);
-    fill_audit(&mut state);
+    overflow_audit_logs(&mut state);
 
     let decoded = round_trip(&state);
     assert_eq!(
         IssuingAdmin::of_invite(&decoded, &INVITE).unwrap().name,
         "ops"
     );
-    assert!(decoded.sections.operations.checked_release.is_some());
+    assert!(decoded.sections.operations.verified_release.is_some());
 
-    // The section is the last one, and begins with its tag and its length.
+    // The operations are the last section of the stored state. A section begins with its tag and
+    // its length.
     let section = postcard::to_vec(&*state.sections.operations).unwrap();
     let tagged = postcard::to_vec(&(33_u8, &section)).unwrap();
     assert!(postcard::to_vec(&state).unwrap().ends_with(&tagged));
@@ -95,7 +101,7 @@ fn below_level_four_a_running_and_a_restarted_node_agree() {
     assert_ne!(*state.sections.operations, Operations::default());
     assert_eq!(round_trip(&state), state);
 
-    fill_audit(&mut state);
+    overflow_audit_logs(&mut state);
     assert!(round_trip(&state) == state);
 }
 

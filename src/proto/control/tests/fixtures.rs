@@ -12,22 +12,22 @@ use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 
 /// Returns an empty state at this format level, in which no cluster is bootstrapped.
-pub(crate) fn at_level(level: Level) -> State {
+pub(crate) fn state_at_level(level: Level) -> State {
     let mut state = State::default();
-    state.sections.format = level.format();
+    state.sections.format = level.to_format();
     state
 }
 
 /// Returns a cluster of one node at this format level.
 pub(crate) fn one_node_cluster_at(level: Level) -> State {
     let mut state = one_node_cluster();
-    state.sections.format = level.format();
+    state.sections.format = level.to_format();
     state
 }
 
 pub(crate) fn admit_two_nodes(state: &mut State) {
-    for (secret, key) in [(1, 2), (2, 3)] {
-        let admit = ClusterChange::Admit(Box::new(admission(secret, key)));
+    for (secret, nonce) in [(1, 2), (2, 3)] {
+        let admit = ClusterChange::Admit(Box::new(admission(secret, nonce)));
         for change in [new_invite(secret, None), admit] {
             state.apply(Command::Cluster(change)).unwrap();
         }
@@ -37,18 +37,21 @@ pub(crate) fn admit_two_nodes(state: &mut State) {
 pub(crate) fn new_invite(secret: u8, replaces: Option<NodeId>) -> ClusterChange {
     ClusterChange::Invite {
         hash: [secret; 32],
-        made_ms: 0,
+        created_ms: 0,
         expires_ms: 100,
         replaces,
     }
 }
 
 pub(crate) fn remove_node(node: NodeId, accept_loss: bool) -> ClusterChange {
-    let part = NodeDeparture::Remove { node, accept_loss };
-    ClusterChange::Parting { part, seen: None }
+    let departure = NodeDeparture::Remove { node, accept_loss };
+    ClusterChange::Depart {
+        departure,
+        seen_departure_count: None,
+    }
 }
 
-pub(crate) fn of_kind(kind: Kind) -> Definition {
+pub(crate) fn definition_of_kind(kind: Kind) -> Definition {
     Definition {
         kind,
         ..Definition::default()
@@ -66,7 +69,9 @@ pub(crate) fn remove_bucket(name: &str) -> Command {
 }
 
 pub(crate) fn create_bucket(state: &mut State, name: &str, kind: Kind) {
-    state.apply(put_bucket(name, of_kind(kind))).unwrap();
+    state
+        .apply(put_bucket(name, definition_of_kind(kind)))
+        .unwrap();
 }
 
 pub(crate) fn data_token() -> Token {
@@ -88,23 +93,24 @@ pub(crate) fn user(scopes: &[Scope], password_hash: &str) -> User {
 }
 
 /// Wraps a command so that it is audited as coming from `ann` through `via`.
-pub(crate) fn ordered(via: Via, command: Command) -> Command {
+pub(crate) fn audited_via(via: Via, command: Command) -> Command {
     let by = Attribution {
         name: "ann".into(),
         via,
         from: None,
         at_ms: 5,
     };
-    Command::Ordered {
+    Command::LegacyAudited {
         by,
-        what: command.describe(),
+        audit_text: command.describe(),
         command: Box::new(command),
     }
 }
 
-/// Checks how the stored form of a state ends, and that it decodes to the same state.
+/// Asserts that the encoded state ends with the bytes `golden_hex`, and that it decodes to the same
+/// state.
 #[track_caller]
-pub(crate) fn assert_stored_end(state: &State, golden_hex: &str) {
+pub(crate) fn assert_stored_bytes_end_with(state: &State, golden_hex: &str) {
     let bytes = postcard::to_vec(state).unwrap();
     let hex = codec::hex(&bytes);
     assert!(hex.ends_with(golden_hex), "{hex}");

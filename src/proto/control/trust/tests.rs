@@ -4,7 +4,7 @@ use super::*;
 use crate::change_log::sink::{Definition, SinkCommand};
 use crate::control::Command;
 use crate::control::members::MemberState;
-use crate::control::tests::fixtures::{assert_stored_end, one_node_cluster_at};
+use crate::control::tests::fixtures::{assert_stored_bytes_end_with, one_node_cluster_at};
 use crate::level::Level;
 use crate::secret::Secret;
 
@@ -34,7 +34,7 @@ fn three_nodes(pinned_count: u8) -> State {
     state
         .members
         .extend([2, 3].map(|node| (NodeId(node), member.clone())));
-    state.next_node = 4;
+    state.next_node_id = 4;
     (1..=pinned_count).for_each(|node| assert!(state.apply(pin(node)).is_ok()));
     state
 }
@@ -97,16 +97,16 @@ fn an_updated_cluster_enforces_pins_once_no_member_lacks_one() {
     let mut state = three_nodes(2);
     assert!(accepts(&state, 3, 3, &[]));
     assert!(!accepts(&state, 2, 9, &[]));
-    assert!(state.check_step(TrustStep::Prepare).is_err());
-    assert!(!state.needs_pin_of(NodeId(1)));
+    assert!(state.check_may_begin_ca_step(TrustStep::Prepare).is_err());
+    assert!(!state.must_pin_key(NodeId(1)));
     remove_third_node(&mut state);
-    assert!(state.needs_pin_of(NodeId(1)));
+    assert!(state.must_pin_key(NodeId(1)));
     state.apply(pin(1)).unwrap();
     assert!(!accepts(&state, 9, 9, &[]));
 }
 
-/// For each node, the authority whose certificate it presents, and a second authority that it
-/// trusts.
+/// For each node: the authority whose certificate the node presents, and a second authority that
+/// the node trusts, if any.
 type NodeAuthorities = [(u8, Option<u8>); 3];
 
 #[test]
@@ -127,16 +127,16 @@ fn in_every_order_of_steps_each_member_trusts_the_authorities_that_the_others_pr
             "{authorities:?}"
         );
         let mut explore = |command, authorities| {
-            let mut next = state.clone();
-            assert!(next.apply(Command::Trust(command)).is_ok() || next == state);
-            unexplored.push((next, authorities));
+            let mut next_state = state.clone();
+            assert!(next_state.apply(Command::Trust(command)).is_ok() || next_state == state);
+            unexplored.push((next_state, authorities));
         };
         for (step, new_authority) in TrustStep::ALL
             .into_iter()
             .flat_map(|step| [(step, 1), (step, 2)])
         {
             explore(
-                TrustCommand::Begin {
+                TrustCommand::BeginStep {
                     authority: [new_authority; 32],
                     step,
                 },
@@ -158,7 +158,7 @@ fn in_every_order_of_steps_each_member_trusts_the_authorities_that_the_others_pr
                 TrustStep::Finish | TrustStep::Cancel => (presented, None),
             };
             explore(
-                TrustCommand::Done {
+                TrustCommand::StepDone {
                     node: NodeId(index as u64 + 1),
                     authority,
                     step,
@@ -175,36 +175,36 @@ fn in_every_order_of_steps_each_member_trusts_the_authorities_that_the_others_pr
 }
 
 #[test]
-fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
+fn trust_and_sink_authorizations_match_golden_bytes() {
     let hex = |command: &Command| codec::hex(&postcard::to_vec(command).unwrap());
-    let sha = "07".repeat(32);
-    let begin = Command::Trust(TrustCommand::Begin {
+    let authority_hex = "07".repeat(32);
+    let begin = Command::Trust(TrustCommand::BeginStep {
         authority: [7; 32],
         step: TrustStep::Prepare,
     });
-    let done = Command::Trust(TrustCommand::Done {
+    let step_done = Command::Trust(TrustCommand::StepDone {
         node: NodeId(2),
         authority: [7; 32],
         step: TrustStep::Prepare,
     });
     assert_eq!(
-        [&pin(1), &begin, &done].map(hex),
+        [&pin(1), &begin, &step_done].map(hex),
         [
             "2400010101".to_owned(),
-            format!("2401{sha}00"),
-            format!("240202{sha}00")
+            format!("2401{authority_hex}00"),
+            format!("240202{authority_hex}00")
         ]
     );
     assert_eq!(postcard::to_vec(&TrustStep::ALL).unwrap(), [0, 1, 2, 3]);
     let secret = Secret::new("a".to_owned());
-    let put = SinkCommand::PutAuthorized {
+    let put = SinkCommand::PutWithAuthorization {
         name: "s".to_owned(),
         buckets: Vec::new(),
         definition: Definition {
             url: None,
-            single: false,
+            one_event_per_request: false,
             keep_ms: 1,
-            behind_ms: 2,
+            lag_alarm_ms: 2,
         },
         secret: None,
         authorization: Some(secret.clone()),
@@ -213,13 +213,13 @@ fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
 
     let mut state = three_nodes(3);
     state.apply(begin).unwrap();
-    state.apply(done).unwrap();
+    state.apply(step_done).unwrap();
     state
         .sections
         .sink_authorizations
         .insert("s".to_owned(), secret);
-    assert_stored_end(
+    assert_stored_bytes_end_with(
         &state,
-        &format!("11050101730161122f030101010201020301030101{sha}000102"),
+        &format!("11050101730161122f030101010201020301030101{authority_hex}000102"),
     );
 }

@@ -6,7 +6,7 @@ use crate::level::Level;
 use ringfort_base::release::{self, OLDEST_PEER};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unsupported {
+pub enum UnsupportedUpdate {
     #[error(
         "machine {name} runs {release}, and this update starts from {OLDEST_PEER}; run `ringfort update rollback`, update \
          to {OLDEST_PEER} and finish that, install {OLDEST_PEER} by hand on each machine, run `ringfort update raise`, and \
@@ -26,22 +26,23 @@ pub enum Unsupported {
     Level(u8),
 }
 
-/// Checks that this release can join the cluster. `launcher` is the launcher's release, if that
-/// differs from the node's.
-pub fn check(state: &State, launcher: Option<&str>) -> Result<(), Unsupported> {
+/// Checks that this release can join the cluster. `launcher_release` is the release of the launcher
+/// (the installed program, which starts newer releases), if it differs from the release that the
+/// node runs.
+pub fn check(state: &State, launcher_release: Option<&str>) -> Result<(), UnsupportedUpdate> {
     let mut members = state.current_members().map(|(_, member)| member);
     if let Some(outdated_member) = members.find(|member| !release::is_supported(&member.release)) {
-        return Err(Unsupported::Peer {
+        return Err(UnsupportedUpdate::Peer {
             name: outdated_member.name.clone(),
             release: outdated_member.release.clone(),
         });
     }
 
-    if let Some(launcher) = launcher.filter(|launcher| !release::is_supported(launcher)) {
-        return Err(Unsupported::Launcher(launcher.to_owned()));
+    if let Some(launcher_release) = launcher_release.filter(|name| !release::is_supported(name)) {
+        return Err(UnsupportedUpdate::Launcher(launcher_release.to_owned()));
     }
     if state.level() < Level::OLDEST {
-        return Err(Unsupported::Level(state.level().0));
+        return Err(UnsupportedUpdate::Level(state.level().0));
     }
     Ok(())
 }

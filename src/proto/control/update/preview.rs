@@ -1,27 +1,27 @@
-//! A preview is a release that an admin has verified but not yet rolled out. It is one of the
-//! [`operations`](crate::control::operations). `UpdateCommand::Offer` cannot store it, because that
-//! would replace the last rollout and so prevent its rollback.
+//! A preview is a release that an admin has verified but not yet rolled out. It is recorded among
+//! the admin [`operations`](crate::control::operations). It cannot be stored as a paused rollout,
+//! because that would replace the last rollout and so prevent a rollback.
 
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::control::State;
-use crate::release_file::Preview;
+use crate::release_file::PendingRelease;
 use ringfort_base::codec;
 
 /// Where a release came from. An update to a release from the vendor begins only if the vendor
 /// still offers that release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Origin {
+pub enum ReleaseOrigin {
     Upload,
     /// The vendor's release list at the setting `update_url`.
     List,
-    /// The hub has offered the file with this SHA-256.
+    /// The hub (the vendor's cluster) has offered the file with this SHA-256.
     Hub([u8; 32]),
 }
 
 /// The placeholder digest for a release from the vendor's list, which gives no digest.
 const NO_DIGEST: [u8; 32] = [0; 32];
 
-impl Preview {
+impl PendingRelease {
     /// The audit text that records the preview.
     pub fn describe(&self) -> String {
         format!(
@@ -41,11 +41,11 @@ impl Preview {
         AuditRecord::from(action).with_detail(Detail::Release(Box::new(self.clone())))
     }
 
-    pub fn audit_record_of_check(&self, origin: Origin) -> AuditRecord {
+    pub fn audit_record_of_check(&self, origin: ReleaseOrigin) -> AuditRecord {
         let sha256 = match origin {
-            Origin::Upload => return self.audit_record(AuditAction::CheckRelease),
-            Origin::List => NO_DIGEST,
-            Origin::Hub(sha256) => sha256,
+            ReleaseOrigin::Upload => return self.audit_record(AuditAction::CheckRelease),
+            ReleaseOrigin::List => NO_DIGEST,
+            ReleaseOrigin::Hub(sha256) => sha256,
         };
         let detail = Detail::OfferedRelease {
             preview: Box::new(self.clone()),
@@ -56,32 +56,32 @@ impl Preview {
 }
 
 impl State {
-    /// The verified release that awaits its rollout, the release that it would replace, and when it
-    /// was verified.
-    pub fn waiting_release(&self) -> Option<(Preview, String, u64)> {
+    /// Returns the verified release that awaits its rollout, the name of the release that it would
+    /// replace, and the time of the verification.
+    pub fn waiting_release(&self) -> Option<(PendingRelease, String, u64)> {
         let (Detail::Release(preview) | Detail::OfferedRelease { preview, .. }, at_ms) =
-            self.sections.operations.checked_release.as_ref()?
+            self.sections.operations.verified_release.as_ref()?
         else {
             return None;
         };
 
         let replaced_release = self.check_offer(&preview.release, preview.file).ok()??;
-        Some((Preview::clone(preview), replaced_release, *at_ms))
+        Some((PendingRelease::clone(preview), replaced_release, *at_ms))
     }
 
     /// The version of the waiting release, and where it came from.
-    pub fn waiting_origin(&self) -> Option<(String, Origin)> {
+    pub fn waiting_release_origin(&self) -> Option<(String, ReleaseOrigin)> {
         let (preview, ..) = self.waiting_release()?;
         let (Detail::OfferedRelease { sha256, .. }, _) =
-            self.sections.operations.checked_release.as_ref()?
+            self.sections.operations.verified_release.as_ref()?
         else {
-            return Some((preview.release, Origin::Upload));
+            return Some((preview.release, ReleaseOrigin::Upload));
         };
 
         let origin = if *sha256 == NO_DIGEST {
-            Origin::List
+            ReleaseOrigin::List
         } else {
-            Origin::Hub(*sha256)
+            ReleaseOrigin::Hub(*sha256)
         };
         Some((preview.release, origin))
     }

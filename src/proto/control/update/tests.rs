@@ -10,12 +10,12 @@ use crate::control::members::tests::one_node_cluster;
 use crate::control::members::{Announcement, ClusterChange};
 use crate::control::tests::fixtures::{admit_two_nodes, one_node_cluster_at};
 use crate::control::update::{
-    Action, CRASH_LOOP, LocalUpdateStatus, MachineProgress, Stage, Update, UpdateCommand,
+    Action, CRASH_LOOP_PHRASE, LocalUpdateStatus, MachineProgress, Stage, Update, UpdateCommand,
 };
 use crate::control::{Command, State};
 use crate::level::Level;
 use crate::refusal::Refused;
-use crate::release_file::{Preview, ReleaseFile};
+use crate::release_file::{PendingRelease, ReleaseFile};
 use ringfort_base::id::NodeId;
 use ringfort_test_deps::rounds;
 
@@ -29,10 +29,10 @@ const FILE: ReleaseFile = ReleaseFile {
 struct Machine {
     running: String,
     installed_releases: Vec<String>,
-    refused: Option<String>,
+    failure_reason: Option<String>,
 }
 
-struct Site {
+struct SimulatedCluster {
     state: State,
     machines: BTreeMap<NodeId, Machine>,
     /// A machine, and a release that fails on it.
@@ -51,32 +51,32 @@ fn offer(release: &str) -> UpdateCommand {
         release: release.to_owned(),
         file: FILE,
         at_ms: 5,
-        waits: false,
+        starts_paused: false,
     }
 }
 
-impl Site {
+impl SimulatedCluster {
     fn with_three_machines() -> Self {
         let mut state = one_node_cluster_at(Level::OLDEST);
         admit_two_nodes(&mut state);
         let machine = Machine {
             running: "1.2.0".to_owned(),
             installed_releases: vec!["1.2.0".to_owned()],
-            refused: None,
+            failure_reason: None,
         };
         let machines = [1, 2, 3].map(|node| (NodeId(node), machine.clone())).into();
-        let mut site = Self {
+        let mut cluster = Self {
             state,
             machines,
             failing_release: None,
             max_restarting: 0,
             down: BTreeSet::new(),
         };
-        site.announce();
-        site
+        cluster.announce_releases();
+        cluster
     }
 
-    fn announce(&mut self) {
+    fn announce_releases(&mut self) {
         for (node, machine) in &self.machines {
             let member = self.state.members.get(node).unwrap();
             let addresses = member.addresses.clone();
@@ -108,24 +108,27 @@ impl Site {
         else {
             return;
         };
-        let away =
-            |peer: &NodeId| matches!(rollout.machines.get(peer), Some(MachineProgress::Away));
-        let others_are_well = self.down.is_empty()
+        let is_restarting =
+            |peer: &NodeId| matches!(rollout.machines.get(peer), Some(MachineProgress::Updating));
+        let others_are_healthy = self.down.is_empty()
             && !self
                 .machines
                 .keys()
-                .any(|other| *other != node && away(other));
+                .any(|other| *other != node && is_restarting(other));
         let machine = self.machines.get_mut(&node).unwrap();
         let local = LocalUpdateStatus {
-            running: &machine.running,
+            running_release: &machine.running,
             on_probation: false,
             has_release: machine.installed_releases.contains(&rollout.release),
-            failure_reason: machine.refused.as_deref().filter(|_| !rollout.is_rollback),
+            failure_reason: machine
+                .failure_reason
+                .as_deref()
+                .filter(|_| !rollout.is_rollback),
             is_healthy: true,
-            others_are_healthy: others_are_well,
-            down: &self.down,
-            nobody_restarts: true,
-            has_previous: true,
+            others_are_healthy,
+            down_nodes: &self.down,
+            no_peer_is_restarting: true,
+            has_previous_release: true,
         };
         let action = rollout.next_action(node, &self.state.members, local);
         if loses_power {
@@ -137,7 +140,7 @@ impl Site {
             // The report is refused if another machine has reported first.
             Action::Report(progress) => {
                 machine
-                    .refused
+                    .failure_reason
                     .take_if(|_| progress == MachineProgress::Ready);
                 drop(apply(
                     &mut self.state,
@@ -149,24 +152,25 @@ impl Site {
                 ))
             }
             Action::Switch if self.failing_release == Some((node, rollout.release.as_str())) => {
-                machine.refused = Some("bad".to_owned())
+                machine.failure_reason = Some("bad".to_owned())
             }
             Action::Switch => machine.running.clone_from(&rollout.release),
             Action::FallBack { .. } => {
-                (machine.running, machine.refused) = (
+                (machine.running, machine.failure_reason) = (
                     rollout.previous_release.clone(),
                     Some("with another".to_owned()),
                 )
             }
         }
-        let away = self
+        let all_progress = self
             .state
             .update
             .rollout
             .iter()
             .flat_map(|rollout| rollout.machines.values());
         self.max_restarting = self.max_restarting.max(
-            away.filter(|progress| **progress == MachineProgress::Away)
+            all_progress
+                .filter(|progress| **progress == MachineProgress::Updating)
                 .count(),
         );
     }
@@ -181,10 +185,10 @@ impl Site {
                 ^ step;
             self.step(NodeId(1 + random % 3), random % 5 == 0);
         }
-        self.announce();
+        self.announce_releases();
     }
 
-    fn running(&self) -> Vec<&str> {
+    fn running_releases(&self) -> Vec<&str> {
         self.machines
             .values()
             .map(|machine| machine.running.as_str())
@@ -195,101 +199,115 @@ impl Site {
 #[test]
 fn machines_update_and_roll_back_one_at_a_time_in_any_polling_order() {
     for seed in 1..rounds(11, 200) {
-        let mut site = Site::with_three_machines();
-        assert_eq!(apply(&mut site.state, offer("1.3.0")), Ok(Applied::Made));
-        assert_eq!(site.state.agreed_release(), "1.2.0");
-        site.run(seed);
+        let mut cluster = SimulatedCluster::with_three_machines();
         assert_eq!(
-            (site.running(), site.max_restarting),
+            apply(&mut cluster.state, offer("1.3.0")),
+            Ok(Applied::Created)
+        );
+        assert_eq!(cluster.state.oldest_possible_release(), "1.2.0");
+        cluster.run(seed);
+        assert_eq!(
+            (cluster.running_releases(), cluster.max_restarting),
             (vec!["1.3.0"; 3], 1),
             "{seed}"
         );
-        assert_eq!(site.state.agreed_release(), "1.2.0", "there is a way back");
-        apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
         assert_eq!(
-            apply(&mut site.state, UpdateCommand::RollBack { at_ms: 10 }),
+            cluster.state.oldest_possible_release(),
+            "1.2.0",
+            "there is a way back"
+        );
+        apply(&mut cluster.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
+        assert_eq!(
+            apply(&mut cluster.state, UpdateCommand::RollBack { at_ms: 10 }),
             Ok(Applied::Unchanged),
             "a second press"
         );
-        site.run(seed);
+        cluster.run(seed);
         assert_eq!(
-            (site.running(), site.max_restarting),
+            (cluster.running_releases(), cluster.max_restarting),
             (vec!["1.2.0"; 3], 1),
             "{seed}"
         );
         assert_eq!(
-            apply(&mut site.state, offer("1.3.0")),
-            Ok(Applied::Made),
+            apply(&mut cluster.state, offer("1.3.0")),
+            Ok(Applied::Created),
             "once more"
         );
-        site.run(seed);
-        apply(&mut site.state, UpdateCommand::Finish).unwrap();
-        assert_eq!(site.state.agreed_release(), "1.3.0");
-        assert!(apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).is_err());
+        cluster.run(seed);
+        apply(&mut cluster.state, UpdateCommand::Finish).unwrap();
+        assert_eq!(cluster.state.oldest_possible_release(), "1.3.0");
+        assert!(apply(&mut cluster.state, UpdateCommand::RollBack { at_ms: 9 }).is_err());
     }
 }
 
 #[test]
 fn the_first_failure_stops_the_rollout_and_a_rollback_ends_it() {
     for seed in 1..rounds(6, 50) {
-        let mut site = Site::with_three_machines();
-        site.failing_release = Some((NodeId(2), "1.3.0"));
-        apply(&mut site.state, offer("1.3.0")).unwrap();
-        site.run(seed);
-        assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.2.0"], "{seed}");
+        let mut cluster = SimulatedCluster::with_three_machines();
+        cluster.failing_release = Some((NodeId(2), "1.3.0"));
+        apply(&mut cluster.state, offer("1.3.0")).unwrap();
+        cluster.run(seed);
+        assert_eq!(
+            cluster.running_releases(),
+            ["1.3.0", "1.2.0", "1.2.0"],
+            "{seed}"
+        );
         assert!(
-            apply(&mut site.state, offer("1.3.1")).is_err(),
+            apply(&mut cluster.state, offer("1.3.1")).is_err(),
             "the one before is not over"
         );
-        apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
-        site.run(seed);
-        assert_eq!(site.running(), ["1.2.0"; 3], "{seed}");
+        apply(&mut cluster.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
+        cluster.run(seed);
+        assert_eq!(cluster.running_releases(), ["1.2.0"; 3], "{seed}");
         assert_eq!(
-            site.state.update.rollout.as_ref().unwrap().stage,
-            Stage::Finished
+            cluster.state.update.rollout.as_ref().unwrap().stage,
+            Stage::Finalized
         );
-        assert_eq!(apply(&mut site.state, offer("1.3.1")), Ok(Applied::Made));
+        assert_eq!(
+            apply(&mut cluster.state, offer("1.3.1")),
+            Ok(Applied::Created)
+        );
     }
 }
 
 #[test]
 fn only_a_release_newer_than_the_running_one_is_accepted() {
-    let mut site = Site::with_three_machines();
+    let mut cluster = SimulatedCluster::with_three_machines();
     let assert_refused = |state: &mut State, release: &str, expected_text: &str| {
         let reason = apply(state, offer(release)).unwrap_err().to_string();
         assert!(reason.contains(expected_text), "{reason}");
     };
-    assert_refused(&mut site.state, "1.2.0", "no update");
-    assert_refused(&mut site.state, "1.1.9", "no update");
-    apply(&mut site.state, offer("1.4.0")).unwrap();
-    site.run(3);
-    apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
-    site.run(3);
+    assert_refused(&mut cluster.state, "1.2.0", "no update");
+    assert_refused(&mut cluster.state, "1.1.9", "no update");
+    apply(&mut cluster.state, offer("1.4.0")).unwrap();
+    cluster.run(3);
+    apply(&mut cluster.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
+    cluster.run(3);
     assert_eq!(
-        apply(&mut site.state, offer("1.3.0")),
-        Ok(Applied::Made),
+        apply(&mut cluster.state, offer("1.3.0")),
+        Ok(Applied::Created),
         "a fix to the old line"
     );
 }
 
 #[test]
 fn a_manually_upgraded_machine_is_left_alone_and_an_outdated_one_is_updated() {
-    let mut site = Site::with_three_machines();
-    apply(&mut site.state, offer("1.3.0")).unwrap();
-    site.run(3);
-    apply(&mut site.state, UpdateCommand::Finish).unwrap();
-    site.machines.get_mut(&NodeId(1)).unwrap().running = "1.4.0".to_owned();
-    site.machines.insert(
+    let mut cluster = SimulatedCluster::with_three_machines();
+    apply(&mut cluster.state, offer("1.3.0")).unwrap();
+    cluster.run(3);
+    apply(&mut cluster.state, UpdateCommand::Finish).unwrap();
+    cluster.machines.get_mut(&NodeId(1)).unwrap().running = "1.4.0".to_owned();
+    cluster.machines.insert(
         NodeId(2),
         Machine {
             running: "1.2.0".to_owned(),
             installed_releases: Vec::new(),
-            refused: None,
+            failure_reason: None,
         },
     );
-    site.announce();
-    site.run(3);
-    assert_eq!(site.running(), ["1.4.0", "1.3.0", "1.3.0"]);
+    cluster.announce_releases();
+    cluster.run(3);
+    assert_eq!(cluster.running_releases(), ["1.4.0", "1.3.0", "1.3.0"]);
 }
 
 #[test]
@@ -301,7 +319,7 @@ fn an_unused_update_state_adds_no_stored_bytes() {
         state
     );
     state.update = Update {
-        newest: "1.3.0".to_owned(),
+        newest_release: "1.3.0".to_owned(),
         rollout: None,
     };
     let bytes_with_update = postcard::to_vec(&state).unwrap();
@@ -315,64 +333,68 @@ fn an_unused_update_state_adds_no_stored_bytes() {
     );
 }
 
-fn updated_site() -> Site {
-    let mut site = Site::with_three_machines();
-    apply(&mut site.state, offer("1.3.0")).unwrap();
-    site.run(1);
-    assert_eq!(site.running(), ["1.3.0"; 3]);
-    site
+fn updated_cluster() -> SimulatedCluster {
+    let mut cluster = SimulatedCluster::with_three_machines();
+    apply(&mut cluster.state, offer("1.3.0")).unwrap();
+    cluster.run(1);
+    assert_eq!(cluster.running_releases(), ["1.3.0"; 3]);
+    cluster
 }
 
 #[test]
 fn a_crash_loop_on_one_machine_rolls_the_others_back_one_at_a_time() {
     for seed in 0..rounds(5, 50) {
-        let mut site = updated_site();
-        let machine = site.machines.get_mut(&NodeId(2)).unwrap();
-        (machine.running, machine.refused) = ("1.2.0".to_owned(), Some(format!("it {CRASH_LOOP}")));
-        site.announce();
+        let mut cluster = updated_cluster();
+        let machine = cluster.machines.get_mut(&NodeId(2)).unwrap();
+        (machine.running, machine.failure_reason) =
+            ("1.2.0".to_owned(), Some(format!("it {CRASH_LOOP_PHRASE}")));
+        cluster.announce_releases();
         for node in [2, 3, 1, 3] {
-            site.step(NodeId(node), false);
+            cluster.step(NodeId(node), false);
         }
         assert_eq!(
-            site.running(),
+            cluster.running_releases(),
             ["1.2.0", "1.2.0", "1.3.0"],
             "n3 waits until the cluster hears from n1 again"
         );
-        site.run(seed);
-        assert_eq!(site.running(), ["1.2.0"; 3]);
-        let rollout = site.state.update.rollout.as_ref().unwrap();
+        cluster.run(seed);
+        assert_eq!(cluster.running_releases(), ["1.2.0"; 3]);
+        let rollout = cluster.state.update.rollout.as_ref().unwrap();
         assert!(
             rollout
                 .machines
                 .values()
                 .all(|progress| matches!(progress, MachineProgress::Failed { .. }))
         );
-        apply(&mut site.state, UpdateCommand::Resume).unwrap();
-        site.run(seed);
-        assert_eq!(site.running(), ["1.3.0"; 3]);
+        apply(&mut cluster.state, UpdateCommand::Resume).unwrap();
+        cluster.run(seed);
+        assert_eq!(cluster.running_releases(), ["1.3.0"; 3]);
     }
 }
 
 #[test]
 fn a_rollback_skips_a_machine_that_is_down_and_includes_it_when_it_returns() {
     for seed in 0..rounds(5, 50) {
-        let mut site = updated_site();
-        site.down.insert(NodeId(1));
-        apply(&mut site.state, UpdateCommand::RollBack { at_ms: 6 }).unwrap();
-        site.run(seed);
-        assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.3.0"]);
-        site.run(seed);
-        assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.2.0"]);
-        site.down.clear();
-        site.run(seed);
-        assert_eq!(site.running(), ["1.2.0"; 3]);
-        assert_eq!(site.state.update.rollout.unwrap().stage, Stage::Finished);
+        let mut cluster = updated_cluster();
+        cluster.down.insert(NodeId(1));
+        apply(&mut cluster.state, UpdateCommand::RollBack { at_ms: 6 }).unwrap();
+        cluster.run(seed);
+        assert_eq!(cluster.running_releases(), ["1.3.0", "1.2.0", "1.3.0"]);
+        cluster.run(seed);
+        assert_eq!(cluster.running_releases(), ["1.3.0", "1.2.0", "1.2.0"]);
+        cluster.down.clear();
+        cluster.run(seed);
+        assert_eq!(cluster.running_releases(), ["1.2.0"; 3]);
+        assert_eq!(
+            cluster.state.update.rollout.unwrap().stage,
+            Stage::Finalized
+        );
     }
 }
 
 #[test]
 fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
-    let preview = Preview {
+    let preview = PendingRelease {
         release: "1.5.0".to_owned(),
         file: FILE,
     };
@@ -383,17 +405,17 @@ fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
             .unwrap();
     };
 
-    let mut state = updated_site().state;
+    let mut state = updated_cluster().state;
     let update = state.update.clone();
 
-    apply_audited(&mut state, AuditAction::CheckRelease, Command::Note);
+    apply_audited(&mut state, AuditAction::CheckRelease, Command::AuditOnly);
     assert_eq!(
         state.waiting_release(),
         Some((preview.clone(), "1.3.0".to_owned(), 7))
     );
-    apply_audited(&mut state, AuditAction::CancelRelease, Command::Note);
+    apply_audited(&mut state, AuditAction::CancelRelease, Command::AuditOnly);
     assert_eq!((state.waiting_release(), &state.update), (None, &update));
-    apply_audited(&mut state, AuditAction::CheckRelease, Command::Note);
+    apply_audited(&mut state, AuditAction::CheckRelease, Command::AuditOnly);
     apply_audited(
         &mut state,
         AuditAction::BeginUpdate,
@@ -404,20 +426,21 @@ fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
 
 #[test]
 fn a_release_is_settled_only_once_it_cannot_be_rolled_back() {
-    let settled =
-        |site: &Site| ["1.2.0", "1.3.0", "1.4.0"].map(|name| site.state.update.has_settled(name));
-    assert_eq!(settled(&updated_site()), [true, false, false]);
+    let settled = |cluster: &SimulatedCluster| {
+        ["1.2.0", "1.3.0", "1.4.0"].map(|name| cluster.state.update.has_settled(name))
+    };
+    assert_eq!(settled(&updated_cluster()), [true, false, false]);
 
     for (command, expected) in [
         (UpdateCommand::Finish, [true, true, false]),
         (offer("1.4.0"), [false, true, false]),
         (UpdateCommand::RollBack { at_ms: 9 }, [true, false, false]),
     ] {
-        let mut site = updated_site();
-        apply(&mut site.state, command).unwrap();
-        assert_eq!(settled(&site), expected);
+        let mut cluster = updated_cluster();
+        apply(&mut cluster.state, command).unwrap();
+        assert_eq!(settled(&cluster), expected);
 
-        site.run(1);
-        assert_eq!(settled(&site), expected);
+        cluster.run(1);
+        assert_eq!(settled(&cluster), expected);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Candidate, GroupMembership, VOTER_LOST_MS, VoterChange, is_majority, may_remove, next_change,
+    Candidate, GroupMembership, VOTER_LOST_MS, VoterChange, check_removal, is_majority, next_change,
 };
 use crate::control::State;
 use ringfort_base::id::NodeId;
@@ -16,7 +16,7 @@ fn ids(nodes: &[u64]) -> BTreeSet<NodeId> {
 fn members(zones: &[(u64, &str)]) -> BTreeMap<NodeId, Candidate> {
     let candidate = |zone: &str| Candidate {
         zone: zone.to_owned(),
-        leaving: false,
+        is_leaving: false,
     };
     zones
         .iter()
@@ -28,12 +28,12 @@ fn membership(voters: &[u64], learners: &[u64]) -> GroupMembership {
     GroupMembership {
         voters: vec![ids(voters)],
         learners: ids(learners),
-        caught_up: ids(learners),
+        caught_up_learners: ids(learners),
     }
 }
 
 /// Builds the downtimes from pairs of node id and milliseconds.
-fn down(nodes: &[(u64, u64)]) -> BTreeMap<NodeId, u64> {
+fn downtimes(nodes: &[(u64, u64)]) -> BTreeMap<NodeId, u64> {
     nodes
         .iter()
         .map(|(node, ms)| (NodeId(*node), *ms))
@@ -49,7 +49,7 @@ fn next_change_all_up(
     members: &BTreeMap<NodeId, Candidate>,
     membership: &GroupMembership,
 ) -> Option<VoterChange> {
-    next_change(members, &down(&[]), membership, NodeId(1))
+    next_change(members, &downtimes(&[]), membership, NodeId(1))
 }
 
 const FOUR_MEMBERS: [(u64, &str); 4] = [(1, "a"), (2, "a"), (3, "b"), (4, "c")];
@@ -72,7 +72,7 @@ fn a_second_member_stays_a_learner_and_a_third_makes_all_three_voters() {
         add_learner(3)
     );
     let third_not_caught_up = GroupMembership {
-        caught_up: ids(&[2]),
+        caught_up_learners: ids(&[2]),
         ..membership(&[1], &[2, 3])
     };
     assert_eq!(
@@ -83,7 +83,7 @@ fn a_second_member_stays_a_learner_and_a_third_makes_all_three_voters() {
     assert_eq!(
         next_change(
             &three_members,
-            &down(&[(3, 1)]),
+            &downtimes(&[(3, 1)]),
             &membership(&[1], &[2, 3]),
             NodeId(1)
         ),
@@ -120,7 +120,7 @@ fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
     assert_eq!(
         next_change(
             &four_members,
-            &down(&[(3, VOTER_LOST_MS - 1)]),
+            &downtimes(&[(3, VOTER_LOST_MS - 1)]),
             &three_voters,
             NodeId(1)
         ),
@@ -129,7 +129,7 @@ fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
     assert_eq!(
         next_change(
             &four_members,
-            &down(&[(3, VOTER_LOST_MS)]),
+            &downtimes(&[(3, VOTER_LOST_MS)]),
             &three_voters,
             NodeId(1)
         ),
@@ -138,7 +138,7 @@ fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
     assert_eq!(
         next_change(
             &four_members,
-            &down(&[(3, VOTER_LOST_MS), (4, 1)]),
+            &downtimes(&[(3, VOTER_LOST_MS), (4, 1)]),
             &three_voters,
             NodeId(1)
         ),
@@ -146,7 +146,7 @@ fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
         "nobody takes it"
     );
     let mut with_2_leaving = four_members.clone();
-    with_2_leaving.get_mut(&NodeId(2)).unwrap().leaving = true;
+    with_2_leaving.get_mut(&NodeId(2)).unwrap().is_leaving = true;
     assert_eq!(
         next_change_all_up(&with_2_leaving, &three_voters),
         set_voters(&[1, 3, 4])
@@ -156,7 +156,7 @@ fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
         next_change_all_up(&with_2_removed, &three_voters),
         set_voters(&[1, 3, 4])
     );
-    let remove_learner = Some(VoterChange::Remove(NodeId(2)));
+    let remove_learner = Some(VoterChange::RemoveLearner(NodeId(2)));
     assert_eq!(
         next_change_all_up(&with_2_removed, &membership(&[1, 3, 4], &[2])),
         remove_learner
@@ -166,7 +166,7 @@ fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
 #[test]
 fn voters_are_replaced_one_at_a_time_starting_with_the_longest_down() {
     let five_members = members(&[(1, "a"), (2, "b"), (3, "c"), (4, "d"), (5, "e")]);
-    let down_ms = down(&[(2, VOTER_LOST_MS), (3, 2 * VOTER_LOST_MS)]);
+    let down_ms = downtimes(&[(2, VOTER_LOST_MS), (3, 2 * VOTER_LOST_MS)]);
     assert_eq!(
         next_change(
             &five_members,
@@ -193,7 +193,7 @@ fn with_two_members_left_the_leader_votes_alone() {
     assert_eq!(
         next_change(
             &two_members,
-            &down(&[]),
+            &downtimes(&[]),
             &membership(&[1, 2, 3], &[]),
             NodeId(3)
         ),
@@ -202,17 +202,17 @@ fn with_two_members_left_the_leader_votes_alone() {
     assert_eq!(
         next_change(
             &two_members,
-            &down(&[]),
+            &downtimes(&[]),
             &membership(&[3], &[1, 2]),
             NodeId(3)
         ),
-        Some(VoterChange::Remove(NodeId(1)))
+        Some(VoterChange::RemoveLearner(NodeId(1)))
     );
 }
 
 #[test]
 fn removing_one_of_three_voters_is_refused_while_another_is_down() {
-    let error = may_remove(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[3]))
+    let error = check_removal(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[3]))
         .unwrap_err()
         .to_string();
     assert!(error.contains("machine 2 is one of 3 voters"), "{error}");
@@ -222,16 +222,16 @@ fn removing_one_of_three_voters_is_refused_while_another_is_down() {
         "{error}"
     );
     assert_eq!(
-        may_remove(&State::default(), NodeId(3), &ids(&[1, 2, 3]), &ids(&[3])),
+        check_removal(&State::default(), NodeId(3), &ids(&[1, 2, 3]), &ids(&[3])),
         Ok(()),
         "the one that is down may go"
     );
     assert_eq!(
-        may_remove(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[])),
+        check_removal(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[])),
         Ok(())
     );
     assert_eq!(
-        may_remove(&State::default(), NodeId(4), &ids(&[1, 2, 3]), &ids(&[3])),
+        check_removal(&State::default(), NodeId(4), &ids(&[1, 2, 3]), &ids(&[3])),
         Ok(()),
         "it has no vote"
     );
@@ -249,20 +249,20 @@ fn a_majority_is_more_than_half_of_every_set() {
 }
 
 #[test]
-fn a_removed_voter_loses_its_vote_also_without_a_successor() {
+fn a_removed_voter_loses_its_vote_even_without_a_successor() {
     let remaining_members = members(&[(1, "a"), (2, "a"), (4, "a")]);
     let change_for =
-        |membership, down| next_change(&remaining_members, &down, &membership, NodeId(2));
+        |membership, down_ms| next_change(&remaining_members, &down_ms, &membership, NodeId(2));
     assert_eq!(
-        change_for(membership(&[1, 2, 3], &[4]), down(&[(4, 1)])),
+        change_for(membership(&[1, 2, 3], &[4]), downtimes(&[(4, 1)])),
         set_voters(&[2])
     );
     assert_eq!(
-        change_for(membership(&[2], &[1, 3, 4]), down(&[(4, 1)])),
-        Some(VoterChange::Remove(NodeId(3)))
+        change_for(membership(&[2], &[1, 3, 4]), downtimes(&[(4, 1)])),
+        Some(VoterChange::RemoveLearner(NodeId(3)))
     );
     assert_eq!(
-        change_for(membership(&[2], &[1, 4]), down(&[])),
+        change_for(membership(&[2], &[1, 4]), downtimes(&[])),
         set_voters(&[1, 2, 4])
     );
 }

@@ -1,6 +1,6 @@
 //! The `Ringfort-Context` token carries the causal context from a client's read to its write. It is
 //! opaque and authenticated. A forged context could claim writes that never happened, and later
-//! writes that it covers would be dropped silently.
+//! writes with those ids would be dropped silently.
 //!
 //! ```text
 //! base64url( [version = 1][postcard context][hmac: 16 bytes over the key and the bytes before] )
@@ -14,8 +14,9 @@ use ringfort_base::redact::Redacted;
 
 const VERSION: u8 = 1;
 const MAC_BYTES: usize = 16;
-/// The maximum length of a token, which is enough for some hundreds of actors. A key gains an actor
-/// for each incarnation of a node that writes it, and actors are never removed.
+/// The maximum length of a token, which is enough for some hundreds of writers (actors). A key's
+/// context gains an actor for each process run of a node that writes the key, and actors are never
+/// removed.
 const TOKEN_BYTES_MAX: usize = 12 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -24,7 +25,7 @@ pub struct BadContext;
 
 /// The token of a client that has read nothing. A value written with this token becomes a sibling
 /// of the existing values.
-const NOTHING_READ: &str = "none";
+const NOTHING_READ_TOKEN: &str = "none";
 
 pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> String {
     let mut bytes = Vec::with_capacity(32 * (1 + context.entry_count()));
@@ -41,7 +42,7 @@ pub fn decode(
     key: &IndexKey,
     text: &str,
 ) -> Result<Context, BadContext> {
-    if text == NOTHING_READ {
+    if text == NOTHING_READ_TOKEN {
         return Ok(Context::new());
     }
 

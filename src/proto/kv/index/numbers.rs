@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 /// The thousands separators other than the point and the comma: spaces, including no-break ones,
 /// and the Swiss apostrophe.
-const GROUP_MARKS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
+const OTHER_THOUSANDS_SEPARATORS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
 
 /// Rewrites a number with a decimal point and without grouping. `None` for a text with a comma that
 /// is not a number or is ambiguous, such as `1,234`.
@@ -14,7 +14,7 @@ pub fn with_decimal_point(text: &str) -> Option<Cow<'_, str>> {
         return Some(text.into());
     }
     match (from_decimal_comma(text), normalize(text, '.', ',')) {
-        (Some(only), None) | (None, Some(only)) => Some(only.into()),
+        (Some(number), None) | (None, Some(number)) => Some(number.into()),
         (Some(_), Some(_)) | (None, None) => None,
     }
 }
@@ -36,7 +36,7 @@ pub fn parse_number(text: &str) -> Option<f64> {
     with_decimal_point(text)?.parse().ok()
 }
 
-fn normalize(text: &str, decimal_mark: char, group_mark: char) -> Option<String> {
+fn normalize(text: &str, decimal_mark: char, thousands_mark: char) -> Option<String> {
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let sign = if text.starts_with('-') { "-" } else { "" };
@@ -46,8 +46,8 @@ fn normalize(text: &str, decimal_mark: char, group_mark: char) -> Option<String>
     // A number uses only one kind of thousands separator.
     let separator = whole
         .chars()
-        .find(|letter| GROUP_MARKS.contains(letter))
-        .unwrap_or(group_mark);
+        .find(|letter| OTHER_THOUSANDS_SEPARATORS.contains(letter))
+        .unwrap_or(thousands_mark);
     let groups: Vec<_> = whole.split(separator).collect();
     let (leading_group, thousands) = groups.split_first()?;
     let has_valid_groups = leading_group.len() <= 3

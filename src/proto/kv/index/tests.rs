@@ -1,5 +1,5 @@
-//! Tests that index positions sort like their values, and that scanning a span and checking each
-//! candidate finds exactly the matching keys.
+//! Tests that index positions sort like their values, and that scanning a range of positions and
+//! checking each candidate finds exactly the matching keys.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -13,7 +13,7 @@ use crate::kv::strong::cell::{self, Ballot};
 
 fn object(json: &Value) -> Object {
     let content = Content::Value {
-        content_type: map::JSON.to_owned(),
+        content_type: map::JSON_CONTENT_TYPE.to_owned(),
         body: Blob(json.to_string().into_bytes().into()),
     };
     cell::value_to_object(Sibling {
@@ -94,13 +94,13 @@ fn the_encoding_of_index_rows_is_stable() {
 }
 
 #[test]
-fn joined_candidates_end_where_the_first_owner_stopped() {
+fn merged_candidates_end_at_the_earliest_position_where_an_owner_stopped() {
     let blob = |byte: u8| Blob(vec![byte].into());
     let candidates = |bytes: &[u8], reached: Option<u8>| Candidates {
         positions: bytes.iter().copied().map(blob).collect(),
-        reached: reached.map(blob),
+        scanned_through: reached.map(blob),
     };
-    let joined = Candidates::join(
+    let joined = Candidates::merge(
         vec![
             candidates(&[1, 3], Some(4)),
             candidates(&[1, 2, 4, 5], Some(5)),
@@ -110,9 +110,9 @@ fn joined_candidates_end_where_the_first_owner_stopped() {
     );
     assert_eq!(joined, candidates(&[1, 2, 3, 4], Some(4)));
     assert_eq!(
-        Candidates::join(
+        Candidates::merge(
             vec![candidates(&[9, 5], Some(5)), candidates(&[7, 2], None)],
-            ScanOrder::Back
+            ScanOrder::Backward
         ),
         candidates(&[9, 7, 5], Some(5))
     );
@@ -135,12 +135,12 @@ proptest! {
     fn each_matching_key_is_a_hit_exactly_once(
         lists in prop::collection::vec(prop::collection::vec(text(), 0..4), 1..8),
         conditions in prop::array::uniform4(prop::option::weighted(0.3, text())),
-        way in prop::sample::select(vec![ScanOrder::Forward, ScanOrder::Back]),
+        order in prop::sample::select(vec![ScanOrder::Forward, ScanOrder::Backward]),
     ) {
-        let [equals, starts, from, before] = conditions.clone().map(|text| text.map(String::into_bytes));
-        let selection = Selection { equals, starts_with: starts, from, before, prefix: vec![0] };
+        let [equals, starts_with, from, before] = conditions.clone().map(|text| text.map(String::into_bytes));
+        let selection = Selection { equals, starts_with, from, before, key_prefix: vec![0] };
         let index = index(Type::Text);
-        let span = selection.span(way);
+        let span = selection.position_range(order);
         for (key_number, list) in (0..).zip(lists) {
             let meets_conditions = |text: &String| {
                 let tests: [fn(&String, &String) -> bool; 4] = [|a, b| a == b, |a, b| a.starts_with(b), |a, b| a >= b, |a, b| a < b];
@@ -151,7 +151,7 @@ proptest! {
             let rows = index.positions(&key, &object);
             prop_assert!(rows.iter().all(|row| key_of(row) == Some(&key)));
             let rows_in_span = rows.iter().filter(|row| (&*span.from.0..&*span.to.0).contains(&row.as_slice()));
-            let count_hits = |now_ms| rows_in_span.clone().filter(|row| selection.is_hit(&index, row, &object, way, now_ms)).count();
+            let count_hits = |now_ms| rows_in_span.clone().filter(|row| selection.is_hit(&index, row, &object, order, now_ms)).count();
             prop_assert_eq!((count_hits(9), count_hits(10)), (usize::from(list.iter().any(meets_conditions)), 0));
         }
     }

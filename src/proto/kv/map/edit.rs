@@ -1,5 +1,6 @@
-//! Applies one write to the items of a map record. [`super::record`] defines the items. A *total*
-//! is what one actor has added to a counter, and a *reset* records that a total was removed.
+//! Applies one write to a map record, a JSON object whose fields merge. Each field consists of
+//! *items*, which [`super::record`] defines. A *total* is what one actor (one process run of a
+//! node) has added to a counter, and a *reset* records that a total was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,22 +13,23 @@ use crate::kv::object::Stamp;
 use crate::kv::object::apply::Refusal;
 use crate::mutant::Mutant;
 
-/// How long a reset is retained. After a longer network split, a concurrent add brings the removed
-/// total back.
-pub(super) const RESET_KEPT_MS: u64 = 30 * 86_400_000;
+/// How long a reset is retained. If a network split lasts longer, an add on the other side can
+/// bring the removed total back.
+pub(super) const RESET_RETENTION_MS: u64 = 30 * 86_400_000;
 /// The maximum number of resets in one record.
 const RESETS_MAX: usize = 2000;
 /// The maximum total length of the names of removed fields that a record retains for their resets.
 const REMOVED_NAMES_BYTES_MAX: usize = super::BYTES_MAX;
 
+/// One write to a record. `dot` is its unique id, and `stamp` its hybrid logical clock timestamp.
 pub(super) struct Write<'w> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
     /// The context of the client's read. The write does not remove values and elements that were
     /// written after that read. With `None` the write replaces everything.
-    pub(super) seen: Option<&'w Context>,
+    pub(super) read_context: Option<&'w Context>,
     /// The id of the request, if its adds are recorded for deduplication: see [`super::retries`].
-    pub(super) request: Option<u64>,
+    pub(super) request_id: Option<u64>,
 }
 
 impl Write<'_> {
@@ -40,7 +42,7 @@ impl Write<'_> {
     }
 
     fn has_seen(&self, dot: Dot) -> bool {
-        dot == self.dot || self.seen.is_none_or(|seen| seen.covers(dot))
+        dot == self.dot || self.read_context.is_none_or(|context| context.covers(dot))
     }
 }
 
@@ -60,11 +62,11 @@ impl Field {
         for item in removed {
             if let (Part::Total { sum, .. }, Some(first)) = (&item.part, item.total_start()) {
                 // A total that this write began needs no reset, because no other replica has seen
-                // it. Its notes (`Part::Added`) are dropped too, because the write may begin
-                // another total under the same dot.
+                // it. Its deduplication notes (`Part::AddNote`) are dropped too, because the write
+                // may begin another total under the same dot.
                 if first == write.dot {
                     self.items.retain(|other| {
-                        other.dot != write.dot || !matches!(other.part, Part::Added { .. })
+                        other.dot != write.dot || !matches!(other.part, Part::AddNote { .. })
                     });
                 } else {
                     self.push(write.item(Part::Reset {
@@ -83,7 +85,7 @@ impl Field {
             .map(|item| item.dot)
             .collect();
         self.items.retain(
-            |item| !matches!(&item.part, Part::Taken { of, .. } if !value_dots.contains(of)),
+            |item| !matches!(&item.part, Part::RemovedElement { of, .. } if !value_dots.contains(of)),
         );
     }
 
@@ -94,8 +96,8 @@ impl Field {
         self.children.retain(|_, child| !child.is_empty());
     }
 
-    /// Removes the items that the write has seen. A context cannot express part of a total, so
-    /// totals are always removed.
+    /// Removes the items that the write has seen. Totals are always removed, because a context
+    /// cannot tell how much of a total the client has seen.
     pub(super) fn clear(&mut self, write: &Write<'_>) {
         self.remove_items(write, |item| {
             item.total_start().is_some() || write.has_seen(item.dot)
@@ -103,25 +105,26 @@ impl Field {
         self.clear_children(write);
     }
 
-    /// Checks the field's shape, and removes the items of concurrent writes with another shape.
-    /// Those items are hidden now, but could become visible later.
+    /// Fails with `fault` if the field exists with another shape (counter, set, map or plain
+    /// value). Otherwise removes the items of concurrent writes with another shape. Those items are
+    /// hidden now, but could become visible later.
     fn require_shape(
         &mut self,
         shape: Shape,
         fault: Fault,
         write: &Write<'_>,
     ) -> Result<(), Fault> {
-        if !self.allows(shape) {
+        if !self.allows_shape(shape) {
             return Err(fault);
         }
 
-        let has_base = self.base(shape).is_some();
+        let has_base = self.base_value(shape).is_some();
         self.remove_items(write, |item| {
             item.shape() != Some(shape) || !has_base && matches!(item.part, Part::Value(_))
         });
         if shape != Shape::Map {
             self.clear_children(&Write {
-                seen: None,
+                read_context: None,
                 ..*write
             });
         }
@@ -163,7 +166,7 @@ impl Field {
         Ok(self.children.entry(name).or_default())
     }
 
-    pub(super) fn patch(&mut self, patch: &Patch, write: &Write<'_>) -> Result<(), Refusal> {
+    pub(super) fn apply_patch(&mut self, patch: &Patch, write: &Write<'_>) -> Result<(), Refusal> {
         for (edit_index, (path, change)) in (0..=u16::MAX).zip(&patch.edits) {
             self.edit(path, 0, change, write)
                 .map_err(|fault| Refusal::Field {
@@ -188,7 +191,8 @@ impl Field {
 
         self.require_shape(Shape::Map, Fault::NoMap, write)?;
         let child = self.child(name.clone(), depth)?;
-        // Only the last field of a path can disappear. Keeping its parent keeps all ancestors.
+        // An edit can remove only the last field of its path. That field's parent then stays as an
+        // empty map, and so all other ancestors stay too.
         let may_disappear = rest.is_empty() && child.exists();
         child.edit(rest, depth + 1, change, write)?;
         let has_disappeared = may_disappear && !child.exists();
@@ -218,7 +222,7 @@ impl Field {
             FieldChange::Remove => self.clear(write),
             FieldChange::EnsureMap if self.shape() == Some(Shape::Map) => {}
             FieldChange::EnsureMap => return self.set("{}", depth, write),
-            FieldChange::Put(elements) => {
+            FieldChange::AddElements(elements) => {
                 self.require_shape(Shape::Set, Fault::NoSet, write)?;
                 let new_elements: BTreeSet<&String> = elements.iter().collect();
                 self.items.retain(
@@ -246,7 +250,7 @@ impl Field {
         write: &Write<'_>,
     ) -> Result<(), Fault> {
         self.require_shape(Shape::Counter, Fault::NoCounter, write)?;
-        let old_sum = self.sum();
+        let old_sum = self.counter_value();
         match old_sum.saturating_add(amount.into()) {
             // A merge may have left the counter out of range. An add towards the range is allowed.
             new_sum
@@ -279,9 +283,9 @@ impl Field {
             first,
             sum: sum.saturating_add(amount.into()),
         }));
-        if let Some(request) = write.request {
-            self.push(write.item(Part::Added {
-                request: self.unused_request(request),
+        if let Some(request) = write.request_id {
+            self.push(write.item(Part::AddNote {
+                request_id: self.unused_request_id(request),
                 first,
                 amount,
             }));
@@ -294,18 +298,18 @@ impl Field {
             !matches!(&item.part, Part::Element(stored) if elements.contains(stored.as_str()) && write.has_seen(item.dot))
         });
         let Some((list_dot, list)) = self
-            .base(Shape::Set)
+            .base_value(Shape::Set)
             .filter(|(dot, _)| write.has_seen(*dot))
         else {
             return;
         };
 
-        let listed = elements_of(list)
+        let base_elements = elements_of(list)
             .into_iter()
             .map(patch::canonical)
-            .filter(|listed| elements.contains(&**listed));
-        let removal_markers: BTreeSet<Part> = listed
-            .map(|element| Part::Taken {
+            .filter(|element| elements.contains(&**element));
+        let removal_markers: BTreeSet<Part> = base_elements
+            .map(|element| Part::RemovedElement {
                 of: list_dot,
                 element: element.into_owned(),
             })
@@ -317,11 +321,12 @@ impl Field {
         }
     }
 
-    /// Drops the resets that exceed the limits on age, count or name length. A reset stays while
-    /// its total still exists, because the actor has added to that total again.
-    pub(super) fn forget_resets(&mut self, now: Stamp) {
+    /// Drops the resets that exceed the limits on age, count or name length. A reset is never
+    /// dropped while its total exists, which happens if the actor added to that total concurrently
+    /// with the removal.
+    pub(super) fn drop_old_resets(&mut self, now: Stamp) {
         let mut stamps = Vec::new();
-        self.visit(&mut |item| {
+        self.visit_items(&mut |item| {
             if matches!(item.part, Part::Reset { .. }) {
                 stamps.push(item.stamp);
             }
@@ -332,8 +337,8 @@ impl Field {
 
         stamps.sort_unstable();
         let count_cutoff = stamps.iter().rev().nth(RESETS_MAX).copied();
-        let age_cutoff = Stamp(now.0.saturating_sub(RESET_KEPT_MS << 16));
-        self.forget_resets_before(
+        let age_cutoff = Stamp(now.0.saturating_sub(RESET_RETENTION_MS << 16));
+        self.drop_resets_before(
             count_cutoff
                 .max(self.name_bytes_cutoff())
                 .map_or(age_cutoff, |stamp| stamp.max(age_cutoff)),
@@ -372,14 +377,14 @@ impl Field {
         latest
     }
 
-    fn forget_resets_before(&mut self, cutoff: Stamp) {
+    fn drop_resets_before(&mut self, cutoff: Stamp) {
         let total_starts: BTreeSet<Dot> = self.items.iter().filter_map(Item::total_start).collect();
         self.items.retain(|item| {
             item.stamp >= cutoff
                 || !matches!(&item.part, Part::Reset { first, .. } if !total_starts.contains(first))
         });
         for child in self.children.values_mut() {
-            child.forget_resets_before(cutoff);
+            child.drop_resets_before(cutoff);
         }
         self.children.retain(|_, child| !child.is_empty());
     }

@@ -1,5 +1,6 @@
-//! Parses a patch for a map record, from Ringfort's own operators or from a JSON merge patch (RFC
-//! 7396). Also defines the reasons why a patch cannot be applied.
+//! Parses a patch for a map record (a JSON object whose fields merge), from Ringfort's own
+//! operators such as `add` and `put`, or from a JSON merge patch (RFC 7396). Also defines the
+//! reasons why a patch cannot be applied.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ pub enum FieldChange {
         most: Option<i64>,
     },
     /// Adds elements to a set.
-    Put(Vec<String>),
+    AddElements(Vec<String>),
     /// Removes elements from a set.
     RemoveElements(Vec<String>),
     Set(String),
@@ -128,7 +129,7 @@ pub fn named(path: &[String]) -> String {
     let name = if let [only] = path {
         only.clone()
     } else {
-        pointer::join(path)
+        pointer::format_path(path)
     };
     format!(
         "field `{}`",
@@ -163,7 +164,7 @@ fn read_object(body: &[u8]) -> Result<String, PatchError> {
 }
 
 /// The JSON object in a body, without spaces.
-pub(super) fn object(body: &[u8]) -> Result<String, Fault> {
+pub(super) fn compact_object(body: &[u8]) -> Result<String, Fault> {
     read_object(body).map_err(|_patch_error| Fault::NoObject)
 }
 
@@ -178,11 +179,11 @@ pub(super) fn canonical(element: &str) -> Cow<'_, str> {
     Cow::Borrowed(element)
 }
 
-fn members(json: &str) -> Option<BTreeMap<String, &RawValue>> {
+fn parse_members(json: &str) -> Option<BTreeMap<String, &RawValue>> {
     serde_json::from_str(json).ok()
 }
 
-fn elements(operator: &'static str, list: &RawValue) -> Result<Vec<String>, OperationError> {
+fn parse_elements(operator: &'static str, list: &RawValue) -> Result<Vec<String>, OperationError> {
     let items = serde_json::from_str::<Vec<&RawValue>>(list.get()).ok();
     let items = items.filter(|items| {
         items
@@ -233,7 +234,7 @@ fn parse_changes(
         }
         (.., removal) if has_only(&["put", "remove"]) => {
             let removal = removal.map(|list| {
-                elements("remove", list)
+                parse_elements("remove", list)
                     .map(FieldChange::RemoveElements)
                     .map_err(|error| OperationError::Remove(Box::new(error)))
             });
@@ -242,7 +243,7 @@ fn parse_changes(
                 .chain(
                     operators
                         .get("put")
-                        .map(|list| elements("put", list).map(FieldChange::Put)),
+                        .map(|list| parse_elements("put", list).map(FieldChange::AddElements)),
                 )
                 .collect()
         }
@@ -253,17 +254,17 @@ fn parse_changes(
 impl Patch {
     /// Parses `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A name that begins with `/`
     /// is a JSON pointer. The error names the field.
-    pub fn of_operations(body: &[u8]) -> Result<Self, PatchError> {
+    pub fn parse_operations(body: &[u8]) -> Result<Self, PatchError> {
         let json = read_object(body)?;
         let mut patch = Self::default();
-        for (name, value) in members(&json).ok_or(PatchError::UnreadableMembers)? {
-            patch.read_operations(pointer::of_field(&name)?, value.get())?;
+        for (name, value) in parse_members(&json).ok_or(PatchError::UnreadableMembers)? {
+            patch.read_operations(pointer::parse_field_path(&name)?, value.get())?;
         }
         Ok(patch)
     }
 
     fn read_operations(&mut self, path: Vec<String>, json: &str) -> Result<(), PatchError> {
-        match members(json).filter(|members| !members.is_empty()) {
+        match parse_members(json).filter(|members| !members.is_empty()) {
             Some(operators)
                 if operators
                     .keys()
@@ -289,7 +290,7 @@ impl Patch {
         }
     }
 
-    /// Whether an add has a `least` or `most` bound. Its success or failure then reveals
+    /// Whether an add has a `least` or `most` bound. The patch's success or failure then reveals
     /// information about the stored counter.
     pub fn has_bound(&self) -> bool {
         self.edits
@@ -298,14 +299,14 @@ impl Patch {
     }
 
     /// Parses a JSON merge patch. The error names the field.
-    pub fn of_merge_patch(body: &[u8]) -> Result<Self, PatchError> {
+    pub fn parse_merge_patch(body: &[u8]) -> Result<Self, PatchError> {
         let mut patch = Self::default();
         patch.read_merge_patch(&[], &read_object(body)?)?;
         Ok(patch)
     }
 
     fn read_merge_patch(&mut self, parent: &[String], json: &str) -> Result<(), PatchError> {
-        for (name, value) in members(json).ok_or(PatchError::UnreadableMembers)? {
+        for (name, value) in parse_members(json).ok_or(PatchError::UnreadableMembers)? {
             let path = [parent, &[name]].concat();
             let json = value.get();
             if json.starts_with('{') {

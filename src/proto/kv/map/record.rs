@@ -1,13 +1,14 @@
-//! Defines the fields of a map record, merges them, and renders them as JSON.
+//! Defines the fields of a map record (a JSON object in which concurrent writes merge), merges
+//! them, and renders them as JSON.
 //!
 //! A field is a list of items, each with the dot (the unique id) of the write that made it. An item
 //! never changes; a write removes some and adds others. A merge keeps an item unless one side has
 //! seen its dot and no longer holds it. So a write wins over a concurrent removal, and a removal
 //! leaves nothing behind (Almeida, Shoker and Baquero 2018, the dot store).
 //!
-//! A counter is a base integer plus one *total* of adds for each actor. A set is a base list plus
-//! added elements. Any plain integer or list can serve as the base, so an export as plain JSON
-//! loses nothing that later writes need.
+//! A counter is a base integer plus one *total* of adds for each actor (one process run of a node).
+//! A set is a base list plus added elements. Any plain integer or list can serve as the base, so an
+//! export as plain JSON loses nothing that later writes need.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ use serde_json::value::RawValue;
 
 use super::CONTEXT_ACTORS_MAX;
 use super::patch::{self, DEPTH_MAX};
-use super::retries::Side;
+use super::retries::MergeSide;
 use crate::kv::causal::{Context, Dot};
 use crate::kv::object::Stamp;
 use crate::mutant::Mutant;
@@ -26,23 +27,24 @@ use crate::mutant::Mutant;
 /// JSON.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Part {
-    /// The value of a `set`. The latest such value is the field's base. An object is `{}` here, and
-    /// has its fields as children.
+    /// A value that the operator `set` has assigned. The latest such value is the field's base. An
+    /// object is `{}` here, and has its fields as children.
     Value(String),
     /// An element that was added to a set.
     Element(String),
-    /// This element was removed from the base list that the write with the dot `of` set.
-    Taken { of: Dot, element: String },
+    /// This element was removed from a base list. `of` is the dot of the write that set the list.
+    RemovedElement { of: Dot, element: String },
     /// The sum that the item's actor has added to a counter, starting with its write number
     /// `first`. Only that actor updates the total.
     Total { first: u64, sum: i128 },
     /// A removal deleted the total that began with the write `first`, which had reached `sum` at
     /// write number `last`. If its actor added more concurrently, only the excess counts.
     Reset { first: Dot, last: u64, sum: i128 },
-    /// This write added `amount` to the total that began with write number `first`, for a request
-    /// that may be retried. Needs format level 4.
-    Added {
-        request: u64,
+    /// A note that this write added `amount` to the total that began with write number `first`. It
+    /// lets a merge count a retried request once. Written only once the cluster's data format level
+    /// is at least 4.
+    AddNote {
+        request_id: u64,
         first: u64,
         amount: i64,
     },
@@ -55,6 +57,7 @@ pub(super) struct Item {
     pub(super) part: Part,
 }
 
+/// The type of a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Shape {
     Plain,
@@ -80,7 +83,7 @@ impl Item {
             Part::Value(_) => Some(Shape::Plain),
             Part::Element(_) => Some(Shape::Set),
             Part::Total { .. } => Some(Shape::Counter),
-            Part::Taken { .. } | Part::Reset { .. } | Part::Added { .. } => None,
+            Part::RemovedElement { .. } | Part::Reset { .. } | Part::AddNote { .. } => None,
         }
     }
 
@@ -119,35 +122,39 @@ impl Field {
             .find_map(|item| Some((item.stamp, item.dot, item.shape()?)))
     }
 
-    fn latest(&self) -> Option<(Stamp, Dot, Shape)> {
-        let latest_in_children = self.children.values().filter_map(Self::latest).max();
+    fn latest_in_subtree(&self) -> Option<(Stamp, Dot, Shape)> {
+        let latest_in_children = self
+            .children
+            .values()
+            .filter_map(Self::latest_in_subtree)
+            .max();
         self.latest_item()
             .max(latest_in_children.map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
     }
 
-    /// Whether the field is visible in the JSON. The children are searched from the end, because a
-    /// patch removes fields in the order of their names.
+    /// Whether the field is visible in the JSON. The children are searched from the end: a patch
+    /// removes fields in the order of their names, so a remaining child is found sooner there.
     pub(super) fn exists(&self) -> bool {
         self.latest_item().is_some() || self.children.values().rev().any(Self::exists)
     }
 
-    /// Whether the field has this shape or none. Each edit checks that all its ancestors are maps,
-    /// so that case avoids visiting the field's descendants.
-    pub(super) fn allows(&self, shape: Shape) -> bool {
+    /// Whether the field has this shape or does not exist. Each edit checks all its ancestors for
+    /// `Shape::Map`, so that check has a fast path that does not visit the field's descendants.
+    pub(super) fn allows_shape(&self, shape: Shape) -> bool {
         let has_no_other_shape = self
             .latest_item()
-            .is_none_or(|(.., own_shape)| own_shape == Shape::Map);
+            .is_none_or(|(.., item_shape)| item_shape == Shape::Map);
         shape == Shape::Map && has_no_other_shape
             || self.shape().is_none_or(|current| current == shape)
     }
 
-    /// The latest write decides the shape. `None` if the field does not exist.
+    /// The field's shape, which its latest write decides. `None` if the field does not exist.
     pub(super) fn shape(&self) -> Option<Shape> {
-        self.latest().map(|(.., shape)| shape)
+        self.latest_in_subtree().map(|(.., shape)| shape)
     }
 
     /// The latest value that was set, if it has this shape.
-    pub(super) fn base(&self, shape: Shape) -> Option<(Dot, &str)> {
+    pub(super) fn base_value(&self, shape: Shape) -> Option<(Dot, &str)> {
         let (item, json) = self.items.iter().rev().find_map(|item| {
             if let Part::Value(json) = &item.part {
                 Some((item, json.as_str()))
@@ -158,7 +165,7 @@ impl Field {
         (item.shape() == Some(shape)).then_some((item.dot, json))
     }
 
-    pub(super) fn sum(&self) -> i128 {
+    pub(super) fn counter_value(&self) -> i128 {
         let mut resets = BTreeMap::new();
         for item in &self.items {
             if !Mutant::ForgetARemovedTotal.is_on()
@@ -174,7 +181,7 @@ impl Field {
         }
 
         let base = self
-            .base(Shape::Counter)
+            .base_value(Shape::Counter)
             .and_then(|(_, json)| json.parse().ok())
             .unwrap_or(0);
         let net_amount = |item: &Item| {
@@ -188,25 +195,25 @@ impl Field {
             .iter()
             .filter_map(net_amount)
             .fold(base, i128::saturating_add)
-            .saturating_sub(self.counted_twice())
+            .saturating_sub(self.excess_from_retries())
     }
 
     /// The elements of the base in their order, then the added elements in sorted order.
     pub(super) fn elements(&self) -> Vec<&str> {
-        let base = self.base(Shape::Set);
+        let base = self.base_value(Shape::Set);
         let mut added = BTreeSet::new();
         let mut removed = BTreeSet::new();
         for item in &self.items {
             match &item.part {
                 Part::Element(element) => added.extend([element.as_str()]),
-                Part::Taken { of, element } if Some(*of) == base.map(|(dot, _)| dot) => {
+                Part::RemovedElement { of, element } if Some(*of) == base.map(|(dot, _)| dot) => {
                     removed.extend([element.as_str()])
                 }
                 Part::Value(_)
-                | Part::Taken { .. }
+                | Part::RemovedElement { .. }
                 | Part::Total { .. }
                 | Part::Reset { .. }
-                | Part::Added { .. } => {}
+                | Part::AddNote { .. } => {}
             }
         }
 
@@ -235,8 +242,8 @@ impl Field {
                     },
                 ],
             ) => json.clone(),
-            (Shape::Plain, _) => self.base(shape)?.1.to_owned(),
-            (Shape::Counter, _) => self.sum().to_string(),
+            (Shape::Plain, _) => self.base_value(shape)?.1.to_owned(),
+            (Shape::Counter, _) => self.counter_value().to_string(),
             (Shape::Set, _) => format!("[{}]", self.elements().join(",")),
             (Shape::Map, _) => {
                 let member = |(name, child): (&String, &Self)| {
@@ -255,7 +262,7 @@ impl Field {
     }
 
     /// Counts the fields below this one and all set elements that were added individually.
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn count_fields_and_elements(&self) -> usize {
         let elements = self
             .items
             .iter()
@@ -266,22 +273,25 @@ impl Field {
                 .children
                 .values()
                 .filter(|child| child.exists())
-                .map(|child| 1 + child.count())
+                .map(|child| 1 + child.count_fields_and_elements())
                 .sum::<usize>()
     }
 
-    pub(super) fn visit(&self, visit: &mut impl FnMut(&Item)) {
+    pub(super) fn visit_items(&self, visit: &mut impl FnMut(&Item)) {
         self.items.iter().for_each(&mut *visit);
-        self.children.values().for_each(|child| child.visit(visit));
+        self.children
+            .values()
+            .for_each(|child| child.visit_items(visit));
     }
 
-    /// Restricts `full_context` to the actors of this field's values and set elements. The actors
-    /// of totals are left out, because a counter has totals of many old actors.
-    pub(super) fn context_within(&self, full_context: &Context) -> Context {
+    /// Builds the context for a client, by restricting `full_context` to the actors of this field's
+    /// values and set elements. The actors of totals are left out, because a counter keeps totals
+    /// of many former actors, which would make the context too long.
+    pub(super) fn client_context(&self, full_context: &Context) -> Context {
         let mut context = Context::new();
-        self.visit(&mut |item| {
+        self.visit_items(&mut |item| {
             if matches!(item.part, Part::Value(_) | Part::Element(_)) {
-                context.add_run(full_context.run_of(item.dot.actor));
+                context.add_run(full_context.last_dot_of_run(item.dot.actor));
             }
         });
         if context.entry_count() <= CONTEXT_ACTORS_MAX {
@@ -292,8 +302,8 @@ impl Field {
     }
 
     pub(super) fn merge(
-        (this, this_side): (Self, Side<'_>),
-        (mut other, other_side): (Self, Side<'_>),
+        (this, this_side): (Self, MergeSide<'_>),
+        (mut other, other_side): (Self, MergeSide<'_>),
     ) -> Self {
         let surviving_here = this
             .items
@@ -307,7 +317,7 @@ impl Field {
         items.sort();
         items.dedup();
 
-        let mut pairs: Vec<_> = this
+        let mut child_pairs: Vec<_> = this
             .children
             .into_iter()
             .map(|(name, child)| {
@@ -318,14 +328,14 @@ impl Field {
                 )
             })
             .collect();
-        pairs.extend(
+        child_pairs.extend(
             other
                 .children
                 .into_iter()
                 .map(|(name, child)| (Self::default(), child, name)),
         );
 
-        let merged = pairs
+        let merged = child_pairs
             .into_iter()
             .map(|(this, other, name)| (name, Self::merge((this, this_side), (other, other_side))));
         Self {

@@ -2,40 +2,43 @@
 //!
 //! A retry normally finds the first attempt in the record's deduplication records. If the first
 //! attempt reached no quorum, the retry may miss it. Both attempts then exist as *copies* with
-//! different dots, and a merge must reconcile them:
+//! different dots (write ids), and a merge must reconcile them:
 //! - A counter's total does not show the individual adds, so each add with an idempotency key also
-//!   stores a *note*, [`Part::Added`]. If a request has several notes, only one counts. Such notes
-//!   stay as long as their totals do.
+//!   stores a *note*, [`Part::AddNote`]. If a request has several notes, only one counts. The notes
+//!   of such a request are retained as long as the totals that include them.
 //! - A value or a set element is the same in both copies. If one side of a merge has removed the
 //!   item of one copy, the item of the other copy counts as removed too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::record::{Field, Item, Part};
-use super::{IDEMPOTENCY_KEYS_MAX, KeyedAdds};
+use super::{AddNotePolicy, IDEMPOTENCY_KEYS_MAX};
 use crate::kv::causal::{Context, Dot};
-use crate::kv::object::{SeenOp, Stamp};
+use crate::kv::object::{DedupRecord, Stamp};
 use crate::mutant::Mutant;
 use ringfort_base::id::OpId;
 use ringfort_base::limits::IDEMPOTENCY_KEY_TTL;
 use ringfort_base::{checksum, time};
 
-/// The maximum number of notes that one record retains for adds without a second copy. It exceeds
-/// the number of idempotency keys, because one patch may add to many counters.
+/// The maximum number of notes that one record retains for adds that are not known to be
+/// duplicated. It exceeds the number of idempotency keys, because one patch may add to many
+/// counters.
 const NOTES_MAX: usize = 4 * IDEMPOTENCY_KEYS_MAX;
-/// How much the timestamps of two nodes may understate the time between their writes.
-const STAMP_ERROR_MS: u64 = 60_000;
+/// How much the difference between two nodes' timestamps may fall short of the real time between
+/// their writes.
+const CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Identifies a request in the notes of its adds.
 pub(super) fn request_id(op: OpId, digest: u64) -> u64 {
     checksum::sha256_u64(&[&op.0.to_le_bytes(), &digest.to_le_bytes()])
 }
 
-/// Builds the marker that a record stores in [`SeenOp::answer`], a field for which it has no other
-/// use. The marker is non-empty for an operation of format level 4, whose copies are reconciled. It
-/// is empty for an operation that a peer of release 0.5.0 may merge too, whose copies must
-/// therefore stay separate.
-pub(super) fn level_marker(is_noted: bool) -> Context {
+/// Builds the marker that tells whether a merge reconciles the copies of an operation. It is stored
+/// as the client context of the operation's [`DedupRecord`], which a map does not otherwise use. A
+/// non-empty marker means yes, and needs the cluster's data format level to be at least 4. Below
+/// that level the marker is empty, because a peer of release 0.5.0 keeps the copies separate, and
+/// all replicas must merge alike.
+pub(super) fn reconcile_marker(is_noted: bool) -> Context {
     let mut marker = Context::new();
     if is_noted {
         marker.add_run(super::placeholder_write(1).dot);
@@ -45,11 +48,11 @@ pub(super) fn level_marker(is_noted: bool) -> Context {
 
 /// The pairs of dots that are copies of one request, in both orders. Attempts that are further
 /// apart than the lifetime of an idempotency key are separate requests.
-pub(super) fn copies(ops: &[SeenOp]) -> Vec<(Dot, Dot)> {
-    let window = (time::millis(IDEMPOTENCY_KEY_TTL) - STAMP_ERROR_MS) << 16;
-    let mut by_request = BTreeMap::<_, Vec<&SeenOp>>::new();
+pub(super) fn copy_pairs(ops: &[DedupRecord]) -> Vec<(Dot, Dot)> {
+    let retry_window = (time::millis(IDEMPOTENCY_KEY_TTL) - CLOCK_SKEW_MS) << 16;
+    let mut by_request = BTreeMap::<_, Vec<&DedupRecord>>::new();
     for op in ops.iter().filter(|op| {
-        op.answer
+        op.client_context
             .as_ref()
             .is_some_and(|marker| marker.entry_count() > 0)
     }) {
@@ -62,7 +65,9 @@ pub(super) fn copies(ops: &[SeenOp]) -> Vec<(Dot, Dot)> {
             .iter()
             .flat_map(|one| attempts.iter().map(move |other| (one, other)))
         {
-            if one.dot.actor != other.dot.actor && one.stamp.0.abs_diff(other.stamp.0) < window {
+            if one.dot.actor != other.dot.actor
+                && one.stamp.0.abs_diff(other.stamp.0) < retry_window
+            {
                 pairs.push((one.dot, other.dot));
             }
         }
@@ -72,12 +77,12 @@ pub(super) fn copies(ops: &[SeenOp]) -> Vec<(Dot, Dot)> {
 
 /// What one side of a merge has seen.
 #[derive(Clone, Copy)]
-pub(super) struct Side<'s> {
+pub(super) struct MergeSide<'s> {
     pub(super) context: &'s Context,
     pub(super) copies: &'s [(Dot, Dot)],
 }
 
-impl Side<'_> {
+impl MergeSide<'_> {
     /// Whether this side has seen an item of the other side, or a copy of it, and no longer has it.
     /// `own_items` are this side's items of the same field.
     pub(super) fn has_removed(self, item: &Item, own_items: &[Item]) -> bool {
@@ -105,20 +110,20 @@ impl Side<'_> {
 impl Field {
     /// The notes of each request that has more than one note, by request id.
     fn repeated_adds(&self) -> BTreeMap<u64, Vec<&Item>> {
-        let mut requests: Vec<u64> = self.items.iter().filter_map(request_of).collect();
+        let mut requests: Vec<u64> = self.items.iter().filter_map(request_id_of).collect();
         requests.sort_unstable();
-        let repeated: BTreeSet<u64> = requests
+        let repeated_ids: BTreeSet<u64> = requests
             .chunk_by(u64::eq)
-            .filter_map(|same| same.get(1).copied())
+            .filter_map(|equal_ids| equal_ids.get(1).copied())
             .collect();
 
         let notes_of = |request| {
             self.items
                 .iter()
-                .filter(|item| request_of(item) == Some(request))
+                .filter(|item| request_id_of(item) == Some(request))
                 .collect()
         };
-        repeated
+        repeated_ids
             .into_iter()
             .map(|request| (request, notes_of(request)))
             .collect()
@@ -126,7 +131,7 @@ impl Field {
 
     /// The amount of a note, if the sum still includes it.
     fn counted_amount(&self, note: &Item) -> Option<i64> {
-        let Part::Added { first, amount, .. } = note.part else {
+        let Part::AddNote { first, amount, .. } = note.part else {
             return None;
         };
         let total_start = Dot {
@@ -142,9 +147,9 @@ impl Field {
         .then_some(amount)
     }
 
-    /// The amount by which the totals exceed the true sum because of retries. If a removal has
-    /// deleted one copy of an add, all other copies are excess.
-    pub(super) fn counted_twice(&self) -> i128 {
+    /// The amount by which the totals exceed the true sum because of retries. Normally one copy of
+    /// an add is valid. But if a removal has deleted one copy, all remaining copies are excess.
+    pub(super) fn excess_from_retries(&self) -> i128 {
         let mut excess = 0;
         for notes in self.repeated_adds().values() {
             if Mutant::CountBothCopies.is_on() {
@@ -167,11 +172,11 @@ impl Field {
 
     /// The first request id, counting up from `request`, that no note uses. This distinguishes a
     /// new request from an earlier one with the same key and body, whose notes are still stored.
-    pub(super) fn unused_request(&self, mut request: u64) -> u64 {
+    pub(super) fn unused_request_id(&self, mut request: u64) -> u64 {
         while self
             .items
             .iter()
-            .any(|item| request_of(item) == Some(request))
+            .any(|item| request_id_of(item) == Some(request))
         {
             request = request.wrapping_add(1);
         }
@@ -180,9 +185,11 @@ impl Field {
 
     /// Drops the notes that no second copy can need any more. `ops` are the record's deduplication
     /// records.
-    pub(super) fn forget_adds(&mut self, ops: &[SeenOp], policy: KeyedAdds) {
+    pub(super) fn drop_old_notes(&mut self, ops: &[DedupRecord], policy: AddNotePolicy) {
         let mut notes: Vec<(Stamp, Dot)> = Vec::new();
-        self.visit(&mut |item| notes.extend(request_of(item).map(|_| (item.stamp, item.dot))));
+        self.visit_items(&mut |item| {
+            notes.extend(request_id_of(item).map(|_| (item.stamp, item.dot)))
+        });
         if notes.is_empty() {
             return;
         }
@@ -192,16 +199,20 @@ impl Field {
         let op_dots: BTreeSet<Dot> = ops.iter().map(|op| op.dot).collect();
         let should_keep = |note: &Item| {
             Some((note.stamp, note.dot)) > count_cutoff
-                && (policy == KeyedAdds::Retained || op_dots.contains(&note.dot))
+                && (policy == AddNotePolicy::Retained || op_dots.contains(&note.dot))
         };
-        self.retain_adds(&should_keep, true);
+        self.retain_notes(&should_keep, true);
     }
 
-    /// Keeps the notes for which `should_keep` holds. With `keeps_sums`, it also keeps the notes
-    /// that prevent an add from being counted twice.
-    pub(super) fn retain_adds(&mut self, should_keep: &dyn Fn(&Item) -> bool, keeps_sums: bool) {
+    /// Keeps the notes for which `should_keep` holds. With `preserves_sums`, it also keeps the
+    /// notes that prevent an add from being counted twice.
+    pub(super) fn retain_notes(
+        &mut self,
+        should_keep: &dyn Fn(&Item) -> bool,
+        preserves_sums: bool,
+    ) {
         let prevents_double_count = |notes: &[&Item]| {
-            keeps_sums && notes.iter().any(|note| self.counted_amount(note).is_some())
+            preserves_sums && notes.iter().any(|note| self.counted_amount(note).is_some())
         };
         let needed_requests: BTreeSet<u64> = self
             .repeated_adds()
@@ -210,20 +221,20 @@ impl Field {
             .map(|(request, _)| request)
             .collect();
         self.items.retain(|item| {
-            request_of(item)
+            request_id_of(item)
                 .is_none_or(|request| needed_requests.contains(&request) || should_keep(item))
         });
 
         for child in self.children.values_mut() {
-            child.retain_adds(should_keep, keeps_sums);
+            child.retain_notes(should_keep, preserves_sums);
         }
         self.children.retain(|_, child| !child.is_empty());
     }
 }
 
-fn request_of(item: &Item) -> Option<u64> {
-    if let Part::Added { request, .. } = item.part {
-        Some(request)
+fn request_id_of(item: &Item) -> Option<u64> {
+    if let Part::AddNote { request_id, .. } = item.part {
+        Some(request_id)
     } else {
         None
     }

@@ -1,4 +1,5 @@
-//! Tests the patches, merges and limits of map records.
+//! Tests the patches, merges and limits of map records: JSON objects in which concurrent writes
+//! merge.
 
 use std::cell::Cell;
 
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::kv::bucket::Kind;
-use crate::kv::fixtures::memory;
+use crate::kv::fixtures::dedup_clock_at;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -33,7 +34,7 @@ struct Owner {
 }
 
 fn patch_action(json: &Value) -> Action {
-    Action::Patch(Patch::of_operations(json.to_string().as_bytes()).unwrap())
+    Action::Patch(Patch::parse_operations(json.to_string().as_bytes()).unwrap())
 }
 
 fn put(json: &str) -> Action {
@@ -50,18 +51,18 @@ fn update(action: Action) -> Update {
         action,
         basis: Basis::Current,
         condition: Condition::None,
-        op: OpId(u128::MAX),
+        op_id: OpId(u128::MAX),
         has_idempotency_key: false,
-        op_until_ms: None,
+        dedup_until_ms: None,
     }
 }
 
 /// A patch update with the idempotency key `op`.
 fn keyed_update(op: u128, json: &Value) -> Update {
     Update {
-        op: OpId(op),
+        op_id: OpId(op),
         has_idempotency_key: true,
-        op_until_ms: Some(1000),
+        dedup_until_ms: Some(1000),
         ..update(patch_action(json))
     }
 }
@@ -88,11 +89,11 @@ impl Owner {
             counter: self.counter,
             stamp_ms: self.now_ms,
             fixed_stamp: None,
-            keyed_adds: super::KeyedAdds::Noted,
+            add_notes: super::AddNotePolicy::Noted,
             now_ms: self.now_ms,
             clock_lag_ms: 0,
             highest_purged: None,
-            dedup_clock: memory(0),
+            dedup_clock: dedup_clock_at(0),
         };
         match apply::apply(Some(&self.object), update, new_version) {
             ApplyOutcome::Applied { object, .. } => self.object = object,
@@ -132,18 +133,18 @@ impl Owner {
     }
 }
 
-/// Returns the merged record after two owners have changed it concurrently. Both begin from the
-/// patch `start`, and `later` gets the higher timestamp.
-fn merge_after_split(start: Value, earlier: Action, later: Action) -> Value {
+/// Returns the merged record after two owners have changed it concurrently. Both begin from
+/// `initial_patch`, and `later` gets the higher timestamp.
+fn merge_after_split(initial_patch: Value, earlier: Action, later: Action) -> Value {
     let mut a = Owner::new(1);
     let mut b = Owner::new(2);
-    b.merge_from(a.patch(start)).now_ms += 1000;
+    b.merge_from(a.patch(initial_patch)).now_ms += 1000;
     a.perform(earlier).merge_from(b.perform(later)).json_value()
 }
 
 #[test]
 fn a_removal_deletes_what_it_saw_but_not_a_concurrent_write() {
-    let start =
+    let initial_patch =
         json!({ "n": { "add": 10 }, "tags": { "put": ["a", "b"] }, "in": { "x": { "set": 1 } } });
     let cases = [
         (
@@ -196,7 +197,11 @@ fn a_removal_deletes_what_it_saw_but_not_a_concurrent_write() {
         ),
     ];
     for (earlier, later, field, expected) in cases {
-        let merged = merge_after_split(start.clone(), patch_action(&earlier), patch_action(&later));
+        let merged = merge_after_split(
+            initial_patch.clone(),
+            patch_action(&earlier),
+            patch_action(&later),
+        );
         assert_eq!(
             merged.pointer(field),
             Some(&expected),
@@ -205,7 +210,7 @@ fn a_removal_deletes_what_it_saw_but_not_a_concurrent_write() {
     }
     assert_eq!(
         merge_after_split(
-            start,
+            initial_patch,
             patch_action(&json!({ "n": { "add": 1 } })),
             Action::Delete
         ),
@@ -215,11 +220,11 @@ fn a_removal_deletes_what_it_saw_but_not_a_concurrent_write() {
 
 #[test]
 fn plain_numbers_and_lists_can_be_patched_as_counters_and_sets() {
-    let start = json!({ "n": { "set": 3 }, "tags": { "set": ["z", "y", "x"] } });
+    let initial_patch = json!({ "n": { "set": 3 }, "tags": { "set": ["z", "y", "x"] } });
     let earlier = json!({ "n": { "add": 1 }, "tags": { "remove": ["z"] } });
     let later = json!({ "n": { "add": 1 }, "tags": { "remove": ["y"], "put": ["a"] } });
     assert_eq!(
-        merge_after_split(start, patch_action(&earlier), patch_action(&later)),
+        merge_after_split(initial_patch, patch_action(&earlier), patch_action(&later)),
         json!({ "n": 5, "tags": ["x", "a"] })
     );
     let untidy_json = "\u{feff} {\"z\": [2, 1, 2, {\"a b\": null}],\r\n \"big\": 1.10e400, \"text\": \"a \\\" \\\\\", \"none\": {}}";
@@ -242,7 +247,7 @@ fn a_delete_with_a_context_keeps_what_was_written_after_the_read() {
     owner.patch(json!({ "tags": { "put": ["a"] }, "name": { "set": "Ann" } }));
     owner
         .apply(&Update {
-            basis: Basis::Read(Some(read_context)),
+            basis: Basis::ReadContext(Some(read_context)),
             ..update(Action::Delete)
         })
         .unwrap();
@@ -271,7 +276,7 @@ fn a_merge_patch_follows_the_examples_of_the_rfc() {
         ),
     ];
     for (old, patch, new) in examples {
-        let patch = Action::Patch(Patch::of_merge_patch(patch.as_bytes()).unwrap());
+        let patch = Action::Patch(Patch::parse_merge_patch(patch.as_bytes()).unwrap());
         assert_eq!(Owner::new(1).perform(put(old)).perform(patch).text(), new);
     }
 }
@@ -279,7 +284,7 @@ fn a_merge_patch_follows_the_examples_of_the_rfc() {
 #[test]
 fn an_invalid_patch_is_refused_and_changes_nothing() {
     let mut owner = Owner::new(1);
-    let before = owner
+    let object_before = owner
         .patch(
             json!({ "name": { "set": "Ann" }, "n": { "add": i64::MAX }, "half": { "set": 0.5 } }),
         )
@@ -312,7 +317,7 @@ fn an_invalid_patch_is_refused_and_changes_nothing() {
     for (patch, fault) in cases {
         assert_eq!(
             (owner.expect_fault(patch_action(&patch)), &owner.object),
-            (fault, &before),
+            (fault, &object_before),
             "{patch:.80}"
         );
     }
@@ -330,7 +335,7 @@ fn an_invalid_patch_is_refused_and_changes_nothing() {
     assert_eq!(
         invalid_patches
             .iter()
-            .find(|text| Patch::of_operations(text.as_bytes()).is_ok()),
+            .find(|text| Patch::parse_operations(text.as_bytes()).is_ok()),
         None
     );
 }
@@ -392,7 +397,7 @@ fn ten_years_of_weekly_restarts_reach_no_limit() {
 }
 
 #[test]
-fn removed_counters_leave_nothing_after_a_month() {
+fn removed_counters_take_no_space_after_a_month() {
     let mut owner = Owner::new(1);
     let mut sizes = (1000..1200).map(|day| {
         owner.now_ms += DAY_MS;
@@ -439,7 +444,7 @@ fn a_write_to_an_expired_record_starts_from_an_empty_record() {
 }
 
 #[test]
-fn the_latest_idempotency_keys_are_deduplicated_and_their_number_refuses_no_write() {
+fn the_latest_idempotency_keys_are_deduplicated_and_their_limit_refuses_no_write() {
     let mut owner = Owner::new(1);
     let keyed_add = |op, amount: i64| keyed_update(op, &json!({ "n": { "add": amount } }));
     (0..300)
@@ -452,7 +457,7 @@ fn the_latest_idempotency_keys_are_deduplicated_and_their_number_refuses_no_writ
 }
 
 /// Two owners that have each applied this request.
-fn applied_twice(json: &Value) -> [Owner; 2] {
+fn owners_that_applied(json: &Value) -> [Owner; 2] {
     let request = keyed_update(1, json);
     [1, 2].map(|node| {
         let mut owner = Owner::new(node);
@@ -463,7 +468,7 @@ fn applied_twice(json: &Value) -> [Owner; 2] {
 
 #[test]
 fn an_add_that_two_owners_applied_counts_once_even_after_its_key_expires() {
-    let [mut a, b] = applied_twice(&json!({ "n": { "add": 5 } }));
+    let [mut a, b] = owners_that_applied(&json!({ "n": { "add": 5 } }));
     assert_eq!(a.merge_from(&b).json_value(), json!({ "n": 5 }));
 
     // Once the record has dropped the idempotency key, the same request counts as a new request.
@@ -476,8 +481,9 @@ fn an_add_that_two_owners_applied_counts_once_even_after_its_key_expires() {
 
 #[test]
 fn a_duplicate_of_a_write_does_not_undo_a_later_removal() {
-    let [mut a, mut b] =
-        applied_twice(&json!({ "n": { "add": 5 }, "name": { "set": 1 }, "tags": { "put": [7] } }));
+    let [mut a, mut b] = owners_that_applied(
+        &json!({ "n": { "add": 5 }, "name": { "set": 1 }, "tags": { "put": [7] } }),
+    );
     a.now_ms -= 900;
     a.patch(
         json!({ "n": { "remove": true }, "name": { "remove": true }, "tags": { "remove": [7] } }),
@@ -495,7 +501,7 @@ fn a_duplicate_of_a_write_does_not_undo_a_later_removal() {
 
 #[test]
 fn the_note_of_a_keyed_add_has_a_stable_encoding_and_can_be_stripped() {
-    let [with_note, _] = applied_twice(&json!({ "n": { "add": 5 } }));
+    let [with_note, _] = owners_that_applied(&json!({ "n": { "add": 5 } }));
     let mut without_note = Owner::new(1);
     without_note.patch(json!({ "n": { "add": 5 } }));
     assert_eq!(
@@ -506,7 +512,7 @@ fn the_note_of_a_keyed_add_has_a_stable_encoding_and_can_be_stripped() {
          0a0180808080b89a95c90100010101feffffffffffffffff010180808080b89a95c9019acbfbd7b89da88de901e807010100000100"
     );
     assert_eq!(
-        super::without_notes(with_note.object).siblings,
+        super::without_add_notes(with_note.object).siblings,
         without_note.object.siblings
     );
 }
@@ -535,7 +541,7 @@ fn the_stored_format_is_stable() {
 #[derive(Debug, Clone)]
 enum Step {
     Write(usize, Action),
-    Receive(usize, usize),
+    MergeFrom(usize, usize),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -561,7 +567,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     ];
     let step = prop_oneof![
         3 => (0..3_usize, action).prop_map(|(owner, action)| Step::Write(owner, action)),
-        1 => (0..3_usize, 0..3_usize).prop_map(|(owner, from)| Step::Receive(owner, from)),
+        1 => (0..3_usize, 0..3_usize).prop_map(|(owner, from)| Step::MergeFrom(owner, from)),
     ];
     prop::collection::vec(step, 0..40)
 }
@@ -572,14 +578,14 @@ fn run_steps(steps: Vec<Step>) -> [Owner; 3] {
         match step {
             Step::Write(owner, action) => {
                 let update = Update {
-                    op: OpId(op),
+                    op_id: OpId(op),
                     has_idempotency_key: op % 3 == 0,
-                    op_until_ms: Some(1000),
+                    dedup_until_ms: Some(1000),
                     ..update(action)
                 };
-                let _may_be_refused = owners[owner].apply(&update);
+                let _apply_result = owners[owner].apply(&update);
             }
-            Step::Receive(owner, from) => {
+            Step::MergeFrom(owner, from) => {
                 let from = owners[from].clone();
                 owners[owner].merge_from(&from);
             }
@@ -601,8 +607,8 @@ proptest! {
         prop_assert_eq!(&merge(&a, &a), &a);
         prop_assert_eq!(&merge(&ab, &b), &ab);
         prop_assert!(abc.siblings.is_empty() || is_valid(&abc));
-        let rank = |object| sink_version(object).map(|version| (version.stamp, version.dot));
-        prop_assert!(a.context == abc.context || rank(&a) < rank(&abc));
+        let sink_order = |object| sink_version(object).map(|version| (version.stamp, version.dot));
+        prop_assert!(a.context == abc.context || sink_order(&a) < sink_order(&abc));
     }
 
     /// After any history, even one with conflicting field types, a patch has the same effect on the
@@ -613,7 +619,7 @@ proptest! {
         a.merge_from(&b).merge_from(&c);
         for step in later_steps {
             let Step::Write(_, Action::Patch(patch)) = step else { continue };
-            let expected = patch_plain(body_of(&a.object, a.now_ms), &patch).map(|json| json.unwrap_or("{}".to_owned()));
+            let expected = patch_plain_json(body_of(&a.object, a.now_ms), &patch).map(|json| json.unwrap_or("{}".to_owned()));
             let actual = a.apply(&update(Action::Patch(patch))).map(|()| a.text().to_owned());
             // The bytes are compared in sorted order, because the order of set elements can differ:
             // a set lists its base elements first, and in plain JSON all elements are base

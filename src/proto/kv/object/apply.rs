@@ -1,5 +1,7 @@
 //! Applies a client's write to a stored object, as a pure function. This checks conditions,
-//! deduplicates retries, and decides which concurrent values (siblings) the write replaces.
+//! deduplicates retries, and decides which concurrent values (siblings) the write replaces. A *dot*
+//! identifies one write, and a *context* is the set of dots that a client or an object has seen.
+//! `lww` means last write wins.
 
 use std::collections::BTreeSet;
 
@@ -9,16 +11,18 @@ use crate::kv::bucket::Kind;
 use crate::kv::causal::{Context, Dot};
 use crate::kv::map;
 use crate::kv::map::patch::Fault;
-use crate::kv::object::merge::{KEYED_OPS_MAX, copies, is_keyed, is_random, keep_latest};
+use crate::kv::object::merge::{
+    KEYED_OPS_MAX, dots_of_operation, has_random_id, is_keyed, keep_latest,
+};
 use crate::kv::object::{
-    Action, Basis, Condition, Content, DedupClock, NewVersion, Object, SeenOp, Sibling, Stamp,
+    Action, Basis, Condition, Content, DedupClock, DedupRecord, NewVersion, Object, Sibling, Stamp,
     Update,
 };
-use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, RANDOM_OPS_MAX};
+use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, RANDOM_OP_IDS_MAX};
 use ringfort_base::{checksum, time};
 
-/// The maximum number of concurrent values of one key. A write beyond this gets 409, and the client
-/// must merge.
+/// The maximum number of concurrent values of one key. A write beyond this limit gets HTTP 409, and
+/// the client must merge the values.
 pub const SIBLINGS_MAX: usize = 64;
 
 /// An `Idempotency-Key` is never evicted within this time of its write. A write that would evict it
@@ -34,7 +38,7 @@ pub enum ApplyOutcome {
         context: Context,
         stamp: Stamp,
     },
-    /// The operation was applied before and gets the same response.
+    /// The operation was applied before, and gets the same response as then.
     Duplicate {
         context: Context,
         stamp: Stamp,
@@ -85,13 +89,11 @@ pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> 
         return map::apply(old, update, new_version);
     }
 
-    let digest = digest(update);
-    if let Some(seen) = old
-        .ops
-        .iter()
-        .find(|seen| seen.id == update.op && new_version.dedup_clock.still_deduplicates(seen))
-    {
-        return outcome_of_repeat(seen, digest);
+    let digest = update_digest(update);
+    if let Some(record) = old.ops.iter().find(|record| {
+        record.id == update.op_id && new_version.dedup_clock.still_deduplicates(record)
+    }) {
+        return outcome_of_repeat(record, digest);
     }
 
     if let Some(refusal) = find_refusal(old, update, new_version) {
@@ -101,10 +103,10 @@ pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> 
         actor: new_version.actor,
         counter: new_version.counter,
     };
-    let stamp = stamp_of(old, update, new_version);
+    let stamp = choose_stamp(old, update, new_version);
     let read_context = match &update.basis {
-        Basis::Read(Some(read_context)) => read_context.clone(),
-        Basis::Read(None) | Basis::Current => old.context.clone(),
+        Basis::ReadContext(Some(read_context)) => read_context.clone(),
+        Basis::ReadContext(None) | Basis::Current => old.context.clone(),
     };
 
     let mut siblings = surviving_siblings(old, update.kind, &read_context);
@@ -136,7 +138,7 @@ pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> 
         old,
         update,
         new_version.dedup_clock,
-        seen_op(update, dot, stamp, digest, &client_context),
+        new_dedup_record(update, dot, stamp, digest, &client_context),
     );
     ApplyOutcome::Applied {
         object: Object {
@@ -149,7 +151,7 @@ pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> 
     }
 }
 
-fn stamp_of(old: &Object, update: &Update, new_version: NewVersion) -> Stamp {
+fn choose_stamp(old: &Object, update: &Update, new_version: NewVersion) -> Stamp {
     let highest_stamp = old.highest_version().map(|(stamp, _)| stamp);
     let fixed_stamp = if let Condition::OlderThan(stamp) = update.condition {
         Some(stamp)
@@ -166,13 +168,14 @@ fn stamp_of(old: &Object, update: &Update, new_version: NewVersion) -> Stamp {
     }
 }
 
-/// Creates a new version of an `lww` write, with a new dot and a timestamp higher than both `above`
-/// and the local winner. The local winner may have replaced the write already. But the write is not
-/// yet acknowledged, so it may still be ordered after that winner.
+/// Creates the version of an `lww` write again ("remints" it), with a new dot and a timestamp
+/// higher than both `stamp_to_beat` and the locally stored version, the local winner. That winner
+/// may have replaced the write already. But the write is not yet acknowledged, so it may still be
+/// ordered after that winner.
 pub fn remint(
     old: &Object,
     update: &Update,
-    above: Stamp,
+    stamp_to_beat: Stamp,
     new_version: NewVersion,
 ) -> (Object, Context, Stamp) {
     let dot = Dot {
@@ -182,12 +185,12 @@ pub fn remint(
 
     let highest = old
         .highest_version()
-        .map_or(above, |(stamp, _)| stamp.max(above));
+        .map_or(stamp_to_beat, |(stamp, _)| stamp.max(stamp_to_beat));
     let stamp = Stamp::after(new_version.stamp_ms, Some(highest));
     let mut context = old.context.clone();
     context.add_run(dot);
-    let seen = seen_op(update, dot, stamp, digest(update), &context);
-    let ops = updated_dedup_records(old, update, new_version.dedup_clock, seen);
+    let record = new_dedup_record(update, dot, stamp, update_digest(update), &context);
+    let ops = updated_dedup_records(old, update, new_version.dedup_clock, record);
     let siblings = vec![new_sibling(
         update,
         dot,
@@ -206,25 +209,26 @@ pub fn remint(
 }
 
 /// Whether [`remint`] may be used for a repeated operation, whose first version has the dot
-/// `minted`. An operation with an idempotency key may have been acknowledged long ago, so it must
-/// not overtake a higher timestamp, which may belong to a later write. A repeated forward is only
-/// seconds old, and counts as unacknowledged while its value is still stored here.
-pub fn may_remint_repeat(old: &Object, update: &Update, minted: Dot) -> bool {
-    !update.has_idempotency_key && old.has_sibling(minted)
+/// `first_dot`. An operation with an idempotency key may have been acknowledged long ago, so it
+/// must not overtake a higher timestamp, which may belong to a later write. A write that was
+/// forwarded twice is only seconds old, and counts as unacknowledged while its value is still
+/// stored here.
+pub fn may_remint_repeat(old: &Object, update: &Update, first_dot: Dot) -> bool {
+    !update.has_idempotency_key && old.has_sibling(first_dot)
 }
 
-fn outcome_of_repeat(seen: &SeenOp, digest: u64) -> ApplyOutcome {
-    if seen.digest != digest {
+fn outcome_of_repeat(record: &DedupRecord, digest: u64) -> ApplyOutcome {
+    if record.digest != digest {
         return ApplyOutcome::Refused(Refusal::OpReused);
     }
     let own_write_only = || {
         let mut context = Context::new();
-        context.add(seen.dot);
+        context.add(record.dot);
         context
     };
     ApplyOutcome::Duplicate {
-        context: seen.answer.clone().unwrap_or_else(own_write_only),
-        stamp: seen.stamp,
+        context: record.client_context.clone().unwrap_or_else(own_write_only),
+        stamp: record.stamp,
     }
 }
 
@@ -237,15 +241,16 @@ fn find_refusal(old: &Object, update: &Update, new_version: NewVersion) -> Optio
             .highest_version()
             .is_some_and(|(stamp, _)| stamp >= *limit)
             .then_some(Refusal::ConditionFailed),
-        Condition::Absent | Condition::Matches(_) if is_lww => Some(Refusal::ConditionOnLww),
+        Condition::Absent | Condition::MatchesEtag(_) if is_lww => Some(Refusal::ConditionOnLww),
         Condition::Absent => old
-            .live(now_ms)
+            .live_siblings(now_ms)
             .next()
             .is_some()
             .then_some(Refusal::ConditionFailed),
-        Condition::Matches(etags) => {
+        Condition::MatchesEtag(etags) => {
             let matches_etag = |etag: &String| etag == "*" || *etag == old.etag(now_ms);
-            let is_match = old.live(now_ms).next().is_some() && etags.iter().any(matches_etag);
+            let is_match =
+                old.live_siblings(now_ms).next().is_some() && etags.iter().any(matches_etag);
             (!is_match).then_some(Refusal::ConditionFailed)
         }
     };
@@ -264,30 +269,35 @@ fn would_evict_recent_key(old: &Object, dedup_clock: DedupClock) -> bool {
     let recent_from_ms = dedup_clock
         .now_ms
         .saturating_add(time::millis(IDEMPOTENCY_KEY_TTL) - RETRY_WINDOW_MS);
-    let recent = old.ops.iter().filter(|seen| {
-        is_keyed(seen) && dedup_clock.is_fresh(seen) && seen.until_ms >= recent_from_ms
+    let recent_records = old.ops.iter().filter(|record| {
+        is_keyed(record) && dedup_clock.is_unexpired(record) && record.until_ms >= recent_from_ms
     });
     old.ops.len() >= KEYED_OPS_MAX
-        && recent.map(|seen| seen.id).collect::<BTreeSet<_>>().len() >= KEYED_OPS_MAX
+        && recent_records
+            .map(|record| record.id)
+            .collect::<BTreeSet<_>>()
+            .len()
+            >= KEYED_OPS_MAX
 }
 
-/// The old siblings that stay: those that the writer has not read under any of their dots. None
-/// stay in an `lww` bucket, which has one version. Expired values are treated like tombstones: they
-/// stay until a writer's context covers them.
+/// The old siblings that stay: those that the writer has not read. If two replicas applied the same
+/// write, it has two dots, and reading either counts. None stay in an `lww` bucket, which has one
+/// version. Expired values are treated like tombstones: they stay until a writer's context covers
+/// them.
 fn surviving_siblings(old: &Object, kind: Kind, read_context: &Context) -> Vec<Sibling> {
     match kind {
         Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
             Vec::new()
         }
         Kind::Siblings => {
-            let is_read = |sibling: &&Sibling| {
-                copies(&old.ops, sibling.dot)
+            let was_read = |sibling: &&Sibling| {
+                dots_of_operation(&old.ops, sibling.dot)
                     .iter()
                     .any(|dot| read_context.covers(*dot))
             };
             old.siblings
                 .iter()
-                .filter(|sibling| !is_read(sibling))
+                .filter(|sibling| !was_read(sibling))
                 .cloned()
                 .collect()
         }
@@ -336,21 +346,21 @@ fn context_for_client(
 }
 
 /// The deduplication record of this operation, or `None` if it needs none.
-fn seen_op(
+fn new_dedup_record(
     update: &Update,
     dot: Dot,
     stamp: Stamp,
     digest: u64,
     client_context: &Context,
-) -> Option<SeenOp> {
-    let until_ms = update.op_until_ms?;
-    Some(SeenOp {
-        id: update.op,
+) -> Option<DedupRecord> {
+    let until_ms = update.dedup_until_ms?;
+    Some(DedupRecord {
+        id: update.op_id,
         dot,
         stamp,
         digest,
         until_ms,
-        answer: update.has_idempotency_key.then(|| client_context.clone()),
+        client_context: update.has_idempotency_key.then(|| client_context.clone()),
     })
 }
 
@@ -359,25 +369,25 @@ fn updated_dedup_records(
     old: &Object,
     update: &Update,
     dedup_clock: DedupClock,
-    new_record: Option<SeenOp>,
-) -> Vec<SeenOp> {
-    let is_valid = |seen: &&SeenOp| dedup_clock.still_deduplicates(seen);
-    let should_keep = |seen: &&SeenOp| {
-        seen.id != update.op
+    new_record: Option<DedupRecord>,
+) -> Vec<DedupRecord> {
+    let is_valid = |record: &&DedupRecord| dedup_clock.still_deduplicates(record);
+    let should_keep = |record: &&DedupRecord| {
+        record.id != update.op_id
             && old
                 .ops
                 .iter()
                 .filter(is_valid)
-                .any(|other| other.id == seen.id)
+                .any(|other| other.id == record.id)
     };
 
-    let mut ops: Vec<SeenOp> = old.ops.iter().filter(should_keep).cloned().collect();
+    let mut ops: Vec<DedupRecord> = old.ops.iter().filter(should_keep).cloned().collect();
     // Under heavy load the oldest random ids are dropped. They only deduplicate writes that were
     // forwarded in the last few seconds.
     keep_latest(
         &mut ops,
-        is_random,
-        RANDOM_OPS_MAX - usize::from(new_record.is_some()),
+        has_random_id,
+        RANDOM_OP_IDS_MAX - usize::from(new_record.is_some()),
     );
     if update.has_idempotency_key {
         keep_latest(&mut ops, is_keyed, KEYED_OPS_MAX - 1);
@@ -389,15 +399,15 @@ fn updated_dedup_records(
 }
 
 /// A hash of the request, which distinguishes a retry from another request with the same id.
-pub(crate) fn digest(update: &Update) -> u64 {
+pub(crate) fn update_digest(update: &Update) -> u64 {
     if !update.has_idempotency_key {
         // Only the cluster itself repeats a random id, so there is no need to hash a large value.
         return 0;
     }
-    digest_of(&update.action)
+    action_digest(&update.action)
 }
 
-pub(crate) fn digest_of(action: &Action) -> u64 {
+pub(crate) fn action_digest(action: &Action) -> u64 {
     match action {
         Action::Put {
             content_type,

@@ -2,7 +2,7 @@
 //! content type contains. A value without an encoding stores only its type. A node that does not
 //! support encodings treats the whole string as the type, and so preserves it.
 
-/// Enough for several coding names.
+/// The limit leaves room for several names, as in `deflate, gzip`.
 const CONTENT_ENCODING_BYTES_MAX: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -11,7 +11,8 @@ const CONTENT_ENCODING_BYTES_MAX: usize = 64;
 )]
 pub struct BadCoding;
 
-/// The stored form of a content type and a coding. `identity` means no coding.
+/// Builds the stored form of a content type and a content encoding (coding). `identity` means no
+/// coding.
 pub fn join(content_type: &str, coding: &str) -> Result<String, BadCoding> {
     let coding = coding.trim();
     let is_allowed =
@@ -29,8 +30,8 @@ pub fn join(content_type: &str, coding: &str) -> Result<String, BadCoding> {
 
 /// Returns the content type and the coding, which may be empty.
 pub fn split(stored: &str) -> (&str, &str) {
-    // Each read calls this several times, and `split_once` takes longer to set up than this search
-    // takes.
+    // Each read calls this several times, and the setup of `split_once` alone is slower than this
+    // byte search.
     let end = stored
         .bytes()
         .position(|byte| byte == b'\n')
@@ -41,8 +42,8 @@ pub fn split(stored: &str) -> (&str, &str) {
     )
 }
 
-/// Whether a value of this type is shown as JSON if it parses. The form type counts too, because
-/// `curl -d` sends JSON with that type.
+/// Whether a value of this type is shown as JSON if it parses. The type
+/// `application/x-www-form-urlencoded` counts too, because `curl -d` sends JSON with that type.
 pub fn may_be_json(content_type: &str) -> bool {
     matches!(content_type, "" | "application/json")
         || content_type.to_ascii_lowercase().contains("json")

@@ -9,17 +9,17 @@
 use crate::kv::bucket::Kind;
 use crate::kv::causal::Dot;
 use crate::kv::map;
-use crate::kv::object::{Object, SeenOp, Sibling};
+use crate::kv::object::{DedupRecord, Object, Sibling};
 use crate::kv::strong::cell;
 use crate::mutant::Mutant;
 use ringfort_base::id::OpId;
-use ringfort_base::limits::RANDOM_OPS_MAX;
+use ringfort_base::limits::RANDOM_OP_IDS_MAX;
 
 /// The maximum number of idempotency keys that one object stores. It covers the retry window of a
 /// device that writes twice a second.
 pub(super) const KEYED_OPS_MAX: usize = 64;
-/// The limit after a merge. It is higher, because two coordinators may each have accepted writes
-/// that the other had not seen.
+/// The same limit for a merged object. It is higher, because two coordinators may each have
+/// accepted writes that the other had not seen.
 pub(super) const KEYED_OPS_MERGED_MAX: usize = KEYED_OPS_MAX + 32;
 
 /// Merges two copies of a key. The result may exceed a write's limit on siblings, because a merge
@@ -38,8 +38,9 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     let mut siblings = match kind {
         // The highest timestamp wins, and the dot breaks a tie.
         Kind::Lww => {
-            let both = a.siblings.iter().chain(&b.siblings);
-            both.max_by_key(|sibling| (sibling.stamp, sibling.dot))
+            let all_siblings = a.siblings.iter().chain(&b.siblings);
+            all_siblings
+                .max_by_key(|sibling| (sibling.stamp, sibling.dot))
                 .cloned()
                 .into_iter()
                 .collect()
@@ -59,10 +60,10 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
 }
 
 /// The values that neither side has seen replaced.
-fn concurrent_values(a: &Object, b: &Object, ops: &[SeenOp]) -> Vec<Sibling> {
+fn concurrent_values(a: &Object, b: &Object, ops: &[DedupRecord]) -> Vec<Sibling> {
     let mut siblings: Vec<Sibling> = Vec::with_capacity(a.siblings.len() + b.siblings.len());
     for sibling in a.siblings.iter().chain(&b.siblings) {
-        let dots = copies(ops, sibling.dot);
+        let dots = dots_of_operation(ops, sibling.dot);
         let existing_copy = siblings
             .iter_mut()
             .find(|existing| dots.contains(&existing.dot));
@@ -77,8 +78,8 @@ fn concurrent_values(a: &Object, b: &Object, ops: &[SeenOp]) -> Vec<Sibling> {
     siblings
 }
 
-/// Whether this side applied the operation with these dots, and a writer that had seen it replaced
-/// it.
+/// Whether `side` has seen the operation with these dots, and a later write has replaced the
+/// operation's value there.
 fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
     let is_dropped = |dot: &&Dot| side.context.covers(**dot) && !side.has_sibling(**dot);
     let holds_a_copy = dots.iter().any(|dot| side.has_sibling(*dot));
@@ -96,7 +97,7 @@ fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
 }
 
 /// All dots of the operation that `dot` belongs to, including `dot`.
-pub(super) fn copies(ops: &[SeenOp], dot: Dot) -> Vec<Dot> {
+pub(super) fn dots_of_operation(ops: &[DedupRecord], dot: Dot) -> Vec<Dot> {
     let Some(op) = ops.iter().find(|op| op.dot == dot) else {
         return vec![dot];
     };
@@ -108,8 +109,8 @@ pub(super) fn copies(ops: &[SeenOp], dot: Dot) -> Vec<Dot> {
 
 /// The deduplication records of both sides, one for each operation and actor that applied it. If an
 /// actor has two records of an operation, the later one wins.
-fn merge_dedup_records(a: &Object, b: &Object) -> Vec<SeenOp> {
-    let mut ops: Vec<SeenOp> = Vec::with_capacity(a.ops.len() + b.ops.len());
+fn merge_dedup_records(a: &Object, b: &Object) -> Vec<DedupRecord> {
+    let mut ops: Vec<DedupRecord> = Vec::with_capacity(a.ops.len() + b.ops.len());
     for op in a.ops.iter().chain(&b.ops) {
         match ops
             .iter_mut()
@@ -126,23 +127,28 @@ fn merge_dedup_records(a: &Object, b: &Object) -> Vec<SeenOp> {
     // Sort by timestamp, which respects causality. `until_ms` values come from the clocks of
     // different processes, and cannot be compared.
     ops.sort_by_key(|op| (op.stamp, op.dot));
-    keep_latest(&mut ops, is_random, RANDOM_OPS_MAX);
+    keep_latest(&mut ops, has_random_id, RANDOM_OP_IDS_MAX);
     keep_latest(&mut ops, is_keyed, KEYED_OPS_MERGED_MAX);
     ops
 }
 
 /// Whether the client sent the operation with an `Idempotency-Key`.
-pub(super) fn is_keyed(op: &SeenOp) -> bool {
-    op.answer.is_some()
+pub(super) fn is_keyed(op: &DedupRecord) -> bool {
+    op.client_context.is_some()
 }
 
-pub(super) fn is_random(op: &SeenOp) -> bool {
-    op.answer.is_none()
+pub(super) fn has_random_id(op: &DedupRecord) -> bool {
+    op.client_context.is_none()
 }
 
 /// Keeps the latest `max` of the selected operations. All copies of an operation are dropped
-/// together, because a remaining copy would imply that this node never had the others.
-pub(super) fn keep_latest(ops: &mut Vec<SeenOp>, is_selected: fn(&SeenOp) -> bool, max: usize) {
+/// together, because a remaining record would wrongly imply that this node never held the other
+/// copies.
+pub(super) fn keep_latest(
+    ops: &mut Vec<DedupRecord>,
+    is_selected: fn(&DedupRecord) -> bool,
+    max: usize,
+) {
     if ops.len() <= max {
         return;
     }

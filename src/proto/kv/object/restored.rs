@@ -1,5 +1,5 @@
-//! Builds the object for a key that is restored from a backup and that no single write could
-//! create, because it resulted from a merge. The limits of a write do not apply to it.
+//! Restores a key from a backup if a single write cannot do so. That is the case for some results
+//! of merges, such as several concurrent values. The limits of a write do not apply here.
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Context, Dot};
@@ -8,8 +8,9 @@ use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Content, Object, Sibling, Stamp};
 
 /// Builds an object with these values as siblings, or, for a map bucket, with the value as its
-/// record. `actor` must write nothing else to the key. Fails if the value of a map is not a record.
-pub fn object(
+/// record. `actor` must write nothing else to the key. Fails if the value for a map bucket is not a
+/// valid JSON object.
+pub fn build_object(
     kind: Kind,
     values: &[Action],
     actor: Actor,
@@ -34,7 +35,7 @@ pub fn object(
         let expires_ms = ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms));
         object.context.add_run(dot);
         if kind == Kind::Map {
-            object.siblings = map::restored(&body.0, (stamp, dot), expires_ms)?;
+            object.siblings = map::restored_siblings(&body.0, (stamp, dot), expires_ms)?;
         } else {
             let content = Content::Value {
                 content_type: content_type.clone(),

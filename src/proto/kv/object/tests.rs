@@ -1,11 +1,11 @@
-//! Tests how writes change a stored object: siblings, conditions, expiry, deduplication and the
-//! stored format.
+//! Tests how writes change a stored object: siblings (concurrent values), conditions, expiry,
+//! deduplication and the stored format.
 
 use proptest::prelude::*;
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Context};
-use crate::kv::fixtures::memory;
+use crate::kv::fixtures::dedup_clock_at;
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::apply::{ApplyOutcome, Refusal, apply, remint};
 use crate::kv::object::merge::{KEYED_OPS_MAX, KEYED_OPS_MERGED_MAX, merge};
@@ -14,7 +14,7 @@ use crate::kv::object::{
 };
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, Incarnation, NodeId, OpId};
-use ringfort_base::limits::RANDOM_OPS_MAX;
+use ringfort_base::limits::RANDOM_OP_IDS_MAX;
 
 fn put(kind: Kind, text: &str, op: u128) -> Update {
     Update {
@@ -24,11 +24,11 @@ fn put(kind: Kind, text: &str, op: u128) -> Update {
             body: Blob(text.to_owned().into()),
             ttl_ms: None,
         },
-        basis: Basis::Read(Some(Context::new())),
+        basis: Basis::ReadContext(Some(Context::new())),
         condition: Condition::None,
-        op: OpId(op),
+        op_id: OpId(op),
         has_idempotency_key: false,
-        op_until_ms: Some(1_000_000),
+        dedup_until_ms: Some(1_000_000),
     }
 }
 
@@ -49,12 +49,12 @@ fn new_version(node: u64, counter: u64) -> NewVersion {
         counter,
         stamp_ms: 1000 + counter,
         fixed_stamp: None,
-        keyed_adds: crate::kv::map::KeyedAdds::Noted,
+        add_notes: crate::kv::map::AddNotePolicy::Noted,
         now_ms: 1000 + counter,
         clock_lag_ms: 0,
         highest_purged: None,
         // This is before 1,000,000 ms, when the deduplication records of these tests expire.
-        dedup_clock: memory(900_000),
+        dedup_clock: dedup_clock_at(900_000),
     }
 }
 
@@ -107,7 +107,7 @@ fn blind_writes_become_siblings_and_a_write_after_a_read_replaces_them() {
         "the second writer read nothing"
     );
     let replace_b = Update {
-        basis: Basis::Read(Some(context_b)),
+        basis: Basis::ReadContext(Some(context_b)),
         ..put(Kind::Siblings, "c", 4)
     };
     assert_eq!(
@@ -116,7 +116,7 @@ fn blind_writes_become_siblings_and_a_write_after_a_read_replaces_them() {
         "it replaces its own value only"
     );
     let replace_both = Update {
-        basis: Basis::Read(Some(after_b.context.clone())),
+        basis: Basis::ReadContext(Some(after_b.context.clone())),
         ..put(Kind::Siblings, "ab", 3)
     };
     assert_eq!(
@@ -169,7 +169,7 @@ fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
     for round in 0..100_u64 {
         let client = usize::try_from(round % 2).unwrap();
         let update = Update {
-            basis: Basis::Read(Some(contexts[client].clone())),
+            basis: Basis::ReadContext(Some(contexts[client].clone())),
             ..put(Kind::Siblings, &round.to_string(), u128::from(round) + 1)
         };
         let (next, context) = expect_applied(Some(&object), &update, new_version(1, round + 1));
@@ -180,7 +180,7 @@ fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
 }
 
 #[test]
-fn the_last_writer_wins_whatever_the_clock_shows() {
+fn a_later_write_wins_even_if_the_clock_went_back() {
     let (after_a, _) = expect_applied(
         None,
         &put(Kind::Lww, "a", 1),
@@ -205,13 +205,13 @@ fn a_deletion_removes_what_its_writer_read_and_keeps_what_it_did_not() {
         new_version(1, 2),
     );
     let delete = Update {
-        basis: Basis::Read(Some(context_a)),
+        basis: Basis::ReadContext(Some(context_a)),
         action: Action::Delete,
         ..put(Kind::Siblings, "", 3)
     };
     let (after_delete, _) = expect_applied(Some(&after_b), &delete, new_version(1, 3));
     assert_eq!(texts(&after_delete), ["b", "†"]);
-    assert_eq!(after_delete.live(0).count(), 1);
+    assert_eq!(after_delete.live_siblings(0).count(), 1);
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn a_write_without_a_context_replaces_all_current_values() {
         &put(Kind::Siblings, "b", 2),
         new_version(1, 2),
     );
-    for basis in [Basis::Current, Basis::Read(None)] {
+    for basis in [Basis::Current, Basis::ReadContext(None)] {
         let plain_put = Update {
             basis,
             ..put(Kind::Siblings, "c", 3)
@@ -232,7 +232,7 @@ fn a_write_without_a_context_replaces_all_current_values() {
             ["c"]
         );
         let conditional_put = Update {
-            condition: Condition::Matches(vec![after_b.etag(0)]),
+            condition: Condition::MatchesEtag(vec![after_b.etag(0)]),
             ..plain_put.clone()
         };
         assert_eq!(
@@ -251,14 +251,14 @@ fn a_write_without_a_context_replaces_all_current_values() {
 }
 
 #[test]
-fn an_lww_write_can_be_reminted_after_another_write_replaced_it() {
+fn an_lww_write_can_get_a_new_version_after_another_write_replaced_it() {
     let put_a = put(Kind::Lww, "a", 1);
     let (after_a, _) = expect_applied(None, &put_a, new_version(1, 1));
     let (after_b, _) = expect_applied(Some(&after_a), &put(Kind::Lww, "b", 2), new_version(2, 1));
-    let above = Stamp(after_b.siblings[0].stamp.0 + 1_000_000);
-    let (reminted, context, stamp) = remint(&after_b, &put_a, above, new_version(1, 2));
+    let stamp_to_beat = Stamp(after_b.siblings[0].stamp.0 + 1_000_000);
+    let (reminted, context, stamp) = remint(&after_b, &put_a, stamp_to_beat, new_version(1, 2));
     assert_eq!(texts(&reminted), ["a"]);
-    assert!(stamp > above);
+    assert!(stamp > stamp_to_beat);
     assert!(context.covers(after_b.siblings[0].dot));
     std::assert_matches!(apply(Some(&reminted), &put_a, new_version(1, 3)), ApplyOutcome::Duplicate { stamp: reported_stamp, .. } if reported_stamp == stamp);
 }
@@ -271,7 +271,10 @@ fn an_expired_value_counts_as_absent() {
     }
     let (object, _) = expect_applied(None, &update, new_version(1, 1));
     assert_eq!(
-        (object.live(1050).count(), object.live(1051).count()),
+        (
+            object.live_siblings(1050).count(),
+            object.live_siblings(1051).count()
+        ),
         (1, 0)
     );
     let (from_slow_clock, _) = expect_applied(
@@ -284,8 +287,8 @@ fn an_expired_value_counts_as_absent() {
     );
     assert_eq!(
         (
-            from_slow_clock.live(6050).count(),
-            from_slow_clock.live(6051).count()
+            from_slow_clock.live_siblings(6050).count(),
+            from_slow_clock.live_siblings(6051).count()
         ),
         (1, 0),
         "it ends by the clocks of the others"
@@ -316,7 +319,7 @@ fn an_expired_value_counts_as_absent() {
 fn conditions_are_enforced_and_an_lww_bucket_rejects_them() {
     let (after_a, _) = expect_applied(None, &put(Kind::Siblings, "a", 1), new_version(1, 1));
     let put_if_match = |etag: String| Update {
-        condition: Condition::Matches(vec![etag]),
+        condition: Condition::MatchesEtag(vec![etag]),
         ..put(Kind::Siblings, "b", 2)
     };
     std::assert_matches!(
@@ -375,7 +378,7 @@ fn a_retried_operation_is_applied_once_and_gets_the_same_response() {
         ApplyOutcome::Refused(Refusal::OpReused)
     );
     let after_expiry = NewVersion {
-        dedup_clock: memory(1_000_000),
+        dedup_clock: dedup_clock_at(1_000_000),
         ..new_version(1, 3)
     };
     std::assert_matches!(
@@ -401,16 +404,16 @@ fn siblings_and_deduplication_records_are_bounded() {
         apply(Some(&object), &extra_put, new_version(1, 65)),
         ApplyOutcome::Refused(Refusal::TooManySiblings)
     );
-    assert_eq!(object.ops.len(), RANDOM_OPS_MAX);
+    assert_eq!(object.ops.len(), RANDOM_OP_IDS_MAX);
 }
 
 /// Applies a device's write at `now_ms`, with `number` as its idempotency key.
 fn apply_keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> ApplyOutcome {
-    let op_until_ms = Some(now_ms + 600_000);
+    let dedup_until_ms = Some(now_ms + 600_000);
     let update = Update {
         has_idempotency_key: true,
         basis: Basis::Current,
-        op_until_ms,
+        dedup_until_ms,
         ..put(kind, "x", number.into())
     };
     apply(
@@ -419,7 +422,7 @@ fn apply_keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> Appl
         NewVersion {
             now_ms,
             stamp_ms: now_ms,
-            dedup_clock: memory(now_ms),
+            dedup_clock: dedup_clock_at(now_ms),
             ..new_version(1, number)
         },
     )
@@ -511,7 +514,7 @@ fn operations_from_before_a_restart_are_deduplicated_but_count_towards_no_limit(
         ApplyOutcome::Applied { .. }
     );
     let long_after_restart = NewVersion {
-        dedup_clock: memory(9_000_000),
+        dedup_clock: dedup_clock_at(9_000_000),
         ..new_version(1, 65)
     };
     std::assert_matches!(
@@ -521,7 +524,7 @@ fn operations_from_before_a_restart_are_deduplicated_but_count_towards_no_limit(
     // The records were written while the clock was far ahead. Their expiry is further away than any
     // real lifetime, so they count as expired.
     let clock_set_back = NewVersion {
-        dedup_clock: memory(5),
+        dedup_clock: dedup_clock_at(5),
         ..new_version(1, 65)
     };
     std::assert_matches!(
@@ -548,12 +551,13 @@ fn zero_copy_decoding_gives_the_same_object() {
     }
     let bytes = bytes::Bytes::from(object.encode(&key));
     assert_eq!(
-        super::verified::context(&bytes).as_ref(),
+        super::verified::decode_context(&bytes).as_ref(),
         Ok(&object.context)
     );
-    assert_eq!(super::verified::object(&bytes), Ok(object));
+    assert_eq!(super::verified::decode_object(&bytes), Ok(object));
     assert!(
-        (0..bytes.len()).all(|length| super::verified::object(&bytes.slice(..length)).is_err())
+        (0..bytes.len())
+            .all(|length| super::verified::decode_object(&bytes.slice(..length)).is_err())
     );
 }
 
@@ -578,8 +582,8 @@ proptest! {
     ) {
         let mut object = Object::default();
         let mut contexts = vec![Context::new()];
-        for (counter, (step, read)) in (1..).zip(steps) {
-            let basis = if step == 3 { Basis::Current } else { Basis::Read(Some(read.get(&contexts).clone())) };
+        for (counter, (step, context_index)) in (1..).zip(steps) {
+            let basis = if step == 3 { Basis::Current } else { Basis::ReadContext(Some(context_index.get(&contexts).clone())) };
             let action = if step == 0 { Action::Delete } else { put(kind, &counter.to_string(), 0).action };
             let update = Update { basis: basis.clone(), action, ..put(kind, "", counter.into()) };
             let ApplyOutcome::Applied { object: next, context, .. } = apply(Some(&object), &update, new_version(1, counter)) else {
@@ -592,9 +596,9 @@ proptest! {
             prop_assert!(object.siblings.iter().all(|sibling| next.context.covers(sibling.dot)));
             prop_assert!(kind == Kind::Siblings || next.siblings.len() == 1);
             // Nothing the writer had not read is dropped.
-            if let (Kind::Siblings, Basis::Read(read)) = (kind, basis) {
-                let read = read.unwrap_or_default();
-                let unread = object.siblings.iter().filter(|sibling| !read.covers(sibling.dot));
+            if let (Kind::Siblings, Basis::ReadContext(read_context)) = (kind, basis) {
+                let read_context = read_context.unwrap_or_default();
+                let unread = object.siblings.iter().filter(|sibling| !read_context.covers(sibling.dot));
                 prop_assert!(unread.into_iter().all(|sibling| next.siblings.contains(sibling)));
             }
             object = next;

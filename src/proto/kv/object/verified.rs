@@ -6,7 +6,7 @@ use serde::Deserialize;
 use smallvec::SmallVec;
 
 use crate::kv::causal::{Context, Dot};
-use crate::kv::object::{Content, Object, SeenOp, Sibling, Stamp, VERSION};
+use crate::kv::object::{Content, DedupRecord, Object, Sibling, Stamp, VERSION};
 use ringfort_base::codec::{self, Blob, DecodeError};
 
 /// [`Object`], with borrowed values.
@@ -15,7 +15,7 @@ struct ObjectRef<'b> {
     context: Context,
     #[serde(borrow)]
     siblings: SmallVec<SiblingRef<'b>, 1>,
-    ops: Vec<SeenOp>,
+    ops: Vec<DedupRecord>,
 }
 
 #[derive(Deserialize)]
@@ -36,19 +36,19 @@ enum ContentRef<'b> {
     Tombstone,
 }
 
-/// Decodes an object without copying its values. They are slices of `sealed`, and keep all of it in
-/// memory.
-pub fn object(sealed: &Bytes) -> Result<Object, DecodeError> {
+/// Decodes an object without copying its values. They are slices of `encoded`, and keep all of it
+/// in memory.
+pub fn decode_object(encoded: &Bytes) -> Result<Object, DecodeError> {
     let ObjectRef {
         context,
         siblings,
         ops,
-    } = codec::parse_verified(VERSION, sealed)?;
+    } = codec::parse_verified(VERSION, encoded)?;
     let to_sibling = |borrowed: &SiblingRef<'_>| {
         let content = match borrowed.content {
             ContentRef::Value { content_type, body } => Content::Value {
                 content_type: content_type.to_owned(),
-                body: Blob(sealed.slice_ref(body)),
+                body: Blob(encoded.slice_ref(body)),
             },
             ContentRef::Tombstone => Content::Tombstone,
         };
@@ -67,14 +67,15 @@ pub fn object(sealed: &Bytes) -> Result<Object, DecodeError> {
     })
 }
 
-/// Decodes the object with its values emptied, and returns the total size of those values. Internal
-/// siblings, which are stored as expired at time 0, do not count.
-pub fn outline(sealed: &[u8]) -> Result<(Object, u64), DecodeError> {
+/// Decodes the object with its values emptied, and returns the total size of those values. Siblings
+/// that hold internal data, such as a map's merge metadata, are stored as expired at time 0 and do
+/// not count.
+pub fn decode_without_values(encoded: &[u8]) -> Result<(Object, u64), DecodeError> {
     let ObjectRef {
         context,
         siblings,
         ops,
-    } = codec::parse_verified(VERSION, sealed)?;
+    } = codec::parse_verified(VERSION, encoded)?;
 
     let mut value_bytes = 0;
     let to_empty_sibling = |borrowed: &SiblingRef<'_>| {
@@ -89,7 +90,7 @@ pub fn outline(sealed: &[u8]) -> Result<(Object, u64), DecodeError> {
                 content_type: String::new(),
                 body: Blob::default(),
             };
-            value_bytes += sibling.live(0).map_or(0, |_| body.len() as u64);
+            value_bytes += sibling.live_value(0).map_or(0, |_| body.len() as u64);
         }
         sibling
     };
@@ -104,6 +105,6 @@ pub fn outline(sealed: &[u8]) -> Result<(Object, u64), DecodeError> {
     ))
 }
 
-pub fn context(sealed: &[u8]) -> Result<Context, DecodeError> {
-    codec::parse_start(VERSION, sealed).map(|(context, _rest)| context)
+pub fn decode_context(encoded: &[u8]) -> Result<Context, DecodeError> {
+    codec::parse_first_field(VERSION, encoded).map(|(context, _rest)| context)
 }

@@ -6,10 +6,10 @@
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEERS_MAX;
 
-/// One read per interval asks all owners: 500 a second.
+/// On average, one read per interval asks all owners, which makes 500 such reads a second.
 const SAMPLE_INTERVAL_MS: u64 = 2;
-/// All sampled reads of a window of this length are taken consecutively, so that their messages are
-/// sent in one batch.
+/// Time is divided into windows of this length. The first reads of each window are the sampled
+/// ones, so that their messages can be sent in one batch.
 const SAMPLE_WINDOW_MS: u64 = 40;
 /// After a pause, this many reads in a row may ask all owners.
 const BURST_READS_MAX: u64 = 100;
@@ -28,13 +28,18 @@ pub enum Fanout {
 pub struct Sampler {
     next_sample_ms: u64,
     /// Peers that answered a sampled read in time, the most recent first.
-    fastest: Vec<NodeId>,
+    fastest_peers: Vec<NodeId>,
 }
 
 impl Sampler {
     /// The fan-out of the next read. For [`Fanout::Quorum`] it moves the fastest owners to the
     /// front, after this node.
-    pub fn choose(&mut self, me: NodeId, owners: &mut [NodeId], now_ms: u64) -> Fanout {
+    pub fn choose_fanout(
+        &mut self,
+        this_node: NodeId,
+        owners: &mut [NodeId],
+        now_ms: u64,
+    ) -> Fanout {
         let now_ms = now_ms.next_multiple_of(SAMPLE_WINDOW_MS);
         if self.next_sample_ms < now_ms {
             self.next_sample_ms = self
@@ -44,20 +49,20 @@ impl Sampler {
             return Fanout::All;
         }
         let rank = |owner: &NodeId| {
-            self.fastest
+            self.fastest_peers
                 .iter()
                 .position(|peer| peer == owner)
                 .unwrap_or(usize::MAX)
         };
-        owners.sort_unstable_by_key(|owner| (*owner != me, rank(owner)));
+        owners.sort_unstable_by_key(|owner| (*owner != this_node, rank(owner)));
         Fanout::Quorum
     }
 
     /// Records that a peer answered a sampled read before the client had its result.
     pub fn record_fast_response(&mut self, peer: NodeId) {
-        self.fastest.retain(|other| *other != peer);
-        self.fastest.insert(0, peer);
-        self.fastest.truncate(PEERS_MAX);
+        self.fastest_peers.retain(|other| *other != peer);
+        self.fastest_peers.insert(0, peer);
+        self.fastest_peers.truncate(PEERS_MAX);
     }
 }
 
@@ -67,7 +72,9 @@ mod tests {
 
     fn count_full_reads(sampler: &mut Sampler, times: impl Iterator<Item = u64>) -> usize {
         times
-            .filter(|now_ms| sampler.choose(NodeId(1), &mut [], 1_000 + now_ms) == Fanout::All)
+            .filter(|now_ms| {
+                sampler.choose_fanout(NodeId(1), &mut [], 1_000 + now_ms) == Fanout::All
+            })
             .count()
     }
 
@@ -91,7 +98,7 @@ mod tests {
         sampler.record_fast_response(NodeId(2));
         sampler.record_fast_response(NodeId(3));
         assert_eq!(
-            sampler.choose(NodeId(1), &mut owners, 1_000),
+            sampler.choose_fanout(NodeId(1), &mut owners, 1_000),
             Fanout::Quorum
         );
         assert_eq!(owners, [1, 3, 2].map(NodeId));

@@ -1,14 +1,16 @@
 //! A quorum read asks one owner (replica) for the object, and the other owners for a *digest*: the
-//! causal context of their copy. If the contexts differ, it fetches and merges the missing objects.
-//! It answers once R owners that have the whole partition have responded and the value is
-//! *settled*, so that no later read can miss it. It writes an unsettled value back first, and fails
-//! if that takes too long. So a value that was read once cannot vanish, even while owners change.
+//! causal context of their copy, which is the set of writes that it has seen. If the contexts
+//! differ, it fetches and merges the missing objects. It answers once R fully synced owners have
+//! responded and the value is *settled*, so that no later read can miss it. It first writes an
+//! unsettled value back to the owners that lack it, and fails if that takes too long. So a value
+//! that was read once cannot vanish, even while owners change.
 //!
 //! R and W are the read and write quorums. A value is settled when W owners hold it under every
-//! quorum rule that may have governed its write, as if that write had been acknowledged. Every
-//! later read and every new owner then contacts at least one of those owners. If R is less than W,
-//! R owners suffice. Reads of such a bucket need few owners, but only acknowledged values are
-//! guaranteed not to vanish.
+//! quorum rule that may have governed its write, as if that write had been acknowledged. (While
+//! owners change, the old and the new owners each have a rule.) Every later read and every new
+//! owner then contacts at least one of those owners. If R is less than W, R owners suffice to
+//! settle a value. That keeps reads cheap, but then only acknowledged values are guaranteed not to
+//! vanish.
 //!
 //! Read repair follows the answer: the read stays open for a while and updates the owners that are
 //! behind. With [`Fanout::Quorum`] it asks only R owners, as long as those agree in time.
@@ -32,7 +34,7 @@ mod tests;
 /// request). This is a few times the latency of a healthy owner, so that hedges are rare.
 pub const HEDGE_MS: u64 = 30;
 /// How long a read stays open after its answer, to repair owners that respond late.
-const LINGER_MS: u64 = 500;
+const REPAIR_WAIT_MS: u64 = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
@@ -40,14 +42,14 @@ pub enum Input {
     Digest(Option<Context>),
     Object(Option<Arc<Object>>),
     /// The owner has merged the write-back durably.
-    Held {
+    WriteBackStored {
         /// The round of the [`ReadEffect::WriteBack`].
         round: u32,
     },
-    /// The owner did nothing, because the read has an older epoch. The read must restart under the
-    /// newer rules.
-    Stale,
-    /// The owner cannot answer, or its machine reports that the node is down.
+    /// The owner did nothing, because the read has an outdated epoch (the version of the
+    /// partition's ownership). The read must restart under the newer rules.
+    StaleEpoch,
+    /// The owner cannot answer, or is known to be down.
     Refused,
 }
 
@@ -59,7 +61,8 @@ pub enum ReadEffect {
     AskDigest {
         to: NodeId,
     },
-    /// Has the owner merge the value: before the answer to settle it, afterwards as read repair.
+    /// Asks the owner to merge the object. Before the client has its answer, this settles the
+    /// value. Afterwards it is read repair.
     WriteBack {
         to: NodeId,
         object: Arc<Object>,
@@ -67,7 +70,7 @@ pub enum ReadEffect {
         round: u32,
     },
     /// Start a new [`Read`], under the rules of the newer epoch.
-    Refresh,
+    Restart,
     Answer(Answer),
 }
 
@@ -111,8 +114,8 @@ struct Owner {
     id: NodeId,
     state: OwnerState,
     is_object_requested: bool,
-    /// The context of the last write-back sent to it.
-    written_back: Option<Context>,
+    /// The context of the last write-back that was sent to this owner.
+    write_back_context: Option<Context>,
 }
 
 /// The state of one quorum read, from its first requests to the end of read repair.
@@ -133,7 +136,7 @@ pub struct Read {
     round: u32,
     hedge_at_ms: u64,
     deadline_ms: u64,
-    /// Whether the client has its answer, or the read was told to restart.
+    /// Whether the client has its answer, or the read has asked to be restarted.
     has_responded: bool,
     /// When the read closes, once it has answered.
     open_until_ms: u64,
@@ -162,9 +165,9 @@ impl Read {
             id,
             state: OwnerState::Pending,
             is_object_requested: false,
-            written_back: None,
+            write_back_context: None,
         };
-        let mut this = Self {
+        let mut read = Self {
             kind,
             read_rule,
             settle_rules,
@@ -180,20 +183,20 @@ impl Read {
             effects: VecDeque::new(),
         };
 
-        let _was_requested = this.request_object();
-        this.request_digests(if fanout == Fanout::All {
+        let _was_requested = read.request_object();
+        read.request_digests(if fanout == Fanout::All {
             usize::MAX
         } else {
-            this.read_rule.need
+            read.read_rule.needed_count
         });
-        this.decide(now_ms);
-        this
+        read.decide(now_ms);
+        read
     }
 
     /// Makes the read fail unless it includes this owner's copy. The owner must be the first owner
     /// of the read.
     #[must_use]
-    pub fn including(self, owner: NodeId) -> Self {
+    pub fn requiring_owner(self, owner: NodeId) -> Self {
         Self {
             required_owner: Some(owner),
             ..self
@@ -241,17 +244,17 @@ impl Read {
                 OwnerState::Object(context)
             }
             // An ack of an earlier write-back does not cover the current merge.
-            Input::Held { round } if round != self.round => return,
-            Input::Held { .. } => OwnerState::Object(
+            Input::WriteBackStored { round } if round != self.round => return,
+            Input::WriteBackStored { .. } => OwnerState::Object(
                 self.owners
                     .get(index)
-                    .and_then(|owner| owner.written_back.clone()),
+                    .and_then(|owner| owner.write_back_context.clone()),
             ),
-            Input::Stale if self.has_responded => OwnerState::Unavailable,
-            Input::Stale => {
+            Input::StaleEpoch if self.has_responded => OwnerState::Unavailable,
+            Input::StaleEpoch => {
                 self.has_responded = true;
                 self.effects.clear();
-                return self.effects.push_back(ReadEffect::Refresh);
+                return self.effects.push_back(ReadEffect::Restart);
             }
             Input::Refused => {
                 if !self.has_responded {
@@ -298,7 +301,7 @@ impl Read {
 
         let need = self
             .read_rule
-            .need
+            .needed_count
             .saturating_sub(usize::from(Mutant::ReadAtRMinusOne.is_on()));
         let answered = self.responders().count();
         match self
@@ -329,7 +332,7 @@ impl Read {
             return;
         }
 
-        if self.is_missing_objects() {
+        if self.request_missing_objects() {
             return self.request_digests(usize::MAX);
         }
         let holders = self.holders();
@@ -360,14 +363,15 @@ impl Read {
         self.write_back(|_| true);
     }
 
-    /// Whether a digest covers writes that are not merged yet. Also requests those objects.
-    fn is_missing_objects(&mut self) -> bool {
+    /// Requests the object of each owner whose digest covers writes that are not merged yet.
+    /// Returns whether there is such an owner.
+    fn request_missing_objects(&mut self) -> bool {
         let empty = Context::new();
         let merged = self
             .merged
             .as_ref()
             .map_or(&empty, |merged| &merged.context);
-        let mut missing = false;
+        let mut is_missing = false;
         for owner in self
             .owners
             .iter_mut()
@@ -376,7 +380,7 @@ impl Read {
             if let OwnerState::Digest(Some(context)) = &owner.state
                 && !merged.includes(context)
             {
-                missing = true;
+                is_missing = true;
                 if !owner.is_object_requested {
                     owner.is_object_requested = true;
                     self.effects
@@ -384,10 +388,10 @@ impl Read {
                 }
             }
         }
-        missing
+        is_missing
     }
 
-    /// The owners that hold all that was read.
+    /// The owners that hold every write in the merged object.
     fn holders(&self) -> Owners {
         let Some(merged) = &self.merged else {
             return self.owners.iter().map(|owner| owner.id).collect();
@@ -415,13 +419,13 @@ impl Read {
         let holders = self.holders();
         let Some(merged) = &self.merged else { return };
         for owner in &mut self.owners {
-            let is_already_sent = owner.written_back.as_ref() == Some(&merged.context);
+            let is_already_sent = owner.write_back_context.as_ref() == Some(&merged.context);
             if !is_already_sent
                 && owner.state != OwnerState::Unavailable
                 && !holders.contains(&owner.id)
                 && is_target(owner)
             {
-                owner.written_back = Some(merged.context.clone());
+                owner.write_back_context = Some(merged.context.clone());
                 self.effects.push_back(ReadEffect::WriteBack {
                     to: owner.id,
                     object: Arc::clone(merged),
@@ -440,7 +444,7 @@ impl Read {
 
     fn respond(&mut self, answer: Answer, now_ms: u64) {
         self.has_responded = true;
-        self.open_until_ms = now_ms + LINGER_MS;
+        self.open_until_ms = now_ms + REPAIR_WAIT_MS;
         self.effects.push_back(ReadEffect::Answer(answer));
     }
 
@@ -475,7 +479,7 @@ impl Read {
 
         if !self.has_responded && now_ms >= self.deadline_ms {
             let answered = self.responders().count();
-            let need = self.read_rule.need;
+            let need = self.read_rule.needed_count;
             let failure = if answered < need {
                 Answer::NoQuorum { answered, need }
             } else {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::{
     KeyedObject, Partitions, RowDetail, RowMerger, RowsStep, ScanOrder, TooFewOwners,
-    UnexpectedRows, WireRow, plan,
+    UnexpectedRows, WireRow, assign_partitions,
 };
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Dot};
@@ -54,7 +54,7 @@ fn row(key: &str, object: Object, kind: Kind) -> KeyedObject {
         &KeyedObject::brief(index_key(key), object, kind),
         RowDetail::Brief,
     )
-    .open(BUCKET)
+    .into_entry(BUCKET)
     .unwrap()
 }
 
@@ -70,23 +70,23 @@ fn drain_live_keys(merger: &mut RowMerger) -> (Vec<(String, u64)>, RowsStep) {
         match merger.step() {
             RowsStep::Entry(entry) => {
                 let live = entry
-                    .live_size_and_time(NOW_MS)
+                    .size_and_modified_ms(NOW_MS)
                     .map(|(size, _)| (String::from_utf8(entry.key().to_vec()).unwrap(), size));
                 keys.extend(live);
             }
-            end @ (RowsStep::NeedsRows | RowsStep::End) => return (keys, end),
+            last_step @ (RowsStep::NeedsRows | RowsStep::End) => return (keys, last_step),
         }
     }
 }
 
 fn merge_lists(
     kind: Kind,
-    way: ScanOrder,
+    order: ScanOrder,
     after: &str,
     a: &[(&str, Object)],
     b: &[(&str, Object)],
 ) -> Vec<(String, u64)> {
-    let mut merger = RowMerger::new(plan_for_a_and_b(), way, kind, after.as_bytes());
+    let mut merger = RowMerger::new(plan_for_a_and_b(), order, kind, after.as_bytes());
     for (node, rows) in [(A, a), (B, b)] {
         let rows = rows
             .iter()
@@ -94,8 +94,8 @@ fn merge_lists(
             .collect();
         merger.add_rows(node, rows, false).unwrap();
     }
-    let (keys, end) = drain_live_keys(&mut merger);
-    assert_eq!(end, RowsStep::End);
+    let (keys, last_step) = drain_live_keys(&mut merger);
+    assert_eq!(last_step, RowsStep::End);
     keys
 }
 
@@ -106,7 +106,7 @@ fn owned_rows(rows: &[(&str, u64)]) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn one_owner_returns_what_the_other_missed_and_each_key_comes_once() {
+fn each_key_is_listed_once_with_the_newest_value_of_any_owner() {
     for kind in [Kind::Siblings, Kind::Lww] {
         let value_a = after_write(1, 10);
         let value_b = after_write(2, 20);
@@ -142,7 +142,13 @@ fn one_owner_returns_what_the_other_missed_and_each_key_comes_once() {
         fresh_reversed.reverse();
         expected_reversed.reverse();
         assert_eq!(
-            merge_lists(kind, ScanOrder::Back, "f", &stale_reversed, &fresh_reversed),
+            merge_lists(
+                kind,
+                ScanOrder::Backward,
+                "f",
+                &stale_reversed,
+                &fresh_reversed
+            ),
             expected_reversed,
             "{kind:?}"
         );
@@ -151,10 +157,12 @@ fn one_owner_returns_what_the_other_missed_and_each_key_comes_once() {
 
 #[test]
 fn the_sizes_of_concurrent_values_add_up_and_expired_values_are_omitted() {
-    let mut concurrent = after_write(1, 5);
-    concurrent.siblings[0].dot.actor.node = B;
-    concurrent.context = Object::default().context;
-    concurrent.context.add_run(concurrent.siblings[0].dot);
+    let mut concurrent_object = after_write(1, 5);
+    concurrent_object.siblings[0].dot.actor.node = B;
+    concurrent_object.context = Object::default().context;
+    concurrent_object
+        .context
+        .add_run(concurrent_object.siblings[0].dot);
     let mut expired = after_write(3, 9);
     expired.siblings[0].expires_ms = Some(NOW_MS);
     let keys = merge_lists(
@@ -162,7 +170,7 @@ fn the_sizes_of_concurrent_values_add_up_and_expired_values_are_omitted() {
         ScanOrder::Forward,
         "",
         &[("k", after_write(1, 10)), ("x", expired)],
-        &[("k", concurrent)],
+        &[("k", concurrent_object)],
     );
     assert_eq!(keys, owned_rows(&[("k", 15)]));
 }
@@ -192,11 +200,11 @@ fn a_key_is_emitted_only_after_every_owner_has_reached_it() {
         (Vec::new(), RowsStep::NeedsRows),
         "B may know that `b` was deleted"
     );
-    let wanted: Vec<_> = merger
+    let needed_rows: Vec<_> = merger
         .owners_needing_rows()
         .map(|(node, _, after)| (node, after.to_vec()))
         .collect();
-    assert_eq!(wanted, [(B, b"a".to_vec())]);
+    assert_eq!(needed_rows, [(B, b"a".to_vec())]);
     merger.add_rows(B, vec![lww_row("b", 5, 0)], true).unwrap();
     assert_eq!(
         drain_live_keys(&mut merger),
@@ -210,11 +218,11 @@ fn a_key_is_emitted_only_after_every_owner_has_reached_it() {
 }
 
 #[test]
-fn unordered_rows_unrequested_rows_and_an_empty_page_with_more_are_refused() {
+fn unordered_rows_unrequested_rows_and_an_empty_non_final_page_are_refused() {
     let lww_row = |key| row(key, after_write(1, 1), Kind::Lww);
-    let is_refused = |way, rows: Vec<KeyedObject>, more| {
-        let mut merger = RowMerger::new(plan_for_a_and_b(), way, Kind::Lww, b"b");
-        let is_refused = merger.add_rows(A, rows, more) == Err(UnexpectedRows);
+    let is_refused = |order, rows: Vec<KeyedObject>, has_more| {
+        let mut merger = RowMerger::new(plan_for_a_and_b(), order, Kind::Lww, b"b");
+        let is_refused = merger.add_rows(A, rows, has_more) == Err(UnexpectedRows);
         assert_eq!(
             merger.owners_needing_rows().count(),
             if is_refused { 2 } else { 1 },
@@ -228,7 +236,7 @@ fn unordered_rows_unrequested_rows_and_an_empty_page_with_more_are_refused() {
         true
     ));
     assert!(!is_refused(
-        ScanOrder::Back,
+        ScanOrder::Backward,
         vec![lww_row("az"), lww_row("a")],
         true
     ));
@@ -245,7 +253,7 @@ fn unordered_rows_unrequested_rows_and_an_empty_page_with_more_are_refused() {
         is_refused(ScanOrder::Forward, vec![lww_row("b")], false),
         "not beyond where it began"
     );
-    assert!(is_refused(ScanOrder::Back, vec![lww_row("c")], false));
+    assert!(is_refused(ScanOrder::Backward, vec![lww_row("c")], false));
     assert!(
         is_refused(ScanOrder::Forward, Vec::new(), true),
         "it would be asked for ever"
@@ -272,10 +280,10 @@ fn unordered_rows_unrequested_rows_and_an_empty_page_with_more_are_refused() {
     );
 }
 
-fn rules(owners: &[NodeId], need: usize) -> Vec<(PartitionId, Quorum)> {
+fn rules(owners: &[NodeId], needed_count: usize) -> Vec<(PartitionId, Quorum)> {
     let rule = Quorum {
         owners: owners.to_vec(),
-        need,
+        needed_count,
     };
     PartitionId::all()
         .map(|partition| (partition, rule.clone()))
@@ -288,12 +296,14 @@ fn a_plan_for_two_of_three_owners_uses_the_same_two_nodes_for_all_partitions() {
     for (_, rule) in rules.iter_mut().skip(100) {
         rule.owners.rotate_left(1);
     }
-    let assignment = plan(&rules, &[vec![A], vec![C, B], vec![]], &BTreeMap::new()).unwrap();
+    let assignment =
+        assign_partitions(&rules, &[vec![A], vec![C, B], vec![]], &BTreeMap::new()).unwrap();
     assert_eq!(
         assignment,
         BTreeMap::from([(A, Partitions::ALL), (C, Partitions::ALL)])
     );
-    let assignment = plan(&rules, &[vec![A], vec![B], vec![C]], &BTreeMap::new()).unwrap();
+    let assignment =
+        assign_partitions(&rules, &[vec![A], vec![B], vec![C]], &BTreeMap::new()).unwrap();
     assert_eq!(
         assignment,
         BTreeMap::from([(A, Partitions::ALL), (B, Partitions::ALL)]),
@@ -304,7 +314,7 @@ fn a_plan_for_two_of_three_owners_uses_the_same_two_nodes_for_all_partitions() {
 #[test]
 fn a_third_node_is_asked_only_for_the_partitions_that_a_node_cannot_serve() {
     let unavailable = Partitions::from_iter([PartitionId(0), PartitionId(255)]);
-    let assignment = plan(
+    let assignment = assign_partitions(
         &rules(&[A, B, C], 2),
         &[vec![A], vec![B, C]],
         &BTreeMap::from([(A, unavailable)]),
@@ -320,10 +330,10 @@ fn a_third_node_is_asked_only_for_the_partitions_that_a_node_cannot_serve() {
 fn planning_fails_if_one_partition_has_too_few_owners() {
     let mut rules = rules(&[A, B], 2);
     let tiers = [vec![A, B, C]];
-    assert!(plan(&rules, &tiers, &BTreeMap::new()).is_ok());
+    assert!(assign_partitions(&rules, &tiers, &BTreeMap::new()).is_ok());
     let unavailable = BTreeMap::from([(B, Partitions::from_iter([PartitionId(9)]))]);
     assert_eq!(
-        plan(&rules, &tiers, &unavailable),
+        assign_partitions(&rules, &tiers, &unavailable),
         Err(TooFewOwners {
             available: 1,
             need: 2
@@ -331,7 +341,7 @@ fn planning_fails_if_one_partition_has_too_few_owners() {
     );
     rules[77].1.owners.clear();
     assert_eq!(
-        plan(&rules, &tiers, &BTreeMap::new()),
+        assign_partitions(&rules, &tiers, &BTreeMap::new()),
         Err(TooFewOwners {
             available: 0,
             need: 2
@@ -358,26 +368,26 @@ fn a_row_has_the_requested_detail_and_fits_its_size_bound() {
     let whole = KeyedObject::whole(index_key("k"), object.clone());
     assert_eq!(
         WireRow::of(&whole, RowDetail::Whole)
-            .open(BUCKET)
+            .into_entry(BUCKET)
             .unwrap()
             .object,
         object
     );
     assert_eq!(
-        WireRow::of(&whole, RowDetail::Whole).open(BucketId(8)),
+        WireRow::of(&whole, RowDetail::Whole).into_entry(BucketId(8)),
         None,
         "sealed for its place"
     );
     let brief = KeyedObject::brief(index_key("k"), object, Kind::Siblings);
     assert_eq!(
-        brief.live_size_and_time(NOW_MS).map(|(size, _)| size),
+        brief.size_and_modified_ms(NOW_MS).map(|(size, _)| size),
         Some(40 * 300)
     );
-    for (entry, depth) in [(brief, RowDetail::Brief), (whole, RowDetail::Whole)] {
-        let bytes = postcard::to_vec(&WireRow::of(&entry, depth)).unwrap();
+    for (entry, detail) in [(brief, RowDetail::Brief), (whole, RowDetail::Whole)] {
+        let bytes = postcard::to_vec(&WireRow::of(&entry, detail)).unwrap();
         assert!(
             entry.max_encoded_bytes() >= bytes.len(),
-            "{depth:?}: {} for {}",
+            "{detail:?}: {} for {}",
             entry.max_encoded_bytes(),
             bytes.len()
         );

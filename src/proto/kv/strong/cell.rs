@@ -2,21 +2,24 @@
 //! key. This file also decides how the owner answers a proposer. A cell is stored as an object:
 //!
 //! ```text
-//! siblings = [promised ballot] [accepted ballot, with `forgotten` as its expiry] [the value, if any] [the outbox]…
+//! siblings = [promised ballot] [accepted ballot] [the value, if any] [the outbox]…
 //! ```
-//! The ballots are stored as tombstones. As a result, the object's fingerprint covers both ballots,
-//! its highest timestamp is at least that of the promise, and its ETag depends only on the value. A
-//! cell without a value or an outbox can be purged.
+//! The ballots are stored as tombstones, and the accepted ballot's expiry field holds
+//! [`CellState::ops_dropped_through`]. Because the ballots are tombstones, the object's fingerprint covers
+//! both ballots, its highest timestamp is at least that of the promise, and its ETag depends only
+//! on the value. The [`outbox`] holds versions that may not be in the change log yet. A cell
+//! without a value or an outbox can be purged.
 
 use serde::{Deserialize, Serialize};
 
 use super::outbox::{self, Outbox};
 use crate::kv::causal::{Actor, Context, Dot};
-use crate::kv::object::{Content, Object, SeenOp, Sibling, Stamp};
+use crate::kv::object::{Content, DedupRecord, Object, Sibling, Stamp};
 use crate::mutant::Mutant;
 use ringfort_base::id::{Incarnation, NodeId};
 
-/// The rank of a proposal. No two proposals have the same ballot, because no dot is used twice.
+/// The rank of a proposal. No two proposals have the same ballot, because no dot (write id) is used
+/// twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
     pub stamp: Stamp,
@@ -52,17 +55,18 @@ impl Ballot {
     }
 }
 
-/// What the owners agree on.
+/// The state of a key on which its owners agree through Paxos.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CellState {
-    /// The value keeps the dot and timestamp of its write, however often it is accepted again.
+    /// The key's value. It keeps the dot and timestamp of its write, even when it is accepted again
+    /// under later ballots.
     pub value: Option<Sibling>,
     /// Deduplication records, oldest first: the last proposal of each recent proposer, and the
     /// operations that had an idempotency key.
-    pub ops: Vec<SeenOp>,
+    pub ops: Vec<DedupRecord>,
     /// Deduplication records up to this timestamp may have been dropped, so a proposal that old may
     /// have taken effect without being in `ops`.
-    pub forgotten: Stamp,
+    pub ops_dropped_through: Stamp,
     pub outbox: Outbox,
 }
 
@@ -94,14 +98,14 @@ pub fn value(object: &Object) -> Option<&Sibling> {
     object
         .siblings
         .get(2)
-        .filter(|third| !outbox::is_outbox_entry(third))
+        .filter(|sibling| !outbox::is_outbox_entry(sibling))
 }
 
 impl Cell {
     pub fn of(object: Option<&Object>) -> Self {
         let (promised, accepted) = ballots(object);
         let siblings = object.map_or(&[][..], |object| &object.siblings);
-        let forgotten = Stamp(
+        let ops_dropped_through = Stamp(
             siblings
                 .get(1)
                 .and_then(|accepted| accepted.expires_ms)
@@ -116,7 +120,7 @@ impl Cell {
             state: CellState {
                 value: value.cloned(),
                 ops,
-                forgotten,
+                ops_dropped_through,
                 outbox,
             },
         }
@@ -126,13 +130,13 @@ impl Cell {
         let CellState {
             value,
             ops,
-            forgotten,
+            ops_dropped_through,
             outbox,
         } = self.state;
         let outbox = outbox.into_stored(value.as_ref().map(|value| value.dot));
         let ballots = [
             self.promised.as_sibling(None),
-            self.accepted.as_sibling(Some(forgotten.0)),
+            self.accepted.as_sibling(Some(ops_dropped_through.0)),
         ];
         Object {
             context: Context::new(),
@@ -158,16 +162,16 @@ pub fn value_to_object(value: Sibling) -> Object {
     }
 }
 
-/// The context that an owner reports to a watch; `None` for a key that was never written. A value
-/// has the context that [`value_to_object`] gives it, so a promise or a failed condition does not look like a
-/// change to a watch. Each deletion has its own context, or the watch would mistake it for the
-/// previous one.
+/// The causal context that an owner reports to a watch (a subscription to changes); `None` for a
+/// key that was never written. A value has the context that [`value_to_object`] gives it, so a
+/// watch does not mistake a promise or a failed condition for a change. Each deletion has its own
+/// context, so that a watch can tell it from the previous deletion.
 pub fn watch_context(object: &Object) -> Option<Context> {
-    // The last entry of `ops` is the last proposal that changed the value. Trimming the outbox
-    // therefore does not report a deletion again.
+    // The last entry of `ops` is the last proposal that changed the value. Trimming the outbox does
+    // not change that entry, so a watch does not see the deletion twice.
     value(object)
         .map(|value| value.dot)
-        .or(object.ops.last().map(|seen| seen.dot))
+        .or(object.ops.last().map(|op| op.dot))
         .map(context_of)
 }
 
@@ -185,7 +189,10 @@ pub fn merge(a: &Object, b: &Object) -> Object {
     let (promised_b, accepted_b) = ballots(Some(b));
     let mut cell = Cell::of(Some(if accepted_b > accepted_a { b } else { a }));
     if accepted_a == accepted_b {
-        cell.state.forgotten = cell.state.forgotten.max(Cell::of(Some(b)).state.forgotten);
+        cell.state.ops_dropped_through = cell
+            .state
+            .ops_dropped_through
+            .max(Cell::of(Some(b)).state.ops_dropped_through);
     }
     Cell {
         promised: promised_a.max(promised_b),
@@ -194,10 +201,10 @@ pub fn merge(a: &Object, b: &Object) -> Object {
     .into_object()
 }
 
-/// Handles the first phase of Paxos (prepare). Returns the object to store and to send back, or the
-/// timestamp that a ballot must exceed. `highest_purged` is the highest timestamp of the cells
-/// purged in the partition. Their promises still apply, because another owner may not have removed
-/// its copy yet.
+/// Handles the first phase of Paxos (prepare). Returns the object to store and to send back. The
+/// error is the timestamp that a ballot must exceed. `highest_purged` is the highest timestamp of
+/// the cells purged in the partition. The promises of purged cells still apply, because another
+/// owner may not have removed its copy yet.
 pub fn promise(
     stored: Option<&Object>,
     ballot: Ballot,
@@ -213,7 +220,10 @@ pub fn promise(
     }
 
     if cell.accepted == Ballot::ZERO {
-        cell.state.forgotten = cell.state.forgotten.max(highest_purged.unwrap_or(Stamp(0)));
+        cell.state.ops_dropped_through = cell
+            .state
+            .ops_dropped_through
+            .max(highest_purged.unwrap_or(Stamp(0)));
     }
     Ok(Cell {
         promised: ballot,

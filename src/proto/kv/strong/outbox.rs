@@ -1,11 +1,11 @@
 //! The outbox holds the versions of a strongly consistent key that may not be in the change log
-//! yet, from which sinks deliver changes to other systems (ADR 40). Logging a version when a
+//! yet. Sinks deliver the changes in that log to other systems (ADR 40). Logging a version when a
 //! replica accepts it would deliver writes that Paxos never chooses. Logging it only after the
 //! response to the client would lose versions in a crash. So the outbox is part of the state that
 //! Paxos agrees on.
 //!
-//! 1. A write appends its version to the outbox, if the bucket has a sink in the cluster view under
-//!    which the write was proposed.
+//! 1. A write appends its version to the outbox, if the bucket has a sink according to the
+//!    proposer's view of the cluster.
 //! 2. When Paxos has chosen the write, the writing node answers the client, logs the version, and
 //!    proposes a [`Trim`].
 //! 3. If a version stays in a replica's outbox for long, that replica logs and trims it. The
@@ -32,17 +32,17 @@ pub struct Outbox(pub Vec<Sibling>);
 /// and so only reads the outbox.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
-    pub logged: Vec<Dot>,
-    /// The newest sink for which they are logged.
-    pub sink: Option<SinkId>,
+    pub logged_dots: Vec<Dot>,
+    /// The newest sink for which those versions are logged.
+    pub newest_sink: Option<SinkId>,
 }
 
 pub(super) fn is_outbox_entry(sibling: &Sibling) -> bool {
     sibling.expires_ms == STORED_EXPIRY_MS
 }
 
-/// Whether the object is a strong key's cell with a non-empty outbox, and so must not be purged.
-/// The object may be of any kind.
+/// Whether the object is the Paxos state (cell) of a strongly consistent key with a non-empty
+/// outbox, and so must not be purged. The object may come from any kind of bucket.
 pub fn has_entries(object: &Object) -> bool {
     object.siblings.iter().skip(2).any(is_outbox_entry) && !Mutant::PurgeWithAnOutbox.is_on()
 }
@@ -83,13 +83,13 @@ impl Outbox {
         })
     }
 
-    /// Whether the outbox has no room. With one more version of any size, the cell must still fit
-    /// into a record of the journal.
+    /// Whether the outbox has no room. The size limit ensures that the cell still fits into one
+    /// journal record after one more version of any size.
     pub(crate) fn is_full(&self) -> bool {
         let bytes: usize = self
             .0
             .iter()
-            .filter_map(|version| version.live(0))
+            .filter_map(|version| version.live_value(0))
             .map(|(_, body)| body.0.len())
             .sum();
         self.0.len() >= VERSIONS_MAX || bytes > VALUE_BYTES_MAX
@@ -98,9 +98,9 @@ impl Outbox {
     /// Removes the logged versions. `newest_sink` is the newest sink that the proposal knows. A
     /// trim for an older sink is ignored, because the newest sink may lack those versions.
     pub(crate) fn trim(&mut self, trim: &Trim, newest_sink: Option<SinkId>) {
-        if trim.sink >= newest_sink {
+        if trim.newest_sink >= newest_sink {
             self.0.retain(|version| {
-                !trim.logged.contains(&version.dot) && !Mutant::TrimWhatIsNotLogged.is_on()
+                !trim.logged_dots.contains(&version.dot) && !Mutant::TrimWhatIsNotLogged.is_on()
             });
         }
     }

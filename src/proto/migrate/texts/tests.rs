@@ -9,22 +9,25 @@ use ringfort_base::id::NodeId;
 #[test]
 fn an_old_audit_text_gets_its_action_and_subject() {
     for (text, record) in [
-        ("removes token 7, `d`", Action::Remove.on(Token, "d")),
+        (
+            "removes token 7, `d`",
+            Action::Remove.on_resource(Token, "d"),
+        ),
         (
             "changes bucket `b`: ttl from none to 1h",
-            Action::ChangeTtl.on(Bucket, "b"),
+            Action::ChangeTtl.on_resource(Bucket, "b"),
         ),
         (
             "changes bucket `b`: ttl from 1h to none",
-            Action::Change.on(Bucket, "b"),
+            Action::Change.on_resource(Bucket, "b"),
         ),
         (
             "sets the 3 columns of bucket `b` for CSV",
-            Action::Internal.on(Bucket, "b"),
+            Action::Internal.on_resource(Bucket, "b"),
         ),
         (
             "sets document `d` from 2027-01-01T00:00:00Z: 2 bytes",
-            Action::Create.on(Document, "d"),
+            Action::Create.on_resource(Document, "d"),
         ),
         (
             "replaces node 12 by node 4",
@@ -36,7 +39,7 @@ fn an_old_audit_text_gets_its_action_and_subject() {
         ),
         ("downloads diagnostics bundle 1", Action::ShareBundle.into()),
     ] {
-        assert_eq!(migrate::record(text), record, "{text}");
+        assert_eq!(migrate::record_from_text(text), record, "{text}");
         assert_eq!(
             event_facts("ordered", &format!("admin: {text}")),
             record.into()

@@ -5,7 +5,7 @@ use super::*;
 use crate::cluster::time::ClusterTime;
 use crate::queue::archive;
 use crate::queue::id::{JobId, Receipt};
-use crate::queue::row::Head;
+use crate::queue::row::RowHeader;
 use crate::queue::{ERROR_BYTES_MAX, GROUP_DEAD_JOBS_MAX, JOB_BYTES_MAX};
 use ringfort_base::limits::VALUE_BYTES_MAX;
 
@@ -16,10 +16,10 @@ fn job(body: &[u8]) -> NewJob {
     NewJob {
         content_type: String::new(),
         body: Body::of(body),
-        since_ms: None,
+        enqueued_ms: None,
         delay_ms: 0,
         ttl_ms: None,
-        tries: 5,
+        attempts_max: 5,
         backoff_ms: 10,
         idempotency_key: None,
     }
@@ -46,15 +46,18 @@ fn row_with_one_attempt() -> QueueRow {
         &mut row,
         1,
         NewJob {
-            tries: 1,
+            attempts_max: 1,
             ..job(b"")
         },
     );
     row
 }
 
-fn fail_next(row: &mut QueueRow, now_ms: u64, error: &str, retry: bool) {
-    let Reply::Taken(LeasedJob { job, take, .. }) = apply_at(row, now_ms, &TAKE) else {
+fn take_and_fail_next_job(row: &mut QueueRow, now_ms: u64, error: &str, retry: bool) {
+    let Reply::Taken(LeasedJob {
+        job_id, take_id, ..
+    }) = apply_at(row, now_ms, &TAKE)
+    else {
         panic!("{row:?}")
     };
     let report = Report::Fail {
@@ -63,7 +66,15 @@ fn fail_next(row: &mut QueueRow, now_ms: u64, error: &str, retry: bool) {
         retry,
     };
     assert_eq!(
-        apply_at(row, now_ms, &QueueStep::Report { job, take, report }),
+        apply_at(
+            row,
+            now_ms,
+            &QueueStep::Report {
+                job: job_id,
+                take: take_id,
+                report
+            }
+        ),
         Reply::ReportApplied
     );
 }
@@ -72,7 +83,7 @@ fn fail_next(row: &mut QueueRow, now_ms: u64, error: &str, retry: bool) {
 fn row_and_receipt_serialization_is_stable() {
     let mut row = QueueRow::default();
     put(&mut row, 1, job(&[255]));
-    fail_next(&mut row, 2, "no", false);
+    take_and_fail_next_job(&mut row, 2, "no", false);
     let job_with_type = NewJob {
         content_type: "text/plain".to_owned(),
         idempotency_key: Some(OpId(0)),
@@ -93,15 +104,15 @@ fn row_and_receipt_serialization_is_stable() {
     assert_eq!(String::from_utf8(row.encode().unwrap()).unwrap(), golden);
     assert_eq!(QueueRow::decode(golden.as_bytes()), Some(row));
     assert_eq!(
-        Head::decode(golden.as_bytes()),
-        Some(Head {
+        RowHeader::decode(golden.as_bytes()),
+        Some(RowHeader {
             ready: Some(9),
             at: 4
         })
     );
 
     let receipt = Receipt {
-        take: Tag(2),
+        take_id: Tag(2),
         id: JobId {
             job: Tag(1),
             key: "door.7".to_owned(),
@@ -123,43 +134,47 @@ fn the_back_off_doubles_up_to_an_hour() {
         &mut row,
         0,
         NewJob {
-            tries: 100,
+            attempts_max: 100,
             backoff_ms: 1000,
             ..job(b"")
         },
     );
-    for nth in 0..99 {
+    for failure_index in 0..99 {
         let now_ms = row.ready.unwrap();
-        fail_next(&mut row, now_ms, "", true);
+        take_and_fail_next_job(&mut row, now_ms, "", true);
         assert_eq!(
             row.ready.unwrap() - now_ms,
-            if nth < 12 { 1000 << nth } else { 3_600_000 }
+            if failure_index < 12 {
+                1000 << failure_index
+            } else {
+                3_600_000
+            }
         );
     }
 }
 
 #[test]
-fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
-    for (byte, bytes) in [
+fn fullest_row_fits_the_value_size_limit_and_dead_jobs_block_no_put() {
+    for (byte, body_len) in [
         (b'"', JOB_BYTES_MAX),
         (0, JOB_BYTES_MAX),
         (b'a', 1000),
         (b'a', 0),
     ] {
-        let put = QueueStep::Put(job(&vec![byte; bytes]));
+        let put = QueueStep::Put(job(&vec![byte; body_len]));
         let mut row = QueueRow::default();
-        let mut archived = 0;
+        let mut archived_count = 0;
         for now_ms in 0..40 {
             assert_eq!(apply_at(&mut row, now_ms, &put), Reply::Put(Tag(now_ms)));
-            fail_next(&mut row, now_ms, &"\0".repeat(ERROR_BYTES_MAX), false);
+            take_and_fail_next_job(&mut row, now_ms, &"\0".repeat(ERROR_BYTES_MAX), false);
             let fingerprints_to_evict: Vec<_> =
                 row.jobs_to_archive().iter().map(Job::fingerprint).collect();
             assert_eq!(row.due.is_some(), !fingerprints_to_evict.is_empty());
-            archived += fingerprints_to_evict.len();
+            archived_count += fingerprints_to_evict.len();
             apply_at(&mut row, now_ms, &QueueStep::Evict(fingerprints_to_evict));
         }
         assert!((1..=GROUP_DEAD_JOBS_MAX).contains(&row.dead.len()));
-        assert_eq!(row.dead.len() + archived, 40);
+        assert_eq!(row.dead.len() + archived_count, 40);
         assert!(
             (40..=40 + GROUP_JOBS_MAX as u64)
                 .any(|now_ms| apply_at(&mut row, now_ms, &put) == Reply::Full)
@@ -190,7 +205,7 @@ fn clock_that_was_ahead_neither_blocks_a_job_nor_extends_a_ttl() {
         },
     );
     assert_eq!(
-        Head::decode(&row.encode().unwrap())
+        RowHeader::decode(&row.encode().unwrap())
             .unwrap()
             .ready_in_ms(50),
         Some(0)
@@ -225,7 +240,7 @@ fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl()
         &mut row,
         5000,
         NewJob {
-            since_ms: Some(0),
+            enqueued_ms: Some(0),
             ttl_ms: Some(3000),
             ..job(b"late")
         },
@@ -278,22 +293,26 @@ fn take_can_be_undone_after_its_lease_until_the_job_is_marked_dead() {
 }
 
 #[test]
-fn a_row_stays_within_a_value_and_loses_no_job_while_the_archive_fails() {
-    for bytes in [8 << 10, JOB_BYTES_MAX] {
+fn row_fits_the_value_size_limit_and_loses_no_job_while_archiving_fails() {
+    for body_len in [8 << 10, JOB_BYTES_MAX] {
         let put = QueueStep::Put(NewJob {
             ttl_ms: Some(YEAR_MS),
-            ..job(&vec![b'a'; bytes])
+            ..job(&vec![b'a'; body_len])
         });
         let mut row = QueueRow::default();
-        let mut puts = 0;
-        while row.apply(&put, Tag(puts)) != Reply::Full || !row.jobs.is_empty() {
-            if row.jobs.last().is_some_and(|last| last.id == Tag(puts)) {
-                puts += 1;
+        let mut put_count = 0;
+        while row.apply(&put, Tag(put_count)) != Reply::Full || !row.jobs.is_empty() {
+            if row
+                .jobs
+                .last()
+                .is_some_and(|last| last.id == Tag(put_count))
+            {
+                put_count += 1;
             } else {
-                fail_next(&mut row, 1, &"\0".repeat(ERROR_BYTES_MAX), false);
+                take_and_fail_next_job(&mut row, 1, &"\0".repeat(ERROR_BYTES_MAX), false);
             }
         }
-        assert_eq!(row.dead.len() as u64, puts);
+        assert_eq!(row.dead.len() as u64, put_count);
         assert!(row.encode().unwrap().len() < VALUE_BYTES_MAX);
     }
 }
@@ -302,23 +321,27 @@ fn a_row_stays_within_a_value_and_loses_no_job_while_the_archive_fails() {
 fn a_late_eviction_spares_a_job_that_was_retried_and_has_died_again() {
     let mut row = QueueRow::default();
     put(&mut row, 1, job(b""));
-    fail_next(&mut row, 2, "", false);
-    let copy = archive::row_of(row.dead[0].clone()).dead.remove(0);
+    take_and_fail_next_job(&mut row, 2, "", false);
+    let archived_job = archive::row_of(row.dead[0].clone()).dead.remove(0);
     assert_eq!(
         archive::key_of(&JobId {
-            job: copy.id,
+            job: archived_job.id,
             key: "a/b".into()
         }),
         "~dead/a/b/0000000000000001"
     );
 
     for now_ms in [3, 4] {
-        apply_at(&mut row, now_ms, &QueueStep::Revive(copy.to_json()));
+        apply_at(&mut row, now_ms, &QueueStep::Revive(archived_job.to_json()));
         assert_eq!((row.jobs.len(), row.dead.len()), (1, 0));
     }
-    fail_next(&mut row, 5, "", false);
+    take_and_fail_next_job(&mut row, 5, "", false);
     assert_eq!(
-        apply_at(&mut row, 6, &QueueStep::Evict(vec![copy.fingerprint()])),
+        apply_at(
+            &mut row,
+            6,
+            &QueueStep::Evict(vec![archived_job.fingerprint()])
+        ),
         Reply::CommandApplied {
             jobs: 0,
             still_dead: 0
@@ -339,11 +362,15 @@ fn each_reserve_level_raises_the_job_limit_of_a_group() {
 }
 
 #[test]
-fn lease_step_uses_an_attempt_only_on_a_charge_report() {
+fn uncharged_take_uses_an_attempt_only_when_a_failure_is_reported() {
     let mut row = row_with_one_attempt();
     for now_ms in [1000, 2000] {
         std::assert_matches!(
-            apply_at(&mut row, now_ms, &QueueStep::Lease { lease_ms: 100 }),
+            apply_at(
+                &mut row,
+                now_ms,
+                &QueueStep::UnchargedTake { lease_ms: 100 }
+            ),
             Reply::Taken(LeasedJob {
                 attempt_number: 1,
                 ..
@@ -354,7 +381,7 @@ fn lease_step_uses_an_attempt_only_on_a_charge_report() {
     let charge = QueueStep::Report {
         job: Tag(1),
         take: Tag(2000),
-        report: Report::Charge {
+        report: Report::FailAndCountAttempt {
             error: String::new(),
         },
     };
@@ -373,7 +400,7 @@ fn clock_disagreement_neither_expires_a_job_nor_ends_its_lease() {
         YEAR_MS,
         NewJob {
             ttl_ms: Some(60_000),
-            tries: 1,
+            attempts_max: 1,
             ..job(b"")
         },
     );
@@ -435,7 +462,7 @@ fn job_progress_is_bounded_and_survives_the_retry_of_a_dead_job() {
         &QueueStep::Report {
             job: Tag(1),
             take: Tag(2),
-            report: Report::Save(progress.clone()),
+            report: Report::SaveProgress(progress.clone()),
         },
     );
     let stored = String::from_utf8(row.encode().unwrap()).unwrap();
@@ -461,7 +488,12 @@ fn group_moves_to_the_back_of_the_queue_after_each_job() {
     for now_ms in [1, 2] {
         put(&mut row, now_ms, job(b""));
     }
-    let Reply::Taken(LeasedJob { job, take, .. }) = apply_at(&mut row, 50, &TAKE) else {
+    let Reply::Taken(LeasedJob {
+        job_id: job,
+        take_id,
+        ..
+    }) = apply_at(&mut row, 50, &TAKE)
+    else {
         panic!("{row:?}")
     };
     apply_at(
@@ -469,7 +501,7 @@ fn group_moves_to_the_back_of_the_queue_after_each_job() {
         60,
         &QueueStep::Report {
             job,
-            take,
+            take: take_id,
             report: Report::Done,
         },
     );
@@ -491,7 +523,7 @@ fn a_job_keeps_its_device_in_the_stored_row() {
     let reply = apply_at(
         &mut QueueRow::decode(stored.as_bytes()).unwrap(),
         2,
-        &QueueStep::Lease { lease_ms: 1000 },
+        &QueueStep::UnchargedTake { lease_ms: 1000 },
     );
     std::assert_matches!(
         reply,

@@ -1,5 +1,5 @@
-//! Verifies the on-disk data of one partition, bypassing all caches: the tables, and the chunks to
-//! which they point.
+//! Verifies the on-disk data of one partition, bypassing all caches: the tables of the LSM tree,
+//! and the chunks (large objects in separate files) to which they point.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -8,14 +8,14 @@ use super::ChunkedIndex;
 use super::files::{self, PinnedFiles, Pointer};
 use crate::index::fjall::from_io;
 use crate::index::table_check::{TableCheck, read_uncached};
-use crate::index::{FrozenScan, Index, IndexError};
+use crate::index::{Index, IndexError, SnapshotScan};
 use crate::partition::scan::{end_of_bucket, end_of_partition};
 use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 
 /// How many keys one call of `read_page` verifies. Their chunks amount to about 1 MiB.
-const PAGE_KEYS: usize = 16;
+const KEYS_PER_PAGE: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CheckId {
@@ -28,14 +28,14 @@ pub enum CheckId {
 #[derive(Clone)]
 pub enum DiskCheck {
     Table(TableCheck),
-    /// A table of the field indexes.
+    /// A table of the secondary indexes on JSON fields.
     FieldTable(TableCheck),
     Chunks(ChunkCheck),
 }
 
 #[derive(Clone)]
 pub struct ChunkCheck {
-    tree_snapshot: Arc<FrozenScan>,
+    tree_snapshot: Arc<SnapshotScan>,
     files: PinnedFiles,
     cursor: IndexKey,
 }
@@ -47,9 +47,9 @@ impl ChunkedIndex {
             .table_checks(&[partition.0], &end_of_partition(partition));
         let mut checks: Vec<_> = tables.into_iter().map(DiskCheck::Table).collect();
 
-        let (tree_snapshot, files) = self
-            .files
-            .while_unchanged(|chunk_files| (self.tree.freeze(Vec::new()), Arc::clone(chunk_files)));
+        let (tree_snapshot, files) = self.files.with_files_locked(|chunk_files| {
+            (self.tree.freeze(Vec::new()), Arc::clone(chunk_files))
+        });
         let tree_snapshot = Arc::new(tree_snapshot);
         for bucket in self.writer.lock().buckets.keys() {
             let cursor = IndexKey::in_partition(partition, *bucket, &[]);
@@ -66,15 +66,15 @@ impl ChunkedIndex {
 impl DiskCheck {
     pub fn id(&self) -> CheckId {
         match self {
-            Self::Table(check) => CheckId::Table(check.id()),
-            Self::FieldTable(check) => CheckId::FieldTable(check.id()),
+            Self::Table(check) => CheckId::Table(check.table_id()),
+            Self::FieldTable(check) => CheckId::FieldTable(check.table_id()),
             Self::Chunks(check) => CheckId::Chunks(check.cursor.partition(), check.cursor.bucket()),
         }
     }
 
-    /// Verifies the next page, and adds the keys of damaged chunks to `damaged_keys`. Returns the
-    /// bytes read, and the remaining check if there are more pages. Fails with `Corrupt` if a table
-    /// is damaged.
+    /// Verifies the next page (a bounded portion of the data), and adds the keys of damaged chunks
+    /// to `damaged_keys`. Returns the bytes read, and the remaining check if there are more pages.
+    /// Fails with `Corrupt` if a table is damaged.
     pub(crate) fn read_page(
         self,
         damaged_keys: &mut Vec<Vec<u8>>,
@@ -82,13 +82,13 @@ impl DiskCheck {
         match self {
             Self::Table(check) => check
                 .read_page()
-                .map(|(bytes, rest)| (bytes, rest.map(Self::Table))),
+                .map(|(bytes, remaining_check)| (bytes, remaining_check.map(Self::Table))),
             Self::FieldTable(check) => check
                 .read_page()
-                .map(|(bytes, rest)| (bytes, rest.map(Self::FieldTable))),
+                .map(|(bytes, remaining_check)| (bytes, remaining_check.map(Self::FieldTable))),
             Self::Chunks(check) => check
                 .read_page(damaged_keys)
-                .map(|(bytes, rest)| (bytes, rest.map(Self::Chunks))),
+                .map(|(bytes, remaining_check)| (bytes, remaining_check.map(Self::Chunks))),
         }
     }
 }
@@ -99,8 +99,8 @@ impl ChunkCheck {
         let mut next_cursor = None;
         let end = end_of_bucket(self.cursor.partition(), self.cursor.bucket());
         (self.tree_snapshot)(self.cursor.as_bytes(), &end, &mut |key, stored| {
-            if page.len() == PAGE_KEYS {
-                next_cursor = Some(IndexKey::of_record(key));
+            if page.len() == KEYS_PER_PAGE {
+                next_cursor = Some(IndexKey::from_validated(key));
                 return ControlFlow::Break(());
             }
             page.push(Pointer::decode(key, stored).map(|pointer| (key.to_vec(), pointer)));

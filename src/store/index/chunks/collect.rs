@@ -1,14 +1,15 @@
-//! Garbage collection of chunk files. A collection frees those files of one bucket that hold much
-//! garbage, and moves the bucket's large objects out of the tree. It scans the pointers twice:
-//! first to measure the live bytes of each file, then to copy the live objects out of the chosen
-//! files. It keeps no state on disk and bypasses the journal, because the old copy stays valid
-//! until the new pointer is flushed to a table.
+//! Garbage collection of chunk files: the append-only files that hold large objects, to which the
+//! LSM tree has only pointers. A collection frees those files of one bucket that hold much garbage,
+//! and moves the bucket's large objects out of the tree. It scans the pointers twice: first to
+//! measure the live bytes of each file, then to copy the live objects out of the chosen files. It
+//! keeps no state on disk and bypasses the journal, because the old copy stays valid until the new
+//! pointer is flushed to a table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use super::files::{self, FileId, Pointer};
-use super::{Backlog, ChunkedIndex, LARGE_OBJECT_BYTES_MIN};
+use super::{BucketGarbage, ChunkedIndex, LARGE_OBJECT_BYTES_MIN};
 use crate::index::fjall::from_io;
 use crate::index::{Index, IndexError};
 use crate::journal::writer::RecordBytes;
@@ -24,26 +25,26 @@ const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 const KEY_COST_BYTES: u64 = 1024;
 /// The least garbage that justifies scanning a bucket or copying a file.
 const GARBAGE_BYTES_MIN: u64 = 256 * 1024;
-/// A bucket is measured again when 1/N of its bytes have become garbage.
+/// A bucket is scanned again when its new garbage reaches its size divided by this number.
 const MEASURE_GARBAGE_DIVISOR: u64 = 20;
-/// A file is rewritten when 1/N of it is garbage. While disk space is low, [`GARBAGE_BYTES_MIN`] is
-/// enough.
+/// A file is rewritten when its garbage reaches its size divided by this number. While disk space
+/// is low, [`GARBAGE_BYTES_MIN`] is enough.
 const COPY_GARBAGE_DIVISOR: u64 = 4;
 /// Objects are not moved out of the tree while the tree's unreclaimed garbage exceeds both this
-/// limit and a tenth of the tree's size.
+/// limit and a tenth of the tree's size, because each move adds to that garbage.
 const TREE_GARBAGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
 /// The free disk space and the reserve that should stay free, in bytes. They limit how much a step
 /// copies.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSpace {
-    pub free: u64,
-    pub reserve: u64,
+    pub free_bytes: u64,
+    pub reserve_bytes: u64,
 }
 
 /// The state of one bucket's garbage collection. It advances in steps, each of which scans at most
 /// one page of keys.
-pub struct Collection {
+pub struct GarbageCollection {
     bucket: BucketId,
     /// Whether the bucket was removed. Its keys are then about to be deleted, so nothing is copied.
     is_removed: bool,
@@ -57,20 +58,20 @@ pub struct Collection {
 }
 
 enum Phase {
-    Measuring(BTreeMap<FileId, Usage>),
+    Measuring(BTreeMap<FileId, FileUsage>),
     Emptying(BTreeSet<FileId>),
 }
 
 #[derive(Clone, Copy)]
-struct Usage {
+struct FileUsage {
     /// The size of the file when the collection began.
     bytes: u64,
     live_bytes: u64,
 }
 
-/// An object to append to the active chunk file, provided that its tree entry still equals
-/// `stored`.
-pub(crate) struct Move {
+/// An object to append to the active chunk file. The move is skipped if the key's tree entry no
+/// longer equals `stored`, because the key was then written meanwhile.
+pub(crate) struct ObjectMove {
     key: Vec<u8>,
     stored: RecordBytes,
     object: RecordBytes,
@@ -80,13 +81,13 @@ pub(crate) struct Move {
 pub(crate) enum CollectionStep {
     /// The caller must pass these moves to [`ChunkedIndex::relocate`] before the next step, or drop
     /// the collection.
-    Moves(Vec<Move>),
+    Moves(Vec<ObjectMove>),
     /// The collection is complete. The files that it has emptied are deleted only at the next
     /// checkpoint.
     Ended { needs_checkpoint: bool },
 }
 
-impl Collection {
+impl GarbageCollection {
     pub fn is_incomplete(&self) -> bool {
         self.is_incomplete
     }
@@ -103,28 +104,28 @@ fn start_of_bucket(partition: u8, bucket: BucketId) -> Vec<u8> {
 }
 
 impl ChunkedIndex {
-    /// Sends the large objects of these buckets to files from now on. Returns the buckets that need
-    /// a collection.
+    /// From now on, stores the large objects of these buckets in chunk files. Returns the buckets
+    /// that need a collection.
     pub(crate) fn set_chunk_buckets(
         &self,
         chunk_buckets: &BTreeSet<BucketId>,
         is_low_on_space: bool,
     ) -> Vec<BucketId> {
         let writer = &mut *self.writer.lock();
-        let mut sizes = BTreeMap::<BucketId, u64>::new();
+        let mut bytes_by_bucket = BTreeMap::<BucketId, u64>::new();
         for (id, file) in self.files.pin().iter() {
-            *sizes.entry(id.bucket).or_default() += file.bytes();
+            *bytes_by_bucket.entry(id.bucket).or_default() += file.bytes();
         }
 
-        writer
-            .buckets
-            .retain(|bucket, _| chunk_buckets.contains(bucket) || sizes.contains_key(bucket));
+        writer.buckets.retain(|bucket, _| {
+            chunk_buckets.contains(bucket) || bytes_by_bucket.contains_key(bucket)
+        });
         for bucket in chunk_buckets {
             writer.buckets.entry(*bucket).or_default();
         }
 
-        let is_due = |(bucket, backlog): &(&BucketId, &Backlog)| {
-            let threshold = match sizes.get(*bucket) {
+        let needs_collection = |(bucket, backlog): &(&BucketId, &BucketGarbage)| {
+            let threshold = match bytes_by_bucket.get(*bucket) {
                 _ if !chunk_buckets.contains(*bucket) => 1,
                 Some(bytes) if !is_low_on_space => {
                     GARBAGE_BYTES_MIN.max(bytes / MEASURE_GARBAGE_DIVISOR)
@@ -136,7 +137,7 @@ impl ChunkedIndex {
         writer
             .buckets
             .iter()
-            .filter(is_due)
+            .filter(needs_collection)
             .map(|(bucket, _)| *bucket)
             .collect()
     }
@@ -145,11 +146,11 @@ impl ChunkedIndex {
         &self,
         bucket: BucketId,
         chunk_buckets: &BTreeSet<BucketId>,
-    ) -> Collection {
+    ) -> GarbageCollection {
         let writer = &mut *self.writer.lock();
         writer.buckets.insert(
             bucket,
-            Backlog {
+            BucketGarbage {
                 garbage_bytes: 0,
                 is_measured: true,
             },
@@ -162,10 +163,10 @@ impl ChunkedIndex {
             .iter()
             .filter(|(id, _)| id.bucket == bucket)
         {
-            if !writer.obsolete.contains(id) && !writer.sealed_obsolete.contains(id) {
+            if !writer.obsolete_files.contains(id) && !writer.sealed_obsolete_files.contains(id) {
                 usage.insert(
                     *id,
-                    Usage {
+                    FileUsage {
                         bytes: file.bytes(),
                         live_bytes: 0,
                     },
@@ -173,7 +174,7 @@ impl ChunkedIndex {
             }
         }
 
-        Collection {
+        GarbageCollection {
             bucket,
             is_removed: !chunk_buckets.contains(&bucket),
             cursor: Some(start_of_bucket(0, bucket)),
@@ -186,7 +187,7 @@ impl ChunkedIndex {
     /// Runs the next step of a collection. After an error the collection must be dropped.
     pub(crate) fn collect_page(
         &self,
-        collection: &mut Collection,
+        collection: &mut GarbageCollection,
         space: DiskSpace,
     ) -> Result<CollectionStep, IndexError> {
         if collection.cursor.is_some() {
@@ -198,7 +199,7 @@ impl ChunkedIndex {
             Phase::Measuring(usage) => {
                 let (files_to_empty, all_fit) = choose_files(usage, space, collection.is_removed);
                 for file in &files_to_empty {
-                    writer.appender.close(*file);
+                    writer.appender.close_file(*file);
                 }
 
                 collection.is_incomplete |= !all_fit;
@@ -208,7 +209,7 @@ impl ChunkedIndex {
                 Ok(CollectionStep::Moves(Vec::new()))
             }
             Phase::Emptying(files_to_empty) => {
-                writer.obsolete.extend(files_to_empty);
+                writer.obsolete_files.extend(files_to_empty);
                 Ok(CollectionStep::Ended {
                     needs_checkpoint: !files_to_empty.is_empty(),
                 })
@@ -221,10 +222,10 @@ impl ChunkedIndex {
     /// files.
     fn scan_page(
         &self,
-        collection: &mut Collection,
+        collection: &mut GarbageCollection,
         space: DiskSpace,
-    ) -> Result<Vec<Move>, IndexError> {
-        let Collection {
+    ) -> Result<Vec<ObjectMove>, IndexError> {
+        let GarbageCollection {
             bucket,
             is_removed,
             cursor,
@@ -232,7 +233,7 @@ impl ChunkedIndex {
             is_incomplete,
             damage,
         } = collection;
-        let may_leave_tree = space.free > 2 * space.reserve + PAGE_BYTES
+        let may_leave_tree = space.free_bytes > 2 * space.reserve_bytes + PAGE_BYTES
             && self.tree.garbage_bytes() < TREE_GARBAGE_BYTES_MAX.max(self.tree.bytes() / 10);
         let mut entries_to_move = Vec::new();
         let mut page_bytes = 0;
@@ -240,7 +241,7 @@ impl ChunkedIndex {
         while page_bytes < PAGE_BYTES
             && let Some(from) = cursor.take()
         {
-            let partition = IndexKey::of_record(&from).partition();
+            let partition = IndexKey::from_validated(&from).partition();
             *cursor = partition
                 .0
                 .checked_add(1)
@@ -305,7 +306,7 @@ impl ChunkedIndex {
 
     /// Reads an object and verifies its checksum, so that a transient bad read cannot replace the
     /// only good copy.
-    fn read_for_move(&self, key: Vec<u8>, stored: RecordBytes) -> Result<Move, IndexError> {
+    fn read_for_move(&self, key: Vec<u8>, stored: RecordBytes) -> Result<ObjectMove, IndexError> {
         let object = match Pointer::decode(&key, &stored) {
             Some(pointer) => files::read(&self.files.pin(), pointer)?,
             None => stored.clone(),
@@ -313,7 +314,7 @@ impl ChunkedIndex {
         codec::verify(&key, &object).map_err(|error| IndexError::Corrupt {
             detail: format!("a chunk: {error}"),
         })?;
-        Ok(Move {
+        Ok(ObjectMove {
             key,
             stored,
             object,
@@ -322,12 +323,12 @@ impl ChunkedIndex {
 
     /// Appends the objects to chunk files and updates their pointers. Returns the size of the
     /// replaced tree entries.
-    pub(crate) fn relocate(&self, moves: &[Move]) -> Result<u64, IndexError> {
+    pub(crate) fn relocate(&self, moves: &[ObjectMove]) -> Result<u64, IndexError> {
         let writer = &mut *self.writer.lock();
         writer.check_not_failed()?;
 
         let mut freed_bytes = 0;
-        for Move {
+        for ObjectMove {
             key,
             stored,
             object,
@@ -353,12 +354,12 @@ impl ChunkedIndex {
 /// Returns the files to empty, and whether there is enough disk space for every file that is worth
 /// emptying.
 fn choose_files(
-    usage: &BTreeMap<FileId, Usage>,
+    usage: &BTreeMap<FileId, FileUsage>,
     space: DiskSpace,
     is_removed: bool,
 ) -> (BTreeSet<FileId>, bool) {
-    let is_low_on_space = space.free < space.reserve;
-    let is_worthwhile = |&(_, &Usage { bytes, live_bytes }): &(&FileId, &Usage)| {
+    let is_low_on_space = space.free_bytes < space.reserve_bytes;
+    let is_worthwhile = |&(_, &FileUsage { bytes, live_bytes }): &(&FileId, &FileUsage)| {
         let threshold = if is_low_on_space {
             GARBAGE_BYTES_MIN
         } else {
@@ -371,16 +372,16 @@ fn choose_files(
 
     // Use only half of the available space, so that the copies do not make the node reject writes.
     let mut budget_bytes = if is_low_on_space {
-        space.free / 2
+        space.free_bytes / 2
     } else {
-        (space.free - space.reserve) / 2
+        (space.free_bytes - space.reserve_bytes) / 2
     };
     let mut files_to_empty = BTreeSet::new();
     for (file, usage) in candidates {
-        let Some(rest) = budget_bytes.checked_sub(usage.live_bytes) else {
+        let Some(remaining_budget) = budget_bytes.checked_sub(usage.live_bytes) else {
             return (files_to_empty, false);
         };
-        budget_bytes = rest;
+        budget_bytes = remaining_budget;
         files_to_empty.insert(*file);
     }
     (files_to_empty, true)

@@ -1,7 +1,8 @@
-//! The append-only files that hold chunks, and the pointers into them.
+//! The append-only files that hold chunks (the pieces of uploaded files) outside the LSM tree, and
+//! the pointers into them that the tree stores instead.
 //!
 //! ```text
-//! index/chunks/BUCKET-NUMBER = sealed objects, back to back
+//! index/chunks/BUCKET-NUMBER = objects, each with its checksum, back to back
 //! pointer = [0xb1][bucket, number, offset, length: varints][CRC32C of the key and these bytes]
 //! ```
 //! A file needs no framing: the LSM tree stores the location of each object, and an object's
@@ -34,8 +35,8 @@ const POINTER_TAG: u8 = 0xb1;
 /// The size at which a new file is started. Files are small because a file's live objects must be
 /// copied before it can be deleted, which needs free space.
 const FILE_ROTATION_BYTES: u64 = 32 * 1024 * 1024;
-/// With more unsynced files than this the index counts as full, because each file holds a
-/// descriptor until it is synced.
+/// With more unsynced files than this, the index asks for a flush, which syncs them. Each unsynced
+/// file holds a file descriptor.
 const UNSYNCED_FILES_MAX: usize = 8;
 /// Writeback is started each time this many bytes have been appended, so that the next fsync has
 /// little to do.
@@ -75,8 +76,8 @@ impl Pointer {
         codec::seal(POINTER_TAG, key, &self).into()
     }
 
-    /// Returns `None` if `stored` is an inline object. A damaged pointer is treated as an object,
-    /// and then fails the object's checksum.
+    /// Returns `None` if `stored`, the tree's value for `key`, is the object itself. A damaged
+    /// pointer is treated as an object, and then fails the object's checksum.
     pub fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
         if stored.first() == Some(&POINTER_TAG) {
             codec::unseal(POINTER_TAG, key, stored).ok()
@@ -170,7 +171,7 @@ pub struct ChunkFiles {
 
 impl ChunkFiles {
     pub fn open(dir: &Path) -> Result<Self, IndexError> {
-        let files_by_id = list(dir).map_err(|error| IndexError::Io {
+        let files_by_id = list_chunk_files(dir).map_err(|error| IndexError::Io {
             detail: format!("{}: {error}", dir.display()),
         })?;
         let next_number = files_by_id
@@ -187,11 +188,11 @@ impl ChunkFiles {
     }
 
     pub fn pin(&self) -> PinnedFiles {
-        self.while_unchanged(Arc::clone)
+        self.with_files_locked(Arc::clone)
     }
 
     /// Calls `run` under the read lock, so that no file is added or removed meanwhile.
-    pub fn while_unchanged<T>(&self, run: impl FnOnce(&PinnedFiles) -> T) -> T {
+    pub fn with_files_locked<T>(&self, run: impl FnOnce(&PinnedFiles) -> T) -> T {
         run(&self.files_by_id.read())
     }
 
@@ -237,7 +238,7 @@ impl ChunkFiles {
     }
 }
 
-fn list(dir: &Path) -> io::Result<BTreeMap<FileId, Arc<ChunkFile>>> {
+fn list_chunk_files(dir: &Path) -> io::Result<BTreeMap<FileId, Arc<ChunkFile>>> {
     let mut files = BTreeMap::new();
     if !dir.try_exists()? {
         return Ok(files);
@@ -255,8 +256,8 @@ fn list(dir: &Path) -> io::Result<BTreeMap<FileId, Arc<ChunkFile>>> {
 /// Appends to one active file per bucket. It never appends to a file that an earlier process wrote.
 #[derive(Default)]
 pub struct Appender {
-    active: BTreeMap<BucketId, (FileId, Arc<ChunkFile>)>,
-    unsynced: BTreeMap<FileId, File>,
+    active_files: BTreeMap<BucketId, (FileId, Arc<ChunkFile>)>,
+    unsynced_files: BTreeMap<FileId, File>,
 }
 
 impl Appender {
@@ -266,15 +267,15 @@ impl Appender {
         bucket: BucketId,
         object: &[u8],
     ) -> io::Result<Pointer> {
-        let (id, file) = match self.active.entry(bucket) {
-            Entry::Occupied(active) if active.get().1.bytes() < FILE_ROTATION_BYTES => {
-                active.into_mut()
+        let (id, file) = match self.active_files.entry(bucket) {
+            Entry::Occupied(entry) if entry.get().1.bytes() < FILE_ROTATION_BYTES => {
+                entry.into_mut()
             }
             entry @ (Entry::Occupied(_) | Entry::Vacant(_)) => {
                 entry.insert_entry(files.create(bucket)?).into_mut()
             }
         };
-        let handle = match self.unsynced.entry(*id) {
+        let handle = match self.unsynced_files.entry(*id) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(File::options().write(true).open(&file.path)?),
         };
@@ -302,16 +303,16 @@ impl Appender {
     }
 
     /// Stops appending to this file.
-    pub fn close(&mut self, file: FileId) {
-        self.active.retain(|_, (active, _)| *active != file);
+    pub fn close_file(&mut self, file: FileId) {
+        self.active_files.retain(|_, (id, _)| *id != file);
     }
 
-    pub fn is_full(&self) -> bool {
-        self.unsynced.len() > UNSYNCED_FILES_MAX
+    pub fn needs_sync(&self) -> bool {
+        self.unsynced_files.len() > UNSYNCED_FILES_MAX
     }
 
     pub fn sync(&mut self) -> io::Result<()> {
-        std::mem::take(&mut self.unsynced)
+        std::mem::take(&mut self.unsynced_files)
             .values()
             .try_for_each(File::sync_data)
     }

@@ -1,5 +1,5 @@
-//! Compares the index with an in-memory model through chunk moves, garbage collections, crashes and
-//! corruption.
+//! Tests the index that stores large objects (chunks) in files outside the LSM tree. Compares it
+//! with an in-memory model through garbage collections, crashes and corruption.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,9 +9,9 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ChunkedIndex;
-use super::collect::{Collection, CollectionStep, DiskSpace};
+use super::collect::{CollectionStep, DiskSpace, GarbageCollection};
 use super::files::{FileId, Pointer};
-use crate::index::{FrozenScan, Index, directory};
+use crate::index::{Index, SnapshotScan, directory};
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::time;
@@ -19,8 +19,8 @@ use ringfort_proto::kv::key::IndexKey;
 
 const BUCKET: BucketId = BucketId(3);
 const AMPLE_SPACE: DiskSpace = DiskSpace {
-    free: 1 << 40,
-    reserve: 0,
+    free_bytes: 1 << 40,
+    reserve_bytes: 0,
 };
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -42,7 +42,7 @@ fn remove(index: &ChunkedIndex, model: &mut Model, number: u8) {
     model.remove(&key(number));
 }
 
-fn contents(scan: &FrozenScan) -> Model {
+fn scan_all(scan: &SnapshotScan) -> Model {
     let mut objects = Model::new();
     let scanned = scan(&[], &[255; 9], &mut |key, object| {
         objects.insert(key.to_vec(), object.to_vec());
@@ -52,22 +52,22 @@ fn contents(scan: &FrozenScan) -> Model {
     objects
 }
 
-fn settle(index: &ChunkedIndex) {
+fn checkpoint(index: &ChunkedIndex) {
     index
         .settle(time::mono() + Duration::from_secs(60))
         .unwrap();
 }
 
-fn start_collection(index: &ChunkedIndex) -> Collection {
+fn start_collection(index: &ChunkedIndex) -> GarbageCollection {
     index.begin_collection(BUCKET, &BTreeSet::from([BUCKET]))
 }
 
-fn collect(index: &ChunkedIndex, space: DiskSpace) -> Collection {
+fn collect_garbage(index: &ChunkedIndex, space: DiskSpace) -> GarbageCollection {
     let mut collection = start_collection(index);
     while let CollectionStep::Moves(moves) = index.collect_page(&mut collection, space).unwrap() {
         index.relocate(&moves).unwrap();
     }
-    settle(index);
+    checkpoint(index);
     collection
 }
 
@@ -75,7 +75,7 @@ fn filled_index(dir: &tempfile::TempDir) -> (ChunkedIndex, Model) {
     let index = directory::create(dir.path()).unwrap().index;
     let mut model = Model::new();
     (0..50).for_each(|number| put(&index, &mut model, number, 0));
-    settle(&index);
+    checkpoint(&index);
     assert!(!dir.path().join("chunks").exists());
     (index, model)
 }
@@ -116,12 +116,12 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
                     index = directory::open(dir.path(), None).unwrap().index;
                     model.clone_from(&durable_model);
                     assert!(
-                        contents(&index.freeze(Vec::new())) == model,
+                        scan_all(&index.freeze(Vec::new())) == model,
                         "seed {seed}, step {step}"
                     );
                 }
                 1..4 => {
-                    settle(&index);
+                    checkpoint(&index);
                     durable_model.clone_from(&model);
                 }
                 4 => {
@@ -129,14 +129,14 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
                         snapshot.replace((index.freeze(Vec::new()), model.clone()));
                     assert!(
                         previous_snapshot
-                            .is_none_or(|(scan, expected)| contents(&scan) == expected),
+                            .is_none_or(|(scan, expected)| scan_all(&scan) == expected),
                         "seed {seed}, step {step}"
                     );
                 }
                 5..22 => put(&index, &mut model, number % 50, fill),
                 22..30 => remove(&index, &mut model, number % 50),
-                // Each step moves the page that an earlier step read, so that writes fall between
-                // the read and the move.
+                // A garbage collection step moves the chunks that the previous such step selected,
+                // so that writes fall between the selection and the move.
                 _ => {
                     let (mut collection, moves) = active_collection
                         .take()
@@ -157,7 +157,7 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
 
         drop(snapshot);
         (0..50).for_each(|number| remove(&index, &mut model, number));
-        collect(&index, AMPLE_SPACE);
+        collect_garbage(&index, AMPLE_SPACE);
         assert_eq!(fs::read_dir(dir.path().join("chunks")).unwrap().count(), 0);
     }
 }
@@ -173,21 +173,21 @@ fn collection_does_not_use_the_disk_reserve() {
             .sum::<u64>()
     };
     let scarce_space = DiskSpace {
-        free: 101 << 20,
-        reserve: 100 << 20,
+        free_bytes: 101 << 20,
+        reserve_bytes: 100 << 20,
     };
 
-    assert!(collect(&index, scarce_space).is_incomplete());
+    assert!(collect_garbage(&index, scarce_space).is_incomplete());
     assert!(index.chunk_bytes() == 0);
-    assert!(!collect(&index, AMPLE_SPACE).is_incomplete());
+    assert!(!collect_garbage(&index, AMPLE_SPACE).is_incomplete());
     assert!(index.chunk_bytes() == live_bytes(&model));
     assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), []);
 
     (0..25).for_each(|number| remove(&index, &mut model, number));
     assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), [BUCKET]);
-    assert!(collect(&index, scarce_space).is_incomplete());
+    assert!(collect_garbage(&index, scarce_space).is_incomplete());
     assert!(index.chunk_bytes() == 2 * live_bytes(&model));
-    assert!(!collect(&index, AMPLE_SPACE).is_incomplete());
+    assert!(!collect_garbage(&index, AMPLE_SPACE).is_incomplete());
     assert!(index.chunk_bytes() == live_bytes(&model));
 }
 
@@ -195,7 +195,7 @@ fn collection_does_not_use_the_disk_reserve() {
 fn disk_check_reports_only_the_chunk_with_a_flipped_bit() {
     let dir = tempfile::tempdir().unwrap();
     let (index, _) = filled_index(&dir);
-    collect(&index, AMPLE_SPACE);
+    collect_garbage(&index, AMPLE_SPACE);
     let damaged_keys = || {
         let mut damaged = Vec::new();
         index
@@ -219,21 +219,22 @@ fn disk_check_reports_only_the_chunk_with_a_flipped_bit() {
 fn damaged_chunk_blocks_the_collection_of_its_own_file_only() {
     let dir = tempfile::tempdir().unwrap();
     let (index, mut model) = filled_index(&dir);
-    collect(&index, AMPLE_SPACE);
-    index.writer.lock().appender.close(FileId {
+    collect_garbage(&index, AMPLE_SPACE);
+    index.writer.lock().appender.close_file(FileId {
         bucket: BUCKET,
         number: 1,
     });
     (1..50).for_each(|number| put(&index, &mut model, number, 7));
     (1..50).for_each(|number| remove(&index, &mut model, number));
 
-    let [damaged, garbage] = ["chunks/3-1", "chunks/3-2"].map(|name| dir.path().join(name));
-    let mut bytes = fs::read(&damaged).unwrap();
+    let [damaged_file, garbage_file] =
+        ["chunks/3-1", "chunks/3-2"].map(|name| dir.path().join(name));
+    let mut bytes = fs::read(&damaged_file).unwrap();
     bytes[100] ^= 1;
-    fs::write(&damaged, bytes).unwrap();
+    fs::write(&damaged_file, bytes).unwrap();
 
-    assert!(garbage.exists());
-    assert!(collect(&index, AMPLE_SPACE).check_damage().is_err());
-    assert!(damaged.exists());
-    assert!(!garbage.exists());
+    assert!(garbage_file.exists());
+    assert!(collect_garbage(&index, AMPLE_SPACE).check_damage().is_err());
+    assert!(damaged_file.exists());
+    assert!(!garbage_file.exists());
 }

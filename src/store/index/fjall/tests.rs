@@ -15,7 +15,7 @@ fn create_index() -> (tempfile::TempDir, FjallIndex) {
     (parent, index)
 }
 
-fn settle(index: &FjallIndex) {
+fn flush(index: &FjallIndex) {
     let deadline = time::mono() + Duration::from_secs(60);
     index.settle(deadline).unwrap();
 }
@@ -31,7 +31,8 @@ fn scan_all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {
     entries
 }
 
-/// fjall's own rotation lets the memtable grow for as long as its worker is busy, and can stall.
+/// The index seals full memtables itself, because fjall's own memtable rotation lets the memtable
+/// grow for as long as its worker is busy, and can stall.
 #[test]
 fn a_memtable_stays_within_its_limit_however_busy_the_worker_is() {
     const WRITES: u32 = 400_000;
@@ -41,7 +42,7 @@ fn a_memtable_stays_within_its_limit_however_busy_the_worker_is() {
         // Unordered keys give the compactions work.
         let key = format!("{:032}", u64::from(n) * 7_919_101 % 1_000_003);
         index.apply_one(key.as_bytes(), Some(&[7; 100])).unwrap();
-        memtable_bytes_max = memtable_bytes_max.max(index.views.current().active.size());
+        memtable_bytes_max = memtable_bytes_max.max(index.views.current().active_memtable.size());
     }
     assert!(
         memtable_bytes_max < INDEX_MEMTABLE_BYTES + 1024,
@@ -64,14 +65,14 @@ fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
     for object in [Some(vec![1; 70_000]), Some(vec![2; 70_000]), None] {
         index.apply_one(b"k", object.as_deref()).unwrap();
         assert!(index.get_bulk(b"k").unwrap().is_none());
-        settle(&index);
+        flush(&index);
         assert!(index.get_bulk(b"k").unwrap().as_deref() == object.as_deref());
         assert!(object.is_none() || index.views.current().tree.tree_config().cache.size() < 70_000);
     }
 }
 
 #[test]
-fn a_frozen_scan_outlasts_later_writes_and_compactions() {
+fn a_snapshot_is_unaffected_by_later_writes_and_compactions() {
     let (_parent, index) = create_index();
     let put = |keys: &[u8], value: u8| {
         for key in keys.chunks(1) {
@@ -79,20 +80,20 @@ fn a_frozen_scan_outlasts_later_writes_and_compactions() {
         }
     };
     put(b"abcd", b'1');
-    settle(&index);
+    flush(&index);
     put(b"b", b'2');
-    let frozen = index.freeze(vec![
+    let scan_snapshot = index.freeze(vec![
         (b"c".into(), Some(b"3".to_vec().into())),
         (b"d".into(), None),
     ]);
 
     for _ in 0..10 {
         put(b"abcde", b'9');
-        settle(&index);
+        flush(&index);
     }
 
     let mut scanned_bytes = Vec::new();
-    let scanned = frozen(b"a", b"z", &mut |key, object| {
+    let scanned = scan_snapshot(b"a", b"z", &mut |key, object| {
         scanned_bytes.extend([key, object].concat());
         ControlFlow::Continue(())
     });
@@ -104,7 +105,7 @@ fn a_frozen_scan_outlasts_later_writes_and_compactions() {
 fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
     let (_parent, index) = create_index();
     index.apply_one(b"a", Some(b"1")).unwrap();
-    settle(&index);
+    flush(&index);
 
     let tree = index.views.current().tree.clone();
     let _engine_lock = tree.get_version_history_lock();
@@ -123,7 +124,7 @@ fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
 fn flushed_memtable_is_freed() {
     let (_parent, index) = create_index();
     index.apply_one(b"a", Some(b"1")).unwrap();
-    let memtable = std::sync::Arc::downgrade(&index.views.current().active);
+    let memtable = std::sync::Arc::downgrade(&index.views.current().active_memtable);
     let deadline = time::mono() + Duration::from_secs(10);
     index.settle(deadline).unwrap();
     // The compactor still holds the memtable for a moment after the flush.
@@ -134,15 +135,15 @@ fn flushed_memtable_is_freed() {
     assert_eq!(scan_all(&index), [(b"a".to_vec(), b"1".to_vec())]);
 }
 
-/// Without the checksum verification, the 103rd random bit flip in a manifest hid keys, and the
-/// index opened without an error.
+/// The engine does not verify the checksum of its manifest (the list of tables). Without our own
+/// check, a flipped bit there can hide keys while the index opens without an error.
 #[test]
-fn a_list_of_tables_with_any_bit_flipped_is_refused() {
+fn a_manifest_with_any_bit_flipped_is_refused() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("db");
     let index = FjallIndex::create(&dir).unwrap();
     index.apply_one(b"a", Some(b"1")).unwrap();
-    settle(&index);
+    flush(&index);
     drop(index);
     let keyspace = dir.join(super::KEYSPACE_DIR);
     let refused_when_flipped = |name: &str, byte: usize, bit: u8| {
@@ -150,7 +151,7 @@ fn a_list_of_tables_with_any_bit_flipped_is_refused() {
         let mut flipped = original.clone();
         *flipped.get_mut(byte).unwrap() ^= 1 << bit;
         std::fs::write(keyspace.join(name), &flipped).unwrap();
-        let is_refused = manifest::read_checked(&keyspace).is_err();
+        let is_refused = manifest::read_verified_bytes(&keyspace).is_err();
         std::fs::write(keyspace.join(name), original).unwrap();
         is_refused
     };
@@ -163,21 +164,22 @@ fn a_list_of_tables_with_any_bit_flipped_is_refused() {
         );
     }
     for byte in 0..current.len() {
-        // Bytes 8 to 23 are the checksum. One flipped bit there does not mean that the list is
-        // damaged.
+        // Bytes 8 to 23 are the checksum. One flipped bit there is tolerated, because damage to the
+        // manifest would change many bits of its hash.
         let is_checksum_byte = (8..24).contains(&byte);
         assert!(
             (0..8).all(|bit| refused_when_flipped("current", byte, bit) != is_checksum_byte),
             "current byte {byte}"
         );
     }
-    manifest::read_checked(&keyspace).unwrap();
+    manifest::read_verified_bytes(&keyspace).unwrap();
 }
 
 #[test]
 fn flush_wait_ends_even_if_a_compaction_drops_the_newest_removal() {
     let (_parent, index) = create_index();
-    // Every fourth table triggers a compaction, which ends long before the next poll.
+    // Every fourth table triggers a compaction, which drops the tombstone long before the next
+    // poll.
     for _ in 0..5 {
         let changes = [Some(&b"1"[..]), None].map(|object| IndexChange { key: b"a", object });
         index.apply(&changes).unwrap();
@@ -231,7 +233,7 @@ fn flushed_changes_survive_reopening_and_later_writes_win() {
         index.apply_one(b"a", Some(&[round])).unwrap();
         index.apply_one(b"b", Some(&[round])).unwrap();
         assert_eq!(index.get(b"a").unwrap(), Some(vec![round]));
-        settle(&index);
+        flush(&index);
         index.apply_one(b"lost", Some(b"never settled")).unwrap();
     }
 }

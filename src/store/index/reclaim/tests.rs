@@ -1,5 +1,5 @@
-//! Tests reclaim passes and table rewrites on a real tree, and compares its contents with an
-//! in-memory model.
+//! Tests reclaim passes, which rewrite tables to free the space of removed and replaced values.
+//! Uses a real LSM tree, and compares its contents with an in-memory model.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,7 +12,7 @@ use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, PullDown, Ve
 use lsm_tree::{AbstractTree, AnyTree, Config, Guard as _, SeqNo, SequenceNumberCounter, Table};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Pass, measure};
+use super::{ReclaimPass, measure_garbage};
 use crate::index::guard::CompactionGuard;
 use crate::index::levels::{CompactionOutcome, Levels, bytes_of};
 use crate::index::view::Views;
@@ -66,7 +66,7 @@ impl Fixture {
         }
     }
 
-    fn flush_to(&self, level: u8) {
+    fn flush_to_level(&self, level: u8) {
         self.tree.rotate_memtable();
         self.levels.flush().unwrap();
         if level > 0 {
@@ -94,8 +94,8 @@ impl Fixture {
         }
     }
 
-    fn run_pass(&self, is_short: bool) -> CompactionOutcome {
-        let mut pass = Pass::begin(&self.levels, is_short);
+    fn run_pass(&self, is_short_of_space: bool) -> CompactionOutcome {
+        let mut pass = ReclaimPass::begin(&self.levels, is_short_of_space);
         (0..100)
             .find_map(|_| pass.step(&self.levels).unwrap())
             .unwrap()
@@ -110,12 +110,12 @@ impl Fixture {
                 .collect::<Vec<_>>()
         };
         for id in ids() {
-            self.levels.rewrite(id, 0).unwrap();
+            self.levels.rewrite_table(id, 0).unwrap();
             self.assert_matches_model();
         }
         for id in ids() {
             let (table, newer) = self.levels.table_with_newer_tables(id).unwrap();
-            assert_eq!(measure(&table, &newer).unwrap().value_bytes, 0);
+            assert_eq!(measure_garbage(&table, &newer).unwrap().value_bytes, 0);
         }
     }
 }
@@ -126,7 +126,7 @@ fn random(seed: u64, n: u64) -> u64 {
 
 #[test]
 fn a_rewrite_on_any_level_drops_all_garbage_and_changes_no_read() {
-    // The bits of the seed say which of the levels 2 to 5 are used.
+    // The four bits of the seed select which of the levels 2 to 5 get tables. Level 6 always does.
     for seed in 1..16 {
         let dir = tempfile::tempdir().unwrap();
         let mut fixture = Fixture::open(dir.path());
@@ -138,10 +138,10 @@ fn a_rewrite_on_any_level_drops_all_garbage_and_changes_no_read() {
                 let random_bits = random(seed, fixture.write_count);
                 fixture.set(random_bits % KEY_COUNT, (random_bits >> 32) % 3 * 20);
             }
-            fixture.flush_to(level);
+            fixture.flush_to_level(level);
             if level == 6 {
                 fixture.tree.major_compact(4096, SeqNo::MAX).unwrap();
-                assert!(fixture.levels.level(6).len() > 1);
+                assert!(fixture.levels.level_tables(6).len() > 1);
             }
         }
         fixture.rewrite_all();
@@ -160,18 +160,18 @@ fn small_flushes_are_merged_with_each_other_and_leave_a_large_table_alone() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::open(dir.path());
     (0..KEY_COUNT).for_each(|key| fixture.set(key, 1000));
-    fixture.flush_to(6);
-    let large_table_id = fixture.levels.level(6)[0].id();
+    fixture.flush_to_level(6);
+    let large_table_id = fixture.levels.level_tables(6)[0].id();
 
     for round in 0..12 {
         fixture.set(round, round % 2);
         fixture.set(KEY_COUNT - 1, 1);
-        fixture.flush_to(0);
+        fixture.flush_to_level(0);
         while fixture.levels.compact().unwrap() == CompactionOutcome::Done {}
-        assert!(fixture.levels.level(0).len() < 4);
+        assert!(fixture.levels.level_tables(0).len() < 4);
         fixture.assert_matches_model();
     }
-    assert_eq!(fixture.levels.level(6)[0].id(), large_table_id);
+    assert_eq!(fixture.levels.level_tables(6)[0].id(), large_table_id);
 }
 
 #[test]
@@ -179,10 +179,10 @@ fn rewrite_succeeds_when_interrupted_rewrites_left_no_level_free() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::open(dir.path());
     (0..KEY_COUNT).for_each(|key| fixture.set(key, 20));
-    fixture.flush_to(6);
+    fixture.flush_to_level(6);
     for level in (1..=5).rev() {
         fixture.set(level.into(), 0);
-        fixture.flush_to(level);
+        fixture.flush_to_level(level);
     }
     fixture.rewrite_all();
 }
@@ -192,9 +192,9 @@ fn a_small_share_of_garbage_is_reclaimed_only_when_space_is_short() {
     let dir = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::open(dir.path());
     (0..KEY_COUNT).for_each(|key| fixture.set(key, 10_000));
-    fixture.flush_to(6);
+    fixture.flush_to_level(6);
     (0..15).for_each(|key| fixture.set(key, 0));
-    fixture.flush_to(0);
+    fixture.flush_to_level(0);
     let bytes_before = bytes_of(&fixture.levels.tables());
     assert_eq!(fixture.run_pass(false), CompactionOutcome::NothingToDo);
     assert_eq!(fixture.run_pass(true), CompactionOutcome::Done);
@@ -209,16 +209,16 @@ fn a_pass_reports_a_table_that_cannot_be_read() {
     let mut fixture = Fixture::open(dir.path());
     for (level, words) in [(6, 100), (5, 2000), (0, 0)] {
         (0..KEY_COUNT).for_each(|key| fixture.set(key, words));
-        fixture.flush_to(level);
+        fixture.flush_to_level(level);
     }
     let path = dir
         .path()
-        .join(format!("tables/{}", fixture.levels.level(6)[0].id()));
+        .join(format!("tables/{}", fixture.levels.level_tables(6)[0].id()));
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[50_000] ^= 1;
     std::fs::write(&path, bytes).unwrap();
 
-    let mut pass = Pass::begin(&fixture.levels, false);
+    let mut pass = ReclaimPass::begin(&fixture.levels, false);
     assert!((0..3).any(|_| pass.step(&fixture.levels).is_err()));
 }
 
@@ -262,7 +262,7 @@ fn a_flush_does_not_wait_for_a_long_merge() {
             Fixture::with_filter(dir.path(), Arc::new(blocker.clone()), guard.clone());
         for _ in 0..4 {
             (0..KEY_COUNT).for_each(|key| fixture.set(key, 1));
-            fixture.flush_to(0);
+            fixture.flush_to_level(0);
         }
 
         let levels = Levels::new(Arc::new(Views::new(&fixture.tree)), guard);

@@ -1,5 +1,6 @@
 //! Simulates a power cut and a process kill at every point of a long random script of journal
-//! operations, and a second power cut during each recovery.
+//! operations, and a second power cut during each recovery. A disk image is one of the states in
+//! which a crash may leave the disk. A group is a batch of records that is synced together.
 
 use crate::journal::log::Log;
 use crate::journal::tests::memory_disk::{DiskState, Faults, MemoryDisk};
@@ -17,7 +18,7 @@ const STEPS: usize = 200;
 
 /// Every nth disk image is also recovered with a second power cut at some point during the
 /// recovery.
-const SECOND_CUT_EVERY: usize = 2;
+const SECOND_POWER_CUT_EVERY: usize = 2;
 /// Every nth disk image is also written to after its recovery.
 const WRITE_AFTER_RECOVERY_EVERY: usize = 3;
 
@@ -28,7 +29,7 @@ struct Model {
     /// without records.
     groups: Vec<Records>,
     /// The number of leading groups that are acknowledged as durable.
-    acked: usize,
+    acked_groups: usize,
     /// The groups at which replay may start: the old and the new checkpoint, which differ only
     /// while a checkpoint is being written.
     checkpoints: [u64; 2],
@@ -45,22 +46,24 @@ impl Model {
                 self.checkpoints
             ));
         }
-        let skipped = usize::try_from(first_group).unwrap() - 1;
-        let end = skipped + opened.groups.len();
-        if end < self.acked {
+        let skipped_groups = usize::try_from(first_group).unwrap() - 1;
+        let last_group = skipped_groups + opened.groups.len();
+        if last_group < self.acked_groups {
             return Err(format!(
-                "group {} was acked, only {end} are there",
-                self.acked
+                "group {} was acked, only {last_group} are there",
+                self.acked_groups
             ));
         }
-        if self.groups.get(skipped..end) != Some(&opened.groups[..]) {
+        if self.groups.get(skipped_groups..last_group) != Some(&opened.groups[..]) {
             return Err(format!(
-                "groups {first_group} to {end} are not what was appended"
+                "groups {first_group} to {last_group} are not what was appended"
             ));
         }
         let next_group = usize::try_from(opened.log.position().group).unwrap();
-        if next_group != end + 1 {
-            Err(format!("group {next_group} would follow group {end}"))
+        if next_group != last_group + 1 {
+            Err(format!(
+                "group {next_group} would follow group {last_group}"
+            ))
         } else {
             Ok(opened)
         }
@@ -81,7 +84,7 @@ enum Step {
 
 /// Which crashes are checked after each disk operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Depth {
+enum CrashCoverage {
     /// Only a power cut that loses everything unsynced.
     SyncedOnly,
     /// All disk images that a power cut may leave, process kills, power cuts during recovery, and
@@ -97,16 +100,17 @@ struct Simulation {
     group_starts: Vec<Position>,
     has_unsynced_group: bool,
     random: XorShift,
-    depth: Depth,
-    /// The number of power-cut images generated so far. A quick run examines only a sample of them.
+    coverage: CrashCoverage,
+    /// The number of power-cut images generated so far. Only `tests/run --long unit` examines all
+    /// of them.
     generated_images: usize,
     examined_images: usize,
-    /// The numbers of the syncs that made a group durable.
+    /// The ordinal numbers, among all syncs of the disk, of the syncs that made a group durable.
     group_syncs: Vec<u64>,
 }
 
 impl Simulation {
-    fn start(depth: Depth, faults: Faults) -> Self {
+    fn start(coverage: CrashCoverage, faults: Faults) -> Self {
         let disk = MemoryDisk::default();
         let log = open(&disk, SIZES).unwrap().log;
         disk.set_faults(faults);
@@ -117,12 +121,12 @@ impl Simulation {
             log: Some(log),
             model: Model {
                 groups: Vec::new(),
-                acked: 0,
+                acked_groups: 0,
                 checkpoints: [1, 1],
             },
             has_unsynced_group: false,
             random: XorShift(0x0dd_ba11),
-            depth,
+            coverage,
             generated_images: 0,
             examined_images: 0,
             group_syncs: Vec::new(),
@@ -143,12 +147,12 @@ impl Simulation {
     }
 
     fn choose_step(&mut self) -> Step {
-        let draw = self.random.below(100);
+        let random_percent = self.random.below(100);
         let can_prepare_segment =
             self.log().next_segment_to_prepare().is_some() && !self.log().is_superblock_stale;
-        match draw {
+        match random_percent {
             0..8 if can_prepare_segment => Step::PrepareNextSegment,
-            8..12 if self.depth == Depth::Exhaustive => Step::CutPower,
+            8..12 if self.coverage == CrashCoverage::Exhaustive => Step::CutPower,
             _ if self.has_unsynced_group => Step::Sync,
             12..20 => Step::AppendMark,
             20..30 => Step::Checkpoint,
@@ -185,21 +189,21 @@ impl Simulation {
                 Ok(self.model.clone())
             }
             Step::Sync => {
-                let group_sync = self.disk.syncs() + 1;
+                let group_sync = self.disk.sync_count() + 1;
                 self.group_syncs.push(group_sync);
                 self.log().sync().unwrap();
                 self.has_unsynced_group = false;
                 Ok(Model {
-                    acked: self.model.groups.len(),
+                    acked_groups: self.model.groups.len(),
                     ..self.model.clone()
                 })
             }
             Step::AppendMark => {
-                let end_position = self.log().append_mark().unwrap();
+                let end_position = self.log().append_idle_mark().unwrap();
                 self.group_starts.push(end_position);
                 self.model.groups.push(Records::new());
                 Ok(Model {
-                    acked: self.model.groups.len(),
+                    acked_groups: self.model.groups.len(),
                     ..self.model.clone()
                 })
             }
@@ -218,8 +222,8 @@ impl Simulation {
             }
             Step::PrepareNextSegment => {
                 let (disk, tag, number, size) = self.log().next_segment_to_prepare().unwrap();
-                let next = log::prepare(&*disk, tag, number, size).unwrap();
-                self.log().set_next(next);
+                let next = log::prepare_segment(&*disk, tag, number, size).unwrap();
+                self.log().set_next_segment(next);
                 Ok(self.model.clone())
             }
             Step::Reopen => {
@@ -230,7 +234,7 @@ impl Simulation {
                 let mut images = Vec::new();
                 self.disk
                     .snapshot()
-                    .for_each_image(&mut |image| images.push(image));
+                    .for_each_crash_image(&mut |image| images.push(image));
                 let image = images.swap_remove(self.random.below(images.len()));
                 self.disk = MemoryDisk::from_state(image);
                 self.disk.start_recording();
@@ -257,23 +261,23 @@ impl Simulation {
         self.log = Some(opened.log);
         let groups = self.model.groups[..next_group - 1].to_vec();
         Ok(Model {
-            acked: groups.len(),
+            acked_groups: groups.len(),
             groups,
             checkpoints,
         })
     }
 
     fn examine(&mut self, disk_state: &DiskState) -> Result<(), String> {
-        if self.depth == Depth::SyncedOnly {
+        if self.coverage == CrashCoverage::SyncedOnly {
             return self
                 .model
                 .check(&MemoryDisk::from_state(disk_state.after_power_cut()))
                 .map(|_| ());
         }
-        // A process kill, which preserves the page cache.
+        // First check a process kill, which preserves the page cache.
         self.examine_image(disk_state.clone(), true)?;
         let mut result = Ok(());
-        disk_state.for_each_image(&mut |image| {
+        disk_state.for_each_crash_image(&mut |image| {
             self.generated_images += 1;
             if result.is_ok() && self.generated_images.is_multiple_of(rounds(17, 1)) {
                 result = self.examine_image(image, false);
@@ -284,7 +288,7 @@ impl Simulation {
 
     fn examine_image(&mut self, image: DiskState, is_process_kill: bool) -> Result<(), String> {
         self.examined_images += 1;
-        if self.examined_images.is_multiple_of(SECOND_CUT_EVERY) {
+        if self.examined_images.is_multiple_of(SECOND_POWER_CUT_EVERY) {
             self.check_power_cuts_during_recovery(image.clone())?;
         }
         if is_process_kill
@@ -306,11 +310,11 @@ impl Simulation {
         disk.start_recording();
         let log = self.model.check(&disk)?.log;
         if let Some((_, tag, number, size)) = log.next_segment_to_prepare() {
-            log::prepare(&disk, tag, number, size).unwrap();
+            log::prepare_segment(&disk, tag, number, size).unwrap();
         }
         let mut result = Ok(());
         for disk_state in disk.take_history() {
-            disk_state.for_each_image(&mut |image| {
+            disk_state.for_each_crash_image(&mut |image| {
                 self.examined_images += 1;
                 if result.is_ok() {
                     result = self.model.check(&MemoryDisk::from_state(image)).map(|_| ());
@@ -324,22 +328,22 @@ impl Simulation {
     /// afterwards do too.
     fn check_writes_after_recovery(&self, image: DiskState) -> Result<(), String> {
         let disk = MemoryDisk::from_state(image);
-        let after_cut = || MemoryDisk::from_state(disk.snapshot().after_power_cut());
+        let crashed_disk = || MemoryDisk::from_state(disk.snapshot().after_power_cut());
         let mut expected = self.model.check(&disk)?.groups;
         open_and_expect(&disk, &expected, "opened twice")?;
-        let mut log = open_and_expect(&after_cut(), &expected, "power cut")?.log;
+        let mut log = open_and_expect(&crashed_disk(), &expected, "power cut")?.log;
         drop(log);
         log = open_and_expect(&disk, &expected, "opened again")?.log;
         if let Some((_, tag, number, size)) = log.next_segment_to_prepare() {
-            log.set_next(log::prepare(&disk, tag, number, size).unwrap());
+            log.set_next_segment(log::prepare_segment(&disk, tag, number, size).unwrap());
         }
-        open_and_expect(&after_cut(), &expected, "spare prepared")?;
+        open_and_expect(&crashed_disk(), &expected, "spare prepared")?;
         // The second group is too large for the current segment, which forces a rotation to the
         // spare segment.
         for records in [vec![b"one".to_vec()], vec![vec![2; 5000], vec![3; 3000]]] {
             commit(&mut log, &records);
             expected.push(records);
-            open_and_expect(&after_cut(), &expected, "group appended")?;
+            open_and_expect(&crashed_disk(), &expected, "group appended")?;
         }
         Ok(())
     }
@@ -360,20 +364,20 @@ fn open_and_expect(
 
 #[test]
 fn every_power_cut_keeps_what_was_acked() {
-    let mut run = Simulation::start(Depth::Exhaustive, Faults::default());
-    run.run_script(STEPS).unwrap();
+    let mut simulation = Simulation::start(CrashCoverage::Exhaustive, Faults::default());
+    simulation.run_script(STEPS).unwrap();
     assert!(
-        run.log().position().segment >= 8,
+        simulation.log().position().segment >= 8,
         "the script rotates often, not to {:?}",
-        run.log().position()
+        simulation.log().position()
     );
-    println!("{} images", run.examined_images);
-    assert!((rounds(2_000, 30_000)..=120_000).contains(&run.examined_images));
+    println!("{} images", simulation.examined_images);
+    assert!((rounds(2_000, 30_000)..=120_000).contains(&simulation.examined_images));
 }
 
 #[test]
 fn model_check_detects_a_sync_that_falsely_reports_success() {
-    let mut fault_free_run = Simulation::start(Depth::SyncedOnly, Faults::default());
+    let mut fault_free_run = Simulation::start(CrashCoverage::SyncedOnly, Faults::default());
     fault_free_run.run_script(STEPS).unwrap();
     let group_syncs = fault_free_run.group_syncs;
     assert!(group_syncs.len() > 40);
@@ -382,7 +386,7 @@ fn model_check_detects_a_sync_that_falsely_reports_success() {
             lying_sync: Some(sync),
             ..Faults::default()
         };
-        let result = Simulation::start(Depth::SyncedOnly, faults).run_script(STEPS);
+        let result = Simulation::start(CrashCoverage::SyncedOnly, faults).run_script(STEPS);
         let error = result.expect_err("an acked group that was not durable was not missed");
         assert!(error.contains("acked"), "{error}");
     }
@@ -392,16 +396,16 @@ fn model_check_detects_a_sync_that_falsely_reports_success() {
 fn journal_opens_after_a_power_cut_during_its_creation() {
     let empty_model = Model {
         groups: Vec::new(),
-        acked: 0,
+        acked_groups: 0,
         checkpoints: [1, 1],
     };
     let crash_images_of_open = |disk: &MemoryDisk| {
         disk.start_recording();
         empty_model.check(disk).unwrap();
         let mut images = Vec::new();
-        disk.take_history()
-            .iter()
-            .for_each(|disk_state| disk_state.for_each_image(&mut |image| images.push(image)));
+        disk.take_history().iter().for_each(|disk_state| {
+            disk_state.for_each_crash_image(&mut |image| images.push(image))
+        });
         images
     };
     let images = crash_images_of_open(&MemoryDisk::default());

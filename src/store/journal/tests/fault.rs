@@ -13,7 +13,7 @@ use crate::journal::tests::memory_disk::{DiskState, Faults, MemoryDisk};
 use crate::journal::tests::{Records, XorShift, commit, open};
 use crate::journal::writer::RecordBytes;
 use crate::journal::writer::{
-    Follower, JOURNAL_MARK_IDLE, Journal, NotCommitted, NotSubmitted, Sequence,
+    CommitError, Follower, JOURNAL_MARK_IDLE, Journal, Sequence, SubmitError,
 };
 use crate::journal::{JournalError, Position, SegmentSizes, format};
 use ringfort_base::limits::RECORD_BYTES_MAX;
@@ -24,9 +24,9 @@ const SIZES: SegmentSizes = SegmentSizes {
     later_bytes: 4096,
 };
 
-type Ack = oneshot::Receiver<Result<(), NotCommitted>>;
+type Ack = oneshot::Receiver<Result<(), CommitError>>;
 
-/// The records that the journal has reported to its follower.
+/// The records that the journal has reported to its listener (its `Follower`).
 #[derive(Debug, Default)]
 struct Notifications {
     committed: Records,
@@ -34,9 +34,9 @@ struct Notifications {
 }
 
 impl Notifications {
-    fn assert_count(&self, last: Sequence) {
+    fn assert_count(&self, last_sequence: Sequence) {
         let count = self.committed.len() + self.refused.len();
-        assert_eq!(count, usize::try_from(last).unwrap());
+        assert_eq!(count, usize::try_from(last_sequence).unwrap());
     }
 }
 
@@ -94,7 +94,7 @@ impl Fixture {
         }
     }
 
-    fn submit(&self, record: &[u8]) -> Result<Ack, NotSubmitted> {
+    fn submit(&self, record: &[u8]) -> Result<Ack, SubmitError> {
         let (ack, ack_receiver) = oneshot::channel();
         self.journal
             .submit(record.to_vec(), ack)
@@ -103,13 +103,13 @@ impl Fixture {
 
     /// Submits a record and waits for the outcome. `None` if the record was not queued, or the
     /// journal closed meanwhile.
-    fn write(&self, record: &[u8]) -> Option<Result<(), NotCommitted>> {
+    fn write(&self, record: &[u8]) -> Option<Result<(), CommitError>> {
         self.submit(record).ok()?.blocking_recv().ok()
     }
 
     /// The records that recovery would find after a power cut at this moment.
     fn durable_records(&self) -> Records {
-        records_on(self.disk.snapshot().after_power_cut())
+        recover_records(self.disk.snapshot().after_power_cut())
     }
 
     fn poison_count(&self) -> usize {
@@ -118,7 +118,7 @@ impl Fixture {
 }
 
 /// The records that recovery finds on a disk in this state.
-fn records_on(disk_state: DiskState) -> Records {
+fn recover_records(disk_state: DiskState) -> Records {
     open(&MemoryDisk::from_state(disk_state), SIZES)
         .unwrap()
         .records()
@@ -136,27 +136,29 @@ fn assert_contains_acked(recovered: &Records, acked: &Records) {
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
-    for sync in 1..=20 {
-        let fixture = Fixture::new(SIZES, Faults::sync_fails(sync));
-        let mut random = XorShift(sync);
+fn after_a_failed_sync_nothing_is_acked_and_no_caller_hangs() {
+    for failing_sync in 1..=20 {
+        let fixture = Fixture::new(SIZES, Faults::sync_fails(failing_sync));
+        let mut random = XorShift(failing_sync);
         let mut acked = Records::new();
-        let mut failed = false;
+        let mut has_failed = false;
         for _ in 0..40 {
             let batch: Records = (0..3).map(|_| random.bytes(60)).collect();
             let acks: Vec<_> = batch.iter().map(|record| fixture.submit(record)).collect();
             for (record, ack) in batch.into_iter().zip(acks) {
                 match ack.map(Ack::blocking_recv) {
-                    Ok(Ok(Ok(()))) if failed => panic!("an ack after the failed sync {sync}"),
+                    Ok(Ok(Ok(()))) if has_failed => {
+                        panic!("an ack after the failed sync {failing_sync}")
+                    }
                     Ok(Ok(Ok(()))) => acked.push(record),
-                    Ok(Ok(Err(_)) | Err(_)) | Err(_) => failed = true,
+                    Ok(Ok(Err(_)) | Err(_)) | Err(_) => has_failed = true,
                 }
             }
         }
         fixture.journal.close();
-        assert!(failed);
-        assert_eq!(fixture.poison_count(), 1, "sync {sync}");
-        assert_eq!(fixture.submit(b"late").unwrap_err(), NotSubmitted::Closed);
+        assert!(has_failed);
+        assert_eq!(fixture.poison_count(), 1, "sync {failing_sync}");
+        assert_eq!(fixture.submit(b"late").unwrap_err(), SubmitError::Closed);
         assert_eq!(fixture.notifications.lock().committed, acked);
         assert_contains_acked(&fixture.durable_records(), &acked);
 
@@ -168,13 +170,14 @@ fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
         let replayed = open(&disk, SIZES).unwrap().records();
         assert_contains_acked(&replayed, &acked);
         assert_eq!(
-            records_on(disk.snapshot().after_power_cut()),
+            recover_records(disk.snapshot().after_power_cut()),
             replayed,
-            "sync {sync}"
+            "sync {failing_sync}"
         );
         for disk_state in disk.take_history() {
-            disk_state
-                .for_each_image(&mut |image| assert_contains_acked(&records_on(image), &acked));
+            disk_state.for_each_crash_image(&mut |image| {
+                assert_contains_acked(&recover_records(image), &acked)
+            });
         }
     }
 }
@@ -221,14 +224,14 @@ fn short_writes_lose_nothing() {
 }
 
 #[test]
-fn a_full_disk_refuses_until_there_is_room_again() {
+fn writes_are_refused_on_a_full_disk_until_there_is_room_again() {
     let fixture = Fixture::new(SIZES, Faults::default());
     let mut random = XorShift(2);
     let mut acked = Records::new();
     for round in 0..4 {
         fixture.disk.set_faults(Faults::disk_full());
-        let mut refused = 0;
-        // A spare segment may exist already, so write enough to fill two segments.
+        let mut refused_count = 0;
+        // The next segment may be preallocated already, so write enough to fill two segments.
         for _ in 0..60 {
             let batch: Records = (0..3).map(|_| random.bytes(100)).collect();
             let acks: Vec<_> = batch
@@ -239,13 +242,13 @@ fn a_full_disk_refuses_until_there_is_room_again() {
                 match ack.blocking_recv().unwrap() {
                     Ok(()) => acked.push(record),
                     Err(error) => {
-                        assert_eq!(error, NotCommitted::NoSpace);
-                        refused += 1;
+                        assert_eq!(error, CommitError::NoSpace);
+                        refused_count += 1;
                     }
                 }
             }
         }
-        assert!(refused > 0, "round {round}");
+        assert!(refused_count > 0, "round {round}");
         fixture.disk.set_faults(Faults::default());
         let record = random.bytes(100);
         assert_eq!(
@@ -256,7 +259,7 @@ fn a_full_disk_refuses_until_there_is_room_again() {
         acked.push(record);
         let notifications = fixture.notifications.lock();
         assert_eq!(notifications.committed, acked);
-        assert!(notifications.refused.len() >= refused);
+        assert!(notifications.refused.len() >= refused_count);
         assert!(
             notifications
                 .refused
@@ -272,9 +275,9 @@ fn a_full_disk_refuses_until_there_is_room_again() {
 /// Asserts that recovery finds exactly these records, after a process kill and after any power cut
 /// at this moment.
 fn assert_recovers_exactly(disk: &MemoryDisk, acked: &Records) {
-    assert_eq!(records_on(disk.snapshot()), *acked);
+    assert_eq!(recover_records(disk.snapshot()), *acked);
     disk.snapshot()
-        .for_each_image(&mut |image| assert_eq!(records_on(image), *acked));
+        .for_each_crash_image(&mut |image| assert_eq!(recover_records(image), *acked));
 }
 
 #[test]
@@ -288,7 +291,7 @@ fn partially_written_group_is_refused_and_never_recovered() {
         let mut log = open(&disk, SIZES).unwrap().log;
         let mut acked = vec![vec![1; 50]];
         commit(&mut log, &acked);
-        disk.set_faults(Faults::room_for(free_bytes));
+        disk.set_faults(Faults::with_free_bytes(free_bytes));
         match log.append([half_zeros.as_slice()]) {
             Err(JournalError::NoSpace { .. }) => refusals += 1,
             result => {
@@ -311,7 +314,7 @@ fn partially_written_group_is_refused_and_never_recovered() {
             assert_recovers_exactly(&disk, &acked);
         }
         let report = open(&disk, SIZES).unwrap().report;
-        assert!(report.truncated.is_none(), "{report:?}");
+        assert!(report.truncated_group.is_none(), "{report:?}");
         assert!(report.repairs.is_empty(), "{report:?}");
     }
     assert!(refusals > 100, "{refusals}");
@@ -327,10 +330,10 @@ fn recovery_on_a_full_disk_replays_everything_and_writes_once_space_is_free() {
         let mut log = open(&disk, SIZES).unwrap().log;
         commit(&mut log, std::slice::from_ref(&first_record));
         // The process ends in the middle of a write.
-        disk.set_faults(Faults::room_for(80));
+        disk.set_faults(Faults::with_free_bytes(80));
         log.append([[9; 200].as_slice()]).unwrap_err();
         drop(log);
-        disk.set_faults(Faults::room_for(free_bytes));
+        disk.set_faults(Faults::with_free_bytes(free_bytes));
         let opened = open(&disk, SIZES).unwrap();
         assert_eq!(opened.records(), std::slice::from_ref(&first_record));
         assert_recovers_exactly(&disk, &vec![first_record.clone()]);
@@ -357,7 +360,7 @@ fn checkpoint_on_a_full_disk_leaves_the_journal_intact() {
             commit(&mut log, std::slice::from_ref(record));
         }
         let checkpoint = log.position();
-        disk.set_faults(Faults::room_for(free_bytes));
+        disk.set_faults(Faults::with_free_bytes(free_bytes));
         match log.checkpoint(checkpoint) {
             Err(JournalError::NoSpace { .. }) => refusals += 1,
             result => {
@@ -373,12 +376,13 @@ fn checkpoint_on_a_full_disk_leaves_the_journal_intact() {
             )
         };
         disk.snapshot()
-            .for_each_image(&mut |image| assert_all_or_none(records_on(image)));
+            .for_each_crash_image(&mut |image| assert_all_or_none(recover_records(image)));
         disk.set_faults(Faults::default());
         disk.start_recording();
         log.checkpoint(checkpoint).unwrap();
         for disk_state in disk.take_history() {
-            disk_state.for_each_image(&mut |image| assert_all_or_none(records_on(image)));
+            disk_state
+                .for_each_crash_image(&mut |image| assert_all_or_none(recover_records(image)));
         }
         assert_recovers_exactly(&disk, &Records::new());
     }
@@ -389,13 +393,13 @@ fn checkpoint_on_a_full_disk_leaves_the_journal_intact() {
 fn full_copy_on_write_disk_refuses_writes_without_poisoning_the_journal() {
     let fixture = Fixture::new(SIZES, Faults::default());
     assert_eq!(fixture.write(b"before"), Some(Ok(())));
-    fixture.disk.set_faults(Faults::room_for(0));
+    fixture.disk.set_faults(Faults::with_free_bytes(0));
     assert_eq!(fixture.journal.reserve(10).blocking_recv(), Ok(false));
-    assert_eq!(fixture.write(b"refused"), Some(Err(NotCommitted::NoSpace)));
+    assert_eq!(fixture.write(b"refused"), Some(Err(CommitError::NoSpace)));
     fixture.disk.set_faults(Faults::default());
     assert_eq!(fixture.journal.reserve(10).blocking_recv(), Ok(true));
     assert_eq!(fixture.write(b"after"), Some(Ok(())));
-    fixture.disk.set_faults(Faults::room_for(0));
+    fixture.disk.set_faults(Faults::with_free_bytes(0));
     fixture.journal.close();
     assert_eq!(fixture.poison_count(), 0);
     assert_eq!(
@@ -408,7 +412,7 @@ fn full_copy_on_write_disk_refuses_writes_without_poisoning_the_journal() {
 fn reserved_space_is_usable_after_the_disk_fills() {
     let fixture = Fixture::new(SIZES, Faults::disk_full());
     let record = [7; 100];
-    while fixture.write(&record) != Some(Err(NotCommitted::NoSpace)) {}
+    while fixture.write(&record) != Some(Err(CommitError::NoSpace)) {}
     let reserve = |len| fixture.journal.reserve(len).blocking_recv();
     assert_eq!(reserve(record.len()), Ok(false));
     fixture.disk.set_faults(Faults::default());
@@ -423,7 +427,7 @@ fn reserved_space_is_usable_after_the_disk_fills() {
 }
 
 #[test]
-fn writes_with_pauses_get_at_most_one_mark_a_second() {
+fn writes_with_pauses_cause_at_most_one_idle_mark_a_second() {
     let fixture = Fixture::new(
         SegmentSizes {
             first_bytes: 64 * 1024,
@@ -438,26 +442,30 @@ fn writes_with_pauses_get_at_most_one_mark_a_second() {
         thread::park_timeout(3 * JOURNAL_MARK_IDLE);
     }
 
-    let marks = fixture.journal.durable_group() - first_group - 20;
-    assert!(marks <= 3 + start.elapsed().as_secs(), "{marks}");
+    let idle_mark_count = fixture.journal.durable_group() - first_group - 20;
+    assert!(
+        idle_mark_count <= 3 + start.elapsed().as_secs(),
+        "{idle_mark_count}"
+    );
     fixture.journal.close();
 }
 
 #[test]
 fn idle_mark_is_attempted_only_once_on_a_full_disk() {
     let record = [6; 60];
-    // The first segment holds exactly one group, so neither a second group nor an idle mark fits.
+    // The first segment holds exactly one group, so neither a second group nor an idle mark (the
+    // empty group that an idle journal appends) fits.
     let group_bytes = format::group_bytes(format::record_bytes(record.len()));
-    let first_segment = u64::try_from(format::SEGMENT_HEADER_BYTES + group_bytes).unwrap();
+    let first_segment_bytes = u64::try_from(format::SEGMENT_HEADER_BYTES + group_bytes).unwrap();
     let fixture = Fixture::new(
         SegmentSizes {
-            first_bytes: first_segment,
+            first_bytes: first_segment_bytes,
             ..SIZES
         },
         Faults::disk_full(),
     );
     assert_eq!(fixture.write(&record), Some(Ok(())));
-    let is_refused_times = |count, timeout| {
+    let wait_for_refusals = |count, timeout| {
         let until = time::mono() + timeout;
         while fixture.disk.refused_creations() < count && time::mono() < until {
             thread::yield_now();
@@ -465,12 +473,12 @@ fn idle_mark_is_attempted_only_once_on_a_full_disk() {
         fixture.disk.refused_creations() >= count
     };
     // One attempt to create the spare segment in advance, and one for the idle mark.
-    assert!(is_refused_times(2, Duration::from_secs(10)));
+    assert!(wait_for_refusals(2, Duration::from_secs(10)));
     assert!(
-        !is_refused_times(3, 5 * JOURNAL_MARK_IDLE),
+        !wait_for_refusals(3, 5 * JOURNAL_MARK_IDLE),
         "the mark is tried again and again"
     );
-    assert_eq!(fixture.write(&record), Some(Err(NotCommitted::NoSpace)));
+    assert_eq!(fixture.write(&record), Some(Err(CommitError::NoSpace)));
     fixture.disk.set_faults(Faults::default());
     assert_eq!(fixture.write(&record), Some(Ok(())));
     fixture.journal.close();
@@ -488,18 +496,19 @@ fn hanging_idle_mark_counts_as_busy_time() {
     };
     let fixture = Fixture::new(SIZES, Faults::default());
     let stats = fixture.journal.stats();
-    // The writer waits for its follower, so the disk freezes between the group and its idle mark.
-    let follower = fixture.notifications.lock();
+    // While this lock is held, the writer blocks in the follower after its first group. That lets
+    // the test freeze the disk before the idle mark is written.
+    let follower_lock = fixture.notifications.lock();
     let ack = fixture.submit(b"record").unwrap();
     assert!(eventually(&|| stats.groups.load(Ordering::Relaxed) == 1));
-    let frozen = fixture.disk.freeze();
-    drop(follower);
+    let freeze_guard = fixture.disk.freeze();
+    drop(follower_lock);
     assert_eq!(ack.blocking_recv(), Ok(Ok(())));
     assert!(
         eventually(&|| stats.busy_since_ms.load(Ordering::Relaxed) > 0),
         "the journal passes for idle"
     );
-    drop(frozen);
+    drop(freeze_guard);
     assert!(
         eventually(&|| stats.busy_since_ms.load(Ordering::Relaxed) == 0),
         "the journal passes for busy"
@@ -550,12 +559,12 @@ fn rotating_faster_than_segments_are_prepared_loses_nothing() {
 #[test]
 fn oversized_record_is_refused_and_the_largest_that_fits_is_written() {
     let fixture = Fixture::new(SIZES, Faults::default());
-    let segment = usize::try_from(SIZES.later_bytes).unwrap();
-    let largest = (0..segment)
+    let segment_bytes = usize::try_from(SIZES.later_bytes).unwrap();
+    let largest_len = (0..segment_bytes)
         .rev()
         .find(|len| fixture.write(&vec![7; *len]) == Some(Ok(())))
         .unwrap();
-    assert!(largest > segment - 256, "{largest}");
+    assert!(largest_len > segment_bytes - 256, "{largest_len}");
     assert_eq!(fixture.write(b"next"), Some(Ok(())));
     fixture.journal.close();
     assert_eq!(fixture.poison_count(), 0);
@@ -581,13 +590,13 @@ fn writer_panic_poisons_the_journal_and_wakes_its_callers() {
         count.fetch_add(1, Ordering::SeqCst);
     });
     let journal = Journal::spawn("test", log, PanickingFollower, on_poison).unwrap();
-    let (ack, acked) = oneshot::channel();
+    let (ack, ack_receiver) = oneshot::channel();
     journal.submit(vec![1], ack).unwrap();
-    assert!(acked.blocking_recv().is_err());
+    assert!(ack_receiver.blocking_recv().is_err());
     journal.close();
     assert_eq!(poison_count.load(Ordering::SeqCst), 1);
-    let (ack, _acked) = oneshot::channel();
-    assert_eq!(journal.submit(vec![2], ack), Err(NotSubmitted::Closed));
+    let (ack, _ack_receiver) = oneshot::channel();
+    assert_eq!(journal.submit(vec![2], ack), Err(SubmitError::Closed));
 }
 
 #[test]

@@ -15,12 +15,13 @@ const SIZES: SegmentSizes = SegmentSizes {
     later_bytes: 8192,
 };
 
-/// The files of a journal that was not closed cleanly, and the commit groups that it holds.
+/// The files of a journal that was not closed cleanly, and the commit groups (batches of records)
+/// that it holds.
 struct TestJournal {
     disk_state: DiskState,
     groups: Vec<Records>,
-    /// Where the used part of each segment ends, segment 1 first; the spare segment is not
-    /// included.
+    /// Where the used part of each segment ends, segment 1 first; the spare (preallocated and still
+    /// empty) segment is not included.
     used_bytes: Vec<usize>,
     /// Whether the journal ends with an idle mark (an empty group).
     ends_with_mark: bool,
@@ -29,7 +30,7 @@ struct TestJournal {
 #[derive(Debug, PartialEq, Eq)]
 enum RecoveryOutcome {
     Refused,
-    Reported,
+    RepairReported,
     /// Recovery truncated the last group.
     LastGroupTruncated,
 }
@@ -47,33 +48,33 @@ impl TestJournal {
         };
         let mut log = open(&disk, SIZES).unwrap().log;
         while log.position().segment < 4 || log.position().offset < 5000 {
-            let before = log.position();
+            let previous_position = log.position();
             let records: Records = (0..1 + random.below(4))
                 .map(|len| random.bytes(5 + 100 * len))
                 .collect();
             commit(&mut log, &records);
             journal.groups.push(records);
-            if log.position().segment > before.segment {
+            if log.position().segment > previous_position.segment {
                 journal
                     .used_bytes
-                    .push(usize::try_from(before.offset).unwrap());
+                    .push(usize::try_from(previous_position.offset).unwrap());
             }
             // Add a mark only where it becomes neither the first group of a segment nor the last
             // group of the journal.
             if random.below(4) == 0 && log.position().offset < 3000 {
-                log.append_mark().unwrap();
+                log.append_idle_mark().unwrap();
                 journal.groups.push(Records::new());
             }
         }
         if ends_with_mark {
-            log.append_mark().unwrap();
+            log.append_idle_mark().unwrap();
             journal.groups.push(Records::new());
         }
         journal
             .used_bytes
             .push(usize::try_from(log.position().offset).unwrap());
         let (_, tag, number, size) = log.next_segment_to_prepare().unwrap();
-        log::prepare(&disk, tag, number, size).unwrap();
+        log::prepare_segment(&disk, tag, number, size).unwrap();
         journal.disk_state = disk.snapshot();
         assert_eq!(journal.used_bytes.len(), 4);
         journal
@@ -86,12 +87,12 @@ impl TestJournal {
     /// Flips the bits of `mask` in one byte of a file, and returns the outcome of recovery.
     fn flip(&self, name: &str, offset: usize, mask: u8) -> RecoveryOutcome {
         let disk = self.disk();
-        let mut bytes = disk.bytes(name);
+        let mut bytes = disk.read_file(name);
         bytes[offset] ^= mask;
-        disk.put(name, bytes.clone());
+        disk.replace_file(name, bytes.clone());
         let outcome = self.check_recovery(&disk);
         if outcome == RecoveryOutcome::Refused {
-            assert_eq!(disk.bytes(name), bytes, "a refusal changes nothing");
+            assert_eq!(disk.read_file(name), bytes, "a refusal changes nothing");
         }
         outcome
     }
@@ -99,7 +100,7 @@ impl TestJournal {
     /// Truncates a file to `len` bytes, and returns the outcome of recovery.
     fn truncate(&self, name: &str, len: usize) -> RecoveryOutcome {
         let disk = self.disk();
-        disk.put(name, disk.bytes(name)[..len].to_vec());
+        disk.replace_file(name, disk.read_file(name)[..len].to_vec());
         self.check_recovery(&disk)
     }
 
@@ -111,7 +112,7 @@ impl TestJournal {
         };
         let report = opened.report;
         assert!(
-            report.truncated.is_some() || !report.repairs.is_empty(),
+            report.truncated_group.is_some() || !report.repairs.is_empty(),
             "silent"
         );
         assert!(
@@ -119,10 +120,13 @@ impl TestJournal {
             "a replayed record is not what was written"
         );
         match self.groups.len() - opened.groups.len() {
-            0 => RecoveryOutcome::Reported,
+            0 => RecoveryOutcome::RepairReported,
             1 => {
-                let cut = report.truncated.expect("a missing group is reported");
-                assert_eq!(usize::try_from(cut.group).unwrap(), self.groups.len());
+                let truncated_group = report.truncated_group.expect("a missing group is reported");
+                assert_eq!(
+                    usize::try_from(truncated_group.group).unwrap(),
+                    self.groups.len()
+                );
                 RecoveryOutcome::LastGroupTruncated
             }
             missing => panic!("{missing} groups are missing"),
@@ -135,7 +139,7 @@ impl TestJournal {
         disk.list()
             .unwrap()
             .into_iter()
-            .map(|name| (name.clone(), disk.bytes(&name).len()))
+            .map(|name| (name.clone(), disk.read_file(&name).len()))
             .collect()
     }
 
@@ -156,7 +160,7 @@ impl TestJournal {
         let last_group_offset = self.used_bytes(&last_segment)
             - format::group_bytes(body_bytes(self.groups.last().unwrap()));
         for (name, len) in self.files() {
-            // An odd stride reaches every position within an aligned header.
+            // The stride is odd, so that over many 8-byte-aligned headers it hits every field.
             for offset in (0..len).step_by(rounds(23, 1)) {
                 let bits = if offset % 16 == 0 {
                     0..8
@@ -164,13 +168,14 @@ impl TestJournal {
                     offset % 8..offset % 8 + 1
                 };
                 for outcome in bits.map(|bit| self.flip(&name, offset, 1 << bit)) {
-                    let expected = if offset >= self.used_bytes(&name) || name == superblock::NAME {
-                        RecoveryOutcome::Reported
-                    } else if name == last_segment && offset >= last_group_offset {
-                        RecoveryOutcome::LastGroupTruncated
-                    } else {
-                        RecoveryOutcome::Refused
-                    };
+                    let expected =
+                        if offset >= self.used_bytes(&name) || name == superblock::FILE_NAME {
+                            RecoveryOutcome::RepairReported
+                        } else if name == last_segment && offset >= last_group_offset {
+                            RecoveryOutcome::LastGroupTruncated
+                        } else {
+                            RecoveryOutcome::Refused
+                        };
                     assert_eq!(
                         outcome, expected,
                         "{name} byte {offset}, marked: {}",
@@ -200,7 +205,7 @@ fn without_an_idle_mark_a_flip_in_the_last_group_truncates_it() {
 }
 
 #[test]
-fn random_flips_in_a_full_segment_are_never_silent() {
+fn random_flips_in_a_full_segment_are_always_detected() {
     let sizes = SegmentSizes {
         first_bytes: 256 * 1024,
         later_bytes: 8192,
@@ -214,7 +219,7 @@ fn random_flips_in_a_full_segment_are_never_silent() {
         commit(&mut log, &records);
         groups.push(records);
     }
-    log.append_mark().unwrap();
+    log.append_idle_mark().unwrap();
     groups.push(Records::new());
     let used_bytes = vec![usize::try_from(log.position().offset).unwrap()];
     let journal = TestJournal {
@@ -229,7 +234,7 @@ fn random_flips_in_a_full_segment_are_never_silent() {
         let bit = random.below(8);
         let outcome = journal.flip(&name, offset, 1 << bit);
         let expected = if offset >= journal.used_bytes[0] {
-            RecoveryOutcome::Reported
+            RecoveryOutcome::RepairReported
         } else if offset >= journal.used_bytes[0] - format::GROUP_HEADER_BYTES {
             RecoveryOutcome::LastGroupTruncated
         } else {
@@ -251,7 +256,7 @@ fn a_segment_that_is_missing_or_short_is_refused() {
             RecoveryOutcome::Refused,
             "{name} removed"
         );
-        let intact_bytes = journal.disk().bytes(&name);
+        let intact_bytes = journal.disk().read_file(&name);
         for len in [0, 10, 64, 1000, intact_bytes.len() - 1] {
             let outcome = journal.truncate(&name, len);
             assert_eq!(outcome, RecoveryOutcome::Refused, "{name} with {len} bytes");
@@ -266,7 +271,7 @@ fn truncated_spare_segment_is_recreated() {
     for len in [0, 10, 64, 8191] {
         assert_eq!(
             journal.truncate(&name, len),
-            RecoveryOutcome::Reported,
+            RecoveryOutcome::RepairReported,
             "{len} bytes"
         );
     }
@@ -276,10 +281,10 @@ fn truncated_spare_segment_is_recreated() {
 fn a_superblock_that_is_missing_or_short_is_refused() {
     let journal = TestJournal::new(true);
     let disk = journal.disk();
-    disk.remove(superblock::NAME).unwrap();
+    disk.remove(superblock::FILE_NAME).unwrap();
     assert_eq!(journal.check_recovery(&disk), RecoveryOutcome::Refused);
     for len in [0, 100, 4096, 8191] {
-        let outcome = journal.truncate(superblock::NAME, len);
+        let outcome = journal.truncate(superblock::FILE_NAME, len);
         assert_eq!(outcome, RecoveryOutcome::Refused, "{len} bytes");
     }
 }
@@ -291,10 +296,10 @@ fn exchanged_segments_are_refused() {
         let first_segment = format::segment_name(first_segment);
         let second_segment = format::segment_name(second_segment);
         let disk = journal.disk();
-        let first_bytes = disk.bytes(&first_segment);
-        let second_bytes = disk.bytes(&second_segment);
-        disk.put(&first_segment, second_bytes);
-        disk.put(&second_segment, first_bytes);
+        let first_bytes = disk.read_file(&first_segment);
+        let second_bytes = disk.read_file(&second_segment);
+        disk.replace_file(&first_segment, second_bytes);
+        disk.replace_file(&second_segment, first_bytes);
         assert_eq!(
             journal.check_recovery(&disk),
             RecoveryOutcome::Refused,
@@ -320,10 +325,10 @@ fn a_segment_or_superblock_of_another_journal_is_refused() {
     for name in [
         format::segment_name(1),
         format::segment_name(3),
-        superblock::NAME.to_owned(),
+        superblock::FILE_NAME.to_owned(),
     ] {
         let disk = journal.disk();
-        disk.put(&name, other_disk.bytes(&name));
+        disk.replace_file(&name, other_disk.read_file(&name));
         assert_eq!(
             journal.check_recovery(&disk),
             RecoveryOutcome::Refused,
@@ -345,20 +350,20 @@ fn salvage_reads_all_but_the_damaged_group_and_names_it() {
         .list()
         .unwrap()
         .into_iter()
-        .find(|name| contains(&disk.bytes(name), &journal.groups[damaged_index][2]))
+        .find(|name| contains(&disk.read_file(name), &journal.groups[damaged_index][2]))
         .unwrap();
-    let mut bytes = disk.bytes(&name);
+    let mut bytes = disk.read_file(&name);
     let at = bytes
         .windows(50)
         .position(|window| window == &journal.groups[damaged_index][2][..50])
         .unwrap();
     bytes[at] ^= 1;
-    disk.put(&name, bytes);
+    disk.replace_file(&name, bytes);
     assert_eq!(journal.check_recovery(&disk), RecoveryOutcome::Refused);
 
     let salvage = salvage::read(&Arc::new(disk)).unwrap();
-    let number = u64::try_from(damaged_index).unwrap() + 1;
-    assert_eq!(salvage.missing_groups, [number]);
+    let damaged_group = u64::try_from(damaged_index).unwrap() + 1;
+    assert_eq!(salvage.missing_groups, [damaged_group]);
     assert_eq!(salvage.groups.len(), journal.groups.len() - 1);
     for (group, records) in salvage.groups {
         assert_eq!(records, journal.groups[usize::try_from(group).unwrap() - 1]);
@@ -369,7 +374,7 @@ fn salvage_reads_all_but_the_damaged_group_and_names_it() {
 fn salvage_works_without_a_superblock() {
     let journal = TestJournal::new(true);
     let disk = journal.disk();
-    disk.remove(superblock::NAME).unwrap();
+    disk.remove(superblock::FILE_NAME).unwrap();
     let salvage = salvage::read(&Arc::new(disk)).unwrap();
     assert!(salvage.superblock.is_none());
     assert!(salvage.missing_groups.is_empty());
@@ -389,14 +394,14 @@ fn an_older_segment_that_ends_before_the_checkpoint_is_refused() {
     let name = format::segment_name(1);
     let mut log = open(&disk, SIZES).unwrap().log;
     commit(&mut log, &[b"first".to_vec()]);
-    let older_copy = disk.bytes(&name);
+    let older_copy = disk.read_file(&name);
 
     commit(&mut log, &[b"second".to_vec()]);
     log.checkpoint(log.position()).unwrap();
     commit(&mut log, &[b"acknowledged".to_vec()]);
     drop(log);
 
-    disk.put(&name, older_copy);
+    disk.replace_file(&name, older_copy);
     assert!(matches!(
         open(&disk, SIZES),
         Err(JournalError::Corrupt { .. })

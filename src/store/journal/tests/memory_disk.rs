@@ -38,13 +38,13 @@ struct Inode {
 }
 
 #[derive(Debug, Clone)]
-enum NameChange {
+enum DirectoryChange {
     Create(String, usize),
     Rename(String, String),
     Remove(String),
 }
 
-impl NameChange {
+impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<String, usize>) {
         match self {
             Self::Create(name, inode) => {
@@ -68,7 +68,7 @@ pub struct DiskState {
     inodes: Vec<Inode>,
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
-    unsynced_name_changes: Vec<NameChange>,
+    unsynced_dir_changes: Vec<DirectoryChange>,
 }
 
 /// The faults to inject. Syncs are numbered from 1 since the faults were set. Syncs of temporary
@@ -98,7 +98,7 @@ impl Faults {
         }
     }
 
-    pub fn room_for(bytes: usize) -> Self {
+    pub fn with_free_bytes(bytes: usize) -> Self {
         Self {
             free_bytes: Some(bytes),
             ..Self::default()
@@ -119,7 +119,7 @@ struct State {
     faults: Faults,
     syncs: u64,
     /// How many file creations have failed on a full disk since the faults were set.
-    refusals: u64,
+    refused_creations: u64,
     history: Option<Vec<DiskState>>,
 }
 
@@ -136,7 +136,7 @@ impl State {
         self.disk_state
             .names
             .iter()
-            .any(|(name, named_inode)| *named_inode == inode && name.ends_with(".new"))
+            .any(|(name, entry_inode)| *entry_inode == inode && name.ends_with(".new"))
     }
 }
 
@@ -164,7 +164,7 @@ impl MemoryDisk {
         self.0.lock()
     }
 
-    /// Every operation hangs until the result is dropped.
+    /// Makes every disk operation block until the returned guard is dropped.
     pub fn freeze(&self) -> impl Drop {
         self.lock()
     }
@@ -174,16 +174,16 @@ impl MemoryDisk {
         let mut state = self.lock();
         state.faults = faults;
         state.syncs = 0;
-        state.refusals = 0;
+        state.refused_creations = 0;
     }
 
     /// How many file creations have failed on a full disk since the faults were set.
     pub fn refused_creations(&self) -> u64 {
-        self.lock().refusals
+        self.lock().refused_creations
     }
 
     /// The number of syncs since the faults were set, excluding those of temporary files.
-    pub fn syncs(&self) -> u64 {
+    pub fn sync_count(&self) -> u64 {
         self.lock().syncs
     }
 
@@ -203,13 +203,13 @@ impl MemoryDisk {
     }
 
     /// A file's bytes as reads see them.
-    pub fn bytes(&self, name: &str) -> Vec<u8> {
+    pub fn read_file(&self, name: &str) -> Vec<u8> {
         let disk_state = self.snapshot();
         disk_state.inodes[disk_state.names[name]].cache.to_vec()
     }
 
     /// Replaces or creates a file durably, bypassing the faults and the history.
-    pub fn put(&self, name: &str, bytes: Vec<u8>) {
+    pub fn replace_file(&self, name: &str, bytes: Vec<u8>) {
         let disk_state = &mut self.lock().disk_state;
         let bytes = Arc::new(bytes);
         let inode = Inode {
@@ -248,7 +248,7 @@ impl Disk for MemoryDisk {
         let mut state = self.lock();
         state.record_state();
         if state.faults.is_full {
-            state.refusals += 1;
+            state.refused_creations += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
         if state.disk_state.names.contains_key(name) {
@@ -259,8 +259,8 @@ impl Disk for MemoryDisk {
         state.disk_state.names.insert(name.to_owned(), inode);
         state
             .disk_state
-            .unsynced_name_changes
-            .push(NameChange::Create(name.to_owned(), inode));
+            .unsynced_dir_changes
+            .push(DirectoryChange::Create(name.to_owned(), inode));
         Ok(MemoryFile {
             disk: self.clone(),
             inode,
@@ -276,31 +276,34 @@ impl Disk for MemoryDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.change(from, NameChange::Rename(from.to_owned(), to.to_owned()))
+        self.change_directory(
+            from,
+            DirectoryChange::Rename(from.to_owned(), to.to_owned()),
+        )
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.change(name, NameChange::Remove(name.to_owned()))
+        self.change_directory(name, DirectoryChange::Remove(name.to_owned()))
     }
 
     fn sync_dir(&self) -> io::Result<()> {
         let mut state = self.lock();
         state.record_state();
         state.disk_state.durable_names = state.disk_state.names.clone();
-        state.disk_state.unsynced_name_changes.clear();
+        state.disk_state.unsynced_dir_changes.clear();
         Ok(())
     }
 }
 
 impl MemoryDisk {
-    fn change(&self, name: &str, change: NameChange) -> io::Result<()> {
+    fn change_directory(&self, name: &str, change: DirectoryChange) -> io::Result<()> {
         let mut state = self.lock();
         state.record_state();
         if !state.disk_state.names.contains_key(name) {
             return Err(io::ErrorKind::NotFound.into());
         }
         change.apply(&mut state.disk_state.names);
-        state.disk_state.unsynced_name_changes.push(change);
+        state.disk_state.unsynced_dir_changes.push(change);
         Ok(())
     }
 }
@@ -328,20 +331,20 @@ impl DiskFile for MemoryFile {
             .faults
             .write_bytes_max
             .map_or(bytes.len(), |max| max.min(bytes.len()));
-        if let Some(room) = &mut state.faults.free_bytes {
-            if *room == 0 {
+        if let Some(free_bytes) = &mut state.faults.free_bytes {
+            if *free_bytes == 0 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            len = len.min(*room);
-            *room -= len;
+            len = len.min(*free_bytes);
+            *free_bytes -= len;
         }
-        let full = state.faults.is_full;
+        let is_full = state.faults.is_full;
         let inode = &mut state.disk_state.inodes[self.inode];
-        if full && offset + len > inode.cache.len() {
+        if is_full && offset + len > inode.cache.len() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let bytes = &bytes[..len];
-        put(&mut inode.cache, offset, bytes);
+        overwrite(&mut inode.cache, offset, bytes);
         inode.unsynced_writes.push(Write {
             offset,
             bytes: Arc::new(bytes.to_vec()),
@@ -367,13 +370,13 @@ impl DiskFile for MemoryFile {
             return Err(io::Error::other("planned"));
         }
         for write in std::mem::take(&mut inode.unsynced_writes) {
-            put(&mut inode.durable, write.offset, &write.bytes);
+            overwrite(&mut inode.durable, write.offset, &write.bytes);
         }
         Ok(())
     }
 }
 
-fn put(file: &mut Bytes, offset: usize, bytes: &[u8]) {
+fn overwrite(file: &mut Bytes, offset: usize, bytes: &[u8]) {
     let file = Arc::make_mut(file);
     let end = offset + bytes.len();
     if file.len() < end {
@@ -394,17 +397,17 @@ impl DiskState {
     }
 
     /// Calls `visit` with every state that a power cut may leave.
-    pub fn for_each_image(&self, visit: &mut impl FnMut(Self)) {
+    pub fn for_each_crash_image(&self, visit: &mut impl FnMut(Self)) {
         let unsynced_writes = self.unsynced_writes();
         let mut names = self.durable_names.clone();
-        for surviving_changes in 0..=self.unsynced_name_changes.len() {
+        for surviving_changes in 0..=self.unsynced_dir_changes.len() {
             if let Some(last) = surviving_changes.checked_sub(1) {
-                self.unsynced_name_changes[last].apply(&mut names);
+                self.unsynced_dir_changes[last].apply(&mut names);
             }
             let name_of = |inode| {
                 names
                     .iter()
-                    .find(|(_, named_inode)| **named_inode == inode)
+                    .find(|(_, entry_inode)| **entry_inode == inode)
                     .map(|(name, _)| name.as_str())
             };
             let variants = unsynced_writes
@@ -426,7 +429,7 @@ impl DiskState {
                 visible_writes <= UNSYNCED_WRITES_MAX,
                 "{visible_writes} outstanding writes"
             );
-            for_each_choice(&variants, &mut Vec::new(), &mut |choice: &[Vec<
+            for_each_combination(&variants, &mut Vec::new(), &mut |choice: &[Vec<
                 Write,
             >]| {
                 let inodes = unsynced_writes.iter().map(|(inode, _)| *inode);
@@ -449,8 +452,7 @@ impl DiskState {
     }
 
     /// The ways in which a write may survive a power cut: not at all, any prefix or suffix of its
-    /// sectors, all sectors but one, or whole. Sectors that already hold the same bytes are left
-    /// out.
+    /// sectors, all sectors but one, or whole. Sectors that the write does not change are ignored.
     fn torn_variants(&self, inode: usize, write: &Write) -> Vec<Vec<Write>> {
         let durable = &self.inodes[inode].durable;
         let mut sectors = Vec::new();
@@ -502,7 +504,7 @@ impl DiskState {
             {
                 writes
                     .iter()
-                    .for_each(|write| put(&mut durable, write.offset, &write.bytes));
+                    .for_each(|write| overwrite(&mut durable, write.offset, &write.bytes));
             }
             renumbered.insert(name.clone(), inodes.len());
             inodes.push(Inode {
@@ -515,12 +517,12 @@ impl DiskState {
             inodes,
             names: renumbered.clone(),
             durable_names: renumbered,
-            unsynced_name_changes: Vec::new(),
+            unsynced_dir_changes: Vec::new(),
         }
     }
 }
 
-fn for_each_choice<T: Clone>(
+fn for_each_combination<T: Clone>(
     variants: &[Vec<T>],
     chosen: &mut Vec<T>,
     visit: &mut impl FnMut(&[T]),
@@ -530,7 +532,7 @@ fn for_each_choice<T: Clone>(
     };
     for variant in first {
         chosen.push(variant.clone());
-        for_each_choice(rest, chosen, visit);
+        for_each_combination(rest, chosen, visit);
         chosen.pop();
     }
 }

@@ -1,8 +1,9 @@
 //! The thread that owns a log and commits the records of all callers. It gathers queued records
 //! into a commit group, writes the group and syncs once. A second thread prepares the next segment.
 //!
-//! After a sync, the writing thread advances the durable sequence, notifies the follower and sends
-//! the acks, in that order. So an acked write is always readable.
+//! After a sync, the writing thread publishes the sequence number of the last durable record,
+//! notifies the [`Follower`] (the listener that the store registers) and sends the acks, in that
+//! order. So an acked write is always readable.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering;
@@ -14,21 +15,22 @@ use parking_lot::{Condvar, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{
-    Follower, JOURNAL_MARK_IDLE, JOURNAL_MARK_INTERVAL_MIN, NotCommitted, OnPoison, Queue,
+    CommitError, Follower, JOURNAL_MARK_IDLE, JOURNAL_MARK_INTERVAL_MIN, OnPoison, Queue,
     QueuedRecord, Sequence, Shared,
 };
 use crate::disk::Disk;
 use crate::journal::log::{FillMethod, LARGE_GROUP_BYTES, Log, Segment};
 use crate::journal::{JournalError, Position, format, log};
-use ringfort_base::limits::GROUP_BYTES_MAX;
+use ringfort_base::limits::COMMIT_GROUP_BYTES_MAX;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_observe::alarm::detect::sync_bucket;
 
-/// How long a group waits for the callers of the previous group to submit again. Measured: with 20
-/// or more records in a group, the sync costs less per write than the request itself.
+/// The longest time that a group waits for the callers of the previous group to submit again.
+/// Larger groups share the cost of the sync: from 20 records on, its measured cost per write is
+/// below that of handling the request.
 const GROUP_GATHER_MAX: Duration = Duration::from_micros(1500);
 
-/// The write rate at which a journal counts as busy.
+/// The write rate from which new segments are zeroed in larger pieces ([`FillMethod::Folios`]).
 const BUSY_BYTES_PER_MS: u64 = 4096;
 
 /// Starts both threads, and returns the one that writes.
@@ -51,7 +53,7 @@ pub(super) fn spawn<D: Disk>(
         follower,
         segment_requests,
         last_requested_segment: 0,
-        traffic: Traffic::new(),
+        write_volume: WriteVolume::new(),
         mark_lacked_space: false,
         next_mark_at: time::mono(),
         is_refusing: false,
@@ -63,17 +65,19 @@ pub(super) fn spawn<D: Disk>(
         .spawn(move || writer.run(on_poison))
 }
 
-/// The disk, tag, number and size of a segment to prepare, and how to fill it.
+/// The disk, journal tag (its random id), number and size of a segment to prepare, and how to fill
+/// it.
 type SegmentRequest<D> = ((Arc<D>, u64, u64, u64), FillMethod);
 
-/// What was written since the last segment was requested.
-struct Traffic {
+/// What was written since the last segment was requested. It decides how the next segment is
+/// filled.
+struct WriteVolume {
     since: Instant,
     bytes: u64,
     large_group_bytes: u64,
 }
 
-impl Traffic {
+impl WriteVolume {
     fn new() -> Self {
         Self {
             since: time::mono(),
@@ -104,8 +108,8 @@ fn prepare_segments<D: Disk>(
     requests: &mpsc::Receiver<SegmentRequest<D>>,
     shared: &Shared<D::File>,
 ) {
-    while let Ok(((disk, tag, number, size), fill)) = requests.recv() {
-        let prepared = log::prepare_with(&*disk, tag, number, size, fill)
+    while let Ok(((disk, tag, number, size), fill_method)) = requests.recv() {
+        let prepared = log::prepare_segment_with(&*disk, tag, number, size, fill_method)
             // The writer retries when it needs the segment, and reports a failure to its clients.
             .inspect_err(|error| tracing::warn!(%error, segment = number, "the next journal segment is not prepared"))
             .ok();
@@ -125,9 +129,10 @@ struct Writer<D: Disk, W: Follower> {
     segment_requests: mpsc::SyncSender<SegmentRequest<D>>,
     /// The number of the last segment that was requested.
     last_requested_segment: u64,
-    traffic: Traffic,
-    /// The last idle mark (see [`Log::append_mark`]) found no disk space. Each attempt fills the disk, so
-    /// there is no retry until another group is committed.
+    write_volume: WriteVolume,
+    /// The last idle mark (an empty group, see [`Log::append_mark`]) failed for lack of disk space.
+    /// Each attempt to create a segment for it uses up all free space, so there is no retry until
+    /// another group is committed.
     mark_lacked_space: bool,
     /// The earliest time for the next idle mark.
     next_mark_at: Instant,
@@ -141,11 +146,11 @@ struct Writer<D: Disk, W: Follower> {
 
 /// The next thing that the writer's thread does.
 enum WriterAction<F> {
-    Group(Vec<QueuedRecord>),
+    CommitGroup(Vec<QueuedRecord>),
     AppendMark,
     Checkpoint(Position),
     Reserve(Vec<(usize, oneshot::Sender<bool>)>),
-    Prepared(Segment<F>),
+    AdoptSegment(Segment<F>),
     Close,
 }
 
@@ -163,7 +168,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             },
         };
 
-        drop(shared.abandon());
+        drop(shared.close_and_drain());
         on_poison(&error);
     }
 
@@ -172,13 +177,14 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             self.request_next_segment();
             let action = self.next_action();
 
-            // Any step can hang on the disk, and every write then waits behind it.
+            // Every action counts as busy time, because any of them can hang on the disk, and all
+            // writes then wait behind it.
             self.shared
                 .stats
                 .busy_since_ms
                 .store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
             match action {
-                WriterAction::Group(group) => self.commit(group)?,
+                WriterAction::CommitGroup(group) => self.commit(group)?,
                 WriterAction::AppendMark => self.append_mark()?,
                 WriterAction::Checkpoint(position) => match self.checkpoint(position) {
                     Err(error @ (JournalError::Io { .. } | JournalError::NoSpace { .. })) => {
@@ -187,7 +193,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                     other => other?,
                 },
                 WriterAction::Reserve(requests) => self.make_room(requests)?,
-                WriterAction::Prepared(segment) => self.take_prepared(segment),
+                WriterAction::AdoptSegment(segment) => self.adopt_prepared_segment(segment),
                 WriterAction::Close => return self.close(),
             }
 
@@ -195,14 +201,14 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         }
     }
 
-    fn take_prepared(&mut self, segment: Segment<D::File>) {
+    fn adopt_prepared_segment(&mut self, segment: Segment<D::File>) {
         // The segment is stale if the writer had to create it itself.
         if self
             .log
             .next_segment_to_prepare()
             .is_some_and(|(_, _, number, _)| number == segment.number)
         {
-            self.log.set_next(segment);
+            self.log.set_next_segment(segment);
         }
     }
 
@@ -217,8 +223,12 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         // If the segment thread is busy, a later iteration sends the request.
         let mut queue = self.shared.lock();
         if !queue.is_preparing_segment {
-            let fill = std::mem::replace(&mut self.traffic, Traffic::new()).fill_method();
-            queue.is_preparing_segment = self.segment_requests.try_send((segment, fill)).is_ok();
+            let fill_method =
+                std::mem::replace(&mut self.write_volume, WriteVolume::new()).fill_method();
+            queue.is_preparing_segment = self
+                .segment_requests
+                .try_send((segment, fill_method))
+                .is_ok();
             self.last_requested_segment = number;
         }
     }
@@ -227,13 +237,13 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     /// If both threads created the same file, each would remove the other's.
     fn wait_for_next_segment(&mut self, body_len: usize) {
         if !self.log.fits(body_len)
-            && let Some(segment) = self.finish_preparing()
+            && let Some(segment) = self.wait_for_prepared_segment()
         {
-            self.take_prepared(segment);
+            self.adopt_prepared_segment(segment);
         }
     }
 
-    fn finish_preparing(&self) -> Option<Segment<D::File>> {
+    fn wait_for_prepared_segment(&self) -> Option<Segment<D::File>> {
         let mut queue = self.shared.lock();
         while queue.is_preparing_segment {
             wait(&self.shared.wake, &mut queue, None);
@@ -251,7 +261,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
 
         loop {
             if let Some(segment) = queue.prepared_segment.take() {
-                return WriterAction::Prepared(segment);
+                return WriterAction::AdoptSegment(segment);
             }
             if let Some(position) = queue.pending_checkpoint.take() {
                 return WriterAction::Checkpoint(position);
@@ -263,8 +273,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             if !queue.records.is_empty() {
                 let until = *gather_until.get_or_insert_with(|| time::mono() + GROUP_GATHER_MAX);
                 let remaining = until.saturating_duration_since(time::mono());
-                if queue.closed || queue.records.len() >= target_records || remaining.is_zero() {
-                    return WriterAction::Group(take_group(&mut queue));
+                if queue.is_closed || queue.records.len() >= target_records || remaining.is_zero() {
+                    return WriterAction::CommitGroup(take_group(&mut queue));
                 }
                 queue.wake_threshold = target_records;
                 wait(&self.shared.wake, &mut queue, Some(remaining));
@@ -272,11 +282,11 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                 continue;
             }
 
-            if queue.closed {
+            if queue.is_closed {
                 return WriterAction::Close;
             }
 
-            let mark_timeout = if self.log.needs_mark() && !self.mark_lacked_space {
+            let mark_timeout = if self.log.needs_idle_mark() && !self.mark_lacked_space {
                 let until_mark = self.next_mark_at.saturating_duration_since(time::mono());
                 Some(until_mark.max(JOURNAL_MARK_IDLE))
             } else {
@@ -285,7 +295,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             wait(&self.shared.wake, &mut queue, mark_timeout);
             if mark_timeout.is_some()
                 && queue.records.is_empty()
-                && !queue.closed
+                && !queue.is_closed
                 && queue.pending_checkpoint.is_none()
                 && queue.reservations.is_empty()
             {
@@ -318,12 +328,13 @@ impl<D: Disk, W: Follower> Writer<D, W> {
 
     fn append_mark(&mut self) -> Result<(), JournalError> {
         self.wait_for_next_segment(0);
-        match self.log.append_mark() {
+        match self.log.append_idle_mark() {
             Ok(_) => {
                 self.next_mark_at = time::mono() + JOURNAL_MARK_INTERVAL_MIN;
                 self.publish_group();
             }
-            // An idle mark is only a precaution, so leave it to the writes to report the full disk.
+            // An idle mark is only a precaution, so its failure is not logged. Refused writes
+            // report the full disk.
             Err(JournalError::NoSpace { .. }) => self.mark_lacked_space = true,
             Err(error) => return Err(error),
         }
@@ -331,31 +342,33 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     }
 
     fn checkpoint(&mut self, position: Position) -> Result<(), JournalError> {
-        let unneeded = self.log.record_checkpoint(position)?;
-        self.shared.needed.update(&self.log.needed_segments());
-        self.log.purge(unneeded)
+        let unneeded_segments = self.log.record_checkpoint(position)?;
+        self.shared
+            .needed_segments
+            .update(&self.log.needed_segments());
+        self.log.remove_segments(unneeded_segments)
     }
 
     /// Publishes the needed segments and the last durable group. Call it before acking the group.
     fn publish_group(&self) {
-        self.shared.needed.update(&self.log.needed_segments());
+        self.shared
+            .needed_segments
+            .update(&self.log.needed_segments());
         self.shared
             .durable_group
             .store(self.log.position().group - 1, Ordering::Release);
     }
 
     fn commit(&mut self, group: Vec<QueuedRecord>) -> Result<(), JournalError> {
-        let started = time::mono();
+        let started_at = time::mono();
         let body_len = group
             .iter()
-            .map(|pending| format::record_bytes(pending.record.len()))
+            .map(|queued| format::record_bytes(queued.record.len()))
             .sum();
         self.wait_for_next_segment(body_len);
 
-        let written = self
-            .log
-            .append(group.iter().map(|pending| &*pending.record));
-        let end = match written {
+        let append_result = self.log.append(group.iter().map(|queued| &*queued.record));
+        let end = match append_result {
             Ok(end) => end,
             Err(JournalError::NoSpace { source }) => {
                 if !std::mem::replace(&mut self.is_refusing, true) {
@@ -380,26 +393,26 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             .fetch_add(group.len() as u64, Ordering::Relaxed);
         stats
             .busy_ns
-            .fetch_add(nanos(started.elapsed()), Ordering::Relaxed);
+            .fetch_add(nanos(started_at.elapsed()), Ordering::Relaxed);
         // The follower's time must not count as time spent on the disk.
         stats.busy_since_ms.store(0, Ordering::Relaxed);
         if let Some(bucket) = stats
             .duration_histogram
-            .get(sync_bucket(time::millis(started.elapsed())))
+            .get(sync_bucket(time::millis(started_at.elapsed())))
         {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
 
         let (records, acks): (Vec<_>, Vec<_>) = group
             .into_iter()
-            .map(|pending| (pending.record, pending.ack))
+            .map(|queued| (queued.record, queued.ack))
             .unzip();
         let bytes = records.iter().map(|record| record.len() as u64).sum();
         stats.bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.traffic.add_group(bytes);
+        self.write_volume.add_group(bytes);
 
         self.publish_group();
-        self.publish_durable();
+        self.publish_durable_sequence();
         self.follower.committed(records, self.last_sequence, end);
         for ack in acks {
             // The write is durable even if its client has gone.
@@ -411,7 +424,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     /// Advances the durable sequence once all pauses have ended. The queue's lock is held
     /// throughout, except during the waits, so that no new pause begins between the check and the
     /// update.
-    fn publish_durable(&self) {
+    fn publish_durable_sequence(&self) {
         let mut queue = self.shared.lock();
         while let Some(&(_, deadline)) = queue.pauses.first() {
             self.shared.wake.wait_until(&mut queue, deadline);
@@ -427,20 +440,20 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     /// Estimates the number of concurrent callers from this group and the queue. The estimate
     /// decays slowly, so that a short pause of some callers does not shrink the groups.
     fn update_writer_estimate(&mut self, group_records: usize) {
-        let observed = group_records + self.shared.lock().records.len();
-        self.estimated_writers = estimate_writers(self.estimated_writers, observed);
+        let observed_writers = group_records + self.shared.lock().records.len();
+        self.estimated_writers = estimate_writers(self.estimated_writers, observed_writers);
     }
 
     /// Fails an unwritten group and everything submitted after it, because a later record may
-    /// depend on a refused record. Ends when the queue is empty, at which point no refused record
-    /// is visible.
+    /// depend on a refused record. Ends when the queue is empty, at which point the follower has
+    /// discarded every refused record.
     fn refuse(&mut self, mut group: Vec<QueuedRecord>) {
         let mut refused_acks = Vec::new();
         while !group.is_empty() {
             self.last_sequence += group.len() as u64;
             let (records, acks): (Vec<_>, Vec<_>) = group
                 .into_iter()
-                .map(|pending| (pending.record, pending.ack))
+                .map(|queued| (queued.record, queued.ack))
                 .unzip();
             self.follower.refused(&records, self.last_sequence);
             refused_acks.extend(acks);
@@ -450,13 +463,13 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         // Send the errors last. Otherwise clients that retry at once could keep the loop above
         // running forever.
         for ack in refused_acks {
-            let _receiver_dropped = ack.send(Err(NotCommitted::NoSpace));
+            let _receiver_dropped = ack.send(Err(CommitError::NoSpace));
         }
     }
 
     fn close(mut self) -> Result<(), JournalError> {
         // The next open must not find a half-made segment.
-        drop(self.finish_preparing());
+        drop(self.wait_for_prepared_segment());
 
         let checkpoint = self.shared.lock().pending_checkpoint.take();
         if let Some(position) = checkpoint
@@ -477,21 +490,24 @@ impl<D: Disk, W: Follower> Writer<D, W> {
 
 /// Estimates the number of concurrent callers. The estimate decays by an eighth per group, and by
 /// at least one, so that a single caller soon causes no wait.
-pub(in crate::journal) fn estimate_writers(previous_estimate: usize, observed: usize) -> usize {
-    observed.max(previous_estimate - previous_estimate.div_ceil(8))
+pub(in crate::journal) fn estimate_writers(
+    previous_estimate: usize,
+    observed_writers: usize,
+) -> usize {
+    observed_writers.max(previous_estimate - previous_estimate.div_ceil(8))
 }
 
 fn take_group<F>(queue: &mut Queue<F>) -> Vec<QueuedRecord> {
     let mut group = Vec::with_capacity(queue.records.len());
     let mut bytes = 0;
-    while let Some(pending) = queue.records.front() {
-        bytes += format::record_bytes(pending.record.len());
-        if bytes > GROUP_BYTES_MAX && !group.is_empty() {
+    while let Some(queued) = queue.records.front() {
+        bytes += format::record_bytes(queued.record.len());
+        if bytes > COMMIT_GROUP_BYTES_MAX && !group.is_empty() {
             break;
         }
-        if let Some(pending) = queue.records.pop_front() {
-            queue.bytes -= pending.record.len();
-            group.push(pending);
+        if let Some(queued) = queue.records.pop_front() {
+            queue.bytes -= queued.record.len();
+            group.push(queued);
         }
     }
     group

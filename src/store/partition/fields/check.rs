@@ -1,43 +1,44 @@
-//! Checks during the scrub (the daily data check) that every object has its rows in the field
-//! indexes. A missing row hides a value from queries or a job from workers, or keeps a timer from
-//! firing. A surplus row is harmless, because every reader of a row also reads the object.
+//! Checks during the scrub (the daily data check) that every object has its rows in the secondary
+//! indexes on fields. Queries, job queues and timers all find their objects through these rows, so
+//! a missing row hides a value, a job or a timer. A surplus row is harmless, because every reader
+//! of a row also reads the object.
 //!
-//! The scrub reads a snapshot, so a row may be missing only because its object has changed since.
-//! The indexer, which cannot race with a write, checks such keys again.
+//! The scrub reads a snapshot, so a row may seem to be missing just because its object has changed
+//! since. The indexer, which cannot race with a write, checks such keys again.
 
 use ringfort_base::id::PartitionId;
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
-use super::{Fields, row_key};
+use super::{FieldIndexes, row_key};
 use crate::index::{Index, IndexError};
 
-/// The most keys per scrub page that the indexer checks again. One confirmed key is enough to
-/// trigger a rebuild of its index.
-const SUSPECTS_MAX: usize = 64;
+/// The most keys per scrub page that the indexer checks again. One key that still lacks a row is
+/// enough to trigger a rebuild of its index.
+const SUSPECT_KEYS_MAX: usize = 64;
 
 /// Checks the objects of one page of the scrub.
 pub(in crate::partition) struct RowCheck<'a> {
-    fields: &'a Fields,
+    fields: &'a FieldIndexes,
     /// The indexes that are built in this partition.
     indexes: Vec<index::Index>,
-    suspects: Vec<IndexKey>,
+    suspect_keys: Vec<IndexKey>,
     has_failed: bool,
 }
 
-impl Fields {
+impl FieldIndexes {
     pub(in crate::partition) fn begin_check(&self, partition: PartitionId) -> RowCheck<'_> {
         RowCheck {
             fields: self,
             indexes: self.indexes_built_in(partition),
-            suspects: Vec::new(),
+            suspect_keys: Vec::new(),
             has_failed: false,
         }
     }
 
     pub(super) fn indexes_built_in(&self, partition: PartitionId) -> Vec<index::Index> {
-        let progress = self.built.lock();
+        let progress = self.build_progress.lock();
         progress
             .values()
             .filter(|(_, partitions)| partitions.contains(partition))
@@ -45,7 +46,8 @@ impl Fields {
             .collect()
     }
 
-    /// Whether the index has all rows of a stored object. A damaged object needs none.
+    /// Whether the index has all rows of a stored object. `sealed` is the encoded object. A damaged
+    /// object needs no rows.
     pub(super) fn has_rows(
         &self,
         index: &index::Index,
@@ -74,13 +76,13 @@ impl RowCheck<'_> {
             .iter()
             .filter(|index| index.bucket == key.bucket())
         {
-            if self.has_failed || self.suspects.len() >= SUSPECTS_MAX {
+            if self.has_failed || self.suspect_keys.len() >= SUSPECT_KEYS_MAX {
                 return;
             }
 
             match self.fields.has_rows(index, key, sealed) {
                 Ok(true) => {}
-                Ok(false) => self.suspects.push(key.clone()),
+                Ok(false) => self.suspect_keys.push(key.clone()),
                 Err(error) => {
                     self.fields.report_damage(&error);
                     self.has_failed = true;
@@ -91,8 +93,8 @@ impl RowCheck<'_> {
 
     /// Returns whether the indexer has work now.
     pub fn finish(self) -> bool {
-        let has_work = self.has_failed || !self.suspects.is_empty();
-        self.fields.keys_to_recheck.lock().extend(self.suspects);
+        let has_work = self.has_failed || !self.suspect_keys.is_empty();
+        self.fields.keys_to_recheck.lock().extend(self.suspect_keys);
         has_work
     }
 }

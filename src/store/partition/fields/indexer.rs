@@ -1,5 +1,7 @@
-//! Keeps the rows of field indexes in step with the objects. It runs on the thread that writes the
-//! main index, so a build never races with a write.
+//! Keeps the secondary indexes on JSON fields in step with the objects. Their rows are in a
+//! separate LSM tree, and each is keyed by an index id and a position: the field's value followed
+//! by the object's key. The indexer runs on the thread that writes the main index (the tree of
+//! objects), so the build of a new index never races with a write.
 //!
 //! After a crash, each replayed object gets its rows again. The rows of all other objects were made
 //! durable in the same checkpoint as the objects. The row of a value that was replaced just before
@@ -14,14 +16,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::limits::INDEX_STALL_EXIT;
+use ringfort_base::limits::INDEX_STALL_TIMEOUT;
 use ringfort_base::{codec, time};
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Partitions;
 
-use super::{BuildProgress, Fields, row_key};
+use super::{BuildProgress, FieldIndexes, row_key};
 use crate::data_dir::{remove_dir, sync_parent};
 use crate::index::fjall::{FjallIndex, from_io};
 use crate::index::{Index, IndexChange, IndexError};
@@ -29,38 +31,43 @@ use crate::partition::scan::end_of_bucket;
 
 const VERSION: u8 = 1;
 /// The key under which the tree stores the list of indexes and their build progress.
-const LIST_KEY: [u8; 8] = [0; 8];
+const BUILD_PROGRESS_KEY: [u8; 8] = [0; 8];
 /// One step handles at most this many objects or rows, which bounds how long writes wait.
 const STEP_ITEMS: usize = 2000;
 const STEP_BYTES: usize = 4 * 1024 * 1024;
 /// The approximate memory that a row uses besides its position.
 const ROW_OVERHEAD_BYTES: usize = 64;
-/// The delay after the tree fails or an object cannot be read.
+/// The delay before a retry, after the tree fails or an object cannot be read.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Rows to add, each with its partition, and rows to remove.
 type RowChanges = BTreeMap<Vec<u8>, Option<[u8; 1]>>;
 
 pub(crate) struct Indexer {
-    pub(crate) shared: Arc<Fields>,
-    /// `None` if the store keeps no field indexes.
+    pub(crate) shared: Arc<FieldIndexes>,
+    /// The tree's directory, or `None` if the store keeps no field indexes.
     dir: Option<PathBuf>,
     configured: Vec<index::Index>,
     /// The indexes that are being maintained, by bucket, with their ids.
-    maintained: BTreeMap<BucketId, Vec<(u64, index::Index)>>,
+    indexes_by_bucket: BTreeMap<BucketId, Vec<(u64, index::Index)>>,
     /// The id of the index being built, and the last key that the build has processed.
     build_cursor: Option<(u64, Vec<u8>)>,
     /// The index ids and partitions whose build is postponed until `retry_at`, because an object is
     /// damaged.
-    postponed: BTreeSet<(u64, PartitionId)>,
+    postponed_builds: BTreeSet<(u64, PartitionId)>,
     /// The row where the sweep for rows of removed indexes resumes.
     sweep_from: Option<Vec<u8>>,
     retry_at: Option<Instant>,
     unflushed_bytes: u64,
 }
 
-fn read_list(tree: &FjallIndex) -> Option<BuildProgress> {
-    codec::unseal(VERSION, &LIST_KEY, &tree.get(&LIST_KEY).ok()??).ok()
+fn read_build_progress(tree: &FjallIndex) -> Option<BuildProgress> {
+    codec::unseal(
+        VERSION,
+        &BUILD_PROGRESS_KEY,
+        &tree.get(&BUILD_PROGRESS_KEY).ok()??,
+    )
+    .ok()
 }
 
 /// Removes a closed tree durably, if there is one.
@@ -89,9 +96,9 @@ impl Indexer {
             shared: Arc::default(),
             dir,
             configured: Vec::new(),
-            maintained: BTreeMap::new(),
+            indexes_by_bucket: BTreeMap::new(),
             build_cursor: None,
-            postponed: BTreeSet::new(),
+            postponed_builds: BTreeSet::new(),
             sweep_from: None,
             retry_at: None,
             unflushed_bytes: 0,
@@ -106,36 +113,36 @@ impl Indexer {
             .and_then(Result::ok);
         let tree = tree.filter(|tree| tree.manifest_version() >= manifest_version_min);
 
-        match tree.and_then(|tree| Some((read_list(&tree)?, tree))) {
+        match tree.and_then(|tree| Some((read_build_progress(&tree)?, tree))) {
             Some((built, tree)) => {
                 *indexer.shared.tree.write() = Some(tree);
                 indexer.configured = built.values().map(|(index, _)| index.clone()).collect();
-                indexer.publish(built);
+                indexer.set_build_progress(built);
             }
-            None => indexer.discard()?,
+            None => indexer.discard_tree()?,
         }
         Ok(indexer)
     }
 
-    fn publish(&mut self, built: BuildProgress) {
-        self.maintained.clear();
+    fn set_build_progress(&mut self, built: BuildProgress) {
+        self.indexes_by_bucket.clear();
         for (id, (index, _)) in &built {
-            self.maintained
+            self.indexes_by_bucket
                 .entry(index.bucket)
                 .or_default()
                 .push((*id, index.clone()));
         }
 
-        *self.shared.buckets.write() = self.maintained.keys().copied().collect();
+        *self.shared.indexed_buckets.write() = self.indexes_by_bucket.keys().copied().collect();
         self.sweep_from = (!built.is_empty()).then(|| row_key(1, &[]));
         self.build_cursor.take_if(|(id, _)| !built.contains_key(id));
-        *self.shared.built.lock() = built;
+        *self.shared.build_progress.lock() = built;
     }
 
     /// Removes the tree durably. A later start must not find it, because it would lack all later
     /// writes.
-    fn discard(&mut self) -> Result<(), IndexError> {
-        self.publish(BuildProgress::new());
+    fn discard_tree(&mut self) -> Result<(), IndexError> {
+        self.set_build_progress(BuildProgress::new());
         *self.shared.tree.write() = None;
         self.unflushed_bytes = 0;
         self.shared.is_damaged.store(false, Ordering::Release);
@@ -150,10 +157,10 @@ impl Indexer {
         let description = error.to_string();
         self.retry_at = Some(time::mono() + RETRY_AFTER);
         *self.shared.failure.lock() = Some(description);
-        self.discard()
+        self.discard_tree()
     }
 
-    fn write(&mut self, rows: &RowChanges) -> Result<(), IndexError> {
+    fn write_rows(&mut self, rows: &RowChanges) -> Result<(), IndexError> {
         let mut changes: Vec<IndexChange<'_>> = rows
             .iter()
             .map(|(key, value)| IndexChange {
@@ -173,38 +180,40 @@ impl Indexer {
             .map_or(Ok(()), |tree| tree.apply(&changes))
     }
 
-    fn write_list(&mut self) -> Result<(), IndexError> {
-        let list = codec::seal(VERSION, &LIST_KEY, &*self.shared.built.lock());
+    fn write_build_progress(&mut self) -> Result<(), IndexError> {
+        let list = codec::seal(
+            VERSION,
+            &BUILD_PROGRESS_KEY,
+            &*self.shared.build_progress.lock(),
+        );
         self.unflushed_bytes += list.len() as u64;
-        self.shared
-            .tree
-            .read()
-            .as_ref()
-            .map_or(Ok(()), |tree| tree.apply_one(&LIST_KEY, Some(&list)))
+        self.shared.tree.read().as_ref().map_or(Ok(()), |tree| {
+            tree.apply_one(&BUILD_PROGRESS_KEY, Some(&list))
+        })
     }
 
-    /// Updates the rows for changes that `objects` is about to receive. Their keys must be
+    /// Updates the rows for changes that `main_index` is about to receive. Their keys must be
     /// distinct. The rows are written in steps, so that their memory stays bounded, and
     /// `on_progress` is called after each.
     pub(crate) fn apply_changes(
         &mut self,
-        objects: &impl Index,
+        main_index: &impl Index,
         changes: &[IndexChange<'_>],
         is_replay: bool,
         on_progress: &dyn Fn(),
     ) -> Result<(), IndexError> {
         let mut changes = changes.iter();
-        while changes.len() > 0 && !self.maintained.is_empty() {
+        while changes.len() > 0 && !self.indexes_by_bucket.is_empty() {
             let mut rows = RowChanges::new();
             let mut bytes = 0;
             while bytes < STEP_BYTES
                 && let Some(change) = changes.next()
             {
-                bytes += self.add_rows(&mut rows, objects, change, is_replay);
+                bytes += self.add_rows(&mut rows, main_index, change, is_replay);
             }
 
-            let written = self.write(&rows);
-            self.discard_on_error(written)?;
+            let write_result = self.write_rows(&rows);
+            self.discard_on_error(write_result)?;
             on_progress();
         }
         Ok(())
@@ -214,18 +223,18 @@ impl Indexer {
     fn add_rows(
         &self,
         rows: &mut RowChanges,
-        objects: &impl Index,
+        main_index: &impl Index,
         change: &IndexChange<'_>,
         is_replay: bool,
     ) -> usize {
-        let key = IndexKey::of_record(change.key);
-        let Some(indexes) = self.maintained.get(&key.bucket()) else {
+        let key = IndexKey::from_validated(change.key);
+        let Some(indexes) = self.indexes_by_bucket.get(&key.bucket()) else {
             return 0;
         };
 
-        // An unreadable old version leaves stale rows. They are harmless, because a query reads
-        // each key again.
-        let old = objects.get(change.key).ok().flatten();
+        // An unreadable old version leaves stale rows. They are harmless, because a query also
+        // reads the object of each row that it finds.
+        let old = main_index.get(change.key).ok().flatten();
         let [old, new] =
             [old.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
 
@@ -266,41 +275,42 @@ impl Indexer {
     }
 
     /// Waits until all rows are durable, or discards the tree.
-    pub(crate) fn settle(&mut self) -> Result<(), IndexError> {
-        let deadline = time::mono() + INDEX_STALL_EXIT / 2;
-        let settled = self
+    pub(crate) fn flush(&mut self) -> Result<(), IndexError> {
+        let deadline = time::mono() + INDEX_STALL_TIMEOUT / 2;
+        let flush_result = self
             .shared
             .tree
             .read()
             .as_ref()
             .map_or(Ok(()), |tree| tree.settle(deadline));
         self.unflushed_bytes = 0;
-        self.discard_on_error(settled)
+        self.discard_on_error(flush_result)
     }
 
-    fn next_unbuilt(&self) -> Option<(u64, index::Index, PartitionId)> {
+    fn next_partition_to_build(&self) -> Option<(u64, index::Index, PartitionId)> {
         self.shared
-            .built
+            .build_progress
             .lock()
             .iter()
             .filter(|(_, (_, built))| *built != Partitions::ALL)
             .find_map(|(id, (index, built))| {
                 let is_pending = |partition: &PartitionId| {
-                    !built.contains(*partition) && !self.postponed.contains(&(*id, *partition))
+                    !built.contains(*partition)
+                        && !self.postponed_builds.contains(&(*id, *partition))
                 };
                 Some((*id, index.clone(), PartitionId::all().find(is_pending)?))
             })
     }
 
-    /// When [`Self::step`] next has work. Unless `has_room`, builds and sweeps do not count as
-    /// work.
+    /// When [`Self::step`] next has work. Builds and sweeps count as work only if `has_room` is
+    /// true, which means that the disk has free space.
     pub(crate) fn next_work_at(&self, has_room: bool) -> Option<Instant> {
-        let has_request = self.shared.configured.lock().is_some()
+        let has_request = self.shared.new_configuration.lock().is_some()
             || self.shared.is_damaged.load(Ordering::Acquire);
-        let has_suspects = !self.shared.keys_to_recheck.lock().is_empty();
+        let has_keys_to_recheck = !self.shared.keys_to_recheck.lock().is_empty();
         if has_request
-            || has_suspects
-            || has_room && (self.sweep_from.is_some() || self.next_unbuilt().is_some())
+            || has_keys_to_recheck
+            || has_room && (self.sweep_from.is_some() || self.next_partition_to_build().is_some())
         {
             return Some(time::mono());
         }
@@ -308,32 +318,33 @@ impl Indexer {
         if has_room { self.retry_at } else { None }
     }
 
-    /// Runs one bounded step. The order of priority is: rechecks of keys that the scrub reported,
-    /// configuration changes, builds, and the sweep for rows of removed indexes.
-    pub(crate) fn step(&mut self, objects: &impl Index) -> Result<(), IndexError> {
-        let suspects = std::mem::take(&mut *self.shared.keys_to_recheck.lock());
-        if !suspects.is_empty() {
-            let result = self.check_again(objects, &suspects);
+    /// Runs one bounded step. The order of priority is: rechecks of keys for which the scrub (the
+    /// daily data check) found a row missing, configuration changes, builds, and the sweep for rows
+    /// of removed indexes.
+    pub(crate) fn step(&mut self, main_index: &impl Index) -> Result<(), IndexError> {
+        let keys_to_recheck = std::mem::take(&mut *self.shared.keys_to_recheck.lock());
+        if !keys_to_recheck.is_empty() {
+            let result = self.recheck_keys(main_index, &keys_to_recheck);
             return self.discard_on_error(result);
         }
 
-        let configured = self.shared.configured.lock().take();
+        let configured = self.shared.new_configuration.lock().take();
         let result = if self.shared.is_damaged.load(Ordering::Acquire) {
             tracing::warn!(
                 error = self.shared.failure(),
                 "the indexes on fields are damaged; they are built again"
             );
             self.configured = configured.unwrap_or_else(|| self.configured.clone());
-            self.discard()?;
+            self.discard_tree()?;
             self.apply_configuration()
         } else if let Some(configured) = configured {
             self.configured = configured;
             self.apply_configuration()
         } else if self.retry_at.take_if(|at| *at <= time::mono()).is_some() {
-            self.postponed.clear();
+            self.postponed_builds.clear();
             self.apply_configuration()
-        } else if let Some((id, index, partition)) = self.next_unbuilt() {
-            self.build(objects, id, &index, partition)
+        } else if let Some((id, index, partition)) = self.next_partition_to_build() {
+            self.build(main_index, id, &index, partition)
         } else {
             self.sweep()
         };
@@ -341,10 +352,14 @@ impl Indexer {
     }
 
     /// Schedules a rebuild of each index that lacks a row for one of these keys.
-    fn check_again(&mut self, objects: &impl Index, keys: &[IndexKey]) -> Result<(), IndexError> {
+    fn recheck_keys(
+        &mut self,
+        main_index: &impl Index,
+        keys: &[IndexKey],
+    ) -> Result<(), IndexError> {
         for key in keys {
             // The scrub reports an unreadable object itself.
-            let Ok(Some(sealed)) = objects.get_shared(key.as_bytes()) else {
+            let Ok(Some(sealed)) = main_index.get_shared(key.as_bytes()) else {
                 continue;
             };
 
@@ -368,11 +383,11 @@ impl Indexer {
                 *self.shared.failure.lock() =
                     Some("the scrub has found that an index lacks rows".to_owned());
                 self.shared
-                    .built
+                    .build_progress
                     .lock()
                     .entry(index.id())
                     .and_modify(|(_, built)| *built = Partitions::default());
-                self.write_list()?;
+                self.write_build_progress()?;
             }
         }
         Ok(())
@@ -384,7 +399,7 @@ impl Indexer {
             Some(dir) if !self.configured.is_empty() => dir,
             Some(_) | None => {
                 *self.shared.failure.lock() = None;
-                return self.discard();
+                return self.discard_tree();
             }
         };
 
@@ -403,18 +418,18 @@ impl Indexer {
                 )
             })
             .collect();
-        if built == *self.shared.built.lock() {
+        if built == *self.shared.build_progress.lock() {
             return Ok(());
         }
 
-        self.publish(built);
-        self.write_list()
+        self.set_build_progress(built);
+        self.write_build_progress()
     }
 
     /// Adds the rows of the next objects of one partition.
     fn build(
         &mut self,
-        objects: &impl Index,
+        main_index: &impl Index,
         id: u64,
         index: &index::Index,
         partition: PartitionId,
@@ -434,11 +449,11 @@ impl Indexer {
         let mut bytes = 0;
         let mut last_key = None;
         let mut is_readable = true;
-        let scanned = objects.scan(
+        let scan_result = main_index.scan(
             &from,
             &end_of_bucket(partition, index.bucket),
             &mut |stored_key, sealed| {
-                let key = IndexKey::of_record(stored_key);
+                let key = IndexKey::from_validated(stored_key);
                 let Ok(object) = Object::decode(&key, sealed) else {
                     is_readable = false;
                     return ControlFlow::Break(());
@@ -462,17 +477,17 @@ impl Indexer {
             },
         );
 
-        self.write(&rows)?;
+        self.write_rows(&rows)?;
 
-        if scanned.is_err() || !is_readable {
-            self.postponed.insert((id, partition));
+        if scan_result.is_err() || !is_readable {
+            self.postponed_builds.insert((id, partition));
             self.retry_at.get_or_insert(time::mono() + RETRY_AFTER);
             *self.shared.failure.lock() =
                 Some(format!("a value in partition {partition} is damaged"));
         } else if let Some(last_key) = last_key {
             self.build_cursor = Some((id, last_key));
         } else {
-            let mut progress = self.shared.built.lock();
+            let mut progress = self.shared.build_progress.lock();
             progress
                 .entry(id)
                 .and_modify(|(_, built)| built.insert(partition));
@@ -487,10 +502,10 @@ impl Indexer {
             }
             drop(progress);
 
-            // The list holds all indexes of the cluster and may be large, so it is written only
-            // after every 32nd partition and at the end.
+            // The build progress covers all indexes of the cluster and may be large, so it is
+            // written only after every 32nd partition and at the end.
             if is_built || partition.0 % 32 == 31 {
-                self.write_list()?;
+                self.write_build_progress()?;
             }
         }
         Ok(())
@@ -504,7 +519,7 @@ impl Indexer {
 
         let mut rows = RowChanges::new();
         let mut resume_from = None;
-        let live_ids: BTreeSet<u64> = self.shared.built.lock().keys().copied().collect();
+        let live_ids: BTreeSet<u64> = self.shared.build_progress.lock().keys().copied().collect();
         let mut visit = |key: &[u8], _: &[u8]| {
             let id = key.first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
             if live_ids.contains(&id) {
@@ -525,6 +540,6 @@ impl Indexer {
         })?;
 
         self.sweep_from = resume_from;
-        self.write(&rows)
+        self.write_rows(&rows)
     }
 }

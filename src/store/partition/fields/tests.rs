@@ -1,5 +1,5 @@
-//! Tests that the indexer's rows match the objects through a build, a crash and the removal of an
-//! index.
+//! Tests that the rows of the secondary indexes on JSON fields match the objects through a build, a
+//! crash and the removal of an index.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::index::memory::MemoryIndex;
 
 const BUCKET: BucketId = BucketId(3);
 
-fn index_of(field: &str) -> index::Index {
+fn index_on_field(field: &str) -> index::Index {
     index::Index::new(
         BUCKET,
         &Definition {
@@ -72,8 +72,8 @@ impl Fixture {
     }
 
     fn configure(&self, fields: &[&str]) {
-        *self.indexer.shared.configured.lock() =
-            Some(fields.iter().map(|field| index_of(field)).collect());
+        *self.indexer.shared.new_configuration.lock() =
+            Some(fields.iter().map(|field| index_on_field(field)).collect());
     }
 
     /// Runs one step of the indexer if one is due, and returns whether it did.
@@ -93,12 +93,12 @@ impl Fixture {
     }
 
     fn rows(&self, field: &str) -> BTreeSet<String> {
-        let span = Selection::default().span(ScanOrder::Forward);
+        let range = Selection::default().position_range(ScanOrder::Forward);
         let search = Search {
-            index: index_of(field),
+            index: index_on_field(field),
             partitions: Partitions::ALL,
-            prefix: Blob::default(),
-            span,
+            key_prefix: Blob::default(),
+            range,
             limit: u32::MAX,
         };
         let candidates = scan(self.indexer.shared.tree.read().as_ref().unwrap(), &search).unwrap();
@@ -159,13 +159,16 @@ fn replay_restores_lost_rows_even_if_the_main_index_has_the_objects() {
     let mut fixture = Fixture::open(dir.path(), &objects);
     fixture.write("proven", Some("x"), false);
     fixture.configure_and_run(&["a"]);
-    fixture.indexer.settle().unwrap();
+    fixture.indexer.flush().unwrap();
     fixture.write("late", Some("y"), false);
     drop(fixture);
     let mut fixture = Fixture::open(dir.path(), &objects);
     assert_eq!(
         (
-            fixture.indexer.shared.built_partitions(&index_of("a")),
+            fixture
+                .indexer
+                .shared
+                .built_partitions(&index_on_field("a")),
             fixture.rows("a").len()
         ),
         (Partitions::ALL, 1)
@@ -181,7 +184,7 @@ fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuil
     let mut fixture = Fixture::open(dir.path(), &objects);
     fixture.write("k", Some("x"), false);
     fixture.configure_and_run(&["a"]);
-    fixture.indexer.settle().unwrap();
+    fixture.indexer.flush().unwrap();
     drop(fixture);
     std::fs::write(dir.path().join("fields/keyspaces/1/current"), "damaged").unwrap();
     let damaged_key = IndexKey::new(BUCKET, &Key::new(b"bad".into()).unwrap());
@@ -193,11 +196,14 @@ fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuil
         fixture
             .indexer
             .shared
-            .built_partitions(&index_of("a"))
+            .built_partitions(&index_on_field("a"))
             .is_empty()
     );
     fixture.configure_and_run(&["a"]);
-    let built = fixture.indexer.shared.built_partitions(&index_of("a"));
+    let built = fixture
+        .indexer
+        .shared
+        .built_partitions(&index_on_field("a"));
     assert_eq!(
         (
             built.len(),

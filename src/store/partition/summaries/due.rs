@@ -1,10 +1,13 @@
-//! The due index has one row for each tombstone and each expiring object, so that a purge finds
-//! them without scanning the main index. It is a separate LSM tree, created when the first row is
-//! written. Its flushes must not delay the main index, so the rows that are not flushed yet are
-//! saved in the summaries file.
+//! The due index lists tombstones and expiring objects by the time at which they are due to be
+//! purged (removed for good), so that a purge finds them without scanning the main index. Each
+//! partition has two lanes (key ranges): one for deleted objects and one for expiring objects. The
+//! due index is a separate LSM tree, created when the first row is written. Its flushes must not
+//! delay the main index, so unflushed rows are saved in the file `summaries` instead, along with
+//! the partition summaries (Merkle trees).
 //!
 //! ```text
-//! row = partition u8 · lane u8 · second u64 big-endian · index key without its partition        the value is empty
+//! key   = partition u8 · lane u8 · Unix seconds u64 big-endian · index key without partition
+//! value = empty
 //! ```
 
 use std::ops::ControlFlow;
@@ -25,12 +28,12 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_base::time::{self, WallTime};
-use ringfort_proto::cluster::purge::Due;
-use ringfort_proto::cluster::purge::sweep::{DueRow, Lane};
+use ringfort_proto::cluster::purge::PurgeEligibility;
+use ringfort_proto::cluster::purge::sweep::{DueRow, PurgeLane};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
-const DIR: &str = "due";
+const DIR_NAME: &str = "due";
 /// The cache is small, because a purge sweep reads only a few blocks at the front of each
 /// partition, however large the tree is.
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
@@ -48,57 +51,59 @@ pub(super) struct DueChanges(Vec<(DueRow, bool)>);
 
 impl DueChanges {
     pub(super) fn record_delta(&mut self, delta: &Delta) {
-        let [old, new] =
-            [delta.old, delta.new].map(|footprint| Some(DueRow::new(&delta.key, footprint?.due?)));
+        let [old, new] = [delta.old, delta.new]
+            .map(|footprint| Some(DueRow::new(&delta.key, footprint?.purge_eligibility?)));
         if old != new {
             self.0.extend(old.map(|row| (row, false)));
             self.0.extend(new.map(|row| (row, true)));
         } else if let Some(row) = new
-            && row.second <= row.lane.due_until(WallTime::now().as_millis())
+            && row.due_second <= row.lane.last_due_second(WallTime::now().as_millis())
         {
             // The row is unchanged and already due. This write may have just made a purge of the
-            // key fail, so add the row again for the next sweep to see.
+            // key fail. Adding the row again moves the next purge sweep back to it, so that the
+            // purge is retried.
             self.0.push((row, true));
         }
     }
 }
 
 pub(super) fn encode(row: &DueRow) -> Vec<u8> {
-    let rest = row.key.as_bytes().get(1..).unwrap_or_default();
+    let key_without_partition = row.key.as_bytes().get(1..).unwrap_or_default();
     [
         &[row.key.partition().0, row.lane as u8][..],
-        &row.second.to_be_bytes(),
-        rest,
+        &row.due_second.to_be_bytes(),
+        key_without_partition,
     ]
     .concat()
 }
 
-fn decode(lane: Lane, bytes: &[u8]) -> Option<DueRow> {
-    let ([partition, _lane, second @ ..], rest) = bytes.split_first_chunk::<10>()?;
-    let key = IndexKey::of_record(&[&[*partition], rest].concat());
+fn decode(lane: PurgeLane, bytes: &[u8]) -> Option<DueRow> {
+    let ([partition, _lane, second @ ..], key_without_partition) =
+        bytes.split_first_chunk::<10>()?;
+    let key = IndexKey::from_validated(&[&[*partition], key_without_partition].concat());
     Some(DueRow {
         lane,
-        second: u64::from_be_bytes(*second),
+        due_second: u64::from_be_bytes(*second),
         key,
     })
 }
 
 /// The changes that the tree's tables may lack, in order. Applying them again is harmless.
 #[derive(Default)]
-struct Unflushed {
+struct UnflushedChanges {
     /// The changes in postcard encoding. Each is a row and whether it is added.
     bytes: Vec<u8>,
     /// The length of the prefix of `bytes` that is in sealed memtables.
     sealed_bytes: usize,
 }
 
-impl Unflushed {
+impl UnflushedChanges {
     /// Drops the changes of sealed memtables from `bytes` if their flush finishes within `wait`.
     /// Returns whether it finished.
     fn drop_flushed(&mut self, tree: &FjallIndex, wait: Duration) -> Result<bool, IndexError> {
         match tree.wait_for_flush(time::mono() + wait) {
             Err(IndexError::Stalled) => return Ok(false),
-            flushed => flushed?,
+            flush_result => flush_result?,
         }
         if self.sealed_bytes > 0 {
             self.bytes = self.bytes.split_off(std::mem::take(&mut self.sealed_bytes));
@@ -148,11 +153,11 @@ fn malformed_change_error(error: impl std::fmt::Display) -> IndexError {
 }
 
 pub struct DueIndex {
-    unflushed: Mutex<Unflushed>,
+    unflushed: Mutex<UnflushedChanges>,
     dir: Option<PathBuf>,
     tree: Mutex<Option<Arc<FjallIndex>>>,
     /// For each partition and lane (deleted or expiring), the earliest time among the rows added
-    /// since [`Self::take_earliest`], in seconds since 1970.
+    /// since [`Self::take_earliest_added`], in seconds since 1970.
     earliest: Vec<[AtomicU64; 2]>,
 }
 
@@ -162,18 +167,18 @@ impl DueIndex {
             .map(|_| [u64::MAX; 2].map(AtomicU64::new))
             .collect();
         Self {
-            dir: parent.map(|parent| parent.join(DIR)),
+            dir: parent.map(|parent| parent.join(DIR_NAME)),
             tree: Mutex::default(),
             unflushed: Mutex::default(),
             earliest,
         }
     }
 
-    /// Opens the tree with the saved [`Self::garbage_bytes`] and [`Self::unflushed`]. Returns
-    /// whether the index is usable.
+    /// Opens the tree, and restores its saved count of reclaimable bytes and its saved unflushed
+    /// changes. Returns whether the due index is usable.
     pub(super) fn open(&self, garbage_bytes: Option<u64>, unflushed: &[u8]) -> bool {
         // The summaries were saved without a due index. Remove any tree created since, because the
-        // replay adds all its rows again.
+        // journal replay adds all its rows again.
         let Some((dir, garbage_bytes)) = self.dir.as_ref().zip(garbage_bytes) else {
             return self.remove().is_ok();
         };
@@ -184,25 +189,25 @@ impl DueIndex {
             return false;
         };
         tree.restore_garbage(garbage_bytes);
-        let applied = self.unflushed.lock().apply(&tree, unflushed);
+        let apply_result = self.unflushed.lock().apply(&tree, unflushed);
         *self.tree.lock() = Some(Arc::new(tree));
-        applied.is_ok()
+        apply_result.is_ok()
     }
 
     pub(super) fn tree(&self) -> Option<Arc<FjallIndex>> {
         self.tree.lock().clone()
     }
 
-    fn earliest(&self, partition: PartitionId, lane: Lane) -> Option<&AtomicU64> {
+    fn earliest_added(&self, partition: PartitionId, lane: PurgeLane) -> Option<&AtomicU64> {
         self.earliest
             .get(usize::from(partition.0))?
             .get(lane as usize)
     }
 
     /// The earliest time among the rows that were added since the last call, in seconds since 1970.
-    pub fn take_earliest(&self, partition: PartitionId, lane: Lane) -> Option<u64> {
+    pub fn take_earliest_added(&self, partition: PartitionId, lane: PurgeLane) -> Option<u64> {
         let second = self
-            .earliest(partition, lane)?
+            .earliest_added(partition, lane)?
             .swap(u64::MAX, Ordering::AcqRel);
         (second < u64::MAX).then_some(second)
     }
@@ -223,11 +228,11 @@ impl DueIndex {
         }
         self.unflushed.lock().apply(&tree, &encoded)?;
 
-        // Update `earliest` only after the write. Otherwise a sweep could pass the position of a
-        // row before the row exists.
+        // Update `earliest` only after the write. Otherwise a purge sweep could take the row's time
+        // and scan past it before the row exists, and so miss the row.
         for (row, _) in rows.iter().filter(|(_, is_added)| *is_added) {
-            if let Some(earliest) = self.earliest(row.key.partition(), row.lane) {
-                earliest.fetch_min(row.second, Ordering::AcqRel);
+            if let Some(earliest) = self.earliest_added(row.key.partition(), row.lane) {
+                earliest.fetch_min(row.due_second, Ordering::AcqRel);
             }
         }
         Ok(())
@@ -249,7 +254,9 @@ impl DueIndex {
             &[from.key.partition().0, from.lane as u8 + 1],
             &mut |bytes, _| {
                 let row = decode(from.lane, bytes);
-                let is_due = row.as_ref().is_some_and(|row| row.second <= until_second);
+                let is_due = row
+                    .as_ref()
+                    .is_some_and(|row| row.due_second <= until_second);
                 rows.push(row);
                 if is_due && rows.len() <= limit {
                     ControlFlow::Continue(())
@@ -265,7 +272,8 @@ impl DueIndex {
         })
     }
 
-    /// Flushes the tree if enough rows are unflushed, so that [`Self::unflushed`] has less to save.
+    /// Flushes the tree if enough rows are unflushed, so that fewer must be saved with the
+    /// summaries.
     pub(super) fn flush(&self) -> Result<(), IndexError> {
         let Some(tree) = self.tree() else {
             return Ok(());
@@ -275,7 +283,7 @@ impl DueIndex {
             .flush(&tree, FLUSH_BYTES_MIN, FLUSH_WAIT)
     }
 
-    pub(super) fn unflushed(&self) -> Blob {
+    pub(super) fn unflushed_changes(&self) -> Blob {
         Blob(self.unflushed.lock().bytes.clone().into())
     }
 
@@ -283,7 +291,7 @@ impl DueIndex {
         // Closing the tree waits for its compactor, so the lock is released first.
         let tree = self.tree.lock().take();
         drop(tree);
-        *self.unflushed.lock() = Unflushed::default();
+        *self.unflushed.lock() = UnflushedChanges::default();
 
         match self.dir.as_ref().map(fs::remove_dir_all) {
             Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(from_io(&error)),
@@ -291,12 +299,13 @@ impl DueIndex {
         }
     }
 
+    /// The reclaimable bytes in the tree, or `None` if there is no tree.
     pub(super) fn garbage_bytes(&self) -> Option<u64> {
         self.tree().map(|tree| tree.garbage_bytes())
     }
 
     /// Bytes on disk.
-    pub fn bytes(&self) -> u64 {
+    pub fn disk_bytes(&self) -> u64 {
         self.tree().map_or(0, |tree| tree.bytes())
     }
 }
@@ -311,7 +320,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         limit: usize,
     ) -> Result<Vec<DueRow>, StoreError> {
         let summaries = &self.shared.summaries;
-        let rows = summaries.due.read(from, until_second, limit);
+        let rows = summaries.due_index.read(from, until_second, limit);
         if let Err(error @ IndexError::Corrupt { .. }) = &rows {
             summaries.discard_on_error(&mut summaries.writer.lock(), Err(error.clone()))?;
         }
@@ -319,22 +328,26 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Returns the object that `row` refers to, or `None` if the object no longer matches the row.
-    /// Removes a stale row whose object the disk has lost.
+    /// Also removes the row if the main index has no object that matches it, as after a disk has
+    /// lost the object.
     pub fn due_object(&self, row: &DueRow) -> Result<Option<Arc<Object>>, StoreError> {
-        let matches_row =
-            |due: Option<Due>| due.is_some_and(|due| DueRow::new(&row.key, due) == *row);
+        let matches_row = |due: Option<PurgeEligibility>| {
+            due.is_some_and(|due| DueRow::new(&row.key, due) == *row)
+        };
         let object = self.read(&row.key)?;
-        if matches_row(object.as_deref().and_then(Due::of)) {
+        if matches_row(object.as_deref().and_then(PurgeEligibility::of)) {
             return Ok(object);
         }
 
         let summaries = &self.shared.summaries;
         let mut writer = summaries.writer.lock();
         let stored = read_footprint(&self.shared.index, &row.key)?;
-        if !matches_row(stored.and_then(|footprint| footprint.due)) {
+        if !matches_row(stored.and_then(|footprint| footprint.purge_eligibility)) {
             summaries.discard_on_error(
                 &mut writer,
-                summaries.due.write(&DueChanges(vec![(row.clone(), false)])),
+                summaries
+                    .due_index
+                    .write(&DueChanges(vec![(row.clone(), false)])),
             )?;
         }
         Ok(None)

@@ -1,4 +1,5 @@
-//! Reads and writes the file `summaries` in the directory of the index.
+//! Saves and loads the partition summaries: each partition's totals and Merkle trees. They are in
+//! the file `summaries`, in the directory of the index (the LSM tree that stores the objects).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,41 +8,43 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::scrub::{Pass, Scan};
+use super::scrub::{PartitionScan, ScrubPass};
 use crate::data_dir;
 use crate::index::IndexError;
 use crate::index::fjall::from_io;
 use ringfort_base::codec;
 use ringfort_base::id::PartitionId;
-use ringfort_proto::cluster::summary::Summary;
+use ringfort_proto::cluster::summary::PartitionSummary;
 
-const NAME: &str = "summaries";
-/// The format version, which also covers the rows of the due index. Any other version causes a
-/// rebuild.
+const FILE_NAME: &str = "summaries";
+/// The format version of this file, and of the rows of the due index (the index of tombstones and
+/// expiring objects). If the file has any other version, both are rebuilt.
 const VERSION: u8 = 1;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct SavedSummaries<'a> {
-    /// The first journal group that the summaries do not include.
-    pub next_group: u64,
+    /// The number of the first journal group (batch of write-ahead log records) that the summaries
+    /// do not include.
+    pub next_journal_group: u64,
     /// The number of the index's newest change at the time of the save:
     /// [`crate::index::Index::last_change`].
     pub last_change: Option<u64>,
-    pub garbage_bytes: u64,
-    /// `None` if there is no due index.
-    pub due_garbage_bytes: Option<u64>,
-    /// The changes of the due index that its tables may lack.
-    pub due_unflushed: codec::Blob,
-    /// The scrub's progress over all partitions.
-    pub pass: Pass,
+    /// The reclaimable bytes in the main index.
+    pub main_index_garbage_bytes: u64,
+    /// The reclaimable bytes in the due index, or `None` if there is no due index.
+    pub due_index_garbage_bytes: Option<u64>,
+    /// The updates of the due index that may not have been flushed to disk yet.
+    pub unflushed_due_index_changes: codec::Blob,
+    /// The progress of the scrub (the background integrity check) over all partitions.
+    pub scrub_pass: ScrubPass,
     /// The scrub's progress in its current partition.
-    pub scan: Option<Scan>,
-    pub summaries: Cow<'a, BTreeMap<PartitionId, Summary>>,
+    pub scrub_scan: Option<PartitionScan>,
+    pub summaries: Cow<'a, BTreeMap<PartitionId, PartitionSummary>>,
 }
 
 impl SavedSummaries<'_> {
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, NAME.as_bytes(), self)
+        codec::seal(VERSION, FILE_NAME.as_bytes(), self)
     }
 }
 
@@ -62,9 +65,9 @@ impl SummaryFile {
     /// Returns `None` if the file is missing or unreadable. The summaries must then be rebuilt.
     pub fn read(&self) -> Option<SavedSummaries<'static>> {
         let decode = |bytes: Vec<u8>| {
-            codec::unseal(VERSION, NAME.as_bytes(), &bytes).map_err(io::Error::other)
+            codec::unseal(VERSION, FILE_NAME.as_bytes(), &bytes).map_err(io::Error::other)
         };
-        match fs::read(self.dir.as_ref()?.0.join(NAME)).and_then(decode) {
+        match fs::read(self.dir.as_ref()?.0.join(FILE_NAME)).and_then(decode) {
             Ok(saved) => Some(saved),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
@@ -79,7 +82,7 @@ impl SummaryFile {
         let Some((dir, _)) = &self.dir else {
             return Ok(());
         };
-        data_dir::write_atomically(&dir.join(NAME), bytes).or_else(|error| {
+        data_dir::write_atomically(&dir.join(FILE_NAME), bytes).or_else(|error| {
             tracing::warn!(%error, "the Merkle trees cannot be saved; a restart would rebuild them");
             self.remove()
         })
@@ -89,9 +92,9 @@ impl SummaryFile {
         let Some((dir, handle)) = &self.dir else {
             return Ok(());
         };
-        match fs::remove_file(dir.join(NAME)) {
+        match fs::remove_file(dir.join(FILE_NAME)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed
+            remove_result => remove_result
                 .and_then(|()| handle.sync_all())
                 .map_err(|error| from_io(&error)),
         }

@@ -1,5 +1,6 @@
-//! Compares the incrementally maintained summaries and due index with a fresh scan, on a real
-//! journal and index.
+//! Tests that the incrementally maintained summaries (each partition's totals and Merkle trees) and
+//! the due index (the index of tombstones and expiring objects) match a fresh scan. Uses a store on
+//! a real disk.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -12,33 +13,34 @@ use std::{fs, thread};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::saved::SavedSummaries;
-use super::scrub::{Pass, Scan, ScrubOutcome};
+use super::scrub::{PartitionScan, ScrubOutcome, ScrubPass};
 use crate::disk::FsDisk;
 use crate::index::Index;
 use crate::journal::recovery;
-use crate::partition::open::{DiskStore, Owner, SIZES, open_dir};
-use crate::partition::{Decision, Pending, record};
+use crate::partition::open::{DiskStore, SEGMENT_SIZES, StoreOwner, open_dir};
+use crate::partition::{Decision, PendingCommit, record};
 use crate::repair::journal::JournalRepair;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{BucketId, ClusterId, Incarnation, NodeId, PartitionId};
 use ringfort_base::time;
-use ringfort_proto::cluster::purge::Due;
-use ringfort_proto::cluster::purge::sweep::{DueRow, Lane};
-use ringfort_proto::cluster::summary::{Footprint, Summary};
+use ringfort_proto::cluster::purge::PurgeEligibility;
+use ringfort_proto::cluster::purge::sweep::{DueRow, PurgeLane};
+use ringfort_proto::cluster::summary::{Footprint, PartitionSummary};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 
 const PARTITION: PartitionId = PartitionId(7);
-const OWNER: Owner = Owner {
+const OWNER: StoreOwner = StoreOwner {
     cluster: ClusterId(1),
     node: NodeId(1),
     is_first_start: false,
 };
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Keys of one partition in ten buckets. A summary keeps Merkle leaves for fewer buckets than that.
+/// Keys of one partition in ten buckets. A summary keeps Merkle leaves for fewer buckets than that,
+/// so the tests cover buckets with and without leaves.
 fn keys() -> Vec<IndexKey> {
     let key = |n: u32| {
         IndexKey::new(
@@ -54,8 +56,9 @@ fn keys() -> Vec<IndexKey> {
 }
 
 /// Builds a tombstone, a permanent value or an expiring value, as `random` selects. Values are
-/// large, so that a few of them fill a page of the scrub.
-fn object(counter: u64, random: u64) -> Object {
+/// large, so that a few of them fill a page of the scrub (the integrity check that rebuilds
+/// summaries).
+fn random_object(counter: u64, random: u64) -> Object {
     let dot = Dot {
         actor: Actor {
             node: NodeId(2),
@@ -121,7 +124,7 @@ impl Fixture {
     }
 
     fn open(dir: tempfile::TempDir, is_first_start: bool) -> Self {
-        let owner = Owner {
+        let owner = StoreOwner {
             is_first_start,
             ..OWNER
         };
@@ -146,7 +149,7 @@ impl Fixture {
 
     /// Restarts without a checkpoint, so that the memtables are lost as in a crash.
     fn crash(self) -> Self {
-        self.store.progress().suspend_checkpoints(true);
+        self.store.index_progress().suspend_checkpoints(true);
         self.restart(|_| ())
     }
 
@@ -159,15 +162,16 @@ impl Fixture {
         keys: &[IndexKey],
         counter: u64,
         random: u64,
-    ) -> Option<Pending> {
+    ) -> Option<PendingCommit> {
         let key = &keys[(random >> 40) as usize % keys.len()];
-        let object = object(counter, random);
-        let decide = |decision: Decision<()>| self.store.update(key, |_, _| decision).unwrap().0;
+        let object = random_object(counter, random);
+        let submit_decision =
+            |decision: Decision<()>| self.store.update(key, |_, _| decision).unwrap().0;
         match (random >> 32) % 8 {
-            0 => decide(Decision::Remove(())),
-            1 => Some(self.store.remove_entry(key).unwrap()),
+            0 => submit_decision(Decision::Remove(())),
+            1 => Some(self.store.remove_without_read(key).unwrap()),
             2..5 => self.store.merge(key, &object, Kind::Lww, 0).unwrap(),
-            _ => decide(Decision::Store(Arc::new(object), ())),
+            _ => submit_decision(Decision::Store(Arc::new(object), ())),
         }
     }
 
@@ -187,7 +191,7 @@ impl Fixture {
 
     fn wait_for_index(&self) {
         self.store
-            .progress()
+            .index_progress()
             .wait_for(
                 self.store.journal().durable_sequence(),
                 time::mono() + TIMEOUT,
@@ -206,26 +210,30 @@ impl Fixture {
     }
 
     /// Whether the summary and the due index match a fresh scan. `None` if there is no summary.
-    fn matches_a_scan(&self) -> Option<bool> {
+    fn derived_data_matches_scan(&self) -> Option<bool> {
         self.wait_for_index();
-        let mut scanned = Summary::default();
-        let mut due = BTreeSet::new();
+        let mut scanned = PartitionSummary::default();
+        let mut expected_due_rows = BTreeSet::new();
         let mut visit = |key_bytes: &[u8], sealed: &[u8]| {
-            let key = IndexKey::of_record(key_bytes);
+            let key = IndexKey::from_validated(key_bytes);
             let object = Object::decode(&key, sealed).unwrap();
-            scanned.replace(key.bucket(), key_bytes, None, Some(Footprint::of(&object)));
-            due.extend(Due::of(&object).map(|due| DueRow::new(&key, due)));
+            scanned.record_change(key.bucket(), key_bytes, None, Some(Footprint::of(&object)));
+            expected_due_rows
+                .extend(PurgeEligibility::of(&object).map(|due| DueRow::new(&key, due)));
             ControlFlow::Continue(())
         };
-        self.store.scan_raw(PARTITION, &mut visit).unwrap();
+        self.store
+            .scan_partition_raw(PARTITION, &mut visit)
+            .unwrap();
 
-        let rows = Lane::ALL.map(|lane| {
+        let rows = PurgeLane::ALL.map(|lane| {
             self.store
                 .due_rows(&DueRow::start_of_second(PARTITION, lane, 0), u64::MAX, 999)
                 .unwrap()
         });
         self.store.summaries().read(PARTITION, |maintained| {
-            maintained.agrees_with(&scanned, |_| true) && rows.iter().flatten().eq(&due)
+            maintained.agrees_with(&scanned, |_| true)
+                && rows.iter().flatten().eq(&expected_due_rows)
         })
     }
 }
@@ -248,19 +256,19 @@ fn summaries_match_a_scan_through_writes_merges_purges_and_crashes() {
                     .seal(&shared.index, 0)
                     .and_then(|()| shared.index.wait_for_flush(time::mono() + TIMEOUT))
                     .unwrap(),
-                // Put the summaries file ahead of the tables (4), or the due index ahead of that
-                // file (5).
+                // Case 4 makes the summaries file newer than the index's tables. Case 5 makes the
+                // due index newer than the summaries file.
                 4 => fixture.store.save_summaries().unwrap(),
                 5 => shared
                     .summaries
-                    .due
+                    .due_index
                     .tree()
                     .iter()
                     .for_each(|tree| tree.settle(time::mono() + TIMEOUT).unwrap()),
                 _ => assert_ne!(fixture.scrub_page(), ScrubOutcome::Mismatch),
             }
             assert_eq!(
-                fixture.matches_a_scan(),
+                fixture.derived_data_matches_scan(),
                 Some(true),
                 "seed {seed}, step {step}"
             );
@@ -292,7 +300,7 @@ fn writes_during_a_rebuild_or_a_check_are_counted_once() {
             );
         }
     });
-    assert_eq!(fixture.matches_a_scan(), Some(true));
+    assert_eq!(fixture.derived_data_matches_scan(), Some(true));
     fixture.store.close();
 }
 
@@ -303,22 +311,28 @@ fn the_scrub_detects_and_corrects_a_write_that_bypassed_the_summary() {
     fixture.write(&keys[1..], 0, 0..50);
     fixture.wait_for_index();
 
-    let uncounted = object(99, 1).encode(&keys[0]);
+    let bypassing_object = random_object(99, 1).encode(&keys[0]);
     fixture
         .store
         .shared
         .index
-        .apply_one(keys[0].as_bytes(), Some(&uncounted))
+        .apply_one(keys[0].as_bytes(), Some(&bypassing_object))
         .unwrap();
-    assert_eq!(fixture.matches_a_scan(), Some(false));
+    assert_eq!(fixture.derived_data_matches_scan(), Some(false));
 
     assert_eq!(
         [fixture.scrub(), fixture.scrub()],
         [ScrubOutcome::Mismatch, ScrubOutcome::Rebuilt]
     );
-    assert_eq!(fixture.matches_a_scan(), Some(true));
+    assert_eq!(fixture.derived_data_matches_scan(), Some(true));
     assert_eq!(
-        fixture.store.summaries().pass().mismatch.unwrap().0,
+        fixture
+            .store
+            .summaries()
+            .scrub_pass()
+            .last_mismatch
+            .unwrap()
+            .0,
         PARTITION
     );
     fixture.store.close();
@@ -336,7 +350,7 @@ fn due_rows_are_durable_with_and_without_a_flush_of_their_tree() {
     let mut fixture = Fixture::new();
     for round in 1..=20 {
         for key in &keys {
-            let tombstone = Arc::new(object(round * 10, 1));
+            let tombstone = Arc::new(random_object(round * 10, 1));
             fixture
                 .store
                 .update(key, |_, _| Decision::Store(tombstone, ()))
@@ -350,13 +364,17 @@ fn due_rows_are_durable_with_and_without_a_flush_of_their_tree() {
         fixture.store.save_summaries().unwrap();
 
         fixture = fixture.crash();
-        assert_eq!(fixture.matches_a_scan(), Some(true), "round {round}");
+        assert_eq!(
+            fixture.derived_data_matches_scan(),
+            Some(true),
+            "round {round}"
+        );
         assert!(
-            round > 1 || fixture.store.summaries().due().bytes() == 0,
+            round > 1 || fixture.store.summaries().due_index().disk_bytes() == 0,
             "a save has waited for a flush"
         );
     }
-    assert!(fixture.store.summaries().due().bytes() > 0);
+    assert!(fixture.store.summaries().due_index().disk_bytes() > 0);
     fixture.store.close();
 }
 
@@ -384,7 +402,7 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
     let mut fixture = Fixture::new();
     for fault in 0..5 {
         let summaries_path = fixture.summaries_path();
-        let outdated = fs::read(&summaries_path).unwrap();
+        let outdated_file = fs::read(&summaries_path).unwrap();
         fixture =
             fixture.restart(|dir| copy_dir(&dir.join("journal"), &dir.join("earlier")).unwrap());
         fixture.write(&keys, fault, fault * 9..(fault + 1) * 9);
@@ -401,14 +419,15 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
                     .install(&journal, &index, OWNER)
                     .unwrap();
             }
-            1 => fs::write(&summaries_path, outdated).unwrap(),
+            1 => fs::write(&summaries_path, outdated_file).unwrap(),
             2 => fs::write(&summaries_path, "damaged").unwrap(),
             3 => fs::remove_dir_all(dir.join("index/db/due")).unwrap(),
             _ => {
                 // Simulate a release without summaries that starts and is killed before its first
                 // checkpoint.
                 let disk = Arc::new(FsDisk::new(dir.join("journal")));
-                let (mut log, _) = recovery::open(disk, SIZES, None, &mut |_, _| Ok(())).unwrap();
+                let (mut log, _) =
+                    recovery::open(disk, SEGMENT_SIZES, None, &mut |_, _| Ok(())).unwrap();
                 log.append([record::encode_incarnation(Incarnation(1)).as_slice()])
                     .unwrap();
                 log.sync().unwrap();
@@ -416,11 +435,15 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
         });
 
         assert_eq!(
-            (fixture.matches_a_scan(), fixture.scrub()),
+            (fixture.derived_data_matches_scan(), fixture.scrub()),
             (None, ScrubOutcome::Rebuilt),
             "fault {fault}"
         );
-        assert_eq!(fixture.matches_a_scan(), Some(true), "fault {fault}");
+        assert_eq!(
+            fixture.derived_data_matches_scan(),
+            Some(true),
+            "fault {fault}"
+        );
         fixture.store.save_summaries().unwrap();
     }
     fixture.store.close();
@@ -429,31 +452,35 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
 #[test]
 fn the_summaries_file_and_due_rows_match_the_golden_file() {
     let key = IndexKey::in_partition(PARTITION, BucketId(1), b"key");
-    let mut summary = Summary::default();
-    summary.replace(
+    let mut summary = PartitionSummary::default();
+    summary.record_change(
         key.bucket(),
         key.as_bytes(),
         None,
-        Some(Footprint::of(&object(1, 4))),
+        Some(Footprint::of(&random_object(1, 4))),
     );
     let saved = SavedSummaries {
-        next_group: 1,
+        next_journal_group: 1,
         last_change: Some(2),
-        garbage_bytes: 3,
-        due_garbage_bytes: Some(4),
-        due_unflushed: Blob(vec![1, 9, 1].into()),
-        pass: Pass {
+        main_index_garbage_bytes: 3,
+        due_index_garbage_bytes: Some(4),
+        unflushed_due_index_changes: Blob(vec![1, 9, 1].into()),
+        scrub_pass: ScrubPass {
             began_ms: 5,
             completed_ms: Some(6),
-            mismatch: Some((PARTITION, 8)),
-            ..Pass::default()
+            last_mismatch: Some((PARTITION, 8)),
+            ..ScrubPass::default()
         },
-        scan: Some(Scan::new(PARTITION)),
+        scrub_scan: Some(PartitionScan::new(PARTITION)),
         summaries: std::borrow::Cow::Owned([(PARTITION, summary)].into()),
     };
 
-    let row =
-        |random| super::due::encode(&DueRow::new(&key, Due::of(&object(99, random)).unwrap()));
+    let row = |random| {
+        super::due::encode(&DueRow::new(
+            &key,
+            PurgeEligibility::of(&random_object(99, random)).unwrap(),
+        ))
+    };
     let lines = [saved.encode(), row(1), row(4)].map(|bytes| codec::hex(&bytes) + "\n");
     assert_eq!(lines.concat(), include_str!("golden_v1.hex"));
 }

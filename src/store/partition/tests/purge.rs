@@ -1,5 +1,6 @@
 //! Tests that a delayed copy of an object cannot bring back values whose tombstone was purged. Each
-//! purge raises the partition's purge floor, and a copy that was read at a lower floor is rejected.
+//! purge (removal of tombstones) raises a counter of the partition, its purge floor. A copy carries
+//! the floor that its sender had when reading it, and a node with a higher floor rejects the copy.
 
 use super::*;
 
@@ -14,20 +15,20 @@ fn a_late_copy_does_not_restore_purged_siblings_next_to_a_new_write() {
         ..late_copy.clone()
     };
     assert_written(store.merge(&key, &tombstone, Kind::Siblings, 0));
-    assert!(store.agree_to_floor(key.partition(), 1));
+    assert!(store.agree_to_purge_floor(key.partition(), 1));
     remove(&store, &key);
     put(&store, "a", "new").durable_blocking().unwrap();
     for is_restarted in [false, true] {
         if is_restarted {
             store.close();
             store = fixture.open(MemoryIndex::default(), false);
-            store.raise_floor(key.partition(), 1);
+            store.raise_purge_floor(key.partition(), 1);
             put(&store, "a", "new").durable_blocking().unwrap();
         }
-        let merged = store.merge(&key, &late_copy, Kind::Siblings, 0);
-        assert_eq!(text_of(&store.newest(&key).unwrap().unwrap()), "new");
+        let merge_result = store.merge(&key, &late_copy, Kind::Siblings, 0);
+        assert_eq!(text_of(&store.read_newest(&key).unwrap().unwrap()), "new");
         std::assert_matches!(
-            merged,
+            merge_result,
             Err(StoreError::BelowPurgeFloor),
             "the sender must not count this copy"
         );
@@ -47,8 +48,8 @@ fn a_copy_read_below_the_purge_floor_is_rejected_for_an_absent_key() {
     let store = fixture.open(MemoryIndex::default(), true);
     let partition = index_key("a").partition();
     put(&store, "a", "here").durable_blocking().unwrap();
-    assert!(store.agree_to_floor(partition, 3));
-    assert!(!store.raise_floor(partition, 2));
+    assert!(store.agree_to_purge_floor(partition, 3));
+    assert!(!store.raise_purge_floor(partition, 2));
     assert!(store.purge_floor(partition) == 3);
     let other_key = (0..)
         .map(|n: u32| index_key(&n.to_string()))
@@ -57,7 +58,7 @@ fn a_copy_read_below_the_purge_floor_is_rejected_for_an_absent_key() {
     let merge =
         |key: &IndexKey, floor| store.merge(key, &large_object(2, 9), Kind::Siblings, floor);
     std::assert_matches!(merge(&other_key, 2), Err(StoreError::BelowPurgeFloor));
-    assert_eq!(store.newest(&other_key).unwrap(), None);
+    assert_eq!(store.read_newest(&other_key).unwrap(), None);
     assert_written(merge(&index_key("a"), 2));
     assert_eq!(
         store.read(&index_key("a")).unwrap().unwrap().siblings.len(),

@@ -7,17 +7,18 @@ use super::{SampleRow, is_missing, is_number};
 use crate::import::text::content_error;
 
 const YEARS: std::ops::RangeInclusive<i64> = 1900..=2100;
-/// How many consecutive numbers a row needs to count as a header. Years need only two.
-const SERIES_MIN: usize = 5;
-/// A header word that recurs this often in its own column is really a value, such as a country or a
-/// state.
+/// A row of consecutive numbers (1, 2, 3, …) counts as a header if it has at least this many. If
+/// the numbers are years, two are enough.
+const CONSECUTIVE_NUMBERS_MIN: usize = 5;
+/// If a supposed column name recurs this many times in its own column, it is really a value, such
+/// as a country code.
 const RECURRENCES_MIN: usize = 2;
 /// The minimum length of a hexadecimal id. Such ids mix digits and letters at random, so `pattern`
 /// treats their letters as digits.
 const HEX_ID_BYTES_MIN: usize = 8;
 
 /// Whether the row's numbers count up by one, as years or hours do in a header.
-pub(super) fn has_series(row: &SampleRow) -> bool {
+pub(super) fn has_consecutive_numbers(row: &SampleRow) -> bool {
     let fields = (0..row.width())
         .map(|index| row.field(index))
         .filter(|field| is_number(field));
@@ -27,13 +28,14 @@ pub(super) fn has_series(row: &SampleRow) -> bool {
     else {
         return false;
     };
-    let is_long_enough = numbers.len() >= SERIES_MIN
+    let is_long_enough = numbers.len() >= CONSECUTIVE_NUMBERS_MIN
         || (numbers.len() > 1 && numbers.iter().all(|number| YEARS.contains(number)));
     is_long_enough && numbers.is_sorted_by(|a, b| a.checked_add(1) == Some(*b))
 }
 
 /// Reduces a field to a pattern that similar values share: each run of digits becomes `9`, so
-/// `M-0001` gives `M-9`. A URL or an email address gives its marker. `None` for a plain word.
+/// `M-0001` gives `M-9`. A URL gives `://`, and an email address gives `@`. `None` for a plain
+/// word.
 fn pattern(field: &str) -> Option<String> {
     if let Some(marker) = ["://", "@"]
         .into_iter()
@@ -56,7 +58,7 @@ fn pattern(field: &str) -> Option<String> {
         && field
             .bytes()
             .all(|byte| byte.is_ascii_hexdigit() || b"-:".contains(&byte));
-    let is_variable = |c: char| {
+    let counts_as_digit = |c: char| {
         if is_hex {
             c.is_ascii_hexdigit()
         } else {
@@ -65,26 +67,26 @@ fn pattern(field: &str) -> Option<String> {
     };
     let mut pattern: Vec<char> = field
         .chars()
-        .map(|c| if is_variable(c) { '9' } else { c })
+        .map(|c| if counts_as_digit(c) { '9' } else { c })
         .collect();
     pattern.dedup_by(|a, b| a == b && *a == '9');
     Some(String::from_iter(pattern))
 }
 
-/// Fails if the first of `records`, the supposed header, looks like data.
-pub(super) fn check(records: &[SampleRow]) -> io::Result<()> {
-    let Some((header, rows)) = records.split_first() else {
+/// Fails if the first of `sample_rows`, the supposed header, looks like data.
+pub(super) fn check(sample_rows: &[SampleRow]) -> io::Result<()> {
+    let Some((header, rows)) = sample_rows.split_first() else {
         return Ok(());
     };
     let rows: Vec<&SampleRow> = rows
         .iter()
         .filter(|row| row.fields != header.fields)
         .collect();
-    if has_series(header) && !rows.iter().any(|row| has_series(row)) {
+    if has_consecutive_numbers(header) && !rows.iter().any(|row| has_consecutive_numbers(row)) {
         return Ok(());
     }
 
-    let is_like_its_values = |column: &usize| {
+    let name_resembles_values = |column: &usize| {
         let name = header.field(*column);
         let values: Vec<&str> = rows
             .iter()
@@ -104,7 +106,7 @@ pub(super) fn check(records: &[SampleRow]) -> io::Result<()> {
             matching_count * 2 > values.len()
         }
     };
-    let Some(column) = (0..header.width()).find(is_like_its_values) else {
+    let Some(column) = (0..header.width()).find(name_resembles_values) else {
         return Ok(());
     };
 

@@ -1,5 +1,5 @@
-//! Finds rows of text between the header and numeric columns: units, a second set of names, or the
-//! real header.
+//! Finds subheadings: rows of text between a table's header and its numeric data. Such a row may
+//! hold units, a second set of names, or the real header.
 
 use std::io;
 
@@ -7,38 +7,41 @@ use super::{SampleRow, is_missing, is_number};
 use crate::import::text::content_error;
 
 /// How many rows below the header are checked for subheadings.
-const SUBHEAD_ROWS_MAX: usize = 4;
+const SUBHEADING_ROWS_MAX: usize = 4;
 /// How many rows are needed to classify a column as numeric.
 const BODY_ROWS_MIN: usize = 3;
 /// The labels in the first column of a row of units, in lower case.
 const UNIT_LABELS: [&str; 6] = ["unit", "units", "einheit", "einheiten", "unité", "unités"];
 
 #[derive(Debug, Clone, Default)]
-pub struct Subheads {
+pub struct Subheadings {
     /// How many rows directly below the header are certainly part of it.
-    pub rows: usize,
-    /// The lines of the rows that may be part of the header, or data.
-    pub doubtful_lines: Vec<u64>,
+    pub row_count: usize,
+    /// The line numbers of the rows that could be either part of the header or data.
+    pub ambiguous_lines: Vec<u64>,
 }
 
 fn is_word(field: &str) -> bool {
     !is_missing(field) && !is_number(field)
 }
 
-impl Subheads {
-    /// Finds the subheadings in `records`, whose first row is the header. If the header was
+impl Subheadings {
+    /// Finds the subheadings in `sample_rows`, whose first row is the header. If the header was
     /// detected automatically, fails when a later row may be the real header.
-    pub(super) fn find(records: &[SampleRow], is_header_auto_detected: bool) -> io::Result<Self> {
-        let Some((header, rows)) = records.split_first() else {
+    pub(super) fn find(
+        sample_rows: &[SampleRow],
+        is_header_auto_detected: bool,
+    ) -> io::Result<Self> {
+        let Some((header, row_count)) = sample_rows.split_first() else {
             return Ok(Self::default());
         };
-        let (top_rows, body) =
-            rows.split_at(SUBHEAD_ROWS_MAX.min(rows.len().saturating_sub(BODY_ROWS_MIN)));
-        let has_numbers = |column: &usize| {
+        let (top_rows, body) = row_count
+            .split_at(SUBHEADING_ROWS_MAX.min(row_count.len().saturating_sub(BODY_ROWS_MIN)));
+        let is_numeric_column = |column: &usize| {
             body.iter().any(|row| is_number(row.field(*column)))
                 && !body.iter().any(|row| is_word(row.field(*column)))
         };
-        let numeric_columns: Vec<_> = (0..header.width()).filter(has_numbers).collect();
+        let numeric_columns: Vec<_> = (0..header.width()).filter(is_numeric_column).collect();
 
         let count_text_fields = |row: &SampleRow| {
             numeric_columns
@@ -79,37 +82,38 @@ impl Subheads {
             )));
         }
 
-        // Require both the label and several words. A table of settings may have a key `unit`, and
-        // a data row may have words such as "offline" in place of its readings.
-        let is_units = UNIT_LABELS.contains(&first_heading.field(0).to_lowercase().as_str())
+        // A row of units needs both a label such as `unit` and several words in numeric columns.
+        // Neither is enough alone: a table of settings may have a key `unit`, and a data row may
+        // have words such as "offline" in place of its readings.
+        let is_units_row = UNIT_LABELS.contains(&first_heading.field(0).to_lowercase().as_str())
             && count_text_fields(first_heading) > 2;
         let has_no_key = |row: &SampleRow| matches!(row.field(0), "" | "[0]");
 
-        let mut rows = 0;
-        if index == 0 && is_units {
-            rows = 1 + top_rows
+        let mut row_count = 0;
+        if index == 0 && is_units_row {
+            row_count = 1 + top_rows
                 .iter()
                 .skip(1)
                 .take_while(|row| is_heading(row) && has_no_key(row))
                 .count();
         }
-        let doubtful_lines = top_rows
+        let ambiguous_lines = top_rows
             .iter()
-            .skip(rows)
+            .skip(row_count)
             .filter(|row| is_heading(row))
             .map(|row| row.line)
             .collect();
         Ok(Self {
-            rows,
-            doubtful_lines,
+            row_count,
+            ambiguous_lines,
         })
     }
 
     pub fn note(&self) -> Option<String> {
-        (self.rows > 0).then(|| {
+        (self.row_count > 0).then(|| {
             format!(
                 "the header has {} rows with that of the units, and only the first was read",
-                self.rows + 1
+                self.row_count + 1
             )
         })
     }

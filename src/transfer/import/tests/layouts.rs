@@ -97,17 +97,17 @@ fn an_ambiguous_header_is_refused_until_skip_lines_is_given() {
             .contains("there is none")
     );
     // The header begins at the very end of the first 64 KiB chunk, and continues in the next.
-    let long = format!("{}\nid;n\n1;a\n", "x".repeat(64 * 1024 - 3));
+    let with_long_title = format!("{}\nid;n\n1;a\n", "x".repeat(64 * 1024 - 3));
     assert_eq!(
-        read(long.as_bytes(), &with_skip_lines(1)).unwrap(),
+        read(with_long_title.as_bytes(), &with_skip_lines(1)).unwrap(),
         [r#"3 1={"id":"1","n":"a"}"#]
     );
-    let json = ParseOptions {
+    let json_options = ParseOptions {
         skip_lines: Some(1),
         ..options_for(Format::Ndjson, Some("id"))
     };
     assert_eq!(
-        read(b"# export\n{\"id\":1}\n", &json).unwrap(),
+        read(b"# export\n{\"id\":1}\n", &json_options).unwrap(),
         [r#"2 1={"id":1}"#]
     );
 }
@@ -135,15 +135,15 @@ fn a_first_row_that_fits_stays_the_header() {
             (first_row, Vec::new())
         );
     }
-    let keyed = options_for(Format::Csv, Some("id"));
+    let keyed_by_id = options_for(Format::Csv, Some("id"));
     assert_eq!(
-        read(b",id\n,1\n", &keyed).unwrap(),
+        read(b",id\n,1\n", &keyed_by_id).unwrap(),
         [r#"2 1={"":"","id":"1"}"#]
     );
 }
 
 #[test]
-fn empty_columns_left_of_a_table_are_dropped_but_never_their_data() {
+fn empty_columns_left_of_a_table_are_dropped_and_a_row_with_a_value_there_is_rejected() {
     let file = format!("Title,,\n,id,n\n{},x,1\nstray,y,2\n", ",a,1\n".repeat(60));
     let rows = csv(file.as_bytes()).unwrap();
     assert_eq!(
@@ -156,8 +156,8 @@ fn empty_columns_left_of_a_table_are_dropped_but_never_their_data() {
 }
 
 #[test]
-fn a_missing_first_name_is_added_only_where_it_is_certain() {
-    let certain = [
+fn an_unnamed_first_column_is_accepted_only_if_unambiguous() {
+    let unambiguous_files = [
         (
             "\"a\",\"b\"\n\"1\",3,4\n\"2\",5,6\n",
             r#"2 1={"":"1","a":"3","b":"4"}"#,
@@ -172,18 +172,18 @@ fn a_missing_first_name_is_added_only_where_it_is_certain() {
             r#"2 1={"":"1","a":"x","b":"4.5"}"#,
         ),
     ];
-    for (file, first_row) in certain {
+    for (file, first_row) in unambiguous_files {
         assert_eq!(csv(file.as_bytes()).unwrap()[0], first_row);
         assert!(notes(file)[0].contains("no name for the first column"));
     }
-    let ambiguous = [
+    let ambiguous_files = [
         "day,celsius\n1,20,5\n2,21,0\n",
         "\"site\",\"celsius\"\n\"a\",20,5\n\"b\",21,0\n",
         "room,place\n1,hall, north\n2,lab, south\n",
         "id,site\n1,north,x\n2,south,y\n",
         "a,b\n2,x,y\n1,z,w\n",
     ];
-    for file in ambiguous {
+    for file in ambiguous_files {
         let error = csv(file.as_bytes()).unwrap_err();
         assert!(
             error.starts_with("line 1 has 2 names, and the rows below it have 3 fields"),
@@ -245,27 +245,28 @@ fn a_file_is_refused_unless_one_row_in_ten_is_valid() {
     );
 }
 
-const READINGS: &str = "1,2,3,4\n2,2,3,4\n3,2,3,4\n4,2,3,4\n5,2,3,4\n";
+const NUMERIC_ROWS: &str = "1,2,3,4\n2,2,3,4\n3,2,3,4\n4,2,3,4\n5,2,3,4\n";
 
 #[test]
 fn text_rows_above_numeric_columns_are_skipped_rejected_or_refused() {
-    let units = format!("name,vac,pac,pdc\nUnits,V,W,W\n[0],ac_voltage,paco,pdco\n{READINGS}");
-    assert_eq!(csv(units.as_bytes()).unwrap().len(), 5);
-    assert!(notes(&units)[0].starts_with("the header has 3 rows"));
+    let with_units_rows =
+        format!("name,vac,pac,pdc\nUnits,V,W,W\n[0],ac_voltage,paco,pdco\n{NUMERIC_ROWS}");
+    assert_eq!(csv(with_units_rows.as_bytes()).unwrap().len(), 5);
+    assert!(notes(&with_units_rows)[0].starts_with("the header has 3 rows"));
 
-    let offline = format!("name,vac,pac,pdc\nm0,off,off,off\n{READINGS}");
-    assert_eq!(csv(offline.as_bytes()).unwrap().len(), 6);
+    let with_text_row = format!("name,vac,pac,pdc\nm0,off,off,off\n{NUMERIC_ROWS}");
+    assert_eq!(csv(with_text_row.as_bytes()).unwrap().len(), 6);
     assert!(
-        csv(offline.as_bytes()).unwrap()[0]
+        csv(with_text_row.as_bytes()).unwrap()[0]
             .starts_with("2 1: this row may be a part of the header")
     );
 
-    let site = format!(
+    let with_two_headers = format!(
         "Source,Place,Latitude,Longitude,Version\nSurvey,7,40.5,-108.5,v3\nYear,Month,Day,Watts,\n{}",
-        READINGS.replace('\n', ",\n")
+        NUMERIC_ROWS.replace('\n', ",\n")
     );
     assert!(
-        csv(site.as_bytes())
+        csv(with_two_headers.as_bytes())
             .unwrap_err()
             .contains("`--skip-lines 2`")
     );
@@ -275,7 +276,8 @@ fn text_rows_above_numeric_columns_are_skipped_rejected_or_refused() {
 fn a_short_table_is_found_between_its_title_and_its_legend() {
     let title = "Latitude (degrees):\t45.0\nLongitude (degrees):\t8.0\nHeight (m):\t250\nDatabase:\tNorth\n\n\nSlope: 30 deg.\n";
     let legend = "\ng: the light on the plane\nh: the sun, in degrees\nt: the air at 2 m\n\nMade by a survey, 2001-2021\n";
-    let rows = csv(format!("{title}time,g,h,t\n{READINGS}{READINGS}{legend}").as_bytes()).unwrap();
+    let rows =
+        csv(format!("{title}time,g,h,t\n{NUMERIC_ROWS}{NUMERIC_ROWS}{legend}").as_bytes()).unwrap();
 
     assert_eq!(
         rows.iter()
@@ -290,12 +292,17 @@ fn a_short_table_is_found_between_its_title_and_its_legend() {
 fn rows_that_resemble_a_legend_or_units_are_not_silently_dropped() {
     for (text, row_count) in [
         (
-            format!("time,g,h,t\n{READINGS}\nPump no 1;1;Wien\nPump three south\n{READINGS}"),
+            format!(
+                "time,g,h,t\n{NUMERIC_ROWS}\nPump no 1;1;Wien\nPump three south\n{NUMERIC_ROWS}"
+            ),
             12,
         ),
-        (format!("time,g,h,t\n{READINGS}\nPump three south, 7\n"), 6),
         (
-            format!("name,v,a,w\nUnits,V,A,W\nm1,offline,error,unknown\n{READINGS}"),
+            format!("time,g,h,t\n{NUMERIC_ROWS}\nPump three south, 7\n"),
+            6,
+        ),
+        (
+            format!("name,v,a,w\nUnits,V,A,W\nm1,offline,error,unknown\n{NUMERIC_ROWS}"),
             6,
         ),
         (
@@ -317,10 +324,10 @@ fn the_second_header_of_two_joined_files_is_left_out() {
     );
     assert_eq!(csv(b"id,v\na,1\nb,2\nID,V\nc,3\n").unwrap().len(), 3);
 
-    let reordered = csv(b"id,v\na,1\nb,2\nv,id\n3,c\n").unwrap_err();
+    let reordered_error = csv(b"id,v\na,1\nb,2\nv,id\n3,c\n").unwrap_err();
     assert!(
-        reordered.starts_with("line 4 repeats the header in another order"),
-        "{reordered}"
+        reordered_error.starts_with("line 4 repeats the header in another order"),
+        "{reordered_error}"
     );
 }
 
@@ -359,12 +366,12 @@ fn a_note_names_the_first_line_of_a_skipped_footer() {
 
 #[test]
 fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
-    let hex = "9f3ac01e-aa,x\nb7c9e2f0-1c,y\n";
+    let hex_ids_file = "9f3ac01e-aa,x\nb7c9e2f0-1c,y\n";
     for file in [
         "1001,Berlin\n1002,Bonn\n",
         "M-0001,Works\nM-0002,Plant 2\n",
         "a,2026-12-01\nb,2026-12-02\n",
-        hex,
+        hex_ids_file,
     ] {
         assert!(
             csv(file.as_bytes())
@@ -389,15 +396,15 @@ fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
         assert!(rows[0].starts_with("1 "), "{rows:?}");
         assert!(rows[0].contains(r#","name":"#), "{rows:?}");
     }
-    for words in [
+    for text_only_file in [
         "pump,DE\nfan,DE\nvalve,DE\n",
         "a@example.org,north\nb@example.org,south\n",
     ] {
         assert!(
-            csv(words.as_bytes())
+            csv(text_only_file.as_bytes())
                 .unwrap_err()
                 .starts_with("line 1 looks like data"),
-            "{words}"
+            "{text_only_file}"
         );
     }
     assert!(csv(b"4711\n4712\n").is_err());
@@ -466,11 +473,11 @@ fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
 
 #[test]
 fn a_json_array_that_is_cut_between_its_rows_is_refused() {
-    let json = |text: &str| read(text.as_bytes(), &options_for(Format::Ndjson, Some("id")));
+    let read_json = |text: &str| read(text.as_bytes(), &options_for(Format::Ndjson, Some("id")));
 
-    assert_eq!(json(r#"[{"id":1},{"id":2}]"#).unwrap().len(), 2);
+    assert_eq!(read_json(r#"[{"id":1},{"id":2}]"#).unwrap().len(), 2);
     assert!(
-        json(r#"[{"id":1},{"id":2}"#)
+        read_json(r#"[{"id":1},{"id":2}"#)
             .unwrap_err()
             .contains("cut off")
     );

@@ -11,7 +11,8 @@ fn keyed_by(key: &str) -> ParseOptions {
     options_for(Format::Csv, Some(key))
 }
 
-/// Runs the first pass and parses the file. Returns its rows and the notes of the report.
+/// Validates and parses the file as an import does, but stores nothing. Returns its rows and the
+/// notes for the import's report.
 fn run_import(text: &str, options: ParseOptions) -> Result<(Vec<String>, String), String> {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(text.as_bytes()).unwrap();
@@ -24,7 +25,7 @@ fn run_import(text: &str, options: ParseOptions) -> Result<(Vec<String>, String)
 }
 
 #[test]
-fn comment_lines_are_skipped_however_many_and_however_padded() {
+fn leading_comment_lines_are_skipped_even_if_many_or_padded_with_separators() {
     let table = "id,site\na,north\nb,south\n";
     for comments in [
         "# Sites\n",
@@ -49,14 +50,14 @@ fn comment_lines_are_skipped_however_many_and_however_padded() {
         [r#"3 a={"id":"a","n":"1"}"#]
     );
     assert_eq!(csv(b"# made by hand, v2\nid,name\na,x\n").unwrap().len(), 1);
-    let list = b"# blocked\nserial\nA1\n";
+    let single_column_file = b"# blocked\nserial\nA1\n";
     assert!(
-        csv(list)
+        csv(single_column_file)
             .unwrap_err()
             .contains("`--skip-lines 0` or `--skip-lines 1`")
     );
     assert_eq!(
-        read(list, &keyed_by("serial")).unwrap(),
+        read(single_column_file, &keyed_by("serial")).unwrap(),
         [r#"3 A1={"serial":"A1"}"#]
     );
     let error = csv(format!("# Sites\n# north,south\n{table}").as_bytes()).unwrap_err();
@@ -98,9 +99,9 @@ fn a_column_with_an_empty_or_repeated_name_is_renamed() {
          header row"
     );
 
-    let remark = csv(b"id,n,\na,1,late\nb,2,\nc,3,\n").unwrap();
+    let rows_with_remark = csv(b"id,n,\na,1,late\nb,2,\nc,3,\n").unwrap();
     assert_eq!(
-        remark[..2],
+        rows_with_remark[..2],
         [
             r#"2 a={"id":"a","n":"1","column_3":"late"}"#,
             r#"3 b={"id":"b","n":"2"}"#
@@ -227,24 +228,24 @@ fn a_footer_below_a_single_column_table_is_rejected() {
 
 #[test]
 fn rows_are_found_inside_an_object() {
-    let json = |text: &str, key| run_import(text, options_for(Format::Ndjson, key));
+    let import_json = |text: &str, key| run_import(text, options_for(Format::Ndjson, key));
     let response = "{\"note\":\"a \\\"[{\",\"tags\":[\"x\",{\"id\":0}],\n\"data\":{\"results\":[\n{\"id\":1},\n{\"id\":2}]},\"next\":null}";
-    let (rows, notes) = json(response, Some("id")).unwrap();
+    let (rows, notes) = import_json(response, Some("id")).unwrap();
     assert_eq!(rows, [r#"3 1={"id":1}"#, r#"4 2={"id":2}"#]);
     assert!(notes.contains("`--key 'data.results[].id'`"), "{notes}");
-    assert_eq!(json(response, Some(":row")).unwrap().0, rows);
+    assert_eq!(import_json(response, Some(":row")).unwrap().0, rows);
     assert!(
-        json(response, None)
+        import_json(response, None)
             .unwrap_err()
             .contains("the rows in `data.results` have: id")
     );
     assert!(
-        json(response, Some("serial"))
+        import_json(response, Some("serial"))
             .unwrap_err()
             .contains("there is no field `serial`")
     );
     assert_eq!(
-        json(r#"{"parts":[{"id":1}],"id":7}"#, Some("id"))
+        import_json(r#"{"parts":[{"id":1}],"id":7}"#, Some("id"))
             .unwrap()
             .0
             .len(),
@@ -252,15 +253,15 @@ fn rows_are_found_inside_an_object() {
         "one row with a list"
     );
 
-    assert!(json(r#"{"data":[],"errors":[{"id":"e1"}]}"#, Some("id")).is_err());
+    assert!(import_json(r#"{"data":[],"errors":[{"id":"e1"}]}"#, Some("id")).is_err());
     let two_arrays = r#"{"new":[{"id":1}],"old":[{"id":2}]}"#;
     assert!(
-        json(two_arrays, Some("id"))
+        import_json(two_arrays, Some("id"))
             .unwrap_err()
             .contains("`--key 'new[].id'` or `--key 'old[].id'`")
     );
     assert_eq!(
-        json(&format!("{two_arrays}\n{two_arrays}"), Some("old[].id"))
+        import_json(&format!("{two_arrays}\n{two_arrays}"), Some("old[].id"))
             .unwrap()
             .0
             .len(),
@@ -268,19 +269,19 @@ fn rows_are_found_inside_an_object() {
         "pages"
     );
     assert!(
-        json(two_arrays, Some("all[].id"))
+        import_json(two_arrays, Some("all[].id"))
             .unwrap_err()
             .contains("no array `all`")
     );
 
-    let large = format!(
+    let large_response = format!(
         r#"{{"rows":[{}{{"id":0}}]}}"#,
         format!(r#"{{"id":1,"text":"{}"}},"#, "x".repeat(500_000)).repeat(5)
     );
-    assert_eq!(json(&large, Some("id")).unwrap().0.len(), 6);
+    assert_eq!(import_json(&large_response, Some("id")).unwrap().0.len(), 6);
     for truncated_len in 1..response.len() {
         assert!(
-            json(&response[..truncated_len], Some("data.results[].id")).is_err(),
+            import_json(&response[..truncated_len], Some("data.results[].id")).is_err(),
             "{}",
             &response[..truncated_len]
         );

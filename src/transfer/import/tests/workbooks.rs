@@ -1,5 +1,5 @@
-//! Tests unusual workbooks: damaged ones, ambiguous ones, and ones that unpack to far more than
-//! their size.
+//! Tests the import of unusual `.xlsx` workbooks: damaged ones, ambiguous ones, and ones that
+//! unpack to far more than their size.
 
 use std::io::{Cursor, Read, Seek, Write};
 
@@ -19,18 +19,18 @@ fn zip_archive(parts: &[(&str, &str)]) -> Vec<u8> {
     zip.finish().unwrap().into_inner()
 }
 
-/// A workbook of one sheet, which is the last part of the archive.
+/// A workbook of one sheet, which is the last part (file) of the zip archive.
 fn workbook(rows: &str, extra_parts: &[(&str, &str)]) -> Vec<u8> {
     let link = |kind: &str, target: &str| {
         format!(
             r#"<Relationships><Relationship Id="r" Type="/relationships/{kind}" Target="{target}"/></Relationships>"#
         )
     };
-    let root = link("officeDocument", "xl/workbook.xml");
+    let root_links = link("officeDocument", "xl/workbook.xml");
     let links = link("worksheet", "sheet.xml");
     let sheet = format!("<worksheet><sheetData>{rows}</sheetData></worksheet>");
     let parts = [
-        ("_rels/.rels", root.as_str()),
+        ("_rels/.rels", root_links.as_str()),
         ("xl/_rels/workbook.xml.rels", &links),
         (
             "xl/workbook.xml",
@@ -52,12 +52,12 @@ fn workbook_with_links(
     links: &str,
     extra_parts: &[(&str, &str)],
 ) -> Vec<u8> {
-    let root = format!(
+    let root_links = format!(
         "<Relationships>{}</Relationships>",
         link("r", "officeDocument", &format!("xl/{name}"))
     );
     let parts = [
-        ("_rels/.rels", root.as_str()),
+        ("_rels/.rels", root_links.as_str()),
         ("unused/workbook.xml", "<workbook/>"),
         (
             &format!("xl/_rels/{name}.rels"),
@@ -105,7 +105,7 @@ fn with_declared_size(mut zip: Vec<u8>, size: u32) -> Vec<u8> {
 }
 
 #[test]
-fn errors_name_the_rows_of_the_sheet() {
+fn line_numbers_are_the_row_numbers_of_the_sheet() {
     let header = text_cell("id") + &text_cell("n");
     let (multiline_cell, last_cell) = (text_cell("a\nb"), text_cell("z"));
     let rows = format!(
@@ -147,9 +147,9 @@ fn other_archives_and_damaged_workbooks_get_advice() {
 
 #[test]
 fn a_workbook_that_expands_beyond_the_limits_is_refused() {
-    let small = workbook(&format!("<row>{}</row>", text_cell("id")), &[]);
+    let small_workbook = workbook(&format!("<row>{}</row>", text_cell("id")), &[]);
     let strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(1 << 20));
-    let repeated = r#"<row><c t="s"><v>0</v></c></row>"#.repeat(70);
+    let rows_sharing_one_string = r#"<row><c t="s"><v>0</v></c></row>"#.repeat(70);
     let styles = format!(
         r#"<styleSheet><name val="{}"/>{}</styleSheet>"#,
         "x".repeat(1 << 20),
@@ -162,16 +162,19 @@ fn a_workbook_that_expands_beyond_the_limits_is_refused() {
         zip_archive(&[("xl/workbook.xml", &padding), ("xl/sharedStrings.xml", "x")]);
     let files = [
         (
-            with_declared_size(small.clone(), 65 << 20),
+            with_declared_size(small_workbook.clone(), 65 << 20),
             "expands to more than 64 MiB and more than 250 times its size",
         ),
-        (with_declared_size(small, 10), "damaged"),
+        (with_declared_size(small_workbook, 10), "damaged"),
         (
             with_declared_size(large_strings, 65 << 20),
             "sharedstrings.xml has more than 64 MiB",
         ),
         (
-            workbook(&repeated, &[("xl/sharedStrings.xml", &strings)]),
+            workbook(
+                &rows_sharing_one_string,
+                &[("xl/sharedStrings.xml", &strings)],
+            ),
             "expands to more than 64 MiB",
         ),
         (
@@ -203,7 +206,7 @@ fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
     };
     let text_run = format!("<r><t>{}</t></r>", "x".repeat(1 << 20));
     let strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(3 << 20));
-    let parts: Vec<String> = (0..150).map(|number| format!("{number:060000}")).collect();
+    let long_names: Vec<String> = (0..150).map(|number| format!("{number:060000}")).collect();
     let files = [
         (
             workbook_with_links(
@@ -277,7 +280,7 @@ fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
         (
             workbook(
                 "",
-                &parts
+                &long_names
                     .iter()
                     .map(|name| (name.as_str(), ""))
                     .collect::<Vec<_>>(),
@@ -353,9 +356,13 @@ fn a_cover_sheet_is_not_taken_for_the_table() {
         same_columns_error.contains("`Front` and `Data` have the same columns"),
         "{same_columns_error}"
     );
-    let list = with_first_sheet(&sheet(&[&["serial"], &["s1"]]));
+    let single_column_workbook = with_first_sheet(&sheet(&[&["serial"], &["s1"]]));
     assert_eq!(
-        rows_with_options(&list, options_for(Format::Csv, Some("serial"))).unwrap(),
+        rows_with_options(
+            &single_column_workbook,
+            options_for(Format::Csv, Some("serial"))
+        )
+        .unwrap(),
         [r#"2 s1={"serial":"s1"}"#]
     );
 }
@@ -413,14 +420,15 @@ fn placeholder_zeros_are_refused_and_calculated_zeros_are_accepted() {
     );
 }
 
-/// Some report generators write archives with this inconsistency.
+/// A zip archive stores each file's modification time in two headers, and some report generators
+/// write two different times.
 #[test]
 fn a_part_whose_two_headers_differ_in_their_time_is_read() {
     let row = |text: &str| format!(r#"<row><c t="inlineStr"><is><t>{text}</t></is></c></row>"#);
-    let clean = workbook(&(row("name") + &row("one")), &[]);
-    let mut changed = clean.clone();
+    let original = workbook(&(row("name") + &row("one")), &[]);
+    let mut changed = original.clone();
     // Change the modification time in the first local file header.
     changed[10] ^= 1;
 
-    assert_eq!(rows_of(&changed).unwrap(), rows_of(&clean).unwrap());
+    assert_eq!(rows_of(&changed).unwrap(), rows_of(&original).unwrap());
 }

@@ -436,7 +436,7 @@ pub async fn unknown_fields(bench: &Bench) {
 }
 
 fn percent(text: &str) -> Vec<u8> {
-    ringfort::http::path::decode(text).unwrap()
+    ringfort::http::path::percent_decode(text).unwrap()
 }
 
 pub async fn odd_keys(bench: &Bench) {

@@ -3,7 +3,7 @@
 use hyper::Method;
 use ringfort::base::id::NodeId;
 use ringfort::observe::crash::{CrashId, Kind, Report};
-use ringfort::store::crashes::Crashes;
+use ringfort::store::crashes::CrashReportDir;
 use serde_json::json;
 
 use crate::support::browser::driver::Browser;
@@ -69,7 +69,7 @@ impl House {
             members: vec!["machine `n2`: up, answers".to_owned()],
             ..Report::new(id, at.clone(), 1, Kind::Panic, reason.to_owned())
         };
-        Crashes::in_data_dir(&self.dir.path().join("data"))
+        CrashReportDir::in_data_dir(&self.dir.path().join("data"))
             .store(&report.finish())
             .unwrap();
     }

@@ -66,8 +66,8 @@ impl Jobs {
             }
         };
         self.reports.push(QueueStep::Report {
-            job: job.job,
-            take: job.take,
+            job: job.job_id,
+            take: job.take_id,
             report,
         });
     }
@@ -85,7 +85,7 @@ impl Jobs {
 
 impl World {
     pub(super) fn send_job(&mut self, client: usize, object: usize, put: &Put) {
-        let body = format!("[{object},{}]", put.text());
+        let body = format!("[{object},{}]", put.value_text());
         let job = options()
             .build_job(String::new(), body.as_bytes())
             .unwrap_or_else(|unfit| unreachable!("{unfit}"));
@@ -105,7 +105,7 @@ impl World {
         let step = match self.objects.jobs.reports.pop() {
             Some(report) => report,
             None if self.objects.jobs.check().is_err() && self.io.rng.chance(300_000) => {
-                QueueStep::Lease { lease_ms: 1000 }
+                QueueStep::UnchargedTake { lease_ms: 1000 }
             }
             None => return false,
         };
@@ -121,7 +121,7 @@ impl World {
             let running = RunningJob {
                 queue: None,
                 id: JobId {
-                    job: job.job,
+                    job: job.job_id,
                     key: GROUP.to_owned(),
                 },
             };

@@ -22,12 +22,12 @@ use openidconnect::{
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::Flow;
+use super::SignOnFlow;
 use super::tokens::{IdToken, TokenError, Tokens};
 use ringfort_net::call::{Endpoint, EndpointError, RequestError};
 use ringfort_net::client::BodyError;
 use ringfort_proto::control::sign_on;
-use ringfort_proto::control::sign_on::NoGroups;
+use ringfort_proto::control::sign_on::GroupsClaimError;
 use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::calls::CallError;
@@ -35,7 +35,7 @@ use ringfort_runtime::settings::mail::one_line;
 use ringfort_runtime::settings::sign_on::SignOnOptions;
 
 /// The timeout of each request. A sign-in waits for up to four of them.
-const TIMEOUT: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 type Client = openidconnect::Client<
@@ -58,17 +58,20 @@ type Client = openidconnect::Client<
     EndpointMaybeSet,
 >;
 
+/// The person who signs in, as the provider describes them.
 pub(super) struct Person {
+    /// The provider's stable id of the person (the claim `sub`).
     pub(super) subject: String,
     pub(super) name: String,
-    pub(super) groups: Result<BTreeSet<String>, NoGroups>,
+    pub(super) groups: Result<BTreeSet<String>, GroupsClaimError>,
 }
 
+/// Why a sign-in through the provider failed. Each variant holds the message.
 pub(super) enum ProviderFailure {
     /// The provider fails, so nobody can sign in.
     Provider(String),
-    /// The provider refuses the client. Some providers also report an unknown redirect URI this
-    /// way.
+    /// The provider rejects Ringfort as an OAuth client. Some providers also report an unknown
+    /// redirect URI this way.
     UnauthorizedClient(String),
     /// Only this sign-in is refused, because the response does not prove an identity.
     Refused(String),
@@ -91,7 +94,7 @@ pub enum ProviderError {
     Request(#[from] RequestError),
     #[error(transparent)]
     Body(#[from] BodyError),
-    #[error("it does not answer in {} s", TIMEOUT.as_secs())]
+    #[error("it does not answer in {} s", REQUEST_TIMEOUT.as_secs())]
     Timeout,
     #[error("its answer has more than 1 MiB")]
     ResponseTooLarge,
@@ -140,7 +143,7 @@ struct HttpClient(Arc<Settings>);
 
 impl HttpClient {
     fn endpoint(&self, url: &str) -> Result<Endpoint, ProviderError> {
-        let endpoint = Endpoint::new(url, &self.0.may_call)?;
+        let endpoint = Endpoint::new(url, &self.0.outbound_allowlist)?;
         if endpoint.is_tls || endpoint.is_loopback() {
             Ok(endpoint)
         } else {
@@ -150,10 +153,10 @@ impl HttpClient {
         }
     }
 
-    async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, ProviderError> {
+    async fn send_request(&self, request: HttpRequest) -> Result<HttpResponse, ProviderError> {
         let (head, body) = request.into_parts();
         let mut endpoint = self.endpoint(&head.uri.to_string())?;
-        let stream = self.0.configured().calls.connect(&mut endpoint).await?;
+        let stream = self.0.configured().outbound.connect(&mut endpoint).await?;
 
         let headers = Vec::from_iter(head.headers.iter().map(|(name, value)| {
             (
@@ -182,7 +185,7 @@ impl<'c> AsyncHttpClient<'c> for HttpClient {
 
     fn call(&'c self, request: HttpRequest) -> Self::Future {
         Box::pin(async move {
-            timeout(TIMEOUT, self.exchange(request))
+            timeout(REQUEST_TIMEOUT, self.send_request(request))
                 .await
                 .map_err(|_elapsed| ProviderError::Timeout)?
         })
@@ -214,11 +217,11 @@ impl Provider {
                 _ => ProviderError::MalformedMetadata,
             })?;
 
-        let uses_secret = metadata
+        let signs_with_client_secret = metadata
             .id_token_signing_alg_values_supported()
             .iter()
             .any(|alg| alg.uses_shared_secret());
-        if metadata.jwks().keys().is_empty() && !uses_secret {
+        if metadata.jwks().keys().is_empty() && !signs_with_client_secret {
             return Err(ProviderError::NoSigningKey);
         }
         Ok(Self {
@@ -242,26 +245,26 @@ impl Provider {
             .collect()
     }
 
-    fn client(&self, flow: &Flow) -> Result<Client, ProviderFailure> {
+    fn client(&self, flow: &SignOnFlow) -> Result<Client, ProviderFailure> {
         let redirect_url = RedirectUrl::new(flow.callback.clone())
             .map_err(|error| ProviderFailure::Refused(error.to_string()))?;
         let secret = self
             .options
-            .secret
+            .client_secret
             .as_ref()
             .map(|secret| ClientSecret::new(secret.reveal().to_owned()));
-        let methods = self.metadata.token_endpoint_auth_methods_supported();
-        let has_basic = methods
+        let auth_methods = self.metadata.token_endpoint_auth_methods_supported();
+        let supports_basic_auth = auth_methods
             .is_none_or(|supported| supported.contains(&CoreClientAuthMethod::ClientSecretBasic));
 
         let client = Client::from_provider_metadata(
             self.metadata.clone(),
-            ClientId::new(self.options.client.clone()),
+            ClientId::new(self.options.client_id.clone()),
             secret,
         );
         Ok(client
             .set_redirect_uri(redirect_url)
-            .set_auth_type(if has_basic {
+            .set_auth_type(if supports_basic_auth {
                 AuthType::BasicAuth
             } else {
                 AuthType::RequestBody
@@ -269,10 +272,10 @@ impl Provider {
     }
 
     /// Returns the provider's URL at which the browser signs in.
-    pub(super) fn sign_in_url(&self, flow: &Flow) -> Result<String, ProviderFailure> {
+    pub(super) fn sign_in_url(&self, flow: &SignOnFlow) -> Result<String, ProviderFailure> {
         // Some providers return the groups only if a scope with the claim's name is requested.
-        // Others refuse an unknown scope. So by default, request only scopes that the provider
-        // offers.
+        // Others refuse an unknown scope. So by default, request the groups claim's name as a scope
+        // only if the provider lists that scope.
         let is_offered = |name: &&str| {
             self.metadata
                 .scopes_supported()
@@ -285,15 +288,15 @@ impl Provider {
             BTreeSet::from_iter(self.options.request_scopes.iter().map(String::as_str));
         if scopes.is_empty() {
             scopes.extend(
-                ["profile", "email", &self.options.claim]
+                ["profile", "email", &self.options.groups_claim]
                     .into_iter()
                     .filter(is_offered),
             );
         }
-        // The library adds this scope itself.
+        // `openidconnect` adds the scope `openid` itself.
         scopes.remove("openid");
 
-        let [state, nonce, verifier] = flow.derived_values();
+        let [state, nonce, verifier] = flow.state_nonce_and_verifier();
         let (url, ..) = self
             .client(flow)?
             .authorize_url(
@@ -309,9 +312,14 @@ impl Provider {
         Ok(url.into())
     }
 
-    pub(super) async fn redeem(&self, flow: &Flow, code: &str) -> Result<Tokens, ProviderFailure> {
+    /// Exchanges the authorization code for tokens at the provider's token endpoint.
+    pub(super) async fn redeem_code(
+        &self,
+        flow: &SignOnFlow,
+        code: &str,
+    ) -> Result<Tokens, ProviderFailure> {
         let client = self.client(flow)?;
-        let [.., verifier] = flow.derived_values();
+        let [.., verifier] = flow.state_nonce_and_verifier();
         let request = client.exchange_code(AuthorizationCode::new(code.to_owned()));
         let request = request.map_err(|error| ProviderFailure::Provider(error.to_string()))?;
         let response = request
@@ -322,11 +330,11 @@ impl Provider {
         // The provider's error description names the cause, such as an expired secret. The
         // description may also quote the request, so it is dropped if it contains the client
         // secret.
-        let description = |error: &StandardErrorResponse<CoreErrorResponseType>| {
+        let safe_description = |error: &StandardErrorResponse<CoreErrorResponseType>| {
             let text = error.error_description()?;
             let is_safe = self
                 .options
-                .secret
+                .client_secret
                 .as_ref()
                 .is_none_or(|secret| !text.contains(secret.reveal()));
             is_safe.then(|| {
@@ -341,20 +349,20 @@ impl Provider {
                 CoreErrorResponseType::InvalidGrant | CoreErrorResponseType::InvalidRequest => {
                     ProviderFailure::Refused(format!(
                         "the provider does not accept this code, which may be used or too old{}",
-                        description(&response).unwrap_or_default()
+                        safe_description(&response).unwrap_or_default()
                     ))
                 }
-                other @ (CoreErrorResponseType::InvalidClient
+                error_type @ (CoreErrorResponseType::InvalidClient
                 | CoreErrorResponseType::InvalidScope
                 | CoreErrorResponseType::UnauthorizedClient
                 | CoreErrorResponseType::UnsupportedGrantType
                 | CoreErrorResponseType::Extension(_)) => {
                     let why = format!(
                         "it answers `{:.40}`; check `oidc_client` and `oidc_secret`{}",
-                        other.as_ref(),
-                        description(&response).unwrap_or_default()
+                        error_type.as_ref(),
+                        safe_description(&response).unwrap_or_default()
                     );
-                    if *other == CoreErrorResponseType::UnauthorizedClient {
+                    if *error_type == CoreErrorResponseType::UnauthorizedClient {
                         ProviderFailure::UnauthorizedClient(why)
                     } else {
                         ProviderFailure::Provider(why)
@@ -370,12 +378,12 @@ impl Provider {
         })
     }
 
-    pub(super) async fn identify(
+    pub(super) async fn identify_person(
         &self,
-        flow: &Flow,
+        flow: &SignOnFlow,
         code: &str,
     ) -> Result<Person, ProviderFailure> {
-        let tokens = self.redeem(flow, code).await?;
+        let tokens = self.redeem_code(flow, code).await?;
 
         let refused = |error: TokenError| {
             let why = error.to_string();
@@ -386,21 +394,24 @@ impl Provider {
             .as_deref()
             .ok_or_else(|| refused(TokenError::Missing))?;
 
-        let [_, nonce, _] = flow.derived_values();
+        let [_, nonce, _] = flow.state_nonce_and_verifier();
         let verified = IdToken::parse(token).and_then(|id_token| {
             id_token.verify(&self.metadata, &self.options, &Nonce::new(nonce))
         });
         let (subject, claims) = verified.map_err(refused)?;
 
-        let claim = &self.options.claim;
-        let may_be_unverified = claim == "email" && claims.get("email_verified").is_none();
+        let claim = &self.options.groups_claim;
+        let email_may_be_unverified = claim == "email" && claims.get("email_verified").is_none();
         let mut claim_sets = vec![claims];
         let lacks_groups =
-            sign_on::groups_from_claims(&claim_sets, claim) == Err(NoGroups::Missing);
-        if lacks_groups || may_be_unverified || sign_on::name_from_claims(&claim_sets).is_none() {
-            match self.user_info(&tokens, &subject).await {
+            sign_on::groups_from_claims(&claim_sets, claim) == Err(GroupsClaimError::Missing);
+        if lacks_groups
+            || email_may_be_unverified
+            || sign_on::name_from_claims(&claim_sets).is_none()
+        {
+            match self.fetch_user_info(&tokens, &subject).await {
                 Ok(claims) => claim_sets.extend(claims),
-                Err(error) if lacks_groups || may_be_unverified => {
+                Err(error) if lacks_groups || email_may_be_unverified => {
                     let why = error.to_string();
                     let claim = if lacks_groups {
                         claim
@@ -431,7 +442,7 @@ impl Provider {
     /// Fetches the claims of the user info endpoint. In the authorization code flow, the standard
     /// provides most claims only there (OpenID Connect Core, 5.4). Returns `None` if the provider
     /// has no such endpoint.
-    async fn user_info(
+    async fn fetch_user_info(
         &self,
         tokens: &Tokens,
         subject: &str,

@@ -1,6 +1,7 @@
 //! Reads and verifies an OpenID provider's tokens. The crate `openidconnect` refuses a token if any
-//! standard claim has an unusual type. So the signature is checked on the original token, and the
-//! claims that prove the sign-in are checked on a copy that has no other claims.
+//! standard claim has an unusual type. To tolerate such tokens, this file checks the signature
+//! itself, and gives the crate a copy of the token that has only the claims needed to verify the
+//! sign-in.
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use serde_json::{Map, Value};
 use ringfort_base::codec;
 use ringfort_runtime::settings::sign_on::SignOnOptions;
 
+/// The claims that `openidconnect` needs in order to verify a sign-in.
 const VERIFIED_CLAIMS: [&str; 7] = ["iss", "sub", "aud", "azp", "exp", "iat", "nonce"];
 
 /// Why an ID token is refused.
@@ -109,7 +111,7 @@ pub struct IdToken<'t> {
     reduced_token: CoreIdToken,
 }
 
-fn decode<T: DeserializeOwned>(part: &str) -> Option<T> {
+fn decode_json_part<T: DeserializeOwned>(part: &str) -> Option<T> {
     serde_json::from_slice(&codec::from_base64url(part)?).ok()
 }
 
@@ -117,7 +119,7 @@ impl<'t> IdToken<'t> {
     pub fn parse(text: &'t str) -> Result<Self, TokenError> {
         let (signing_input, signature) = text.rsplit_once('.').ok_or(TokenError::Malformed)?;
         let (header, payload) = signing_input.split_once('.').ok_or(TokenError::Malformed)?;
-        let claims: Map<String, Value> = decode(payload).ok_or(TokenError::Malformed)?;
+        let claims: Map<String, Value> = decode_json_part(payload).ok_or(TokenError::Malformed)?;
 
         let reduced_claims = Value::from_iter(
             VERIFIED_CLAIMS
@@ -130,7 +132,7 @@ impl<'t> IdToken<'t> {
         )
         .parse();
         Ok(Self {
-            header: decode(header).ok_or(TokenError::UnknownAlgorithm)?,
+            header: decode_json_part(header).ok_or(TokenError::UnknownAlgorithm)?,
             signing_input,
             signature: codec::from_base64url(signature).ok_or(TokenError::Malformed)?,
             claims,
@@ -141,16 +143,16 @@ impl<'t> IdToken<'t> {
     /// Checks signature, issuer, audience, expiry and nonce. Returns the subject and all claims.
     pub(super) fn verify(
         self,
-        provider: &CoreProviderMetadata,
+        provider_metadata: &CoreProviderMetadata,
         options: &SignOnOptions,
         nonce: &Nonce,
     ) -> Result<(String, Value), TokenError> {
-        self.verify_signature(provider, options)?;
+        self.verify_signature(provider_metadata, options)?;
 
-        let client = ClientId::new(options.client.clone());
+        let client_id = ClientId::new(options.client_id.clone());
         let verifier = CoreIdTokenVerifier::new_public_client(
-            client,
-            provider.issuer().clone(),
+            client_id,
+            provider_metadata.issuer().clone(),
             JsonWebKeySet::default(),
         )
         .insecure_disable_signature_check()
@@ -169,7 +171,7 @@ impl<'t> IdToken<'t> {
         // `openidconnect` leaves the check of the authorized party (`azp`) to its caller.
         if verified_claims
             .authorized_party()
-            .is_some_and(|party| **party != options.client)
+            .is_some_and(|party| **party != options.client_id)
         {
             return Err(TokenError::OtherClient);
         }
@@ -181,12 +183,12 @@ impl<'t> IdToken<'t> {
 
     fn verify_signature(
         &self,
-        provider: &CoreProviderMetadata,
+        provider_metadata: &CoreProviderMetadata,
         options: &SignOnOptions,
     ) -> Result<(), TokenError> {
         let Header { alg, kid } = &self.header;
         if *alg == CoreJwsSigningAlgorithm::None
-            || !provider
+            || !provider_metadata
                 .id_token_signing_alg_values_supported()
                 .contains(alg)
         {
@@ -198,11 +200,11 @@ impl<'t> IdToken<'t> {
                 .is_ok()
         };
         let is_valid = if alg.uses_shared_secret() {
-            options.secret.as_ref().is_some_and(|secret| {
+            options.client_secret.as_ref().is_some_and(|secret| {
                 is_signed_by(&CoreJsonWebKey::new_symmetric(secret.reveal().into()))
             })
         } else {
-            provider
+            provider_metadata
                 .jwks()
                 .keys()
                 .iter()
@@ -231,10 +233,10 @@ mod tests {
         let claims = json!({ "iss": issuer, "sub": "1", "aud": "c", "iat": 1, "exp": 9_000_000_000_u64, "nonce": "n", "amr": 5 });
         let options = SignOnOptions {
             issuer: issuer.to_owned(),
-            client: "c".to_owned(),
-            secret: Some(Secret::new("right".to_owned())),
+            client_id: "c".to_owned(),
+            client_secret: Some(Secret::new("right".to_owned())),
             grants: Vec::new(),
-            claim: String::new(),
+            groups_claim: String::new(),
             request_scopes: Vec::new(),
             audiences: Vec::new(),
         };

@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 #[derive(Default)]
-pub(super) struct Flow {
+pub(super) struct FlowNetwork {
     /// For each vertex, the indexes of its outgoing edges.
     outgoing: Vec<Vec<usize>>,
     /// Each edge has an even index, and its reverse edge has the next index.
@@ -26,7 +26,7 @@ struct Edge {
     cost: i64,
 }
 
-impl Flow {
+impl FlowNetwork {
     pub(super) fn add_vertex(&mut self) -> usize {
         self.outgoing.push(Vec::new());
         self.outgoing.len() - 1
@@ -47,7 +47,7 @@ impl Flow {
     }
 
     /// Sends one unit along a path from source to sink, if all its edges have zero cost and free
-    /// capacity. This leaves less work for [`run`](Self::run).
+    /// capacity. This leaves less work for [`send_max_flow`](Self::send_max_flow).
     pub(super) fn try_send_free_unit(&mut self, path: &[usize]) {
         if path
             .iter()
@@ -69,7 +69,7 @@ impl Flow {
     }
 
     /// Sends the maximum flow from `source` to `sink`, at the least cost.
-    pub(super) fn run(&mut self, source: usize, sink: usize) {
+    pub(super) fn send_max_flow(&mut self, source: usize, sink: usize) {
         let mut potentials = vec![0; self.outgoing.len()];
         while self.update_potentials(source, sink, &mut potentials) {
             while let Some(path) = self.shortest_path(source, sink, &potentials) {
@@ -119,14 +119,17 @@ impl Flow {
 
     /// Returns the edges of a shortest path with free capacity, from the sink back to the source.
     fn shortest_path(&self, source: usize, sink: usize, potentials: &[i64]) -> Option<Vec<usize>> {
-        let mut entered_by = vec![None; self.outgoing.len()];
+        let mut incoming_edges = vec![None; self.outgoing.len()];
         let mut stack = vec![source];
         while let Some(vertex) = stack.pop() {
             for &edge_index in self.outgoing[vertex].iter().rev() {
                 let edge = &self.edges[edge_index];
-                let is_new = edge.to != source && entered_by[edge.to].is_none();
-                if is_new && edge.capacity > 0 && self.reduced_cost(vertex, edge, potentials) == 0 {
-                    entered_by[edge.to] = Some(edge_index);
+                let is_unvisited = edge.to != source && incoming_edges[edge.to].is_none();
+                if is_unvisited
+                    && edge.capacity > 0
+                    && self.reduced_cost(vertex, edge, potentials) == 0
+                {
+                    incoming_edges[edge.to] = Some(edge_index);
                     stack.push(edge.to);
                 }
             }
@@ -135,7 +138,7 @@ impl Flow {
         let mut path = Vec::new();
         let mut current_vertex = sink;
         while current_vertex != source {
-            let edge = entered_by[current_vertex]?;
+            let edge = incoming_edges[current_vertex]?;
             path.push(edge);
             current_vertex = self.edges[edge ^ 1].to;
         }
@@ -145,11 +148,11 @@ impl Flow {
 
 #[cfg(test)]
 mod tests {
-    use super::Flow;
+    use super::FlowNetwork;
 
     #[test]
     fn the_total_cost_is_minimal_even_if_a_greedy_choice_must_be_undone() {
-        let mut flow = Flow::default();
+        let mut flow = FlowNetwork::default();
         let [source, sink, a, b, x, y] = std::array::from_fn(|_| flow.add_vertex());
         for left in [a, b] {
             flow.add_edge(source, left, 1, 0);
@@ -161,7 +164,7 @@ mod tests {
         for right in [x, y] {
             flow.add_edge(right, sink, 1, 0);
         }
-        flow.run(source, sink);
+        flow.send_max_flow(source, sink);
         let is_used = [a_to_x, a_to_y, b_to_x, b_to_y].map(|edge| flow.is_full(edge));
         assert_eq!(is_used, [false, true, true, false]);
     }

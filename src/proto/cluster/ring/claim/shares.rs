@@ -1,9 +1,10 @@
 //! Computes how many partitions each node gets, and how many owners of one partition a zone may
 //! have.
 //!
-//! Webster's method of apportionment hands out the partitions one by one, like seats in a
-//! parliament. So an added node only takes partitions from the other nodes, and a removed node only
-//! gives partitions to them. The shares of the other nodes never shift among themselves.
+//! Webster's method of apportionment hands out the positions in the partitions' owner lists one by
+//! one, like seats in a parliament. So an added node only takes partitions from the other nodes,
+//! and a removed node only gives partitions to them. The shares of the other nodes never shift
+//! among themselves.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -34,67 +35,72 @@ impl Shares {
         }
     }
 
-    pub(super) fn zone(&self, node: usize) -> usize {
+    pub(super) fn zone_of(&self, node: usize) -> usize {
         self.members
             .get(node)
             .map(|member| member.zone)
             .unwrap_or_default()
     }
 
-    /// Returns each zone's minimum and maximum number of owners among the first `len` of a list.
-    /// The owners are spread as evenly as the zones' sizes allow.
-    fn zone_bounds(&self, len: usize) -> Vec<(usize, usize)> {
+    /// Returns each zone's minimum and maximum number of owners in a list of length `list_len`. The
+    /// owners are spread as evenly as the zones' sizes allow.
+    fn zone_bounds(&self, list_len: usize) -> Vec<(usize, usize)> {
         let has_room = |max: usize| {
             self.zone_sizes
                 .iter()
                 .map(|size| max.min(*size))
                 .sum::<usize>()
-                >= len
+                >= list_len
         };
-        let max = (1..len).find(|&max| has_room(max)).unwrap_or(len);
+        let max = (1..list_len).find(|&max| has_room(max)).unwrap_or(list_len);
         self.zone_sizes
             .iter()
             .map(|&size| (size.min(max.saturating_sub(1)), size.min(max)))
             .collect()
     }
 
-    /// Returns how many more owners each zone may add to `owners` in a list of length `len`. The
-    /// minimum needs no check: positions that are filled one at a time fill the zones evenly, and
-    /// when three positions are filled at once from two zones, a maximum of two leaves each zone at
-    /// least one.
-    pub(super) fn room_by_zone(&self, len: usize, owners: &[usize]) -> Vec<usize> {
+    /// Returns how many more owners each zone may add to `owners` in a list of length `list_len`.
+    /// Enforcing each zone's maximum also meets its minimum. Positions that are filled one at a
+    /// time fill the zones evenly. When three positions are filled at once from two zones, a
+    /// maximum of two owners for one zone leaves at least one owner for the other zone.
+    pub(super) fn room_by_zone(&self, list_len: usize, owners: &[usize]) -> Vec<usize> {
         let owners_in_zone = |zone| {
             owners
                 .iter()
-                .filter(|&&owner| self.zone(owner) == zone)
+                .filter(|&&owner| self.zone_of(owner) == zone)
                 .count()
         };
-        self.zone_bounds(len)
+        self.zone_bounds(list_len)
             .into_iter()
             .enumerate()
             .map(|(zone, (_, max))| max.saturating_sub(owners_in_zone(zone)))
             .collect()
     }
 
-    /// Returns for each node the number of partitions in which it gets one of the first `len`
+    /// Returns for each node the number of partitions in which it gets one of the first `list_len`
     /// positions.
-    pub(super) fn apportion(&self, len: usize) -> Vec<usize> {
-        self.apportion_with_limits(len, &vec![PARTITIONS; self.members.len()])
+    pub(super) fn apportion(&self, list_len: usize) -> Vec<usize> {
+        self.apportion_with_limits(list_len, &vec![PARTITIONS; self.members.len()])
     }
 
     /// Like [`Self::apportion`], with a limit for each node.
-    pub(super) fn apportion_with_limits(&self, len: usize, node_limits: &[usize]) -> Vec<usize> {
-        let zone_bounds = self.zone_bounds(len);
+    pub(super) fn apportion_with_limits(
+        &self,
+        list_len: usize,
+        node_limits: &[usize],
+    ) -> Vec<usize> {
+        let zone_bounds = self.zone_bounds(list_len);
         let mut seats_by_zone = vec![0; zone_bounds.len()];
         let mut seats = vec![0; self.members.len()];
 
-        for seats_left in (1..=len * PARTITIONS).rev() {
+        for seats_left in (1..=list_len * PARTITIONS).rev() {
             let seats_owed = |zone: usize| {
                 let (min, _) = zone_bounds.get(zone).copied().unwrap_or_default();
                 (min * PARTITIONS)
                     .saturating_sub(seats_by_zone.get(zone).copied().unwrap_or_default())
             };
-            // All remaining seats are owed to zones below their minimum.
+            // Once the zones below their minimum need all remaining seats, only those zones get
+            // seats.
             let are_all_seats_owed =
                 (0..seats_by_zone.len()).map(seats_owed).sum::<usize>() >= seats_left;
             let may_take_seat = |node: usize, zone: usize| {

@@ -41,12 +41,12 @@ fn claim_after(nodes: &Nodes, before: &Lists) -> Lists {
 }
 
 /// Counts for each node the lists that have it among their first `len` owners.
-fn counts(lists: &Lists, len: usize) -> BTreeMap<NodeId, usize> {
-    let mut counts = BTreeMap::new();
+fn partition_counts(lists: &Lists, len: usize) -> BTreeMap<NodeId, usize> {
+    let mut partition_counts = BTreeMap::new();
     for node in lists.iter().flat_map(|list| list.iter().take(len)) {
-        *counts.entry(*node).or_default() += 1;
+        *partition_counts.entry(*node).or_default() += 1;
     }
-    counts
+    partition_counts
 }
 
 /// Counts how often a node has newly entered the first `len` positions of a list.
@@ -109,15 +109,15 @@ fn in_clusters_of_up_to_three_every_node_owns_every_partition() {
         claim(&nodes(&[(1, 0, 5), (2, 0, 0)]), &[]),
         vec![vec![NodeId(1)]; PARTITIONS]
     );
-    for len in 2..=3_u64 {
-        let nodes = equal_nodes(1..=len);
+    for node_count in 2..=3_u64 {
+        let nodes = equal_nodes(1..=node_count);
         let lists = claim(&nodes, &[]);
         assert_lists_valid(&nodes, &lists);
-        let ideal = PARTITIONS / usize::try_from(len).unwrap();
+        let ideal_count = PARTITIONS / usize::try_from(node_count).unwrap();
         assert!(
-            counts(&lists, 1)
+            partition_counts(&lists, 1)
                 .values()
-                .all(|count| (ideal..=ideal + 1).contains(count)),
+                .all(|count| (ideal_count..=ideal_count + 1).contains(count)),
             "primaries"
         );
     }
@@ -125,18 +125,21 @@ fn in_clusters_of_up_to_three_every_node_owns_every_partition() {
 
 #[test]
 fn equal_nodes_get_even_shares_of_every_list_prefix() {
-    for len in 1..=12_u64 {
-        let nodes = equal_nodes(1..=len);
+    for node_count in 1..=12_u64 {
+        let nodes = equal_nodes(1..=node_count);
         let lists = claim(&nodes, &[]);
-        for prefix in 1..=9.min(nodes.len()) {
-            let counts = counts(&lists, prefix);
-            let least = counts.values().min().unwrap();
-            let most = counts.values().max().unwrap();
+        for prefix_len in 1..=9.min(nodes.len()) {
+            let partition_counts = partition_counts(&lists, prefix_len);
+            let least = partition_counts.values().min().unwrap();
+            let most = partition_counts.values().max().unwrap();
             assert!(
-                counts.len() == nodes.len(),
-                "{len} nodes, first {prefix}: {counts:?}"
+                partition_counts.len() == nodes.len(),
+                "{node_count} nodes, first {prefix_len}: {partition_counts:?}"
             );
-            assert!(most - least <= 2, "{len} nodes, first {prefix}: {counts:?}");
+            assert!(
+                most - least <= 2,
+                "{node_count} nodes, first {prefix_len}: {partition_counts:?}"
+            );
         }
     }
 }
@@ -144,15 +147,15 @@ fn equal_nodes_get_even_shares_of_every_list_prefix() {
 #[test]
 fn a_cluster_that_grows_and_shrinks_moves_no_more_than_it_must() {
     let mut lists = claim(&equal_nodes(1..=1), &[]);
-    for len in 2..=12_u64 {
-        let after = claim_after(&equal_nodes(1..=len), &lists);
-        let count = count_moves(&lists, &after, 3);
-        let len = usize::try_from(len).unwrap();
-        let replicas = 3.min(len);
-        let fair_share = (PARTITIONS * replicas).div_ceil(len);
+    for node_count in 2..=12_u64 {
+        let after = claim_after(&equal_nodes(1..=node_count), &lists);
+        let move_count = count_moves(&lists, &after, 3);
+        let node_count = usize::try_from(node_count).unwrap();
+        let replicas = 3.min(node_count);
+        let fair_share = (PARTITIONS * replicas).div_ceil(node_count);
         assert!(
-            count <= fair_share,
-            "the {len}th moved {count}, its share is {fair_share}"
+            move_count <= fair_share,
+            "the {node_count}th moved {move_count}, its share is {fair_share}"
         );
         lists = after;
     }
@@ -190,7 +193,7 @@ fn an_unchanged_cluster_keeps_its_lists() {
 fn replacing_a_node_moves_only_its_partitions() {
     let mut nodes = equal_nodes(1..=6);
     let lists = claim(&nodes, &[]);
-    let replaced_share = counts(&lists, 3)[&NodeId(4)];
+    let replaced_share = partition_counts(&lists, 3)[&NodeId(4)];
     nodes.remove(&NodeId(4));
     nodes.insert(NodeId(7), candidate(4));
     assert_eq!(
@@ -199,7 +202,7 @@ fn replacing_a_node_moves_only_its_partitions() {
     );
 }
 
-fn cluster() -> impl Strategy<Value = Vec<(u64, u64, u32)>> {
+fn random_node_specs() -> impl Strategy<Value = Vec<(u64, u64, u32)>> {
     (1..=5_u64)
         .prop_flat_map(|zones| prop::collection::vec((0..zones, 0..=4_u32), 1..=12))
         .prop_map(|node_specs| {
@@ -214,21 +217,21 @@ proptest! {
     #![proptest_config(Config { cases: rounds(6, 48), ..Config::default() })]
 
     #[test]
-    fn lists_are_valid_and_zones_balanced_after_any_change(from in cluster(), to in cluster()) {
-        let from = nodes(&from);
-        let to = nodes(&to);
-        let before = claim(&from, &[]);
-        assert_lists_valid(&from, &before);
-        assert_zones_balanced(&from, &before);
-        let after = claim_after(&to, &before);
-        assert_lists_valid(&to, &after);
-        assert_zones_balanced(&to, &after);
-        prop_assert_eq!(&claim_after(&to, &before), &after);
+    fn lists_are_valid_and_zones_balanced_after_any_change(old_nodes in random_node_specs(), new_nodes in random_node_specs()) {
+        let old_nodes = nodes(&old_nodes);
+        let new_nodes = nodes(&new_nodes);
+        let before = claim(&old_nodes, &[]);
+        assert_lists_valid(&old_nodes, &before);
+        assert_zones_balanced(&old_nodes, &before);
+        let after = claim_after(&new_nodes, &before);
+        assert_lists_valid(&new_nodes, &after);
+        assert_zones_balanced(&new_nodes, &after);
+        prop_assert_eq!(&claim_after(&new_nodes, &before), &after);
         // Start from a mix of old and new lists, as after an interrupted change.
         let mixed_lists: Lists = before.iter().zip(&after).enumerate().map(|(partition, (old, new))| {
             if partition % 2 == 0 { old.clone() } else { new.clone() }
         }).collect();
-        assert_zones_balanced(&to, &claim_after(&to, &mixed_lists));
+        assert_zones_balanced(&new_nodes, &claim_after(&new_nodes, &mixed_lists));
     }
 
     #[test]
@@ -236,24 +239,24 @@ proptest! {
         let node_specs: Vec<_> = weights.iter().zip(1..).map(|(&weight, id)| (id, if one_zone { 0 } else { id }, weight)).collect();
         let nodes = nodes(&node_specs);
         let lists = claim(&nodes, &[]);
-        let counts = counts(&lists, 3);
+        let partition_counts = partition_counts(&lists, 3);
         let total_weight: u32 = weights.iter().sum();
         if weights.iter().all(|weight| 3 * weight <= total_weight) {
-            for (&(id, _, weight), ideal) in node_specs.iter().map(|node| (node, 768 * node.2 / total_weight)) {
-                let count = u32::try_from(counts[&NodeId(id)]).unwrap();
-                prop_assert!(count.abs_diff(ideal) <= 2, "{} of weight {} has {}, not {}", id, weight, count, ideal);
+            for (&(id, _, weight), ideal_count) in node_specs.iter().map(|node| (node, 768 * node.2 / total_weight)) {
+                let count = u32::try_from(partition_counts[&NodeId(id)]).unwrap();
+                prop_assert!(count.abs_diff(ideal_count) <= 2, "{} of weight {} has {}, not {}", id, weight, count, ideal_count);
             }
         }
     }
 
     #[test]
-    fn a_join_or_leave_moves_little_more_than_the_nodes_share(node_specs in cluster(), zone in 0..5_u64, weight in 1..=4_u32) {
+    fn a_join_or_leave_moves_little_more_than_the_nodes_share(node_specs in random_node_specs(), zone in 0..5_u64, weight in 1..=4_u32) {
         let before = nodes(&node_specs);
         let lists = claim(&before, &[]);
         let mut grown = before.clone();
         grown.insert(NodeId(99), Candidate { zone: format!("z{zone}"), weight });
         let lists_after_join = claim_after(&grown, &lists);
-        let new_nodes_share = counts(&lists_after_join, 3).get(&NodeId(99)).copied().unwrap_or_default();
+        let new_nodes_share = partition_counts(&lists_after_join, 3).get(&NodeId(99)).copied().unwrap_or_default();
         let moves_on_join = count_moves(&lists, &lists_after_join, 3);
         let zone_count = |nodes: &Nodes| {
             nodes.values().filter(|node| node.weight > 0).map(|node| node.zone.clone()).collect::<BTreeSet<_>>().len()

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::ring::fixtures::{candidate, single_node_layout};
 use crate::cluster::ring::layout::{Candidate, Layout};
-use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+use crate::cluster::ring::numbers::{BucketReplication, ReplicationParams};
 use crate::cluster::ring::plan::{PartitionCounts, Plan};
-use crate::cluster::ring::transition::Refused;
+use crate::cluster::ring::transition::LayoutChangeError;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
 
@@ -16,23 +16,23 @@ fn candidates(ids: &[u64]) -> BTreeMap<NodeId, Candidate> {
 
 /// Lets every node report that it has adopted the layout and is synced, until all transitions have
 /// ended.
-fn finish(layout: &mut Layout, numbers: &[BucketNumbers]) {
+fn finish_transitions(layout: &mut Layout, replication: &[BucketReplication]) {
     loop {
-        let before = layout.clone();
+        let layout_before = layout.clone();
         let synced: Vec<_> = layout
             .assignments()
-            .map(|(partition, assignment)| (partition, assignment.target().since))
+            .map(|(partition, assignment)| (partition, assignment.target_list().since_version))
             .collect();
         let nodes: Vec<_> = layout
-            .nodes
+            .candidates
             .keys()
-            .chain(layout.leaving.keys())
+            .chain(layout.leaving_zones.keys())
             .copied()
             .collect();
         for node in nodes {
-            layout.handle_report(node, before.version, &synced, numbers);
+            layout.handle_sync_report(node, layout_before.version, &synced, replication);
         }
-        if *layout == before {
+        if *layout == layout_before {
             return assert!(layout.is_at_rest());
         }
     }
@@ -40,12 +40,12 @@ fn finish(layout: &mut Layout, numbers: &[BucketNumbers]) {
 
 #[test]
 fn the_preview_lists_exactly_the_partitions_that_move() {
-    let buckets = [BucketNumbers::default()];
+    let buckets = [BucketReplication::default()];
     let mut layout = single_node_layout();
     layout
-        .commit(Plan::new(&layout, candidates(&[1, 2, 3])), &buckets)
+        .commit_plan(Plan::new(&layout, candidates(&[1, 2, 3])), &buckets)
         .unwrap();
-    finish(&mut layout, &buckets);
+    finish_transitions(&mut layout, &buckets);
 
     let plan = Plan::new(&layout, candidates(&[1, 2, 3, 4]));
     let preview = plan.preview(
@@ -56,7 +56,7 @@ fn the_preview_lists_exactly_the_partitions_that_move() {
     assert_eq!(preview.moves.len(), 192);
     assert!(preview.moves.iter().all(|(_, node)| *node == NodeId(4)));
     assert_eq!(
-        preview.nodes[&NodeId(4)],
+        preview.partition_counts[&NodeId(4)],
         PartitionCounts {
             before: 0,
             after: 192,
@@ -65,7 +65,7 @@ fn the_preview_lists_exactly_the_partitions_that_move() {
         }
     );
     assert_eq!(
-        preview.nodes[&NodeId(1)],
+        preview.partition_counts[&NodeId(1)],
         PartitionCounts {
             before: 256,
             after: 192,
@@ -82,8 +82,8 @@ fn the_preview_lists_exactly_the_partitions_that_move() {
     );
     // With a bucket of five replicas, the new node gains every partition.
     let buckets_with_n_5 = [
-        BucketNumbers::default(),
-        Numbers { n: 5, r: 3, w: 3 }.into(),
+        BucketReplication::default(),
+        ReplicationParams { n: 5, r: 3, w: 3 }.into(),
     ];
     assert_eq!(
         plan.preview(&layout, &BTreeSet::new(), &buckets_with_n_5)
@@ -92,7 +92,7 @@ fn the_preview_lists_exactly_the_partitions_that_move() {
         PARTITIONS
     );
 
-    layout.commit(plan.clone(), &buckets).unwrap();
+    layout.commit_plan(plan.clone(), &buckets).unwrap();
     let partitions_in_transition = layout
         .assignments()
         .filter(|(_, assignment)| assignment.next.is_some())
@@ -115,9 +115,9 @@ fn the_preview_lists_exactly_the_partitions_that_move() {
             .collect::<Vec<_>>()
     };
     let epochs_before = epochs(&layout);
-    layout.commit(repeated_plan, &buckets).unwrap();
+    layout.commit_plan(repeated_plan, &buckets).unwrap();
     assert_eq!(epochs(&layout), epochs_before);
-    finish(&mut layout, &buckets);
+    finish_transitions(&mut layout, &buckets);
     assert!(
         layout
             .assignments()
@@ -133,10 +133,10 @@ fn growing_from_one_node_adds_fault_tolerance_and_an_empty_plan_is_refused() {
     let preview = Plan::new(&layout, candidates(&[1, 2, 3])).preview(&layout, &live, &[]);
     assert_eq!(preview.moves.len(), 2 * PARTITIONS);
     let tolerated_failures = [preview.before, preview.after]
-        .map(|survives| survives.strict.unwrap().machines.tolerated_failures);
+        .map(|tolerance| tolerance.strict.unwrap().machines.tolerated_failures);
     assert_eq!(tolerated_failures, [Some(0), Some(1)]);
     assert_eq!(
-        layout.commit(Plan::new(&layout, BTreeMap::new()), &[]),
-        Err(Refused::Malformed)
+        layout.commit_plan(Plan::new(&layout, BTreeMap::new()), &[]),
+        Err(LayoutChangeError::Malformed)
     );
 }

@@ -3,32 +3,34 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::ring::fixtures::{candidate, list, nodes, numbers, single_node_layout};
-use crate::cluster::ring::layout::{Layout, Next};
-use crate::cluster::ring::numbers::BucketNumbers;
-use crate::cluster::ring::survives::{ListRole, Margins, survives};
+use crate::cluster::ring::fixtures::{
+    candidate, node_ids, preference_list, replication, single_node_layout,
+};
+use crate::cluster::ring::layout::{Layout, NextList};
+use crate::cluster::ring::numbers::BucketReplication;
+use crate::cluster::ring::survives::{ListRole, Margins, fault_tolerance};
 use ringfort_base::id::{NodeId, PartitionId};
 
 /// Returns a layout of six nodes, two in each of three zones, in which every partition has these
 /// owners, all synced.
 fn layout(owners: &[u64]) -> Layout {
     let mut layout = single_node_layout();
-    layout.nodes = (1..=6)
+    layout.candidates = (1..=6)
         .map(|id| (NodeId(id), candidate(id % 3)))
         .collect::<BTreeMap<_, _>>();
     let mut synced = owners.to_vec();
     synced.sort_unstable();
     for partition in PartitionId::all() {
-        layout.assignments.at_mut(partition).current = list(2, owners, &synced);
+        layout.assignments.at_mut(partition).current = preference_list(2, owners, &synced);
     }
     layout
 }
 
-fn strict_margins(layout: &Layout, live: &[u64], numbers: &[BucketNumbers]) -> Margins {
-    survives(
+fn strict_margins(layout: &Layout, live: &[u64], buckets: &[BucketReplication]) -> Margins {
+    fault_tolerance(
         layout,
-        &nodes(live).into_iter().collect::<BTreeSet<_>>(),
-        numbers,
+        &node_ids(live).into_iter().collect::<BTreeSet<_>>(),
+        buckets,
     )
     .strict
     .unwrap()
@@ -45,18 +47,18 @@ const ALL_NODES: [u64; 6] = [1, 2, 3, 4, 5, 6];
 
 #[test]
 fn the_margin_is_the_number_of_owners_beyond_the_larger_quorum() {
-    let six_nodes = layout(&[1, 2, 3, 4, 5, 6]);
+    let six_node_layout = layout(&[1, 2, 3, 4, 5, 6]);
     for (bucket, machines, zones) in [
-        (numbers(3, 2, 2), 1, 1),
-        (numbers(3, 1, 3), 0, 0),
-        (numbers(5, 3, 3), 2, 1),
-        (numbers(6, 3, 4), 2, 1),
-        (numbers(6, 4, 3), 2, 1),
+        (replication(3, 2, 2), 1, 1),
+        (replication(3, 1, 3), 0, 0),
+        (replication(5, 3, 3), 2, 1),
+        (replication(6, 3, 4), 2, 1),
+        (replication(6, 4, 3), 2, 1),
         // The list is shorter than n, so the quorum is the majority of six.
-        (numbers(9, 5, 5), 2, 1),
+        (replication(9, 5, 5), 2, 1),
     ] {
         assert_eq!(
-            tolerated_failures(strict_margins(&six_nodes, &ALL_NODES, &[bucket])),
+            tolerated_failures(strict_margins(&six_node_layout, &ALL_NODES, &[bucket])),
             (Some(machines), Some(zones)),
             "{bucket:?}"
         );
@@ -74,39 +76,45 @@ fn the_margin_is_the_number_of_owners_beyond_the_larger_quorum() {
 
 #[test]
 fn dead_and_unsynced_owners_do_not_count_for_the_margin() {
-    let mut six_nodes = layout(&[1, 2, 3, 4, 5, 6]);
+    let mut six_node_layout = layout(&[1, 2, 3, 4, 5, 6]);
     assert_eq!(
-        tolerated_failures(strict_margins(&six_nodes, &[2, 3, 4, 5, 6], &[])),
+        tolerated_failures(strict_margins(&six_node_layout, &[2, 3, 4, 5, 6], &[])),
         (Some(0), Some(0))
     );
-    let without_quorum = strict_margins(&six_nodes, &[3, 4, 5, 6], &[]);
+    let without_quorum = strict_margins(&six_node_layout, &[3, 4, 5, 6], &[]);
     assert_eq!(
         (
             tolerated_failures(without_quorum),
-            without_quorum.machines.cause.owners,
-            without_quorum.machines.cause.need
+            without_quorum.machines.cause.live_owner_count,
+            without_quorum.machines.cause.required
         ),
         ((None, None), 1, 2)
     );
-    six_nodes.assignments.at_mut(PartitionId(9)).current.synced = nodes(&[1, 3, 4, 5, 6]);
-    let cause = strict_margins(&six_nodes, &ALL_NODES, &[]).machines.cause;
+    six_node_layout
+        .assignments
+        .at_mut(PartitionId(9))
+        .current
+        .synced = node_ids(&[1, 3, 4, 5, 6]);
+    let cause = strict_margins(&six_node_layout, &ALL_NODES, &[])
+        .machines
+        .cause;
     assert_eq!(
-        (cause.partition, cause.bucket, cause.list),
+        (cause.partition, cause.bucket_index, cause.list_role),
         (PartitionId(9), 0, ListRole::Read)
     );
 }
 
 #[test]
 fn an_owner_that_is_not_synced_counts_for_the_write_quorum() {
-    let mut three_owners = layout(&[1, 2, 3]);
-    three_owners
+    let mut three_owner_layout = layout(&[1, 2, 3]);
+    three_owner_layout
         .assignments
         .at_mut(PartitionId(9))
         .current
-        .synced = nodes(&[1, 2]);
+        .synced = node_ids(&[1, 2]);
 
-    let margins_with_w_3 = strict_margins(&three_owners, &ALL_NODES, &[numbers(3, 2, 3)]);
-    let margins_with_r_3 = strict_margins(&three_owners, &ALL_NODES, &[numbers(3, 3, 2)]);
+    let margins_with_w_3 = strict_margins(&three_owner_layout, &ALL_NODES, &[replication(3, 2, 3)]);
+    let margins_with_r_3 = strict_margins(&three_owner_layout, &ALL_NODES, &[replication(3, 3, 2)]);
 
     assert_eq!(tolerated_failures(margins_with_w_3), (Some(0), Some(0)));
     assert_eq!(tolerated_failures(margins_with_r_3), (None, None));
@@ -114,44 +122,48 @@ fn an_owner_that_is_not_synced_counts_for_the_write_quorum() {
 
 #[test]
 fn both_lists_of_a_transition_count_and_the_cause_names_the_limiting_list() {
-    let mut six_nodes = layout(&[1, 2, 3]);
-    let buckets = [numbers(2, 2, 1), numbers(3, 2, 2), numbers(3, 2, 2)];
-    let assignment = six_nodes.assignments.at_mut(PartitionId(200));
-    assignment.next = Some(Next {
-        list: list(7, &[4, 5, 6], &[]),
-        reads_since: None,
+    let mut six_node_layout = layout(&[1, 2, 3]);
+    let buckets = [
+        replication(2, 2, 1),
+        replication(3, 2, 2),
+        replication(3, 2, 2),
+    ];
+    let assignment = six_node_layout.assignments.at_mut(PartitionId(200));
+    assignment.next = Some(NextList {
+        list: preference_list(7, &[4, 5, 6], &[]),
+        reads_since_version: None,
     });
     assert_eq!(
-        tolerated_failures(strict_margins(&six_nodes, &ALL_NODES, &buckets[1..])),
+        tolerated_failures(strict_margins(&six_node_layout, &ALL_NODES, &buckets[1..])),
         (Some(1), Some(1)),
         "nobody is synced there and nobody need be"
     );
-    let cause = strict_margins(&six_nodes, &[1, 2, 3, 4, 5], &buckets[1..])
+    let cause = strict_margins(&six_node_layout, &[1, 2, 3, 4, 5], &buckets[1..])
         .machines
         .cause;
     assert_eq!(
-        (cause.partition, cause.bucket, cause.list),
+        (cause.partition, cause.bucket_index, cause.list_role),
         (PartitionId(200), 0, ListRole::WriteOnly)
     );
-    six_nodes.assignments.at_mut(PartitionId(200)).next = Some(Next {
-        list: list(7, &[4, 5, 6], &[4, 5]),
-        reads_since: Some(8),
+    six_node_layout.assignments.at_mut(PartitionId(200)).next = Some(NextList {
+        list: preference_list(7, &[4, 5, 6], &[4, 5]),
+        reads_since_version: Some(8),
     });
-    let margin = strict_margins(&six_nodes, &ALL_NODES, &buckets[1..]).machines;
+    let margin = strict_margins(&six_node_layout, &ALL_NODES, &buckets[1..]).machines;
     assert_eq!(
         (
             margin.tolerated_failures,
             margin.cause.partition,
-            margin.cause.list
+            margin.cause.list_role
         ),
         (Some(0), PartitionId(200), ListRole::Read)
     );
-    let margin = strict_margins(&six_nodes, &ALL_NODES, &buckets).machines;
+    let margin = strict_margins(&six_node_layout, &ALL_NODES, &buckets).machines;
     assert_eq!(
         (
             margin.tolerated_failures,
             margin.cause.partition,
-            margin.cause.bucket
+            margin.cause.bucket_index
         ),
         (Some(0), PartitionId(0), 0)
     );
@@ -159,11 +171,11 @@ fn both_lists_of_a_transition_count_and_the_cause_names_the_limiting_list() {
 
 #[test]
 fn weak_buckets_are_reported_separately() {
-    let buckets = [numbers(3, 1, 1), numbers(3, 2, 2)];
-    let six_nodes = layout(&[1, 2, 3]);
-    let mixed_result = survives(
-        &six_nodes,
-        &nodes(&ALL_NODES).into_iter().collect(),
+    let buckets = [replication(3, 1, 1), replication(3, 2, 2)];
+    let six_node_layout = layout(&[1, 2, 3]);
+    let mixed_result = fault_tolerance(
+        &six_node_layout,
+        &node_ids(&ALL_NODES).into_iter().collect(),
         &buckets,
     );
     let strict = mixed_result.strict.unwrap();
@@ -173,12 +185,15 @@ fn weak_buckets_are_reported_separately() {
         ((Some(1), Some(1)), (Some(2), Some(2)))
     );
     assert_eq!(
-        (strict.machines.cause.bucket, weak.machines.cause.bucket),
+        (
+            strict.machines.cause.bucket_index,
+            weak.machines.cause.bucket_index
+        ),
         (1, 0)
     );
-    let weak_only_result = survives(
-        &six_nodes,
-        &nodes(&ALL_NODES).into_iter().collect(),
+    let weak_only_result = fault_tolerance(
+        &six_node_layout,
+        &node_ids(&ALL_NODES).into_iter().collect(),
         &buckets[..1],
     );
     assert!(weak_only_result.strict.is_none());

@@ -1,6 +1,7 @@
-//! Runs random histories of one partition against a model of its nodes. Despite plans, changes of
-//! numbers, stale coordinators, late messages, data loss and dead nodes, a read must find every
-//! write acked before it began. Once the faults stop, every transition must end.
+//! Runs random histories of one partition against a model of its nodes. Despite changes of owners
+//! (transitions), changes of a bucket's replica count N and quorum sizes R and W, stale
+//! coordinators, late messages, data loss and dead nodes, a read must find every write acked before
+//! it began. Once the faults stop, every transition must end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +10,19 @@ use proptest::proptest;
 use proptest::test_runner::Config;
 
 use crate::cluster::ring::layout::{Assignment, Candidate, Layout};
-use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+use crate::cluster::ring::numbers::{BucketReplication, ReplicationParams};
 use crate::cluster::ring::plan::Plan;
-use crate::cluster::ring::sources::Sources;
+use crate::cluster::ring::sources::MergeSources;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
 use ringfort_test_deps::rounds;
 
 const PARTITION: PartitionId = PartitionId(3);
-const NODES: u64 = 7;
+const NODE_COUNT: u64 = 7;
 
 /// Combinations of N, R and W. All have R+W > N, because only then must a read find every acked
 /// write.
-const NUMBERS: [(u8, u8, u8); 8] = [
+const NRW_CHOICES: [(u8, u8, u8); 8] = [
     (3, 2, 2),
     (3, 1, 3),
     (3, 3, 1),
@@ -32,19 +33,19 @@ const NUMBERS: [(u8, u8, u8); 8] = [
     (1, 1, 1),
 ];
 
-fn numbers(pick: u8) -> Numbers {
-    let (n, r, w) = NUMBERS[usize::from(pick) % NUMBERS.len()];
-    Numbers { n, r, w }
+fn pick_params(pick: u8) -> ReplicationParams {
+    let (n, r, w) = NRW_CHOICES[usize::from(pick) % NRW_CHOICES.len()];
+    ReplicationParams { n, r, w }
 }
 
-/// The control state after one command.
+/// The Raft-replicated control state after one command.
 #[derive(Clone)]
-struct Control {
+struct ControlState {
     layout: Layout,
-    buckets: Vec<BucketNumbers>,
+    buckets: Vec<BucketReplication>,
 }
 
-impl Control {
+impl ControlState {
     fn assignment(&self) -> &Assignment {
         self.layout.assignment(PARTITION)
     }
@@ -60,7 +61,7 @@ struct Node {
     data: Data,
     /// The merged sources, by the ids of the target list and the source list.
     merged: BTreeMap<(u64, u64), BTreeSet<NodeId>>,
-    /// The ids of the lists in which the node is synced.
+    /// The ids of the owner lists in which the node is synced, that is, holds all acked writes.
     synced: BTreeSet<u64>,
     /// The node has lost its data, and answers nothing until it has copied the data back.
     is_refilling: bool,
@@ -74,7 +75,7 @@ struct Request {
 }
 
 struct World {
-    log: Vec<Control>,
+    log: Vec<ControlState>,
     nodes: BTreeMap<NodeId, Node>,
     gone: BTreeSet<NodeId>,
     writes: Vec<Request>,
@@ -98,13 +99,13 @@ impl World {
                 weight: 1,
             },
         );
-        let control = Control {
+        let control = ControlState {
             layout,
-            buckets: vec![numbers(0).into(), numbers(3).into()],
+            buckets: vec![pick_params(0).into(), pick_params(3).into()],
         };
         Self {
             log: vec![control],
-            nodes: (1..=NODES)
+            nodes: (1..=NODE_COUNT)
                 .map(|id| (NodeId(id), Node::default()))
                 .collect(),
             gone: BTreeSet::new(),
@@ -116,32 +117,32 @@ impl World {
         }
     }
 
-    fn newest(&self) -> &Control {
+    fn newest_state(&self) -> &ControlState {
         self.log.last().unwrap()
     }
 
-    fn step(&mut self, (kind, a, b, c): Step) {
-        let node = NodeId(u64::from(a) % NODES + 1);
+    fn step(&mut self, (kind, arg_1, arg_2, arg_3): Step) {
+        let node = NodeId(u64::from(arg_1) % NODE_COUNT + 1);
         match kind % 64 {
-            0..8 => self.begin_write(a, b, c),
-            8..16 => self.deliver_write(a, b),
-            16..22 => self.begin_read(a, b),
-            22..32 => self.deliver_read(a, b),
+            0..8 => self.begin_write(arg_1, arg_2, arg_3),
+            8..16 => self.deliver_write(arg_1, arg_2),
+            16..22 => self.begin_read(arg_1, arg_2),
+            22..32 => self.deliver_read(arg_1, arg_2),
             32..34 => self.adopt(node, self.log.len() - 1),
-            34..40 => self.merge(node, b, c),
-            40..43 => self.report(node, b),
+            34..40 => self.merge(node, arg_2, arg_3),
+            40..43 => self.report(node, arg_2),
             43 => {
-                if let Some(index) = usize::from(a).checked_rem(self.pending_reports.len()) {
+                if let Some(index) = usize::from(arg_1).checked_rem(self.pending_reports.len()) {
                     self.deliver_report(index);
                 }
             }
-            44..56 => self.run_background_work(node, b),
-            56 | 57 => self.commit(b, c),
-            58 => self.change_numbers(a, b),
-            59 => self.drop_old_numbers_and_add_bucket(a, b),
+            44..56 => self.run_background_work(node, arg_2),
+            56 | 57 => self.commit(arg_2, arg_3),
+            58 => self.change_replication(arg_1, arg_2),
+            59 => self.drop_previous_params_and_add_bucket(arg_1, arg_2),
             60 => self.delete_unowned_data(node),
-            61 | 62 => self.wipe(node, b),
-            _ => self.kill(node, b),
+            61 | 62 => self.wipe(node, arg_2),
+            _ => self.kill(node, arg_2),
         }
     }
 
@@ -181,10 +182,10 @@ impl World {
         node.log_index = node.log_index.max(log_index);
     }
 
-    fn begin_write(&mut self, staleness: u8, bucket: u8, mask: u8) {
+    fn begin_write(&mut self, staleness: u8, bucket: u8, owner_mask: u8) {
         self.writes.push(self.request(staleness, bucket));
         let owners = self.write_owners(self.writes.len() - 1);
-        for index in (0..owners.len()).filter(|index| mask & (1 << (index % 8)) != 0) {
+        for index in (0..owners.len()).filter(|index| owner_mask & (1 << (index % 8)) != 0) {
             self.deliver_write(0, u8::try_from(index).unwrap());
         }
     }
@@ -259,7 +260,7 @@ impl World {
         let quorum = self.log[log_index]
             .assignment()
             .read_quorum(self.log[log_index].buckets[bucket]);
-        let need = quorum.required;
+        let required = quorum.required;
         let owners = quorum.owners.into_owned();
         let Some(index) = usize::from(owner).checked_rem(owners.len()) else {
             return;
@@ -276,7 +277,7 @@ impl World {
                 .into_iter()
                 .flatten(),
         );
-        if request.answered.len() >= need {
+        if request.answered.len() >= required {
             let (request, required_writes, found_writes) = self.reads.swap_remove(read);
             assert!(
                 required_writes.is_subset(&found_writes),
@@ -288,7 +289,7 @@ impl World {
         }
     }
 
-    fn sources(&self, node: NodeId) -> Vec<Sources> {
+    fn sources(&self, node: NodeId) -> Vec<MergeSources> {
         let control = &self.log[self.nodes[&node].log_index];
         control.assignment().sources(node, &control.buckets)
     }
@@ -317,16 +318,19 @@ impl World {
             let source = source_nodes[index];
             let data = self.nodes[&source_nodes[index]].data.clone();
             let source_control = self.log[self.nodes[&source].log_index].clone();
-            // If the source does not know a bucket yet, all its data of that bucket is also on
-            // other nodes.
-            let numbers = |bucket: usize| source_control.buckets.get(bucket).copied();
+            // A source sends nothing of a bucket that it does not know yet. That is safe, because
+            // all its data of that bucket is also on other nodes.
+            let replication_of = |bucket: usize| source_control.buckets.get(bucket).copied();
             let is_sent = |bucket: usize| {
-                numbers(bucket)
-                    .is_some_and(|numbers| source_control.assignment().gives(source, node, numbers))
+                replication_of(bucket).is_some_and(|replication| {
+                    source_control
+                        .assignment()
+                        .sends_bucket(source, node, replication)
+                })
             };
             let node = self.nodes.get_mut(&node).unwrap();
             node.merged
-                .entry((sources.target_list, sources.source_list))
+                .entry((sources.target_list_id, sources.source_list_id))
                 .or_default()
                 .insert(source);
             for (bucket, writes) in data.into_iter().filter(|(bucket, _)| is_sent(*bucket)) {
@@ -335,7 +339,7 @@ impl World {
         }
         let mut merged = self.nodes[&node]
             .merged
-            .get(&(sources.target_list, sources.source_list))
+            .get(&(sources.target_list_id, sources.source_list_id))
             .cloned()
             .unwrap_or_default();
         if !is_wiped {
@@ -343,10 +347,14 @@ impl World {
         }
         // With W = 1 no set of other owners is enough. The model then acts as an operator who knows
         // that nothing was lost, because that bucket was created after the wipe.
-        let Control { layout, buckets } = &self.log[log_index];
-        let mut all_owners = buckets
-            .iter()
-            .flat_map(|numbers| layout.assignment(PARTITION).current.rule(*numbers).owners);
+        let ControlState { layout, buckets } = &self.log[log_index];
+        let mut all_owners = buckets.iter().flat_map(|replication| {
+            layout
+                .assignment(PARTITION)
+                .current
+                .quorum_rule(*replication)
+                .owners
+        });
         let is_loss_accepted =
             is_wiped && all_owners.all(|other| *other == node || merged.contains(other));
         if is_loss_accepted || sources.is_satisfied_by(&merged) {
@@ -355,7 +363,7 @@ impl World {
                 node.is_refilling = false;
                 node.merged.clear();
             } else {
-                node.synced.insert(sources.target_list);
+                node.synced.insert(sources.target_list_id);
             }
         }
     }
@@ -379,28 +387,28 @@ impl World {
 
     fn deliver_report(&mut self, index: usize) {
         let (node, adopted, synced) = self.pending_reports.swap_remove(index);
-        // All partitions have the same history.
+        // All partitions go through the same changes, so the report covers all of them.
         let synced: Vec<_> = PartitionId::all()
-            .flat_map(|p| synced.iter().map(move |since| (p, *since)))
+            .flat_map(|partition| synced.iter().map(move |since| (partition, *since)))
             .collect();
         self.apply_command(|control| {
             control
                 .layout
-                .handle_report(node, adopted, &synced, &control.buckets);
+                .handle_sync_report(node, adopted, &synced, &control.buckets);
         });
     }
 
     /// Runs a node's background work: it adopts the newest layout, merges some sources and reports.
     fn run_background_work(&mut self, node: NodeId, pick: u8) {
         self.adopt(node, self.log.len() - 1);
-        for from in 0..6_u8 {
-            self.merge(node, pick, from.wrapping_add(pick));
+        for source_pick in 0..6_u8 {
+            self.merge(node, pick, source_pick.wrapping_add(pick));
         }
         self.report(node, 1);
     }
 
-    fn apply_command(&mut self, apply: impl FnOnce(&mut Control)) {
-        let mut control = self.newest().clone();
+    fn apply_command(&mut self, apply: impl FnOnce(&mut ControlState)) {
+        let mut control = self.newest_state().clone();
         apply(&mut control);
         for list in control.assignment().lists() {
             let owners: BTreeSet<_> = list.owners.iter().collect();
@@ -414,13 +422,15 @@ impl World {
                 "{list:?}"
             );
         }
-        if control.layout != self.newest().layout || control.buckets != self.newest().buckets {
+        if control.layout != self.newest_state().layout
+            || control.buckets != self.newest_state().buckets
+        {
             self.log.push(control);
         }
     }
 
-    fn commit(&mut self, order_pick: u8, len: u8) {
-        let mut ids: Vec<_> = (1..=NODES)
+    fn commit(&mut self, order_pick: u8, len_pick: u8) {
+        let mut ids: Vec<_> = (1..=NODE_COUNT)
             .map(NodeId)
             .filter(|node| !self.gone.contains(node))
             .collect();
@@ -430,12 +440,12 @@ impl World {
             let third = 2 % ids.len();
             ids.swap(0, third);
         }
-        ids.truncate(usize::from(len) % 6 + 1);
+        ids.truncate(usize::from(len_pick) % 6 + 1);
         self.commit_list(&ids);
     }
 
     fn commit_list(&mut self, owners: &[NodeId]) {
-        let nodes = owners
+        let candidates = owners
             .iter()
             .map(|id| {
                 (
@@ -448,38 +458,38 @@ impl World {
             })
             .collect();
         let plan = Plan {
-            base_version: self.newest().layout.planned_version,
-            nodes,
+            base_version: self.newest_state().layout.planned_version,
+            candidates,
             lists: vec![owners.to_vec(); PARTITIONS],
         };
         self.apply_command(|control| {
-            let _: Result<(), _> = control.layout.commit(plan, &control.buckets);
+            let _: Result<(), _> = control.layout.commit_plan(plan, &control.buckets);
         });
     }
 
-    fn change_numbers(&mut self, bucket: u8, to: u8) {
+    fn change_replication(&mut self, bucket: u8, params_pick: u8) {
         self.apply_command(|control| {
             let bucket = usize::from(bucket) % control.buckets.len();
             if let Ok(changed) = control
                 .layout
-                .change_numbers(control.buckets[bucket], numbers(to))
+                .change_replication(control.buckets[bucket], pick_params(params_pick))
             {
                 control.buckets[bucket] = changed;
             }
         });
     }
 
-    /// Does what else the control state machine does: drops old numbers that no longer apply, and
-    /// sometimes creates a bucket.
-    fn drop_old_numbers_and_add_bucket(&mut self, chance: u8, numbers_pick: u8) {
+    /// Drops previous values of N, R and W that no longer apply, as the real state machine does,
+    /// and sometimes creates a bucket.
+    fn drop_previous_params_and_add_bucket(&mut self, chance: u8, params_pick: u8) {
         self.apply_command(|control| {
             for bucket in &mut control.buckets {
-                if control.layout.is_settled(*bucket) {
+                if control.layout.is_replication_settled(*bucket) {
                     *bucket = bucket.latest.into();
                 }
             }
             if chance.is_multiple_of(8) && control.buckets.len() < 4 {
-                control.buckets.push(numbers(numbers_pick).into());
+                control.buckets.push(pick_params(params_pick).into());
             }
         });
     }
@@ -487,8 +497,8 @@ impl World {
     fn delete_unowned_data(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).unwrap();
         let control = &self.log[node.log_index];
-        for (bucket, numbers) in control.buckets.iter().enumerate() {
-            if control.layout.may_delete_data(id, PARTITION, *numbers) {
+        for (bucket, replication) in control.buckets.iter().enumerate() {
+            if control.layout.may_delete_data(id, PARTITION, *replication) {
                 node.data.remove(&bucket);
             }
         }
@@ -504,10 +514,10 @@ impl World {
             return;
         }
         // A write that one owner acked alone would be lost for good.
-        let Control { layout, buckets } = self.newest();
+        let ControlState { layout, buckets } = self.newest_state();
         let assignment = layout.assignment(PARTITION);
-        if buckets.iter().any(|numbers| {
-            assignment.is_owner(id, *numbers) && !assignment.is_elsewhere(id, *numbers)
+        if buckets.iter().any(|replication| {
+            assignment.is_owner(id, *replication) && !assignment.is_copy_redundant(id, *replication)
         }) {
             return;
         }
@@ -533,38 +543,39 @@ impl World {
             return;
         }
         self.gone.insert(id);
-        self.force();
+        self.accept_loss();
         self.commit(chance, 4);
-        self.force();
+        self.accept_loss();
     }
 
-    fn force(&mut self) {
+    fn accept_loss(&mut self) {
         let gone = self.gone.clone();
-        let mut forced = Vec::new();
-        self.apply_command(|control| forced = control.layout.accept_loss(&gone, &control.buckets));
-        if !forced.contains(&PARTITION) {
+        let mut forced_partitions = Vec::new();
+        self.apply_command(|control| {
+            forced_partitions = control.layout.accept_loss(&gone, &control.buckets)
+        });
+        if !forced_partitions.contains(&PARTITION) {
             return;
         }
         // Writes in flight are acked without the gone nodes or not at all.
         for write in &mut self.writes {
             write.answered.retain(|node| !gone.contains(node));
         }
-        if self.newest().assignment().next.is_none() {
+        if self.newest_state().assignment().next.is_none() {
             return; // The transition has ended, so only the old list had blocked it.
         }
         let mut surviving_writes = BTreeSet::new();
-        for bucket in 0..self.newest().buckets.len() {
-            for node in &self.newest().assignment().current.owners {
+        for bucket in 0..self.newest_state().buckets.len() {
+            for node in &self.newest_state().assignment().current.owners {
                 // A node that has become an owner again may not know that yet, and may still delete
                 // its data.
                 let Node {
                     log_index, data, ..
                 } = &self.nodes[node];
-                let Control { layout, buckets } = &self.log[*log_index];
-                if !buckets
-                    .get(bucket)
-                    .is_some_and(|numbers| layout.may_delete_data(*node, PARTITION, *numbers))
-                {
+                let ControlState { layout, buckets } = &self.log[*log_index];
+                if !buckets.get(bucket).is_some_and(|replication| {
+                    layout.may_delete_data(*node, PARTITION, *replication)
+                }) {
                     surviving_writes.extend(data.get(&bucket).into_iter().flatten().copied());
                 }
             }
@@ -576,26 +587,26 @@ impl World {
     }
 
     /// Lets all live nodes finish their work, and replaces the dead ones.
-    fn heal(&mut self) {
-        let living: Vec<_> = self
+    fn heal_and_check(&mut self) {
+        let live_nodes: Vec<_> = self
             .nodes
             .keys()
             .copied()
             .filter(|node| !self.gone.contains(node))
             .collect();
         for _ in 0..12 {
-            self.run_sync_round(&living);
+            self.run_sync_round(&live_nodes);
         }
-        let owners: Vec<_> = living.iter().copied().take(5).collect();
+        let owners: Vec<_> = live_nodes.iter().copied().take(5).collect();
         for _ in 0..3 {
-            self.force();
+            self.accept_loss();
             self.commit_list(&owners);
-            self.force();
+            self.accept_loss();
             for _ in 0..12 {
-                self.run_sync_round(&living);
+                self.run_sync_round(&live_nodes);
             }
         }
-        let control = self.newest().clone();
+        let control = self.newest_state().clone();
         assert!(
             control.layout.is_at_rest(),
             "{:?} without {:?}",
@@ -609,13 +620,13 @@ impl World {
             ),
             (&owners, &owners)
         );
-        for (bucket, numbers) in control.buckets.iter().enumerate() {
+        for (bucket, replication) in control.buckets.iter().enumerate() {
             let acked_count = self
                 .acked
                 .iter()
                 .filter(|write| self.writes[**write].bucket == bucket)
                 .count();
-            let quorum = control.assignment().read_quorum(*numbers);
+            let quorum = control.assignment().read_quorum(*replication);
             for skip in 0..=quorum.owners.len() - quorum.required {
                 let queried_owners = quorum.owners.iter().skip(skip).take(quorum.required);
                 let found_writes: BTreeSet<_> = queried_owners
@@ -633,11 +644,11 @@ impl World {
         }
     }
 
-    fn run_sync_round(&mut self, living: &[NodeId]) {
-        for &node in living {
+    fn run_sync_round(&mut self, live_nodes: &[NodeId]) {
+        for &node in live_nodes {
             self.adopt(node, self.log.len() - 1);
         }
-        for &node in living {
+        for &node in live_nodes {
             for pick in 0..32_u8 {
                 self.merge(node, pick % 2, pick / 2);
             }
@@ -655,6 +666,6 @@ proptest! {
         for step in steps {
             world.step(step);
         }
-        world.heal();
+        world.heal_and_check();
     }
 }

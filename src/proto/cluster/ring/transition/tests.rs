@@ -1,12 +1,13 @@
-//! Tests the changes of a partition's owners and quorum sizes, phase by phase.
+//! Tests the changes (transitions) of a partition's owners and quorum sizes, phase by phase. An
+//! owner is synced once it holds all acknowledged (acked) writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::ring::fixtures::{candidate, nodes, numbers, single_node_layout};
+use crate::cluster::ring::fixtures::{candidate, node_ids, replication, single_node_layout};
 use crate::cluster::ring::layout::Layout;
-use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+use crate::cluster::ring::numbers::{BucketReplication, ReplicationParams};
 use crate::cluster::ring::plan::Plan;
-use crate::cluster::ring::transition::Refused;
+use crate::cluster::ring::transition::LayoutChangeError;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
 
@@ -21,29 +22,29 @@ fn plan(layout: &Layout, owners: &[u64]) -> Plan {
         .collect();
     Plan {
         base_version: layout.planned_version,
-        nodes: candidates,
-        lists: vec![nodes(owners); PARTITIONS],
+        candidates,
+        lists: vec![node_ids(owners); PARTITIONS],
     }
 }
 
 /// Lets these nodes report that they have adopted the current layout version.
-fn adopt(layout: &mut Layout, ids: &[u64], numbers: &[BucketNumbers]) {
+fn report_adopted(layout: &mut Layout, ids: &[u64], buckets: &[BucketReplication]) {
     let version = layout.version;
     for id in ids {
-        layout.handle_report(NodeId(*id), version, &[], numbers);
+        layout.handle_sync_report(NodeId(*id), version, &[], buckets);
     }
 }
 
 /// Lets these nodes report, one after the other, that they are synced in the target list of every
 /// partition.
-fn sync(layout: &mut Layout, ids: &[u64], numbers: &[BucketNumbers]) {
+fn report_synced(layout: &mut Layout, ids: &[u64], buckets: &[BucketReplication]) {
     for id in ids {
         let synced: Vec<_> = layout
             .assignments()
-            .map(|(partition, assignment)| (partition, assignment.target().since))
+            .map(|(partition, assignment)| (partition, assignment.target_list().since_version))
             .collect();
         let version = layout.version;
-        layout.handle_report(NodeId(*id), version, &synced, numbers);
+        layout.handle_sync_report(NodeId(*id), version, &synced, buckets);
     }
 }
 
@@ -52,7 +53,7 @@ fn sync(layout: &mut Layout, ids: &[u64], numbers: &[BucketNumbers]) {
 fn phase(layout: &Layout) -> &'static str {
     match &layout.assignment(PARTITION).next {
         None => "Rest",
-        Some(next) if next.reads_since.is_some() => "ReadNext",
+        Some(next) if next.reads_since_version.is_some() => "ReadNext",
         Some(_) => "Both",
     }
 }
@@ -62,76 +63,79 @@ fn phase_version_and_epoch(layout: &Layout) -> (&'static str, u64, u64) {
     (phase(layout), layout.version, epoch)
 }
 
-fn read_owners(layout: &Layout, numbers: BucketNumbers) -> Vec<NodeId> {
+fn read_owners(layout: &Layout, bucket: BucketReplication) -> Vec<NodeId> {
     layout
         .assignment(PARTITION)
-        .read_quorum(numbers)
+        .read_quorum(bucket)
         .owners
         .into_owned()
 }
 
 /// Returns a layout with these owners, all synced, and no transition in progress.
-fn layout_at_rest(owners: &[u64], numbers: &[BucketNumbers]) -> Layout {
+fn layout_at_rest(owners: &[u64], buckets: &[BucketReplication]) -> Layout {
     let mut layout = single_node_layout();
-    layout.commit(plan(&layout, owners), numbers).unwrap();
-    adopt(&mut layout, &[1], numbers);
-    sync(&mut layout, owners, numbers);
-    adopt(&mut layout, &[1], numbers);
-    sync(&mut layout, owners, numbers);
+    layout.commit_plan(plan(&layout, owners), buckets).unwrap();
+    report_adopted(&mut layout, &[1], buckets);
+    report_synced(&mut layout, owners, buckets);
+    report_adopted(&mut layout, &[1], buckets);
+    report_synced(&mut layout, owners, buckets);
     assert!(layout.is_at_rest());
     layout
 }
 
 #[test]
 fn a_partition_grows_from_one_owner_to_three_in_phases() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
     layout
-        .commit(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .commit_plan(plan(&layout, &[1, 2, 3]), &default_buckets)
         .unwrap();
     assert_eq!(phase_version_and_epoch(&layout), ("Both", 2, 2));
-    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[1]));
-    adopt(&mut layout, &[1, 2, 3], &default_buckets);
-    sync(&mut layout, &[2], &default_buckets);
+    assert_eq!(read_owners(&layout, default_buckets[0]), node_ids(&[1]));
+    report_adopted(&mut layout, &[1, 2, 3], &default_buckets);
+    report_synced(&mut layout, &[2], &default_buckets);
     assert_eq!(phase(&layout), "Both", "R is 2");
-    sync(&mut layout, &[1], &default_buckets);
+    report_synced(&mut layout, &[1], &default_buckets);
     assert_eq!(phase_version_and_epoch(&layout), ("ReadNext", 3, 3));
-    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[1, 2]));
-    adopt(&mut layout, &[2, 3], &default_buckets);
+    assert_eq!(read_owners(&layout, default_buckets[0]), node_ids(&[1, 2]));
+    report_adopted(&mut layout, &[2, 3], &default_buckets);
     assert_eq!(
         phase(&layout),
         "ReadNext",
         "the old owner might still answer by the old list"
     );
-    adopt(&mut layout, &[1], &default_buckets);
+    report_adopted(&mut layout, &[1], &default_buckets);
     assert_eq!(phase_version_and_epoch(&layout), ("Rest", 4, 4));
     assert_eq!(
         layout.assignment(PARTITION).current.owners,
-        nodes(&[1, 2, 3])
+        node_ids(&[1, 2, 3])
     );
     // The third owner can become synced, and so serve reads, after the transition has ended.
-    sync(&mut layout, &[3], &default_buckets);
-    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[1, 2, 3]));
+    report_synced(&mut layout, &[3], &default_buckets);
+    assert_eq!(
+        read_owners(&layout, default_buckets[0]),
+        node_ids(&[1, 2, 3])
+    );
     assert_eq!((layout.version, layout.is_at_rest()), (4, true));
 }
 
 #[test]
 fn reports_with_a_wrong_version_list_or_node_are_ignored() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
     layout
-        .commit(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .commit_plan(plan(&layout, &[1, 2, 3]), &default_buckets)
         .unwrap();
-    let since = layout.assignment(PARTITION).target().since;
-    let before = layout.clone();
-    assert!(!layout.handle_report(
+    let since = layout.assignment(PARTITION).target_list().since_version;
+    let layout_before = layout.clone();
+    assert!(!layout.handle_sync_report(
         NodeId(2),
         layout.version + 1,
         &[(PARTITION, since)],
         &default_buckets
     ));
     assert!(
-        !layout.handle_report(
+        !layout.handle_sync_report(
             NodeId(9),
             layout.version,
             &[(PARTITION, since)],
@@ -139,51 +143,57 @@ fn reports_with_a_wrong_version_list_or_node_are_ignored() {
         ),
         "it is no node of the layout"
     );
-    assert!(layout == before);
-    layout.handle_report(
+    assert!(layout == layout_before);
+    layout.handle_sync_report(
         NodeId(2),
         since - 1,
         &[(PARTITION, since)],
         &default_buckets,
     );
-    layout.handle_report(
+    layout.handle_sync_report(
         NodeId(2),
         since,
         &[(PARTITION, since + 1)],
         &default_buckets,
     );
-    assert!(layout.assignment(PARTITION).target().synced.is_empty());
-    layout.handle_report(NodeId(2), since, &[(PARTITION, since)], &default_buckets);
-    assert_eq!(layout.assignment(PARTITION).target().synced, nodes(&[2]));
+    assert!(layout.assignment(PARTITION).target_list().synced.is_empty());
+    layout.handle_sync_report(NodeId(2), since, &[(PARTITION, since)], &default_buckets);
+    assert_eq!(
+        layout.assignment(PARTITION).target_list().synced,
+        node_ids(&[2])
+    );
 }
 
 #[test]
 fn the_next_list_can_be_replaced_or_cancelled_until_it_serves_reads() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
-    let stale = plan(&layout, &[1, 2, 9]);
+    let stale_plan = plan(&layout, &[1, 2, 9]);
     layout
-        .commit(plan(&layout, &[1, 2, 4]), &default_buckets)
+        .commit_plan(plan(&layout, &[1, 2, 4]), &default_buckets)
         .unwrap();
-    assert_eq!(layout.commit(stale, &default_buckets), Err(Refused::Stale));
-    adopt(&mut layout, &[1, 2, 3, 4], &default_buckets);
-    sync(&mut layout, &[4], &default_buckets);
+    assert_eq!(
+        layout.commit_plan(stale_plan, &default_buckets),
+        Err(LayoutChangeError::Stale)
+    );
+    report_adopted(&mut layout, &[1, 2, 3, 4], &default_buckets);
+    report_synced(&mut layout, &[4], &default_buckets);
     layout
-        .commit(plan(&layout, &[1, 2, 5]), &default_buckets)
+        .commit_plan(plan(&layout, &[1, 2, 5]), &default_buckets)
         .unwrap();
     let assignment = layout.assignment(PARTITION);
     assert!(
-        assignment.target().synced.is_empty(),
+        assignment.target_list().synced.is_empty(),
         "what 4 merged missed what was acked by 5's list"
     );
     assert_eq!(
-        (assignment.epoch, assignment.target().owners.clone()),
-        (layout.version, nodes(&[1, 2, 5]))
+        (assignment.epoch, assignment.target_list().owners.clone()),
+        (layout.version, node_ids(&[1, 2, 5]))
     );
-    assert!(layout.leaving.contains_key(&NodeId(3)));
-    assert!(!layout.leaving.contains_key(&NodeId(4)));
+    assert!(layout.leaving_zones.contains_key(&NodeId(3)));
+    assert!(!layout.leaving_zones.contains_key(&NodeId(4)));
     layout
-        .commit(plan(&layout, &[3, 2, 1]), &default_buckets)
+        .commit_plan(plan(&layout, &[3, 2, 1]), &default_buckets)
         .unwrap();
     let assignment = layout.assignment(PARTITION);
     assert_eq!((phase(&layout), assignment.epoch), ("Rest", layout.version));
@@ -192,31 +202,31 @@ fn the_next_list_can_be_replaced_or_cancelled_until_it_serves_reads() {
             assignment.current.owners.clone(),
             assignment.current.synced.clone()
         ),
-        (nodes(&[3, 2, 1]), nodes(&[1, 2, 3]))
+        (node_ids(&[3, 2, 1]), node_ids(&[1, 2, 3]))
     );
 
     layout
-        .commit(plan(&layout, &[1, 2, 4]), &default_buckets)
+        .commit_plan(plan(&layout, &[1, 2, 4]), &default_buckets)
         .unwrap();
-    adopt(&mut layout, &[1, 2, 3, 4], &default_buckets);
-    sync(&mut layout, &[4], &default_buckets);
-    sync(&mut layout, &[1], &default_buckets);
+    report_adopted(&mut layout, &[1, 2, 3, 4], &default_buckets);
+    report_synced(&mut layout, &[4], &default_buckets);
+    report_synced(&mut layout, &[1], &default_buckets);
     assert_eq!(phase(&layout), "ReadNext");
-    let before = layout.clone();
+    let layout_before = layout.clone();
     assert_eq!(
-        layout.commit(plan(&layout, &[1, 2, 5]), &default_buckets),
-        Err(Refused::Busy(PartitionId(0)))
+        layout.commit_plan(plan(&layout, &[1, 2, 5]), &default_buckets),
+        Err(LayoutChangeError::Busy(PartitionId(0)))
     );
-    assert!(layout == before);
+    assert!(layout == layout_before);
 }
 
 #[test]
 fn reordering_owners_or_changing_an_unused_tail_needs_no_transition() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     let epoch = layout.assignment(PARTITION).epoch;
     layout
-        .commit(plan(&layout, &[3, 1, 2, 4]), &default_buckets)
+        .commit_plan(plan(&layout, &[3, 1, 2, 4]), &default_buckets)
         .unwrap();
     assert_eq!(
         (phase(&layout), layout.assignment(PARTITION).epoch),
@@ -224,51 +234,51 @@ fn reordering_owners_or_changing_an_unused_tail_needs_no_transition() {
     );
     assert_eq!(
         layout.assignment(PARTITION).current.synced,
-        nodes(&[1, 2, 3, 4])
+        node_ids(&[1, 2, 3, 4])
     );
     // If a bucket uses the fourth owner, changing that owner needs a transition.
-    let buckets_with_n_5 = [numbers(3, 2, 2), numbers(5, 3, 3)];
+    let buckets_with_n_5 = [replication(3, 2, 2), replication(5, 3, 3)];
     layout
-        .commit(plan(&layout, &[3, 1, 2, 5]), &buckets_with_n_5)
+        .commit_plan(plan(&layout, &[3, 1, 2, 5]), &buckets_with_n_5)
         .unwrap();
     assert_eq!(phase(&layout), "Both");
 }
 
 #[test]
 fn a_transition_waits_for_the_quorums_of_every_bucket() {
-    let buckets = [numbers(3, 2, 2), numbers(5, 3, 3)];
+    let buckets = [replication(3, 2, 2), replication(5, 3, 3)];
     let mut layout = layout_at_rest(&[1, 2, 3, 4, 5], &buckets);
     layout
-        .commit(plan(&layout, &[1, 2, 6, 4, 5]), &buckets)
+        .commit_plan(plan(&layout, &[1, 2, 6, 4, 5]), &buckets)
         .unwrap();
-    adopt(&mut layout, &[1, 2, 3, 4, 5, 6], &buckets);
-    sync(&mut layout, &[4, 5, 1], &buckets);
+    report_adopted(&mut layout, &[1, 2, 3, 4, 5, 6], &buckets);
+    report_synced(&mut layout, &[4, 5, 1], &buckets);
     assert_eq!(
         phase(&layout),
         "Both",
         "3 of 5, but of the first three only one"
     );
-    sync(&mut layout, &[6], &buckets);
+    report_synced(&mut layout, &[6], &buckets);
     assert_eq!(phase(&layout), "ReadNext");
     // The transition ends when no old read can reach a quorum: fewer than two of nodes 1 to 3, and
     // fewer than three of nodes 1 to 5, may still answer one.
-    adopt(&mut layout, &[1, 2], &buckets);
+    report_adopted(&mut layout, &[1, 2], &buckets);
     assert_eq!(phase(&layout), "ReadNext");
-    adopt(&mut layout, &[4], &buckets);
+    report_adopted(&mut layout, &[4], &buckets);
     assert_eq!(phase(&layout), "Rest");
 }
 
 #[test]
 fn a_new_owner_must_merge_enough_sources_to_cover_every_acked_write() {
-    let buckets = [numbers(3, 2, 2), numbers(5, 2, 4)];
+    let buckets = [replication(3, 2, 2), replication(5, 2, 4)];
     let mut layout = layout_at_rest(&[1, 2, 3, 4, 5], &buckets);
     layout
-        .commit(plan(&layout, &[6, 2, 3, 4, 5]), &buckets)
+        .commit_plan(plan(&layout, &[6, 2, 3, 4, 5]), &buckets)
         .unwrap();
     let sources = layout.assignment(PARTITION).sources(NodeId(6), &buckets);
     assert_eq!(sources.len(), 1);
     assert_eq!(
-        (sources[0].target_list, sources[0].epoch),
+        (sources[0].target_list_id, sources[0].epoch),
         (layout.version, layout.version)
     );
     let is_enough = |ids: &[u64]| {
@@ -283,26 +293,26 @@ fn a_new_owner_must_merge_enough_sources_to_cover_every_acked_write() {
     assert!(!is_enough(&[]));
     // Node 4 owns only the bucket with five replicas.
     let sources = layout.assignment(PARTITION).sources(NodeId(4), &buckets);
-    assert!(sources[0].is_satisfied_by(&nodes(&[4, 5]).into_iter().collect()));
+    assert!(sources[0].is_satisfied_by(&node_ids(&[4, 5]).into_iter().collect()));
     assert_eq!(
         layout.assignment(PARTITION).sources(NodeId(1), &buckets),
         []
     );
-    assert_eq!(sources[0].nodes(), nodes(&[1, 2, 3, 4, 5]));
+    assert_eq!(sources[0].nodes(), node_ids(&[1, 2, 3, 4, 5]));
 }
 
 #[test]
 fn an_owner_that_is_unsynced_after_the_transition_needs_one_synced_source() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
     layout
-        .commit(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .commit_plan(plan(&layout, &[1, 2, 3]), &default_buckets)
         .unwrap();
     let sources_during = layout
         .assignment(PARTITION)
         .sources(NodeId(3), &default_buckets);
-    sync(&mut layout, &[1, 2], &default_buckets);
-    adopt(&mut layout, &[1], &default_buckets);
+    report_synced(&mut layout, &[1, 2], &default_buckets);
+    report_adopted(&mut layout, &[1], &default_buckets);
     assert_eq!(phase(&layout), "Rest");
     // Merges during the transition were from the old list and no longer count, because nodes 1 and
     // 2 were not yet synced in the new list then.
@@ -310,20 +320,26 @@ fn an_owner_that_is_unsynced_after_the_transition_needs_one_synced_source() {
         .assignment(PARTITION)
         .sources(NodeId(3), &default_buckets);
     assert_eq!(
-        (sources_during[0].target_list, sources_during[0].source_list),
-        (sources_after[0].target_list, 1)
+        (
+            sources_during[0].target_list_id,
+            sources_during[0].source_list_id
+        ),
+        (sources_after[0].target_list_id, 1)
     );
-    assert_eq!(sources_after[0].source_list, sources_after[0].target_list);
+    assert_eq!(
+        sources_after[0].source_list_id,
+        sources_after[0].target_list_id
+    );
     assert_eq!(
         (sources_after.len(), sources_after[0].nodes()),
-        (1, nodes(&[1, 2]))
+        (1, node_ids(&[1, 2]))
     );
-    assert!(sources_after[0].is_satisfied_by(&nodes(&[2]).into_iter().collect()));
-    assert!(!sources_after[0].is_satisfied_by(&nodes(&[3]).into_iter().collect()));
+    assert!(sources_after[0].is_satisfied_by(&node_ids(&[2]).into_iter().collect()));
+    assert!(!sources_after[0].is_satisfied_by(&node_ids(&[3]).into_iter().collect()));
     // In a new transition, node 3 needs one source for the current list, and the usual two for the
     // next list.
     layout
-        .commit(plan(&layout, &[1, 3, 4]), &default_buckets)
+        .commit_plan(plan(&layout, &[1, 3, 4]), &default_buckets)
         .unwrap();
     let sources = layout
         .assignment(PARTITION)
@@ -331,7 +347,7 @@ fn an_owner_that_is_unsynced_after_the_transition_needs_one_synced_source() {
     assert_eq!(
         sources
             .iter()
-            .map(|sources| sources.needs[0].count)
+            .map(|sources| sources.requirements[0].count)
             .collect::<Vec<_>>(),
         [1, 2]
     );
@@ -340,59 +356,61 @@ fn an_owner_that_is_unsynced_after_the_transition_needs_one_synced_source() {
         .assignment(PARTITION)
         .refill_sources(NodeId(1), &default_buckets);
     assert_eq!(
-        (refill_sources.nodes(), refill_sources.needs[0].count),
-        (nodes(&[2]), 2)
+        (refill_sources.nodes(), refill_sources.requirements[0].count),
+        (node_ids(&[2]), 2)
     );
 }
 
 #[test]
 fn a_new_bucket_with_one_copy_does_not_keep_a_late_owner_unsynced() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
     layout
-        .commit(plan(&layout, &[3, 1, 2]), &default_buckets)
+        .commit_plan(plan(&layout, &[3, 1, 2]), &default_buckets)
         .unwrap();
-    sync(&mut layout, &[1, 2], &default_buckets);
-    adopt(&mut layout, &[1], &default_buckets);
+    report_synced(&mut layout, &[1, 2], &default_buckets);
+    report_adopted(&mut layout, &[1], &default_buckets);
     assert_eq!(phase(&layout), "Rest");
     let sources = layout
         .assignment(PARTITION)
-        .sources(NodeId(3), &[default_buckets[0], numbers(1, 1, 1)]);
+        .sources(NodeId(3), &[default_buckets[0], replication(1, 1, 1)]);
     assert!(sources[0].is_satisfied_by(&[NodeId(2)].into()));
     assert!(!sources[0].is_satisfied_by(&BTreeSet::new()));
 }
 
 #[test]
 fn a_former_owner_may_delete_its_data_once_all_owners_are_synced() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit(plan(&layout, &[4, 2, 3, 1]), &default_buckets)
+        .commit_plan(plan(&layout, &[4, 2, 3, 1]), &default_buckets)
         .unwrap();
     let may_delete =
         |layout: &Layout, id| layout.may_delete_data(NodeId(id), PARTITION, default_buckets[0]);
-    sync(&mut layout, &[2, 3], &default_buckets);
+    report_synced(&mut layout, &[2, 3], &default_buckets);
     assert_eq!(phase(&layout), "ReadNext");
     assert!(!may_delete(&layout, 1));
-    adopt(&mut layout, &[1, 2, 3], &default_buckets);
+    report_adopted(&mut layout, &[1, 2, 3], &default_buckets);
     assert_eq!(phase(&layout), "Rest");
     assert!(!may_delete(&layout, 1), "4 may yet want it");
-    sync(&mut layout, &[4], &default_buckets);
+    report_synced(&mut layout, &[4], &default_buckets);
     assert!(
         may_delete(&layout, 1),
         "also though it is in the list, as the fourth of three"
     );
     assert!(!may_delete(&layout, 2));
     assert!(may_delete(&layout, 9));
-    assert!(!layout.may_delete_data(NodeId(1), PARTITION, numbers(5, 3, 3)));
+    assert!(!layout.may_delete_data(NodeId(1), PARTITION, replication(5, 3, 3)));
 }
 
 #[test]
 fn a_change_of_quorum_sizes_is_a_transition_in_which_both_sizes_apply() {
-    let from = numbers(3, 2, 2);
-    let to = Numbers { n: 3, r: 1, w: 3 };
-    let mut layout = layout_at_rest(&[1, 2, 3], &[from]);
-    let bucket = layout.change_numbers(from, to).unwrap();
+    let old_replication = replication(3, 2, 2);
+    let new_params = ReplicationParams { n: 3, r: 1, w: 3 };
+    let mut layout = layout_at_rest(&[1, 2, 3], &[old_replication]);
+    let bucket = layout
+        .change_replication(old_replication, new_params)
+        .unwrap();
     assert_eq!(
         layout
             .assignment(PARTITION)
@@ -404,12 +422,15 @@ fn a_change_of_quorum_sizes_is_a_transition_in_which_both_sizes_apply() {
     assert_eq!(
         (
             layout.assignment(PARTITION).read_quorum(bucket).required,
-            layout.is_settled(bucket)
+            layout.is_replication_settled(bucket)
         ),
         (2, false)
     );
-    assert_eq!(layout.change_numbers(bucket, to), Err(Refused::Changing));
-    sync(&mut layout, &[3], &[bucket]);
+    assert_eq!(
+        layout.change_replication(bucket, new_params),
+        Err(LayoutChangeError::Changing)
+    );
+    report_synced(&mut layout, &[3], &[bucket]);
     assert_eq!(
         (
             phase(&layout),
@@ -417,93 +438,106 @@ fn a_change_of_quorum_sizes_is_a_transition_in_which_both_sizes_apply() {
         ),
         ("ReadNext", 1)
     );
-    adopt(&mut layout, &[1, 2], &[bucket]);
-    assert_eq!((phase(&layout), layout.is_settled(bucket)), ("Rest", true));
+    report_adopted(&mut layout, &[1, 2], &[bucket]);
+    assert_eq!(
+        (phase(&layout), layout.is_replication_settled(bucket)),
+        ("Rest", true)
+    );
 }
 
 #[test]
 fn a_plan_during_a_change_of_quorum_sizes_keeps_the_sizes_of_each_list() {
-    let from = numbers(3, 1, 3);
-    let to = Numbers { n: 3, r: 3, w: 1 };
-    let mut layout = layout_at_rest(&[1, 2, 3], &[from]);
-    let bucket = layout.change_numbers(from, to).unwrap();
-    sync(&mut layout, &[1, 2, 3], &[bucket]);
-    adopt(&mut layout, &[1, 2, 3], &[bucket]);
+    let old_replication = replication(3, 1, 3);
+    let new_params = ReplicationParams { n: 3, r: 3, w: 1 };
+    let mut layout = layout_at_rest(&[1, 2, 3], &[old_replication]);
+    let bucket = layout
+        .change_replication(old_replication, new_params)
+        .unwrap();
+    report_synced(&mut layout, &[1, 2, 3], &[bucket]);
+    report_adopted(&mut layout, &[1, 2, 3], &[bucket]);
     assert_eq!(phase(&layout), "Rest");
-    // The bucket's old numbers are not dropped yet. But the partition has finished moving to the
-    // new numbers, so its current list keeps using those.
-    layout.commit(plan(&layout, &[1, 2, 4]), &[bucket]).unwrap();
+    // The bucket still stores its old N, R and W. But the partition has finished moving to the new
+    // values, so its current list keeps using the new values.
+    layout
+        .commit_plan(plan(&layout, &[1, 2, 4]), &[bucket])
+        .unwrap();
     assert_eq!(
         layout.assignment(PARTITION).read_quorum(bucket).required,
         3,
         "the old R with the new W would miss what was acked"
     );
     assert_eq!(
-        layout.assignment(PARTITION).sources(NodeId(4), &[bucket])[0].needs[0].count,
+        layout.assignment(PARTITION).sources(NodeId(4), &[bucket])[0].requirements[0].count,
         3
     );
 }
 
 #[test]
-fn a_change_of_numbers_completes_at_once_only_if_it_affects_no_list() {
+fn a_change_of_n_r_w_completes_at_once_only_if_it_affects_no_list() {
     let mut layout = single_node_layout();
-    let before = layout.clone();
+    let layout_before = layout.clone();
     let bucket = layout
-        .change_numbers(numbers(3, 2, 2), Numbers { n: 5, r: 3, w: 3 })
+        .change_replication(replication(3, 2, 2), ReplicationParams { n: 5, r: 3, w: 3 })
         .unwrap();
-    assert!(bucket == numbers(5, 3, 3));
-    assert!(layout == before);
-    // A plan that restores the original owners does not cancel an unfinished change of numbers.
+    assert!(bucket == replication(5, 3, 3));
+    assert!(layout == layout_before);
+    // A plan that restores the original owners does not cancel an unfinished change of N, R and W.
     let mut layout = layout_at_rest(&[1, 2, 3], &[bucket]);
     let bucket = layout
-        .change_numbers(bucket, Numbers { n: 2, r: 1, w: 2 })
+        .change_replication(bucket, ReplicationParams { n: 2, r: 1, w: 2 })
         .unwrap();
     let base_version = layout.version;
-    layout.commit(plan(&layout, &[1, 2, 4]), &[bucket]).unwrap();
-    layout.commit(plan(&layout, &[1, 2, 3]), &[bucket]).unwrap();
+    layout
+        .commit_plan(plan(&layout, &[1, 2, 4]), &[bucket])
+        .unwrap();
+    layout
+        .commit_plan(plan(&layout, &[1, 2, 3]), &[bucket])
+        .unwrap();
     assert_eq!((phase(&layout), layout.version), ("Both", base_version + 2));
-    assert!(layout.assignment(PARTITION).target().since >= base_version);
+    assert!(layout.assignment(PARTITION).target_list().since_version >= base_version);
 }
 
 #[test]
-fn a_list_under_old_numbers_is_not_extended_without_a_transition() {
-    let from = numbers(5, 3, 3);
+fn a_list_that_uses_the_previous_n_is_not_extended_without_a_transition() {
+    let old_replication = replication(5, 3, 3);
     let mut layout = single_node_layout();
     let mut mixed_plan = plan(&layout, &[1, 2, 3, 4, 5]);
-    mixed_plan.lists[usize::from(PARTITION.0)] = nodes(&[1, 2, 3]);
-    layout.commit(mixed_plan, &[from]).unwrap();
+    mixed_plan.lists[usize::from(PARTITION.0)] = node_ids(&[1, 2, 3]);
+    layout.commit_plan(mixed_plan, &[old_replication]).unwrap();
     for _ in 0..2 {
-        sync(&mut layout, &[1, 2, 3, 4, 5], &[from]);
+        report_synced(&mut layout, &[1, 2, 3, 4, 5], &[old_replication]);
     }
     assert!(layout.is_at_rest());
     let bucket = layout
-        .change_numbers(from, Numbers { n: 3, r: 2, w: 2 })
+        .change_replication(old_replication, ReplicationParams { n: 3, r: 2, w: 2 })
         .unwrap();
     assert!(
         phase(&layout) == "Rest",
         "the others change, three owners are the same"
     );
     assert!(
-        !layout.is_settled(bucket),
+        !layout.is_replication_settled(bucket),
         "the others change, three owners are the same"
     );
     layout
-        .commit(plan(&layout, &[1, 2, 3, 4, 5]), &[bucket])
+        .commit_plan(plan(&layout, &[1, 2, 3, 4, 5]), &[bucket])
         .unwrap();
     let writes: Vec<_> = layout
         .assignment(PARTITION)
         .write_quorums(bucket)
         .map(|quorum| (quorum.owners.into_owned(), quorum.required))
         .collect();
-    assert_eq!(writes, vec![(nodes(&[1, 2, 3]), 2); 2]);
+    assert_eq!(writes, vec![(node_ids(&[1, 2, 3]), 2); 2]);
 }
 
 #[test]
 fn removing_a_bucket_unblocks_a_transition_that_waited_for_it() {
-    let buckets = [numbers(3, 2, 2), numbers(3, 3, 1)];
+    let buckets = [replication(3, 2, 2), replication(3, 3, 1)];
     let mut layout = layout_at_rest(&[1, 2, 3], &buckets);
-    layout.commit(plan(&layout, &[1, 2, 4]), &buckets).unwrap();
-    sync(&mut layout, &[1, 4], &buckets);
+    layout
+        .commit_plan(plan(&layout, &[1, 2, 4]), &buckets)
+        .unwrap();
+    report_synced(&mut layout, &[1, 4], &buckets);
     assert_eq!(phase(&layout), "Both");
     assert!(layout.advance(&buckets[..1]));
     assert_eq!(phase(&layout), "ReadNext");
@@ -511,7 +545,7 @@ fn removing_a_bucket_unblocks_a_transition_that_waited_for_it() {
 
 #[test]
 fn malformed_plans_are_refused() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let mut layout = single_node_layout();
     let valid_plan = plan(&layout, &[1, 2, 3]);
     let plan_with_list = |list: Vec<NodeId>| {
@@ -521,7 +555,7 @@ fn malformed_plans_are_refused() {
     };
     let mut plan_with_zero_weight = valid_plan.clone();
     plan_with_zero_weight
-        .nodes
+        .candidates
         .get_mut(&NodeId(2))
         .unwrap()
         .weight = 0;
@@ -530,15 +564,15 @@ fn malformed_plans_are_refused() {
     let ten_ids: Vec<u64> = (1..=10).collect();
     for malformed_plan in [
         plan_with_list(vec![]),
-        plan_with_list(nodes(&[1, 1])),
-        plan_with_list(nodes(&[1, 4])),
+        plan_with_list(node_ids(&[1, 1])),
+        plan_with_list(node_ids(&[1, 4])),
         plan_with_zero_weight,
         plan_with_missing_list,
         plan(&layout, &ten_ids),
     ] {
         assert_eq!(
-            layout.commit(malformed_plan, &default_buckets),
-            Err(Refused::Malformed)
+            layout.commit_plan(malformed_plan, &default_buckets),
+            Err(LayoutChangeError::Malformed)
         );
     }
     assert!(layout == single_node_layout());
@@ -546,11 +580,11 @@ fn malformed_plans_are_refused() {
 
 #[test]
 fn gone_nodes_are_removed_from_a_list_only_if_the_partition_is_stuck() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let gone = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit(plan(&layout, &[3, 4, 5]), &default_buckets)
+        .commit_plan(plan(&layout, &[3, 4, 5]), &default_buckets)
         .unwrap();
     let version = layout.version;
     let epoch = layout.assignment(PARTITION).epoch;
@@ -567,7 +601,7 @@ fn gone_nodes_are_removed_from_a_list_only_if_the_partition_is_stuck() {
         ),
         (version, epoch, false)
     );
-    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[2, 3]));
+    assert_eq!(read_owners(&layout, default_buckets[0]), node_ids(&[2, 3]));
     assert_eq!(
         layout.accept_loss(&gone(&[1, 2]), &default_buckets).len(),
         PARTITIONS
@@ -576,14 +610,14 @@ fn gone_nodes_are_removed_from_a_list_only_if_the_partition_is_stuck() {
     // The next owners merge the last remaining owner before they serve reads.
     assert_eq!(
         (phase(&layout), read_owners(&layout, default_buckets[0])),
-        ("Both", nodes(&[3]))
+        ("Both", node_ids(&[3]))
     );
     let sources = layout
         .assignment(PARTITION)
         .sources(NodeId(4), &default_buckets);
-    assert!(sources[0].is_satisfied_by(&nodes(&[3]).into_iter().collect()));
-    sync(&mut layout, &[3, 4], &default_buckets);
-    adopt(&mut layout, &[3], &default_buckets);
+    assert!(sources[0].is_satisfied_by(&node_ids(&[3]).into_iter().collect()));
+    report_synced(&mut layout, &[3, 4], &default_buckets);
+    report_adopted(&mut layout, &[3], &default_buckets);
     assert_eq!(
         (
             phase(&layout),
@@ -591,16 +625,16 @@ fn gone_nodes_are_removed_from_a_list_only_if_the_partition_is_stuck() {
         ),
         ("Rest", false)
     );
-    assert!(layout.leaving.is_empty());
+    assert!(layout.leaving_zones.is_empty());
 }
 
 #[test]
 fn if_all_current_owners_are_gone_the_next_owners_merge_each_other() {
-    let default_buckets = [numbers(3, 2, 2)];
-    let gone: BTreeSet<_> = nodes(&[1, 2, 3]).into_iter().collect();
+    let default_buckets = [replication(3, 2, 2)];
+    let gone: BTreeSet<_> = node_ids(&[1, 2, 3]).into_iter().collect();
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit(plan(&layout, &[4, 5, 6, 7]), &default_buckets)
+        .commit_plan(plan(&layout, &[4, 5, 6, 7]), &default_buckets)
         .unwrap();
     layout.accept_loss(&gone, &default_buckets);
     // An acked write may be on any two of the three next owners.
@@ -614,42 +648,45 @@ fn if_all_current_owners_are_gone_the_next_owners_merge_each_other() {
         ),
         ("Both", 3)
     );
-    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[4, 5, 6]));
+    assert_eq!(
+        read_owners(&layout, default_buckets[0]),
+        node_ids(&[4, 5, 6])
+    );
     let sources = layout
         .assignment(PARTITION)
         .sources(NodeId(4), &default_buckets);
-    assert!(sources[0].is_satisfied_by(&nodes(&[4, 5, 6]).into_iter().collect()));
-    assert!(!sources[0].is_satisfied_by(&nodes(&[4, 5]).into_iter().collect()));
-    sync(&mut layout, &[4, 5], &default_buckets);
-    adopt(&mut layout, &[4, 5, 6], &default_buckets);
+    assert!(sources[0].is_satisfied_by(&node_ids(&[4, 5, 6]).into_iter().collect()));
+    assert!(!sources[0].is_satisfied_by(&node_ids(&[4, 5]).into_iter().collect()));
+    report_synced(&mut layout, &[4, 5], &default_buckets);
+    report_adopted(&mut layout, &[4, 5, 6], &default_buckets);
     assert_eq!(
         (phase(&layout), read_owners(&layout, default_buckets[0])),
-        ("Rest", nodes(&[4, 5]))
+        ("Rest", node_ids(&[4, 5]))
     );
-    assert!(layout.leaving.is_empty());
+    assert!(layout.leaving_zones.is_empty());
 
-    // If reads already use the next list, and the old owners only failed to report that they know
-    // it, nothing is lost.
+    // If reads already use the next list, and the old owners only failed to report that they have
+    // adopted that change, nothing is lost.
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit(plan(&layout, &[4, 5, 6]), &default_buckets)
+        .commit_plan(plan(&layout, &[4, 5, 6]), &default_buckets)
         .unwrap();
-    sync(&mut layout, &[4, 5], &default_buckets);
+    report_synced(&mut layout, &[4, 5], &default_buckets);
     assert_eq!(phase(&layout), "ReadNext");
     layout.accept_loss(&gone, &default_buckets);
     assert_eq!(
         (phase(&layout), read_owners(&layout, default_buckets[0])),
-        ("Rest", nodes(&[4, 5]))
+        ("Rest", node_ids(&[4, 5]))
     );
 
     // If the owners of both lists are all gone, the partition stays stuck.
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit(plan(&layout, &[4]), &default_buckets)
+        .commit_plan(plan(&layout, &[4]), &default_buckets)
         .unwrap();
     assert_eq!(
         layout.accept_loss(
-            &nodes(&[1, 2, 3, 4]).into_iter().collect(),
+            &node_ids(&[1, 2, 3, 4]).into_iter().collect(),
             &default_buckets
         ),
         []
@@ -662,29 +699,29 @@ fn if_all_current_owners_are_gone_the_next_owners_merge_each_other() {
 
 #[test]
 fn reads_return_to_the_current_list_if_the_next_list_loses_its_quorum() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     layout
-        .commit(plan(&layout, &[4, 5, 1]), &default_buckets)
+        .commit_plan(plan(&layout, &[4, 5, 1]), &default_buckets)
         .unwrap();
-    sync(&mut layout, &[4, 5], &default_buckets);
+    report_synced(&mut layout, &[4, 5], &default_buckets);
     assert_eq!(phase(&layout), "ReadNext");
-    layout.accept_loss(&nodes(&[4, 5]).into_iter().collect(), &default_buckets);
+    layout.accept_loss(&node_ids(&[4, 5]).into_iter().collect(), &default_buckets);
     assert_eq!(
         (phase(&layout), read_owners(&layout, default_buckets[0])),
-        ("Both", nodes(&[1, 2, 3]))
+        ("Both", node_ids(&[1, 2, 3]))
     );
     layout
-        .commit(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .commit_plan(plan(&layout, &[1, 2, 3]), &default_buckets)
         .unwrap();
     assert_eq!(phase(&layout), "Rest");
 }
 
 #[test]
 fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
-    let default_buckets = [numbers(3, 2, 2)];
+    let default_buckets = [replication(3, 2, 2)];
     let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
-    let since = layout.assignment(PARTITION).current.since;
+    let since = layout.assignment(PARTITION).current.since_version;
     let version_before = layout.version;
     layout.mark_lost(NodeId(2));
     assert_eq!(
@@ -692,9 +729,9 @@ fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
             layout.assignment(PARTITION).epoch,
             read_owners(&layout, default_buckets[0])
         ),
-        (version_before + 1, nodes(&[1, 3]))
+        (version_before + 1, node_ids(&[1, 3]))
     );
-    layout.handle_report(
+    layout.handle_sync_report(
         NodeId(2),
         version_before,
         &[(PARTITION, since)],
@@ -702,7 +739,7 @@ fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
     );
     assert_eq!(
         read_owners(&layout, default_buckets[0]),
-        nodes(&[1, 3]),
+        node_ids(&[1, 3]),
         "it said so before it lost them"
     );
     let refill = layout
@@ -710,20 +747,23 @@ fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
         .refill_sources(NodeId(2), &default_buckets);
     assert_eq!(
         (
-            refill.target_list,
+            refill.target_list_id,
             refill.epoch,
             refill.nodes(),
-            refill.needs[0].count
+            refill.requirements[0].count
         ),
-        (since, version_before + 1, nodes(&[1, 3]), 2)
+        (since, version_before + 1, node_ids(&[1, 3]), 2)
     );
-    layout.handle_report(
+    layout.handle_sync_report(
         NodeId(2),
         version_before + 1,
         &[(PARTITION, since)],
         &default_buckets,
     );
-    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[1, 2, 3]));
+    assert_eq!(
+        read_owners(&layout, default_buckets[0]),
+        node_ids(&[1, 2, 3])
+    );
     // If all owners have lost data, an operator must accept the loss before they continue with what
     // is left.
     for id in [1, 2, 3] {
@@ -743,8 +783,8 @@ fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
         ),
         ("Both", 3)
     );
-    sync(&mut layout, &[1, 2], &default_buckets);
-    adopt(&mut layout, &[1, 2, 3], &default_buckets);
+    report_synced(&mut layout, &[1, 2], &default_buckets);
+    report_adopted(&mut layout, &[1, 2, 3], &default_buckets);
     assert_eq!(
         (
             phase(&layout),
@@ -758,27 +798,29 @@ fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
 }
 
 #[test]
-fn a_refill_is_partial_only_if_it_cannot_end_otherwise() {
+fn a_refill_is_partial_only_if_a_full_refill_cannot_finish() {
     let sources = |w, lost: &[NodeId], unsynced: &[NodeId], removed: &[NodeId]| {
         let mut assignment = single_node_layout().assignment(PARTITION).clone();
-        assignment.current.owners = nodes(&[1, 2, 3]);
-        assignment.current.synced = nodes(&[2, 3]);
+        assignment.current.owners = node_ids(&[1, 2, 3]);
+        assignment.current.synced = node_ids(&[2, 3]);
         assignment
             .current
             .synced
             .retain(|node| !lost.contains(node) && !unsynced.contains(node));
 
         let is_member = |node| !removed.contains(&node);
-        let partial =
-            assignment.partial_refill(NodeId(1), &[numbers(3, 2, w)], is_member, |node| {
-                lost.contains(&node)
-            })?;
+        let partial_sources = assignment.partial_refill_sources(
+            NodeId(1),
+            &[replication(3, 2, w)],
+            is_member,
+            |node| lost.contains(&node),
+        )?;
         assert_eq!(
-            partial.needs[0].count,
-            partial.nodes().len(),
+            partial_sources.requirements[0].count,
+            partial_sources.nodes().len(),
             "every remaining copy is merged"
         );
-        Some(partial.nodes())
+        Some(partial_sources.nodes())
     };
     let second_owner = [NodeId(2)];
 
@@ -793,40 +835,40 @@ fn a_refill_is_partial_only_if_it_cannot_end_otherwise() {
         None,
         "the third owner has every acked write"
     );
-    assert_eq!(sources(2, &second_owner, &[], &[]), Some(nodes(&[2, 3])));
-    assert_eq!(sources(2, &[], &[], &second_owner), Some(nodes(&[3])));
+    assert_eq!(sources(2, &second_owner, &[], &[]), Some(node_ids(&[2, 3])));
+    assert_eq!(sources(2, &[], &[], &second_owner), Some(node_ids(&[3])));
     assert_eq!(
         sources(3, &second_owner, &[NodeId(3)], &[]),
-        Some(nodes(&[2])),
+        Some(node_ids(&[2])),
         "no owner can sync the third"
     );
 }
 
 #[test]
 fn a_nodes_copy_is_redundant_only_if_the_other_owners_hold_every_acked_write() {
-    let owners = nodes(&[1, 2, 3]);
+    let owners = node_ids(&[1, 2, 3]);
     let mut assignment = single_node_layout().assignment(PARTITION).clone();
     (assignment.current.owners, assignment.current.synced) = (owners.clone(), owners);
-    assert!(assignment.is_elsewhere(NodeId(3), numbers(3, 2, 2)));
+    assert!(assignment.is_copy_redundant(NodeId(3), replication(3, 2, 2)));
     assert!(
-        !assignment.is_elsewhere(NodeId(3), numbers(3, 3, 1)),
+        !assignment.is_copy_redundant(NodeId(3), replication(3, 3, 1)),
         "it may have acked something alone"
     );
     assert!(
-        !assignment.is_elsewhere(NodeId(1), numbers(1, 1, 1)),
+        !assignment.is_copy_redundant(NodeId(1), replication(1, 1, 1)),
         "nobody else owns it"
     );
     assert!(
-        assignment.is_elsewhere(NodeId(3), numbers(1, 1, 1)),
+        assignment.is_copy_redundant(NodeId(3), replication(1, 1, 1)),
         "it is nothing of its own"
     );
-    assignment.current.synced = nodes(&[2, 3]);
+    assignment.current.synced = node_ids(&[2, 3]);
     assert!(
-        !assignment.is_elsewhere(NodeId(3), numbers(3, 2, 2)),
+        !assignment.is_copy_redundant(NodeId(3), replication(3, 2, 2)),
         "one of the others is lost as well"
     );
     assert!(
-        assignment.is_elsewhere(NodeId(3), numbers(3, 1, 3)),
+        assignment.is_copy_redundant(NodeId(3), replication(3, 1, 3)),
         "any one of them has all"
     );
 }

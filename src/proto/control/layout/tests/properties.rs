@@ -1,4 +1,5 @@
-//! The invariants of the layout hold after any sequence of commands.
+//! A property test: the invariants of the layout (the assignment of partitions to nodes) hold after
+//! any sequence of commands.
 
 use super::*;
 
@@ -12,7 +13,7 @@ struct Simulation {
     replica: State,
     /// Every node id that has been issued.
     issued_ids: BTreeSet<NodeId>,
-    at_ms: u64,
+    now_ms: u64,
 }
 
 impl Simulation {
@@ -24,7 +25,7 @@ impl Simulation {
             Ok(Applied::Admitted(node)) => {
                 assert!(self.issued_ids.insert(node), "{node} is given twice")
             }
-            Ok(Applied::Unchanged | Applied::AdmittedBefore(_)) | Err(_) => {
+            Ok(Applied::Unchanged | Applied::AlreadyAdmitted(_)) | Err(_) => {
                 assert!(self.state == before, "{command:?}");
             }
             Ok(_) => {}
@@ -41,7 +42,7 @@ impl Simulation {
                 assert!(owners.len() == list.owners.len(), "{list:?}");
                 assert!((1..=9).contains(&owners.len()), "{list:?}");
                 assert!(list.synced.is_sorted_by(|a, b| a < b));
-                assert!(list.synced.iter().all(|n| owners.contains(n)));
+                assert!(list.synced.iter().all(|node| owners.contains(node)));
                 assert!(
                     owners.iter().all(|node| state.layout.contains_node(**node)),
                     "{list:?}"
@@ -51,7 +52,7 @@ impl Simulation {
         assert!(
             state
                 .layout
-                .nodes
+                .candidates
                 .keys()
                 .all(|node| state.members.contains_key(node))
         );
@@ -59,7 +60,7 @@ impl Simulation {
             state
                 .members
                 .keys()
-                .all(|node| node.0 < state.next_node && self.issued_ids.contains(node))
+                .all(|node| node.0 < state.next_node_id && self.issued_ids.contains(node))
         );
         assert!(
             state
@@ -68,12 +69,13 @@ impl Simulation {
                 .any(|member| member.is_staying() && member.weight > 0)
         );
         let has_stale_numbers = |bucket: &crate::control::Bucket| {
-            bucket.numbers.old.is_some() && state.layout.is_settled(bucket.numbers)
+            bucket.replication.previous.is_some()
+                && state.layout.is_replication_settled(bucket.replication)
         };
         assert!(!state.buckets.values().any(has_stale_numbers));
         assert!(
             state
-                .staged
+                .staged_plan
                 .as_ref()
                 .as_ref()
                 .is_none_or(|staged| staged.plan.base_version == state.layout.planned_version)
@@ -85,24 +87,25 @@ impl Simulation {
         *nodes[usize::from(random) % nodes.len()]
     }
 
-    fn step(&mut self, (kind, a, b, c): Step) {
+    /// Applies one random command. `a`, `b` and `c` are the random bytes for its arguments.
+    fn step(&mut self, (command_selector, a, b, c): Step) {
         let node = self.pick_node(a);
-        let other = self.pick_node(b);
-        self.at_ms += u64::from(c);
-        let change = match kind % 32 {
+        let other_node = self.pick_node(b);
+        self.now_ms += u64::from(c);
+        let change = match command_selector % 32 {
             0..4 => return self.join(a, b, c),
             4 => departure(NodeDeparture::Leave { node }),
             5 => remove_node(node, b < 64),
             6 => departure(NodeDeparture::Replace {
                 old: node,
-                new: other,
+                new: other_node,
             }),
             7 => ClusterChange::StagePlan,
             8 => ClusterChange::ClearPlan,
             9 | 10 => {
                 let version = self
                     .state
-                    .staged
+                    .staged_plan
                     .as_ref()
                     .as_ref()
                     .map_or(u64::from(a), |staged| staged.version);
@@ -121,8 +124,8 @@ impl Simulation {
             } else {
                 LayoutCommit::Manual
             }),
-            12 => ClusterChange::Lost { node },
-            13 => ClusterChange::Alter {
+            12 => ClusterChange::DataLost { node },
+            13 => ClusterChange::SetZoneOrWeight {
                 node,
                 zone: Some(format!("z{}", b % 4)),
                 weight: Some(u32::from(c % 8)),
@@ -157,22 +160,25 @@ impl Simulation {
                     .state
                     .layout
                     .assignments()
-                    .filter(|(p, _)| b < 200 || p.0 & 3 == c & 3);
-                let lists = lists.flat_map(|(p, assignment)| {
-                    assignment.lists().map(move |list| (p, list.since))
+                    .filter(|(partition, _)| b < 200 || partition.0 & 3 == c & 3);
+                let lists = lists.flat_map(|(partition, assignment)| {
+                    assignment
+                        .lists()
+                        .map(move |list| (partition, list.since_version))
                 });
-                let synced = lists.collect();
-                let adopted = self.state.layout.version.saturating_sub(u64::from(c / 128));
-                ClusterChange::Report {
+                let synced_lists = lists.collect();
+                let adopted_version = self.state.layout.version.saturating_sub(u64::from(c / 128));
+                ClusterChange::ReportProgress {
                     node,
-                    adopted,
-                    synced,
+                    adopted_version,
+                    synced_lists,
                 }
             }
         };
         self.apply(Command::Cluster(change));
     }
 
+    /// Invites and admits a node whose properties derive from the random bytes `a`, `b` and `c`.
     fn join(&mut self, a: u8, b: u8, c: u8) {
         let member_count = self
             .state
@@ -183,22 +189,22 @@ impl Simulation {
         if member_count >= 12 {
             return;
         }
-        let made_ms = self.at_ms;
+        let created_ms = self.now_ms;
         let replaces = (b & 64 == 0).then(|| self.pick_node(c));
         self.apply(Command::Cluster(ClusterChange::Invite {
             hash: [a; 32],
-            made_ms,
-            expires_ms: made_ms + 50,
+            created_ms,
+            expires_ms: created_ms + 50,
             replaces,
         }));
-        let name = format!("n{}", self.state.next_node);
+        let name = format!("n{}", self.state.next_node_id);
         let zone = format!("z{}", b % 4);
         let weight = u32::from(c % 5);
         let admission = Admission {
             name,
             zone,
             weight,
-            at_ms: made_ms + u64::from(c % 64),
+            at_ms: created_ms + u64::from(c % 64),
             ..admission(a, b)
         };
         self.apply(Command::Cluster(ClusterChange::Admit(Box::new(admission))));
@@ -211,14 +217,15 @@ impl Simulation {
             LayoutCommit::Auto,
         )));
         for _ in 0..3 {
-            let removed: Vec<_> = self
+            let removed_nodes: Vec<_> = self
                 .state
                 .members
                 .iter()
                 .filter(|(_, member)| member.state == Removed)
                 .collect();
-            let removed: Vec<NodeId> = removed.into_iter().map(|(node, _)| *node).collect();
-            for node in removed {
+            let removed_nodes: Vec<NodeId> =
+                removed_nodes.into_iter().map(|(node, _)| *node).collect();
+            for node in removed_nodes {
                 self.apply(Command::Cluster(remove_node(node, true)));
             }
             finish_transitions(&mut self.state);
@@ -238,11 +245,11 @@ impl Simulation {
             "{:?}",
             member_states(&self.state)
         );
-        assert!(self.state.gone.is_empty());
-        assert!(self.state.layout.leaving.is_empty());
-        assert_eq!(self.state.layout.nodes, self.state.target_candidates());
+        assert!(self.state.accepted_lost_nodes.is_empty());
+        assert!(self.state.layout.leaving_zones.is_empty());
+        assert_eq!(self.state.layout.candidates, self.state.target_candidates());
         let is_join_complete = |(node, member): (&NodeId, &crate::control::members::Member)| {
-            member.state != Joining || !self.state.layout.nodes.contains_key(node)
+            member.state != Joining || !self.state.layout.candidates.contains_key(node)
         };
         assert!(self.state.members.iter().all(is_join_complete));
     }
@@ -254,7 +261,7 @@ proptest! {
     #[test]
     fn any_command_sequence_preserves_the_layout_invariants(steps in prop::collection::vec(any::<Step>(), 0..90)) {
         let state = one_node_cluster();
-        let mut simulation = Simulation { replica: state.clone(), state, issued_ids: [NodeId(1)].into(), at_ms: 1 };
+        let mut simulation = Simulation { replica: state.clone(), state, issued_ids: [NodeId(1)].into(), now_ms: 1 };
         for step in steps {
             simulation.step(step);
         }

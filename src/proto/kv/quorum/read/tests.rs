@@ -1,11 +1,12 @@
-//! Tests a quorum read's state machine step by step.
+//! Tests a quorum read's state machine step by step. An owner is a replica of the key, and R and W
+//! are the read and write quorums. A digest is the causal context of an owner's copy.
 
 use std::sync::Arc;
 
 use super::{Answer, Fanout, HEDGE_MS, Input, Read, ReadEffect};
 use crate::kv::bucket::Kind;
 use crate::kv::causal::Context;
-use crate::kv::fixtures::{dot, rule};
+use crate::kv::fixtures::{dot, quorum_rule};
 use crate::kv::object::{Content, Object, Sibling, Stamp};
 use crate::kv::quorum::Quorum;
 use ringfort_base::codec::Blob;
@@ -13,13 +14,20 @@ use ringfort_base::id::NodeId;
 
 const DEADLINE_MS: u64 = 2_000;
 
-fn start_read(read: Quorum, settle: Vec<Quorum>) -> Read {
-    Read::new(Kind::Siblings, read, settle, Fanout::All, 0, DEADLINE_MS)
+fn start_read(read_rule: Quorum, settle_rules: Vec<Quorum>) -> Read {
+    Read::new(
+        Kind::Siblings,
+        read_rule,
+        settle_rules,
+        Fanout::All,
+        0,
+        DEADLINE_MS,
+    )
 }
 
 /// A read with R = W = 2 of three owners, while the set of owners is not changing.
 fn default_read() -> Read {
-    start_read(rule(1..=3, 2), vec![rule(1..=3, 2)])
+    start_read(quorum_rule(1..=3, 2), vec![quorum_rule(1..=3, 2)])
 }
 
 /// An object with one value, written by `node`.
@@ -71,10 +79,14 @@ fn write_back(to: u64, object: &Arc<Object>) -> ReadEffect {
 fn a_read_asks_for_one_object_and_digests_and_answers_when_r_owners_agree() {
     let mut read = default_read();
     let value = value(1);
-    let ask = |id| ReadEffect::AskDigest { to: NodeId(id) };
+    let ask_digest = |id| ReadEffect::AskDigest { to: NodeId(id) };
     assert_eq!(
         drain_effects(&mut read),
-        [ReadEffect::AskObject { to: NodeId(1) }, ask(2), ask(3)]
+        [
+            ReadEffect::AskObject { to: NodeId(1) },
+            ask_digest(2),
+            ask_digest(3)
+        ]
     );
     read.handle(NodeId(1), object_input(&value), 1);
     assert_eq!(drain_effects(&mut read), [], "one is not enough");
@@ -115,12 +127,12 @@ fn a_value_that_only_one_owner_has_is_written_back_before_it_is_returned() {
         drain_effects(&mut read),
         [write_back(1, &value), write_back(3, &value)]
     );
-    read.handle(NodeId(1), Input::Held { round: 1 }, 3);
+    read.handle(NodeId(1), Input::WriteBackStored { round: 1 }, 3);
     assert_eq!(drain_effects(&mut read), [found_answer(&value)]);
 }
 
 #[test]
-fn concurrent_values_are_merged_and_settled_together() {
+fn concurrent_values_are_merged_and_written_back_together() {
     let mut read = default_read();
     let value_1 = value(1);
     let value_2 = value(2);
@@ -135,11 +147,11 @@ fn concurrent_values_are_merged_and_settled_together() {
     let write_backs = drain_effects(&mut read);
     assert_eq!(write_backs.len(), 3, "nobody has both: {write_backs:?}");
     // Acks for round 1 cover only the first value, not the merge of both.
-    read.handle(NodeId(3), Input::Held { round: 1 }, 3);
-    read.handle(NodeId(1), Input::Held { round: 1 }, 3);
+    read.handle(NodeId(3), Input::WriteBackStored { round: 1 }, 3);
+    read.handle(NodeId(1), Input::WriteBackStored { round: 1 }, 3);
     assert_eq!(drain_effects(&mut read), []);
-    read.handle(NodeId(3), Input::Held { round: 2 }, 3);
-    read.handle(NodeId(1), Input::Held { round: 2 }, 3);
+    read.handle(NodeId(3), Input::WriteBackStored { round: 2 }, 3);
+    read.handle(NodeId(1), Input::WriteBackStored { round: 2 }, 3);
     // A late, older digest does not undo the owner's ack.
     read.handle(NodeId(1), digest_input(&value_1), 3);
     let final_effects = drain_effects(&mut read);
@@ -152,17 +164,20 @@ fn concurrent_values_are_merged_and_settled_together() {
 #[test]
 fn while_owners_change_a_value_is_returned_only_when_the_new_owners_have_it_too() {
     let value = value(1);
-    let mut read = start_read(rule(1..=3, 2), vec![rule(1..=3, 2), rule(4..=6, 2)]);
+    let mut read = start_read(
+        quorum_rule(1..=3, 2),
+        vec![quorum_rule(1..=3, 2), quorum_rule(4..=6, 2)],
+    );
     let _first_requests = drain_effects(&mut read);
     read.handle(NodeId(1), object_input(&value), 1);
     read.handle(NodeId(2), digest_input(&value), 1);
-    let sent = drain_effects(&mut read);
+    let effects = drain_effects(&mut read);
     assert!(
-        !sent.contains(&found_answer(&value)),
+        !effects.contains(&found_answer(&value)),
         "two of the old list agree, but no read of the next one would see it"
     );
     read.handle(NodeId(4), digest_input(&value), 2);
-    read.handle(NodeId(5), Input::Held { round: 1 }, 2);
+    read.handle(NodeId(5), Input::WriteBackStored { round: 1 }, 2);
     assert_eq!(drain_effects(&mut read), [found_answer(&value)]);
 }
 
@@ -188,7 +203,7 @@ fn the_object_is_fetched_from_another_owner_if_the_first_is_slow() {
 }
 
 #[test]
-fn too_few_owners_and_a_value_that_cannot_be_settled_are_reported() {
+fn a_read_fails_if_too_few_owners_answer_or_the_write_back_times_out() {
     let mut read = default_read();
     let _first_requests = drain_effects(&mut read);
     read.handle(NodeId(1), Input::Refused, 1);
@@ -221,8 +236,8 @@ fn a_read_of_an_older_epoch_restarts_without_a_result() {
     let mut read = default_read();
     let _first_requests = drain_effects(&mut read);
     read.handle(NodeId(1), object_input(&value(1)), 1);
-    read.handle(NodeId(2), Input::Stale, 1);
-    assert_eq!(drain_effects(&mut read), [ReadEffect::Refresh]);
+    read.handle(NodeId(2), Input::StaleEpoch, 1);
+    assert_eq!(drain_effects(&mut read), [ReadEffect::Restart]);
     read.handle(NodeId(3), digest_input(&value(1)), 2);
     assert!(
         !drain_effects(&mut read)
@@ -235,8 +250,8 @@ fn a_read_of_an_older_epoch_restarts_without_a_result() {
 fn quorum_fanout_read(value: &Arc<Object>) -> Read {
     let mut read = Read::new(
         Kind::Siblings,
-        rule(1..=3, 2),
-        vec![rule(1..=3, 2)],
+        quorum_rule(1..=3, 2),
+        vec![quorum_rule(1..=3, 2)],
         Fanout::Quorum,
         0,
         DEADLINE_MS,

@@ -1,5 +1,7 @@
 //! Tests a quorum write's state machine step by step, and checks that no order of responses
-//! acknowledges a write too early.
+//! acknowledges a write too early. An owner is a replica of the key, and a hint is a stored
+//! reminder to repair an owner later. To *remint* a last-write-wins (`lww`) write is to give it a
+//! new version with a higher timestamp.
 
 use std::sync::Arc;
 
@@ -7,9 +9,9 @@ use proptest::collection::vec;
 use proptest::prelude::any;
 use proptest::proptest;
 
-use super::{Answer, Input, QUORUM_WAIT_MS, SILENT_MS, Write, WriteEffect};
+use super::{Answer, HINT_AFTER_MS, Input, QUORUM_WAIT_MS, Write, WriteEffect};
 use crate::kv::causal::Dot;
-use crate::kv::fixtures::{dot, rule};
+use crate::kv::fixtures::{dot, quorum_rule};
 use crate::kv::object::{Object, Stamp};
 use crate::kv::quorum::Quorum;
 use ringfort_base::id::NodeId;
@@ -40,27 +42,24 @@ fn drain_effects(write: &mut Write) -> Vec<WriteEffect> {
 }
 
 fn send_targets(effects: &[WriteEffect]) -> Vec<u64> {
-    let to = |effect: &WriteEffect| {
+    let target_of = |effect: &WriteEffect| {
         if let WriteEffect::Send { to, .. } = effect {
             Some(to.0)
         } else {
             None
         }
     };
-    effects.iter().filter_map(to).collect()
+    effects.iter().filter_map(target_of).collect()
 }
 
-const fn held(round: u32, top: Option<(Stamp, Dot)>) -> Input {
-    Input::Held {
-        round,
-        lww_winner: top,
-    }
+const fn ack(round: u32, lww_winner: Option<(Stamp, Dot)>) -> Input {
+    Input::Stored { round, lww_winner }
 }
 
-const HELD: Input = held(0, None);
+const ACK: Input = ack(0, None);
 
 fn hint(to: u64) -> WriteEffect {
-    WriteEffect::Hint { to: NodeId(to) }
+    WriteEffect::StoreHint { to: NodeId(to) }
 }
 
 fn ok(acked_by: &[u64]) -> WriteEffect {
@@ -75,31 +74,31 @@ fn unknown(acked_by: &[u64]) -> WriteEffect {
 
 #[test]
 fn all_owners_are_asked_at_once_and_w_acks_are_enough() {
-    let mut write = start_write(vec![rule(1..=3, 2)], None);
+    let mut write = start_write(vec![quorum_rule(1..=3, 2)], None);
     assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
-    write.handle(NodeId(1), HELD, 1);
+    write.handle(NodeId(1), ACK, 1);
     assert_eq!(drain_effects(&mut write), [], "one is not enough");
-    write.handle(NodeId(3), HELD, 2);
+    write.handle(NodeId(3), ACK, 2);
     assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
     assert!(!write.is_done(), "the third may still answer");
-    write.handle(NodeId(2), HELD, 3);
+    write.handle(NodeId(2), ACK, 3);
     assert!(write.is_done());
     assert!(drain_effects(&mut write).is_empty());
 }
 
 #[test]
 fn a_silent_owner_gets_a_hint_and_does_not_count() {
-    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
-    write.handle(NodeId(1), HELD, 1);
-    write.handle(NodeId(2), HELD, 1);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
+    write.handle(NodeId(1), ACK, 1);
+    write.handle(NodeId(2), ACK, 1);
     let _client_answer = drain_effects(&mut write);
-    assert_eq!(write.poll_timeout(), Some(SILENT_MS));
-    write.handle_timeout(SILENT_MS);
+    assert_eq!(write.poll_timeout(), Some(HINT_AFTER_MS));
+    write.handle_timeout(HINT_AFTER_MS);
     assert_eq!(drain_effects(&mut write), [hint(3)]);
     assert!(write.is_done());
     // Hints do not count as acks: if two owners refuse, the client does not get `ok`.
-    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
-    write.handle(NodeId(1), HELD, 1);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
+    write.handle(NodeId(1), ACK, 1);
     write.handle(NodeId(2), Input::Refused, 1);
     write.handle(NodeId(3), Input::Refused, 1);
 
@@ -108,25 +107,25 @@ fn a_silent_owner_gets_a_hint_and_does_not_count() {
 
 #[test]
 fn a_change_of_owners_needs_both_quorums_and_a_shared_owner_counts_in_both() {
-    let mut write = start_write(vec![rule(1..=3, 2), rule(3..=5, 2)], None);
+    let mut write = start_write(vec![quorum_rule(1..=3, 2), quorum_rule(3..=5, 2)], None);
     assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3, 4, 5]);
-    write.handle(NodeId(1), HELD, 1);
-    write.handle(NodeId(2), HELD, 1);
+    write.handle(NodeId(1), ACK, 1);
+    write.handle(NodeId(2), ACK, 1);
     assert_eq!(drain_effects(&mut write), [], "none of the next list");
-    write.handle(NodeId(3), HELD, 1);
-    write.handle(NodeId(4), HELD, 1);
+    write.handle(NodeId(3), ACK, 1);
+    write.handle(NodeId(4), ACK, 1);
     assert_eq!(drain_effects(&mut write), [ok(&[1, 2, 3, 4])]);
 }
 
 #[test]
 fn a_stale_write_restarts_under_the_newer_rules_and_keeps_its_local_ack() {
-    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
-    write.handle(NodeId(1), HELD, 1);
-    write.handle(NodeId(2), Input::Stale, 1);
-    assert_eq!(drain_effects(&mut write), [WriteEffect::Refresh]);
-    write.restart(vec![rule([1, 4, 5], 2)], Arc::default(), 2);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
+    write.handle(NodeId(1), ACK, 1);
+    write.handle(NodeId(2), Input::StaleEpoch, 1);
+    assert_eq!(drain_effects(&mut write), [WriteEffect::RefreshRules]);
+    write.restart(vec![quorum_rule([1, 4, 5], 2)], Arc::default(), 2);
     assert_eq!(send_targets(&drain_effects(&mut write)), [4, 5]);
-    write.handle(NodeId(4), HELD, 3);
+    write.handle(NodeId(4), ACK, 3);
     assert_eq!(drain_effects(&mut write), [ok(&[1, 4])]);
 }
 
@@ -134,17 +133,17 @@ fn a_stale_write_restarts_under_the_newer_rules_and_keeps_its_local_ack() {
 fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answered() {
     // The cluster grows from node 2 to three nodes, and node 2 learns of the new layout first.
     let write_awaiting_rules = || {
-        let mut write = start_and_drain(vec![rule([2], 1), rule(1..=3, 2)], None);
-        write.handle(NodeId(2), Input::Stale, 1);
-        write.handle(NodeId(1), HELD, 2);
-        write.handle(NodeId(3), HELD, 2);
-        assert_eq!(drain_effects(&mut write), [WriteEffect::Refresh]);
+        let mut write = start_and_drain(vec![quorum_rule([2], 1), quorum_rule(1..=3, 2)], None);
+        write.handle(NodeId(2), Input::StaleEpoch, 1);
+        write.handle(NodeId(1), ACK, 2);
+        write.handle(NodeId(3), ACK, 2);
+        assert_eq!(drain_effects(&mut write), [WriteEffect::RefreshRules]);
         write
     };
     let mut write = write_awaiting_rules();
-    write.restart(vec![rule(1..=3, 2)], Arc::default(), 3);
+    write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
-    write.handle(NodeId(2), HELD, 4);
+    write.handle(NodeId(2), ACK, 4);
     assert_eq!(drain_effects(&mut write), [ok(&[1, 2])]);
 
     let mut write = write_awaiting_rules();
@@ -157,15 +156,15 @@ fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answer
 
 #[test]
 fn an_owner_that_acked_in_an_older_epoch_is_asked_again() {
-    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
-    write.handle(NodeId(3), HELD, 1);
-    write.handle(NodeId(2), Input::Stale, 1);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
+    write.handle(NodeId(3), ACK, 1);
+    write.handle(NodeId(2), Input::StaleEpoch, 1);
     let _refresh = drain_effects(&mut write);
     // The new epoch may have begun because owner 3 lost its disk, so its earlier ack no longer
     // counts.
-    write.restart(vec![rule(1..=3, 2)], Arc::default(), 2);
+    write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 2);
     assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
-    write.handle(NodeId(1), HELD, 3);
+    write.handle(NodeId(1), ACK, 3);
     assert_eq!(drain_effects(&mut write), [], "this node alone");
 }
 
@@ -173,44 +172,44 @@ fn an_owner_that_acked_in_an_older_epoch_is_asked_again() {
 fn every_owner_that_has_not_acked_gets_a_hint() {
     // Two cases: an owner reports a stale epoch after the client has its answer, and owners are
     // asked again shortly before the deadline.
-    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
-    write.handle(NodeId(1), HELD, 1);
-    write.handle(NodeId(2), HELD, 1);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
+    write.handle(NodeId(1), ACK, 1);
+    write.handle(NodeId(2), ACK, 1);
     let _client_answer = drain_effects(&mut write);
-    write.handle(NodeId(3), Input::Stale, 2);
+    write.handle(NodeId(3), Input::StaleEpoch, 2);
     assert_eq!(drain_effects(&mut write), [hint(3)]);
-    let mut write = start_and_drain(vec![rule(1..=3, 3)], None);
-    write.handle(NodeId(3), Input::Stale, DEADLINE_MS - 1);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 3)], None);
+    write.handle(NodeId(3), Input::StaleEpoch, DEADLINE_MS - 1);
     let _refresh = drain_effects(&mut write);
-    write.restart(vec![rule(1..=3, 3)], Arc::default(), DEADLINE_MS - 1);
+    write.restart(vec![quorum_rule(1..=3, 3)], Arc::default(), DEADLINE_MS - 1);
     let _requests = drain_effects(&mut write);
     write.handle_timeout(DEADLINE_MS);
     let hints = drain_effects(&mut write)
         .into_iter()
-        .filter(|effect| matches!(effect, WriteEffect::Hint { .. }))
+        .filter(|effect| matches!(effect, WriteEffect::StoreHint { .. }))
         .count();
     assert_eq!(hints, 2);
 }
 
 #[test]
 fn an_owner_in_a_newer_epoch_gets_a_hint_unless_it_is_asked_again() {
-    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
-    write.handle(NodeId(3), Input::Stale, 1);
-    assert_eq!(drain_effects(&mut write), [WriteEffect::Refresh]);
-    write.handle(NodeId(1), HELD, 2);
-    write.handle(NodeId(2), HELD, 2);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
+    write.handle(NodeId(3), Input::StaleEpoch, 1);
+    assert_eq!(drain_effects(&mut write), [WriteEffect::RefreshRules]);
+    write.handle(NodeId(1), ACK, 2);
+    write.handle(NodeId(2), ACK, 2);
     assert_eq!(drain_effects(&mut write), [hint(3), ok(&[1, 2])]);
     // Here the new epoch's rules arrive after the answer, so owner 3 is not asked again. In the
     // second write they arrive in time, and owner 3 is asked.
-    write.restart(vec![rule(1..=3, 2)], Arc::default(), 3);
+    write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(drain_effects(&mut write), []);
-    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
-    write.handle(NodeId(3), Input::Stale, 1);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
+    write.handle(NodeId(3), Input::StaleEpoch, 1);
     let _refresh = drain_effects(&mut write);
-    write.restart(vec![rule(1..=3, 2)], Arc::default(), 2);
+    write.restart(vec![quorum_rule(1..=3, 2)], Arc::default(), 2);
     assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
-    write.handle(NodeId(1), HELD, 3);
-    write.handle(NodeId(3), HELD, 3);
+    write.handle(NodeId(1), ACK, 3);
+    write.handle(NodeId(3), ACK, 3);
     assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
 }
 
@@ -218,17 +217,19 @@ fn an_owner_in_a_newer_epoch_gets_a_hint_unless_it_is_asked_again() {
 fn an_lww_write_is_reminted_above_a_higher_timestamp_before_the_ack() {
     let own_version = (Stamp(5), dot(1, 1));
     let higher_version = (Stamp(9), dot(2, 4));
-    let mut write = start_and_drain(vec![rule(1..=3, 2)], Some(own_version));
-    write.handle(NodeId(2), held(0, Some(higher_version)), 1);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], Some(own_version));
+    write.handle(NodeId(2), ack(0, Some(higher_version)), 1);
     assert_eq!(
         drain_effects(&mut write),
         [],
         "a write that was answered before may be at the others only, with a higher stamp"
     );
-    write.handle(NodeId(3), held(0, Some((Stamp(8), dot(3, 1)))), 1);
+    write.handle(NodeId(3), ack(0, Some((Stamp(8), dot(3, 1)))), 1);
     assert_eq!(
         drain_effects(&mut write),
-        [WriteEffect::Remint { above: Stamp(9) }]
+        [WriteEffect::Remint {
+            stamp_to_beat: Stamp(9)
+        }]
     );
     let reminted = (Stamp(10), dot(1, 2));
     write.resend(Arc::new(Object::default()), reminted, 2);
@@ -238,59 +239,61 @@ fn an_lww_write_is_reminted_above_a_higher_timestamp_before_the_ack() {
         "all of them once more"
     );
     // Acks for round 0 do not count for the reminted version.
-    write.handle(NodeId(3), held(0, Some(own_version)), 3);
-    write.handle(NodeId(1), held(0, None), 3);
-    write.handle(NodeId(2), held(1, Some(reminted)), 3);
+    write.handle(NodeId(3), ack(0, Some(own_version)), 3);
+    write.handle(NodeId(1), ack(0, None), 3);
+    write.handle(NodeId(2), ack(1, Some(reminted)), 3);
     assert_eq!(
         drain_effects(&mut write),
         [],
         "the own journal has synced the first minting only"
     );
-    write.handle(NodeId(3), held(1, Some((Stamp(11), dot(1, 3)))), 4);
+    write.handle(NodeId(3), ack(1, Some((Stamp(11), dot(1, 3)))), 4);
     assert_eq!(drain_effects(&mut write), [ok(&[2, 3])]);
 }
 
 #[test]
 fn an_lww_write_is_reminted_at_most_once_despite_concurrent_writers() {
-    let mut write = start_and_drain(vec![rule(1..=3, 2)], Some((Stamp(5), dot(1, 1))));
-    write.handle(NodeId(1), HELD, 1);
-    write.handle(NodeId(2), held(0, Some((Stamp(9), dot(2, 4)))), 1);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], Some((Stamp(5), dot(1, 1))));
+    write.handle(NodeId(1), ACK, 1);
+    write.handle(NodeId(2), ack(0, Some((Stamp(9), dot(2, 4)))), 1);
     assert_eq!(
         drain_effects(&mut write),
-        [WriteEffect::Remint { above: Stamp(9) }]
+        [WriteEffect::Remint {
+            stamp_to_beat: Stamp(9)
+        }]
     );
     write.resend(Arc::new(Object::default()), (Stamp(10), dot(1, 2)), 2);
     let _requests = drain_effects(&mut write);
     // Owner 3 reports an even higher timestamp. That write is concurrent with this one, so it may
     // count as later.
-    write.handle(NodeId(1), held(1, None), 3);
-    write.handle(NodeId(3), held(1, Some((Stamp(12), dot(3, 7)))), 3);
+    write.handle(NodeId(1), ack(1, None), 3);
+    write.handle(NodeId(3), ack(1, Some((Stamp(12), dot(3, 7)))), 3);
     assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
 }
 
 #[test]
 fn a_write_without_a_quorum_waits_out_an_election() {
-    // The control leader has died. The third owner lacks the coordinator's view until a new leader
-    // sends it.
+    // The Raft leader has died. The third owner lacks the coordinator's view of the cluster until a
+    // new leader sends it.
     let elected_ms = 2 * u64::try_from(CONTROL_LEASE.as_millis()).unwrap() + 100;
-    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
-    write.handle(NodeId(1), HELD, 1);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 2)], None);
+    write.handle(NodeId(1), ACK, 1);
     write.handle(NodeId(2), Input::Refused, 1);
     assert_eq!(drain_effects(&mut write), [hint(2)]);
 
     write.handle_timeout(elected_ms);
     assert_eq!(drain_effects(&mut write), []);
 
-    write.handle(NodeId(3), HELD, elected_ms);
+    write.handle(NodeId(3), ACK, elected_ms);
     assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
     assert!(write.is_done());
 }
 
 #[test]
 fn a_write_without_a_quorum_in_time_has_an_unknown_outcome() {
-    let mut write = start_and_drain(vec![rule(1..=3, 3)], None);
-    write.handle(NodeId(1), HELD, 1);
-    write.handle(NodeId(2), HELD, 1);
+    let mut write = start_and_drain(vec![quorum_rule(1..=3, 3)], None);
+    write.handle(NodeId(1), ACK, 1);
+    write.handle(NodeId(2), ACK, 1);
     write.handle_timeout(QUORUM_WAIT_MS);
     assert_eq!(drain_effects(&mut write), [hint(3), unknown(&[1, 2])]);
 }
@@ -302,7 +305,7 @@ proptest! {
     fn no_order_of_answers_acks_too_early(
         n in 1..6_u64, shift in 0..6_u64, inputs in vec((1..12_u64, 0..4_u8, any::<bool>()), 0..40),
     ) {
-        let rules = vec![rule(1..=n, usize::try_from(n / 2 + 1).unwrap()), rule(1 + shift..=n + shift, usize::try_from(n / 2 + 1).unwrap())];
+        let rules = vec![quorum_rule(1..=n, usize::try_from(n / 2 + 1).unwrap()), quorum_rule(1 + shift..=n + shift, usize::try_from(n / 2 + 1).unwrap())];
         let mut write = start_write(rules.clone(), None);
         let mut holders = Vec::new();
         let mut answer_count = 0;
@@ -312,7 +315,7 @@ proptest! {
             let from = NodeId(from);
             match input_kind {
                 0 | 1 => {
-                    write.handle(from, HELD, now_ms);
+                    write.handle(from, ACK, now_ms);
                     holders.push(from);
                 }
                 2 => write.handle(from, Input::Refused, now_ms),
@@ -325,7 +328,7 @@ proptest! {
                         assert!(acked_by.iter().all(|owner| holders.contains(owner)));
                         for rule in &rules {
                             let ack_count = rule.owners.iter().filter(|owner| acked_by.contains(owner)).count();
-                            assert!(ack_count >= rule.need);
+                            assert!(ack_count >= rule.needed_count);
                         }
                     }
                 }
